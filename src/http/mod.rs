@@ -15,6 +15,7 @@
 mod backup;
 mod cluster;
 mod console;
+mod dev;
 mod export_import;
 mod kv;
 mod openapi;
@@ -43,7 +44,7 @@ use tower_http::cors::{AllowHeaders, AllowMethods, AllowOrigin, CorsLayer, Expos
 use utoipa_axum::router::OpenApiRouter;
 
 pub use openapi::openapi_json;
-pub use options::Options;
+pub use options::{DevPanel, DevPanelError, Options};
 pub use server::accept::serve;
 
 use crate::metrics::Metric;
@@ -80,6 +81,8 @@ struct ApiState {
     tokens: Option<TokenSigner>,
     /// Estimates the progress of a topology change.
     change_progress: cluster::change::ProgressEstimator,
+    /// `None` unless `a3 dev` started this node.
+    dev: Option<Arc<dyn DevPanel>>,
 }
 
 /// The shared state as an argument of a handler.
@@ -154,10 +157,14 @@ pub fn service(
         imports: Arc::new(Semaphore::new(export_import::IMPORTS_MAX)),
         tokens: options.tokens.clone(),
         change_progress: cluster::change::ProgressEstimator::default(),
+        dev: options.dev.clone(),
     });
     let (documented, _) = routes().split_for_parts();
-    let router =
-        documented.merge(swagger_ui::routes()).merge(console::routes()).with_state(api.clone());
+    let mut router = documented.merge(swagger_ui::routes()).merge(console::routes());
+    if options.dev.is_some() {
+        router = router.merge(dev::routes());
+    }
+    let router = router.with_state(api.clone());
     let (router, direct) = match cors(&options.cors_origins) {
         Some(cors) => (router.layer(cors), None),
         None => (router, Some((Arc::clone(&middleware), api))),

@@ -1,7 +1,13 @@
 //! The options of the REST interface, and its fixed limits.
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use serde_json::Value;
+use serde_json::value::RawValue;
 
 use crate::security::{RestTls, TokenSigner};
 
@@ -60,6 +66,8 @@ pub struct Options {
     /// How long the remaining requests may take after that. All steps of a stop together take less
     /// than 10 s.
     pub grace: Duration,
+    /// The `a3 dev` that started this node. Without it, there is no `/dev`.
+    pub dev: Option<Arc<dyn DevPanel>>,
 }
 
 impl Default for Options {
@@ -84,6 +92,24 @@ impl Default for Options {
             allows_plain: false,
             farewell: Duration::from_millis(500),
             grace: Duration::from_secs(5),
+            dev: None,
         }
     }
+}
+
+/// The `a3 dev` that started this node.
+pub trait DevPanel: fmt::Debug + Send + Sync {
+    /// Returns the last state that `a3 dev` has sent.
+    fn state(&self) -> Arc<RawValue>;
+
+    /// Passes a request on, if it is one that `a3 dev` knows.
+    fn ask(&self, request: Bytes) -> BoxFuture<'static, Result<Value, DevPanelError>>;
+}
+
+/// The reason why a request to `a3 dev` has no result.
+#[derive(Debug)]
+pub enum DevPanelError {
+    Refused(String),
+    /// The request may have been executed.
+    NoReply(String),
 }

@@ -5,6 +5,7 @@
 //! ordered, so a simulation can be replayed.
 
 pub mod access;
+pub mod faults;
 pub mod listing;
 pub mod peers;
 pub mod quorum;

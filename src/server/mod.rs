@@ -17,6 +17,7 @@
 //! the store at once. If the store stops writing, the process exits with a failure; all
 //! acknowledged writes are on disk.
 
+mod faults;
 mod metrics;
 #[cfg(test)]
 mod metrics_page;
@@ -40,6 +41,7 @@ use crate::system::{
 };
 use crate::types::InstanceId;
 use crate::{http, mesh};
+pub use faults::InjectedFaults;
 
 /// A write-ahead log of this size is checkpointed completely between two commits.
 const WAL_BYTES_MAX: u64 = 256 * 1024 * 1024;
@@ -96,17 +98,25 @@ impl ServeError {
     }
 }
 
+/// What a node gets from the `a3 dev` that started it.
+#[derive(Debug)]
+pub struct DevHooks {
+    pub faults: Arc<InjectedFaults>,
+    pub panel: Arc<dyn http::DevPanel>,
+}
+
 /// Runs one node until SIGTERM, Ctrl-C or the end of its terminal.
 ///
 /// # Errors
 /// If the node cannot start, or has to stop by itself.
-pub async fn serve(config: Config) -> Result<Ended, ServeError> {
+pub async fn serve(config: Config, dev: Option<DevHooks>) -> Result<Ended, ServeError> {
+    let (faults, dev) = dev.map(|dev| (dev.faults, dev.panel)).unzip();
     let recorder = metrics::install()?;
     // Installed before the store is opened, which may take long. Process 1 of a container ignores
     // signals that it does not handle.
     let asked = StopRequests::follow()?;
     let entropy: Arc<dyn Entropy> = Arc::new(SystemEntropy::default());
-    let clock = Arc::new(SystemClock);
+    let clock = faults::clock(faults.as_ref());
     let ca = config.cluster_ca.as_deref().map(ClusterCa::load).transpose();
     let ca = ca.map_err(|error| ca_error(&config, error))?;
     let store = SqliteStore::open(storage_options(&config), clock.clone(), &*entropy)?;
@@ -119,9 +129,9 @@ pub async fn serve(config: Config) -> Result<Ended, ServeError> {
     let mesh_options = mesh_options(&config, ca.as_ref(), store.identity().instance)?;
     let peers = mesh::MeshPeers::new(me, spawn.clone(), entropy.clone(), mesh_options.clone());
     let ports = Ports {
-        peers: peers.clone(),
+        peers: faults::peers(faults.as_ref(), peers.clone(), &spawn),
         store: store.clone(),
-        clock: clock.clone(),
+        clock,
         entropy: Arc::clone(&entropy),
         spawn: Arc::clone(&spawn),
     };
@@ -131,7 +141,8 @@ pub async fn serve(config: Config) -> Result<Ended, ServeError> {
 
     let stop_http = CancellationToken::new();
     let stop_mesh = CancellationToken::new();
-    let http_options = http_options(&config, open_files_max(), ca, clock);
+    let http_options = http_options(&config, open_files_max(), ca, Arc::new(SystemClock));
+    let http_options = http::Options { dev, ..http_options };
     let render = metrics::render(recorder.clone(), node.clone());
     let service = http::service(node.clone(), &*entropy, &http_options, render);
     let rest =

@@ -319,6 +319,22 @@ fn sources_follow_the_architecture_rules() {
 }
 
 #[test]
+fn only_the_server_names_the_ports_that_inject_faults() {
+    let all = sources(Path::new(env!("CARGO_MANIFEST_DIR")), "src");
+    let naming = |name: &str| -> Vec<&str> {
+        let files = all.iter().filter(|(_, text)| tokens(&code_of(text)).contains(&name));
+        files.map(|(path, _)| path.as_str()).collect()
+    };
+    for name in ["FaultyPeers", "FaultyClock"] {
+        assert_eq!(naming(name), ["src/server/faults.rs"], "{name}");
+    }
+    // Only the pipe from `a3 dev` can give a node faults.
+    let wired = ["src/cli/serve/parent.rs", "src/server/faults.rs", "src/server/mod.rs"];
+    assert_eq!(naming("InjectedFaults"), wired);
+    assert_eq!(naming("NetworkFaults"), ["src/protocol/faults.rs", "src/server/faults.rs"]);
+}
+
+#[test]
 fn every_rule_reports_its_violations() {
     let bad = [
         ("src/node/a.rs", "use crate::storage::Engine;", "node must not look at storage"),

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3::ports::{Entropy, Spawn};
+use a3::protocol::faults::FaultName;
 use a3::types::{Level, Ttl};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
@@ -99,7 +100,9 @@ fn set_wrong(world: &World, clocks: &Clocks, random: &Seeded, count: usize) -> u
     let by_ms = *random.pick(&STEPS_MS) * if random.below(2) == 0 { 1 } else { -1 };
     let wrong: BTreeSet<usize> = (first..first + count).map(|at| at % world.places.len()).collect();
     for place in wrong.iter().map(|at| &world.places[*at]) {
-        world.trace.note(format_args!("the clock of {} steps by {by_ms} ms", place.socket));
+        world
+            .trace
+            .note(format_args!("{}, from where it was", FaultName::Clock(place.socket, by_ms)));
         place.clock.step(by_ms);
     }
     clocks.begin(wrong)

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3::ports::{Entropy, Spawn};
+use a3::protocol::faults::FaultName;
 use futures_util::FutureExt;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
@@ -134,7 +135,7 @@ async fn befall(world: Arc<World>, fault: Fault, at: usize, ends: Instant, chanc
         }
         Fault::Step => {
             let by_ms = (chance % 6_000) as i64 - 3_000;
-            trace.note(format_args!("the clock of {me} steps by {by_ms} ms"));
+            trace.note(format_args!("{}, from where it was", FaultName::Clock(me, by_ms)));
             place.clock.step(by_ms);
         }
         Fault::Drift => {
@@ -209,9 +210,10 @@ pub(crate) async fn cut(
     links: &BTreeSet<(Socket, Socket)>,
     meanwhile: impl Future<Output = ()>,
 ) {
-    world.trace.note(format_args!("cut {links:?}"));
+    let names = FaultName::of_cuts(links);
+    names.iter().for_each(|name| world.trace.note(name));
     world.network.cut(links);
     meanwhile.await;
-    world.trace.note(format_args!("mended {links:?}"));
+    names.iter().for_each(|name| world.trace.note(format_args!("healed: {name}")));
     world.network.mend(links);
 }

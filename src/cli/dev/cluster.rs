@@ -5,23 +5,20 @@
 //! Nodes have their own process groups. Ctrl-C in the terminal thus reaches only this process,
 //! which stops the nodes in order.
 
-use std::fs::File;
-use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{ExitStatus, Stdio};
+use std::process::ExitStatus;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
-use tokio::process::{Child, ChildStdin, Command};
-use tokio::time::{Instant, sleep, timeout_at};
+use bytes::Bytes;
+use tokio::time::{Instant, timeout_at};
 
-use super::super::client::Client;
-use super::super::cluster::health::ready;
 use super::super::{CliError, output};
-use super::control::{ControlReply, ControlRequest, DevNodeRow, is_found};
+use super::control::is_found;
 use super::plan::{DevClusterPlan, DevNodePlan, SavedDevNode, quoted};
+use super::process::{DevProcess, exit_text, failed};
+use super::state::{DevNodeRow, PAUSED, RUNNING, STOPPING, no_such_node};
 use crate::system::StopSignals;
-use crate::types::limits::MEMBERS_MAX;
+use crate::types::limits::{MEMBERS_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
 
 /// How long all nodes together may take to become ready.
 pub(super) const READY: Duration = Duration::from_secs(60);
@@ -29,36 +26,11 @@ pub(super) const READY: Duration = Duration::from_secs(60);
 pub(super) const STOP: Duration = Duration::from_secs(10);
 /// How often the state of the nodes is checked.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The number of log lines that are shown when a node fails.
-const TAIL_LINES: usize = 20;
 /// The exit code of a node that would end again with the same directory. Usually it has left the
 /// cluster.
 const EXIT_CONFIGURATION: i32 = 78;
 /// How many numbers are tried for an added node. The ports that belong to a number may be in use.
 const NUMBERS: u16 = 16;
-/// Settings that would contradict this plan. The nodes inherit all others from the environment.
-const NOT_INHERITED: &[&str] = &[
-    "BIND_ADDR",
-    "HTTP_BIND_ADDR",
-    "ADVERTISE_ADDR",
-    "CLUSTER_CA",
-    "MESH_INSECURE",
-    "HTTP_INSECURE",
-    "GOSSIP_PORT",
-    "ZONE",
-    "SEEDS",
-    "CLUSTER_SIZE",
-];
-
-/// The process of a node. It may have ended since the last check.
-struct DevProcess {
-    child: Child,
-    pid: u32,
-    /// Keeps the node alive: the node stops when this pipe closes.
-    _pipe: Option<ChildStdin>,
-    /// Whether the process was asked to stop.
-    stopping: bool,
-}
 
 /// A node, whether it runs or not.
 struct DevNode {
@@ -68,6 +40,8 @@ struct DevNode {
     running: Option<DevProcess>,
     /// How its last process ended.
     ended: String,
+    /// Whether it starts again as soon as its process has ended.
+    restarts: bool,
 }
 
 pub(super) struct DevCluster {
@@ -110,13 +84,10 @@ impl DevCluster {
         let DevNode { node, running, .. } = &mut self.members[at];
         node.check_ports()
             .map_err(|(port, e)| CliError::Failed(format!("port {port} for {}: {e}", node.name)))?;
-        let started = start(&self.program, node);
-        let mut child =
+        let started = DevProcess::start(&self.program, node, &self.plan.dir);
+        let process =
             started.map_err(|e| CliError::Failed(format!("cannot start {}: {e}", node.name)))?;
-        let pid =
-            child.id().ok_or_else(|| CliError::Failed(format!("{} ended at once", node.name)))?;
-        *running = Some(DevProcess { pid, _pipe: child.stdin.take(), child, stopping: false });
-        Ok(pid)
+        Ok(running.insert(process).pid)
     }
 
     /// Returns the running nodes with their process ids.
@@ -129,38 +100,36 @@ impl DevCluster {
         self.members.iter().filter(|m| m.running.is_none() && !m.saved.left).map(|m| &m.node)
     }
 
-    /// Waits until every node is ready.
+    /// Checks that no node has ended while the cluster starts.
     ///
     /// # Errors
-    /// If a node ends, or is not ready in time. The text contains the end of its log.
-    pub(super) async fn wait_ready(&mut self) -> Result<(), CliError> {
-        let client = Client::new();
-        let deadline = Instant::now() + READY;
-        let started: Vec<usize> =
-            (0..self.members.len()).filter(|at| self.members[*at].running.is_some()).collect();
-        for at in started {
-            loop {
-                for member in &mut self.members {
-                    if let Some((_, status)) = member.try_wait()? {
-                        let what =
-                            format!("{} {} at the start", member.node.name, exit_text(status));
-                        return Err(failed(&what, &member.node.log));
-                    }
-                }
-                // `at` is a valid index, because the number of members does not change meanwhile.
-                let node = &self.members[at].node;
-                let Err(error) = ready(&client, &node.http(), Duration::from_secs(1)).await else {
-                    break;
-                };
-                if Instant::now() >= deadline {
-                    let what =
-                        format!("{} is not ready after {} s: {error}", node.name, READY.as_secs());
-                    return Err(failed(&what, &node.log));
-                }
-                sleep(POLL_INTERVAL).await;
+    /// If one has. The text contains the end of its log.
+    pub(super) fn check_started(&mut self) -> Result<(), CliError> {
+        for member in &mut self.members {
+            if let Some((_, status)) = member.try_wait()? {
+                let what = format!("{} {} at the start", member.node.name, exit_text(status));
+                return Err(failed(&what, &member.node.log));
             }
         }
         Ok(())
+    }
+
+    pub(super) fn rows(&self) -> Vec<DevNodeRow> {
+        self.members.iter().map(DevNode::row).collect()
+    }
+
+    fn processes(&mut self) -> impl Iterator<Item = &mut DevProcess> {
+        self.members.iter_mut().filter_map(|m| m.running.as_mut())
+    }
+
+    /// Sends a line to the nodes.
+    pub(super) fn send(&mut self, line: &Bytes, also_paused: bool) {
+        let readers = self.processes().filter(|process| also_paused || !process.paused);
+        readers.for_each(|process| process.pipe.send(line.clone()));
+    }
+
+    pub(super) fn flush_pipes(&mut self) {
+        self.processes().for_each(|process| process.pipe.flush());
     }
 
     /// Reports every node that has ended since the last check.
@@ -189,6 +158,11 @@ impl DevCluster {
                 self.members[at].saved.left = has_left;
                 self.save()?;
             }
+            if std::mem::take(&mut self.members[at].restarts)
+                && let Err(error) = self.start_again(self.members[at].node.number)
+            {
+                output::line(&error.to_string())?;
+            }
         }
         Ok(())
     }
@@ -210,10 +184,7 @@ impl DevCluster {
 
     /// Stops every node. Kills those that still run after [`STOP`] or a further signal.
     pub(super) async fn stop(&mut self, signals: &mut StopSignals) {
-        self.members
-            .iter()
-            .filter_map(|m| m.running.as_ref())
-            .for_each(|running| running.signal(Signal::TERM));
+        self.processes().for_each(|process| process.stop(false));
         let deadline = Instant::now() + STOP;
         for DevNode { node, running, .. } in &mut self.members {
             let Some(mut running) = running.take() else { continue };
@@ -237,35 +208,22 @@ impl DevCluster {
     }
 }
 
-/// Handles requests from other terminals. Nothing here waits: the client repeats its request until
-/// the node has the expected state.
+/// The requests that concern processes.
 impl DevCluster {
-    pub(super) fn handle(&mut self, request: ControlRequest) -> ControlReply {
-        // A node that has just ended counts as stopped.
-        let done = self.report_ended().and_then(|()| match request {
-            ControlRequest::Ls => Ok((0..self.members.len()).collect()),
-            ControlRequest::Add { zone, weight } => self.add(zone, weight).map(|at| vec![at]),
-            ControlRequest::Start { node } => self.start_again(node).map(|at| vec![at]),
-            ControlRequest::Stop { node, kill } => self.stop_one(node, kill).map(|at| vec![at]),
-        });
-        match done {
-            Ok(members) => {
-                ControlReply::Nodes(members.into_iter().map(|at| self.members[at].row()).collect())
-            }
-            Err(CliError::NotFound(why)) => ControlReply::Missing(why),
-            Err(error) => ControlReply::Refused(error.to_string()),
-        }
-    }
-
-    fn find(&self, node: u16) -> Result<usize, CliError> {
-        let at = self.members.iter().position(|m| m.node.number == node);
-        at.ok_or_else(|| {
-            CliError::NotFound(format!("there is no n{node} here; `a3 dev ls` lists the nodes"))
-        })
+    /// Returns the index of a node.
+    pub(super) fn find(&self, node: u16) -> Result<usize, CliError> {
+        self.members.iter().position(|m| m.node.number == node).ok_or_else(|| no_such_node(node))
     }
 
     /// Adds a node with the next number whose ports are free.
-    fn add(&mut self, zone: Option<String>, weight: Option<u32>) -> Result<usize, CliError> {
+    pub(super) fn add(&mut self, zone: Option<&str>, weight: Option<u32>) -> Result<(), CliError> {
+        if zone.is_some_and(|zone| !(1..=ZONE_BYTES_MAX).contains(&zone.len()))
+            || weight > Some(WEIGHT_MAX)
+        {
+            return Err(CliError::Usage(format!(
+                "a zone has 1 to {ZONE_BYTES_MAX} bytes, and a weight is at most {WEIGHT_MAX}"
+            )));
+        }
         let beside: Vec<DevNodePlan> = self.members.iter().map(|m| m.node.clone()).collect();
         let first = beside.iter().map(|node| node.number + 1).max().unwrap_or(1);
         let mut taken = CliError::Failed(format!("a cluster has {MEMBERS_MAX} members at most"));
@@ -273,7 +231,7 @@ impl DevCluster {
         {
             let added = SavedDevNode {
                 node: number,
-                zone: zone.clone(),
+                zone: zone.map(str::to_owned),
                 weight,
                 ..SavedDevNode::default()
             };
@@ -286,46 +244,71 @@ impl DevCluster {
             let at = self.members.len() - 1;
             let pid = self.launch(at).inspect_err(|_| drop(self.members.pop()))?;
             self.save()?;
-            output::line(&format!("n{number} (pid {pid}) was added"))?;
-            return Ok(at);
+            return output::line(&format!("n{number} (pid {pid}) was added"));
         }
         Err(taken)
     }
 
-    fn start_again(&mut self, node: u16) -> Result<usize, CliError> {
+    /// Starts a node that does not run, or resumes a paused one.
+    pub(super) fn start_again(&mut self, node: u16) -> Result<(), CliError> {
         let at = self.find(node)?;
-        if let Some(DevProcess { pid, .. }) = self.members[at].running {
-            return Err(CliError::Failed(format!("n{node} runs already (pid {pid})")));
+        if let Some(process) = &mut self.members[at].running {
+            let pid = process.pid;
+            if !process.paused {
+                return Err(CliError::Failed(format!("n{node} runs already (pid {pid})")));
+            }
+            process.resume();
+            return output::line(&format!("n{node} (pid {pid}) continues"));
         }
         let pid = self.launch(at)?;
         (self.members[at].saved.stopped, self.members[at].saved.left) = (false, false);
         self.save()?;
-        output::line(&format!("n{node} (pid {pid}) was started again"))?;
-        Ok(at)
+        output::line(&format!("n{node} (pid {pid}) was started again"))
     }
 
-    fn stop_one(&mut self, node: u16, kill: bool) -> Result<usize, CliError> {
+    /// Makes one node run, or all. A node that has left the cluster stays stopped.
+    ///
+    /// # Errors
+    /// The first node that cannot start. The others start all the same.
+    pub(super) fn revive(&mut self, only: Option<u16>) -> Result<(), CliError> {
+        let mut dead = Vec::new();
+        for member in &mut self.members {
+            match &mut member.running {
+                _ if only.is_some_and(|node| node != member.node.number) => {}
+                Some(process) if process.stopping => member.restarts = true,
+                Some(process) => process.resume(),
+                None if member.saved.left => {}
+                None => dead.push(member.node.number),
+            }
+        }
+        let started: Vec<_> = dead.into_iter().map(|node| self.start_again(node)).collect();
+        started.into_iter().collect()
+    }
+
+    pub(super) fn stop_one(&mut self, node: u16, kill: bool) -> Result<(), CliError> {
+        self.process(node).map(|process| process.stop(kill))
+    }
+
+    pub(super) fn pause(&mut self, node: u16) -> Result<(), CliError> {
+        match self.process(node)? {
+            process if process.stopping => Err(CliError::Failed(format!("n{node} is stopping"))),
+            process => {
+                process.pause();
+                Ok(())
+            }
+        }
+    }
+
+    fn process(&mut self, node: u16) -> Result<&mut DevProcess, CliError> {
         let at = self.find(node)?;
-        let Some(running) = &mut self.members[at].running else {
-            return Err(CliError::Failed(format!("n{node} does not run")));
-        };
-        running.stopping = true;
-        running.signal(if kill { Signal::KILL } else { Signal::TERM });
-        Ok(at)
-    }
-}
-
-impl DevProcess {
-    fn signal(&self, signal: Signal) {
-        // The process may have ended meanwhile.
-        let pid = i32::try_from(self.pid).ok().and_then(Pid::from_raw);
-        let _ = pid.map(|pid| kill_process(pid, signal));
+        let running = self.members[at].running.as_mut();
+        running.ok_or_else(|| CliError::Failed(format!("n{node} does not run")))
     }
 }
 
 impl DevNode {
     fn new(node: DevNodePlan, saved: SavedDevNode) -> Self {
-        Self { node, saved, running: None, ended: "stopped".to_owned() }
+        Self { node, saved, running: None, ended: "stopped".to_owned(), restarts: false }
     }
 
     /// Returns the process if it has ended since the last check, and how it ended.
@@ -345,47 +328,16 @@ impl DevNode {
             node: self.node.number,
             pid: self.running.as_ref().map(|running| running.pid),
             state: match &self.running {
-                Some(running) if running.stopping => "stopping".to_owned(),
-                Some(_) => "running".to_owned(),
+                Some(running) if running.stopping => STOPPING.to_owned(),
+                Some(running) if running.paused => PAUSED.to_owned(),
+                Some(_) => RUNNING.to_owned(),
                 None => self.ended.clone(),
             },
             http: self.node.http().to_string(),
             mesh: self.node.mesh(),
             data_dir: self.node.data_dir.clone(),
             log: self.node.log.clone(),
+            left: self.saved.left,
         }
     }
-}
-
-fn start(program: &Path, node: &DevNodePlan) -> std::io::Result<Child> {
-    let log = File::options().create(true).append(true).open(&node.log)?;
-    let mut command = Command::new(program);
-    command.args(&node.arguments).arg("--parent-pipe");
-    for name in NOT_INHERITED {
-        command.env_remove(name);
-    }
-    if std::env::var_os("LOG_FORMAT").is_none() {
-        // People read these logs.
-        command.env("LOG_FORMAT", "text");
-    }
-    command.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log);
-    command.process_group(0).kill_on_drop(true).spawn()
-}
-
-/// Describes how a process ended.
-fn exit_text(status: ExitStatus) -> String {
-    match (status.signal(), status.code()) {
-        (Some(signal), _) => format!("was killed by signal {signal}"),
-        (None, Some(code)) => format!("ended with exit code {code}"),
-        (None, None) => "ended".to_owned(),
-    }
-}
-
-/// Returns an error with the end of the node's log.
-pub(super) fn failed(what: &str, path: &Path) -> CliError {
-    let log = std::fs::read(path).unwrap_or_default();
-    let log = String::from_utf8_lossy(&log);
-    let lines: Vec<&str> = log.lines().collect();
-    let tail = lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n  ");
-    CliError::Failed(format!("{what}\n  {tail}\n  (the end of {})", path.display()))
 }

@@ -1,4 +1,5 @@
-//! `a3 dev add`, `stop`, `start` and `ls`: change a cluster that another `a3 dev` runs.
+//! `a3 dev add`, `cut` and the like: change a cluster that another `a3 dev` runs. Each command
+//! returns when the nodes show its effect.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -7,15 +8,22 @@ use clap::{Args, Subcommand};
 use comfy_table::ContentArrangement;
 use tokio::time::{Instant, sleep};
 
-use super::super::arguments::NodeArg;
+use super::super::arguments::{NodeArg, duration};
 use super::super::client::{self, Client, Host};
 use super::super::cluster::health::ready;
 use super::super::output::{self, Output};
 use super::super::{CliError, output::line};
-use super::cluster::{POLL_INTERVAL, READY, STOP, failed};
-use super::control::{ControlRequest, DevNodeRow, ask, find};
+use super::cluster::{POLL_INTERVAL, READY, STOP};
+use super::control::{ControlRequest, ask, find};
+use super::process::failed;
+use super::settle::Settled;
+use super::state::{DevNodeRow, DevState, PAUSED};
 use crate::cli::credentials::use_dev_cluster;
+use crate::protocol::faults::DISCONNECTED_AFTER;
 use crate::types::limits::{MEMBERS_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
+
+/// How long `start` and `kill` wait for the other nodes to notice. They succeed without that.
+const NOTICED: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum DevCommand {
@@ -41,7 +49,7 @@ pub(super) enum DevCommand {
         #[command(flatten)]
         asked: DevClusterArgs,
     },
-    /// Start a stopped node.
+    /// Start a stopped node, or let a paused one continue.
     Start {
         /// Node, such as n2.
         #[arg(value_parser = member)]
@@ -49,7 +57,67 @@ pub(super) enum DevCommand {
         #[command(flatten)]
         asked: DevClusterArgs,
     },
-    /// List the nodes and their states.
+    /// Kill the process of a node, like kill -9.
+    Kill {
+        /// Node, such as n2.
+        #[arg(value_parser = member)]
+        node: u16,
+        #[command(flatten)]
+        asked: DevClusterArgs,
+    },
+    /// Freeze the process of a node, until start or heal.
+    Pause {
+        /// Node, such as n2.
+        #[arg(value_parser = member)]
+        node: u16,
+        #[command(flatten)]
+        asked: DevClusterArgs,
+    },
+    /// Cut the links between a node and others. Clients still reach all nodes.
+    Cut {
+        /// Node, such as n2.
+        #[arg(value_parser = member)]
+        node: u16,
+        /// Other nodes, such as n1,n3 [default: all].
+        #[arg(value_parser = member, value_delimiter = ',')]
+        from: Vec<u16>,
+        #[command(flatten)]
+        asked: DevClusterArgs,
+    },
+    /// Delay each message to or from a node.
+    Slow {
+        /// Node, such as n2.
+        #[arg(value_parser = member)]
+        node: u16,
+        /// Delay, such as 200ms.
+        #[arg(value_parser = milliseconds)]
+        delay: u64,
+        #[command(flatten)]
+        asked: DevClusterArgs,
+    },
+    /// Set the clock of a node ahead or back.
+    Clock {
+        /// Node, such as n2.
+        #[arg(value_parser = member)]
+        node: u16,
+        /// Difference from the real time, such as +90s or -90s.
+        #[arg(value_parser = offset, allow_hyphen_values = true)]
+        offset: i64,
+        #[command(flatten)]
+        asked: DevClusterArgs,
+    },
+    /// End faults. Paused nodes continue, and dead ones start.
+    Heal {
+        /// End only the faults of this node.
+        #[arg(value_parser = member)]
+        node: Option<u16>,
+        /// End only the cuts between that node and these.
+        #[arg(value_parser = member, value_delimiter = ',')]
+        from: Vec<u16>,
+        #[command(flatten)]
+        asked: DevClusterArgs,
+    },
+    /// List the nodes, their states and the faults.
     Ls {
         #[command(flatten)]
         asked: DevClusterArgs,
@@ -59,7 +127,8 @@ pub(super) enum DevCommand {
 /// The options that choose the cluster and the output.
 #[derive(Debug, Args)]
 pub(super) struct DevClusterArgs {
-    /// Directory of the cluster [default: that of the cluster that runs without --dir].
+    /// Directory of the cluster [default: A3_DEV_DIR, or that of the cluster that runs without
+    /// --dir].
     #[arg(long)]
     dir: Option<PathBuf>,
     #[command(flatten)]
@@ -80,31 +149,41 @@ fn zone(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
+fn milliseconds(text: &str) -> Result<u64, String> {
+    duration(text).map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
+}
+
+/// Parses a duration with an optional sign, as milliseconds.
+fn offset(text: &str) -> Result<i64, String> {
+    let ms = milliseconds(text.strip_prefix(['+', '-']).unwrap_or(text))?;
+    let ms = i64::try_from(ms).unwrap_or(i64::MAX);
+    Ok(if text.starts_with('-') { -ms } else { ms })
+}
+
 impl DevCommand {
     pub(super) fn run(self) -> Result<(), CliError> {
         client::block_on(async {
-            match self {
-                DevCommand::Ls { asked } => {
-                    let rows = ask(&asked.dir().await?, &ControlRequest::Ls).await?;
-                    asked.print(&rows)
+            let (args, request) = match self {
+                Self::Ls { asked } => {
+                    return asked.list(&ask(&asked.dir().await?, &ControlRequest::Ls).await?);
                 }
-                DevCommand::Add { zone, weight, asked } => {
-                    start(&asked, ControlRequest::Add { zone, weight }).await
+                Self::Add { zone, weight, asked } => return add(&asked, zone, weight).await,
+                Self::Start { node, asked } => return start(&asked, node).await,
+                Self::Stop { node, kill, asked } => {
+                    return stop(&asked, node, kill, ControlRequest::Stop { node }.effect()).await;
                 }
-                DevCommand::Start { node, asked } => {
-                    start(&asked, ControlRequest::Start { node }).await
+                Self::Kill { node, asked } => {
+                    return stop(&asked, node, true, ControlRequest::Kill { node }.effect()).await;
                 }
-                DevCommand::Stop { node, kill, asked } => {
-                    let dir = asked.dir().await?;
-                    ask(&dir, &ControlRequest::Stop { node, kill }).await?;
-                    let row = wait_stopped(&dir, node).await?;
-                    if asked.output.is_json() {
-                        output::json(&[row])
-                    } else {
-                        line(&format!("n{node} has stopped"))
-                    }
+                Self::Pause { node, asked } => (asked, ControlRequest::Pause { node }),
+                Self::Cut { node, from, asked } => (asked, ControlRequest::Cut { node, from }),
+                Self::Slow { node, delay: ms, asked } => (asked, ControlRequest::Slow { node, ms }),
+                Self::Clock { node, offset, asked } => {
+                    (asked, ControlRequest::Clock { node, ms: offset })
                 }
-            }
+                Self::Heal { node, from, asked } => (asked, ControlRequest::Heal { node, from }),
+            };
+            change_faults(&args, &request).await
         })
     }
 }
@@ -119,40 +198,100 @@ impl DevClusterArgs {
         Ok(dir)
     }
 
-    fn print(&self, rows: &[DevNodeRow]) -> Result<(), CliError> {
-        if self.output.is_json() { output::json(&rows) } else { line(&table(rows)) }
+    /// Prints the nodes, and for people the faults.
+    fn list(&self, state: &DevState) -> Result<(), CliError> {
+        if self.output.is_json() {
+            return output::json(&state.nodes);
+        }
+        let faults: Vec<String> = state.faults.names().iter().map(ToString::to_string).collect();
+        let faults = match &faults[..] {
+            [] => String::new(),
+            faults => format!("\n\nfaults: {}", faults.join("; ")),
+        };
+        line(&format!("{}{faults}", table(&state.nodes)))
+    }
+
+    /// Prints a node as JSON, or a text for people.
+    fn show(&self, row: &DevNodeRow, text: &str) -> Result<(), CliError> {
+        if self.output.is_json() { output::json(&[row]) } else { line(text) }
     }
 }
 
-/// Starts a node, waits until it is ready and prints its addresses.
-async fn start(args: &DevClusterArgs, request: ControlRequest) -> Result<(), CliError> {
+async fn change_faults(args: &DevClusterArgs, request: &ControlRequest) -> Result<(), CliError> {
     let dir = args.dir().await?;
-    let started = ask(&dir, &request).await?;
-    let Some(row) = started.into_iter().next() else {
-        return Err(CliError::Failed("no node was started".into()));
+    let asked = ask(&dir, request).await?;
+    let settled = match request {
+        ControlRequest::Heal { .. } => Settled::Connected(asked.serial),
+        _ => Settled::Informed(asked.serial),
     };
-    eprintln!("n{} starts; its log is {}", row.node, row.log.display());
-    wait_ready(&dir, &row).await?;
-    if args.output.is_json() {
-        return output::json(&[row]);
+    let state = settled.wait(&dir, READY).await?;
+    match request {
+        // Until then, the outcome of a refused write is unknown.
+        ControlRequest::Cut { .. } => sleep(DISCONNECTED_AFTER + POLL_INTERVAL).await,
+        ControlRequest::Heal { .. } => {
+            for row in asked.running().filter_map(|row| state.node(row.node).ok()) {
+                if row.pid.is_none() && !row.left {
+                    return Err(failed(&format!("n{} {}", row.node, row.state), &row.log));
+                }
+            }
+        }
+        _ => {}
     }
+    if args.output.is_json() { output::json(&state) } else { line(&request.effect()) }
+}
+
+async fn add(
+    args: &DevClusterArgs,
+    zone: Option<String>,
+    weight: Option<u32>,
+) -> Result<(), CliError> {
+    let dir = args.dir().await?;
+    let state = ask(&dir, &ControlRequest::Add { zone, weight }).await?;
+    let row = state.nodes.last().ok_or_else(|| CliError::Failed("no node was started".into()))?;
+    wait_ready(&dir, row).await?;
+    args.show(row, &addresses(row))
+}
+
+async fn start(args: &DevClusterArgs, node: u16) -> Result<(), CliError> {
+    let dir = args.dir().await?;
+    let was_paused = fetch_row(&dir, node).await?.state == PAUSED;
+    let state = ask(&dir, &ControlRequest::Start { node }).await?;
+    let row = state.node(node)?;
+    if !was_paused {
+        wait_ready(&dir, row).await?;
+    }
+    // A node that hangs for another reason must not fail this command.
+    let _ = Settled::Connected(state.serial).wait(&dir, NOTICED).await;
+    args.show(row, &if was_paused { format!("n{node} continues") } else { addresses(row) })
+}
+
+async fn stop(args: &DevClusterArgs, node: u16, kill: bool, text: String) -> Result<(), CliError> {
+    let dir = args.dir().await?;
+    let request = if kill { ControlRequest::Kill { node } } else { ControlRequest::Stop { node } };
+    ask(&dir, &request).await?;
+    let row = wait_stopped(&dir, node).await?;
+    // A node that hangs for another reason must not fail this command.
+    let _ = Settled::Missing(node).wait(&dir, NOTICED).await;
+    args.show(&row, &text)
+}
+
+/// Formats a node that has started, with its addresses.
+fn addresses(row: &DevNodeRow) -> String {
     let at = format!("http://{}", row.http);
-    line(&format!(
+    format!(
         "{}\n\nconsole     {at}/\nSwagger UI  {at}/swagger-ui/\nmetrics     {at}/metrics",
-        table(std::slice::from_ref(&row))
-    ))
+        table(std::slice::from_ref(row))
+    )
 }
 
 /// Returns the current state of a node.
 async fn fetch_row(dir: &Path, node: u16) -> Result<DevNodeRow, CliError> {
-    let rows = ask(dir, &ControlRequest::Ls).await?;
-    rows.into_iter()
-        .find(|row| row.node == node)
-        .ok_or_else(|| CliError::Failed(format!("n{node} does not exist any more")))
+    ask(dir, &ControlRequest::Ls).await?.node(node).cloned()
 }
 
 async fn wait_ready(dir: &Path, started: &DevNodeRow) -> Result<(), CliError> {
     let (client, host, node) = (Client::new(), Host::of(started.http.clone()), started.node);
+    eprintln!("n{node} starts; its log is {}", started.log.display());
     let deadline = Instant::now() + READY;
     loop {
         let Err(error) = ready(&client, &host, Duration::from_secs(1)).await else { return Ok(()) };

@@ -6,6 +6,7 @@
 //!   connections.
 //! - A request is executed at once or refused. A client that waits for a node to start or stop
 //!   repeats its request.
+//! - No request contains a command line, because the console may send each of them (`POST /dev`).
 //! - Requests are handled one at a time and have at most [`REQUEST_BYTES_MAX`] bytes. A client that
 //!   takes longer than [`TIMEOUT`] to send one is disconnected.
 
@@ -16,64 +17,117 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _}
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{UnixListener, UnixSocket, UnixStream};
 use tokio::time::timeout;
 
 use super::super::CliError;
+use super::state::DevState;
 use crate::cli::credentials::use_dev_cluster;
+use crate::ports::Entropy as _;
+use crate::system::SystemEntropy;
+use crate::types::units::show_duration;
 
 /// The name of the socket in the cluster's directory.
 const SOCKET: &str = "dev.sock";
 /// The prefix of directories whose name was not chosen by the user.
-pub(super) const PREFIX: &str = "a3-dev-";
+const PREFIX: &str = "a3-dev-";
+/// The variable that names the directory of the cluster, for commands without `--dir`.
+const DIR_VARIABLE: &str = "A3_DEV_DIR";
 /// Maximum size of a request, in bytes.
 const REQUEST_BYTES_MAX: u64 = 4 << 10;
 /// Maximum size of a reply, in bytes. It fits a row for each possible node.
-const REPLY_BYTES_MAX: u64 = 1 << 20;
+pub(in crate::cli) const REPLY_BYTES_MAX: u64 = 1 << 20;
 /// Timeout of sending or receiving a line.
-const TIMEOUT: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of waiting connections.
 const BACKLOG: u32 = 16;
 
-/// A request.
+/// A request. Its reply is the [`DevState`] after it, unless its description names another one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case", deny_unknown_fields)]
-pub(super) enum ControlRequest {
-    /// Lists the nodes and their states.
+pub(in crate::cli) enum ControlRequest {
+    /// Changes nothing.
     Ls,
     /// Adds a node and starts it.
     Add { zone: Option<String>, weight: Option<u32> },
-    /// Starts a stopped node.
+    /// Starts a stopped node, or resumes a paused one.
     Start { node: u16 },
-    /// Stops or kills a node.
-    Stop { node: u16, kill: bool },
+    /// Sends SIGTERM.
+    Stop { node: u16 },
+    /// Sends SIGKILL.
+    Kill { node: u16 },
+    /// Sends SIGSTOP.
+    Pause { node: u16 },
+    /// Cuts the links of a node to some others, or to all.
+    Cut {
+        node: u16,
+        #[serde(default)]
+        from: Vec<u16>,
+    },
+    /// Delays each message to or from a node.
+    Slow { node: u16, ms: u64 },
+    /// Sets the clock of a node ahead, or back.
+    Clock { node: u16, ms: i64 },
+    /// Ends all faults, those of one node, or the cuts between this node and some others.
+    Heal {
+        node: Option<u16>,
+        #[serde(default)]
+        from: Vec<u16>,
+    },
+}
+
+impl ControlRequest {
+    /// Describes what is true once the request has its effect.
+    pub(super) fn effect(&self) -> String {
+        let time = |ms: u64| show_duration(Duration::from_millis(ms));
+        let names = |nodes: &[u16]| {
+            nodes.iter().map(|node| format!("n{node}")).collect::<Vec<_>>().join(" and ")
+        };
+        match self {
+            Self::Ls => String::new(),
+            Self::Add { .. } => "a node is added".into(),
+            Self::Start { node } => format!("n{node} runs"),
+            Self::Stop { node } => format!("n{node} has stopped"),
+            Self::Kill { node } => format!("n{node} is killed"),
+            Self::Pause { node } => format!("n{node} is paused"),
+            Self::Cut { node, from } if from.is_empty() => {
+                format!("n{node} is cut off from all other nodes")
+            }
+            Self::Cut { node, from } => format!("n{node} is cut off from {}", names(from)),
+            Self::Slow { node, ms: 0 } => format!("n{node} is not slow"),
+            Self::Slow { node, ms } => {
+                format!("messages to and from n{node} take {} longer", time(*ms))
+            }
+            Self::Clock { node, ms: 0 } => format!("the clock of n{node} is right"),
+            Self::Clock { node, ms } => {
+                let side = if *ms < 0 { "behind" } else { "ahead" };
+                format!("the clock of n{node} is {} {side}", time(ms.unsigned_abs()))
+            }
+            Self::Heal { node: None, .. } => "all faults have ended".into(),
+            Self::Heal { node: Some(node), from } if from.is_empty() => {
+                format!("the faults of n{node} have ended")
+            }
+            Self::Heal { node: Some(node), from } => {
+                format!("n{node} reaches {} again", names(from))
+            }
+        }
+    }
 }
 
 /// The reply to a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum ControlReply {
-    /// The request was executed. Contains the nodes that it concerns.
-    Nodes(Vec<DevNodeRow>),
-    /// The request was refused for this reason. Nothing was done.
+    /// The request was executed.
+    Done(Value),
+    /// The request was refused for this reason.
     Refused(String),
     /// There is no such node.
     Missing(String),
-}
-
-/// The state of a node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct DevNodeRow {
-    pub(super) node: u16,
-    /// `None` if the node does not run.
-    pub(super) pid: Option<u32>,
-    pub(super) state: String,
-    pub(super) http: String,
-    pub(super) mesh: String,
-    pub(super) data_dir: PathBuf,
-    pub(super) log: PathBuf,
 }
 
 /// The socket in a cluster's directory. The path of a socket is limited to 108 bytes, but that of a
@@ -171,12 +225,20 @@ pub(super) async fn send_reply(mut stream: UnixStream, reply: &ControlReply) {
     let _ = timeout(TIMEOUT, stream.write_all(&text)).await;
 }
 
+/// Sends a request to the cluster in this directory, and returns the state after it.
+pub(super) async fn ask(dir: &Path, request: &ControlRequest) -> Result<DevState, CliError> {
+    ask_for(dir, request).await
+}
+
 /// Sends a request to the cluster in this directory and returns the reply.
 ///
 /// # Errors
 /// [`CliError::Unavailable`] if no cluster runs there or it does not reply. [`CliError::Failed`] if
 /// it refuses the request.
-pub(super) async fn ask(dir: &Path, request: &ControlRequest) -> Result<Vec<DevNodeRow>, CliError> {
+pub(in crate::cli) async fn ask_for<T: DeserializeOwned>(
+    dir: &Path,
+    request: &ControlRequest,
+) -> Result<T, CliError> {
     let none = |e| CliError::Unavailable(format!("no a3 dev runs in {}: {e}", dir.display()));
     let socket = Socket::of(dir).map_err(none)?;
     let mut stream = UnixStream::connect(&socket.path).await.map_err(none)?;
@@ -192,17 +254,31 @@ pub(super) async fn ask(dir: &Path, request: &ControlRequest) -> Result<Vec<DevN
     let line = reply.map_err(|_| no_reply("no reply; its nodes may still be starting".into()))?;
     let line = line.map_err(|e| no_reply(e.to_string()))?;
     match serde_json::from_slice(&line).map_err(|e| no_reply(e.to_string()))? {
-        ControlReply::Nodes(rows) => Ok(rows),
+        ControlReply::Done(reply) => T::deserialize(reply).map_err(|e| no_reply(e.to_string())),
         ControlReply::Refused(why) => Err(CliError::Failed(why)),
         ControlReply::Missing(why) => Err(CliError::NotFound(why)),
     }
 }
 
-/// Returns the directory of the only cluster that this user runs without `--dir`.
+/// Returns a new path for the directory of a cluster, where [`find`] searches.
+pub(super) fn new_dir() -> PathBuf {
+    std::env::temp_dir().join(format!("{PREFIX}{:08x}", SystemEntropy::default().u64() as u32))
+}
+
+/// Returns the directory in `A3_DEV_DIR`.
+pub(super) fn named_dir() -> Option<PathBuf> {
+    std::env::var_os(DIR_VARIABLE).filter(|dir| !dir.is_empty()).map(PathBuf::from)
+}
+
+/// Returns the directory in `A3_DEV_DIR`, or that of the only cluster that this user runs without
+/// `--dir`.
 ///
 /// # Errors
 /// If there is none, or more than one.
 pub(super) async fn find() -> Result<PathBuf, CliError> {
+    if let Some(dir) = named_dir() {
+        return Ok(dir);
+    }
     let temporary = std::env::temp_dir();
     let listed = std::fs::read_dir(&temporary)
         .map_err(|e| CliError::Failed(format!("{}: {e}", temporary.display())))?;
@@ -247,7 +323,7 @@ pub(in crate::cli) async fn address_of(node: u16) -> Result<String, CliError> {
         )),
     })?;
     use_dev_cluster(&dir);
-    let rows = ask(&dir, &ControlRequest::Ls).await?;
+    let rows = ask(&dir, &ControlRequest::Ls).await?.nodes;
     let row = rows.into_iter().find(|row| row.node == node);
     row.map(|row| row.http).ok_or_else(|| {
         CliError::Unavailable(format!("the a3 dev on this machine has no n{node}: see a3 dev ls"))
@@ -302,7 +378,7 @@ mod tests {
             ControlRequest::Ls,
             ControlRequest::Add { zone: Some("b\n".into()), weight: None },
             ControlRequest::Start { node: 2 },
-            ControlRequest::Stop { node: 2, kill: true },
+            ControlRequest::Cut { node: 2, from: vec![1, 3] },
         ] {
             let (received, reply) = tokio::join!(serve(&control), ask(dir.path(), &request));
             assert_eq!(

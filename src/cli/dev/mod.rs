@@ -6,28 +6,38 @@ mod cluster;
 mod commands;
 pub(super) mod control;
 mod plan;
+mod process;
+mod running;
 mod secure;
+pub(super) mod session;
+mod settle;
+pub(super) mod state;
 
+use std::os::fd::AsFd as _;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::Args;
 use comfy_table::ContentArrangement;
 use parking_lot::Mutex;
+use tokio::net::unix::pipe;
 use tokio::time::{Instant, sleep};
 
 use super::client::{self, Client, fetch};
+use super::cluster::health::ready;
 use super::cluster::{placement, ring};
 use super::{CliError, output};
-use crate::ports::Entropy as _;
 use crate::rest::cluster::{ClusterBody, PlacementBody};
-use crate::system::{StopSignals, SystemEntropy};
+use crate::system::StopSignals;
 use crate::types::limits::{MEMBERS_MAX, REPLICATION_FACTOR_MAX};
-use cluster::{DevCluster, POLL_INTERVAL};
+use cluster::{DevCluster, POLL_INTERVAL, READY};
 use commands::DevCommand;
 use control::Control;
 use plan::{DevClusterPlan, DevNodePlan, quoted};
+use process::failed;
+use running::RunningCluster;
 use secure::DevSecurity;
 
 /// The replication factor without `--rf`.
@@ -65,6 +75,9 @@ pub(super) struct Dev {
     /// Secure the cluster: nodes and clients use TLS, and clients need an access token.
     #[arg(long)]
     secure: bool,
+    /// Use this new directory, and stop when the pipe on stdin closes.
+    #[arg(long, hide = true, value_name = "DIR", conflicts_with = "dir")]
+    for_parent: Option<PathBuf>,
 }
 
 /// The directory of a cluster.
@@ -91,11 +104,7 @@ impl Dev {
         let dir = match &self.dir {
             Some(dir) => std::path::absolute(dir)
                 .map_err(|e| CliError::Usage(format!("{}: {e}", dir.display())))?,
-            None => std::env::temp_dir().join(format!(
-                "{}{:08x}",
-                control::PREFIX,
-                SystemEntropy::default().u64() as u32
-            )),
+            None => self.for_parent.clone().unwrap_or_else(control::new_dir),
         };
         let rf = self.rf.unwrap_or(COPIES);
         let mut plan =
@@ -121,11 +130,18 @@ impl Dev {
             let control = Control::listen(&dir).await?;
             let security = DevSecurity::prepare(&dir, self.secure)?;
             plan.ca = security.as_ref().map(|files| files.ca.clone());
-            eprintln!("starting in {}", dir.display());
-            let mut cluster = Mutex::new(DevCluster::start(program, plan)?);
+            if self.for_parent.is_none() {
+                eprintln!("starting in {}", dir.display());
+            }
+            let mut running = Mutex::new(RunningCluster::new(DevCluster::start(program, plan)?)?);
             let place = DevPlace { dir: &dir, temporary, security };
-            let result = self.run_until_stopped(&mut cluster, &control, &mut signals, &place).await;
-            let cluster = cluster.get_mut();
+            let result = tokio::select! {
+                biased;
+                () = signals.next() => Ok(()),
+                gone = parent_gone(), if self.for_parent.is_some() => gone,
+                error = self.serve(&mut running, &control, &place) => error,
+            };
+            let cluster = &mut running.get_mut().cluster;
             cluster.stop(&mut signals).await;
             drop(control);
             if let Err(error) = result {
@@ -140,21 +156,16 @@ impl Dev {
         })
     }
 
-    /// Runs the cluster until a signal arrives.
-    async fn run_until_stopped(
+    /// Welcomes the user once the nodes are ready, and serves requests. Runs until it is dropped.
+    async fn serve(
         &self,
-        cluster: &mut Mutex<DevCluster>,
+        running: &mut Mutex<RunningCluster>,
         control: &Control,
-        signals: &mut StopSignals,
         place: &DevPlace<'_>,
     ) -> Result<(), CliError> {
         let began = Instant::now();
-        let starting = cluster.get_mut();
-        tokio::select! {
-            biased;
-            () = signals.next() => return Ok(()),
-            ready = starting.wait_ready() => ready?,
-        }
+        wait_ready(running.get_mut()).await?;
+        let starting = &running.get_mut().cluster;
         let count = starting.nodes().count();
         let nodes = if count == 1 { "1 node".to_owned() } else { format!("{count} nodes") };
         // A node that is added later gets the other copies.
@@ -165,11 +176,46 @@ impl Dev {
         output::line(&welcome(starting, &replica, place))?;
         tokio::select! {
             biased;
-            () = signals.next() => Ok(()),
-            error = watch(cluster) => error,
-            error = serve_control(cluster, control) => error,
+            error = watch(running) => error,
+            error = serve_control(running, control) => error,
         }
     }
+}
+
+/// Waits until every node is ready.
+///
+/// # Errors
+/// If a node ends, or is not ready in time. The text contains the end of its log.
+async fn wait_ready(running: &mut RunningCluster) -> Result<(), CliError> {
+    let (client, deadline) = (Client::new(), Instant::now() + READY);
+    let nodes: Vec<DevNodePlan> = running.cluster.nodes().map(|(node, _)| node.clone()).collect();
+    for node in nodes {
+        loop {
+            running.cluster.check_started()?;
+            running.keep_informed()?;
+            let Err(error) = ready(&client, &node.http(), Duration::from_secs(1)).await else {
+                break;
+            };
+            if Instant::now() >= deadline {
+                let what =
+                    format!("{} is not ready after {} s: {error}", node.name, READY.as_secs());
+                return Err(failed(&what, &node.log));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+    Ok(())
+}
+
+/// Waits until the other end of the pipe on stdin is closed, even by `kill -9`.
+async fn parent_gone() -> Result<(), CliError> {
+    let read = async {
+        let stdin = std::io::stdin().as_fd().try_clone_to_owned()?;
+        tokio::io::copy(&mut pipe::Receiver::from_owned_fd(stdin)?, &mut tokio::io::sink()).await
+    };
+    read.await
+        .map(drop)
+        .map_err(|e| CliError::Failed(format!("cannot read the pipe on stdin: {e}")))
 }
 
 /// Returns the number of copies that the cluster keeps. If the directory was used before, it may
@@ -192,21 +238,21 @@ async fn example_replica(cluster: &DevCluster) -> Result<String, CliError> {
     Ok(others.next_back().filter(|_| has_copies).map(ToString::to_string).unwrap_or_default())
 }
 
-/// Reports every node that ends. Runs until it is dropped.
-async fn watch(cluster: &Mutex<DevCluster>) -> Result<(), CliError> {
+/// Looks after the nodes. Runs until it is dropped.
+async fn watch(running: &Mutex<RunningCluster>) -> Result<(), CliError> {
     loop {
-        cluster.lock().report_ended()?;
+        running.lock().tick()?;
         sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Handles requests from other terminals. Runs until it is dropped.
-async fn serve_control(cluster: &Mutex<DevCluster>, control: &Control) -> Result<(), CliError> {
+async fn serve_control(running: &Mutex<RunningCluster>, control: &Control) -> Result<(), CliError> {
     loop {
         let next = control.next().await;
         let (request, stream) =
             next.map_err(|e| CliError::Failed(format!("cannot receive requests: {e}")))?;
-        let reply = cluster.lock().handle(request);
+        let reply = running.lock().handle(request);
         control::send_reply(stream, &reply).await;
     }
 }

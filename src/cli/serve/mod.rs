@@ -3,6 +3,7 @@
 pub(super) mod config;
 pub(super) mod join;
 mod logging;
+mod parent;
 pub(super) mod restore;
 mod settings;
 
@@ -10,19 +11,18 @@ mod settings;
 mod traces;
 
 use std::io;
-use std::os::fd::AsFd as _;
 use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 
 use clap::Args;
 use rustix::process::{Signal, getpid, kill_process};
-use tokio::io::AsyncReadExt as _;
-use tokio::net::unix::pipe;
 
 use super::CliError;
 use crate::config::Config;
 use crate::server::{Ended, ServeError};
 use crate::system;
+use parent::ParentPipe;
 use settings::SettingFlags;
 
 /// Run one node until Ctrl-C or SIGTERM.
@@ -31,6 +31,9 @@ pub(super) struct Serve {
     /// Stop the node when the pipe on stdin closes, which means that the parent process has ended.
     #[arg(long, hide = true)]
     parent_pipe: bool,
+    /// Take faults from the pipe on stdin, for the `a3 dev` that runs in this directory.
+    #[arg(long, hide = true, requires = "parent_pipe")]
+    dev_dir: Option<PathBuf>,
     #[command(flatten)]
     settings: SettingFlags,
 }
@@ -72,7 +75,11 @@ impl Serve {
         if let Some(what) = what {
             tracing::info!("{what}");
         }
-        runtime.block_on(serve(config, self.parent_pipe))
+        if self.parent_pipe {
+            return runtime.block_on(serve_for_parent(config, self.dev_dir));
+        }
+        // Boxed, because this future contains the whole node.
+        Ok(runtime.block_on(Box::pin(crate::server::serve(config, None)))?)
     }
 }
 
@@ -97,27 +104,20 @@ impl From<ServeError> for CliError {
     }
 }
 
-async fn serve(config: Config, parent_pipe: bool) -> Result<Ended, CliError> {
-    // Boxed, because this future contains the whole node.
-    let mut serving = Box::pin(crate::server::serve(config));
-    if parent_pipe {
-        tokio::select! {
-            biased;
-            done = &mut serving => return Ok(done?),
-            gone = parent_gone() => gone.map_err(|e| CliError::Failed(format!("cannot read the pipe on stdin: {e}")))?,
-        }
-        tracing::info!("the process that started this node has ended; the node stops");
-        // Starts the regular stop of the node, with its order and deadlines.
-        kill_process(getpid(), Signal::TERM)
-            .map_err(|e| CliError::Failed(format!("cannot stop the node: {e}")))?;
+/// Runs the node until it stops, or its parent process ends.
+async fn serve_for_parent(config: Config, dev_dir: Option<PathBuf>) -> Result<Ended, CliError> {
+    let cannot = |e| CliError::Failed(format!("cannot read the pipe on stdin: {e}"));
+    let mut parent = ParentPipe::open(dev_dir, config.node).map_err(cannot)?;
+    let dev = parent.dev_hooks().await.map_err(cannot)?;
+    let mut serving = Box::pin(crate::server::serve(config, dev));
+    tokio::select! {
+        biased;
+        done = &mut serving => return Ok(done?),
+        gone = parent.follow() => gone.map_err(cannot)?,
     }
+    tracing::info!("the process that started this node has ended; the node stops");
+    // Starts the regular stop of the node, with its order and deadlines.
+    kill_process(getpid(), Signal::TERM)
+        .map_err(|e| CliError::Failed(format!("cannot stop the node: {e}")))?;
     Ok(serving.await?)
-}
-
-/// Waits until the other end of the pipe on stdin is closed, even by `kill -9`.
-async fn parent_gone() -> io::Result<()> {
-    let mut stdin = pipe::Receiver::from_owned_fd(io::stdin().as_fd().try_clone_to_owned()?)?;
-    let mut ignored = [0u8; 64];
-    while stdin.read(&mut ignored).await? > 0 {}
-    Ok(())
 }

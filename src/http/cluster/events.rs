@@ -14,6 +14,8 @@ use axum::http::{HeaderMap, HeaderName};
 use axum::response::sse::Event;
 use axum::response::{IntoResponse, Response};
 use futures_util::stream::{self, Stream, StreamExt};
+use serde::Serialize;
+use serde_json::value::RawValue;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 use utoipa_axum::router::OpenApiRouter;
@@ -23,7 +25,7 @@ use crate::http::request::accept::prefers;
 use crate::http::request::query::NoParameters;
 use crate::http::response::event_stream::event_stream;
 use crate::http::response::problem::{Code, Problem};
-use crate::http::{Api, ApiState};
+use crate::http::{Api, ApiState, DevPanel};
 use crate::node::{Node, report};
 use crate::rest::cluster::{
     ClusterBody, EventBody, EventsBody, HealthBody, LiveEvent, SnapshotBody, state_name,
@@ -73,7 +75,7 @@ async fn events(State(api): Api, headers: HeaderMap, _: NoParameters) -> Result<
     let start_id = start_id(&api.node.identity());
     let after =
         headers.get(&LAST_EVENT_ID).and_then(|id| event_number(id.to_str().ok()?, &start_id));
-    let events = live_events(Arc::clone(&api.node), after.unwrap_or(0), permit);
+    let events = live_events(&api, after.unwrap_or(0), permit);
     Ok((vary, event_stream(events)).into_response())
 }
 
@@ -88,8 +90,18 @@ fn event_number(id: &str, start_id: &str) -> Option<u64> {
     if start == start_id { number.parse().ok() } else { None }
 }
 
+/// A snapshot, and on a node of `a3 dev` the state of that command. The API does not describe it.
+#[derive(Serialize)]
+struct LiveSnapshot {
+    #[serde(flatten)]
+    snapshot: SnapshotBody,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    dev: Option<Arc<RawValue>>,
+}
+
 struct LiveStream {
     node: Arc<Node>,
+    dev: Option<Arc<dyn DevPanel>>,
     ticks: Interval,
     /// The number of the last event that was sent.
     after: u64,
@@ -97,13 +109,14 @@ struct LiveStream {
 }
 
 fn live_events(
-    node: Arc<Node>,
+    api: &ApiState,
     after: u64,
     permit: OwnedSemaphorePermit,
-) -> impl Stream<Item = Result<Event, axum::Error>> {
+) -> impl Stream<Item = Result<Event, axum::Error>> + use<> {
     let mut ticks = interval(SNAPSHOT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let live = LiveStream { node, ticks, after, _permit: permit };
+    let (node, dev) = (Arc::clone(&api.node), api.dev.clone());
+    let live = LiveStream { node, dev, ticks, after, _permit: permit };
     stream::unfold(Some(live), async |live| {
         let mut live = live?;
         live.ticks.tick().await;
@@ -120,10 +133,9 @@ impl LiveStream {
     fn next_events(&mut self) -> Vec<Result<Event, axum::Error>> {
         self.node.refresh_members();
         let start_id = start_id(&self.node.identity());
-        let cluster = Event::default()
-            .event("cluster")
-            .retry(RECONNECT_DELAY)
-            .json_data(SnapshotBody::of(&self.node));
+        let dev = self.dev.as_ref().map(|panel| panel.state());
+        let snapshot = LiveSnapshot { snapshot: SnapshotBody::of(&self.node), dev };
+        let cluster = Event::default().event("cluster").retry(RECONNECT_DELAY).json_data(snapshot);
         let mut events = vec![cluster];
         for event in self.node.events(self.after) {
             self.after = event.number;

@@ -28,6 +28,17 @@ pub(super) fn authority_of<B>(request: &Request<B>) -> Option<&str> {
     request.uri().authority().map(|authority| authority.as_str()).or_else(host)
 }
 
+/// Whether a request names a loopback host, and arrived at a loopback address. Only a client on
+/// this machine can connect there.
+pub(in crate::http) fn is_on_loopback<B>(request: &Request<B>) -> bool {
+    let is_loopback = |ip: IpAddr| ip.to_canonical().is_loopback();
+    let host = authority_of(request).map_or("", |authority| split(authority).0);
+    let is_named = host.eq_ignore_ascii_case("localhost")
+        || host.trim_matches(['[', ']']).parse().is_ok_and(is_loopback);
+    let local = request.extensions().get::<LocalAddress>();
+    is_named && local.is_some_and(|LocalAddress(at)| is_loopback(at.ip()))
+}
+
 /// HTTP/1.1 requires exactly one Host header. HTTP/2 carries the host as the authority.
 pub(super) fn check_host<B>(request: &Request<B>) -> Result<(), Problem> {
     let mut hosts = request.headers().get_all(HOST).iter();
@@ -202,6 +213,22 @@ mod tests {
             ] {
                 assert!(accepts(&["Shop.Example."], known, local), "{known}");
             }
+        }
+    }
+
+    #[test]
+    fn loopback_needs_both_the_name_and_the_address() {
+        let is = |host: &str, local: &str| {
+            let local = LocalAddress(local.parse().unwrap());
+            is_on_loopback(
+                &Request::builder().header(HOST, host).extension(local).body(()).unwrap(),
+            )
+        };
+        for host in ["localhost:8001", "LocalHost", "127.0.0.1:9000", "[::1]:8001"] {
+            assert!(is(host, LOOPBACK) && !is(host, "10.0.0.1:8001"), "{host}");
+        }
+        for host in ["devbox:8001", "a.local:8001", "10.0.0.1:8001", "localhost.example:443"] {
+            assert!(!is(host, LOOPBACK), "{host}");
         }
     }
 

@@ -32,7 +32,7 @@ pub(super) fn is_safe(method: &Method) -> bool {
 }
 
 /// Whether a page may send this request. `allowed` has the origins of CORS_ORIGINS.
-pub(super) fn is_allowed<B>(request: &Request<B>, allowed: &[HeaderValue]) -> bool {
+pub(in crate::http) fn is_allowed<B>(request: &Request<B>, allowed: &[HeaderValue]) -> bool {
     let headers = request.headers();
     let (origin, site) =
         (headers.get(ORIGIN), headers.get(&SEC_FETCH_SITE).map(HeaderValue::as_bytes));

@@ -21,6 +21,7 @@ use a3::ports::{
     Deliveries, Delivery, Entropy, Header, Inbox, PeerError, PeerHandler, PeerReply, PeerRequest,
     ReplicaCall, ReplicaReply, ReplicaResult, ReplyTo, Spawn,
 };
+use a3::protocol::faults::{MessageFate, NetworkFaults};
 use a3::types::InstanceId;
 use futures_util::FutureExt;
 use parking_lot::Mutex;
@@ -46,8 +47,7 @@ struct State {
     hosts: BTreeMap<Socket, Host>,
     /// When a node left the network. Peers notice it a moment later.
     gone: BTreeMap<Socket, Instant>,
-    /// Links that are cut in this direction: how many faults cut each one, and since when.
-    cuts: BTreeMap<(Socket, Socket), (u32, Instant)>,
+    faults: NetworkFaults<Socket>,
     /// Nodes whose messages are held back, and until when.
     hung: BTreeMap<Socket, Instant>,
     weather: Weather,
@@ -55,6 +55,7 @@ struct State {
 
 pub(crate) struct Network {
     state: Mutex<State>,
+    began: Instant,
     random: Arc<Seeded>,
     trace: Arc<Trace>,
     /// Owns the messages in flight, so that they survive their sender.
@@ -71,7 +72,8 @@ struct Way {
 
 impl Network {
     pub(crate) fn new(random: Arc<Seeded>, trace: Arc<Trace>) -> Arc<Self> {
-        Arc::new(Self { state: Mutex::default(), random, trace, wire: Life::new() })
+        let began = Instant::now();
+        Arc::new(Self { state: Mutex::default(), began, random, trace, wire: Life::new() })
     }
 
     pub(crate) fn plug(&self, at: Socket, handler: Arc<dyn PeerHandler>, life: Arc<Life>) {
@@ -92,19 +94,12 @@ impl Network {
 
     pub(crate) fn cut(&self, links: &BTreeSet<(Socket, Socket)>) {
         let mut state = self.state.lock();
-        for link in links {
-            state.cuts.entry(*link).or_insert((0, Instant::now())).0 += 1;
-        }
+        links.iter().for_each(|(from, to)| state.faults.cut(*from, *to, self.began.elapsed()));
     }
 
     pub(crate) fn mend(&self, links: &BTreeSet<(Socket, Socket)>) {
         let mut state = self.state.lock();
-        for link in links {
-            if let Some((faults, _)) = state.cuts.get_mut(link) {
-                *faults -= 1;
-            }
-        }
-        state.cuts.retain(|_, (faults, _)| *faults > 0);
+        links.iter().for_each(|(from, to)| state.faults.heal(*from, *to));
     }
 
     pub(crate) fn hang(&self, at: Socket, until: Instant) {
@@ -129,9 +124,12 @@ impl Network {
             let state = self.state.lock();
             let late = self.random.per_mille(state.weather.late);
             let late_ms = if late { self.random.below(state.weather.late_ms) } else { 0 };
-            let lost =
-                self.random.per_mille(state.weather.lost) || state.cuts.contains_key(&(from, to));
-            (Duration::from_millis(1 + self.random.below(3) + late_ms), lost)
+            let lost = self.random.per_mille(state.weather.lost);
+            let delay = Duration::from_millis(1 + self.random.below(3) + late_ms);
+            match state.faults.fate(from, to) {
+                MessageFate::Lost => (delay, true),
+                MessageFate::Late(more) => (delay + more, lost),
+            }
         };
         sleep(delay).await;
         loop {
@@ -142,7 +140,9 @@ impl Network {
             };
             match held {
                 Some(until) => sleep_until(until).await,
-                None => return !lost && !self.state.lock().cuts.contains_key(&(from, to)),
+                None => {
+                    return !lost && self.state.lock().faults.fate(from, to) != MessageFate::Lost;
+                }
             }
         }
     }

@@ -22,8 +22,6 @@ use crate::machine::Life;
 
 /// The timeout of a request without a deadline. The mesh waits longer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time after which a node notices that a connection over a cut link is dead.
-const KEEP_ALIVE: Duration = Duration::from_secs(3);
 
 /// The network as one life of a node sees it.
 pub(crate) struct SimPeers {
@@ -161,9 +159,7 @@ impl Peers for SimPeers {
         let state = self.network.state.lock();
         let noticed = Duration::from_millis(50);
         let up = state.gone.get(&to).is_none_or(|since| since.elapsed() < noticed);
-        let dead =
-            |link| state.cuts.get(&link).is_some_and(|(_, since)| since.elapsed() > KEEP_ALIVE);
-        up && !dead((from, to)) && !dead((to, from))
+        up && !state.faults.is_disconnected(from, to, self.network.began.elapsed())
     }
 }
 

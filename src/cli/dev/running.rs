@@ -1,0 +1,163 @@
+//! A cluster while it runs: executes requests, and sends the state to the nodes.
+//!
+//! Invariants:
+//! - Nothing here waits. A client repeats its request until the nodes have the expected state.
+//! - A request with a wrong argument changes nothing.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use serde_json::Value;
+use tokio::time::Instant;
+
+use super::super::{CliError, output};
+use super::cluster::DevCluster;
+use super::control::{ControlReply, ControlRequest};
+use super::state::DevState;
+use crate::protocol::faults::FaultSet;
+use crate::types::NodeNum;
+use crate::types::units::show_duration;
+
+/// Maximum delay of a slow node. It is far above the timeout of a request.
+const DELAY_MAX: Duration = Duration::from_secs(10);
+/// Maximum error of a clock. It is far above CLOCK_SKEW_MAX, and below HINT_WINDOW.
+const CLOCK_ERROR_MAX: Duration = Duration::from_secs(3600);
+/// How often the nodes get the state without a request. A node that has restarted itself needs it.
+const SEND_INTERVAL: Duration = Duration::from_millis(500);
+
+pub(super) struct RunningCluster {
+    pub(super) cluster: DevCluster,
+    faults: FaultSet,
+    serial: u64,
+    /// When the nodes last got the state.
+    sent: Instant,
+}
+
+impl RunningCluster {
+    /// Lets the nodes begin.
+    pub(super) fn new(cluster: DevCluster) -> Result<Self, CliError> {
+        let mut running =
+            Self { cluster, faults: FaultSet::default(), serial: 0, sent: Instant::now() };
+        running.send_state(true)?;
+        Ok(running)
+    }
+
+    /// Reports the nodes that have ended, and keeps the others informed.
+    pub(super) fn tick(&mut self) -> Result<(), CliError> {
+        self.cluster.report_ended()?;
+        self.keep_informed()
+    }
+
+    pub(super) fn keep_informed(&mut self) -> Result<(), CliError> {
+        if self.sent.elapsed() >= SEND_INTERVAL {
+            return self.send_state(false);
+        }
+        self.cluster.flush_pipes();
+        Ok(())
+    }
+
+    pub(super) fn handle(&mut self, request: ControlRequest) -> ControlReply {
+        // A node that has just ended counts as stopped.
+        match self.cluster.report_ended().and_then(|()| self.reply(request)) {
+            Ok(document) => ControlReply::Done(document),
+            Err(CliError::NotFound(why)) => ControlReply::Missing(why),
+            Err(error) => ControlReply::Refused(error.to_string()),
+        }
+    }
+
+    fn reply(&mut self, request: ControlRequest) -> Result<Value, CliError> {
+        if request != ControlRequest::Ls {
+            let done = self.execute(&request);
+            // Also after an error: one node may have started before another one failed.
+            self.send_state(true)?;
+            done?;
+        }
+        document(&self.state())
+    }
+
+    fn execute(&mut self, request: &ControlRequest) -> Result<(), CliError> {
+        match request {
+            ControlRequest::Ls => return Ok(()),
+            ControlRequest::Add { zone, weight } => {
+                return self.cluster.add(zone.as_deref(), *weight);
+            }
+            ControlRequest::Start { node } => return self.cluster.start_again(*node),
+            ControlRequest::Stop { node } => return self.cluster.stop_one(*node, false),
+            ControlRequest::Kill { node } => return self.cluster.stop_one(*node, true),
+            ControlRequest::Pause { node } => self.cluster.pause(*node)?,
+            ControlRequest::Cut { node, from } => {
+                for other in self.others(*node, from)? {
+                    self.faults.cut(NodeNum(*node), other);
+                }
+            }
+            ControlRequest::Slow { node, ms } => {
+                check_limit("a delay", *ms, DELAY_MAX)?;
+                self.faults.set_delay(self.member(*node)?, *ms);
+            }
+            ControlRequest::Clock { node, ms } => {
+                check_limit("the error of a clock", ms.unsigned_abs(), CLOCK_ERROR_MAX)?;
+                self.faults.set_clock(self.member(*node)?, *ms);
+            }
+            ControlRequest::Heal { node, from } => self.heal(*node, from)?,
+        }
+        output::line(&request.effect())
+    }
+
+    fn heal(&mut self, node: Option<u16>, from: &[u16]) -> Result<(), CliError> {
+        match (node, from) {
+            (None, []) => self.faults = FaultSet::default(),
+            (None, _) => return Err(CliError::Usage("`from` needs a `node`".into())),
+            (Some(node), []) => self.faults.heal_node(self.member(node)?),
+            (Some(node), from) => {
+                for other in self.others(node, from)? {
+                    self.faults.heal_link(NodeNum(node), other);
+                }
+                return Ok(());
+            }
+        }
+        self.cluster.revive(node)
+    }
+
+    fn member(&self, node: u16) -> Result<NodeNum, CliError> {
+        self.cluster.find(node).map(|_| NodeNum(node))
+    }
+
+    /// Returns the other ends of some links of a node. An empty list means all its links.
+    fn others(&self, node: u16, named: &[u16]) -> Result<Vec<NodeNum>, CliError> {
+        self.member(node)?;
+        if named.contains(&node) {
+            return Err(CliError::Usage(format!("n{node} has no link to itself")));
+        }
+        let all = self.cluster.rows().into_iter().filter(|row| !row.left && row.node != node);
+        let all: Vec<u16> = all.map(|row| row.node).collect();
+        match if named.is_empty() { &all[..] } else { named } {
+            [] => Err(CliError::Failed(format!("n{node} is the only node, and has no links"))),
+            others => others.iter().map(|other| self.member(*other)).collect(),
+        }
+    }
+
+    fn state(&self) -> DevState {
+        DevState { serial: self.serial, nodes: self.cluster.rows(), faults: self.faults.clone() }
+    }
+
+    /// Sends the state to the nodes. Paused nodes get only changes, so that their pipes keep room.
+    fn send_state(&mut self, is_change: bool) -> Result<(), CliError> {
+        self.serial += 1;
+        let line = format!("{}\n", document(&self.state())?);
+        self.cluster.send(&line.into(), is_change);
+        self.sent = Instant::now();
+        Ok(())
+    }
+}
+
+fn check_limit(what: &str, ms: u64, limit: Duration) -> Result<(), CliError> {
+    if Duration::from_millis(ms) > limit {
+        return Err(CliError::Usage(format!("{what} is at most {}", show_duration(limit))));
+    }
+    Ok(())
+}
+
+fn document(value: &impl Serialize) -> Result<Value, CliError> {
+    serde_json::to_value(value)
+        .map_err(|e| CliError::Failed(format!("cannot format the JSON: {e}")))
+}

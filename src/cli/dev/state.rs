@@ -1,0 +1,54 @@
+//! The state of a running `a3 dev`. Commands get it as a reply, and nodes through their pipe. The
+//! console sees it as the member `dev` of each snapshot.
+
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use super::super::CliError;
+use crate::protocol::faults::FaultSet;
+
+/// The `state` of a node that runs, and is neither paused nor about to stop.
+pub(super) const RUNNING: &str = "running";
+pub(super) const PAUSED: &str = "paused";
+pub(super) const STOPPING: &str = "stopping";
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(in crate::cli) struct DevState {
+    /// Grows each time the nodes get the state.
+    pub(super) serial: u64,
+    /// The nodes in the order in which they were added.
+    pub(in crate::cli) nodes: Vec<DevNodeRow>,
+    pub(in crate::cli) faults: FaultSet,
+}
+
+impl DevState {
+    pub(super) fn node(&self, node: u16) -> Result<&DevNodeRow, CliError> {
+        let row = self.nodes.iter().find(|row| row.node == node);
+        row.ok_or_else(|| no_such_node(node))
+    }
+
+    /// Returns the nodes that can reply to a request.
+    pub(super) fn running(&self) -> impl Iterator<Item = &DevNodeRow> {
+        self.nodes.iter().filter(|row| row.state == RUNNING)
+    }
+}
+
+pub(super) fn no_such_node(node: u16) -> CliError {
+    CliError::NotFound(format!("there is no n{node} here; `a3 dev ls` lists the nodes"))
+}
+
+/// The state of a node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::cli) struct DevNodeRow {
+    pub(in crate::cli) node: u16,
+    /// `None` if the node does not run.
+    pub(super) pid: Option<u32>,
+    pub(super) state: String,
+    pub(super) http: String,
+    pub(in crate::cli) mesh: String,
+    pub(super) data_dir: PathBuf,
+    pub(super) log: PathBuf,
+    /// Whether the node has left the cluster.
+    pub(super) left: bool,
+}

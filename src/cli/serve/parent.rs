@@ -1,0 +1,104 @@
+//! The pipe on stdin, which the parent process keeps open. `a3 dev` also writes the state of its
+//! cluster there, as one line of JSON each time.
+
+use std::io;
+use std::os::fd::AsFd as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use serde_json::Value;
+use serde_json::value::RawValue;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
+use tokio::net::unix::pipe;
+
+use crate::cli::CliError;
+use crate::cli::dev::control::{ControlRequest, REPLY_BYTES_MAX, ask_for};
+use crate::cli::dev::state::DevState;
+use crate::http::{DevPanel, DevPanelError};
+use crate::server::{DevHooks, InjectedFaults};
+use crate::types::NodeNum;
+
+pub(super) struct ParentPipe {
+    lines: BufReader<pipe::Receiver>,
+    /// `None` unless the parent is `a3 dev`.
+    dev: Option<Arc<DevParent>>,
+}
+
+impl ParentPipe {
+    /// `dev_dir` is the directory of the cluster, if the parent is `a3 dev`.
+    pub(super) fn open(dev_dir: Option<PathBuf>, me: NodeNum) -> io::Result<Self> {
+        let stdin = pipe::Receiver::from_owned_fd(io::stdin().as_fd().try_clone_to_owned()?)?;
+        let dev = dev_dir.map(|dir| {
+            let faults = Arc::new(InjectedFaults::new(me));
+            Arc::new(DevParent { dir, faults, state: Mutex::default() })
+        });
+        Ok(Self { lines: BufReader::new(stdin), dev })
+    }
+
+    /// Returns what a node of `a3 dev` needs. Waits for the first state, so that a node that starts
+    /// behind a cut sends nothing across it.
+    pub(super) async fn dev_hooks(&mut self) -> io::Result<Option<DevHooks>> {
+        let Some(dev) = self.dev.clone() else { return Ok(None) };
+        let has_state = || dev.state.lock().is_some();
+        while !has_state() && self.read_line().await? {}
+        Ok(Some(DevHooks { faults: Arc::clone(&dev.faults), panel: dev }))
+    }
+
+    /// Follows the state until the other end of the pipe is closed, even by `kill -9`.
+    pub(super) async fn follow(&mut self) -> io::Result<()> {
+        while self.read_line().await? {}
+        Ok(())
+    }
+
+    /// Returns false if the pipe is closed.
+    async fn read_line(&mut self) -> io::Result<bool> {
+        let mut line = Vec::new();
+        (&mut self.lines).take(REPLY_BYTES_MAX).read_until(b'\n', &mut line).await?;
+        if let Some(dev) = &self.dev {
+            // A node that has restarted itself may begin in the middle of a line.
+            let _ = dev.apply(&line);
+        }
+        Ok(!line.is_empty())
+    }
+}
+
+/// The `a3 dev` that started this node.
+#[derive(Debug)]
+struct DevParent {
+    dir: PathBuf,
+    faults: Arc<InjectedFaults>,
+    state: Mutex<Option<Arc<RawValue>>>,
+}
+
+impl DevParent {
+    fn apply(&self, line: &[u8]) -> serde_json::Result<()> {
+        let text: Box<RawValue> = serde_json::from_slice(line)?;
+        let state: DevState = serde_json::from_str(text.get())?;
+        let addresses = state.nodes.into_iter().map(|row| (row.mesh, NodeNum(row.node)));
+        // The faults come first: a command that sees the state relies on them.
+        self.faults.set(&state.faults, addresses.collect());
+        *self.state.lock() = Some(text.into());
+        Ok(())
+    }
+}
+
+impl DevPanel for DevParent {
+    fn state(&self) -> Arc<RawValue> {
+        self.state.lock().clone().unwrap_or_else(|| Box::<RawValue>::default().into())
+    }
+
+    fn ask(&self, request: Bytes) -> BoxFuture<'static, Result<Value, DevPanelError>> {
+        let dir = self.dir.clone();
+        Box::pin(async move {
+            let request: ControlRequest = serde_json::from_slice(&request)
+                .map_err(|e| DevPanelError::Refused(format!("not a request: {e}")))?;
+            ask_for(&dir, &request).await.map_err(|error| match error {
+                CliError::Unavailable(why) => DevPanelError::NoReply(why),
+                error => DevPanelError::Refused(error.to_string()),
+            })
+        })
+    }
+}

@@ -1,0 +1,60 @@
+//! `/dev`: the console's way to the `a3 dev` that started this node. Other nodes have no such path.
+//! It is not part of the API, so OpenAPI does not describe it.
+//!
+//! Invariants:
+//! - Only this machine may use it, and only under a loopback name.
+//! - Pages of other origins may not use it, even if CORS_ORIGINS lists them.
+//! - If the cluster has access tokens, it needs that of an administrator.
+
+use std::sync::Arc;
+
+use axum::extract::{Request, State};
+use axum::response::{IntoResponse as _, Response};
+use axum::{Json, Router, routing};
+use serde_json::Value;
+
+use super::options::{DevPanel, DevPanelError};
+use super::request::query::NoParameters;
+use super::response::problem::{Code, Problem};
+use super::server::hosts::is_on_loopback;
+use super::server::sites::is_allowed;
+use super::{Api, ApiState};
+use crate::node::kv::request::Outcome;
+
+/// Maximum length of a request, in bytes.
+const BODY_BYTES_MAX: usize = 2 << 10;
+
+pub(super) fn routes() -> Router<Arc<ApiState>> {
+    Router::new().route("/dev", routing::get(state).post(ask))
+}
+
+async fn state(State(api): Api, _: NoParameters, request: Request) -> Result<Response, Problem> {
+    Ok(Json(panel(&api, &request)?.state()).into_response())
+}
+
+async fn ask(State(api): Api, _: NoParameters, request: Request) -> Result<Json<Value>, Problem> {
+    let panel = panel(&api, &request)?;
+    let body = api.bodies.read(request.into_body()).await?;
+    if body.bytes.len() > BODY_BYTES_MAX {
+        let detail = format!("a request to a3 dev has at most {BODY_BYTES_MAX} bytes");
+        return Err(Problem::new(Code::BodyTooLarge, detail));
+    }
+    panel.ask(body.bytes.clone()).await.map(Json).map_err(|error| match error {
+        DevPanelError::Refused(why) => Problem::new(Code::BadRequest, why),
+        DevPanelError::NoReply(why) => {
+            Problem::new(Code::NotReady, why).with_outcome(Outcome::Unknown)
+        }
+    })
+}
+
+/// Returns the panel if this request may use it.
+fn panel(api: &ApiState, request: &Request) -> Result<Arc<dyn DevPanel>, Problem> {
+    if !is_on_loopback(request) {
+        let detail = "/dev works only on the machine of a3 dev; open localhost or 127.0.0.1 there";
+        return Err(Problem::new(Code::UnknownHost, detail));
+    }
+    if !is_allowed(request, &[]) {
+        return Err(Problem::new(Code::CrossSite, "only the node's own pages may use /dev"));
+    }
+    api.dev.clone().ok_or_else(|| Problem::new(Code::NoSuchPage, Code::NoSuchPage.about().help))
+}

@@ -1,0 +1,359 @@
+//! The network and the clock of a node that `a3 dev` started. They wrap the real ports.
+//!
+//! The wrapper of the network sees each request leave and its reply return. Every node of the
+//! cluster has one, so both directions of a link are covered.
+//!
+//! Invariants:
+//! - Any other node gets the real ports themselves.
+//! - Each request gets exactly one result. A lost message shows as a timeout at its deadline.
+//! - `Unreachable` still means that nothing was sent.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use parking_lot::{Mutex, RwLock};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+
+use crate::ports::{
+    Clock, Destination, Inbox, PeerError, PeerReply, PeerRequest, Peers, ReplicaCall,
+    ReplicaResult, ReplyTo, Spawn,
+};
+use crate::protocol::faults::{FaultSet, MessageFate, NetworkFaults};
+use crate::system::SystemClock;
+use crate::types::{InstanceId, NodeNum};
+
+/// The timeout of a lost request that has no deadline. The mesh has the same.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The faults that one node suffers now.
+#[derive(Debug)]
+pub struct InjectedFaults {
+    me: NodeNum,
+    began: Instant,
+    network: RwLock<NetworkFaults<NodeNum>>,
+    /// The node at each mesh address. Gossip names its receiver by the address alone.
+    addresses: RwLock<BTreeMap<String, NodeNum>>,
+    clock_ms: AtomicI64,
+}
+
+impl InjectedFaults {
+    pub fn new(me: NodeNum) -> Self {
+        Self {
+            me,
+            began: Instant::now(),
+            network: RwLock::default(),
+            addresses: RwLock::default(),
+            clock_ms: AtomicI64::new(0),
+        }
+    }
+
+    /// Replaces all faults, and the mesh addresses of the nodes.
+    pub fn set(&self, faults: &FaultSet, addresses: BTreeMap<String, NodeNum>) {
+        *self.addresses.write() = addresses;
+        self.network.write().follow(faults, self.began.elapsed());
+        self.clock_ms.store(faults.clock_ms(self.me), Ordering::Relaxed);
+    }
+
+    /// Returns the fate of a message to or from a peer. These faults affect both directions alike.
+    fn fate(&self, peer: NodeNum) -> MessageFate {
+        self.network.read().fate(self.me, peer)
+    }
+
+    fn is_disconnected(&self, peer: NodeNum) -> bool {
+        self.network.read().is_disconnected(self.me, peer, self.began.elapsed())
+    }
+
+    /// Waits until a message to or from a peer arrives. Never returns if it is lost.
+    async fn travel(&self, peer: NodeNum) {
+        if let MessageFate::Late(delay) = self.fate(peer) {
+            if !delay.is_zero() {
+                sleep(delay).await;
+            }
+            if self.fate(peer) != MessageFate::Lost {
+                return;
+            }
+        }
+        std::future::pending().await
+    }
+}
+
+/// Returns the clock of a node.
+pub(super) fn clock(faults: Option<&Arc<InjectedFaults>>) -> Arc<dyn Clock> {
+    match faults {
+        Some(faults) => Arc::new(FaultyClock(Arc::clone(faults))),
+        None => Arc::new(SystemClock),
+    }
+}
+
+/// Returns the network of a node.
+pub(super) fn peers(
+    faults: Option<&Arc<InjectedFaults>>,
+    real: Arc<dyn Peers>,
+    spawn: &Arc<dyn Spawn>,
+) -> Arc<dyn Peers> {
+    let Some(faults) = faults else { return real };
+    Arc::new(FaultyPeers { real, faults: Arc::clone(faults), spawn: Arc::clone(spawn) })
+}
+
+struct FaultyClock(Arc<InjectedFaults>);
+
+impl Clock for FaultyClock {
+    fn wall_ms(&self) -> u64 {
+        SystemClock.wall_ms().saturating_add_signed(self.0.clock_ms.load(Ordering::Relaxed))
+    }
+}
+
+struct FaultyPeers {
+    real: Arc<dyn Peers>,
+    faults: Arc<InjectedFaults>,
+    spawn: Arc<dyn Spawn>,
+}
+
+impl Peers for FaultyPeers {
+    fn send(&self, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
+        if to == self.faults.me {
+            return self.real.send(to, call, reply_to);
+        }
+        let fate = self.faults.fate(to);
+        if fate != MessageFate::ON_TIME && !self.is_connected(to) {
+            return reply_to.send(Err(PeerError::Unreachable));
+        }
+        let deadline = call.deadline.unwrap_or_else(|| Instant::now() + REQUEST_TIMEOUT);
+        let awaited = Arc::new(AwaitedReply {
+            from: to,
+            deadline,
+            reply_to: Mutex::new(Some(reply_to)),
+            faults: Arc::clone(&self.faults),
+            spawn: Arc::clone(&self.spawn),
+        });
+        if fate == MessageFate::ON_TIME {
+            return self.real.send(to, call, ReplyTo::new(awaited, 0));
+        }
+        let real = Arc::clone(&self.real);
+        self.spawn.spawn(Box::pin(async move {
+            let arrives = async {
+                let MessageFate::Late(delay) = fate else { return };
+                sleep(delay).await;
+                if awaited.faults.fate(to) != MessageFate::Lost {
+                    // A slow request arrives even if its sender has stopped waiting.
+                    let call = ReplicaCall { deadline: Some(deadline + delay), ..call };
+                    real.send(to, call, ReplyTo::new(awaited.clone(), 0));
+                }
+            };
+            let times_out = async {
+                sleep_until(deadline).await;
+                awaited.deliver(0, Err(PeerError::TimedOut));
+            };
+            tokio::join!(arrives, times_out);
+        }));
+    }
+
+    fn call(
+        &self,
+        to: Destination,
+        request: PeerRequest,
+        deadline: Instant,
+    ) -> BoxFuture<'static, Result<PeerReply, PeerError>> {
+        let peer = match &to {
+            Destination::Member(node) => Some(*node),
+            Destination::Address(address) => self.faults.addresses.read().get(address).copied(),
+        };
+        let Some(peer) = peer.filter(|peer| *peer != self.faults.me) else {
+            return self.real.call(to, request, deadline);
+        };
+        let (real, faults) = (Arc::clone(&self.real), Arc::clone(&self.faults));
+        let exchange = async move {
+            if faults.is_disconnected(peer) {
+                return Err(PeerError::Unreachable);
+            }
+            faults.travel(peer).await;
+            let reply = real.call(to, request, deadline).await;
+            faults.travel(peer).await;
+            reply
+        };
+        Box::pin(
+            async move { timeout_at(deadline, exchange).await.unwrap_or(Err(PeerError::TimedOut)) },
+        )
+    }
+
+    fn set_peer(&self, node: NodeNum, instance: InstanceId, mesh_address: &str) {
+        self.real.set_peer(node, instance, mesh_address);
+    }
+
+    fn is_connected(&self, to: NodeNum) -> bool {
+        self.real.is_connected(to) && !self.faults.is_disconnected(to)
+    }
+}
+
+/// The way of a reply back over a link that may have a fault by then.
+struct AwaitedReply {
+    from: NodeNum,
+    deadline: Instant,
+    /// `None` once the request has its result.
+    reply_to: Mutex<Option<ReplyTo>>,
+    faults: Arc<InjectedFaults>,
+    spawn: Arc<dyn Spawn>,
+}
+
+impl Inbox for AwaitedReply {
+    fn deliver(&self, _: u64, answer: ReplicaResult) {
+        let Some(reply_to) = self.reply_to.lock().take() else { return };
+        // An error is no message: this node has found it by itself.
+        if answer.is_err() || self.faults.fate(self.from) == MessageFate::ON_TIME {
+            return reply_to.send(answer);
+        }
+        let (faults, from, deadline) = (Arc::clone(&self.faults), self.from, self.deadline);
+        self.spawn.spawn(Box::pin(async move {
+            let arrived = timeout_at(deadline, faults.travel(from)).await;
+            reply_to.send(arrived.map_or(Err(PeerError::TimedOut), |()| answer));
+        }));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::mpsc;
+
+    use super::*;
+    use crate::ports::{ReadPart, Refusal, ReplicaReply, ReplicaRequest};
+    use crate::system::Tasks;
+    use crate::types::{Epoch, Key};
+
+    const ME: NodeNum = NodeNum(1);
+    const PEER: NodeNum = NodeNum(2);
+    const ADDRESS: &str = "127.0.0.1:50052";
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// Keeps the requests that arrive, and rejects rare ones.
+    #[derive(Default)]
+    struct Arrivals(Mutex<Vec<ReplyTo>>);
+
+    impl Peers for Arrivals {
+        fn send(&self, _: NodeNum, _: ReplicaCall, reply_to: ReplyTo) {
+            self.0.lock().push(reply_to);
+        }
+
+        fn call(
+            &self,
+            _: Destination,
+            _: PeerRequest,
+            _: Instant,
+        ) -> BoxFuture<'static, Result<PeerReply, PeerError>> {
+            Box::pin(async { Err(PeerError::WrongRecipient) })
+        }
+
+        fn set_peer(&self, _: NodeNum, _: InstanceId, _: &str) {}
+
+        fn is_connected(&self, _: NodeNum) -> bool {
+            true
+        }
+    }
+
+    impl Inbox for mpsc::UnboundedSender<ReplicaResult> {
+        fn deliver(&self, _: u64, answer: ReplicaResult) {
+            let _ = self.send(answer);
+        }
+    }
+
+    struct Link {
+        arrivals: Arc<Arrivals>,
+        faults: Arc<InjectedFaults>,
+        peers: Arc<dyn Peers>,
+    }
+
+    impl Link {
+        fn new() -> Self {
+            let (arrivals, faults) = (Arc::<Arrivals>::default(), InjectedFaults::new(ME).into());
+            let spawn: Arc<dyn Spawn> = Arc::new(Tasks::default());
+            Self { peers: peers(Some(&faults), arrivals.clone(), &spawn), arrivals, faults }
+        }
+
+        fn set(&self, change: impl FnOnce(&mut FaultSet)) {
+            let mut faults = FaultSet::default();
+            change(&mut faults);
+            self.faults.set(&faults, [(ADDRESS.to_owned(), PEER)].into());
+        }
+
+        /// Sends a request with a timeout of a second.
+        fn send(&self) -> mpsc::UnboundedReceiver<ReplicaResult> {
+            let (inbox, results) = mpsc::unbounded_channel();
+            let key = Key::new("k").unwrap();
+            let call = ReplicaCall {
+                epoch: Epoch(1),
+                request: ReplicaRequest::Read { key, part: ReadPart::Record, hints: false },
+                deadline: Some(Instant::now() + SECOND),
+                behind: false,
+                trace: None,
+            };
+            self.peers.send(PEER, call, ReplyTo::new(Arc::new(inbox), 0));
+            results
+        }
+
+        /// Replies to the requests that have arrived, and returns their number.
+        fn reply(&self) -> usize {
+            let arrived = std::mem::take(&mut *self.arrivals.0.lock());
+            let reply = || Ok(ReplicaReply::Refused(Refusal::DiskFull));
+            arrived.into_iter().map(|reply_to| reply_to.send(reply())).count()
+        }
+
+        async fn call(&self) -> (PeerError, u128) {
+            let (to, began) = (Destination::Address(ADDRESS.into()), Instant::now());
+            let result = self.peers.call(to, PeerRequest::Topology, began + SECOND).await;
+            (result.unwrap_err(), began.elapsed().as_millis())
+        }
+    }
+
+    #[test]
+    fn node_without_faults_gets_the_real_network_itself() {
+        let real: Arc<dyn Peers> = Arc::<Arrivals>::default();
+        let spawn: Arc<dyn Spawn> = Arc::new(Tasks::default());
+        assert!(Arc::ptr_eq(&peers(None, real.clone(), &spawn), &real));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn cut_times_requests_out_and_then_rejects_them_unsent() {
+        let link = Link::new();
+        let mut before = link.send();
+        link.set(|faults| faults.cut(ME, PEER));
+        let mut after = link.send();
+        assert_eq!(link.reply(), 1);
+        assert_eq!(link.call().await, (PeerError::TimedOut, 1000));
+        assert_eq!(before.recv().await, Some(Err(PeerError::TimedOut)), "its reply is lost");
+        assert_eq!(after.recv().await, Some(Err(PeerError::TimedOut)));
+        assert!(link.peers.is_connected(PEER));
+        sleep(3 * SECOND).await;
+        assert!(!link.peers.is_connected(PEER));
+        assert_eq!(link.send().try_recv(), Ok(Err(PeerError::Unreachable)));
+        assert_eq!((link.call().await, link.reply()), ((PeerError::Unreachable, 0), 0));
+        link.set(|_| ());
+        let mut healed = link.send();
+        assert!(link.reply() == 1 && healed.try_recv().unwrap().is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_link_delays_both_directions() {
+        let (link, began) = (Link::new(), Instant::now());
+        link.set(|faults| faults.set_delay(PEER, 200));
+        let mut result = link.send();
+        sleep(Duration::from_millis(199)).await;
+        assert_eq!(link.reply(), 0);
+        sleep(Duration::from_millis(2)).await;
+        assert_eq!(link.reply(), 1);
+        assert!(result.recv().await.unwrap().is_ok());
+        assert_eq!(began.elapsed().as_millis(), 401);
+        assert_eq!(link.call().await, (PeerError::WrongRecipient, 400));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_request_arrives_after_its_timeout() {
+        let link = Link::new();
+        link.set(|faults| faults.set_delay(ME, 1500));
+        let mut result = link.send();
+        assert_eq!((result.recv().await, link.reply()), (Some(Err(PeerError::TimedOut)), 0));
+        sleep(SECOND).await;
+        assert_eq!((link.reply(), result.recv().await), (1, None));
+    }
+}
