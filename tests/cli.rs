@@ -5,6 +5,8 @@
 mod dev;
 #[path = "cli/export_import.rs"]
 mod export_import;
+#[path = "cli/faults.rs"]
+mod faults;
 #[path = "cli/membership.rs"]
 mod membership;
 #[path = "cli/several_nodes.rs"]

@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::{a3, code_and_output, run};
 
 /// The process of `a3 dev`. Its nodes end with it, even if it is killed.
-struct Dev(Child);
+pub(super) struct Dev(Child);
 
 impl Dev {
     /// Starts a cluster of one node in this directory, and waits until it is ready.
@@ -21,10 +21,15 @@ impl Dev {
     }
 
     fn start_with(dir: &Path, port: u16, options: &[&str]) -> Self {
+        Self::start_exactly(dir, port, &[&["--nodes", "1", "--rf", "1"], options].concat())
+    }
+
+    /// Starts a cluster with these options alone.
+    pub(super) fn start_exactly(dir: &Path, port: u16, options: &[&str]) -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_a3"));
         // The CA of another cluster must have no effect.
         command.env_clear().env("CLUSTER_CA", "/nowhere.pem");
-        command.args(["dev", "--nodes", "1", "--rf", "1", "--dir"]).arg(dir).args(options);
+        command.args(["dev", "--dir"]).arg(dir).args(options);
         command.args([
             "--base-port",
             &port.to_string(),
@@ -38,7 +43,7 @@ impl Dev {
     }
 
     /// Sends Ctrl-C, and returns the exit code.
-    fn interrupt(mut self) -> i32 {
+    pub(super) fn interrupt(mut self) -> i32 {
         let pid = Pid::from_raw(i32::try_from(self.0.id()).unwrap()).unwrap();
         kill_process(pid, Signal::INT).unwrap();
         // Read the output to its end, so that the process can write all of it.
@@ -56,7 +61,7 @@ impl Drop for Dev {
 
 /// Returns the first of sixteen free ports. They are below those of other tests and of scripts, and
 /// below the range that the system uses for outgoing connections.
-fn free_ports() -> u16 {
+pub(super) fn free_ports() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let start = 10_000 + (std::process::id() % 400) as u16 * 16;
     let free =

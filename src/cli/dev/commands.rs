@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use comfy_table::ContentArrangement;
 use tokio::time::{Instant, sleep};
 
@@ -15,6 +15,7 @@ use super::super::output::{self, Output};
 use super::super::{CliError, output::line};
 use super::cluster::{POLL_INTERVAL, READY, STOP};
 use super::control::{ControlRequest, ask, find};
+use super::load::table::render;
 use super::process::failed;
 use super::settle::Settled;
 use super::state::{DevNodeRow, DevState, PAUSED};
@@ -117,11 +118,28 @@ pub(super) enum DevCommand {
         #[command(flatten)]
         asked: DevClusterArgs,
     },
+    /// Show the figures of clients that count in four ways, or switch them on or off.
+    Load {
+        switch: Option<LoadSwitch>,
+        /// Show the last refusal, old answer and lost addition of each way.
+        #[arg(long, conflicts_with = "switch")]
+        cases: bool,
+        #[command(flatten)]
+        asked: DevClusterArgs,
+    },
     /// List the nodes, their states and the faults.
     Ls {
         #[command(flatten)]
         asked: DevClusterArgs,
     },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(super) enum LoadSwitch {
+    /// Start the clients, from zero.
+    On,
+    /// Stop the clients, and keep their figures.
+    Off,
 }
 
 /// The options that choose the cluster and the output.
@@ -175,6 +193,10 @@ impl DevCommand {
                 Self::Kill { node, asked } => {
                     return stop(&asked, node, true, ControlRequest::Kill { node }.effect()).await;
                 }
+                Self::Load { switch: None, cases, asked } => return show_load(&asked, cases).await,
+                Self::Load { switch: Some(switch), asked, .. } => {
+                    (asked, ControlRequest::Load { on: switch == LoadSwitch::On })
+                }
                 Self::Pause { node, asked } => (asked, ControlRequest::Pause { node }),
                 Self::Cut { node, from, asked } => (asked, ControlRequest::Cut { node, from }),
                 Self::Slow { node, delay: ms, asked } => (asked, ControlRequest::Slow { node, ms }),
@@ -183,7 +205,7 @@ impl DevCommand {
                 }
                 Self::Heal { node, from, asked } => (asked, ControlRequest::Heal { node, from }),
             };
-            change_faults(&args, &request).await
+            change(&args, &request).await
         })
     }
 }
@@ -217,7 +239,7 @@ impl DevClusterArgs {
     }
 }
 
-async fn change_faults(args: &DevClusterArgs, request: &ControlRequest) -> Result<(), CliError> {
+async fn change(args: &DevClusterArgs, request: &ControlRequest) -> Result<(), CliError> {
     let dir = args.dir().await?;
     let asked = ask(&dir, request).await?;
     let settled = match request {
@@ -238,6 +260,14 @@ async fn change_faults(args: &DevClusterArgs, request: &ControlRequest) -> Resul
         _ => {}
     }
     if args.output.is_json() { output::json(&state) } else { line(&request.effect()) }
+}
+
+async fn show_load(args: &DevClusterArgs, has_cases: bool) -> Result<(), CliError> {
+    let state = ask(&args.dir().await?, &ControlRequest::Ls).await?;
+    let report = state.load.ok_or_else(|| {
+        CliError::NotFound("no clients have counted yet; start them with a3 dev load on".into())
+    })?;
+    if args.output.is_json() { output::json(&report) } else { line(&render(&report, has_cases)) }
 }
 
 async fn add(

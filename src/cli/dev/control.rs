@@ -28,7 +28,9 @@ use super::super::CliError;
 use super::state::DevState;
 use crate::cli::credentials::use_dev_cluster;
 use crate::ports::Entropy as _;
+use crate::protocol::faults::FaultName;
 use crate::system::SystemEntropy;
+use crate::types::NodeNum;
 use crate::types::units::show_duration;
 
 /// The name of the socket in the cluster's directory.
@@ -78,9 +80,32 @@ pub(in crate::cli) enum ControlRequest {
         #[serde(default)]
         from: Vec<u16>,
     },
+    /// Starts the clients from zero, or stops them.
+    Load { on: bool },
 }
 
 impl ControlRequest {
+    /// Returns the words of the command, if this is a fault or changes the nodes.
+    pub(super) fn words(&self) -> Option<String> {
+        let links = |word: &str, node: &u16, from: &[u16]| {
+            let others: Vec<String> = from.iter().map(|other| format!("n{other}")).collect();
+            format!("{word} n{node} {}", others.join(",")).trim_end().to_owned()
+        };
+        Some(match self {
+            Self::Add { .. } => "add".into(),
+            Self::Start { node } => format!("start n{node}"),
+            Self::Stop { node } => format!("stop n{node}"),
+            Self::Kill { node } => format!("kill n{node}"),
+            Self::Pause { node } => format!("pause n{node}"),
+            Self::Cut { node, from } => links("cut", node, from),
+            Self::Slow { node, ms } => FaultName::Slow(NodeNum(*node), *ms).to_string(),
+            Self::Clock { node, ms } => FaultName::Clock(NodeNum(*node), *ms).to_string(),
+            Self::Heal { node: None, .. } => "heal".into(),
+            Self::Heal { node: Some(node), from } => links("heal", node, from),
+            _ => return None,
+        })
+    }
+
     /// Describes what is true once the request has its effect.
     pub(super) fn effect(&self) -> String {
         let time = |ms: u64| show_duration(Duration::from_millis(ms));
@@ -107,6 +132,8 @@ impl ControlRequest {
                 let side = if *ms < 0 { "behind" } else { "ahead" };
                 format!("the clock of n{node} is {} {side}", time(ms.unsigned_abs()))
             }
+            Self::Load { on: true } => "the clients count, from zero".into(),
+            Self::Load { on: false } => "the clients have stopped".into(),
             Self::Heal { node: None, .. } => "all faults have ended".into(),
             Self::Heal { node: Some(node), from } if from.is_empty() => {
                 format!("the faults of n{node} have ended")

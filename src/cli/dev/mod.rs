@@ -5,6 +5,7 @@
 mod cluster;
 mod commands;
 pub(super) mod control;
+mod load;
 mod plan;
 mod process;
 mod running;
@@ -42,6 +43,8 @@ use secure::DevSecurity;
 
 /// The replication factor without `--rf`.
 const COPIES: u8 = 2;
+/// The same with `--load`. With two copies, a condition needs both, and a quorum counts fallbacks.
+const COPIES_WITH_LOAD: u8 = 3;
 /// The key of the example that `a3 dev` prints.
 const EXAMPLE_KEY: &str = "name";
 
@@ -55,7 +58,7 @@ pub(super) struct Dev {
     #[arg(long, default_value_t = 3,
         value_parser = clap::value_parser!(u16).range(1..=MEMBERS_MAX as i64))]
     nodes: u16,
-    /// Copies of each key, at most one on each node [default: 2].
+    /// Copies of each key, at most one on each node [default: 2, with --load 3].
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=REPLICATION_FACTOR_MAX as i64))]
     rf: Option<u8>,
     /// Keep the data when the cluster stops.
@@ -75,6 +78,9 @@ pub(super) struct Dev {
     /// Secure the cluster: nodes and clients use TLS, and clients need an access token.
     #[arg(long)]
     secure: bool,
+    /// Start clients that count at every node: see `a3 dev load`.
+    #[arg(long)]
+    load: bool,
     /// Use this new directory, and stop when the pipe on stdin closes.
     #[arg(long, hide = true, value_name = "DIR", conflicts_with = "dir")]
     for_parent: Option<PathBuf>,
@@ -106,7 +112,7 @@ impl Dev {
                 .map_err(|e| CliError::Usage(format!("{}: {e}", dir.display())))?,
             None => self.for_parent.clone().unwrap_or_else(control::new_dir),
         };
-        let rf = self.rf.unwrap_or(COPIES);
+        let rf = self.rf.unwrap_or(if self.load { COPIES_WITH_LOAD } else { COPIES });
         let mut plan =
             DevClusterPlan::new(self.nodes, rf, self.base_port, self.mesh_base_port, &dir)?;
         let count = plan.member_count()?;
@@ -141,7 +147,8 @@ impl Dev {
                 gone = parent_gone(), if self.for_parent.is_some() => gone,
                 error = self.serve(&mut running, &control, &place) => error,
             };
-            let cluster = &mut running.get_mut().cluster;
+            let RunningCluster { cluster, tasks, .. } = running.get_mut();
+            tasks.stop().await;
             cluster.stop(&mut signals).await;
             drop(control);
             if let Err(error) = result {
@@ -174,6 +181,9 @@ impl Dev {
         output::line(&format!("a3.store: {nodes}, {copies}, ready in {seconds:.1} s\n"))?;
         let replica = example_replica(starting).await?;
         output::line(&welcome(starting, &replica, place))?;
+        if self.load {
+            running.get_mut().start_load();
+        }
         tokio::select! {
             biased;
             error = watch(running) => error,

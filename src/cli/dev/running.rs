@@ -13,8 +13,10 @@ use tokio::time::Instant;
 use super::super::{CliError, output};
 use super::cluster::DevCluster;
 use super::control::{ControlReply, ControlRequest};
+use super::load::CountingLoad;
 use super::state::DevState;
 use crate::protocol::faults::FaultSet;
+use crate::system::Tasks;
 use crate::types::NodeNum;
 use crate::types::units::show_duration;
 
@@ -22,12 +24,16 @@ use crate::types::units::show_duration;
 const DELAY_MAX: Duration = Duration::from_secs(10);
 /// Maximum error of a clock. It is far above CLOCK_SKEW_MAX, and below HINT_WINDOW.
 const CLOCK_ERROR_MAX: Duration = Duration::from_secs(3600);
-/// How often the nodes get the state without a request. A node that has restarted itself needs it.
+/// How often the nodes get the state without a request. It has the figures of the load, and a node
+/// that has restarted itself needs it.
 const SEND_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) struct RunningCluster {
     pub(super) cluster: DevCluster,
+    /// The work beside the nodes. Stop it before them.
+    pub(super) tasks: Tasks,
     faults: FaultSet,
+    load: Option<CountingLoad>,
     serial: u64,
     /// When the nodes last got the state.
     sent: Instant,
@@ -36,8 +42,14 @@ pub(super) struct RunningCluster {
 impl RunningCluster {
     /// Lets the nodes begin.
     pub(super) fn new(cluster: DevCluster) -> Result<Self, CliError> {
-        let mut running =
-            Self { cluster, faults: FaultSet::default(), serial: 0, sent: Instant::now() };
+        let mut running = Self {
+            cluster,
+            tasks: Tasks::default(),
+            faults: FaultSet::default(),
+            load: None,
+            serial: 0,
+            sent: Instant::now(),
+        };
         running.send_state(true)?;
         Ok(running)
     }
@@ -45,7 +57,15 @@ impl RunningCluster {
     /// Reports the nodes that have ended, and keeps the others informed.
     pub(super) fn tick(&mut self) -> Result<(), CliError> {
         self.cluster.report_ended()?;
+        if let Some(load) = &mut self.load {
+            load.follow(&self.cluster.rows(), &self.tasks);
+        }
         self.keep_informed()
+    }
+
+    /// Starts the clients from zero, at the next tick.
+    pub(super) fn start_load(&mut self) {
+        self.load = Some(CountingLoad::new());
     }
 
     pub(super) fn keep_informed(&mut self) -> Result<(), CliError> {
@@ -68,6 +88,9 @@ impl RunningCluster {
     fn reply(&mut self, request: ControlRequest) -> Result<Value, CliError> {
         if request != ControlRequest::Ls {
             let done = self.execute(&request);
+            if let (Ok(()), Some(load), Some(words)) = (&done, &mut self.load, request.words()) {
+                load.mark(words);
+            }
             // Also after an error: one node may have started before another one failed.
             self.send_state(true)?;
             done?;
@@ -99,6 +122,8 @@ impl RunningCluster {
                 self.faults.set_clock(self.member(*node)?, *ms);
             }
             ControlRequest::Heal { node, from } => self.heal(*node, from)?,
+            ControlRequest::Load { on: true } => self.start_load(),
+            ControlRequest::Load { on: false } => self.load.iter_mut().for_each(CountingLoad::stop),
         }
         output::line(&request.effect())
     }
@@ -137,7 +162,12 @@ impl RunningCluster {
     }
 
     fn state(&self) -> DevState {
-        DevState { serial: self.serial, nodes: self.cluster.rows(), faults: self.faults.clone() }
+        DevState {
+            serial: self.serial,
+            nodes: self.cluster.rows(),
+            faults: self.faults.clone(),
+            load: self.load.as_ref().map(CountingLoad::report),
+        }
     }
 
     /// Sends the state to the nodes. Paused nodes get only changes, so that their pipes keep room.

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use super::super::CliError;
+use super::load::report::LoadReport;
 use crate::protocol::faults::FaultSet;
 
 /// The `state` of a node that runs, and is neither paused nor about to stop.
@@ -20,6 +21,8 @@ pub(in crate::cli) struct DevState {
     /// The nodes in the order in which they were added.
     pub(in crate::cli) nodes: Vec<DevNodeRow>,
     pub(in crate::cli) faults: FaultSet,
+    /// `None` until the load has been switched on.
+    pub(super) load: Option<LoadReport>,
 }
 
 impl DevState {

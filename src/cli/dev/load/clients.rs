@@ -1,0 +1,148 @@
+//! The clients of the load. Each reads a counter at its node, adds one, and writes it back.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::Method;
+use hyper::header::{ETAG, HeaderMap, HeaderValue, IF_MATCH, IF_NONE_MATCH};
+use parking_lot::Mutex;
+use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::judge::{CounterJudge, WriteEnding};
+use super::report::CountingWay;
+use crate::cli::CliError;
+use crate::cli::client::{Client, Host, RestResponse, key_path};
+use crate::rest::problem::ProblemBody;
+use crate::rest::records::ReceiptBody;
+use crate::types::Version;
+
+/// The time between two additions of a client.
+const INTERVAL: Duration = Duration::from_millis(200);
+/// The timeout that a node gets with each request.
+const NODE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a client waits. It is short, so that a paused node soon shows in the figures.
+const CLIENT_TIMEOUT: Duration = Duration::from_millis(1300);
+
+/// One counter, which the clients at all nodes share.
+#[derive(Debug)]
+pub(super) struct SharedCounter {
+    way: CountingWay,
+    /// The path of the key, with the parameters of the way.
+    path: String,
+    began: Instant,
+    pub(super) judge: Mutex<CounterJudge>,
+}
+
+impl SharedCounter {
+    pub(super) fn new(way: CountingWay, key: String, began: Instant) -> Self {
+        let level = if way == CountingWay::Conditional { CountingWay::Quorum } else { way };
+        let (path, ms) = (key_path(key.as_bytes()), NODE_TIMEOUT.as_millis());
+        let path = format!("{path}?consistency={}&timeout={ms}ms", level.name());
+        Self { way, path, began, judge: Mutex::new(CounterJudge::new(way, key)) }
+    }
+
+    /// Runs the client at one node. It finishes its addition before it stops.
+    pub(super) async fn count(self: Arc<Self>, node: u16, host: Host, stop: CancellationToken) {
+        let client = Client::new();
+        // All clients have the same ticks, so that their additions meet.
+        let mut ticks = interval_at(self.began, INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        while stop.run_until_cancelled(ticks.tick()).await.is_some() {
+            Box::pin(self.add_one(&client, node, &host)).await;
+        }
+    }
+
+    async fn add_one(&self, client: &Client, node: u16, host: &Host) {
+        let send = |method, headers, body| async move {
+            let sent = client.send(method, host, &self.path, headers, body);
+            let late = || CliError::Unanswered("no response in time".into());
+            timeout(CLIENT_TIMEOUT, sent).await.unwrap_or_else(|_| Err(late()))
+        };
+        let read = self.judge.lock().begin_read(node, self.now_ms());
+        let found = match send(Method::GET, HeaderMap::new(), Bytes::new()).await {
+            Ok(found) if found.status == 200 || problem(&found).code == "no-such-key" => found,
+            failed => {
+                let why = failed.map_or_else(|error| reason(&error), |found| title(&found));
+                return self.judge.lock().on_refused_read(read, &why, self.now_ms());
+            }
+        };
+        let version = found.header("a3-version").and_then(|text| text.parse().ok());
+        let (number, value) =
+            self.judge.lock().on_read(read, (version, &found.body), self.now_ms());
+        let condition = match found.headers.get(ETAG).filter(|_| found.status == 200) {
+            Some(etag) => (IF_MATCH, etag.clone()),
+            None => (IF_NONE_MATCH, HeaderValue::from_static("*")),
+        };
+        let headers = (self.way == CountingWay::Conditional).then_some(condition);
+        let written = send(Method::PUT, HeaderMap::from_iter(headers), value.into()).await;
+        self.judge.lock().on_write(number, ending(written), self.now_ms());
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.began.elapsed().as_millis() as u64
+    }
+}
+
+/// Returns how a write ended. Its outcome is unknown unless there is proof of another one.
+fn ending(written: Result<RestResponse, CliError>) -> WriteEnding {
+    let response = match written {
+        Ok(response) => response,
+        Err(error @ CliError::Unreachable(_)) => return WriteEnding::NotApplied(reason(&error)),
+        Err(error) => return WriteEnding::Unknown(reason(&error)),
+    };
+    let version = || -> Option<Version> {
+        serde_json::from_slice::<ReceiptBody>(&response.body).ok()?.version.parse().ok()
+    };
+    match response.status {
+        200..300 => version()
+            .map_or_else(|| WriteEnding::Unknown("no receipt".into()), WriteEnding::Acknowledged),
+        412 => WriteEnding::ConditionFalse,
+        _ if problem(&response).outcome.as_deref() == Some("not_applied") => {
+            WriteEnding::NotApplied(title(&response))
+        }
+        _ => WriteEnding::Unknown(title(&response)),
+    }
+}
+
+fn problem(response: &RestResponse) -> ProblemBody {
+    serde_json::from_slice(&response.body).unwrap_or_default()
+}
+
+/// Returns the title of a problem, as part of a sentence.
+fn title(response: &RestResponse) -> String {
+    match problem(response).title {
+        title if title.is_empty() => format!("status {}", response.status),
+        title => title.to_lowercase(),
+    }
+}
+
+fn reason(error: &CliError) -> String {
+    let is_dead = matches!(error, CliError::Unreachable(_));
+    if is_dead { "the node accepts no connection" } else { "the node does not respond" }.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_write_is_unknown_without_proof_that_nothing_was_written() {
+        let of = |status, body: &'static str| {
+            ending(Ok(RestResponse { status, headers: HeaderMap::new(), body: body.into() }))
+        };
+        let unknown = |ending| matches!(ending, WriteEnding::Unknown(_));
+        let not_applied = |ending| matches!(ending, WriteEnding::NotApplied(_));
+        let version = "018f3c5a1b2c0000-1-0".parse().unwrap();
+        let receipt = r#"{"version":"018f3c5a1b2c0000-1-0"}"#;
+        assert_eq!(of(201, receipt), WriteEnding::Acknowledged(version));
+        assert_eq!(of(412, "{}"), WriteEnding::ConditionFalse);
+        assert!(not_applied(of(503, r#"{"outcome":"not_applied"}"#)));
+        assert!(not_applied(ending(Err(CliError::Unreachable(String::new())))));
+        assert!(unknown(of(504, r#"{"outcome":"unknown"}"#)));
+        assert!(unknown(of(504, r#"{"outcome":"applied"}"#)));
+        assert!(unknown(of(502, "a proxy")) && unknown(of(200, "")));
+        assert!(unknown(ending(Err(CliError::Unanswered(String::new())))));
+    }
+}
