@@ -6,7 +6,6 @@
 //!   connections.
 //! - A request is executed at once or refused. A client that waits for a node to start or stop
 //!   repeats its request.
-//! - No request contains a command line, because the console may send each of them (`POST /dev`).
 //! - Requests are handled one at a time and have at most [`REQUEST_BYTES_MAX`] bytes. A client that
 //!   takes longer than [`TIMEOUT`] to send one is disconnected.
 
@@ -25,13 +24,11 @@ use tokio::net::{UnixListener, UnixSocket, UnixStream};
 use tokio::time::timeout;
 
 use super::super::CliError;
+use super::request::ControlRequest;
 use super::state::DevState;
 use crate::cli::credentials::use_dev_cluster;
 use crate::ports::Entropy as _;
-use crate::protocol::faults::FaultName;
 use crate::system::SystemEntropy;
-use crate::types::NodeNum;
-use crate::types::units::show_duration;
 
 /// The name of the socket in the cluster's directory.
 const SOCKET: &str = "dev.sock";
@@ -47,103 +44,6 @@ pub(in crate::cli) const REPLY_BYTES_MAX: u64 = 1 << 20;
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of waiting connections.
 const BACKLOG: u32 = 16;
-
-/// A request. Its reply is the [`DevState`] after it, unless its description names another one.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "do", rename_all = "kebab-case", deny_unknown_fields)]
-pub(in crate::cli) enum ControlRequest {
-    /// Changes nothing.
-    Ls,
-    /// Adds a node and starts it.
-    Add { zone: Option<String>, weight: Option<u32> },
-    /// Starts a stopped node, or resumes a paused one.
-    Start { node: u16 },
-    /// Sends SIGTERM.
-    Stop { node: u16 },
-    /// Sends SIGKILL.
-    Kill { node: u16 },
-    /// Sends SIGSTOP.
-    Pause { node: u16 },
-    /// Cuts the links of a node to some others, or to all.
-    Cut {
-        node: u16,
-        #[serde(default)]
-        from: Vec<u16>,
-    },
-    /// Delays each message to or from a node.
-    Slow { node: u16, ms: u64 },
-    /// Sets the clock of a node ahead, or back.
-    Clock { node: u16, ms: i64 },
-    /// Ends all faults, those of one node, or the cuts between this node and some others.
-    Heal {
-        node: Option<u16>,
-        #[serde(default)]
-        from: Vec<u16>,
-    },
-    /// Starts the clients from zero, or stops them.
-    Load { on: bool },
-}
-
-impl ControlRequest {
-    /// Returns the words of the command, if this is a fault or changes the nodes.
-    pub(super) fn words(&self) -> Option<String> {
-        let links = |word: &str, node: &u16, from: &[u16]| {
-            let others: Vec<String> = from.iter().map(|other| format!("n{other}")).collect();
-            format!("{word} n{node} {}", others.join(",")).trim_end().to_owned()
-        };
-        Some(match self {
-            Self::Add { .. } => "add".into(),
-            Self::Start { node } => format!("start n{node}"),
-            Self::Stop { node } => format!("stop n{node}"),
-            Self::Kill { node } => format!("kill n{node}"),
-            Self::Pause { node } => format!("pause n{node}"),
-            Self::Cut { node, from } => links("cut", node, from),
-            Self::Slow { node, ms } => FaultName::Slow(NodeNum(*node), *ms).to_string(),
-            Self::Clock { node, ms } => FaultName::Clock(NodeNum(*node), *ms).to_string(),
-            Self::Heal { node: None, .. } => "heal".into(),
-            Self::Heal { node: Some(node), from } => links("heal", node, from),
-            _ => return None,
-        })
-    }
-
-    /// Describes what is true once the request has its effect.
-    pub(super) fn effect(&self) -> String {
-        let time = |ms: u64| show_duration(Duration::from_millis(ms));
-        let names = |nodes: &[u16]| {
-            nodes.iter().map(|node| format!("n{node}")).collect::<Vec<_>>().join(" and ")
-        };
-        match self {
-            Self::Ls => String::new(),
-            Self::Add { .. } => "a node is added".into(),
-            Self::Start { node } => format!("n{node} runs"),
-            Self::Stop { node } => format!("n{node} has stopped"),
-            Self::Kill { node } => format!("n{node} is killed"),
-            Self::Pause { node } => format!("n{node} is paused"),
-            Self::Cut { node, from } if from.is_empty() => {
-                format!("n{node} is cut off from all other nodes")
-            }
-            Self::Cut { node, from } => format!("n{node} is cut off from {}", names(from)),
-            Self::Slow { node, ms: 0 } => format!("n{node} is not slow"),
-            Self::Slow { node, ms } => {
-                format!("messages to and from n{node} take {} longer", time(*ms))
-            }
-            Self::Clock { node, ms: 0 } => format!("the clock of n{node} is right"),
-            Self::Clock { node, ms } => {
-                let side = if *ms < 0 { "behind" } else { "ahead" };
-                format!("the clock of n{node} is {} {side}", time(ms.unsigned_abs()))
-            }
-            Self::Load { on: true } => "the clients count, from zero".into(),
-            Self::Load { on: false } => "the clients have stopped".into(),
-            Self::Heal { node: None, .. } => "all faults have ended".into(),
-            Self::Heal { node: Some(node), from } if from.is_empty() => {
-                format!("the faults of n{node} have ended")
-            }
-            Self::Heal { node: Some(node), from } => {
-                format!("n{node} reaches {} again", names(from))
-            }
-        }
-    }
-}
 
 /// The reply to a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,6 +8,7 @@ pub(super) mod control;
 mod load;
 mod plan;
 mod process;
+pub(super) mod request;
 mod running;
 mod secure;
 pub(super) mod session;

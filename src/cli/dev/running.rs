@@ -12,8 +12,9 @@ use tokio::time::Instant;
 
 use super::super::{CliError, output};
 use super::cluster::DevCluster;
-use super::control::{ControlReply, ControlRequest};
+use super::control::ControlReply;
 use super::load::CountingLoad;
+use super::request::ControlRequest;
 use super::state::DevState;
 use crate::protocol::faults::FaultSet;
 use crate::system::Tasks;

@@ -8,8 +8,9 @@ use tokio::time::sleep;
 
 use super::super::CliError;
 use super::cluster::POLL_INTERVAL;
-use super::control::{ControlRequest, ask, find, named_dir, new_dir};
+use super::control::{ask, find, named_dir, new_dir};
 use super::process::exit_text;
+use super::request::ControlRequest;
 use crate::cli::credentials::use_dev_cluster;
 
 pub(in crate::cli) struct DevSession {
