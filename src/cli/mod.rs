@@ -10,15 +10,14 @@ mod bench;
 mod ca;
 mod client;
 mod cluster;
-mod completions;
 mod connector;
 mod credentials;
 mod data;
 mod dev;
 mod error;
 mod host;
-mod openapi;
 mod output;
+mod reference;
 mod serve;
 mod token;
 
@@ -114,8 +113,8 @@ enum Command {
     Smoke(cluster::smoke::Smoke),
     Bench(bench::Bench),
     Config(serve::config::Config),
-    Openapi(openapi::Openapi),
-    Completions(completions::Completions),
+    Openapi(reference::openapi::Openapi),
+    Completions(reference::completions::Completions),
 }
 
 impl Cli {

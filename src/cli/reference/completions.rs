@@ -3,16 +3,16 @@
 use clap::{Args, CommandFactory as _};
 use clap_complete::{Shell, generate};
 
-use super::{Cli, CliError, output};
+use crate::cli::{Cli, CliError, output};
 
 /// Print the completion script for a shell, e.g. `a3 completions bash > /etc/bash_completion.d/a3`.
 #[derive(Debug, Args)]
-pub(super) struct Completions {
+pub(in crate::cli) struct Completions {
     shell: Shell,
 }
 
 impl Completions {
-    pub(super) fn run(self) -> Result<(), CliError> {
+    pub(in crate::cli) fn run(self) -> Result<(), CliError> {
         let mut script = Vec::new();
         generate(self.shell, &mut Cli::command(), "a3", &mut script);
         output::write(&script)

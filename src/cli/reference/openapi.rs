@@ -2,14 +2,14 @@
 
 use clap::Args;
 
-use super::{CliError, output};
+use crate::cli::{CliError, output};
 
 /// Print the OpenAPI document that every node serves at /openapi.json.
 #[derive(Debug, Args)]
-pub(super) struct Openapi {}
+pub(in crate::cli) struct Openapi {}
 
 impl Openapi {
-    pub(super) fn run(self) -> Result<(), CliError> {
+    pub(in crate::cli) fn run(self) -> Result<(), CliError> {
         output::line(crate::http::openapi_json().trim_end())
     }
 }
