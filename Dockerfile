@@ -14,6 +14,7 @@ COPY Cargo.toml Cargo.lock ./
 RUN mkdir src benches && touch src/lib.rs benches/mesh.rs benches/storage.rs && echo 'fn main() {}' > src/main.rs \
     && cargo build --profile dist --locked && rm -r src
 COPY console console
+COPY docs docs
 COPY proto proto
 COPY src src
 RUN find src -name '*.rs' -exec touch {} + && cargo build --profile dist --locked

@@ -68,6 +68,23 @@ const STRICT_ADVICE: &str = "\n  conditions, linearizable and all need home repl
                              shows. Plain reads and writes may still work";
 /// Conflicts that may disappear later.
 const RETRYABLE: &[&str] = &["conflict", "change-under-way"];
+/// Problems whose text takes an idea for granted, each with its word for `a3 explain`.
+pub(super) const WORDS_OF_PROBLEMS: &[(&str, &str)] = &[
+    ("unavailable", "consistency level"),
+    ("timed-out", "timeout"),
+    ("precondition-failed", "condition"),
+    ("conflict", "conflict"),
+    ("version-conflict", "version-conflict"),
+    ("idempotency-key-reused", "idempotency key"),
+    ("clock-skew", "clock skew"),
+    ("change-under-way", "topology change"),
+    ("change-undecided", "change-undecided"),
+    ("watch-gone", "watch-gone"),
+    ("needs-token", "needs-token"),
+    ("store-damaged", "store-damaged"),
+];
+/// The word for a write that may have been applied. That matters more than why it failed.
+pub(super) const WORD_OF_UNKNOWN_OUTCOME: &str = "outcome";
 
 impl CliError {
     fn code(&self) -> u8 {
@@ -94,6 +111,10 @@ impl CliError {
             CliError::Unreachable(why) | CliError::Unanswered(why) => {
                 format!("a3: {why}\n  {OTHER_NODES}")
             }
+            CliError::Refused(refused) => match word_to_explain(&refused.problem) {
+                Some(word) => format!("a3: {self}\n  to learn more: a3 explain {word}"),
+                None => format!("a3: {self}"),
+            },
             _ => format!("a3: {self}"),
         };
         // `eprintln!` would panic if stderr is closed, and the panic would replace the exit code.
@@ -202,6 +223,14 @@ fn readable(status: u16, problem: &ProblemBody) -> String {
         lines.push_str(&format!("\n  {name}: {reason}"));
     }
     lines
+}
+
+/// Returns the word that `a3 explain` should be asked for, if that helps with this problem.
+fn word_to_explain(problem: &ProblemBody) -> Option<&'static str> {
+    if problem.outcome.as_deref() == Some("unknown") {
+        return Some(WORD_OF_UNKNOWN_OUTCOME);
+    }
+    WORDS_OF_PROBLEMS.iter().find(|(code, _)| *code == problem.code).map(|(_, word)| *word)
 }
 
 /// Returns what still works, if a request failed because nodes are down.

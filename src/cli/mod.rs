@@ -16,6 +16,7 @@ mod data;
 mod dev;
 mod error;
 mod host;
+mod learn;
 mod output;
 mod reference;
 mod serve;
@@ -79,6 +80,8 @@ const EXIT_CODES: &str = "Exit codes: 0 done, 1 failed, 2 usage, 3 not found, 4 
 #[derive(Debug, Subcommand)]
 enum Command {
     Dev(dev::Dev),
+    Learn(learn::Learn),
+    Explain(reference::explain::Explain),
     Serve(serve::Serve),
     Ca(ca::Ca),
     Token(token::Token),
@@ -130,6 +133,8 @@ impl Cli {
             Command::Join(command) => return command.run(),
             Command::Replace(command) => return command.run(),
             Command::Dev(command) => return command.run(),
+            Command::Learn(command) => command.run(),
+            Command::Explain(command) => command.run(),
             Command::Ca(command) => command.run(),
             Command::Token(command) => command.run(),
             Command::Put(command) => command.run(),

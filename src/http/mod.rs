@@ -45,6 +45,7 @@ use utoipa_axum::router::OpenApiRouter;
 
 pub use openapi::openapi_json;
 pub use options::{DevPanel, DevPanelError, Options};
+pub use response::problem::{About, problem_kinds};
 pub use server::accept::serve;
 
 use crate::metrics::Metric;

@@ -56,11 +56,7 @@ async fn problem_page(_: NoParameters, uri: Uri) -> Result<impl IntoResponse, Pr
         .and_then(Code::named)
         .ok_or_else(|| Problem::new(Code::NoSuchPage, "there is no problem with this code"))?;
     let about = code.about();
-    let retry_help = if about.retryable {
-        "The same request may succeed later."
-    } else {
-        "The same request will fail again."
-    };
+    let retry_help = about.retry_help();
     Ok(Html(format!(
         "<!doctype html>\n<html lang=\"en\"><meta charset=\"utf-8\"><title>{title}</title>\n\
          <h1>{title}</h1>\n<p>Status {status}, code <code>{name}</code>.</p>\n<p>{help}</p>\n<p>{retry_help}</p>\n</html>\n",

@@ -1,4 +1,7 @@
 //! Commands that print reference texts. They need no node.
 
 pub(super) mod completions;
+pub(super) mod explain;
+pub(super) mod glossary;
+pub(super) mod markup;
 pub(super) mod openapi;

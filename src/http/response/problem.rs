@@ -15,15 +15,31 @@ pub(in crate::http) use crate::rest::problem::BadParameter;
 use crate::rest::problem::{CheckBody, FailedReplica, ImportBody, ProblemBody};
 use crate::types::NodeNum;
 
-/// The text of a problem page.
+/// A kind of problem, as its page and `a3 explain` describe it.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::http) struct About {
-    pub(in crate::http) name: &'static str,
-    pub(in crate::http) status: StatusCode,
-    pub(in crate::http) title: &'static str,
+pub struct About {
+    pub name: &'static str,
+    pub status: StatusCode,
+    pub title: &'static str,
     /// Whether the same request may succeed later. PUT and DELETE can always be repeated.
-    pub(in crate::http) retryable: bool,
-    pub(in crate::http) help: &'static str,
+    pub retryable: bool,
+    pub help: &'static str,
+}
+
+impl About {
+    /// Returns the sentence that says whether trying again may help.
+    pub fn retry_help(&self) -> &'static str {
+        if self.retryable {
+            "The same request may succeed later."
+        } else {
+            "The same request will fail again."
+        }
+    }
+}
+
+/// Returns all kinds of problems that a client may meet.
+pub fn problem_kinds() -> impl Iterator<Item = About> {
+    Code::ALL.iter().map(|code| code.about())
 }
 
 macro_rules! codes {

@@ -1,0 +1,203 @@
+//! `a3 learn`: lessons that run on a real cluster. The learner guesses each result first.
+//!
+//! [`lesson`] reads the Markdown files, and [`runner`] runs their commands through [`shell`].
+//! [`dialog`] does that with a learner, and [`check`] without one.
+
+mod check;
+mod dialog;
+pub(super) mod lesson;
+pub(super) mod runner;
+mod shell;
+
+#[cfg(test)]
+mod tests;
+
+use std::cell::Cell;
+use std::fs::File;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use futures_util::FutureExt as _;
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::client::block_on;
+use super::dev::session::DevSession;
+use super::reference::markup::Screen;
+use super::{CliError, output};
+use crate::system::StopSignals;
+use dialog::{Dialog, TypedCommand};
+use lesson::{Lesson, built_in};
+use runner::LessonRunner;
+
+/// The maximum size of the file of a lesson, in bytes.
+const FILE_BYTES_MAX: usize = 256 << 10;
+
+/// Learn how a distributed store works, in ten lessons of three minutes.
+///
+/// The lessons run on the `a3 dev` of this machine. If none runs, this command starts a cluster,
+/// and removes it at the end.
+#[derive(Debug, Args)]
+pub(super) struct Learn {
+    /// Number of the lesson to begin with, or the file of your own lesson. If you name several, or
+    /// use --check, only these lessons run.
+    #[arg(value_name = "LESSON")]
+    lessons: Vec<PathBuf>,
+    /// List the lessons.
+    #[arg(long, exclusive = true)]
+    list: bool,
+    /// Run the lessons without questions, on a new cluster or on that of --dir. Exits with code 1
+    /// if an output differs from the lesson.
+    #[arg(long)]
+    check: bool,
+    /// Directory of the running `a3 dev` to use.
+    #[arg(long, conflicts_with_all = ["base_port", "mesh_base_port"])]
+    dir: Option<PathBuf>,
+    /// Start a new cluster, whose first node has this REST port [default: 8001].
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    base_port: Option<u16>,
+    /// Mesh port of the first node of the new cluster [default: --base-port + 42050].
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    mesh_base_port: Option<u16>,
+}
+
+/// A lesson that the command line names.
+struct ChosenLesson {
+    lesson: Lesson,
+    /// The path of its file, or the number of a built-in lesson.
+    source: String,
+}
+
+impl Learn {
+    pub(super) fn run(self) -> Result<(), CliError> {
+        if self.list {
+            let line = |(n, lesson): (usize, &Lesson)| format!("{n:>2}  {}\n", lesson.title);
+            return output::write((1..).zip(built_in()).map(line).collect::<String>().as_bytes());
+        }
+        let lessons = self.chosen()?;
+        block_on(async {
+            let typed = TypedCommand::default();
+            let mut stopped = std::pin::pin!(stop_request(&typed)?);
+            let session = tokio::select! {
+                biased;
+                () = &mut stopped => return self.interrupted(),
+                session = Box::pin(self.session()) => session?,
+            };
+            let done = Cell::new(0);
+            let result = tokio::select! {
+                biased;
+                () = &mut stopped => self.interrupted(),
+                result = Box::pin(self.run_on(&session, &lessons, &typed, &done)) => result,
+            };
+            let is_own = session.is_own();
+            session.close().await;
+            result?;
+            if self.check { Ok(()) } else { farewell(lessons.get(done.get()), is_own) }
+        })
+    }
+
+    /// Returns the lessons to run, in their order.
+    fn chosen(&self) -> Result<Vec<ChosenLesson>, CliError> {
+        let from = |first: usize| (first..=built_in().len()).map(numbered).collect();
+        let number = |name: &PathBuf| name.to_str()?.parse::<usize>().ok();
+        let named = |name| number(name).map_or_else(|| read(name), numbered);
+        let chosen = self.lessons.iter().map(named).collect::<Result<Vec<_>, _>>()?;
+        match &self.lessons[..] {
+            [] => from(1),
+            [only] if !self.check => number(only).map_or(Ok(chosen), from),
+            _ => Ok(chosen),
+        }
+    }
+
+    async fn session(&self) -> Result<DevSession, CliError> {
+        let ports = [("--base-port", self.base_port), ("--mesh-base-port", self.mesh_base_port)];
+        let options = ports.iter().filter_map(|(flag, port)| Some(format!("{flag}={}", (*port)?)));
+        let options: Vec<String> = options.collect();
+        if self.dir.is_none() && (self.check || !options.is_empty()) {
+            DevSession::start(&options).await
+        } else {
+            DevSession::find_or_start(self.dir.as_deref(), &options).await
+        }
+    }
+
+    async fn run_on(
+        &self,
+        session: &DevSession,
+        lessons: &[ChosenLesson],
+        typed: &TypedCommand,
+        done: &Cell<usize>,
+    ) -> Result<(), CliError> {
+        let runner = &mut LessonRunner::new(&session.dir)?;
+        if self.check {
+            return check::check(runner, lessons).await;
+        }
+        let cluster = if session.is_own() {
+            "A real cluster of three nodes now runs on this machine, until you end the lessons."
+        } else {
+            "The lessons use the `a3 dev` that runs on this machine. They kill its nodes, and \
+             overwrite some keys."
+        };
+        let (screen, console) = (Screen::of_stdout(), session.console_url().await?);
+        output::line(&screen.text(&format!("{cluster} You can watch it at {console}")))?;
+        Dialog { runner, typed, done, screen }.run(lessons).await
+    }
+
+    /// Returns the result after Ctrl-C. A learner may end at any time, but a check is incomplete.
+    fn interrupted(&self) -> Result<(), CliError> {
+        if self.check { Err(CliError::Failed("interrupted".into())) } else { output::line("") }
+    }
+}
+
+/// Installs the signal handlers. The future ends at the first signal that should end the lessons.
+fn stop_request(typed: &TypedCommand) -> Result<impl Future<Output = ()>, CliError> {
+    let failed = |e| CliError::Failed(format!("cannot handle signals: {e}"));
+    let mut signals = StopSignals::install().map_err(failed)?;
+    let mut interrupts = signal(SignalKind::interrupt()).map_err(failed)?;
+    Ok(async move {
+        loop {
+            signals.next().await;
+            if interrupts.recv().now_or_never().is_none() || !typed.interrupt() {
+                return;
+            }
+        }
+    })
+}
+
+fn farewell(unfinished: Option<&ChosenLesson>, is_own: bool) -> Result<(), CliError> {
+    output::line(if is_own {
+        "\nThe cluster has stopped, and its data is removed."
+    } else {
+        "\nThe cluster still runs. To end its faults, run: a3 dev heal"
+    })?;
+    match unfinished {
+        Some(chosen) => output::line(&format!("To continue, run: a3 learn {}", chosen.source)),
+        None => Ok(()),
+    }
+}
+
+fn numbered(number: usize) -> Result<ChosenLesson, CliError> {
+    let lesson =
+        built_in().iter().find(|lesson| lesson.number == Some(number)).ok_or_else(|| {
+            CliError::NotFound(format!("there is no lesson {number}; a3 learn --list shows them"))
+        })?;
+    Ok(ChosenLesson { lesson: lesson.clone(), source: number.to_string() })
+}
+
+/// Reads the file of a lesson.
+fn read(path: &Path) -> Result<ChosenLesson, CliError> {
+    let (source, mut bytes) = (path.display().to_string(), Vec::new());
+    let file = File::open(path).map(|file| file.take(FILE_BYTES_MAX as u64 + 1));
+    file.and_then(|mut file| file.read_to_end(&mut bytes))
+        .map_err(|e| CliError::Usage(format!("{source}: {e}; name a lesson by number or file")))?;
+    if bytes.len() > FILE_BYTES_MAX {
+        let limit = FILE_BYTES_MAX >> 10;
+        return Err(CliError::Usage(format!("{source}: a lesson has at most {limit} KiB")));
+    }
+    let text = std::str::from_utf8(&bytes).map_err(|e| {
+        let line = bytes[..e.valid_up_to()].split(|byte| *byte == b'\n').count();
+        CliError::Usage(format!("{source}:{line}: the line is not UTF-8; save the file as UTF-8"))
+    })?;
+    let lesson = lesson::parse(text)
+        .map_err(|e| CliError::Usage(format!("{source}:{}: {}", e.line, e.reason)))?;
+    Ok(ChosenLesson { lesson, source })
+}

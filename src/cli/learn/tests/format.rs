@@ -1,0 +1,134 @@
+//! Tests of the file format of lessons.
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+
+use crate::cli::learn::lesson::{
+    Lesson, LessonCommand, LessonQuestion, LessonStep, OutputCheck, parse,
+};
+use crate::cli::reference::markup::Screen;
+
+#[test]
+fn example_of_the_docs_has_all_parts_of_a_lesson() {
+    let page = include_str!("../../../../docs/learn/README.md");
+    let example = page.split("```markdown\n").nth(1).unwrap().split("```").next().unwrap();
+    let json = serde_json::to_value(parse(example).unwrap()).unwrap();
+    assert_eq!(json["words"], serde_json::json!({"quorum": "quorum", "replicas": "replica"}));
+    let step = &json["steps"][0];
+    assert_eq!(step["question"]["answer"], 0);
+    let check = serde_json::json!([{"text": "3 equal copies", "waits": true}]);
+    assert_eq!(step["commands"][3], serde_json::json!({"line": "a3 where color", "checks": check}));
+    assert!(step["why"].as_str().unwrap().starts_with("Two *replicas*"));
+}
+
+#[test]
+fn malformed_lesson_names_the_line_and_the_reason() {
+    for (text, line, reason) in [
+        ("", 1, "must begin with its title"),
+        ("\nText\n", 2, "must begin with its title"),
+        ("# T\nText\n", 1, "has no command"),
+        ("# T\n\n    > blue\n", 3, "must follow a `$` command"),
+        ("# T\n    $ a\nText\n    ~ b\n", 4, "must follow a `$` command"),
+        ("# T\n    $ a\n    blue\n", 3, "an indented line must be"),
+        ("# T\n    $ a\n    >\n", 3, "an indented line must be"),
+        ("# T\n    $ a \\\n", 2, "on one line"),
+        ("# T\n  $ a\n", 2, "by four spaces"),
+        ("# T\n    $ a\n> b\n", 3, "by four spaces"),
+        ("# T\n```sh\n", 2, "by four spaces"),
+        ("# T\n    $ a \x1b[2K b\n", 2, "control character"),
+        ("# T\n    $ a\rb\n", 2, "control character"),
+        ("# T\n? Q\n- a\n    $ c\n    > a\n", 2, "2 to 9 options"),
+        ("# T\n? Q\n- a\n- b\n    $ c\n", 2, "need a `>` or `~` check"),
+        ("# T\n? Q\n- a\n- b\n    $ c\n    > a\n    > c\n", 2, "no option occurs"),
+        ("# T\n? Q\n- a\n- b\n    $ c\n    > a b\n", 2, "several options occur"),
+        ("# T\n? Q\n- a\n- b\n\nText\n", 6, "commands must follow"),
+        ("# T\n? Q\n- a\n- b\n? R\n", 5, "commands must follow"),
+        ("# T\n    $ a\n? Q\n- a\n- b\n", 3, "commands must follow"),
+    ] {
+        let error = parse(text).unwrap_err();
+        assert!(error.line == line && error.reason.contains(reason), "{text:?}: {error:?}");
+    }
+}
+
+fn sentence() -> impl Strategy<Value = String> {
+    "[a-zé]{1,6}( [a-z$>~?]{1,6}){0,3}"
+}
+
+fn paragraphs() -> impl Strategy<Value = String> {
+    vec(sentence(), 0..3).prop_map(|all| all.join("\n\n"))
+}
+
+fn step() -> impl Strategy<Value = LessonStep> {
+    let check = (sentence(), any::<bool>()).prop_map(|(text, waits)| OutputCheck { text, waits });
+    let command = (sentence(), vec(check, 0..3));
+    let command = command.prop_map(|(line, checks)| LessonCommand { line, checks, line_number: 0 });
+    let question = proptest::option::of((sentence(), 2..10_usize, 0..9_usize));
+    let parts = (paragraphs(), question, vec(command, 1..4), sentence());
+    parts.prop_map(|(text, question, mut commands, why)| {
+        let question = question.map(|(text, count, answer)| {
+            let (options, answer) = ((0..count).map(|n| format!("or `{n}`")), answer % count);
+            let proof = OutputCheck { text: format!("it is {answer}"), waits: false };
+            commands.last_mut().unwrap().checks.push(proof);
+            LessonQuestion { text, options: options.collect(), answer }
+        });
+        LessonStep { text, question, commands, why }
+    })
+}
+
+/// Writes a lesson as a page, and gives each command the number of its line.
+fn write(lesson: &mut Lesson, indent: &str) -> String {
+    let mut page = format!("# {}\n\n", lesson.heading());
+    for LessonStep { text, question, commands, why } in &mut lesson.steps {
+        page += &format!("{text}\n\n");
+        if let Some(LessonQuestion { text, options, .. }) = question {
+            page += &format!("? {text}\n- {}\n\n", options.join("\n- "));
+        }
+        for command in commands {
+            command.line_number = page.matches('\n').count() + 1;
+            page += &format!("{indent}$ {}\n", command.line);
+            for OutputCheck { text, waits } in &command.checks {
+                page += &format!("{indent}{} {text}\n", if *waits { '~' } else { '>' });
+            }
+        }
+        page += &format!("\n{why}\n\n");
+    }
+    page + &lesson.end + "\n\n---\n    $ only for readers\n"
+}
+
+/// Lines that are likely to confuse the parser if they come in any order.
+const LINES: &str = "|# T|\\? q|- `a`|- b|    \\$ c|    \\$ d|    > a|    ~ b|[a*`é \\[\\]()]{0,8}";
+
+proptest! {
+    // `PROPTEST_RNG_SEED` chooses other cases.
+    #![proptest_config(match ProptestConfig::with_cases(1_000) {
+        config @ ProptestConfig { rng_seed: RngSeed::Fixed(_), .. } => config,
+        config => ProptestConfig { rng_seed: RngSeed::Fixed(21), ..config },
+    })]
+
+    #[test]
+    fn written_lesson_is_read_back_with_any_line_end(
+        (number, title) in (proptest::option::of(0..99_usize), sentence()),
+        (steps, end) in (vec(step(), 1..4), paragraphs()),
+        (start, line_end, indent) in ("\u{feff}?", " ?\r?\n", "\t| {4,6}"),
+    ) {
+        let mut lesson = Lesson { number, title, steps, end, ..Lesson::default() };
+        let page = start + &write(&mut lesson, &indent).replace('\n', &line_end);
+        prop_assert_eq!(parse(&page), Ok(lesson));
+    }
+
+    #[test]
+    fn any_text_is_an_error_or_loses_no_command(lines in vec(LINES, 0..10)) {
+        let page = format!("# T\n{}", lines.join("\n"));
+        match parse(&page) {
+            Err(error) => prop_assert!((1..=page.lines().count()).contains(&error.line)),
+            Ok(lesson) => {
+                let commands = lesson.steps.iter().flat_map(|step| &step.commands);
+                let read: usize = commands.map(|command| 1 + command.checks.len()).sum();
+                let is_indented = |line: &&str| line.starts_with("    ") && !line.trim().is_empty();
+                prop_assert_eq!(read, page.lines().filter(is_indented).count());
+                Screen::of_stdout().text(&lesson.texts().join("\n"));
+            }
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! Tests of the lessons that need no cluster. `tests/learn.rs` runs them on real nodes.
+
+mod format;
+mod words;
+
+use clap::Parser;
+use serde_json::json;
+
+use super::dialog::chosen_option;
+use super::lesson::{PAGES, contains_words, parse};
+use super::runner::unfit;
+use super::*;
+
+#[derive(Parser)]
+struct Line {
+    #[command(flatten)]
+    learn: Learn,
+}
+
+/// Returns the sources of the lessons that these arguments choose.
+fn chosen(arguments: &[&str]) -> Result<String, CliError> {
+    let lessons = Line::parse_from([&["learn"], arguments].concat()).learn.chosen()?;
+    Ok(lessons.into_iter().map(|chosen| chosen.source).collect::<Vec<_>>().join(" "))
+}
+
+#[test]
+fn one_number_begins_there_and_several_run_alone() {
+    assert_eq!(chosen(&[]).unwrap(), "1 2 3 4 5 6 7 8 9 10");
+    assert_eq!(chosen(&["8"]).unwrap(), "8 9 10");
+    assert_eq!(chosen(&["8", "--check"]).unwrap(), "8");
+    assert_eq!(chosen(&["8", "2"]).unwrap(), "8 2");
+    for missing in ["0", "11"] {
+        assert!(matches!(chosen(&[missing]), Err(CliError::NotFound(_))), "{missing}");
+    }
+}
+
+#[test]
+fn invalid_file_is_a_usage_error_with_its_line() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let path = file.path().to_str().unwrap();
+    for (bytes, reason) in [
+        (&b"# T\n\n    > blue\n"[..], ":3: a check must follow"),
+        (b"# T\n\ncaf\xe9\n", ":3: the line is not UTF-8"),
+        (&vec![b'\n'; FILE_BYTES_MAX + 1], ": a lesson has at most 256 KiB"),
+    ] {
+        std::fs::write(path, bytes).unwrap();
+        let Err(CliError::Usage(text)) = chosen(&[path]) else { panic!("{reason}") };
+        assert!(text.starts_with(&format!("{path}{reason}")), "{text}");
+    }
+}
+
+/// A beginner reads 150 words a minute, and the slowest lesson waits for half a minute.
+#[test]
+fn built_in_lessons_are_valid_listed_and_short() {
+    let index = include_str!("../../../../docs/learn/README.md");
+    for (number, page) in (1..).zip(PAGES) {
+        let lesson = parse(page).unwrap_or_else(|error| panic!("lesson {number}: {error:?}"));
+        assert_eq!(lesson.number, Some(number));
+        assert!(index.contains(&format!("| {number} | [{}]({number:02}-", lesson.title)));
+        assert!(lesson.steps.iter().any(|step| step.question.is_some()), "{number}");
+        assert!(lesson.steps.iter().all(|step| !step.why.is_empty()), "{number}");
+        let words = lesson.texts().join(" ").split_whitespace().count();
+        assert!(words <= 280, "lesson {number} has {words} words");
+    }
+}
+
+#[test]
+fn checks_match_whole_words_in_any_white_space() {
+    assert!(contains_words("n1   keeps\n1 for n3", "n1 keeps 1"));
+    assert!(contains_words("required red", "red") && contains_words("a 25.0%, b", "25.0%"));
+    for (output, text) in [("required", "red"), ("19", "9"), ("Blue", "blue"), ("éblue", "blue")] {
+        assert!(!contains_words(output, text), "{output}");
+    }
+}
+
+#[test]
+fn guess_is_a_number_a_first_word_or_the_code() {
+    let options = ["Yes: `stored`", "No: `nothing was written`", "`9`"].map(str::to_owned);
+    let guess = |line| chosen_option(&options, line);
+    assert_eq!(
+        ["1", "2)", "yes", "Nothing was written", "9"].map(guess),
+        [0, 1, 0, 1, 2].map(Some)
+    );
+    assert_eq!(["", "0", "4", "a3 status"].map(guess), [None; 4]);
+}
+
+#[test]
+fn unfit_cluster_names_the_command_that_changes_it() {
+    let advice = |rf: u8, nodes: &[&str]| {
+        let members: Vec<_> = nodes.iter().map(|node| json!({ "node": node })).collect();
+        unfit(&serde_json::from_value(json!({ "rf": rf, "members": members })).unwrap())
+    };
+    assert_eq!(advice(3, &["n1", "n2", "n3"]), None);
+    let ends = |advice: Option<String>, end| assert!(advice.unwrap().ends_with(end), "{end}");
+    ends(advice(2, &["n1", "n2", "n3"]), "a3 replication-factor 3 --yes --wait");
+    ends(advice(4, &["n1", "n2", "n3", "n4"]), "a3 replication-factor 3 --yes --wait");
+    ends(advice(3, &["n1", "n2", "n3", "n5"]), "a3 leave n5 --yes --wait");
+    ends(advice(3, &["n1", "n3", "n4"]), "which starts a new one");
+}

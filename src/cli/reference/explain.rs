@@ -1,0 +1,119 @@
+//! `a3 explain`: prints the meaning of a word of the glossary, or of a problem code.
+
+use clap::Args;
+use serde_json::{Value, json};
+
+use super::glossary::{self, GlossaryEntry, normalized};
+use super::markup::Screen;
+use crate::cli::CliError;
+use crate::cli::output::{self, Output};
+use crate::http::{About, problem_kinds};
+
+/// Explain a word, such as quorum, or the code of a problem. Without a word, list all of them.
+///
+/// The words of the Dynamo paper work, too. Exits with code 3 if the word is unknown.
+#[derive(Debug, Args)]
+pub(in crate::cli) struct Explain {
+    /// Word to explain. It may have several parts, such as read repair.
+    word: Vec<String>,
+    #[command(flatten)]
+    output: Output,
+}
+
+impl Explain {
+    pub(in crate::cli) fn run(self) -> Result<(), CliError> {
+        let (word, screen) = (self.word.join(" "), Screen::of_stdout());
+        let (entries, problems): (Vec<_>, Vec<_>) = match self.word[..] {
+            [] => (glossary::words().iter().collect(), problem_kinds().collect()),
+            _ => (Vec::from_iter(glossary::find(&word)), Vec::from_iter(problem(&word))),
+        };
+        if entries.is_empty() && problems.is_empty() {
+            let guess = nearest(&word).map(|near| format!("; did you mean \"{near}\"?"));
+            let guess = guess.unwrap_or_default();
+            return Err(CliError::NotFound(format!(
+                "the glossary does not have {word:?}{guess}\n  for all words, run: a3 explain"
+            )));
+        }
+        if self.output.is_json() {
+            let problems: Vec<Value> = problems.iter().map(problem_json).collect();
+            return output::json(&json!({ "words": entries, "problems": problems }));
+        }
+        if self.word.is_empty() {
+            return output::line(&list(screen));
+        }
+        let entries = entries.into_iter().map(|entry| render_entry(screen, entry));
+        let problems = problems.iter().map(|about| render_problem(screen, about));
+        output::line(&entries.chain(problems).collect::<Vec<_>>().join("\n\n"))
+    }
+}
+
+/// Returns the kind of problem with this code.
+pub(in crate::cli) fn problem(code: &str) -> Option<About> {
+    problem_kinds().find(|about| normalized(about.name) == normalized(code))
+}
+
+/// Returns the known name that the user probably meant: the same but for a typo, or a longer one.
+fn nearest(word: &str) -> Option<&'static str> {
+    let word = normalized(word);
+    let names = || {
+        let words = glossary::words().iter().flat_map(GlossaryEntry::names);
+        words.chain(problem_kinds().map(|about| about.name))
+    };
+    let distance = |name: &&str| strsim::osa_distance(&word, &normalized(name));
+    let typo = names().min_by_key(distance).filter(|name| distance(name) <= (word.len() + 1) / 3);
+    typo.or_else(|| names().find(|name| word.len() > 3 && normalized(name).contains(&word)))
+}
+
+fn render_entry(screen: Screen, entry: &GlossaryEntry) -> String {
+    let mut lines = vec![screen.bold(&entry.word), screen.item("  ", &entry.text)];
+    if !entry.also.is_empty() {
+        lines.push(screen.item("  Also:    ", &entry.also.join(", ")));
+    }
+    lines.extend(entry.dynamo.iter().map(|names| screen.item("  Dynamo:  ", names)));
+    if !entry.lessons.is_empty() {
+        let commands: Vec<_> = entry.lessons.iter().map(|n| format!("`a3 learn {n}`")).collect();
+        lines.push(screen.item("  See it:  ", &commands.join(", ")));
+    }
+    lines.join("\n")
+}
+
+fn render_problem(screen: Screen, about: &About) -> String {
+    let About { name, status, title, help, .. } = about;
+    let head = format!("{} (a problem code, with status {})", screen.bold(name), status.as_u16());
+    let text = screen.item("  ", &format!("{title}. {help}"));
+    format!("{head}\n{text}\n{}", screen.item("  ", about.retry_help()))
+}
+
+fn problem_json(about: &About) -> Value {
+    let About { name, status, title, retryable, help } = about;
+    let status = status.as_u16();
+    json!({ "code": name, "status": status, "title": title, "retryable": retryable, "text": help })
+}
+
+fn list(screen: Screen) -> String {
+    let words: Vec<&str> = glossary::words().iter().map(|entry| entry.word.as_str()).collect();
+    let mut codes: Vec<&str> = problem_kinds().map(|about| about.name).collect();
+    codes.sort_unstable();
+    let section = |title: &str, names: &[&str]| {
+        format!("{}\n{}", screen.bold(title), screen.item("  ", &names.join(", ")))
+    };
+    format!(
+        "{}\n\n{}\n\nTo read about one of them, run for example: a3 explain quorum",
+        section("Words", &words),
+        section("Problem codes", &codes)
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn typo_or_part_leads_to_the_nearest_name() {
+        assert_eq!(nearest("qourum"), Some("quorum"));
+        assert_eq!(nearest("tombstoen"), Some("tombstone"));
+        assert_eq!(nearest("entropy"), Some("anti-entropy"));
+        assert_eq!(nearest("watch-gne"), Some("watch-gone"));
+        assert_eq!([nearest("banana"), nearest("x"), nearest("")], [None; 3]);
+    }
+}

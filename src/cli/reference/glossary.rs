@@ -1,0 +1,113 @@
+//! The glossary, read from `docs/words.md`. `a3 explain`, the lessons and the console share it.
+
+use std::sync::LazyLock;
+
+use serde::Serialize;
+
+use super::markup::without_links;
+
+const PAGE: &str = include_str!("../../../docs/words.md");
+
+/// A word and its meaning.
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
+pub(in crate::cli) struct GlossaryEntry {
+    pub(in crate::cli) word: String,
+    pub(in crate::cli) text: String,
+    /// Other words that this entry explains.
+    pub(in crate::cli) also: Vec<String>,
+    /// The words of the Dynamo paper, with commas between them.
+    pub(in crate::cli) dynamo: Option<String>,
+    /// The numbers of the lessons that show it.
+    pub(in crate::cli) lessons: Vec<usize>,
+}
+
+impl GlossaryEntry {
+    /// Returns every name that leads to this entry.
+    pub(in crate::cli) fn names(&self) -> impl Iterator<Item = &str> {
+        let own = std::iter::once(&self.word).chain(&self.also).map(String::as_str);
+        own.chain(self.dynamo.iter().flat_map(|names| names.split(", ")))
+    }
+}
+
+/// Returns all entries, in the order of the page.
+pub(in crate::cli) fn words() -> &'static [GlossaryEntry] {
+    static WORDS: LazyLock<Vec<GlossaryEntry>> =
+        LazyLock::new(|| PAGE.split("\n## ").skip(1).map(entry).collect());
+    &WORDS
+}
+
+/// Parses a section of the page: the word, a paragraph, and a list of facts.
+fn entry(section: &str) -> GlossaryEntry {
+    let mut lines = section.lines().map(without_links).filter(|line| !line.is_empty());
+    let mut entry = GlossaryEntry { word: lines.next().unwrap_or_default(), ..Default::default() };
+    let mut text = Vec::new();
+    for line in lines {
+        if let Some(names) = line.strip_prefix("- Also: ") {
+            entry.also.extend(names.split(", ").map(str::to_owned));
+        } else if let Some(names) = line.strip_prefix("- Dynamo: ") {
+            entry.dynamo = Some(names.to_owned());
+        } else if let Some(numbers) = line.strip_prefix("- Lesson: ") {
+            entry.lessons.extend(numbers.split(", ").flat_map(str::parse::<usize>));
+        } else {
+            text.push(line);
+        }
+    }
+    GlossaryEntry { text: text.join(" "), ..entry }
+}
+
+/// Returns the entry for a word or for its plural. Case, hyphens and spaces do not matter.
+pub(in crate::cli) fn find(word: &str) -> Option<&'static GlossaryEntry> {
+    let word = normalized(word);
+    let singulars = [("", ""), ("s", ""), ("es", ""), ("ies", "y")].into_iter();
+    let mut forms =
+        singulars.filter_map(|(end, instead)| Some(word.strip_suffix(end)?.to_owned() + instead));
+    forms.find_map(|form| {
+        words().iter().find(|entry| entry.names().any(|name| normalized(name) == form))
+    })
+}
+
+/// Returns the form in which words are compared: their letters and digits, in lower case.
+pub(in crate::cli) fn normalized(word: &str) -> String {
+    word.chars().filter(|c| c.is_alphanumeric()).flat_map(char::to_lowercase).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plurals_other_spellings_and_dynamo_words_are_found() {
+        for (asked, word) in [
+            ("Hints", "hint"),
+            ("copies", "copy"),
+            ("hashes", "hash"),
+            ("anti entropy", "anti-entropy"),
+            ("read_repair", "read repair"),
+            ("Merkle trees", "hash tree"),
+            ("hinted handoff", "handoff"),
+            ("N", "replication factor"),
+        ] {
+            assert_eq!(find(asked).map(|entry| entry.word.as_str()), Some(word), "{asked}");
+        }
+        assert_eq!([find(""), find("s"), find("banana")], [None; 3]);
+    }
+
+    #[test]
+    fn each_name_leads_to_its_own_entry() {
+        for entry in words() {
+            entry.names().for_each(|name| assert_eq!(find(name), Some(entry), "{name}"));
+        }
+    }
+
+    #[test]
+    fn entries_are_sorted_and_have_one_or_two_sentences() {
+        assert!(words().len() > 40);
+        for pair in words().windows(2) {
+            assert!(normalized(&pair[0].word) < normalized(&pair[1].word), "{}", pair[1].word);
+        }
+        for GlossaryEntry { word, text, .. } in words() {
+            assert!(text.ends_with('.') && text.matches(". ").count() < 2, "{word}: {text}");
+            assert!(!text.contains(" - "), "{word} has an unknown fact: {text}");
+        }
+    }
+}
