@@ -43,7 +43,7 @@ impl PeerHandler for Node {
 
     fn hear_clock(&self, _: &Header, _: tokio::time::Instant) {}
 
-    fn deliver(&self, _: NodeNum, batch: Deliveries) {
+    fn deliver(&self, _: NodeNum, _: Option<InstanceId>, batch: Deliveries) {
         self.messages.fetch_add(1, Ordering::Relaxed);
         for delivery in batch {
             delivery.reply_to.send(Ok(ReplicaReply::Stored { replaced: None }));

@@ -81,7 +81,7 @@ impl MeshPeers {
     fn send_locally(&self, call: ReplicaCall, reply_to: ReplyTo) {
         match self.shared.handler() {
             Some(handler) => {
-                handler.deliver(self.shared.me, smallvec![Delivery { call, reply_to }])
+                handler.deliver(self.shared.me, None, smallvec![Delivery { call, reply_to }])
             }
             None => reply_to.send(Err(PeerError::Unreachable)),
         }

@@ -309,7 +309,10 @@ impl PeerHandler for Node {
         }
     }
 
-    fn deliver(&self, from: NodeNum, batch: Deliveries) {
+    fn deliver(&self, from: NodeNum, instance: Option<InstanceId>, mut batch: Deliveries) {
+        if let Some(instance) = instance {
+            peers::strangers::refuse_deliveries(&self.parts.routing, from, instance, &mut batch);
+        }
         self.replica.deliver(from, batch);
     }
 
@@ -319,6 +322,7 @@ impl PeerHandler for Node {
         request: PeerRequest,
     ) -> BoxFuture<'static, Result<PeerReply, PeerError>> {
         Box::pin(async move {
+            peers::strangers::check_request(&self.parts.routing, &from, &request)?;
             match request {
                 PeerRequest::Gossip(packet) => {
                     self.gossip.handle(&packet);

@@ -1,13 +1,14 @@
 //! Tests of a whole node over fake ports.
 
+use super::kv::reply_inbox::ReplyInbox;
 use super::kv::request::{FailureKind, NewContent, Outcome, Put};
 use super::testing::fakes::{FakeClock, FakePeers, FakeStore, new_disk, topology};
 use super::testing::parts::options;
 use super::testing::world::{Seeded, Tasks};
 use super::*;
 use crate::node::clock::COMPARE_WAIT;
-use crate::ports::Spawn;
-use crate::types::{Hlc, Key};
+use crate::ports::{Delivery, ReadPart, Refusal, ReplicaCall, ReplicaReply, ReplicaRequest, Spawn};
+use crate::types::{CompareDepth, Epoch, Hlc, Key, LeafSet, Slot};
 
 const WALL: u64 = 1_700_000_000_000;
 
@@ -93,5 +94,46 @@ async fn node_stays_ready_until_most_clocks_contradict_its_own() {
     };
     assert_eq!(hear(2), (true, false), "the check reports that the node rejects writes");
     assert_eq!(hear(3), (false, false));
+    tasks.crash();
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_instances_of_the_topology_get_records() {
+    let tasks = Arc::new(Tasks::default());
+    let node = node(&tasks).await;
+    node.join_cluster().await.unwrap();
+    let ring = node.parts.routing.ring().unwrap();
+    let keys = (0..).map(|n| Key::new(format!("k{n}")).unwrap());
+    let key = keys.take(100).find(|key| ring.placement(ring.token(key).slot()).is_home(NodeNum(1)));
+    let read = ReplicaRequest::Read { key: key.unwrap(), part: ReadPart::Record, hints: false };
+    let fetch = |epoch| PeerRequest::FetchSlot {
+        epoch: Epoch(epoch),
+        slot: Slot(0),
+        leaves: LeafSet::ALL,
+        after: None,
+    };
+    // A member, an instance that it has replaced, and a member that has left.
+    for (number, instance, is_member) in [(2, 2, true), (2, 7, false), (4, 4, false)] {
+        let instance = InstanceId(uuid::Uuid::from_u128(instance));
+        let from = Header { node: NodeNum(number), instance, ..node.header(None) };
+        let replies = ReplyInbox::new();
+        let request = read.clone();
+        let call =
+            ReplicaCall { epoch: Epoch(1), request, deadline: None, behind: false, trace: None };
+        let batch = Deliveries::from_iter([Delivery { call, reply_to: replies.reply_to(0) }]);
+        node.deliver(from.node, Some(instance), batch);
+        let (_, reply) = replies.try_next().unwrap();
+        assert_eq!(reply != Ok(ReplicaReply::Refused(Refusal::NotMember)), is_member, "{from:?}");
+
+        let is_refused = async |request| {
+            let reply = Arc::clone(&node).handle(from, request).await;
+            reply.is_err_and(|error| error.to_string().contains("not a member"))
+        };
+        assert_eq!(is_refused(fetch(1)).await, !is_member, "{from:?}");
+        let names = PeerRequest::Converge { with: NodeNum(3), look: CompareDepth::Keys };
+        assert_eq!(is_refused(names).await, !is_member, "{from:?}");
+        let outdated = Arc::clone(&node).handle(from, fetch(0)).await;
+        assert_eq!(outdated, Ok(PeerReply::WrongEpoch { epoch: Epoch(1) }));
+    }
     tasks.crash();
 }

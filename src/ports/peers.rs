@@ -96,8 +96,9 @@ pub trait PeerHandler: Send + Sync {
     /// sent: a slow reply shows an old time.
     fn hear_clock(&self, from: &Header, asked: Instant);
 
-    /// Queues the requests of one message.
-    fn deliver(&self, from: NodeNum, batch: Deliveries);
+    /// Queues the requests of one message. `instance` is that of the sender, or `None` if this node
+    /// sent them itself.
+    fn deliver(&self, from: NodeNum, instance: Option<InstanceId>, batch: Deliveries);
 
     /// Handles one rare request.
     fn handle(

@@ -80,7 +80,7 @@ impl ServedStream {
             }
         }
         if !batch.is_empty() {
-            self.handler.deliver(header.node, batch);
+            self.handler.deliver(header.node, Some(header.instance), batch);
         }
     }
 

@@ -248,7 +248,7 @@ impl PeerHandler for Node {
         self.clocks.lock().push((from.node, sent_at.elapsed()));
     }
 
-    fn deliver(&self, from: NodeNum, batch: Deliveries) {
+    fn deliver(&self, from: NodeNum, _: Option<InstanceId>, batch: Deliveries) {
         self.messages.fetch_add(1, Ordering::SeqCst);
         self.requests.fetch_add(batch.len(), Ordering::SeqCst);
         if let Some(held) = &mut *self.withheld.lock() {

@@ -3,3 +3,4 @@
 pub mod directory;
 pub mod gossip;
 pub mod health;
+pub(super) mod strangers;

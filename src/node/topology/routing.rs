@@ -82,6 +82,14 @@ impl Routing {
         self.epoch.get()
     }
 
+    /// Returns the current epoch if its topology does not list this instance as that node.
+    pub fn epoch_without(&self, node: NodeNum, instance: InstanceId) -> Option<Epoch> {
+        let newest = self.newest.read();
+        let topology = newest.as_ref()?.ring.topology();
+        let is_listed = topology.member(node).is_some_and(|member| member.instance == instance);
+        (!is_listed).then_some(topology.epoch)
+    }
+
     /// Checks that `from` may read this member's data under that epoch. A member that is being
     /// rebuilt may lack the data.
     ///

@@ -246,6 +246,7 @@ impl Network {
         let call = ReplicaCall { deadline: None, ..call };
         handler.deliver(
             from.node,
+            Some(from.instance),
             Deliveries::from_iter([Delivery { call, reply_to: ReplyTo::new(inbox, 0) }]),
         );
         let answer = answer.await.unwrap_or(Err(PeerError::Lost));

@@ -70,7 +70,7 @@ impl Peers for SimPeers {
         if to == self.me {
             match self.network.host(self.at) {
                 Some((handler, _)) => {
-                    handler.deliver(to, Deliveries::from_iter([Delivery { call, reply_to }]))
+                    handler.deliver(to, None, Deliveries::from_iter([Delivery { call, reply_to }]))
                 }
                 None => reply_to.send(Err(PeerError::Unreachable)),
             }

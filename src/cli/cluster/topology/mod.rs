@@ -29,7 +29,8 @@ use request::RequestedChange;
 /// Remove a member from the cluster.
 ///
 /// The other members transfer its slots. It serves requests until they have finished. A member that
-/// is down can leave, too.
+/// is down can leave, too. If a stranger had access to its machine, also change the CA of the
+/// cluster (docs/security.md).
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Leave {
     /// Number of the member, such as n2.
