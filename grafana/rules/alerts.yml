@@ -221,3 +221,11 @@ groups:
           summary: '{{ $labels.instance }} runs out of file descriptors'
           description: '{{ $labels.instance }} has used more than 80 % of its file descriptors for five minutes.'
           runbook_url: https://a3.store/docs/runbooks/file-descriptors-low.md
+      - alert: A3CertificateExpires
+        expr: (a3_tls_certificate_expiry_timestamp_seconds > 0) - time() < 14 * 86400
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: 'The certificate of {{ $labels.instance }} expires'
+          description: 'The certificate from TLS_CERT of {{ $labels.instance }} expires within 14 days, or has expired.'
+          runbook_url: https://a3.store/docs/runbooks/certificate-expires.md

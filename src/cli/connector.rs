@@ -6,15 +6,15 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use hyper::Uri;
 use hyper::http::uri::Scheme;
-use hyper_rustls::builderstates::WantsSchemes;
-use hyper_rustls::{HttpsConnectorBuilder, MaybeHttpsStream};
+use hyper_rustls::builderstates::WantsProtocols1;
+use hyper_rustls::{FixedServerNameResolver, HttpsConnectorBuilder, MaybeHttpsStream};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tower::{BoxError, Service};
 
 use super::credentials::cluster_ca;
-use crate::security::provider;
+use crate::security::{CLUSTER_NAME, provider};
 
 /// Timeout of connecting.
 const CONNECT: Duration = Duration::from_secs(3);
@@ -55,17 +55,23 @@ impl Service<Uri> for Connector {
             return Box::pin(async { Ok(MaybeHttpsStream::Http(connected.await?)) });
         }
         match trusted() {
-            Ok(tls) => tls.https_only().enable_http1().wrap_connector(self.0.clone()).call(uri),
+            Ok(tls) => tls.enable_http1().wrap_connector(self.0.clone()).call(uri),
             Err(error) => Box::pin(async { Err(error) }),
         }
     }
 }
 
 /// Returns a connector that trusts the CA in `CLUSTER_CA`, or else the CAs of this machine.
-fn trusted() -> Result<HttpsConnectorBuilder<WantsSchemes>, BoxError> {
+fn trusted() -> Result<HttpsConnectorBuilder<WantsProtocols1>, BoxError> {
     let builder = HttpsConnectorBuilder::new();
     Ok(match cluster_ca()? {
-        Some(ca) => builder.with_tls_config(ca.client_config()?),
-        None => builder.with_provider_and_native_roots(provider())?,
+        Some(ca) => {
+            let name = FixedServerNameResolver::new(CLUSTER_NAME.try_into()?);
+            builder
+                .with_tls_config(ca.client_config()?)
+                .https_only()
+                .with_server_name_resolver(name)
+        }
+        None => builder.with_provider_and_native_roots(provider())?.https_only(),
     })
 }

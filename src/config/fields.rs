@@ -45,6 +45,9 @@ pub struct Config {
     pub mesh_insecure: bool,
     /// Whether clients may use REST without TLS and without a token, in spite of a `cluster_ca`.
     pub http_insecure: bool,
+    /// The files of a certificate for REST. Both are set or neither, and only with a `cluster_ca`.
+    pub tls_cert: Option<PathBuf>,
+    pub tls_key: Option<PathBuf>,
     /// Each is `host:port`. Empty for a node that bootstraps a cluster of its own.
     pub seeds: Vec<String>,
     /// How this node joins the cluster if it is not a member yet. The command decides this, not a
@@ -123,6 +126,8 @@ impl SettingReader<'_> {
             cluster_ca: self.text(&table::CLUSTER_CA).map(PathBuf::from),
             mesh_insecure: self.switch(&table::MESH_INSECURE),
             http_insecure: self.switch(&table::HTTP_INSECURE),
+            tls_cert: self.text(&table::TLS_CERT).map(PathBuf::from),
+            tls_key: self.text(&table::TLS_KEY).map(PathBuf::from),
             seeds,
             place: JoinMode::Any,
             replication_factor: narrow(self.number(&table::REPLICATION_FACTOR)),

@@ -161,6 +161,9 @@ settings! {
         "Permission to run the mesh without TLS on an address other than loopback. With CLUSTER_CA: nodes that have no CLUSTER_CA yet may join, too.";
     HTTP_INSECURE: SettingKind::Switch, SettingDefault::Text("false"),
         "Permission to use REST without TLS and without an access token, although there is a CLUSTER_CA.";
+    TLS_CERT: SettingKind::Path, SettingDefault::Derived("none"),
+        "File with a certificate for HTTPS and its chain, in PEM. Clients that call one of its names get it instead of a certificate of CLUSTER_CA. The node reads it again when it changes.";
+    TLS_KEY: SettingKind::Path, SettingDefault::Derived("none"), "File with the private key of TLS_CERT, in PEM.";
     SEEDS: SettingKind::Addresses, SettingDefault::Text(""),
         "Mesh addresses of nodes in the cluster, as host:port, separated by commas.";
     REPLICATION_FACTOR: SettingKind::Number { min: 1, max: REPLICATION_FACTOR_MAX as u64 },

@@ -57,14 +57,16 @@ fn every_setting_works_from_flag_environment_and_file() {
     let plain = load(&ConfigSources::default()).unwrap();
     for setting in TABLE {
         let text = other_than_default(setting);
-        // SEEDS requires a NODE_NUM. This one equals the default, so only the seeds differ.
-        let beside = if setting.name == "SEEDS" { vec![("NODE_NUM", "1")] } else { vec![] };
-        let line = format!(
-            "{} = {text:?}\n{}",
-            setting.file_key(),
-            if beside.is_empty() { "" } else { "node_num = 1" }
-        );
-        let with = |name: &'static str| [&[(name, text)], beside.as_slice()].concat();
+        let beside: &[(&str, &str)] = match setting.name {
+            // This number equals the default, so only the seeds differ.
+            "SEEDS" => &[("NODE_NUM", "1")],
+            "TLS_CERT" => &[("TLS_KEY", "key.pem"), ("CLUSTER_CA", "cluster.pem")],
+            "TLS_KEY" => &[("TLS_CERT", "tls.pem"), ("CLUSTER_CA", "cluster.pem")],
+            _ => &[],
+        };
+        let with = |name: &'static str| [&[(name, text)], beside].concat();
+        let line = |(name, text): &(&str, &str)| format!("{} = {text:?}\n", name.to_lowercase());
+        let line: String = with(setting.name).iter().map(line).collect();
         let ways = [
             ("flag", flags(&with(setting.name))),
             ("environment", environment(&with(setting.name))),
@@ -183,6 +185,15 @@ fn node_off_loopback_needs_an_address_and_a_ca_or_mesh_insecure() {
     assert!(config.warnings[0].contains("nodes without TLS"));
     let config = load(&environment(&[("BIND_ADDR", "::1")])).unwrap();
     assert_eq!(config.http_address(), "[::1]:8001");
+}
+
+#[test]
+fn own_certificate_needs_its_key_and_a_ca() {
+    let (certificate, key) = (("TLS_CERT", "tls.pem"), ("TLS_KEY", "key.pem"));
+    for alone in [certificate, key] {
+        assert!(refusal(&environment(&[alone])).contains("set both"));
+    }
+    assert!(refusal(&environment(&[certificate, key])).contains("a3 ca new"));
 }
 
 #[test]

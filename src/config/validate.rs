@@ -39,6 +39,14 @@ fn check_together(config: &Config, problems: &mut Vec<String>) {
             "ADVERTISE_ADDR is too long: with the port, at most {ADDRESS_BYTES_MAX} bytes fit"
         ));
     }
+    match (&config.tls_cert, &config.tls_key, &config.cluster_ca) {
+        (Some(_), None, _) | (None, Some(_), _) => {
+            problems.push("TLS_CERT and TLS_KEY belong together: set both, or neither".to_owned())
+        }
+        (Some(_), Some(_), None) => problems
+            .push("TLS_CERT needs a CLUSTER_CA, too: create one with `a3 ca new`".to_owned()),
+        _ => {}
+    }
     let advertised: Option<IpAddr> = config.advertise.parse().ok();
     if advertised.is_some_and(|ip| ip.is_unspecified()) {
         let advice = "set it to the address at which others reach this node";

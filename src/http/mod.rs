@@ -58,8 +58,12 @@ use server::access::AccessCheck;
 use server::middleware::{Middleware, handle};
 
 /// The tables of all files of this layer that record metrics.
-pub const METRIC_TABLES: &[&[Metric]] =
-    &[server::metrics::METRICS, server::accept::METRICS, kv::watch::METRICS];
+pub const METRIC_TABLES: &[&[Metric]] = &[
+    server::metrics::METRICS,
+    server::accept::METRICS,
+    server::access::METRICS,
+    kv::watch::METRICS,
+];
 
 /// Renders the metrics in Prometheus' text format.
 pub type RenderMetrics = Arc<dyn Fn() -> String + Send + Sync>;

@@ -3,7 +3,7 @@
 //! One file makes a cluster: its CA, with the private key ([`ClusterCa`]). Every member has a copy,
 //! and issues its own certificates: one for other members ([`MemberTls`]), and some for clients
 //! ([`RestTls`]). No certificate is stored, so none can expire on a disk, and no node asks another
-//! for one.
+//! for one. An operator may bring another certificate for clients ([`OwnCertificate`]).
 //!
 //! Invariants:
 //! - Both sides of a connection prove that they have the CA's key. The certificate names the
@@ -16,12 +16,14 @@
 
 mod ca;
 mod member;
+mod own_certificate;
 mod rest;
 mod tokens;
 
 pub use ca::{CaError, ClusterCa};
 pub use member::{HandshakeError, MemberTls, TlsStream, begins_with_tls};
-pub use rest::RestTls;
+pub use own_certificate::{CertificateError, OwnCertificate};
+pub use rest::{CLUSTER_NAME, RestTls};
 pub use tokens::TokenSigner;
 
 use rustls::crypto::ring::cipher_suite::{

@@ -8,12 +8,14 @@ use std::{fmt, io};
 
 use parking_lot::Mutex;
 use rustls::ServerConfig;
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
 use rustls::version::TLS13;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 
 use super::ca::Validity;
-use super::{CaError, ClusterCa, TlsStream, provider};
+use super::{CaError, ClusterCa, OwnCertificate, TlsStream, provider};
 use crate::ports::Clock;
 
 /// How old a certificate gets before the next connection gets a new one.
@@ -21,6 +23,9 @@ const RENEW_AFTER: Duration = Duration::from_secs(24 * 3600);
 /// Maximum number of certificates in memory. There is one for each address of this machine that
 /// clients use.
 const CERTIFICATES_MAX: usize = 64;
+/// The name that every node of a cluster has. Commands with the file of the CA ask for it, and not
+/// for an address. They thus get a certificate of this CA, even from a node that has an own one.
+pub const CLUSTER_NAME: &str = "cluster.localhost";
 /// The names by which every node is reached on its own machine.
 const LOCAL_NAMES: &[&str] = &["localhost", "127.0.0.1", "::1"];
 /// HTTP/2 and HTTP/1.1, as their names in TLS (RFC 7301).
@@ -33,6 +38,7 @@ const PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1"];
 pub struct RestTls {
     ca: ClusterCa,
     names: Vec<String>,
+    own: Option<Arc<OwnCertificate>>,
     clock: Arc<dyn Clock>,
     issued: Mutex<BTreeMap<IpAddr, Issued>>,
 }
@@ -51,14 +57,13 @@ impl fmt::Debug for RestTls {
 
 impl RestTls {
     /// Takes the names and addresses by which clients call this node, besides the local ones.
-    pub fn new(ca: ClusterCa, names: &[String], clock: Arc<dyn Clock>) -> Self {
-        let local = LOCAL_NAMES.iter().map(|name| (*name).to_owned());
-        Self {
-            ca,
-            names: local.chain(names.iter().cloned()).collect(),
-            clock,
-            issued: Mutex::default(),
-        }
+    pub fn new(
+        ca: ClusterCa,
+        names: &[String],
+        own: Option<Arc<OwnCertificate>>,
+        clock: Arc<dyn Clock>,
+    ) -> Self {
+        Self { ca, names: names.to_vec(), own, clock, issued: Mutex::default() }
     }
 
     /// Accepts a client.
@@ -91,17 +96,43 @@ impl RestTls {
     fn issue(&self, address: IpAddr, now_ms: u64) -> Result<TlsAcceptor, CaError> {
         let mut names = self.names.clone();
         names.push(address.to_string());
+        let is_address = |name: &&String| name.parse::<IpAddr>().is_ok();
+        let addresses = names.iter().filter(is_address).cloned().collect();
+        names.extend(LOCAL_NAMES.iter().chain([&CLUSTER_NAME]).map(|name| (*name).to_owned()));
         names.sort_unstable();
         names.dedup();
         let (certificate, key) = self.ca.issue(names, Validity::ForClients { now_ms })?;
+        let issued = CertifiedKey::from_der(vec![certificate], key, &provider());
+        let issued = Arc::new(issued.map_err(CaError::damaged)?);
+        let choice = CertificateChoice { issued, own: self.own.clone(), addresses };
         let mut config = ServerConfig::builder_with_provider(Arc::new(provider()))
             .with_protocol_versions(&[&TLS13])
             .map_err(CaError::damaged)?
             .with_no_client_auth()
-            .with_single_cert(vec![certificate], key)
-            .map_err(CaError::damaged)?;
+            .with_cert_resolver(Arc::new(choice));
         config.alpn_protocols = PROTOCOLS.iter().map(|name| name.to_vec()).collect();
         Ok(Arc::new(config).into())
+    }
+}
+
+/// Gives a client the operator's certificate if that has the name which the client calls. All other
+/// clients get the certificate of the cluster's CA.
+#[derive(Debug)]
+struct CertificateChoice {
+    issued: Arc<CertifiedKey>,
+    own: Option<Arc<OwnCertificate>>,
+    /// A client that calls an address sends no name (RFC 6066, section 3). It calls one of these.
+    addresses: Vec<String>,
+}
+
+impl ResolvesServerCert for CertificateChoice {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let own = self.own.as_ref().and_then(|own| match hello.server_name() {
+            Some(CLUSTER_NAME) => None,
+            Some(name) => own.for_name(name),
+            None => self.addresses.iter().find_map(|address| own.for_name(address)),
+        });
+        Some(own.unwrap_or_else(|| Arc::clone(&self.issued)))
     }
 }
 
@@ -126,7 +157,7 @@ mod tests {
         let now = 1_800_000_000_000;
         let clock = Arc::new(SetClock(AtomicU64::new(now)));
         let ca = ClusterCa::load(file.path()).unwrap();
-        let tls = RestTls::new(ca, &["a3.example.com".to_owned()], clock.clone());
+        let tls = RestTls::new(ca, &["a3.example.com".to_owned()], None, clock.clone());
         let at = |address: &str, ms| {
             clock.0.store(ms, Ordering::SeqCst);
             Arc::clone(tls.acceptor(address.parse().unwrap()).unwrap().config())

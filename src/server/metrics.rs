@@ -40,7 +40,7 @@ metrics::table! {
 
 /// The tables of all files that record metrics.
 const TABLES: [&[&[Metric]]; 5] = [
-    &[METRICS],
+    &[METRICS, super::security::METRICS],
     http::METRIC_TABLES,
     node::METRIC_TABLES,
     mesh::METRIC_TABLES,

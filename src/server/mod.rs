@@ -21,6 +21,7 @@ mod faults;
 mod metrics;
 #[cfg(test)]
 mod metrics_page;
+mod security;
 
 use std::io;
 use std::net::SocketAddr;
@@ -34,7 +35,7 @@ use crate::config::{Config, Durability};
 use crate::node::topology::bootstrap::BootstrapError;
 use crate::node::{self, Node, Ports};
 use crate::ports::{Entropy, PeerHandler, Spawn, Store, StoreError};
-use crate::security::{CaError, ClusterCa, MemberTls, RestTls};
+use crate::security::{ClusterCa, MemberTls, RestTls};
 use crate::storage::{self, OpenError, SqliteStore};
 use crate::system::{
     StopSignals, SystemClock, SystemEntropy, Tasks, machine_name, open_files_max, tell_manager,
@@ -42,6 +43,7 @@ use crate::system::{
 use crate::types::InstanceId;
 use crate::{http, mesh};
 pub use faults::InjectedFaults;
+use security::SecurityFiles;
 
 /// A write-ahead log of this size is checkpointed completely between two commits.
 const WAL_BYTES_MAX: u64 = 256 * 1024 * 1024;
@@ -54,8 +56,9 @@ pub enum ServeError {
     /// The data directory cannot be used with these settings.
     #[error(transparent)]
     Open(#[from] OpenError),
-    #[error("CLUSTER_CA is {path}, but {error}")]
-    ClusterCa { path: String, error: CaError },
+    /// The file of the CA or of a certificate is unusable.
+    #[error("{0}")]
+    Security(String),
     #[error("cannot listen on {address} ({what}): {source}")]
     Listen { what: &'static str, address: SocketAddr, source: io::Error },
     /// The node cannot bootstrap or join a cluster, and waiting would not help.
@@ -92,7 +95,7 @@ impl ServeError {
                     | OpenError::DatabaseLost { .. }
                     | OpenError::Damaged { .. }
             ) | ServeError::Founding(BootstrapError::Stop(_))
-                | ServeError::ClusterCa { .. }
+                | ServeError::Security(_)
         ) || matches!(self, ServeError::Listen { source, .. }
             if source.kind() != io::ErrorKind::AddrInUse)
     }
@@ -117,8 +120,7 @@ pub async fn serve(config: Config, dev: Option<DevHooks>) -> Result<Ended, Serve
     let asked = StopRequests::follow()?;
     let entropy: Arc<dyn Entropy> = Arc::new(SystemEntropy::default());
     let clock = faults::clock(faults.as_ref());
-    let ca = config.cluster_ca.as_deref().map(ClusterCa::load).transpose();
-    let ca = ca.map_err(|error| ca_error(&config, error))?;
+    let files = SecurityFiles::load(&config).map_err(ServeError::Security)?;
     let store = SqliteStore::open(storage_options(&config), clock.clone(), &*entropy)?;
     let http_listener = listen("REST", config.http_listen()).await?;
     let mesh_listener = listen("mesh", config.mesh_listen()).await?;
@@ -126,7 +128,7 @@ pub async fn serve(config: Config, dev: Option<DevHooks>) -> Result<Ended, Serve
     let tasks = Tasks::default();
     let spawn: Arc<dyn Spawn> = Arc::new(tasks.clone());
     let me = config.node;
-    let mesh_options = mesh_options(&config, ca.as_ref(), store.identity().instance)?;
+    let mesh_options = mesh_options(&config, files.ca.as_ref(), store.identity().instance)?;
     let peers = mesh::MeshPeers::new(me, spawn.clone(), entropy.clone(), mesh_options.clone());
     let ports = Ports {
         peers: faults::peers(faults.as_ref(), peers.clone(), &spawn),
@@ -141,8 +143,10 @@ pub async fn serve(config: Config, dev: Option<DevHooks>) -> Result<Ended, Serve
 
     let stop_http = CancellationToken::new();
     let stop_mesh = CancellationToken::new();
-    let http_options = http_options(&config, open_files_max(), ca, Arc::new(SystemClock));
-    let http_options = http::Options { dev, ..http_options };
+    if let Some(own) = &files.own {
+        spawn.spawn(Box::pin(security::keep_reloading(Arc::clone(own))));
+    }
+    let http_options = http::Options { dev, ..http_options(&config, open_files_max(), files) };
     let render = metrics::render(recorder.clone(), node.clone());
     let service = http::service(node.clone(), &*entropy, &http_options, render);
     let rest =
@@ -291,11 +295,6 @@ fn banner(config: &Config, node: &Node) {
     );
 }
 
-fn ca_error(config: &Config, error: CaError) -> ServeError {
-    let path = config.cluster_ca.clone().unwrap_or_default();
-    ServeError::ClusterCa { path: path.display().to_string(), error }
-}
-
 async fn listen(what: &'static str, address: SocketAddr) -> Result<TcpListener, ServeError> {
     TcpListener::bind(address).await.map_err(|source| ServeError::Listen { what, address, source })
 }
@@ -337,16 +336,15 @@ fn mesh_options(
     instance: InstanceId,
 ) -> Result<mesh::Options, ServeError> {
     let tls = ca.map(|ca| MemberTls::new(ca, instance, config.mesh_insecure)).transpose();
-    let tls = tls.map_err(|error| ca_error(config, error))?.map(Arc::new);
-    Ok(mesh::Options { tls, ..mesh::Options::default() })
+    let tls = tls.map_err(|error| ServeError::Security(security::ca_problem(config, &error)))?;
+    Ok(mesh::Options { tls: tls.map(Arc::new), ..mesh::Options::default() })
 }
 
 /// Clients may use three quarters of the open-file limit. Peers and the database need the rest.
 fn http_options(
     config: &Config,
     files_max: u64,
-    ca: Option<ClusterCa>,
-    clock: Arc<SystemClock>,
+    SecurityFiles { ca, own }: SecurityFiles,
 ) -> http::Options {
     let usual = http::Options::default();
     let connections_max =
@@ -361,7 +359,7 @@ fn http_options(
         hosts: http_hosts(config),
         own_names,
         tokens: ca.as_ref().map(|ca| ca.tokens().clone()),
-        tls: ca.map(|ca| Arc::new(RestTls::new(ca, &names, clock))),
+        tls: ca.map(|ca| Arc::new(RestTls::new(ca, &names, own, Arc::new(SystemClock)))),
         allows_plain: config.http_insecure,
         ..usual
     }
@@ -412,7 +410,7 @@ mod tests {
     fn clients_leave_open_files_for_peers_and_the_database() {
         let config = validate(&RawConfig::gather(&ConfigSources::default()).unwrap()).unwrap();
         let connections =
-            |files| http_options(&config, files, None, Arc::new(SystemClock)).connections_max;
+            |files| http_options(&config, files, SecurityFiles::default()).connections_max;
         assert_eq!([1024, 4096, 65_536, u64::MAX].map(connections), [768, 3072, 8192, 8192]);
     }
 }

@@ -529,3 +529,25 @@ tests:
       - eval_time: 10m
         alertname: A3FileDescriptorsLow
         exp_alerts: []
+  - name: A3CertificateExpires fires
+    interval: 1m
+    input_series:
+      - {series: 'a3_tls_certificate_expiry_timestamp_seconds{job="a3", instance="n1"}', values: '1000000x90'}
+    alert_rule_test:
+      - eval_time: 70m
+        alertname: A3CertificateExpires
+        exp_alerts:
+          - exp_labels: {severity: warning, job: a3, instance: n1}
+            exp_annotations:
+              summary: 'The certificate of n1 expires'
+              description: 'The certificate from TLS_CERT of n1 expires within 14 days, or has expired.'
+              runbook_url: https://a3.store/docs/runbooks/certificate-expires.md
+  - name: A3CertificateExpires stays quiet
+    interval: 1m
+    input_series:
+      - {series: 'a3_tls_certificate_expiry_timestamp_seconds{job="a3", instance="n1"}', values: '2000000x90'}
+      - {series: 'a3_tls_certificate_expiry_timestamp_seconds{job="a3", instance="n2"}', values: '0x90'}
+    alert_rule_test:
+      - eval_time: 70m
+        alertname: A3CertificateExpires
+        exp_alerts: []

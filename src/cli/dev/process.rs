@@ -27,6 +27,8 @@ const NOT_INHERITED: &[&str] = &[
     "CLUSTER_CA",
     "MESH_INSECURE",
     "HTTP_INSECURE",
+    "TLS_CERT",
+    "TLS_KEY",
     "GOSSIP_PORT",
     "ZONE",
     "SEEDS",

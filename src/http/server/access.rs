@@ -23,12 +23,18 @@ use crate::http::request::key::key_of_path;
 use crate::http::request::parameter::PREFIX;
 use crate::http::request::query::parameters;
 use crate::http::response::problem::{Code, Problem};
+use crate::metrics::{self, Counter};
 use crate::node::Node;
 use crate::security::TokenSigner;
 use crate::types::{AccessToken, Grants, Key};
 
 /// Maximum number of tokens whose signature is remembered.
 const VERIFIED_MAX: usize = 1024;
+
+metrics::table! {
+    WITHOUT_TOKEN: Counter = "a3_http_requests_without_token_total",
+        "Requests that had no access token, and were served because of `HTTP_INSECURE`.";
+}
 
 parameters! {
     /// The one parameter that decides which keys a request concerns.
@@ -108,6 +114,7 @@ pub(in crate::http) struct AccessCheck {
     node: Arc<Node>,
     /// Whether requests without a token are allowed, too.
     is_optional: bool,
+    without_token: Counter,
     /// The tokens whose signature was checked, by the SHA-256 of their text. Searching for the text
     /// itself would take longer the more of it is right.
     verified: Mutex<BTreeMap<[u8; 32], Arc<AccessToken>>>,
@@ -115,7 +122,8 @@ pub(in crate::http) struct AccessCheck {
 
 impl AccessCheck {
     pub(in crate::http) fn new(signer: TokenSigner, node: Arc<Node>, is_optional: bool) -> Self {
-        Self { signer, node, is_optional, verified: Mutex::default() }
+        let without_token = metrics::counter(WITHOUT_TOKEN, &[]);
+        Self { signer, node, is_optional, without_token, verified: Mutex::default() }
     }
 
     /// Returns the token in a text, if this cluster has signed it.
@@ -145,7 +153,10 @@ impl AccessCheck {
                 needs_token("the access token was not issued by this cluster, or is incomplete")
             })?,
             // A new token would still be valid once all requests need one.
-            None if self.is_optional && !uri.path().starts_with("/tokens") => return Ok(()),
+            None if self.is_optional && !uri.path().starts_with("/tokens") => {
+                self.without_token.increment(1);
+                return Ok(());
+            }
             None => return Err(needs_token(Code::NeedsToken.about().help)),
         };
         if !self.node.access().is_valid(&token) {

@@ -126,7 +126,7 @@ fn with_tls(options: Options) -> Options {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), ClusterCa::create().unwrap()).unwrap();
     let ca = ClusterCa::load(file.path()).unwrap();
-    let tls = RestTls::new(ca, &[], Arc::new(SystemClock));
+    let tls = RestTls::new(ca, &[], None, Arc::new(SystemClock));
     Options { tls: Some(Arc::new(tls)), ..options }
 }
 

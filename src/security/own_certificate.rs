@@ -1,0 +1,221 @@
+//! A certificate for REST that the operator brings, for example from Let's Encrypt.
+//!
+//! Invariant: files that do not fit never replace the certificate in use. A program that renews a
+//! certificate writes its two files one after the other.
+
+use std::fmt;
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::sign::CertifiedKey;
+use webpki::EndEntityCert;
+
+use super::provider;
+
+/// Maximum size of each file, in bytes. A chain of certificates has a few thousand.
+const FILE_BYTES_MAX: u64 = 1024 * 1024;
+
+/// The reason why the files of a certificate are unusable.
+#[derive(Debug, thiserror::Error)]
+pub enum CertificateError {
+    #[error("cannot read {setting} ({}): {error}", .path.display())]
+    Unreadable { setting: &'static str, path: PathBuf, error: io::Error },
+    #[error("TLS_CERT has no complete certificate in PEM")]
+    NoCertificate,
+    #[error("TLS_KEY has no private key in PEM; a key with a password does not count")]
+    NoKey,
+    #[error("the key in TLS_KEY does not belong to the first certificate in TLS_CERT")]
+    OtherKey,
+    #[error("TLS_CERT or TLS_KEY is damaged, or of a kind that is not supported: {0}")]
+    Damaged(String),
+    #[error("the certificate in TLS_CERT is not valid yet; check the clock of this machine")]
+    NotValidYet,
+    #[error("the certificate in TLS_CERT has expired; renew it, and the node reads it by itself")]
+    Expired,
+}
+
+/// The certificate in `TLS_CERT`, with the key in `TLS_KEY`.
+pub struct OwnCertificate {
+    certificate_path: PathBuf,
+    key_path: PathBuf,
+    current: Mutex<LoadedCertificate>,
+}
+
+impl fmt::Debug for OwnCertificate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let path = &self.certificate_path;
+        f.debug_struct("OwnCertificate").field("path", path).finish_non_exhaustive()
+    }
+}
+
+impl OwnCertificate {
+    /// Reads both files. The dates do not count here: a node must start, and serve the other
+    /// members, although its certificate has expired.
+    ///
+    /// # Errors
+    /// A file is unusable, or the two do not belong together.
+    pub fn load(certificate_path: &Path, key_path: &Path) -> Result<Self, CertificateError> {
+        Ok(Self {
+            current: Mutex::new(LoadedCertificate::read(certificate_path, key_path)?),
+            certificate_path: certificate_path.to_owned(),
+            key_path: key_path.to_owned(),
+        })
+    }
+
+    /// Reads both files again. Returns whether new connections now get another certificate.
+    ///
+    /// # Errors
+    /// The files are unusable, or their certificate is not valid now. The one in use stays.
+    pub fn reload(&self, now_ms: u64) -> Result<bool, CertificateError> {
+        let loaded = LoadedCertificate::read(&self.certificate_path, &self.key_path)?;
+        if now_ms / 1000 < loaded.not_before {
+            return Err(CertificateError::NotValidYet);
+        }
+        if now_ms / 1000 > loaded.not_after {
+            return Err(CertificateError::Expired);
+        }
+        let mut current = self.current.lock();
+        let is_new = current.key.cert != loaded.key.cert;
+        *current = loaded;
+        Ok(is_new)
+    }
+
+    /// Returns the end of the certificate in use, in seconds since 1970.
+    pub fn expires(&self) -> u64 {
+        self.current.lock().not_after
+    }
+
+    /// Returns the certificate in use, if it has this name or address.
+    pub(super) fn for_name(&self, name: &str) -> Option<Arc<CertifiedKey>> {
+        let key = Arc::clone(&self.current.lock().key);
+        let certificate = EndEntityCert::try_from(key.cert.first()?).ok()?;
+        certificate.verify_is_valid_for_subject_name(&ServerName::try_from(name).ok()?).ok()?;
+        Some(Arc::clone(&key))
+    }
+}
+
+/// The content of both files. The dates are in seconds since 1970.
+struct LoadedCertificate {
+    key: Arc<CertifiedKey>,
+    not_before: u64,
+    not_after: u64,
+}
+
+impl LoadedCertificate {
+    fn read(certificate_path: &Path, key_path: &Path) -> Result<Self, CertificateError> {
+        let chain = read_file("TLS_CERT", certificate_path)?;
+        let chain = CertificateDer::pem_slice_iter(&chain).collect::<Result<Vec<_>, _>>();
+        let chain = chain.map_err(|_| CertificateError::NoCertificate)?;
+        let (not_before, not_after) = dates(chain.first().ok_or(CertificateError::NoCertificate)?)?;
+        let key = PrivateKeyDer::from_pem_slice(&read_file("TLS_KEY", key_path)?);
+        let key = key.map_err(|_| CertificateError::NoKey)?;
+        match CertifiedKey::from_der(chain, key, &provider()) {
+            Ok(key) => Ok(Self { key: Arc::new(key), not_before, not_after }),
+            Err(rustls::Error::InconsistentKeys(_)) => Err(CertificateError::OtherKey),
+            Err(error) => Err(CertificateError::Damaged(error.to_string())),
+        }
+    }
+}
+
+fn read_file(setting: &'static str, path: &Path) -> Result<Vec<u8>, CertificateError> {
+    let read = || {
+        let mut content = Vec::new();
+        if File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut content)? as u64
+            > FILE_BYTES_MAX
+        {
+            return Err(io::Error::other(format!("it has more than {FILE_BYTES_MAX} bytes")));
+        }
+        Ok(content)
+    };
+    read().map_err(|error| CertificateError::Unreadable { setting, path: path.to_owned(), error })
+}
+
+/// Returns the first and the last second of a certificate. `webpki` has no accessor for them. But
+/// it checks them before it looks for an issuer, and its errors contain them.
+fn dates(certificate: &CertificateDer<'_>) -> Result<(u64, u64), CertificateError> {
+    let damaged = |error: webpki::Error| CertificateError::Damaged(error.to_string());
+    let certificate = EndEntityCert::try_from(certificate).map_err(damaged)?;
+    let error_at = |seconds| {
+        let time = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
+        let usage = webpki::KeyUsage::server_auth();
+        certificate.verify_for_usage(&[], &[], &[], time, usage, None, None).err()
+    };
+    let not_before = match error_at(0) {
+        Some(webpki::Error::CertNotValidYet { not_before, .. }) => not_before.as_secs(),
+        _ => 0,
+    };
+    match error_at(u64::MAX) {
+        Some(webpki::Error::CertExpired { not_after, .. }) => Ok((not_before, not_after.as_secs())),
+        other => Err(damaged(other.unwrap_or(webpki::Error::BadDerTime))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use rcgen::{CertificateParams, KeyPair, date_time_ymd};
+
+    use super::*;
+
+    /// 15 January 2027.
+    const NOW_MS: u64 = 1_800_000_000_000;
+    const START_OF_2028: u64 = 1_830_297_600;
+
+    /// Returns a certificate from the start of one year to that of another, and its key.
+    fn pair(name: &str, from: i32, to: i32) -> (String, String) {
+        let mut parameters = CertificateParams::new([name.to_owned()]).unwrap();
+        parameters.not_before = date_time_ymd(from, 1, 1);
+        parameters.not_after = date_time_ymd(to, 1, 1);
+        let key = KeyPair::generate().unwrap();
+        (parameters.self_signed(&key).unwrap().pem(), key.serialize_pem())
+    }
+
+    #[test]
+    fn only_files_that_fit_replace_the_certificate() {
+        let dir = tempfile::tempdir().unwrap();
+        let (certificate_path, key_path) = (dir.path().join("cert"), dir.path().join("key"));
+        let write = |(certificate, key): &(String, String)| {
+            fs::write(&certificate_path, certificate).unwrap();
+            fs::write(&key_path, key).unwrap();
+        };
+        let (old, new) = (pair("old.example", 2026, 2028), pair("new.example", 2027, 2029));
+        write(&old);
+        let own = OwnCertificate::load(&certificate_path, &key_path).unwrap();
+        assert!(!own.reload(NOW_MS).unwrap());
+        for (files, reason) in [
+            ((new.0.clone(), old.1.clone()), "does not belong"),
+            ((new.0[..new.0.len() / 2].to_owned(), new.1.clone()), "no complete certificate"),
+            ((String::new(), new.1.clone()), "no complete certificate"),
+            ((new.0.clone(), String::new()), "no private key"),
+            ((new.0.replacen("MII", "AAA", 1), new.1.clone()), "damaged"),
+            (("x".repeat(2 << 20), new.1.clone()), "more than"),
+            (pair("new.example", 2020, 2021), "has expired"),
+            (pair("new.example", 2030, 2031), "not valid yet"),
+        ] {
+            write(&files);
+            let error = own.reload(NOW_MS).unwrap_err().to_string();
+            assert!(error.contains(reason), "{reason}: {error}");
+            assert!(own.for_name("old.example").is_some() && own.for_name("new.example").is_none());
+            assert_eq!(own.expires(), START_OF_2028);
+        }
+        write(&new);
+        assert!(own.reload(NOW_MS).unwrap());
+        assert!(own.for_name("old.example").is_none() && own.for_name("new.example").is_some());
+    }
+
+    #[test]
+    fn expired_certificate_does_not_prevent_a_start() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let (certificate, key) = pair("old.example", 2020, 2021);
+        fs::write(file.path(), certificate + &key).unwrap();
+        let own = OwnCertificate::load(file.path(), file.path()).unwrap();
+        assert!(matches!(own.reload(NOW_MS), Err(CertificateError::Expired)));
+    }
+}

@@ -1,0 +1,81 @@
+//! The files that secure a node. They are read before anything starts, and `TLS_CERT` also while
+//! the node runs.
+
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::config::Config;
+use crate::metrics;
+use crate::ports::Clock as _;
+use crate::security::{CaError, ClusterCa, OwnCertificate};
+use crate::system::SystemClock;
+
+/// How often the files of an own certificate are read.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
+/// The permission of users other than the owner and the group to read a file.
+const OTHERS_READ: u32 = 0o004;
+
+metrics::table! {
+    CERTIFICATE_EXPIRY: Gauge = "a3_tls_certificate_expiry_timestamp_seconds",
+        "Time at which the certificate from `TLS_CERT` expires, in seconds since 1970; 0 without one.";
+}
+
+/// The content of the files.
+#[derive(Debug, Default)]
+pub(super) struct SecurityFiles {
+    pub(super) ca: Option<ClusterCa>,
+    pub(super) own: Option<Arc<OwnCertificate>>,
+}
+
+impl SecurityFiles {
+    /// # Errors
+    /// Returns the problems of all files, one on each line.
+    pub(super) fn load(config: &Config) -> Result<Self, String> {
+        let ca = config.cluster_ca.as_deref().map(load_ca).transpose();
+        let own = config.tls_cert.as_deref().zip(config.tls_key.as_deref());
+        let own = own.map(|(certificate, key)| OwnCertificate::load(certificate, key)).transpose();
+        match (ca.map_err(|error| ca_problem(config, &error)), own.map_err(|e| e.to_string())) {
+            (Ok(ca), Ok(own)) => Ok(Self { ca, own: own.map(Arc::new) }),
+            (Err(problem), Ok(_)) | (Ok(_), Err(problem)) => Err(problem),
+            (Err(one), Err(other)) => Err(format!("{one}\n{other}")),
+        }
+    }
+}
+
+pub(super) fn ca_problem(config: &Config, error: &CaError) -> String {
+    let path = config.cluster_ca.clone().unwrap_or_default();
+    format!("CLUSTER_CA is {}, but {error}", path.display())
+}
+
+fn load_ca(path: &Path) -> Result<ClusterCa, CaError> {
+    let ca = ClusterCa::load(path)?;
+    // This is no error, because Kubernetes mounts secrets with this mode by default.
+    if path.metadata().is_ok_and(|file| file.permissions().mode() & OTHERS_READ != 0) {
+        let path = path.display();
+        tracing::warn!(
+            "every user of this machine can read CLUSTER_CA, and thus all data: run `chmod o-r {path}`"
+        );
+    }
+    Ok(ca)
+}
+
+/// Takes over a renewed certificate. Logs each problem once. Runs for the node's life.
+pub(super) async fn keep_reloading(own: Arc<OwnCertificate>) {
+    let expiry = metrics::gauge(CERTIFICATE_EXPIRY, &[]);
+    let mut logged = None;
+    loop {
+        let reloaded = own.reload(SystemClock.wall_ms()).map_err(|error| error.to_string());
+        match &reloaded {
+            Ok(true) => tracing::info!("new connections get the new certificate in TLS_CERT"),
+            Err(problem) if logged.as_ref() != Some(problem) => {
+                tracing::warn!("{problem}; the certificate in use stays");
+            }
+            _ => {}
+        }
+        logged = reloaded.err();
+        expiry.set(own.expires() as f64);
+        tokio::time::sleep(RELOAD_INTERVAL).await;
+    }
+}
