@@ -20,8 +20,8 @@ x-environment: &environment
   # rejected, so that a web page cannot reach a node through DNS rebinding. localhost, IP addresses
   # and names without a dot are always allowed.
   HTTP_HOSTS: localhost
-  # The mesh needs no TLS, because it uses only the private network of these containers. To use it on
-  # other networks, see docs/security.md.
+  # The mesh needs no TLS, because it uses only the private network of these containers.
+  # compose.secure.yaml adds TLS and access tokens.
   MESH_INSECURE: "true"
 
 services:
