@@ -32,7 +32,8 @@ WORK = os.path.join(ROOT, "target", "scripts")
 SETTINGS = (
     "NODE_NUM HTTP_PORT GRPC_PORT GOSSIP_PORT BIND_ADDR HTTP_BIND_ADDR ADVERTISE_ADDR MESH_INSECURE CLUSTER_CA SEEDS "
     "REPLICATION_FACTOR CLUSTER_SIZE DATA_DIR DEBUG_LOG DURABILITY ANTI_ENTROPY_INTERVAL GOSSIP_INTERVAL GC_GRACE HINT_WINDOW "
-    "HINT_BYTES_MAX VALUE_BYTES_MAX CLOCK_SKEW_MAX REQUEST_TIMEOUT CORS_ORIGINS HTTP_HOSTS ZONE WEIGHT LOG_FILTER LOG_FORMAT RUST_LOG"
+    "HINT_BYTES_MAX VALUE_BYTES_MAX CLOCK_SKEW_MAX REQUEST_TIMEOUT CORS_ORIGINS HTTP_HOSTS ZONE WEIGHT LOG_FILTER LOG_FORMAT RUST_LOG "
+    "HTTP_INSECURE TLS_CERT TLS_KEY A3_TOKEN"
 ).split()
 
 
@@ -302,6 +303,9 @@ class Answer:
 class Client:
     """One keep-alive connection to a node."""
 
+    # The access token that all clients of this process send.
+    token: str | None = None
+
     def __init__(self, port, timeout=10):
         self.port, self.timeout, self.connection = port, timeout, None
 
@@ -312,7 +316,8 @@ class Client:
         if fresh:
             self.connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=self.timeout)
         try:
-            self.connection.request(method, path, body, headers or {})
+            bearer = {"Authorization": f"Bearer {self.token}"} if self.token else {}
+            self.connection.request(method, path, body, {**bearer, **(headers or {})})
             reply = self.connection.getresponse()
             return Answer(reply.status, reply.headers, reply.read())
         except (OSError, http.client.HTTPException) as problem:
@@ -494,6 +499,14 @@ class Cluster:
             if len(self.nodes) > 1:
                 node.settings["SEEDS"] = seeds
 
+    def secure(self, name="cluster.pem"):
+        """Creates a CA, and gives it to the nodes for their next start. Returns its file."""
+        ca = os.path.join(self.folder, name)
+        run(program(), "ca", "new", ca)
+        for node in self.nodes:
+            node.settings["CLUSTER_CA"] = ca
+        return ca
+
     def start(self, seconds=20):
         for node in self.nodes:
             node.start()
@@ -553,6 +566,15 @@ class Cluster:
 
     def __exit__(self, *_):
         self.close()
+
+
+def create_token(node, ca, *arguments):
+    """Runs `a3 token create` with the file of a CA, and returns the token."""
+    command = [program(), "token", "create", *arguments, "--host", node.url, "--timeout", "30s"]
+    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, env={**os.environ, "CLUSTER_CA": ca})
+    if done.returncode:
+        raise Failed(f"a3 token create ended with {done.returncode}: {done.stderr}")
+    return done.stdout.strip()
 
 
 def healthy(node):

@@ -132,7 +132,7 @@ class Load:
         return f"{len(ops):,} requests, {len(failed)} failed" + (f" (first: {failed[0]})" if failed else "")
 
 
-def bench(ports, operation, keys, seconds, connections, kind="a3", warmup=1):
+def bench(ports, operation, keys, seconds, connections, kind="a3", warmup=1, ca=None):
     """One run of `a3 bench` with connections spread over these ports; what it counted and measured. The same generator
     speaks to etcd, so that both are measured by one ruler. Operations: put, quorum, one, load (each key once)."""
     command = [program(), "bench", "--output", "json", "--hosts", ",".join(f"127.0.0.1:{port}" for port in ports),
@@ -141,7 +141,9 @@ def bench(ports, operation, keys, seconds, connections, kind="a3", warmup=1):
     command += {"put": ["--op", "put"], "quorum": ["--op", "get"], "one": ["--op", "get", "--consistency", "one"],
                 "load": ["--load", "--op", "get"]}[operation]
     command += ["--etcd"] if kind == "etcd" else []
-    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=seconds + 900)
+    # With the file of a CA, the generator uses TLS and sends a token.
+    env = {**os.environ, "CLUSTER_CA": ca or ""}
+    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=seconds + 900, env=env)
     if done.returncode:
         raise Failed(f"a3 bench failed:\n{done.stdout[-2000:]}{done.stderr[-2000:]}")
     result = json.loads(done.stdout)
@@ -154,16 +156,16 @@ def cost(cluster, operation, keys, seconds, connections=64):
     """Microseconds of processor time for a request, of all nodes together, and requests a second."""
     ports = [node.http for node in cluster.nodes]
     before = sum(node.cpu_seconds() for node in cluster.nodes)
-    result = bench(ports, operation, keys, seconds, connections, warmup=0)
+    result = bench(ports, operation, keys, seconds, connections, warmup=0, ca=cluster.nodes[0].settings.get("CLUSTER_CA"))
     spent = sum(node.cpu_seconds() for node in cluster.nodes) - before
     if result["failed"]:
         raise Failed(f"{operation}: {result['failed']} of {result['requests']} requests failed")
     return spent * 1e6 / result["requests"], result["rate"]
 
 
-def store_keys(ports, keys, kind="a3"):
+def store_keys(ports, keys, kind="a3", ca=None):
     """Stores each key (`key-` and ten digits) once."""
-    bench(ports, "load", keys, 0.1, 64, kind)
+    bench(ports, "load", keys, 0.1, 64, kind, ca=ca)
 
 
 def store_many(ports, keys, threads=4, together=1000):

@@ -1,12 +1,18 @@
 //! Requests without an access token, with invalid ones and with limited ones.
 
+use std::collections::BTreeSet;
+
 use a3::security::{ClusterCa, TokenSigner};
 use a3::types::{AccessId, AccessToken, Grants};
 use http_body_util::BodyExt as _;
+use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom as _;
+use rand::{Rng as _, SeedableRng as _};
 use serde_json::{Value, json};
 
-use crate::client::{Answer, Client};
+use crate::client::{Answer, Client, encoded};
 use crate::harness::{Cluster, Setup, eventually};
+use crate::watch::Stream;
 
 /// The operations that need no token.
 const OPEN: &[&str] = &["getIndex", "getLiveness", "getReadiness", "getOpenApi", "getProblemPage"];
@@ -111,6 +117,8 @@ async fn no_operation_answers_without_a_valid_token() {
             let answer = node.ask(&method, &path, &[("authorization", header)], "").await;
             assert_eq!(answer.status, 401, "{id} with {header}");
         }
+        let in_query = format!("{path}?token={0}&access_token={0}", &by_admin.header[7..]);
+        assert_eq!(node.ask(&method, &in_query, &[], "").await.status, 401, "{id}");
         let twice = [("authorization", by_admin.header.as_str()); 2];
         assert_eq!(node.ask(&method, &path, &twice, "").await.status, 401, "{id}");
     }
@@ -196,6 +204,79 @@ async fn limited_token_sees_exactly_the_keys_of_its_prefixes() {
     let page = admin.ask("GET", "/kv?limit=1", "").await.json();
     let next = format!("/kv?cursor={}", page["next"].as_str().unwrap());
     assert_eq!(shop.ask("GET", &next, "").await.status, 403);
+}
+
+/// Returns a text of few different parts, so that many texts begin with each other.
+fn random_text(random: &mut SmallRng, parts: std::ops::RangeInclusive<usize>) -> String {
+    let count = random.random_range(parts);
+    (0..count).map(|_| *["a", "A", "/", "é", "%2F"].choose(random).unwrap()).collect()
+}
+
+/// Returns each key with its value and version, as the client gets them in one batch.
+async fn read_all(holder: &Holder, keys: &BTreeSet<String>) -> Vec<Value> {
+    let ops: Vec<Value> = keys.iter().map(|key| json!({ "op": "get", "key": key })).collect();
+    let answer = holder.ask("POST", "/batch?timeout=60s", &json!({ "ops": ops }).to_string()).await;
+    let short = |of: &Value| json!([of["status"], of["record"]["value"], of["record"]["version"]]);
+    answer.json()["results"].as_array().unwrap().iter().map(short).collect()
+}
+
+#[tokio::test]
+async fn random_tokens_get_what_the_administrator_gets_cut_to_their_prefixes() {
+    let (cluster, signer) = secured(1).await;
+    let admin = Holder::new(cluster.at(1), &signer, &token("admin", admin()));
+    for seed in 0..12 {
+        let random = &mut SmallRng::seed_from_u64(seed);
+        let (read, write) = (random_text(random, 1..=2), random_text(random, 1..=2));
+        let holder = Holder::new(cluster.at(1), &signer, &token("shop", limited(&read, &write)));
+        let may_read = |key: &str| key.starts_with(&read) || key.starts_with(&write);
+        let mut keys: BTreeSet<String> = (0..30).map(|_| random_text(random, 1..=3)).collect();
+        keys.extend([read.clone(), write.clone()]);
+        let import = async |holder: &Holder, value: String| {
+            let line = |key| format!("{}\n", json!({ "key": key, "value": value }));
+            holder.ask("POST", "/import", &keys.iter().map(line).collect::<String>()).await.json()
+        };
+
+        let watch = format!("/watch?prefix={}", encoded(read.as_bytes()));
+        let watch = holder.client.open(&watch, &[("authorization", &holder.header)]).await;
+        let mut watch = Stream::of(watch);
+        assert_eq!(import(&admin, format!("admin {seed}")).await["stored"], keys.len());
+        // Any change of another key would come before this one.
+        let last = format!("{read}last");
+        let path = format!("/kv/{}?timeout=60s", encoded(last.as_bytes()));
+        assert_eq!(admin.ask("PUT", &path, "").await.status / 100, 2);
+        let expected: BTreeSet<&String> =
+            keys.iter().filter(|key| key.starts_with(&read)).chain([&last]).collect();
+        let changes = watch.changes(expected.len()).await;
+        let watched: BTreeSet<&String> = changes.iter().map(|(_, key, _)| key).collect();
+        assert_eq!(watched, expected, "seed {seed}");
+
+        let value = format!("shop {seed}");
+        import(&holder, value.clone()).await;
+        let (all, seen) = (read_all(&admin, &keys).await, read_all(&holder, &keys).await);
+        for ((key, all), seen) in keys.iter().zip(all).zip(seen) {
+            assert_eq!(all[1] == value, key.starts_with(&write), "seed {seed}: {key} is {all}");
+            let expected = if may_read(key) { all } else { json!([403, null, null]) };
+            assert_eq!(seen, expected, "seed {seed}: {key}");
+        }
+
+        let prefixes = (0..4).map(|_| random_text(random, 0..=3));
+        for prefix in prefixes.chain([read.clone(), write.clone()]) {
+            let query = format!("prefix={}", encoded(prefix.as_bytes()));
+            let status = if may_read(&prefix) { 200 } else { 403 };
+            for path in ["/kv?values&", "/export?", "/watch?"] {
+                let path = format!("{path}{query}");
+                assert_eq!(holder.status("GET", &path).await, status, "seed {seed}: {path}");
+            }
+            if may_read(&prefix) {
+                let [all, seen] = [&admin, &holder].map(async |holder| {
+                    let listed = holder.ask("GET", &format!("/kv?values&{query}"), "").await.json();
+                    let exported = holder.ask("GET", &format!("/export?{query}"), "").await;
+                    (listed["items"].as_array().unwrap().clone(), lines(&exported))
+                });
+                assert_eq!(seen.await, all.await, "seed {seed}: {prefix}");
+            }
+        }
+    }
 }
 
 #[tokio::test]

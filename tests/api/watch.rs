@@ -12,7 +12,7 @@ use crate::client::{Answer, Client, encoded};
 use crate::harness::{Cluster, Setup, eventually};
 
 /// A stream of changes, and the text that was read and not yet parsed.
-struct Stream {
+pub(crate) struct Stream {
     body: Incoming,
     begun: Vec<u8>,
     /// The last cursor that was received.
@@ -28,7 +28,7 @@ impl Stream {
         Self::of(node.open(&format!("/watch?{query}"), &headers).await)
     }
 
-    fn of(answer: Response<Incoming>) -> Self {
+    pub(crate) fn of(answer: Response<Incoming>) -> Self {
         assert_eq!(
             (answer.status().as_u16(), &answer.headers()["content-type"]),
             (200, &"text/event-stream".parse().unwrap())
@@ -63,7 +63,7 @@ impl Stream {
     }
 
     /// Returns the next `many` changes: event name, key and version.
-    async fn changes(&mut self, many: usize) -> Vec<(String, String, String)> {
+    pub(crate) async fn changes(&mut self, many: usize) -> Vec<(String, String, String)> {
         let (mut received, deadline) = (Vec::new(), Instant::now() + Duration::from_secs(60));
         while received.len() < many {
             assert!(Instant::now() < deadline, "{many} changes in time, not {received:?}");

@@ -1,6 +1,19 @@
 //! TLS between nodes, and between a node and its clients.
 
 use std::process::{Command, Output};
+use std::sync::Arc;
+use std::time::Duration;
+
+use a3::security::{ClusterCa, MemberTls, provider};
+use a3::types::InstanceId;
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use rustls::pki_types::PrivateKeyDer;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
 
 use crate::load::Load;
 use crate::nodes::{Cluster, Node, eventually};
@@ -62,6 +75,72 @@ async fn commands_need_the_ca_or_a_token_and_its_certificate() {
     assert!(text(&refused.stderr).contains("has ended"), "{refused:?}");
     let listed = a3(&["token", "ls", "--host", &https], &with_ca);
     assert!(text(&listed.stdout).contains("revoked"), "{listed:?}");
+}
+
+/// Whether a call of the mesh gets any response on this connection, even an error.
+async fn is_answered(
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    call: &str,
+) -> bool {
+    let handshake =
+        hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
+    let Ok((mut sender, connection)) = handshake.await else { return false };
+    let request = hyper::Request::post(format!("http://localhost/a3.mesh.v1.Mesh/{call}"))
+        .header("content-type", "application/grpc")
+        // The frame of an empty message.
+        .body(Full::new(Bytes::from_static(&[0; 5])));
+    let mut driving = tokio::task::JoinSet::new();
+    driving.spawn(connection);
+    let response = sender.send_request(request.unwrap());
+    tokio::time::timeout(Duration::from_secs(60), response).await.expect("an end").is_ok()
+}
+
+#[tokio::test]
+async fn mesh_answers_no_call_without_a_certificate_of_its_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    let [own, other] = [(); 2].map(|()| ClusterCa::create().unwrap());
+    let ca_of = |name: &str, content: String| {
+        std::fs::write(dir.path().join(name), content).unwrap();
+        ClusterCa::load(&dir.path().join(name)).unwrap()
+    };
+    // This caller trusts the node, but has a certificate of the other cluster.
+    let (foreign, ca) = (ca_of("both", other + &own), ca_of("own", own));
+    let file = dir.path().join("own").display().to_string();
+    let mut node = Node::new(1, dir.path().join("node1"), &[("CLUSTER_CA", file)]);
+    node.start();
+    node.ready().await;
+
+    let instance = InstanceId(uuid::Uuid::from_u128(1));
+    let [member, foreign] = [&ca, &foreign].map(|ca| MemberTls::new(ca, instance, false).unwrap());
+    let names = ["mesh.localhost".to_owned(), format!("{instance}.mesh.localhost")];
+    let signed = rcgen::generate_simple_self_signed(names).unwrap();
+    let key = PrivateKeyDer::Pkcs8(signed.signing_key.serialize_der().into());
+    let signed = CertifiedKey::from_der(vec![signed.cert.der().clone()], key, &provider()).unwrap();
+    let mut self_signed = ca.client_config().unwrap();
+    self_signed.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(signed));
+    let strangers =
+        [ca.client_config().unwrap(), self_signed].map(Arc::new).map(TlsConnector::from);
+
+    let proto = include_str!("../../proto/a3/mesh/v1/mesh.proto");
+    let calls =
+        proto.lines().filter_map(|line| line.trim().strip_prefix("rpc ")?.split('(').next());
+    let calls: Vec<&str> = calls.collect();
+    assert!(calls.len() > 15, "{calls:?}");
+    let connect = async || TcpStream::connect(&node.mesh).await.unwrap();
+    // In TLS 1.3, a caller has finished its handshake before the server checks its certificate.
+    for call in calls {
+        assert!(is_answered(member.connect(connect().await, None).await.unwrap(), call).await);
+        assert!(!is_answered(connect().await, call).await, "{call} without TLS");
+        let stream = foreign.connect(connect().await, None).await.unwrap();
+        assert!(!is_answered(stream, call).await, "{call} from another cluster");
+        for (stranger, what) in strangers.iter().zip(["no", "a self-signed"]) {
+            let stream = stranger.connect("mesh.localhost".try_into().unwrap(), connect().await);
+            assert!(
+                !is_answered(stream.await.unwrap(), call).await,
+                "{call} with {what} certificate"
+            );
+        }
+    }
 }
 
 #[tokio::test]
