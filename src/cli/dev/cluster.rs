@@ -45,7 +45,7 @@ struct DevNode {
 }
 
 pub(super) struct DevCluster {
-    program: PathBuf,
+    pub(super) program: PathBuf,
     plan: DevClusterPlan,
     members: Vec<DevNode>,
 }

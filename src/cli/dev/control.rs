@@ -35,7 +35,7 @@ const SOCKET: &str = "dev.sock";
 /// The prefix of directories whose name was not chosen by the user.
 const PREFIX: &str = "a3-dev-";
 /// The variable that names the directory of the cluster, for commands without `--dir`.
-const DIR_VARIABLE: &str = "A3_DEV_DIR";
+pub(super) const DIR_VARIABLE: &str = "A3_DEV_DIR";
 /// Maximum size of a request, in bytes.
 const REQUEST_BYTES_MAX: u64 = 4 << 10;
 /// Maximum size of a reply, in bytes. It fits a row for each possible node.

@@ -14,6 +14,7 @@ mod secure;
 pub(super) mod session;
 mod settle;
 pub(super) mod state;
+mod welcome;
 
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -22,32 +23,30 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use comfy_table::ContentArrangement;
 use parking_lot::Mutex;
 use tokio::net::unix::pipe;
 use tokio::time::{Instant, sleep};
 
 use super::client::{self, Client, fetch};
 use super::cluster::health::ready;
-use super::cluster::{placement, ring};
+use super::cluster::ring;
 use super::{CliError, output};
-use crate::rest::cluster::{ClusterBody, PlacementBody};
+use crate::rest::cluster::ClusterBody;
 use crate::system::StopSignals;
 use crate::types::limits::{MEMBERS_MAX, REPLICATION_FACTOR_MAX};
 use cluster::{DevCluster, POLL_INTERVAL, READY};
 use commands::DevCommand;
 use control::Control;
-use plan::{DevClusterPlan, DevNodePlan, quoted};
+use plan::{DevClusterPlan, DevNodePlan};
 use process::failed;
 use running::RunningCluster;
 use secure::DevSecurity;
+use welcome::{DevPlace, welcome};
 
 /// The replication factor without `--rf`.
 const COPIES: u8 = 2;
 /// The same with `--load`. With two copies, a condition needs both, and a quorum counts fallbacks.
 const COPIES_WITH_LOAD: u8 = 3;
-/// The key of the example that `a3 dev` prints.
-const EXAMPLE_KEY: &str = "name";
 
 /// Run a test cluster on this machine until Ctrl-C.
 #[derive(Debug, Args)]
@@ -85,14 +84,6 @@ pub(super) struct Dev {
     /// Use this new directory, and stop when the pipe on stdin closes.
     #[arg(long, hide = true, value_name = "DIR", conflicts_with = "dir")]
     for_parent: Option<PathBuf>,
-}
-
-/// The directory of a cluster.
-struct DevPlace<'a> {
-    dir: &'a Path,
-    /// Whether it is removed at the end.
-    temporary: bool,
-    security: Option<DevSecurity>,
 }
 
 impl Dev {
@@ -180,8 +171,7 @@ impl Dev {
         let copies = ring::copies(replication_factor(starting).await?, count);
         let seconds = began.elapsed().as_secs_f64();
         output::line(&format!("a3.store: {nodes}, {copies}, ready in {seconds:.1} s\n"))?;
-        let replica = example_replica(starting).await?;
-        output::line(&welcome(starting, &replica, place))?;
+        output::line(&welcome(starting, place))?;
         if self.load {
             running.get_mut().start_load();
         }
@@ -237,18 +227,6 @@ async fn replication_factor(cluster: &DevCluster) -> Result<u8, CliError> {
     Ok(fetch::<ClusterBody>(&Client::new(), &node.http(), "/cluster").await?.rf)
 }
 
-/// Returns the name of a node that stores the key of the example, so that killing it shows
-/// something. The first node stays, because the example continues there. The name is empty if only
-/// one node stores the key. Without that node, the example could not read the key.
-async fn example_replica(cluster: &DevCluster) -> Result<String, CliError> {
-    let Some((first, _)) = cluster.nodes().next() else { return Ok(String::new()) };
-    let path = placement::path(EXAMPLE_KEY.as_bytes());
-    let key: PlacementBody = fetch(&Client::new(), &first.http(), &path).await?;
-    let mut others = key.home_replicas.iter().filter(|name| name.to_string() != first.name);
-    let has_copies = key.home_replicas.len() > 1;
-    Ok(others.next_back().filter(|_| has_copies).map(ToString::to_string).unwrap_or_default())
-}
-
 /// Looks after the nodes. Runs until it is dropped.
 async fn watch(running: &Mutex<RunningCluster>) -> Result<(), CliError> {
     loop {
@@ -288,74 +266,4 @@ fn clear(cluster: &DevCluster, dir: &Path) -> Result<(), CliError> {
     std::fs::remove_dir_all(dir)
         .map_err(|e| CliError::Failed(format!("{}: {e}", dir.display())))?;
     output::line(&format!("stopped; removed {}", dir.display()))
-}
-
-/// Returns the introduction for a new user: the nodes, the addresses, and commands to try.
-fn welcome(cluster: &DevCluster, replica: &str, place: &DevPlace<'_>) -> String {
-    let mut table = output::table(&["NODE", "PID", "REST", "MESH", "DATA"]);
-    table.set_content_arrangement(ContentArrangement::Disabled);
-    for (node, pid) in cluster.nodes() {
-        let rest = format!("http://{}", node.http());
-        table.add_row([
-            &node.name,
-            &pid.to_string(),
-            &rest,
-            &node.mesh(),
-            &node.data_dir.display().to_string(),
-        ]);
-    }
-    let at = |index: usize| cluster.nodes().nth(index).or_else(|| cluster.nodes().last());
-    let url = |index: usize, scheme: &str| {
-        at(index).map_or_else(String::new, |(node, _)| format!("{scheme}{}", node.http()))
-    };
-    let page = url(0, "http://");
-    let (curl, scheme) = match &place.security {
-        Some(files) => (files.curl(), "https://"),
-        None => ("curl".to_owned(), "http://"),
-    };
-    let (first, second) = (url(0, scheme), url(1, scheme));
-    // One node of two is no majority.
-    let read = if cluster.nodes().count() == 2 {
-        format!("{curl} '{first}/kv/{EXAMPLE_KEY}?consistency=one'")
-    } else {
-        format!("{curl} {first}/kv/{EXAMPLE_KEY}")
-    };
-    let (about, kill) = match cluster.nodes().find(|(node, _)| node.name == replica) {
-        Some((_, pid)) => (
-            format!(" ({replica} stores the key, and is killed)"),
-            format!("kill -9 {pid}\n  {read}"),
-        ),
-        // Killing the only node that stores the key shows nothing.
-        None => (String::new(), format!("{curl} {first}/kv")),
-    };
-    let (add, ls) = (cluster.command_line("add"), cluster.command_line("ls"));
-    let again = |node: &DevNodePlan| {
-        format!(
-            "{} is stopped; start it with {}\n",
-            node.name,
-            cluster.command_line(&format!("start {}", node.number))
-        )
-    };
-    let stopped: String = cluster.stopped().map(again).collect();
-    let secured = place.security.as_ref().map_or_else(String::new, |files| {
-        let ca = quoted(&files.ca.to_string_lossy());
-        format!("token       {}\nfor a3      export CLUSTER_CA={ca}\n", files.token.display())
-    });
-    let (dir, end) = (place.dir.display(), if place.temporary { "removes" } else { "keeps" });
-    format!(
-        "{}\n{stopped}\n\
-         console     {page}/\n\
-         Swagger UI  {page}/swagger-ui/\n\
-         metrics     {page}/metrics\n\
-         logs        {dir}/node1.log ...\n\
-         {secured}\n\
-         Paste into another terminal{about}:\n\
-         \x20 {curl} -X PUT {first}/kv/{EXAMPLE_KEY} -d anas\n\
-         \x20 {curl} {second}/kv/{EXAMPLE_KEY}\n\
-         \x20 {kill}\n\
-         \x20 {add}\n\
-         \x20 {ls}\n\n\
-         Ctrl-C stops the nodes and {end} {dir}",
-        output::rendered(&table)
-    )
 }
