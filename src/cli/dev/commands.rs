@@ -24,7 +24,7 @@ use crate::cli::credentials::use_dev_cluster;
 use crate::protocol::faults::DISCONNECTED_AFTER;
 use crate::types::limits::{MEMBERS_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
 
-/// How long `start` and `kill` wait for the other nodes to notice. They succeed without that.
+/// How long a command waits for the nodes to notice each other. It succeeds without that.
 const NOTICED: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Subcommand)]
@@ -243,15 +243,13 @@ impl DevClusterArgs {
 async fn change(args: &DevClusterArgs, request: &ControlRequest) -> Result<(), CliError> {
     let dir = args.dir().await?;
     let asked = ask(&dir, request).await?;
-    let settled = match request {
-        ControlRequest::Heal { .. } => Settled::Connected(asked.serial),
-        _ => Settled::Informed(asked.serial),
-    };
-    let state = settled.wait(&dir, READY).await?;
+    let mut state = Settled::Informed(asked.serial).wait(&dir, READY).await?;
     match request {
         // Until then, the outcome of a refused write is unknown.
         ControlRequest::Cut { .. } => sleep(DISCONNECTED_AFTER + POLL_INTERVAL).await,
         ControlRequest::Heal { .. } => {
+            state = Settled::Ready.wait(&dir, READY).await?;
+            notice(&dir, Settled::Connected).await;
             for row in asked.running().filter_map(|row| state.node(row.node).ok()) {
                 if row.pid.is_none() && !row.left {
                     return Err(failed(&format!("n{} {}", row.node, row.state), &row.log));
@@ -291,8 +289,7 @@ async fn start(args: &DevClusterArgs, node: u16) -> Result<(), CliError> {
     if !was_paused {
         wait_ready(&dir, row).await?;
     }
-    // A node that hangs for another reason must not fail this command.
-    let _ = Settled::Connected(state.serial).wait(&dir, NOTICED).await;
+    notice(&dir, Settled::Connected).await;
     args.show(row, &if was_paused { format!("n{node} continues") } else { addresses(row) })
 }
 
@@ -301,9 +298,16 @@ async fn stop(args: &DevClusterArgs, node: u16, kill: bool, text: String) -> Res
     let request = if kill { ControlRequest::Kill { node } } else { ControlRequest::Stop { node } };
     ask(&dir, &request).await?;
     let row = wait_stopped(&dir, node).await?;
-    // A node that hangs for another reason must not fail this command.
-    let _ = Settled::Missing(node).wait(&dir, NOTICED).await;
+    notice(&dir, Settled::Missing(node)).await;
     args.show(&row, &text)
+}
+
+/// Waits for the nodes to notice a change. A node that is slow for another reason must not fail the
+/// command.
+async fn notice(dir: &Path, settled: Settled) {
+    if let Err(error) = settled.wait(dir, NOTICED).await {
+        eprintln!("a3: {error}");
+    }
 }
 
 /// Formats a node that has started, with its addresses.

@@ -1,6 +1,7 @@
 //! Waits until a request has its effect on the nodes. The next command of a script or a lesson then
 //! finds what it expects.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
@@ -13,19 +14,24 @@ use super::cluster::POLL_INTERVAL;
 use super::control::ask;
 use super::request::ControlRequest;
 use super::state::{DevNodeRow, DevState, STOPPING};
-use crate::rest::cluster::{ClusterBody, MemberBody};
+use crate::rest::cluster::ClusterBody;
 use crate::types::NodeNum;
 
 /// The timeout of one check of one node.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A condition on every running node.
-#[derive(Clone, Copy, Debug)]
+///
+/// It is enough that each part was true once. On a busy machine, nodes often count each other as
+/// unreachable for a moment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Settled {
     /// The node has the state with this serial number, or a later one.
     Informed(u64),
-    /// The node is also ready, and reaches every running node to which its link has no fault.
-    Connected(u64),
+    /// The node is ready, and no node is about to stop.
+    Ready,
+    /// The node reaches each running node to which its link has no fault.
+    Connected,
     /// The node has noticed that this one has ended.
     Missing(u16),
 }
@@ -37,9 +43,25 @@ impl Settled {
     /// [`CliError::Unavailable`] after `limit`. The text says what is missing.
     pub(super) async fn wait(self, dir: &Path, limit: Duration) -> Result<DevState, CliError> {
         let (client, deadline) = (Client::new(), Instant::now() + limit);
+        let mut passed = BTreeSet::new();
         loop {
             let state = ask(dir, &ControlRequest::Ls).await?;
-            let Err(missing) = self.check_all(&client, &state).await else { return Ok(state) };
+            let stopping = state.nodes.iter().find(|row| row.state == STOPPING);
+            let mut missing = stopping
+                .filter(|_| self == Self::Ready)
+                .map(|row| format!("n{} has not stopped", row.node));
+            for (row, about) in self.parts(&state) {
+                if passed.contains(&(row.node, about)) {
+                    continue;
+                }
+                let host = Host::of(row.http.clone());
+                let check = Box::pin(self.check(&client, &host, about));
+                match within(CHECK_TIMEOUT, &host, check).await {
+                    Ok(()) => drop(passed.insert((row.node, about))),
+                    Err(error) => missing = Some(format!("n{}: {error}", row.node)),
+                }
+            }
+            let Some(missing) = missing else { return Ok(state) };
             if Instant::now() >= deadline {
                 let seconds = limit.as_secs();
                 return Err(CliError::Unavailable(format!("after {seconds} s, {missing}")));
@@ -48,56 +70,41 @@ impl Settled {
         }
     }
 
-    async fn check_all(self, client: &Client, state: &DevState) -> Result<(), String> {
-        let stopping = state.nodes.iter().find(|row| row.state == STOPPING);
-        if let (Self::Connected(_), Some(row)) = (self, stopping) {
-            return Err(format!("n{} has not stopped", row.node));
-        }
-        for row in state.running() {
-            let host = Host::of(row.http.clone());
-            let check = Box::pin(self.check(client, &host, row, state));
-            let checked = within(CHECK_TIMEOUT, &host, check).await;
-            checked.map_err(|error| format!("n{}: {error}", row.node))?;
-        }
-        Ok(())
+    /// Returns each node to ask, and the node that the question is about.
+    fn parts(self, state: &DevState) -> Vec<(&DevNodeRow, u16)> {
+        let pairs = state.running().flat_map(|row| state.running().map(move |to| (row, to.node)));
+        let applies = |(row, about): &(&DevNodeRow, u16)| {
+            let (me, about) = (NodeNum(row.node), NodeNum(*about));
+            match self {
+                Self::Connected => me != about && state.faults.is_clear(me, about),
+                // A node with a wrong clock may never be ready.
+                Self::Ready => me == about && state.faults.clock_ms(me) == 0,
+                Self::Informed(_) | Self::Missing(_) => me == about,
+            }
+        };
+        pairs.filter(applies).collect()
     }
 
-    async fn check(
-        self,
-        client: &Client,
-        host: &Host,
-        row: &DevNodeRow,
-        state: &DevState,
-    ) -> Result<(), CliError> {
-        let not_yet = |what: String| Err(CliError::Unavailable(what));
-        if let Self::Informed(serial) | Self::Connected(serial) = self
-            && fetch::<DevState>(client, host, "/dev").await?.serial < serial
-        {
-            return not_yet("it does not know the faults yet".into());
-        }
-        if let Self::Informed(_) = self {
-            return Ok(());
-        }
-        let cluster: ClusterBody = fetch(client, host, "/cluster").await?;
-        let member = |node: u16| cluster.members.iter().find(|m| m.id == NodeNum(node).into());
-        if let Self::Missing(node) = self {
-            let is_noticed = member(node).is_none_or(|member| !member.reachable);
-            return if is_noticed {
-                Ok(())
-            } else {
-                not_yet(format!("it still counts on n{node}"))
-            };
-        }
-        let me = NodeNum(row.node);
-        // A node with a wrong clock may never be ready.
-        if state.faults.clock_ms(me) == 0 {
-            ready(client, host, CHECK_TIMEOUT).await?;
-        }
-        let is_back = |member: &MemberBody| member.reachable && member.liveness == "alive";
-        let mut peers = state.running().filter(|row| state.faults.is_clear(me, NodeNum(row.node)));
-        match peers.find(|row| !member(row.node).is_none_or(is_back)) {
-            Some(row) => not_yet(format!("it does not reach n{}", row.node)),
-            None => Ok(()),
-        }
+    async fn check(self, client: &Client, host: &Host, about: u16) -> Result<(), CliError> {
+        let member = async |node: u16| {
+            let cluster: ClusterBody = fetch(client, host, "/cluster").await?;
+            Ok::<_, CliError>(cluster.members.into_iter().find(|m| m.id == NodeNum(node).into()))
+        };
+        let (is_true, otherwise) = match self {
+            Self::Ready => return ready(client, host, CHECK_TIMEOUT).await,
+            Self::Informed(serial) => (
+                fetch::<DevState>(client, host, "/dev").await?.serial >= serial,
+                "it does not know the faults yet".to_owned(),
+            ),
+            Self::Connected => (
+                member(about).await?.is_none_or(|m| m.reachable && m.liveness == "alive"),
+                format!("it does not reach n{about}"),
+            ),
+            Self::Missing(node) => (
+                member(node).await?.is_none_or(|m| !m.reachable),
+                format!("it still counts on n{node}"),
+            ),
+        };
+        if is_true { Ok(()) } else { Err(CliError::Unavailable(otherwise)) }
     }
 }
