@@ -237,6 +237,8 @@ fn console_reaches_a3_dev_only_from_its_own_page_and_with_known_words() {
         ("", r#"{"do":"slow","node":1,"ms":5,"line":"true"}"#, 400, "bad-request"),
         ("", r#"{"do":"add","zone":""}"#, 400, "bad-request"),
         ("", r#"{"do":"kill","node":7}"#, 400, "bad-request"),
+        ("", r#"{"do":"step","lesson":11,"step":0}"#, 400, "bad-request"),
+        ("", r#"{"do":"step","lesson":1,"step":0,"line":"true"}"#, 400, "bad-request"),
         ("", &long, 413, "body-too-large"),
     ] {
         let (found, problem) = post(port, headers, body);
@@ -249,6 +251,21 @@ fn console_reaches_a3_dev_only_from_its_own_page_and_with_known_words() {
         let now = snapshot(port)?;
         (now["dev"]["faults"] == state["faults"]).then_some(()).ok_or(now.to_string())
     });
+}
+
+#[test]
+fn console_lists_lessons_and_gets_the_result_of_a_step_at_another_node() {
+    let Cluster { dev: _dev, dir: _dir, port } = Cluster::start(&THREE_NODES);
+    let lessons = post(port, "", r#"{"do":"lessons"}"#).1;
+    assert!(post(port, "", r#"{"do":"words"}"#).1[0]["word"].is_string());
+    let (status, state) = post(port, "", r#"{"do":"step","lesson":1,"step":0}"#);
+    assert_eq!((status, &state["step"]["running"]), (200, &json!(true)), "{state}");
+    let report = eventually("the step ends", || {
+        let (_, report) = post(port + 1, "", r#"{"do":"step-result"}"#);
+        if report["running"] == false { Ok(report) } else { Err(report.to_string()) }
+    });
+    let line = &lessons[0]["steps"][0]["commands"][0]["line"];
+    assert!(line.is_string() && report["result"]["commands"][0]["line"] == *line, "{report}");
 }
 
 #[test]

@@ -14,6 +14,7 @@ mod secure;
 pub(super) mod session;
 mod settle;
 pub(super) mod state;
+mod steps;
 mod welcome;
 
 use std::os::fd::AsFd as _;
@@ -131,7 +132,8 @@ impl Dev {
             if self.for_parent.is_none() {
                 eprintln!("starting in {}", dir.display());
             }
-            let mut running = Mutex::new(RunningCluster::new(DevCluster::start(program, plan)?)?);
+            let cluster = DevCluster::start(program, plan)?;
+            let mut running = Mutex::new(RunningCluster::new(cluster, &dir)?);
             let place = DevPlace { dir: &dir, temporary, security };
             let result = tokio::select! {
                 biased;

@@ -44,6 +44,14 @@ pub(in crate::cli) enum ControlRequest {
     },
     /// Starts the clients from zero, or stops them.
     Load { on: bool },
+    /// Returns the built-in lessons.
+    Lessons,
+    /// Returns the glossary.
+    Words,
+    /// Starts a step of a built-in lesson. Lessons count from 1, and steps from 0.
+    Step { lesson: usize, step: usize },
+    /// Returns the last step that was started, with its result once it has ended.
+    StepResult,
 }
 
 impl ControlRequest {
@@ -75,7 +83,10 @@ impl ControlRequest {
             nodes.iter().map(|node| format!("n{node}")).collect::<Vec<_>>().join(" and ")
         };
         match self {
-            Self::Ls => String::new(),
+            Self::Ls | Self::Lessons | Self::Words | Self::StepResult => String::new(),
+            Self::Step { lesson, step } => {
+                format!("step {} of lesson {lesson} runs", step.saturating_add(1))
+            }
             Self::Add { .. } => "a node is added".into(),
             Self::Start { node } => format!("n{node} runs"),
             Self::Stop { node } => format!("n{node} has stopped"),

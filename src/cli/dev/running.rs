@@ -4,18 +4,22 @@
 //! - Nothing here waits. A client repeats its request until the nodes have the expected state.
 //! - A request with a wrong argument changes nothing.
 
+use std::path::Path;
 use std::time::Duration;
 
 use serde::Serialize;
 use serde_json::Value;
 use tokio::time::Instant;
 
+use super::super::learn::lesson::built_in;
+use super::super::reference::glossary;
 use super::super::{CliError, output};
 use super::cluster::DevCluster;
 use super::control::ControlReply;
 use super::load::CountingLoad;
 use super::request::ControlRequest;
 use super::state::DevState;
+use super::steps::ConsoleSteps;
 use crate::protocol::faults::FaultSet;
 use crate::system::Tasks;
 use crate::types::NodeNum;
@@ -35,6 +39,7 @@ pub(super) struct RunningCluster {
     pub(super) tasks: Tasks,
     faults: FaultSet,
     load: Option<CountingLoad>,
+    steps: ConsoleSteps,
     serial: u64,
     /// When the nodes last got the state.
     sent: Instant,
@@ -42,12 +47,13 @@ pub(super) struct RunningCluster {
 
 impl RunningCluster {
     /// Lets the nodes begin.
-    pub(super) fn new(cluster: DevCluster) -> Result<Self, CliError> {
+    pub(super) fn new(cluster: DevCluster, dir: &Path) -> Result<Self, CliError> {
         let mut running = Self {
             cluster,
             tasks: Tasks::default(),
             faults: FaultSet::default(),
             load: None,
+            steps: ConsoleSteps::new(dir)?,
             serial: 0,
             sent: Instant::now(),
         };
@@ -87,21 +93,31 @@ impl RunningCluster {
     }
 
     fn reply(&mut self, request: ControlRequest) -> Result<Value, CliError> {
-        if request != ControlRequest::Ls {
-            let done = self.execute(&request);
-            if let (Ok(()), Some(load), Some(words)) = (&done, &mut self.load, request.words()) {
-                load.mark(words);
-            }
-            // Also after an error: one node may have started before another one failed.
-            self.send_state(true)?;
-            done?;
+        match request {
+            ControlRequest::Ls => return document(&self.state()),
+            ControlRequest::Lessons => return document(&built_in()),
+            ControlRequest::Words => return document(&glossary::words()),
+            ControlRequest::StepResult => return document(&self.steps.report()),
+            _ => {}
         }
-        document(&self.state())
+        let done = self.execute(&request);
+        if let (Ok(()), Some(load), Some(words)) = (&done, &mut self.load, request.words()) {
+            load.mark(words);
+        }
+        // Also after an error: one node may have started before another one failed.
+        self.send_state(true)?;
+        done.and_then(|()| document(&self.state()))
     }
 
     fn execute(&mut self, request: &ControlRequest) -> Result<(), CliError> {
         match request {
-            ControlRequest::Ls => return Ok(()),
+            ControlRequest::Ls
+            | ControlRequest::Lessons
+            | ControlRequest::Words
+            | ControlRequest::StepResult => return Ok(()),
+            ControlRequest::Step { lesson, step } => {
+                self.steps.start(*lesson, *step, &self.tasks)?
+            }
             ControlRequest::Add { zone, weight } => {
                 return self.cluster.add(zone.as_deref(), *weight);
             }
@@ -168,6 +184,7 @@ impl RunningCluster {
             nodes: self.cluster.rows(),
             faults: self.faults.clone(),
             load: self.load.as_ref().map(CountingLoad::report),
+            step: self.steps.progress(),
         }
     }
 

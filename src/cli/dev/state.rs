@@ -23,6 +23,18 @@ pub(in crate::cli) struct DevState {
     pub(in crate::cli) faults: FaultSet,
     /// `None` until the load has been switched on.
     pub(super) load: Option<LoadReport>,
+    /// `None` until the console has run a step of a lesson.
+    pub(super) step: Option<StepProgress>,
+}
+
+/// The last step of a lesson that the console has started.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct StepProgress {
+    /// Grows with each step that is started.
+    pub(super) run: u64,
+    pub(super) lesson: usize,
+    pub(super) step: usize,
+    pub(super) running: bool,
 }
 
 impl DevState {

@@ -66,7 +66,6 @@ impl LessonRunner {
     ///
     /// # Errors
     /// If there is no such step, or the lesson cannot begin on this cluster.
-    #[expect(dead_code, reason = "for the console")]
     pub(in crate::cli) async fn run_built_in(
         &mut self,
         lesson: usize,

@@ -1,0 +1,107 @@
+//! Runs steps of the built-in lessons for the console, one at a time.
+//!
+//! A request only starts a step, and `a3 dev` keeps the result. The step may kill the node whose
+//! page has asked for it, and the page then fetches the result at another node.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde::Serialize;
+use serde_json::Value;
+
+use super::super::CliError;
+use super::super::client::{Client, Host, fetch, within};
+use super::super::learn::lesson::built_in;
+use super::super::learn::runner::{LessonRunner, StepResult};
+use super::control::ask;
+use super::request::ControlRequest;
+use super::state::StepProgress;
+use crate::ports::Spawn;
+
+/// How long a node may take to return its traces.
+const TRACES_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The last step that was started.
+#[derive(Clone, Debug, Serialize)]
+pub(super) struct StepReport {
+    #[serde(flatten)]
+    pub(super) progress: StepProgress,
+    result: Option<StepResult>,
+    /// Why the step has no result.
+    error: Option<String>,
+    /// The newest trace that the step has made. A page can ask only its own node for traces.
+    trace: Option<Value>,
+}
+
+pub(super) struct ConsoleSteps {
+    dir: PathBuf,
+    /// Keeps the variables of a lesson between its steps.
+    runner: Arc<tokio::sync::Mutex<LessonRunner>>,
+    last: Arc<Mutex<Option<StepReport>>>,
+}
+
+impl ConsoleSteps {
+    pub(super) fn new(dir: &Path) -> Result<Self, CliError> {
+        let runner = Arc::new(LessonRunner::new(dir)?.into());
+        Ok(Self { dir: dir.to_owned(), runner, last: Arc::default() })
+    }
+
+    pub(super) fn progress(&self) -> Option<StepProgress> {
+        self.last.lock().as_ref().map(|last| last.progress)
+    }
+
+    pub(super) fn report(&self) -> Option<StepReport> {
+        self.last.lock().clone()
+    }
+
+    /// Starts a step. Lessons count from 1, and steps from 0.
+    ///
+    /// # Errors
+    /// If there is no such step, or another one still runs.
+    pub(super) fn start(
+        &self,
+        lesson: usize,
+        step: usize,
+        spawn: &dyn Spawn,
+    ) -> Result<(), CliError> {
+        let found = built_in().iter().find(|found| found.number == Some(lesson));
+        let found = found.and_then(|found| found.steps.get(step)).ok_or_else(|| {
+            CliError::NotFound(format!("there is no step {step} in lesson {lesson}"))
+        })?;
+        let is_traced = found.commands.iter().any(|command| command.line.contains("--trace"));
+        let busy = |_| CliError::Failed("another step still runs; wait for its result".into());
+        let mut runner = Arc::clone(&self.runner).try_lock_owned().map_err(busy)?;
+        let run = self.progress().map_or(0, |before| before.run) + 1;
+        let progress = StepProgress { run, lesson, step, running: true };
+        *self.last.lock() = Some(StepReport { progress, result: None, error: None, trace: None });
+        let (dir, last) = (self.dir.clone(), Arc::clone(&self.last));
+        spawn.spawn(Box::pin(async move {
+            let before = if is_traced { newest_traces(&dir).await } else { Vec::new() };
+            let result = runner.run_built_in(lesson, step).await;
+            let after = if is_traced { newest_traces(&dir).await } else { Vec::new() };
+            let is_new = |trace: &Value| before.iter().all(|old| old["id"] != trace["id"]);
+            let made = after.into_iter().filter(is_new);
+            *last.lock() = Some(StepReport {
+                progress: StepProgress { running: false, ..progress },
+                error: result.as_ref().err().map(ToString::to_string),
+                result: result.ok(),
+                trace: made.max_by_key(|trace| trace["started_ms"].as_u64()),
+            });
+        }));
+        Ok(())
+    }
+}
+
+/// Returns the newest trace of each node that responds.
+async fn newest_traces(dir: &Path) -> Vec<Value> {
+    let state = ask(dir, &ControlRequest::Ls).await.unwrap_or_default();
+    let hosts: Vec<Host> = state.running().map(|row| Host::of(row.http.clone())).collect();
+    let (client, mut newest) = (Client::new(), Vec::new());
+    for host in hosts {
+        let listed = within(TRACES_TIMEOUT, &host, fetch::<Value>(&client, &host, "/traces")).await;
+        newest.extend(listed.ok().and_then(|listed| listed["traces"].get(0).cloned()));
+    }
+    newest
+}
