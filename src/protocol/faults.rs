@@ -15,7 +15,7 @@ use crate::types::units::show_duration;
 /// The time after which a node notices that the connection over a cut link is dead.
 pub const DISCONNECTED_AFTER: Duration = Duration::from_secs(3);
 
-/// What becomes of a message.
+/// The effect of the faults on one message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MessageFate {
     Lost,

@@ -101,7 +101,7 @@ impl ServeError {
     }
 }
 
-/// What a node gets from the `a3 dev` that started it.
+/// The connection of a node to the `a3 dev` that started it.
 #[derive(Debug)]
 pub struct DevHooks {
     pub faults: Arc<InjectedFaults>,

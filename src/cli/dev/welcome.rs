@@ -1,4 +1,4 @@
-//! The first screen of `a3 dev`: what a new user can see, use and break.
+//! The first screen of `a3 dev`, with the first things to try.
 
 use std::path::Path;
 

@@ -50,7 +50,7 @@ struct Addition {
     acknowledged: Option<Version>,
 }
 
-/// What ended in one second.
+/// The attempts that ended in one second.
 #[derive(Clone, Copy, Debug, Default)]
 struct SecondTotals {
     answered: u32,
@@ -89,7 +89,7 @@ impl CounterJudge {
 
     /// Takes the answer to a read. Returns the number of the addition, and the value to write.
     ///
-    /// A missing value counts as 0. So does a value that somebody else has written.
+    /// A missing value counts as 0. So does a value that another program has written.
     pub(super) fn on_read(
         &mut self,
         read: BegunRead,
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn value_of_somebody_else_loses_all_additions() {
+    fn value_of_another_program_loses_all_additions() {
         let mut history = History::new();
         let first = history.read(1, None);
         history.acknowledge(&first, 1);

@@ -76,7 +76,7 @@ pub(super) struct CounterReport {
     pub(super) per_second: PerSecond,
 }
 
-/// What ended in each of the last whole seconds.
+/// The attempts that ended in each of the last whole seconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PerSecond {
     /// Attempts to add whose read and write both had no error.

@@ -5,7 +5,7 @@ use crate::cli::output;
 
 /// Formats the table, and with `has_cases` the last case behind each number.
 pub(in crate::cli::dev) fn render(report: &LoadReport, has_cases: bool) -> String {
-    let header = ["WAY", "COUNTER", "ACKNOWLEDGED", "REFUSED", "OLD ANSWERS", "LOST ADDITIONS"];
+    let header = ["WAY", "REFUSED", "OLD ANSWERS", "LOST ADDITIONS"];
     let rows: Vec<Vec<String>> = report.ways.iter().map(row).collect();
     let state = if report.running { "have counted" } else { "have stopped; they counted" };
     let mut parts =
@@ -41,11 +41,9 @@ fn row(counter: &CounterReport) -> Vec<String> {
     };
     vec![
         name(counter.way).to_owned(),
-        counter.counter.to_string(),
-        counter.acknowledged.to_string(),
         refused,
         counter.old.to_string(),
-        counter.lost.to_string(),
+        format!("{} of {}", counter.lost, counter.acknowledged),
     ]
 }
 
