@@ -339,8 +339,12 @@ impl WriteFold {
 
     /// Returns uncounted hints for home replicas that have neither a copy nor a hint. Call it when
     /// no more replies are expected. If there is no fallback, a home replica with a copy stores the
-    /// hints.
-    pub fn uncounted_hints(&self, reachability: ReachabilityOf<'_>) -> SmallVec<[WriteToSend; 4]> {
+    /// hints. That is the coordinator `me` if it has one, so that the place is predictable.
+    pub fn uncounted_hints(
+        &self,
+        me: NodeNum,
+        reachability: ReachabilityOf<'_>,
+    ) -> SmallVec<[WriteToSend; 4]> {
         let has_no_hint = |n: NodeNum| !self.hints.sent.iter().any(|h| h.target == n && h.kept);
         let missing = self
             .homes
@@ -350,7 +354,8 @@ impl WriteFold {
         if missing.clone().next().is_none() {
             return SmallVec::new();
         }
-        let holder = self.fallbacks(reachability).next().or_else(|| self.acked().next());
+        let with_copy = || if self.has_acked(me) { Some(me) } else { self.acked().next() };
+        let holder = self.fallbacks(reachability).next().or_else(with_copy);
         let Some(to) = holder else { return SmallVec::new() };
         missing
             .filter(|(n, _)| *n != to)

@@ -65,7 +65,21 @@ fn write_at_one_needs_one_copy_and_hints_the_other_replica() {
     fold.on_write(n(1), &stored(None), &all_up);
     assert_eq!(fold.state(), WriteState::Met);
     assert!(!fold.is_strict());
-    assert_eq!(fold.uncounted_hints(&all_up).as_slice(), [hint(1, 2, false)]);
+    assert_eq!(fold.uncounted_hints(n(1), &all_up).as_slice(), [hint(1, 2, false)]);
+}
+
+#[test]
+fn coordinator_with_a_copy_keeps_the_hint_if_there_is_no_fallback() {
+    let holder = |fallbacks: &[u16], me| {
+        let mut fold = fold(&[1, 2, 3], fallbacks, Level::Linearizable);
+        fold.start(&down(&[3]));
+        fold.on_write(n(1), &stored(None), &all_up);
+        fold.on_write(n(2), &stored(None), &all_up);
+        fold.uncounted_hints(n(me), &all_up).to_vec()
+    };
+    assert_eq!(holder(&[], 2), [hint(2, 3, false)]);
+    assert_eq!(holder(&[], 3), [hint(1, 3, false)], "the coordinator has no copy");
+    assert_eq!(holder(&[4], 2), [hint(4, 3, false)]);
 }
 
 #[test]
