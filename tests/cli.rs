@@ -286,6 +286,7 @@ fn failed_condition_exits_with_4() {
     assert_eq!(stderr, "a3: False\n  outcome: not_applied (nothing was written)\n");
     assert_eq!(node.run(&["put", "k", "2", "--if-match", "v9"]).0, 4);
     assert_eq!(node.run(&["put", "k", "2", "--if-match", "v1"]).0, 0);
+    assert_eq!(node.run(&["get", "k", "--etag"]).1, "v2\n");
     assert_eq!(node.run(&["get", "k", "--if-match", "v1"]).0, 4);
     assert_eq!(node.run(&["get", "k", "--if-match", "\"v2\""]).1, "2");
     assert_eq!(node.run(&["delete", "k", "--if-match", "v1"]).0, 4);

@@ -60,7 +60,7 @@ pub(super) struct KeyRequestArgs {
     #[arg(long)]
     consistency: Option<Level>,
     /// Run the request only if the value has this version, otherwise exit with code 4. Takes a
-    /// version from a receipt or from `a3 get -o json`, a list of ETags, or *.
+    /// version from a receipt or from `a3 get --etag`, a list of ETags, or *.
     #[arg(long, value_name = "ETAG", value_parser = etags)]
     if_match: Option<HeaderValue>,
     #[command(flatten)]

@@ -2,6 +2,7 @@
 
 use super::NodeName;
 use super::problem::CheckBody;
+use super::records::CopyBody;
 use super::repair::OperationBody;
 use crate::types::{NodeInfo, NodeNum, NodeState};
 
@@ -177,6 +178,9 @@ struct PlacementBody {
     fallbacks: Vec<NodeName>,
     /// The home replicas and fallbacks that are reachable now.
     reachable: Vec<NodeName>,
+    /// With `copies=true`, the copy on each home replica that replied.
+    #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
+    copies: Option<Vec<CopyBody>>,
 }
 
 /// The hints that the node stores for others.

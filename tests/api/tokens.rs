@@ -179,7 +179,9 @@ async fn limited_token_sees_exactly_the_keys_of_its_prefixes() {
         assert_eq!(admin.ask("PUT", &path, key).await.status, 201);
         let (may_read, may_write) =
             (key.starts_with("orders/") || key.starts_with("catalog/"), key.starts_with("orders/"));
-        assert_eq!(shop.ask("GET", &path, "").await.status, if may_read { 200 } else { 403 });
+        for path in [&path, &format!("/cluster/placement?key={key}&copies")] {
+            assert_eq!(shop.ask("GET", path, "").await.status, if may_read { 200 } else { 403 });
+        }
         for (method, query) in [("PUT", ""), ("PATCH", "?ttl=1h"), ("DELETE", "")] {
             let status = shop.ask(method, &format!("{path}{query}"), "").await.status;
             assert_eq!(status, if may_write { 200 } else { 403 }, "{method} {key}");

@@ -66,6 +66,14 @@ async fn placement_matches_the_ring() {
     let receipt = cluster.at(2).put("/kv/name", "v").await.receipt(201, "stored");
     let placement = cluster.at(1).get("/cluster/placement?key=name").await.json();
     assert_eq!(receipt["replicas"], placement["home_replicas"]);
+    assert_eq!(placement.get("copies"), None);
+    eventually("both home replicas report their copies", async || {
+        let placement = cluster.at(1).get("/cluster/placement?key=name&copies=true").await.json();
+        let copies = placement["copies"].as_array().unwrap();
+        let equal = copies.iter().filter(|copy| copy["version"] == receipt["version"]);
+        (equal.count() == 2).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]

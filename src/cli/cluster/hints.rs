@@ -60,7 +60,13 @@ fn render(cluster: &ClusterBody) -> String {
         .collect();
     let mut text = match rows.is_empty() {
         true => "no hints: every write has reached its replicas".to_owned(),
-        false => output::rows(&["ON", "FOR", "HINTS", "SIZE"], &rows),
+        false => {
+            let sentence = |(on, kept): (String, &HintsKeptBody)| {
+                format!("\n{on} keeps {} for {}", kept.count, kept.node)
+            };
+            let sentences: String = hints(cluster).map(sentence).collect();
+            format!("{}\n{sentences}", output::rows(&["ON", "FOR", "HINTS", "SIZE"], &rows))
+        }
     };
     let unknown = unknown(cluster);
     if !unknown.is_empty() {
@@ -86,6 +92,7 @@ mod tests {
         let text = render(&some);
         let row: Vec<&str> = text.lines().nth(1).unwrap().split_whitespace().collect();
         assert_eq!(row, ["n1", "n2", "3", "2.0", "KiB"]);
+        assert!(text.contains("\n\nn1 keeps 3 for n2\n"), "{text}");
         assert!(render(&cluster(json!([]))).ends_with("replicas\n\nno report from n2"));
     }
 }

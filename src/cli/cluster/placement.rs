@@ -1,4 +1,4 @@
-//! `a3 where`: shows which nodes store a key.
+//! `a3 where`: shows which nodes store a key, and whether their copies are equal.
 
 use clap::Args;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
@@ -7,11 +7,15 @@ use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, key};
 use crate::cli::client::{Client, HostArgs, block_on, fetch};
 use crate::cli::output::{self, Output};
+use crate::rest::NodeName;
 use crate::rest::cluster::PlacementBody;
+use crate::rest::records::CopyBody;
+use crate::types::Version;
 
 /// Show the nodes that store a key: its home replicas, and the fallbacks for them.
 ///
-/// The key need not exist. `a3 get KEY -o json` shows the copy on each node.
+/// The key need not exist. The command compares the copies of the home replicas, and repairs
+/// nothing.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Where {
     /// Key, 1 to 1024 bytes.
@@ -25,8 +29,15 @@ pub(in crate::cli) struct Where {
 
 impl Where {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
-        let path = path(&self.key.0);
-        self.output.show(&block_on(fetch(&Client::new(), &self.asked.host, &path))?, render)
+        let (client, host, path) = (Client::new(), &self.asked.host, path(&self.key.0));
+        let placement = block_on(async {
+            match client.get(host, &format!("{path}&copies=true")).await?.success() {
+                Ok(response) => response.json(),
+                // The node runs an older release, or the access token may not read the key.
+                Err(_) => fetch(&client, host, &path).await,
+            }
+        })?;
+        self.output.show(&placement, render)
     }
 }
 
@@ -36,14 +47,59 @@ pub(in crate::cli) fn path(key: &[u8]) -> String {
 }
 
 fn render(placement: &PlacementBody) -> String {
-    let PlacementBody { slot, token, home_replicas, fallbacks, reachable, .. } = placement;
-    let mut table = output::table(&["NODE", "ROLE", "REACHABLE"]);
+    let PlacementBody { slot, token, home_replicas, fallbacks, reachable, copies, .. } = placement;
+    let header = ["NODE", "ROLE", "REACHABLE", "COPY"];
+    let mut table = output::table(if copies.is_some() { &header } else { &header[..3] });
     let homes = home_replicas.iter().map(|node| (node, "home replica"));
     for (node, role) in homes.chain(fallbacks.iter().map(|node| (node, "fallback"))) {
         let is_reachable = if reachable.contains(node) { "yes" } else { "no" };
-        table.add_row([node.to_string(), role.to_owned(), is_reachable.to_owned()]);
+        let copy = copies.as_ref().map(|copies| match home_replicas.contains(node) {
+            true => copy_cell(copies.iter().find(|copy| copy.node == *node)),
+            false => "-".to_owned(),
+        });
+        let cells = [node.to_string(), role.to_owned(), is_reachable.to_owned()];
+        table.add_row(cells.into_iter().chain(copy));
     }
-    format!("slot {slot}, token {token}\n\n{}", output::rendered(&table))
+    let text = format!("slot {slot}, token {token}\n\n{}", output::rendered(&table));
+    match copies {
+        Some(copies) => format!("{text}\n\n{}", comparison(home_replicas, copies)),
+        None => text,
+    }
+}
+
+fn copy_cell(copy: Option<&CopyBody>) -> String {
+    match copy {
+        None => "no reply".to_owned(),
+        Some(CopyBody { version: None, .. }) => "none".to_owned(),
+        Some(CopyBody { version: Some(version), live: true, .. }) => version.clone(),
+        Some(CopyBody { version: Some(version), .. }) => format!("{version} (tombstone)"),
+    }
+}
+
+/// Returns whether the copies are equal, and which home replicas did not reply.
+fn comparison(home_replicas: &[NodeName], copies: &[CopyBody]) -> String {
+    let version = |copy: &CopyBody| copy.version.as_ref()?.parse::<Version>().ok();
+    let listed = |mut nodes: Vec<NodeName>| {
+        nodes.sort();
+        nodes.join(", ")
+    };
+    let compared = copies.iter().max_by_key(|copy| version(copy)).map(|newest| {
+        let equal = copies.iter().filter(|copy| copy.version == newest.version);
+        let equal: Vec<NodeName> = equal.map(|copy| copy.node.clone()).collect();
+        let kind = if newest.live { "" } else { " of the tombstone" };
+        match equal.len() {
+            _ if newest.version.is_none() => "no copies".to_owned(),
+            count if count < copies.len() => {
+                format!("the copies differ: the newest is on {}", listed(equal))
+            }
+            1 => format!("1 copy{kind}"),
+            count => format!("{count} equal copies{kind}"),
+        }
+    });
+    let mut silent = home_replicas.to_vec();
+    silent.retain(|node| copies.iter().all(|copy| copy.node != *node));
+    let silent = (!silent.is_empty()).then(|| format!("no reply from {}", listed(silent)));
+    compared.into_iter().chain(silent).collect::<Vec<_>>().join("; ")
 }
 
 #[cfg(test)]
@@ -67,5 +123,26 @@ mod tests {
             (&homes.map(Vec::from)[..], &["n2", "fallback", "yes"][..])
         );
         assert_eq!(path(b"a/\xff"), "/cluster/placement?key=a%2F%FF");
+    }
+
+    #[test]
+    fn copies_are_compared_by_their_versions() {
+        let homes = [1, 2, 3].map(|node| NodeName::from(crate::types::NodeNum(node)));
+        // As text, the older version would be the greater one.
+        let (old, new) = (Some("018f3c5a1b2c0000-1-f"), Some("018f3c5a1b2c0000-1-10"));
+        let compared = |versions: &[Option<&str>], live| {
+            let copy = |(node, version): (&NodeName, &Option<&str>)| CopyBody {
+                node: node.clone(),
+                version: version.map(str::to_owned),
+                live,
+            };
+            comparison(&homes, &homes.iter().zip(versions).map(copy).collect::<Vec<_>>())
+        };
+        assert_eq!(compared(&[new, new, new], true), "3 equal copies");
+        assert_eq!(compared(&[new, new, new], false), "3 equal copies of the tombstone");
+        assert_eq!(compared(&[old, new, None], true), "the copies differ: the newest is on n2");
+        assert_eq!(compared(&[new], true), "1 copy; no reply from n2, n3");
+        assert_eq!(compared(&[None, None], false), "no copies; no reply from n3");
+        assert_eq!(compared(&[], false), "no reply from n1, n2, n3");
     }
 }

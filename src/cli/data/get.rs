@@ -18,6 +18,9 @@ pub(in crate::cli) struct Get {
     /// Key, 1 to 1024 bytes.
     #[arg(value_parser = key())]
     key: KeyArg,
+    /// Print the version of the value instead, which `--if-match` takes.
+    #[arg(long)]
+    etag: bool,
     #[command(flatten)]
     request: KeyRequestArgs,
     #[command(flatten)]
@@ -38,6 +41,14 @@ impl Get {
         ))?
         .success()
         .map_err(|e| if self.request.is_strict() { e.of_strict_request() } else { e })?;
-        if shows_record { output::json(&response.json()?) } else { output::write(&response.body) }
+        if shows_record {
+            output::json(&response.json()?)
+        } else if self.etag {
+            let missing =
+                || CliError::Failed("the response has no ETag: is this an a3 node?".into());
+            output::line(response.header("etag").ok_or_else(missing)?.trim_matches('"'))
+        } else {
+            output::write(&response.body)
+        }
     }
 }

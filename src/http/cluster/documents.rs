@@ -122,6 +122,7 @@ impl From<PlacementView> for PlacementBody {
             home_replicas: names(&view.home_replicas),
             fallbacks: names(&view.fallbacks),
             reachable: names(&view.reachable),
+            copies: None,
         }
     }
 }

@@ -11,16 +11,22 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
-use axum::http::Uri;
+use axum::http::request::Parts;
 use bytes::Bytes;
+use tokio::time::Instant;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::request::key::{KEY, key};
+use super::request::parameter::FLAG;
 use super::request::query::{NoParameters, parameters};
 use super::response::problem::{Code, Problem};
+use super::server::access::TokenHolder;
 use super::{Api, ApiState};
+use crate::node::kv::request::Get;
 use crate::rest::cluster::{ClusterBody, HealthBody, HintsBody, PlacementBody, RingBody};
+use crate::rest::records::CopyBody;
+use crate::types::{Key, Level};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     OpenApiRouter::new()
@@ -68,6 +74,7 @@ async fn ring(State(api): Api, _: NoParameters) -> Result<Json<RingBody>, Proble
 parameters! {
     PlacementParameters {
         key: Bytes = KEY, "The key, percent-encoded, at most 1024 bytes long. `+` means a space.";
+        copies: bool = FLAG, "Also asks each reachable home replica for the version of its copy. This repairs nothing. An access token must permit reading the key.";
     }
 }
 
@@ -78,11 +85,27 @@ parameters! {
 #[utoipa::path(get, path = "/cluster/placement", operation_id = "getPlacement", tag = "cluster",
     params(PlacementParameters),
     responses((status = 200, description = "The slot and the replicas of the key.", body = PlacementBody)))]
-async fn placement(State(api): Api, uri: Uri) -> Result<Json<PlacementBody>, Problem> {
-    let (params, query) = PlacementParameters::read(uri.query());
+async fn placement(State(api): Api, request: Parts) -> Result<Json<PlacementBody>, Problem> {
+    let (params, query) = PlacementParameters::read(request.uri.query());
     query.finish()?;
     let key = key(params.key.unwrap_or_default())?;
-    api.node.placement(&key).map(|view| Json(view.into())).ok_or_else(no_cluster)
+    let mut placement = PlacementBody::from(api.node.placement(&key).ok_or_else(no_cluster)?);
+    if params.copies == Some(true) {
+        if let Some(holder) = TokenHolder::of(&request.extensions) {
+            holder.check(&key, false)?;
+        }
+        placement.copies = Some(copies(&api, key).await);
+    }
+    Ok(Json(placement))
+}
+
+/// Returns the copies on the home replicas that reply. A read at `one` repairs nothing.
+async fn copies(api: &ApiState, key: Key) -> Vec<CopyBody> {
+    let deadline = Instant::now() + api.request_timeout;
+    let get = Get { key, level: Level::One, deadline, every_copy: true };
+    let Ok(found) = api.node.get(get).await else { return Vec::new() };
+    let of_homes = found.copies.iter().filter(|(node, _)| found.replicas.contains(node));
+    of_homes.map(CopyBody::from).collect()
 }
 
 /// Count the hints
