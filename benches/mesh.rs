@@ -55,7 +55,9 @@ impl PeerHandler for Node {
         _: Header,
         _: PeerRequest,
     ) -> BoxFuture<'static, Result<PeerReply, PeerError>> {
-        Box::pin(async { Ok(PeerReply::Proposed(Box::new(Verdict::Conflict))) })
+        Box::pin(async {
+            Ok(PeerReply::Proposed { verdict: Box::new(Verdict::Conflict), steps: Vec::new() })
+        })
     }
 }
 
@@ -119,6 +121,7 @@ async fn proposer(peers: Arc<MeshPeers>, stop: Arc<AtomicBool>, done: Arc<Atomic
             proposal: Box::new(proposal.clone()),
             timeout_ms: 1000,
             trace: None,
+            wants_steps: false,
         };
         let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
         peers.call(Destination::Member(NodeNum(2)), request, deadline).await.unwrap();

@@ -26,6 +26,7 @@ mod response;
 mod server;
 mod swagger_ui;
 mod tokens;
+mod traces;
 
 use std::fmt;
 use std::sync::Arc;
@@ -84,6 +85,7 @@ struct ApiState {
     imports: Arc<Semaphore>,
     /// Signs access tokens. `None` if clients need none.
     tokens: Option<TokenSigner>,
+    traces: Arc<traces::RecentTraces>,
     /// Estimates the progress of a topology change.
     change_progress: cluster::change::ProgressEstimator,
     /// `None` unless `a3 dev` started this node.
@@ -149,7 +151,8 @@ pub fn service(
         .tokens
         .clone()
         .map(|signer| AccessCheck::new(signer, Arc::clone(&node), options.allows_plain));
-    let middleware = Arc::new(Middleware::new(entropy, options, access));
+    let traces = traces::RecentTraces::new(Arc::clone(&node));
+    let middleware = Arc::new(Middleware::new(entropy, options, access).with_traces(&traces));
     let api = Arc::new(ApiState {
         node,
         bodies: BodyBudget::new(options),
@@ -161,6 +164,7 @@ pub fn service(
         long_polls: Arc::new(Semaphore::new(kv::LONG_POLLS_MAX)),
         imports: Arc::new(Semaphore::new(export_import::IMPORTS_MAX)),
         tokens: options.tokens.clone(),
+        traces,
         change_progress: cluster::change::ProgressEstimator::default(),
         dev: options.dev.clone(),
     });
@@ -192,6 +196,7 @@ fn routes() -> OpenApiRouter<Arc<ApiState>> {
         .merge(cluster::operations::routes())
         .merge(cluster::tombstones::routes())
         .merge(tokens::routes())
+        .merge(traces::routes())
         .merge(probes::routes())
         .merge(openapi::routes())
         .layer(CompressionLayer::new());

@@ -123,6 +123,7 @@ const COMMON: &[(u16, &str)] = &[
 ];
 const NOT_FOUND: (u16, &str) = (404, "The API has no such path.");
 const NO_OPERATION: (u16, &str) = (404, "The node has no such operation.");
+const NO_TRACE: (u16, &str) = (404, "The node has no trace with this id.");
 const NO_MEMBER: (u16, &str) = (404, "There is no such member.");
 const NO_CA: (u16, &str) = (
     409,
@@ -210,6 +211,7 @@ fn problems_of(operation: &str) -> Vec<(u16, &'static str)> {
         "abortOperation" => &[NO_OPERATION],
         "listKeys" | "exportRecords" => &[TIMED_OUT],
         "watchKeys" => &[WATCH_GONE],
+        "getTrace" => &[NO_TRACE],
         "getProblemPage" => &[NOT_FOUND],
         _ => &[],
     };

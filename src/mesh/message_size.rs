@@ -194,7 +194,8 @@ mod tests {
         #[test]
         fn proposals_fit_computed_size(proposal in proposal(), timeout_ms: u64, trace in trace()) {
             let size = of_proposal(&proposal, trace.as_deref());
-            let request = PeerRequest::Propose { proposal: Box::new(proposal), timeout_ms, trace };
+            let (proposal, wants_steps) = (Box::new(proposal), true);
+            let request = PeerRequest::Propose { proposal, timeout_ms, trace, wants_steps };
             prop_assert!(sent::<proto::ProposeRequest>(request) <= size);
         }
     }

@@ -331,14 +331,15 @@ impl PeerHandler for Node {
                 PeerRequest::NodeInfo { digest } => {
                     Ok(self.gossip.answer_node_info(from.node, &digest))
                 }
-                PeerRequest::Propose { proposal, timeout_ms, trace } => {
+                PeerRequest::Propose { proposal, timeout_ms, trace, wants_steps } => {
                     self.check_joined(Level::Linearizable)
                         .map_err(|f| PeerError::Refused(f.kind.to_string()))?;
                     let span = trace::span(trace.as_deref());
                     let trace = trace::within(&span, trace);
                     let answer =
                         self.conditional.answer(*proposal, Duration::from_millis(timeout_ms));
-                    trace::carried(trace, answer).instrument(span).await
+                    let recorder = wants_steps.then(|| trace::Recorder::new(self.parts.me));
+                    trace::recorded(trace, recorder, answer).instrument(span).await
                 }
                 PeerRequest::GetChunkHash { epoch, left_out, spans } => {
                     self.anti_entropy.answer_chunk_hash(from.node, epoch, left_out, &spans)

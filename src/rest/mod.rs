@@ -36,6 +36,7 @@ pub mod records;
 pub mod repair;
 pub mod tokens;
 pub mod topology;
+pub mod traces;
 
 use std::borrow::{Borrow, Cow};
 use std::fmt;

@@ -35,6 +35,12 @@ pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
 pub const CONDITION_TAGS_MAX: usize = 512;
 /// Longest timeout of a conditional write that is forwarded to its proposer, in milliseconds.
 pub const PROPOSAL_TIMEOUT_MS_MAX: u64 = 60_000;
+/// Number of traces that a node keeps.
+pub const TRACES_MAX: usize = 64;
+/// Most steps of one trace, without its response.
+pub const TRACE_STEPS_MAX: usize = 256;
+/// Longest label or detail of a step of a trace, in characters.
+pub const TRACE_TEXT_CHARS_MAX: usize = 200;
 /// Most bytes of requests in one message between two nodes. A single request may be larger.
 pub const MESH_MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 /// Longest value that travels on the first stream, in bytes. Longer ones use a second stream, so
@@ -93,6 +99,7 @@ mod tests {
             ),
             format!("1 to {}; 1 to {DELIMITER_BYTES_MAX} bytes |", thousands(LISTING_ITEMS_MAX)),
             format!("| {}, or {} MiB of names |", thousands(NAMES_MAX), NAMES_BYTES_MAX >> 20),
+            format!("| {TRACES_MAX}; {TRACE_STEPS_MAX} | the oldest trace"),
             format!("| members | {MEMBERS_MAX} |"),
             format!("| copies of a key | 1 to {REPLICATION_FACTOR_MAX} |"),
             format!("| weight of a member | 0 to {} |", thousands(WEIGHT_MAX as usize)),

@@ -1,4 +1,6 @@
-//! The trace of a client's request through the nodes: for log lines alone, not for decisions.
+//! The trace of a client's request through the nodes: for people alone, not for decisions.
+
+use super::id::NodeNum;
 
 /// Longest request id that a client may send, in bytes.
 const REQUEST_ID_BYTES_MAX: usize = 128;
@@ -24,6 +26,59 @@ impl Trace {
 
     pub fn traceparent(&self) -> Option<&str> {
         self.parent.as_deref()
+    }
+}
+
+/// One step of a request whose client asked for them. It never has a value.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TraceStep {
+    /// The microseconds since the request began.
+    pub at_us: u64,
+    /// The node that recorded the step.
+    pub node: NodeNum,
+    pub kind: TraceStepKind,
+    /// The other node. `None` for a note and for the response.
+    pub peer: Option<NodeNum>,
+    /// A word or two, short enough for an arrow.
+    pub label: String,
+    /// The reason or the count. It may be empty.
+    pub detail: String,
+}
+
+/// The kind of a step, which decides how it is drawn.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TraceStepKind {
+    /// The node sends a request to the peer.
+    Send,
+    /// The reply of the peer arrives.
+    Reply,
+    /// The node does not ask the peer.
+    Skip,
+    /// The peer does not reply.
+    Silence,
+    /// The node decides something.
+    Note,
+    /// The client gets its response.
+    Response,
+}
+
+impl TraceStepKind {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Send => "send",
+            Self::Reply => "reply",
+            Self::Skip => "skip",
+            Self::Silence => "silence",
+            Self::Note => "note",
+            Self::Response => "response",
+        }
+    }
+
+    /// Returns the kind with this name. A kind of a later release is a note.
+    pub fn named(name: &str) -> Self {
+        let mut kinds =
+            [Self::Send, Self::Reply, Self::Skip, Self::Silence, Self::Response].into_iter();
+        kinds.find(|kind| kind.as_str() == name).unwrap_or(Self::Note)
     }
 }
 

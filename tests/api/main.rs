@@ -7,6 +7,7 @@
 //! - `batch`, `listing`, `watch`: several operations, lists and changes
 //! - `export_import`, `import_formats`, `interrupted_export_import`: export and import
 //! - `change`, `repair`, `tombstones`, `views`: topology changes, repair and the state of a cluster
+//! - `traces`: the steps of a request
 //! - `tokens`: the permissions of clients in a cluster with a CA
 //! - `browser`, `console`, `proxies`: pages of other origins, the console, and what proxies need
 
@@ -31,6 +32,7 @@ mod repair;
 mod responses;
 mod tokens;
 mod tombstones;
+mod traces;
 mod values;
 mod views;
 mod watch;

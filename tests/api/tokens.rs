@@ -151,8 +151,8 @@ async fn weak_token_gets_only_what_it_permits() {
         }
         let status = metrics.status(&method, &path).await;
         assert_eq!(status == 403, id != "getMetrics", "{id} with a token for metrics: {status}");
-        let names_keys =
-            path == "/kv" || path.starts_with("/kv/") || path == "/watch" || path == "/export";
+        let names_keys = path.starts_with("/kv/")
+            || ["/kv", "/watch", "/export", "/traces"].contains(&path.as_str());
         let is_refused = names_keys || id == "getMetrics" || administrators.contains(&id.as_str());
         let status = other.status(&method, &path).await;
         assert_eq!(status == 403, is_refused, "{id} with a token for other keys: {status}");
@@ -279,6 +279,24 @@ async fn random_tokens_get_what_the_administrator_gets_cut_to_their_prefixes() {
             }
         }
     }
+}
+
+#[tokio::test]
+async fn limited_token_sees_only_the_traces_of_its_keys() {
+    let (cluster, signer) = secured(1).await;
+    let admin = Holder::new(cluster.at(1), &signer, &token("admin", admin()));
+    let shop = Holder::new(cluster.at(1), &signer, &token("shop", limited("catalog/", "orders/")));
+    for (key, status) in [("catalog/1", 200), ("stock/1", 403)] {
+        let answer = admin.ask("PUT", &format!("/kv/{key}?trace"), "v").await;
+        let path = format!("/traces/{}", answer.header("x-request-id").unwrap());
+        assert_eq!(shop.status("GET", &path).await, status, "{key}");
+    }
+    // A request that is refused has no trace, so it cannot displace others.
+    assert_eq!(shop.status("GET", "/kv/stock/2?trace").await, 403);
+    let count = |answer: Answer| answer.json()["traces"].as_array().unwrap().len();
+    assert_eq!(count(admin.ask("GET", "/traces", "").await), 2);
+    assert_eq!(count(shop.ask("GET", "/traces?prefix=catalog%2F", "").await), 1);
+    assert_eq!(shop.status("GET", "/traces?prefix=stock%2F").await, 403);
 }
 
 #[tokio::test]

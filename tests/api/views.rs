@@ -120,7 +120,9 @@ async fn api_description_is_served_without_external_files() {
             node.open(&path.replace("{key}", "k").replace("{code}", "internal"), &[]).await;
         assert!(served.headers().contains_key("content-type"), "{path}");
         let status = match item["get"]["operationId"].as_str() {
-            Some("getValue" | "getOperation" | "getOperationEvents" | "getChange") => 404,
+            Some("getValue" | "getOperation" | "getOperationEvents" | "getChange" | "getTrace") => {
+                404
+            }
             Some("getPlacement") => 400,
             Some(_) => 200,
             None => 405,

@@ -27,13 +27,14 @@ use super::request::body::check_unencoded;
 use super::request::conditions::{ReadConditions, WriteConditions};
 use super::request::key::key_of_path;
 use super::request::parameter::{
-    LEVEL, NEW_TTL, ParameterKind, REGISTER_LEVEL, TIMEOUT, TTL, VALUE_TYPE, words,
+    FLAG, LEVEL, NEW_TTL, ParameterKind, REGISTER_LEVEL, TIMEOUT, TTL, VALUE_TYPE, words,
 };
 use super::request::query::parameters;
 use super::response::documents::ValueBytes;
 use super::response::failure::{FailedOperation, problem_of};
 use super::response::problem::{Code, Problem};
 use super::server::access::LongPolled;
+use super::traces::TRACE_HELP;
 use super::{Api, ApiState, response};
 use crate::node::kv::request::{
     ConditionalPut, Edit, Failure, Get, NewContent, Put, ReadResult, Receipt, Write,
@@ -57,28 +58,36 @@ const WRITE_LEVEL_HELP: &str = "The nodes that must have the write on disk befor
 
 parameters! {
     /// The parameters of GET and HEAD.
+    #[expect(dead_code, reason = "the middleware reads `trace`")]
     GetParameters {
         consistency: Level = LEVEL, "The replies that the read waits for. `one`: the first home replica that replies, so the read may miss writes. `quorum` (default): a majority of the home replicas, where fallbacks count for unreachable ones. If copies differ, the newest one is written to a majority before the read returns it. `all`: every home replica, without fallbacks. `linearizable`: a majority of the home replicas, without fallbacks. The read then misses no write that was acknowledged before it began, if that write was linearizable or conditional, or returned `strict: true`.";
         timeout: Duration = TIMEOUT, TIMEOUT_HELP;
         view: () = VIEW, "`record` returns the record and its copies as JSON.";
         wait: Duration = TIMEOUT, "The maximum time to wait for a change of the key, from 50ms to 60s (a long poll). The request waits instead of returning 304, or 404 without If-None-Match. With If-None-Match, a deleted key returns 404 at once, unless the A3-Version of its tombstone is among the ETags. A node serves 512 long polls at a time.";
+        trace: bool = FLAG, TRACE_HELP;
     }
 
+    #[expect(dead_code, reason = "the middleware reads `trace`")]
     PutParameters {
         consistency: Level = LEVEL, WRITE_LEVEL_HELP;
         timeout: Duration = TIMEOUT, TIMEOUT_HELP;
         ttl: Ttl = TTL, "The time to live of the value, counted from its timestamp: 1ms to 9999d, such as 60s, 15m, 12h or 30d. An expired value reads as absent at every node and level. Without `ttl` the value does not expire, whatever the key had before.";
+        trace: bool = FLAG, TRACE_HELP;
     }
 
+    #[expect(dead_code, reason = "the middleware reads `trace`")]
     PatchParameters {
         ttl: Option<Ttl> = NEW_TTL, "The time to live of the value from now on, as for PUT. `none` removes the expiry time.";
         consistency: Level = REGISTER_LEVEL, WRITE_LEVEL_HELP;
         timeout: Duration = TIMEOUT, TIMEOUT_HELP;
+        trace: bool = FLAG, TRACE_HELP;
     }
 
+    #[expect(dead_code, reason = "the middleware reads `trace`")]
     DeleteParameters {
         consistency: Level = LEVEL, WRITE_LEVEL_HELP;
         timeout: Duration = TIMEOUT, TIMEOUT_HELP;
+        trace: bool = FLAG, TRACE_HELP;
     }
 }
 

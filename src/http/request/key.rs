@@ -64,7 +64,7 @@ pub(in crate::http) fn key(bytes: Bytes) -> Result<Key, Problem> {
 }
 
 /// Decodes once. Returns `None` if a `%` is not followed by two hexadecimal digits.
-pub(super) fn percent_decoded(raw: &[u8]) -> Option<Cow<'_, [u8]>> {
+pub(in crate::http) fn percent_decoded(raw: &[u8]) -> Option<Cow<'_, [u8]>> {
     let Some(first) = raw.iter().position(|b| *b == b'%') else {
         return Some(Cow::Borrowed(raw));
     };

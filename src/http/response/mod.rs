@@ -27,7 +27,7 @@ use failure::{FailedOperation, problem_of, unmet};
 use problem::{Code, Problem};
 
 static A3_VERSION: HeaderName = HeaderName::from_static("a3-version");
-static A3_STRICT: HeaderName = HeaderName::from_static("a3-strict");
+pub(super) static A3_STRICT: HeaderName = HeaderName::from_static("a3-strict");
 static A3_DELETED: HeaderName = HeaderName::from_static("a3-deleted");
 static A3_EXPIRES_AT: HeaderName = HeaderName::from_static("a3-expires-at");
 static PREFERENCE_APPLIED: HeaderName = HeaderName::from_static("preference-applied");

@@ -88,6 +88,8 @@ codes! {
         "The API has no such path. GET / lists the most important paths, and /openapi.json describes all of them.";
     NoSuchOperation = "no-such-operation", NOT_FOUND, false, "There is no such operation",
         "Only the node that started an operation knows it, until the node stops. It remembers the last hundred ended operations.";
+    NoSuchTrace = "no-such-trace", NOT_FOUND, false, "There is no such trace",
+        "Only the node that coordinated a request with trace=true has its trace. It keeps the last 64 traces until it stops.";
     NoSuchMember = "no-such-member", NOT_FOUND, false, "There is no such member",
         "No member of the cluster has this name. GET /cluster lists the members.";
     NoSuchChange = "no-such-change", NOT_FOUND, false, "No change of the topology is under way",

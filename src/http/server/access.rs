@@ -80,13 +80,13 @@ impl Needed {
                 Self::Nothing
             }
             "/metrics" => Self::Metrics,
-            "/kv" | "/watch" | "/export" => {
+            "/kv" | "/watch" | "/export" | "/traces" => {
                 Self::Read(PrefixParameter::read(query).0.prefix.unwrap_or_default())
             }
             // With parameters, this names keys.
             "/cluster/convergence" if query.is_some() => Self::Read(Bytes::new()),
             "/hints" | "/tombstones" | "/cluster" => Self::Any,
-            _ if ["/cluster/", "/operations"].into_iter().any(is_below) => Self::Any,
+            _ if ["/cluster/", "/operations", "/traces/"].into_iter().any(is_below) => Self::Any,
             _ => Self::Admin,
         }
     }

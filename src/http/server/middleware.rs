@@ -26,6 +26,7 @@ use super::metrics::Metrics;
 use super::sites::{is_allowed, is_safe};
 use crate::http::options::{HEADERS_BYTES_MAX, Options, URI_BYTES_MAX};
 use crate::http::response::problem::{Code, Problem};
+use crate::http::traces::{RecentTraces, record_response};
 use crate::node::kv::request::Outcome;
 use crate::node::trace;
 use crate::ports::Entropy;
@@ -69,6 +70,7 @@ pub(in crate::http) struct Middleware {
     /// `None` if clients need no access tokens.
     access: Option<AccessCheck>,
     audit: AuditLog,
+    traces: Option<Arc<RecentTraces>>,
 }
 
 impl Middleware {
@@ -90,7 +92,12 @@ impl Middleware {
             hosts: Hosts::new(&options.hosts, &options.own_names),
             access,
             audit: AuditLog::default(),
+            traces: None,
         }
+    }
+
+    pub(in crate::http) fn with_traces(self, traces: &Arc<RecentTraces>) -> Self {
+        Self { traces: Some(Arc::clone(traces)), ..self }
     }
 
     /// Decides whether a request may continue, by its head and the number of other requests.
@@ -241,14 +248,15 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
     let mut audited = middleware.access.as_ref().map(|_| middleware.audit.begin(&request, &id));
     let mut response = match admitted {
         Ok(()) => {
-            match AssertUnwindSafe(trace::carried(trace, handler(request)))
-                .catch_unwind()
-                .instrument(span)
-                .await
-            {
-                Ok(response) => response,
-                Err(_) => panicked(&method),
-            }
+            let recorder = middleware.traces.as_ref().and_then(|all| all.begin(&request, &id));
+            let response =
+                AssertUnwindSafe(trace::recorded(trace, recorder.clone(), handler(request)))
+                    .catch_unwind()
+                    .instrument(span)
+                    .await
+                    .unwrap_or_else(|_| panicked(&method));
+            recorder.inspect(|recorder| record_response(recorder, &response));
+            response
         }
         Err(problem) => problem.into_response(),
     };

@@ -17,11 +17,16 @@ fn propose(value: usize) -> PeerRequest {
     let edit = Edit::Write(NewContent::value(vec![7; value]));
     let proposal =
         Proposal { key, condition, edit, op: OpId(Uuid::from_u128(7)), idempotency: None };
-    PeerRequest::Propose { proposal: Box::new(proposal), timeout_ms: 900, trace: None }
+    PeerRequest::Propose {
+        proposal: Box::new(proposal),
+        timeout_ms: 900,
+        trace: None,
+        wants_steps: false,
+    }
 }
 
 fn proposed(verdict: Verdict) -> PeerReply {
-    PeerReply::Proposed(Box::new(verdict))
+    PeerReply::Proposed { verdict: Box::new(verdict), steps: Vec::new() }
 }
 
 /// Returns the mesh client of a node that knows node 2 at this address.
@@ -67,8 +72,12 @@ async fn unsent_and_rejected_proposals_are_not_executed() {
     assert_eq!(call_two(&peers, propose(3)).await, Err(PeerError::WrongRecipient));
     other.admits_all.store(true, Ordering::SeqCst);
     let PeerRequest::Propose { proposal, .. } = propose(3) else { panic!("no proposal") };
-    let late =
-        PeerRequest::Propose { proposal, timeout_ms: PROPOSAL_TIMEOUT_MS_MAX + 1, trace: None };
+    let late = PeerRequest::Propose {
+        proposal,
+        timeout_ms: PROPOSAL_TIMEOUT_MS_MAX + 1,
+        trace: None,
+        wants_steps: false,
+    };
     assert!(matches!(call_two(&peers, late).await, Err(PeerError::Protocol(_))));
     assert!(other.calls.lock().is_empty());
 }

@@ -8,7 +8,8 @@ use super::{Malformed, replica};
 use crate::ports::{PeerReply, PeerRequest};
 use crate::types::limits::{CONDITION_TAGS_MAX, MEMBERS_MAX, PROPOSAL_TIMEOUT_MS_MAX};
 use crate::types::{
-    Condition, Content, Edit, EntityTags, NewContent, NodeNum, Proposal, Ttl, Verdict,
+    Condition, Content, Edit, EntityTags, NewContent, NodeNum, Proposal, TraceStep, TraceStepKind,
+    Ttl, Verdict,
 };
 
 // ---------------------------------------------------------------------------------------- requests
@@ -17,7 +18,7 @@ impl CallMessage for proto::ProposeRequest {
     type Value = PeerRequest;
 
     fn write(request: PeerRequest) -> Result<Self, Malformed> {
-        let PeerRequest::Propose { proposal, timeout_ms, trace } = request else {
+        let PeerRequest::Propose { proposal, timeout_ms, trace, wants_steps } = request else {
             return Err(other_call(&request));
         };
         let Proposal { key, condition, edit, op, idempotency } = *proposal;
@@ -38,6 +39,7 @@ impl CallMessage for proto::ProposeRequest {
             timeout_ms,
             ttl_ms: ttl.map_or(0, Ttl::ms),
             trace: trace.as_deref().map(replica::trace),
+            wants_steps,
         })
     }
 
@@ -54,7 +56,8 @@ impl CallMessage for proto::ProposeRequest {
             idempotency: read("idempotency", self.idempotency)?,
         };
         let (timeout_ms, trace) = (self.timeout_ms, replica::read_trace(self.trace));
-        Ok(PeerRequest::Propose { proposal: Box::new(proposal), timeout_ms, trace })
+        let wants_steps = self.wants_steps;
+        Ok(PeerRequest::Propose { proposal: Box::new(proposal), timeout_ms, trace, wants_steps })
     }
 }
 
@@ -119,8 +122,11 @@ message!(propose_reply::shortfall::Failed { node, reason } = (NodeNum, String): 
 values! {
     Option<propose_reply::Verdict> = Box<Verdict>:
         |verdict: Box<Verdict>| (*verdict).into_wire(), read_verdict;
+    String = TraceStepKind: |kind: TraceStepKind| kind.as_str().to_owned(),
+        |name: String| Ok(TraceStepKind::named(&name));
 }
-calls! { ProposeReply { verdict } = PeerReply::Proposed(verdict); }
+message!(proto::TraceStep { at_us, node, kind, peer, label, detail } = TraceStep);
+calls! { ProposeReply { verdict, steps } = PeerReply::Proposed { verdict, steps }; }
 
 fn read_verdict(wire: Option<propose_reply::Verdict>) -> Result<Box<Verdict>, Malformed> {
     let verdict = Verdict::from_wire(wire)?;

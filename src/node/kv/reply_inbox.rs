@@ -14,12 +14,16 @@ use std::task::{Context, Poll, Waker};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
-use crate::ports::{Inbox, ReplicaResult, ReplyTo};
+use crate::node::trace::{self, RoundRecorder};
+use crate::ports::{Inbox, ReplicaRequest, ReplicaResult, ReplyTo};
+use crate::types::NodeNum;
 
 /// The reply inbox of one operation.
 #[derive(Default)]
 pub struct ReplyInbox {
     state: Mutex<InboxState>,
+    /// `None` unless the client asked for the steps of its request.
+    round: Option<Box<RoundRecorder>>,
 }
 
 #[derive(Default)]
@@ -45,6 +49,30 @@ impl InboxState {
 impl ReplyInbox {
     pub fn new() -> Arc<Self> {
         Arc::new(Self::default())
+    }
+
+    /// Returns an inbox for a round of the client's request that this task works on.
+    pub(super) fn of_request() -> Arc<Self> {
+        let round = trace::recorder().map(|recorder| Box::new(RoundRecorder::new(recorder)));
+        Arc::new(Self { state: Mutex::default(), round })
+    }
+
+    /// Returns the recorder of this round, if the request has one.
+    pub(super) fn round(&self) -> Option<&RoundRecorder> {
+        self.round.as_deref()
+    }
+
+    /// Like [`Self::reply_to`], and records the request if the round is recorded.
+    pub(super) fn reply_to_request(
+        self: &Arc<Self>,
+        tag: u64,
+        to: NodeNum,
+        request: &ReplicaRequest,
+    ) -> ReplyTo {
+        if let Some(round) = &self.round {
+            round.sent(tag, to, request);
+        }
+        self.reply_to(tag)
     }
 
     /// Returns the address for the reply to one request. The reply comes out with this tag.
@@ -82,6 +110,10 @@ impl Inbox for ReplyInbox {
     fn deliver(&self, tag: u64, reply: ReplicaResult) {
         let waiting = {
             let mut state = self.state.lock();
+            // Under the lock, so that the trace has the replies in the order of their counting.
+            if let Some(round) = &self.round {
+                round.replied(tag, &reply);
+            }
             state.arrived.push(Some((tag, reply)));
             state.waiting.take()
         };

@@ -5,6 +5,8 @@
 //! request has none if its client sent none and events are not logged. The only cost is then one
 //! read of the variable.
 //!
+//! A client may also ask for the steps of its request. The same variable then has a [`Recorder`].
+//!
 //! With the feature `otlp`, spans are exported if the command line has enabled this. The spans of
 //! other nodes belong to the span that caused them.
 
@@ -14,21 +16,46 @@ use tracing::Span;
 
 #[cfg(feature = "otlp")]
 mod otlp;
+mod recorder;
+mod round;
 
 use crate::types::Trace;
+pub use recorder::{RecordedSteps, Recorder, Recording};
+pub(super) use round::RoundRecorder;
 
 tokio::task_local! {
-    static CURRENT: Option<Arc<Trace>>;
+    static CURRENT: (Option<Arc<Trace>>, Option<Arc<Recorder>>);
 }
 
 /// Runs the work with this id.
 pub fn carried<F: Future>(trace: Option<Arc<Trace>>, work: F) -> impl Future<Output = F::Output> {
-    CURRENT.scope(trace, work)
+    recorded(trace, None, work)
+}
+
+/// Runs the work with this id, and records its steps if there is a recorder.
+pub fn recorded<F: Future>(
+    trace: Option<Arc<Trace>>,
+    recorder: Option<Arc<Recorder>>,
+    work: F,
+) -> impl Future<Output = F::Output> {
+    CURRENT.scope((trace, recorder), work)
 }
 
 /// Returns the id of the request that this task works on.
 pub(super) fn current() -> Option<Arc<Trace>> {
-    CURRENT.try_with(Clone::clone).ok().flatten()
+    CURRENT.try_with(|(trace, _)| trace.clone()).ok().flatten()
+}
+
+/// Returns the recorder of the request that this task works on, if its client asked for the steps.
+pub(super) fn recorder() -> Option<Arc<Recorder>> {
+    CURRENT.try_with(|(_, recorder)| recorder.clone()).ok().flatten()
+}
+
+/// Records a decision, if the request has a recorder.
+pub(super) fn note(label: &str, detail: &str) {
+    if let Some(recorder) = recorder() {
+        recorder.note(label, detail);
+    }
 }
 
 /// Whether events of requests are logged here. A request then needs an id even if its client sent

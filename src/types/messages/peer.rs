@@ -14,7 +14,7 @@ use crate::types::id::{Epoch, InstanceId, NodeNum};
 use crate::types::key::{Key, Slot, Token};
 use crate::types::record::Record;
 use crate::types::topology::{Topology, Vote};
-use crate::types::trace::Trace;
+use crate::types::trace::{Trace, TraceStep};
 use crate::types::version::{Ballot, Hlc};
 
 /// A rare request to another node, one call each.
@@ -46,8 +46,13 @@ pub enum PeerRequest {
     /// acceptance of the proposal under it.
     Vote { epoch: Epoch, ballot: Ballot, proposal: Option<Arc<Topology>> },
     /// Proposes this conditional write, with a timeout in milliseconds. It is never retried or
-    /// forwarded again.
-    Propose { proposal: Box<Proposal>, timeout_ms: u64, trace: Option<Arc<Trace>> },
+    /// forwarded again. With `wants_steps`, the reply has the steps of the proposer.
+    Propose {
+        proposal: Box<Proposal>,
+        timeout_ms: u64,
+        trace: Option<Arc<Trace>>,
+        wants_steps: bool,
+    },
     /// Requests the digests of the sixteen parts of each span. They are summed over the slots that
     /// both nodes share under this epoch, without `left_out`. All spans have the same number of
     /// digits, and there are at most
@@ -178,8 +183,11 @@ pub enum PeerReply {
     },
     /// To `Vote`: the receiver's current vote. A promise above the requested ballot is a rejection.
     Voted(Box<Vote>),
-    /// To `Propose`: the result.
-    Proposed(Box<Verdict>),
+    /// To `Propose`: the result, and the steps until then if the request wants them.
+    Proposed {
+        verdict: Box<Verdict>,
+        steps: Vec<TraceStep>,
+    },
     ChunkHashes(ChunkHashes),
     Convergence(Box<PairConvergence>),
     Differences(LeafDifference),

@@ -127,6 +127,23 @@ pub struct Trace {
     #[prost(string, tag = "2")]
     pub traceparent: ::prost::alloc::string::String,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TraceStep {
+    /// since the proposer received the request
+    #[prost(uint64, tag = "1")]
+    pub at_us: u64,
+    #[prost(uint32, tag = "2")]
+    pub node: u32,
+    /// as in the REST API
+    #[prost(string, tag = "3")]
+    pub kind: ::prost::alloc::string::String,
+    #[prost(uint32, optional, tag = "4")]
+    pub peer: ::core::option::Option<u32>,
+    #[prost(string, tag = "5")]
+    pub label: ::prost::alloc::string::String,
+    #[prost(string, tag = "6")]
+    pub detail: ::prost::alloc::string::String,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Read {
     #[prost(bool, tag = "1")]
@@ -763,6 +780,9 @@ pub struct ProposeRequest {
     /// absent: the request is not traced
     #[prost(message, optional, tag = "9")]
     pub trace: ::core::option::Option<Trace>,
+    /// the reply is to have the steps of the proposer
+    #[prost(bool, tag = "11")]
+    pub wants_steps: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Condition {
@@ -810,6 +830,9 @@ pub struct Idempotency {
 pub struct ProposeReply {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
+    /// empty unless the request wants them
+    #[prost(message, repeated, tag = "8")]
+    pub steps: ::prost::alloc::vec::Vec<TraceStep>,
     #[prost(oneof = "propose_reply::Verdict", tags = "2, 3, 4, 5, 6, 7")]
     pub verdict: ::core::option::Option<propose_reply::Verdict>,
 }

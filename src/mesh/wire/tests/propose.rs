@@ -4,7 +4,8 @@ use super::*;
 use crate::mesh::wire::proto::{condition, propose_reply};
 use crate::types::limits::{CONDITION_TAGS_MAX, MEMBERS_MAX, PROPOSAL_TIMEOUT_MS_MAX, TTL_MS_MAX};
 use crate::types::{
-    Condition, Edit, EntityTags, IdempotencyId, NewContent, OpId, Proposal, Ttl, Verdict,
+    Condition, Edit, EntityTags, IdempotencyId, NewContent, OpId, Proposal, TraceStep,
+    TraceStepKind, Ttl, Verdict,
 };
 
 fn tags() -> impl Strategy<Value = Option<EntityTags>> {
@@ -76,11 +77,23 @@ fn verdict() -> impl Strategy<Value = Verdict> {
     ]
 }
 
+fn step() -> impl Strategy<Value = TraceStep> {
+    let kind = "send|reply|skip|silence|note|response".prop_map(|name| TraceStepKind::named(&name));
+    (any::<(u64, u16, Option<u16>)>(), kind, ".{0,9}", ".{0,9}").prop_map(
+        |((at_us, node, peer), kind, label, detail)| {
+            let (node, peer) = (NodeNum(node), peer.map(NodeNum));
+            TraceStep { at_us, node, kind, peer, label, detail }
+        },
+    )
+}
+
 pub(super) fn exchange() -> impl Strategy<Value = (PeerRequest, PeerReply)> {
-    (proposal(), 0..=PROPOSAL_TIMEOUT_MS_MAX, trace(), verdict()).prop_map(
-        |(proposal, timeout_ms, trace, verdict)| {
-            let request = PeerRequest::Propose { proposal: Box::new(proposal), timeout_ms, trace };
-            (request, PeerReply::Proposed(Box::new(verdict)))
+    let steps = prop::collection::vec(step(), 0..3);
+    (proposal(), 0..=PROPOSAL_TIMEOUT_MS_MAX, trace(), verdict(), steps).prop_map(
+        |(proposal, timeout_ms, trace, verdict, steps)| {
+            let (proposal, wants_steps) = (Box::new(proposal), !steps.is_empty());
+            let request = PeerRequest::Propose { proposal, timeout_ms, trace, wants_steps };
+            (request, PeerReply::Proposed { verdict: Box::new(verdict), steps })
         },
     )
 }
@@ -96,7 +109,20 @@ fn sound() -> proto::ProposeRequest {
         timeout_ms: PROPOSAL_TIMEOUT_MS_MAX,
         ttl_ms: TTL_MS_MAX,
         trace: None,
+        wants_steps: false,
     }
+}
+
+/// The bytes are those of the releases without steps, so these also understand each other.
+#[test]
+fn proposal_without_steps_has_no_byte_for_them() {
+    use prost::Message as _;
+    let sent = [&b"\x12\x01k\x2a\x10"[..], &[1; 16], b"\x38\x09"].concat();
+    let request = proto::ProposeRequest::decode(&sent[..]).unwrap().read().unwrap();
+    assert!(matches!(request, PeerRequest::Propose { wants_steps: false, .. }));
+    assert_eq!(proto::ProposeRequest::write(request).unwrap().encode_to_vec(), sent);
+    let reply = PeerReply::Proposed { verdict: Box::new(Verdict::Conflict), steps: Vec::new() };
+    assert_eq!(proto::ProposeReply::write(reply).unwrap().encode_to_vec(), b"\x28\x02");
 }
 
 fn asking(any: bool, versions: usize) -> proto::ProposeRequest {
@@ -142,7 +168,7 @@ fn malformed_proposals_are_rejected() {
 #[test]
 fn malformed_verdicts_are_rejected() {
     use propose_reply::{Applied, ConditionFailed, Shortfall, Verdict as Wire, shortfall::Failed};
-    let read = |verdict| proto::ProposeReply { header: None, verdict }.read();
+    let read = |verdict| proto::ProposeReply { verdict, ..Default::default() }.read();
     let shortfall = |acked: usize, failed: usize| Shortfall {
         required: 2,
         acked: vec![1; acked],

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
-use super::ConditionalWrites;
+use super::{ConditionalWrites, steps};
 use crate::node::kv::request::Failure;
 use crate::node::trace;
 use crate::ports::{Destination, PeerError, PeerReply, PeerRequest, ReadPart, ReplicaRequest};
@@ -68,18 +68,24 @@ impl ConditionalWrites {
         self.metrics.forwarded.increment(1);
         let left = deadline.saturating_duration_since(Instant::now());
         let timeout_ms = u64::try_from((left - reply_margin(left)).as_millis()).unwrap_or(u64::MAX);
+        let recorded =
+            trace::recorder().map(|recorder| (steps::forwarded(&recorder, to), recorder));
         let request = PeerRequest::Propose {
             proposal: Box::new(proposal.clone()),
             timeout_ms,
             trace: trace::current(),
+            wants_steps: recorded.is_some(),
         };
         let mut call = self.parts.peers.call(Destination::Member(to), request, deadline);
         let reply = match timeout(self.parts.reach.timeout(to), &mut call).await {
             Ok(reply) => reply,
             Err(_) => self.await_late(to, proposal, deadline, call).await,
         };
+        if let Some((sent_us, recorder)) = recorded {
+            steps::returned(&recorder, to, sent_us, &reply);
+        }
         match reply {
-            Ok(PeerReply::Proposed(verdict)) => ForwardResult::Verdict(*verdict),
+            Ok(PeerReply::Proposed { verdict, .. }) => ForwardResult::Verdict(*verdict),
             Ok(_) => {
                 ForwardResult::Lost(PeerError::Protocol("sent a reply of the wrong kind".into()))
             }

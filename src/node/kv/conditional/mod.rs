@@ -17,6 +17,7 @@ pub(in crate::node) mod metrics;
 mod propose;
 mod queue;
 mod read;
+mod steps;
 mod unused_ballots;
 
 #[cfg(test)]
@@ -32,6 +33,7 @@ use tokio::time::Instant;
 use super::coordinator::Coordinator;
 use super::request::{ConditionalPut, FailedCondition, Failure, FailureKind, Outcome, Receipt};
 use crate::node::parts::NodeParts;
+use crate::node::trace;
 use crate::ports::{PeerError, PeerReply};
 use crate::types::{Level, NodeNum, OpId, Proposal, Refusal, Verdict};
 
@@ -95,6 +97,7 @@ impl ConditionalWrites {
             Proposal { key, condition, edit, op: OpId(self.parts.entropy.uuid()), idempotency };
         let (verdict, replicas) = self.verdict(proposal, deadline).await?;
         self.metrics.verdict(&verdict);
+        steps::verdict(&verdict);
         receipt_of(verdict, replicas)
     }
 
@@ -112,7 +115,8 @@ impl ConditionalWrites {
         }
         let verdict = self.propose(proposal, Instant::now() + timeout).await;
         let verdict = verdict.map_err(|failure| PeerError::Refused(failure.kind.to_string()))?;
-        Ok(PeerReply::Proposed(Box::new(verdict)))
+        let steps = trace::recorder().map(|recorder| recorder.recording().read().steps);
+        Ok(PeerReply::Proposed { verdict: Box::new(verdict), steps: steps.unwrap_or_default() })
     }
 }
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::ConditionalWrites;
 use super::queue::{ProposerTurn, TurnError};
+use super::{ConditionalWrites, steps};
 use crate::node::kv::coordinator::Broadcast;
 use crate::node::kv::request::{Failure, FailureKind};
 use crate::node::report::debug_log;
@@ -66,6 +66,7 @@ impl ConditionalWrites {
             && !condition_holds(&proposal, current.as_ref())
             && !current.as_ref().is_some_and(|r| r.is_expired(self.parts.clock.middle().earlier))
         {
+            trace::note("queue", "the write before this one has found the current version");
             return Ok(Verdict::ConditionFailed { current });
         }
         // Promises contain values, so the number of concurrent proposals is limited.
@@ -89,6 +90,8 @@ impl ConditionalWrites {
         let mut proposing = ActiveProposal { fold, ring, placement, round: None, deadline, kept };
         let mut step = self.ballot(&mut proposing, Hlc::ZERO).await?;
         loop {
+            let has_asked = proposing.round.is_some();
+            steps::proposer(&self.coordinator, &proposing.placement, &step, has_asked);
             step = match step {
                 ProposerStep::Done(verdict) => {
                     if let Some(ballot) = proposing.fold.unused_ballot() {
@@ -156,6 +159,9 @@ impl ConditionalWrites {
             Some(round) => round.next().await,
             None => None,
         };
+        if let (Some(round), Some((from, reply))) = (&proposing.round, &received) {
+            round.trace_count(*from, reply, &proposing.placement);
+        }
         match received {
             None => ProposerStep::Done(proposing.fold.give_up()),
             Some((_, Ok(ReplicaReply::WrongEpoch { topology }))) => {

@@ -6,6 +6,7 @@ use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use super::in_flight::RequestTag;
+use super::steps;
 use crate::node::kv::reply_inbox::ReplyInbox;
 use crate::node::report::debug_log;
 use crate::ports::{Peers, ReplicaCall, ReplicaRequest, ReplicaResult};
@@ -30,9 +31,10 @@ impl ActiveWrite {
     pub(super) fn send(&self, peers: &dyn Peers, ask: WriteToSend, deadline: Option<Instant>) {
         let (to, request, tag) =
             write_request(ask, self.key.clone(), self.record.clone(), self.round);
+        let reply_to = self.inbox.reply_to_request(tag.pack(), to, &request);
         let trace = self.trace.clone();
         let call = ReplicaCall { epoch: self.epoch, request, deadline, behind: false, trace };
-        peers.send(to, call, self.inbox.reply_to(tag.pack()));
+        peers.send(to, call, reply_to);
     }
 
     /// Passes a reply to the fold. Replies to an earlier round are ignored: they are about another
@@ -44,15 +46,17 @@ impl ActiveWrite {
         asking: ReachabilityOf<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
         debug_log::answered(tag.from(), tag.target(), &self.key, self.fold.version(), reply);
-        match tag {
+        let asks = match tag {
             RequestTag::Write { from, round } if round == self.round => {
                 self.fold.on_write(from, reply, asking)
             }
             RequestTag::Hint { from, target, counted, round } if round == self.round => {
                 self.fold.on_hint(from, target, counted, reply, asking)
             }
-            _ => SmallVec::new(),
-        }
+            _ => return SmallVec::new(),
+        };
+        steps::count_write(&self.inbox, &self.fold, tag, reply);
+        asks
     }
 }
 

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use crate::node::kv::reply_inbox::ReplyInbox;
-use crate::ports::{ReplicaRequest, ReplicaResult};
-use crate::types::{Epoch, NodeNum};
+use crate::ports::{ReplicaReply, ReplicaRequest, ReplicaResult};
+use crate::protocol::topology::ring::Placement;
+use crate::types::{Epoch, Level, NodeNum};
 
 use super::Coordinator;
 use super::in_flight::{Arrival, RequestTag, RequestsInFlight};
@@ -32,14 +33,15 @@ impl Coordinator {
     ) -> Broadcast<'_> {
         let mut broadcast = Broadcast {
             coordinator: self,
-            inbox: ReplyInbox::new(),
+            inbox: ReplyInbox::of_request(),
             flight: RequestsInFlight::default(),
             deadline,
         };
         let now = Instant::now();
         for node in to {
             broadcast.flight.sent(*node, now, self.parts.reach.timeout(*node));
-            let reply_to = broadcast.inbox.reply_to(RequestTag::Query { from: *node }.pack());
+            let tag = RequestTag::Query { from: *node }.pack();
+            let reply_to = broadcast.inbox.reply_to_request(tag, *node, request);
             self.send(*node, epoch, deadline, request.clone(), reply_to);
         }
         broadcast
@@ -47,6 +49,28 @@ impl Coordinator {
 }
 
 impl Broadcast<'_> {
+    /// Records whether a reply counts towards a majority, if the request has a recorder.
+    pub(in crate::node) fn trace_count(
+        &self,
+        from: NodeNum,
+        reply: &ReplicaResult,
+        placement: &Placement,
+    ) {
+        let Some(round) = self.inbox.round() else { return };
+        let tag = RequestTag::Query { from }.pack();
+        match reply {
+            Ok(
+                ReplicaReply::Version { .. } | ReplicaReply::Promised(_) | ReplicaReply::Accepted,
+            ) => {
+                let mut given = round.counted_nodes();
+                given.push(from);
+                let is_met = placement.meets(Level::Quorum, |node| given.contains(&node));
+                round.counted(tag, given.len(), placement.needed(Level::Quorum), is_met);
+            }
+            _ => round.uncounted(tag),
+        }
+    }
+
     /// Returns the next reply, or `None` at the deadline. Timeouts of nodes are reported to the
     /// peer health table.
     pub(in crate::node) async fn next(&mut self) -> Option<(NodeNum, ReplicaResult)> {

@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::node::kv::reply_inbox::ReplyInbox;
 use crate::node::peers::health::PeerHealthTable;
 use crate::ports::ReplicaResult;
-use crate::types::NodeNum;
+use crate::types::{NodeNum, TraceStepKind};
 
 /// The kind and round of a request, packed into the tag that its reply has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -128,10 +128,20 @@ impl RequestsInFlight {
                 }
                 Arrival::Answer(tag, reply)
             }
-            None if now >= deadline => Arrival::Deadline,
+            None if now >= deadline => {
+                if let Some(round) = inbox.round() {
+                    round.recorder().note("deadline", "the timeout of the request has passed");
+                }
+                Arrival::Deadline
+            }
             None => {
                 let silent = self.silent(now);
                 silent.iter().for_each(|n| reach.on_timeout(*n));
+                if let Some(round) = inbox.round() {
+                    for node in &silent {
+                        round.recorder().add(TraceStepKind::Silence, *node, "slow", "no reply yet");
+                    }
+                }
                 Arrival::Silence(silent)
             }
         }

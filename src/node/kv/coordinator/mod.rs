@@ -18,6 +18,7 @@ pub(in crate::node) mod metrics;
 mod prior_versions;
 mod probe;
 mod read;
+mod steps;
 mod write;
 
 #[cfg(test)]

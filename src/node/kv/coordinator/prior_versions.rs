@@ -61,6 +61,7 @@ impl Coordinator {
         let to = replies.start(&self.asking(placement));
         let request =
             ReplicaRequest::Read { key: put.key.clone(), part: ReadPart::Version, hints: false };
+        self.trace_majority("read", placement, &to);
         let mut round = self.ask(&to, ring.epoch(), &request, put.deadline);
         let failed = |replies: &Replies<PriorVersion>, kind| {
             let (acked, failed) = replies.given_and_failed();
@@ -75,6 +76,7 @@ impl Coordinator {
             let Some((from, result)) = round.next().await else {
                 return Err(failed(&replies, FailureKind::TimedOut));
             };
+            round.trace_count(from, &result, placement);
             let reply = match result {
                 Ok(ReplicaReply::WrongEpoch { topology }) => {
                     return Ok(PriorReadEnd::Stale(topology));

@@ -21,6 +21,7 @@ use crate::types::{Epoch, Key, Level, Topology};
 use super::Coordinator;
 use super::in_flight::{Arrival, RequestTag, RequestsInFlight};
 use super::metrics::ClientOperation;
+use super::steps;
 
 /// A read in progress.
 struct ActiveRead {
@@ -75,7 +76,7 @@ impl Coordinator {
                 key: get.key.clone(),
                 epoch: ring.epoch(),
                 deadline: get.deadline,
-                inbox: ReplyInbox::new(),
+                inbox: ReplyInbox::of_request(),
             };
             let asks = reading.fold.start(self.parts.me, &|n| self.parts.reach.ask_unprobed(n));
             match self.drive_read(&mut reading, asks).await {
@@ -109,6 +110,7 @@ impl Coordinator {
         reading: &mut ActiveRead,
         asks: SmallVec<[ReadToSend; 4]>,
     ) -> ReadEnd {
+        self.trace_read(&reading.inbox, &reading.fold, &asks);
         let mut flight = RequestsInFlight::default();
         self.send_reads(reading, &mut flight, asks);
         let reachability = |n| self.parts.reach.ask_unprobed(n);
@@ -123,7 +125,9 @@ impl Coordinator {
                         return ReadEnd::Stale(topology);
                     }
                     Arrival::Answer(tag, reply) => {
-                        reading.fold.on_answer(tag.from(), reply, &reachability)
+                        let asks = reading.fold.on_answer(tag.from(), reply, &reachability);
+                        steps::count_read(&reading.inbox, &reading.fold, tag);
+                        asks
                     }
                     Arrival::Silence(silent) => reading.fold.on_silence(&silent, &reachability),
                     Arrival::Deadline if reading.fold.on_deadline() == QuorumState::Met => {
@@ -151,7 +155,8 @@ impl Coordinator {
             }
             flight.sent(to, now, self.parts.reach.timeout(to));
             let request = ReplicaRequest::Read { key: reading.key.clone(), part, hints };
-            let reply_to = reading.inbox.reply_to(RequestTag::Query { from: to }.pack());
+            let tag = RequestTag::Query { from: to }.pack();
+            let reply_to = reading.inbox.reply_to_request(tag, to, &request);
             self.send(to, reading.epoch, reading.deadline, request, reply_to);
         }
     }
@@ -181,6 +186,7 @@ impl Coordinator {
             } else {
                 Level::Linearizable
             };
+            steps::write_back(&reading.inbox, &reading.fold, record);
             // No replica is known to have the expiry tombstone: the replies had the value.
             let have = if end.is_some() { SmallVec::new() } else { reading.fold.up_to_date() };
             let fold = WriteFold::write_back(Arc::clone(placement), level, record, &have);

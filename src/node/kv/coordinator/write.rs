@@ -21,6 +21,7 @@ use super::active_write::ActiveWrite;
 use super::in_flight::{Arrival, RequestsInFlight};
 use super::metrics::ClientOperation;
 use super::prior_versions::PriorVersions;
+use super::steps;
 
 /// Why the wait for a write ended.
 enum WriteEnd {
@@ -103,7 +104,7 @@ impl Coordinator {
             key: put.key,
             epoch: ring.epoch(),
             deadline: put.deadline,
-            inbox: ReplyInbox::new(),
+            inbox: ReplyInbox::of_request(),
             round: 0,
             trace: trace::current(),
         });
@@ -139,6 +140,7 @@ impl Coordinator {
                 }
                 WriteEnd::State(WriteState::Restamp { above }) => {
                     self.metrics.restamps.increment(1);
+                    steps::restamp(&writing.inbox);
                     let stamped = self.new_version(&ring, above, writing.deadline).await;
                     let version = stamped.map_err(|kind| self.failure(writing, kind))?;
                     writing.record = writing.record.with_version(&writing.key, version);
@@ -185,7 +187,7 @@ impl Coordinator {
             record,
             epoch,
             deadline,
-            inbox: ReplyInbox::new(),
+            inbox: ReplyInbox::of_request(),
             round: 0,
             trace: trace::current(),
         };
@@ -224,6 +226,7 @@ impl Coordinator {
     }
 
     async fn drive(&self, writing: &mut ActiveWrite, asks: SmallVec<[WriteToSend; 4]>) -> WriteEnd {
+        self.trace_write(&writing.inbox, &writing.fold, &asks);
         let mut flight = RequestsInFlight::default();
         self.send_write(writing, &mut flight, asks);
         let reachability = |n| self.parts.reach.ask_unprobed(n);

@@ -368,6 +368,15 @@ impl WriteFold {
         self.homes.iter().filter(|(_, reply)| **reply == ACKED).map(|(n, _)| n)
     }
 
+    /// Returns the number of copies that count, in the write set with the fewest.
+    pub fn copies(&self) -> usize {
+        let of_set = |set: &WriteSet| {
+            let hints = self.hints.disks(set, |h| h.counted && h.kept, |n| self.has_acked(n));
+            hints + self.acked().filter(|node| set.contains(node)).count()
+        };
+        self.placement().write_sets.iter().map(of_set).min().unwrap_or(0)
+    }
+
     /// Returns pairs of a home replica and the node that stores its hint. Home replicas that
     /// acknowledged later are left out.
     pub fn hinted(&self) -> impl Iterator<Item = (NodeNum, NodeNum)> + '_ {

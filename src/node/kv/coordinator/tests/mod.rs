@@ -3,6 +3,7 @@
 mod clocks;
 mod epochs;
 mod import;
+mod traces;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,0 +1,181 @@
+//! `/traces`: the steps of the last requests with `trace=true`.
+//!
+//! Invariants:
+//! - A node keeps at most [`TRACES_MAX`] traces, whatever ids its clients send.
+//! - A client sees only traces of keys that it may read.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{Request, State};
+use axum::http::request::Parts;
+use axum::http::{HeaderValue, Method, Uri};
+use axum::response::Response;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::request::key::{key_of_path, percent_decoded};
+use super::request::parameter::{FLAG, PREFIX};
+use super::request::query::{NoParameters, parameters};
+use super::response::A3_STRICT;
+use super::response::problem::{Code, Problem};
+use super::server::access::TokenHolder;
+use super::{Api, ApiState};
+use crate::node::Node;
+use crate::node::trace::{RecordedSteps, Recorder, Recording};
+use crate::rest::traces::{TraceBody, TraceStepBody, TracesBody};
+use crate::rest::{key_texts, names};
+use crate::types::limits::TRACES_MAX;
+use crate::types::{Key, NodeNum, TraceStep};
+
+pub(super) const TRACE_HELP: &str = "Records the steps of this request. The response stays the same. `GET /traces/{id}` at the same node returns the steps, by the `X-Request-Id` of the response.";
+
+pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
+    OpenApiRouter::new().routes(routes!(list)).routes(routes!(trace))
+}
+
+parameters! {
+    /// The one parameter of a key's request that the middleware reads.
+    TraceParameter {
+        trace: bool = FLAG, TRACE_HELP;
+    }
+
+    TracesParameters {
+        prefix: Bytes = PREFIX, "Only traces of keys that begin with these bytes, percent-encoded. An access token must permit reading all such keys.";
+    }
+}
+
+/// The last requests of this node that asked for a trace, the newest first.
+#[derive(Debug)]
+pub(super) struct RecentTraces {
+    node: Arc<Node>,
+    requests: Mutex<VecDeque<Arc<TracedRequest>>>,
+}
+
+#[derive(Debug)]
+struct TracedRequest {
+    id: String,
+    node: NodeNum,
+    method: Method,
+    key: Key,
+    started_ms: u64,
+    recording: Recording,
+}
+
+impl RecentTraces {
+    pub(super) fn new(node: Arc<Node>) -> Arc<Self> {
+        Arc::new(Self { node, requests: Mutex::default() })
+    }
+
+    /// Starts the trace of a request that asks for one. It replaces an older one with the same id.
+    pub(super) fn begin(&self, request: &Request, id: &HeaderValue) -> Option<Arc<Recorder>> {
+        // Most queries end here without being parsed. A name may be percent-encoded.
+        let query = request.uri().query().filter(|q| q.contains("trace") || q.contains('%'))?;
+        let method = request.method().clone();
+        // Other methods do nothing with a key, and OPTIONS needs no access token.
+        let uses_key = matches!(
+            method,
+            Method::GET | Method::HEAD | Method::PUT | Method::PATCH | Method::DELETE
+        );
+        let key = key_of_path(request.uri().path()).ok().filter(|_| uses_key)?;
+        TraceParameter::read(Some(query)).0.trace.filter(|is_on| *is_on)?;
+        let (id, node) = (id.to_str().ok()?.to_owned(), self.node.identity().node);
+        let recorder = Recorder::new(node);
+        let (started_ms, recording) = (self.node.wall_ms(), recorder.recording());
+        let mut requests = self.requests.lock();
+        requests.retain(|older| older.id != id);
+        requests.truncate(TRACES_MAX - 1);
+        requests.push_front(Arc::new(TracedRequest {
+            id,
+            node,
+            method,
+            key,
+            started_ms,
+            recording,
+        }));
+        Some(recorder)
+    }
+
+    fn matching(&self, matches: impl Fn(&TracedRequest) -> bool) -> Vec<Arc<TracedRequest>> {
+        self.requests.lock().iter().filter(|request| matches(request)).cloned().collect()
+    }
+}
+
+/// Records the response to a traced request, before its problem is rendered.
+pub(super) fn record_response(recorder: &Recorder, response: &Response) {
+    let problem = response.extensions().get::<Problem>().map(|problem| problem.code().about().name);
+    let is_weak = response.headers().get(&A3_STRICT).is_some_and(|strict| strict == "false");
+    let detail = match problem.or(is_weak.then_some("not strict")) {
+        Some(remark) => format!("the client is told: {remark}"),
+        None => "the client is told".to_owned(),
+    };
+    recorder.respond(response.status().as_u16(), &detail);
+}
+
+/// List the last traces
+///
+/// Returns the traces of the last 64 requests with `trace=true` that this node coordinated.
+#[utoipa::path(get, path = "/traces", operation_id = "listTraces", tag = "observe",
+    params(TracesParameters),
+    responses((status = 200, description = "The traces, with their steps.", body = TracesBody)))]
+async fn list(State(api): Api, uri: Uri) -> Result<Json<TracesBody>, Problem> {
+    let (params, query) = TracesParameters::read(uri.query());
+    query.finish()?;
+    let prefix = params.prefix.unwrap_or_default();
+    let requests = api.traces.matching(|request| request.key.as_bytes().starts_with(&prefix));
+    Ok(Json(TracesBody { traces: requests.iter().map(|request| request.document()).collect() }))
+}
+
+/// Get a trace
+///
+/// Returns the steps of a request with `trace=true`: what its coordinator sent, received and
+/// counted. Steps may follow the response, so repeat this request until `complete` is true. An
+/// access token must permit reading the key.
+#[utoipa::path(get, path = "/traces/{id}", operation_id = "getTrace", tag = "observe",
+    params(("id" = String, Path, description = "The `X-Request-Id` of the request, percent-encoded.", example = "56610b6a76fe000000000009")),
+    responses((status = 200, description = "The trace.", body = TraceBody)))]
+async fn trace(
+    State(api): Api,
+    _: NoParameters,
+    request: Parts,
+) -> Result<Json<TraceBody>, Problem> {
+    let id = request.uri.path().strip_prefix("/traces/").unwrap_or_default();
+    let id = percent_decoded(id.as_bytes()).unwrap_or_default();
+    let traced = api.traces.matching(|traced| *traced.id.as_bytes() == *id).pop();
+    let traced =
+        traced.ok_or_else(|| Problem::new(Code::NoSuchTrace, Code::NoSuchTrace.about().help))?;
+    if let Some(holder) = TokenHolder::of(&request.extensions) {
+        holder.check(&traced.key, false)?;
+    }
+    Ok(Json(traced.document()))
+}
+
+impl TracedRequest {
+    fn document(&self) -> TraceBody {
+        let RecordedSteps { steps, dropped, status, is_complete } = self.recording.read();
+        let named = steps.iter().flat_map(|step| [Some(step.node), step.peer]).flatten();
+        let others: BTreeSet<NodeNum> = named.filter(|node| *node != self.node).collect();
+        let (key, key_base64) = key_texts(self.key.as_bytes());
+        TraceBody {
+            id: self.id.clone(),
+            node: self.node.into(),
+            method: self.method.to_string(),
+            key: key.into_owned(),
+            key_base64,
+            started_ms: self.started_ms,
+            status,
+            complete: is_complete,
+            dropped_steps: dropped,
+            nodes: names([&self.node].into_iter().chain(&others)),
+            steps: steps.into_iter().map(step_document).collect(),
+        }
+    }
+}
+
+fn step_document(TraceStep { at_us, node, kind, peer, label, detail }: TraceStep) -> TraceStepBody {
+    let (node, kind, peer) = (node.into(), kind.as_str().to_owned(), peer.map(Into::into));
+    TraceStepBody { at_us, node, kind, peer, label, detail }
+}

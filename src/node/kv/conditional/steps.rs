@@ -1,0 +1,74 @@
+//! The proposer's decisions as steps of a trace: its rounds, its verdict, and the way of a
+//! forwarded proposal.
+
+use crate::node::kv::coordinator::Coordinator;
+use crate::node::trace::{self, Recorder};
+use crate::ports::{PeerError, PeerReply, ReplicaRequest};
+use crate::protocol::register::ProposerStep;
+use crate::protocol::topology::ring::Placement;
+use crate::types::{NodeNum, TraceStepKind, Verdict};
+
+/// Records the next step of the fold. `has_asked` says whether a round is open.
+pub(super) fn proposer(
+    coordinator: &Coordinator,
+    placement: &Placement,
+    step: &ProposerStep,
+    has_asked: bool,
+) {
+    match step {
+        ProposerStep::Send { to, request: ReplicaRequest::Prepare { .. } } => {
+            coordinator.trace_majority("prepare", placement, to);
+        }
+        ProposerStep::Send { to, .. } => coordinator.trace_majority("accept", placement, to),
+        ProposerStep::Done(Verdict::Unavailable { .. }) if !has_asked => {
+            coordinator.trace_majority("prepare", placement, &[]);
+        }
+        ProposerStep::BackOff { .. } => trace::note("retry", "the proposer needs a higher ballot"),
+        ProposerStep::Wait | ProposerStep::Write { .. } | ProposerStep::Done(_) => {}
+    }
+}
+
+/// Records the verdict of a conditional write.
+pub(super) fn verdict(verdict: &Verdict) {
+    let Some(recorder) = trace::recorder() else { return };
+    let detail = match verdict {
+        Verdict::Applied { .. } => "the write is applied".into(),
+        Verdict::ConditionFailed { current: Some(record) } if !record.is_tombstone() => {
+            format!("the condition is false: the key has {}", record.version)
+        }
+        Verdict::ConditionFailed { .. } => "the condition is false: the key has no value".into(),
+        Verdict::FailedBefore { .. } => "the condition was false for this Idempotency-Key".into(),
+        Verdict::KeyReused => "the Idempotency-Key belongs to another request".into(),
+        Verdict::Conflict => "other conditional writes were first until the deadline".into(),
+        Verdict::Exhausted => "the key cannot take another conditional write".into(),
+        Verdict::Unavailable { .. } => "no majority replied, and nothing was written".into(),
+        Verdict::Unknown { .. } => String::from("unknown: the write may have been applied"),
+    };
+    recorder.note("verdict", &detail);
+}
+
+/// Records that a proposal is forwarded. Returns the time of this step.
+pub(super) fn forwarded(recorder: &Recorder, to: NodeNum) -> u64 {
+    recorder.note("forward", &format!("{to} is the first reachable home replica, so it proposes"));
+    recorder.add(TraceStepKind::Send, to, "propose", "");
+    recorder.elapsed_us()
+}
+
+/// Records the steps and the reply of a proposer.
+pub(super) fn returned(
+    recorder: &Recorder,
+    from: NodeNum,
+    sent_us: u64,
+    reply: &Result<PeerReply, PeerError>,
+) {
+    let (kind, label, detail) = match reply {
+        Ok(PeerReply::Proposed { steps, .. }) if !steps.is_empty() => {
+            recorder.include(sent_us, steps.clone());
+            (TraceStepKind::Reply, "verdict", format!("the steps of {from} end here"))
+        }
+        Ok(_) => (TraceStepKind::Reply, "verdict", format!("{from} reported no steps")),
+        Err(PeerError::Refused(why)) => (TraceStepKind::Reply, "rejected", why.clone()),
+        Err(error) => (TraceStepKind::Silence, "no reply", error.to_string()),
+    };
+    recorder.add(kind, from, label, &detail);
+}

@@ -1,0 +1,149 @@
+//! The coordinator's decisions as steps of a trace: what a round needs, which home replicas it
+//! does not ask and why, and which replies count.
+//!
+//! For a request without a recorder, each function returns at its first check.
+
+use super::Coordinator;
+use super::in_flight::RequestTag;
+use crate::node::kv::reply_inbox::ReplyInbox;
+use crate::node::trace::{self, Recorder};
+use crate::ports::{ReplicaReply, ReplicaResult};
+use crate::protocol::quorum::{
+    QuorumState, Reachability, ReadFold, ReadToSend, WriteFold, WriteState, WriteToSend,
+};
+use crate::protocol::topology::ring::Placement;
+use crate::types::{Level, NodeNum, Record, TraceStepKind};
+
+impl Coordinator {
+    /// Records the start of a round that needs a majority of home replicas, and asks these.
+    pub(in crate::node) fn trace_majority(
+        &self,
+        label: &str,
+        placement: &Placement,
+        to: &[NodeNum],
+    ) {
+        let Some(recorder) = trace::recorder() else { return };
+        recorder.note(label, &requirement(placement, Level::Linearizable));
+        self.trace_skipped(&recorder, placement, to, &[]);
+    }
+
+    pub(super) fn trace_read(&self, inbox: &ReplyInbox, fold: &ReadFold, asks: &[ReadToSend]) {
+        let Some(round) = inbox.round() else { return };
+        let to: Vec<NodeNum> = asks.iter().map(|ask| ask.to).collect();
+        round.recorder().note("read", &requirement(fold.placement(), fold.level()));
+        self.trace_skipped(round.recorder(), fold.placement(), &to, &[]);
+    }
+
+    pub(super) fn trace_write(&self, inbox: &ReplyInbox, fold: &WriteFold, asks: &[WriteToSend]) {
+        let Some(round) = inbox.round() else { return };
+        let recipient = |ask: &WriteToSend| match ask {
+            WriteToSend::Write { to } | WriteToSend::Hint { to, .. } => *to,
+        };
+        let to: Vec<NodeNum> = asks.iter().map(recipient).collect();
+        let have: Vec<NodeNum> = fold.acked().collect();
+        round.recorder().note("write", &requirement(fold.placement(), fold.level()));
+        self.trace_skipped(round.recorder(), fold.placement(), &to, &have);
+    }
+
+    /// Records why the other home replicas get no request. Those in `have` have the record.
+    fn trace_skipped(
+        &self,
+        recorder: &Recorder,
+        placement: &Placement,
+        to: &[NodeNum],
+        have: &[NodeNum],
+    ) {
+        let mut skipped = placement.home_replicas();
+        skipped.retain(|node| !to.contains(node));
+        skipped.sort_unstable();
+        for node in skipped {
+            let why = match self.parts.reach.ask_unprobed(node) {
+                _ if have.contains(&node) => "has this version: counts",
+                Reachability::Disconnected => "unreachable",
+                Reachability::LastResort | Reachability::Probe => "did not reply lately",
+                Reachability::Reachable if to.is_empty() => "too few are reachable",
+                Reachability::Reachable => "not needed",
+            };
+            recorder.add(TraceStepKind::Skip, node, "not asked", why);
+        }
+    }
+}
+
+/// Records whether a reply counts, after the fold has seen it.
+pub(super) fn count_read(inbox: &ReplyInbox, fold: &ReadFold, tag: RequestTag) {
+    let Some(round) = inbox.round() else { return };
+    let copies = fold.copies();
+    if copies.iter().any(|(node, _)| *node == tag.from()) {
+        let needed = fold.placement().needed(fold.level());
+        round.counted(tag.pack(), copies.len(), needed, fold.state() == QuorumState::Met);
+    } else {
+        round.uncounted(tag.pack());
+    }
+}
+
+/// Records whether a reply of the current round counts, after the fold has seen it.
+pub(super) fn count_write(
+    inbox: &ReplyInbox,
+    fold: &WriteFold,
+    tag: RequestTag,
+    reply: &ReplicaResult,
+) {
+    let Some(round) = inbox.round() else { return };
+    let counts = match tag {
+        RequestTag::Hint { counted, .. } => counted && matches!(reply, Ok(ReplicaReply::Hinted)),
+        _ => fold.acked().any(|node| node == tag.from()),
+    };
+    if counts {
+        let needed = fold.placement().needed(fold.level());
+        round.counted(tag.pack(), fold.copies(), needed, fold.state() == WriteState::Met);
+    } else {
+        round.uncounted(tag.pack());
+    }
+}
+
+/// Records why a read writes this record before it returns.
+pub(super) fn write_back(inbox: &ReplyInbox, fold: &ReadFold, record: &Record) {
+    let Some(round) = inbox.round() else { return };
+    if fold.record().is_none_or(|found| found.version != record.version) {
+        return round
+            .recorder()
+            .note("expiry", "the value has expired: a majority gets its tombstone");
+    }
+    let (newest, older): (Vec<_>, Vec<_>) = fold
+        .copies()
+        .into_iter()
+        .partition(|(_, copy)| copy.is_some_and(|copy| copy.order() == record.order()));
+    let [newest, older] =
+        [newest, older].map(|copies| listed(copies.iter().map(|(node, _)| *node)));
+    let lacking = if older.is_empty() { "a home replica" } else { &older };
+    let detail = format!("the newest version is on {newest}, but not on {lacking}");
+    round.recorder().note("read repair", &detail);
+}
+
+/// Records that a write gets a new timestamp.
+pub(super) fn restamp(inbox: &ReplyInbox) {
+    if let Some(round) = inbox.round() {
+        round
+            .recorder()
+            .note("restamp", "a replica has a newer version: the write gets a later one");
+    }
+}
+
+/// Returns the replies that a level needs, and the nodes that may give them.
+fn requirement(placement: &Placement, level: Level) -> String {
+    let of_set = |set: &[NodeNum]| {
+        format!("{} of {}", level.required(set.len()), listed(set.iter().copied()))
+    };
+    let sets: Vec<String> = placement.write_sets.iter().map(|set| of_set(set)).collect();
+    let needs = format!("level {level} needs {}", sets.join(" and "));
+    match placement.fallbacks.first().filter(|_| level.counts_fallbacks()) {
+        Some(fallback) => format!("{needs}; the first fallback is {fallback}"),
+        None => needs,
+    }
+}
+
+fn listed(nodes: impl Iterator<Item = NodeNum>) -> String {
+    let mut nodes: Vec<NodeNum> = nodes.collect();
+    nodes.sort_unstable();
+    nodes.iter().map(NodeNum::to_string).collect::<Vec<_>>().join(", ")
+}

@@ -1,0 +1,174 @@
+//! The steps of one request that asked for a trace, by the clock of this node.
+//!
+//! Invariants:
+//! - A recording is complete when its [`Recorder`] is dropped. Every task and every open request
+//!   that may still add a step holds the recorder.
+//! - A recording has at most [`TRACE_STEPS_MAX`] steps and the response, and no step has a value.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::types::limits::{TRACE_STEPS_MAX, TRACE_TEXT_CHARS_MAX};
+use crate::types::{NodeNum, TraceStep, TraceStepKind};
+
+/// The steps of a request so far.
+#[derive(Clone, Debug, Default)]
+pub struct RecordedSteps {
+    pub steps: Vec<TraceStep>,
+    /// The number of steps beyond the limit.
+    pub dropped: usize,
+    /// The HTTP status, once the client has its response.
+    pub status: Option<u16>,
+    /// Whether no further step will follow.
+    pub is_complete: bool,
+}
+
+/// The reading end of a [`Recorder`].
+#[derive(Clone, Debug, Default)]
+pub struct Recording(Arc<Mutex<RecordedSteps>>);
+
+impl Recording {
+    /// Returns the steps so far, in the order of their times.
+    pub fn read(&self) -> RecordedSteps {
+        let mut recorded = self.0.lock().clone();
+        recorded.steps.sort_by_key(|step| step.at_us);
+        recorded
+    }
+}
+
+/// Adds the steps of one request to its [`Recording`].
+#[derive(Debug)]
+pub struct Recorder {
+    me: NodeNum,
+    started: Instant,
+    recording: Recording,
+}
+
+impl Recorder {
+    pub fn new(me: NodeNum) -> Arc<Self> {
+        Arc::new(Self { me, started: Instant::now(), recording: Recording::default() })
+    }
+
+    pub fn recording(&self) -> Recording {
+        self.recording.clone()
+    }
+
+    /// Records the response to the client, also beyond the limit of steps.
+    pub fn respond(&self, status: u16, detail: &str) {
+        let step = self.step(TraceStepKind::Response, None, &format!("response {status}"), detail);
+        let mut recorded = self.recording.0.lock();
+        recorded.status = Some(status);
+        recorded.steps.push(step);
+    }
+
+    /// Records a decision of this node.
+    pub(in crate::node) fn note(&self, label: &str, detail: &str) {
+        self.push(self.step(TraceStepKind::Note, None, label, detail));
+    }
+
+    /// Records a step that concerns a peer. Returns its index, or `None` beyond the limit.
+    pub(in crate::node) fn add(
+        &self,
+        kind: TraceStepKind,
+        peer: NodeNum,
+        label: &str,
+        detail: &str,
+    ) -> Option<usize> {
+        self.push(self.step(kind, Some(peer), label, detail))
+    }
+
+    /// Appends a text to the detail of an earlier step.
+    pub(super) fn amend(&self, index: usize, text: &str) {
+        if let Some(TraceStep { detail, .. }) = self.recording.0.lock().steps.get_mut(index) {
+            let separator = if detail.is_empty() { "" } else { "; " };
+            *detail = cut(&format!("{detail}{separator}{text}"));
+        }
+    }
+
+    /// Adds the steps of a proposer that got its request at `sent_us` or later. Its times count
+    /// from there and end now at the latest, so that no clocks are compared.
+    pub(in crate::node) fn include(&self, sent_us: u64, steps: Vec<TraceStep>) {
+        let now_us = self.elapsed_us();
+        for step in steps {
+            let at_us = sent_us.saturating_add(step.at_us).min(now_us);
+            self.push(TraceStep {
+                at_us,
+                label: cut(&step.label),
+                detail: cut(&step.detail),
+                ..step
+            });
+        }
+    }
+
+    /// Returns the microseconds since the request began.
+    pub(in crate::node) fn elapsed_us(&self) -> u64 {
+        u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX)
+    }
+
+    fn step(
+        &self,
+        kind: TraceStepKind,
+        peer: Option<NodeNum>,
+        label: &str,
+        detail: &str,
+    ) -> TraceStep {
+        let (label, detail) = (cut(label), cut(detail));
+        TraceStep { at_us: self.elapsed_us(), node: self.me, kind, peer, label, detail }
+    }
+
+    fn push(&self, step: TraceStep) -> Option<usize> {
+        let mut recorded = self.recording.0.lock();
+        let index = recorded.steps.len();
+        if index >= TRACE_STEPS_MAX {
+            recorded.dropped += 1;
+            return None;
+        }
+        recorded.steps.push(step);
+        Some(index)
+    }
+}
+
+impl Drop for Recorder {
+    fn drop(&mut self) {
+        self.recording.0.lock().is_complete = true;
+    }
+}
+
+fn cut(text: &str) -> String {
+    text.chars().take(TRACE_TEXT_CHARS_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn recording_is_limited_and_keeps_the_response() {
+        let recorder = Recorder::new(NodeNum(1));
+        let recording = recorder.recording();
+        for _ in 0..TRACE_STEPS_MAX + 5 {
+            recorder.note("read", &"é".repeat(TRACE_TEXT_CHARS_MAX + 1));
+        }
+        recorder.respond(200, "");
+        assert!(!recording.read().is_complete);
+        drop(recorder);
+        let RecordedSteps { steps, dropped, status, is_complete } = recording.read();
+        assert_eq!((steps.len(), dropped), (TRACE_STEPS_MAX + 1, 5));
+        assert_eq!((status, is_complete), (Some(200), true));
+        assert_eq!(steps[0].detail.chars().count(), TRACE_TEXT_CHARS_MAX);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn steps_of_a_proposer_lie_between_the_request_and_its_reply() {
+        let recorder = Recorder::new(NodeNum(1));
+        let step = |at_us| TraceStep { at_us, ..recorder.step(TraceStepKind::Note, None, "", "") };
+        tokio::time::advance(Duration::from_millis(5)).await;
+        recorder.include(1_000, vec![step(500), step(u64::MAX)]);
+        let times: Vec<u64> = recorder.recording().read().steps.iter().map(|s| s.at_us).collect();
+        assert_eq!(times, [1_500, 5_000]);
+    }
+}
