@@ -115,3 +115,30 @@ fn placement_hints_and_events_are_shown() {
         assert!(code == 0 && serde_json::from_str::<Value>(&stdout).is_ok(), "{stdout}");
     }
 }
+
+#[test]
+fn trace_is_shown_beside_the_result_and_the_error() {
+    let open = r#"{"nodes":["n1"],"complete":false}"#;
+    let complete = r#"{"nodes":["n1"],"complete":true,"steps":[{"kind":"note","label":"late"}]}"#;
+    let node = Actor::start(&[
+        ("GET /kv/k?trace=true", 200, "v"),
+        ("PUT /kv/k?ttl=1000ms&trace=true", 200, r#"{"message":"stored"}"#),
+        ("DELETE /kv/k?trace=true", 503, r#"{"title":"Unavailable"}"#),
+        // These responses have no request id.
+        ("GET /traces/", 200, open),
+        ("GET /traces/", 200, complete),
+    ]);
+    let diagram = "    ms  n1\n   0.0  late\n";
+    assert_eq!(node.run(&["get", "k", "--trace"]), (0, "v".into(), format!("\n\n{diagram}")));
+    for (command, wanted) in [(&["put", "k", "v", "--ttl", "1s"][..], 0), (&["delete", "k"], 69)] {
+        let (code, stdout, stderr) = node.run(&[command, &["--trace"]].concat());
+        assert!(code == wanted && stdout.contains(diagram), "{stdout}{stderr}");
+        let (code, stdout, _) = node.run(&[command, &["--trace", "-o", "json"]].concat());
+        let document: Value = serde_json::from_str(&stdout).unwrap();
+        assert_eq!((code, &document["trace"]["complete"]), (wanted, &json!(true)));
+        assert_eq!(document["message"] == "stored", wanted == 0);
+    }
+    let forgetful = Actor::start(&[("GET /kv/k?trace=true", 200, "v")]);
+    let (code, stdout, stderr) = forgetful.run(&["get", "k", "--trace"]);
+    assert!(code == 0 && stdout == "v" && stderr.contains("no trace"), "{stderr}");
+}

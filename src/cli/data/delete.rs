@@ -21,7 +21,7 @@ pub(in crate::cli) struct Delete {
     key: Option<KeyArg>,
     /// Delete all keys with this prefix. Each key is deleted by itself. If clients write such keys
     /// meanwhile, some of their values may be deleted, and others may stay.
-    #[arg(long, value_parser = key(), conflicts_with_all = ["key", "if_match", "idempotency_key"])]
+    #[arg(long, value_parser = key(), conflicts_with_all = ["key", "if_match", "idempotency_key", "trace"])]
     prefix: Option<KeyArg>,
     /// Delete the keys with the prefix without asking for confirmation.
     // clap ignores `requires` for an option that conflicts with one that is given.

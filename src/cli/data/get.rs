@@ -1,12 +1,15 @@
 //! `a3 get`: prints the exact bytes of a value.
 
+use std::io::Write as _;
+
 use bytes::Bytes;
 use clap::Args;
 use hyper::Method;
 
+use super::trace::TraceArgs;
 use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, key};
-use crate::cli::client::{Client, KeyRequestArgs, block_on};
+use crate::cli::client::{Client, KeyRequestArgs, RestResponse, block_on};
 use crate::cli::output::{self, Output};
 
 /// Print the exact bytes of a value.
@@ -24,24 +27,37 @@ pub(in crate::cli) struct Get {
     #[command(flatten)]
     request: KeyRequestArgs,
     #[command(flatten)]
+    trace: TraceArgs,
+    #[command(flatten)]
     output: Output,
 }
 
 impl Get {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
-        let shows_record = self.output.is_json();
-        let path = self.request.path(&self.key, shows_record.then(|| "view=record".into()));
-        let headers = self.request.headers();
-        let response = block_on(Client::new().send(
-            Method::GET,
-            &self.request.asked.host,
-            &path,
-            headers,
-            Bytes::new(),
-        ))?
-        .success()
-        .map_err(|e| if self.request.is_strict() { e.of_strict_request() } else { e })?;
-        if shows_record {
+        let view = self.output.is_json().then(|| "view=record".into());
+        let path = self.request.path(&self.key, self.trace.parameters(view));
+        let (host, headers) = (&self.request.asked.host, self.request.headers());
+        let response =
+            block_on(Client::new().send(Method::GET, host, &path, headers, Bytes::new()))?;
+        let trace = self.trace.of(host, &response);
+        let response = response
+            .success()
+            .map_err(|e| if self.request.is_strict() { e.of_strict_request() } else { e });
+        if let Some(trace) = trace.as_ref().filter(|_| self.output.is_json()) {
+            return trace.print_json(response.and_then(|response| response.json()));
+        }
+        let result = response.and_then(|response| self.print(&response));
+        if let Some(trace) = trace {
+            // A value need not end its line, and an error follows the diagram.
+            let (before, after) = if result.is_ok() { ("\n\n", "") } else { ("", "\n") };
+            // stdout has nothing but the value. A closed stderr is no failure of the read.
+            let _ = writeln!(std::io::stderr(), "{before}{}{after}", trace.diagram());
+        }
+        result
+    }
+
+    fn print(&self, response: &RestResponse) -> Result<(), CliError> {
+        if self.output.is_json() {
             output::json(&response.json()?)
         } else if self.etag {
             let missing =

@@ -1,6 +1,7 @@
 //! Commands that read and write keys.
 
 pub(super) mod delete;
+mod diagram;
 pub(super) mod export;
 pub(super) mod get;
 pub(super) mod import;
@@ -9,5 +10,6 @@ pub(super) mod ls;
 pub(super) mod prefix;
 pub(super) mod put;
 pub(super) mod touch;
+mod trace;
 pub(super) mod watch;
 mod write;

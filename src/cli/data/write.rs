@@ -5,10 +5,11 @@ use clap::Args;
 use hyper::Method;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH};
 
+use super::trace::TraceArgs;
 use crate::cli::CliError;
 use crate::cli::arguments::KeyArg;
 use crate::cli::client::{Client, KeyRequestArgs, block_on};
-use crate::cli::output::Output;
+use crate::cli::output::{self, Output};
 use crate::rest::records::ReceiptBody;
 
 /// The options of a write.
@@ -20,6 +21,8 @@ pub(super) struct WriteArgs {
     /// the first result is returned.
     #[arg(long, value_name = "KEY")]
     idempotency_key: Option<HeaderValue>,
+    #[command(flatten)]
+    trace: TraceArgs,
     #[command(flatten)]
     pub(super) output: Output,
 }
@@ -39,22 +42,38 @@ impl WriteArgs {
         headers.extend(self.idempotency_key.map(|key| (name.clone(), key)));
         let is_strict = self.request.is_strict()
             || [IF_MATCH, IF_NONE_MATCH, name].iter().any(|name| headers.contains_key(name));
-        let path = self.request.path(key, parameter);
+        let path = self.request.path(key, self.trace.parameters(parameter));
         let host = &self.request.asked.host;
         let response = block_on(Client::new().send(method, host, &path, headers, value));
         let response = response.map_err(CliError::of_write)?;
-        let success = response.success();
-        let receipt =
-            success.map_err(|e| if is_strict { e.of_strict_request() } else { e })?.json()?;
-        self.output.show(&receipt, |ReceiptBody { message, version, acked, hinted, .. }| {
-            let hinted: Vec<String> =
-                hinted.iter().map(|(home, by)| format!("{by} for {home}")).collect();
-            let kept = if hinted.is_empty() {
-                String::new()
+        let trace = self.trace.of(host, &response);
+        let receipt = response
+            .success()
+            .map_err(|e| if is_strict { e.of_strict_request() } else { e })
+            .and_then(|response| response.json());
+        if let Some(trace) = trace.as_ref().filter(|_| self.output.is_json()) {
+            return trace.print_json(receipt);
+        }
+        let result = receipt.and_then(|receipt| self.output.show(&receipt, summary));
+        if let Some(trace) = trace {
+            let diagram = trace.diagram();
+            // An error follows the diagram.
+            output::line(&if result.is_ok() {
+                format!("\n{diagram}")
             } else {
-                format!(", hint stored on {}", hinted.join(", "))
-            };
-            format!("{message} version {version} on {}{kept}", acked.join(", "))
-        })
+                format!("{diagram}\n")
+            })?;
+        }
+        result
     }
+}
+
+fn summary(ReceiptBody { message, version, acked, hinted, .. }: &ReceiptBody) -> String {
+    let hinted: Vec<String> = hinted.iter().map(|(home, by)| format!("{by} for {home}")).collect();
+    let kept = if hinted.is_empty() {
+        String::new()
+    } else {
+        format!(", hint stored on {}", hinted.join(", "))
+    };
+    format!("{message} version {version} on {}{kept}", acked.join(", "))
 }
