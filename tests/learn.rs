@@ -1,0 +1,139 @@
+//! `a3 learn` on real nodes: all built-in lessons, a teacher's own, and the end of its cluster.
+//!
+//! The lessons run in a drawn order. `LEARN_SEED=N cargo test --test learn` repeats an order.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
+
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpListener;
+use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU16, Ordering};
+
+use a3::ports::Entropy as _;
+use a3::system::SystemEntropy;
+use parking_lot::Mutex;
+use rand::SeedableRng as _;
+use rand::rngs::SmallRng;
+use rand::seq::SliceRandom as _;
+use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
+
+/// The number of ports of one cluster: one half for REST, the other for the mesh.
+const PORTS: u16 = 16;
+
+/// Held while ports are tested, and while a process starts. Until it runs its program, a new
+/// process has the sockets of all threads, so a tested port would stay in use.
+static SOCKETS: Mutex<()> = Mutex::new(());
+
+/// Returns the first of [`PORTS`] free ports. They are below those of other tests and of scripts.
+fn free_ports() -> u16 {
+    static NEXT: AtomicU16 = AtomicU16::new(0);
+    let start = 5_100 + (std::process::id() % 40) as u16 * PORTS * 4;
+    let candidates = std::iter::repeat_with(|| start + NEXT.fetch_add(PORTS, Ordering::Relaxed));
+    candidates.take(100).find(|port| are_free(*port)).unwrap()
+}
+
+fn are_free(first: u16) -> bool {
+    let _alone = SOCKETS.lock();
+    (first..first + PORTS).all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok())
+}
+
+/// A run of `a3 learn`, with a cluster and a temporary directory of its own.
+struct Learner {
+    child: Child,
+    port: u16,
+    home: TempDir,
+}
+
+impl Learner {
+    /// Starts `a3 learn`. Its working directory has `lesson.md` with this text.
+    fn start(arguments: &[&str], lesson: &str) -> Self {
+        let (home, port) = (tempfile::tempdir().unwrap(), free_ports());
+        std::fs::write(home.path().join("lesson.md"), lesson).unwrap();
+        let mut command = Command::new(env!("CARGO_BIN_EXE_a3"));
+        command.env_clear().env("TMPDIR", home.path()).current_dir(home.path());
+        command.envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+        // The machine of a test may be much busier than that of a learner.
+        command.env("REQUEST_TIMEOUT", "10s");
+        command.arg("learn").args(arguments).arg(format!("--base-port={port}"));
+        command.arg(format!("--mesh-base-port={}", port + PORTS / 2));
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let _alone = SOCKETS.lock();
+        Self { child: command.spawn().unwrap(), port, home }
+    }
+
+    fn type_in(&mut self, lines: &str) {
+        self.child.stdin.as_mut().unwrap().write_all(lines.as_bytes()).unwrap();
+    }
+
+    fn read_until(&mut self, wanted: &str) {
+        let mut lines = BufReader::new(self.child.stdout.as_mut().unwrap()).lines();
+        assert!(lines.any(|line| line.unwrap() == wanted), "no line {wanted:?}");
+    }
+
+    fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.child), signal).unwrap();
+    }
+
+    /// Returns the exit code and all output. No node and no directory may be left.
+    fn finish(self) -> (Option<i32>, String) {
+        let output = self.child.wait_with_output().unwrap();
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(are_free(self.port), "a node still runs:\n{text}");
+        assert_eq!(self.home.path().read_dir().unwrap().count(), 1, "data is left:\n{text}");
+        (output.status.code(), text)
+    }
+}
+
+#[test]
+fn all_lessons_hold_in_a_drawn_order() {
+    let seed = std::env::var("LEARN_SEED").map(|seed| seed.parse().unwrap());
+    let seed = seed.unwrap_or_else(|_| SystemEntropy::default().u64());
+    let mut order = ["1", "2", "3", "4", "5", "6", "7", "8", "9", "10"];
+    order.shuffle(&mut SmallRng::seed_from_u64(seed));
+    println!("LEARN_SEED={seed} draws the order {}", order.join(" "));
+    // Lessons mostly wait, so two clusters take half the time.
+    let start = |half: &[&str]| Learner::start(&[&["--check"], half].concat(), "");
+    let learners: Vec<Learner> = order.chunks(5).map(start).collect();
+    let results: Vec<_> = learners.into_iter().map(Learner::finish).collect();
+    for (code, output) in results {
+        print!("{output}");
+        let passed = output.lines().filter(|line| line.starts_with("ok  ")).count();
+        assert_eq!((code, passed), (Some(0), 5), "LEARN_SEED={seed}");
+    }
+}
+
+#[test]
+fn failed_check_names_its_line_and_shows_the_output() {
+    let lesson = "\u{feff}# Mine\r\n\r\n    $ V=blue\r\n    $ echo $V\r\n    > green\r\n";
+    let (code, output) = Learner::start(&["--check", "lesson.md"], lesson).finish();
+    assert_eq!(code, Some(1), "{output}");
+    assert!(output.contains("FAILED  Mine\n\n$ V=blue\n$ echo $V\nblue\n"), "{output}");
+    assert!(output.ends_with("lesson.md:4: the output does not contain \"green\"\n"), "{output}");
+}
+
+#[test]
+fn learner_guesses_types_commands_and_ends_with_ctrl_c() {
+    let lesson =
+        "# Mine\n? Which?\n- blue\n- green\n\n    $ echo $V\n    > green\n\nThat is why.\n";
+    let mut learner = Learner::start(&["lesson.md"], lesson);
+    // The step stays open until its check holds.
+    learner.type_in("\n1\nV=green\n\n");
+    learner.read_until("The right answer is 2) green");
+    learner.type_in("echo begun; sleep 600\n");
+    learner.read_until("begun");
+    // The first Ctrl-C ends only the typed command.
+    learner.signal(Signal::INT);
+    learner.type_in("a3 explain hints; echo explained\n");
+    learner.read_until("explained");
+    // Closing stdin would end the lessons, too.
+    let _open = learner.child.stdin.take();
+    // Signals in quick succession count as one.
+    while learner.child.try_wait().unwrap().is_none() {
+        learner.signal(Signal::INT);
+        #[expect(clippy::disallowed_methods, reason = "this test polls a process")]
+        std::thread::sleep(std::time::Duration::from_secs(1));
+    }
+    let (code, output) = learner.finish();
+    assert_eq!(code, Some(0), "{output}");
+    assert!(output.contains("To continue, run: a3 learn lesson.md"), "{output}");
+}
