@@ -108,7 +108,7 @@ impl Dialog<'_> {
                 "*Your guess was right.*".clone_into(&mut verdict);
             }
             Some(LessonQuestion { options, answer, .. }) => {
-                verdict = format!("*The cluster chose {}:* {}", answer + 1, options[*answer]);
+                verdict = format!("*The right answer is {})* {}", answer + 1, options[*answer]);
             }
             None if step.commands.len() == 1 => self.wait_for_enter("Enter runs it").await?,
             None => self.wait_for_enter("Enter runs them").await?,
