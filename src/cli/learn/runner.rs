@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
 use super::lesson::{LessonCommand, LessonStep, built_in, contains_words};
-use super::shell::{LessonShell, LineResult};
+use super::shell::{LessonShell, ShellResult};
 use crate::cli::CliError;
 use crate::rest::cluster::{HealthBody, RingBody};
 
@@ -125,7 +125,7 @@ impl LessonRunner {
     async fn run_until_available(&mut self, line: &str) -> Result<String, CliError> {
         let deadline = Instant::now() + SETTLE_TIMEOUT;
         loop {
-            let LineResult { output, exit_code } = self.shell.query(line).await?;
+            let ShellResult { output, exit_code } = self.shell.query(line).await?;
             match exit_code {
                 Some(0) => return Ok(output),
                 Some(EXIT_UNAVAILABLE) if Instant::now() < deadline => sleep(RETRY_INTERVAL).await,
@@ -156,7 +156,7 @@ impl LessonRunner {
     ) -> Result<CommandResult, CliError> {
         let (deadline, mut tries) = (Instant::now() + WAIT_TIMEOUT, 0);
         loop {
-            let LineResult { output, exit_code } = self.shell.capture(&command.line).await?;
+            let ShellResult { output, exit_code } = self.shell.capture(&command.line).await?;
             tries += 1;
             let mut missing: Vec<_> = command.checks.iter().collect();
             missing.retain(|check| !contains_words(&output, &check.text));

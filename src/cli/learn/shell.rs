@@ -16,8 +16,8 @@ use tokio::time::timeout;
 
 use crate::cli::CliError;
 
-/// How long a line of a lesson may take.
-const LINE_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long a line of a lesson may take. A topology change takes minutes on an overloaded machine.
+const LINE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The maximum size of the output that is kept of a line, in bytes.
 const OUTPUT_BYTES_MAX: usize = 16 << 10;
 /// The maximum size of the output that the program itself reads, in bytes.
@@ -40,7 +40,7 @@ const FIRST_VARIABLES: &str = r#"PATH="${A3_PROGRAM%/*}:$PATH""#;
 
 /// The result of a line.
 #[derive(Debug)]
-pub(super) struct LineResult {
+pub(super) struct ShellResult {
     /// Both stdout and stderr.
     pub(super) output: String,
     /// `None` if the line was killed.
@@ -76,30 +76,35 @@ impl LessonShell {
     }
 
     /// Runs a line, and returns the beginning of its output.
-    pub(super) async fn capture(&mut self, line: &str) -> Result<LineResult, CliError> {
+    pub(super) async fn capture(&mut self, line: &str) -> Result<ShellResult, CliError> {
         self.run_limited(line, OUTPUT_BYTES_MAX).await
     }
 
     /// Runs a line whose output is a document for this program.
-    pub(super) async fn query(&mut self, line: &str) -> Result<LineResult, CliError> {
+    pub(super) async fn query(&mut self, line: &str) -> Result<ShellResult, CliError> {
         self.run_limited(line, DOCUMENT_BYTES_MAX).await
     }
 
     /// Runs a line that writes to stdout by itself, for as long as it takes.
-    pub(super) async fn pass_through(&mut self, line: &str) -> Result<LineResult, CliError> {
+    pub(super) async fn pass_through(&mut self, line: &str) -> Result<ShellResult, CliError> {
         self.run(line, Stdio::inherit(), 0).await.map_err(cannot_run)
     }
 
-    async fn run_limited(&mut self, line: &str, bytes_max: usize) -> Result<LineResult, CliError> {
+    async fn run_limited(&mut self, line: &str, bytes_max: usize) -> Result<ShellResult, CliError> {
         let result = timeout(LINE_TIMEOUT, self.run(line, Stdio::piped(), bytes_max)).await;
         let killed = |_| {
             let output = format!("(the line was killed after {} s)", LINE_TIMEOUT.as_secs());
-            Ok(LineResult { output, exit_code: None })
+            Ok(ShellResult { output, exit_code: None })
         };
         result.unwrap_or_else(killed).map_err(cannot_run)
     }
 
-    async fn run(&mut self, line: &str, stdout: Stdio, bytes_max: usize) -> io::Result<LineResult> {
+    async fn run(
+        &mut self,
+        line: &str,
+        stdout: Stdio,
+        bytes_max: usize,
+    ) -> io::Result<ShellResult> {
         let mut command = Command::new("/bin/sh");
         command.args(["-c", SCRIPT, "sh", line]);
         command.env("A3_PROGRAM", &self.program).env("A3_DEV_DIR", &self.dir).env("A3_HOST", "n1");
@@ -131,7 +136,7 @@ impl LessonShell {
             // They are empty after `exit`, or after a syntax error.
             self.variables = variables;
         }
-        Ok(LineResult { output, exit_code: status.code() })
+        Ok(ShellResult { output, exit_code: status.code() })
     }
 }
 
