@@ -1,7 +1,7 @@
 //! Faults by name: cut links, slow nodes and wrong clocks.
 //!
-//! `a3 dev` and the simulator both ask [`NetworkFaults`] what becomes of a message. A cut thus means
-//! the same in both. Times are durations since any fixed moment of the caller.
+//! `a3 dev` and the simulator both ask [`NetworkFaults`] what becomes of a message. A cut thus
+//! means the same in both. Times are durations since any fixed moment of the caller.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -214,6 +214,7 @@ fn each_fault_shows_and_ends() {
         ("dev slow 1 11s", 1, "at most 10s"),
         ("dev clock 1 -2h", 1, "at most 1h"),
         ("dev clock 1 90", 2, "with a unit"),
+        ("dev load on --interval 0s", 1, "between 200ms and 10s"),
         ("dev load", 3, "a3 dev load on"),
     ] {
         let (found, _, stderr) = cluster.run(line);
@@ -301,9 +302,15 @@ fn node_that_a3_dev_did_not_start_has_nothing_of_it() {
 
 #[test]
 fn promised_zeros_are_zeros_under_every_fault() {
-    let start = || Cluster::start(&["--load"]);
+    let start = |interval: &str| {
+        let cluster = Cluster::start(&["--load"]);
+        assert!(cluster.must("dev load").contains("quorum with a condition"));
+        // With the usual timeout, no conditional write succeeds on an overloaded machine.
+        cluster.must(&format!("dev load on --interval {interval} --timeout 5s"));
+        cluster
+    };
     let Ok(minutes) = std::env::var("A3_FAULT_MINUTES") else {
-        let cluster = start();
+        let cluster = start("200ms");
         cluster.count_for(Duration::ZERO, true);
         FAULTS.iter().for_each(|fault| cluster.suffer(fault, 0, Duration::from_secs(2)));
         return cluster.finish_load();
@@ -312,7 +319,8 @@ fn promised_zeros_are_zeros_under_every_fault() {
     std::thread::scope(|threads| {
         for fault in FAULTS {
             threads.spawn(move || {
-                let (cluster, mut turns) = (start(), 0);
+                // Six clusters at the usual pace would need more than two cores.
+                let (cluster, mut turns) = (start("600ms"), 0);
                 let end = Instant::now() + time;
                 while Instant::now() < end {
                     // Short faults end before gossip reports them, and long ones after.

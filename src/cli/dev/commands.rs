@@ -125,6 +125,12 @@ pub(super) enum DevCommand {
         /// Show the last refusal, old answer and lost addition of each way.
         #[arg(long, conflicts_with = "switch")]
         cases: bool,
+        /// With on: time between two additions of a client [default: 200ms].
+        #[arg(long, value_name = "TIME", value_parser = milliseconds, requires = "switch")]
+        interval: Option<u64>,
+        /// With on: timeout of each request [default: 1s].
+        #[arg(long, value_name = "TIME", value_parser = milliseconds, requires = "switch")]
+        timeout: Option<u64>,
         #[command(flatten)]
         asked: DevClusterArgs,
     },
@@ -194,9 +200,12 @@ impl DevCommand {
                 Self::Kill { node, asked } => {
                     return stop(&asked, node, true, ControlRequest::Kill { node }.effect()).await;
                 }
-                Self::Load { switch: None, cases, asked } => return show_load(&asked, cases).await,
-                Self::Load { switch: Some(switch), asked, .. } => {
-                    (asked, ControlRequest::Load { on: switch == LoadSwitch::On })
+                Self::Load { switch: None, cases, asked, .. } => {
+                    return show_load(&asked, cases).await;
+                }
+                Self::Load { switch: Some(switch), interval, timeout, asked, .. } => {
+                    let on = switch == LoadSwitch::On;
+                    (asked, ControlRequest::Load { on, interval_ms: interval, timeout_ms: timeout })
                 }
                 Self::Pause { node, asked } => (asked, ControlRequest::Pause { node }),
                 Self::Cut { node, from, asked } => (asked, ControlRequest::Cut { node, from }),

@@ -38,6 +38,7 @@ use crate::types::limits::{MEMBERS_MAX, REPLICATION_FACTOR_MAX};
 use cluster::{DevCluster, POLL_INTERVAL, READY};
 use commands::DevCommand;
 use control::Control;
+use load::LoadPace;
 use plan::{DevClusterPlan, DevNodePlan};
 use process::failed;
 use running::RunningCluster;
@@ -175,7 +176,7 @@ impl Dev {
         output::line(&format!("a3.store: {nodes}, {copies}, ready in {seconds:.1} s\n"))?;
         output::line(&welcome(starting, place))?;
         if self.load {
-            running.get_mut().start_load();
+            running.get_mut().start_load(LoadPace::USUAL);
         }
         tokio::select! {
             biased;

@@ -43,7 +43,7 @@ pub(in crate::cli) enum ControlRequest {
         from: Vec<u16>,
     },
     /// Starts the clients from zero, or stops them.
-    Load { on: bool },
+    Load { on: bool, interval_ms: Option<u64>, timeout_ms: Option<u64> },
     /// Returns the built-in lessons.
     Lessons,
     /// Returns the glossary.
@@ -105,8 +105,8 @@ impl ControlRequest {
                 let side = if *ms < 0 { "behind" } else { "ahead" };
                 format!("the clock of n{node} is {} {side}", time(ms.unsigned_abs()))
             }
-            Self::Load { on: true } => "the clients count, from zero".into(),
-            Self::Load { on: false } => "the clients have stopped".into(),
+            Self::Load { on: true, .. } => "the clients count, from zero".into(),
+            Self::Load { on: false, .. } => "the clients have stopped".into(),
             Self::Heal { node: None, .. } => "all faults have ended".into(),
             Self::Heal { node: Some(node), from } if from.is_empty() => {
                 format!("the faults of n{node} have ended")

@@ -16,7 +16,7 @@ use super::super::reference::glossary;
 use super::super::{CliError, output};
 use super::cluster::DevCluster;
 use super::control::ControlReply;
-use super::load::CountingLoad;
+use super::load::{CountingLoad, LoadPace};
 use super::request::ControlRequest;
 use super::state::DevState;
 use super::steps::ConsoleSteps;
@@ -71,8 +71,8 @@ impl RunningCluster {
     }
 
     /// Starts the clients from zero, at the next tick.
-    pub(super) fn start_load(&mut self) {
-        self.load = Some(CountingLoad::new());
+    pub(super) fn start_load(&mut self, pace: LoadPace) {
+        self.load = Some(CountingLoad::new(pace));
     }
 
     pub(super) fn keep_informed(&mut self) -> Result<(), CliError> {
@@ -139,8 +139,12 @@ impl RunningCluster {
                 self.faults.set_clock(self.member(*node)?, *ms);
             }
             ControlRequest::Heal { node, from } => self.heal(*node, from)?,
-            ControlRequest::Load { on: true } => self.start_load(),
-            ControlRequest::Load { on: false } => self.load.iter_mut().for_each(CountingLoad::stop),
+            ControlRequest::Load { on: true, interval_ms, timeout_ms } => {
+                self.start_load(LoadPace::new(*interval_ms, *timeout_ms)?);
+            }
+            ControlRequest::Load { on: false, .. } => {
+                self.load.iter_mut().for_each(CountingLoad::stop)
+            }
         }
         output::line(&request.effect())
     }

@@ -1,5 +1,6 @@
 //! The clients of the load. Each reads a counter at its node, adds one, and writes it back.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,13 +18,44 @@ use crate::cli::client::{Client, Host, RestResponse, key_path};
 use crate::rest::problem::ProblemBody;
 use crate::rest::records::ReceiptBody;
 use crate::types::Version;
+use crate::types::units::show_duration;
 
-/// The time between two additions of a client.
-const INTERVAL: Duration = Duration::from_millis(200);
-/// The timeout that a node gets with each request.
-const NODE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a client waits. It is short, so that a paused node soon shows in the figures.
-const CLIENT_TIMEOUT: Duration = Duration::from_millis(1300);
+/// How much longer than its node a client waits. It is short, so that a paused node soon shows in
+/// the figures.
+const GRACE: Duration = Duration::from_millis(300);
+
+/// The pace of the clients.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::cli::dev) struct LoadPace {
+    /// The time between two additions of a client.
+    interval: Duration,
+    /// The timeout that a node gets with each request.
+    timeout: Duration,
+}
+
+impl LoadPace {
+    pub(in crate::cli::dev) const USUAL: Self =
+        Self { interval: Duration::from_millis(200), timeout: Duration::from_secs(1) };
+    /// The range of both times. A shorter interval would need too much memory for the additions.
+    const ALLOWED: RangeInclusive<Duration> = Self::USUAL.interval..=Duration::from_secs(10);
+
+    /// Returns the usual pace, with the times that are given.
+    ///
+    /// # Errors
+    /// If a time is too short or too long.
+    pub(in crate::cli::dev) fn new(
+        interval_ms: Option<u64>,
+        timeout_ms: Option<u64>,
+    ) -> Result<Self, CliError> {
+        let interval = interval_ms.map_or(Self::USUAL.interval, Duration::from_millis);
+        let timeout = timeout_ms.map_or(Self::USUAL.timeout, Duration::from_millis);
+        if Self::ALLOWED.contains(&interval) && Self::ALLOWED.contains(&timeout) {
+            return Ok(Self { interval, timeout });
+        }
+        let [least, most] = [*Self::ALLOWED.start(), *Self::ALLOWED.end()].map(show_duration);
+        Err(CliError::Usage(format!("the interval and the timeout are between {least} and {most}")))
+    }
+}
 
 /// One counter, which the clients at all nodes share.
 #[derive(Debug)]
@@ -32,22 +64,23 @@ pub(super) struct SharedCounter {
     /// The path of the key, with the parameters of the way.
     path: String,
     began: Instant,
+    pace: LoadPace,
     pub(super) judge: Mutex<CounterJudge>,
 }
 
 impl SharedCounter {
-    pub(super) fn new(way: CountingWay, key: String, began: Instant) -> Self {
+    pub(super) fn new(way: CountingWay, key: String, began: Instant, pace: LoadPace) -> Self {
         let level = if way == CountingWay::Conditional { CountingWay::Quorum } else { way };
-        let (path, ms) = (key_path(key.as_bytes()), NODE_TIMEOUT.as_millis());
+        let (path, ms) = (key_path(key.as_bytes()), pace.timeout.as_millis());
         let path = format!("{path}?consistency={}&timeout={ms}ms", level.name());
-        Self { way, path, began, judge: Mutex::new(CounterJudge::new(way, key)) }
+        Self { way, path, began, pace, judge: Mutex::new(CounterJudge::new(way, key)) }
     }
 
     /// Runs the client at one node. It finishes its addition before it stops.
     pub(super) async fn count(self: Arc<Self>, node: u16, host: Host, stop: CancellationToken) {
         let client = Client::new();
         // All clients have the same ticks, so that their additions meet.
-        let mut ticks = interval_at(self.began, INTERVAL);
+        let mut ticks = interval_at(self.began, self.pace.interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         while stop.run_until_cancelled(ticks.tick()).await.is_some() {
             Box::pin(self.add_one(&client, node, &host)).await;
@@ -58,7 +91,7 @@ impl SharedCounter {
         let send = |method, headers, body| async move {
             let sent = client.send(method, host, &self.path, headers, body);
             let late = || CliError::Unanswered("no response in time".into());
-            timeout(CLIENT_TIMEOUT, sent).await.unwrap_or_else(|_| Err(late()))
+            timeout(self.pace.timeout + GRACE, sent).await.unwrap_or_else(|_| Err(late()))
         };
         let read = self.judge.lock().begin_read(node, self.now_ms());
         let found = match send(Method::GET, HeaderMap::new(), Bytes::new()).await {

@@ -11,7 +11,9 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use super::report::{ClientOperation, ClientOperationKind, CounterReport, CountingWay, PerSecond};
+use super::report::{
+    CounterReport, CountingOperation, CountingOperationKind, CountingWay, PerSecond,
+};
 use crate::types::Version;
 
 /// A read that has begun.
@@ -121,9 +123,9 @@ impl CounterJudge {
     }
 
     pub(super) fn on_refused_read(&mut self, read: BegunRead, why: &str, now_ms: u64) {
-        self.on_refusal(ClientOperation {
+        self.on_refusal(CountingOperation {
             node: read.node,
-            kind: ClientOperationKind::Read,
+            kind: CountingOperationKind::Read,
             value: None,
             version: None,
             begin_ms: read.begin_ms,
@@ -158,11 +160,11 @@ impl CounterJudge {
         };
         let Addition { node, count, .. } = *addition;
         let text = format!("n{node} cannot write {count}: {why}; {outcome}");
-        let write = ClientOperation { text, ..addition.write() };
+        let write = CountingOperation { text, ..addition.write() };
         self.on_refusal(write);
     }
 
-    fn on_refusal(&mut self, operation: ClientOperation) {
+    fn on_refusal(&mut self, operation: CountingOperation) {
         self.totals.refused += 1;
         *self.refused_at.entry(operation.node).or_default() += 1;
         self.second(operation.end_ms).refused += 1;
@@ -206,7 +208,7 @@ impl CounterJudge {
 
     /// Returns the operations of the last lost addition, and of the one that the counter has in its
     /// place. If the counter has not reached that count, this is the counter's last addition.
-    fn last_lost(&self, path: &[usize]) -> Vec<ClientOperation> {
+    fn last_lost(&self, path: &[usize]) -> Vec<CountingOperation> {
         let in_place = |addition: &Addition| path.get(addition.count as usize - 1);
         let is_lost = |(number, addition): &(usize, &Addition)| {
             addition.acknowledged.is_some() && in_place(addition) != Some(number)
@@ -226,10 +228,10 @@ impl CounterJudge {
 }
 
 impl Addition {
-    fn read(&self) -> ClientOperation {
-        ClientOperation {
+    fn read(&self) -> CountingOperation {
+        CountingOperation {
             node: self.node,
-            kind: ClientOperationKind::Read,
+            kind: CountingOperationKind::Read,
             value: Some(self.count - 1),
             version: self.read_version.map(|version| version.to_string()),
             begin_ms: self.read_ms.start,
@@ -238,11 +240,11 @@ impl Addition {
         }
     }
 
-    fn write(&self) -> ClientOperation {
+    fn write(&self) -> CountingOperation {
         let doubt = if self.acknowledged.is_some() { "" } else { ", without an acknowledgement" };
-        ClientOperation {
+        CountingOperation {
             node: self.node,
-            kind: ClientOperationKind::Write,
+            kind: CountingOperationKind::Write,
             value: Some(self.count),
             version: self.acknowledged.map(|version| version.to_string()),
             begin_ms: self.read_ms.end,
@@ -319,7 +321,7 @@ mod tests {
         }
     }
 
-    fn texts(operations: &[ClientOperation]) -> Vec<&str> {
+    fn texts(operations: &[CountingOperation]) -> Vec<&str> {
         operations.iter().map(|operation| operation.text.as_str()).collect()
     }
 

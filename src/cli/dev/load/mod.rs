@@ -17,6 +17,7 @@ use super::state::DevNodeRow;
 use crate::cli::client::Host;
 use crate::ports::{Entropy as _, Spawn};
 use crate::system::SystemEntropy;
+pub(super) use clients::LoadPace;
 use clients::SharedCounter;
 use report::{CountingWay, FaultMark, LoadReport};
 
@@ -41,11 +42,11 @@ pub(super) struct CountingLoad {
 }
 
 impl CountingLoad {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(pace: LoadPace) -> Self {
         // Each run has keys of its own, so that no late write of an earlier run disturbs it.
         let (began, run) = (Instant::now(), SystemEntropy::default().u64() as u32);
         let counter = |way: CountingWay| {
-            Arc::new(SharedCounter::new(way, format!("load/{run:08x}/{}", way.name()), began))
+            Arc::new(SharedCounter::new(way, format!("load/{run:08x}/{}", way.name()), began, pace))
         };
         let counters = CountingWay::ALL.map(counter).into();
         Self { began, lasted: None, counters, clients: BTreeMap::new(), marks: VecDeque::new() }

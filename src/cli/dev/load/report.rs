@@ -68,11 +68,11 @@ pub(super) struct CounterReport {
     pub(super) old: u64,
     /// The acknowledged additions that `counter` does not contain.
     pub(super) lost: u64,
-    pub(super) last_refused: Vec<ClientOperation>,
+    pub(super) last_refused: Vec<CountingOperation>,
     /// The write, and the read that missed it.
-    pub(super) last_old: Vec<ClientOperation>,
+    pub(super) last_old: Vec<CountingOperation>,
     /// The reads and writes of the lost addition, and of the one in its place.
-    pub(super) last_lost: Vec<ClientOperation>,
+    pub(super) last_lost: Vec<CountingOperation>,
     pub(super) per_second: PerSecond,
 }
 
@@ -87,9 +87,9 @@ pub(super) struct PerSecond {
 
 /// A read or a write of the client at one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ClientOperation {
+pub(super) struct CountingOperation {
     pub(super) node: u16,
-    pub(super) kind: ClientOperationKind,
+    pub(super) kind: CountingOperationKind,
     pub(super) value: Option<u64>,
     pub(super) version: Option<String>,
     pub(super) begin_ms: u64,
@@ -100,7 +100,7 @@ pub(super) struct ClientOperation {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum ClientOperationKind {
+pub(super) enum CountingOperationKind {
     Read,
     Write,
 }

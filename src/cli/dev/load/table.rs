@@ -1,6 +1,6 @@
 //! The figures of the load for people.
 
-use super::report::{ClientOperation, CounterReport, CountingWay, LoadReport};
+use super::report::{CounterReport, CountingOperation, CountingWay, LoadReport};
 use crate::cli::output;
 
 /// Formats the table, and with `has_cases` the last case behind each number.
@@ -47,7 +47,7 @@ fn row(counter: &CounterReport) -> Vec<String> {
     ]
 }
 
-fn line(operation: &ClientOperation) -> String {
+fn line(operation: &CountingOperation) -> String {
     let [begin, end] = [operation.begin_ms, operation.end_ms].map(|ms| ms as f64 / 1000.0);
     format!("\n  {begin:.3} to {end:.3} s  {}", operation.text)
 }
