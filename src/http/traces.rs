@@ -131,8 +131,8 @@ async fn list(State(api): Api, uri: Uri) -> Result<Json<TracesBody>, Problem> {
 
 /// Get a trace
 ///
-/// Returns the steps of a request with `trace=true`: what its coordinator sent, received and
-/// counted. Steps may follow the response, so repeat this request until `complete` is true. An
+/// Returns the steps of a request with `trace=true`: the requests, replies and counts of its
+/// coordinator. Steps may follow the response, so repeat this request until `complete` is true. An
 /// access token must permit reading the key.
 #[utoipa::path(get, path = "/traces/{id}", operation_id = "getTrace", tag = "observe",
     params(("id" = String, Path, description = "The `X-Request-Id` of the request, percent-encoded.", example = "56610b6a76fe000000000009")),

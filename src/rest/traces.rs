@@ -49,7 +49,7 @@ struct TraceStepBody {
     /// The node that recorded the step: the coordinator, or the proposer of a conditional write.
     node: NodeName,
     /// `send`: a request to the peer. `reply`: its reply. `skip`: the peer is not asked. `silence`:
-    /// the peer does not reply. `note`: a decision of the node. `response`: the client is told.
+    /// the peer does not reply. `note`: a decision of the node. `response`: to the client.
     #[schema(example = "reply")]
     kind: String,
     /// The other node. It is the node itself for its own replica, and null for a note or a

@@ -46,13 +46,13 @@ impl Lanes<'_> {
         let peer = step.peer.as_ref().map_or(node, |peer| self.column(peer));
         let (label, kind) = (step.label.as_str(), TraceStepKind::named(&step.kind));
         let has_label = match kind {
-            TraceStepKind::Send if peer == node => self.mark(&mut cells, node, '○', label),
-            TraceStepKind::Reply if peer == node => self.mark(&mut cells, node, '●', label),
+            TraceStepKind::Send if peer == node => mark(&mut cells, node, '○', label),
+            TraceStepKind::Reply if peer == node => mark(&mut cells, node, '●', label),
             TraceStepKind::Send => arrow(&mut cells, node, peer, label),
             TraceStepKind::Reply => arrow(&mut cells, peer, node, label),
-            TraceStepKind::Response => self.mark(&mut cells, node, '◆', label),
-            TraceStepKind::Skip => self.mark(&mut cells, peer, '×', label),
-            TraceStepKind::Silence => self.mark(&mut cells, peer, '?', label),
+            TraceStepKind::Response => mark(&mut cells, node, '◆', label),
+            TraceStepKind::Skip => mark(&mut cells, peer, '×', label),
+            TraceStepKind::Silence => mark(&mut cells, peer, '?', label),
             TraceStepKind::Note => false,
         };
         let text = match (has_label, step.detail.as_str()) {
@@ -84,16 +84,16 @@ impl Lanes<'_> {
         let width = (lanes - 1).max(1) * self.pitch + 3;
         (0..width).map(|at| if is_lane(at) { '│' } else { ' ' }).collect()
     }
+}
 
-    /// Draws a sign on a lane. Returns whether its label fits beside it.
-    fn mark(&self, cells: &mut [char], at: usize, sign: char, label: &str) -> bool {
-        draw(cells, at, &sign.to_string());
-        let fits = label.chars().count() + 3 <= self.pitch && at + self.pitch < cells.len();
-        if fits {
-            draw(cells, at + 2, label);
-        }
-        fits
+/// Draws a sign on a lane. Returns whether its label fits beside it, where it may cover lanes.
+fn mark(cells: &mut [char], at: usize, sign: char, label: &str) -> bool {
+    draw(cells, at, &sign.to_string());
+    let fits = at + label.chars().count() + 4 <= cells.len();
+    if fits {
+        draw(cells, at + 1, &format!(" {label} "));
     }
+    fits
 }
 
 /// Draws an arrow between two lanes. Returns whether its label fits on it.

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::types::limits::{TRACE_STEPS_MAX, TRACE_TEXT_CHARS_MAX};
 use crate::types::{NodeNum, TraceStep, TraceStepKind};
 
-/// The steps of a request so far.
+/// The recorded steps of a request.
 #[derive(Clone, Debug, Default)]
 pub struct RecordedSteps {
     pub steps: Vec<TraceStep>,
@@ -30,7 +30,7 @@ pub struct RecordedSteps {
 pub struct Recording(Arc<Mutex<RecordedSteps>>);
 
 impl Recording {
-    /// Returns the steps so far, in the order of their times.
+    /// Returns the recorded steps, in the order of their times.
     pub fn read(&self) -> RecordedSteps {
         let mut recorded = self.0.lock().clone();
         recorded.steps.sort_by_key(|step| step.at_us);

@@ -107,6 +107,7 @@ impl ConditionalWrites {
         mut call: impl Future<Output = Result<PeerReply, PeerError>> + Unpin,
     ) -> Result<PeerReply, PeerError> {
         let probe = async {
+            trace::note("probe", "the proposer takes long, and a read shows whether it hangs");
             if let Ok(ring) = self.coordinator.ring(Level::Linearizable) {
                 let (key, part) = (proposal.key.clone(), ReadPart::Version);
                 let request = ReplicaRequest::Read { key, part, hints: false };

@@ -1,5 +1,5 @@
-//! The coordinator's decisions as steps of a trace: what a round needs, which home replicas it
-//! does not ask and why, and which replies count.
+//! The coordinator's decisions as steps of a trace: the quorum of a round, the home replicas that
+//! it skips, and the replies that count.
 //!
 //! For a request without a recorder, each function returns at its first check.
 
