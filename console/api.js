@@ -13,13 +13,13 @@ const LONG_TIMEOUT_MS = 300_000;
 
 /**
  * @param {string} method @param {string} path
- * @param {{ headers?: Record<string, string>, body?: BodyInit, timeout?: number }} [more]
+ * @param {RequestInit & { timeout?: number }} [more]
  * @returns {Promise<Answer>}
  */
-async function ask(method, path, { headers = {}, body, timeout = TIMEOUT_MS } = {}) {
+export async function ask(method, path, { headers = {}, timeout = TIMEOUT_MS, ...more } = {}) {
   try {
     const signal = AbortSignal.timeout(timeout);
-    const response = await fetch(path, { method, headers: { ...authorization(), ...headers }, body, signal, cache: "no-store", credentials: "omit" });
+    const response = await fetch(path, { method, headers: { ...authorization(), ...headers }, ...more, signal, cache: "no-store", credentials: "omit" });
     const json = await response.json().catch(() => null);
     const answer = { ok: response.ok, status: response.status, headers: response.headers, body: json };
     return response.ok ? answer : { ...answer, problem: json?.title ? json : unexplained(response.status) };

@@ -14,7 +14,7 @@ import * as events from "./events.js";
  * The views. `build` fills a view's panel once. `show` runs when the view is selected, with the
  * rest of the address. `update` gets each snapshot while the view is visible.
  */
-const VIEWS = { cluster, keys, healing, events };
+let views = {};
 const byId = id => document.getElementById(id);
 
 /** @type {import("./types").Snapshot | null} */
@@ -24,44 +24,46 @@ let connection = "connecting";
 let shown = "";
 /** Connects again at once. */
 let reconnect = () => {};
+/** The result of `install` in dev/views.js. */
+let dev;
 
 /** The view that the address names, and the rest of the address. */
 function addressed() {
   const [name, ...rest] = location.hash.slice(1).split("/");
-  return { name: Object.hasOwn(VIEWS, name) ? name : "cluster", rest: rest.join("/") };
+  return { name: Object.hasOwn(views, name) ? name : Object.keys(views)[0], rest: rest.join("/") };
 }
 
 function show() {
   if (location.hash === "#main" && shown) return;
   const { name, rest } = addressed();
-  for (const view of Object.keys(VIEWS)) {
+  for (const view of Object.keys(views)) {
     const tab = byId(`tab-${view}`), chosen = view === name;
     tab.setAttribute("aria-selected", String(chosen));
     tab.tabIndex = chosen ? 0 : -1;
     byId(`view-${view}`).hidden = !chosen;
   }
   shown = name;
-  VIEWS[name].show?.(rest);
+  views[name].show?.(rest);
   update();
 }
 
 function update() {
-  if (snapshot) VIEWS[shown].update(snapshot);
+  if (snapshot) views[shown].update(snapshot);
 }
 
 /** Arrow keys, Home and End select a tab, as in any tab list. */
 function tabs() {
-  const all = Object.keys(VIEWS).map(name => byId(`tab-${name}`));
+  const all = Object.keys(views).map(name => byId(`tab-${name}`));
   all.forEach((tab, at) => {
-    tab.addEventListener("click", () => (location.hash = tab.id.slice("tab-".length)));
-    tab.addEventListener("keydown", event => {
+    tab.onclick = () => (location.hash = tab.id.slice("tab-".length));
+    tab.onkeydown = event => {
       const to = { ArrowRight: at + 1, ArrowLeft: at - 1, Home: 0, End: all.length - 1 }[event.key];
       if (to === undefined) return;
       event.preventDefault();
       const next = all.at(to % all.length);
       next.focus();
       next.click();
-    });
+    };
   });
 }
 
@@ -116,14 +118,21 @@ function unready(told) {
   return { key: why, parts: [el("strong", {}, `${told.node} does not answer clients yet.`), ` It waits for ${counted(waits.length, "thing")}: ${why}.`] };
 }
 
-function start() {
-  for (const [name, view] of Object.entries(VIEWS)) view.build(byId(`view-${name}`));
+/** Adds views before the others. */
+function mount(more) {
+  for (const [name, view] of Object.entries(more)) view.build(byId(`view-${name}`));
+  views = { ...more, ...views };
   tabs();
-  addEventListener("hashchange", show);
   show();
+}
+
+function start() {
+  mount({ cluster, keys, healing, events });
+  addEventListener("hashchange", show);
   reconnect = listen({
     snapshot: told => {
       snapshot = told;
+      if (told.dev) dev ??= import("./dev/views.js").then(module => module.install(told, mount));
       header();
       notice();
       update();
@@ -131,6 +140,7 @@ function start() {
     event: events.add,
     connection: now => {
       connection = now;
+      if (now === "lost") dev?.then(onLost => onLost(snapshot));
       header();
       notice();
     },

@@ -180,7 +180,7 @@ function refresh(node, member, snapshot, copies) {
  * The state of a node, in a word.
  * @param {Member} member @returns {["ok" | "warn" | "bad" | "quiet", string]}
  */
-function condition(member) {
+export function condition(member) {
   if (member.liveness === "down") return member.state === "draining" ? ["bad", "stopped"] : ["bad", "down"];
   if (!member.reachable) return ["bad", "unreachable"];
   if (member.liveness === "suspect") return ["warn", "suspect"];

@@ -63,6 +63,8 @@ export interface Snapshot {
   health: Health | null;
   hints: { targets: HintTarget[] };
   operations: Operation[];
+  /** Only nodes of `a3 dev` send it. */
+  dev?: Dev;
 }
 
 /** An event of the stream. */
@@ -100,3 +102,60 @@ export interface Listener {
   event(told: Happening): void;
   connection(now: Connection): void;
 }
+
+/** The true state of an `a3 dev` cluster. Nodes are numbers here: 3 is n3. */
+export interface Dev {
+  serial: number;
+  nodes: DevNode[];
+  faults: { cuts: [number, number][]; slow_ms: [number, number][]; clock_ms: [number, number][] };
+  step: { run: number; lesson: number; step: number; running: boolean } | null;
+  load: Load | null;
+}
+
+export interface DevNode { node: number; pid: number | null; state: string; http: string; left: boolean }
+
+/** The clients of `a3 dev`. Seconds and milliseconds count from their start. */
+export interface Load { running: boolean; seconds: number; first_second: number; marks: { second: number; text: string }[]; ways: Way[] }
+
+export interface Way {
+  way: "one" | "quorum" | "linearizable" | "conditional";
+  counter: number;
+  acknowledged: number;
+  refused: number;
+  refused_at: [number, number][];
+  old: number;
+  lost: number;
+  last_refused: ClientOperation[];
+  last_old: ClientOperation[];
+  last_lost: ClientOperation[];
+  per_second: { answered: number[]; refused: number[]; old: number[] };
+}
+
+export interface ClientOperation { node: number; kind: "read" | "write"; begin_ms: number; end_ms: number; text: string }
+
+/** Texts have paragraphs, `code` and *words of the glossary*. `words` has the glossary's entry for each of these. */
+export interface Lesson { number: number; title: string; words: Record<string, string>; steps: Step[]; end: string }
+
+export interface Step {
+  text: string;
+  question: { text: string; options: string[]; answer: number } | null;
+  commands: { line: string }[];
+  why: string;
+}
+
+/** The latest run of a step. */
+export interface StepRun {
+  run: number;
+  lesson: number;
+  step: number;
+  running: boolean;
+  result: { passed: boolean; commands: { line: string; output: string; missing: string | null }[] } | null;
+  error: string | null;
+  trace: Trace | null;
+}
+
+export interface Word { word: string; text: string; also: string[]; dynamo: string | null }
+
+export interface Trace { id: string; node: string; method: string; key: string; complete: boolean; nodes: string[]; steps: TraceStep[] }
+
+export interface TraceStep { at_us: number; node: string; kind: string; peer: string | null; label: string; detail: string }

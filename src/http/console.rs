@@ -9,8 +9,9 @@
 //!   policy enforces this.
 //! - A file changes only with the program, and so does its ETag. Browsers revalidate it at each
 //!   use.
+//! - Only a node of `a3 dev` serves the files of `console/dev/`.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use axum::extract::Path;
 use axum::http::header::{
@@ -48,12 +49,13 @@ macro_rules! assets {
 }
 
 const HTML: &str = "text/html; charset=utf-8";
+const STYLE: &str = "text/css; charset=utf-8";
 const MODULE: &str = "text/javascript; charset=utf-8";
 
 /// The first file is the page, served at `/`. The others are served under `/console/`.
 const ASSETS: &[Asset] = assets! {
     "index.html": HTML;
-    "style.css": "text/css; charset=utf-8";
+    "style.css": STYLE;
     "icon.svg": "image/svg+xml";
     "app.js": MODULE;
     "api.js": MODULE;
@@ -75,8 +77,18 @@ const ASSETS: &[Asset] = assets! {
     "events.js": MODULE;
 };
 
-/// The ETag of each file.
-static ETAGS: LazyLock<Vec<HeaderValue>> = LazyLock::new(|| ASSETS.iter().map(etag).collect());
+/// The views of an `a3 dev` cluster. The page loads them if a snapshot has the member `dev`.
+const DEV_ASSETS: &[Asset] = assets! {
+    "dev/style.css": STYLE;
+    "dev/views.js": MODULE;
+    "dev/control.js": MODULE;
+    "dev/words.js": MODULE;
+    "dev/network.js": MODULE;
+    "dev/picture.js": MODULE;
+    "dev/clients.js": MODULE;
+    "dev/trace.js": MODULE;
+    "dev/learn.js": MODULE;
+};
 
 /// Returns a weak ETag, because the same file may also be sent compressed.
 fn etag(asset: &Asset) -> HeaderValue {
@@ -96,21 +108,38 @@ async fn file(
     headers: HeaderMap,
     _: NoParameters,
 ) -> Result<Response, Problem> {
-    let found = ASSETS.iter().skip(1).position(|asset| asset.name == name);
-    let index =
-        found.ok_or_else(|| Problem::new(Code::NoSuchPage, "the console has no such file"))? + 1;
-    Ok(respond(index, &headers))
+    Ok(respond(find(&ASSETS[1..], &name)?, &headers))
+}
+
+/// The routes of the files that only a node of `a3 dev` serves.
+pub(super) fn dev_routes() -> Router<Arc<ApiState>> {
+    Router::new()
+        .route("/console/dev/{name}", routing::get(dev_file))
+        .layer(CompressionLayer::new())
+}
+
+async fn dev_file(
+    Path(name): Path<String>,
+    headers: HeaderMap,
+    _: NoParameters,
+) -> Result<Response, Problem> {
+    Ok(respond(find(DEV_ASSETS, &format!("dev/{name}"))?, &headers))
+}
+
+fn find(assets: &'static [Asset], name: &str) -> Result<&'static Asset, Problem> {
+    let found = assets.iter().find(|asset| asset.name == name);
+    found.ok_or_else(|| Problem::new(Code::NoSuchPage, "the console has no such file"))
 }
 
 /// Returns the page itself.
 pub(super) fn page(headers: &HeaderMap) -> Response {
-    respond(0, headers)
+    respond(&ASSETS[0], headers)
 }
 
-fn respond(index: usize, request_headers: &HeaderMap) -> Response {
-    let (asset, etag) = (&ASSETS[index], &ETAGS[index]);
+fn respond(asset: &Asset, request_headers: &HeaderMap) -> Response {
+    let etag = etag(asset);
     let lines = request_headers.get_all(IF_NONE_MATCH).iter().filter_map(|line| line.to_str().ok());
-    let not_modified = lines.flat_map(|line| line.split(',')).any(|tag| is_same(tag.trim(), etag));
+    let not_modified = lines.flat_map(|line| line.split(',')).any(|tag| is_same(tag.trim(), &etag));
     let mut response = if not_modified {
         StatusCode::NOT_MODIFIED.into_response()
     } else {
@@ -118,7 +147,7 @@ fn respond(index: usize, request_headers: &HeaderMap) -> Response {
     };
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(asset.kind));
-    headers.insert(ETAG, etag.clone());
+    headers.insert(ETAG, etag);
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
@@ -149,6 +178,12 @@ mod tests {
 
     /// Maximum size of all files together, uncompressed, in bytes.
     const BYTES_MAX: usize = 100_000;
+    /// The same for the files of `a3 dev`.
+    const DEV_BYTES_MAX: usize = 40_000;
+
+    fn all_assets() -> impl Iterator<Item = &'static Asset> {
+        ASSETS.iter().chain(DEV_ASSETS)
+    }
 
     fn accepting(line: &'static str) -> bool {
         let mut headers = HeaderMap::new();
@@ -177,15 +212,17 @@ mod tests {
 
     #[test]
     fn console_files_stay_within_size_limit() {
-        let bytes: usize = ASSETS.iter().map(|asset| asset.text.len()).sum();
-        assert!(bytes <= BYTES_MAX, "{bytes} bytes");
+        for (assets, limit) in [(ASSETS, BYTES_MAX), (DEV_ASSETS, DEV_BYTES_MAX)] {
+            let bytes: usize = assets.iter().map(|asset| asset.text.len()).sum();
+            assert!(bytes <= limit, "{bytes} of {limit} bytes");
+        }
     }
 
     /// The browser would reject these by the content security policy, so the files must not contain
     /// them.
     #[test]
     fn console_files_obey_the_content_security_policy() {
-        for asset in ASSETS {
+        for asset in all_assets() {
             let elsewhere = asset.text.split("://").count() - 1;
             let namespaces = asset.text.matches("http://www.w3.org/2000/svg").count();
             assert_eq!(elsewhere, namespaces, "{}: a URL of another host", asset.name);
@@ -219,8 +256,19 @@ mod tests {
     }
 
     #[test]
+    fn all_files_that_dev_files_import_are_served() {
+        let starts = [("from \"./", "dev/"), ("from \"../", ""), ("\"/console/", "")];
+        for (asset, (start, folder)) in DEV_ASSETS.iter().flat_map(|a| starts.map(|s| (a, s))) {
+            for name in asset.text.split(start).skip(1).filter_map(|rest| rest.split('"').next()) {
+                let name = format!("{folder}{name}");
+                assert!(all_assets().any(|a| a.name == name), "{} imports {name}", asset.name);
+            }
+        }
+    }
+
+    #[test]
     fn console_modules_have_a_header_and_are_short() {
-        for asset in ASSETS.iter().filter(|asset| asset.kind == MODULE) {
+        for asset in all_assets().filter(|asset| asset.kind == MODULE) {
             assert!(asset.text.starts_with("/**\n * "), "{} has no header", asset.name);
             assert!(asset.text.lines().count() <= 500, "{} is long", asset.name);
         }

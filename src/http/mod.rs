@@ -171,7 +171,7 @@ pub fn service(
     let (documented, _) = routes().split_for_parts();
     let mut router = documented.merge(swagger_ui::routes()).merge(console::routes());
     if options.dev.is_some() {
-        router = router.merge(dev::routes());
+        router = router.merge(dev::routes()).merge(console::dev_routes());
     }
     let router = router.with_state(api.clone());
     let (router, direct) = match cors(&options.cors_origins) {

@@ -87,7 +87,9 @@ async fn console_files_are_small_protected_and_cacheable() {
         }
     }
     assert!(seen > 10 && bytes < 100_000, "{seen} files, {bytes} bytes");
-    for missing in ["/console/index.html", "/console/none.js", "/console/..%2Fstyle.css"] {
+    let of_dev = ["/console/dev/views.js", "/console/dev%2Fviews.js"];
+    let others = ["/console/index.html", "/console/none.js", "/console/..%2Fstyle.css"];
+    for missing in others.into_iter().chain(of_dev) {
         node.get(missing).await.problem(404, "no-such-page");
     }
     node.put("/console/app.js", "").await.problem(405, "method-not-allowed");

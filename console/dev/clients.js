@@ -1,0 +1,108 @@
+/**
+ * The clients of `a3 dev`: a row of figures and a chart for each way to count, and the last case
+ * behind a figure.
+ *
+ * @typedef {import("../types").Way} Way @typedef {import("../types").Load} Load
+ */
+import { attribute, button, el, follow, panel, replace, svg, table, text } from "../dom.js";
+import { colour, count, duration, listed, say } from "../format.js";
+import { now, order } from "./control.js";
+import { inline, term } from "./words.js";
+
+/** The time span of the chart. */
+const SECONDS = 60;
+/** A node counts as refusing for this many milliseconds after its last refusal. */
+const RECENT_MS = 1_800;
+const WAYS = { one: "*one*", quorum: "*quorum*", linearizable: "*linearizable*", conditional: "quorum with a *condition*" };
+const CASES = {
+  refused: ["refusal", "The node returned an error, or did not respond in time."],
+  old: ["old answer", "The read began after the write was acknowledged, and still returned an older value."],
+  lost: ["lost addition", "Two clients read the same number, and both stored the next one. Two additions count as one."],
+};
+
+const parts = {};
+/** The refusals of each way at each node, and when they last grew. */
+const refusals = new Map();
+
+export function create() {
+  const { whole, body } = table("Answers of the clients", ["Level", "Now", "#Refused", "#", "#", ""]);
+  const [, , , old, lost, chart] = whole.querySelectorAll("th");
+  old.append(term("Old answers", "stale read"));
+  lost.append(term("Lost additions", "lost update"));
+  chart.append((parts.marks = svg("svg", { class: "marks", role: "img", "aria-label": "Faults in the last minute" })));
+  parts.rows = body;
+  parts.case = el("div", { class: "case", role: "status" });
+  parts.all = el("div", { class: "clients" }, whole, el("p", { class: "legend" }, "Click a number to see its last case.",
+    el("span", {}, "Each second:", ...["answered", "old", "refused"].map(kind => el("span", { class: kind }, kind)))), parts.case);
+  parts.toggle = button("", () => {
+    replace(parts.case);
+    order({ do: "load", on: !now.dev.load?.running });
+  });
+  const about = el("p", { class: "quiet" }, "A client at each node reads a counter, adds one and writes it back, five times a second, in four ways.");
+  const all = panel("Clients at work", parts.all, parts.toggle);
+  parts.toggle.before(about);
+  return all;
+}
+
+export function draw() {
+  const { load } = now.dev;
+  text(parts.toggle, load?.running ? "Stop the clients" : "Start the clients");
+  parts.toggle.classList.toggle("primary", !load?.running);
+  parts.all.hidden = !load;
+  if (!load) return;
+  const marks = load.marks.map(mark => ({ ...mark, x: mark.second - load.first_second })).filter(({ x }) => x >= 0);
+  follow(parts.rows, load.ways, way => way.way, line, (row, way) => refresh(row, way, load, marks));
+  replace(parts.marks, ...labels(marks));
+}
+
+/** Puts the labels on two lines, the newest first. A letter is about as wide as a second. */
+function labels(marks) {
+  const free = [Infinity, Infinity];
+  return marks.toReversed().map(({ x, text: label }) => {
+    const width = label.length + 2, isLeft = x + width > SECONDS;
+    const at = free.findIndex(limit => (isLeft ? x : x + width) <= limit);
+    if (at < 0) return null;
+    free[at] = isLeft ? x - width : x;
+    return svg("text", { x: `${(100 * x) / SECONDS}%`, y: 26 - 14 * at, dx: isLeft ? 3 : -3, "text-anchor": isLeft && "end" }, isLeft ? `${label} ▾` : `▾ ${label}`);
+  });
+}
+
+/** @param {Way} way */
+function line({ way }) {
+  return el("tr", {}, el("th", { scope: "row" }, ...inline(WAYS[way])), el("td", { class: "now" }),
+    ...Object.keys(CASES).map(kind => el("td", { class: "number" }, button("", () => showCase(way, kind), { class: `link ${kind}`, title: `Show the last ${CASES[kind][0]}` }))),
+    el("td", {}, svg("svg", { viewBox: `0 0 ${SECONDS} 1`, preserveAspectRatio: "none", "aria-hidden": "true" }, ...["answered", "old", "refused", "fault"].map(kind => svg("path", { class: kind })))));
+}
+
+/** @param {Element} row @param {Way} way @param {Load} load */
+function refresh(row, way, load, marks) {
+  const isRecent = way.last_refused[0]?.end_ms + RECENT_MS > 1000 * load.seconds;
+  const refusing = way.refused_at.filter(([node, total]) => {
+    const key = `${way.key} ${node}`, known = refusals.get(key);
+    if (known?.total !== total) refusals.set(key, { total, at: isRecent ? Date.now() : 0 });
+    return Date.now() - refusals.get(key).at < RECENT_MS;
+  }).map(([node]) => `n${node}`);
+  say(row.children[1], ...(!load.running ? ["quiet", "stopped"] : refusing.length ? ["bad", `refused at ${listed(refusing)}`] : ["ok", "answered"]));
+  for (const kind of Object.keys(CASES)) {
+    const figure = row.querySelector(`button.${kind}`);
+    text(figure, count(way[kind]));
+    figure.disabled = !way[kind];
+  }
+  const { answered, old, refused } = way.per_second;
+  const most = Math.max(1, ...load.ways.flatMap(({ per_second: all }) => all.answered.map((n, at) => n + all.refused[at])));
+  const bars = (heights, base) => heights.map((n, at) => `M${at} ${1 - base(at) / most}v${-n / most}h.8v${n / most}z`).join("");
+  const paths = [bars(answered, () => 0), bars(old, at => answered[at] - old[at]), bars(refused, at => answered[at]), marks.map(({ x }) => `M${x} -1V2`).join("")];
+  row.querySelectorAll("path").forEach((path, at) => attribute(path, "d", paths[at]));
+}
+
+/** Shows the operations of a case, each with a bar from its begin to its end. */
+function showCase(name, kind) {
+  const all = now.dev.load.ways.find(({ way }) => way === name)[`last_${kind}`].toSorted((a, b) => a.begin_ms - b.begin_ms);
+  const begin = all[0]?.begin_ms, span = Math.max(1, ...all.map(one => one.end_ms - begin)), share = ms => `${(99 * ms) / span}%`;
+  replace(parts.case,
+    el("div", { class: "head" }, el("h3", {}, `The last ${CASES[kind][0]} at ${WAYS[name].replaceAll("*", "")}`), button("Close", () => replace(parts.case), { class: "link" })),
+    el("p", {}, all.length ? CASES[kind][1] : "The clients have recorded no single case of it."),
+    ...all.map(one => el("div", { class: `operation ${colour(`n${one.node}`)}` }, el("span", {}, one.text),
+      svg("svg", { "aria-hidden": "true" }, svg("rect", { x: share(one.begin_ms - begin), width: share(one.end_ms - one.begin_ms + span / 99), height: 12, rx: 3 })),
+      el("small", {}, `${count(one.begin_ms - begin)} to ${duration(one.end_ms - begin)}`))));
+}

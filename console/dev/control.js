@@ -1,0 +1,81 @@
+/**
+ * The true state of the cluster, requests to `a3 dev`, and the move of the page to another node.
+ *
+ * @typedef {import("../types").Snapshot} Snapshot @typedef {import("../types").Dev} Dev
+ */
+import { ask } from "../api.js";
+import { el, text } from "../dom.js";
+
+/** For this many milliseconds, a snapshot may be older than a response. */
+const LAG_MS = 2_000;
+const TOAST_MS = 8_000;
+
+/** @type {{ snapshot: Snapshot, dev: Dev, own: number, redraw: () => void }} */
+export const now = { redraw() {} };
+export const toast = el("p", { class: "notice toast", role: "alert" });
+let received = 0, timer, isMoving = false;
+
+/** @param {Snapshot} snapshot */
+export function receive(snapshot) {
+  now.snapshot = snapshot;
+  now.own = Number(snapshot.node.slice(1));
+  if (snapshot.dev && (Date.now() - received > LAG_MS || snapshot.dev.serial >= now.dev.serial)) now.dev = snapshot.dev;
+}
+
+export const nodes = () => now.dev.nodes.filter(row => !row.left);
+/** @param {import("../types").DevNode} row */
+export const life = row => (!row.pid ? "dead" : row.state);
+/** The delay or clock offset of a node. @param {"slow_ms" | "clock_ms"} fault @param {number} node */
+export const amount = (fault, node) => new Map(now.dev.faults[fault]).get(node) ?? 0;
+/** @param {number} a @param {number} b */
+export const isCut = (a, b) => now.dev.faults.cuts.some(pair => a !== b && pair.includes(a) && pair.includes(b));
+
+/** The request continues if the page moves. @param {object} request */
+export const send = request => ask("POST", "/dev", { body: JSON.stringify(request), headers: { "Content-Type": "application/json" }, keepalive: true });
+
+/** Sends a request, and shows its effect or why it failed. @param {object} request */
+export async function order(request) {
+  const answer = await send(request);
+  warn(answer.ok || isMoving ? "" : answer.problem.detail);
+  accept(answer);
+  return answer;
+}
+
+/** Shows the state that a response has. @param {import("../types").Answer} answer */
+export function accept({ ok, body }) {
+  if (!ok || !(body?.serial > now.dev.serial)) return;
+  now.dev = body;
+  received = Date.now();
+  now.redraw();
+}
+
+/** @param {string} message */
+export function warn(message) {
+  text(toast, message);
+  clearTimeout(timer);
+  timer = setTimeout(text, TOAST_MS, toast, "");
+}
+
+/** A running node that is not among these. @param {number[]} ending */
+export const refuge = ending => nodes().find(row => life(row) === "running" && !ending.includes(row.node));
+
+/** Opens the same view on a node that does not end. @param {number[]} ending */
+export function move(ending) {
+  const row = refuge(ending);
+  if (!row || isMoving) return;
+  isMoving = true;
+  location.replace(address(row));
+}
+
+/** @param {import("../types").DevNode} row */
+export const address = row => `//${location.hostname}:${row.http.split(":").pop()}/${location.hash}`;
+
+/**
+ * Moves if the node was killed from elsewhere. A node that stops in order is not ready at the end.
+ * The page then stays, because all nodes may be stopping.
+ * @param {Snapshot} last
+ */
+export async function onLost(last) {
+  receive(last);
+  if (last.ready && (await ask("GET", "/livez")).problem?.code === "unreachable") move([now.own]);
+}
