@@ -29,7 +29,7 @@ export function build(root) {
   const buttons = (...all) => el("div", { class: "row" }, ...all);
   root.append(
     el("div", { class: "split" },
-      panel("The network as it is", [parts.picture, el("p", { class: "legend" }, "Click a line to cut it, and again to mend it.")],
+      panel("The network as it is", [parts.picture, el("p", { class: "legend" }, "Click a line to cut it, and again to restore it.")],
         buttons(button("Add a node", () => order({ do: "add" })), button("Heal all", () => order({ do: "heal" })))),
       seen),
     clients.create(),

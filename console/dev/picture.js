@@ -1,5 +1,5 @@
 /**
- * The picture of the network as it is. Each line is a button that cuts or mends its link.
+ * The picture of the network as it is. Each line is a button that cuts or restores its link.
  */
 import { attribute, follow, svg, text } from "../dom.js";
 import { colour, duration } from "../format.js";
@@ -46,7 +46,7 @@ function drawLink(group, { a, b, isDiagonal }) {
   // Diagonals cross in the middle, where their labels would hide each other.
   const part = isDiagonal ? 0.32 : 0.5;
   attribute(group, "class", `line ${cut ? "cut" : delay ? "slow" : life(a) === "running" && life(b) === "running" ? "" : "idle"}`);
-  text(title, `${cut ? "Mend" : "Cut"} the link between n${a.node} and n${b.node}`);
+  text(title, `${cut ? "Restore" : "Cut"} the link between n${a.node} and n${b.node}`);
   for (const path of [reach, wire]) attribute(path, "d", `M${a.x} ${a.y}L${b.x} ${b.y}`);
   attribute(badge, "transform", `translate(${a.x + (b.x - a.x) * part} ${a.y + (b.y - a.y) * part})`);
   attribute(badge.firstChild, "x", -width / 2);
