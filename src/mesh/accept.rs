@@ -4,9 +4,10 @@
 //! can connect. The number of connections is limited, and a connection that does not begin with
 //! HTTP/2 is closed. Later, HTTP/2 pings close a connection that does not respond.
 
+use std::collections::BTreeMap;
 use std::future::{Future as _, ready};
 use std::io::{self, IoSlice};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -33,6 +34,9 @@ const ACCEPT_REST: Duration = Duration::from_millis(100);
 /// The length of the HTTP/2 connection preface (RFC 9113, section 3.4). Pings watch a connection
 /// only after the preface.
 const GREETING_BYTES: usize = 24;
+/// Maximum number of unfinished handshakes from one address. Without it, one stranger could take all
+/// connections from the members. A member opens fewer than ten.
+const HANDSHAKES_MAX: usize = 128;
 /// Minimum time between two warnings.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
 /// The reply to HTTP/2 without TLS: empty `SETTINGS`, then `GOAWAY` with the error code
@@ -77,10 +81,16 @@ pub(super) fn connections(
     let (max, greeting_timeout) = (options.connections_max, options.greeting_timeout);
     let (tls, warnings) = (options.tls.clone(), Arc::<Warnings>::default());
     let greet = {
-        let warnings = Arc::clone(&warnings);
+        let (warnings, handshakes) = (Arc::clone(&warnings), Arc::<Handshakes>::default());
         move |(stream, peer, permit): (TcpStream, SocketAddr, OwnedSemaphorePermit)| {
             let (tls, warnings) = (tls.clone(), Arc::clone(&warnings));
+            let handshake = tls.as_ref().map(|_| handshakes.begin(peer.ip()));
             async move {
+                if handshake.as_ref().is_some_and(|handshake| handshake.number > HANDSHAKES_MAX) {
+                    let why = format!("{HANDSHAKES_MAX} handshakes of its address are unfinished");
+                    warnings.warn(&format!("refused a connection from {peer}: {why}"));
+                    return None;
+                }
                 let deadline = Instant::now() + greeting_timeout;
                 let (stream, caller) = match &tls {
                     None => (Either::Left(stream), CertifiedInstance(None)),
@@ -167,6 +177,35 @@ async fn refuse_plain(mut stream: TcpStream) {
     }
 }
 
+/// The number of unfinished handshakes, by the address of the caller.
+#[derive(Debug, Default)]
+struct Handshakes(Mutex<BTreeMap<IpAddr, usize>>);
+
+/// A handshake that is counted until it is dropped.
+struct CountedHandshake {
+    all: Arc<Handshakes>,
+    address: IpAddr,
+    /// How many handshakes of the address were unfinished when it began, with this one.
+    number: usize,
+}
+
+impl Handshakes {
+    fn begin(self: &Arc<Self>, address: IpAddr) -> CountedHandshake {
+        let number = *self.0.lock().entry(address).and_modify(|count| *count += 1).or_insert(1);
+        CountedHandshake { all: Arc::clone(self), address, number }
+    }
+}
+
+impl Drop for CountedHandshake {
+    fn drop(&mut self) {
+        let mut all = self.all.0.lock();
+        match all.get_mut(&self.address) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => drop(all.remove(&self.address)),
+        }
+    }
+}
+
 /// Logs refusals, but not each of them.
 #[derive(Debug, Default)]
 struct Warnings(Mutex<Option<Instant>>);
@@ -246,8 +285,39 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
+    use crate::security::ClusterCa;
 
     const SOON: Duration = Duration::from_secs(10);
+
+    #[tokio::test]
+    async fn unfinished_handshakes_of_one_address_cannot_take_all_connections() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), ClusterCa::create().unwrap()).unwrap();
+        let ca = ClusterCa::load(file.path()).unwrap();
+        let tls = MemberTls::new(&ca, InstanceId(uuid::Uuid::nil()), false).unwrap();
+        let tls = Arc::new(tls);
+        let greeting_timeout = Duration::from_secs(3600);
+        let options = Options { tls: Some(tls.clone()), greeting_timeout, ..Options::default() };
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let callers = async {
+            let connect = async || TcpStream::connect(address).await.unwrap();
+            let mut silent = Vec::new();
+            for _ in 0..HANDSHAKES_MAX {
+                silent.push(connect().await);
+            }
+            assert_eq!(connect().await.read(&mut [0]).await.unwrap_or(0), 0, "it is closed");
+            drop(silent);
+            loop {
+                if let Ok(member) = tls.connect(connect().await, None).await {
+                    return member;
+                }
+            }
+        };
+        let mut accepted = pin!(connections(listener, &options));
+        let both = async { tokio::join!(accepted.next(), callers) };
+        assert!(timeout(6 * SOON, both).await.unwrap().0.unwrap().is_ok());
+    }
 
     #[tokio::test]
     async fn excess_and_silent_connections_are_closed() {
