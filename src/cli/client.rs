@@ -445,7 +445,10 @@ fn failed(address: &str, error: &hyper_util::client::legacy::Error) -> CliError 
     let mut inner = innermost(error);
     // The text of rustls for a certificate of an unknown CA.
     if inner.contains("UnknownIssuer") {
-        inner.push_str("; set SSL_CERT_FILE to the output of `a3 ca cert` on a node");
+        inner.push_str(match credentials::cluster_ca() {
+            Ok(Some(_)) => "; the node has another CA than CLUSTER_CA",
+            _ => "; set SSL_CERT_FILE to the output of `a3 ca cert` on a node",
+        });
     }
     if inner.contains("corrupt message") {
         inner = "it has no TLS; if this is right, run the command without CLUSTER_CA".to_owned();

@@ -38,7 +38,9 @@ pub enum CaError {
     NoCertificate,
     #[error("it has no private key: copy the whole file that `a3 ca new` wrote")]
     NoKey,
-    #[error("its private key does not belong to its first certificate")]
+    #[error(
+        "its private key does not belong to its first certificate: copy the whole file that `a3 ca new` wrote"
+    )]
     OtherKey,
     #[error("its certificate or its key is damaged: {0}")]
     Damaged(String),

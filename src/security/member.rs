@@ -12,7 +12,7 @@ use rustls::client::Resumption;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::WebPkiClientVerifier;
 use rustls::version::TLS13;
-use rustls::{CertificateError, ClientConfig, ServerConfig};
+use rustls::{AlertDescription, CertificateError, ClientConfig, ServerConfig};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
@@ -35,9 +35,15 @@ pub enum HandshakeError {
     )]
     NoTls,
     #[error(
-        "the peer's certificate is not from this node's CLUSTER_CA ({0}): it belongs to another cluster"
+        "the peer's certificate is not from this node's CLUSTER_CA ({0}): it belongs to another cluster; check SEEDS"
     )]
     OtherCa(String),
+    #[error(
+        "the peer does not trust this node's CLUSTER_CA ({0}): it belongs to another cluster; check SEEDS"
+    )]
+    Distrusted(String),
+    #[error("the peer has no certificate: only nodes with this cluster's CLUSTER_CA may connect")]
+    NoCertificate,
     #[error("another instance answers at that address")]
     OtherInstance,
     #[error("the TLS handshake failed: {0}")]
@@ -139,9 +145,11 @@ impl MemberTls {
             Some(rustls::Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
             )) => HandshakeError::OtherInstance,
-            Some(rustls::Error::InvalidCertificate(_) | rustls::Error::NoCertificatesPresented) => {
-                HandshakeError::OtherCa(self.ca.clone())
+            Some(rustls::Error::InvalidCertificate(_)) => HandshakeError::OtherCa(self.ca.clone()),
+            Some(rustls::Error::AlertReceived(AlertDescription::UnknownCA)) => {
+                HandshakeError::Distrusted(self.ca.clone())
             }
+            Some(rustls::Error::NoCertificatesPresented) => HandshakeError::NoCertificate,
             _ => HandshakeError::Failed(error),
         }
     }

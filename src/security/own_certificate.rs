@@ -26,13 +26,21 @@ const FILE_BYTES_MAX: u64 = 1024 * 1024;
 pub enum CertificateError {
     #[error("cannot read {setting} ({}): {error}", .path.display())]
     Unreadable { setting: &'static str, path: PathBuf, error: io::Error },
-    #[error("TLS_CERT has no complete certificate in PEM")]
+    #[error(
+        "TLS_CERT has no complete certificate in PEM; check that it is not swapped with TLS_KEY"
+    )]
     NoCertificate,
+    #[error(
+        "the certificate in TLS_CERT has no subjectAltName, which clients need: create it with one"
+    )]
+    NoNames,
     #[error("TLS_KEY has no private key in PEM; a key with a password does not count")]
     NoKey,
     #[error("the key in TLS_KEY does not belong to the first certificate in TLS_CERT")]
     OtherKey,
-    #[error("TLS_CERT or TLS_KEY is damaged, or of a kind that is not supported: {0}")]
+    #[error(
+        "TLS_CERT or TLS_KEY is damaged, or its key is none of RSA (2,048 to 4,096 bits), P-256, P-384 and Ed25519: {0}"
+    )]
     Damaged(String),
     #[error("the certificate in TLS_CERT is not valid yet; check the clock of this machine")]
     NotValidYet,
@@ -112,15 +120,24 @@ impl LoadedCertificate {
         let chain = read_file("TLS_CERT", certificate_path)?;
         let chain = CertificateDer::pem_slice_iter(&chain).collect::<Result<Vec<_>, _>>();
         let chain = chain.map_err(|_| CertificateError::NoCertificate)?;
-        let (not_before, not_after) = dates(chain.first().ok_or(CertificateError::NoCertificate)?)?;
+        let first = chain.first().ok_or(CertificateError::NoCertificate)?;
+        let first = EndEntityCert::try_from(first).map_err(damaged)?;
+        if !has_names(&first) {
+            return Err(CertificateError::NoNames);
+        }
+        let (not_before, not_after) = dates(&first)?;
         let key = PrivateKeyDer::from_pem_slice(&read_file("TLS_KEY", key_path)?);
         let key = key.map_err(|_| CertificateError::NoKey)?;
         match CertifiedKey::from_der(chain, key, &provider()) {
             Ok(key) => Ok(Self { key: Arc::new(key), not_before, not_after }),
             Err(rustls::Error::InconsistentKeys(_)) => Err(CertificateError::OtherKey),
-            Err(error) => Err(CertificateError::Damaged(error.to_string())),
+            Err(error) => Err(damaged(error)),
         }
     }
+}
+
+fn damaged(error: impl fmt::Display) -> CertificateError {
+    CertificateError::Damaged(error.to_string())
 }
 
 fn read_file(setting: &'static str, path: &Path) -> Result<Vec<u8>, CertificateError> {
@@ -136,11 +153,16 @@ fn read_file(setting: &'static str, path: &Path) -> Result<Vec<u8>, CertificateE
     read().map_err(|error| CertificateError::Unreadable { setting, path: path.to_owned(), error })
 }
 
+/// Whether a certificate has a name or an address. Only an error of `webpki` lists both kinds.
+fn has_names(certificate: &EndEntityCert<'_>) -> bool {
+    let address = ServerName::from(std::net::Ipv4Addr::UNSPECIFIED);
+    let error = certificate.verify_is_valid_for_subject_name(&address);
+    !matches!(error, Err(webpki::Error::CertNotValidForName(names)) if names.presented.is_empty())
+}
+
 /// Returns the first and the last second of a certificate. `webpki` has no accessor for them. But
 /// it checks them before it looks for an issuer, and its errors contain them.
-fn dates(certificate: &CertificateDer<'_>) -> Result<(u64, u64), CertificateError> {
-    let damaged = |error: webpki::Error| CertificateError::Damaged(error.to_string());
-    let certificate = EndEntityCert::try_from(certificate).map_err(damaged)?;
+fn dates(certificate: &EndEntityCert<'_>) -> Result<(u64, u64), CertificateError> {
     let error_at = |seconds| {
         let time = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
         let usage = webpki::KeyUsage::server_auth();
@@ -170,7 +192,9 @@ mod tests {
 
     /// Returns a certificate from the start of one year to that of another, and its key.
     fn pair(name: &str, from: i32, to: i32) -> (String, String) {
-        let mut parameters = CertificateParams::new([name.to_owned()]).unwrap();
+        let mut parameters =
+            CertificateParams::new(name.split_whitespace().map(str::to_owned).collect::<Vec<_>>())
+                .unwrap();
         parameters.not_before = date_time_ymd(from, 1, 1);
         parameters.not_after = date_time_ymd(to, 1, 1);
         let key = KeyPair::generate().unwrap();
@@ -196,6 +220,7 @@ mod tests {
             ((new.0.clone(), String::new()), "no private key"),
             ((new.0.replacen("MII", "AAA", 1), new.1.clone()), "damaged"),
             (("x".repeat(2 << 20), new.1.clone()), "more than"),
+            (pair("", 2027, 2029), "no subjectAltName"),
             (pair("new.example", 2020, 2021), "has expired"),
             (pair("new.example", 2030, 2031), "not valid yet"),
         ] {

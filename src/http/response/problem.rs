@@ -127,7 +127,7 @@ codes! {
     UnsupportedEncoding = "unsupported-encoding", UNSUPPORTED_MEDIA_TYPE, false, "Content-Encoding is not kept",
         "The node stores the Content-Type of a value, but not its Content-Encoding. Send the bytes without this header.";
     NeedsToken = "needs-token", UNAUTHORIZED, false, "This node demands an access token",
-        "The node has a CLUSTER_CA, so every client needs an access token. Send it in the header `Authorization: Bearer ...`. On the machine of a node, `a3 token create` returns a new one.";
+        "The node has a CLUSTER_CA, so every client needs an access token. Send it in the header `Authorization: Bearer ...`; a token in the URL does not count. On the machine of a node, `a3 token create` returns a new one.";
     NotAllowed = "not-allowed", FORBIDDEN, false, "The access token does not permit this",
         "The detail has the permissions of the token. `a3 token create` returns one with others.";
     TooManyTokens = "too-many-tokens", CONFLICT, false, "The cluster has too many access tokens",

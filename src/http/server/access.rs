@@ -216,7 +216,12 @@ fn token_of(headers: &HeaderMap) -> Result<Option<&str>, Problem> {
 }
 
 fn has_ended(token: &AccessToken) -> Problem {
-    needs_token(format!("the access token {} has ended", token.name))
+    let why =
+        if token.expires.is_some() { "it has expired or was revoked" } else { "it was revoked" };
+    let name = &token.name;
+    needs_token(format!(
+        "the access token {name} has ended: {why}; `a3 token create` returns a new one"
+    ))
 }
 
 fn needs_token(detail: impl Into<String>) -> Problem {

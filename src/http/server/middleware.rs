@@ -147,7 +147,7 @@ fn is_probe(path: &str) -> bool {
 }
 
 /// Load balancers ask for these two without TLS.
-fn is_health(path: &str) -> bool {
+pub(super) fn is_health(path: &str) -> bool {
     matches!(path, "/livez" | "/readyz")
 }
 

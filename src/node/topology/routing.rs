@@ -443,7 +443,7 @@ mod tests {
         routing.adopt(&*store, &*FakePeers::new(), Arc::new(without)).await.unwrap();
         assert!(
             routing.ring().is_some(),
-            "no member has its number, and it owns no slots: it forwards requests until it stops"
+            "no member has its number, and it owns no slots: it is not fenced"
         );
     }
 }

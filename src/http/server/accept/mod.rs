@@ -40,7 +40,7 @@ use tokio_util::task::TaskTracker;
 use super::audit::ClientAddress;
 use super::guard::{ConnectionDeadlines, GuardedStream, Traffic};
 use super::hosts::LocalAddress;
-use super::middleware::{ConflictingLengths, MissingTls};
+use super::middleware::{ConflictingLengths, MissingTls, is_health};
 use crate::http::options::{HEADERS_BYTES_MAX, Options, URI_BYTES_MAX};
 use crate::metrics::{self, Counter, Gauge};
 use crate::security::{RestTls, TlsStream, begins_with_tls};
@@ -75,6 +75,8 @@ metrics::table! {
     HTTP_CONNECTIONS: Gauge = "a3_http_connections", "Open HTTP connections.";
     HTTP_CUT: Counter = "a3_http_connections_cut_total",
         "HTTP connections closed at a deadline or rejected at a limit.";
+    WITHOUT_TLS: Counter = "a3_http_requests_without_tls_total",
+        "Requests from other machines that had no TLS, and were served because of `HTTP_INSECURE`.";
 }
 
 /// The connection of a client, without or with TLS.
@@ -118,6 +120,7 @@ struct Server<H> {
     tls: Option<Arc<RestTls>>,
     /// Whether other machines may send requests without TLS.
     allows_plain: bool,
+    without_tls: Counter,
     disconnected: Counter,
 }
 
@@ -138,7 +141,8 @@ impl<H: Handler> Server<H> {
             admission: Arc::new(Admission::new(options)),
             deadlines,
             tls: options.tls.clone(),
-            allows_plain: options.tls.is_none() || options.allows_plain,
+            allows_plain: options.allows_plain,
+            without_tls: metrics::counter(WITHOUT_TLS, &[]),
             disconnected: metrics::counter(HTTP_CUT, &[]),
         }
     }
@@ -205,19 +209,21 @@ impl<H: Handler> Server<H> {
                 None => return,
             },
         };
-        let is_missing_tls = !self.allows_plain
+        let is_missing_tls = self.tls.is_some()
             && matches!(stream, Either::Left(_))
             && !is_on_this_machine(peer.ip(), local.0.ip());
         let traffic = Arc::new(Traffic::default());
         let io = TokioIo::new(GuardedStream::new(stream, Arc::clone(&traffic), self.deadlines));
         let leaving = &self.leaving;
-        let service = service_fn(|mut request| {
+        let service = service_fn(|mut request: Request<Incoming>| {
             request.extensions_mut().insert(local);
             if self.tls.is_some() {
                 request.extensions_mut().insert(ClientAddress(peer.ip()));
             }
-            if is_missing_tls {
+            if is_missing_tls && !self.allows_plain {
                 request.extensions_mut().insert(MissingTls);
+            } else if is_missing_tls && !is_health(request.uri().path()) {
+                self.without_tls.increment(1);
             }
             respond(self.handler.clone(), Arc::clone(&traffic), Arc::clone(leaving), request)
         });
