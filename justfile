@@ -54,6 +54,10 @@ check-swagger *args:
 check-console *args:
     scripts/check-console {{args}}
 
+# The console of `a3 dev` in a headless Chromium: cuts, clients, lessons, traces
+check-learn *args:
+    scripts/check-learn {{args}}
+
 # A secured cluster with curl, openssl, Python, Prometheus and Chromium
 check-security *args:
     scripts/check-security {{args}}

@@ -45,6 +45,8 @@
 //! 8. [`protocol::listing`] and [`node::listing`]: all keys of the cluster in order.
 //! 9. [`http`], [`config`], [`cli`] and [`server`]: REST, settings, commands and the start of a
 //!    node.
+//! 10. For learners: [`protocol::faults`] and `server::faults` have the faults of `a3 dev`, and
+//!     `cli::learn` runs the lessons of `docs/learn/`.
 //!
 //! A client's PUT passes these modules:
 //!
