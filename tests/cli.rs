@@ -283,7 +283,10 @@ fn failed_condition_exits_with_4() {
     assert_eq!(node.run(&["put", "k", "1", "--if-absent"]).0, 0);
     let (code, stdout, stderr) = node.run(&["put", "k", "2", "--if-absent"]);
     assert_eq!((code, stdout.as_str()), (4, ""));
-    assert_eq!(stderr, "a3: False\n  outcome: not_applied (nothing was written)\n");
+    assert_eq!(
+        stderr,
+        "a3: False\n  outcome: not_applied (nothing was written)\n  to learn more: a3 explain condition\n"
+    );
     assert_eq!(node.run(&["put", "k", "2", "--if-match", "v9"]).0, 4);
     assert_eq!(node.run(&["put", "k", "2", "--if-match", "v1"]).0, 0);
     assert_eq!(node.run(&["get", "k", "--etag"]).1, "v2\n");
