@@ -77,6 +77,7 @@
 //!   reads it, and the coordinator and `protocol::quorum` act on it.
 //! - *info*: the report of a node about itself, which the others fetch ([`types::NodeInfo`]).
 //!   `rest::cluster` shows it to clients. `a3 status` also reads the metrics of each node.
+//! - *trace*: the steps of one request, which `node::trace` records and `http::traces` returns.
 //! - *fold*: code that decides, without I/O. *Driver*: code that sends requests and waits.
 
 pub mod cli;

@@ -34,8 +34,8 @@ const ACCEPT_REST: Duration = Duration::from_millis(100);
 /// The length of the HTTP/2 connection preface (RFC 9113, section 3.4). Pings watch a connection
 /// only after the preface.
 const GREETING_BYTES: usize = 24;
-/// Maximum number of unfinished handshakes from one address. Without it, one stranger could take all
-/// connections from the members. A member opens fewer than ten.
+/// Maximum number of unfinished handshakes from one address. Without it, one stranger could take
+/// all connections from the members. A member opens fewer than ten.
 const HANDSHAKES_MAX: usize = 128;
 /// Minimum time between two warnings.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
