@@ -50,6 +50,15 @@ impl<'a> PromisedState<'a> {
             .filter(|a| a.version() > self.row.map_or_else(Version::default, |r| r.version))
     }
 
+    /// Whether any replica has accepted a record that is newer than every row. This may also be one
+    /// that a higher ballot has overruled. Only another accept removes that from its replica, where
+    /// it would block the purge of the slot.
+    pub(super) fn has_unwritten(&self) -> bool {
+        let row = self.row.map_or_else(Version::default, |r| r.version);
+        let mut accepted = self.promises.iter().filter_map(|(_, p)| p.accepted.as_ref());
+        accepted.any(|a| a.ballot >= self.floor_ballot && a.version() > row)
+    }
+
     /// Returns the accepted state if it is the base.
     pub(super) fn base_state(&self) -> Option<&'a Accepted> {
         self.accepted.filter(|a| {

@@ -362,7 +362,7 @@ impl ProposerFold {
         let is_idempotent = self.proposal.idempotency.is_some();
         let expiry_pending =
             current.as_ref().is_some_and(|r| r.version.is_expiry() && !state.is_chosen(r));
-        if !is_idempotent && self.first_sent.is_none() && state.newer().is_none() && !expiry_pending
+        if !is_idempotent && self.first_sent.is_none() && !state.has_unwritten() && !expiry_pending
         {
             return self.settle(&state, verdict);
         }

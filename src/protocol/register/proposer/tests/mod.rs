@@ -144,6 +144,16 @@ fn base_is_stored_by_a_majority_before_a_condition_fails() {
 }
 
 #[test]
+fn false_condition_removes_a_state_that_a_higher_ballot_has_overruled() {
+    let row = v(5, 2);
+    let mut replicas =
+        Replicas::holding([Some(row); 3]).accepted(1, b(3), 7, v(5, 4)).accepted(2, b(4), 8, row);
+    let results = outcomes(&mut replicas, &mut fold(1, create()), &[(10, [&[1, 2]; 3])]);
+    assert_eq!(results, ["failed of Some(2)"]);
+    assert_eq!(replicas.cells[0].register.accepted.as_ref().map(|a| a.version()), Some(row));
+}
+
+#[test]
 fn write_time_is_never_before_that_of_the_base() {
     let mut replicas = Replicas::holding([Some(v(50, 0)); 3]);
     replicas.run(&mut fold(1, replace()), b(10), EVERYWHERE);
