@@ -1,7 +1,7 @@
 //! `a3 dev` with a real cluster, which changes while it runs.
 
 use std::io::{BufRead as _, BufReader};
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -64,8 +64,10 @@ impl Drop for Dev {
 pub(super) fn free_ports() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let start = 10_000 + (std::process::id() % 400) as u16 * 16;
-    let free =
-        |port: &u16| (*port..port + 16).all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok());
+    // Binding would be a race: a process that another thread starts keeps the socket for a moment.
+    let free = |port: &u16| {
+        (*port..port + 16).all(|port| TcpStream::connect(("127.0.0.1", port)).is_err())
+    };
     std::iter::repeat_with(|| start + NEXT.fetch_add(16, Ordering::Relaxed)).find(free).unwrap()
 }
 
