@@ -22,6 +22,7 @@ use super::settle::Settled;
 use super::state::{DevNodeRow, DevState, PAUSED};
 use crate::cli::credentials::use_dev_cluster;
 use crate::protocol::faults::DISCONNECTED_AFTER;
+use crate::types::NodeNum;
 use crate::types::limits::{MEMBERS_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
 
 /// How long a command waits for the nodes to notice each other. It succeeds without that.
@@ -295,7 +296,10 @@ async fn start(args: &DevClusterArgs, node: u16) -> Result<(), CliError> {
     let was_paused = fetch_row(&dir, node).await?.state == PAUSED;
     let state = ask(&dir, &ControlRequest::Start { node }).await?;
     let row = state.node(node)?;
-    if !was_paused {
+    if state.faults.clock_ms(NodeNum(node)) != 0 {
+        // A node with a wrong clock may never be ready.
+        notice(&dir, Settled::Informed(state.serial)).await;
+    } else if !was_paused {
         wait_ready(&dir, row).await?;
     }
     notice(&dir, Settled::Connected).await;

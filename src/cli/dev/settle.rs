@@ -97,7 +97,8 @@ impl Settled {
                 "it does not know the faults yet".to_owned(),
             ),
             Self::Connected => (
-                member(about).await?.is_none_or(|m| m.reachable && m.liveness == "alive"),
+                // A suspicion may stay if the node that raised it has died.
+                member(about).await?.is_none_or(|m| m.reachable && m.liveness != "down"),
                 format!("it does not reach n{about}"),
             ),
             Self::Missing(node) => (
