@@ -48,7 +48,8 @@ fn hints(cluster: &ClusterBody) -> impl Iterator<Item = (String, &HintsKeptBody)
 }
 
 fn unknown(cluster: &ClusterBody) -> Vec<String> {
-    let silent = cluster.members.iter().filter(|member| member.hints_kept.is_none());
+    // The last report of an unreachable member may be older than its hints.
+    let silent = cluster.members.iter().filter(|m| m.hints_kept.is_none() || !m.reachable);
     silent.map(|member| member.id.to_string()).collect()
 }
 
@@ -58,7 +59,9 @@ fn render(cluster: &ClusterBody) -> String {
             vec![on, hints.node.to_string(), hints.count.to_string(), about_bytes(hints.bytes)]
         })
         .collect();
+    let unknown = unknown(cluster);
     let mut text = match rows.is_empty() {
+        true if !unknown.is_empty() => "no hints are known".to_owned(),
         true => "no hints: every write has reached its replicas".to_owned(),
         false => {
             let sentence = |(on, kept): (String, &HintsKeptBody)| {
@@ -68,7 +71,6 @@ fn render(cluster: &ClusterBody) -> String {
             format!("{}\n{sentences}", output::rows(&["ON", "FOR", "HINTS", "SIZE"], &rows))
         }
     };
-    let unknown = unknown(cluster);
     if !unknown.is_empty() {
         text.push_str(&format!("\n\nno report from {}", unknown.join(", ")));
     }
@@ -82,8 +84,7 @@ mod tests {
     #[test]
     fn hints_of_all_members_are_shown() {
         let cluster = |kept: Value| -> ClusterBody {
-            let members =
-                json!([{"id": "n1", "hints_kept": kept}, {"id": "n2", "hints_kept": null}]);
+            let members = json!([{"id": "n1", "reachable": true, "hints_kept": kept}, {"id": "n2", "hints_kept": null}]);
             serde_json::from_value(json!({ "members": members })).unwrap()
         };
         let some = cluster(json!([{"node": "n2", "count": 3, "bytes": 2048}, {"node": "n3"}]));
@@ -93,6 +94,6 @@ mod tests {
         let row: Vec<&str> = text.lines().nth(1).unwrap().split_whitespace().collect();
         assert_eq!(row, ["n1", "n2", "3", "2.0", "KiB"]);
         assert!(text.contains("\n\nn1 keeps 3 for n2\n"), "{text}");
-        assert!(render(&cluster(json!([]))).ends_with("replicas\n\nno report from n2"));
+        assert!(render(&cluster(json!([]))).ends_with("known\n\nno report from n2"));
     }
 }
