@@ -156,7 +156,10 @@ impl Dialog<'_> {
             let line = self.prompt(&format!("Your guess, 1 to {}", options.len())).await?;
             match chosen_option(options, &line) {
                 Some(guess) => return Ok(guess),
-                None if line.chars().all(|c| c.is_ascii_digit()) => {
+                None if is_yes(&line)
+                    || line == "no"
+                    || line.chars().all(|c| c.is_ascii_digit()) =>
+                {
                     output::line("Type the number of an option. A wrong guess teaches the most.")?;
                 }
                 None => self.run_typed(&line).await?,
@@ -167,7 +170,7 @@ impl Dialog<'_> {
     async fn wait_for_enter(&mut self, prompt: &str) -> Result<(), LessonExit> {
         loop {
             match self.prompt(prompt).await?.as_str() {
-                "" => return Ok(()),
+                line if line.is_empty() || is_yes(line) => return Ok(()),
                 line => self.run_typed(line).await?,
             }
         }
@@ -211,6 +214,11 @@ impl Dialog<'_> {
             output::line(&format!("\n{}", self.screen.text(text)))
         }
     }
+}
+
+/// Such an answer must not reach the shell, where `yes` prints without end.
+fn is_yes(line: &str) -> bool {
+    ["y", "yes", "ok"].iter().any(|word| line.eq_ignore_ascii_case(word))
 }
 
 fn show_output(text: &str) -> Result<(), CliError> {

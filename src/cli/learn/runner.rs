@@ -26,6 +26,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const TRIES_MAX: u32 = 5;
 /// The exit code of a command that got no response, or too few replies.
 const EXIT_UNAVAILABLE: i32 = 69;
+/// The exit codes of a wrong command line, and of a command that the shell does not find.
+const EXITS_MISTYPED: [i32; 2] = [2, 127];
 
 /// The result of a step, up to its first command that failed a check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -81,13 +83,15 @@ impl LessonRunner {
         self.run_step(found).await
     }
 
-    /// Ends all faults, and checks that the cluster has the nodes and copies of a lesson.
+    /// Ends the load and all faults, and checks that the cluster has the nodes and copies of a lesson.
     ///
     /// # Errors
     /// If the cluster differs. The text names the command that changes it.
     pub(super) async fn begin_lesson(&mut self) -> Result<(), CliError> {
         self.shell.forget_variables();
         self.is_disturbed = false;
+        // The writes of the clients would be among the hints that a lesson counts.
+        self.run_until_available("a3 dev load off").await?;
         self.run_until_available("a3 dev heal").await?;
         let ring = self.poll("a3 ring", WAIT_TIMEOUT, |ring: &RingBody| ring.moving.is_none());
         if let Some(advice) = unfit(&ring.await?) {
@@ -157,6 +161,10 @@ impl LessonRunner {
         let (deadline, mut tries) = (Instant::now() + WAIT_TIMEOUT, 0);
         loop {
             let ShellResult { output, exit_code } = self.shell.capture(&command.line).await?;
+            if command.checks.is_empty() && exit_code.is_some_and(|c| EXITS_MISTYPED.contains(&c)) {
+                let (number, line) = (command.line_number, &command.line);
+                return Err(CliError::Failed(format!("line {number} is wrong: {line}\n{output}")));
+            }
             tries += 1;
             let mut missing: Vec<_> = command.checks.iter().collect();
             missing.retain(|check| !contains_words(&output, &check.text));

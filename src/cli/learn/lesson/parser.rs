@@ -30,8 +30,11 @@ pub(in crate::cli::learn) fn parse(text: &str) -> Result<Lesson, LessonError> {
     let mut lines = (1..).zip(lines).skip_while(|(_, line)| line.is_empty());
     let (first, heading) = lines.next().unwrap_or((1, ""));
     let mut parser = LessonParser::new(first, heading)?;
-    for (number, line) in lines.take_while(|(_, line)| *line != END) {
+    for (number, line) in lines.by_ref().take_while(|(_, line)| *line != END) {
         parser.read(number, line)?;
+    }
+    if let Some((number, _)) = lines.find(|(_, line)| line.trim_start().starts_with("$ ")) {
+        return error(number, format!("this command would never run: `{END}` ends the lesson"));
     }
     parser.finish(first)
 }
@@ -80,8 +83,10 @@ impl LessonParser {
         if is_indented {
             return self.read_transcript(number, text);
         }
-        let is_unindented_check = !self.commands.is_empty() && text.starts_with("> ");
-        if is_unindented_check || ["$ ", "~ ", "```", "~~~"].iter().any(|s| text.starts_with(s)) {
+        let is_unindented_check = !self.commands.is_empty() && text.starts_with('>');
+        if is_unindented_check
+            || ["$ ", "$a3 ", "~ ", "```", "~~~"].iter().any(|s| text.starts_with(s))
+        {
             return error(number, "indent commands and checks by four spaces, without ``` lines");
         }
         self.end_step()?;

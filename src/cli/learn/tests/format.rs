@@ -35,6 +35,9 @@ fn malformed_lesson_names_the_line_and_the_reason() {
         ("# T\n    $ a \\\n", 2, "on one line"),
         ("# T\n  $ a\n", 2, "by four spaces"),
         ("# T\n    $ a\n> b\n", 3, "by four spaces"),
+        ("# T\n    $ a\n>b\n", 3, "by four spaces"),
+        ("# T\n$a3 get color\n", 2, "by four spaces"),
+        ("# T\n    $ a\n---\n    $ b\n", 4, "would never run"),
         ("# T\n```sh\n", 2, "by four spaces"),
         ("# T\n    $ a \x1b[2K b\n", 2, "control character"),
         ("# T\n    $ a\rb\n", 2, "control character"),
@@ -93,7 +96,7 @@ fn write(lesson: &mut Lesson, indent: &str) -> String {
         }
         page += &format!("\n{why}\n\n");
     }
-    page + &lesson.end + "\n\n---\n    $ only for readers\n"
+    page + &lesson.end + "\n\n---\n    only for readers\n"
 }
 
 /// Lines that are likely to confuse the parser if they come in any order.
