@@ -24,7 +24,6 @@ let connection = "connecting";
 let shown = "";
 /** Connects again at once. */
 let reconnect = () => {};
-/** The result of `install` in dev/views.js. */
 let dev;
 
 /** The view that the address names, and the rest of the address. */

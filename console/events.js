@@ -4,7 +4,6 @@
 import { el, empty, panel, replace, text } from "./dom.js";
 import { chip, counted, moment } from "./format.js";
 
-/** The maximum number of events on the page. */
 const EVENTS_MAX = 1000;
 const KINDS = ["membership", "topology", "repair", "hints", "damage"];
 

@@ -10,7 +10,6 @@ import * as removal from "./removal.js";
 
 /** @typedef {import("./names.js").Name} Name */
 
-/** Keys and folders on a page. */
 const PAGE = 100;
 /** Milliseconds without typing before the keys are listed. */
 const TYPING_MS = 150;
@@ -86,10 +85,8 @@ function add({ items, common_prefixes: folders }) {
   parts.body.append(...items.map(item => keyRow(nameOf(item.key, item.key_base64), item)));
 }
 
-/** The folder that is listed. */
 const folder = () => (prefix.endsWith(SLASH) ? prefix : folderOf(prefix));
 
-/** A name without its folder. */
 const inside = name => shown(name.slice(folder().length)) || shown(name);
 
 function folderRow(name) {

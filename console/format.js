@@ -7,7 +7,6 @@ const WHOLE = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 const SHORT = new Intl.NumberFormat("en", { maximumSignificantDigits: 3 });
 const CLOCK = new Intl.DateTimeFormat("en", { timeStyle: "medium", hourCycle: "h23" });
 const DAY = new Intl.DateTimeFormat("en", { dateStyle: "medium" });
-/** Stands for an unknown value. */
 export const UNKNOWN = "–";
 /** The number of colours. Colour-blind people can distinguish them. Node 9 looks like node 1. */
 const COLOURS = 8;
