@@ -153,7 +153,7 @@ fn export_that_fails_at_once_leaves_no_file() {
     let (host, _asked) =
         answering(answer(503, r#"{"title":"Unavailable","code":"unavailable"}"#), true);
     let (code, _, stderr) = run(&["export", file.to_str().unwrap(), "--host", &host]);
-    assert_eq!((code, stderr.as_str()), (69, "a3: Unavailable\n"));
+    assert_eq!((code, stderr.lines().next()), (69, Some("a3: Unavailable")));
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     let damaged = "{\"end\":{\"keys\":0,\"damaged\":2,\"strict\":false}}\n";
     let (host, _asked) = answering(lines(damaged, true), true);

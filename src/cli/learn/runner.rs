@@ -83,7 +83,7 @@ impl LessonRunner {
         self.run_step(found).await
     }
 
-    /// Ends the load and all faults, and checks that the cluster has the nodes and copies of a lesson.
+    /// Ends the load and all faults, and checks the nodes and copies of the cluster.
     ///
     /// # Errors
     /// If the cluster differs. The text names the command that changes it.
