@@ -40,8 +40,8 @@ impl ConditionalWrites {
     /// Proposes from this node, as soon as it is the operation's turn.
     ///
     /// # Errors
-    /// This node must not propose: it has no topology, is no member, or its clock is wrong. Nothing
-    /// was written.
+    /// This node must not propose: it has no topology, is no member (any more), or its clock is
+    /// wrong. Nothing was written.
     pub(super) async fn propose(
         &self,
         proposal: Proposal,
@@ -92,7 +92,7 @@ impl ConditionalWrites {
         loop {
             let has_asked = proposing.round.is_some();
             steps::proposer(&self.coordinator, &proposing.placement, &step, has_asked);
-            step = match step {
+            let next = match step {
                 ProposerStep::Done(verdict) => {
                     if let Some(ballot) = proposing.fold.unused_ballot() {
                         self.unused_ballots.keep(&proposing.fold.proposal().key, ballot);
@@ -112,17 +112,31 @@ impl ConditionalWrites {
                     }
                     let epoch = proposing.ring.epoch();
                     proposing.round = Some(self.coordinator.ask(&to, epoch, &request, deadline));
-                    ProposerStep::Wait
+                    Ok(ProposerStep::Wait)
                 }
                 ProposerStep::Wait => self.next_reply(&mut proposing).await,
                 ProposerStep::Write { record, have } => {
-                    self.write(&mut proposing, record, &have).await
+                    Ok(self.write(&mut proposing, record, &have).await)
                 }
-                ProposerStep::BackOff { above } => match self.pause(&mut proposing, above).await {
-                    Some(step) => step,
-                    None => return Ok(proposing.fold.give_up()),
-                },
-            }
+                ProposerStep::BackOff { above } => {
+                    if !self.pause(&mut proposing).await {
+                        return Ok(proposing.fold.give_up());
+                    }
+                    self.ballot(&mut proposing, above).await
+                }
+            };
+            step = match next {
+                Ok(step) => step,
+                // This node has left the cluster meanwhile. Without a verdict, the node that
+                // forwarded the operation tries the next replica.
+                Err(failure)
+                    if failure.kind == FailureKind::NotReady
+                        && !proposing.fold.may_have_written() =>
+                {
+                    return Err(failure.not_applied());
+                }
+                Err(_) => return Ok(proposing.fold.give_up()),
+            };
         }
     }
 
@@ -154,7 +168,10 @@ impl ConditionalWrites {
     }
 
     /// Waits for the next reply of the current round, and passes it to the fold.
-    async fn next_reply(&self, proposing: &mut ActiveProposal<'_>) -> ProposerStep {
+    async fn next_reply(
+        &self,
+        proposing: &mut ActiveProposal<'_>,
+    ) -> Result<ProposerStep, Failure> {
         let received = match &mut proposing.round {
             Some(round) => round.next().await,
             None => None,
@@ -162,15 +179,12 @@ impl ConditionalWrites {
         if let (Some(round), Some((from, reply))) = (&proposing.round, &received) {
             round.trace_count(*from, reply, &proposing.placement);
         }
-        match received {
+        Ok(match received {
             None => ProposerStep::Done(proposing.fold.give_up()),
             Some((_, Ok(ReplicaReply::WrongEpoch { topology }))) => {
                 // The operation starts again with a prepare, at the replicas of the newer topology.
-                let Ok(ring) =
-                    self.coordinator.adopt(topology, Level::Linearizable, proposing.deadline).await
-                else {
-                    return ProposerStep::Done(proposing.fold.give_up());
-                };
+                let deadline = proposing.deadline;
+                let ring = self.coordinator.adopt(topology, Level::Linearizable, deadline).await?;
                 proposing.placement =
                     Arc::clone(ring.placement(ring.token(&proposing.fold.proposal().key).slot()));
                 proposing.ring = ring;
@@ -189,7 +203,7 @@ impl ConditionalWrites {
                 let asking = self.coordinator.asking(&proposing.placement);
                 proposing.fold.on_answer(from, answer, self.parts.clock.middle(), &asking)
             }
-        }
+        })
     }
 
     async fn write(
@@ -213,9 +227,9 @@ impl ConditionalWrites {
         proposing.fold.on_written(written.map_err(|failure| failure.failed))
     }
 
-    /// Waits until another proposer may have finished, then starts the next ballot. Returns `None`
-    /// at the deadline.
-    async fn pause(&self, proposing: &mut ActiveProposal<'_>, above: Hlc) -> Option<ProposerStep> {
+    /// Waits until another proposer may have finished. Returns whether there is time for the next
+    /// ballot.
+    async fn pause(&self, proposing: &mut ActiveProposal<'_>) -> bool {
         proposing.round = None;
         let doublings = proposing.fold.ballots().saturating_sub(1).min(16);
         // That a kept ballot is outdated does not mean that another proposer is active now.
@@ -228,10 +242,7 @@ impl ConditionalWrites {
         let pause = Duration::from_micros(self.parts.entropy.below(longest.as_micros() as u64));
         let until = Instant::now() + pause;
         sleep_until(until.min(proposing.deadline)).await;
-        if until >= proposing.deadline {
-            return None;
-        }
-        self.ballot(proposing, above).await.ok()
+        until < proposing.deadline
     }
 }
 

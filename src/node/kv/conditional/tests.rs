@@ -18,7 +18,8 @@ use crate::ports::{
 };
 use crate::protocol::topology::ring::Ring;
 use crate::types::{
-    Ballot, Condition, Content, EntityTags, Epoch, Hlc, IdempotencyId, Key, Record, Version, Writer,
+    Ballot, Condition, Content, EntityTags, Epoch, Hlc, IdempotencyId, Key, Record, Topology,
+    Version, Writer,
 };
 
 const NOW_MS: u64 = 1_700_000_000_000;
@@ -41,6 +42,8 @@ struct Net {
     proposers: Mutex<BTreeMap<NodeNum, Arc<ConditionalWrites>>>,
     forwarded: Mutex<Vec<NodeNum>>,
     silenced: Mutex<Vec<ReplyTo>>,
+    /// A topology that the replicas have, and the proposers do not have yet.
+    newer: Mutex<Option<Arc<Topology>>>,
 }
 
 impl Net {
@@ -51,6 +54,9 @@ impl Net {
 
 impl TestPeers for Net {
     fn send(&self, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
+        if let Some(topology) = self.newer.lock().clone().filter(|newer| newer.epoch > call.epoch) {
+            return reply_to.send(Ok(ReplicaReply::WrongEpoch { topology }));
+        }
         match self.mode(to) {
             Mode::Up | Mode::NoProposer => {
                 reply_to.send(Ok(self.disks[&to].apply(call.request)));
@@ -117,6 +123,7 @@ fn world_with(rf: u8, wall_ms: impl Fn(NodeNum) -> u64) -> World {
         proposers: Mutex::default(),
         forwarded: Mutex::default(),
         silenced: Mutex::default(),
+        newer: Mutex::default(),
     });
     let (mut nodes, tasks) = (Vec::new(), Arc::new(Tasks::default()));
     for me in (1..=3).map(NodeNum) {
@@ -265,6 +272,18 @@ async fn rejected_proposal_goes_to_the_next_home_replica() {
         [first],
         "no request goes to the replica that is down"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn proposer_that_has_left_passes_the_write_to_the_next_replica() {
+    let world = world(3);
+    let mut without_first = Topology::clone(&topology(2, 3, 3));
+    without_first.members.remove(0);
+    without_first.ring.iter_mut().for_each(|homes| homes.retain(|node| *node != NodeNum(1)));
+    *world.net.newer.lock() = Some(Arc::new(without_first));
+    let receipt = world.put(3, absent(), "a").await.unwrap();
+    assert!(receipt.created && !receipt.acked.contains(&NodeNum(1)));
+    assert_eq!(*world.net.forwarded.lock(), [NodeNum(1), NodeNum(2)]);
 }
 
 #[tokio::test(start_paused = true)]
