@@ -10,9 +10,10 @@ import subprocess
 ROOT = pathlib.Path(__file__).resolve().parent.parent
 
 
-def build(tree: pathlib.Path = ROOT, *options: str | os.PathLike[str]) -> str | None:
+def build(tree: pathlib.Path = ROOT, *options: str | os.PathLike[str],
+          profile: str = "release") -> str | None:
     """Builds the simulator of a source tree and returns its path; `None` if it does not compile."""
-    command = ["cargo", "test", "--release", "--locked", "--test", "sim", "--no-run",
+    command = ["cargo", "test", "--profile", profile, "--locked", "--test", "sim", "--no-run",
                "--message-format=json", *options]
     built = subprocess.run(command, check=False, cwd=tree, stdout=subprocess.PIPE, text=True)
     for line in built.stdout.splitlines():
@@ -22,10 +23,12 @@ def build(tree: pathlib.Path = ROOT, *options: str | os.PathLike[str]) -> str | 
     return None
 
 
-def run(simulator: str, tree: pathlib.Path, first: int,
-        end: int) -> subprocess.CompletedProcess[str]:
-    """Runs the seeds from `first` to `end`, without the last one."""
+def run(simulator: str, tree: pathlib.Path, first: int, end: int,
+        kind: str | None = None) -> subprocess.CompletedProcess[str]:
+    """Runs the seeds from `first` to `end`, without the last one. `kind` selects among them."""
     environment = {**os.environ, "SIM_SEEDS": f"{first}..{end}"}
+    if kind:
+        environment["SIM_ONLY"] = kind
     command = [simulator, "--exact", "every_seed_holds", "--nocapture"]
     return subprocess.run(command, check=False, cwd=tree, env=environment, text=True,
                           stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
