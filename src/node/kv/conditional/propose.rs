@@ -17,7 +17,7 @@ use crate::protocol::quorum::WriteFold;
 use crate::protocol::register::{ProposerFold, ProposerStep};
 use crate::protocol::topology::ring::{Placement, Ring};
 use crate::types::{
-    Ballot, Hlc, Key, Level, NodeNum, PeerError, Proposal, Record, Verdict, Version,
+    Ballot, Condition, Hlc, Key, Level, NodeNum, PeerError, Proposal, Record, Verdict, Version,
 };
 
 /// Limit of the random pause before the second ballot. It doubles with each ballot.
@@ -61,19 +61,32 @@ impl ConditionalWrites {
                 return Ok(Verdict::Unavailable { required, acked: Vec::new(), failed });
             }
         };
-        if let Some(current) = turn.last_known()
-            && proposal.idempotency.is_none()
-            && !condition_holds(&proposal, current.as_ref())
-            && !current.as_ref().is_some_and(|r| r.is_expired(self.parts.clock.middle().earlier))
-        {
+        let verdict = if let Some(verdict) = self.rejection(&proposal, turn.last_known()) {
             trace::note("queue", "the write before this one has found the current version");
-            return Ok(Verdict::ConditionFailed { current });
-        }
-        // Promises contain values, so the number of concurrent proposals is limited.
-        let Ok(Ok(_permit)) = timeout_at(deadline, self.permits.acquire()).await else {
-            return Ok(Verdict::Conflict);
+            verdict
+        } else {
+            // Promises contain values, so the number of concurrent proposals is limited.
+            let Ok(Ok(_permit)) = timeout_at(deadline, self.permits.acquire()).await else {
+                return Ok(Verdict::Conflict);
+            };
+            self.decide_in_turn(proposal.clone(), ring, deadline, &mut turn).await?
         };
-        self.decide_in_turn(proposal, ring, deadline, &mut turn).await
+        let is_read = proposal.condition == Condition::never();
+        if is_read || !matches!(verdict, Verdict::ConditionFailed { .. }) {
+            return Ok(verdict);
+        }
+        // The client may try again with the version in the verdict, so that must be a recent one.
+        let last_known = turn.pause_as_loser(deadline).await;
+        Ok(self.rejection(&proposal, last_known).unwrap_or(verdict))
+    }
+
+    /// Returns the verdict if the record that another operation found makes the condition false.
+    fn rejection(&self, proposal: &Proposal, found: Option<Option<Record>>) -> Option<Verdict> {
+        let current = found?;
+        let is_rejected = proposal.idempotency.is_none()
+            && !condition_holds(proposal, current.as_ref())
+            && !current.as_ref().is_some_and(|r| r.is_expired(self.parts.clock.middle().earlier));
+        is_rejected.then_some(Verdict::ConditionFailed { current })
     }
 
     async fn decide_in_turn(

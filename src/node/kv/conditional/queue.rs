@@ -5,20 +5,30 @@
 //! correct if it was already waiting when the ballot began, as the record was current while it
 //! waited. So if many operations expect the same version, only the first one asks the replicas.
 //!
+//! The operations that fail are the *losers*. Most of their clients read the key and try again. If
+//! all did so at once, all but one would fail again, and each write would cost the requests of
+//! every client. So losers return one after the other.
+//!
 //! Invariants: one operation at a time has the turn for a key, and the others follow in their order
 //! of arrival. A key without operations uses no memory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as TurnLock, OwnedMutexGuard};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::node::trace;
 use crate::types::{Key, Record};
 
 /// Limit of operations in progress or waiting at one proposer, over all keys.
 const OPERATIONS_MAX: usize = 4096;
+/// The time between the returns of two losers of a key. A conditional write takes about this long.
+const LOSER_INTERVAL: Duration = Duration::from_millis(3);
+/// Limit of a loser's pause.
+const LOSER_PAUSE_MAX: Duration = Duration::from_millis(60);
 
 /// The sequence number of an event in the queue.
 type QueueTick = u64;
@@ -33,8 +43,10 @@ struct Keys {
 #[derive(Debug, Default)]
 struct KeyQueue {
     turn_lock: Arc<TurnLock<()>>,
-    /// The operation that has the turn, and those that wait.
+    /// The operation that has the turn, and those that wait or pause.
     operations: usize,
+    /// When the last loser returns.
+    last_return: Option<Instant>,
     last_known: Option<LastKnownRecord>,
 }
 
@@ -123,9 +135,38 @@ impl ProposerTurn<'_> {
     /// Returns the record that the key had at some moment since this operation arrived, if an
     /// earlier operation published one.
     pub(super) fn last_known(&self) -> Option<Option<Record>> {
-        let keys = self.ticket.queue.keys.lock();
-        let last_known = keys.queues.get(&self.ticket.key)?.last_known.as_ref()?;
-        (last_known.after > self.ticket.arrived).then(|| last_known.current.clone())
+        self.ticket.last_known()
+    }
+
+    /// Gives the turn to the next operation, and pauses until the earlier losers have returned. The
+    /// first loser does not pause, and no pause takes more than half of the time that is left.
+    /// Returns what [`Self::last_known`] would return then.
+    pub(super) async fn pause_as_loser(self, deadline: Instant) -> Option<Option<Record>> {
+        let Self { _guard: guard, ticket, .. } = self;
+        let now = Instant::now();
+        let pause = (ticket.reserve_return(now) - now).min(deadline.duration_since(now) / 2);
+        drop(guard);
+        if !pause.is_zero() {
+            trace::note("pause", "many writes compete for the key, and return one after the other");
+            sleep(pause).await;
+        }
+        ticket.last_known()
+    }
+}
+
+impl QueueTicket<'_> {
+    fn last_known(&self) -> Option<Option<Record>> {
+        let keys = self.queue.keys.lock();
+        let last_known = keys.queues.get(&self.key)?.last_known.as_ref()?;
+        (last_known.after > self.arrived).then(|| last_known.current.clone())
+    }
+
+    /// Returns when this operation returns as a loser.
+    fn reserve_return(&self, now: Instant) -> Instant {
+        let mut keys = self.queue.keys.lock();
+        let Some(key_queue) = keys.queues.get_mut(&self.key) else { return now };
+        let next = key_queue.last_return.map_or(now, |last| last + LOSER_INTERVAL);
+        *key_queue.last_return.insert(next.clamp(now, now + LOSER_PAUSE_MAX))
     }
 }
 
@@ -151,8 +192,6 @@ impl Drop for QueueTicket<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
     use crate::types::{Content, Hlc, Version, Writer};
 
@@ -212,6 +251,47 @@ mod tests {
             None,
             "the operation arrived after the ballot began"
         );
+    }
+
+    /// Returns after how many milliseconds each of so many losers returns.
+    async fn pauses(queue: &ProposalQueue, losers: usize, deadline: Instant) -> Vec<u128> {
+        let began = Instant::now();
+        // All of them wait for this turn, and thus lose at the same time.
+        let winner = queue.turn(&key(), deadline).await.unwrap();
+        let lose = async |_| {
+            queue.turn(&key(), deadline).await.unwrap().pause_as_loser(deadline).await;
+            began.elapsed().as_millis()
+        };
+        let mut all = std::pin::pin!(futures_util::future::join_all((0..losers).map(lose)));
+        assert!(futures_util::poll!(&mut all).is_pending());
+        drop(winner);
+        all.await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn losers_return_one_after_the_other_within_limits() {
+        let queue = ProposalQueue::default();
+        assert_eq!(pauses(&queue, 4, soon()).await, [0, 3, 6, 9]);
+        assert_eq!(pauses(&queue, 200, soon()).await.into_iter().max(), Some(60));
+        let deadline = Instant::now() + Duration::from_millis(10);
+        assert_eq!(pauses(&queue, 4, deadline).await, [0, 3, 5, 5]);
+        assert!(queue.keys.lock().queues.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn loser_blocks_no_write_and_returns_with_the_newest_record() {
+        let (queue, key) = (ProposalQueue::default(), key());
+        let (earlier, _) = queue.enqueue(&key).unwrap();
+        earlier.reserve_return(Instant::now());
+        let loser = queue.turn(&key, soon()).await.unwrap().pause_as_loser(soon());
+        tokio::pin!(loser);
+        assert!(futures_util::poll!(&mut loser).is_pending());
+        let version = Version::plain(Hlc(1), Writer(1));
+        let record = Record::seal(&key, version, version.hlc, Content::value("v"));
+        let mut winner = queue.turn(&key, Instant::now()).await.unwrap();
+        winner.begins_ballot();
+        winner.publish(Some(record.clone()));
+        assert_eq!(loser.await, Some(Some(record)));
     }
 
     #[tokio::test(start_paused = true)]
