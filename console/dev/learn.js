@@ -6,7 +6,7 @@
  */
 import { button, el, empty, panel, replace } from "../dom.js";
 import { state } from "../format.js";
-import { move, now, order, receive, send } from "./control.js";
+import { move, now, order, receive, send, warn } from "./control.js";
 import * as picture from "./picture.js";
 import { diagram } from "./trace.js";
 import { inline } from "./words.js";
@@ -21,7 +21,7 @@ const parts = {};
 /** @type {Lesson[] | undefined} */
 let lessons;
 /** The progress. `run` is 0 before the step runs, and `guess` is -1 before a guess. */
-let at = {}, last = "all", isBusy = false;
+let at = {}, last = "all", isBusy = false, poll;
 /** The finished runs of this lesson's steps. @type {StepRun[]} */
 let runs = [];
 
@@ -55,14 +55,18 @@ const finished = () => (runs[at.step]?.run === at.run ? runs[at.step] : undefine
 /** Fetches the lessons, or the result of the step that runs. */
 async function fetchMissing() {
   if (isBusy || (lessons && (!at.run || finished()))) return;
-  const { run, step } = at, wantsLessons = !lessons;
+  const { lesson, run, step } = at, wantsLessons = !lessons;
   isBusy = true;
-  const { ok, body } = await send({ do: wantsLessons ? "lessons" : "step-result" });
+  clearTimeout(poll);
+  const { ok, status, body, problem } = await send({ do: wantsLessons ? "lessons" : "step-result" });
   isBusy = false;
-  if (!ok) return;
+  // Without a status, a step may have ended this node.
+  if (!ok) return status && warn(problem.detail);
+  // Each `a3 dev` counts its runs from 1.
+  const isOurs = body?.run === run && body.lesson === lesson && body.step === step;
   if (wantsLessons) lessons = body;
-  else if (run !== at.run || (body?.run === run && body.running)) return void setTimeout(fetchMissing, POLL_MS);
-  else runs[step] = body?.run === run ? body : { run, error: "The result of this run is gone." };
+  else if (run !== at.run || (isOurs && body.running)) return void (poll = setTimeout(fetchMissing, POLL_MS));
+  else runs[step] = isOurs ? body : { run, error: "The result of this run is gone." };
   draw();
 }
 

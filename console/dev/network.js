@@ -34,9 +34,12 @@ export function build(root) {
       seen),
     clients.create(),
     panel("Inside one request", parts.trace, buttons(
-      button("Trace a write", () => ask("PUT", TRACED, { body: new Date().toISOString() }).then(lastTrace)),
-      button("Trace a read", () => ask("GET", TRACED).then(lastTrace)))));
+      button("Trace a write", () => ask("PUT", TRACED, { body: new Date().toISOString() }).then(onTraced)),
+      button("Trace a read", () => ask("GET", TRACED).then(onTraced)))));
 }
+
+/** A request that its token does not allow has no trace. @param {import("../types").Answer} answer */
+const onTraced = ({ status, problem }) => (status === 403 ? warn(problem.detail) : lastTrace());
 
 export const show = () => (now.redraw = draw);
 
