@@ -27,8 +27,8 @@ use crate::types::{Key, Record};
 const OPERATIONS_MAX: usize = 4096;
 /// The time between the returns of two losers of a key. A conditional write takes about this long.
 const LOSER_INTERVAL: Duration = Duration::from_millis(3);
-/// Limit of a loser's pause.
-const LOSER_PAUSE_MAX: Duration = Duration::from_millis(60);
+/// Limit of a loser's pause. From 50 ms on, the node that forwarded it may probe the proposer.
+const LOSER_PAUSE_MAX: Duration = Duration::from_millis(40);
 
 /// The sequence number of an event in the queue.
 type QueueTick = u64;
@@ -272,7 +272,7 @@ mod tests {
     async fn losers_return_one_after_the_other_within_limits() {
         let queue = ProposalQueue::default();
         assert_eq!(pauses(&queue, 4, soon()).await, [0, 3, 6, 9]);
-        assert_eq!(pauses(&queue, 200, soon()).await.into_iter().max(), Some(60));
+        assert_eq!(pauses(&queue, 200, soon()).await.into_iter().max(), Some(40));
         let deadline = Instant::now() + Duration::from_millis(10);
         assert_eq!(pauses(&queue, 4, deadline).await, [0, 3, 5, 5]);
         assert!(queue.keys.lock().queues.is_empty());
