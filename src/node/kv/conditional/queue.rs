@@ -217,7 +217,7 @@ mod tests {
             }
         };
         let late = async {
-            tokio::time::sleep(Duration::from_millis(1)).await;
+            sleep(Duration::from_millis(1)).await;
             drop(first);
         };
         tokio::join!(wait(1), wait(2), wait(3), late);
