@@ -128,7 +128,9 @@ fn learner_guesses_types_commands_and_ends_with_ctrl_c() {
     // Closing stdin would end the lessons, too.
     let _open = learner.child.stdin.take();
     // Signals in quick succession count as one.
+    let mut signals = 0..60;
     while learner.child.try_wait().unwrap().is_none() {
+        assert!(signals.next().is_some(), "a minute of Ctrl-C did not end the lessons");
         learner.signal(Signal::INT);
         #[expect(clippy::disallowed_methods, reason = "this test polls a process")]
         std::thread::sleep(std::time::Duration::from_secs(1));
