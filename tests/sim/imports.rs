@@ -2,6 +2,8 @@
 //!
 //! - Lines with a version come from any earlier export, from before later writes, deletes and
 //!   purges. Some are sent twice. Each is stored unchanged, or changes nothing.
+//! - A majority mostly has such a line already, and the import sends nothing. So other lines come
+//!   from another cluster: no disk has their version. Their key is one that no other client uses.
 //! - Lines without a version, and lines of an import with `restamp`, are new writes. Each has a
 //!   value of its own, so the checks of plain writes apply to them, too.
 
@@ -11,8 +13,8 @@ use std::time::Duration;
 use a3::node::kv::import::{ImportEntry, ImportError, ImportLine, LineResult, Options, PATIENCE};
 use a3::node::kv::request::{NewContent, Outcome};
 use a3::node::listing::ListRequest;
-use a3::ports::{Entropy, Spawn};
-use a3::types::{Content, Hlc, Key, Level, Version, majority};
+use a3::ports::{Clock, Entropy, Spawn};
+use a3::types::{Content, Hlc, Key, Level, Version, Writer, majority};
 use bytes::Bytes;
 use futures_util::{FutureExt, stream};
 use parking_lot::Mutex;
@@ -30,6 +32,8 @@ const ATTEMPT: Duration = Duration::from_secs(1);
 const ENDS_WITHIN: Duration = PATIENCE.saturating_add(Duration::from_secs(2));
 /// The client number in the history.
 const CLIENT: usize = 93;
+/// The age of the lines from another cluster. A world has one of them. Only recent lines get hints.
+const FOREIGN_AGES_MS: [u64; 2] = [0, 60_000];
 
 /// Whether this world has the client: one in eight.
 pub(crate) fn is_in(seed: u64) -> bool {
@@ -50,16 +54,22 @@ pub(crate) async fn client(world: Arc<World>, until: Instant) {
     let random = Seeded::new(world.seed, 47);
     let mut exported: Vec<Exported> = Vec::new();
     let mut count = 0;
+    let foreign_age_ms = *random.pick(&FOREIGN_AGES_MS);
     while Instant::now() < until {
         sleep(Duration::from_millis(random.between(50, 1_000))).await;
         let at = random.below(world.places.len() as u64) as usize;
-        match random.below(4) {
+        match random.below(6) {
             0 => exported.extend(export(&world, at).await),
             1 | 2 if !exported.is_empty() => {
                 let line = random.pick(&exported).clone();
                 for _ in 0..random.between(1, 2) {
                     import_as_it_was(&world, at, &line).await;
                 }
+            }
+            3 | 4 => {
+                count += 1;
+                let written = Hlc::from_ms(world.places[at].clock.wall_ms() - foreign_age_ms);
+                import_as_it_was(&world, at, &foreign_line(written, count)).await;
             }
             _ => {
                 count += 1;
@@ -78,7 +88,17 @@ pub(crate) async fn client(world: Arc<World>, until: Instant) {
     }
 }
 
-/// Exports all keys in one page. Returns nothing if the export fails.
+/// Returns a line of another cluster's export. Each `count` gives another version and value.
+fn foreign_line(written: Hlc, count: u32) -> Exported {
+    Exported {
+        key: Key::new("foreign").unwrap(),
+        version: Version::plain(written, Writer(u32::MAX - count)),
+        written,
+        content: Content::value(format!("f{count}")),
+    }
+}
+
+/// Exports the keys of the clients in one page. Returns nothing if the export fails.
 async fn export(world: &World, at: usize) -> Vec<Exported> {
     let Some((node, life)) = world.places[at].node() else { return Vec::new() };
     let (prefix, delimiter, from) = (Bytes::new(), Bytes::new(), Bytes::new());
@@ -89,7 +109,8 @@ async fn export(world: &World, at: usize) -> Vec<Exported> {
         return Vec::new();
     };
     world.history.count("import: exported before");
-    let lines = page.items.into_iter().filter_map(|item| {
+    let items = page.items.into_iter().filter(|item| world.keys().contains(&item.key));
+    let lines = items.filter_map(|item| {
         let outline = item.outline?;
         let (content_type, expires_at_ms) = (outline.content_type, outline.expires_at_ms);
         let content = Content::Value { bytes: outline.value?, content_type, expires_at_ms };

@@ -47,7 +47,7 @@ impl Place {
 
 struct Keys {
     all: Vec<Key>,
-    slots: BTreeMap<Key, Slot>,
+    token_seed: TokenSeed,
 }
 
 pub(crate) struct World {
@@ -81,7 +81,7 @@ pub(crate) struct World {
     pub(crate) trace: Arc<Trace>,
     pub(crate) history: History,
     pub(crate) witness: Arc<Witness>,
-    /// The keys that clients use, and their slots. They are known once the cluster exists.
+    /// The keys that clients use. They are known once the cluster exists.
     keys: OnceLock<Keys>,
     pub(crate) shared: Shared,
     /// The node whose disk was wiped or that was replaced. It is a new instance once it has fetched
@@ -292,10 +292,10 @@ impl World {
                 all.push(key);
             }
         }
-        let keys = Keys { slots: all.iter().map(|key| (key.clone(), slot(key))).collect(), all };
         for place in &self.places {
-            *place.disk.watched.lock() = keys.slots.values().copied().collect();
+            *place.disk.watched.lock() = all.iter().map(slot).collect();
         }
+        let keys = Keys { all, token_seed: TokenSeed::of(cluster) };
         self.keys.set(keys).map_err(|_| "founded twice".to_owned())
     }
 
@@ -304,15 +304,16 @@ impl World {
         self.keys.get().map_or(&[], |keys| &keys.all)
     }
 
+    /// Returns no slot before the cluster exists.
+    fn slot(&self, key: &Key) -> Option<Slot> {
+        self.keys.get().map(|keys| key.token(keys.token_seed).slot())
+    }
+
     /// Returns the write sets of the key by the newest topology on any disk: two while its slot
     /// moves.
     pub(crate) fn write_sets(&self, key: &Key) -> Vec<Vec<NodeNum>> {
-        let Some((topology, slot)) =
-            self.topology().zip(self.keys.get().and_then(|keys| keys.slots.get(key)))
-        else {
-            return Vec::new();
-        };
-        let sets = [topology.previous_replicas(*slot), Some(topology.home_replicas(*slot))];
+        let Some((topology, slot)) = self.topology().zip(self.slot(key)) else { return Vec::new() };
+        let sets = [topology.previous_replicas(slot), Some(topology.home_replicas(slot))];
         sets.into_iter().flatten().map(<[NodeNum]>::to_vec).collect()
     }
 
@@ -385,8 +386,7 @@ impl World {
     }
 
     fn held(&self, place: &Place, key: &Key, hints: bool) -> Option<Version> {
-        let slot = self.keys.get().and_then(|keys| keys.slots.get(key))?;
-        place.disk.version(*slot, key, hints)
+        place.disk.version(self.slot(key)?, key, hints)
     }
 
     /// Returns the version of the key on each home replica's disk. A wiped disk counts only when it
@@ -430,10 +430,7 @@ impl World {
 
     /// Returns the greatest version that a purge floor of the key's slot names on any disk.
     pub(crate) fn floor(&self, key: &Key) -> Version {
-        let slot = self.keys.get().and_then(|keys| keys.slots.get(key));
-        let floors = slot
-            .into_iter()
-            .flat_map(|slot| self.places.iter().map(|place| place.disk.floor(*slot)));
+        let floors = self.places.iter().filter_map(|place| Some(place.disk.floor(self.slot(key)?)));
         floors.max().unwrap_or_default()
     }
 
@@ -465,7 +462,7 @@ impl World {
 
     /// Returns the slots of the world's keys.
     pub(crate) fn slots(&self) -> BTreeSet<Slot> {
-        self.keys.get().into_iter().flat_map(|keys| keys.slots.values().copied()).collect()
+        self.keys().iter().filter_map(|key| self.slot(key)).collect()
     }
 
     pub(crate) fn close(&self) {
