@@ -2,6 +2,7 @@
 
 import argparse
 import contextlib
+import json
 import os
 import pathlib
 import shutil
@@ -9,7 +10,7 @@ import subprocess
 import time
 from collections.abc import Iterator
 
-from cluster import Client, Cluster, Failed, Node, Skipped, check, debian, path_of, run, wait_until
+from cluster import Client, Cluster, Failed, Node, Skipped, check, debian, path_of, run, say, wait_until
 from load import Load
 
 from .aging import LOST
@@ -81,6 +82,22 @@ def write(node: Node, stored: dict[str, bytes], prefix: str, most: int) -> int:
     return most
 
 
+def verify_own_copies(load: Load, node: Node) -> None:
+    """The node has every write that it has acknowledged itself. It may lack others without a hint:
+    the coordinator leaves the hints, and that may have been this node as its power failed."""
+    acknowledged = {op.key: op.number for op in load.ops if op.kind == "PUT"
+                    and op.status in (200, 201) and node.name in json.loads(op.body)["acked"]}
+    client = Client(node.http)
+    for key in load.keys:
+        answer = client.ask("GET", path_of(key.name, consistency="one"))
+        if answer.status != 200:
+            raise Failed(f"GET {key.name} at {node.name}: {answer}")
+        has, least = key.number_in(answer.body), acknowledged.get(key.name, 0)
+        if has < least:
+            raise Failed(f"{node.name} has acknowledged {least} of {key.name}, and has {has}")
+    say(f"  ok  {node.name} has the {len(acknowledged)} keys that it had acknowledged")
+
+
 def power(options: argparse.Namespace) -> None:
     """The power of one node fails again and again (XFS drops what was not synced): it never takes its disk for an older one."""
     if os.geteuid() != 0:
@@ -103,7 +120,8 @@ def power(options: argparse.Namespace) -> None:
                 victim.start()
                 cluster.wait_ready(30)
                 cluster.drained(30)
-                load.verify([victim], consistency="one")
+                verify_own_copies(load, victim)
+                load.verify([victim])
                 with load:
                     time.sleep(1.5)
                     run("xfs_io", "-x", "-c", "shutdown", folder)
