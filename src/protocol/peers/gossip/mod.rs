@@ -14,6 +14,8 @@
 //! - A member that is considered alive gets no message "you are down". `foca` sends one to a
 //!   suspect that has just refuted the suspicion, and the member would renew its identity for
 //!   nothing.
+//! - Every suspicion ends. `foca` sets a timer only on the node whose probe failed. If that node
+//!   stops before the suspect has heard of the suspicion, the others would keep it for ever.
 //! - Nodes pull other information about a member. Packets carry only the number of that
 //!   information, and outside the identity of `foca`: within it, each change would look like a
 //!   restart.
@@ -33,7 +35,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use foca::{Config, Foca, NoCustomBroadcast, Notification, OwnedNotification, PeriodicParams};
+use foca::{
+    Config, Foca, Member, NoCustomBroadcast, Notification, OwnedNotification, PeriodicParams,
+};
 use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
 
@@ -49,10 +53,20 @@ const FANOUT: NonZeroUsize = NonZeroUsize::new(3).unwrap();
 const PACKET_BYTES_MAX: NonZeroUsize = NonZeroUsize::new(GOSSIP_PACKET_BYTES_MAX).unwrap();
 /// How long a member that is down is remembered, so that stale news about it is recognised.
 const DOWN_REMEMBERED_FOR: Duration = Duration::from_secs(24 * 3600);
+/// After so many probe intervals, a suspect is down by the timer of the node whose probe failed.
+const SUSPICION_INTERVALS: u32 = 3;
+/// After so many, a suspect is down for any node. The timer above has had its turn by then.
+const SUSPICION_INTERVALS_MAX: u32 = 2 * SUSPICION_INTERVALS;
 
-/// A timer of `foca`. It does nothing if it fires too late.
+/// A timer that the driver sets. It does nothing if its reason has gone.
 #[derive(Clone, Debug)]
-pub struct Timer(foca::Timer<GossipId>);
+pub struct Timer(GossipTimerKind);
+
+#[derive(Clone, Debug)]
+enum GossipTimerKind {
+    Foca(foca::Timer<GossipId>),
+    SuspicionLimit(Member<GossipId>),
+}
 
 /// The results of a step, which the driver must carry out.
 #[derive(Debug, Default)]
@@ -77,8 +91,8 @@ pub struct Membership {
     wire: GossipCodec,
     interval: Duration,
     reported: BTreeMap<InstanceId, (GossipId, State)>,
-    /// Number of suspects in `reported`.
-    suspects: usize,
+    /// The suspects in `reported`. A suspect refutes a suspicion with a higher incarnation.
+    suspects: Vec<Member<GossipId>>,
 }
 
 impl Membership {
@@ -88,7 +102,7 @@ impl Membership {
         let wire = GossipCodec::new(me.clone());
         let random = FocaRng(SmallRng::seed_from_u64(seed));
         let foca = Foca::new(me, config(interval, members), random, wire.clone());
-        Self { foca, wire, interval, reported: BTreeMap::new(), suspects: 0 }
+        Self { foca, wire, interval, reported: BTreeMap::new(), suspects: Vec::new() }
     }
 
     pub fn me(&self) -> &GossipId {
@@ -125,11 +139,22 @@ impl Membership {
     }
 
     pub fn on_timer(&mut self, timer: Timer) -> Effects {
-        self.step(|foca, out| {
-            // A failed probe makes a member a suspect without a notification.
-            out.notified = true;
-            foca.handle_timer(timer.0, out)
-        })
+        match timer.0 {
+            GossipTimerKind::Foca(timer) => self.step(|foca, out| {
+                // A failed probe makes a member a suspect without a notification.
+                out.notified = true;
+                foca.handle_timer(timer, out)
+            }),
+            // This node may only have missed the refutation, so it tells no other node. A suspect
+            // that is alive replies to the announcement, hears that it is down, and renews itself.
+            GossipTimerKind::SuspicionLimit(suspect) if self.suspects.contains(&suspect) => self
+                .step(|foca, out| {
+                    let down = Member::down(suspect.id().clone());
+                    foca.apply_many([down].into_iter(), false, &mut *out)?;
+                    foca.announce(suspect.id().clone(), out)
+                }),
+            GossipTimerKind::SuspicionLimit(_) => Effects::default(),
+        }
     }
 
     /// Announces this node to the node at an address, which replies with the members that it knows.
@@ -157,7 +182,7 @@ impl Membership {
         let read = self.wire.take_read();
         effects.news = read.news;
         // Most packets bring no news.
-        if out.notified || read.members || self.suspects > 0 {
+        if out.notified || read.members || !self.suspects.is_empty() {
             self.compare(&mut effects);
         }
         let alive = |id: &GossipId| {
@@ -175,6 +200,7 @@ impl Membership {
     /// suspicions, so this method compares its state with the state reported last.
     fn compare(&mut self, effects: &mut Effects) {
         let me = self.foca.identity().instance;
+        let earlier_suspects = std::mem::take(&mut self.suspects);
         for member in self.foca.iter_membership_state().filter(|m| m.id().instance != me) {
             let (id, state) = (member.id(), member.state());
             let reported = self.reported.get(&id.instance);
@@ -184,9 +210,14 @@ impl Membership {
                 self.reported.insert(id.instance, (id.clone(), state));
                 effects.changes.push((id.clone(), state));
             }
+            if state == State::Suspect {
+                self.suspects.push(member.clone());
+            }
         }
-        self.suspects =
-            self.reported.values().filter(|(_, state)| *state == State::Suspect).count();
+        for suspect in self.suspects.iter().filter(|suspect| !earlier_suspects.contains(suspect)) {
+            let timer = Timer(GossipTimerKind::SuspicionLimit(suspect.clone()));
+            effects.timers.push((self.interval * SUSPICION_INTERVALS_MAX, timer));
+        }
     }
 }
 
@@ -210,7 +241,7 @@ fn config(interval: Duration, members: usize) -> Config {
         probe_rtt: interval * 2 / 5,
         num_indirect_probes: FANOUT,
         max_transmissions: NonZeroU8::MIN.saturating_add(3 + 2 * doublings as u8),
-        suspect_to_down_after: interval * 3,
+        suspect_to_down_after: interval * SUSPICION_INTERVALS,
         remove_down_after: Some(DOWN_REMEMBERED_FOR),
         max_packet_size: PACKET_BYTES_MAX,
         notify_down_members: true,
@@ -241,7 +272,7 @@ impl foca::Runtime<GossipId> for CollectedEffects {
     }
 
     fn submit_after(&mut self, event: foca::Timer<GossipId>, after: Duration) {
-        self.timers.push((after, Timer(event)));
+        self.timers.push((after, Timer(GossipTimerKind::Foca(event))));
     }
 }
 

@@ -114,7 +114,7 @@ fn refuted_suspicion_sends_no_down_message() {
     // B learns of the suspicion from a periodic gossip packet, and its refutation reaches A.
     let gossip = waiting
         .iter()
-        .position(|(_, t)| matches!(t.0, foca::Timer::PeriodicGossip(_)))
+        .position(|(_, t)| matches!(t.0, GossipTimerKind::Foca(foca::Timer::PeriodicGossip(_))))
         .expect("there is a gossip timer");
     let packets = a.on_timer(waiting.swap_remove(gossip).1).packets;
     assert!(!packets.is_empty());
@@ -124,6 +124,48 @@ fn refuted_suspicion_sends_no_down_message() {
     assert!(effects.packets.is_empty(), "{effects:?}");
     settle(&mut [&mut a, &mut b], effects.packets);
     assert_eq!(b.me().renewal, 0);
+}
+
+/// Returns members 2 and 3, and the timers of 2. Member 1 has told 2 that it suspects 3, and has
+/// stopped. `suspect_hears` says whether 3 got that packet, too.
+fn after_the_accuser_stopped(suspect_hears: bool) -> (Membership, Membership, Vec<Timer>) {
+    let (mut a, mut b, mut c) = (machine(1), machine(2), machine(3));
+    for address in ["n2:50050", "n3:50050"] {
+        let packets = a.announce(address).packets;
+        settle(&mut [&mut a, &mut b, &mut c], packets);
+    }
+    let suspect = Member::new(id(3, 1), 0, State::Suspect);
+    a.step(|foca, out| foca.apply_many([suspect].into_iter(), true, out));
+    let packets = a.step(|foca, out| foca.gossip(out)).packets;
+    let timers = settle(&mut [&mut b], packets.clone()).timers;
+    assert_eq!(state_of_third(&b), State::Suspect);
+    if suspect_hears {
+        settle(&mut [&mut c], packets);
+        let packets = c.announce("n2:50050").packets;
+        settle(&mut [&mut b, &mut c], packets);
+    }
+    (b, c, timers.into_iter().map(|(_, timer)| timer).collect())
+}
+
+fn state_of_third(machine: &Membership) -> State {
+    machine.members().find(|(id, _)| id.node == NodeNum(3)).unwrap().1
+}
+
+#[test]
+fn suspicion_ends_though_its_accuser_has_stopped() {
+    let (mut b, mut c, timers) = after_the_accuser_stopped(false);
+    let packets = timers.into_iter().flat_map(|timer| b.on_timer(timer).packets).collect();
+    assert_eq!(state_of_third(&b), State::Down);
+    settle(&mut [&mut b, &mut c], packets);
+    assert_eq!(state_of_third(&b), State::Alive);
+}
+
+#[test]
+fn limit_of_a_refuted_suspicion_changes_nothing() {
+    let (mut b, _, timers) = after_the_accuser_stopped(true);
+    assert!(!timers.is_empty());
+    timers.into_iter().for_each(|timer| drop(b.on_timer(timer)));
+    assert_eq!(state_of_third(&b), State::Alive);
 }
 
 #[test]
