@@ -15,7 +15,7 @@
 //!   suspect that has just refuted the suspicion, and the member would renew its identity for
 //!   nothing.
 //! - Every suspicion ends. `foca` sets a timer only on the node whose probe failed. If that node
-//!   stops before the suspect has heard of the suspicion, the others would keep it for ever.
+//!   stops before the suspect has received the suspicion, the others would keep it for ever.
 //! - Nodes pull other information about a member. Packets carry only the number of that
 //!   information, and outside the identity of `foca`: within it, each change would look like a
 //!   restart.
@@ -146,7 +146,7 @@ impl Membership {
                 foca.handle_timer(timer, out)
             }),
             // This node may only have missed the refutation, so it tells no other node. A suspect
-            // that is alive replies to the announcement, hears that it is down, and renews itself.
+            // that is alive replies to the announcement, gets "you are down", and renews itself.
             GossipTimerKind::SuspicionLimit(suspect) if self.suspects.contains(&suspect) => self
                 .step(|foca, out| {
                     let down = Member::down(suspect.id().clone());

@@ -126,9 +126,9 @@ fn refuted_suspicion_sends_no_down_message() {
     assert_eq!(b.me().renewal, 0);
 }
 
-/// Returns members 2 and 3, and the timers of 2. Member 1 has told 2 that it suspects 3, and has
-/// stopped. `suspect_hears` says whether 3 got that packet, too.
-fn after_the_accuser_stopped(suspect_hears: bool) -> (Membership, Membership, Vec<Timer>) {
+/// Returns members 2 and 3, and the timers of 2. Member 1 has sent 2 a suspicion of 3, and has
+/// stopped. `suspect_knows` says whether 3 got that packet, too.
+fn after_the_accuser_stopped(suspect_knows: bool) -> (Membership, Membership, Vec<Timer>) {
     let (mut a, mut b, mut c) = (machine(1), machine(2), machine(3));
     for address in ["n2:50050", "n3:50050"] {
         let packets = a.announce(address).packets;
@@ -139,7 +139,7 @@ fn after_the_accuser_stopped(suspect_hears: bool) -> (Membership, Membership, Ve
     let packets = a.step(|foca, out| foca.gossip(out)).packets;
     let timers = settle(&mut [&mut b], packets.clone()).timers;
     assert_eq!(state_of_third(&b), State::Suspect);
-    if suspect_hears {
+    if suspect_knows {
         settle(&mut [&mut c], packets);
         let packets = c.announce("n2:50050").packets;
         settle(&mut [&mut b, &mut c], packets);
