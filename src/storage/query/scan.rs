@@ -60,7 +60,9 @@ struct ScanRange {
     read: VecDeque<(Key, ScannedCopy)>,
     /// The place from which to continue; `None` at the end of the range.
     next: Option<Bytes>,
+    /// The rows of the next chunk, and of all chunks before it.
     chunk: usize,
+    rows_before: usize,
 }
 
 struct ScanMerge<'a> {
@@ -84,10 +86,10 @@ impl<'a> ScanMerge<'a> {
     ) -> Self {
         let from = scan.from.clone().max(scan.prefix.clone());
         // Common prefixes are in every slot; other keys are spread evenly.
-        let even = if scan.delimiter.is_empty() {
-            scan.limit as usize / scan.slots.count().max(1)
+        let expected = if scan.delimiter.is_empty() {
+            (scan.limit as usize / scan.slots.count().max(1)).min(CHUNK_MAX / 2)
         } else {
-            0
+            1
         };
         let range = |slot, hints_of, chunk| ScanRange {
             slot,
@@ -95,9 +97,9 @@ impl<'a> ScanMerge<'a> {
             read: VecDeque::new(),
             next: Some(from.clone()),
             chunk,
+            rows_before: 0,
         };
-        let records =
-            scan.slots.iter().map(|slot| range(slot, None, even.clamp(1, CHUNK_MAX / 2) + 1));
+        let records = scan.slots.iter().map(|slot| range(slot, None, expected + 1));
         let hints = targets
             .iter()
             .flat_map(|target| scan.slots.iter().map(|slot| range(slot, Some(*target), 2)));
@@ -216,7 +218,9 @@ impl<'a> ScanMerge<'a> {
                 read_hints(self.conn, self.metrics, (range, target, &from), &self.scan.prefix)?
             }
         }
-        range.chunk = (range.chunk * 2).min(CHUNK_MAX);
+        // Half of the slots have more keys in a page than expected, but most of them only a few.
+        range.rows_before += range.chunk;
+        range.chunk = (range.rows_before / 2).clamp(2, CHUNK_MAX);
         if let Some((last, _)) = range.read.back().filter(|_| range.next.is_some()) {
             range.next = Some(behind(last));
         }
