@@ -104,11 +104,10 @@ impl Backups {
             // the end may start the next backup.
             match result {
                 Ok((backup, file, chunks)) => {
+                    let bytes = backup.bytes;
                     if sender.send(Ok(backup)).is_ok() {
-                        send_chunks(file, &chunks);
+                        send_chunks(file, bytes, permit, &chunks);
                     }
-                    drop(permit);
-                    drop(chunks);
                 }
                 Err(error) => {
                     drop(permit);
@@ -354,21 +353,24 @@ impl BackupJob {
     }
 }
 
-/// Sends the file in chunks, until its end or until the client is gone.
-fn send_chunks(mut file: File, chunks: &Chunks) {
-    loop {
-        let mut buffer = vec![0; CHUNK_BYTES];
-        let read = file.read(&mut buffer);
-        let ends = !matches!(read, Ok(1..));
-        let chunk = read.map(|read| {
-            buffer.truncate(read);
-            Bytes::from(buffer)
-        });
-        if chunk.as_ref().is_ok_and(Bytes::is_empty) || chunks.blocking_send(chunk).is_err() || ends
-        {
+/// Sends the `bytes` of the file in chunks, until their end or until the client is gone.
+fn send_chunks(mut file: File, mut bytes: u64, permit: BackupPermit, chunks: &Chunks) {
+    let last = loop {
+        let mut buffer = vec![0; bytes.min(CHUNK_BYTES as u64) as usize];
+        bytes -= buffer.len() as u64;
+        let chunk = file.read_exact(&mut buffer).map(|()| Bytes::from(buffer));
+        if bytes == 0 || chunk.is_err() {
+            break chunk;
+        }
+        if chunks.blocking_send(chunk).is_err() {
             return;
         }
-    }
+    };
+    // A client knows the length, so it sees the end with the last chunk. Closing a large file that
+    // has no name takes a while.
+    drop(file);
+    drop(permit);
+    let _ = chunks.blocking_send(last);
 }
 
 /// Deletes a copy, and the journal that SQLite may have left beside it.

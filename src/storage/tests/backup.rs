@@ -311,3 +311,16 @@ fn backup_is_exported_without_a_cluster() {
         assert!(!String::from_utf8(out).unwrap().contains("\"end\""));
     }
 }
+
+#[test]
+fn next_backup_can_start_with_the_last_byte_of_the_previous_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = store(dir.path(), 1, 1);
+    for _ in 0..10 {
+        let mut backup = wait_for(Store::backup(&*store)).unwrap();
+        // An HTTP client counts the bytes, and does not wait for the end of the channel.
+        while backup.bytes > 0 {
+            backup.bytes -= backup.chunks.blocking_recv().unwrap().unwrap().len() as u64;
+        }
+    }
+}
