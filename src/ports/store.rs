@@ -131,6 +131,9 @@ pub enum StoreError {
     /// The data that was read is damaged. Nothing was written.
     #[error("damaged: {0}")]
     Damaged(String),
+    /// A read got no connection, for example at the limit of open files. A later read may succeed.
+    #[error("cannot open a connection to the database: {0}")]
+    NoConnection(String),
     /// The store is closing. Nothing was written.
     #[error("the store is closing")]
     Closing,

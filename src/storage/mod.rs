@@ -4,6 +4,7 @@
 //! ```text
 //! submit ---> write queue ---> writer thread: one transaction per batch ---> replies
 //!        \--> read queue ----> reader threads: one snapshot per batch -----> replies
+//! scans ----> pool's queue --> connections of `deadpool-sqlite` -----------> pages
 //!                              checkpointer thread: copies the write-ahead log into the database
 //!                              counter thread: recounts slots after an unclean stop or damage
 //!                              walker thread: checks the pages of a large database after its start
@@ -32,6 +33,7 @@ mod engine;
 mod files;
 mod index;
 mod metrics;
+mod pool;
 mod query;
 mod reader;
 mod startup;

@@ -1,21 +1,19 @@
-//! The readers: threads that take reads from one queue and serve each batch from one snapshot.
+//! The readers: threads that take point reads from one queue. Each batch has one snapshot.
 //!
 //! Invariants:
 //! - A reader opens its snapshot after it took a batch. So each read sees every write that was
 //!   acknowledged before the read was submitted. No read joins an open snapshot.
 //! - A snapshot lasts for one batch, and batches are limited. So a snapshot does not delay
-//!   checkpoints for long, and small reads do not wait behind many scans.
+//!   checkpoints for long.
 //! - A row with a wrong checksum is never served. A key is not reported as absent if a damaged row
 //!   beside its place may be its own (see `slot_walk`). Both reads are rejected as damaged.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use futures_util::FutureExt as _;
 use parking_lot::{Condvar, Mutex};
 use rusqlite::{CachedStatement, Connection};
 use smallvec::SmallVec;
-use tokio::sync::oneshot;
 
 use super::engine::floors::FloorTable;
 use super::engine::row::{self, AFTER_RECORD, LoadedHint, LoadedRow};
@@ -23,64 +21,13 @@ use super::index::counters::Counters;
 use super::metrics::Metrics;
 use super::query::slot_walk;
 use super::status::StoreStatus;
-use crate::ports::{
-    Hint, ReadPart, RecordSummary, Refusal, ReplicaReply, ReplyTo, StoreError, StoreFuture,
-};
+use crate::ports::{Hint, ReadPart, RecordSummary, Refusal, ReplicaReply, ReplyTo, StoreError};
 use crate::types::{Hlc, Identity, Key, NodeNum, Record, Slot, TokenSeed};
 
 /// Limit of point reads in one snapshot. It is small, so that all readers share a burst.
 const DRAIN_MAX: usize = 128;
 /// A page ends at this many bytes of keys and contents.
 const PAGE_BYTES_MAX: usize = 1024 * 1024;
-
-/// Queues a read task, and waits for its result.
-pub(super) fn read_through<T: Send + 'static>(
-    reads: &ReadQueue,
-    read: impl FnOnce(&Connection, &Metrics) -> Result<T, StoreError> + Send + 'static,
-) -> StoreFuture<T> {
-    let (caller, result) = oneshot::channel();
-    reads.push_task(Box::new(move |conn, metrics| {
-        // The caller may have stopped waiting.
-        let _ = caller.send(read(conn, metrics));
-    }));
-    result.map(|result| result.unwrap_or(Err(StoreError::Closing))).boxed()
-}
-
-/// A scan of many rows, in chunks. Each chunk has a short snapshot of its own.
-pub(super) trait ChunkedScan: Sized {
-    /// Reads the next chunk. Returns `false` after the last one.
-    fn read_chunk(&mut self, conn: &Connection, metrics: &Metrics) -> rusqlite::Result<bool>;
-
-    /// Runs the whole scan at once, for an engine without threads.
-    fn whole(mut self, conn: &Connection, metrics: &Metrics) -> Result<Self, StoreError> {
-        while self.read_chunk(conn, metrics).map_err(|error| damaged(metrics, error))? {}
-        Ok(self)
-    }
-}
-
-/// Reads the next chunk through the readers. Returns `false` after the last one.
-pub(super) async fn next_chunk<S: ChunkedScan + Send + 'static>(
-    reads: &ReadQueue,
-    mut scan: S,
-) -> Result<(S, bool), StoreError> {
-    read_through(reads, move |conn, metrics| {
-        let more = scan.read_chunk(conn, metrics).map_err(|error| damaged(metrics, error))?;
-        Ok((scan, more))
-    })
-    .await
-}
-
-/// Runs the whole scan through the readers.
-pub(super) async fn run_in_chunks<S: ChunkedScan + Send + 'static>(
-    reads: &ReadQueue,
-    mut scan: S,
-) -> Result<S, StoreError> {
-    let mut more = true;
-    while more {
-        (scan, more) = next_chunk(reads, scan).await?;
-    }
-    Ok(scan)
-}
 
 /// A read of one key.
 pub(super) struct PointRead {
@@ -91,13 +38,9 @@ pub(super) struct PointRead {
     pub(super) reply_to: ReplyTo,
 }
 
-/// Any other read: it runs with a reader's connection and sends its own result.
-pub(super) type ReadTask = Box<dyn FnOnce(&Connection, &Metrics) + Send>;
-
 #[derive(Default)]
 struct ReadBacklog {
     reads: VecDeque<PointRead>,
-    tasks: VecDeque<ReadTask>,
     closing: bool,
 }
 
@@ -139,34 +82,19 @@ impl ReadQueue {
         refused
     }
 
-    /// Queues a read task. After closing, the task is dropped, and with it the
-    /// sender of its result.
-    pub(super) fn push_task(&self, task: ReadTask) {
-        let mut backlog = self.backlog.lock();
-        if !backlog.closing {
-            backlog.tasks.push_back(task);
-            drop(backlog);
-            self.wake.notify_one();
-        }
-    }
-
     pub(super) fn close(&self) {
         self.backlog.lock().closing = true;
         self.wake.notify_all();
     }
 
-    /// Waits for work. Returns `None` once the queue is closed and empty.
-    fn take(&self, reads: &mut Vec<PointRead>) -> Option<Option<ReadTask>> {
+    /// Waits for reads. Returns `false` once the queue is closed and empty.
+    fn take(&self, reads: &mut Vec<PointRead>) -> bool {
         let mut backlog = self.backlog.lock();
         loop {
             let count = backlog.reads.len().min(DRAIN_MAX);
             reads.extend(backlog.reads.drain(..count));
-            let task = backlog.tasks.pop_front();
-            if !reads.is_empty() || task.is_some() {
-                return Some(task);
-            }
-            if backlog.closing {
-                return None;
+            if !reads.is_empty() || backlog.closing {
+                return !reads.is_empty();
             }
             self.wake.wait(&mut backlog);
         }
@@ -194,13 +122,8 @@ pub(super) struct ReadSource<'a> {
 impl ReaderThread {
     pub(super) fn run(self) {
         let mut reads = Vec::with_capacity(DRAIN_MAX);
-        while let Some(task) = self.queue.take(&mut reads) {
-            if !reads.is_empty() {
-                self.drain(&mut reads);
-            }
-            if let Some(task) = task {
-                task(&self.conn, &self.status.metrics);
-            }
+        while self.queue.take(&mut reads) {
+            self.drain(&mut reads);
             self.status.stop_if_damaged(&self.status.metrics);
         }
     }

@@ -51,6 +51,7 @@ const ADAPTERS: &[&str] = &["storage", "mesh", "http"];
 /// Crates that only some layers may use.
 const OWNED: &[(&str, &[&str])] = &[
     ("rusqlite", &["storage"]),
+    ("deadpool_sqlite", &["storage"]),
     ("tonic", &["mesh"]),
     ("tonic_prost", &["mesh"]),
     ("prost", &["mesh"]),

@@ -1,15 +1,15 @@
 //! Creates a backup of a database that is in use.
 //!
-//! A thread of its own copies the database (`VACUUM INTO`), verifies and hashes the copy,
-//! and sends it in chunks.
+//! A connection of the pool copies the database (`VACUUM INTO`). A thread of the backup verifies
+//! and hashes the copy, and sends it in chunks.
 //!
 //! Invariants:
 //! - The copy's name is deleted before its first byte is sent, so nothing remains if this process
 //!   or the client dies. The next start deletes a copy that a crash left (`data_dir`).
 //! - A backup is aborted if its client is gone, if the store closes, or before it uses the last
 //!   [`RESERVE_BYTES`] of the disk.
-//! - Only one backup runs at a time, until its last chunk was taken: each needs the
-//!   space of the whole database.
+//! - Only one backup runs at a time, until its last chunk was read: each needs the space of the
+//!   whole database.
 //!
 //! Caveat: one snapshot is held while pages are copied (not while they are verified or sent). So
 //! the log exceeds its limit by what is written meanwhile, as during a page check. The log's space
@@ -36,8 +36,8 @@ use crate::ports::{Backup, BackupError};
 use crate::storage::engine::batch_error::is_damage;
 use crate::storage::engine::singletons;
 use crate::storage::files::lacks_quota;
-use crate::storage::startup::connection::{self, Role};
-use crate::storage::startup::migrations::{KNOWN, MigrationError};
+use crate::storage::pool::ReadPool;
+use crate::storage::startup::migrations::KNOWN;
 use crate::storage::startup::page_check;
 use crate::storage::status::StoreStatus;
 use crate::storage::threads::thread;
@@ -62,8 +62,9 @@ pub(in crate::storage) struct Backups {
     finished: Condvar,
 }
 
-/// The files and the identity of a backup.
+/// The connections, the files and the identity of a backup.
 pub(in crate::storage) struct BackupSource {
+    pub(in crate::storage) pool: Arc<ReadPool>,
     pub(in crate::storage) database: PathBuf,
     pub(in crate::storage) wal: PathBuf,
     /// The copy, in the same directory. A start deletes it.
@@ -262,10 +263,6 @@ impl BackupJob {
     }
 
     fn copy(&self) -> Result<(), BackupError> {
-        let conn = connection::open(&self.source.database, Role::Counter).map_err(|e| match e {
-            MigrationError::Sqlite(error) => of_sqlite(&error),
-            newer => BackupError::Failed(newer.to_string()),
-        })?;
         let (cancellation, database) =
             (Arc::clone(&self.cancellation), self.source.database.clone());
         let full = Arc::new(AtomicBool::new(false));
@@ -275,19 +272,23 @@ impl BackupJob {
             found_full.fetch_or(lacks_room, Ordering::Relaxed);
             lacks_room || cancellation.is_cancelled()
         };
-        conn.progress_handler(CHECK_INTERVAL, Some(should_stop)).map_err(|e| of_sqlite(&e))?;
         let copy = self.source.copy.to_str().ok_or_else(|| failed("DATA_DIR is not UTF-8"))?;
-        conn.execute("VACUUM INTO ?1", [copy]).map(drop).map_err(|error| {
-            match error.sqlite_error_code() {
-                _ if lacks_quota(&error, &self.source.database) => {
-                    BackupError::DiskFull("the quota was exhausted during the backup".into())
-                }
-                Some(ErrorCode::OperationInterrupted) if full.load(Ordering::Relaxed) => {
-                    BackupError::DiskFull("the disk became full during the backup".into())
-                }
-                Some(ErrorCode::OperationInterrupted) => failed("the backup was cancelled"),
-                _ => of_sqlite(&error),
+        let copy = copy.to_owned();
+        let copied = self.source.pool.read_detached(move |conn| {
+            // Otherwise the whole file would count as memory of the process.
+            conn.pragma_update(None, "mmap_size", 0)?;
+            conn.progress_handler(CHECK_INTERVAL, Some(should_stop))?;
+            conn.execute("VACUUM INTO ?1", [copy])
+        });
+        copied.map_err(failed)?.map(drop).map_err(|error| match error.sqlite_error_code() {
+            _ if lacks_quota(&error, &self.source.database) => {
+                BackupError::DiskFull("the quota was exhausted during the backup".into())
             }
+            Some(ErrorCode::OperationInterrupted) if full.load(Ordering::Relaxed) => {
+                BackupError::DiskFull("the disk became full during the backup".into())
+            }
+            Some(ErrorCode::OperationInterrupted) => failed("the backup was cancelled"),
+            _ => of_sqlite(&error),
         })
     }
 

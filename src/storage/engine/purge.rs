@@ -15,7 +15,7 @@ use crate::storage::index::tombstones::{
     GreatestTombstoneScan, HintedSlotsScan, PurgeCandidate, PurgeCandidateScan, SurveyScan,
     UnsettledScan,
 };
-use crate::storage::reader::{ChunkedScan as _, next_chunk, run_in_chunks};
+use crate::storage::pool::ChunkedScan as _;
 use crate::storage::store::{SqliteStore, seed_of};
 use crate::storage::writer::{change_through, done};
 use crate::types::{
@@ -128,12 +128,12 @@ impl Batch<'_> {
 
 impl PurgeStore for SqliteStore {
     fn survey(&self, slots: SlotSet) -> StoreFuture<Vec<SlotSurvey>> {
-        let (reads, floors, book) = (self.reads.clone(), self.floors.clone(), self.book.clone());
+        let (pool, floors, book) = (self.pool.clone(), self.floors.clone(), self.book.clone());
         async move {
             let mut all = Vec::new();
             for slot in slots.iter() {
                 let survey = SurveyScan::new(slot, floors.get(slot).floor, book.tombstones(slot));
-                all.push(run_in_chunks(&reads, survey).await?.found);
+                all.push(pool.run_in_chunks(survey).await?.found);
             }
             Ok(all)
         }
@@ -141,9 +141,9 @@ impl PurgeStore for SqliteStore {
     }
 
     fn greatest_tombstone(&self, slot: Slot, up_to: Hlc) -> StoreFuture<Version> {
-        let reads = self.reads.clone();
+        let pool = self.pool.clone();
         let scan = GreatestTombstoneScan::new(slot, up_to);
-        async move { Ok(run_in_chunks(&reads, scan).await?.found) }.boxed()
+        async move { Ok(pool.run_in_chunks(scan).await?.found) }.boxed()
     }
 
     fn slots_with_hints(&self, up_to: Hlc) -> StoreFuture<SlotSet> {
@@ -151,20 +151,20 @@ impl PurgeStore for SqliteStore {
         if self.book.hint_targets().is_empty() {
             return std::future::ready(Ok(SlotSet::NONE)).boxed();
         }
-        let reads = self.reads.clone();
-        async move { Ok(run_in_chunks(&reads, HintedSlotsScan::new(up_to)).await?.found) }.boxed()
+        let pool = self.pool.clone();
+        async move { Ok(pool.run_in_chunks(HintedSlotsScan::new(up_to)).await?.found) }.boxed()
     }
 
     fn seal(&self, slots: SlotSet, up_to: Hlc) -> StoreFuture<Vec<SealResult>> {
         let seal = SlotFloor { sealed: up_to, ..SlotFloor::default() };
         let sealed = self.change(Mutation::Raise(slots.iter().map(|slot| (slot, seal)).collect()));
-        let (reads, floors) = (self.reads.clone(), self.floors.clone());
+        let (pool, floors) = (self.pool.clone(), self.floors.clone());
         async move {
             sealed.await?;
             let mut all = Vec::new();
             for slot in slots.iter() {
                 let scan = UnsettledScan::new(slot, floors.get(slot));
-                all.push(run_in_chunks(&reads, scan).await?.found);
+                all.push(pool.run_in_chunks(scan).await?.found);
             }
             Ok(all)
         }
@@ -177,7 +177,7 @@ impl PurgeStore for SqliteStore {
     }
 
     fn drop_tombstones(&self, drops: Vec<DropRequest>) -> StoreFuture<DropResult> {
-        let (reads, writes) = (self.reads.clone(), self.writes.clone());
+        let (pool, writes) = (self.pool.clone(), self.writes.clone());
         let seed = seed_of(&Store::identity(self));
         async move {
             let (mut dropped, Some(seed)) = (DropResult::default(), seed) else {
@@ -187,7 +187,7 @@ impl PurgeStore for SqliteStore {
                 let mut scan = PurgeCandidateScan::new(drop);
                 loop {
                     let more;
-                    (scan, more) = next_chunk(&reads, scan).await?;
+                    (scan, more) = pool.next_chunk(scan).await?;
                     let keys = std::mem::take(&mut scan.found);
                     if !keys.is_empty() {
                         match change_through(&writes, Mutation::Purge { seed, drop, keys }).await? {
@@ -206,7 +206,7 @@ impl PurgeStore for SqliteStore {
     }
 }
 
-/// The reads of [`PurgeStore`] without reader threads, for tests and simulations.
+/// The reads of [`PurgeStore`] without a pool, for tests and simulations.
 impl Engine {
     /// Returns the tombstones and registers of a slot, in numbers.
     ///

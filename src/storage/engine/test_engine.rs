@@ -6,9 +6,10 @@ use crate::ports::{
     Hint, HintTotals, LeafContents, ReadPart, RecordPage, ReplicaReply, SlotPage, StoreError,
 };
 use crate::storage::index::{expiry, recount};
+use crate::storage::pool::ChunkedScan as _;
 use crate::storage::query::leaf_contents::{self, LeafScan};
 use crate::storage::query::scan;
-use crate::storage::reader::{self, ChunkedScan as _, ReadSource};
+use crate::storage::reader::{self, ReadSource};
 use crate::types::{HashSum, Hlc, Key, Leaf, NodeNum, ScanPage, ScanRequest, Slot, TokenSeed};
 
 impl Engine {

@@ -18,7 +18,8 @@ use crate::ports::{StoreError, StoreFuture};
 use crate::storage::engine::row::{self, LoadedRow};
 use crate::storage::engine::{Batch, Mutation, MutationOutcome};
 use crate::storage::metrics::Metrics;
-use crate::storage::reader::{ReadQueue, damaged, read_through};
+use crate::storage::pool::ReadPool;
+use crate::storage::reader::damaged;
 use crate::storage::writer::{WriteQueue, change_through};
 use crate::types::{Hlc, Key, Record, Token};
 
@@ -27,15 +28,15 @@ const DELETE: &str = "DELETE FROM ends WHERE expires_at_ms = ?1 AND token = ?2 A
 const DUE: &str = "SELECT expires_at_ms, token, key FROM ends WHERE expires_at_ms <= ?1 ORDER BY expires_at_ms, token, key LIMIT ?2";
 const ANY_DUE: &str = "SELECT EXISTS (SELECT 1 FROM ends WHERE expires_at_ms <= ?1)";
 
-/// Writes the tombstones that are due. Usually there are none, which a reader finds
+/// Writes the tombstones that are due. Usually there are none, which a read finds
 /// out without the writer.
 pub(in crate::storage) fn write_due_tombstones(
-    reads: &ReadQueue,
+    pool: &ReadPool,
     writes: Arc<WriteQueue>,
     now: Hlc,
     limit: usize,
 ) -> StoreFuture<Vec<(Key, Record)>> {
-    let due = read_through(reads, move |conn, metrics| any_due(conn, metrics, now));
+    let due = pool.read(move |conn, metrics| any_due(conn, metrics, now));
     async move {
         if !due.await? {
             return Ok(Vec::new());

@@ -19,7 +19,7 @@ use crate::storage::engine::Batch;
 use crate::storage::engine::register::{self, RegisterHead, RegisterReadError};
 use crate::storage::engine::row::{self, LoadedRow};
 use crate::storage::metrics::Metrics;
-use crate::storage::reader::ChunkedScan;
+use crate::storage::pool::ChunkedScan;
 use crate::types::{
     DropRequest, Floor, Hlc, Key, Record, Register, SealResult, Slot, SlotFloor, SlotSet,
     SlotSurvey, Token, Version,

@@ -14,7 +14,8 @@ use crate::storage::engine::register;
 use crate::storage::engine::row::{self, COLUMN_LARGE, LoadedRow};
 use crate::storage::index::counters::Counters;
 use crate::storage::metrics::Metrics;
-use crate::storage::reader::{ChunkedScan, PageBuilder, damaged};
+use crate::storage::pool::ChunkedScan;
+use crate::storage::reader::{PageBuilder, damaged};
 use crate::types::{Key, Leaf, Slot, TokenSeed};
 
 /// Limit of rows in one chunk: one or two milliseconds of a reader's time.

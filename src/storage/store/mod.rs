@@ -15,8 +15,8 @@ use super::engine::floors::FloorTable;
 use super::engine::{Engine, Mutation, MutationOutcome, singletons};
 use super::index::counters::Counters;
 use super::index::recount;
-use super::metrics::Metrics;
-use super::reader::{ReadQueue, ReaderThread, read_through};
+use super::pool::{PoolThread, ReadPool};
+use super::reader::{ReadQueue, ReaderThread};
 use super::startup::connection::{self, Role};
 use super::startup::data_dir::DataDir;
 use super::startup::migrations::MigrationError;
@@ -24,14 +24,15 @@ use super::startup::{self, OpenError, Options, page_check};
 use super::status::StoreStatus;
 use super::threads::{join, thread};
 use super::writer::{WriteQueue, WriterThread, change_through};
-use crate::ports::{ChangeLog, Clock, Entropy, StoreError, StoreFuture};
+use crate::ports::{ChangeLog, Clock, Entropy, StoreFuture};
 use crate::types::{Identity, TokenSeed};
 
 /// Limit of reader threads.
 const READERS_MAX: usize = 4;
 
 /// Returns the number of readers: one for two processors. One reader serves more than the node's
-/// other threads can request. More readers would often sleep, and waking them costs time.
+/// other threads can request. More readers would often sleep, and waking them costs time. The pool
+/// has as many connections, so that scans take at most half of the processors.
 fn readers() -> usize {
     std::thread::available_parallelism().map_or(1, |n| n.get() / 2).clamp(1, READERS_MAX)
 }
@@ -39,7 +40,8 @@ fn readers() -> usize {
 /// The store of a node, with its threads.
 pub struct SqliteStore {
     pub(super) writes: Arc<WriteQueue>,
-    pub(super) reads: Arc<ReadQueue>,
+    reads: Arc<ReadQueue>,
+    pub(super) pool: Arc<ReadPool>,
     status: Arc<StoreStatus>,
     pub(super) book: Arc<Counters>,
     pub(super) floors: Arc<FloorTable>,
@@ -54,6 +56,7 @@ pub struct SqliteStore {
 struct Threads {
     writer: JoinHandle<()>,
     readers: Vec<JoinHandle<()>>,
+    pool: JoinHandle<()>,
     counter: JoinHandle<()>,
     walker: Option<(InterruptHandle, JoinHandle<()>)>,
     /// Returns the last connection, and whether the database has everything that is in the log.
@@ -106,9 +109,13 @@ impl SqliteStore {
             database.clone(),
             wal,
         );
+        let io_error = |source| OpenError::Io { path: database.clone(), source };
+        let (pool, pool_thread) =
+            ReadPool::new(database.clone(), readers(), status.clone()).map_err(io_error)?;
         let store = Self {
             writes: Arc::default(),
             reads: Arc::default(),
+            pool: Arc::new(pool),
             status,
             book,
             floors,
@@ -118,14 +125,18 @@ impl SqliteStore {
             backups: Arc::default(),
             threads: Mutex::new(None),
         };
-        let threads = store
-            .start(engine, conns, dir)
-            .map_err(|source| OpenError::Io { path: database, source })?;
+        let threads = store.start(engine, conns, pool_thread, dir).map_err(io_error)?;
         *store.threads.lock() = Some(threads);
         Ok(Arc::new(store))
     }
 
-    fn start(&self, engine: Engine, conns: Connections, dir: Arc<DataDir>) -> io::Result<Threads> {
+    fn start(
+        &self,
+        engine: Engine,
+        conns: Connections,
+        pool: PoolThread,
+        dir: Arc<DataDir>,
+    ) -> io::Result<Threads> {
         let status = &self.status;
         let mut readers = Vec::new();
         for conn in conns.readers {
@@ -134,6 +145,7 @@ impl SqliteStore {
             let reader = ReaderThread { conn, queue, book, floors, status, identity };
             readers.push(thread("a3-reader", &self.status, move || reader.run())?);
         }
+        let pool = thread("a3-pool", status, move || pool.run())?;
         let (book, identity, counter_conn) =
             (self.book.clone(), self.identity.clone(), conns.counter);
         let counter_status = status.clone();
@@ -162,7 +174,7 @@ impl SqliteStore {
             checkpointer: self.checkpointer.clone(),
         };
         let writer = thread("a3-writer", status, move || writer.run())?;
-        Ok(Threads { writer, readers, counter, walker, checkpointer: checkpointing, dir })
+        Ok(Threads { writer, readers, pool, counter, walker, checkpointer: checkpointing, dir })
     }
 
     /// Finishes queued work, checkpoints the log, stops the threads and unlocks the
@@ -177,6 +189,8 @@ impl SqliteStore {
         for reader in threads.readers {
             join(reader);
         }
+        self.pool.close();
+        join(threads.pool);
         self.book.stop_recounts();
         join(threads.counter);
         if let Some((interrupt, walker)) = threads.walker {
@@ -201,13 +215,6 @@ impl SqliteStore {
 
     pub(super) fn change(&self, change: Mutation) -> StoreFuture<MutationOutcome> {
         change_through(&self.writes, change)
-    }
-
-    pub(super) fn read<T: Send + 'static>(
-        &self,
-        read: impl FnOnce(&Connection, &Metrics) -> Result<T, StoreError> + Send + 'static,
-    ) -> StoreFuture<T> {
-        read_through(&self.reads, read)
     }
 }
 

@@ -21,7 +21,7 @@ use crate::storage::engine::{
 use crate::storage::index::expiry;
 use crate::storage::query::leaf_contents::{self, LeafScan};
 use crate::storage::query::scan;
-use crate::storage::reader::{self, PointRead, run_in_chunks};
+use crate::storage::reader::{self, PointRead};
 use crate::storage::startup::identity;
 use crate::storage::writer::{MutationJob, MutationReplyTo, change_through, done, dropped};
 use crate::types::{
@@ -74,7 +74,7 @@ impl Store for SqliteStore {
         after: Option<(Slot, Key)>,
         limit: usize,
     ) -> StoreFuture<Vec<Hint>> {
-        let page = self.read(move |conn, metrics| {
+        let page = self.pool.read(move |conn, metrics| {
             reader::scan_hints(conn, metrics, target, after.as_ref(), limit)
         });
         let writes = self.writes.clone();
@@ -127,7 +127,7 @@ impl Store for SqliteStore {
 
     fn scan(&self, scan: ScanRequest) -> StoreFuture<ScanPage> {
         let (book, identity) = (self.book.clone(), self.identity.clone());
-        self.read(move |conn, metrics| {
+        self.pool.read(move |conn, metrics| {
             scan::page(conn, metrics, seed_of(&identity.lock()), &book.hint_targets(), &scan)
         })
     }
@@ -153,9 +153,9 @@ impl Store for SqliteStore {
             // Without a cluster there are no records.
             return std::future::ready(Ok(LeafContents::default())).boxed();
         };
-        let (reads, book) = (self.reads.clone(), self.book.clone());
+        let (pool, book) = (self.pool.clone(), self.book.clone());
         let scan = LeafScan::new(seed, slot, &leaves);
-        async move { Ok(run_in_chunks(&reads, scan).await?.finish(&book)) }.boxed()
+        async move { Ok(pool.run_in_chunks(scan).await?.finish(&book)) }.boxed()
     }
 
     fn delete_damaged(&self, slot: Slot, rows: Vec<(i64, Vec<u8>)>) -> StoreFuture<u64> {
@@ -170,7 +170,7 @@ impl Store for SqliteStore {
     }
 
     fn records(&self, keys: Vec<(Slot, Key)>) -> StoreFuture<RecordPage> {
-        self.read(move |conn, metrics| leaf_contents::records(conn, metrics, &keys))
+        self.pool.read(move |conn, metrics| leaf_contents::records(conn, metrics, &keys))
     }
 
     fn identity(&self) -> Identity {
@@ -191,7 +191,7 @@ impl Store for SqliteStore {
     }
 
     fn topology(&self) -> StoreFuture<Option<Topology>> {
-        self.read(|conn, _| singletons::topology(conn))
+        self.pool.read(|conn, _| singletons::topology(conn))
     }
 
     fn save_topology(&self, topology: Arc<Topology>) -> StoreFuture<()> {
@@ -199,7 +199,7 @@ impl Store for SqliteStore {
     }
 
     fn proposal(&self) -> StoreFuture<Option<Topology>> {
-        self.read(|conn, _| singletons::proposal(conn))
+        self.pool.read(|conn, _| singletons::proposal(conn))
     }
 
     fn save_proposal(&self, topology: Arc<Topology>) -> StoreFuture<()> {
@@ -207,7 +207,7 @@ impl Store for SqliteStore {
     }
 
     fn vote(&self) -> StoreFuture<Option<Vote>> {
-        self.read(|conn, _| singletons::vote(conn))
+        self.pool.read(|conn, _| singletons::vote(conn))
     }
 
     fn save_vote(&self, vote: Vote) -> StoreFuture<()> {
@@ -215,7 +215,7 @@ impl Store for SqliteStore {
     }
 
     fn access_list(&self) -> StoreFuture<AccessList> {
-        self.read(|conn, _| singletons::access(conn))
+        self.pool.read(|conn, _| singletons::access(conn))
     }
 
     fn save_access_list(&self, list: Arc<AccessList>) -> StoreFuture<()> {
@@ -224,7 +224,7 @@ impl Store for SqliteStore {
 
     fn slot_page(&self, slot: Slot, after: Option<Key>) -> StoreFuture<SlotPage> {
         let (floors, seed) = (self.floors.clone(), seed_of(&self.identity.lock()));
-        self.read(move |conn, metrics| {
+        self.pool.read(move |conn, metrics| {
             slot_transfer::page(conn, metrics, seed, &floors, slot, after.as_ref())
         })
     }
@@ -242,7 +242,7 @@ impl Store for SqliteStore {
     }
 
     fn clock_reservation(&self) -> StoreFuture<Hlc> {
-        self.read(|conn, _| singletons::clock_reservation(conn))
+        self.pool.read(|conn, _| singletons::clock_reservation(conn))
     }
 
     fn reserve_clock(&self, until: Hlc) -> StoreFuture<()> {
@@ -254,7 +254,7 @@ impl Store for SqliteStore {
     }
 
     fn expire_due(&self, now: Hlc, limit: usize) -> StoreFuture<Vec<(Key, Record)>> {
-        expiry::write_due_tombstones(&self.reads, self.writes.clone(), now, limit)
+        expiry::write_due_tombstones(&self.pool, self.writes.clone(), now, limit)
     }
 
     fn backup(&self) -> BoxFuture<'static, Result<Backup, BackupError>> {
@@ -264,7 +264,13 @@ impl Store for SqliteStore {
         };
         let (database, wal, copy) = (dir.database(), dir.wal(), dir.backup());
         self.backups.take(
-            BackupSource { database, wal, copy, identity: Store::identity(self) },
+            BackupSource {
+                pool: self.pool.clone(),
+                database,
+                wal,
+                copy,
+                identity: Store::identity(self),
+            },
             &self.status,
         )
     }

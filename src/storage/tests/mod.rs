@@ -7,6 +7,7 @@ mod dropping;
 mod failures;
 mod flips;
 mod model;
+mod pool;
 mod purge;
 pub(super) mod rare;
 mod register;

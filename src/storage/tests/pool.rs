@@ -1,0 +1,103 @@
+//! The pool: what runs beside its reads, its failures, and how it closes.
+
+use super::rare::{eventually, wait};
+use super::scan::every_slot;
+use super::*;
+
+const DEADLINE: Duration = Duration::from_secs(30);
+
+/// Returns a read that holds its connection, a signal that it runs, and a sender that ends it.
+fn held_read() -> (impl FnOnce() + Send + 'static, mpsc::Receiver<()>, mpsc::Sender<()>) {
+    let ((runs, running), (release, released)) = (mpsc::channel(), mpsc::channel());
+    let read = move || {
+        runs.send(()).unwrap();
+        released.recv_timeout(DEADLINE).unwrap();
+    };
+    (read, running, release)
+}
+
+fn store_with_one_key(dir: &Path) -> Arc<SqliteStore> {
+    let store = open(dir);
+    ask(&*store, write("a", 1, "value"));
+    store
+}
+
+#[test]
+fn point_read_does_not_wait_for_a_scan() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = store_with_one_key(dir.path());
+    let (hold, running, release) = held_read();
+    let scan = store.pool.read(|_, _| {
+        hold();
+        Ok(())
+    });
+    running.recv_timeout(DEADLINE).unwrap();
+    assert_eq!(value_of(ask(&*store, read("a"))), Some("value".into()));
+    release.send(()).unwrap();
+    wait(scan);
+}
+
+#[test]
+fn scan_does_not_wait_for_a_detached_read() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = store_with_one_key(dir.path());
+    let (hold, running, release) = held_read();
+    std::thread::scope(|scope| {
+        let detached = scope.spawn(|| store.pool.read_detached(|_| hold()));
+        running.recv_timeout(DEADLINE).unwrap();
+        assert_eq!(wait(store.scan(every_slot())).entries.len(), 1);
+        release.send(()).unwrap();
+        assert_eq!(detached.join().unwrap(), Ok(()));
+    });
+}
+
+#[test]
+fn connections_cannot_write() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = store_with_one_key(dir.path());
+    let deleted = wait(store.pool.read(|conn, _| Ok(conn.execute("DELETE FROM records", []))));
+    assert_eq!(deleted.unwrap_err().sqlite_error_code(), Some(rusqlite::ErrorCode::ReadOnly));
+}
+
+#[test]
+fn close_finishes_queued_reads_and_leaves_no_log() {
+    for _ in 0..20 {
+        let dir = tempfile::tempdir().unwrap();
+        let store = store_with_one_key(dir.path());
+        let count = |conn: &rusqlite::Connection| {
+            conn.query_row("SELECT count(*) FROM records", [], |row| row.get::<_, i64>(0))
+        };
+        assert_eq!(store.pool.read_detached(count), Ok(Ok(1)));
+        let queued: Vec<_> = (0..10).map(|_| store.scan(every_slot())).collect();
+        store.close();
+        assert!(!dir.path().join("a3.db-wal").exists());
+        for page in queued {
+            assert_eq!(wait(page).entries.len(), 1);
+        }
+        assert_eq!(store.pool.read_detached(count), Err(StoreError::Closing));
+    }
+}
+
+#[test]
+fn read_without_a_connection_fails_and_a_later_one_succeeds() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = store_with_one_key(dir.path());
+    let (database, moved) = (dir.path().join("a3.db"), dir.path().join("moved"));
+    std::fs::rename(&database, &moved).unwrap();
+    // Each detached read uses up one of the connections that are open.
+    eventually("the pool has no connection", || {
+        matches!(store.pool.read_detached(|_| ()), Err(StoreError::NoConnection(_)))
+    });
+    assert!(!database.exists(), "the pool creates no file");
+    std::fs::rename(&moved, &database).unwrap();
+    assert_eq!(wait(store.scan(every_slot())).entries.len(), 1);
+    assert!(store.totals().writable);
+}
+
+#[test]
+fn read_that_panics_fails_the_store() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    assert_eq!(store.pool.read_detached(|_| panic!("planted")), Err::<(), _>(StoreError::Closing));
+    eventually("the store stops writing", || !store.totals().writable);
+}
