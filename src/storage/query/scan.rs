@@ -293,8 +293,11 @@ fn read_records(
             return Ok(());
         }
         let copy = read_copy(row, slot, &key, metrics, "checksum")?;
+        // The key of a damaged row may be too great, and hide the rows after it from this page. The
+        // next row shows that, as it is out of order.
+        let rows_max = if copy.is_some() { range.chunk } else { CHUNK_MAX + 1 };
         range.read.push_back((key, copy));
-        if range.read.len() >= range.chunk {
+        if range.read.len() >= rows_max {
             range.next = Some(from.clone());
             return Ok(());
         }

@@ -189,3 +189,33 @@ fn slot_with_a_foreign_key_is_reported_as_doubtful() {
     let behind = ScanRequest { prefix: Bytes::from_static(b"k"), ..every_slot() };
     assert!(wait(store.scan(behind)).doubtful.contains(slot));
 }
+
+#[test]
+fn damaged_key_does_not_hide_the_rows_after_it() {
+    let slot_of = |name: &str| key(name).token(seed()).slot();
+    let in_slot = |letter: char| {
+        let mut names = (1000..).map(|n| format!("{letter}-key-{n}"));
+        names.find(|name| slot_of(name) == Slot(7)).unwrap()
+    };
+    let (first, hidden, too_great) = (in_slot('a'), in_slot('b'), in_slot('z'));
+    assert_ne!(slot_of("m"), Slot(7));
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    ask_all(&*store, [&first, &hidden, "m"].map(|name| write(name, 1, "value")).into());
+    store.close();
+    // The start checks all pages, so the damage comes after it.
+    let store = open(dir.path());
+    let path = dir.path().join("a3.db");
+    let bytes = std::fs::read(&path).unwrap();
+    let at = bytes.windows(first.len()).position(|window| window == first.as_bytes()).unwrap();
+    let file = std::fs::File::options().write(true).open(path).unwrap();
+    std::os::unix::fs::FileExt::write_all_at(&file, too_great.as_bytes(), at as u64).unwrap();
+    let scan = ScanRequest {
+        limit: 1,
+        slots: [Slot(7), slot_of("m")].into_iter().collect(),
+        ..every_slot()
+    };
+    let page =
+        tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(store.scan(scan));
+    assert!(matches!(&page, Err(StoreError::Damaged(what)) if what.contains("order")), "{page:?}");
+}
