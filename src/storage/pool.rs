@@ -15,16 +15,18 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use deadpool_sqlite::{Config, Hook, HookError, Object, Pool, Runtime};
+use deadpool_sqlite::{Config, Hook, HookError, Object, Pool, PoolError, Runtime};
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 use rusqlite::Connection;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::task::TaskTracker;
 
+use super::engine::batch_error::is_damage;
 use super::metrics::Metrics;
 use super::reader::damaged;
 use super::startup::connection::{self, Role};
+use super::startup::migrations::MigrationError;
 use super::status::StoreStatus;
 use crate::ports::{StoreError, StoreFuture};
 
@@ -49,7 +51,7 @@ struct PooledRead {
 /// Gets a connection or the reason why there is none, and sends its own result.
 type ReadTask = Box<dyn FnOnce(Result<&Connection, StoreError>, &Metrics) + Send>;
 
-/// What becomes of the connection of a read.
+/// Whether a read gives its connection back.
 #[derive(Clone, Copy)]
 enum Lease {
     /// It returns to the pool.
@@ -68,8 +70,11 @@ impl ReadPool {
         // `deadpool-sqlite` opens a path for writing, and creates a missing file. So it opens an
         // empty database in memory, and this hook replaces that connection.
         let open = Hook::sync_fn(move |pooled, _| {
-            let conn = connection::open(&database, Role::Reader).map_err(hook_error)?;
-            *pooled.lock().map_err(hook_error)? = conn;
+            let conn = connection::open(&database, Role::Reader).map_err(|error| match error {
+                MigrationError::Sqlite(error) => HookError::Backend(error),
+                newer => HookError::message(newer.to_string()),
+            })?;
+            *pooled.lock().map_err(|poisoned| HookError::message(poisoned.to_string()))? = conn;
             Ok(())
         });
         let Ok(builder) = Config::new(":memory:").builder(Runtime::Tokio1);
@@ -144,10 +149,6 @@ impl ReadPool {
     }
 }
 
-fn hook_error(error: impl std::fmt::Display) -> HookError {
-    HookError::message(error.to_string())
-}
-
 impl PoolThread {
     pub(super) fn run(self) {
         let Self { pool, mut queue, status } = self;
@@ -172,12 +173,7 @@ impl PoolThread {
                 let conn = if prepared.is_ok() { prepared } else { pool.get().await };
                 match conn {
                     Ok(conn) => drop(reads.spawn(run_read(read, conn, status.clone()))),
-                    Err(error) => {
-                        (read.run)(
-                            Err(StoreError::NoConnection(error.to_string())),
-                            &status.metrics,
-                        );
-                    }
+                    Err(error) => reject(read, error, &status),
                 }
             }
             reads.close();
@@ -201,6 +197,18 @@ async fn run_read(read: PooledRead, conn: Object, status: Arc<StoreStatus>) {
     if ran.is_err() {
         status.fail("a read of the pool panicked".into());
     }
+}
+
+/// Ends a read that got no connection. A new connection reads the schema, so it may find damage.
+fn reject(read: PooledRead, error: PoolError, status: &StoreStatus) {
+    let error = match error {
+        PoolError::PostCreateHook(HookError::Backend(error)) if is_damage(&error) => {
+            damaged(&status.metrics, error)
+        }
+        other => StoreError::NoConnection(other.to_string()),
+    };
+    (read.run)(Err(error), &status.metrics);
+    status.stop_if_damaged(&status.metrics);
 }
 
 /// A scan of many rows, in chunks. Each chunk has a short snapshot of its own.

@@ -32,7 +32,7 @@ use tokio::time::Instant;
 
 use super::verify::{self, InvalidBackup};
 use crate::metrics::{self, Counter, Gauge};
-use crate::ports::{Backup, BackupError};
+use crate::ports::{Backup, BackupError, StoreError};
 use crate::storage::engine::batch_error::is_damage;
 use crate::storage::engine::singletons;
 use crate::storage::files::lacks_quota;
@@ -107,7 +107,7 @@ impl Backups {
                 Ok((backup, file, chunks)) => {
                     let bytes = backup.bytes;
                     if sender.send(Ok(backup)).is_ok() {
-                        send_chunks(file, bytes, permit, &chunks);
+                        send_chunks(permit, file, bytes, &chunks);
                     }
                 }
                 Err(error) => {
@@ -280,7 +280,11 @@ impl BackupJob {
             conn.progress_handler(CHECK_INTERVAL, Some(should_stop))?;
             conn.execute("VACUUM INTO ?1", [copy])
         });
-        copied.map_err(failed)?.map(drop).map_err(|error| match error.sqlite_error_code() {
+        let copied = copied.map_err(|error| match error {
+            StoreError::Damaged(what) => BackupError::Damaged(what),
+            other => failed(other),
+        })?;
+        copied.map(drop).map_err(|error| match error.sqlite_error_code() {
             _ if lacks_quota(&error, &self.source.database) => {
                 BackupError::DiskFull("the quota was exhausted during the backup".into())
             }
@@ -354,8 +358,9 @@ impl BackupJob {
     }
 }
 
-/// Sends the `bytes` of the file in chunks, until their end or until the client is gone.
-fn send_chunks(mut file: File, mut bytes: u64, permit: BackupPermit, chunks: &Chunks) {
+/// Sends the `bytes` of the file in chunks, until their end or until the client is gone. The file
+/// is closed before the permit is dropped, since the next backup needs its space.
+fn send_chunks(permit: BackupPermit, mut file: File, mut bytes: u64, chunks: &Chunks) {
     let last = loop {
         let mut buffer = vec![0; bytes.min(CHUNK_BYTES as u64) as usize];
         bytes -= buffer.len() as u64;

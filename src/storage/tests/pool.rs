@@ -1,4 +1,4 @@
-//! The pool: what runs beside its reads, its failures, and how it closes.
+//! The pool: concurrent reads, failures and closing.
 
 use super::rare::{eventually, wait};
 use super::scan::every_slot;
@@ -100,4 +100,16 @@ fn read_that_panics_fails_the_store() {
     let store = open(dir.path());
     assert_eq!(store.pool.read_detached(|_| panic!("planted")), Err::<(), _>(StoreError::Closing));
     eventually("the store stops writing", || !store.totals().writable);
+}
+
+#[test]
+fn damaged_schema_is_damage_for_a_new_connection() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = store_with_one_key(dir.path());
+    let sql = "PRAGMA writable_schema = ON;
+        UPDATE sqlite_schema SET sql = 'CREATE nonsense' WHERE name = 'hints'";
+    rusqlite::Connection::open(dir.path().join("a3.db")).unwrap().execute_batch(sql).unwrap();
+    eventually("the pool finds the damage", || {
+        matches!(store.pool.read_detached(|_| ()), Err(StoreError::Damaged(_)))
+    });
 }
