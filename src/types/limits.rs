@@ -57,7 +57,7 @@ pub const NAMES_MAX: usize = 100_000;
 /// Most bytes of these keys together.
 pub const NAMES_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Most keys in the reply to one `Scan`. Reading them takes one or two milliseconds, like each part
-/// of a reader's other work.
+/// of a connection's other work.
 pub const SCAN_ROWS_MAX: usize = 2048;
 /// Approximate limit of the reply to one `Scan`, in bytes. A single value may be larger.
 pub const SCAN_BYTES_MAX: usize = 512 * 1024;

@@ -60,7 +60,7 @@ pub(super) const WALK_HEADS: &str =
     select_heads!(", large_bytes FROM registers WHERE (slot, key) > (?1, ?2) ORDER BY slot, key");
 /// The first column of [`WALK_HEADS`] after those of a head.
 pub(super) const AFTER_HEAD: usize = 11;
-/// Limit of rows of one [`SCAN_HEADS`]: a few milliseconds of a reader's time.
+/// Limit of rows of one [`SCAN_HEADS`]: a few milliseconds of a connection's time.
 pub(super) const SCAN_ROWS: usize = 2048;
 const PUT_PROMISE: &str = "INSERT INTO registers (slot, key, promised_hlc, promised_writer, seal, place) \
      VALUES (?1, ?2, ?3, ?4, ?5, ?6) \

@@ -25,7 +25,7 @@ use crate::types::{
     SlotSurvey, Token, Version,
 };
 
-/// Limit of rows in one chunk: one or two milliseconds of a reader's time.
+/// Limit of rows in one chunk: one or two milliseconds of a connection's time.
 const ROWS_MAX: usize = 2048;
 /// Limit of the values that one chunk reads, in bytes.
 const BYTES_MAX: u64 = 4 * 1024 * 1024;

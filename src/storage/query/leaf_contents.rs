@@ -18,7 +18,7 @@ use crate::storage::pool::ChunkedScan;
 use crate::storage::reader::{PageBuilder, damaged};
 use crate::types::{Key, Leaf, Slot, TokenSeed};
 
-/// Limit of rows in one chunk: one or two milliseconds of a reader's time.
+/// Limit of rows in one chunk: one or two milliseconds of a connection's time.
 const ROWS_MAX: usize = 2048;
 /// Limit of verified bytes in one chunk.
 const BYTES_MAX: u64 = 4 * 1024 * 1024;

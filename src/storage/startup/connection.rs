@@ -39,7 +39,7 @@ const CACHE_KIB: i64 = 2048;
 /// The writer's page cache, in KiB. The writer often reads pages that it changed a moment ago. They
 /// are still in the log, which is not mapped, so without the cache each read is a system call.
 const WRITER_CACHE_KIB: i64 = 8192;
-/// How many bytes of the file the writer and the readers map.
+/// How many bytes of the file the writer, the readers and the pool map.
 const MMAP_BYTES: i64 = 1 << 30;
 /// How long a connection waits for a lock of another program, such as a person's `sqlite3`.
 const BUSY: Duration = Duration::from_secs(5);
