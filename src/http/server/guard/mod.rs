@@ -128,6 +128,8 @@ pub(super) struct GuardedStream<S> {
     timer: Pin<Box<Sleep>>,
     seen_requests: u64,
     stalled: Option<Pin<Box<Sleep>>>,
+    /// Whether the last flush waited for the client.
+    is_flushing: bool,
     closing: Option<Closing>,
 }
 
@@ -149,6 +151,7 @@ impl<S> GuardedStream<S> {
             timer: Box::pin(tokio::time::sleep_until(read_deadline)),
             seen_requests: 0,
             stalled: None,
+            is_flushing: false,
             closing: None,
         }
     }
@@ -289,16 +292,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GuardedStream<S> {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // A flush is no progress. hyper also flushes when an idle connection's own timer wakes it,
-        // and the timer would postpone itself for ever. A flush does not wait for the client
-        // either, because the system already has the written bytes.
-        Pin::new(&mut self.get_mut().stream).poll_flush(cx)
+        let this = self.get_mut();
+        let result = Pin::new(&mut this.stream).poll_flush(cx);
+        // Only TLS keeps bytes that a flush must wait for. Any other flush is no progress: hyper
+        // also flushes when the timer of an idle connection wakes it, and the timer would postpone
+        // itself for ever.
+        let has_waited = std::mem::replace(&mut this.is_flushing, result.is_pending());
+        if has_waited || this.is_flushing { this.poll_progress(cx, result) } else { result }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         if this.closing.is_none() {
-            ready!(Pin::new(&mut this.stream).poll_shutdown(cx))?;
+            let result = Pin::new(&mut this.stream).poll_shutdown(cx);
+            ready!(this.poll_progress(cx, result))?;
             if !this.traffic.unread.load(Ordering::Relaxed) {
                 return Poll::Ready(Ok(()));
             }

@@ -3,7 +3,7 @@
 
 use super::*;
 use std::future::poll_fn;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufWriter, DuplexStream, duplex};
 
 const DEADLINES: ConnectionDeadlines = ConnectionDeadlines {
     header: Duration::from_secs(5),
@@ -174,6 +174,39 @@ async fn unread_response_closes_connection_after_write_timeout() {
         () = tokio::time::sleep(Duration::from_secs(1000)) => panic!("the connection does not time out"),
     }
     assert_eq!(started.elapsed().as_secs(), 50, "progress restarts the timeout");
+}
+
+/// Returns a stream that keeps written bytes, as TLS does, and has more than its client has taken.
+async fn buffering() -> (DuplexStream, GuardedStream<BufWriter<DuplexStream>>) {
+    let (client, server) = duplex(64);
+    let mut stream = GuardedStream::new(BufWriter::new(server), Arc::default(), DEADLINES);
+    stream.write_all(&[0; 100]).await.unwrap();
+    (client, stream)
+}
+
+#[tokio::test(start_paused = true)]
+async fn unread_bytes_in_a_buffer_have_the_write_timeout() {
+    for closes in [false, true] {
+        let ((_client, mut stream), started) = (buffering().await, Instant::now());
+        let sent = async { if closes { stream.shutdown().await } else { stream.flush().await } };
+        let sent = tokio::time::timeout(Duration::from_secs(1000), sent).await;
+        assert_eq!(sent.expect("it times out").unwrap_err().kind(), io::ErrorKind::TimedOut);
+        assert_eq!(started.elapsed(), DEADLINES.write);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn finished_flush_ends_the_write_timeout() {
+    let (mut client, mut stream) = buffering().await;
+    let late = async {
+        tokio::time::sleep(Duration::from_secs(20)).await;
+        client.read_exact(&mut [0; 100]).await.unwrap();
+    };
+    tokio::join!(stream.flush(), late).0.unwrap();
+    let started = Instant::now();
+    stream.write_all(&[0; 100]).await.unwrap();
+    stream.flush().await.unwrap_err();
+    assert_eq!(started.elapsed(), DEADLINES.write, "the next wait has its own timeout");
 }
 
 #[tokio::test(start_paused = true)]
