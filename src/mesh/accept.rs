@@ -159,7 +159,7 @@ async fn secure(
 ) -> Result<(MeshStream, CertifiedInstance), HandshakeError> {
     if begins_with_tls(&stream).await.map_err(HandshakeError::Failed)? {
         let (stream, instance) = tls.accept(stream).await?;
-        return Ok((Either::Right(Box::new(stream)), CertifiedInstance(Some(instance))));
+        return Ok((Either::Right(stream), CertifiedInstance(Some(instance))));
     }
     if tls.allows_plain() {
         return Ok((Either::Left(stream), CertifiedInstance(None)));

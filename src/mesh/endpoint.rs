@@ -27,7 +27,7 @@ pub(super) const MESSAGE_BYTES_CEILING: usize = 2 * VALUE_BYTES_CEILING + MESH_M
 pub(super) const STREAMS_MAX: u32 = 1024;
 
 /// A connection between two nodes, without or with TLS.
-pub(super) type MeshStream = Either<TcpStream, Box<TlsStream>>;
+pub(super) type MeshStream = Either<TcpStream, TlsStream>;
 
 /// Runs the tasks of connections as tasks of the node, so that they end with it.
 struct ConnectionExecutor(Arc<dyn Spawn>);
@@ -73,7 +73,7 @@ pub(super) fn connector(
             let stream = connect(uri.clone()).await?;
             let Some(tls) = tls else { return Ok(TokioIo::new(Either::Left(stream))) };
             match tls.connect(stream, expected).await {
-                Ok(stream) => Ok(TokioIo::new(Either::Right(Box::new(stream)))),
+                Ok(stream) => Ok(TokioIo::new(Either::Right(stream))),
                 Err(HandshakeError::NoTls) if tls.allows_plain() => {
                     Ok(TokioIo::new(Either::Left(connect(uri).await?)))
                 }

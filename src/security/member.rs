@@ -17,15 +17,13 @@ use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::ca::Validity;
-use super::{CaError, ClusterCa, provider};
+use super::{CaError, ClusterCa, TlsStream, provider};
 use crate::types::InstanceId;
 
 /// The name that all members share. No public name is below `localhost` (RFC 6761).
 const SHARED_NAME: &str = "mesh.localhost";
 /// The first byte of a TLS connection: the type of a handshake record (RFC 8446, section 5.1).
 const HANDSHAKE: u8 = 22;
-
-pub type TlsStream = tokio_rustls::TlsStream<TcpStream>;
 
 /// The reason why there is no trusted connection to a peer. Nothing was sent to it.
 #[derive(Debug, thiserror::Error)]
@@ -120,7 +118,7 @@ impl MemberTls {
         let certificates = stream.get_ref().1.peer_certificates();
         let instance = certificates.and_then(|chain| instance_of(chain.first()?));
         let instance = instance.ok_or_else(|| HandshakeError::OtherCa(self.ca.clone()))?;
-        Ok((stream.into(), instance))
+        Ok((TlsStream::new(stream), instance))
     }
 
     /// Connects to a member, and checks that it is the expected instance.
@@ -136,7 +134,7 @@ impl MemberTls {
         let name =
             ServerName::try_from(name).map_err(|e| HandshakeError::Failed(io::Error::other(e)))?;
         let connected = self.connector.connect(name, stream).await;
-        connected.map(TlsStream::from).map_err(|e| self.error(e))
+        connected.map(TlsStream::new).map_err(|e| self.error(e))
     }
 
     fn error(&self, error: io::Error) -> HandshakeError {

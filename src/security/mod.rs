@@ -18,12 +18,14 @@ mod ca;
 mod member;
 mod own_certificate;
 mod rest;
+mod stream;
 mod tokens;
 
 pub use ca::{CaError, ClusterCa};
-pub use member::{HandshakeError, MemberTls, TlsStream, begins_with_tls};
+pub use member::{HandshakeError, MemberTls, begins_with_tls};
 pub use own_certificate::{CertificateError, OwnCertificate};
 pub use rest::{CLUSTER_NAME, RestTls};
+pub use stream::TlsStream;
 pub use tokens::TokenSigner;
 
 use rustls::crypto::ring::cipher_suite::{

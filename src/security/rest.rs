@@ -73,7 +73,7 @@ impl RestTls {
     pub async fn accept(&self, stream: TcpStream) -> io::Result<TlsStream> {
         let address = stream.local_addr()?.ip().to_canonical();
         let acceptor = self.acceptor(address).map_err(io::Error::other)?;
-        acceptor.accept(stream).await.map(TlsStream::from)
+        acceptor.accept(stream).await.map(TlsStream::new)
     }
 
     fn acceptor(&self, address: IpAddr) -> Result<TlsAcceptor, CaError> {

@@ -36,6 +36,14 @@ impl IntoParams for Key {
 /// # Errors
 /// A problem of the kinds `bad-key` and `key-too-long`.
 pub(in crate::http) fn key_of_path(path: &str) -> Result<Key, Problem> {
+    key(Bytes::from(key_bytes(path)?.into_owned()))
+}
+
+/// Returns the bytes of the key in a path, whatever their number.
+///
+/// # Errors
+/// A problem of the kind `bad-key`.
+pub(in crate::http) fn key_bytes(path: &str) -> Result<Cow<'_, [u8]>, Problem> {
     let Some(raw) = path.strip_prefix(PREFIX) else {
         return Err(Problem::new(Code::BadKey, "the path does not begin with /kv/"));
     };
@@ -45,13 +53,12 @@ pub(in crate::http) fn key_of_path(path: &str) -> Result<Key, Problem> {
             "the key is empty; if it was . or .., the client removed it from the URL: use POST /batch",
         ));
     }
-    let decoded = percent_decoded(raw.as_bytes()).ok_or_else(|| {
+    percent_decoded(raw.as_bytes()).ok_or_else(|| {
         Problem::new(
             Code::BadKey,
             "the key has a % without two hexadecimal digits after it; encode % as %25",
         )
-    })?;
-    key(Bytes::from(decoded.into_owned()))
+    })
 }
 
 /// # Errors

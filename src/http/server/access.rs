@@ -4,6 +4,7 @@
 //! - A request that [`Needed::of`] does not know needs the permission of an administrator.
 //! - Nothing is filtered in silence. A client that may not see all that it asks for gets a 403.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 
 use super::sites::is_safe;
-use crate::http::request::key::key_of_path;
+use crate::http::request::key::key_bytes;
 use crate::http::request::parameter::PREFIX;
 use crate::http::request::query::parameters;
 use crate::http::response::problem::{Code, Problem};
@@ -45,28 +46,28 @@ parameters! {
 
 /// The permission that a request needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Needed {
+enum Needed<'a> {
     Nothing,
     /// Any token, except one that is only for metrics. Handlers check each key by themselves.
     Any,
     Metrics,
     /// Reading all keys with this prefix.
-    Read(Bytes),
-    Write(Bytes),
+    Read(Cow<'a, [u8]>),
+    Write(Cow<'a, [u8]>),
     Admin,
 }
 
-impl Needed {
-    fn of(method: &Method, path: &str, query: Option<&str>) -> Self {
+impl<'a> Needed<'a> {
+    fn of(method: &Method, path: &'a str, query: Option<&str>) -> Self {
         let is_read = is_safe(method);
         // A preflight has no headers of its own, and learns nothing.
         if *method == Method::OPTIONS {
             return Self::Nothing;
         }
         if path.starts_with("/kv/") {
-            return match key_of_path(path) {
-                Ok(key) if is_read => Self::Read(bytes(&key)),
-                Ok(key) => Self::Write(bytes(&key)),
+            return match key_bytes(path) {
+                Ok(key) if is_read => Self::Read(key),
+                Ok(key) => Self::Write(key),
                 // The handler rejects the same key.
                 Err(_) => Self::Any,
             };
@@ -80,11 +81,11 @@ impl Needed {
                 Self::Nothing
             }
             "/metrics" => Self::Metrics,
-            "/kv" | "/watch" | "/export" | "/traces" => {
-                Self::Read(PrefixParameter::read(query).0.prefix.unwrap_or_default())
-            }
+            "/kv" | "/watch" | "/export" | "/traces" => Self::Read(
+                PrefixParameter::read(query).0.prefix.unwrap_or_default().to_vec().into(),
+            ),
             // With parameters, this names keys.
-            "/cluster/convergence" if query.is_some() => Self::Read(Bytes::new()),
+            "/cluster/convergence" if query.is_some() => Self::Read(Cow::default()),
             "/hints" | "/tombstones" | "/cluster" => Self::Any,
             _ if ["/cluster/", "/operations", "/traces/"].into_iter().any(is_below) => Self::Any,
             _ => Self::Admin,
@@ -101,10 +102,6 @@ impl Needed {
             Self::Admin => grants.admin,
         }
     }
-}
-
-fn bytes(key: &Key) -> Bytes {
-    Bytes::copy_from_slice(key.as_bytes())
 }
 
 /// Checks the tokens of requests.
@@ -141,8 +138,13 @@ impl AccessCheck {
         Some(token)
     }
 
-    /// Checks a request, and adds its [`TokenHolder`].
-    pub(super) fn check<B>(&self, request: &mut Request<B>) -> Result<(), Problem> {
+    /// Checks a request. Sets `holder` if the token is valid, even if it does not allow the
+    /// request. The audit log names that client, too.
+    pub(super) fn check<B>(
+        &self,
+        request: &mut Request<B>,
+        holder: &mut Option<TokenHolder>,
+    ) -> Result<(), Problem> {
         let uri = request.uri();
         let needed = Needed::of(request.method(), uri.path(), uri.query());
         if needed == Needed::Nothing {
@@ -162,9 +164,15 @@ impl AccessCheck {
         if !self.node.access().is_valid(&token) {
             return Err(has_ended(&token));
         }
-        // The audit log also names a client whose request is refused.
-        request.extensions_mut().insert(TokenHolder(Arc::clone(&token)));
-        if needed.is_granted(&token.grants) { Ok(()) } else { Err(not_allowed(&token)) }
+        let holder = holder.insert(TokenHolder(token));
+        if !needed.is_granted(&holder.0.grants) {
+            return Err(not_allowed(&holder.0));
+        }
+        // The handlers of single keys need no holder, and an extension costs an allocation.
+        if !uri.path().starts_with("/kv/") {
+            request.extensions_mut().insert(holder.clone());
+        }
+        Ok(())
     }
 
     /// Limits a response to the time in which the token of its client is valid.
@@ -257,7 +265,8 @@ pub(in crate::http) struct LongPolled;
 pub(in crate::http) struct TokenHolder(pub(in crate::http) Arc<AccessToken>);
 
 impl TokenHolder {
-    /// Returns the client of a request. `None` if the request needs no token.
+    /// Returns the client of a request. `None` if the request needs no token, or if its path has the
+    /// key, which is then checked already.
     pub(in crate::http) fn of(extensions: &Extensions) -> Option<Self> {
         extensions.get().cloned()
     }
@@ -276,7 +285,7 @@ impl TokenHolder {
 mod tests {
     use super::*;
 
-    fn needed(method: &str, target: &str) -> Needed {
+    fn needed<'a>(method: &str, target: &'a str) -> Needed<'a> {
         let (path, query) = match target.split_once('?') {
             Some((path, query)) => (path, Some(query)),
             None => (target, None),
@@ -286,7 +295,7 @@ mod tests {
 
     #[test]
     fn permission_depends_on_the_key_or_prefix() {
-        let orders = || Bytes::from_static(b"orders/");
+        let orders = || Cow::from(b"orders/");
         assert_eq!(needed("GET", "/kv/orders%2F"), Needed::Read(orders()));
         assert_eq!(needed("HEAD", "/kv/orders/"), Needed::Read(orders()));
         for method in ["PUT", "PATCH", "DELETE"] {
@@ -295,7 +304,7 @@ mod tests {
         for path in ["/kv", "/watch", "/export"] {
             let with_prefix = format!("{path}?x=1&prefix=orders%2F&cursor=abc");
             assert_eq!(needed("GET", &with_prefix), Needed::Read(orders()));
-            assert_eq!(needed("GET", path), Needed::Read(Bytes::new()));
+            assert_eq!(needed("GET", path), Needed::Read(Cow::default()));
             let doubled = format!("{path}?prefix=orders%2F&prefix=");
             assert_ne!(needed("GET", &doubled), Needed::Nothing);
         }

@@ -11,9 +11,11 @@ use axum::extract::Request;
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use tracing::level_filters::LevelFilter;
 use tracing::{debug, info};
 
 use super::access::TokenHolder;
+use super::hosts::ConnectionAddresses;
 use super::sites::is_safe;
 
 const TARGET: &str = "a3::audit";
@@ -22,10 +24,6 @@ const TARGET: &str = "a3::audit";
 const REFUSALS_MAX: u32 = 10;
 const REFUSALS_PER: Duration = Duration::from_secs(1);
 
-/// The address of the client that sent a request.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct ClientAddress(pub(super) IpAddr);
-
 /// A request that is logged when it is dropped. The log thus also has requests whose client has
 /// gone.
 #[derive(Debug)]
@@ -33,7 +31,7 @@ pub(super) struct AuditedRequest<'a> {
     log: &'a AuditLog,
     method: Method,
     uri: Uri,
-    from: Option<ClientAddress>,
+    from: Option<IpAddr>,
     holder: Option<TokenHolder>,
     id: HeaderValue,
     /// `None` until there is a response.
@@ -58,16 +56,24 @@ struct Refusals {
 }
 
 impl AuditLog {
-    pub(super) fn begin(&self, request: &Request, id: &HeaderValue) -> AuditedRequest<'_> {
-        AuditedRequest {
+    /// Returns `None` if the request will get no line. Most requests thus pay nothing for the log.
+    pub(super) fn begin(
+        &self,
+        request: &Request,
+        id: &HeaderValue,
+        holder: Option<&TokenHolder>,
+        is_admitted: bool,
+    ) -> Option<AuditedRequest<'_>> {
+        let is_routine = is_admitted && is_prompt_for_one_key(request.uri());
+        (!is_routine || LevelFilter::current() >= LevelFilter::DEBUG).then(|| AuditedRequest {
             log: self,
             method: request.method().clone(),
             uri: request.uri().clone(),
-            from: request.extensions().get().copied(),
-            holder: TokenHolder::of(request.extensions()),
+            from: ConnectionAddresses::of(request).map(|addresses| addresses.client),
+            holder: holder.cloned(),
             id: id.clone(),
             status: None,
-        }
+        })
     }
 
     fn write(&self, request: &AuditedRequest<'_>) {
@@ -75,7 +81,7 @@ impl AuditLog {
         let token = holder.as_ref().map(|TokenHolder(token)| token);
         let who = token.map_or("-", |token| token.name.as_str());
         let token = token.map_or("-", |token| token.id.0.as_str());
-        let from = from.map(|ClientAddress(address)| tracing::field::display(address));
+        let from = from.map(tracing::field::display);
         // The path of a request is escaped, so it cannot break a line.
         let (path, request_id) = (uri.path(), id.to_str().unwrap_or_default());
         let is_refused = matches!(*status, Some(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN));
@@ -117,6 +123,13 @@ impl AuditLog {
             }
         }
     }
+}
+
+/// Whether a request concerns one key, and is certainly no long poll. A long poll is refused later
+/// if its token ends. The name of its parameter may be percent-encoded.
+fn is_prompt_for_one_key(uri: &Uri) -> bool {
+    let may_wait = |query: &str| query.contains("wait") || query.contains('%');
+    uri.path().starts_with("/kv/") && !uri.query().is_some_and(may_wait)
 }
 
 #[cfg(test)]

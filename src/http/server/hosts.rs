@@ -17,9 +17,18 @@ const PRIVATE_DOMAINS: &[&str] = &["localhost", "local", "internal", "test", "ho
 /// The port if `Host` has none.
 const DEFAULT_PORT: u16 = 80;
 
-/// The local address of the connection on which a request arrived.
+/// The two ends of the connection on which a request arrived.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct LocalAddress(pub(super) SocketAddr);
+pub(super) struct ConnectionAddresses {
+    pub(super) local: SocketAddr,
+    pub(super) client: IpAddr,
+}
+
+impl ConnectionAddresses {
+    pub(super) fn of<B>(request: &Request<B>) -> Option<Self> {
+        request.extensions().get().copied()
+    }
+}
 
 /// Returns the host and port to which a request was sent. HTTP/2 has them in the target. A full
 /// target overrides `Host` (RFC 9112, section 3.2.2).
@@ -35,8 +44,7 @@ pub(in crate::http) fn is_on_loopback<B>(request: &Request<B>) -> bool {
     let host = authority_of(request).map_or("", |authority| split(authority).0);
     let is_named = host.eq_ignore_ascii_case("localhost")
         || host.trim_matches(['[', ']']).parse().is_ok_and(is_loopback);
-    let local = request.extensions().get::<LocalAddress>();
-    is_named && local.is_some_and(|LocalAddress(at)| is_loopback(at.ip()))
+    is_named && ConnectionAddresses::of(request).is_some_and(|at| is_loopback(at.local.ip()))
 }
 
 /// HTTP/1.1 requires exactly one Host header. HTTP/2 carries the host as the authority.
@@ -90,10 +98,10 @@ impl Hosts {
     pub(super) fn unknown<'a>(
         &self,
         authority: &'a str,
-        local: Option<LocalAddress>,
+        local: Option<SocketAddr>,
     ) -> Option<&'a str> {
         let (host, port) = split(authority);
-        let is_local = |LocalAddress(at)| at.ip().to_canonical().is_loopback() && at.port() == port;
+        let is_local = |at: SocketAddr| at.ip().to_canonical().is_loopback() && at.port() == port;
         let is_checked = self.is_strict || local.is_some_and(is_local);
         (is_checked && !self.is_known(host)).then_some(host)
     }
@@ -140,7 +148,7 @@ mod tests {
     fn accepts(listed: &[&str], authority: &str, local: &str) -> bool {
         let owned =
             |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
-        let local = Some(LocalAddress(local.parse().unwrap()));
+        let local = Some(local.parse().unwrap());
         Hosts::new(&owned(listed), &owned(OWN)).unknown(authority, local).is_none()
     }
 
@@ -219,7 +227,8 @@ mod tests {
     #[test]
     fn loopback_needs_both_the_name_and_the_address() {
         let is = |host: &str, local: &str| {
-            let local = LocalAddress(local.parse().unwrap());
+            let local =
+                ConnectionAddresses { local: local.parse().unwrap(), client: [0; 4].into() };
             is_on_loopback(
                 &Request::builder().header(HOST, host).extension(local).body(()).unwrap(),
             )

@@ -19,9 +19,9 @@ use futures_util::FutureExt;
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use super::access::{AccessCheck, LongPolled, RefusedInPart, TokenHolder};
+use super::access::{AccessCheck, LongPolled, RefusedInPart};
 use super::audit::AuditLog;
-use super::hosts::{Hosts, LocalAddress, authority_of, check_host};
+use super::hosts::{ConnectionAddresses, Hosts, authority_of, check_host};
 use super::metrics::Metrics;
 use super::sites::{is_allowed, is_safe};
 use crate::http::options::{HEADERS_BYTES_MAX, Options, URI_BYTES_MAX};
@@ -101,7 +101,7 @@ impl Middleware {
     }
 
     /// Decides whether a request may continue, by its head and the number of other requests.
-    fn admit(&self, request: &mut Request, other_requests: usize) -> Result<(), Problem> {
+    fn admit(&self, request: &Request, other_requests: usize) -> Result<(), Problem> {
         if other_requests >= self.in_flight_max && !is_probe(request.uri().path()) {
             self.metrics.shed();
             return Err(Problem::new(Code::Overloaded, Code::Overloaded.about().help));
@@ -125,7 +125,7 @@ impl Middleware {
             ));
         }
         check_host(request)?;
-        let local = request.extensions().get::<LocalAddress>().copied();
+        let local = ConnectionAddresses::of(request).map(|addresses| addresses.local);
         if let Some(host) =
             authority_of(request).and_then(|authority| self.hosts.unknown(authority, local))
         {
@@ -137,7 +137,7 @@ impl Middleware {
         if !is_allowed(request, &self.origins) {
             return Err(Problem::new(Code::CrossSite, Code::CrossSite.about().help));
         }
-        self.access.as_ref().map_or(Ok(()), |access| access.check(request))
+        Ok(())
     }
 }
 
@@ -243,9 +243,12 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
     // one atomic load.
     let span = trace::span(trace.as_deref());
     let trace = trace::within(&span, trace);
-    let admitted = middleware.admit(&mut request, other_requests);
-    let holder = TokenHolder::of(request.extensions());
-    let mut audited = middleware.access.as_ref().map(|_| middleware.audit.begin(&request, &id));
+    let mut admitted = middleware.admit(&request, other_requests);
+    let (mut holder, mut audited) = (None, None);
+    if let Some(access) = &middleware.access {
+        admitted = admitted.and_then(|()| access.check(&mut request, &mut holder));
+        audited = middleware.audit.begin(&request, &id, holder.as_ref(), admitted.is_ok());
+    }
     let mut response = match admitted {
         Ok(()) => {
             let recorder = middleware.traces.as_ref().and_then(|all| all.begin(&request, &id));
@@ -357,7 +360,7 @@ mod tests {
         path: &str,
         headers: &[(&str, &str)],
     ) -> Option<Code> {
-        middleware.admit(&mut request(method, path, headers), 0).err().map(|p| p.code())
+        middleware.admit(&request(method, path, headers), 0).err().map(|p| p.code())
     }
 
     #[test]
@@ -386,7 +389,7 @@ mod tests {
         let refused = |path: &str| {
             let mut request = request("GET", path, &[("host", "a")]);
             request.extensions_mut().insert(MissingTls);
-            middleware(&[]).admit(&mut request, 0).err().map(|problem| problem.code())
+            middleware(&[]).admit(&request, 0).err().map(|problem| problem.code())
         };
         assert_eq!([refused("/livez"), refused("/readyz")], [None, None]);
         for path in ["/kv/a", "/metrics", "/", "/livez/x"] {
@@ -429,8 +432,9 @@ mod tests {
         let headers = [("host", "evil.example:8001"), ("origin", "http://evil.example:8001")];
         for method in ["GET", "PUT", "POST", "DELETE"] {
             let mut request = request(method, "/kv/a", &headers);
-            request.extensions_mut().insert(LocalAddress("127.0.0.1:8001".parse().unwrap()));
-            let problem = middleware.admit(&mut request, 0).unwrap_err();
+            let local = "127.0.0.1:8001".parse().unwrap();
+            request.extensions_mut().insert(ConnectionAddresses { local, client: local.ip() });
+            let problem = middleware.admit(&request, 0).unwrap_err();
             assert_eq!(problem.code(), Code::UnknownHost, "{method}");
             assert!(problem.detail().contains("host name evil.example"), "{}", problem.detail());
         }
@@ -442,7 +446,7 @@ mod tests {
         let of = |origin| {
             let mut request = request("PUT", "http://a:8001/kv/a", &[("origin", origin)]);
             *request.version_mut() = Version::HTTP_2;
-            middleware.admit(&mut request, 0).err().map(|p| p.code())
+            middleware.admit(&request, 0).err().map(|p| p.code())
         };
         assert_eq!([of("http://a:8001"), of("http://b:8001")], [None, Some(Code::CrossSite)]);
     }
@@ -451,12 +455,12 @@ mod tests {
     fn excess_requests_are_rejected_except_probes() {
         let middleware = middleware(&[]);
         let host = [("host", "a")];
-        assert!(middleware.admit(&mut request("GET", "/kv/a", &host), 1).is_ok());
+        assert!(middleware.admit(&request("GET", "/kv/a", &host), 1).is_ok());
         assert_eq!(
-            middleware.admit(&mut request("GET", "/kv/a", &host), 2).unwrap_err().code(),
+            middleware.admit(&request("GET", "/kv/a", &host), 2).unwrap_err().code(),
             Code::Overloaded
         );
-        assert!(middleware.admit(&mut request("GET", "/livez", &host), 2).is_ok());
+        assert!(middleware.admit(&request("GET", "/livez", &host), 2).is_ok());
     }
 
     #[test]

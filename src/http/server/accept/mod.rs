@@ -37,9 +37,8 @@ use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::audit::ClientAddress;
 use super::guard::{ConnectionDeadlines, GuardedStream, Traffic};
-use super::hosts::LocalAddress;
+use super::hosts::ConnectionAddresses;
 use super::middleware::{ConflictingLengths, MissingTls, is_health};
 use crate::http::options::{HEADERS_BYTES_MAX, Options, URI_BYTES_MAX};
 use crate::metrics::{self, Counter, Gauge};
@@ -80,7 +79,7 @@ metrics::table! {
 }
 
 /// The connection of a client, without or with TLS.
-type ClientStream = Either<TcpStream, Box<TlsStream>>;
+type ClientStream = Either<TcpStream, TlsStream>;
 
 /// Answers requests.
 pub trait Handler: Clone + Send + Sync + 'static {
@@ -198,7 +197,8 @@ impl<H: Handler> Server<H> {
 
     async fn connection(&self, stream: TcpStream, peer: SocketAddr) {
         // This fails only if the connection is already closed.
-        let Ok(local) = stream.local_addr().map(LocalAddress) else { return };
+        let Ok(local) = stream.local_addr() else { return };
+        let addresses = ConnectionAddresses { local, client: peer.ip() };
         // Without `nodelay`, a response may wait for the acknowledgement of the previous one. If it
         // cannot be set, responses are only slower.
         let _ = stream.set_nodelay(true);
@@ -211,15 +211,12 @@ impl<H: Handler> Server<H> {
         };
         let is_missing_tls = self.tls.is_some()
             && matches!(stream, Either::Left(_))
-            && !is_on_this_machine(peer.ip(), local.0.ip());
+            && !is_on_this_machine(peer.ip(), local.ip());
         let traffic = Arc::new(Traffic::default());
         let io = TokioIo::new(GuardedStream::new(stream, Arc::clone(&traffic), self.deadlines));
         let leaving = &self.leaving;
         let service = service_fn(|mut request: Request<Incoming>| {
-            request.extensions_mut().insert(local);
-            if self.tls.is_some() {
-                request.extensions_mut().insert(ClientAddress(peer.ip()));
-            }
+            request.extensions_mut().insert(addresses);
             if is_missing_tls && !self.allows_plain {
                 request.extensions_mut().insert(MissingTls);
             } else if is_missing_tls && !is_health(request.uri().path()) {
@@ -255,7 +252,7 @@ impl<H: Handler> Server<H> {
             if !begins_with_tls(&stream).await? {
                 return Ok(Either::Left(stream));
             }
-            tls.accept(stream).await.map(|stream| Either::Right(Box::new(stream)))
+            tls.accept(stream).await.map(Either::Right)
         };
         let accepted = tokio::time::timeout(self.deadlines.header, accepting);
         match self.draining.run_until_cancelled(accepted).await? {

@@ -1,0 +1,70 @@
+//! A TCP connection with TLS.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+
+/// The stream of `tokio_rustls`, with cheaper reads while no input has arrived.
+///
+/// hyper reads whenever it wakes, to notice a client that has gone. Most of these reads find
+/// nothing, and the socket can say so without rustls.
+#[derive(Debug)]
+pub struct TlsStream {
+    tls: Box<tokio_rustls::TlsStream<TcpStream>>,
+    /// Whether the last read found nothing. rustls then has no plaintext until more input arrives.
+    is_drained: bool,
+}
+
+impl TlsStream {
+    pub(super) fn new(tls: impl Into<tokio_rustls::TlsStream<TcpStream>>) -> Self {
+        Self { tls: Box::new(tls.into()), is_drained: false }
+    }
+}
+
+impl AsyncRead for TlsStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.is_drained {
+            ready!(self.tls.get_ref().0.poll_read_ready(cx))?;
+        }
+        let read = Pin::new(&mut self.tls).poll_read(cx, buf);
+        self.is_drained = read.is_pending();
+        read
+    }
+}
+
+impl AsyncWrite for TlsStream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.tls).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.tls).poll_write_vectored(cx, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.tls.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.tls).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.tls).poll_shutdown(cx)
+    }
+}
