@@ -12,7 +12,7 @@ import threading
 import time
 from collections import namedtuple
 
-from cluster import Client, Failed, path_of, program, say
+from cluster import Client, Failed, die_with_parent, path_of, program, say
 
 # Times are monotonic seconds. `number` is the number that a PUT wrote or a GET returned, or None.
 Op = namedtuple("Op", "begin end kind key number node status body")
@@ -132,9 +132,9 @@ class Load:
         return f"{len(ops):,} requests, {len(failed)} failed" + (f" (first: {failed[0]})" if failed else "")
 
 
-def bench(ports, operation, keys, seconds, connections, kind="a3", warmup=1, ca=None):
-    """One run of `a3 bench` with connections spread over these ports; what it counted and measured. The same generator
-    speaks to etcd, so that both are measured by one ruler. Operations: put, quorum, one, load (each key once)."""
+def start_bench(ports, operation, keys, seconds, connections, kind="a3", warmup=1, ca=None):
+    """Starts `a3 bench` with connections spread over these ports. The same generator speaks to etcd, so that both are
+    measured by one ruler. Operations: put, quorum, one, load (each key once)."""
     command = [program(), "bench", "--output", "json", "--hosts", ",".join(f"127.0.0.1:{port}" for port in ports),
                "--connections", str(connections), "--seconds", str(seconds), "--keys", str(keys), "--prefix", "key-",
                "--value-bytes", "100", "--warmup", "0" if operation == "load" else str(warmup)]
@@ -143,20 +143,34 @@ def bench(ports, operation, keys, seconds, connections, kind="a3", warmup=1, ca=
     command += ["--etcd"] if kind == "etcd" else []
     # With the file of a CA, the generator uses TLS and sends a token.
     env = {**os.environ, "CLUSTER_CA": ca or ""}
-    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=seconds + 900, env=env)
-    if done.returncode:
-        raise Failed(f"a3 bench failed:\n{done.stdout[-2000:]}{done.stderr[-2000:]}")
-    result = json.loads(done.stdout)
+    return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=env,
+                            preexec_fn=die_with_parent)
+
+
+def bench_result(generator, seconds):
+    """Waits for a generator that runs for so many seconds; returns what it counted and measured."""
+    try:
+        stdout, stderr = generator.communicate(timeout=seconds + 900)
+    finally:
+        generator.kill()
+    if generator.returncode:
+        raise Failed(f"a3 bench failed:\n{stdout[-2000:]}{stderr[-2000:]}")
+    result = json.loads(stdout)
     latency, failed = result["latency_ms"], sum(result["errors"].values())
     return {"requests": result["operations"], "failed": failed, "rate": result["operations_per_second"],
             "p50_ms": latency["p50"], "p99_ms": latency["p99"]}
+
+
+def bench(ports, operation, keys, seconds, *more, **options):
+    """One whole run, with the arguments of `start_bench`."""
+    return bench_result(start_bench(ports, operation, keys, seconds, *more, **options), seconds)
 
 
 def cost(cluster, operation, keys, seconds, connections=64):
     """Microseconds of processor time for a request, of all nodes together, and requests a second."""
     ports = [node.http for node in cluster.nodes]
     before = sum(node.cpu_seconds() for node in cluster.nodes)
-    result = bench(ports, operation, keys, seconds, connections, warmup=0, ca=cluster.nodes[0].settings.get("CLUSTER_CA"))
+    result = bench(ports, operation, keys, seconds, connections, warmup=0)
     spent = sum(node.cpu_seconds() for node in cluster.nodes) - before
     if result["failed"]:
         raise Failed(f"{operation}: {result['failed']} of {result['requests']} requests failed")
