@@ -53,9 +53,8 @@ const STREAMS_MAX: u32 = 256;
 /// window updates.
 const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
-/// How often an HTTP/2 peer is pinged, and how long it may take to respond.
+/// How often an HTTP/2 peer is pinged.
 const PING_INTERVAL: Duration = Duration::from_secs(20);
-const PING_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause after a failed accept. Usually no file descriptor is left.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Minimum time between two warnings about failed accepts.
@@ -133,7 +132,7 @@ impl<H: Handler> Server<H> {
         };
         Self {
             handler,
-            http: builder(tasks.clone()),
+            http: builder(tasks.clone(), options.idle_timeout),
             tasks,
             leaving: Arc::default(),
             draining: CancellationToken::new(),
@@ -328,7 +327,7 @@ fn is_timeout(error: &(dyn std::error::Error + 'static)) -> bool {
     false
 }
 
-fn builder(tasks: ConnectionTasks) -> Builder<ConnectionTasks> {
+fn builder(tasks: ConnectionTasks, idle_timeout: Duration) -> Builder<ConnectionTasks> {
     let mut builder = Builder::new(tasks);
     builder
         .http1()
@@ -344,7 +343,8 @@ fn builder(tasks: ConnectionTasks) -> Builder<ConnectionTasks> {
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_header_list_size(HEAD_BUFFER_BYTES as u32)
         .keep_alive_interval(PING_INTERVAL)
-        .keep_alive_timeout(PING_TIMEOUT);
+        // A ping waits behind the megabytes of a response that a slow client has yet to read.
+        .keep_alive_timeout(idle_timeout);
     builder
 }
 

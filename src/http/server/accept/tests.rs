@@ -205,6 +205,51 @@ async fn idle_connection_is_closed_after_slow_response() {
     assert!(rest(&mut stream).await.ends_with("slow"));
 }
 
+/// Returns the frame of HTTP/2 with `GET /` (RFC 9113, section 6.2, and RFC 7541).
+fn http2_get(stream: u8) -> [u8; 15] {
+    [0, 0, 6, 1, 5, 0, 0, 0, stream, 0x82, 0x86, 0x84, 1, 1, b'a']
+}
+
+/// Reads frames of HTTP/2 up to the next one of this type, and returns its payload.
+async fn http2_payload(stream: &mut TcpStream, frame_type: u8) -> Vec<u8> {
+    loop {
+        let mut head = [0; 9];
+        soon(stream.read_exact(&mut head)).await.expect("the connection is open");
+        let mut payload = vec![0; u16::from_be_bytes([head[1], head[2]]).into()];
+        soon(stream.read_exact(&mut payload)).await.unwrap();
+        if head[3] == frame_type {
+            return payload;
+        }
+    }
+}
+
+/// Moves the clock. It runs otherwise, because real sockets take real time.
+async fn skip(time: Duration) {
+    tokio::time::pause();
+    tokio::time::advance(time).await;
+    tokio::time::resume();
+}
+
+#[tokio::test]
+async fn http2_client_has_the_idle_timeout_to_answer_a_ping() {
+    const DATA: u8 = 0;
+    const PING: u8 = 6;
+    const PREFACE_AND_SETTINGS: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    let options = Options::default();
+    let (idle_timeout, served) = (options.idle_timeout, served(options).await);
+    let mut stream = open(&served, &[PREFACE_AND_SETTINGS, &http2_get(1)].concat()).await;
+    assert_eq!(http2_payload(&mut stream, DATA).await, b"hi");
+    skip(PING_INTERVAL).await;
+    http2_payload(&mut stream, PING).await;
+    skip(idle_timeout / 2).await;
+    for next in [3, 5] {
+        soon(stream.write_all(&http2_get(next))).await.unwrap();
+        assert_eq!(http2_payload(&mut stream, DATA).await, b"hi");
+    }
+    skip(idle_timeout).await;
+    rest(&mut stream).await;
+}
+
 #[tokio::test]
 async fn client_that_does_not_read_is_disconnected() {
     let served = served(Options { connections_max: 1, ..short() }).await;
