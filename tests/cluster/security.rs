@@ -77,6 +77,49 @@ async fn commands_need_the_ca_or_a_token_and_its_certificate() {
     assert!(text(&listed.stdout).contains("revoked"), "{listed:?}");
 }
 
+#[tokio::test]
+async fn audit_log_has_each_kind_of_refusal_within_its_limit() {
+    let dir = tempfile::tempdir().unwrap();
+    let ca = dir.path().join("ca").display().to_string();
+    assert!(create_ca(&ca).status.success());
+    let mut node = Node::new(1, dir.path().join("node1"), &[("CLUSTER_CA", ca.clone())]);
+    node.start();
+    node.ready().await;
+    let run = |arguments: &[&str]| {
+        let done = a3(arguments, &[("CLUSTER_CA", &ca), ("A3_HOST", &node.http)]);
+        assert!(done.status.success(), "{done:?}");
+        text(&done.stdout)
+    };
+    let lines_with = |part: &str| -> Vec<String> {
+        node.log_text().lines().filter(|line| line.contains(part)).map(str::to_owned).collect()
+    };
+
+    let bearer = format!("Bearer {}", run(&["token", "create", "poller", "--admin"]).trim());
+    let token = [("authorization", bearer.as_str())];
+    let revoke_during_poll = async {
+        eventually("the long poll waits", async || {
+            let metrics = text(&node.ask_with("GET", "/metrics", &token, "").await.body);
+            metrics.contains("a3_watches{kind=\"long_poll\"} 1").then_some(())
+        })
+        .await;
+        run(&["token", "revoke", "poller"]);
+        run(&["put", "polled", "secret"]);
+    };
+    let poll = node.ask_with("GET", "/kv/polled?wait=60s", &token, "");
+    assert_eq!(tokio::join!(poll, revoke_during_poll).0.status, 401);
+    let polled = lines_with("/kv/polled");
+    assert!(matches!(&polled[..], [line] if line.contains("refused a request")), "{polled:?}");
+
+    // These are refused before their token is looked at.
+    let (long_path, began) = (format!("/flood{}", "x".repeat(20_000)), tokio::time::Instant::now());
+    for _ in 0..200 {
+        assert_eq!(node.ask("POST", &long_path, "").await.status, 414);
+    }
+    let (flood, seconds) = (lines_with("/flood"), began.elapsed().as_secs() as usize);
+    assert!((1..=10 * (seconds + 2)).contains(&flood.len()), "{} in {seconds} s", flood.len());
+    assert!(flood.iter().all(|line| line.contains("refused a request") && line.len() < 9_000));
+}
+
 /// Whether a call of the mesh gets any response on this connection, even an error.
 async fn is_answered(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,

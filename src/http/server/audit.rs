@@ -17,6 +17,7 @@ use tracing::{debug, info};
 use super::access::TokenHolder;
 use super::hosts::ConnectionAddresses;
 use super::sites::is_safe;
+use crate::http::options::URI_BYTES_MAX;
 
 const TARGET: &str = "a3::audit";
 /// Maximum number of refused requests that are logged within [`REFUSALS_PER`]. The others are
@@ -34,6 +35,8 @@ pub(super) struct AuditedRequest<'a> {
     from: Option<IpAddr>,
     holder: Option<TokenHolder>,
     id: HeaderValue,
+    /// Whether the request reached its handler.
+    is_admitted: bool,
     /// `None` until there is a response.
     pub(super) status: Option<StatusCode>,
 }
@@ -72,19 +75,22 @@ impl AuditLog {
             from: ConnectionAddresses::of(request).map(|addresses| addresses.client),
             holder: holder.cloned(),
             id: id.clone(),
+            is_admitted,
             status: None,
         })
     }
 
     fn write(&self, request: &AuditedRequest<'_>) {
-        let AuditedRequest { method, uri, from, holder, id, status, .. } = request;
+        let AuditedRequest { method, uri, from, holder, id, is_admitted, status, .. } = request;
         let token = holder.as_ref().map(|TokenHolder(token)| token);
         let who = token.map_or("-", |token| token.name.as_str());
         let token = token.map_or("-", |token| token.id.0.as_str());
         let from = from.map(tracing::field::display);
         // The path of a request is escaped, so it cannot break a line.
         let (path, request_id) = (uri.path(), id.to_str().unwrap_or_default());
-        let is_refused = matches!(*status, Some(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN));
+        let path = &path[..path.floor_char_boundary(URI_BYTES_MAX)];
+        let is_refused = !is_admitted
+            || matches!(*status, Some(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN));
         // A request without a response may have been executed.
         let status = status.map_or(0, |status| status.as_u16());
         macro_rules! log {
