@@ -169,8 +169,11 @@ impl<H: Handler> Server<H> {
     fn spawn_connection(self: &Arc<Self>, stream: TcpStream, peer: SocketAddr) {
         let Some(permit) = self.admission.admit(peer.ip()) else {
             self.disconnected.increment(1);
-            // Best effort: the refusal is sent only if the new socket takes it at once.
-            let _ = stream.try_write(REFUSAL);
+            // A client with TLS would conclude from plain text that this node has no TLS.
+            if self.tls.is_none() {
+                // Best effort: the refusal is sent only if the new socket takes it at once.
+                let _ = stream.try_write(REFUSAL);
+            }
             return;
         };
         let server = Arc::clone(self);

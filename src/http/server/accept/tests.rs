@@ -283,6 +283,14 @@ async fn connections_are_limited_in_total_and_per_address() {
     }
 }
 
+#[tokio::test]
+async fn secured_node_sends_no_plain_text_at_the_connection_limit() {
+    let served = served(with_tls(Options { connections_max: 1, ..short() })).await;
+    let mut first = open(&served, GET).await;
+    assert!(soon(first.read(&mut [0; 512])).await.unwrap() > 0);
+    assert_eq!(rest(&mut open(&served, b"").await).await, "");
+}
+
 #[test]
 fn overload_rejection_is_a_complete_response() {
     let text = std::str::from_utf8(REFUSAL).unwrap();
