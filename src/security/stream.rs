@@ -68,3 +68,39 @@ impl AsyncWrite for TlsStream {
         Pin::new(&mut self.tls).poll_shutdown(cx)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use futures_util::FutureExt as _;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::security::{ClusterCa, MemberTls};
+    use crate::types::InstanceId;
+
+    #[tokio::test]
+    async fn input_and_end_arrive_after_reads_that_found_nothing() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), ClusterCa::create().unwrap()).unwrap();
+        let ca = ClusterCa::load(file.path()).unwrap();
+        let tls = MemberTls::new(&ca, InstanceId(uuid::Uuid::nil()), false).unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let calling = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let called = listener.accept().await.unwrap().0;
+        let (mut client, (mut server, _)) =
+            tokio::try_join!(tls.connect(calling, None), tls.accept(called)).unwrap();
+        let exchange = async {
+            assert!(server.read_u8().now_or_never().is_none());
+            client.write_all(b"ab").await.unwrap();
+            // The second byte comes from rustls, while the socket has nothing.
+            assert_eq!([server.read_u8().await.unwrap(), server.read_u8().await.unwrap()], *b"ab");
+            assert!(server.read_u8().now_or_never().is_none());
+            client.shutdown().await.unwrap();
+            assert_eq!(server.read(&mut [0]).await.unwrap(), 0);
+        };
+        tokio::time::timeout(Duration::from_secs(30), exchange).await.expect("no read stalls");
+    }
+}
