@@ -10,6 +10,8 @@
 //! Caveat: hyper itself rejects a request line or header that it cannot parse, and more than 100
 //! header fields. It sends a bare 400, 414 or 431 before any code of this crate sees the request.
 
+mod http2;
+
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
@@ -43,6 +45,7 @@ use super::middleware::{ConflictingLengths, MissingTls, is_health};
 use crate::http::options::{HEADERS_BYTES_MAX, Options, URI_BYTES_MAX};
 use crate::metrics::{self, Counter, Gauge};
 use crate::security::{RestTls, TlsStream, begins_with_tls};
+use http2::{GuardedRequest, StreamRules};
 
 /// The size of hyper's buffer for a whole head. It exceeds the limits of this crate, so that most
 /// heads over these limits get a problem as their response.
@@ -72,7 +75,7 @@ connection: close\r\ncontent-length: 157\r\n\r\n{\"type\":\"/problems/overloaded
 metrics::table! {
     HTTP_CONNECTIONS: Gauge = "a3_http_connections", "Open HTTP connections.";
     HTTP_CUT: Counter = "a3_http_connections_cut_total",
-        "HTTP connections closed at a deadline or rejected at a limit.";
+        "HTTP connections and streams closed at a deadline or rejected at a limit.";
     WITHOUT_TLS: Counter = "a3_http_requests_without_tls_total",
         "Requests from other machines that had no TLS, and were served because of `HTTP_INSECURE`.";
 }
@@ -115,6 +118,7 @@ struct Server<H> {
     draining: CancellationToken,
     admission: Arc<Admission>,
     deadlines: ConnectionDeadlines,
+    stream_rules: StreamRules,
     tls: Option<Arc<RestTls>>,
     /// Whether other machines may send requests without TLS.
     allows_plain: bool,
@@ -130,8 +134,15 @@ impl<H: Handler> Server<H> {
             idle: options.idle_timeout,
             write: options.write_timeout,
         };
+        let disconnected = metrics::counter(HTTP_CUT, &[]);
+        let stream_rules = StreamRules {
+            tasks: tasks.clone(),
+            write_timeout: options.write_timeout,
+            timed_out: disconnected.clone(),
+        };
         Self {
             handler,
+            stream_rules,
             http: builder(tasks.clone(), options.idle_timeout),
             tasks,
             leaving: Arc::default(),
@@ -141,7 +152,7 @@ impl<H: Handler> Server<H> {
             tls: options.tls.clone(),
             allows_plain: options.allows_plain,
             without_tls: metrics::counter(WITHOUT_TLS, &[]),
-            disconnected: metrics::counter(HTTP_CUT, &[]),
+            disconnected,
         }
     }
 
@@ -224,7 +235,10 @@ impl<H: Handler> Server<H> {
             } else if is_missing_tls && !is_health(request.uri().path()) {
                 self.without_tls.increment(1);
             }
-            respond(self.handler.clone(), Arc::clone(&traffic), Arc::clone(leaving), request)
+            let mut request = request.map(Body::new);
+            let is_http2 = request.version() == Version::HTTP_2;
+            let http2 = is_http2.then(|| self.stream_rules.guard(&mut request));
+            respond(self.handler.clone(), Arc::clone(&traffic), Arc::clone(leaving), request, http2)
         });
         let mut connection = pin!(self.http.serve_connection(io, service));
         let mut draining = pin!(self.draining.cancelled());
@@ -288,18 +302,21 @@ async fn respond(
     handler: impl Handler,
     traffic: Arc<Traffic>,
     leaving: Arc<AtomicBool>,
-    mut request: Request<Incoming>,
+    mut request: Request<Body>,
+    http2: Option<GuardedRequest>,
 ) -> Result<Response<Body>, Infallible> {
-    let http2 = request.version() == Version::HTTP_2;
-    let under_way = traffic.begin(http2);
+    let under_way = traffic.begin(http2.is_some());
     if request.headers().contains_key(TRANSFER_ENCODING) && traffic.announced_length() {
         request.extensions_mut().insert(ConflictingLengths);
     }
-    let mut response = handler.handle(request.map(Body::new)).await;
-    if !http2 && leaving.load(Ordering::Relaxed) {
+    let mut response = handler.handle(request).await;
+    traffic.on_response(response.status().is_success());
+    if let Some(request) = http2 {
+        return Ok(request.finish(response));
+    }
+    if leaving.load(Ordering::Relaxed) {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
-    traffic.on_response(response.status().is_success());
     if response.headers().get(CONTENT_TYPE).is_none_or(|kind| kind != "text/event-stream") {
         return Ok(response);
     }

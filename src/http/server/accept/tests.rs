@@ -9,6 +9,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
 use tower::ServiceExt;
 
+use crate::http::server::guard::LINGER;
 use crate::security::ClusterCa;
 use crate::system::SystemClock;
 
@@ -29,10 +30,12 @@ struct Served {
 
 /// More bytes than the system's buffers can take.
 const BIG: usize = 64 * 1024 * 1024;
+const STREAM_BYTES: usize = 1024 * 1024;
 
 /// Serves these paths over real sockets:
 /// - `/` answers at once, `/slow` after 300 ms, and `/never` never.
 /// - `/big` returns [`BIG`] bytes.
+/// - `/stream` returns 1 MiB as a stream. Only one such response exists at a time.
 /// - `/events` returns ten events within a second.
 async fn served(options: Options) -> Served {
     let started = Arc::new(Notify::new());
@@ -61,7 +64,14 @@ async fn served(options: Options) -> Served {
         });
         Sse::new(numbered)
     };
+    let turn = Arc::new(tokio::sync::Mutex::new(()));
+    let in_turn = async move || {
+        let turn = turn.lock_owned().await;
+        let chunk = Ok::<_, Infallible>(vec![7; STREAM_BYTES]);
+        Body::from_stream(stream::iter([chunk]).inspect(move |_| _ = &turn))
+    };
     let router = Router::new()
+        .route("/stream", routing::get(in_turn))
         .route("/", routing::get(|| async { "hi" }))
         .route("/events", routing::get(events))
         .route("/refuse", routing::put(|| async { axum::http::StatusCode::PAYLOAD_TOO_LARGE }))
@@ -203,6 +213,66 @@ async fn idle_connection_is_closed_after_slow_response() {
     let served = served(Options { idle_timeout: Duration::from_millis(200), ..short() }).await;
     let mut stream = open(&served, b"GET /slow HTTP/1.1\r\nHost: a\r\n\r\n").await;
     assert!(rest(&mut stream).await.ends_with("slow"));
+}
+
+/// Returns a client of HTTP/2. Each stream has a window of 64 KiB, and the connection a larger one.
+async fn http2_client(served: &mut Served) -> h2::client::SendRequest<bytes::Bytes> {
+    let mut builder = h2::client::Builder::new();
+    let handshake =
+        builder.initial_connection_window_size(1 << 24).handshake(open(served, b"").await);
+    let (client, connection) = soon(handshake).await.unwrap();
+    served.server.spawn(async { drop(connection.await) });
+    client
+}
+
+fn http2_request(method: &str, path: &str) -> Request<()> {
+    Request::builder().method(method).uri(format!("http://a{path}")).body(()).unwrap()
+}
+
+async fn http2_body(response: Response<h2::RecvStream>) -> Result<Vec<u8>, h2::Error> {
+    let (mut body, mut bytes) = (response.into_body(), Vec::new());
+    while let Some(chunk) = soon(body.data()).await.transpose()? {
+        body.flow_control().release_capacity(chunk.len())?;
+        bytes.extend(chunk);
+    }
+    Ok(bytes)
+}
+
+#[tokio::test]
+async fn unread_http2_stream_ends_and_its_connection_stays() {
+    let options = Options::default();
+    let (write_timeout, mut served) = (options.write_timeout, served(options).await);
+    let mut client = http2_client(&mut served).await;
+    let mut get = |path| client.send_request(http2_request("GET", path), true).unwrap().0;
+    let unread = soon(get("/stream")).await.unwrap();
+    let mut next = get("/stream");
+    for attempt in 0.. {
+        assert!(attempt < 20, "the unread response keeps its turn");
+        assert_eq!(http2_body(soon(get("/")).await.unwrap()).await.unwrap(), b"hi");
+        if let Poll::Ready(response) = futures_util::poll!(&mut next) {
+            assert_eq!(http2_body(response.unwrap()).await.unwrap(), vec![7; STREAM_BYTES]);
+            break;
+        }
+        skip(write_timeout / 3).await;
+    }
+    assert!(http2_body(unread).await.is_err(), "the client must not take it for complete");
+}
+
+#[tokio::test]
+async fn http2_client_can_finish_a_rejected_body() {
+    let mut served = served(Options::default()).await;
+    let mut client = http2_client(&mut served).await;
+    let began = Instant::now();
+    let (response, mut body) = client.send_request(http2_request("PUT", "/refuse"), false).unwrap();
+    assert_eq!(soon(response).await.unwrap().status(), 413);
+    // A reset of the first stream would arrive before this response.
+    soon(client.send_request(http2_request("GET", "/"), true).unwrap().0).await.unwrap();
+    let sent = body.send_data(vec![0; 100].into(), false);
+    // A busy machine may have used up the time.
+    assert!(sent.is_ok() || began.elapsed() >= LINGER, "{sent:?}");
+    skip(LINGER).await;
+    let reset = soon(std::future::poll_fn(|cx| body.poll_reset(cx))).await;
+    assert_eq!(reset.unwrap(), h2::Reason::NO_ERROR);
 }
 
 /// Returns the frame of HTTP/2 with `GET /` (RFC 9113, section 6.2, and RFC 7541).

@@ -35,8 +35,8 @@ use crate::http::options::{HEADERS_BYTES_MAX, URI_BYTES_MAX};
 
 /// How long, and how many bytes, a closing connection is still read, so that the client can read
 /// its response.
-const LINGER: Duration = Duration::from_secs(2);
-const LINGER_BYTES_MAX: usize = 4 * 1024 * 1024;
+pub(super) const LINGER: Duration = Duration::from_secs(2);
+pub(super) const LINGER_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// How much of a head is checked, and how much of its buffer a connection keeps, in bytes.
 const HEAD_BYTES_MAX: usize = URI_BYTES_MAX + HEADERS_BYTES_MAX;
