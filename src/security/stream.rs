@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 /// The stream of `tokio_rustls`, with cheaper reads while no input has arrived.
 ///
 /// hyper reads whenever it wakes, to notice a client that has gone. Most of these reads find
-/// nothing, and the socket can say so without rustls.
+/// nothing, and the socket shows that without rustls.
 #[derive(Debug)]
 pub struct TlsStream {
     tls: Box<tokio_rustls::TlsStream<TcpStream>>,

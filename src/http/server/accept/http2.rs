@@ -33,7 +33,7 @@ const PIECE_BYTES_MAX: usize = 64 * 1024;
 /// A piece of a response, or the error that ends it. `None` is its normal end.
 type ResponsePiece = Option<Result<Bytes, axum::Error>>;
 
-/// What all streams of a server share.
+/// The parts that all streams of a server share.
 #[derive(Clone, Debug)]
 pub(super) struct StreamRules {
     pub(super) tasks: ConnectionTasks,
@@ -56,8 +56,8 @@ impl StreamRules {
         GuardedRequest { rules: self.clone(), is_head: request.method() == Method::HEAD, unread }
     }
 
-    /// Returns a body with the same bytes. A task produces them, because hyper does not poll a body
-    /// while the client's window is used up, so the body itself could not notice a timeout.
+    /// Returns a body with the same bytes, which a task produces. The body itself could not notice
+    /// a timeout, because hyper does not poll it while the client's window is used up.
     fn with_write_timeout(self, body: Body) -> Body {
         let (pieces, mut received) = mpsc::channel(1);
         self.tasks.clone().execute(async move {
@@ -149,7 +149,7 @@ impl HttpBody for ReturningBody {
 impl Drop for ReturningBody {
     fn drop(&mut self) {
         if let Some(return_to) = self.return_to.take().filter(|_| !self.body.is_end_stream()) {
-            // After the response has begun, nobody waits for the rest.
+            // This fails once the response has begun. hyper then resets the stream at its end.
             let _ = return_to.send(std::mem::take(&mut self.body));
         }
     }
