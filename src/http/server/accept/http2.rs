@@ -77,13 +77,13 @@ impl StreamRules {
     async fn send_all(&self, body: Body, pieces: &mpsc::Sender<ResponsePiece>) -> Option<()> {
         let mut chunks = body.into_data_stream();
         loop {
-            let mut chunk = match chunks.next().await {
+            let chunk = match chunks.next().await {
                 Some(Ok(chunk)) => chunk,
                 end => return self.send(end, pieces).await,
             };
-            while !chunk.is_empty() {
-                let piece = chunk.split_to(chunk.len().min(PIECE_BYTES_MAX));
-                self.send(Some(Ok(piece)), pieces).await?;
+            for piece in chunk.chunks(PIECE_BYTES_MAX) {
+                // A stream that timed out keeps its last pieces. A slice would keep a whole page.
+                self.send(Some(Ok(Bytes::copy_from_slice(piece))), pieces).await?;
             }
         }
     }
