@@ -265,8 +265,8 @@ pub(in crate::http) struct LongPolled;
 pub(in crate::http) struct TokenHolder(pub(in crate::http) Arc<AccessToken>);
 
 impl TokenHolder {
-    /// Returns the client of a request. `None` if the request needs no token, or if its path has the
-    /// key, which is then checked already.
+    /// Returns the client of a request. `None` if the request needs no token, or if its path has
+    /// the key, which is then checked already.
     pub(in crate::http) fn of(extensions: &Extensions) -> Option<Self> {
         extensions.get().cloned()
     }
