@@ -134,12 +134,12 @@ class Load:
 
 def start_bench(ports, operation, keys, seconds, connections, kind="a3", warmup=1, ca=None):
     """Starts `a3 bench` with connections spread over these ports. The same generator speaks to etcd, so that both are
-    measured by one ruler. Operations: put, quorum, one, load (each key once)."""
+    measured by one ruler. Operations: put, quorum, one, cas, cas-hot, load (each key once)."""
     command = [program(), "bench", "--output", "json", "--hosts", ",".join(f"127.0.0.1:{port}" for port in ports),
                "--connections", str(connections), "--seconds", str(seconds), "--keys", str(keys), "--prefix", "key-",
                "--value-bytes", "100", "--warmup", "0" if operation == "load" else str(warmup)]
     command += {"put": ["--op", "put"], "quorum": ["--op", "get"], "one": ["--op", "get", "--consistency", "one"],
-                "load": ["--load", "--op", "get"]}[operation]
+                "cas": ["--op", "cas"], "cas-hot": ["--op", "cas-hot"], "load": ["--load", "--op", "get"]}[operation]
     command += ["--etcd"] if kind == "etcd" else []
     # With the file of a CA, the generator uses TLS and sends a token.
     env = {**os.environ, "CLUSTER_CA": ca or ""}
