@@ -516,6 +516,16 @@ class Cluster:
         self.wait_ready(seconds)
         return self
 
+    def start_for_load(self, is_secured: bool) -> str | None:
+        """Starts the nodes. A secured cluster gives all clients an administrator's token, and returns the file of its CA."""
+        ca = self.secure() if is_secured else None
+        for node in self.nodes:
+            node.start()
+        if ca:
+            Client.token = create_token(self.nodes[0].wait_ready(), ca, "script", "--admin")
+        self.wait_ready()
+        return ca
+
     def wait_ready(self, seconds=20):
         for node in self.nodes:
             node.wait_ready(seconds, needs=self.nodes)
