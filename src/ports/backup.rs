@@ -11,7 +11,7 @@ use crate::types::BackupAbout;
 pub struct Backup {
     pub about: BackupAbout,
     pub bytes: u64,
-    pub sha256: [u8; 32],
+    pub sha256: Vec<u8>,
     /// The whole file, in order.
     pub chunks: mpsc::Receiver<io::Result<Bytes>>,
 }

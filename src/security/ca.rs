@@ -14,11 +14,11 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SignatureAlgorithm, date_time_ymd,
 };
+use ring::digest::{SHA256, digest};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::version::TLS13;
 use rustls::{ClientConfig, RootCertStore};
-use sha2::{Digest as _, Sha256};
 
 use super::{TokenSigner, provider};
 
@@ -215,8 +215,8 @@ fn parameters(key: &KeyPair) -> CertificateParams {
 }
 
 fn id_of(key: &KeyPair) -> String {
-    let digest = Sha256::digest(key.public_key_raw());
-    digest.iter().take(ID_BYTES).map(|byte| format!("{byte:02x}")).collect()
+    let sha256 = digest(&SHA256, key.public_key_raw());
+    sha256.as_ref().iter().take(ID_BYTES).map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

@@ -21,8 +21,8 @@ use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
 use hyper::header::HeaderMap;
 use hyper::{Method, Response};
+use ring::digest::{Context, SHA256};
 use serde_json::json;
-use sha2::{Digest as _, Sha256};
 use tokio::time::timeout;
 
 use crate::cli::CliError;
@@ -136,7 +136,7 @@ async fn receive(
     let PartFile { file, part, .. } = part;
     let unavailable = |why: String| CliError::Unavailable(format!("{host}: {why}"));
     let (mut sha256, mut bytes, mut progress) =
-        (Sha256::new(), 0, TransferProgressLine::new("received"));
+        (Context::new(&SHA256), 0, TransferProgressLine::new("received"));
     loop {
         let piece = piece_within(PIECE_TIMEOUT, host, body.frame()).await?;
         let Some(piece) = piece else { break };
@@ -155,7 +155,7 @@ async fn receive(
             headers.bytes
         )));
     }
-    if sha256.finalize()[..] != headers.sha256[..] {
+    if sha256.finish().as_ref() != headers.sha256 {
         return Err(CliError::Failed(
             "the received backup is damaged: its SHA-256 differs; try again".into(),
         ));

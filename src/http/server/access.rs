@@ -17,7 +17,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use http_body_util::{BodyStream, StreamBody};
 use parking_lot::Mutex;
-use sha2::{Digest as _, Sha256};
+use ring::digest::{SHA256, digest};
 
 use super::sites::is_safe;
 use crate::http::request::key::key_bytes;
@@ -114,7 +114,7 @@ pub(in crate::http) struct AccessCheck {
     without_token: Counter,
     /// The tokens whose signature was checked, by the SHA-256 of their text. Searching for the text
     /// itself would take longer the more of it is right.
-    verified: Mutex<BTreeMap<[u8; 32], Arc<AccessToken>>>,
+    verified: Mutex<BTreeMap<Vec<u8>, Arc<AccessToken>>>,
 }
 
 impl AccessCheck {
@@ -125,8 +125,8 @@ impl AccessCheck {
 
     /// Returns the token in a text, if this cluster has signed it.
     fn verify(&self, text: &str) -> Option<Arc<AccessToken>> {
-        let digest = Sha256::digest(text).into();
-        if let Some(token) = self.verified.lock().get(&digest) {
+        let sha256 = digest(&SHA256, text.as_bytes());
+        if let Some(token) = self.verified.lock().get(sha256.as_ref()) {
             return Some(Arc::clone(token));
         }
         let token = Arc::new(self.signer.verify(text)?);
@@ -134,7 +134,7 @@ impl AccessCheck {
         if verified.len() >= VERIFIED_MAX {
             verified.clear();
         }
-        verified.insert(digest, Arc::clone(&token));
+        verified.insert(sha256.as_ref().to_vec(), Arc::clone(&token));
         Some(token)
     }
 

@@ -25,8 +25,8 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use parking_lot::{Condvar, Mutex};
+use ring::digest::{Context, SHA256};
 use rusqlite::{Connection, ErrorCode, OpenFlags};
-use sha2::{Digest as _, Sha256};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -339,8 +339,8 @@ impl BackupJob {
         Ok(about)
     }
 
-    fn hash(&self, file: &mut File) -> Result<(u64, [u8; 32]), BackupError> {
-        let (mut sha256, mut bytes) = (Sha256::new(), 0);
+    fn hash(&self, file: &mut File) -> Result<(u64, Vec<u8>), BackupError> {
+        let (mut sha256, mut bytes) = (Context::new(&SHA256), 0);
         let mut buffer = vec![0; CHUNK_BYTES];
         loop {
             let read = file.read(&mut buffer).map_err(failed)?;
@@ -354,7 +354,7 @@ impl BackupJob {
             bytes += read as u64;
         }
         file.rewind().map_err(failed)?;
-        Ok((bytes, sha256.finalize().into()))
+        Ok((bytes, sha256.finish().as_ref().to_vec()))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use sha2::{Digest as _, Sha256};
+use ring::digest::{SHA256, digest};
 
 use super::damage::wait_for;
 use super::rare::{eventually, wait};
@@ -78,7 +78,7 @@ fn bytes_of(backup: Backup) -> Vec<u8> {
         all.extend_from_slice(&chunk.unwrap());
     }
     assert_eq!(all.len() as u64, bytes);
-    assert_eq!(<[u8; 32]>::from(Sha256::digest(&all)), sha256);
+    assert_eq!(digest(&SHA256, &all).as_ref(), sha256);
     all
 }
 
