@@ -17,7 +17,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::ca::Validity;
-use super::{CaError, ClusterCa, TlsStream, provider};
+use super::{CaError, ClusterCa, TlsStream, node_provider};
 use crate::types::InstanceId;
 
 /// The name that all members share. No public name is below `localhost` (RFC 6761).
@@ -73,7 +73,7 @@ impl MemberTls {
         let names = vec![SHARED_NAME.to_owned(), name_of(instance)];
         let (certificate, key) = ca.issue(names, Validity::Always)?;
         let (roots, chain) = (Arc::new(ca.roots()?), vec![certificate]);
-        let provider = Arc::new(provider());
+        let provider = Arc::new(node_provider());
         let callers =
             WebPkiClientVerifier::builder_with_provider(roots.clone(), Arc::clone(&provider))
                 .build()

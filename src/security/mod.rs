@@ -34,7 +34,7 @@ use rustls::crypto::ring::cipher_suite::{
 use rustls::crypto::ring::kx_group::{SECP256R1, SECP384R1, X25519};
 use rustls::crypto::{CryptoProvider, ring};
 
-/// Returns the cryptography of all TLS connections.
+/// Returns the cryptography of the commands, which may also call a proxy.
 #[expect(
     deprecated,
     reason = "ring has no post-quantum key exchange; the alternative takes a minute more to build"
@@ -45,4 +45,13 @@ pub fn provider() -> CryptoProvider {
     let cipher_suites =
         vec![TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256];
     CryptoProvider { kx_groups, cipher_suites, ..ring::default_provider() }
+}
+
+/// Returns the cryptography of a node, which has no key exchange with P-384.
+///
+/// A rustls server ignores the order of its groups, and chooses P-384 if the client supports it
+/// (`NamedGroup::rank`). That doubles the processor time of a new connection. It also costs a
+/// second round trip if the client begins with X25519, as browsers do.
+fn node_provider() -> CryptoProvider {
+    CryptoProvider { kx_groups: vec![X25519, SECP256R1], ..provider() }
 }

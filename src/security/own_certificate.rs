@@ -16,7 +16,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::sign::CertifiedKey;
 use webpki::EndEntityCert;
 
-use super::provider;
+use super::node_provider;
 
 /// Maximum size of each file, in bytes. A chain of certificates has a few thousand.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
@@ -128,7 +128,7 @@ impl LoadedCertificate {
         let (not_before, not_after) = dates(&first)?;
         let key = PrivateKeyDer::from_pem_slice(&read_file("TLS_KEY", key_path)?);
         let key = key.map_err(|_| CertificateError::NoKey)?;
-        match CertifiedKey::from_der(chain, key, &provider()) {
+        match CertifiedKey::from_der(chain, key, &node_provider()) {
             Ok(key) => Ok(Self { key: Arc::new(key), not_before, not_after }),
             Err(rustls::Error::InconsistentKeys(_)) => Err(CertificateError::OtherKey),
             Err(error) => Err(damaged(error)),

@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 
 use super::ca::Validity;
-use super::{CaError, ClusterCa, OwnCertificate, TlsStream, provider};
+use super::{CaError, ClusterCa, OwnCertificate, TlsStream, node_provider};
 use crate::ports::Clock;
 
 /// How old a certificate gets before the next connection gets a new one.
@@ -102,10 +102,10 @@ impl RestTls {
         names.sort_unstable();
         names.dedup();
         let (certificate, key) = self.ca.issue(names, Validity::ForClients { now_ms })?;
-        let issued = CertifiedKey::from_der(vec![certificate], key, &provider());
+        let issued = CertifiedKey::from_der(vec![certificate], key, &node_provider());
         let issued = Arc::new(issued.map_err(CaError::damaged)?);
         let choice = CertificateChoice { issued, own: self.own.clone(), addresses };
-        let mut config = ServerConfig::builder_with_provider(Arc::new(provider()))
+        let mut config = ServerConfig::builder_with_provider(Arc::new(node_provider()))
             .with_protocol_versions(&[&TLS13])
             .map_err(CaError::damaged)?
             .with_no_client_auth()

@@ -71,27 +71,69 @@ impl AsyncWrite for TlsStream {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
     use std::time::Duration;
 
     use futures_util::FutureExt as _;
+    use rustls::pki_types::UnixTime;
+    use rustls::{HandshakeKind, NamedGroup};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
+    use tokio_rustls::TlsConnector;
 
     use super::*;
-    use crate::security::{ClusterCa, MemberTls};
+    use crate::ports::Clock;
+    use crate::security::{CLUSTER_NAME, ClusterCa, MemberTls, RestTls};
     use crate::types::InstanceId;
+
+    /// The clock by which a client checks a certificate.
+    struct ClientClock;
+
+    impl Clock for ClientClock {
+        fn wall_ms(&self) -> u64 {
+            UnixTime::now().as_secs() * 1000
+        }
+    }
+
+    fn new_ca() -> ClusterCa {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), ClusterCa::create().unwrap()).unwrap();
+        ClusterCa::load(file.path()).unwrap()
+    }
+
+    /// Returns the calling and the called end of a connection.
+    async fn sockets() -> (TcpStream, TcpStream) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let calling = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        (calling, listener.accept().await.unwrap().0)
+    }
+
+    async fn members() -> (TlsStream, TlsStream) {
+        let tls = MemberTls::new(&new_ca(), InstanceId(uuid::Uuid::nil()), false).unwrap();
+        let (calling, called) = sockets().await;
+        let (client, (server, _)) =
+            tokio::try_join!(tls.connect(calling, None), tls.accept(called)).unwrap();
+        (client, server)
+    }
+
+    #[tokio::test]
+    async fn handshakes_use_x25519_without_a_second_hello() {
+        let ca = new_ca();
+        let client = TlsConnector::from(Arc::new(ca.client_config().unwrap()));
+        let rest = RestTls::new(ca, &[], None, Arc::new(ClientClock));
+        let (calling, called) = sockets().await;
+        let connecting = client.connect(CLUSTER_NAME.try_into().unwrap(), calling);
+        let (_, of_rest) = tokio::try_join!(connecting, rest.accept(called)).unwrap();
+        for server in [of_rest, members().await.1] {
+            let state = server.tls.get_ref().1;
+            assert_eq!(state.negotiated_key_exchange_group().unwrap().name(), NamedGroup::X25519);
+            assert_eq!(state.handshake_kind(), Some(HandshakeKind::Full));
+        }
+    }
 
     #[tokio::test]
     async fn input_and_end_arrive_after_reads_that_found_nothing() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(file.path(), ClusterCa::create().unwrap()).unwrap();
-        let ca = ClusterCa::load(file.path()).unwrap();
-        let tls = MemberTls::new(&ca, InstanceId(uuid::Uuid::nil()), false).unwrap();
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let calling = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let called = listener.accept().await.unwrap().0;
-        let (mut client, (mut server, _)) =
-            tokio::try_join!(tls.connect(calling, None), tls.accept(called)).unwrap();
+        let (mut client, mut server) = members().await;
         let exchange = async {
             assert!(server.read_u8().now_or_never().is_none());
             client.write_all(b"ab").await.unwrap();
