@@ -517,7 +517,7 @@ class Cluster:
         return self
 
     def start_for_load(self, is_secured: bool) -> str | None:
-        """Starts the nodes. A secured cluster gives all clients an administrator's token, and returns the file of its CA."""
+        """Starts the nodes. If they are secured, sets `Client.token` to an administrator's token, and returns the file of the CA."""
         ca = self.secure() if is_secured else None
         for node in self.nodes:
             node.start()
