@@ -34,13 +34,13 @@ use rustls::crypto::ring::cipher_suite::{
 use rustls::crypto::ring::kx_group::{SECP256R1, SECP384R1, X25519};
 use rustls::crypto::{CryptoProvider, ring};
 
-/// Returns the cryptography of the commands, which may also call a proxy.
+/// Returns the cryptography of the commands. They keep P-384, because a proxy may require it.
 #[expect(
     deprecated,
     reason = "ring has no post-quantum key exchange; the alternative takes a minute more to build"
 )]
 pub fn provider() -> CryptoProvider {
-    // The defaults begin with P-384 and AES-256, which take longer.
+    // A client proposes the first of each list. The defaults begin with the slower ones.
     let kx_groups = vec![X25519, SECP256R1, SECP384R1];
     let cipher_suites =
         vec![TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256];
@@ -50,8 +50,8 @@ pub fn provider() -> CryptoProvider {
 /// Returns the cryptography of a node, which has no key exchange with P-384.
 ///
 /// A rustls server ignores the order of its groups, and chooses P-384 if the client supports it
-/// (`NamedGroup::rank`). That doubles the processor time of a new connection. It also costs a
-/// second round trip if the client begins with X25519, as browsers do.
+/// (`NamedGroup::rank`). P-384 doubles the processor time of a new connection. A client that begins
+/// with X25519, as Chromium does, would also need a second round trip.
 fn node_provider() -> CryptoProvider {
     CryptoProvider { kx_groups: vec![X25519, SECP256R1], ..provider() }
 }
