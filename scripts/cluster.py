@@ -417,6 +417,10 @@ class Node:
             raise Failed(f"{problem}\n{self.ask('GET', '/readyz?verbose').body.decode(errors='replace')}\n{self.tail()}")
         return self
 
+    def wait_scrubbed(self) -> None:
+        """Waits until it has read all its rows, as it does soon after its start."""
+        wait_until("its rows are checked", lambda: self.metric("a3_scrub_last_success_timestamp_seconds") > 0, 600, every=1)
+
     def hints(self):
         """How many hints it keeps."""
         answer = self.ask("GET", "/hints")
