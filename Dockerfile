@@ -11,13 +11,14 @@ ENV CARGO_PROFILE_DIST_DEBUG=none CARGO_TERM_COLOR=never
 # The dependencies alone first, so that a change of the project's own code does not build them again.
 COPY .cargo .cargo
 COPY Cargo.toml Cargo.lock ./
-RUN mkdir src benches && touch src/lib.rs benches/mesh.rs benches/storage.rs && echo 'fn main() {}' > src/main.rs \
+RUN mkdir src benches && touch src/lib.rs benches/mesh.rs benches/storage.rs && echo 'fn main() {}' | tee build.rs > src/main.rs \
     && cargo build --profile dist --locked && rm -r src
+COPY build.rs ./
 COPY console console
 COPY docs docs
 COPY proto proto
 COPY src src
-RUN find src -name '*.rs' -exec touch {} + && cargo build --profile dist --locked
+RUN find build.rs src -name '*.rs' -exec touch {} + && cargo build --profile dist --locked
 
 FROM debian:bookworm-slim
 RUN useradd --system --uid 10001 --user-group --home-dir /var/lib/a3 --no-create-home a3 \

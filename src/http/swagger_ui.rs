@@ -1,9 +1,6 @@
-//! Swagger UI, from the archive of its release that a crate contains. Nothing is loaded from
-//! elsewhere.
+//! Swagger UI, which `utoipa-swagger-ui` builds into the program. Nothing is loaded from elsewhere.
 
-use std::borrow::Cow;
-use std::io::{Cursor, Read};
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::Path;
@@ -11,8 +8,6 @@ use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use axum::middleware::map_response;
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
-use utoipa_swagger_ui_vendored::SWAGGER_UI_VENDORED;
-use zip::ZipArchive;
 
 use super::ApiState;
 use super::response::problem::{Code, Problem};
@@ -60,31 +55,10 @@ pub(super) fn routes() -> Router<Arc<ApiState>> {
 }
 
 fn page(name: &str) -> Result<impl IntoResponse + use<>, Problem> {
-    let content = if name == "swagger-initializer.js" { Some(START.into()) } else { read(name) };
-    let content =
-        content.ok_or_else(|| Problem::new(Code::NoSuchPage, "Swagger UI has no such file"))?;
-    let content_type = match name.rsplit('.').next() {
-        Some("html") => "text/html",
-        Some("css") => "text/css",
-        Some("js") => "text/javascript",
-        _ => "image/png",
-    };
-    Ok(([(CONTENT_TYPE, content_type)], content))
-}
-
-type Archive = ZipArchive<Cursor<&'static [u8]>>;
-
-/// Reads a file of the release. `None` if it has no such file.
-fn read(name: &str) -> Option<Vec<u8>> {
-    static ARCHIVE: LazyLock<Option<Archive>> =
-        LazyLock::new(|| Archive::new(Cursor::new(SWAGGER_UI_VENDORED)).ok());
-    let mut archive = ARCHIVE.clone()?;
-    // The archive has one folder, which is named after the release.
-    let of_release = |path: &Cow<'_, str>| {
-        path.split_once('/').is_some_and(|(_, file)| file == format!("dist/{name}"))
-    };
-    let path = archive.file_names().flatten().find(of_release)?.into_owned();
-    let mut content = Vec::new();
-    archive.by_name(&path).ok()?.read_to_end(&mut content).ok()?;
-    Some(content)
+    if name == "swagger-initializer.js" {
+        return Ok(([(CONTENT_TYPE, "text/javascript".to_owned())], START.as_bytes().into()));
+    }
+    let file = utoipa_swagger_ui::serve(name, Arc::default()).ok().flatten();
+    let file = file.ok_or_else(|| Problem::new(Code::NoSuchPage, "Swagger UI has no such file"))?;
+    Ok(([(CONTENT_TYPE, file.content_type)], file.bytes))
 }

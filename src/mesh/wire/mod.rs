@@ -30,11 +30,11 @@ use value::{WireValue, message, read};
 use crate::ports::{Header, PeerError, PeerReply, PeerRequest};
 use crate::types::InstanceId;
 
-/// The code of `proto/a3/mesh/v1/mesh.proto`. `proto/generator` writes it.
+/// The code of `proto/a3/mesh/v1/mesh.proto`. `build.rs` generates it.
 pub(super) mod proto {
     #![allow(unreachable_pub, unused_qualifications, missing_debug_implementations)]
     #![allow(clippy::all, clippy::large_futures, clippy::too_many_lines, reason = "generated")]
-    include!("../../../proto/a3/mesh/v1/mesh.rs");
+    tonic::include_proto!("a3.mesh.v1");
 }
 
 /// A received message violates the protocol or a limit. Nothing of it was executed.
