@@ -6,24 +6,23 @@
 
 FROM rust:1-bookworm AS build
 WORKDIR /src
-# Frames and symbols stay for backtraces; line tables, most of the binary's size, do not.
-ENV CARGO_PROFILE_DIST_DEBUG=none CARGO_TERM_COLOR=never
+ENV CARGO_TERM_COLOR=never
 # The dependencies alone first, so that a change of the project's own code does not build them again.
 COPY .cargo .cargo
 COPY Cargo.toml Cargo.lock ./
 RUN mkdir src benches && touch src/lib.rs benches/mesh.rs benches/storage.rs && echo 'fn main() {}' | tee build.rs > src/main.rs \
-    && cargo build --profile dist --locked && rm -r src
+    && cargo build --release --locked && rm -r src
 COPY build.rs ./
 COPY console console
 COPY docs docs
 COPY proto proto
 COPY src src
-RUN find build.rs src -name '*.rs' -exec touch {} + && cargo build --profile dist --locked
+RUN find build.rs src -name '*.rs' -exec touch {} + && cargo build --release --locked
 
 FROM debian:bookworm-slim
 RUN useradd --system --uid 10001 --user-group --home-dir /var/lib/a3 --no-create-home a3 \
     && install --directory --owner a3 --group a3 /var/lib/a3
-COPY --from=build /src/target/dist/a3 /usr/local/bin/a3
+COPY --from=build /src/target/release/a3 /usr/local/bin/a3
 USER a3
 ENV DATA_DIR=/var/lib/a3
 VOLUME /var/lib/a3

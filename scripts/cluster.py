@@ -194,12 +194,11 @@ def npm_with(name, *packages):
 
 
 def binary(profile):
-    """The build of a3 with that profile of Cargo, or `pgo` for that of `build-pgo`, made now; A3_BINARY names another one."""
+    """The build of a3 with that profile of Cargo, made now; A3_BINARY names another one."""
     if os.environ.get("A3_BINARY"):
         return os.path.abspath(os.environ["A3_BINARY"])
     say(f"Building a3 ({profile})")
-    cargo = ["cargo", "build", "--profile", profile, "--locked", "--quiet"]
-    command = [os.path.join(ROOT, "scripts", "build-pgo")] if profile == "pgo" else cargo
+    command = ["cargo", "build", "--profile", profile, "--locked", "--quiet"]
     if subprocess.run(command, cwd=ROOT, stdin=subprocess.DEVNULL).returncode:
         raise Failed(f"a3 ({profile}) was not built")
     target = os.environ.get("CARGO_TARGET_DIR", os.path.join(ROOT, "target"))
@@ -477,8 +476,8 @@ class Node:
 _program = None
 
 
-def program(profile="release"):
-    """The program's path, built once a script. A script that measures begins with the build `pgo`."""
+def program(profile="quick"):
+    """The program's path, built once a script. A script that measures begins with the profile `release`."""
     global _program
     if _program is None:
         _program = binary(profile)

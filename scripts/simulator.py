@@ -11,7 +11,7 @@ ROOT = pathlib.Path(__file__).resolve().parent.parent
 
 
 def build(tree: pathlib.Path = ROOT, *options: str | os.PathLike[str],
-          profile: str = "release") -> str | None:
+          profile: str = "quick") -> str | None:
     """Builds the simulator of a source tree and returns its path; `None` if it does not compile."""
     command = ["cargo", "test", "--profile", profile, "--locked", "--test", "sim", "--no-run",
                "--message-format=json", *options]
