@@ -10,7 +10,7 @@ use utoipa::ToSchema;
 use utoipa::openapi::path::{Operation, ParameterIn};
 use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityRequirement, SecurityScheme};
 use utoipa::openapi::{
-    ContactBuilder, ContentBuilder, Header, InfoBuilder, LicenseBuilder, Object, OpenApi,
+    ContentBuilder, Header, InfoBuilder, LicenseBuilder, Object, OpenApi,
     OpenApiBuilder, Ref, RefOr, Required, Response, ResponseBuilder, ServerBuilder, Type,
 };
 use utoipa::{PartialSchema, openapi::tag::TagBuilder};
@@ -75,9 +75,6 @@ pub(super) fn base() -> OpenApi {
         .version(env!("CARGO_PKG_VERSION"))
         .description(Some(INTRODUCTION))
         .license(Some(LicenseBuilder::new().name("MIT").identifier(Some("MIT")).build()))
-        .contact(Some(
-            ContactBuilder::new().name(Some("a3.store")).url(Some("https://a3.store")).build(),
-        ))
         .build();
     OpenApiBuilder::new()
         .info(info)
