@@ -10,8 +10,8 @@ ENV CARGO_TERM_COLOR=never
 # The dependencies alone first, so that a change of the project's own code does not build them again.
 COPY .cargo .cargo
 COPY Cargo.toml Cargo.lock ./
-RUN mkdir src benches && touch src/lib.rs benches/mesh.rs benches/storage.rs && echo 'fn main() {}' | tee build.rs > src/main.rs \
-    && cargo build --release --locked && rm -r src
+RUN mkdir src benches && touch src/lib.rs benches/mesh.rs benches/storage.rs benches/stores.rs \
+    && echo 'fn main() {}' | tee build.rs > src/main.rs && cargo build --release --locked && rm -r src
 COPY build.rs ./
 COPY console console
 COPY docs docs

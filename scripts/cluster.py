@@ -193,6 +193,19 @@ def npm_with(name, *packages):
     return home
 
 
+def conda(package: str) -> str:
+    """The folder with the programs of a package of conda-forge, under target/. Skips the script if micromamba is missing."""
+    home = os.path.join(WORK, "conda-" + package.partition("=")[0])
+    if not os.path.exists(os.path.join(home, "installed")):
+        if not shutil.which("micromamba"):
+            raise Skipped(f"micromamba is missing, which installs {package} from conda-forge")
+        say(f"Installing {package} (conda-forge) into target/")
+        shutil.rmtree(home, ignore_errors=True)
+        download("micromamba", "create", "--yes", "--prefix", home, "--channel", "conda-forge", package)
+        open(os.path.join(home, "installed"), "w").close()
+    return os.path.join(home, "bin")
+
+
 def binary(profile):
     """The build of a3 with that profile of Cargo, made now; A3_BINARY names another one."""
     if os.environ.get("A3_BINARY"):
@@ -224,6 +237,13 @@ def spawn(command, log, env=None, group=None):
         )
     _started.append(process)
     return process
+
+
+def cpu_seconds(process: subprocess.Popen[bytes]) -> float:
+    """Processor time it has taken so far, in user space and in the kernel."""
+    with open(f"/proc/{process.pid}/stat") as stat:
+        fields = stat.read().rsplit(")", 1)[1].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 @atexit.register
@@ -434,10 +454,7 @@ class Node:
         return sum(float(line.rsplit(" ", 1)[1]) for line in found)
 
     def cpu_seconds(self):
-        """Processor time it has taken so far, in user space and in the kernel."""
-        with open(f"/proc/{self.process.pid}/stat") as stat:
-            fields = stat.read().rsplit(")", 1)[1].split()
-        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+        return cpu_seconds(self.process)
 
     def rss_mib(self):
         for line in open(f"/proc/{self.process.pid}/status"):

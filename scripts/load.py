@@ -132,15 +132,14 @@ class Load:
         return f"{len(ops):,} requests, {len(failed)} failed" + (f" (first: {failed[0]})" if failed else "")
 
 
-def start_bench(ports, operation, keys, seconds, connections, kind="a3", warmup=1, ca=None):
-    """Starts `a3 bench` with connections spread over these ports. The same generator speaks to etcd, so that both are
-    measured by one ruler. Operations: put, quorum, one, cas, cas-hot, load (each key once)."""
+def start_bench(ports, operation, keys, seconds, connections, warmup=1, ca=None):
+    """Starts `a3 bench` with connections spread over these ports.
+    Operations: put, quorum, one, cas, cas-hot, load (each key once)."""
     command = [program(), "bench", "--output", "json", "--hosts", ",".join(f"127.0.0.1:{port}" for port in ports),
                "--connections", str(connections), "--seconds", str(seconds), "--keys", str(keys), "--prefix", "key-",
                "--value-bytes", "100", "--warmup", "0" if operation == "load" else str(warmup)]
     command += {"put": ["--op", "put"], "quorum": ["--op", "get"], "one": ["--op", "get", "--consistency", "one"],
                 "cas": ["--op", "cas"], "cas-hot": ["--op", "cas-hot"], "load": ["--load", "--op", "get"]}[operation]
-    command += ["--etcd"] if kind == "etcd" else []
     # With the file of a CA, the generator uses TLS and sends a token.
     env = {**os.environ, "CLUSTER_CA": ca or ""}
     return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=env,
@@ -177,9 +176,9 @@ def cost(cluster, operation, keys, seconds, connections=64):
     return spent * 1e6 / result["requests"], result["rate"]
 
 
-def store_keys(ports, keys, kind="a3", ca=None):
+def store_keys(ports, keys, ca=None):
     """Stores each key (`key-` and ten digits) once."""
-    bench(ports, "load", keys, 0.1, 64, kind, ca=ca)
+    bench(ports, "load", keys, 0.1, 64, ca=ca)
 
 
 def store_many(ports, keys, threads=4, together=1000):

@@ -1,5 +1,5 @@
-//! `a3 bench`: a load generator over keep-alive HTTP/1.1. It also supports etcd, so that both can
-//! be measured in the same way.
+//! `a3 bench`: a load generator over keep-alive HTTP/1.1. `benches/stores/` has the generator
+//! that compares stores. `--etcd` stays here because it is released.
 //!
 //! It is closed-loop, which means that each connection waits for its response, unless `--rate` is
 //! given. It shares the machine with the servers and is therefore built to cost little. Results are
@@ -75,7 +75,8 @@ pub(super) struct Bench {
     /// Number of threads. The connections are spread over them.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
     threads: u16,
-    /// Send requests to the JSON gateway of etcd.
+    /// Send requests to the JSON gateway of etcd. The gateway is much slower than etcd's gRPC, so
+    /// the result says little about etcd.
     #[arg(long)]
     etcd: bool,
     #[command(flatten)]

@@ -1,0 +1,174 @@
+//! One load generator for a3.store, etcd and Valkey, which asks each by its own protocol.
+//! `scripts/bench-vs-etcd` starts the stores and runs it.
+//!
+//! Each client has one request in progress. All clients share one thread, and the generator shares
+//! the processors with the stores, so each protocol uses the cheapest library that speaks it. The
+//! first request that fails, or reads a value of another length, ends the run.
+
+mod a3_store;
+mod etcd;
+mod valkey;
+
+use std::cell::{Cell, RefCell};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use clap::{Parser, ValueEnum};
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use hdrhistogram::Histogram;
+use rand::rngs::SmallRng;
+use rand::{Rng as _, SeedableRng as _};
+use tokio::net::TcpStream;
+use tokio::time::Instant;
+
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+
+/// Requests of this first time are not counted.
+const WARMUP: Duration = Duration::from_millis(500);
+
+#[derive(Parser)]
+struct Options {
+    store: Store,
+    operation: Operation,
+    /// The clients are spread over these addresses.
+    #[arg(required = true)]
+    addresses: Vec<SocketAddr>,
+    #[arg(long)]
+    clients: usize,
+    #[arg(long)]
+    keys: u64,
+    #[arg(long)]
+    value_bytes: usize,
+    #[arg(long)]
+    seconds: f64,
+    #[arg(long)]
+    seed: u64,
+    /// Cargo passes this to every benchmark.
+    #[arg(long, hide = true)]
+    bench: bool,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Store {
+    A3,
+    Etcd,
+    Valkey,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Operation {
+    /// Stores every key once.
+    Load,
+    Put,
+    /// The default read of the store, which sees every acknowledged write.
+    SafeGet,
+    /// The cheapest read of the store.
+    CheapGet,
+}
+
+/// One client of a store.
+trait Client {
+    /// Returns when two disks have synced the value.
+    async fn put(&mut self, key: &str, value: &[u8]) -> Result<()>;
+
+    /// Returns the length of the value.
+    async fn get(&mut self, key: &str, is_safe: bool) -> Result<usize>;
+}
+
+async fn connect(address: SocketAddr) -> Result<TcpStream> {
+    let stream = TcpStream::connect(address).await?;
+    stream.set_nodelay(true)?;
+    Ok(stream)
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<()> {
+    let options = Options::parse();
+    let addresses = &options.addresses;
+    match options.store {
+        Store::A3 => run(&options, async |n| a3_store::Http::connect(addresses[n]).await).await,
+        Store::Valkey => run(&options, async |n| valkey::Resp::connect(addresses[n]).await).await,
+        Store::Etcd => {
+            // etcd's own client shares one connection to each member, too.
+            let mut members = Vec::new();
+            for address in addresses {
+                members.push(etcd::Grpc::connect(*address).await?);
+            }
+            run(&options, async |n| Ok(members[n].clone())).await
+        }
+    }
+}
+
+/// Runs all clients, and prints the result as JSON. `connect` gets the index of an address.
+async fn run<C: Client>(
+    options: &Options,
+    connect: impl AsyncFn(usize) -> Result<C>,
+) -> Result<()> {
+    let mut clients = Vec::new();
+    for number in 0..options.clients {
+        clients.push(connect(number % options.addresses.len()).await?);
+    }
+    let run = Run {
+        options,
+        measured_from: Instant::now() + WARMUP,
+        requests: Cell::new(0),
+        latencies_us: RefCell::new(Histogram::new(3)?),
+    };
+    let mut seeds = SmallRng::seed_from_u64(options.seed);
+    let mut running: FuturesUnordered<_> = clients
+        .into_iter()
+        .map(|client| run.drive(client, SmallRng::from_rng(&mut seeds)))
+        .collect();
+    while let Some(result) = running.next().await {
+        result?;
+    }
+    let latencies_us = run.latencies_us.borrow();
+    let result = serde_json::json!({
+        "requests": run.requests.get(),
+        "rate": latencies_us.len() as f64 / options.seconds,
+        "p99_ms": latencies_us.value_at_quantile(0.99) as f64 / 1000.0,
+    });
+    println!("{result}");
+    Ok(())
+}
+
+/// The state that the clients of a run share.
+struct Run<'a> {
+    options: &'a Options,
+    measured_from: Instant,
+    /// All requests that have begun, with those of the warm-up.
+    requests: Cell<u64>,
+    latencies_us: RefCell<Histogram<u64>>,
+}
+
+impl Run<'_> {
+    async fn drive(&self, mut client: impl Client, mut rng: SmallRng) -> Result<()> {
+        let Options { operation, keys, value_bytes, seconds, .. } = *self.options;
+        let end = self.measured_from + Duration::from_secs_f64(seconds);
+        let mut value = vec![0; value_bytes];
+        rng.fill(value.as_mut_slice());
+        loop {
+            let (began, number) = (Instant::now(), self.requests.get());
+            let key = match operation {
+                Operation::Load if number < keys => number,
+                Operation::Load => return Ok(()),
+                _ if began < end => rng.random_range(0..keys),
+                _ => return Ok(()),
+            };
+            self.requests.set(number + 1);
+            let key = format!("key-{key:010}");
+            if matches!(operation, Operation::Load | Operation::Put) {
+                // No store may skip a write because the value is the same.
+                rng.fill(&mut value[..value_bytes.min(8)]);
+                client.put(&key, &value).await?;
+            } else if client.get(&key, operation == Operation::SafeGet).await? != value_bytes {
+                return Err(format!("{key} does not have the value that was stored").into());
+            }
+            let now = Instant::now();
+            if (self.measured_from..end).contains(&now) {
+                self.latencies_us.borrow_mut().record((now - began).as_micros() as u64)?;
+            }
+        }
+    }
+}

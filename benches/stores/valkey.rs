@@ -1,0 +1,63 @@
+//! Valkey by RESP, with one connection to the primary for each client.
+
+use std::io::Write as _;
+use std::net::SocketAddr;
+
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::TcpStream;
+
+use crate::{Client, Result, connect};
+
+pub(crate) struct Resp {
+    stream: BufReader<TcpStream>,
+    buffer: Vec<u8>,
+    line: String,
+}
+
+impl Resp {
+    pub(crate) async fn connect(address: SocketAddr) -> Result<Self> {
+        let stream = BufReader::new(connect(address).await?);
+        Ok(Self { stream, buffer: Vec::new(), line: String::new() })
+    }
+
+    /// Sends commands in one write.
+    async fn send(&mut self, commands: &[&[&[u8]]]) -> Result<()> {
+        self.buffer.clear();
+        for words in commands {
+            write!(self.buffer, "*{}\r\n", words.len())?;
+            for word in *words {
+                write!(self.buffer, "${}\r\n", word.len())?;
+                self.buffer.extend_from_slice(word);
+                self.buffer.extend_from_slice(b"\r\n");
+            }
+        }
+        Ok(self.stream.write_all(&self.buffer).await?)
+    }
+
+    /// Reads a line that begins with `start`, and returns the rest of it.
+    async fn expect(&mut self, start: &str) -> Result<&str> {
+        self.line.clear();
+        self.stream.read_line(&mut self.line).await?;
+        let rest = self.line.trim_end().strip_prefix(start);
+        Ok(rest.ok_or_else(|| format!("Valkey replied {:?}", self.line))?)
+    }
+}
+
+impl Client for Resp {
+    async fn put(&mut self, key: &str, value: &[u8]) -> Result<()> {
+        // WAITAOF returns when the primary and one replica have synced. 0 means no timeout.
+        self.send(&[&[b"SET", key.as_bytes(), value], &[b"WAITAOF", b"1", b"1", b"0"]]).await?;
+        for start in ["+OK", "*2", ":1", ":"] {
+            self.expect(start).await?;
+        }
+        Ok(())
+    }
+
+    async fn get(&mut self, key: &str, _: bool) -> Result<usize> {
+        self.send(&[&[b"GET", key.as_bytes()]]).await?;
+        let length: usize = self.expect("$").await?.parse()?;
+        self.buffer.resize(length + 2, 0);
+        self.stream.read_exact(&mut self.buffer).await?;
+        Ok(length)
+    }
+}
