@@ -10,8 +10,8 @@ use utoipa::ToSchema;
 use utoipa::openapi::path::{Operation, ParameterIn};
 use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityRequirement, SecurityScheme};
 use utoipa::openapi::{
-    ContentBuilder, Header, InfoBuilder, LicenseBuilder, Object, OpenApi,
-    OpenApiBuilder, Ref, RefOr, Required, Response, ResponseBuilder, ServerBuilder, Type,
+    ContentBuilder, Header, InfoBuilder, LicenseBuilder, Object, OpenApi, OpenApiBuilder, Ref,
+    RefOr, Required, Response, ResponseBuilder, ServerBuilder, Type,
 };
 use utoipa::{PartialSchema, openapi::tag::TagBuilder};
 use utoipa_axum::router::OpenApiRouter;
@@ -94,12 +94,11 @@ pub(super) fn base() -> OpenApi {
         .build()
 }
 
-const INTRODUCTION: &str = "A distributed key-value store. You can send a request for any key to \
-any node: the node finds the replicas of the key. A value is any bytes. The response to a write \
-reports what the replicas did. An error response is a problem (RFC 9457, \
-`application/problem+json`). The parameter `consistency` sets how many replicas must reply. \
-Conditional writes, and requests with `consistency=linearizable`, are linearizable for each key. A \
-node accepts `X-Request-Id` and `traceparent`, and returns them.";
+const INTRODUCTION: &str = "A distributed key-value store. Every node serves every key. Try this:
+
+1. Open **PUT /kv/{key}** and press *Execute*. The receipt names the nodes that have your value.
+2. Read it with **GET /kv/{key}**, here or at another node.
+3. Stop a node (`a3 dev kill 2`), and store the value again.";
 
 /// Problems that any request may return.
 const COMMON: &[(u16, &str)] = &[

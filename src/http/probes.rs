@@ -44,10 +44,12 @@ struct IndexBody {
     /// The id of the cluster. Null until the node has joined or bootstrapped one.
     #[schema(format = "uuid")]
     cluster_id: Option<String>,
+    /// Whether the cluster has a CA, and thus access tokens.
+    secured: bool,
     links: Links,
 }
 
-/// Paths on this node.
+/// Paths below the address of this node.
 #[derive(Debug, Serialize, ToSchema)]
 struct Links {
     kv: &'static str,
@@ -102,6 +104,7 @@ async fn index(State(api): Api, headers: HeaderMap, _: NoParameters) -> Result<R
         node: identity.node.into(),
         instance: identity.instance.to_string(),
         cluster_id: identity.cluster.map(|id| id.to_string()),
+        secured: api.tokens.is_some(),
         links: LINKS,
     };
     Ok(([(VARY, "accept")], Json(index)).into_response())

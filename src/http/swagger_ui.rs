@@ -1,4 +1,5 @@
 //! Swagger UI, which `utoipa-swagger-ui` builds into the program. Nothing is loaded from elsewhere.
+//! The page that starts it is in `console/swagger-ui/`.
 
 use std::sync::Arc;
 
@@ -18,47 +19,29 @@ use super::response::problem::{Code, Problem};
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; \
     img-src 'self' data: blob:; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// The script that starts Swagger UI. The validator is off, because it is a server elsewhere.
-///
-/// Swagger UI offers only a file for binary values, and stores an empty value if none is chosen. So
-/// the form of a PUT begins with a text, which can be typed.
-const START: &str = "const TypedValues = () => ({ statePlugins: { spec: { wrapActions: {
-  updateJsonSpec: (update) => (api) => {
-    const body = api.paths?.['/kv/{key}'].put.requestBody;
-    const text = { schema: { type: 'string', example: 'hello' } };
-    if (body) body.content = { 'text/plain': text, ...body.content };
-    return update(api);
-  },
-} } } });
-window.onload = () => {
-  window.ui = SwaggerUIBundle({
-    dom_id: '#swagger-ui',
-    url: '/openapi.json',
-    deepLinking: true,
-    tryItOutEnabled: true,
-    validatorUrl: 'none',
-    layout: 'StandaloneLayout',
-    presets: [SwaggerUIBundle.presets.apis, SwaggerUIStandalonePreset],
-    plugins: [SwaggerUIBundle.plugins.DownloadUrl, TypedValues],
-  });
-};
-";
-
 pub(super) fn routes() -> Router<Arc<ApiState>> {
-    let redirect = async || Redirect::to("/swagger-ui/");
+    // A relative address stays below the path of a proxy.
+    let redirect = async || Redirect::to("swagger-ui/");
     let guarded = async |page: Response| ([(CONTENT_SECURITY_POLICY, POLICY)], page);
     Router::new()
+        .route("/docs", get(redirect))
         .route("/swagger-ui", get(redirect))
-        .route("/swagger-ui/", get(async || page("index.html")))
-        .route("/swagger-ui/{name}", get(async |Path(name): Path<String>| page(&name)))
+        .route("/swagger-ui/", get(async || file("index.html")))
+        .route("/swagger-ui/{name}", get(async |Path(name): Path<String>| file(&name)))
         .layer(map_response(guarded))
 }
 
-fn page(name: &str) -> Result<impl IntoResponse + use<>, Problem> {
-    if name == "swagger-initializer.js" {
-        return Ok(([(CONTENT_TYPE, "text/javascript".to_owned())], START.as_bytes().into()));
-    }
-    let file = utoipa_swagger_ui::serve(name, Arc::default()).ok().flatten();
-    let file = file.ok_or_else(|| Problem::new(Code::NoSuchPage, "Swagger UI has no such file"))?;
-    Ok(([(CONTENT_TYPE, file.content_type)], file.bytes))
+fn file(name: &str) -> Result<Response, Problem> {
+    let (content_type, text) = match name {
+        "index.html" => ("text/html", include_str!("../../console/swagger-ui/index.html")),
+        "start.js" => ("text/javascript", include_str!("../../console/swagger-ui/start.js")),
+        "style.css" => ("text/css", include_str!("../../console/swagger-ui/style.css")),
+        _ => {
+            let file = utoipa_swagger_ui::serve(name, Arc::default()).ok().flatten();
+            let file =
+                file.ok_or_else(|| Problem::new(Code::NoSuchPage, "Swagger UI has no such file"))?;
+            return Ok(([(CONTENT_TYPE, file.content_type)], file.bytes).into_response());
+        }
+    };
+    Ok(([(CONTENT_TYPE, content_type)], text).into_response())
 }

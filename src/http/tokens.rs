@@ -119,6 +119,7 @@ fn token_body(AccessId(id): AccessId, ListedToken { token, revoked }: ListedToke
 
 /// The access token to create. It needs at least one permission.
 #[derive(Debug, serde::Deserialize, utoipa::ToSchema)]
+#[schema(example = json!({"name": "shop", "write": ["orders/"], "ttl": "30d"}))]
 #[serde(deny_unknown_fields)]
 #[expect(
     dead_code,

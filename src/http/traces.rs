@@ -135,7 +135,7 @@ async fn list(State(api): Api, uri: Uri) -> Result<Json<TracesBody>, Problem> {
 /// coordinator. Steps may follow the response, so repeat this request until `complete` is true. An
 /// access token must permit reading the key.
 #[utoipa::path(get, path = "/traces/{id}", operation_id = "getTrace", tag = "observe",
-    params(("id" = String, Path, description = "The `X-Request-Id` of the request, percent-encoded.", example = "56610b6a76fe000000000009")),
+    params(("id" = String, Path, description = "The `X-Request-Id` of the request, percent-encoded.")),
     responses((status = 200, description = "The trace.", body = TraceBody)))]
 async fn trace(
     State(api): Api,

@@ -136,10 +136,11 @@ async fn api_description_is_served_without_external_files() {
     );
     let text = std::str::from_utf8(&page.body).unwrap();
     assert!(!text.contains("://"), "the page loads from elsewhere: {text}");
-    let bare = node.get("/swagger-ui").await;
-    assert!((300..400).contains(&bare.status), "{bare:?}");
-    assert_eq!(bare.header("location"), Some("/swagger-ui/"));
-    for asset in ["swagger-ui.css", "swagger-ui-bundle.js", "swagger-initializer.js"] {
+    for path in ["/swagger-ui", "/docs"] {
+        let moved = node.get(path).await;
+        assert_eq!((moved.status, moved.header("location")), (303, Some("swagger-ui/")), "{path}");
+    }
+    for asset in ["swagger-ui.css", "swagger-ui-bundle.js", "start.js", "style.css"] {
         assert_eq!(node.get(&format!("/swagger-ui/{asset}")).await.status, 200, "{asset}");
     }
 }

@@ -58,7 +58,7 @@ const OWNED: &[(&str, &[&str])] = &[
     ("axum", &["http"]),
     ("utoipa", &["rest", "http"]),
     ("utoipa_axum", &["http"]),
-    ("utoipa_swagger_ui_vendored", &["http"]),
+    ("utoipa_swagger_ui", &["http"]),
     ("foca", &["protocol"]),
     ("rustls", &["security"]),
     ("tokio_rustls", &["security"]),

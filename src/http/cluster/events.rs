@@ -54,10 +54,11 @@ pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
 /// Returns the last thousand events that the node has seen since it started: changes of the
 /// membership and the topology, repairs, hints and damage.
 ///
-/// With `Accept: text/event-stream` the response is a stream of Server-Sent Events. Each second,
-/// `cluster` has a snapshot of the cluster, its health, and the hints and operations of the node.
-/// Each `event` is sent once, beginning with the remembered ones. Send `Last-Event-ID` to skip
-/// those that you have. A node serves 64 such streams at a time. They end when the node stops.
+/// With `Accept: text/event-stream` the response is a stream of Server-Sent Events, which `curl -N`
+/// shows. Each second, `cluster` has a snapshot of the cluster, its health, and the hints and
+/// operations of the node. Each `event` is sent once, beginning with the remembered ones. Send
+/// `Last-Event-ID` to skip those that you have. A node serves 64 such streams at a time. They end
+/// when the node stops.
 #[utoipa::path(get, path = "/cluster/events", operation_id = "getClusterEvents", tag = "cluster",
     params(("Last-Event-ID" = inline(String), Header, description = "The `id` of the last event that you received. Any other text is ignored.")),
     responses((status = 200, description = "The events.",

@@ -180,7 +180,8 @@ async fn wait_for_stop(node: &Node) {
 
 /// Lines in one of the formats.
 #[derive(Debug, utoipa::ToSchema)]
-#[schema(value_type = String, format = Binary)]
+#[schema(value_type = String, format = Binary,
+    example = "{\"key\":\"city\",\"value\":\"Fes\"}\n{\"key\":\"river\",\"value\":\"Sebou\"}\n")]
 #[expect(dead_code, reason = "it only describes a body")]
 struct ImportLines(Vec<u8>);
 

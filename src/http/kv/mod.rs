@@ -71,7 +71,7 @@ parameters! {
     PutParameters {
         consistency: Level = LEVEL, WRITE_LEVEL_HELP;
         timeout: Duration = TIMEOUT, TIMEOUT_HELP;
-        ttl: Ttl = TTL, "The time to live of the value, counted from its timestamp: 1ms to 9999d, such as 60s, 15m, 12h or 30d. An expired value reads as absent at every node and level. Without `ttl` the value does not expire, whatever the key had before.";
+        ttl: Ttl = TTL, "The time to live of the value, counted from now by the clocks of most members: 1ms to 9999d, such as 60s, 15m, 12h or 30d. An expired value reads as absent at every node and level. Without `ttl` the value does not expire, whatever the key had before.";
         trace: bool = FLAG, TRACE_HELP;
     }
 
@@ -170,9 +170,11 @@ pub(super) async fn head(state: Api, request: Request) -> Result<Response, Probl
 
 /// Store a value
 ///
-/// Stores any bytes with their content type. A value with the type
-/// `application/x-www-form-urlencoded`, which `curl -d` sends by default, is stored as
-/// `application/octet-stream`. The response lists the replicas that have the value on disk.
+/// Stores any bytes with their content type. The response lists the replicas that have the value on
+/// disk.
+///
+/// A value with the type `application/x-www-form-urlencoded`, which `curl -d` sends by default, is
+/// stored as `application/octet-stream`.
 ///
 /// With a condition, the value is stored only if the condition is true. If several clients send the
 /// same condition at once, exactly one of them succeeds. Conditional writes and linearizable

@@ -74,7 +74,8 @@ const CURSOR: ParameterKind<Cursor> = ParameterKind::new(
 /// Watch keys
 ///
 /// Streams the changes of keys as Server-Sent Events: `put`, `delete` and `expire`, each with the
-/// key and its new version. Read the key to get the value.
+/// key and its new version. Read the key to get the value. The stream never ends; to see it, run
+/// `curl -N localhost:8001/watch`.
 ///
 /// A watch has begun when its response begins. It reports every write that starts after that and
 /// returns `strict: true`, or a later version of the same key. A change may be reported twice. The

@@ -10,25 +10,24 @@ use bytes::Bytes;
 use utoipa::IntoParams;
 use utoipa::openapi::path::{Parameter, ParameterIn};
 
-use super::parameter::{ParameterKind, describe, text};
+use super::parameter::{ParameterKind, describe, text, with_example};
 use crate::http::response::problem::{Code, Problem};
 use crate::types::{Key, KeyError};
 
 const PREFIX: &str = "/kv/";
 
 /// The bytes of a key. [`key`] checks them, because an invalid key has problems of its own.
-#[expect(deprecated, reason = "the published document has `example`, not `examples`")]
 pub(in crate::http) const KEY: ParameterKind<Bytes> = ParameterKind::new(
     "a key",
     |bytes| Some(Bytes::copy_from_slice(bytes)),
-    || text().min_length(Some(1)).example(Some("name".into())),
+    || with_example(text().min_length(Some(1)), "name"),
 )
 .required();
 
 /// Describes the key in the path.
 impl IntoParams for Key {
     fn into_params(_: impl Fn() -> Option<ParameterIn>) -> Vec<Parameter> {
-        let help = "The key, percent-encoded. It has 1 to 1024 bytes of any kind. Everything after `/kv/` is the key, so you can send a `/` as it is or as `%2F`. The node decodes the key once and does not normalize it. Many clients do: they remove `.` and `..` between slashes, also as `%2E`. So send a `/` beside them as `%2F`, and use `POST /batch` for the keys `.` and `..`.";
+        let help = "The key: 1 to 1024 bytes of any kind.\n\nIn the path it is percent-encoded. Everything after `/kv/` is the key, so you can send a `/` as it is or as `%2F`. The node decodes the key once and does not normalize it. Many clients do: they remove `.` and `..` between slashes, also as `%2E`. So send a `/` beside them as `%2F`, and use `POST /batch` for the keys `.` and `..`.";
         vec![describe(ParameterIn::Path, "key", true, (KEY.schema)(), help)]
     }
 }

@@ -110,7 +110,10 @@ pub(in crate::http) const TTL: ParameterKind<Ttl> = ParameterKind::new(
 pub(in crate::http) const NEW_TTL: ParameterKind<Option<Ttl>> = ParameterKind::new(
     "a duration from 1ms to 9999d, such as 60s, 15m, 12h or 30d, or none",
     |text| if text == b"none" { Some(None) } else { (TTL.parse)(text).map(Some) },
-    || pattern("^([1-9]([0-9]{0,11}ms|[0-9]{0,8}s|[0-9]{0,6}m|[0-9]{0,4}h|[0-9]{0,3}d)|none)$"),
+    || {
+        let ttl = "^([1-9]([0-9]{0,11}ms|[0-9]{0,8}s|[0-9]{0,6}m|[0-9]{0,4}h|[0-9]{0,3}d)|none)$";
+        with_example(pattern(ttl), "1h")
+    },
 )
 .required();
 
@@ -148,6 +151,12 @@ fn duration(text: &[u8], units: &[(&str, usize)]) -> Option<Duration> {
 /// in and send them.
 pub(in crate::http) fn text() -> ObjectBuilder {
     ObjectBuilder::new().schema_type(Type::String)
+}
+
+/// Swagger UI fills in the example, so only required parameters have one.
+#[expect(deprecated, reason = "Swagger UI reads `example`, and not `examples`")]
+pub(super) fn with_example(schema: ObjectBuilder, example: &str) -> ObjectBuilder {
+    schema.example(Some(example.into()))
 }
 
 pub(super) fn pattern(pattern: &str) -> ObjectBuilder {

@@ -10,7 +10,7 @@ use crate::types::{Key, NodeNum, Record};
 
 /// A value, which is any bytes.
 #[derive(Debug, ToSchema)]
-#[schema(as = Value, value_type = String, format = Binary)]
+#[schema(as = Value, value_type = String, format = Binary, example = "hello")]
 #[expect(dead_code, reason = "it only describes a body")]
 pub(in crate::http) struct ValueBytes(Vec<u8>);
 

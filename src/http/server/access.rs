@@ -76,7 +76,7 @@ impl<'a> Needed<'a> {
         match path {
             "/batch" | "/import" => Self::Any,
             _ if !is_read => Self::Admin,
-            "/" | "/livez" | "/readyz" | "/openapi.json" => Self::Nothing,
+            "/" | "/livez" | "/readyz" | "/openapi.json" | "/docs" => Self::Nothing,
             _ if ["/console/", "/swagger-ui", "/problems/"].into_iter().any(is_below) => {
                 Self::Nothing
             }

@@ -10,7 +10,7 @@ use utoipa::ToSchema;
 // Matches exactly what `request::node` accepts.
 /// The name of a node, such as `n1`.
 #[derive(Debug, Deserialize, ToSchema)]
-#[schema(value_type = String, example = "n4",
+#[schema(value_type = String,
     pattern = "^n([1-9][0-9]{0,3}|[1-5][0-9]{4}|6[0-4][0-9]{3}|65[0-4][0-9]{2}|655[0-2][0-9]|6553[0-5])$")]
 pub(in crate::http) struct NodeText(String);
 
@@ -31,7 +31,7 @@ pub(super) struct CopiesNumber(u8);
 
 /// A topology change to plan.
 #[derive(Debug, Deserialize, ToSchema)]
-#[schema(as = WantedChange)]
+#[schema(as = WantedChange, example = json!({"change": "join", "node": "n4"}))]
 #[serde(untagged)]
 pub(super) enum PlanRequestBody {
     Leave(WantedLeave),

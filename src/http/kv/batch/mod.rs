@@ -113,7 +113,8 @@ fn json(body: &BatchBody<'_>) -> Response {
 
 /// Several operations.
 #[derive(Debug, serde::Deserialize, utoipa::ToSchema)]
-#[schema(as = Batch)]
+#[schema(as = Batch, example = json!({"ops": [
+    {"op": "put", "key": "city", "value": "Fes"}, {"op": "put", "key": "river", "value": "Sebou"}]}))]
 #[serde(deny_unknown_fields)]
 #[expect(
     dead_code,

@@ -1,0 +1,105 @@
+"""Swagger UI as a visitor uses it: the first value, and every example as it stands."""
+
+import json
+from typing import Any, Self
+
+from browser import screenshot
+from cluster import Failed, Node, check
+
+# These operations need an id that the visitor got before. They have no example, and Swagger UI asks for it.
+BY_HAND = {"getOperation", "abortOperation", "getOperationEvents", "getTrace", "revokeToken"}
+GUARDED = {"leaveCluster", "changeMember", "changeReplicationFactor", "abortChange", "recoverCluster"}
+
+
+class Operation:
+    """An operation of the page. As a context, it is open."""
+
+    def __init__(self, page: Any, name: str) -> None:
+        self.page, self.block = page, page.locator(f'.opblock[id$="-{name}"]')
+        self.button = self.block.get_by_role("button", name="Execute")
+        self.status = self.block.locator(".live-responses-table tbody .response-col_status")
+        self.body = self.block.locator(".live-responses-table .microlight").first
+
+    def __enter__(self) -> Self:
+        self.block.locator(".opblock-summary-control").click()
+        self.block.locator(".more").wait_for()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.block.locator(".opblock-summary-control").click()
+
+    def execute(self) -> int:
+        # Swagger UI takes over what was typed after a moment, so a click may come too early.
+        self.button.click(delay=400)
+        return int(self.status.inner_text().split()[0])
+
+    def fits(self, *parts: Any) -> bool:
+        """Whether these parts are on the screen together with the heading of the operation."""
+        top = self.block.bounding_box()["y"]
+        return all(box["y"] + box["height"] - top <= self.page.viewport_size["height"] for box in (part.bounding_box() for part in parts))
+
+
+def operations(page: Any) -> list[str]:
+    page.locator(".opblock").first.wait_for()
+    return [str(block.get_attribute("id")).rpartition("-")[2] for block in page.locator(".opblock").all()]
+
+
+def first_value(page: Any, node: Node) -> None:
+    check(operations(page)[:3] == ["putValue", "getValue", "deleteValue"], "PUT, GET and DELETE of a key come first")
+    check(page.title() == "a3.store API" and not page.locator(".topbar, .authorization__btn, .auth-wrapper").count(),
+          "the page has our name, and no padlock on an open cluster")
+    screenshot(page, "swagger-ui.png")
+    key, value = "from/swagger ui", "tried out"
+    with Operation(page, "putValue") as put:
+        fields = put.block.locator('tr[data-param-name="key"] input'), put.block.locator("textarea")
+        for field, text in zip(fields, (key, value), strict=True):
+            field.fill(text)
+        check(put.execute() == 201 and '"stored"' in put.body.inner_text(), "PUT shows the receipt")
+        check(put.fits(*fields, put.button, put.body), "key, value, Execute and the receipt are on one screen")
+        put.block.evaluate("block => block.scrollIntoView()")
+        screenshot(page, "swagger-ui-put.png")
+        put.block.locator(".more").click()
+        check(put.block.locator('tr[data-param-name="If-Match"]').is_visible(), "the other parameters unfold")
+    check(node.get(key).body == value.encode(), "the node has the value")
+    node.put("name", b"by curl")
+    for name, shown in ((key, value), ("name", "by curl")):
+        with Operation(page, "getValue") as get:
+            get.block.locator('tr[data-param-name="key"] input').fill(name)
+            get.execute()
+            get.body.filter(has_text=shown).wait_for()
+            check(get.fits(get.button, get.body), f"GET shows {shown!r} on one screen")
+        page.reload()
+
+
+def examples(page: Any, node: Node) -> None:
+    """Executes every operation untouched."""
+    def topology() -> Any:
+        return node.ask("GET", "/cluster").json()["epoch"]
+
+    before, names = topology(), operations(page)
+    for name in names:
+        node.put("name", b"anas")
+        with Operation(page, name) as operation:
+            if name == "watchKeys":
+                check("curl -N" in operation.block.inner_text() and not operation.button.count(), "the endless stream names curl")
+            elif name in GUARDED:
+                is_offered = operation.button.is_visible()
+                operation.block.locator(".more").click()
+                check(not is_offered and operation.button.is_visible(), f"{name} needs a second click")
+            elif name in BY_HAND:
+                operation.button.click()
+                operation.block.locator(".validation-errors").wait_for()
+            else:
+                judge(name, operation.execute(), operation.block.locator(".live-responses-table").inner_text())
+    check(topology() == before, f"the examples of {len(names)} operations work, and none changes the topology")
+
+
+def judge(name: str, status: int, shown: str) -> None:
+    # The right response of getChange is that there is no topology change.
+    if status // 100 != (4 if name == "getChange" else 2) or "can't parse" in shown:
+        raise Failed(f"the example of {name} returns {status}: {shown[:600]}")
+    if name in ("batch", "importRecords"):
+        result = json.JSONDecoder().raw_decode(shown[shown.index("{"):])[0]
+        check(result.get("ok") or result.get("stored") == 2, f"{name} stores its example")
+    if name == "exportRecords":
+        check('"key":"name"' in shown, "the export is shown")
