@@ -12,6 +12,7 @@ const TIMEOUT_MS = 15_000;
 const LONG_TIMEOUT_MS = 300_000;
 
 /**
+ * The path begins at the page, which a proxy may serve below a path of its own.
  * @param {string} method @param {string} path
  * @param {RequestInit & { timeout?: number }} [more]
  * @returns {Promise<Answer>}
@@ -19,7 +20,7 @@ const LONG_TIMEOUT_MS = 300_000;
 export async function ask(method, path, { headers = {}, timeout = TIMEOUT_MS, ...more } = {}) {
   try {
     const signal = AbortSignal.timeout(timeout);
-    const response = await fetch(path, { method, headers: { ...authorization(), ...headers }, ...more, signal, cache: "no-store", credentials: "omit" });
+    const response = await fetch(`.${path}`, { method, headers: { ...authorization(), ...headers }, ...more, signal, cache: "no-store", credentials: "omit" });
     const json = await response.json().catch(() => null);
     const answer = { ok: response.ok, status: response.status, headers: response.headers, body: json };
     return response.ok ? answer : { ...answer, problem: json?.title ? json : unexplained(response.status) };

@@ -65,7 +65,7 @@ export function listen(listener) {
     timer = setTimeout(lost, SILENCE_MS + AGAIN_MS);
     const headers = { ...authorization(), Accept: "text/event-stream", ...(last ? { "Last-Event-ID": last } : {}) };
     try {
-      const response = await fetch("/cluster/events", { headers, signal, cache: "no-store", credentials: "omit" });
+      const response = await fetch("cluster/events", { headers, signal, cache: "no-store", credentials: "omit" });
       if ([401, 403].includes(response.status)) {
         clearTimeout(timer);
         return listener.connection("locked");

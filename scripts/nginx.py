@@ -1,4 +1,4 @@
-"""nginx before a node: it compresses texts, and has its default timeouts and buffers."""
+"""nginx before the nodes."""
 
 import os
 
@@ -10,17 +10,22 @@ http {{
   access_log off; gzip on; gzip_proxied any; gzip_types text/plain; gzip_min_length 1;
   client_body_temp_path {folder}/body; proxy_temp_path {folder}/proxy; fastcgi_temp_path {folder}/fastcgi;
   uwsgi_temp_path {folder}/uwsgi; scgi_temp_path {folder}/scgi;
-  server {{ listen 127.0.0.1:{port}; location / {{ proxy_pass http://127.0.0.1:{node}; }} }}
+  {servers}
 }}
 """
 
 
-def before(cluster: Cluster, node: Node) -> int:
-    """Starts nginx before a node, and returns its port."""
-    port = free_ports(1)[0]
+def start(cluster: Cluster, servers: str, port: int) -> None:
+    """Starts nginx with these servers, and waits for their port. It compresses texts."""
     settings = os.path.join(cluster.folder, "nginx.conf")
     with open(settings, "w") as file:
-        file.write(SETTINGS.format(folder=cluster.folder, port=port, node=node.http))
+        file.write(SETTINGS.format(folder=cluster.folder, servers=servers))
     spawn([unpacked("nginx", "nginx"), "-p", cluster.folder, "-c", settings], os.path.join(cluster.folder, "nginx.log"))
-    wait_until("nginx answers", lambda: Client(port).ask("GET", "/livez").status == 200, 10)
+    wait_until("nginx answers", lambda: Client(port).ask("GET", "/livez").status, 10)
+
+
+def before(cluster: Cluster, node: Node) -> int:
+    """Starts nginx before a node, with its default timeouts and buffers. Returns its port."""
+    port: int = free_ports(1)[0]
+    start(cluster, f"server {{ listen 127.0.0.1:{port}; location / {{ proxy_pass {node.url}; }} }}", port)
     return port

@@ -13,7 +13,7 @@ import * as words from "./words.js";
  */
 export async function install(snapshot, mount) {
   control.receive(snapshot);
-  await new Promise(onload => document.head.append(el("link", { rel: "stylesheet", href: "/console/dev/style.css", onload })));
+  await new Promise(onload => document.head.append(el("link", { rel: "stylesheet", href: "console/dev/style.css", onload })));
   for (const title of ["Learn", "Network"]) {
     const name = title.toLowerCase();
     document.querySelector(".tabs").prepend(el("button", { role: "tab", id: `tab-${name}`, "aria-controls": `view-${name}` }, title));

@@ -244,11 +244,8 @@ mod tests {
     fn all_imported_console_files_are_served() {
         let served = |name: &str| ASSETS.iter().any(|asset| asset.name == name);
         for asset in ASSETS {
-            let imports = asset
-                .text
-                .split("from \"./")
-                .skip(1)
-                .chain(asset.text.split("\"/console/").skip(1));
+            let imports =
+                asset.text.split("from \"./").skip(1).chain(asset.text.split("\"console/").skip(1));
             for name in imports.filter_map(|rest| rest.split('"').next()) {
                 assert!(served(name), "{} imports {name}", asset.name);
             }
@@ -257,7 +254,7 @@ mod tests {
 
     #[test]
     fn all_files_that_dev_files_import_are_served() {
-        let starts = [("from \"./", "dev/"), ("from \"../", ""), ("\"/console/", "")];
+        let starts = [("from \"./", "dev/"), ("from \"../", ""), ("\"console/", "")];
         for (asset, (start, folder)) in DEV_ASSETS.iter().flat_map(|a| starts.map(|s| (a, s))) {
             for name in asset.text.split(start).skip(1).filter_map(|rest| rest.split('"').next()) {
                 let name = format!("{folder}{name}");

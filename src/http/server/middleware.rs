@@ -23,6 +23,7 @@ use super::access::{AccessCheck, LongPolled, RefusedInPart};
 use super::audit::AuditLog;
 use super::hosts::{ConnectionAddresses, Hosts, authority_of, check_host};
 use super::metrics::Metrics;
+use super::prefix::ProxyPrefix;
 use super::sites::{is_allowed, is_safe};
 use crate::http::options::{HEADERS_BYTES_MAX, Options, URI_BYTES_MAX};
 use crate::http::response::problem::{Code, Problem};
@@ -238,6 +239,7 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
     let traceparent =
         request.headers().get(&TRACEPARENT).filter(|t| is_traceparent(t.as_bytes())).cloned();
     let method = request.method().clone();
+    let prefix = ProxyPrefix::of(request.headers());
     let trace = request_trace(&request, &id, traceparent.as_ref());
     // This span adds the request's id to the log lines of a write. If these lines are off, it costs
     // one atomic load.
@@ -267,6 +269,9 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
         response = access.limit(holder, response);
     }
     finish(&mut response, &method, &id);
+    if let Some(prefix) = prefix {
+        prefix.apply(response.headers_mut());
+    }
     if let Some(request) = &mut audited {
         let is_refused = response.extensions().get::<RefusedInPart>().is_some();
         request.status = Some(if is_refused { StatusCode::FORBIDDEN } else { response.status() });

@@ -7,4 +7,5 @@ mod guard;
 pub(super) mod hosts;
 pub(super) mod metrics;
 pub(super) mod middleware;
+mod prefix;
 pub(super) mod sites;
