@@ -13,6 +13,7 @@ x-node: &node
 
 x-environment: &environment
   CLUSTER_SIZE: "3"
+  # Locks and conditions need three copies to survive a dead node.
   REPLICATION_FACTOR: "2"
   SEEDS: node1:50051,node2:50052,node3:50053
   BIND_ADDR: 0.0.0.0
