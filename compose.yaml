@@ -58,7 +58,7 @@ services:
     restart: unless-stopped
     ports: ["127.0.0.1:9090:9090"]
     volumes:
-      - ./grafana/prometheus.yml:/etc/prometheus/prometheus.yml:ro
+      - ./grafana/prometheus.compose.yml:/etc/prometheus/prometheus.yml:ro
       - ./grafana/rules:/etc/prometheus/rules:ro
       - prometheus:/prometheus
 

@@ -7,5 +7,5 @@ datasources:
     url: http://prometheus:9090
     isDefault: true
     jsonData:
-      # As in prometheus.yml: $__rate_interval is derived from it.
+      # The scrape interval of prometheus.compose.yml. $__rate_interval is derived from it.
       timeInterval: 5s
