@@ -9,6 +9,8 @@ from cluster import ROOT, Failed, check, npm_with, run
 
 FOLDER = os.path.join(ROOT, "grafana", "dashboards")
 SOURCE = "${datasource}"
+# The kinds of panels that show one value for each series.
+TILES = ("stat", "bargauge")
 # `[$__rate_interval]` is the only range that fits every zoom level and scrape interval.
 RANGE = re.compile(r"\[([^\]]*)\]")
 # The type package of each kind of panel, with the types of its options and of its field
@@ -67,7 +69,11 @@ def wrong_with(panel):
     for part in [panel, *panel.get("targets", [])]:
         if part.get("datasource") != {"type": "prometheus", "uid": SOURCE}:
             yield "a data source that is not the variable"
+    if panel["type"] in (*TILES, "state-timeline") and panel["fieldConfig"]["overrides"]:
+        yield "overrides, which panels.mjs does not apply"
     for target in panel.get("targets", []):
+        if panel["type"] in TILES and (target.get("range") or not target.get("instant")):
+            yield "a range query, whose last value may be old"
         expression = target["expr"]
         for interval in RANGE.findall(expression):
             if interval != "$__rate_interval":
@@ -102,6 +108,16 @@ def lint(name, dashboard):
     }
     wrong += [what for what, holds in rules.items() if holds]
     check(not wrong, f"{name}: {len(panels(dashboard))} panels by the rules {wrong or ''}".rstrip())
+
+
+def lint_texts() -> None:
+    """The dashboards and rules use the words of docs/words.md, and link to no site."""
+    unwanted = re.compile(r"://|\b(?:stand-ins?|(?:stands?|stood) in|mends?|handed over|stamp(?:s|ed)?(?!-)|held down)\b", re.IGNORECASE)
+    found = []
+    for path in glob.glob(os.path.join(FOLDER, "*.json")) + glob.glob(os.path.join(ROOT, "grafana", "rules", "*.yml")):
+        with open(path) as file:
+            found += [line.strip() for line in file if unwanted.search(line)]
+    check(not found, f"dashboards and rules use the glossary's words, and have no links {found or ''}".rstrip())
 
 
 # --- Grafana's types -------------------------------------------------------------------------------------------------

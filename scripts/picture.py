@@ -9,9 +9,9 @@ from html import escape
 COLUMN, LINE, GAP, HEAD = 52, 20, 4, 46
 COLOURS = ["#73bf69", "#f2cc0c", "#8ab8ff", "#ff780a", "#f2495c", "#5794f2", "#b877d9", "#96d98d", "#ffb357", "#c4162a", "#37872d", "#fade2a"]
 STATES = {"0": "#f2495c", "1": "#ff9830", "2": "#73bf69"}
-NAMED = {"green": "#73bf69", "orange": "#ff9830", "red": "#f2495c", "blue": "#5794f2"}
+NAMED = {"green": "#73bf69", "orange": "#ff9830", "red": "#f2495c", "blue": "#5794f2", "gray": "#808080"}
 STYLE = ("<style>text{font-family:system-ui,sans-serif;fill:#ccccdc;font-size:10px}.t{font-size:12px;font-weight:600}"
-         ".r{font-size:14px;font-weight:600}.b{font-size:24px;font-weight:600}.s{fill:#8e8e98}</style>")
+         ".r{font-size:14px;font-weight:600}.b{font-size:19px;font-weight:600}.s{fill:#8e8e98}</style>")
 
 
 def human(value, unit):
@@ -32,12 +32,6 @@ def human(value, unit):
 
 def text(x, y, what, kind="", anchor="start"):
     return f'<text x="{x:.0f}" y="{y:.0f}" text-anchor="{anchor}" class="{kind}">{escape(what)}</text>'
-
-
-def threshold(panel, value):
-    steps = panel["fieldConfig"]["defaults"].get("thresholds", {}).get("steps", [])
-    fitting = [step["color"] for step in steps if step["value"] is None or value >= step["value"]]
-    return NAMED.get(fitting[-1] if fitting else "", "#ccccdc")
 
 
 def mapped(panel, value):
@@ -62,11 +56,9 @@ class Frame:
         return self.left + (moment - self.begin) / (self.end - self.begin) * (self.right - self.left)
 
 
-def stat(panel, frame, series):
-    value = series[0][1][-1][1]
-    colour = threshold(panel, value)
-    label = mapped(panel, value) if series[0][0] == "" or panel["title"] != "Version" else series[0][0]
-    return [f'<text x="{frame.x + 10:.0f}" y="{frame.y + frame.h - 14:.0f}" class="b" style="fill:{colour}">{escape(label)}</text>']
+def stat(frame, rows):
+    [[(label, colour)]] = rows.values()
+    return [f'<text x="{frame.x + 10:.0f}" y="{frame.y + frame.h - 14:.0f}" class="b" style="fill:{NAMED[colour]}">{escape(label)}</text>']
 
 
 def legend(frame, names):
@@ -155,7 +147,7 @@ def state_timeline(panel, frame, series):
             if not runs or runs[-1][2] != value:
                 runs.append([moment, moment, value])
             runs[-1][1] = moment
-        out.append(text(frame.x + 8, y + step / 2 + 3, name[-9:], "s"))
+        out.append(text(frame.x + 8, y + step / 2 + 3, name[-6:], "s"))
         for j, (first, last, value) in enumerate(runs):
             end = runs[j + 1][0] if j + 1 < len(runs) else last
             colour = STATES["2" if binary and value == 1 else f"{value:g}"]
@@ -167,11 +159,11 @@ def state_timeline(panel, frame, series):
     return out
 
 
-DRAW = {"stat": stat, "timeseries": timeseries, "bargauge": bargauge, "heatmap": heatmap, "state-timeline": state_timeline}
+DRAW = {"timeseries": timeseries, "bargauge": bargauge, "heatmap": heatmap, "state-timeline": state_timeline}
 
 
-def picture(dashboard, results, begin, end, note):
-    """`results`: by panel id, its series as (legend, [(time, value)])."""
+def picture(dashboard, results, states, begin, end, note):
+    """`results`: by panel id, its series as (legend, [(time, value)]). `states`: by title, what a tile shows."""
     width = 24 * COLUMN
     height = max(p["gridPos"]["y"] + p["gridPos"]["h"] for p in dashboard["panels"]) * LINE + HEAD + GAP
     out = [f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" role="img" aria-label="{escape(dashboard["title"])}">',
@@ -183,5 +175,5 @@ def picture(dashboard, results, begin, end, note):
             continue
         out.append(f'<rect x="{frame.x:.0f}" y="{frame.y:.0f}" width="{frame.w:.0f}" height="{frame.h:.0f}" rx="2" fill="#181b1f" stroke="#26292e"/>')
         out.append(text(frame.x + 10, frame.y + 16, panel["title"], "t"))
-        out += DRAW[panel["type"]](panel, frame, results[panel["id"]])
+        out += stat(frame, states[panel["title"]]) if panel["type"] == "stat" else DRAW[panel["type"]](panel, frame, results[panel["id"]])
     return "\n".join([*out, "</svg>", ""])

@@ -1,4 +1,5 @@
-# What somebody should look at. Each alert has a page in docs/runbooks/, and a test in tests/ that it fires and that it does not.
+# Each alert has two tests in tests/: one in which it fires, and one in which it does not.
+# `runbook_url` is a path in the repository. Your notification template can put the address of your copy before it.
 # The scrape job of the nodes is called `a3`, as in ../prometheus.yml.
 groups:
   - name: a3-availability
@@ -9,32 +10,32 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: '{{ $labels.instance }} is down'
-          description: 'Prometheus has had no answer from {{ $labels.instance }} for a minute. Other nodes stand in for it, and keep hints.'
-          runbook_url: https://a3.store/docs/runbooks/node-down.md
+          description: 'Prometheus has failed to scrape {{ $labels.instance }} for a minute. Fallbacks take its writes and store hints.'
+          runbook_url: docs/runbooks/node-down.md
       - alert: A3NodeNotReady
         expr: a3_node_ready == 0
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.instance }} is up and not ready'
-          description: '{{ $labels.instance }} has not answered clients for two minutes although its process runs.'
-          runbook_url: https://a3.store/docs/runbooks/node-not-ready.md
+          description: '{{ $labels.instance }} has not served clients for two minutes although its process runs.'
+          runbook_url: docs/runbooks/node-not-ready.md
       - alert: A3SlotsLost
         expr: max by (job) (a3_ring_slots{health="lost"}) > 0
         for: 30s
         labels: {severity: critical}
         annotations:
           summary: 'Some keys cannot be served'
-          description: 'At least one node sees slots with too few reachable nodes for a quorum, even with stand-ins. Requests for their keys fail with 503.'
-          runbook_url: https://a3.store/docs/runbooks/slots-lost.md
+          description: 'At least one node sees slots with too few reachable nodes for a quorum, even with fallbacks. Requests for their keys fail with 503.'
+          runbook_url: docs/runbooks/slots-lost.md
       - alert: A3SlotsStoodIn
         expr: max by (job) (a3_ring_slots{health="stood_in"}) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: 'Stand-ins serve some keys'
-          description: 'For ten minutes some slots have had fewer than a majority of their home replicas. Stand-ins answer for them; strict reads and conditional writes on their keys fail.'
-          runbook_url: https://a3.store/docs/runbooks/slots-stood-in.md
+          summary: 'Fallbacks serve some keys'
+          description: 'For ten minutes some slots have had fewer than a majority of their home replicas. Fallbacks serve them, so linearizable requests and conditional writes for their keys fail.'
+          runbook_url: docs/runbooks/slots-stood-in.md
   - name: a3-service
     rules:
       - alert: A3OperationsFailing
@@ -43,32 +44,32 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: 'More than 1 % of the operations fail'
-          description: 'For five minutes more than one of a hundred operations could not be done.'
-          runbook_url: https://a3.store/docs/runbooks/operations-failing.md
+          description: 'For five minutes more than 1 % of the operations have failed.'
+          runbook_url: docs/runbooks/operations-failing.md
       - alert: A3WritesUnknown
         expr: sum by (job) (rate(a3_write_failures_total{outcome="unknown"}[5m])) > 0.1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: 'The outcome of writes is unknown'
-          description: 'For five minutes more than one write in ten seconds has failed without anybody knowing what became of it.'
-          runbook_url: https://a3.store/docs/runbooks/writes-unknown.md
+          description: 'For five minutes more than one write in ten seconds has failed with an unknown outcome.'
+          runbook_url: docs/runbooks/writes-unknown.md
       - alert: A3LatencyHigh
         expr: job_operation:a3_operation_duration_seconds:p99_rate5m > 0.25
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: 'The p99 of {{ $labels.operation }} is over 250 ms'
-          description: 'For ten minutes one of a hundred operations of this kind has taken longer than 250 ms.'
-          runbook_url: https://a3.store/docs/runbooks/latency-high.md
+          description: 'For ten minutes 1 % of the operations of this kind have taken longer than 250 ms.'
+          runbook_url: docs/runbooks/latency-high.md
       - alert: A3RequestsShed
         expr: sum by (job, instance) (rate(a3_http_requests_shed_total[5m])) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.instance }} sheds requests'
-          description: '{{ $labels.instance }} has more requests under way than it takes, and answers the rest 503 with Retry-After.'
-          runbook_url: https://a3.store/docs/runbooks/requests-shed.md
+          description: '{{ $labels.instance }} has too many requests in progress, and rejects more with 503 and Retry-After.'
+          runbook_url: docs/runbooks/requests-shed.md
   - name: a3-healing
     rules:
       - alert: A3HintsOld
@@ -77,15 +78,15 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'Hints on {{ $labels.instance }} are over an hour old'
-          description: '{{ $labels.instance }} keeps hints that could not be handed over for more than an hour. After HINT_WINDOW (3 h) those that no write counted are dropped.'
-          runbook_url: https://a3.store/docs/runbooks/hints-old.md
+          description: '{{ $labels.instance }} stores hints that could not be delivered for more than an hour. After HINT_WINDOW (3 h) those that no write counted are dropped.'
+          runbook_url: docs/runbooks/hints-old.md
       - alert: A3HintsDropped
         expr: sum by (job, instance) (increase(a3_hints_dropped_total[15m])) > 0
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.instance }} drops hints'
-          description: 'Hints on {{ $labels.instance }} became older than HINT_WINDOW and were dropped. Anti-entropy has to repair what they would have.'
-          runbook_url: https://a3.store/docs/runbooks/hints-dropped.md
+          description: 'Hints on {{ $labels.instance }} became older than HINT_WINDOW and were dropped. Anti-entropy has to repair those copies.'
+          runbook_url: docs/runbooks/hints-dropped.md
       - alert: A3AntiEntropyStalled
         expr: >-
           job:a3_anti_entropy_last_success:age_seconds > 600
@@ -94,8 +95,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The nodes do not compare their copies'
-          description: 'No round of anti-entropy has come to its end on any node for ten minutes. Every 30 s is usual.'
-          runbook_url: https://a3.store/docs/runbooks/anti-entropy-stalled.md
+          description: 'No node has completed an anti-entropy round for ten minutes. A round every 30 s is usual.'
+          runbook_url: docs/runbooks/anti-entropy-stalled.md
       - alert: A3AntiEntropyFailing
         expr: >-
           sum by (job, instance) (rate(a3_anti_entropy_rounds_total{result="failed"}[15m]))
@@ -104,24 +105,24 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'Most rounds of anti-entropy fail on {{ $labels.instance }}'
-          description: 'For a quarter of an hour more than half of the rounds that {{ $labels.instance }} held have ended early.'
-          runbook_url: https://a3.store/docs/runbooks/anti-entropy-failing.md
+          description: 'For a quarter of an hour more than half of the rounds that {{ $labels.instance }} started have failed.'
+          runbook_url: docs/runbooks/anti-entropy-failing.md
       - alert: A3ScrubOverdue
         expr: job_instance:a3_scrub_last_success:age_seconds > 2 * 86400
         for: 1h
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.instance }} has not verified its rows for two days'
-          description: 'The scrub of {{ $labels.instance }}, which reads every row and checks it, is due once a day and has not ended for two.'
-          runbook_url: https://a3.store/docs/runbooks/scrub-overdue.md
+          description: 'The scrub of {{ $labels.instance }}, which reads every row and checks it, is due once a day and has not completed for two days.'
+          runbook_url: docs/runbooks/scrub-overdue.md
       - alert: A3TombstonesWait
         expr: a3_tombstones_waiting_members > 0 and a3_tombstones_oldest_age_seconds > 2 * 86400
         for: 1h
         labels: {severity: warning}
         annotations:
           summary: 'Tombstones on {{ $labels.instance }} wait for a member'
-          description: '{{ $labels.instance }} remembers keys that were deleted two days ago, twice GC_GRACE (24 h), and waits for {{ $value }} of the members before it may forget them. GET /tombstones names them, and why.'
-          runbook_url: https://a3.store/docs/runbooks/tombstones-wait.md
+          description: '{{ $labels.instance }} has tombstones that are two days old, twice GC_GRACE (24 h). It waits for {{ $value }} of the members before it may purge them. GET /tombstones lists the reasons.'
+          runbook_url: docs/runbooks/tombstones-wait.md
   - name: a3-storage
     rules:
       - alert: A3DamagedRows
@@ -129,30 +130,30 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: 'Damaged rows on {{ $labels.instance }}'
-          description: 'Rows on {{ $labels.instance }} failed their checksum within the last hour. They are not served; the other copies mend them.'
-          runbook_url: https://a3.store/docs/runbooks/damaged-rows.md
+          description: 'Rows on {{ $labels.instance }} failed their checksum within the last hour. They are not served, and are repaired from other copies.'
+          runbook_url: docs/runbooks/damaged-rows.md
       - alert: A3DatabaseSetAside
         expr: a3_store_set_aside_total > 0
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.instance }} has lost its database'
-          description: 'The database of {{ $labels.instance }} was lost or damaged when it last started. It was moved aside and the node fetches everything from the others.'
-          runbook_url: https://a3.store/docs/runbooks/database-set-aside.md
+          description: 'The database of {{ $labels.instance }} was lost or damaged when it last started. It was set aside, and the node transfers all its slots again.'
+          runbook_url: docs/runbooks/database-set-aside.md
       - alert: A3VersionConflicts
         expr: sum by (job, instance) (increase(a3_store_version_conflicts_total[1h])) > 0
         labels: {severity: critical}
         annotations:
           summary: 'Two records of one version on {{ $labels.instance }}'
-          description: '{{ $labels.instance }} met two records of one version with different contents. That must never happen while nobody restores files.'
-          runbook_url: https://a3.store/docs/runbooks/version-conflicts.md
+          description: '{{ $labels.instance }} found two records with equal versions and different contents. This must not happen unless files were restored.'
+          runbook_url: docs/runbooks/version-conflicts.md
       - alert: A3StoreNotWritable
         expr: a3_store_writable == 0
         for: 10s
         labels: {severity: critical}
         annotations:
-          summary: '{{ $labels.instance }} takes no writes'
+          summary: '{{ $labels.instance }} rejects writes'
           description: 'The store of {{ $labels.instance }} does not write: its disk is full, or a write or sync failed.'
-          runbook_url: https://a3.store/docs/runbooks/store-not-writable.md
+          runbook_url: docs/runbooks/store-not-writable.md
       - alert: A3DiskFilling
         expr: a3_store_disk_free_bytes < 2147483648 or predict_linear(a3_store_disk_free_bytes[1h], 4 * 3600) < 0
         for: 5m
@@ -160,15 +161,15 @@ groups:
         annotations:
           summary: 'The disk of {{ $labels.instance }} fills up'
           description: 'The disk of {{ $labels.instance }} has less than 2 GiB left, or will be full within four hours if it goes on like this.'
-          runbook_url: https://a3.store/docs/runbooks/disk-filling.md
+          runbook_url: docs/runbooks/disk-filling.md
       - alert: A3WalLarge
         expr: a3_store_wal_bytes > 300000000
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: 'The write-ahead log of {{ $labels.instance }} is over its cap'
-          description: 'The write-ahead log of {{ $labels.instance }} has been over 300 MB for a quarter of an hour; 256 MiB is its cap.'
-          runbook_url: https://a3.store/docs/runbooks/wal-large.md
+          summary: 'The write-ahead log of {{ $labels.instance }} is over its limit'
+          description: 'The write-ahead log of {{ $labels.instance }} has been over 300 MB for a quarter of an hour; its limit is 256 MiB.'
+          runbook_url: docs/runbooks/wal-large.md
   - name: a3-clocks
     rules:
       - alert: A3ClockSkew
@@ -177,15 +178,15 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The clock of {{ $labels.instance }} is off'
-          description: 'The wall clock of {{ $labels.instance }} is more than 30 s off the median of the clocks it hears. Beyond CLOCK_SKEW_MAX (5 min) it takes no writes.'
-          runbook_url: https://a3.store/docs/runbooks/clock-skew.md
+          description: 'The wall clock of {{ $labels.instance }} is more than 30 s off the median of the clocks that it knows. Beyond CLOCK_SKEW_MAX (5 min) it rejects writes.'
+          runbook_url: docs/runbooks/clock-skew.md
       - alert: A3StampsRefused
         expr: sum by (job, instance) (increase(a3_clock_stamps_refused_total[15m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.instance }} refuses stamps'
-          description: '{{ $labels.instance }} was sent records that are stamped further ahead of its clock than CLOCK_SKEW_MAX (5 min), and refused them.'
-          runbook_url: https://a3.store/docs/runbooks/stamps-refused.md
+          summary: '{{ $labels.instance }} rejects timestamps'
+          description: '{{ $labels.instance }} rejected records whose timestamps were more than CLOCK_SKEW_MAX (5 min) ahead of its clock.'
+          runbook_url: docs/runbooks/stamps-refused.md
   - name: a3-membership
     rules:
       - alert: A3EpochsDiffer
@@ -193,24 +194,24 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: 'The nodes hold different topologies'
-          description: 'For five minutes nodes have held topologies of different epochs. Moments are usual.'
-          runbook_url: https://a3.store/docs/runbooks/epochs-differ.md
+          summary: 'The nodes have different topologies'
+          description: 'For five minutes nodes have had topologies of different epochs. A brief difference is usual.'
+          runbook_url: docs/runbooks/epochs-differ.md
       - alert: A3MeshPeerDisconnected
         expr: a3_mesh_peer_connected == 0 unless on (job) up{job="a3"} == 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.instance }} cannot reach {{ $labels.peer }}'
-          description: 'For five minutes {{ $labels.instance }} has had no stream to {{ $labels.peer }}, although every node answers Prometheus.'
-          runbook_url: https://a3.store/docs/runbooks/mesh-peer-disconnected.md
+          description: 'For five minutes {{ $labels.instance }} has had no stream to {{ $labels.peer }}, although Prometheus scrapes every node.'
+          runbook_url: docs/runbooks/mesh-peer-disconnected.md
       - alert: A3MemberFlapping
         expr: sum by (job, instance) (increase(a3_gossip_renewals_total[15m])) > 3
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.instance }} is held down while it lives'
-          description: 'Other nodes have held {{ $labels.instance }} down more than three times within 15 minutes although it lives.'
-          runbook_url: https://a3.store/docs/runbooks/member-flapping.md
+          summary: '{{ $labels.instance }} is reported as down while it runs'
+          description: 'Other nodes have reported {{ $labels.instance }} as down more than three times in 15 minutes, although it runs.'
+          runbook_url: docs/runbooks/member-flapping.md
   - name: a3-process
     rules:
       - alert: A3FileDescriptorsLow
@@ -220,7 +221,7 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} runs out of file descriptors'
           description: '{{ $labels.instance }} has used more than 80 % of its file descriptors for five minutes.'
-          runbook_url: https://a3.store/docs/runbooks/file-descriptors-low.md
+          runbook_url: docs/runbooks/file-descriptors-low.md
       - alert: A3CertificateExpires
         expr: (a3_tls_certificate_expiry_timestamp_seconds > 0) - time() < 14 * 86400
         for: 1h
@@ -228,4 +229,4 @@ groups:
         annotations:
           summary: 'The certificate of {{ $labels.instance }} expires'
           description: 'The certificate from TLS_CERT of {{ $labels.instance }} expires within 14 days, or has expired.'
-          runbook_url: https://a3.store/docs/runbooks/certificate-expires.md
+          runbook_url: docs/runbooks/certificate-expires.md

@@ -1,4 +1,4 @@
-# What the alerts are about, reckoned once. Names: level:metric:operation, as Prometheus has it.
+# Precomputed queries. Their names follow the convention of Prometheus: level:metric:operation.
 groups:
   - name: a3-recording
     rules:
@@ -18,17 +18,17 @@ groups:
       # The worst view of any node: a node that is cut off sees what its clients see.
       - record: job_health:a3_ring_slots:max
         expr: max by (job, health) (a3_ring_slots)
+      # It is 0 if all nodes are down. After a restart of Prometheus, a dead node's last sample stays for five minutes.
       - record: job:a3_nodes_ready:sum
-        expr: sum by (job) (a3_node_ready)
+        expr: sum by (job) (a3_node_ready unless on (job, instance) up == 0) or 0 * sum by (job) (up{job="a3"})
       - record: job:a3_hints_pending:sum
         expr: sum by (job) (a3_hints_pending) or sum by (job) (a3_hints_oldest_age_seconds) * 0
-      # 1 where all nodes hold as many keys as their slots let one expect, 2 where one holds twice that.
+      # 1 where each node has keys in proportion to its slots, 2 where a node has twice its share.
       - record: job:a3_store_keys:imbalance
         expr: |-
           max by (job) (a3_store_keys / (a3_ring_slots_owned > 0))
             / (sum by (job) (a3_store_keys) / sum by (job) (a3_ring_slots_owned) > 0)
-      # Since a round came to its end on any node, or since the last start where none did yet. (The node with the highest
-      # number holds none: of two nodes the lower one does.)
+      # Time since any node completed a round, or started. The node with the lower number starts the rounds of a pair.
       - record: job:a3_anti_entropy_last_success:age_seconds
         expr: |-
           min by (job) (time() - (a3_anti_entropy_last_success_timestamp_seconds > process_start_time_seconds

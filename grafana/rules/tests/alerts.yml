@@ -15,8 +15,8 @@ tests:
           - exp_labels: {severity: critical, job: a3, instance: n1}
             exp_annotations:
               summary: 'n1 is down'
-              description: 'Prometheus has had no answer from n1 for a minute. Other nodes stand in for it, and keep hints.'
-              runbook_url: https://a3.store/docs/runbooks/node-down.md
+              description: 'Prometheus has failed to scrape n1 for a minute. Fallbacks take its writes and store hints.'
+              runbook_url: docs/runbooks/node-down.md
   - name: A3NodeDown stays quiet
     interval: 1m
     input_series:
@@ -36,8 +36,8 @@ tests:
           - exp_labels: {severity: warning, job: a3, instance: n1}
             exp_annotations:
               summary: 'n1 is up and not ready'
-              description: 'n1 has not answered clients for two minutes although its process runs.'
-              runbook_url: https://a3.store/docs/runbooks/node-not-ready.md
+              description: 'n1 has not served clients for two minutes although its process runs.'
+              runbook_url: docs/runbooks/node-not-ready.md
   - name: A3NodeNotReady stays quiet
     interval: 1m
     input_series:
@@ -58,8 +58,8 @@ tests:
           - exp_labels: {severity: critical, job: a3}
             exp_annotations:
               summary: 'Some keys cannot be served'
-              description: 'At least one node sees slots with too few reachable nodes for a quorum, even with stand-ins. Requests for their keys fail with 503.'
-              runbook_url: https://a3.store/docs/runbooks/slots-lost.md
+              description: 'At least one node sees slots with too few reachable nodes for a quorum, even with fallbacks. Requests for their keys fail with 503.'
+              runbook_url: docs/runbooks/slots-lost.md
   - name: A3SlotsLost stays quiet
     interval: 1m
     input_series:
@@ -79,9 +79,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: a3}
             exp_annotations:
-              summary: 'Stand-ins serve some keys'
-              description: 'For ten minutes some slots have had fewer than a majority of their home replicas. Stand-ins answer for them; strict reads and conditional writes on their keys fail.'
-              runbook_url: https://a3.store/docs/runbooks/slots-stood-in.md
+              summary: 'Fallbacks serve some keys'
+              description: 'For ten minutes some slots have had fewer than a majority of their home replicas. Fallbacks serve them, so linearizable requests and conditional writes for their keys fail.'
+              runbook_url: docs/runbooks/slots-stood-in.md
   - name: A3SlotsStoodIn stays quiet
     interval: 1m
     input_series:
@@ -102,8 +102,8 @@ tests:
           - exp_labels: {severity: critical, job: a3}
             exp_annotations:
               summary: 'More than 1 % of the operations fail'
-              description: 'For five minutes more than one of a hundred operations could not be done.'
-              runbook_url: https://a3.store/docs/runbooks/operations-failing.md
+              description: 'For five minutes more than 1 % of the operations have failed.'
+              runbook_url: docs/runbooks/operations-failing.md
   - name: A3OperationsFailing stays quiet
     interval: 1m
     input_series:
@@ -124,8 +124,8 @@ tests:
           - exp_labels: {severity: warning, job: a3}
             exp_annotations:
               summary: 'The outcome of writes is unknown'
-              description: 'For five minutes more than one write in ten seconds has failed without anybody knowing what became of it.'
-              runbook_url: https://a3.store/docs/runbooks/writes-unknown.md
+              description: 'For five minutes more than one write in ten seconds has failed with an unknown outcome.'
+              runbook_url: docs/runbooks/writes-unknown.md
   - name: A3WritesUnknown stays quiet
     interval: 1m
     input_series:
@@ -148,8 +148,8 @@ tests:
           - exp_labels: {severity: warning, job: a3, operation: put}
             exp_annotations:
               summary: 'The p99 of put is over 250 ms'
-              description: 'For ten minutes one of a hundred operations of this kind has taken longer than 250 ms.'
-              runbook_url: https://a3.store/docs/runbooks/latency-high.md
+              description: 'For ten minutes 1 % of the operations of this kind have taken longer than 250 ms.'
+              runbook_url: docs/runbooks/latency-high.md
   - name: A3LatencyHigh stays quiet
     interval: 1m
     input_series:
@@ -171,8 +171,8 @@ tests:
           - exp_labels: {severity: warning, job: a3, instance: n1}
             exp_annotations:
               summary: 'n1 sheds requests'
-              description: 'n1 has more requests under way than it takes, and answers the rest 503 with Retry-After.'
-              runbook_url: https://a3.store/docs/runbooks/requests-shed.md
+              description: 'n1 has too many requests in progress, and rejects more with 503 and Retry-After.'
+              runbook_url: docs/runbooks/requests-shed.md
   - name: A3RequestsShed stays quiet
     interval: 1m
     input_series:
@@ -192,8 +192,8 @@ tests:
           - exp_labels: {severity: warning, job: a3, instance: n1}
             exp_annotations:
               summary: 'Hints on n1 are over an hour old'
-              description: 'n1 keeps hints that could not be handed over for more than an hour. After HINT_WINDOW (3 h) those that no write counted are dropped.'
-              runbook_url: https://a3.store/docs/runbooks/hints-old.md
+              description: 'n1 stores hints that could not be delivered for more than an hour. After HINT_WINDOW (3 h) those that no write counted are dropped.'
+              runbook_url: docs/runbooks/hints-old.md
   - name: A3HintsOld stays quiet
     interval: 1m
     input_series:
@@ -213,8 +213,8 @@ tests:
           - exp_labels: {severity: warning, job: a3, instance: n1}
             exp_annotations:
               summary: 'n1 drops hints'
-              description: 'Hints on n1 became older than HINT_WINDOW and were dropped. Anti-entropy has to repair what they would have.'
-              runbook_url: https://a3.store/docs/runbooks/hints-dropped.md
+              description: 'Hints on n1 became older than HINT_WINDOW and were dropped. Anti-entropy has to repair those copies.'
+              runbook_url: docs/runbooks/hints-dropped.md
   - name: A3HintsDropped stays quiet
     interval: 1m
     input_series:
@@ -236,8 +236,8 @@ tests:
           - exp_labels: {severity: warning, job: a3}
             exp_annotations:
               summary: 'The nodes do not compare their copies'
-              description: 'No round of anti-entropy has come to its end on any node for ten minutes. Every 30 s is usual.'
-              runbook_url: https://a3.store/docs/runbooks/anti-entropy-stalled.md
+              description: 'No node has completed an anti-entropy round for ten minutes. A round every 30 s is usual.'
+              runbook_url: docs/runbooks/anti-entropy-stalled.md
   - name: A3AntiEntropyStalled stays quiet
     interval: 1m
     input_series:
@@ -260,8 +260,8 @@ tests:
           - exp_labels: {severity: warning, job: a3, instance: n1}
             exp_annotations:
               summary: 'Most rounds of anti-entropy fail on n1'
-              description: 'For a quarter of an hour more than half of the rounds that n1 held have ended early.'
-              runbook_url: https://a3.store/docs/runbooks/anti-entropy-failing.md
+              description: 'For a quarter of an hour more than half of the rounds that n1 started have failed.'
+              runbook_url: docs/runbooks/anti-entropy-failing.md
   - name: A3AntiEntropyFailing stays quiet
     interval: 1m
     input_series:
@@ -282,8 +282,8 @@ tests:
           - exp_labels: {severity: critical, job: a3, instance: n1}
             exp_annotations:
               summary: 'Damaged rows on n1'
-              description: 'Rows on n1 failed their checksum within the last hour. They are not served; the other copies mend them.'
-              runbook_url: https://a3.store/docs/runbooks/damaged-rows.md
+              description: 'Rows on n1 failed their checksum within the last hour. They are not served, and are repaired from other copies.'
+              runbook_url: docs/runbooks/damaged-rows.md
   - name: A3DamagedRows stays quiet
     interval: 1m
     input_series:
@@ -303,8 +303,8 @@ tests:
           - exp_labels: {severity: warning, job: a3, instance: n1}
             exp_annotations:
               summary: 'n1 has lost its database'
-              description: 'The database of n1 was lost or damaged when it last started. It was moved aside and the node fetches everything from the others.'
-              runbook_url: https://a3.store/docs/runbooks/database-set-aside.md
+              description: 'The database of n1 was lost or damaged when it last started. It was set aside, and the node transfers all its slots again.'
+              runbook_url: docs/runbooks/database-set-aside.md
   - name: A3DatabaseSetAside stays quiet
     interval: 1m
     input_series:
@@ -324,8 +324,8 @@ tests:
           - exp_labels: {severity: critical, job: a3, instance: n1}
             exp_annotations:
               summary: 'Two records of one version on n1'
-              description: 'n1 met two records of one version with different contents. That must never happen while nobody restores files.'
-              runbook_url: https://a3.store/docs/runbooks/version-conflicts.md
+              description: 'n1 found two records with equal versions and different contents. This must not happen unless files were restored.'
+              runbook_url: docs/runbooks/version-conflicts.md
   - name: A3VersionConflicts stays quiet
     interval: 1m
     input_series:
@@ -344,9 +344,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: a3, instance: n1}
             exp_annotations:
-              summary: 'n1 takes no writes'
+              summary: 'n1 rejects writes'
               description: 'The store of n1 does not write: its disk is full, or a write or sync failed.'
-              runbook_url: https://a3.store/docs/runbooks/store-not-writable.md
+              runbook_url: docs/runbooks/store-not-writable.md
   - name: A3StoreNotWritable stays quiet
     interval: 1m
     input_series:
@@ -367,7 +367,7 @@ tests:
             exp_annotations:
               summary: 'The disk of n1 fills up'
               description: 'The disk of n1 has less than 2 GiB left, or will be full within four hours if it goes on like this.'
-              runbook_url: https://a3.store/docs/runbooks/disk-filling.md
+              runbook_url: docs/runbooks/disk-filling.md
   - name: A3DiskFilling stays quiet
     interval: 1m
     input_series:
@@ -386,9 +386,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: a3, instance: n1}
             exp_annotations:
-              summary: 'The write-ahead log of n1 is over its cap'
-              description: 'The write-ahead log of n1 has been over 300 MB for a quarter of an hour; 256 MiB is its cap.'
-              runbook_url: https://a3.store/docs/runbooks/wal-large.md
+              summary: 'The write-ahead log of n1 is over its limit'
+              description: 'The write-ahead log of n1 has been over 300 MB for a quarter of an hour; its limit is 256 MiB.'
+              runbook_url: docs/runbooks/wal-large.md
   - name: A3WalLarge stays quiet
     interval: 1m
     input_series:
@@ -408,8 +408,8 @@ tests:
           - exp_labels: {severity: warning, job: a3, instance: n1}
             exp_annotations:
               summary: 'The clock of n1 is off'
-              description: 'The wall clock of n1 is more than 30 s off the median of the clocks it hears. Beyond CLOCK_SKEW_MAX (5 min) it takes no writes.'
-              runbook_url: https://a3.store/docs/runbooks/clock-skew.md
+              description: 'The wall clock of n1 is more than 30 s off the median of the clocks that it knows. Beyond CLOCK_SKEW_MAX (5 min) it rejects writes.'
+              runbook_url: docs/runbooks/clock-skew.md
   - name: A3ClockSkew stays quiet
     interval: 1m
     input_series:
@@ -428,9 +428,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: a3, instance: n1}
             exp_annotations:
-              summary: 'n1 refuses stamps'
-              description: 'n1 was sent records that are stamped further ahead of its clock than CLOCK_SKEW_MAX (5 min), and refused them.'
-              runbook_url: https://a3.store/docs/runbooks/stamps-refused.md
+              summary: 'n1 rejects timestamps'
+              description: 'n1 rejected records whose timestamps were more than CLOCK_SKEW_MAX (5 min) ahead of its clock.'
+              runbook_url: docs/runbooks/stamps-refused.md
   - name: A3StampsRefused stays quiet
     interval: 1m
     input_series:
@@ -450,9 +450,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: a3}
             exp_annotations:
-              summary: 'The nodes hold different topologies'
-              description: 'For five minutes nodes have held topologies of different epochs. Moments are usual.'
-              runbook_url: https://a3.store/docs/runbooks/epochs-differ.md
+              summary: 'The nodes have different topologies'
+              description: 'For five minutes nodes have had topologies of different epochs. A brief difference is usual.'
+              runbook_url: docs/runbooks/epochs-differ.md
   - name: A3EpochsDiffer stays quiet
     interval: 1m
     input_series:
@@ -474,8 +474,8 @@ tests:
           - exp_labels: {severity: warning, job: a3, instance: n1, peer: n2}
             exp_annotations:
               summary: 'n1 cannot reach n2'
-              description: 'For five minutes n1 has had no stream to n2, although every node answers Prometheus.'
-              runbook_url: https://a3.store/docs/runbooks/mesh-peer-disconnected.md
+              description: 'For five minutes n1 has had no stream to n2, although Prometheus scrapes every node.'
+              runbook_url: docs/runbooks/mesh-peer-disconnected.md
   - name: A3MeshPeerDisconnected stays quiet
     interval: 1m
     input_series:
@@ -495,9 +495,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: a3, instance: n1}
             exp_annotations:
-              summary: 'n1 is held down while it lives'
-              description: 'Other nodes have held n1 down more than three times within 15 minutes although it lives.'
-              runbook_url: https://a3.store/docs/runbooks/member-flapping.md
+              summary: 'n1 is reported as down while it runs'
+              description: 'Other nodes have reported n1 as down more than three times in 15 minutes, although it runs.'
+              runbook_url: docs/runbooks/member-flapping.md
   - name: A3MemberFlapping stays quiet
     interval: 1m
     input_series:
@@ -519,7 +519,7 @@ tests:
             exp_annotations:
               summary: 'n1 runs out of file descriptors'
               description: 'n1 has used more than 80 % of its file descriptors for five minutes.'
-              runbook_url: https://a3.store/docs/runbooks/file-descriptors-low.md
+              runbook_url: docs/runbooks/file-descriptors-low.md
   - name: A3FileDescriptorsLow stays quiet
     interval: 1m
     input_series:
@@ -541,7 +541,7 @@ tests:
             exp_annotations:
               summary: 'The certificate of n1 expires'
               description: 'The certificate from TLS_CERT of n1 expires within 14 days, or has expired.'
-              runbook_url: https://a3.store/docs/runbooks/certificate-expires.md
+              runbook_url: docs/runbooks/certificate-expires.md
   - name: A3CertificateExpires stays quiet
     interval: 1m
     input_series:

@@ -16,8 +16,8 @@ tests:
           - exp_labels: {severity: warning, job: a3, instance: n1}
             exp_annotations:
               summary: 'n1 has not verified its rows for two days'
-              description: 'The scrub of n1, which reads every row and checks it, is due once a day and has not ended for two.'
-              runbook_url: https://a3.store/docs/runbooks/scrub-overdue.md
+              description: 'The scrub of n1, which reads every row and checks it, is due once a day and has not completed for two days.'
+              runbook_url: docs/runbooks/scrub-overdue.md
   - name: A3ScrubOverdue stays quiet
     interval: 10m
     input_series:
@@ -39,8 +39,8 @@ tests:
           - exp_labels: {severity: warning, job: a3, instance: n1}
             exp_annotations:
               summary: 'Tombstones on n1 wait for a member'
-              description: 'n1 remembers keys that were deleted two days ago, twice GC_GRACE (24 h), and waits for 1 of the members before it may forget them. GET /tombstones names them, and why.'
-              runbook_url: https://a3.store/docs/runbooks/tombstones-wait.md
+              description: 'n1 has tombstones that are two days old, twice GC_GRACE (24 h). It waits for 1 of the members before it may purge them. GET /tombstones lists the reasons.'
+              runbook_url: docs/runbooks/tombstones-wait.md
   - name: A3TombstonesWait stays quiet
     interval: 10m
     input_series:

@@ -1,0 +1,102 @@
+"""The texts and colours that Grafana would show in tiles and timelines, from the responses of a Prometheus.
+
+This module fills in the variables and sends the queries as Grafana does. `panels.mjs` applies the
+reducers, mappings and thresholds of Grafana's library to the responses.
+"""
+
+import json
+import os
+import re
+import tempfile
+import urllib.parse
+from typing import Any, NamedTuple
+
+import dashboards
+from cluster import ROOT, Client, Failed, npm_with, run
+
+# The version is that of Grafana in compose.yaml.
+LIBRARY = ("@grafana/data@12.1.1", "react@18", "react-dom@18", "jsdom@26")
+STEP = 2
+
+Json = dict[str, Any]
+# A text and its colour.
+State = tuple[str, str]
+# The states of each series, by its legend. A tile has one state, and a timeline one for each bar.
+Shown = dict[str, list[State]]
+
+
+class View(NamedTuple):
+    """The dashboards as a user opens them: the time range, and the node of the node dashboard."""
+
+    begin: float
+    end: float
+    node: str
+    # Replaces the default of the variable `job`.
+    job: str | None = None
+
+
+def ask(client: Client, path: str, **query: object) -> Any:
+    """The data of a response of Prometheus."""
+    answer = client.ask("GET", path + ("?" + urllib.parse.urlencode(query) if query else ""))
+    if not answer.ok:
+        raise Failed(f"{query or path}: {answer}")
+    return answer.json()["data"]
+
+
+def options(client: Client, variable: Json, view: View, values: dict[str, str]) -> list[str]:
+    """The values that the menu of a variable offers."""
+    query = dashboards.filled(variable["query"]["query"], **values)
+    if found := re.fullmatch(r"label_values\((.+), (\w+)\)", query):
+        return ask(client, f"/api/v1/label/{found[2]}/values", start=view.begin, end=view.end, **{"match[]": found[1]})
+    result = ask(client, "/api/v1/query", query=query.removeprefix("query_result"), time=view.end)["result"]
+    labels = " ".join(f'{name}="{value}"' for one in result for name, value in one["metric"].items())
+    return re.findall(variable["regex"].strip("/"), labels)
+
+
+def variables(client: Client, dashboard: Json, view: View) -> dict[str, str]:
+    """The text that replaces each variable in a query."""
+    values = {"__rate_interval": "10s", "__range": f"{view.end - view.begin:.0f}s"}
+    for variable in dashboard["templating"]["list"]:
+        if variable["type"] != "query":
+            continue
+        offered = options(client, variable, view, values)
+        if not variable["includeAll"]:
+            offered = [node for node in offered if node == view.node]
+        chosen = view.job if variable["name"] == "job" else None
+        values[variable["name"]] = chosen or variable.get("allValue") or "|".join(map(re.escape, offered)).replace("\\", "\\\\")
+    return values
+
+
+def series(client: Client, target: Json, values: dict[str, str], view: View, is_instant: bool) -> list[tuple[str, list[Any]]]:
+    """The series of a query, each as its legend and its pairs of time and value."""
+    query = dashboards.filled(target["expr"], **values)
+    if is_instant:
+        result = ask(client, "/api/v1/query", query=query, time=view.end)["result"]
+    else:
+        result = ask(client, "/api/v1/query_range", query=query, start=int(view.begin), end=view.end, step=STEP)["result"]
+
+    def legend(labels: dict[str, str]) -> str:
+        return re.sub(r"\{\{ *(\w+) *\}\}", lambda name: labels.get(name[1], ""), target.get("legendFormat", ""))
+
+    return [(legend(one["metric"]), [one["value"]] if is_instant else one["values"]) for one in result]
+
+
+def shown(client: Client, found: dict[str, Json], view: View) -> dict[tuple[str, str], Shown]:
+    """All tiles and timelines, by the name of their dashboard and their title."""
+    inputs = {}
+    for name, dashboard in found.items():
+        values = variables(client, dashboard, view)
+        for panel in dashboards.panels(dashboard):
+            if panel["type"] in (*dashboards.TILES, "state-timeline"):
+                data = [one for target in panel["targets"] for one in series(client, target, values, view, target.get("instant", False))]
+                if len(dict(data)) < len(data):
+                    raise Failed(f"{name}, {panel['title']}: two series have the same legend")
+                inputs[name, panel["title"]] = {"panel": panel, "series": data, "step": STEP, "end": view.end}
+    with tempfile.NamedTemporaryFile("w") as file:
+        json.dump(list(inputs.values()), file)
+        file.flush()
+        output = run("node", "--no-warnings", os.path.join(ROOT, "scripts", "panels.mjs"), file.name, cwd=npm_with("grafana-data", *LIBRARY))
+    return {
+        key: {legend: [(text, colour) for text, colour in states] for legend, states in rows}
+        for key, rows in zip(inputs, json.loads(output), strict=True)
+    }
