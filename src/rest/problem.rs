@@ -10,7 +10,7 @@ struct ProblemBody {
     /// A page that explains this kind of problem.
     #[schema(format = "uri-reference", example = "/problems/unavailable")]
     r#type: String,
-    #[schema(example = "Not enough replicas can be reached")]
+    #[schema(example = "Not enough replicas")]
     title: String,
     /// The status of the response.
     #[schema(example = 503, minimum = 400, maximum = 599)]

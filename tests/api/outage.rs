@@ -50,6 +50,8 @@ async fn quorum_succeeds_and_all_fails_without_a_home_replica() {
         assert_nobody_was_asked(&refused, &gone_name, &kept_name);
         let refused = node.delete("/kv/k?consistency=all").await.problem(503, "unavailable");
         assert_eq!(refused["outcome"], "not_applied");
+        assert_eq!(refused["detail"], "1 of 2 replicas can be reached, consistency all needs 2");
+        assert_third_copy_is_advised(&node).await;
 
         // On a busy machine, the first write may use a fallback for the other home replica, too.
         eventually("one home replica stores the write, and the other has a hint", async || {
@@ -114,6 +116,21 @@ async fn values_above_a_lowered_limit_still_reach_their_replicas() {
     cluster.stop(other).await;
     let returned = cluster.at(gone).get("/kv/k?consistency=one").await;
     assert_eq!((returned.status, returned.body), (200, value.into()));
+}
+
+/// Checks all kinds of requests that need both of the two home replicas.
+async fn assert_third_copy_is_advised(node: &Client) {
+    for (method, path, headers) in [
+        ("PUT", "/kv/k", &[("If-None-Match", "*")][..]),
+        ("PUT", "/kv/k", &[("Idempotency-Key", "once")]),
+        ("PUT", "/kv/k?consistency=linearizable", &[]),
+        ("GET", "/kv/k?consistency=linearizable", &[]),
+    ] {
+        let refused = node.ask(method, path, headers, "").await.problem(503, "unavailable");
+        let detail = refused["detail"].as_str().unwrap();
+        assert!(detail.starts_with("1 of 2 replicas can be reached"), "{path}: {detail}");
+        assert!(detail.ends_with("a3 replication-factor 3"), "{path}: {detail}");
+    }
 }
 
 /// Checks the problem of a level that could not be met from the start. It names the node that is

@@ -2,7 +2,13 @@
 
 use super::problem::{Code, Problem};
 use crate::node::kv::request::{Failure, FailureKind, Outcome};
-use crate::types::Version;
+use crate::protocol::quorum::ReplyError;
+use crate::types::{Level, NodeNum, PeerError, Version};
+
+/// The way out if one of two copies is down, and the request needs a majority of them.
+const THREE_COPIES: &str = "Conditions, linearizable requests and requests with an Idempotency-Key \
+    need three copies on three nodes to survive a dead node. When all nodes are up again, run: \
+    a3 replication-factor 3";
 
 /// The operation that failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,9 +21,9 @@ pub(in crate::http) enum FailedOperation {
 /// which is always true.
 pub(in crate::http) fn problem_of(operation: FailedOperation, failure: Failure) -> Problem {
     let problem = match failure.kind {
-        FailureKind::Unavailable => of_replies(Code::Unavailable, &failure),
-        FailureKind::TimedOut => of_replies(Code::TimedOut, &failure),
-        FailureKind::DiskFull => of_replies(Code::DiskFull, &failure),
+        FailureKind::Unavailable => Problem::new(Code::Unavailable, shortage(&failure)),
+        FailureKind::TimedOut => Problem::new(Code::TimedOut, shortage(&failure)),
+        FailureKind::DiskFull => Problem::new(Code::DiskFull, shortage(&failure)),
         FailureKind::ClockSkew { .. } => Problem::new(Code::ClockSkew, failure.kind.to_string()),
         FailureKind::NotReady => Problem::new(Code::NotReady, failure.kind.to_string()),
         // The register's decision is final. The number of replicas that confirmed it is of no use
@@ -46,23 +52,51 @@ pub(in crate::http) fn unmet(version: Option<&Version>) -> Problem {
     Problem::new(Code::PreconditionFailed, detail)
 }
 
-fn of_replies(code: Code, failure: &Failure) -> Problem {
-    let Failure { kind, acked, required, level, sets, .. } = failure;
-    let replies = acked.len();
-    let detail = match sets.as_deref() {
-        Some([before, after]) => format!(
-            "{kind}: {} of {} replies from the replicas before the topology change and {} of {} \
-             from those after it, for consistency {level}",
-            before.given, before.needed, after.given, after.needed
-        ),
-        // A proposer reported this failure. It counted each step and each write set separately.
-        None if *required > 0 && replies >= *required => format!(
-            "{kind}: {replies} replies in total, but consistency {level} needs {required} in each \
-             step, and from both sets of replicas if the slot moves"
-        ),
-        None => format!("{kind}: {replies} of {required} replies for consistency {level}"),
+/// Describes how many home replicas could take part, and how many the level needs.
+///
+/// An operation that cannot succeed asks no replica, and stops waiting for those that it has asked.
+/// So before the deadline, a replica counts unless it is known to fail.
+fn shortage(failure: &Failure) -> String {
+    let Failure { kind, level, required, acked, failed, placement, .. } = failure;
+    let Some(placement) = placement else { return kind.to_string() };
+    let may_reply = [ReplyError::NotAsked, ReplyError::NoReply].map(|why| why.to_string());
+    let is_down = [PeerError::Unreachable, PeerError::Lost].map(|why| why.to_string());
+    let failing =
+        || failed.iter().filter(|(node, why)| placement.is_home(*node) && !may_reply.contains(why));
+    let counts = |node: &&NodeNum| match kind {
+        FailureKind::TimedOut => acked.contains(node),
+        _ => failing().all(|(failing, _)| failing != *node),
     };
-    Problem::new(code, detail)
+    let name = match level {
+        Level::Quorum => level.to_string(),
+        Level::Linearizable => "this request".to_owned(),
+        _ => format!("consistency {level}"),
+    };
+    let sets = &placement.write_sets;
+    let mut tallies =
+        sets.iter().map(|set| (set.iter().filter(counts).count(), set.len())).zip(0..);
+    let Some(((count, total), at)) = tallies.find(|((n, total), _)| *n < level.required(*total))
+    else {
+        return format!("{name} needs {required} replicas in each of its steps, and one had fewer");
+    };
+    let which = if sets.len() == 1 { "" } else { ["old ", "new "][usize::from(at > 0)] };
+    let state = match kind {
+        FailureKind::TimedOut => "replied in time",
+        FailureKind::DiskFull => "can store the write",
+        _ if failing().all(|(_, why)| is_down.contains(why)) => "can be reached",
+        _ => "can serve the request",
+    };
+    let needed = level.required(total);
+    let mut text = format!("{count} of {total} {which}replicas {state}, {name} needs {needed}");
+    if sets.len() > 1 {
+        text.push_str(" (a topology change is moving the key)");
+    } else if *level == Level::Linearizable
+        && total == 2
+        && failing().any(|(_, why)| is_down.contains(why))
+    {
+        text.push_str(&format!(". {THREE_COPIES}"));
+    }
+    text
 }
 
 fn refused(code: Code, failure: &Failure) -> Problem {
@@ -77,8 +111,7 @@ fn decided(outcome: Option<Outcome>) -> Outcome {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::topology::ring::WriteSetAnswers;
-    use crate::types::{Level, NodeNum};
+    use crate::protocol::topology::ring::Placement;
 
     fn shown(
         operation: FailedOperation,
@@ -90,7 +123,7 @@ mod tests {
             outcome,
             level: Level::All,
             required: 3,
-            sets: None,
+            placement: None,
             acked: vec![NodeNum(1)],
             failed: vec![(NodeNum(2), "unreachable".into())],
             met: None,
@@ -139,42 +172,70 @@ mod tests {
         }
     }
 
-    #[test]
-    fn detail_counts_replies_of_each_write_set() {
-        let body = shown(FailedOperation::Read, FailureKind::Unavailable, None);
-        assert_eq!(
-            body["detail"],
-            "not enough replicas can be reached: 1 of 3 replies for consistency all"
-        );
-        // While a slot moves, the total can hide that one write set lacks answers.
-        let failure = |sets: Option<[WriteSetAnswers; 2]>, acked: &[u16]| Failure {
-            kind: FailureKind::Unavailable,
+    /// Returns the detail of a failure with these write sets, and a reason for each replica from
+    /// n1 on. An empty reason is an acknowledgement.
+    fn detail(kind: FailureKind, level: Level, sets: &[&[u16]], reasons: &[&str]) -> String {
+        let write_sets = sets.iter().map(|set| set.iter().copied().map(NodeNum).collect());
+        let placement = Placement { write_sets: write_sets.collect(), fallbacks: Vec::new() };
+        let replies = (1..).map(NodeNum).zip(reasons.iter().map(|why| (*why).to_owned()));
+        let (acked, failed): (Vec<_>, _) = replies.partition(|(_, why)| why.is_empty());
+        shortage(&Failure {
+            kind,
             outcome: None,
-            level: Level::Quorum,
-            required: 2,
-            sets: sets.map(Box::new),
-            acked: acked.iter().copied().map(NodeNum).collect(),
-            failed: Vec::new(),
+            level,
+            required: placement.needed(level),
+            placement: Some(placement.into()),
+            acked: acked.into_iter().map(|(node, _)| node).collect(),
+            failed,
             met: None,
-        };
-        let detail = |failure| {
-            let body = problem_of(FailedOperation::Read, failure).body("r");
-            serde_json::from_slice::<serde_json::Value>(&body).unwrap()["detail"]
-                .as_str()
-                .unwrap()
-                .to_owned()
-        };
-        let of = |given| WriteSetAnswers { given, needed: 2 };
+        })
+    }
+
+    #[test]
+    fn detail_counts_the_replicas_that_could_take_part() {
+        use FailureKind::{TimedOut, Unavailable};
+        let (skipped, silent) = (ReplyError::NotAsked.to_string(), ReplyError::NoReply.to_string());
+        let of_three =
+            |kind, level, reasons: [&str; 3]| detail(kind, level, &[&[1, 2, 3]], &reasons);
+        for first in ["", &skipped, &silent] {
+            assert_eq!(
+                of_three(Unavailable, Level::Quorum, [first, "unreachable", "connection lost"]),
+                "1 of 3 replicas can be reached, quorum needs 2"
+            );
+        }
         assert_eq!(
-            detail(failure(Some([of(1), of(2)]), &[1, 4])),
-            "not enough replicas can be reached: 1 of 2 replies from the replicas before the \
-             topology change and 2 of 2 from those after it, for consistency quorum"
+            of_three(Unavailable, Level::All, ["", "", "overloaded"]),
+            "2 of 3 replicas can serve the request, consistency all needs 3"
         );
         assert_eq!(
-            detail(failure(None, &[1, 4])),
-            "not enough replicas can be reached: 2 replies in total, but consistency quorum needs \
-             2 in each step, and from both sets of replicas if the slot moves"
+            of_three(TimedOut, Level::Quorum, ["", &silent, "timed out"]),
+            "1 of 3 replicas replied in time, quorum needs 2"
         );
+        assert_eq!(
+            of_three(TimedOut, Level::Linearizable, ["", "", &silent]),
+            "this request needs 2 replicas in each of its steps, and one had fewer"
+        );
+        // While a slot moves, the total would hide that one write set lacks replicas.
+        assert_eq!(
+            detail(Unavailable, Level::Quorum, &[&[1, 2], &[2, 3]], &["", "", "unreachable"]),
+            "1 of 2 new replicas can be reached, quorum needs 2 (a topology change is moving the key)"
+        );
+    }
+
+    #[test]
+    fn third_copy_is_advised_only_if_it_would_have_helped() {
+        let advises = |level, homes: &[u16], why| {
+            let reasons = ["", why, why];
+            detail(FailureKind::Unavailable, level, &[homes], &reasons).ends_with(THREE_COPIES)
+        };
+        assert!(advises(Level::Linearizable, &[1, 2], "unreachable"));
+        assert!(!advises(Level::Linearizable, &[1, 2, 3], "unreachable"));
+        assert!(!advises(Level::Linearizable, &[1, 2], "overloaded"));
+        assert!(!advises(Level::All, &[1, 2], "unreachable"));
+    }
+
+    #[test]
+    fn clock_skew_names_the_difference() {
         let body = shown(FailedOperation::Read, FailureKind::ClockSkew { by_ms: -7000 }, None);
         assert_eq!(
             body["detail"],

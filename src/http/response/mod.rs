@@ -235,7 +235,7 @@ mod tests {
             outcome: Some(Outcome::NotApplied),
             level: Level::Linearizable,
             required: 2,
-            sets: None,
+            placement: None,
             acked: vec![NodeNum(1), NodeNum(2)],
             failed: Vec::new(),
             met: Some(Box::new(FailedCondition { version, record })),

@@ -148,8 +148,8 @@ codes! {
         "A page or a row in the database of this node is damaged, so the node makes no backup. Start a repair (POST /repair, or GET /cluster/convergence?deep=true), then try again.";
     Overloaded = "overloaded", SERVICE_UNAVAILABLE, true, "Too many requests are under way",
         "The node or its replicas have reached a limit. Send the request again later.";
-    Unavailable = "unavailable", SERVICE_UNAVAILABLE, true, "Not enough replicas can be reached",
-        "Too few replicas are reachable for the consistency level. required has the number of replies that the level needs, acked the home replicas that replied, and failed the others with the reason. If the slot moves, both sets of replicas must reply, and the detail counts both.";
+    Unavailable = "unavailable", SERVICE_UNAVAILABLE, true, "Not enough replicas",
+        "Too few replicas are reachable for the consistency level. required has the number of replies that the level needs, acked the home replicas that replied, and failed the others with the reason. If the slot moves, both its old and its new replicas must reply. With two copies, conditions, linearizable requests and requests with an Idempotency-Key need both. They survive a dead node after a3 replication-factor 3.";
     NotReady = "not-ready", SERVICE_UNAVAILABLE, true, "The node is not ready",
         "The node has not joined a cluster yet, or it is stopping. /readyz?verbose lists what it waits for.";
     ClockSkew = "clock-skew", SERVICE_UNAVAILABLE, true, "This node's clock is off",
@@ -393,7 +393,7 @@ mod tests {
         assert_eq!(
             body,
             serde_json::json!({
-                "type": "/problems/unavailable", "title": "Not enough replicas can be reached", "status": 503,
+                "type": "/problems/unavailable", "title": "Not enough replicas", "status": 503,
                 "detail": "1 of 2 replicas answered", "code": "unavailable", "retryable": true, "request_id": "r-1",
                 "outcome": "unknown", "required": 2, "acked": ["n1"],
                 "failed": [{"node": "n2", "reason": "unreachable"}],

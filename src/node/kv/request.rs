@@ -1,10 +1,12 @@
 //! The requests of clients to a coordinator, and their results. A result reports only what really
 //! happened.
 
+use std::sync::Arc;
+
 use tokio::time::Instant;
 
 use crate::ports::RecordSummary;
-use crate::protocol::topology::ring::WriteSetAnswers;
+use crate::protocol::topology::ring::Placement;
 use crate::types::{Condition, IdempotencyId, Key, Level, NodeNum, Record, Version};
 pub use crate::types::{Edit, NewContent, Ttl};
 
@@ -157,9 +159,8 @@ pub struct Failure {
     /// Number of replies required. While the slot moves: the larger number that one of the two
     /// write sets requires.
     pub required: usize,
-    /// The replies of the old and the new write set while the slot moves. `None` otherwise, and if
-    /// a proposer reported only its total.
-    pub sets: Option<Box<[WriteSetAnswers; 2]>>,
+    /// The replicas of the key. `None` if the operation failed before it needed them.
+    pub placement: Option<Arc<Placement>>,
     pub acked: Vec<NodeNum>,
     pub failed: Vec<(NodeNum, String)>,
     /// For [`FailureKind::ConditionFailed`] only.

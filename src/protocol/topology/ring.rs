@@ -55,21 +55,6 @@ impl Placement {
         self.write_sets.iter().map(|set| level.required(set.len())).max().unwrap_or(0)
     }
 
-    /// Returns the replies that each write set gave and needs at that level: first the set before
-    /// the topology change, then the set after it. `None` if the slot does not move.
-    pub fn acks_by_write_set(
-        &self,
-        level: Level,
-        from: &[NodeNum],
-    ) -> Option<Box<[WriteSetAnswers; 2]>> {
-        let of = |set: &WriteSet| WriteSetAnswers {
-            given: set.iter().filter(|node| from.contains(node)).count(),
-            needed: level.required(set.len()),
-        };
-        let [before, after] = &self.write_sets[..] else { return None };
-        Some(Box::new([of(before), of(after)]))
-    }
-
     /// Whether enough home replicas of every write set count for this level. Everything that needs
     /// a quorum counts here.
     pub fn meets(&self, level: Level, counts: impl Fn(NodeNum) -> bool) -> bool {
@@ -107,13 +92,6 @@ impl Placement {
             SlotHealth::Lost
         }
     }
-}
-
-/// The replies of one of the two write sets of a slot that moves.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct WriteSetAnswers {
-    pub given: usize,
-    pub needed: usize,
 }
 
 /// A topology, with the placement of every slot.
@@ -207,31 +185,6 @@ mod tests {
             all.sort();
             assert_eq!(all, (1..=5).map(NodeNum).collect::<Vec<_>>());
         }
-    }
-
-    #[test]
-    fn acks_of_a_moving_slot_are_counted_by_write_set() {
-        let set = |nodes: &[u16]| nodes.iter().copied().map(NodeNum).collect::<WriteSet>();
-        let moving = Placement {
-            write_sets: [set(&[1, 2]), set(&[1, 3, 4])].into_iter().collect(),
-            fallbacks: Vec::new(),
-        };
-        let acks = |level, from: &[u16]| {
-            moving
-                .acks_by_write_set(level, &set(from))
-                .map(|sets| sets.map(|of| (of.given, of.needed)))
-        };
-        assert_eq!(
-            acks(Level::Quorum, &[1, 3]),
-            Some([(1, 2), (2, 2)]),
-            "each write set has its own count"
-        );
-        assert_eq!(acks(Level::All, &[3, 4, 9]), Some([(0, 2), (2, 3)]));
-        assert_eq!(
-            Placement { write_sets: [set(&[1, 2])].into_iter().collect(), ..moving.clone() }
-                .acks_by_write_set(Level::One, &[]),
-            None
-        );
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Finds the proposer of a key, and forwards operations to it.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use super::{ConditionalWrites, steps};
 use crate::node::kv::request::Failure;
 use crate::node::trace;
 use crate::ports::{Destination, PeerError, PeerReply, PeerRequest, ReadPart, ReplicaRequest};
+use crate::protocol::topology::ring::Placement;
 use crate::types::{Level, NodeNum, Proposal, Verdict};
 
 /// Limit of the time that is reserved for the proposer's reply to arrive. The reserve is a tenth of
@@ -25,29 +27,30 @@ pub(super) enum ForwardResult {
 }
 
 impl ConditionalWrites {
-    /// Returns the verdict of the key's proposer, and the home replicas of the key.
+    /// Returns the verdict of the key's proposer, and the replicas of the key.
     pub(super) async fn verdict(
         &self,
         proposal: Proposal,
         deadline: Instant,
-    ) -> Result<(Verdict, Vec<NodeNum>), Failure> {
+    ) -> Result<(Verdict, Arc<Placement>), Failure> {
         let ring = self.coordinator.ring(Level::Linearizable).map_err(Failure::not_applied)?;
-        let replicas = ring.placement(ring.token(&proposal.key).slot()).home_replicas();
+        let placement = Arc::clone(ring.placement(ring.token(&proposal.key).slot()));
+        let replicas = placement.home_replicas();
         for to in self.before_this_node(&replicas) {
             match self.forward(to, &proposal, deadline).await {
-                ForwardResult::Verdict(verdict) => return Ok((verdict, replicas.to_vec())),
+                ForwardResult::Verdict(verdict) => return Ok((verdict, placement)),
                 ForwardResult::NotDone => {}
                 ForwardResult::Lost(error) => {
                     let required = Level::Linearizable.required(replicas.len());
                     let failed = vec![(to, error.to_string())];
                     return Ok((
                         Verdict::Unknown { required, acked: Vec::new(), failed },
-                        replicas.to_vec(),
+                        placement,
                     ));
                 }
             }
         }
-        Ok((self.propose(proposal, deadline).await?, replicas.to_vec()))
+        Ok((self.propose(proposal, deadline).await?, placement))
     }
 
     /// Returns the live home replicas that should propose instead of this node, in order.

@@ -35,7 +35,8 @@ use super::request::{ConditionalPut, FailedCondition, Failure, FailureKind, Outc
 use crate::node::parts::NodeParts;
 use crate::node::trace;
 use crate::ports::{PeerError, PeerReply};
-use crate::types::{Level, NodeNum, OpId, Proposal, Refusal, Verdict};
+use crate::protocol::topology::ring::Placement;
+use crate::types::{Level, OpId, Proposal, Refusal, Verdict};
 
 use metrics::Metrics;
 use queue::ProposalQueue;
@@ -95,10 +96,10 @@ impl ConditionalWrites {
         let ConditionalPut { key, condition, edit, idempotency, deadline } = put;
         let proposal =
             Proposal { key, condition, edit, op: OpId(self.parts.entropy.uuid()), idempotency };
-        let (verdict, replicas) = self.verdict(proposal, deadline).await?;
+        let (verdict, placement) = self.verdict(proposal, deadline).await?;
         self.metrics.verdict(&verdict);
         steps::verdict(&verdict);
-        receipt_of(verdict, replicas)
+        receipt_of(verdict, placement)
     }
 
     /// Proposes an operation that another node forwarded.
@@ -121,7 +122,7 @@ impl ConditionalWrites {
 }
 
 /// Converts a verdict into the client's result.
-fn receipt_of(verdict: Verdict, replicas: Vec<NodeNum>) -> Result<Receipt, Failure> {
+fn receipt_of(verdict: Verdict, placement: Arc<Placement>) -> Result<Receipt, Failure> {
     let failure = |kind| Err(Failure::before(kind, Level::Linearizable).not_applied());
     let met = |met| {
         let failed = Failure::before(FailureKind::ConditionFailed, Level::Linearizable);
@@ -132,7 +133,7 @@ fn receipt_of(verdict: Verdict, replicas: Vec<NodeNum>) -> Result<Receipt, Failu
         Verdict::Applied { version, created, expires_at_ms, acked } => Ok(Receipt {
             version,
             level,
-            replicas,
+            replicas: placement.home_replicas().to_vec(),
             acked,
             hinted: Vec::new(),
             strict: true,
@@ -151,13 +152,15 @@ fn receipt_of(verdict: Verdict, replicas: Vec<NodeNum>) -> Result<Receipt, Failu
             let full = Refusal::DiskFull.to_string();
             let disks_full = !failed.is_empty() && failed.iter().all(|(_, why)| *why == full);
             let kind = if disks_full { FailureKind::DiskFull } else { FailureKind::Unavailable };
-            Err(Failure { required, acked, failed, ..Failure::before(kind, level) }.not_applied())
+            let (placement, before) = (Some(placement), Failure::before(kind, level));
+            Err(Failure { required, placement, acked, failed, ..before }.not_applied())
         }
         Verdict::Unknown { required, acked, failed } => {
             let outcome = Some(Outcome::Unknown);
             Err(Failure {
                 outcome,
                 required,
+                placement: Some(placement),
                 acked,
                 failed,
                 ..Failure::before(FailureKind::TimedOut, level)

@@ -31,11 +31,12 @@ impl ConditionalWrites {
             return Ok(found);
         }
         let proposal = self.question(key);
-        let (verdict, _) = Box::pin(self.verdict(proposal, deadline))
+        let (verdict, placement) = Box::pin(self.verdict(proposal, deadline))
             .await
             .map_err(|f| Failure { outcome: None, ..f })?;
         let failed = |kind, required, acked, failed| {
-            Err(Failure { required, acked, failed, ..Failure::before(kind, Level::Linearizable) })
+            let (placement, before) = (Some(placement), Failure::before(kind, Level::Linearizable));
+            Err(Failure { required, placement, acked, failed, ..before })
         };
         match verdict {
             Verdict::ConditionFailed { current } => {

@@ -18,8 +18,8 @@ use crate::ports::{
 };
 use crate::protocol::topology::ring::Ring;
 use crate::types::{
-    Ballot, Condition, Content, EntityTags, Epoch, Hlc, IdempotencyId, Key, Record, Topology,
-    Version, Writer,
+    Ballot, Condition, Content, EntityTags, Epoch, Hlc, IdempotencyId, Key, NodeNum, Record,
+    Topology, Version, Writer,
 };
 
 const NOW_MS: u64 = 1_700_000_000_000;

@@ -147,7 +147,7 @@ impl Failure {
             outcome: None,
             level,
             required: 0,
-            sets: None,
+            placement: None,
             acked: Vec::new(),
             failed: Vec::new(),
             met: None,
@@ -167,7 +167,7 @@ impl Failure {
         acked: Vec<NodeNum>,
         failed: Vec<(NodeNum, String)>,
     ) -> Self {
-        let sets = placement.acks_by_write_set(level, &acked);
-        Self { required: placement.needed(level), sets, acked, failed, ..Self::before(kind, level) }
+        let (required, placement) = (placement.needed(level), Some(Arc::new(placement.clone())));
+        Self { required, placement, acked, failed, ..Self::before(kind, level) }
     }
 }

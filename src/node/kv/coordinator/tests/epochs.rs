@@ -93,16 +93,11 @@ async fn moving_slot_needs_a_majority_of_both_write_sets() {
         w.net.set(gone, Mode::Broken(PeerError::Unreachable));
         let failure = w.put(&key, "w", Level::Linearizable).await.unwrap_err();
         assert_eq!(failure.kind, FailureKind::Unavailable, "without {gone}");
-        assert_eq!(
-            failure.sets.map(|sets| sets.map(|set| set.needed)),
-            Some([2, 2]),
-            "without {gone}"
-        );
+        assert_eq!(failure.required, 2, "without {gone}");
         let read = w.get(&key, Level::All).await.unwrap_err();
-        assert!(
-            read.sets.as_deref().is_some_and(|sets| sets.iter().any(|set| set.given < set.needed)),
-            "without {gone}: {read:?}"
-        );
+        for failure in [failure, read] {
+            assert_eq!(failure.placement.unwrap().write_sets.len(), 2, "without {gone}");
+        }
         w.net.set(gone, Mode::Up);
     }
     assert_eq!(w.get(&key, Level::All).await.unwrap().unwrap(), "v");
