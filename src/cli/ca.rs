@@ -44,10 +44,10 @@ impl Ca {
             }
         };
         create(&file)?;
-        eprintln!(
+        super::output::note(&format!(
             "Created {0}. Copy it to every node of the cluster, and start the nodes with CLUSTER_CA={0}",
             file.display()
-        );
+        ));
         Ok(())
     }
 }

@@ -117,8 +117,12 @@ impl CliError {
             },
             _ => format!("a3: {self}"),
         };
-        // `eprintln!` would panic if stderr is closed, and the panic would replace the exit code.
-        let _ = writeln!(std::io::stderr(), "{text}");
+        if as_json {
+            // `eprintln!` would panic if stderr is closed, which would replace the exit code.
+            let _ = writeln!(std::io::stderr(), "{text}");
+        } else {
+            super::output::note(&text);
+        }
         ExitCode::from(self.code())
     }
 

@@ -133,6 +133,9 @@ fn change_is_planned_started_and_followed_to_its_end() {
     let (code, stdout, stderr) = node.run(&["leave", "n2", "--wait"]);
     assert_eq!((code, stdout.as_str()), (0, "n2 leaves: done, epoch 5\n"), "{stderr}");
     assert!(stderr.starts_with("plan: n2 leaves"), "the plan is printed first: {stderr}");
+    assert!(stderr.contains("warning: starting the change without confirmation"), "{stderr}");
+    assert!(!ends(GONE).run(&["leave", "n2", "--yes"]).2.contains("warning"));
+    assert!(run(&["leave", "--help"]).1.contains("Without a terminal"));
     let requests = node.requests();
     assert_eq!(
         requests[1..4],

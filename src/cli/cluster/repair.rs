@@ -1,6 +1,5 @@
 //! `a3 repair`: repairs copies that differ, or only counts the differences.
 
-use std::io::{self, IsTerminal as _, Write as _};
 use std::time::Duration;
 
 use clap::Args;
@@ -10,6 +9,7 @@ use serde_json::{Value, json};
 use crate::cli::CliError;
 use crate::cli::arguments::{duration, wait_for};
 use crate::cli::client::{Client, Host, HostArgs, RestResponse, block_on, read};
+use crate::cli::output::terminal::progress;
 use crate::cli::output::{self, Output};
 use crate::rest::repair::{OperationBody, RepairBody};
 use crate::types::units::{about_bytes, show_duration};
@@ -73,38 +73,32 @@ impl Repair {
 /// Waits until the operation has ended.
 async fn wait(client: &Client, host: &Host, response: &RestResponse) -> Result<Value, CliError> {
     let path = response.header(header::LOCATION.as_str()).unwrap_or_default().to_owned();
-    let mut progress = RepairProgressLine { enabled: io::stderr().is_terminal() };
     let mut document = response.json()?;
     loop {
         let operation: OperationBody = read(&document)?;
         if operation.state != "running" {
-            progress.clear();
+            progress("");
             return Ok(document);
         }
-        progress.show(&operation);
+        progress(&progress_line(&operation));
         tokio::time::sleep(PROGRESS).await;
         document = client.get(host, &path).await?.success()?.json()?;
     }
 }
 
-/// A progress line on the terminal.
-struct RepairProgressLine {
-    enabled: bool,
+/// Formats the progress of an operation, short enough for a terminal.
+fn progress_line(operation: &OperationBody) -> String {
+    let OperationBody { kind, done, differing, .. } = operation;
+    let total = operation.total.map_or_else(String::new, |total| format!(" of {total}"));
+    format!(
+        "{kind}: {done}{total} leaves compared{}, {differing} records differ",
+        time_left(operation)
+    )
 }
 
-impl RepairProgressLine {
-    fn show(&mut self, operation: &OperationBody) {
-        if self.enabled {
-            // A write error of the terminal does not matter.
-            let _ = write!(io::stderr(), "\r\x1b[K{}", summary(operation));
-        }
-    }
-
-    fn clear(&mut self) {
-        if self.enabled {
-            let _ = write!(io::stderr(), "\r\x1b[K");
-        }
-    }
+fn time_left(operation: &OperationBody) -> String {
+    let left = operation.eta_ms.map(|ms| Duration::from_secs(ms.div_ceil(1000)));
+    left.map_or_else(String::new, |left| format!(", {} left", show_duration(left)))
 }
 
 /// Formats an operation in one line.
@@ -121,12 +115,7 @@ fn summary(operation: &OperationBody) -> String {
     line.push_str(&format!(", {} moved", about_bytes(*bytes)));
     if state == "running" {
         line.push_str(&format!(", {:.0} leaves a second", operation.per_second));
-        if let Some(left) = operation.eta_ms {
-            line.push_str(&format!(
-                ", {} left",
-                show_duration(Duration::from_secs(left.div_ceil(1000)))
-            ));
-        }
+        line.push_str(&time_left(operation));
     }
     line
 }

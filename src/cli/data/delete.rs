@@ -63,7 +63,7 @@ async fn delete_all(write: &WriteArgs, prefix: &[u8], yes: bool) -> Result<(), C
                     "nothing was deleted: an empty prefix means all keys, which needs --yes";
                 return Err(CliError::Usage(needs.into()));
             }
-            None => {}
+            None => write.output.warn_unconfirmed("deleting the keys"),
         }
     }
     let mut result = DeletedKeys::default();

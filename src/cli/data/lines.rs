@@ -1,12 +1,13 @@
 //! The line formats and the progress line of `a3 export`, `a3 import` and `a3 backup`.
 
-use std::io::{self, IsTerminal as _, Write as _};
+use std::io::{self, IsTerminal as _};
 use std::path::Path;
 use std::time::Duration;
 
 use clap::ValueEnum;
 use tokio::time::Instant;
 
+use crate::cli::output::terminal::progress;
 use crate::types::units::about_bytes;
 
 /// Minimum time between two updates of the terminal.
@@ -70,8 +71,7 @@ impl TransferProgressLine {
             return;
         }
         self.last_shown = Instant::now();
-        // A write error of the terminal does not matter.
-        let _ = write!(io::stderr(), "\r\x1b[K{}", self.text(bytes, self.began.elapsed()));
+        progress(&self.text(bytes, self.began.elapsed()));
     }
 
     fn text(&self, bytes: u64, elapsed: Duration) -> String {
@@ -90,7 +90,7 @@ impl TransferProgressLine {
 
     pub(in crate::cli) fn clear(&self) {
         if self.enabled {
-            let _ = write!(io::stderr(), "\r\x1b[K");
+            progress("");
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::ffi::OsString;
+use std::io::{self, IsTerminal as _};
 use std::os::unix::ffi::OsStrExt as _;
 
 use clap::Args;
@@ -21,6 +22,10 @@ const VERSION_COLUMNS: usize = 20;
 const TYPE_COLUMNS: usize = 12;
 /// Its width beside long versions.
 const TYPE_COLUMNS_MIN: usize = 5;
+/// Width of the expiry time.
+const EXPIRY_COLUMNS: usize = 20;
+/// The header of `--long`.
+const HEADER: [&str; 5] = ["BYTES", "VERSION", "TYPE", "EXPIRES", "KEY"];
 
 /// List keys in the order of their bytes, one on each line.
 #[derive(Debug, Args)]
@@ -73,7 +78,7 @@ impl Ls {
                 result.items.extend(page.items);
                 result.common_prefixes.extend(page.common_prefixes);
             } else {
-                output::write(self.render(&page).as_bytes())?;
+                output::write(self.render(&page, io::stdout().is_terminal()).as_bytes())?;
             }
             if cursor.is_none() || left == 0 {
                 break;
@@ -115,8 +120,9 @@ impl Ls {
         format!("/kv?{}", query.join("&"))
     }
 
-    /// Formats keys and common prefixes in one order, each on its own line.
-    fn render(&self, page: &PageBody<'_>) -> String {
+    /// Formats keys and common prefixes in one order, each on its own line. On a terminal, `--long`
+    /// has a header. Scripts get only the rows.
+    fn render(&self, page: &PageBody<'_>, is_terminal: bool) -> String {
         let items = page
             .items
             .iter()
@@ -127,18 +133,28 @@ impl Ls {
             .map(|p| (key_bytes(&p.prefix, p.prefix_base64.as_deref()), None));
         let mut lines: Vec<(Vec<u8>, Option<&ItemBody<'_>>)> = items.chain(prefixes).collect();
         lines.sort_by(|(a, _), (b, _)| a.cmp(b));
+        if !self.long {
+            return lines.iter().map(|(name, _)| format!("{}\n", shown(name))).collect();
+        }
         let versions = page.items.iter().filter_map(|item| item.version.as_ref());
         let widest = versions.map(|version| version.len()).max().unwrap_or_default();
         let versions = widest.max(VERSION_COLUMNS);
-        lines.iter().map(|(name, item)| self.line(name, *item, versions)).collect()
+        let types = (TYPE_COLUMNS + VERSION_COLUMNS).saturating_sub(versions).max(TYPE_COLUMNS_MIN);
+        // Keys need the room more than a column of dashes does.
+        let is_narrow = is_terminal && page.items.iter().all(|item| item.expires_at_ms.is_none());
+        let expiries = if is_narrow { HEADER[3].len() } else { EXPIRY_COLUMNS };
+        let header = (is_terminal && !lines.is_empty()).then(|| HEADER.map(str::to_owned));
+        let rows = lines.iter().map(|(name, item)| self.cells(name, *item, types));
+        let line = |[bytes, version, kind, expiry, name]: [String; 5]| {
+            format!(
+                "{bytes:>8}  {version:<versions$}  {kind:<types$}  {expiry:<expiries$}  {name}\n"
+            )
+        };
+        header.into_iter().chain(rows).map(line).collect()
     }
 
-    /// Formats a line whose version has a column of this width.
-    fn line(&self, name: &[u8], item: Option<&ItemBody<'_>>, versions: usize) -> String {
-        let name = shown(name);
-        if !self.long {
-            return format!("{name}\n");
-        }
+    /// Returns the cells of a line of `--long`, whose content type has a column of this width.
+    fn cells(&self, name: &[u8], item: Option<&ItemBody<'_>>, types: usize) -> [String; 5] {
         let dash = || "-".to_owned();
         let bytes = item.and_then(|item| item.bytes).map_or_else(dash, |bytes| bytes.to_string());
         let version = item.and_then(|item| item.version.clone()).unwrap_or_else(dash);
@@ -146,9 +162,8 @@ impl Ls {
             item.and_then(|item| item.content_type.clone()).map_or_else(dash, Cow::into_owned);
         let expiry = output::time(item.and_then(|item| item.expires_at_ms));
         let damaged = if item.is_some_and(|item| item.damaged) { "  damaged" } else { "" };
-        let types = (TYPE_COLUMNS + VERSION_COLUMNS).saturating_sub(versions).max(TYPE_COLUMNS_MIN);
         let kind = if self.output.is_wide() { kind } else { output::shortened(kind, types) };
-        format!("{bytes:>8}  {version:<versions$}  {kind:<types$}  {expiry:<20}  {name}{damaged}\n")
+        [bytes, version, kind, expiry, format!("{}{damaged}", shown(name))]
     }
 }
 
@@ -189,8 +204,8 @@ mod tests {
             "common_prefixes": [{"prefix": "b/"}], "next": null, "strict": true
         }))
         .unwrap();
-        assert_eq!(ls(&[]).render(&page), "a\nb/\n$'c\\xff'\nd\n");
-        let long = ls(&["--long"]).render(&page);
+        assert_eq!(ls(&[]).render(&page, true), "a\nb/\n$'c\\xff'\nd\n");
+        let long = ls(&["--long"]).render(&page, false);
         let words = |line: &str| line.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
         let lines: Vec<Vec<String>> = long.lines().map(words).collect();
         assert_eq!(lines[0][..4], ["3", "01-1-0", "text/plain", "01"]);

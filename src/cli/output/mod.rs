@@ -1,17 +1,26 @@
 //! The output of commands: tables for people, JSON for programs, and plain bytes. Also their
 //! questions on a terminal.
 
+pub(super) mod terminal;
+
 use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::{Args, ValueEnum};
-use comfy_table::{ContentArrangement, Table, presets};
+use comfy_table::{ColumnConstraint, ContentArrangement, Table, Width, presets};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use textwrap::core::display_width;
 
 use super::CliError;
 use super::client::read;
+use terminal::{TerminalSize, fits, fitted};
+
+/// A table breaks only words that are longer than this, such as a list of addresses.
+const WORD_COLUMNS_MAX: usize = 24;
+/// The spaces on both sides of a cell.
+const PADDING_COLUMNS: usize = 2;
 
 /// The format of the output.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -49,6 +58,17 @@ impl Output {
         self.format == OutputFormat::Wide
     }
 
+    /// Warns that a command goes ahead without its question, as there is no terminal. With
+    /// `-o json`, stderr has nothing but JSON.
+    pub(super) fn warn_unconfirmed(self, what: &str) {
+        if !self.is_json() {
+            note(&format!(
+                "a3: warning: {what} without confirmation, as there is no terminal to ask on; \
+                 --yes hides this warning"
+            ));
+        }
+    }
+
     /// Prints a document as JSON, or as `render` formats it for people.
     pub(super) fn show<T: DeserializeOwned>(
         self,
@@ -74,16 +94,27 @@ pub(super) fn put(bytes: &[u8]) -> Result<bool, CliError> {
     }
 }
 
-/// Writes a line to stdout.
+/// Writes lines for people to stdout. On a terminal, long ones are wrapped between words.
 pub(super) fn line(text: &str) -> Result<(), CliError> {
+    verbatim(&fitted(text, io::stdout()))
+}
+
+/// Writes lines to stdout that must stay whole, such as JSON or a command to copy.
+pub(super) fn verbatim(text: &str) -> Result<(), CliError> {
     write(format!("{text}\n").as_bytes())
+}
+
+/// Writes lines for people to stderr, wrapped in the same way.
+pub(super) fn note(text: &str) {
+    // `eprintln!` would panic if stderr is closed, and the panic would replace the exit code.
+    let _ = writeln!(io::stderr(), "{}", fitted(text, io::stderr()));
 }
 
 /// Writes an indented JSON value to stdout.
 pub(super) fn json(value: &impl Serialize) -> Result<(), CliError> {
     let text = serde_json::to_string_pretty(value)
         .map_err(|e| CliError::Failed(format!("cannot format the JSON: {e}")))?;
-    line(&text)
+    verbatim(&text)
 }
 
 /// Returns the answer to a question, or `None` without a terminal.
@@ -93,7 +124,8 @@ pub(super) fn confirmed(question: &str) -> Result<Option<bool>, CliError> {
         return Ok(None);
     }
     let failed = |e: io::Error| CliError::Failed(format!("cannot use the terminal: {e}"));
-    write!(stderr, "{question} [y/N] ").and_then(|()| stderr.flush()).map_err(failed)?;
+    let question = fitted(&format!("{question} [y/N]"), &stderr);
+    write!(stderr, "{question} ").and_then(|()| stderr.flush()).map_err(failed)?;
     let mut line = String::new();
     stdin.lock().read_line(&mut line).map_err(failed)?;
     Ok(Some(matches!(line.trim().to_ascii_lowercase().as_str(), "y" | "yes")))
@@ -121,6 +153,9 @@ pub(super) fn table(header: &[&str]) -> Table {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Dynamic);
     table.set_header(header.iter().copied());
+    if let Some(size) = TerminalSize::of(io::stdout()) {
+        table.set_width(u16::try_from(size.columns).unwrap_or(u16::MAX));
+    }
     table
 }
 
@@ -129,14 +164,9 @@ pub(super) fn table(header: &[&str]) -> Table {
 pub(super) fn rows(header: &[&str], rows: &[Vec<String>]) -> String {
     let mut table = table(header);
     table.add_rows(rows);
-    let room = table.width().map_or(usize::MAX, usize::from);
     table.set_content_arrangement(ContentArrangement::Disabled);
     let text = rendered(&table);
-    if text.lines().all(|line| line.chars().count() <= room) {
-        text
-    } else {
-        paragraphs(header, rows)
-    }
+    if fits(&text) { text } else { paragraphs(header, rows) }
 }
 
 /// Formats each row as its first cell, followed by one line for each other cell.
@@ -155,6 +185,17 @@ fn paragraphs(header: &[&str], rows: &[Vec<String>]) -> String {
 
 /// Formats a table without trailing spaces.
 pub(super) fn rendered(table: &Table) -> String {
+    let mut table = table.clone();
+    let narrowest = |column| {
+        let cells =
+            table.column_cells_with_header_iter(column).flatten().map(|cell| cell.content());
+        let longest =
+            cells.filter_map(|text| text.split_whitespace().map(display_width).max()).max();
+        let columns = longest.unwrap_or(0).min(WORD_COLUMNS_MAX) + PADDING_COLUMNS;
+        ColumnConstraint::LowerBoundary(Width::Fixed(columns as u16))
+    };
+    let constraints: Vec<_> = (0..table.column_iter().count()).map(narrowest).collect();
+    table.set_constraints(constraints);
     table
         .to_string()
         .lines()
@@ -171,6 +212,19 @@ mod tests {
     fn times_are_short_and_unknown_ones_a_dash() {
         assert_eq!(time(Some(1000)), "01 Jan 1970 00:00:01");
         assert_eq!([time(None), time(Some(u64::MAX))], ["-", "-"]);
+    }
+
+    #[test]
+    fn narrow_table_breaks_its_cells_between_words() {
+        let mut table = table(&["SETTING", "VALUE", "MEANING"]);
+        table.set_width(48).add_row([
+            "ANTI_ENTROPY_INTERVAL",
+            "one two three four",
+            "a b c d e f g h i j",
+        ]);
+        let text = rendered(&table);
+        assert!(text.contains("ANTI_ENTROPY_INTERVAL"), "{text}");
+        assert!(text.lines().all(|line| line.len() <= 48), "{text}");
     }
 
     #[test]

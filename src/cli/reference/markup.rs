@@ -5,6 +5,8 @@
 
 use std::io::{self, IsTerminal as _};
 
+use crate::cli::output::terminal::TerminalSize;
+
 /// The maximum width of a paragraph, in columns. Longer lines are hard to read.
 const COLUMNS_MAX: usize = 88;
 
@@ -67,7 +69,7 @@ pub(in crate::cli) struct Screen {
 
 impl Screen {
     pub(in crate::cli) fn of_stdout() -> Self {
-        let width = comfy_table::Table::new().width().map_or(COLUMNS_MAX, usize::from);
+        let width = TerminalSize::of(io::stdout()).map_or(COLUMNS_MAX, |size| size.columns);
         let wants_none = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty())
             || std::env::var_os("TERM").is_some_and(|name| name == "dumb");
         Self {

@@ -21,7 +21,7 @@ impl Config {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
         let (raw, config) = self.settings.load()?;
         for warning in &config.warnings {
-            eprintln!("a3: warning: {warning}");
+            output::note(&format!("a3: warning: {warning}"));
         }
         if self.output.is_json() {
             let rows = raw.stated.iter().map(|s| {

@@ -3,7 +3,6 @@
 //! The followed node may be the leaving member, which stops when the change ends. The command then
 //! continues with other members.
 
-use std::io::{self, IsTerminal as _, Write as _};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,6 +15,7 @@ use super::request::RequestedChange;
 use crate::cli::CliError;
 use crate::cli::arguments::{duration, wait_for};
 use crate::cli::client::{Client, Host, HostArgs, block_on, fetch, read, within};
+use crate::cli::output::terminal::progress;
 use crate::cli::output::{self, Output};
 use crate::rest::cluster::ClusterBody;
 use crate::rest::topology::{ChangeBody, ChangeMemberBody};
@@ -79,11 +79,10 @@ pub(super) async fn wait_until_ended(
 ) -> Result<Value, CliError> {
     let since = read::<ChangeBody>(started)?.since;
     let mut nodes = NodeCandidates { client, hosts: vec![host.clone()] };
-    let line = ChangeProgressLine { enabled: io::stderr().is_terminal() };
     let (mut change, mut silent) = (started.clone(), 0);
     let mut followed = None;
     loop {
-        line.show(&read(&change)?);
+        progress(&progress_line(&read(&change)?));
         match nodes.query_any().await {
             Ok((Some(now), cluster)) if read::<ChangeBody>(&now)?.since == since => {
                 followed = followed.or(RequestedChange::under_way(&read(&now)?, &cluster));
@@ -92,7 +91,7 @@ pub(super) async fn wait_until_ended(
             // A node that does not know the beginning of the change does not know its end either.
             Ok((_, cluster)) if cluster.epoch <= since => silent = 0,
             Ok((_, cluster)) => {
-                line.clear();
+                progress("");
                 let wanted = wanted.or(followed.as_ref());
                 let applied = wanted.is_none_or(|wanted| wanted.is_applied(&cluster));
                 change["ended"] = json!(match wanted {
@@ -109,7 +108,7 @@ pub(super) async fn wait_until_ended(
                 };
             }
             Err(error) if silent >= SILENT_MAX => {
-                line.clear();
+                progress("");
                 return Err(error);
             }
             Err(_) => silent += 1,
@@ -156,30 +155,21 @@ impl NodeCandidates<'_> {
     }
 }
 
-/// A progress line on the terminal.
-struct ChangeProgressLine {
-    enabled: bool,
-}
-
-impl ChangeProgressLine {
-    fn show(&self, change: &ChangeBody) {
-        if self.enabled {
-            // A write error of the terminal does not matter.
-            let _ = write!(io::stderr(), "\r\x1b[K{}", summary(change));
-        }
-    }
-
-    fn clear(&self) {
-        if self.enabled {
-            let _ = write!(io::stderr(), "\r\x1b[K");
-        }
-    }
-}
-
 /// Formats a change in progress in one line.
 pub(in crate::cli) fn summary(change: &ChangeBody) -> String {
-    let ChangeBody { text, since, slots, done, total, not_heard, .. } = change;
-    let mut line = format!("{text}: in progress since epoch {since}, {slots} slots move");
+    let ChangeBody { text, since, slots, .. } = change;
+    format!("{text}: in progress since epoch {since}, {slots} slots move{}", advance(change))
+}
+
+/// Formats only the parts that change, so that the line fits a terminal.
+fn progress_line(change: &ChangeBody) -> String {
+    format!("{}{}", change.text, advance(change))
+}
+
+/// Formats how far a change is, with a comma before each part.
+fn advance(change: &ChangeBody) -> String {
+    let ChangeBody { done, total, not_heard, .. } = change;
+    let mut line = String::new();
     if *total > 0 {
         line.push_str(&format!(", {done} of {total} transferred"));
     }

@@ -18,7 +18,7 @@ use serde_json::Value;
 use crate::cli::CliError;
 use crate::cli::arguments::{NodeArg, duration, wait_for};
 use crate::cli::client::{Client, Host, HostArgs, block_on, read};
-use crate::cli::output::{Output, confirmed};
+use crate::cli::output::{self, Output, confirmed};
 use crate::rest::topology::PlanBody;
 use crate::types::limits::{REPLICATION_FACTOR_MAX, WEIGHT_MAX};
 pub(in crate::cli) use change::{Change, summary};
@@ -31,6 +31,8 @@ use request::RequestedChange;
 /// The other members transfer its slots. It serves requests until they have finished. A member that
 /// is down can leave, too. If a stranger had access to its machine, also change the CA of the
 /// cluster (docs/security.md).
+///
+/// On a terminal, the command asks first. Without one, it removes the member at once.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Leave {
     /// Number of the member, such as n2.
@@ -109,7 +111,8 @@ struct StartChangeArgs {
     #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true,
         value_parser = duration)]
     wait: Option<Option<Duration>>,
-    /// Start without asking for confirmation.
+    /// Start without asking for confirmation. Without a terminal, such as in a script, the change
+    /// starts even without --yes, and a warning is printed.
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
@@ -125,9 +128,9 @@ impl StartChangeArgs {
             let planned = planned(&client, host, wanted).await?;
             if !self.output.is_json() {
                 // The plan goes to stderr, because only the started change is the result.
-                eprintln!("{}\n", plan::render(&read(&planned)?));
+                output::note(&format!("{}\n", plan::render(&read(&planned)?)));
             }
-            if !self.yes && !agreed(&read(&planned)?)? {
+            if !self.yes && !agreed(&read(&planned)?, self.output)? {
                 return Err(CliError::Failed("the change was not started".into()));
             }
             let started = wanted.begin(&client, host).await?;
@@ -152,6 +155,10 @@ async fn planned(
 }
 
 /// Asks the user to confirm. Without a terminal, starting the command counts as confirmation.
-fn agreed(plan: &PlanBody) -> Result<bool, CliError> {
-    Ok(confirmed(&format!("{}: start this change?", plan.text))?.unwrap_or(true))
+fn agreed(plan: &PlanBody, output: Output) -> Result<bool, CliError> {
+    let answer = confirmed(&format!("{}: start this change?", plan.text))?;
+    if answer.is_none() {
+        output.warn_unconfirmed("starting the change");
+    }
+    Ok(answer.unwrap_or(true))
 }

@@ -46,7 +46,7 @@ impl Recover {
             let (client, host) = (Client::new(), &self.asked.host);
             let recovery = fetch_recovery(&client, host).await?;
             // The report goes to stderr, because only the recovery is the result.
-            eprintln!("{}\n", render(&recovery));
+            output::note(&format!("{}\n", render(&recovery)));
             if let Some(why) = &recovery.refused {
                 return Err(CliError::Failed(format!("nothing was changed: {why}")));
             }
@@ -92,9 +92,9 @@ async fn fetch_recovery(client: &Client, host: &Host) -> Result<RecoveryBody, Cl
             return Ok(recovery);
         }
         if unclear != waits_for {
-            eprintln!(
+            output::note(&format!(
                 "waiting for {unclear}: a member that does not respond counts as lost after 60 s"
-            );
+            ));
             waits_for = unclear;
         }
         sleep(POLL_INTERVAL).await;
@@ -114,19 +114,13 @@ fn names(recovery: &RecoveryBody, state: &str) -> String {
 
 /// Formats the members, and what may be missing without the lost ones.
 fn render(recovery: &RecoveryBody) -> String {
-    let mut table = output::table(&["NODE", "STATE", "ADDRESS", "INSTANCE", "REASON"]);
-    for member in &recovery.members {
-        let reason = member.reason.as_deref().unwrap_or("-");
-        table.add_row([
-            &member.node.to_string(),
-            &member.state,
-            &member.mesh_address,
-            &member.instance,
-            reason,
-        ]);
-    }
-    let mut lines =
-        vec![format!("{} has epoch {}", recovery.node, recovery.epoch), output::rendered(&table)];
+    let row = |member: &RecoveryMemberBody| {
+        let RecoveryMemberBody { node, state, mesh_address, instance, reason, .. } = member.clone();
+        vec![node.to_string(), state, mesh_address, instance, reason.unwrap_or_else(|| "-".into())]
+    };
+    let rows: Vec<_> = recovery.members.iter().map(row).collect();
+    let table = output::rows(&["NODE", "STATE", "ADDRESS", "INSTANCE", "REASON"], &rows);
+    let mut lines = vec![format!("{} has epoch {}", recovery.node, recovery.epoch), table];
     if recovery.refused.is_some() {
         return lines.join("\n\n");
     }
