@@ -17,6 +17,7 @@
 //! the store at once. If the store stops writing, the process exits with a failure; all
 //! acknowledged writes are on disk.
 
+mod alone;
 mod faults;
 mod metrics;
 #[cfg(test)]
@@ -64,6 +65,9 @@ pub enum ServeError {
     /// The node cannot bootstrap or join a cluster, and waiting would not help.
     #[error(transparent)]
     Founding(#[from] BootstrapError),
+    /// The node is a cluster of its own, and its seeds belong to another one.
+    #[error("{0}")]
+    Alone(String),
     /// The store stopped writing. All acknowledged writes are on disk.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -95,6 +99,7 @@ impl ServeError {
                     | OpenError::DatabaseLost { .. }
                     | OpenError::Damaged { .. }
             ) | ServeError::Founding(BootstrapError::Stop(_))
+                | ServeError::Alone(_)
                 | ServeError::Security(_)
         ) || matches!(self, ServeError::Listen { source, .. }
             if source.kind() != io::ErrorKind::AddrInUse)
@@ -258,7 +263,9 @@ async fn run_until_stopped(
             }
             () = asked.to_stop.cancelled() => break,
             result = &mut joining, if !joined => {
-                result?;
+                if let Err(error) = result {
+                    return Err(alone::explain(error, config, &**store).await);
+                }
                 joined = true;
                 banner(config, node);
                 notify_manager("READY=1\nSTATUS=serves");
@@ -293,6 +300,9 @@ fn banner(config: &Config, node: &Node) {
         if config.cluster_ca.is_some() { "https" } else { "http" },
         config.http_address(),
     );
+    if cluster.members.len() == 1 {
+        alone::warn_of_cluster_size(config);
+    }
 }
 
 async fn listen(what: &'static str, address: SocketAddr) -> Result<TcpListener, ServeError> {

@@ -10,7 +10,7 @@ mod settings;
 #[cfg(feature = "otlp")]
 mod traces;
 
-use std::io;
+use std::io::{self, IsTerminal as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};
@@ -18,10 +18,10 @@ use std::process::{Command, ExitCode};
 use clap::Args;
 use rustix::process::{Signal, getpid, kill_process};
 
-use super::CliError;
+use super::{CliError, output};
 use crate::config::Config;
 use crate::server::{Ended, ServeError};
-use crate::system;
+use crate::{storage, system};
 use parent::ParentPipe;
 use settings::SettingFlags;
 
@@ -41,6 +41,9 @@ pub(super) struct Serve {
 impl Serve {
     pub(super) fn run(self) -> Result<ExitCode, CliError> {
         let config = self.config()?;
+        if io::stderr().is_terminal() && starts_alone(&config) {
+            output::note(&alone(&config));
+        }
         self.serve(config, None)
     }
 
@@ -81,6 +84,26 @@ impl Serve {
         // Boxed, because this future contains the whole node.
         Ok(runtime.block_on(Box::pin(crate::server::serve(config, None)))?)
     }
+}
+
+/// Whether the node is about to bootstrap a cluster without other nodes.
+fn starts_alone(config: &Config) -> bool {
+    let is_new = storage::identity_of(&config.data_dir)
+        .is_ok_and(|identity| identity.is_none_or(|identity| identity.cluster.is_none()));
+    is_new && config.seeds.is_empty() && config.cluster_size == 1
+}
+
+/// Returns the advice for a person who may expect the node to find others by itself.
+fn alone(config: &Config) -> String {
+    format!(
+        "{} starts alone, as a cluster of one node, because SEEDS is not set.\n\
+         To form a cluster of three on this machine, run a3 dev. Or do it by hand:\n  \
+         1. Stop the nodes, and delete their data directories, such as {}\n  \
+         2. Start them with NODE_NUM=1, 2 and 3, and each with:\n     \
+         CLUSTER_SIZE=3 SEEDS=127.0.0.1:50051,127.0.0.1:50052,127.0.0.1:50053\n",
+        config.node,
+        config.data_dir.display()
+    )
 }
 
 /// Replaces this process with the same command. A node that was started by hand has no supervisor
