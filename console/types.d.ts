@@ -109,6 +109,7 @@ export interface Dev {
   nodes: DevNode[];
   faults: { cuts: [number, number][]; slow_ms: [number, number][]; clock_ms: [number, number][] };
   step: { run: number; lesson: number; step: number; running: boolean } | null;
+  setup: { running: boolean; error: string | null } | null;
   load: Load | null;
 }
 

@@ -7,10 +7,14 @@ mod dev;
 mod export_import;
 #[path = "cli/faults.rs"]
 mod faults;
+#[path = "cli/first_hour.rs"]
+mod first_hour;
 #[path = "cli/membership.rs"]
 mod membership;
 #[path = "cli/several_nodes.rs"]
 mod several_nodes;
+#[path = "cli/terminal.rs"]
+mod terminal;
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -417,7 +421,7 @@ fn dev_starts_nothing_if_a_port_is_in_use() {
         code_and_output(command.env("TMPDIR", temporary.path()).output().unwrap());
     assert_eq!((code, stdout.as_str()), (1, ""));
     assert!(
-        stderr.contains(&format!("port {port} for n1")) && stderr.contains("--base-port"),
+        stderr.contains(&format!("n1 cannot have port {port}")) && stderr.contains("--base-port"),
         "{stderr}"
     );
     assert_eq!(std::fs::read_dir(temporary.path()).unwrap().count(), 0);

@@ -101,7 +101,7 @@ function showCase(name, kind) {
   const begin = all[0]?.begin_ms, span = Math.max(1, ...all.map(one => one.end_ms - begin)), share = ms => `${(99 * ms) / span}%`;
   replace(parts.case,
     el("div", { class: "head" }, el("h3", {}, `The last ${CASES[kind][0]} at ${WAYS[name].replaceAll("*", "")}`), button("Close", () => replace(parts.case), { class: "link" })),
-    el("p", {}, all.length ? CASES[kind][1] : "The clients have recorded no single case of it."),
+    el("p", {}, all.length ? CASES[kind][1] : "The clients have no example of it yet."),
     ...all.map(one => el("div", { class: `operation ${colour(`n${one.node}`)}` }, el("span", {}, one.text),
       svg("svg", { "aria-hidden": "true" }, svg("rect", { x: share(one.begin_ms - begin), width: share(one.end_ms - one.begin_ms + span / 99), height: 12, rx: 3 })),
       el("small", {}, `${count(one.begin_ms - begin)} to ${duration(one.end_ms - begin)}`))));

@@ -8,6 +8,7 @@ import { button, el, empty, panel, replace } from "../dom.js";
 import { state } from "../format.js";
 import { move, now, order, receive, send, warn } from "./control.js";
 import * as picture from "./picture.js";
+import * as setup from "./setup.js";
 import { diagram } from "./trace.js";
 import { inline } from "./words.js";
 
@@ -24,6 +25,8 @@ let lessons;
 let at = {}, last = "all", isBusy = false, poll;
 /** The finished runs of this lesson's steps. @type {StepRun[]} */
 let runs = [];
+/** The offer on the page, as JSON. */
+let offered;
 
 export function build(root) {
   parts.root = root;
@@ -32,7 +35,10 @@ export function build(root) {
 
 /** @param {string} rest of the address */
 export function show(rest) {
-  now.redraw = () => picture.draw(parts.picture);
+  now.redraw = () => {
+    picture.draw(parts.picture);
+    if (JSON.stringify(need()) !== offered) draw();
+  };
   last = rest || last;
   const [lesson, step = 1, guess = 0, run = 0] = last.split("/").map(Number);
   if (lesson !== at.lesson || (step === 1 && !run)) runs = [];
@@ -51,6 +57,8 @@ export function update(snapshot) {
 
 const change = ({ step = at.step, guess = at.guess, run = at.run }) => show(`${at.lesson}/${step + 1}/${guess + 1}/${run}`);
 const finished = () => (runs[at.step]?.run === at.run ? runs[at.step] : undefined);
+/** The changes that must come before the first guess. */
+const need = () => (at.step === 0 && (!at.run || finished()?.error) ? setup.needed() : undefined);
 
 /** Fetches the lessons, or the result of the step that runs. */
 async function fetchMissing() {
@@ -66,7 +74,7 @@ async function fetchMissing() {
   const isOurs = body?.run === run && body.lesson === lesson && body.step === step;
   if (wantsLessons) lessons = body;
   else if (run !== at.run || (isOurs && body.running)) return void (poll = setTimeout(fetchMissing, POLL_MS));
-  else runs[step] = isOurs ? body : { run, error: "The result of this run is gone." };
+  else runs[step] = isOurs ? body : { run, error: "The result of this step is no longer available." };
   draw();
 }
 
@@ -83,13 +91,14 @@ async function start(step, pressed) {
 }
 
 function draw() {
+  offered = JSON.stringify(need());
   const lesson = lessons?.find(({ number }) => number === at.lesson), hadFocus = parts.root.contains(document.activeElement) || document.activeElement === document.body;
   if (!lesson?.steps[at.step]) return replace(parts.root, lessons ? contents() : empty("Loading the lessons …"));
   const run = finished(), earlier = lesson.steps.slice(0, at.step).flatMap((step, index) => transcript(step, runs[index]));
   const past = at.step > 0 && el("pre", { class: "value past", tabindex: 0 }, ...earlier);
   replace(parts.root,
     el("div", { class: "head" }, el("h2", {}, `${lesson.number}. ${lesson.title}`), el("span", { class: "quiet" }, `Step ${at.step + 1} of ${lesson.steps.length}`), el("a", { href: "#learn/all" }, "All lessons")),
-    el("div", { class: "split" }, slide(lesson, run), el("div", {}, panel("The network as it is", parts.picture), past && panel("So far", past))));
+    el("div", { class: "split" }, offered ? setup.offer(need()) : slide(lesson, run), el("div", {}, panel("The network as it is", parts.picture), past && panel("So far", past))));
   if (past) past.scrollTop = past.scrollHeight;
   if (run) parts.root.querySelector(".slide > .row").scrollIntoView({ block: "nearest" });
   else if (!at.run && at.guess < 0) scrollTo(0, 0);
@@ -98,7 +107,7 @@ function draw() {
 
 function contents() {
   return el("div", {}, el("h2", {}, "Guess first, then see what happens"),
-    el("p", { class: "said" }, "Each lesson takes about three minutes, and runs on this cluster. It first ends all faults."),
+    el("p", { class: "said" }, "Each lesson takes about three minutes, and runs on this cluster. It first heals all faults."),
     el("ol", { class: "lessons" }, ...lessons.map(({ number, title }) => el("li", {}, el("a", { class: "panel", href: `#learn/${number}` }, el("b", {}, number), title)))));
 }
 

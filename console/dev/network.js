@@ -23,7 +23,7 @@ let drawn = "", isAsking = false;
 export function build(root) {
   parts.picture = picture.create();
   parts.cards = el("div", { class: "views" });
-  parts.trace = el("div", {}, empty("No request was traced on this node yet", "Press a button, or add --trace to a3 put or a3 get."));
+  parts.trace = el("div", {}, empty("No request has been traced on this node yet", "Press a button, or add --trace to a3 put or a3 get."));
   const seen = panel("", parts.cards);
   parts.title = seen.querySelector("h2");
   const buttons = (...all) => el("div", { class: "row" }, ...all);
@@ -65,10 +65,10 @@ function actions(row) {
   const slow = amount("slow_ms", node), clock = amount("clock_ms", node);
   return [
     row.pid ? ["Kill", { do: "kill", node }] : ["Start", { do: "start", node }, true],
-    life(row) === "paused" ? ["Go on", { do: "start", node }, true] : ["Pause", row.pid && { do: "pause", node }],
+    life(row) === "paused" ? ["Resume", { do: "start", node }, true] : ["Pause", row.pid && { do: "pause", node }],
     isAlone ? ["Reconnect", { do: "heal", node, from }, true] : ["Cut off", from.length && { do: "cut", node }],
     [slow ? "Speed up" : "Slow down", { do: "slow", node, ms: slow ? 0 : SLOW_MS }, slow],
-    [clock ? "Right clock" : "Wrong clock", { do: "clock", node, ms: clock ? 0 : CLOCK_MS }, clock],
+    [clock ? "Fix clock" : "Wrong clock", { do: "clock", node, ms: clock ? 0 : CLOCK_MS }, clock],
   ];
 }
 
@@ -89,7 +89,7 @@ function card(row) {
 function refresh(node, row) {
   const [, is, note] = node.firstChild.children, link = node.querySelector("a");
   const member = now.snapshot.cluster?.members.find(({ id }) => id === `n${row.node}`);
-  const [kind, word] = member ? condition(member) : ["quiet", "no member"];
+  const [kind, word] = member ? condition(member) : ["quiet", "not a member"];
   say(is, kind, word);
   const said = [surprise(row, kind), member?.hints_owed && `${counted(member.hints_owed, "*hint* waits", "*hints* wait")} for it.`].filter(Boolean).join(" ");
   if (note.dataset.said !== said) replace(note, ...inline(said, { hints: "hint" }));

@@ -88,6 +88,7 @@ const DEV_ASSETS: &[Asset] = assets! {
     "dev/clients.js": MODULE;
     "dev/trace.js": MODULE;
     "dev/learn.js": MODULE;
+    "dev/setup.js": MODULE;
 };
 
 /// Returns a weak ETag, because the same file may also be sent compressed.
@@ -179,7 +180,7 @@ mod tests {
     /// Maximum size of all files together, uncompressed, in bytes.
     const BYTES_MAX: usize = 100_000;
     /// The same for the files of `a3 dev`.
-    const DEV_BYTES_MAX: usize = 40_000;
+    const DEV_BYTES_MAX: usize = 45_000;
 
     fn all_assets() -> impl Iterator<Item = &'static Asset> {
         ASSETS.iter().chain(DEV_ASSETS)

@@ -26,16 +26,16 @@ impl Dev {
 
     /// Starts a cluster with these options alone.
     pub(super) fn start_exactly(dir: &Path, port: u16, options: &[&str]) -> Self {
+        let mesh = format!("--mesh-base-port={}", port + 8);
+        Self::start_with_any_mesh(dir, port, &[options, &[&mesh]].concat())
+    }
+
+    fn start_with_any_mesh(dir: &Path, port: u16, options: &[&str]) -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_a3"));
         // The CA of another cluster must have no effect.
         command.env_clear().env("CLUSTER_CA", "/nowhere.pem");
         command.args(["dev", "--dir"]).arg(dir).args(options);
-        command.args([
-            "--base-port",
-            &port.to_string(),
-            "--mesh-base-port",
-            &(port + 8).to_string(),
-        ]);
+        command.arg(format!("--base-port={port}"));
         let mut dev = Self(command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap());
         let mut lines = BufReader::new(dev.0.stdout.as_mut().unwrap()).lines();
         assert!(lines.any(|line| line.unwrap().starts_with("Ctrl-C stops")), "`a3 dev` is ready");
@@ -101,33 +101,73 @@ fn nodes_are_stopped_started_and_added_while_dev_runs() {
     let other = free_ports();
     let ports = ["--base-port", &other.to_string(), "--mesh-base-port", &(other + 8).to_string()];
     let (code, _, stderr) = of(&[&["--nodes", "1"], &ports[..]].concat());
-    assert_eq!((code, stderr), (1, format!("a3: another a3 dev runs in {dir}\n")));
+    assert_eq!((code, stderr), (1, format!("a3: another a3 dev is running in {dir}\n")));
 
     for how in [&["stop", "1"][..], &["stop", "n1", "--kill"]] {
         assert_eq!(of(how), (0, "n1 has stopped\n".into(), String::new()));
         assert_eq!(listed(dir), [(1, None, "stopped".into())]);
-        assert_eq!(of(how), (1, String::new(), "a3: n1 does not run\n".into()));
+        assert_eq!(of(how), (1, String::new(), "a3: n1 is not running\n".into()));
         let (code, stdout, stderr) = of(&["start", "1"]);
         assert!(
             code == 0 && stdout.contains(&format!("http://127.0.0.1:{port}/swagger-ui/")),
             "{stdout}{stderr}"
         );
-        assert!(of(&["start", "1"]).2.contains("n1 runs already"));
+        assert!(of(&["start", "1"]).2.contains("n1 is already running"));
     }
     let (code, _, stderr) = of(&["stop", "9"]);
-    assert!(code == 3 && stderr.contains("there is no n9 here"), "{stderr}");
+    assert!(code == 3 && stderr.contains("there is no node n9"), "{stderr}");
 
     // The REST port of n2 is in use, so the new node gets the next number.
     let _taken = TcpListener::bind(("127.0.0.1", port + 1)).unwrap();
     let (code, stdout, stderr) = of(&["add", "--zone", "b"]);
     assert_eq!(code, 0, "{stderr}");
     assert!(stdout.contains(&format!("http://127.0.0.1:{}/", port + 2)), "{stdout}");
+    assert!(stderr.starts_with("a port of n2 is in use, so the new node is n3"), "{stderr}");
     assert_eq!(listed(dir).iter().map(|row| row.0).collect::<Vec<_>>(), [1, 3]);
 
     assert_eq!(dev.interrupt(), 0);
     let (code, _, stderr) = of(&["ls"]);
-    assert!(code == 69 && stderr.contains("no a3 dev runs in"), "{stderr}");
+    assert!(code == 69 && stderr.contains("a3 dev is not running in"), "{stderr}");
     assert!(TcpListener::bind(("127.0.0.1", port)).is_ok(), "the nodes end with `a3 dev`");
+}
+
+#[test]
+fn mesh_ports_in_use_are_replaced_by_free_ones() {
+    let temporary = tempfile::tempdir().unwrap();
+    let (dir, port) = (temporary.path().to_str().unwrap(), free_ports());
+    let must = |what: &[&str]| {
+        let (code, stdout, stderr) =
+            code_and_output(a3(what).env("A3_DEV_DIR", dir).output().unwrap());
+        assert_eq!(code, 0, "{what:?}: {stderr}");
+        stdout
+    };
+    // If binding fails, the port is in use anyway.
+    let _taken = [1, 2].map(|n| TcpListener::bind(("127.0.0.1", port + n + 42_050)));
+    let dev = Dev::start_with_any_mesh(temporary.path(), port, &["--nodes", "2"]);
+    assert!(must(&["dev", "add"]).contains("\nn3 "));
+    let rows: serde_json::Value = serde_json::from_str(&must(&["dev", "ls", "-ojson"])).unwrap();
+    must(&["dev", "kill", "1"]);
+    let _taken_meanwhile = TcpListener::bind(rows[0]["mesh"].as_str().unwrap());
+    must(&["dev", "heal"]);
+    must(&["health", "--wait=60s", "--host", "n2"]);
+    assert_eq!(dev.interrupt(), 0);
+
+    // All three nodes now have other ports than those in the topology.
+    let dev = Dev::start_with_any_mesh(temporary.path(), port, &["--nodes", "2"]);
+    must(&["health", "--wait=60s", "--host", "n1"]);
+    assert_eq!(dev.interrupt(), 0);
+}
+
+#[test]
+fn node_without_its_database_is_not_listed_as_left() {
+    let temporary = tempfile::tempdir().unwrap();
+    let dir = temporary.path().to_str().unwrap();
+    let _dev = Dev::start(temporary.path(), free_ports());
+    assert_eq!(run(&["dev", "stop", "1", "--dir", dir]).0, 0);
+    std::fs::remove_file(temporary.path().join("node1/a3.db")).unwrap();
+    let (code, _, stderr) = run(&["dev", "start", "1", "--dir", dir]);
+    assert!(code == 1 && stderr.contains("database"), "{stderr}");
+    assert_eq!(listed(dir), [(1, None, "exited with code 78".into())]);
 }
 
 #[test]
@@ -136,7 +176,7 @@ fn single_running_cluster_is_found_without_its_directory() {
     let of =
         |what: &[&str]| code_and_output(a3(what).env("TMPDIR", temporary.path()).output().unwrap());
     let (code, _, stderr) = of(&["dev", "ls"]);
-    assert!(code == 69 && stderr.contains("start one in another terminal"), "{stderr}");
+    assert!(code == 69 && stderr.contains("start it in another terminal"), "{stderr}");
     let [first, second] = ["a3-dev-1", "a3-dev-2"].map(|name| temporary.path().join(name));
     std::fs::create_dir(&first).unwrap();
     std::fs::create_dir(&second).unwrap();

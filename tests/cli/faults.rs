@@ -186,14 +186,14 @@ fn each_fault_shows_and_ends() {
         other => panic!("{other:?}"),
     });
     // A node that starts behind a cut stays behind it.
-    assert_eq!(cluster.must("dev kill n3"), "n3 is killed");
+    assert_eq!(cluster.must("dev kill n3"), "n3 was killed");
     cluster.must("dev start 3");
     assert_eq!(cluster.run("get color --host n3").0, 69);
-    assert_eq!(cluster.must("dev heal 3 1"), "n3 reaches n1 again");
+    assert_eq!(cluster.must("dev heal 3 1"), "n3 can reach n1 again");
     assert!(cluster.must("dev ls").ends_with("faults: cut n2 n3"));
     cluster.until("get color --host n3");
 
-    assert_eq!(cluster.must("dev heal"), "all faults have ended");
+    assert_eq!(cluster.must("dev heal"), "all faults are healed");
     cluster.must("dev slow 2 300ms");
     let began = Instant::now();
     cluster.until("put shape round --host n1 --consistency all --timeout 20s");
@@ -204,12 +204,12 @@ fn each_fault_shows_and_ends() {
 
     assert_eq!(cluster.must("dev pause 2"), "n2 is paused");
     assert_eq!(cluster.run("get color --host n2 --consistency one --timeout 100ms").0, 69);
-    assert_eq!(cluster.must("dev start 2"), "n2 continues");
+    assert_eq!(cluster.must("dev start 2"), "n2 is running again");
     cluster.until("get color --host n2 --consistency one");
 
     for (line, code, text) in [
-        ("dev cut 9", 3, "there is no n9"),
-        ("dev cut 1 2,9", 3, "there is no n9"),
+        ("dev cut 9", 3, "there is no node n9"),
+        ("dev cut 1 2,9", 3, "there is no node n9"),
         ("dev cut 1 1", 1, "no link to itself"),
         ("dev slow 1 11s", 1, "at most 10s"),
         ("dev clock 1 -2h", 1, "at most 1h"),

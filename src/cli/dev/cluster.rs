@@ -15,8 +15,8 @@ use tokio::time::{Instant, timeout_at};
 use super::super::{CliError, output};
 use super::control::is_found;
 use super::plan::{DevClusterPlan, DevNodePlan, SavedDevNode, quoted};
-use super::process::{DevProcess, exit_text, failed};
-use super::state::{DevNodeRow, PAUSED, RUNNING, STOPPING, no_such_node};
+use super::process::{DevProcess, exit_text, failed, has_left, is_a3};
+use super::state::{DevNodeRow, LEFT, PAUSED, RUNNING, STOPPED, STOPPING, no_such_node};
 use crate::system::StopSignals;
 use crate::types::limits::{MEMBERS_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
 
@@ -26,10 +26,7 @@ pub(super) const READY: Duration = Duration::from_secs(60);
 pub(super) const STOP: Duration = Duration::from_secs(10);
 /// How often the state of the nodes is checked.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The exit code of a node that would end again with the same directory. Usually it has left the
-/// cluster.
-const EXIT_CONFIGURATION: i32 = 78;
-/// How many numbers are tried for an added node. The ports that belong to a number may be in use.
+/// How many numbers are tried for an added node. The REST port of a number may be in use.
 const NUMBERS: u16 = 16;
 
 /// A node, whether it runs or not.
@@ -51,40 +48,61 @@ pub(super) struct DevCluster {
 }
 
 impl DevCluster {
-    /// Starts all nodes, except those that are saved as stopped. If all are, it starts all. If a
-    /// start fails, the nodes that already run are killed.
-    pub(super) fn start(program: PathBuf, plan: DevClusterPlan) -> Result<Self, CliError> {
+    /// Returns the nodes of a plan, with those of an earlier start. None of them runs yet.
+    ///
+    /// # Errors
+    /// If a port is in use.
+    pub(super) fn new(program: PathBuf, plan: DevClusterPlan) -> Result<Self, CliError> {
         let saved = plan.saved_nodes()?;
+        let added = saved.iter().map(|r| r.node).filter(|node| *node > plan.founders);
+        let numbers = (1..=plan.founders).chain(added);
+        let mut all = numbers.map(|number| plan.node(number)).collect::<Result<Vec<_>, _>>()?;
         let mut members = Vec::new();
-        for node in plan.nodes()? {
+        // All ports are chosen before any node starts, because they are the seeds of the others.
+        for at in 0..all.len() {
+            let mut node = all[at].clone();
+            if node.number <= plan.founders {
+                plan.claim_ports(&mut node, &all)?;
+            } else {
+                plan.choose_mesh_port(&mut node, &all);
+            }
+            all[at] = node.clone();
             let before = saved.iter().find(|r| r.node == node.number).cloned();
             let fresh = SavedDevNode { node: node.number, ..SavedDevNode::default() };
             members.push(DevNode::new(node, before.unwrap_or(fresh)));
-        }
-        for added in saved.into_iter().filter(|r| r.node > plan.founders) {
-            let beside: Vec<DevNodePlan> = members.iter().map(|m| m.node.clone()).collect();
-            members.push(DevNode::new(plan.addition(&added, &beside)?, added));
         }
         if members.iter().all(|m| m.saved.stopped) {
             // A node that has left would end again, and the start would fail.
             let all_left = members.iter().all(|m| m.saved.left);
             members.iter_mut().for_each(|m| m.saved.stopped = m.saved.left && !all_left);
         }
-        let mut cluster = Self { program, plan, members };
-        for at in 0..cluster.members.len() {
-            if !cluster.members[at].saved.stopped {
-                cluster.launch(at)?;
+        Ok(Self { program, plan, members })
+    }
+
+    /// Starts all nodes, except those that are saved as stopped. If all are, it starts all. If a
+    /// start fails, the nodes that already run are killed.
+    pub(super) fn start(mut self, ca: Option<PathBuf>) -> Result<Self, CliError> {
+        self.plan.ca = ca;
+        for at in 0..self.members.len() {
+            if !self.members[at].saved.stopped {
+                self.launch(at)?;
             }
         }
-        Ok(cluster)
+        Ok(self)
+    }
+
+    fn plans(&self) -> Vec<DevNodePlan> {
+        self.members.iter().map(|m| m.node.clone()).collect()
     }
 
     /// Starts a node that does not run.
     fn launch(&mut self, at: usize) -> Result<u32, CliError> {
-        let DevNode { node, running, .. } = &mut self.members[at];
-        node.check_ports()
-            .map_err(|(port, e)| CliError::Failed(format!("port {port} for {}: {e}", node.name)))?;
-        let started = DevProcess::start(&self.program, node, &self.plan.dir);
+        let mut all = self.plans();
+        let DevNode { node, saved, running, .. } = &mut self.members[at];
+        self.plan.claim_ports(node, &all)?;
+        all[at] = node.clone();
+        let arguments = self.plan.arguments(node, saved, &all);
+        let started = DevProcess::start(&self.program, &arguments, &node.log, &self.plan.dir);
         let process =
             started.map_err(|e| CliError::Failed(format!("cannot start {}: {e}", node.name)))?;
         Ok(running.insert(process).pid)
@@ -107,7 +125,7 @@ impl DevCluster {
     pub(super) fn check_started(&mut self) -> Result<(), CliError> {
         for member in &mut self.members {
             if let Some((_, status)) = member.try_wait()? {
-                let what = format!("{} {} at the start", member.node.name, exit_text(status));
+                let what = format!("{} {} while starting", member.node.name, exit_text(status));
                 return Err(failed(&what, &member.node.log));
             }
         }
@@ -136,18 +154,18 @@ impl DevCluster {
     pub(super) fn report_ended(&mut self) -> Result<(), CliError> {
         for at in 0..self.members.len() {
             let Some((process, status)) = self.members[at].try_wait()? else { continue };
-            let DevNodePlan { name, number, .. } = &self.members[at].node;
-            let (pid, how) = (process.pid, exit_text(status));
-            let has_left = status.code() == Some(EXIT_CONFIGURATION);
-            output::line(&if process.stopping {
-                format!("{name} (pid {pid}) has stopped")
+            let DevNodePlan { name, number, log, .. } = &self.members[at].node;
+            let (pid, has_left) = (process.pid, has_left(status, log));
+            if process.stopping {
+                output::line(&format!("{name} (pid {pid}) has stopped"))?;
             } else if has_left {
-                let log = self.members[at].node.log.display();
-                format!("{name} (pid {pid}) has ended for good; its log says why: {log}")
+                output::line(&format!("{name} (pid {pid}) has left the cluster"))?;
             } else {
+                let (how, log) = (exit_text(status), log.display());
+                output::line(&format!("{name} (pid {pid}) {how}; its log is {log}"))?;
                 let again = self.command_line(&format!("start {number}"));
-                format!("{name} (pid {pid}) {how}; to start it again:\n  {again}")
-            })?;
+                output::verbatim(&format!("  to start it again: {again}"))?;
+            }
             // A node that failed, for example because it left the cluster, would also fail at the
             // next start. It is therefore saved as stopped. So is an added node that was stopped.
             let has_failed = status.code().is_some_and(|code| code != 0);
@@ -172,7 +190,8 @@ impl DevCluster {
         let word = |path: &Path| quoted(&path.to_string_lossy());
         let dir = &self.plan.dir;
         let which = if is_found(dir) { String::new() } else { format!(" --dir {}", word(dir)) };
-        format!("{} dev {command}{which}", word(&self.program))
+        let program = if is_a3(&self.program) { "a3".to_owned() } else { word(&self.program) };
+        format!("{program} dev {command}{which}")
     }
 
     fn save(&self) -> Result<(), CliError> {
@@ -194,7 +213,7 @@ impl DevCluster {
                 () = signals.next() => false,
             };
             if !stopped {
-                eprintln!("a3: {} did not stop in time and is killed", node.name);
+                output::note(&format!("a3: {} did not stop in time; killing it", node.name));
                 // This fails only if the process has already ended.
                 let _ = running.child.kill().await;
             }
@@ -203,7 +222,7 @@ impl DevCluster {
 
     /// Returns the nodes that were started by hand and still run.
     pub(super) fn running_elsewhere(&self) -> Vec<&str> {
-        let elsewhere = |m: &&DevNode| m.running.is_none() && m.node.check_ports().is_err();
+        let elsewhere = |m: &&DevNode| m.running.is_none() && m.node.is_listening();
         self.members.iter().filter(elsewhere).map(|m| m.node.name.as_str()).collect()
     }
 }
@@ -221,12 +240,12 @@ impl DevCluster {
             || weight > Some(WEIGHT_MAX)
         {
             return Err(CliError::Usage(format!(
-                "a zone has 1 to {ZONE_BYTES_MAX} bytes, and a weight is at most {WEIGHT_MAX}"
+                "a zone must have 1 to {ZONE_BYTES_MAX} bytes, and a weight must be at most {WEIGHT_MAX}"
             )));
         }
-        let beside: Vec<DevNodePlan> = self.members.iter().map(|m| m.node.clone()).collect();
+        let beside = self.plans();
         let first = beside.iter().map(|node| node.number + 1).max().unwrap_or(1);
-        let mut taken = CliError::Failed(format!("a cluster has {MEMBERS_MAX} members at most"));
+        let mut taken = CliError::Failed(format!("a cluster can have at most {MEMBERS_MAX} nodes"));
         for number in (first..first + NUMBERS).filter(|number| usize::from(*number) <= MEMBERS_MAX)
         {
             let added = SavedDevNode {
@@ -235,9 +254,9 @@ impl DevCluster {
                 weight,
                 ..SavedDevNode::default()
             };
-            let node = self.plan.addition(&added, &beside)?;
-            if let Err((port, e)) = node.check_ports() {
-                taken = CliError::Failed(format!("port {port} for {}: {e}", node.name));
+            let mut node = self.plan.node(number)?;
+            if let Err(error) = self.plan.claim_ports(&mut node, &beside) {
+                taken = error;
                 continue;
             }
             self.members.push(DevNode::new(node, added));
@@ -255,10 +274,10 @@ impl DevCluster {
         if let Some(process) = &mut self.members[at].running {
             let pid = process.pid;
             if !process.paused {
-                return Err(CliError::Failed(format!("n{node} runs already (pid {pid})")));
+                return Err(CliError::Failed(format!("n{node} is already running (pid {pid})")));
             }
             process.resume();
-            return output::line(&format!("n{node} (pid {pid}) continues"));
+            return output::line(&format!("n{node} (pid {pid}) is running again"));
         }
         let pid = self.launch(at)?;
         (self.members[at].saved.stopped, self.members[at].saved.left) = (false, false);
@@ -302,13 +321,13 @@ impl DevCluster {
     fn process(&mut self, node: u16) -> Result<&mut DevProcess, CliError> {
         let at = self.find(node)?;
         let running = self.members[at].running.as_mut();
-        running.ok_or_else(|| CliError::Failed(format!("n{node} does not run")))
+        running.ok_or_else(|| CliError::Failed(format!("n{node} is not running")))
     }
 }
 
 impl DevNode {
     fn new(node: DevNodePlan, saved: SavedDevNode) -> Self {
-        Self { node, saved, running: None, ended: "stopped".to_owned(), restarts: false }
+        Self { node, saved, running: None, ended: STOPPED.to_owned(), restarts: false }
     }
 
     /// Returns the process if it has ended since the last check, and how it ended.
@@ -319,7 +338,7 @@ impl DevNode {
             .try_wait()
             .map_err(|e| CliError::Failed(format!("{}: {e}", self.node.name)))?;
         let Some(status) = status else { return Ok(None) };
-        self.ended = if running.stopping { "stopped".to_owned() } else { exit_text(status) };
+        self.ended = if running.stopping { STOPPED.to_owned() } else { exit_text(status) };
         Ok(self.running.take().map(|running| (running, status)))
     }
 
@@ -331,6 +350,7 @@ impl DevNode {
                 Some(running) if running.stopping => STOPPING.to_owned(),
                 Some(running) if running.paused => PAUSED.to_owned(),
                 Some(_) => RUNNING.to_owned(),
+                None if self.saved.left => LEFT.to_owned(),
                 None => self.ended.clone(),
             },
             http: self.node.http().to_string(),

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::super::arguments::{NodeArg, duration};
 use super::super::client::{self, Client, Host};
 use super::super::cluster::health::ready;
+use super::super::output::terminal::fits;
 use super::super::output::{self, Output};
 use super::super::{CliError, output::line};
 use super::cluster::{POLL_INTERVAL, READY, STOP};
@@ -165,12 +166,12 @@ pub(super) struct DevClusterArgs {
 fn member(text: &str) -> Result<u16, String> {
     let NodeArg(number) = text.parse()?;
     let is_possible = usize::from(number) <= MEMBERS_MAX;
-    is_possible.then_some(number).ok_or_else(|| format!("the last node is n{MEMBERS_MAX}"))
+    is_possible.then_some(number).ok_or_else(|| format!("the highest node number is {MEMBERS_MAX}"))
 }
 
 fn zone(text: &str) -> Result<String, String> {
     if text.is_empty() || text.len() > ZONE_BYTES_MAX {
-        return Err(format!("1 to {ZONE_BYTES_MAX} bytes are allowed"));
+        return Err(format!("must have 1 to {ZONE_BYTES_MAX} bytes"));
     }
     Ok(text.to_owned())
 }
@@ -241,7 +242,39 @@ impl DevClusterArgs {
             [] => String::new(),
             faults => format!("\n\nfaults: {}", faults.join("; ")),
         };
-        line(&format!("{}{faults}", table(&state.nodes)))
+        line(&format!("{}{faults}", self.table(&state.nodes)))
+    }
+
+    /// Formats the nodes as a table. If it is too wide, their directory is named once below it.
+    fn table(&self, rows: &[DevNodeRow]) -> String {
+        let header = ["NODE", "PID", "STATE", "REST", "MESH", "DATA"];
+        let cells = |row: &DevNodeRow| {
+            let pid = row.pid.map_or_else(|| "-".to_owned(), |pid| pid.to_string());
+            let (name, rest) = (format!("n{}", row.node), format!("http://{}", row.http));
+            vec![name, pid, row.state.clone(), rest, row.mesh.clone()]
+        };
+        let mut whole = output::table(&header);
+        whole.set_content_arrangement(ContentArrangement::Disabled);
+        for row in rows {
+            whole.add_row([cells(row), vec![row.data_dir.display().to_string()]].concat());
+        }
+        let whole = output::rendered(&whole);
+        match rows.first().and_then(|row| row.data_dir.parent()) {
+            Some(dir) if !self.output.is_wide() && !fits(&whole) => {
+                let short = output::rows(&header[..5], &rows.iter().map(cells).collect::<Vec<_>>());
+                format!("{short}\n\ndata and logs: {}", dir.display())
+            }
+            _ => whole,
+        }
+    }
+
+    /// Formats a node that has started, with its addresses.
+    fn addresses(&self, row: &DevNodeRow) -> String {
+        let at = format!("http://{}", row.http);
+        format!(
+            "{}\n\nconsole     {at}/\nSwagger UI  {at}/swagger-ui/\nmetrics     {at}/metrics",
+            self.table(std::slice::from_ref(row))
+        )
     }
 
     /// Prints a node as JSON, or a text for people.
@@ -274,7 +307,7 @@ async fn change(args: &DevClusterArgs, request: &ControlRequest) -> Result<(), C
 async fn show_load(args: &DevClusterArgs, has_cases: bool) -> Result<(), CliError> {
     let state = ask(&args.dir().await?, &ControlRequest::Ls).await?;
     let report = state.load.ok_or_else(|| {
-        CliError::NotFound("no clients have counted yet; start them with a3 dev load on".into())
+        CliError::NotFound("the clients have not run yet; start them with a3 dev load on".into())
     })?;
     if args.output.is_json() { output::json(&report) } else { line(&render(&report, has_cases)) }
 }
@@ -287,8 +320,12 @@ async fn add(
     let dir = args.dir().await?;
     let state = ask(&dir, &ControlRequest::Add { zone, weight }).await?;
     let row = state.nodes.last().ok_or_else(|| CliError::Failed("no node was started".into()))?;
+    let next = state.nodes.iter().rev().nth(1).map_or(1, |before| before.node + 1);
+    if row.node != next {
+        output::note(&format!("a port of n{next} is in use, so the new node is n{}", row.node));
+    }
     wait_ready(&dir, row).await?;
-    args.show(row, &addresses(row))
+    args.show(row, &args.addresses(row))
 }
 
 async fn start(args: &DevClusterArgs, node: u16) -> Result<(), CliError> {
@@ -303,7 +340,10 @@ async fn start(args: &DevClusterArgs, node: u16) -> Result<(), CliError> {
         wait_ready(&dir, row).await?;
     }
     notice(&dir, Settled::Connected).await;
-    args.show(row, &if was_paused { format!("n{node} continues") } else { addresses(row) })
+    args.show(
+        row,
+        &if was_paused { format!("n{node} is running again") } else { args.addresses(row) },
+    )
 }
 
 async fn stop(args: &DevClusterArgs, node: u16, kill: bool, text: String) -> Result<(), CliError> {
@@ -319,17 +359,8 @@ async fn stop(args: &DevClusterArgs, node: u16, kill: bool, text: String) -> Res
 /// command.
 async fn notice(dir: &Path, settled: Settled) {
     if let Err(error) = settled.wait(dir, NOTICED).await {
-        eprintln!("a3: {error}");
+        output::note(&format!("a3: {error}"));
     }
-}
-
-/// Formats a node that has started, with its addresses.
-fn addresses(row: &DevNodeRow) -> String {
-    let at = format!("http://{}", row.http);
-    format!(
-        "{}\n\nconsole     {at}/\nSwagger UI  {at}/swagger-ui/\nmetrics     {at}/metrics",
-        table(std::slice::from_ref(row))
-    )
 }
 
 /// Returns the current state of a node.
@@ -339,7 +370,7 @@ async fn fetch_row(dir: &Path, node: u16) -> Result<DevNodeRow, CliError> {
 
 async fn wait_ready(dir: &Path, started: &DevNodeRow) -> Result<(), CliError> {
     let (client, host, node) = (Client::new(), Host::of(started.http.clone()), started.node);
-    eprintln!("n{node} starts; its log is {}", started.log.display());
+    output::note(&format!("starting n{node}; its log is {}", started.log.display()));
     let deadline = Instant::now() + READY;
     loop {
         let Err(error) = ready(&client, &host, Duration::from_secs(1)).await else { return Ok(()) };
@@ -348,10 +379,8 @@ async fn wait_ready(dir: &Path, started: &DevNodeRow) -> Result<(), CliError> {
             return Err(failed(&format!("n{node} {} before it was ready", now.state), &now.log));
         }
         if Instant::now() >= deadline {
-            let what = format!(
-                "n{node} is not ready after {} s, but still runs: {error}",
-                READY.as_secs()
-            );
+            let what =
+                format!("n{node} is running, but not ready after {} s: {error}", READY.as_secs());
             return Err(failed(&what, &now.log));
         }
         sleep(POLL_INTERVAL).await;
@@ -369,22 +398,9 @@ async fn wait_stopped(dir: &Path, node: u16) -> Result<DevNodeRow, CliError> {
         if Instant::now() >= deadline {
             let seconds = STOP.as_secs();
             return Err(CliError::Failed(format!(
-                "n{node} has not stopped after {seconds} s; kill it with --kill"
+                "n{node} has not stopped after {seconds} s; kill it with a3 dev kill {node}"
             )));
         }
         sleep(POLL_INTERVAL).await;
     }
-}
-
-/// Formats the nodes as a table.
-fn table(rows: &[DevNodeRow]) -> String {
-    let mut table = output::table(&["NODE", "PID", "STATE", "REST", "MESH", "DATA"]);
-    table.set_content_arrangement(ContentArrangement::Disabled);
-    for row in rows {
-        let pid = row.pid.map_or_else(|| "-".to_owned(), |pid| pid.to_string());
-        let (name, rest, data) =
-            (format!("n{}", row.node), format!("http://{}", row.http), row.data_dir.display());
-        table.add_row([&name, &pid, &row.state, &rest, &row.mesh, &data.to_string()]);
-    }
-    output::rendered(&table)
 }

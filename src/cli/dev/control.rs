@@ -110,7 +110,10 @@ impl Control {
         let cannot = |e| CliError::Failed(format!("{}: {e}", dir.join(SOCKET).display()));
         let socket = Socket::of(dir).map_err(cannot)?;
         if socket.is_listening().await {
-            return Err(CliError::Failed(format!("another a3 dev runs in {}", dir.display())));
+            return Err(CliError::Failed(format!(
+                "another a3 dev is running in {}",
+                dir.display()
+            )));
         }
         let listener = socket.bind().map_err(cannot)?;
         Ok(Self { listener, socket })
@@ -166,7 +169,8 @@ pub(in crate::cli) async fn ask_for<T: DeserializeOwned>(
     dir: &Path,
     request: &ControlRequest,
 ) -> Result<T, CliError> {
-    let none = |e| CliError::Unavailable(format!("no a3 dev runs in {}: {e}", dir.display()));
+    let none =
+        |e| CliError::Unavailable(format!("a3 dev is not running in {}: {e}", dir.display()));
     let socket = Socket::of(dir).map_err(none)?;
     let mut stream = UnixStream::connect(&socket.path).await.map_err(none)?;
     let exchange = async {
@@ -176,7 +180,7 @@ pub(in crate::cli) async fn ask_for<T: DeserializeOwned>(
         read_line(&mut stream, REPLY_BYTES_MAX).await
     };
     let no_reply =
-        |why: String| CliError::Unavailable(format!("the a3 dev in {}: {why}", dir.display()));
+        |why: String| CliError::Unavailable(format!("a3 dev in {}: {why}", dir.display()));
     let reply = timeout(TIMEOUT * 2, exchange).await;
     let line = reply.map_err(|_| no_reply("no reply; its nodes may still be starting".into()))?;
     let line = line.map_err(|e| no_reply(e.to_string()))?;
@@ -224,13 +228,16 @@ pub(super) async fn find() -> Result<PathBuf, CliError> {
     match &running[..] {
         [one] => Ok(one.clone()),
         [] => Err(CliError::Unavailable(format!(
-            "no a3 dev runs in {}/{PREFIX}*; start one in another terminal, or set --dir",
+            "a3 dev is not running (looked in {}/{PREFIX}*); start it in another terminal, or set --dir",
             temporary.display()
         ))),
         many => {
             let all: Vec<String> =
                 many.iter().map(|dir| format!("\n  --dir {}", dir.display())).collect();
-            Err(CliError::Usage(format!("more than one a3 dev runs; choose one:{}", all.concat())))
+            Err(CliError::Usage(format!(
+                "more than one a3 dev is running; choose one:{}",
+                all.concat()
+            )))
         }
     }
 }
@@ -346,7 +353,7 @@ mod tests {
         let control = Control::listen(dir.path()).await.unwrap();
         let second = Control::listen(dir.path()).await;
         assert!(
-            matches!(&second, Err(CliError::Failed(why)) if why.contains("another a3 dev runs")),
+            matches!(&second, Err(CliError::Failed(why)) if why.contains("another a3 dev is running")),
             "{second:?}"
         );
         drop(control);

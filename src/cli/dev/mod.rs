@@ -74,7 +74,7 @@ pub(super) struct Dev {
     #[arg(long, default_value_t = 8001, value_name = "PORT",
         value_parser = clap::value_parser!(u16).range(1..))]
     base_port: u16,
-    /// Mesh port of the first node [default: --base-port + 42050].
+    /// Mesh port of the first node [default: --base-port + 42050, or any free ports].
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     mesh_base_port: Option<u16>,
     /// Secure the cluster: nodes and clients use TLS, and clients need an access token.
@@ -107,33 +107,24 @@ impl Dev {
             None => self.for_parent.clone().unwrap_or_else(control::new_dir),
         };
         let rf = self.rf.unwrap_or(if self.load { COPIES_WITH_LOAD } else { COPIES });
-        let mut plan =
-            DevClusterPlan::new(self.nodes, rf, self.base_port, self.mesh_base_port, &dir)?;
+        let plan = DevClusterPlan::new(self.nodes, rf, self.base_port, self.mesh_base_port, &dir)?;
         let count = plan.member_count()?;
         if self.rf.is_some_and(|rf| usize::from(rf) > count) {
             return Err(CliError::Usage(format!(
-                "--rf {rf} needs at least {rf} nodes, and there are {count}: add --nodes {rf}"
+                "--rf {rf} needs at least {rf} nodes, and the cluster has {count}: add --nodes {rf}"
             )));
         }
-        for node in plan.nodes()? {
-            node.check_ports().map_err(|(port, e)| {
-                CliError::Failed(format!(
-                    "port {port} for {}: {e}; choose other ports with --base-port",
-                    node.name
-                ))
-            })?;
-        }
+        let cluster = DevCluster::new(program, plan)?;
         create(&dir, self.dir.is_some())?;
         client::block_on(async {
             let mut signals = StopSignals::install()
                 .map_err(|e| CliError::Failed(format!("cannot handle signals: {e}")))?;
             let control = Control::listen(&dir).await?;
             let security = DevSecurity::prepare(&dir, self.secure)?;
-            plan.ca = security.as_ref().map(|files| files.ca.clone());
             if self.for_parent.is_none() {
-                eprintln!("starting in {}", dir.display());
+                output::note(&format!("starting in {}", dir.display()));
             }
-            let cluster = DevCluster::start(program, plan)?;
+            let cluster = cluster.start(security.as_ref().map(|files| files.ca.clone()))?;
             let mut running = Mutex::new(RunningCluster::new(cluster, &dir)?);
             let place = DevPlace { dir: &dir, temporary, security };
             let result = tokio::select! {
@@ -147,7 +138,7 @@ impl Dev {
             cluster.stop(&mut signals).await;
             drop(control);
             if let Err(error) = result {
-                eprintln!("a3: the data and logs stay in {}", dir.display());
+                output::note(&format!("a3: the data and logs are kept in {}", dir.display()));
                 return Err(error);
             }
             if temporary {
@@ -174,7 +165,7 @@ impl Dev {
         let copies = ring::copies(replication_factor(starting).await?, count);
         let seconds = began.elapsed().as_secs_f64();
         output::line(&format!("a3.store: {nodes}, {copies}, ready in {seconds:.1} s\n"))?;
-        output::line(&welcome(starting, place))?;
+        output::verbatim(&welcome(starting, place))?;
         if self.load {
             running.get_mut().start_load(LoadPace::USUAL);
         }
@@ -261,7 +252,7 @@ fn clear(cluster: &DevCluster, dir: &Path) -> Result<(), CliError> {
     let running = cluster.running_elsewhere();
     if !running.is_empty() {
         return output::line(&format!(
-            "stopped; {} still runs, so {} was kept",
+            "stopped; {} is still running, so {} was kept",
             running.join(", "),
             dir.display()
         ));

@@ -1,6 +1,7 @@
 //! The plan of a development cluster: names, ports and arguments of its nodes.
 
 use std::ffi::OsString;
+use std::io;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
@@ -13,6 +14,8 @@ use super::super::client::Host;
 const LOOPBACK: &str = "127.0.0.1";
 /// The difference between a node's mesh port and its REST port. One option thus moves both.
 const MESH_ABOVE_REST: u16 = 50_051 - 8001;
+/// How often the system is asked for a free mesh port. It may offer one that another node will use.
+const PORT_TRIES: usize = 16;
 /// The file that lists added nodes, and those that do not start with the cluster.
 const SAVED_NODES: &str = "nodes.json";
 
@@ -22,11 +25,10 @@ pub(super) struct DevNodePlan {
     pub(super) number: u16,
     pub(super) name: String,
     http_port: u16,
+    /// 0 until a free one is chosen, if the usual one would be above 65535.
     mesh_port: u16,
     pub(super) data_dir: PathBuf,
     pub(super) log: PathBuf,
-    /// The arguments after the program's name.
-    pub(super) arguments: Vec<OsString>,
 }
 
 impl DevNodePlan {
@@ -38,16 +40,28 @@ impl DevNodePlan {
         format!("{LOOPBACK}:{}", self.mesh_port)
     }
 
-    /// Checks that both ports are free.
-    ///
-    /// # Errors
-    /// Returns the first port that is not free, and the reason.
-    pub(super) fn check_ports(&self) -> Result<(), (u16, std::io::Error)> {
-        for port in [self.http_port, self.mesh_port] {
-            TcpListener::bind((LOOPBACK, port)).map_err(|e| (port, e))?;
-        }
-        Ok(())
+    /// Whether a process listens on the REST port.
+    pub(super) fn is_listening(&self) -> bool {
+        bind(self.http_port).is_err()
     }
+
+    fn check_port(&self, port: u16, flag: &str) -> Result<(), CliError> {
+        bind(port).map(drop).map_err(|e| {
+            let why = match e.kind() {
+                io::ErrorKind::AddrInUse => "it is in use".to_owned(),
+                _ => e.to_string(),
+            };
+            let name = &self.name;
+            CliError::Failed(format!(
+                "{name} cannot have port {port}: {why}; choose other ports with a3 dev {flag} PORT"
+            ))
+        })
+    }
+}
+
+/// Returns the port if it is free, or any free one for 0.
+fn bind(port: u16) -> io::Result<u16> {
+    Ok(TcpListener::bind((LOOPBACK, port))?.local_addr()?.port())
 }
 
 /// The saved state of a node that was added, or that does not start with the cluster.
@@ -73,7 +87,8 @@ pub(super) struct DevClusterPlan {
     pub(super) founders: u16,
     rf: u8,
     base_port: u16,
-    mesh_base_port: u16,
+    /// `None` lets a node take any free port if its usual one is in use.
+    mesh_base_port: Option<u16>,
     pub(super) dir: PathBuf,
     /// The file of the CA, if the cluster is secured.
     pub(super) ca: Option<PathBuf>,
@@ -92,85 +107,92 @@ impl DevClusterPlan {
         mesh_base_port: Option<u16>,
         dir: &Path,
     ) -> Result<Self, CliError> {
-        let mesh_base_port = mesh_base_port.or_else(|| base_port.checked_add(MESH_ABOVE_REST));
+        let plan = Self { founders, rf, base_port, mesh_base_port, dir: dir.into(), ca: None };
         // If the ports of the last node are valid, those of all nodes are.
-        let plan = Self {
-            founders,
-            rf,
-            base_port,
-            mesh_base_port: mesh_base_port.unwrap_or(u16::MAX),
-            dir: dir.into(),
-            ca: None,
-        };
-        plan.ports(founders)?;
+        plan.node(founders)?;
         Ok(plan)
     }
 
-    /// Returns the ports of a node, REST first.
-    fn ports(&self, number: u16) -> Result<(u16, u16), CliError> {
-        if self.base_port.max(self.mesh_base_port).checked_add(number).is_none() {
-            let choose = "choose a lower --base-port or --mesh-base-port";
-            return Err(CliError::Usage(format!("a port would be above 65535: {choose}")));
-        }
-        if self.base_port.abs_diff(self.mesh_base_port) < number {
-            return Err(CliError::Usage(
-                "the ports of REST and mesh overlap: choose another --mesh-base-port".into(),
-            ));
-        }
-        Ok((self.base_port + number - 1, self.mesh_base_port + number - 1))
-    }
-
-    /// Returns the nodes that bootstrap the cluster.
-    pub(super) fn nodes(&self) -> Result<Vec<DevNodePlan>, CliError> {
-        let mut seeds = Vec::new();
-        for number in 1..=self.founders {
-            seeds.push(format!("{LOOPBACK}:{}", self.ports(number)?.1));
-        }
-        // A single node bootstraps its cluster alone. With seeds it would search for others first.
-        let seeds = if self.founders > 1 { &seeds[..] } else { &[] };
-        (1..=self.founders).map(|number| self.node(number, seeds)).collect()
-    }
-
-    /// Returns a node that is added to the others.
+    /// Returns a node with its usual ports.
     ///
     /// # Errors
     /// If there are no ports for it.
-    pub(super) fn addition(
-        &self,
-        added: &SavedDevNode,
-        beside: &[DevNodePlan],
-    ) -> Result<DevNodePlan, CliError> {
-        let seeds: Vec<String> =
-            beside.iter().filter(|n| n.number != added.node).map(DevNodePlan::mesh).collect();
-        let mut node = self.node(added.node, &seeds)?;
-        let mut flag = |name: &str, value: &str| {
-            node.arguments.extend([format!("--{name}").into(), value.into()])
-        };
-        added.zone.iter().for_each(|zone| flag("zone", zone));
-        added.weight.iter().for_each(|weight| flag("weight", &weight.to_string()));
-        Ok(node)
+    pub(super) fn node(&self, number: u16) -> Result<DevNodePlan, CliError> {
+        if self.base_port.max(self.mesh_base_port.unwrap_or(0)).checked_add(number).is_none() {
+            let choose = "choose a lower --base-port or --mesh-base-port";
+            return Err(CliError::Usage(format!("a port would be above 65535: {choose}")));
+        }
+        if self.mesh_base_port.is_some_and(|mesh| self.base_port.abs_diff(mesh) < number) {
+            return Err(CliError::Usage(
+                "the REST ports and the mesh ports overlap: choose another --mesh-base-port".into(),
+            ));
+        }
+        let http_port = self.base_port + number - 1;
+        let usual = http_port.checked_add(MESH_ABOVE_REST).unwrap_or(0);
+        Ok(DevNodePlan {
+            number,
+            name: format!("n{number}"),
+            http_port,
+            mesh_port: self.mesh_base_port.map_or(usual, |first| first + number - 1),
+            data_dir: self.dir.join(format!("node{number}")),
+            log: self.dir.join(format!("node{number}.log")),
+        })
     }
 
-    fn node(&self, number: u16, seeds: &[String]) -> Result<DevNodePlan, CliError> {
-        let (http_port, mesh_port) = self.ports(number)?;
-        let data_dir = self.dir.join(format!("node{number}"));
+    /// Checks that the ports of a node are free. `all` may contain the node itself.
+    ///
+    /// # Errors
+    /// If a port is not free, and the node cannot take another one.
+    pub(super) fn claim_ports(
+        &self,
+        node: &mut DevNodePlan,
+        all: &[DevNodePlan],
+    ) -> Result<(), CliError> {
+        node.check_port(node.http_port, "--base-port")?;
+        self.choose_mesh_port(node, all);
+        node.check_port(node.mesh_port, "--mesh-base-port")
+    }
+
+    /// Gives a node another mesh port if its own is in use, unless the user has chosen the ports.
+    /// The usual ones are in the range from which the system takes those of outgoing connections.
+    pub(super) fn choose_mesh_port(&self, node: &mut DevNodePlan, all: &[DevNodePlan]) {
+        if self.mesh_base_port.is_some() {
+            return;
+        }
+        let is_planned = |port: u16| {
+            let mut others = all.iter().filter(|other| other.number != node.number);
+            port == node.http_port || others.any(|n| [n.http_port, n.mesh_port].contains(&port))
+        };
+        let wishes = std::iter::once(node.mesh_port).chain([0; PORT_TRIES]);
+        let free = wishes.filter_map(|port| bind(port).ok()).find(|port| !is_planned(*port));
+        node.mesh_port = free.unwrap_or(node.mesh_port);
+    }
+
+    /// Returns the arguments after the program's name, for one of `all` nodes.
+    pub(super) fn arguments(
+        &self,
+        node: &DevNodePlan,
+        saved: &SavedDevNode,
+        all: &[DevNodePlan],
+    ) -> Vec<OsString> {
         let mut arguments: Vec<OsString> = vec!["serve".into()];
         let mut flag =
             |name: &str, value: OsString| arguments.extend([format!("--{name}").into(), value]);
-        flag("node-num", number.to_string().into());
-        flag("http-port", http_port.to_string().into());
-        flag("grpc-port", mesh_port.to_string().into());
+        flag("node-num", node.number.to_string().into());
+        flag("http-port", node.http_port.to_string().into());
+        flag("grpc-port", node.mesh_port.to_string().into());
         flag("replication-factor", self.rf.to_string().into());
-        if !seeds.is_empty() {
+        // A single node bootstraps its cluster alone. With seeds it would search for others first.
+        if self.founders > 1 || node.number > 1 {
+            let seeds = all.iter().filter(|n| n.number <= self.founders || n.number < node.number);
             flag("cluster-size", self.founders.to_string().into());
-            flag("seeds", seeds.join(",").into());
+            flag("seeds", seeds.map(DevNodePlan::mesh).collect::<Vec<_>>().join(",").into());
         }
-        if let Some(ca) = &self.ca {
-            flag("cluster-ca", ca.clone().into());
-        }
-        flag("data-dir", data_dir.clone().into());
-        let (name, log) = (format!("n{number}"), self.dir.join(format!("node{number}.log")));
-        Ok(DevNodePlan { number, name, http_port, mesh_port, data_dir, log, arguments })
+        self.ca.iter().for_each(|ca| flag("cluster-ca", ca.into()));
+        flag("data-dir", node.data_dir.clone().into());
+        saved.zone.iter().for_each(|zone| flag("zone", zone.into()));
+        saved.weight.iter().for_each(|weight| flag("weight", weight.to_string().into()));
+        arguments
     }
 
     /// Returns the saved nodes of an earlier cluster in this directory.
@@ -181,7 +203,7 @@ impl DevClusterPlan {
         let path = self.dir.join(SAVED_NODES);
         let text = match std::fs::read(&path) {
             Ok(text) => text,
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             Err(e) => return Err(CliError::Failed(format!("{}: {e}", path.display()))),
         };
         serde_json::from_slice(&text)
@@ -221,24 +243,22 @@ pub(super) fn quoted(word: &str) -> String {
 mod tests {
     use super::*;
 
-    fn words(node: &DevNodePlan) -> String {
-        node.arguments
-            .iter()
-            .map(|word| quoted(&word.to_string_lossy()))
-            .collect::<Vec<_>>()
-            .join(" ")
+    /// Returns the command line of a node in a cluster of `count` nodes.
+    fn words(plan: &DevClusterPlan, count: u16, saved: &SavedDevNode) -> String {
+        let all: Vec<_> = (1..=count).map(|number| plan.node(number).unwrap()).collect();
+        let arguments = plan.arguments(&plan.node(saved.node).unwrap(), saved, &all);
+        arguments.iter().map(|word| quoted(&word.to_string_lossy())).collect::<Vec<_>>().join(" ")
+    }
+
+    fn plain(node: u16) -> SavedDevNode {
+        SavedDevNode { node, ..SavedDevNode::default() }
     }
 
     #[test]
     fn node_arguments_have_its_ports_and_all_seeds() {
-        let nodes =
-            DevClusterPlan::new(3, 2, 8001, None, Path::new("/tmp/a b")).unwrap().nodes().unwrap();
+        let plan = DevClusterPlan::new(3, 2, 8001, None, Path::new("/tmp/a b")).unwrap();
         assert_eq!(
-            (nodes[1].http().to_string().as_str(), nodes[1].mesh().as_str()),
-            ("127.0.0.1:8002", "127.0.0.1:50052")
-        );
-        assert_eq!(
-            words(&nodes[1]),
+            words(&plan, 3, &plain(2)),
             "serve --node-num 2 --http-port 8002 --grpc-port 50052 --replication-factor 2 --cluster-size 3 \
              --seeds 127.0.0.1:50051,127.0.0.1:50052,127.0.0.1:50053 --data-dir '/tmp/a b/node2'"
         );
@@ -247,29 +267,29 @@ mod tests {
     #[test]
     fn single_node_has_no_seeds_and_an_added_node_has_them() {
         let plan = DevClusterPlan::new(1, 1, 9001, Some(9101), Path::new("d")).unwrap();
-        let nodes = plan.nodes().unwrap();
-        assert!(!words(&nodes[0]).contains("seeds"));
-        assert_eq!(nodes[0].mesh(), "127.0.0.1:9101");
-        let second = SavedDevNode {
-            node: 2,
-            zone: Some("b".into()),
-            weight: Some(3),
-            ..SavedDevNode::default()
-        };
-        let added = plan.addition(&second, &nodes).unwrap();
+        assert!(!words(&plan, 2, &plain(1)).contains("seeds"));
+        let second = SavedDevNode { zone: Some("b".into()), weight: Some(3), ..plain(2) };
         assert_eq!(
-            words(&added),
+            words(&plan, 2, &second),
             "serve --node-num 2 --http-port 9002 --grpc-port 9102 --replication-factor 1 --cluster-size 1 \
              --seeds 127.0.0.1:9101 --data-dir d/node2 --zone b --weight 3"
         );
-        let beyond = plan.addition(&SavedDevNode { node: 101, ..second }, &nodes);
+        let beyond = plan.node(101);
         assert!(matches!(beyond, Err(CliError::Usage(_))), "its REST port would be n1's mesh port");
+    }
+
+    #[test]
+    fn high_base_port_needs_no_mesh_base_port() {
+        let plan = DevClusterPlan::new(3, 2, 30_001, None, Path::new("d")).unwrap();
+        let mut node = plan.node(3).unwrap();
+        plan.choose_mesh_port(&mut node, &[]);
+        assert_ne!(node.mesh_port, 0);
     }
 
     #[test]
     fn overlapping_or_too_high_ports_are_a_usage_error() {
         for (base, mesh) in
-            [(23_490, None), (65_533, Some(1000)), (8001, Some(8003)), (8001, Some(65_533))]
+            [(65_533, None), (65_533, Some(1000)), (8001, Some(8003)), (8001, Some(65_533))]
         {
             let refused = DevClusterPlan::new(3, 2, base, mesh, Path::new("d"));
             assert!(matches!(refused, Err(CliError::Usage(_))), "{base} {mesh:?}");

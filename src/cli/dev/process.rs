@@ -2,6 +2,7 @@
 //!
 //! Invariant: nothing here waits for the pipe, because a paused node does not read.
 
+use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::os::fd::OwnedFd;
@@ -15,10 +16,13 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 
 use super::super::CliError;
-use super::plan::DevNodePlan;
 
 /// The number of log lines that are shown when a node fails.
 const TAIL_LINES: usize = 20;
+/// The exit code of a node that would exit again with the same settings and directory.
+const EXIT_CONFIGURATION: i32 = 78;
+/// The words with which such a node reports that it was removed from its cluster.
+const REMOVED: &str = "is not a member of cluster";
 /// Settings that would contradict the plan. The nodes inherit all others from the environment.
 const NOT_INHERITED: &[&str] = &[
     "BIND_ADDR",
@@ -48,10 +52,15 @@ pub(super) struct DevProcess {
 
 impl DevProcess {
     /// Starts a node of the cluster in `dir`. The node waits for the first line on its pipe.
-    pub(super) fn start(program: &Path, node: &DevNodePlan, dir: &Path) -> io::Result<Self> {
-        let log = File::options().create(true).append(true).open(&node.log)?;
+    pub(super) fn start(
+        program: &Path,
+        arguments: &[OsString],
+        log: &Path,
+        dir: &Path,
+    ) -> io::Result<Self> {
+        let log = File::options().create(true).append(true).open(log)?;
         let mut command = Command::new(program);
-        command.args(&node.arguments).args(["--parent-pipe", "--dev-dir"]).arg(dir);
+        command.args(arguments).args(["--parent-pipe", "--dev-dir"]).arg(dir);
         for name in NOT_INHERITED {
             command.env_remove(name);
         }
@@ -62,7 +71,7 @@ impl DevProcess {
         command.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log);
         let mut child = command.process_group(0).kill_on_drop(true).spawn()?;
         let (Some(pid), Some(stdin)) = (child.id(), child.stdin.take()) else {
-            return Err(io::Error::other("it ended at once"));
+            return Err(io::Error::other("it exited at once"));
         };
         let pipe = StatePipe::new(stdin.into_owned_fd()?)?;
         Ok(Self { child, pid, pipe, stopping: false, paused: false })
@@ -134,18 +143,35 @@ impl StatePipe {
 pub(super) fn exit_text(status: ExitStatus) -> String {
     match (status.signal(), status.code()) {
         (Some(signal), _) => format!("was killed by signal {signal}"),
-        (None, Some(code)) => format!("ended with exit code {code}"),
-        (None, None) => "ended".to_owned(),
+        (None, Some(code)) => format!("exited with code {code}"),
+        (None, None) => "exited".to_owned(),
     }
 }
 
+/// Whether a node has exited because it has left the cluster. Other causes, such as a missing
+/// database, have the same exit code.
+pub(super) fn has_left(status: ExitStatus, log: &Path) -> bool {
+    status.code() == Some(EXIT_CONFIGURATION) && tail(log, 1).concat().contains(REMOVED)
+}
+
 /// Returns an error with the end of the node's log.
-pub(super) fn failed(what: &str, path: &Path) -> CliError {
-    let log = std::fs::read(path).unwrap_or_default();
+pub(super) fn failed(what: &str, log: &Path) -> CliError {
+    let tail = tail(log, TAIL_LINES).join("\n  ");
+    CliError::Failed(format!("{what}\n  {tail}\n  (the end of {})", log.display()))
+}
+
+fn tail(log: &Path, count: usize) -> Vec<String> {
+    let log = std::fs::read(log).unwrap_or_default();
     let log = String::from_utf8_lossy(&log);
     let lines: Vec<&str> = log.lines().collect();
-    let tail = lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n  ");
-    CliError::Failed(format!("{what}\n  {tail}\n  (the end of {})", path.display()))
+    lines[lines.len().saturating_sub(count)..].iter().map(|line| (*line).to_owned()).collect()
+}
+
+/// Whether a shell runs this program for the word `a3`.
+pub(super) fn is_a3(program: &Path) -> bool {
+    let folders = std::env::var_os("PATH").unwrap_or_default();
+    let found = std::env::split_paths(&folders).find_map(|dir| dir.join("a3").canonicalize().ok());
+    found.is_some_and(|found| found == program)
 }
 
 #[cfg(test)]

@@ -50,6 +50,8 @@ pub(in crate::cli) enum ControlRequest {
     Words,
     /// Starts a step of a built-in lesson. Lessons count from 1, and steps from 0.
     Step { lesson: usize, step: usize },
+    /// Starts to change the cluster into the one that lessons need.
+    Setup,
     /// Returns the last step that was started, with its result once it has ended.
     StepResult,
 }
@@ -85,18 +87,19 @@ impl ControlRequest {
         match self {
             Self::Ls | Self::Lessons | Self::Words | Self::StepResult => String::new(),
             Self::Step { lesson, step } => {
-                format!("step {} of lesson {lesson} runs", step.saturating_add(1))
+                format!("running step {} of lesson {lesson}", step.saturating_add(1))
             }
-            Self::Add { .. } => "a node is added".into(),
-            Self::Start { node } => format!("n{node} runs"),
+            Self::Setup => "changing the cluster for the lessons".into(),
+            Self::Add { .. } => "a node was added".into(),
+            Self::Start { node } => format!("n{node} is running"),
             Self::Stop { node } => format!("n{node} has stopped"),
-            Self::Kill { node } => format!("n{node} is killed"),
+            Self::Kill { node } => format!("n{node} was killed"),
             Self::Pause { node } => format!("n{node} is paused"),
             Self::Cut { node, from } if from.is_empty() => {
                 format!("n{node} is cut off from all other nodes")
             }
             Self::Cut { node, from } => format!("n{node} is cut off from {}", names(from)),
-            Self::Slow { node, ms: 0 } => format!("n{node} is not slow"),
+            Self::Slow { node, ms: 0 } => format!("n{node} is no longer slow"),
             Self::Slow { node, ms } => {
                 format!("messages to and from n{node} take {} longer", time(*ms))
             }
@@ -105,14 +108,14 @@ impl ControlRequest {
                 let side = if *ms < 0 { "behind" } else { "ahead" };
                 format!("the clock of n{node} is {} {side}", time(ms.unsigned_abs()))
             }
-            Self::Load { on: true, .. } => "the clients count, from zero".into(),
+            Self::Load { on: true, .. } => "the clients have started, and count from zero".into(),
             Self::Load { on: false, .. } => "the clients have stopped".into(),
-            Self::Heal { node: None, .. } => "all faults have ended".into(),
+            Self::Heal { node: None, .. } => "all faults are healed".into(),
             Self::Heal { node: Some(node), from } if from.is_empty() => {
-                format!("the faults of n{node} have ended")
+                format!("the faults of n{node} are healed")
             }
             Self::Heal { node: Some(node), from } => {
-                format!("n{node} reaches {} again", names(from))
+                format!("n{node} can reach {} again", names(from))
             }
         }
     }

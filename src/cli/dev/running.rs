@@ -18,7 +18,7 @@ use super::cluster::DevCluster;
 use super::control::ControlReply;
 use super::load::{CountingLoad, LoadPace};
 use super::request::ControlRequest;
-use super::state::DevState;
+use super::state::{DevState, PAUSED};
 use super::steps::ConsoleSteps;
 use crate::protocol::faults::FaultSet;
 use crate::system::Tasks;
@@ -118,6 +118,7 @@ impl RunningCluster {
             ControlRequest::Step { lesson, step } => {
                 self.steps.start(*lesson, *step, &self.tasks)?
             }
+            ControlRequest::Setup => self.steps.start_setup(&self.tasks)?,
             ControlRequest::Add { zone, weight } => {
                 return self.cluster.add(zone.as_deref(), *weight);
             }
@@ -135,16 +136,25 @@ impl RunningCluster {
                 self.faults.set_delay(self.member(*node)?, *ms);
             }
             ControlRequest::Clock { node, ms } => {
-                check_limit("the error of a clock", ms.unsigned_abs(), CLOCK_ERROR_MAX)?;
+                check_limit("the offset of a clock", ms.unsigned_abs(), CLOCK_ERROR_MAX)?;
                 self.faults.set_clock(self.member(*node)?, *ms);
             }
-            ControlRequest::Heal { node, from } => self.heal(*node, from)?,
+            ControlRequest::Heal { node, from } => {
+                let before = self.faults.clone();
+                let is_paused = self.cluster.rows().iter().any(|row| row.state == PAUSED);
+                self.heal(*node, from)?;
+                // Each lesson asks for this. Nodes that start again have their own lines.
+                if self.faults == before && !is_paused {
+                    return Ok(());
+                }
+            }
             ControlRequest::Load { on: true, interval_ms, timeout_ms } => {
                 self.start_load(LoadPace::new(*interval_ms, *timeout_ms)?);
             }
-            ControlRequest::Load { on: false, .. } => {
-                self.load.iter_mut().for_each(CountingLoad::stop)
-            }
+            ControlRequest::Load { on: false, .. } => match &mut self.load {
+                Some(load) => load.stop(),
+                None => return Ok(()),
+            },
         }
         output::line(&request.effect())
     }
@@ -189,6 +199,7 @@ impl RunningCluster {
             faults: self.faults.clone(),
             load: self.load.as_ref().map(CountingLoad::report),
             step: self.steps.progress(),
+            setup: self.steps.setup(),
         }
     }
 
@@ -204,7 +215,7 @@ impl RunningCluster {
 
 fn check_limit(what: &str, ms: u64, limit: Duration) -> Result<(), CliError> {
     if Duration::from_millis(ms) > limit {
-        return Err(CliError::Usage(format!("{what} is at most {}", show_duration(limit))));
+        return Err(CliError::Usage(format!("{what} can be at most {}", show_duration(limit))));
     }
     Ok(())
 }

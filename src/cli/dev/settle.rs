@@ -94,16 +94,16 @@ impl Settled {
             Self::Ready => return ready(client, host, CHECK_TIMEOUT).await,
             Self::Informed(serial) => (
                 fetch::<DevState>(client, host, "/dev").await?.serial >= serial,
-                "it does not know the faults yet".to_owned(),
+                "it has not applied the faults yet".to_owned(),
             ),
             Self::Connected => (
                 // A suspicion may stay if the node that raised it has died.
                 member(about).await?.is_none_or(|m| m.reachable && m.liveness != "down"),
-                format!("it does not reach n{about}"),
+                format!("it cannot reach n{about}"),
             ),
             Self::Missing(node) => (
                 member(node).await?.is_none_or(|m| !m.reachable),
-                format!("it still counts on n{node}"),
+                format!("it has not noticed that n{node} is down"),
             ),
         };
         if is_true { Ok(()) } else { Err(CliError::Unavailable(otherwise)) }

@@ -13,6 +13,8 @@ use crate::protocol::faults::FaultSet;
 pub(super) const RUNNING: &str = "running";
 pub(super) const PAUSED: &str = "paused";
 pub(super) const STOPPING: &str = "stopping";
+pub(super) const STOPPED: &str = "stopped";
+pub(super) const LEFT: &str = "left";
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(in crate::cli) struct DevState {
@@ -25,6 +27,15 @@ pub(in crate::cli) struct DevState {
     pub(super) load: Option<LoadReport>,
     /// `None` until the console has run a step of a lesson.
     pub(super) step: Option<StepProgress>,
+    /// `None` until the console has asked to change the cluster for the lessons.
+    pub(super) setup: Option<SetupProgress>,
+}
+
+/// The last change of the cluster for the lessons that the console has asked for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SetupProgress {
+    pub(super) running: bool,
+    pub(super) error: Option<String>,
 }
 
 /// The last step of a lesson that the console has started.
@@ -50,7 +61,7 @@ impl DevState {
 }
 
 pub(super) fn no_such_node(node: u16) -> CliError {
-    CliError::NotFound(format!("there is no n{node} here; `a3 dev ls` lists the nodes"))
+    CliError::NotFound(format!("there is no node n{node}; a3 dev ls lists the nodes"))
 }
 
 /// The state of a node.
@@ -65,5 +76,5 @@ pub(in crate::cli) struct DevNodeRow {
     pub(super) data_dir: PathBuf,
     pub(super) log: PathBuf,
     /// Whether the node has left the cluster.
-    pub(super) left: bool,
+    pub(in crate::cli) left: bool,
 }

@@ -1,4 +1,4 @@
-//! Runs steps of the built-in lessons for the console, one at a time.
+//! Runs steps of the built-in lessons for the console, one at a time, and prepares the cluster.
 //!
 //! A request only starts a step, and `a3 dev` keeps the result. The step may kill the node whose
 //! page has asked for it, and the page then fetches the result at another node.
@@ -10,6 +10,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde_json::Value;
+use tokio::sync::OwnedMutexGuard;
 
 use super::super::CliError;
 use super::super::client::{Client, Host, fetch, within};
@@ -17,7 +18,7 @@ use super::super::learn::lesson::built_in;
 use super::super::learn::runner::{LessonRunner, StepResult};
 use super::control::ask;
 use super::request::ControlRequest;
-use super::state::StepProgress;
+use super::state::{SetupProgress, StepProgress};
 use crate::ports::Spawn;
 
 /// How long a node may take to return its traces.
@@ -40,12 +41,13 @@ pub(super) struct ConsoleSteps {
     /// Keeps the variables of a lesson between its steps.
     runner: Arc<tokio::sync::Mutex<LessonRunner>>,
     last: Arc<Mutex<Option<StepReport>>>,
+    setup: Arc<Mutex<Option<SetupProgress>>>,
 }
 
 impl ConsoleSteps {
     pub(super) fn new(dir: &Path) -> Result<Self, CliError> {
         let runner = Arc::new(LessonRunner::new(dir)?.into());
-        Ok(Self { dir: dir.to_owned(), runner, last: Arc::default() })
+        Ok(Self { dir: dir.to_owned(), runner, last: Arc::default(), setup: Arc::default() })
     }
 
     pub(super) fn progress(&self) -> Option<StepProgress> {
@@ -54,6 +56,29 @@ impl ConsoleSteps {
 
     pub(super) fn report(&self) -> Option<StepReport> {
         self.last.lock().clone()
+    }
+
+    pub(super) fn setup(&self) -> Option<SetupProgress> {
+        self.setup.lock().clone()
+    }
+
+    fn idle_runner(&self) -> Result<OwnedMutexGuard<LessonRunner>, CliError> {
+        let busy = |_| CliError::Failed("another step is still running; wait for it".into());
+        Arc::clone(&self.runner).try_lock_owned().map_err(busy)
+    }
+
+    /// Starts to change the cluster into the one that lessons need.
+    ///
+    /// # Errors
+    /// If a step still runs.
+    pub(super) fn start_setup(&self, spawn: &dyn Spawn) -> Result<(), CliError> {
+        let (mut runner, setup) = (self.idle_runner()?, Arc::clone(&self.setup));
+        *setup.lock() = Some(SetupProgress { running: true, error: None });
+        spawn.spawn(Box::pin(async move {
+            let error = runner.set_up().await.err().map(|error| error.to_string());
+            *setup.lock() = Some(SetupProgress { running: false, error });
+        }));
+        Ok(())
     }
 
     /// Starts a step. Lessons count from 1, and steps from 0.
@@ -71,8 +96,7 @@ impl ConsoleSteps {
             CliError::NotFound(format!("there is no step {step} in lesson {lesson}"))
         })?;
         let is_traced = found.commands.iter().any(|command| command.line.contains("--trace"));
-        let busy = |_| CliError::Failed("another step still runs; wait for its result".into());
-        let mut runner = Arc::clone(&self.runner).try_lock_owned().map_err(busy)?;
+        let mut runner = self.idle_runner()?;
         let run = self.progress().map_or(0, |before| before.run) + 1;
         let progress = StepProgress { run, lesson, step, running: true };
         *self.last.lock() = Some(StepReport { progress, result: None, error: None, trace: None });

@@ -5,7 +5,9 @@ use std::path::Path;
 use super::cluster::DevCluster;
 use super::control::{DIR_VARIABLE, is_found};
 use super::plan::{DevNodePlan, quoted};
+use super::process::is_a3;
 use super::secure::DevSecurity;
+use crate::cli::output::terminal::fitted;
 
 /// The address that commands use without `--host`.
 const DEFAULT_HOST: &str = "127.0.0.1:8001";
@@ -21,10 +23,6 @@ pub(super) struct DevPlace<'a> {
 /// Returns the introduction. Each of its commands works in another terminal as it is printed.
 pub(super) fn welcome(cluster: &DevCluster, place: &DevPlace<'_>) -> String {
     let nodes: Vec<&DevNodePlan> = cluster.nodes().map(|(node, _)| node).collect();
-    let mut parts = Vec::new();
-    if let (Some(first), Some(last)) = (nodes.first(), nodes.last()) {
-        parts.push(suggestions(first, last, place.security.as_ref()));
-    }
     let mut setup = Vec::new();
     if !is_a3(&cluster.program) {
         setup.push(format!("alias a3={}", quoted(&word(&cluster.program))));
@@ -32,19 +30,24 @@ pub(super) fn welcome(cluster: &DevCluster, place: &DevPlace<'_>) -> String {
     if !is_found(place.dir) {
         setup.push(format!("export {DIR_VARIABLE}={}", word(place.dir)));
     }
-    if !setup.is_empty() {
-        parts.push(format!("In another terminal, begin with:\n  {}", setup.join("\n  ")));
+    let mut parts = vec![match &setup[..] {
+        [] => "Try these in another terminal:".to_owned(),
+        setup => format!("In another terminal, begin with:\n  {}", setup.join("\n  ")),
+    }];
+    if let (Some(first), Some(last)) = (nodes.first(), nodes.last()) {
+        parts.push(suggestions(first, last, place.security.as_ref()));
     }
+    let prose = |text: String| fitted(&text, std::io::stdout());
     if let Some(files) = &place.security {
-        let (token, ca) = (files.token.display(), word(&files.ca));
-        parts.push(format!("token       {token}\nfor a3      export CLUSTER_CA={ca}"));
+        parts.push(prose(format!("The token for the console is in {}", files.token.display())));
+        parts.push(format!("To use a3 without --host:\n  export CLUSTER_CA={}", word(&files.ca)));
     }
     for node in cluster.stopped() {
         let start = cluster.command_line(&format!("start {}", node.number));
-        parts.push(format!("{} is stopped; start it with {start}", node.name));
+        parts.push(format!("{} is stopped. To start it:\n  {start}", node.name));
     }
     let end = if place.temporary { "removes" } else { "keeps" };
-    parts.push(format!("Ctrl-C stops the nodes and {end} {}", place.dir.display()));
+    parts.push(prose(format!("Ctrl-C stops the nodes and {end} {}", place.dir.display())));
     parts.join("\n\n")
 }
 
@@ -53,29 +56,25 @@ fn suggestions(first: &DevNodePlan, last: &DevNodePlan, security: Option<&DevSec
     let page = format!("http://{}", first.http());
     let is_default = security.is_none() && first.http().to_string() == DEFAULT_HOST;
     let host = if is_default { String::new() } else { format!(" --host {}", first.name) };
-    let curl = security.map_or("curl http".to_owned(), |files| format!("{} https", files.curl()));
+    // With its options, the command is too long for one line.
+    let secured = |files: &DevSecurity| format!("{} \\\n{:15}https", files.curl(), "");
+    let curl = security.map_or("curl http".to_owned(), secured);
     // A single node has no link to cut.
     let fault = if first == last { "kill" } else { "cut" };
     let rows = [
         ("See it", format!("{page}/"), "the console"),
-        ("Learn it", "a3 learn".into(), "ten lessons of three minutes"),
+        ("Learn it", "a3 learn".into(), "ten lessons, three minutes each"),
         ("Use it", format!("a3 put color blue --trace{host}"), ""),
         ("", format!("{curl}://{}/kv/color", last.http()), ""),
-        ("Break it", format!("a3 dev {fault} {}", last.number), "a3 dev heal ends it"),
+        ("Break it", format!("a3 dev {fault} {}", last.number), ""),
+        ("Heal it", "a3 dev heal".into(), ""),
         ("Look up", format!("{page}/swagger-ui/"), "the API"),
-        ("", "a3 dev ls".into(), "ports, process ids and directories"),
+        ("", "a3 dev ls".into(), "nodes, ports and faults"),
     ];
     let line = |(title, what, about): (&str, String, &str)| {
         format!("  {title:10} {what:35} {about}").trim_end().to_owned()
     };
     rows.map(line).join("\n")
-}
-
-/// Whether a shell runs this program for the word `a3`.
-fn is_a3(program: &Path) -> bool {
-    let folders = std::env::var_os("PATH").unwrap_or_default();
-    let found = std::env::split_paths(&folders).find_map(|dir| dir.join("a3").canonicalize().ok());
-    found.is_some_and(|found| found == program)
 }
 
 fn word(path: &Path) -> String {

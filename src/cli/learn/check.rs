@@ -33,7 +33,7 @@ pub(super) async fn check(
                 output::line(&format!("FAILED  {heading}\n{transcript}"))?;
                 return Err(CliError::Failed(reason));
             }
-            eprintln!("{reason}, after a command was unavailable; the lesson begins again");
+            output::note(&format!("{reason}, after a node was unavailable; repeating the lesson"));
         }
         output::line(&format!("ok  {heading} ({:.1} s)", began.elapsed().as_secs_f64()))?;
     }

@@ -1,4 +1,7 @@
 //! The lessons in a terminal: shows each step, asks for a guess, and runs the commands.
+//!
+//! Invariant: the result of a step stays on the screen until the learner has pressed Enter, unless
+//! the result alone is longer than the screen.
 
 use std::cell::Cell;
 use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
@@ -9,12 +12,16 @@ use tokio::time::Instant;
 use super::ChosenLesson;
 use super::lesson::{Lesson, LessonCommand, LessonQuestion, LessonStep};
 use super::runner::LessonRunner;
+use super::setup::{NEEDS, SetupChange, listed};
+use crate::cli::output::terminal::TerminalSize;
 use crate::cli::reference::glossary::normalized;
 use crate::cli::reference::markup::{Markup, Screen, marked};
 use crate::cli::{CliError, output};
 
 /// The maximum length of a line that the learner types, in bytes.
 const TYPED_BYTES_MAX: u64 = 64 << 10;
+/// The rows of a prompt, with the empty one before it.
+const PROMPT_ROWS: usize = 2;
 const HELP: &str = "At each prompt you can also type a command of your own, such as `a3 status`. \
     `a3 explain WORD` explains any word. `again` repeats the lesson, `next` skips it, and `quit` \
     ends the lessons.";
@@ -48,23 +55,66 @@ impl From<CliError> for LessonExit {
     }
 }
 
-/// The conversation with one learner.
-pub(super) struct Dialog<'a> {
-    pub(super) runner: &'a mut LessonRunner,
-    pub(super) typed: &'a TypedCommand,
+/// How far a learner has come. It outlives a dialog that Ctrl-C ends.
+#[derive(Debug, Default)]
+pub(super) struct LearnerProgress {
     /// The number of the lessons that are over.
-    pub(super) done: &'a Cell<usize>,
-    pub(super) screen: Screen,
+    pub(super) done: Cell<usize>,
+    /// Whether a lesson has begun. From then on, the cluster is changed back without a question.
+    pub(super) has_begun: Cell<bool>,
 }
 
-impl Dialog<'_> {
+/// The conversation with one learner.
+pub(super) struct Dialog<'a> {
+    runner: &'a mut LessonRunner,
+    typed: &'a TypedCommand,
+    progress: &'a LearnerProgress,
+    screen: Screen,
+    page: Page,
+}
+
+/// Counts the rows that the current step has printed.
+#[derive(Debug, Default)]
+struct Page {
+    rows: usize,
+}
+
+impl Page {
+    fn show(&mut self, text: &str) -> Result<(), CliError> {
+        self.rows += TerminalSize::of(io::stdout()).map_or(0, |size| size.rows_of(text));
+        output::line(text)
+    }
+
+    fn show_output(&mut self, text: &str) -> Result<(), CliError> {
+        if text.is_empty() { Ok(()) } else { self.show(text) }
+    }
+
+    /// Whether a text and a prompt would scroll the rows from this one on off the screen.
+    fn would_hide(&self, row: usize, text: &str) -> bool {
+        let size = TerminalSize::of(io::stdout()).filter(|_| io::stdin().is_terminal());
+        let shown = self.rows - row;
+        shown > 0 && size.is_some_and(|size| shown + size.rows_of(text) + PROMPT_ROWS > size.rows)
+    }
+}
+
+impl<'a> Dialog<'a> {
+    pub(super) fn new(
+        runner: &'a mut LessonRunner,
+        typed: &'a TypedCommand,
+        progress: &'a LearnerProgress,
+        screen: Screen,
+    ) -> Self {
+        Self { runner, typed, progress, screen, page: Page::default() }
+    }
+
     /// Runs the lessons, until the learner quits or stdin ends.
     pub(super) async fn run(&mut self, lessons: &[ChosenLesson]) -> Result<(), CliError> {
         self.paragraph(HELP)?;
-        while let Some((chosen, later)) = lessons[self.done.get()..].split_first() {
+        let done = &self.progress.done;
+        while let Some((chosen, later)) = lessons[done.get()..].split_first() {
             let next = later.first().map(|chosen| &chosen.lesson);
             match self.run_lesson(&chosen.lesson, next).await {
-                Ok(()) | Err(LessonExit::Next) => self.done.set(self.done.get() + 1),
+                Ok(()) | Err(LessonExit::Next) => done.set(done.get() + 1),
                 Err(LessonExit::Again) => {}
                 Err(LessonExit::Quit) => break,
                 Err(LessonExit::Failed(error)) => return Err(error),
@@ -78,34 +128,53 @@ impl Dialog<'_> {
         lesson: &Lesson,
         next: Option<&Lesson>,
     ) -> Result<(), LessonExit> {
+        while let Err(exit) = self.begin().await {
+            match exit {
+                LessonExit::Failed(error) if io::stdin().is_terminal() => {
+                    output::line(&format!("\nThe lesson cannot begin: {error}"))?;
+                    self.wait_for_enter("Type a command, or Enter to try again").await?;
+                }
+                exit => return Err(exit),
+            }
+        }
         let heading = lesson.heading();
         let rule = "=".repeat(heading.chars().count());
         output::line(&format!("\n\n{}\n{rule}", self.screen.bold(&heading)))?;
-        while let Err(error) = self.runner.begin_lesson().await {
-            if !io::stdin().is_terminal() {
-                return Err(error.into());
-            }
-            output::line(&format!("\nThe lesson cannot begin: {error}"))?;
-            self.wait_for_enter("Type a command, or Enter to try again").await?;
-        }
+        self.page = Page::default();
         for step in &lesson.steps {
             self.run_step(step).await?;
         }
-        self.paragraph(&lesson.end)?;
+        self.show_after(0, &self.paragraphs(&[&lesson.end])).await?;
         let prompt = next.map(|next| format!("Enter begins \"{}\"", next.heading()));
         self.wait_for_enter(prompt.as_deref().unwrap_or("Enter ends the lessons")).await
     }
 
-    async fn run_step(&mut self, step: &LessonStep) -> Result<(), LessonExit> {
-        self.paragraph(&step.text)?;
-        output::line("")?;
-        for command in &step.commands {
-            output::line(&format!("    {}", self.screen.code(&command.line)))?;
+    /// Begins a lesson. Offers to change the cluster first, if the lesson needs another one.
+    async fn begin(&mut self) -> Result<(), LessonExit> {
+        let changes = self.runner.needed_changes().await?;
+        if !changes.is_empty() {
+            if !self.progress.has_begun.get() {
+                let reasons = listed(&changes, SetupChange::reason);
+                self.paragraph(&format!("The lessons need {NEEDS}. This cluster {reasons}."))?;
+                let actions = listed(&changes, SetupChange::action);
+                self.wait_for_enter(&format!("Enter {actions}")).await?;
+            }
+            self.paragraph(
+                "Preparing the cluster. This takes a few seconds, and keeps your data.",
+            )?;
+            self.runner.set_up().await?;
         }
+        self.runner.begin_lesson().await?;
+        self.progress.has_begun.set(true);
+        Ok(())
+    }
+
+    async fn run_step(&mut self, step: &LessonStep) -> Result<(), LessonExit> {
+        self.show_after(0, &self.introduction(step)).await?;
         let mut verdict = String::new();
         match &step.question {
-            Some(question) if self.ask(question).await? == question.answer => {
-                "*Your guess was right.*".clone_into(&mut verdict);
+            Some(question) if self.ask(&question.options).await? == question.answer => {
+                "*You guessed right.*".clone_into(&mut verdict);
             }
             Some(LessonQuestion { options, answer, .. }) => {
                 verdict = format!("*The right answer is {})* {}", answer + 1, options[*answer]);
@@ -114,44 +183,66 @@ impl Dialog<'_> {
             None => self.wait_for_enter("Enter runs them").await?,
         }
         output::line("")?;
+        self.page = Page::default();
+        let mut last_command = 0;
         for command in &step.commands {
+            last_command = self.page.rows;
             while let Some(missing) = self.run_command(command).await? {
                 self.paragraph(&format!(
                     "The lesson expects `{missing}` here. A command of your own, or a busy \
-                     machine, may have changed the cluster. `again` begins the lesson again."
+                     machine, may have changed the cluster. Type `again` to restart the lesson."
                 ))?;
                 self.wait_for_enter("Enter repeats the command").await?;
+                last_command = self.page.rows;
             }
         }
-        self.paragraph(&verdict)?;
-        Ok(self.paragraph(&step.why)?)
+        self.show_after(last_command, &self.paragraphs(&[&verdict, &step.why])).await
+    }
+
+    /// Formats the text, the commands and the question of a step.
+    fn introduction(&self, step: &LessonStep) -> String {
+        let mut text = self.paragraphs(&[&step.text]);
+        for command in &step.commands {
+            text.push_str(&format!("\n    {}", self.screen.code(&command.line)));
+        }
+        text.push('\n');
+        if let Some(question) = &step.question {
+            text.push_str(&self.paragraphs(&[&question.text]));
+            for (number, option) in (1..).zip(&question.options) {
+                text.push_str(&format!("{}\n", self.screen.item(&format!("  {number}) "), option)));
+            }
+        }
+        text
+    }
+
+    /// Shows whole lines. Waits for Enter first, if they would hide the page from this row on.
+    async fn show_after(&mut self, row: usize, lines: &str) -> Result<(), LessonExit> {
+        let Some(lines) = lines.strip_suffix('\n') else { return Ok(()) };
+        if self.page.would_hide(row, lines) {
+            self.wait_for_enter("Enter continues").await?;
+            self.page.rows += PROMPT_ROWS;
+        }
+        Ok(self.page.show(lines)?)
     }
 
     /// Runs a command and shows its output. Returns the text that the output should have had.
     async fn run_command(&mut self, command: &LessonCommand) -> Result<Option<String>, CliError> {
-        let (screen, began) = (self.screen, Instant::now());
-        output::line(&screen.bold(&format!("$ {}", command.line)))?;
+        let (screen, page, began) = (self.screen, &mut self.page, Instant::now());
+        page.show(&screen.bold(&format!("$ {}", command.line)))?;
         let on_repeat = |first: &str| {
-            show_output(first)?;
-            output::line(&screen.faint("(not yet: the command is repeated)"))
+            page.show_output(first)?;
+            page.show(&screen.faint("(not yet: trying again)"))
         };
         let result = self.runner.run_command(command, on_repeat).await?;
         if result.tries > 1 {
-            output::line(
-                &screen.faint(&format!("(after {:.1} s)", began.elapsed().as_secs_f64())),
-            )?;
+            page.show(&screen.faint(&format!("(after {:.1} s)", began.elapsed().as_secs_f64())))?;
         }
-        show_output(&result.output)?;
+        page.show_output(&result.output)?;
         Ok(result.missing)
     }
 
     /// Returns the index of the option that the learner chooses.
-    async fn ask(&mut self, question: &LessonQuestion) -> Result<usize, LessonExit> {
-        let LessonQuestion { text, options, .. } = question;
-        self.paragraph(text)?;
-        for (number, option) in (1..).zip(options) {
-            output::line(&self.screen.item(&format!("  {number}) "), option))?;
-        }
+    async fn ask(&mut self, options: &[String]) -> Result<usize, LessonExit> {
         loop {
             let line = self.prompt(&format!("Your guess, 1 to {}", options.len())).await?;
             match chosen_option(options, &line) {
@@ -204,25 +295,24 @@ impl Dialog<'_> {
             result = self.runner.shell.pass_through(line) => result,
         };
         self.typed.is_running.set(false);
-        show_output(&result.map_or_else(|error| error.to_string(), |result| result.output))
+        self.page
+            .show_output(&result.map_or_else(|error| error.to_string(), |result| result.output))
     }
 
     fn paragraph(&self, text: &str) -> Result<(), CliError> {
-        if text.is_empty() {
-            Ok(())
-        } else {
-            output::line(&format!("\n{}", self.screen.text(text)))
-        }
+        output::write(self.paragraphs(&[text]).as_bytes())
+    }
+
+    /// Formats the texts that are not empty as whole lines, each after an empty line.
+    fn paragraphs(&self, texts: &[&str]) -> String {
+        let texts = texts.iter().filter(|text| !text.is_empty());
+        texts.map(|text| format!("\n{}\n", self.screen.text(text))).collect()
     }
 }
 
 /// Such an answer must not reach the shell, where `yes` prints without end.
 fn is_yes(line: &str) -> bool {
     ["y", "yes", "ok"].iter().any(|word| line.eq_ignore_ascii_case(word))
-}
-
-fn show_output(text: &str) -> Result<(), CliError> {
-    if text.is_empty() { Ok(()) } else { output::line(text) }
 }
 
 /// Returns the index of the option that a line names: by its number, its first word or its code.
@@ -254,7 +344,10 @@ async fn read_line() -> Result<Option<String>, CliError> {
     let line = receiver.await.unwrap_or(Ok(Vec::new()));
     let line = line.map_err(|e| CliError::Failed(format!("cannot read stdin: {e}")))?;
     if line.len() as u64 == TYPED_BYTES_MAX {
-        return Err(CliError::Usage(format!("a line has at most {} KiB", TYPED_BYTES_MAX >> 10)));
+        return Err(CliError::Usage(format!(
+            "a line can have at most {} KiB",
+            TYPED_BYTES_MAX >> 10
+        )));
     }
     Ok((!line.is_empty()).then(|| String::from_utf8_lossy(&line).trim().to_owned()))
 }

@@ -1,18 +1,19 @@
 //! `a3 learn`: lessons that run on a real cluster. The learner guesses each result first.
 //!
 //! [`lesson`] reads the Markdown files, and [`runner`] runs their commands through [`shell`].
-//! [`dialog`] does that with a learner, and [`check`] without one.
+//! [`dialog`] does that with a learner, and [`check`] without one. [`setup`] describes the cluster
+//! that they need.
 
 mod check;
 mod dialog;
 pub(super) mod lesson;
 pub(super) mod runner;
+mod setup;
 mod shell;
 
 #[cfg(test)]
 mod tests;
 
-use std::cell::Cell;
 use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -26,7 +27,7 @@ use super::dev::session::DevSession;
 use super::reference::markup::Screen;
 use super::{CliError, output};
 use crate::system::StopSignals;
-use dialog::{Dialog, TypedCommand};
+use dialog::{Dialog, LearnerProgress, TypedCommand};
 use lesson::{Lesson, built_in};
 use runner::LessonRunner;
 
@@ -56,7 +57,8 @@ pub(super) struct Learn {
     /// Start a new cluster, whose first node has this REST port [default: 8001].
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     base_port: Option<u16>,
-    /// Mesh port of the first node of the new cluster [default: --base-port + 42050].
+    /// Mesh port of the first node of the new cluster [default: --base-port + 42050, or any
+    /// free ports].
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     mesh_base_port: Option<u16>,
 }
@@ -83,16 +85,22 @@ impl Learn {
                 () = &mut stopped => return self.interrupted(),
                 session = Box::pin(self.session()) => session?,
             };
-            let done = Cell::new(0);
+            let progress = LearnerProgress::default();
             let result = tokio::select! {
                 biased;
                 () = &mut stopped => self.interrupted(),
-                result = Box::pin(self.run_on(&session, &lessons, &typed, &done)) => result,
+                result = Box::pin(self.run_on(&session, &lessons, &typed, &progress)) => result,
             };
-            let is_own = session.is_own();
+            let state = if session.is_own() {
+                "The cluster has stopped, and its data is deleted."
+            } else if progress.has_begun.get() && tidy_up(&session).await {
+                "The cluster is healthy again, and still running."
+            } else {
+                "To end any faults that are left, run: a3 dev heal"
+            };
             session.close().await;
             result?;
-            if self.check { Ok(()) } else { farewell(lessons.get(done.get()), is_own) }
+            if self.check { Ok(()) } else { farewell(state, lessons.get(progress.done.get())) }
         })
     }
 
@@ -125,21 +133,21 @@ impl Learn {
         session: &DevSession,
         lessons: &[ChosenLesson],
         typed: &TypedCommand,
-        done: &Cell<usize>,
+        progress: &LearnerProgress,
     ) -> Result<(), CliError> {
         let runner = &mut LessonRunner::new(&session.dir)?;
         if self.check {
             return check::check(runner, lessons).await;
         }
         let cluster = if session.is_own() {
-            "A real cluster of three nodes now runs on this machine, until you end the lessons."
+            "A real cluster of three nodes is now running on this machine, until you quit."
         } else {
-            "The lessons use the `a3 dev` that runs on this machine. They kill its nodes, and \
+            "The lessons use the `a3 dev` that is running on this machine. They kill its nodes, and \
              overwrite some keys."
         };
         let (screen, console) = (Screen::of_stdout(), session.console_url().await?);
         output::line(&screen.text(&format!("{cluster} You can watch it at {console}")))?;
-        Dialog { runner, typed, done, screen }.run(lessons).await
+        Dialog::new(runner, typed, progress, screen).run(lessons).await
     }
 
     /// Returns the result after Ctrl-C. A learner may end at any time, but a check is incomplete.
@@ -163,12 +171,30 @@ fn stop_request(typed: &TypedCommand) -> Result<impl Future<Output = ()>, CliErr
     })
 }
 
-fn farewell(unfinished: Option<&ChosenLesson>, is_own: bool) -> Result<(), CliError> {
-    output::line(if is_own {
-        "\nThe cluster has stopped, and its data is removed."
-    } else {
-        "\nThe cluster still runs. To end its faults, run: a3 dev heal"
-    })?;
+/// Ends the faults of the lessons, and removes the nodes that they added. Returns false if that
+/// fails, or if another signal interrupts it.
+async fn tidy_up(session: &DevSession) -> bool {
+    let (Ok(mut signals), Ok(mut runner)) =
+        (StopSignals::install(), LessonRunner::new(&session.dir))
+    else {
+        return false;
+    };
+    // The cluster may have been stopped meanwhile.
+    if session.console_url().await.is_err() {
+        return false;
+    }
+    output::note("\nTidying up the cluster. Ctrl-C skips this.");
+    tokio::select! {
+        biased;
+        () = signals.next() => false,
+        result = Box::pin(runner.set_up()) => {
+            result.inspect_err(|error| output::note(&format!("a3: {error}"))).is_ok()
+        }
+    }
+}
+
+fn farewell(state: &str, unfinished: Option<&ChosenLesson>) -> Result<(), CliError> {
+    output::line(&format!("\n{state}"))?;
     match unfinished {
         Some(chosen) => output::line(&format!("To continue, run: a3 learn {}", chosen.source)),
         None => Ok(()),
@@ -191,7 +217,7 @@ fn read(path: &Path) -> Result<ChosenLesson, CliError> {
         .map_err(|e| CliError::Usage(format!("{source}: {e}; name a lesson by number or file")))?;
     if bytes.len() > FILE_BYTES_MAX {
         let limit = FILE_BYTES_MAX >> 10;
-        return Err(CliError::Usage(format!("{source}: a lesson has at most {limit} KiB")));
+        return Err(CliError::Usage(format!("{source}: a lesson can have at most {limit} KiB")));
     }
     let text = std::str::from_utf8(&bytes).map_err(|e| {
         let line = bytes[..e.valid_up_to()].split(|byte| *byte == b'\n').count();

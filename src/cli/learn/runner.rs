@@ -10,12 +10,12 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
 use super::lesson::{LessonCommand, LessonStep, built_in, contains_words};
+use super::setup::{self, NEEDS, NODES, SetupChange, listed};
 use super::shell::{LessonShell, ShellResult};
 use crate::cli::CliError;
+use crate::cli::dev::state::DevNodeRow;
 use crate::rest::cluster::{HealthBody, RingBody};
 
-/// The nodes that every lesson begins with. Each of them has a copy of every key.
-const NODES: [&str; 3] = ["n1", "n2", "n3"];
 /// How long a `~` check waits. It covers two periodic rounds of anti-entropy.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long a lesson waits for hints and timeouts that earlier faults have left.
@@ -83,28 +83,60 @@ impl LessonRunner {
         self.run_step(found).await
     }
 
-    /// Ends the load and all faults, and checks the nodes and copies of the cluster.
+    /// Ends the load and all faults, and waits until the cluster has settled.
     ///
     /// # Errors
-    /// If the cluster differs. The text names the command that changes it.
+    /// If the cluster is not the one that lessons need. The text names the commands that change it.
     pub(super) async fn begin_lesson(&mut self) -> Result<(), CliError> {
-        self.shell.forget_variables();
+        let changes = self.needed_changes().await?;
+        if !changes.is_empty() {
+            let commands: Vec<String> = changes.iter().map(SetupChange::command).collect();
+            return Err(CliError::Failed(format!(
+                "lessons need {NEEDS}. This cluster {}. To change that, run: {}",
+                listed(&changes, SetupChange::reason),
+                commands.join("; ")
+            )));
+        }
         self.is_disturbed = false;
+        let is_settled = |now: &HealthBody| now.status == "healthy" && now.hints_pending == 0;
+        for node in 1..=NODES {
+            // A lesson also holds on an unsettled cluster. Its output is only less clear there.
+            self.poll(&format!("a3 health --host n{node}"), SETTLE_TIMEOUT, is_settled).await?;
+        }
+        Ok(())
+    }
+
+    /// Ends the load and all faults, and makes the changes that the cluster needs.
+    pub(in crate::cli) async fn set_up(&mut self) -> Result<(), CliError> {
+        for change in self.needed_changes().await? {
+            self.run_until_available(&change.command()).await?;
+            self.steady_ring().await?;
+        }
+        Ok(())
+    }
+
+    /// Ends the load and all faults, and returns the changes that the cluster still needs.
+    ///
+    /// # Errors
+    /// If no change can make it the cluster that lessons need.
+    pub(super) async fn needed_changes(&mut self) -> Result<Vec<SetupChange>, CliError> {
+        self.shell.forget_variables();
         // The writes of the clients would be among the hints that a lesson counts.
         self.run_until_available("a3 dev load off").await?;
         self.run_until_available("a3 dev heal").await?;
-        let ring = self.poll("a3 ring", WAIT_TIMEOUT, |ring: &RingBody| ring.moving.is_none());
-        if let Some(advice) = unfit(&ring.await?) {
-            return Err(CliError::Failed(format!(
-                "lessons need the nodes n1, n2 and n3, and 3 copies of each key. {advice}"
-            )));
-        }
-        let is_settled = |now: &HealthBody| now.status == "healthy" && now.hints_pending == 0;
-        for node in NODES {
-            // A lesson also holds on an unsettled cluster. Its output is only less clear there.
-            self.poll(&format!("a3 health --host {node}"), SETTLE_TIMEOUT, is_settled).await?;
-        }
-        Ok(())
+        let nodes: Vec<DevNodeRow> = self.poll("a3 dev ls", Duration::ZERO, |_| true).await?;
+        let last_node = nodes.iter().map(|row| row.node).max().unwrap_or(0);
+        let ring = match nodes.iter().find(|row| row.left && row.node <= NODES) {
+            // The node that would be asked for the ring may be the one that has left.
+            Some(row) => return Err(unfit(&setup::has_left(row.node))),
+            None => self.steady_ring().await?,
+        };
+        setup::changes(&ring, last_node).map_err(|why| unfit(&why))
+    }
+
+    /// Returns the ring once no topology change is in progress, or at the timeout.
+    async fn steady_ring(&mut self) -> Result<RingBody, CliError> {
+        self.poll("a3 ring", WAIT_TIMEOUT, |ring: &RingBody| ring.moving.is_none()).await
     }
 
     /// Repeats a command until its JSON is as wanted, or until the timeout. Returns the last JSON.
@@ -184,23 +216,6 @@ impl LessonRunner {
     }
 }
 
-/// Returns how a cluster differs from that of the lessons, and the command that changes it.
-pub(super) fn unfit(ring: &RingBody) -> Option<String> {
-    let members: Vec<String> = ring.members.iter().map(|member| member.node.to_string()).collect();
-    let extra = members.iter().find(|member| !NODES.contains(&member.as_str()));
-    let missing = NODES.iter().find(|node| !members.iter().any(|member| member == *node));
-    let (fact, command) = match (&ring.moving, missing, extra) {
-        (Some(_), ..) => ("is in a topology change".to_owned(), "change --wait".to_owned()),
-        (_, Some(node), _) => {
-            let advice = "End it, and run a3 learn again, which starts a new one";
-            return Some(format!("This cluster has no {node}. {advice}"));
-        }
-        // The copies come first, as no member can leave while each one must have a copy.
-        _ if usize::from(ring.rf) != NODES.len() => {
-            (format!("keeps {}", ring.rf), "replication-factor 3 --yes --wait".to_owned())
-        }
-        (.., Some(node)) => (format!("also has {node}"), format!("leave {node} --yes --wait")),
-        _ => return None,
-    };
-    Some(format!("This cluster {fact}. To change that, run: a3 {command}"))
+fn unfit(why: &str) -> CliError {
+    CliError::Failed(format!("lessons need {NEEDS}, but {why}"))
 }

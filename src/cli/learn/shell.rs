@@ -127,7 +127,7 @@ impl LessonShell {
             tokio::try_join!(ended, read(stdout, bytes_max), read(stderr, VARIABLES_BYTES_MAX))?;
         let mut output = String::from_utf8_lossy(&output).trim_end().to_owned();
         if !is_whole {
-            output.push_str(&format!("\n(the output is cut after {} KiB)", bytes_max >> 10));
+            output.push_str(&format!("\n(the output is cut off after {} KiB)", bytes_max >> 10));
         }
         if !are_whole {
             let limit = VARIABLES_BYTES_MAX >> 10;
@@ -180,7 +180,7 @@ mod tests {
     async fn long_output_and_large_variables_are_reported() {
         let mut shell = shell();
         let long = shell.capture("printf '%200000s' x").await.unwrap();
-        assert_eq!(long.output, "\n(the output is cut after 16 KiB)");
+        assert_eq!(long.output, "\n(the output is cut off after 16 KiB)");
         let large = shell.capture("V=$(printf '%200000s' x)").await.unwrap();
         assert!(large.output.ends_with("are not kept)"), "{large:?}");
         assert_eq!(shell.capture("a3 still $V").await.unwrap().output, "still");

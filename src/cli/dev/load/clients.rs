@@ -53,7 +53,9 @@ impl LoadPace {
             return Ok(Self { interval, timeout });
         }
         let [least, most] = [*Self::ALLOWED.start(), *Self::ALLOWED.end()].map(show_duration);
-        Err(CliError::Usage(format!("the interval and the timeout are between {least} and {most}")))
+        Err(CliError::Usage(format!(
+            "the interval and the timeout must be between {least} and {most}"
+        )))
     }
 }
 
@@ -153,7 +155,7 @@ fn title(response: &RestResponse) -> String {
 
 fn reason(error: &CliError) -> String {
     let is_dead = matches!(error, CliError::Unreachable(_));
-    if is_dead { "the node accepts no connection" } else { "the node does not respond" }.into()
+    if is_dead { "the node refuses the connection" } else { "the node does not respond" }.into()
 }
 
 #[cfg(test)]

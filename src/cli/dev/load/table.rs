@@ -7,7 +7,7 @@ use crate::cli::output;
 pub(in crate::cli::dev) fn render(report: &LoadReport, has_cases: bool) -> String {
     let header = ["WAY", "REFUSED", "OLD ANSWERS", "LOST ADDITIONS"];
     let rows: Vec<Vec<String>> = report.ways.iter().map(row).collect();
-    let state = if report.running { "have counted" } else { "have stopped; they counted" };
+    let state = if report.running { "have been counting" } else { "have stopped; they counted" };
     let mut parts =
         vec![format!("the clients {state} for {} s", report.seconds), output::rows(&header, &rows)];
     if !report.marks.is_empty() {

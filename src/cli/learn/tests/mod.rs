@@ -4,11 +4,9 @@ mod format;
 mod words;
 
 use clap::Parser;
-use serde_json::json;
 
 use super::dialog::chosen_option;
 use super::lesson::{PAGES, contains_words, parse};
-use super::runner::unfit;
 use super::*;
 
 #[derive(Parser)]
@@ -41,7 +39,7 @@ fn invalid_file_is_a_usage_error_with_its_line() {
     for (bytes, reason) in [
         (&b"# T\n\n    > blue\n"[..], ":3: a check must follow"),
         (b"# T\n\ncaf\xe9\n", ":3: the line is not UTF-8"),
-        (&vec![b'\n'; FILE_BYTES_MAX + 1], ": a lesson has at most 256 KiB"),
+        (&vec![b'\n'; FILE_BYTES_MAX + 1], ": a lesson can have at most 256 KiB"),
     ] {
         std::fs::write(path, bytes).unwrap();
         let Err(CliError::Usage(text)) = chosen(&[path]) else { panic!("{reason}") };
@@ -82,18 +80,4 @@ fn guess_is_a_number_a_first_word_or_the_code() {
         [0, 1, 0, 1, 2].map(Some)
     );
     assert_eq!(["", "0", "4", "a3 status"].map(guess), [None; 4]);
-}
-
-#[test]
-fn unfit_cluster_names_the_command_that_changes_it() {
-    let advice = |rf: u8, nodes: &[&str]| {
-        let members: Vec<_> = nodes.iter().map(|node| json!({ "node": node })).collect();
-        unfit(&serde_json::from_value(json!({ "rf": rf, "members": members })).unwrap())
-    };
-    assert_eq!(advice(3, &["n1", "n2", "n3"]), None);
-    let ends = |advice: Option<String>, end| assert!(advice.unwrap().ends_with(end), "{end}");
-    ends(advice(2, &["n1", "n2", "n3"]), "a3 replication-factor 3 --yes --wait");
-    ends(advice(4, &["n1", "n2", "n3", "n4"]), "a3 replication-factor 3 --yes --wait");
-    ends(advice(3, &["n1", "n2", "n3", "n5"]), "a3 leave n5 --yes --wait");
-    ends(advice(3, &["n1", "n3", "n4"]), "which starts a new one");
 }

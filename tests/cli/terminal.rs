@@ -1,0 +1,127 @@
+//! A command on a terminal of 80 columns and 24 rows.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{Read as _, Write as _};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+use std::process::{Child, Command};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::time::Duration;
+
+use rustix::fs::{Mode, OFlags};
+use rustix::io::{FdFlags, fcntl_setfd};
+use rustix::process::{Pid, Signal, kill_process};
+use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
+use rustix::termios::{Winsize, tcsetwinsize};
+
+const COLUMNS: u16 = 80;
+const ROWS: u16 = 24;
+/// How long a command may print nothing. It allows for a busy machine.
+const SILENCE_MAX: Duration = Duration::from_secs(120);
+
+pub(super) struct Terminal {
+    child: Child,
+    keyboard: File,
+    output: Receiver<Vec<u8>>,
+    printed: Vec<u8>,
+    /// The length of the text up to which the test has read.
+    read: usize,
+}
+
+impl Terminal {
+    /// Runs a line of the shell. `home` is its working directory, and has its temporary files.
+    #[expect(clippy::disallowed_methods, reason = "a read of the terminal has no timeout")]
+    pub(super) fn start(home: &Path, line: &str) -> Self {
+        let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
+        fcntl_setfd(&master, FdFlags::CLOEXEC).unwrap();
+        grantpt(&master).and_then(|()| unlockpt(&master)).unwrap();
+        let size = Winsize { ws_row: ROWS, ws_col: COLUMNS, ws_xpixel: 0, ws_ypixel: 0 };
+        tcsetwinsize(&master, size).unwrap();
+        let name = ptsname(&master, Vec::new()).unwrap();
+        let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
+        let open = || rustix::fs::open(OsStr::from_bytes(name.as_bytes()), flags, Mode::empty());
+        let programs = Path::new(env!("CARGO_BIN_EXE_a3")).parent().unwrap().display();
+        let mut command = Command::new("/bin/sh");
+        command.args(["-c", &format!("exec {line}")]).current_dir(home).env_clear();
+        command.env("PATH", format!("{programs}:/usr/bin:/bin")).env("TMPDIR", home);
+        command.env("NO_COLOR", "1").env("REQUEST_TIMEOUT", "10s");
+        command.stdin(open().unwrap()).stdout(open().unwrap()).stderr(open().unwrap());
+        let (child, keyboard) = (command.spawn().unwrap(), File::from(master));
+        let ((sender, output), mut screen) = (channel(), keyboard.try_clone().unwrap());
+        std::thread::spawn(move || {
+            let mut bytes = [0; 4096];
+            while let Ok(count @ 1..) = screen.read(&mut bytes) {
+                let _ = sender.send(bytes[..count].to_vec());
+            }
+        });
+        Self { child, keyboard, output, printed: Vec::new(), read: 0 }
+    }
+
+    /// Runs a line that must succeed and fit, and returns its output.
+    pub(super) fn run(home: &Path, line: &str) -> String {
+        let (code, text) = Self::start(home, line).finish();
+        assert_eq!(code, 0, "{line}:\n{text}");
+        text
+    }
+
+    fn text(&self) -> String {
+        String::from_utf8_lossy(&self.printed).replace('\r', "")
+    }
+
+    /// Returns false at the end of the output.
+    fn receive(&mut self) -> bool {
+        let received = self.output.recv_timeout(SILENCE_MAX);
+        assert_ne!(received, Err(RecvTimeoutError::Timeout), "it hangs:\n{}", self.text());
+        received.map(|bytes| self.printed.extend(bytes)).is_ok()
+    }
+
+    /// Returns the new output up to the end of this text.
+    pub(super) fn until(&mut self, wanted: &str) -> String {
+        loop {
+            let text = self.text();
+            if let Some(at) = text[self.read..].find(wanted) {
+                let start = self.read;
+                self.read += at + wanted.len();
+                return text[start..self.read].to_owned();
+            }
+            assert!(self.receive(), "no {wanted:?} in:\n{text}");
+        }
+    }
+
+    /// Waits for a prompt and answers it. Returns the rows that were on the screen.
+    pub(super) fn answer(&mut self, prompt: &str, line: &str) -> String {
+        self.until(prompt);
+        let text = self.text();
+        let rows: Vec<&str> = text.lines().collect();
+        writeln!(self.keyboard, "{line}").unwrap();
+        rows[rows.len().saturating_sub(ROWS.into())..].join("\n")
+    }
+
+    pub(super) fn press_ctrl_c(&self) {
+        kill_process(Pid::from_child(&self.child), Signal::INT).unwrap();
+    }
+
+    /// Returns the exit code and all output.
+    pub(super) fn exit(&mut self) -> (i32, String) {
+        while self.receive() {}
+        (self.child.wait().unwrap().code().unwrap(), self.text())
+    }
+
+    /// Does the same, and checks that the terminal had to break no line.
+    pub(super) fn finish(&mut self) -> (i32, String) {
+        let (code, text) = self.exit();
+        // A line of progress begins by erasing the last one.
+        for line in text.lines().flat_map(|line| line.split("\x1b[K")) {
+            assert!(line.chars().count() <= COLUMNS.into(), "too long: {line}\n\n{text}");
+        }
+        (code, text)
+    }
+}
+
+impl Drop for Terminal {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
