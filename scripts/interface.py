@@ -48,8 +48,8 @@ def commands(program: str, *command: str) -> Iterator[tuple[str, list[str]]]:
     """A command and all below it, each with its long flags, as `--help` lists them."""
     text = run(program, *command, "--help")
     yield " ".join(command), re.findall(r"^ +(?:-\w, )?(--[\w-]+)", text, re.MULTILINE)
-    listed = re.search(r"^Commands:\n((?: .*\n)+)", text, re.MULTILINE)
-    for name in re.findall(r"^  ([\w-]+)", listed[1], re.MULTILINE) if listed else []:
+    # A command and its description, below any heading.
+    for name in re.findall(r"^  ([a-z][\w-]*)  +\S", text, re.MULTILINE):
         if name != "help":
             yield from commands(program, *command, name)
 

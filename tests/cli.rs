@@ -9,6 +9,8 @@ mod export_import;
 mod faults;
 #[path = "cli/first_hour.rs"]
 mod first_hour;
+#[path = "cli/habits.rs"]
+mod habits;
 #[path = "cli/membership.rs"]
 mod membership;
 #[path = "cli/several_nodes.rs"]
@@ -256,7 +258,7 @@ fn commands_exit_with_69_if_the_node_hangs() {
         assert_eq!(hung.status.code(), Some(69), "{command:?} has no timeout");
         let (_, stdout, stderr) = code_and_output(hung);
         assert_eq!(stdout, "", "{command:?}");
-        let wanted = format!("a3: {address}: no response within 3s\n  other nodes may still serve");
+        let wanted = format!("a3: {address}: no response within 3s\n  to use another node");
         assert!(stderr.starts_with(&wanted), "{command:?}: {stderr}");
     }
 }

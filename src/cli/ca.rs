@@ -11,7 +11,7 @@ use super::CliError;
 use super::output::write;
 use crate::security::ClusterCa;
 
-/// Create the CA of a cluster, which keeps strangers off its mesh.
+/// Create the CA that secures a cluster.
 #[derive(Debug, Args)]
 pub(super) struct Ca {
     #[command(subcommand)]

@@ -55,9 +55,9 @@ pub struct RefusedRequest {
     advice: String,
 }
 
-/// The last line of the error if no node responded.
-const OTHER_NODES: &str = "other nodes may still serve: name them with --host HOST,... or A3_HOST, or start a test \
-                           cluster with a3 dev";
+/// The last lines of the error if no node responded.
+const OTHER_NODES: &str = "to use another node: --host HOST:PORT, or --host n2 for a node of a3 dev\n  \
+                           to start a test cluster: a3 dev";
 
 const UNKNOWN: &str = "\n  outcome: unknown (the write may have been applied)";
 /// Problems that mean "not found". Other 404s are failures.
@@ -138,11 +138,16 @@ impl CliError {
         json!({ "error": error }).to_string()
     }
 
-    /// Returns the error for a response other than 2xx. The response to a HEAD request, or from
-    /// another server, has no problem. Its status then decides alone.
+    /// Returns the error for a response other than 2xx. A response from another server has no
+    /// problem. Its status then decides alone.
     pub(super) fn from_response(status: u16, body: &[u8]) -> Self {
         let Ok(problem) = serde_json::from_slice::<ProblemBody>(body) else {
-            return Self::of_problem(status, &ProblemBody::default());
+            return match status {
+                502 | 504 => CliError::Unanswered(format!(
+                    "a proxy returned status {status}: it got no response from the node"
+                )),
+                _ => Self::of_problem(status, &ProblemBody::default()),
+            };
         };
         CliError::Refused(Box::new(RefusedRequest {
             error: Self::of_problem(status, &problem),
@@ -192,8 +197,11 @@ impl From<ConfigError> for CliError {
 /// Formats a problem for people.
 fn readable(status: u16, problem: &ProblemBody) -> String {
     let ProblemBody { title, detail, .. } = problem;
-    let mut lines =
-        if title.is_empty() { format!("the node returned status {status}") } else { title.clone() };
+    let mut lines = if title.is_empty() {
+        format!("status {status} from a proxy, or from a server that is not an a3 node")
+    } else {
+        title.clone()
+    };
     match detail.get(..lines.len()) {
         // A detail may begin with the title, which is then not repeated.
         Some(start) if start.eq_ignore_ascii_case(&lines) => lines.push_str(&detail[lines.len()..]),
@@ -345,9 +353,14 @@ mod tests {
 
     #[test]
     fn response_without_a_problem_is_described_by_its_status() {
-        assert_eq!(of(502, "<html>"), CliError::Failed("the node returned status 502".into()));
+        let other = |status| {
+            format!("status {status} from a proxy, or from a server that is not an a3 node")
+        };
+        assert_eq!(of(413, "<html>"), CliError::Failed(other(413)));
+        let lost = of(502, "<html>").of_write();
+        assert!(lost.is_unavailable() && lost.to_string().contains("outcome: unknown"), "{lost}");
         let no_page = of(404, r#"{"title":"No such page","code":"no-such-page"}"#);
         assert_eq!(no_page, CliError::Failed("No such page".into()));
-        assert_eq!(of(404, ""), CliError::NotFound("the node returned status 404".into()));
+        assert_eq!(of(404, ""), CliError::NotFound(other(404)));
     }
 }

@@ -10,17 +10,26 @@ use hyper::Uri;
 use parking_lot::Mutex;
 
 use super::arguments::{NodeArg, duration};
+use crate::types::limits::MEMBERS_MAX;
 
 /// The beginning of an address with TLS.
 pub(super) const HTTPS: &str = "https://";
+/// The address of a command without `--host`.
+pub(super) const DEFAULT_ADDRESS: &str = "127.0.0.1:8001";
+/// Completes the error for text that is no address.
+const FORMS: &str = "must be host:port, a URL, a port such as 8002, or a node such as n2";
 
 /// The nodes that a command sends its requests to: one address, or several that are tried in turn.
 ///
 /// Clones share the address in use.
 #[derive(Clone, Debug)]
 pub(super) struct Host {
-    /// Each address as `host:port` or `https://host:port`, or the name of a node of `a3 dev`.
+    /// Each address as `host:port` or `https://host:port`, or the name of a node of `a3 dev`. The
+    /// path at which a proxy serves the node may follow the port.
     addresses: Vec<String>,
+    /// Whether the user named no node. If the default address belongs to `a3 dev`, its other nodes
+    /// may then be asked.
+    is_default: bool,
     in_use: Arc<Mutex<Option<String>>>,
     timeout: Option<Duration>,
 }
@@ -28,7 +37,22 @@ pub(super) struct Host {
 impl Host {
     /// Returns the host with this address, `host:port`.
     pub(super) fn of(address: String) -> Self {
-        Self { addresses: vec![address], in_use: Arc::default(), timeout: None }
+        Self { addresses: vec![address], is_default: false, in_use: Arc::default(), timeout: None }
+    }
+
+    pub(super) fn is_default(&self) -> bool {
+        self.is_default
+    }
+
+    /// Returns the host for a question about one node, which no other node of `a3 dev` can answer.
+    pub(super) fn without_other_dev_nodes(self) -> Self {
+        Self { is_default: false, ..self }
+    }
+
+    /// Whether the address in use has a path. The members' own addresses are then likely to be
+    /// unreachable from here.
+    pub(super) fn is_proxy(&self) -> bool {
+        self.in_use().is_some_and(|address| !split_path(&address).1.is_empty())
     }
 
     /// Returns the host at the address of another member. It uses TLS if this one does.
@@ -60,6 +84,12 @@ impl Host {
     }
 }
 
+impl Default for Host {
+    fn default() -> Self {
+        Self { is_default: true, ..Self::of(DEFAULT_ADDRESS.to_owned()) }
+    }
+}
+
 impl PartialEq for Host {
     fn eq(&self, other: &Self) -> bool {
         self.addresses == other.addresses
@@ -80,32 +110,51 @@ impl FromStr for Host {
         let given = text.split(',').map(str::trim).filter(|address| !address.is_empty());
         let addresses: Vec<String> = given.map(address).collect::<Result<_, _>>()?;
         if addresses.is_empty() {
-            return Err("must be host:port, or several with commas between them".into());
+            return Err(FORMS.into());
         }
-        Ok(Self { addresses, in_use: Arc::default(), timeout: None })
+        Ok(Self { addresses, is_default: false, in_use: Arc::default(), timeout: None })
     }
 }
 
-/// Parses `http://host:port` or `https://host:port`. The scheme, the port and a final slash are
-/// optional. The name of a node, such as `n2`, stays as it is.
+/// Parses `http://host:port/path` or `https://host:port/path`. The scheme, the port and the path
+/// are optional. A number is a node of `a3 dev` if it can be one, otherwise a port of this machine.
 fn address(text: &str) -> Result<String, String> {
     if dev_node(text).is_some() {
         return Ok(text.to_owned());
     }
-    let (scheme, rest, port) = match text.strip_prefix(HTTPS) {
-        Some(rest) => (HTTPS, rest, 443),
-        None => ("", text.strip_prefix("http://").unwrap_or(text), 80),
-    };
-    let rest = rest.trim_end_matches('/');
-    let uri: Uri = format!("http://{rest}").parse().map_err(|_| "must be host:port".to_owned())?;
-    match uri.authority() {
-        _ if rest.contains("://") => Err("only http:// and https:// are supported".into()),
-        Some(a) if uri.path() == "/" && !a.as_str().contains('@') => match a.port_u16() {
-            Some(_) => Ok(format!("{scheme}{a}")),
-            None => Ok(format!("{scheme}{a}:{port}")),
-        },
-        _ => Err("must be host:port, without a path".into()),
+    if let Ok(node @ 1..=MEMBERS_MAX) = text.parse() {
+        return Ok(format!("n{node}"));
     }
+    let (scheme, rest, usual_port) = match text.strip_prefix(HTTPS) {
+        Some(rest) => (HTTPS, rest, "443"),
+        None => ("", text.strip_prefix("http://").unwrap_or(text), "80"),
+    };
+    if rest.contains("://") {
+        return Err("only http:// and https:// are supported".into());
+    }
+    if rest.contains(['?', '#']) {
+        return Err("the URL must not have a query or a fragment".into());
+    }
+    let uri: Uri = format!("http://{rest}").parse().map_err(|_| FORMS.to_owned())?;
+    let authority = uri.authority().filter(|found| !found.as_str().contains('@')).ok_or(FORMS)?;
+    let name = authority.host();
+    let (name, port) = match authority.as_str()[name.len()..].strip_prefix(':') {
+        Some(port) if name.is_empty() => ("127.0.0.1", port),
+        Some(port) => (name, port),
+        // The system would read the number as an IP address.
+        None if name.bytes().all(|byte| byte.is_ascii_digit()) => ("127.0.0.1", name),
+        None => (name, usual_port),
+    };
+    let Ok(port @ 1..=u16::MAX) = port.parse() else {
+        return Err("the port must be a number from 1 to 65535".into());
+    };
+    Ok(format!("{scheme}{name}:{port}{}", uri.path().trim_end_matches('/')))
+}
+
+/// Splits an address or a URL before its path, which may be empty.
+pub(super) fn split_path(address: &str) -> (&str, &str) {
+    let start = address.find("://").map_or(0, |at| at + "://".len());
+    address.split_at(address[start..].find('/').map_or(address.len(), |at| start + at))
 }
 
 /// Returns the number of a node if the address is a name such as `n2`.
@@ -123,16 +172,11 @@ pub(super) struct HostArgs {
 /// The options behind [`HostArgs`].
 #[derive(Debug, Args)]
 struct HostOptions {
-    /// Node to query, as host:port. Of several, the first one that is ready is used. A name such as
-    /// n2 is a node of the `a3 dev` on this machine.
-    #[arg(
-        long,
-        global = true,
-        env = "A3_HOST",
-        value_name = "HOST,...",
-        default_value = "http://127.0.0.1:8001"
-    )]
-    host: Host,
+    /// Node to query: host:port, a URL, a port of this machine, or a node of `a3 dev` such as n2.
+    /// Of several, the first one that is ready is used [default: 127.0.0.1:8001, or another node of
+    /// the `a3 dev` that has this address].
+    #[arg(long, global = true, env = "A3_HOST", value_name = "HOST,...")]
+    host: Option<Host>,
     /// Timeout of each request, such as 500ms [default: the node's REQUEST_TIMEOUT]. A node that
     /// does not respond at all is given up a second later.
     #[arg(long, global = true, value_name = "TIME", value_parser = duration)]
@@ -141,7 +185,7 @@ struct HostOptions {
 
 impl From<HostOptions> for HostArgs {
     fn from(options: HostOptions) -> Self {
-        Self { host: Host { timeout: options.timeout, ..options.host } }
+        Self { host: Host { timeout: options.timeout, ..options.host.unwrap_or_default() } }
     }
 }
 
@@ -190,8 +234,29 @@ mod tests {
         let beside = |text: &str| text.parse::<Host>().unwrap().beside("n2:1").unwrap().to_string();
         assert_eq!([beside("n1:1"), beside("https://n1:1")], ["n2:1", "https://n2:1"]);
         assert_eq!(host("n1:1, http://b:2,"), Ok("n1:1,b:2".into()));
-        for bad in ["", ",", "http://n1:8001/kv", "ftp://n1", "a b:1", "u@n1:1", "a:1,/"] {
+        for bad in ["", ",", "ftp://n1", "a b:1", "u@n1:1", "a:1,/", "a:x", "a:65536", "a/b?c"] {
             assert!(host(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn number_is_a_node_or_a_port() {
+        assert_eq!([address("2"), address("256")], [Ok("n2".into()), Ok("n256".into())]);
+        for port in ["8002", ":8002", "http://8002/"] {
+            assert_eq!(address(port), Ok("127.0.0.1:8002".into()), "{port}");
+        }
+        assert_eq!(address(":80"), Ok("127.0.0.1:80".into()));
+        assert!(address("0").is_err() && address("80020").is_err());
+    }
+
+    #[test]
+    fn path_of_a_proxy_follows_the_port() {
+        for (text, parts) in [
+            ("http://proxy/a3/", ("proxy:80", "/a3")),
+            ("https://[::1]/stores/a%203", ("https://[::1]:443", "/stores/a%203")),
+            ("https://proxy:1//", ("https://proxy:1", "")),
+        ] {
+            assert_eq!(split_path(&address(text).unwrap()), parts);
         }
     }
 

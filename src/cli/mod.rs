@@ -15,6 +15,8 @@ mod credentials;
 mod data;
 mod dev;
 mod error;
+mod habits;
+mod help;
 mod host;
 mod learn;
 mod output;
@@ -32,7 +34,13 @@ use output::OutputFormat;
 
 /// Runs the command of this process, and prints its error.
 pub fn run() -> ExitCode {
-    let matches = Cli::command().try_get_matches();
+    let mut command = Cli::command();
+    let arguments = habits::usual_form(&command, std::env::args_os().collect());
+    // Rendering the groups takes time, and a command such as `a3 get` never shows them.
+    if arguments.get(1).and_then(|name| command.find_subcommand(name)).is_none() {
+        command = help::with_groups(command);
+    }
+    let matches = command.try_get_matches_from(arguments).map_err(habits::with_advice);
     let parsed = matches.and_then(|matches| {
         let cli = Cli::from_arg_matches(&matches).map_err(|e| e.format(&mut Cli::command()))?;
         Ok((cli, is_json(&matches)))
@@ -68,14 +76,11 @@ fn is_json(matches: &ArgMatches) -> bool {
 
 /// Run and query nodes of a3.store, a distributed key-value store.
 #[derive(Debug, Parser)]
-#[command(name = "a3", version, after_help = EXIT_CODES)]
+#[command(name = "a3", version)]
 pub struct Cli {
     #[command(subcommand)]
     command: Command,
 }
-
-const EXIT_CODES: &str = "Exit codes: 0 done, 1 failed, 2 usage, 3 not found, 4 condition false, 69 unavailable, \
-                          78 configuration.";
 
 #[derive(Debug, Subcommand)]
 enum Command {
@@ -85,10 +90,14 @@ enum Command {
     Serve(serve::Serve),
     Ca(ca::Ca),
     Token(token::Token),
+    #[command(aliases = ["set"])]
     Put(data::put::Put),
     Get(data::get::Get),
+    #[command(aliases = ["expire"])]
     Touch(data::touch::Touch),
+    #[command(aliases = ["del", "rm"])]
     Delete(data::delete::Delete),
+    #[command(aliases = ["list", "keys"])]
     Ls(data::ls::Ls),
     Watch(data::watch::Watch),
     Export(data::export::Export),
@@ -112,6 +121,7 @@ enum Command {
     Tombstones(cluster::tombstones::Tombstones),
     Backup(cluster::backup::Backup),
     Restore(serve::restore::Restore),
+    #[command(aliases = ["ping"])]
     Health(cluster::health::Health),
     Smoke(cluster::smoke::Smoke),
     Bench(bench::Bench),

@@ -25,6 +25,7 @@ enum TokenCommand {
     /// Create a token and print it. It is not stored, so it cannot be printed again.
     Create(CreateToken),
     /// List all tokens, without their secrets.
+    #[command(alias = "list")]
     Ls(ListTokens),
     /// Revoke a token. Exits with code 69 if a member could not be informed.
     Revoke(RevokeToken),

@@ -21,12 +21,20 @@ const SIZE: &[(&str, u64)] = &[
     ("B", 1),
 ];
 
-/// Parses an integer with a unit, such as `500ms`, `30 s` or `3h`. Returns `None` for anything
-/// else, also for a number without a unit.
+/// Parses integers with units, such as `500ms`, `30 s` or `1h30m`. Each unit is smaller than the one
+/// before. Returns `None` for anything else, also for a number without a unit.
 pub fn parse_duration(text: &str) -> Option<Duration> {
-    let (number, unit) = split(text)?;
-    let (_, ms) = TIME.iter().find(|(name, _)| *name == unit)?;
-    number.checked_mul(*ms).map(Duration::from_millis)
+    let (mut rest, mut total, mut last_unit) = (text, 0u64, u64::MAX);
+    loop {
+        let (number, after) = split(rest)?;
+        let name = after.split(|c: char| !c.is_ascii_alphabetic()).next()?;
+        let (_, unit) = TIME.iter().find(|(known, ms)| *known == name && *ms < last_unit)?;
+        total = total.checked_add(number.checked_mul(*unit)?)?;
+        (rest, last_unit) = (&after[name.len()..], *unit);
+        if rest.is_empty() {
+            return Some(Duration::from_millis(total));
+        }
+    }
 }
 
 /// Parses a number of bytes, or an integer with a unit, such as `1MiB` or `1 GiB`. Returns `None`
@@ -88,6 +96,8 @@ mod tests {
         assert_eq!(ms(" 30 s "), Some(30_000));
         assert_eq!(ms("5min"), ms("5m"));
         assert_eq!(ms("3h"), Some(10_800_000));
+        assert_eq!([ms("1h30m"), ms("1h 30min")], [ms("90m"); 2]);
+        assert_eq!(ms("1d1s1ms"), Some(86_401_001));
         for wrong in [
             "",
             "30",
@@ -95,7 +105,9 @@ mod tests {
             "1.5s",
             "-1s",
             "30 seconds",
-            "1h30m",
+            "1h30",
+            "30m1h",
+            "1m1min",
             "99999999999999999999s",
             "9999999999999999d",
         ] {

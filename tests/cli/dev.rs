@@ -16,7 +16,7 @@ pub(super) struct Dev(Child);
 
 impl Dev {
     /// Starts a cluster of one node in this directory, and waits until it is ready.
-    fn start(dir: &Path, port: u16) -> Self {
+    pub(super) fn start(dir: &Path, port: u16) -> Self {
         Self::start_with(dir, port, &[])
     }
 

@@ -28,14 +28,13 @@ use requests::{Dialect, Shape};
 /// Measure the throughput and the latency of a cluster.
 #[derive(Debug, Args)]
 pub(super) struct Bench {
-    /// Nodes to test. The connections are spread over them.
+    /// Nodes to test. The connections are spread over them [default: as for `a3 get`].
     #[arg(
         long,
         visible_alias = "host",
         env = "A3_HOST",
         value_delimiter = ',',
-        value_name = "HOST,...",
-        default_value = "http://127.0.0.1:8001"
+        value_name = "HOST,..."
     )]
     hosts: Vec<Host>,
     /// Operation of each request.
@@ -99,8 +98,11 @@ enum BenchOperation {
 }
 
 impl Bench {
-    pub(super) fn run(self) -> Result<(), CliError> {
+    pub(super) fn run(mut self) -> Result<(), CliError> {
         self.check()?;
+        if self.hosts.is_empty() {
+            self.hosts.push(Host::default());
+        }
         let mut builder = match self.threads {
             1 => tokio::runtime::Builder::new_current_thread(),
             _ => tokio::runtime::Builder::new_multi_thread(),

@@ -6,6 +6,7 @@ use base64::prelude::BASE64_STANDARD;
 use rand::RngCore;
 
 use super::super::client::key_path;
+use super::super::host::split_path;
 use super::wire::{ETAG_BYTES_MAX, Etag};
 
 /// The number of decimal digits after a key's prefix. It is fixed, so that every request has the
@@ -57,9 +58,15 @@ impl Template {
     pub(super) fn get(shape: &Shape, host: &str) -> Self {
         match shape.dialect {
             Dialect::A3 => {
+                let (host, base) = split_path(host);
                 let (query, authorization) = (shape.query(), &shape.authorization);
                 let end = format!("{query} HTTP/1.1\r\nHost: {host}\r\n{authorization}\r\n");
-                Self::new(shape, &format!("GET {}", key_path(shape.prefix.as_bytes())), &end, b"")
+                Self::new(
+                    shape,
+                    &format!("GET {base}{}", key_path(shape.prefix.as_bytes())),
+                    &end,
+                    b"",
+                )
             }
             Dialect::Etcd => {
                 let serializable = shape.consistency.as_deref() == Some("one");
@@ -98,12 +105,13 @@ impl Template {
 
     /// `lines` are further headers, each with its line end.
     fn a3_put(shape: &Shape, host: &str, lines: &str, value: &[u8]) -> Self {
+        let (host, base) = split_path(host);
         let kind = "Content-Type: application/octet-stream";
         let (query, length, authorization) = (shape.query(), value.len(), &shape.authorization);
         let end = format!(
             "{query} HTTP/1.1\r\nHost: {host}\r\n{authorization}{kind}\r\nContent-Length: {length}\r\n{lines}\r\n"
         );
-        Self::new(shape, &format!("PUT {}", key_path(shape.prefix.as_bytes())), &end, value)
+        Self::new(shape, &format!("PUT {base}{}", key_path(shape.prefix.as_bytes())), &end, value)
     }
 
     /// Concatenates `begin`, the key, `end` and `value`.

@@ -38,7 +38,7 @@ const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum size of a problem, in bytes.
 const PROBLEM_BYTES_MAX: usize = 64 * 1024;
 
-/// Back up the database of one node to a file, while the node serves requests.
+/// Back up the database of a running node to a file.
 ///
 /// Each node has only its share of the keys, so back up every node.
 ///

@@ -17,7 +17,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout of a response. A node that takes longer counts as failed.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Check whether the cluster can serve every key. Exits with code 69 if not.
+/// Check whether the cluster can serve every key.
+///
+/// Exits with code 69 if not.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Health {
     /// Check whether this one node is ready for clients instead.
@@ -33,7 +35,10 @@ pub(in crate::cli) struct Health {
 }
 
 impl Health {
-    pub(in crate::cli) fn run(self) -> Result<(), CliError> {
+    pub(in crate::cli) fn run(mut self) -> Result<(), CliError> {
+        if self.ready {
+            self.asked.host = self.asked.host.without_other_dev_nodes();
+        }
         block_on(async {
             let client = Client::new();
             let limit = self.wait.unwrap_or(Some(Duration::ZERO));

@@ -9,7 +9,7 @@ use crate::cli::output::{self, Output};
 use crate::rest::cluster::{ClusterBody, HintsKeptBody};
 use crate::types::units::about_bytes;
 
-/// Show the hints on all nodes: writes for home replicas that were unreachable.
+/// Show the writes that wait for unreachable replicas.
 ///
 /// A hint is delivered as soon as its home replica is back.
 #[derive(Debug, Args)]

@@ -14,6 +14,8 @@ use crate::rest::problem::ReadyBody;
 
 /// Timeout of all responses of a node together.
 const TIMEOUT: Duration = Duration::from_secs(3);
+/// The reason why no member is queried if the address of the command has a path.
+pub(super) const BEHIND_PROXY: &str = "it is behind a proxy";
 
 /// Values that the node did not report are `None`.
 #[derive(Debug, Default, Serialize)]
@@ -35,10 +37,13 @@ pub(super) struct NodeReport {
     pub(super) damaged_rows: Option<f64>,
 }
 
-/// Queries a node.
-pub(super) async fn of(client: &Client, host: Result<Host, String>) -> NodeReport {
+/// Queries the member at this address. `asked` is the node that reported the address.
+pub(super) async fn of(client: &Client, asked: &Host, address: &str) -> NodeReport {
     let not_asked = |why: String| NodeReport { not_asked: Some(why), ..NodeReport::default() };
-    let host = match host {
+    if asked.is_proxy() {
+        return not_asked(BEHIND_PROXY.to_owned());
+    }
+    let host = match asked.beside(address) {
         Ok(host) => host,
         Err(error) => return not_asked(format!("its address is invalid: {error}")),
     };

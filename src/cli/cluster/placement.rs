@@ -12,7 +12,7 @@ use crate::rest::cluster::PlacementBody;
 use crate::rest::records::CopyBody;
 use crate::types::Version;
 
-/// Show the nodes that store a key: its home replicas, and the fallbacks for them.
+/// Show the home replicas and the fallbacks of a key.
 ///
 /// The key need not exist. The command compares the copies of the home replicas, and repairs
 /// nothing.

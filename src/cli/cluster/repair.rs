@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use hyper::{Method, header};
+use hyper::Method;
 use serde_json::{Value, json};
 
 use crate::cli::CliError;
@@ -17,7 +17,7 @@ use crate::types::units::{about_bytes, show_duration};
 /// How often progress is requested.
 const PROGRESS: Duration = Duration::from_secs(1);
 
-/// Compare a node's copies with those of its peers, and repair the differences.
+/// Repair the differences between a node and its peers.
 ///
 /// Anti-entropy does the same in the background, but later. The repair continues if this command
 /// ends.
@@ -72,7 +72,6 @@ impl Repair {
 
 /// Waits until the operation has ended.
 async fn wait(client: &Client, host: &Host, response: &RestResponse) -> Result<Value, CliError> {
-    let path = response.header(header::LOCATION.as_str()).unwrap_or_default().to_owned();
     let mut document = response.json()?;
     loop {
         let operation: OperationBody = read(&document)?;
@@ -82,6 +81,8 @@ async fn wait(client: &Client, host: &Host, response: &RestResponse) -> Result<V
         }
         progress(&progress_line(&operation));
         tokio::time::sleep(PROGRESS).await;
+        // `Location` may or may not begin with the path of a proxy.
+        let path = format!("/operations/{}", operation.id);
         document = client.get(host, &path).await?.success()?.json()?;
     }
 }

@@ -11,7 +11,7 @@ use crate::cli::output::{self, Output};
 use crate::rest::NodeName;
 use crate::rest::cluster::{MovingBody, RingBody, ShareBody, SlotBody};
 
-/// Show the home replicas of all slots, and the share of each member.
+/// Show which members store which slots.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Ring {
     #[command(flatten)]

@@ -23,7 +23,8 @@ use crate::system::SystemEntropy;
 /// created only once.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Smoke {
-    /// Nodes to test [default: all members that the node --host knows].
+    /// Nodes to test [default: all members that the node --host knows, or only --host if it has a
+    /// path].
     #[arg(long, value_delimiter = ',', value_name = "HOST,...")]
     hosts: Vec<Host>,
     #[command(flatten)]
@@ -73,6 +74,9 @@ impl Smoke {
 
 async fn members(client: &Client, host: &Host) -> Result<Vec<Host>, CliError> {
     let cluster: ClusterBody = fetch(client, host, "/cluster").await?;
+    if host.is_proxy() {
+        return Ok(vec![host.clone()]);
+    }
     let hosts = cluster.members.iter().map(|m| host.beside(&m.http_address));
     hosts
         .collect::<Result<_, String>>()

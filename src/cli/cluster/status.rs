@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::health::{ready, summary};
-use super::node_report::{self, NodeReport};
+use super::node_report::{self, BEHIND_PROXY, NodeReport};
 use super::{ring, topology};
 use crate::cli::CliError;
 use crate::cli::client::{Client, Host, HostArgs, block_on, fetch, within};
@@ -113,9 +113,7 @@ async fn ask(client: &Client, host: &Host) -> Result<(RawStatus, StatusReport), 
         async { fetch_value("/operations").await.ok() },
         // Returns 404 if no change is in progress.
         async { fetch_value("/cluster/change").await.ok() },
-        join_all(
-            known.members.iter().map(|m| node_report::of(client, host.beside(&m.http_address)))
-        )
+        join_all(known.members.iter().map(|m| node_report::of(client, host, &m.http_address)))
     );
     let report = StatusReport {
         health: read(Some(&health)).unwrap_or_default(),
@@ -145,10 +143,12 @@ fn render(report: &StatusReport, is_wide: bool) -> String {
         members(&cluster.members, facts)
     );
     let waits = |f: &NodeReport| (f.ready == Some(false)).then(|| f.waits_for.join("; "));
-    for (title, lines) in [
-        ("not ready", report.of_each(waits)),
-        ("could not be queried", report.of_each(|f| f.not_asked.clone())),
-    ] {
+    // Behind a proxy, only the wide table lacks values.
+    let not_asked =
+        |f: &NodeReport| f.not_asked.clone().filter(|why| is_wide || why != BEHIND_PROXY);
+    for (title, lines) in
+        [("not ready", report.of_each(waits)), ("could not be queried", report.of_each(not_asked))]
+    {
         if !lines.is_empty() {
             text.push_str(&format!("\n\n{title}:\n{}", lines.join("\n")));
         }

@@ -13,8 +13,15 @@ use crate::cli::arguments::{KeyArg, key, shown};
 use crate::cli::client::{Client, block_on};
 use crate::cli::output::{self, confirmed};
 
-/// Delete a key, or all keys with a prefix. It is no error if there is none.
+const EXAMPLES: &str = "Examples:
+  a3 delete color
+  a3 delete --prefix session/  # asks first";
+
+/// Delete a key, or all keys with a prefix.
+///
+/// A key that does not exist is not an error.
 #[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
 pub(in crate::cli) struct Delete {
     /// Key, 1 to 1024 bytes.
     #[arg(value_parser = key(), required_unless_present = "prefix")]

@@ -30,8 +30,15 @@ use crate::types::units::about_bytes;
 /// Maximum length of the last line that is parsed, in bytes.
 const LAST_BYTES_MAX: usize = 64 * 1024;
 
-/// Export keys with their values, versions and expiry times, as lines for `a3 import`.
+const EXAMPLES: &str = "Examples:
+  a3 export all.ndjson
+  a3 export sessions.csv --prefix session/  # for a spreadsheet";
+
+/// Export keys with their values, versions and expiry times.
+///
+/// `a3 import` reads the file again.
 #[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
 pub(in crate::cli) struct Export {
     /// File to write, or - for stdout [default: stdout]. It is named FILE.part until the export is
     /// complete.

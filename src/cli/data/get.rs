@@ -12,11 +12,17 @@ use crate::cli::arguments::{KeyArg, key};
 use crate::cli::client::{Client, KeyRequestArgs, RestResponse, block_on};
 use crate::cli::output::{self, Output};
 
-/// Print the exact bytes of a value.
+const EXAMPLES: &str = "Examples:
+  a3 get color
+  a3 get color -o json  # with its version and its copies
+  a3 get color --trace  # shows what each node did";
+
+/// Print the value of a key, byte for byte.
 ///
 /// With `-o json`, print the record instead. It has the version for `--if-match`, the expiry time,
 /// and the copy of each replica.
 #[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
 pub(in crate::cli) struct Get {
     /// Key, 1 to 1024 bytes.
     #[arg(value_parser = key())]

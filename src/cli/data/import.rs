@@ -42,11 +42,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The format of `a3 export`, which needs no report.
 const USUAL_FORMAT: &str = "JSON lines, UTF-8";
 
-/// Import a file, such as the output of `a3 export`, CSV, JSON, or an export of Consul or etcd.
+const EXAMPLES: &str = "Examples:
+  a3 import all.ndjson
+  a3 import sessions.csv --dry-run     # shows what would be stored
+  a3 import users.csv --key-column id  # each row becomes a JSON object";
+
+/// Import CSV, JSON, or an export of a3, Consul or etcd.
 ///
 /// The node recognises the format, the encoding, the separator and the columns. Exits with code 1
 /// if a line was refused. The other lines are stored.
 #[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
 pub(in crate::cli) struct Import {
     /// File to read, or - for stdin [default: stdin].
     file: Option<PathBuf>,

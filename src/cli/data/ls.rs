@@ -27,8 +27,14 @@ const EXPIRY_COLUMNS: usize = 20;
 /// The header of `--long`.
 const HEADER: [&str; 5] = ["BYTES", "VERSION", "TYPE", "EXPIRES", "KEY"];
 
-/// List keys in the order of their bytes, one on each line.
+const EXAMPLES: &str = "Examples:
+  a3 ls
+  a3 ls session/ --long  # with sizes, versions and expiry times
+  a3 ls --delimiter /    # like a directory";
+
+/// List keys, sorted by their bytes.
 #[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
 pub(in crate::cli) struct Ls {
     #[command(flatten)]
     prefix: PrefixArgs,
@@ -64,8 +70,8 @@ impl Ls {
 
     async fn list(&self) -> Result<(), CliError> {
         let client = Client::new();
-        let (mut left, mut cursor, mut result) =
-            (if self.all { u64::MAX } else { self.limit }, None, PageBody::default());
+        let wanted = if self.all { u64::MAX } else { self.limit };
+        let (mut left, mut cursor, mut result) = (wanted, None, PageBody::default());
         result.strict = true;
         loop {
             let path = self.path(left, cursor.as_deref());
@@ -94,6 +100,9 @@ impl Ls {
                 "{} of 256 slots are unreachable: keys may be missing",
                 result.unreachable_slots.len()
             );
+        }
+        if self.prefix.bytes().contains(&b'*') && left == wanted {
+            eprintln!("no key has this prefix; * is not a wildcard here, so leave it out");
         }
         if cursor.is_some() {
             eprintln!("there may be more keys: list all with --all, or continue with --after KEY");

@@ -14,8 +14,15 @@ use super::write::WriteArgs;
 use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, duration, key};
 
+const EXAMPLES: &str = "Examples:
+  a3 put color blue
+  a3 put session/42 ada --ttl 1h30m  # expires by itself
+  a3 put lock ada --if-absent        # only one client succeeds
+  a3 put logo @logo.png              # the content of a file";
+
 /// Store a value under a key.
 #[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
 pub(in crate::cli) struct Put {
     /// Key, 1 to 1024 bytes.
     #[arg(value_parser = key())]

@@ -11,8 +11,13 @@ use super::write::WriteArgs;
 use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, duration, key};
 
+const EXAMPLES: &str = "Examples:
+  a3 touch session/42 15m   # expires 15 minutes from now
+  a3 touch session/42 none  # never expires";
+
 /// Set or remove the expiry time of a value.
 #[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
 pub(in crate::cli) struct Touch {
     /// Key, 1 to 1024 bytes.
     #[arg(value_parser = key())]

@@ -33,8 +33,15 @@ const TRIES: usize = 60;
 /// Maximum size of an event, in bytes. Apart from the key, events are small.
 const EVENT_BYTES_MAX: usize = 1024 * 1024;
 
-/// Print changes of keys as they happen, one on each line: operation, version and key.
+const EXAMPLES: &str = "Examples:
+  a3 watch                     # all keys, until Ctrl-C
+  a3 watch session/ --limit 1  # waits for one change";
+
+/// Print changes of keys as they happen.
+///
+/// Each line has the operation, the version and the key.
 #[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
 pub(in crate::cli) struct Watch {
     #[command(flatten)]
     prefix: PrefixArgs,

@@ -50,6 +50,7 @@ impl WriteArgs {
         let receipt = response
             .success()
             .map_err(|e| if is_strict { e.of_strict_request() } else { e })
+            .map_err(CliError::of_write)
             .and_then(|response| response.json());
         if let Some(trace) = trace.as_ref().filter(|_| self.output.is_json()) {
             return trace.print_json(receipt);

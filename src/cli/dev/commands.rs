@@ -54,6 +54,7 @@ pub(super) enum DevCommand {
         asked: DevClusterArgs,
     },
     /// Start a stopped node, or let a paused one continue.
+    #[command(aliases = ["resume", "unpause"])]
     Start {
         /// Node, such as n2.
         #[arg(value_parser = member)]
@@ -137,6 +138,7 @@ pub(super) enum DevCommand {
         asked: DevClusterArgs,
     },
     /// List the nodes, their states and the faults.
+    #[command(aliases = ["list", "ps", "status"])]
     Ls {
         #[command(flatten)]
         asked: DevClusterArgs,

@@ -26,7 +26,6 @@ use tokio::time::timeout;
 use super::super::CliError;
 use super::request::ControlRequest;
 use super::state::DevState;
-use crate::cli::credentials::use_dev_cluster;
 use crate::ports::Entropy as _;
 use crate::system::SystemEntropy;
 
@@ -240,28 +239,6 @@ pub(super) async fn find() -> Result<PathBuf, CliError> {
             )))
         }
     }
-}
-
-/// Returns the REST address of a node of the cluster that [`find`] returns.
-///
-/// # Errors
-/// If there is no such node.
-pub(in crate::cli) async fn address_of(node: u16) -> Result<String, CliError> {
-    // The errors of `find` recommend --dir, which only the commands of `a3 dev` have.
-    let dir = find().await.map_err(|error| match error {
-        CliError::Usage(_) => CliError::Usage(format!(
-            "more than one a3 dev runs; name n{node} by its address, which a3 dev ls --dir DIR shows"
-        )),
-        _ => CliError::Unavailable(format!(
-            "n{node} is a node of a3 dev, and none runs here; name a node by its address, such as localhost:8001"
-        )),
-    })?;
-    use_dev_cluster(&dir);
-    let rows = ask(&dir, &ControlRequest::Ls).await?.nodes;
-    let row = rows.into_iter().find(|row| row.node == node);
-    row.map(|row| row.http).ok_or_else(|| {
-        CliError::Unavailable(format!("the a3 dev on this machine has no n{node}: see a3 dev ls"))
-    })
 }
 
 /// Whether [`find`] searches this directory.

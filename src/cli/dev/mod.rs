@@ -2,6 +2,7 @@
 //! killing one is a realistic test. Meanwhile `a3 dev add` and similar commands can change the
 //! cluster from another terminal.
 
+pub(super) mod addresses;
 mod cluster;
 mod commands;
 pub(super) mod control;

@@ -5,7 +5,9 @@ use clap_complete::{Shell, generate};
 
 use crate::cli::{Cli, CliError, output};
 
-/// Print the completion script for a shell, e.g. `a3 completions bash > /etc/bash_completion.d/a3`.
+/// Print the completion script for a shell.
+///
+/// For example: a3 completions bash > /etc/bash_completion.d/a3
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Completions {
     shell: Shell,

@@ -9,9 +9,10 @@ use crate::cli::CliError;
 use crate::cli::output::{self, Output};
 use crate::http::{About, problem_kinds};
 
-/// Explain a word, such as quorum, or the code of a problem. Without a word, list all of them.
+/// Explain a word, such as quorum, or the code of a problem.
 ///
-/// The words of the Dynamo paper work, too. Exits with code 3 if the word is unknown.
+/// Without a word, it lists all of them. The words of the Dynamo paper work, too. Exits with code 3
+/// if the word is unknown.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Explain {
     /// Word to explain. It may have several parts, such as read repair.

@@ -4,7 +4,7 @@ use clap::Args;
 
 use crate::cli::{CliError, output};
 
-/// Print the OpenAPI document that every node serves at /openapi.json.
+/// Print the OpenAPI document that every node serves.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Openapi {}
 

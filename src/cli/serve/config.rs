@@ -8,7 +8,9 @@ use crate::cli::CliError;
 use crate::cli::output::{self, Output};
 use crate::config::{Config as Checked, StatedSetting, derived};
 
-/// Print every setting with its value and origin, without starting a node.
+/// Print every setting with its value and origin.
+///
+/// No node is started.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Config {
     #[command(flatten)]

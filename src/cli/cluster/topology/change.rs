@@ -29,7 +29,9 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of rounds in a row without a response from any node.
 const SILENT_MAX: u32 = 10;
 
-/// Show the topology change in progress. Exits with code 3 if there is none.
+/// Show or abort the topology change in progress.
+///
+/// Exits with code 3 if there is none.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Change {
     /// Abort the change. Its slots return to their previous home replicas.

@@ -54,7 +54,9 @@ pub(in crate::cli) struct Weight {
     how: StartChangeArgs,
 }
 
-/// Change the zone of a member. The copies of a key are spread over zones.
+/// Change the zone of a member.
+///
+/// The copies of a key are spread over zones.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Zone {
     /// Number of the member, such as n1.

@@ -12,7 +12,9 @@ use crate::rest::topology::{PlanBody, PlanMemberBody};
 use crate::types::limits::{REPLICATION_FACTOR_MAX, WEIGHT_MAX};
 use crate::types::units::about_bytes;
 
-/// Show what a topology change would move, without starting it.
+/// Show what a topology change would move.
+///
+/// Nothing is started.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Plan {
     #[command(subcommand)]

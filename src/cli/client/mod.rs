@@ -6,15 +6,14 @@
 //! - A node that hangs accepts connections, but does not respond. While a response takes long, the
 //!   client therefore also requests `/livez`, which every working node returns at once.
 
+mod choice;
+
 use std::future::Future;
 use std::io;
-use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use futures_util::StreamExt as _;
-use futures_util::stream::FuturesOrdered;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
@@ -25,15 +24,12 @@ use hyper_util::rt::TokioExecutor;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 
 use super::CliError;
 use super::arguments::KeyArg;
 use super::connector::Connector;
 use super::credentials;
-use super::dev::control;
-use super::host::dev_node;
 pub(super) use super::host::{Host, HostArgs};
 use crate::types::Level;
 use crate::types::units::show_duration;
@@ -47,8 +43,6 @@ const GRACE: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_secs(2);
 /// How long a working node may take to respond to this check.
 const LIVE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long one of several nodes may take to report that it is ready.
-const READY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Escapes every byte except RFC 3986's unreserved ones. `/` is escaped, too, so that no proxy
 /// normalizes the path.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
@@ -210,63 +204,11 @@ impl Client {
         })
     }
 
-    /// Returns the address for the next request: the only one, or the first whose node is ready.
-    ///
-    /// # Errors
-    /// [`CliError::Unreachable`] if no node responds.
-    pub(super) async fn address(&self, host: &Host) -> Result<String, CliError> {
-        if let Some(address) = host.in_use() {
-            return Ok(address);
-        }
-        let address = match host.addresses() {
-            [only] => resolve(only).await?,
-            _ => self.first_ready(host).await?,
-        };
-        host.set_in_use(Some(address.clone()));
-        Ok(address)
-    }
-
-    /// Returns the first address whose node is ready. If none is, one that responds can say why.
-    /// Slow nodes get the time of `--timeout` if no other one responds.
-    async fn first_ready(&self, host: &Host) -> Result<String, CliError> {
-        let limit = host.timeout().unwrap_or(READY_TIMEOUT + LIVE_TIMEOUT);
-        let first = self.first_responding(host.addresses(), READY_TIMEOUT).await;
-        let rest = limit.saturating_sub(READY_TIMEOUT);
-        if first.is_ok() || rest.is_zero() {
-            return first;
-        }
-        self.first_responding(host.addresses(), rest).await
-    }
-
-    async fn first_responding(
-        &self,
-        addresses: &[String],
-        limit: Duration,
-    ) -> Result<String, CliError> {
-        let probe = |given: String| async move {
-            let address = resolve(&given).await?;
-            let is_ready = self.probe(&address, "/readyz", limit).await?;
-            Ok::<_, CliError>((address, is_ready))
-        };
-        let probes = addresses.iter().cloned().map(probe).collect::<FuturesOrdered<_>>();
-        let (mut probes, mut responding, mut failures) = (pin!(probes), None, Vec::new());
-        while let Some(probed) = probes.next().await {
-            match probed {
-                Ok((address, true)) => return Ok(address),
-                Ok((address, false)) => responding = responding.or(Some(address)),
-                Err(error) => failures.push(error.to_string()),
-            }
-        }
-        responding.ok_or_else(|| CliError::Unreachable(failures.join("\n  ")))
-    }
-
-    /// Returns whether the response to a GET is a success.
-    async fn probe(&self, address: &str, path: &str, limit: Duration) -> Result<bool, CliError> {
+    /// Returns the status of the response to a GET.
+    async fn probe(&self, address: &str, path: &str, limit: Duration) -> Result<u16, CliError> {
         let request = request(Method::GET, address, path, HeaderMap::new(), Full::default())?;
         let response = timeout(limit, self.exchange(address, request)).await;
-        response
-            .map_err(|_| no_response(address, limit))?
-            .map(|response| response.success().is_ok())
+        response.map_err(|_| no_response(address, limit))?.map(|response| response.status)
     }
 }
 
@@ -288,18 +230,6 @@ fn request<B>(
         request.headers_mut().insert(AUTHORIZATION, header);
     }
     Ok(request)
-}
-
-/// Returns the address of a node of `a3 dev`. Other addresses stay as they are.
-async fn resolve(address: &str) -> Result<String, CliError> {
-    let Some(node) = dev_node(address) else { return Ok(address.to_owned()) };
-    let missing = match control::address_of(node).await {
-        Ok(address) => return Ok(address),
-        Err(error) => error,
-    };
-    // A machine may have such a name, too.
-    let is_machine = lookup_host((address, 80)).await.is_ok_and(|mut found| found.next().is_some());
-    if is_machine { Ok(format!("{address}:80")) } else { Err(missing) }
 }
 
 fn no_response(host: &str, limit: Duration) -> CliError {

@@ -1,0 +1,113 @@
+//! Chooses the address that the requests of a command go to.
+
+use std::io::{self, IsTerminal as _};
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesOrdered;
+use tokio::net::lookup_host;
+
+use super::{Client, LIVE_TIMEOUT};
+use crate::cli::CliError;
+use crate::cli::dev::addresses as dev;
+use crate::cli::host::{DEFAULT_ADDRESS, Host, dev_node, split_path};
+
+/// How long one of several nodes may take to report that it is ready.
+const READY_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Client {
+    /// Returns the address for the next request: the only one, or the first whose node is ready.
+    ///
+    /// # Errors
+    /// [`CliError::Unreachable`] if no node responds.
+    pub(in crate::cli) async fn address(&self, host: &Host) -> Result<String, CliError> {
+        if let Some(address) = host.in_use() {
+            return Ok(address);
+        }
+        let address = match host.addresses() {
+            _ if host.is_default() => self.default_address(host).await?,
+            [only] => resolve(only).await?,
+            several => self.first_ready(host, several).await?,
+        };
+        self.check_path(host, &address).await?;
+        host.set_in_use(Some(address.clone()));
+        Ok(address)
+    }
+
+    /// Returns the default address. If it belongs to `a3 dev`, returns its first node that is ready.
+    async fn default_address(&self, host: &Host) -> Result<String, CliError> {
+        let Some(running) = dev::of_cluster_at(DEFAULT_ADDRESS).await else {
+            return Ok(DEFAULT_ADDRESS.to_owned());
+        };
+        if running.is_empty() {
+            let why = "no node of a3 dev is running; start them with a3 dev heal";
+            return Err(CliError::Unavailable(why.into()));
+        }
+        let address = self.first_ready(host, &running).await?;
+        // Programs may read stderr as JSON.
+        if address != DEFAULT_ADDRESS && io::stderr().is_terminal() {
+            eprintln!("{DEFAULT_ADDRESS} is unavailable; using {address}");
+        }
+        Ok(address)
+    }
+
+    /// Checks that the path of an address leads to a node. With a wrong path, every key would seem
+    /// to be missing, and below `/kv` a write would store another key.
+    async fn check_path(&self, host: &Host, address: &str) -> Result<(), CliError> {
+        let ((server, path), limit) = (split_path(address), host.timeout().unwrap_or(LIVE_TIMEOUT));
+        // The request itself reports all other failures.
+        if !path.is_empty() && self.probe(address, "/livez", limit).await == Ok(404) {
+            return Err(CliError::Usage(format!(
+                "{server} serves no a3 node at {path}; --host needs a path only behind a proxy"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Returns the first address whose node is ready. If none is, one that responds can say why.
+    /// Slow nodes get the time of `--timeout` if no other one responds.
+    async fn first_ready(&self, host: &Host, addresses: &[String]) -> Result<String, CliError> {
+        let limit = host.timeout().unwrap_or(READY_TIMEOUT + LIVE_TIMEOUT);
+        let first = self.first_responding(addresses, READY_TIMEOUT).await;
+        let rest = limit.saturating_sub(READY_TIMEOUT);
+        if first.is_ok() || rest.is_zero() {
+            return first;
+        }
+        self.first_responding(addresses, rest).await
+    }
+
+    async fn first_responding(
+        &self,
+        addresses: &[String],
+        limit: Duration,
+    ) -> Result<String, CliError> {
+        let probe = |given: String| async move {
+            let address = resolve(&given).await?;
+            let is_ready = self.probe(&address, "/readyz", limit).await? == 200;
+            Ok::<_, CliError>((address, is_ready))
+        };
+        let probes = addresses.iter().cloned().map(probe).collect::<FuturesOrdered<_>>();
+        let (mut probes, mut responding, mut failures) = (pin!(probes), None, Vec::new());
+        while let Some(probed) = probes.next().await {
+            match probed {
+                Ok((address, true)) => return Ok(address),
+                Ok((address, false)) => responding = responding.or(Some(address)),
+                Err(error) => failures.push(error.to_string()),
+            }
+        }
+        responding.ok_or_else(|| CliError::Unreachable(failures.join("\n  ")))
+    }
+}
+
+/// Returns the address of a node of `a3 dev`. Other addresses stay as they are.
+async fn resolve(address: &str) -> Result<String, CliError> {
+    let Some(node) = dev_node(address) else { return Ok(address.to_owned()) };
+    let missing = match dev::of_node(node).await {
+        Ok(address) => return Ok(address),
+        Err(error) => error,
+    };
+    // A machine may have such a name, too.
+    let is_machine = lookup_host((address, 80)).await.is_ok_and(|mut found| found.next().is_some());
+    if is_machine { Ok(format!("{address}:80")) } else { Err(missing) }
+}

@@ -1,0 +1,118 @@
+//! Command lines that people type out of habit, from Redis, etcdctl, Docker and others.
+//!
+//! A name is an alias only if its arguments mean the same here. Any other habit gets an error that
+//! names the right command.
+
+use std::ffi::OsString;
+
+use clap::Command;
+use clap::builder::StyledStr;
+use clap::error::{ContextKind, ContextValue, Error};
+
+/// The options that may come before the command. Each has a value.
+const LEADING_OPTIONS: [&str; 5] = ["--host", "--timeout", "--consistency", "--output", "-o"];
+
+/// Names that are no commands, and what to do instead.
+const ADVICE: &[(&[&str], &str)] = &[
+    (&["setex"], "to store a value that expires: a3 put KEY VALUE --ttl 60s"),
+    (&["setnx", "create", "lock"], "to store a value only once: a3 put KEY VALUE --if-absent"),
+    (&["add", "insert", "update", "write"], "to store a value: a3 put KEY VALUE"),
+    (&["cat", "read", "mget"], "to read a value: a3 get KEY"),
+    (&["exists"], "a3 get KEY exits with code 3 if the key has no value"),
+    (&["ttl"], "to see when a value expires: a3 ls KEY --long"),
+    (&["persist"], "to keep a value forever: a3 touch KEY none"),
+    (&["remove", "unlink"], "to delete a key: a3 delete KEY; to remove a member: a3 leave NODE"),
+    (&["flushall", "flushdb"], "to delete all keys: a3 delete --prefix ''"),
+    (&["scan", "find"], "to list keys: a3 ls PREFIX"),
+    (&["subscribe", "monitor"], "to follow changes: a3 watch PREFIX"),
+    (&["dump", "save", "snapshot"], "to save all keys: a3 export FILE; one node: a3 backup"),
+    (&["load", "mset"], "to store the records of a file: a3 import FILE"),
+    (&["info", "cluster", "member", "members", "nodes"], "to see the cluster: a3 status"),
+    (&["start", "run", "up", "server"], "to run a test cluster: a3 dev; one node: a3 serve"),
+    (&["stop", "down"], "Ctrl-C stops a3 dev; to stop one of its nodes: a3 dev stop NODE"),
+    (&["restart"], "to restart a node of a3 dev: a3 dev stop NODE, then a3 dev start NODE"),
+    (&["kill", "pause", "cut", "heal"], "faults are commands of a3 dev: see a3 dev --help"),
+];
+
+/// Rewrites the arguments of the program for the parser. Options move behind the command,
+/// `a3 GET` becomes `a3 get`, and `a3 version` becomes `a3 --version`.
+pub(super) fn usual_form(program: &Command, mut arguments: Vec<OsString>) -> Vec<OsString> {
+    let mut name_at = 1;
+    while let Some(length) = arguments.get(name_at).and_then(leading_option_length) {
+        name_at += length;
+    }
+    let name = arguments.get(name_at).filter(|name| !name.as_encoded_bytes().starts_with(b"-"));
+    let Some(name) = name.map(|name| name.to_ascii_lowercase()) else { return arguments };
+    let Some(mut command) = program.find_subcommand(&name) else {
+        // The parser reports the unknown name, which matters more than the options before it.
+        arguments[name_at] = if name == "version" { "--version".into() } else { name };
+        arguments.drain(1..name_at);
+        return arguments;
+    };
+    arguments[name_at] = name;
+    let mut end = name_at + 1;
+    while let Some(inner) = arguments.get(end).and_then(|name| command.find_subcommand(name)) {
+        (command, end) = (inner, end + 1);
+    }
+    arguments[1..end].rotate_left(name_at - 1);
+    arguments
+}
+
+/// Returns the number of arguments that a leading option takes with its value.
+fn leading_option_length(argument: &OsString) -> Option<usize> {
+    let text = argument.to_str()?;
+    match LEADING_OPTIONS.iter().find_map(|option| text.strip_prefix(option))? {
+        "" => Some(2),
+        value => (value.starts_with('=') || text.starts_with("-o")).then_some(1),
+    }
+}
+
+/// Replaces the parser's guess at an unknown command, which goes by spelling alone.
+pub(super) fn with_advice(mut error: Error) -> Error {
+    let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand) else {
+        return error;
+    };
+    if let Some((_, advice)) = ADVICE.iter().find(|(names, _)| names.contains(&name.as_str())) {
+        error.remove(ContextKind::SuggestedSubcommand);
+        let advice = ContextValue::StyledStrs(vec![StyledStr::from(*advice)]);
+        error.insert(ContextKind::Suggested, advice);
+    }
+    error
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::Cli;
+    use clap::CommandFactory as _;
+
+    #[test]
+    fn options_move_behind_the_command_and_keys_stay() {
+        for (typed, usual) in [
+            ("a3 --host n2 get a", "a3 get --host n2 a"),
+            ("a3 -ojson --host=get SET GET --host", "a3 set -ojson --host=get GET --host"),
+            ("a3 -o json dev ls --dir d", "a3 dev ls -o json --dir d"),
+            ("a3 --host n2 version", "a3 --version"),
+            ("a3 --host n2 INFO", "a3 info"),
+            ("a3 get version", "a3 get version"),
+            ("a3 --host", "a3 --host"),
+            ("a3 -V", "a3 -V"),
+            ("a3", "a3"),
+        ] {
+            let arguments = |line: &str| line.split(' ').map(OsString::from).collect::<Vec<_>>();
+            assert_eq!(usual_form(&Cli::command(), arguments(typed)), arguments(usual));
+        }
+    }
+
+    #[test]
+    fn each_habit_gets_its_advice_and_no_guess() {
+        let mut program = Cli::command();
+        for (names, advice) in ADVICE {
+            for name in *names {
+                let error = program.try_get_matches_from_mut(["a3", name, "k"]).unwrap_err();
+                let text = with_advice(error).to_string();
+                assert!(text.contains(advice) && !text.contains("similar"), "{text}");
+            }
+        }
+    }
+}

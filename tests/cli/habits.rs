@@ -1,0 +1,90 @@
+//! What a new user types: the examples of the help, and commands from other stores.
+
+use super::dev::{Dev, free_ports};
+use super::membership::Actor;
+use super::{a3, code_and_output, run};
+
+/// A running `a3 dev` with one node.
+struct Terminal {
+    _dev: Dev,
+    dir: tempfile::TempDir,
+    port: u16,
+}
+
+impl Terminal {
+    fn start() -> Self {
+        let (dir, port) = (tempfile::tempdir().unwrap(), free_ports());
+        Self { _dev: Dev::start(dir.path(), port), dir, port }
+    }
+
+    fn run(&self, line: &str) -> (i32, String, String) {
+        let mut command = a3(&line.split_whitespace().skip(1).collect::<Vec<_>>());
+        command.env("A3_DEV_DIR", self.dir.path()).env("A3_HOST", "n1").current_dir(&self.dir);
+        code_and_output(command.output().unwrap())
+    }
+
+    fn must(&self, line: &str) -> String {
+        let (code, stdout, stderr) = self.run(line);
+        assert_eq!(code, 0, "{line}: {stderr}");
+        stdout
+    }
+}
+
+#[test]
+fn help_lists_data_commands_first_and_fits_80_columns() {
+    let (code, help, _) = run(&["--help"]);
+    let first = help.lines().skip_while(|line| !line.ends_with(':')).take(2).collect::<Vec<_>>();
+    assert!(code == 0 && first[0] == "Data:" && first[1].starts_with("  put "), "{help}");
+    assert!(help.lines().all(|line| line.len() <= 80), "{help}");
+    assert_eq!((&run(&["help"]).1, &run(&[]).2), (&help, &help));
+}
+
+#[test]
+fn examples_of_the_data_commands_work() {
+    let terminal = Terminal::start();
+    for (file, text) in [("logo.png", "PNG"), ("users.csv", "id,name\n7,Ada\n")] {
+        std::fs::write(terminal.dir.path().join(file), text).unwrap();
+    }
+    for command in ["put", "get", "ls", "touch", "export", "delete", "import", "watch"] {
+        let help = run(&[command, "--help"]).1;
+        let (_, examples) = help.split_once("\nExamples:\n").expect(command);
+        for example in examples.lines().filter_map(|line| line.split('#').next()) {
+            // A watch would wait, so only its arguments are checked.
+            let end = if command == "watch" { "--help" } else { "" };
+            terminal.must(&format!("{example} {end}"));
+        }
+    }
+    assert_eq!(terminal.must("a3 get session/42"), "ada");
+}
+
+#[test]
+fn habits_work_or_name_the_right_command() {
+    let terminal = Terminal::start();
+    terminal.must("a3 set a 1 --ttl 1h30m");
+    terminal.must("a3 SET b 2");
+    for host in ["n1", "1", &terminal.port.to_string()] {
+        assert_eq!(terminal.must(&format!("a3 --host {host} get a")), "1");
+    }
+    assert_eq!(terminal.must("a3 keys"), "a\nb\n");
+    assert!(terminal.run("a3 keys a*").2.contains("* is not a wildcard"));
+    terminal.must("a3 del a");
+    terminal.must("a3 rm b");
+    assert_eq!(terminal.must("a3 list"), "");
+    assert!(terminal.must("a3 ping").starts_with("healthy"));
+    assert_eq!(terminal.must("a3 version"), terminal.must("a3 --version"));
+    let (code, _, stderr) = terminal.run("a3 setnx a 1");
+    assert!(code == 2 && stderr.contains("a3 put KEY VALUE --if-absent"), "{stderr}");
+
+    terminal.must("a3 dev kill 1");
+    let stopped = "a3: n1 is not running; start it with a3 dev start 1\n";
+    assert_eq!(terminal.run("a3 get a"), (69, String::new(), stopped.into()));
+    terminal.must("a3 dev resume 1");
+}
+
+#[test]
+fn path_that_leads_to_no_node_is_refused_before_a_write() {
+    let node = Actor::start(&[("PUT /kv/kv/k", 201, "{}")]);
+    let (code, _, stderr) = run(&["put", "k", "v", "--host", &format!("{}/kv/", node.address)]);
+    assert!(code == 2 && stderr.contains("serves no a3 node at /kv"), "{stderr}");
+    assert_eq!(node.requests(), ["GET /kv/livez"]);
+}
