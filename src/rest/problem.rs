@@ -100,8 +100,12 @@ struct ImportBody {
     expired: u64,
     /// Lines that are invalid or cannot be written. `problems` has the reasons.
     refused: u64,
-    /// Whether the file is complete. False if an exported file has no `end`, or has an `error`.
+    /// Whether the file is complete. False if an exported file has no `end` or has an `error`, if
+    /// JSON is cut, or if a response of etcd has `more`.
     complete: bool,
+    /// The reason why the file is not complete.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    why_incomplete: String,
     /// The first hundred refused lines.
     problems: Vec<LineProblem>,
     /// The first line that was not written. Present if the import failed.

@@ -1,4 +1,4 @@
-//! Bytes in lines of text: as plain text, or in base64.
+//! Bytes in lines of text: as plain text, or in base64. Also numbers with their nouns.
 //!
 //! Invariant: bytes as plain text take at most [`escaped_bytes_max`] bytes of their line. JSON
 //! escapes a control character with six bytes, so a value of control characters could exceed the
@@ -6,6 +6,16 @@
 
 /// Number of bytes by which a text with escapes may exceed its length in base64.
 const ESCAPES_BYTES_MAX: usize = 4096;
+
+/// Returns a number with its noun, such as `1 key` or `2 copies`.
+pub fn counted(count: impl ToString, noun: &str) -> String {
+    let count = count.to_string();
+    match noun.strip_suffix("copy") {
+        _ if count == "1" => format!("1 {noun}"),
+        Some(start) => format!("{count} {start}copies"),
+        None => format!("{count} {noun}s"),
+    }
+}
 
 /// Returns the most bytes that so many bytes take in a line, as plain text or in base64.
 pub fn escaped_bytes_max(bytes: usize) -> usize {

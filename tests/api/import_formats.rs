@@ -99,6 +99,29 @@ async fn import_that_stores_nothing_is_no_success() {
 }
 
 #[tokio::test]
+async fn rows_of_a_table_are_stored_under_their_key_columns() {
+    let cluster = Cluster::single().await;
+    let node = cluster.at(1);
+    let row = r#"{"ID":"7","day":"1","flags":"a \"b\"","value":""}"#;
+    let other = row.replace('1', "2");
+    let csv = "Users\nID;day;flags;value\n7;1;\"a \"\"b\"\"\";\n7;2;;\n";
+    for body in [csv.to_owned(), format!("{row}\n{other}\n"), format!("[{row},{other}]")] {
+        let result = imported(&node, "?key_column=id,day", body.clone()).await;
+        assert_eq!(counts(&result), [2, 2, 0, 0, 0, 0], "{body}: {result}");
+        assert_eq!(node.get("/kv/7/1").await.body, row, "{body}");
+        // The second row must not replace the first one.
+        let result = imported(&node, "?key_column=id", body.clone()).await;
+        assert_eq!(counts(&result), [2, 1, 0, 0, 0, 1], "{body}: {result}");
+        assert_eq!(node.get("/kv/7").await.body, row, "{body}");
+        for key in ["/kv/7", "/kv/7/1"] {
+            node.delete(key).await.receipt(200, "deleted");
+        }
+    }
+    let problem = node.post("/import?key_column=id,dya", "id,day\n").await.problem(400, "bad-body");
+    assert_eq!(problem["detail"], "dya: no column has this name; line 1 is \"id,day\"");
+}
+
+#[tokio::test]
 async fn dry_run_shows_what_would_be_stored() {
     let cluster = Cluster::single().await;
     let node = cluster.at(1);

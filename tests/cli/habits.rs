@@ -88,3 +88,20 @@ fn path_that_leads_to_no_node_is_refused_before_a_write() {
     assert!(code == 2 && stderr.contains("serves no a3 node at /kv"), "{stderr}");
     assert_eq!(node.requests(), ["GET /kv/livez"]);
 }
+
+#[test]
+fn import_says_what_is_missing_and_how_to_go_on() {
+    let terminal = Terminal::start();
+    let etcd = r#"{"header":{"cluster_id":1},"kvs":[{"key":"YQ==","mod_revision":3}],"more":true}"#;
+    for (file, code, wanted) in [
+        ("id,name,email\n7,Ada,a@b\n", 1, "--key-column id "),
+        (r#"{"city":"Fes"}"#, 1, "jq -c 'to_entries[]' FILE | a3 import"),
+        (etcd, 1, "the file is incomplete: etcd returned only some of its keys"),
+        ("", 0, "warning: the input has no records"),
+        ("key,value\n", 0, "warning: the input has no records"),
+    ] {
+        std::fs::write(terminal.dir.path().join("file"), file).unwrap();
+        let (found, stdout, stderr) = terminal.run("a3 import file");
+        assert!(found == code && (stdout + &stderr).contains(wanted), "{file}: {found}, {stderr}");
+    }
+}

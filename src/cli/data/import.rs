@@ -20,6 +20,7 @@ use http_body_util::{BodyExt as _, StreamBody};
 use hyper::Method;
 use hyper::body::{Frame, Incoming};
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::{Instant, interval};
@@ -31,6 +32,7 @@ use crate::cli::client::{
 };
 use crate::cli::output::{self, Output};
 use crate::rest::problem::{ImportBody, LinePreview, LineProblem, ProblemBody};
+use crate::types::text::counted;
 use crate::types::units::show_duration;
 
 /// Bytes of the file that are read at a time.
@@ -63,6 +65,10 @@ pub(in crate::cli) struct Import {
     /// Check all lines, show the first ones, and store nothing.
     #[arg(long)]
     dry_run: bool,
+    /// Import any table: this column, or member of a JSON object, is the key. The whole row is the
+    /// value, as a JSON object. Several names make a key with / between its parts.
+    #[arg(long, value_name = "NAME,...")]
+    key_column: Option<String>,
     /// Format of the lines [default: csv if FILE ends in .csv, otherwise what the file looks like].
     #[arg(id = "lines", long = "format", value_enum, value_name = "FORMAT")]
     format: Option<LineFormat>,
@@ -122,14 +128,20 @@ impl Import {
             }
             output::line(&result.render())
         }?;
-        result.verdict()
+        result.verdict()?;
+        if result.lines == 0 {
+            eprintln!("warning: the input has no records, so nothing was imported");
+        }
+        Ok(())
     }
 
     fn path(&self, format: Option<LineFormat>) -> String {
         let format = format.map(|format| format!("format={}", format.name()));
         let restamp = self.restamp.then(|| "restamp=true".to_owned());
         let dry_run = self.dry_run.then(|| "dry_run=true".to_owned());
-        let query: Vec<String> = [format, restamp, dry_run].into_iter().flatten().collect();
+        let encoded = |names| utf8_percent_encode(names, NON_ALPHANUMERIC);
+        let key = self.key_column.as_deref().map(|names| format!("key_column={}", encoded(names)));
+        let query: Vec<String> = [format, restamp, dry_run, key].into_iter().flatten().collect();
         if query.is_empty() { "/import".to_owned() } else { format!("/import?{}", query.join("&")) }
     }
 
@@ -229,10 +241,17 @@ impl ImportBody {
     }
 
     fn render(&self) -> String {
-        let named = self.problems.iter().map(|LineProblem { line, key, code, detail }| {
+        // A file in the wrong form has the same problem in each line.
+        let same = self.problems.chunk_by(|a, b| (&a.key, &a.detail) == (&b.key, &b.detail));
+        let named = same.filter_map(<[_]>::split_first).map(|(first, others)| {
+            let LineProblem { line, key, code, detail } = first;
             let key =
                 key.as_ref().map(|key| format!(" ({})", key.escape_debug())).unwrap_or_default();
-            format!("\nline {line}{key}: {code}: {detail}")
+            let others = match others.last() {
+                Some(last) => format!(" and {} more up to line {}", others.len(), last.line),
+                None => String::new(),
+            };
+            format!("\nline {line}{key}{others}: {code}: {detail}")
         });
         let more = self.refused.saturating_sub(self.problems.len() as u64);
         let more = if more > 0 { format!("\nand {more} more") } else { String::new() };
@@ -250,7 +269,7 @@ impl ImportBody {
         let table = output::rows(&["LINE", "KEY", "BYTES", "VALUE"], &rows);
         let more = valid.saturating_sub(rows.len() as u64);
         let more = if more > 0 { format!("\nand {more} more") } else { String::new() };
-        format!("{table}{more}\n{valid} of {} lines are valid; nothing was written", self.lines)
+        format!("{table}{more}\nvalid lines: {valid} of {}; nothing was written", self.lines)
     }
 
     /// Describes what was done before an import failed.
@@ -263,16 +282,16 @@ impl ImportBody {
     }
 
     fn verdict(&self) -> Result<(), CliError> {
-        if self.refused > 0 {
-            return Err(CliError::Failed(format!(
-                "{} of {} lines were refused",
-                self.refused, self.lines
-            )));
-        }
-        if !self.complete {
-            return Err(CliError::Failed(
-                "the file may be incomplete: an export ends with a line \"end\", and a JSON array with ]".into(),
-            ));
+        let refused = (self.refused > 0)
+            .then(|| format!("refused {} of {}", self.refused, counted(self.lines, "line")));
+        let incomplete = (!self.complete).then(|| match self.why_incomplete.as_str() {
+            // A node of release 0.2.0 gives no reason.
+            "" => "the file may be incomplete".to_owned(),
+            why => format!("the file is incomplete: {why}"),
+        });
+        let failures: Vec<String> = refused.into_iter().chain(incomplete).collect();
+        if !failures.is_empty() {
+            return Err(CliError::Failed(failures.join("\n  ")));
         }
         Ok(())
     }
@@ -325,15 +344,15 @@ mod tests {
         let problem = json!({"line": 17, "key": "a\n", "code": "bad-line", "detail": "no"});
         let bad = parse(json!({"lines": 9, "refused": 3, "complete": true, "problems": [problem]}));
         assert!(bad.render().ends_with("\nline 17 (a\\n): bad-line: no\nand 2 more"));
-        assert_eq!(bad.verdict(), Err(CliError::Failed("3 of 9 lines were refused".into())));
+        assert_eq!(bad.verdict(), Err(CliError::Failed("refused 3 of 9 lines".into())));
+        let same = [1, 2, 5].map(|line| json!({"line": line, "code": "bad-line", "detail": "no"}));
+        let same = parse(json!({"lines": 5, "refused": 3, "problems": same})).render();
+        assert!(same.ends_with("\nline 1 and 2 more up to line 5: bad-line: no"), "{same}");
         let preview = json!([{"line": 2, "key": "a", "value": "x\ny", "bytes": 3}, {"line": 3, "key": "b", "bytes": 0}]);
         let dry = parse(json!({"lines": 3, "valid": 3, "complete": true, "preview": preview}));
         let shown = dry.render();
         assert!(shown.contains("x\\ny") && shown.contains("(deleted)"), "{shown}");
-        assert!(
-            shown.ends_with("and 1 more\n3 of 3 lines are valid; nothing was written"),
-            "{shown}"
-        );
+        assert!(shown.ends_with("and 1 more\nvalid lines: 3 of 3; nothing was written"), "{shown}");
         assert!(
             parse(json!({"stopped_at": 4}))
                 .counts_before_failure()

@@ -4,7 +4,7 @@
 //! - Only an incomplete line and the lines that are being written (`node::kv::import`) are in
 //!   memory. A faster client has to wait. This memory counts towards the limit for request bodies
 //!   while the import runs. It counts for more from the first line that exceeds the current limit
-//!   for values.
+//!   for values. With `key_column`, there are also the hashes of the first million keys.
 //! - The body has no maximum length and no deadline. An import fails if nothing arrives for as long
 //!   as another body may take in total.
 //! - A stopping node does not wait for the rest of the body. It reports what was done.
@@ -21,6 +21,7 @@ use futures_util::stream;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
+use super::key_columns::{KEY_COLUMNS, KeyColumns};
 use super::line::{LineError, LineFields, ParsedLine};
 use super::recognition::BodyRecords;
 use super::result::ImportTally;
@@ -47,6 +48,7 @@ parameters! {
     ImportParameters {
         format: TransferFormat = FORMAT, "`ndjson`, `jsonl` (the same) or `csv`. By default, the Content-Type and the start of the body show the format.";
         dry_run: bool = FLAG, "Checks all lines and writes nothing. The result counts the `valid` lines and has the first ten.";
+        key_column: KeyColumns = KEY_COLUMNS, "Imports any table, as CSV or JSON: this column is the key, and the whole row is the value, as a JSON object. Several names with commas between them make a key with `/` between its parts. A row with the key of an earlier one is refused.";
         restamp: bool = FLAG, "Writes every line as a new version, newer than what the key has. Values with an expiry time keep the time that they had left.";
     }
 }
@@ -110,7 +112,7 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
     let restamp = params.restamp.unwrap_or_default();
     let mut source = ImportSource {
         body,
-        records: BodyRecords::new(format, LINE_BYTES_MAX),
+        records: BodyRecords::new(format, LINE_BYTES_MAX).with_key_columns(params.key_column),
         restamp,
         api: &api,
         holder: TokenHolder::of(&parts.extensions),
@@ -215,8 +217,8 @@ impl ImportSource<'_> {
                 }
             }
             if self.ended {
-                if self.records.is_cut() {
-                    self.tally.lock().error();
+                if let Some(reason) = self.records.why_incomplete() {
+                    self.tally.lock().incomplete(reason);
                 }
                 return Ok(None);
             }
@@ -249,7 +251,9 @@ impl ImportSource<'_> {
                 return Some(ImportLine { number, key, entry });
             }
             Ok(ParsedLine::End) => self.tally.lock().end(),
-            Ok(ParsedLine::Error) => self.tally.lock().error(),
+            Ok(ParsedLine::Error) => {
+                self.tally.lock().incomplete("its export failed with an error")
+            }
             Err(fault) => self.tally.lock().refuse(number, fault),
         }
         None

@@ -6,6 +6,11 @@ use serde::de::IgnoredAny;
 use super::line::{LineError, LineFields};
 use crate::http::request::parameter::BASE64;
 
+/// The error of an object that has other members, but no key.
+const NO_KEY: &str = "the object has no \"key\". To store each member under its name, run \
+    `jq -c 'to_entries[]' FILE | a3 import`. To store the whole object, name the member that is \
+    its key with --key-column NAME (REST: ?key_column=NAME)";
+
 /// A record of `consul kv export` (lower case) or of Consul's HTTP API. Its value is in base64.
 #[derive(Deserialize)]
 struct ConsulRecord {
@@ -62,15 +67,25 @@ pub(super) fn parse_line(text: &[u8]) -> Result<LineFields, LineError> {
         // serde counts lines from the start of each text, so its line number is wrong here.
         let reason = error.to_string();
         let reason = reason.split(" at line ").next().unwrap_or_default();
-        let (reason, expected) = match reason.split_once(", expected one of") {
-            Some((unknown, _)) => (unknown, ", expected `key`, `value`, `content_type` or `ttl`"),
-            None => (reason, ""),
-        };
-        let column = error.column();
-        LineError::bad(format!(
-            "the line is not a valid record: {reason}{expected} (column {column})"
-        ))
+        LineError::bad(match reason.split_once(", expected one of") {
+            Some(_) if lacks_key(text) => NO_KEY.to_owned(),
+            Some((unknown, _)) => format!(
+                "{unknown}, expected `key`, `value`, `content_type` or `ttl`; to store whole \
+                 objects, use --key-column key (REST: ?key_column=key)"
+            ),
+            None => format!("the line is not a valid record: {reason} (column {})", error.column()),
+        })
     })
+}
+
+/// Whether the text is an object that has no key, as a file of settings or a row of a table.
+fn lacks_key(text: &[u8]) -> bool {
+    #[derive(Deserialize)]
+    struct Keyed {
+        #[serde(alias = "Key", alias = "key_base64")]
+        key: Option<IgnoredAny>,
+    }
+    serde_json::from_slice(text).is_ok_and(|object: Keyed| object.key.is_none())
 }
 
 /// serde would also accept a list as members in their order.
@@ -158,7 +173,8 @@ mod tests {
     #[test]
     fn invalid_json_is_rejected_with_its_position() {
         let why = |line: &str| parse_record(line.as_bytes()).unwrap_err().detail;
-        assert!(why("{\"kez\":1}").contains("unknown field `kez`, expected `key`, `value`, "));
+        assert_eq!(why(r#"{"city":"Fes"}"#), NO_KEY);
+        assert!(why(r#"{"key":"a","kez":1}"#).contains("unknown field `kez`, expected `key`, "));
         assert_eq!(
             why("{"),
             "the line is not a valid record: EOF while parsing an object (column 1)"

@@ -6,6 +6,7 @@
 use bytes::Bytes;
 
 use super::json_record::parse_record;
+use super::key_columns::KeyColumns;
 use super::line::{LineError, NumberedLine};
 use super::ndjson::too_long;
 
@@ -23,6 +24,34 @@ pub(super) struct JsonValues {
     first_line: u64,
     line: u64,
     position: JsonPosition,
+    wrapper: EtcdWrapper,
+    key_columns: Option<KeyColumns>,
+}
+
+/// The last response of etcd, without its records. Earlier ones may be earlier pages.
+#[derive(Clone, Copy, Debug, Default)]
+struct EtcdWrapper {
+    /// The number of open braces.
+    depth: usize,
+    /// The number of bytes of [`Self::MORE`] that came last.
+    matched: usize,
+    has_more: bool,
+}
+
+impl EtcdWrapper {
+    const MORE: &[u8] = b"\"more\":true";
+
+    fn next(&mut self, byte: u8) {
+        match byte {
+            b' ' | b'\t' | b'\r' | b'\n' => return,
+            b'{' => (self.has_more, self.depth) = (self.has_more && self.depth > 0, self.depth + 1),
+            b'}' => self.depth = self.depth.saturating_sub(1),
+            _ => {}
+        }
+        let goes_on = Self::MORE.get(self.matched) == Some(&byte);
+        self.matched = if goes_on { self.matched + 1 } else { usize::from(byte == b'"') };
+        self.has_more |= self.matched == Self::MORE.len();
+    }
 }
 
 /// The position of the next byte.
@@ -106,7 +135,14 @@ impl JsonValues {
             first_line: 1,
             line: 1,
             position: JsonPosition::default(),
+            wrapper: EtcdWrapper::default(),
+            key_columns: None,
         }
+    }
+
+    /// Reads each object as a row of a table, if there are key columns.
+    pub(super) fn with_key_columns(self, key_columns: Option<KeyColumns>) -> Self {
+        Self { key_columns, ..self }
     }
 
     /// Adds a piece of the body. All previous input must have been read.
@@ -118,9 +154,14 @@ impl JsonValues {
         self.record.len()
     }
 
-    /// Whether an array has no end. The body is then cut.
-    pub(super) fn is_open(&self) -> bool {
-        self.position.in_array
+    /// Returns the reason why records are missing, if the body ends here.
+    pub(super) fn why_incomplete(&self) -> Option<&'static str> {
+        if self.position.in_array || self.wrapper.depth > 0 {
+            return Some("its JSON has no end, so the file may be cut");
+        }
+        self.wrapper.has_more.then_some(
+            "etcd returned only some of its keys (\"more\": true); run etcdctl get without --limit",
+        )
     }
 
     /// Returns the next record. With `ended`, an incomplete record is an error.
@@ -132,6 +173,9 @@ impl JsonValues {
                 (begin, self.first_line) = (at, self.line);
             }
             let role = self.position.next(*byte, self.wrapped);
+            if self.wrapped && role == ByteRole::Between {
+                self.wrapper.next(*byte);
+            }
             let end = match role {
                 ByteRole::After => at,
                 _ => at + 1,
@@ -168,7 +212,8 @@ impl JsonValues {
         if std::mem::take(&mut self.too_long) {
             return (self.first_line, Err(too_long(self.line_bytes_max)));
         }
-        (self.first_line, parse_record(&record))
+        let row = self.key_columns.as_ref().map(|columns| columns.record(&record));
+        (self.first_line, row.unwrap_or_else(|| parse_record(&record)))
     }
 }
 
@@ -195,7 +240,7 @@ mod tests {
             assert!(values.buffered_bytes() <= 100, "at most one record is buffered");
         }
         take(&mut values, true);
-        (parsed, values.is_open())
+        (parsed, values.why_incomplete().is_some())
     }
 
     fn key(key: &str) -> Result<Option<String>, Code> {
@@ -244,5 +289,11 @@ mod tests {
         }
         assert_eq!(parse(r#"{"header":{"revision":9}}"#, true, 4), (vec![], false));
         assert!(parse(&page[..60], true, 9).1, "the array has no end");
+        assert!(parse(&page[..page.len() - 1], true, 9).1, "the response has no end");
+        let first = page.replace("\"count", "\"more\" : true,\"count");
+        for piece in [1, 1000] {
+            assert!(parse(&first, true, piece).1, "etcd has more keys");
+            assert!(!parse(&format!("{first}{page}"), true, piece).1, "the last page follows");
+        }
     }
 }

@@ -6,6 +6,7 @@
 //!
 //! An import also reads files as people have them. [`recognition`] finds out how a file is written,
 //! [`encoding`] converts it to UTF-8, and [`json_record`] knows the records of Consul and etcd.
+//! [`key_columns`] makes records from the rows of any table.
 
 mod csv;
 mod encoding;
@@ -13,6 +14,7 @@ mod export;
 mod import;
 mod json_record;
 mod json_values;
+mod key_columns;
 mod line;
 mod ndjson;
 mod recognition;

@@ -4,6 +4,7 @@
 use bytes::{Buf, Bytes, BytesMut};
 
 use super::json_record::parse_line;
+use super::key_columns::KeyColumns;
 use super::line::{LineError, NumberedLine};
 use crate::http::response::problem::Code;
 
@@ -17,11 +18,24 @@ pub(super) struct NdjsonLines {
     number: u64,
     /// Whether the rest of a line that is too long is still to come.
     skipping: bool,
+    key_columns: Option<KeyColumns>,
 }
 
 impl NdjsonLines {
     pub(super) fn new(line_bytes_max: usize) -> Self {
-        Self { buffer: BytesMut::new(), searched: 0, line_bytes_max, number: 0, skipping: false }
+        Self {
+            buffer: BytesMut::new(),
+            searched: 0,
+            line_bytes_max,
+            number: 0,
+            skipping: false,
+            key_columns: None,
+        }
+    }
+
+    /// Reads each line as a row of a table, if there are key columns.
+    pub(super) fn with_key_columns(self, key_columns: Option<KeyColumns>) -> Self {
+        Self { key_columns, ..self }
     }
 
     pub(super) fn push(&mut self, bytes: &Bytes) {
@@ -62,7 +76,8 @@ impl NdjsonLines {
                 return Some((self.number, Err(too_long(self.line_bytes_max))));
             }
             if !line.trim_ascii().is_empty() {
-                return Some((self.number, parse_line(&line)));
+                let row = self.key_columns.as_ref().map(|columns| columns.record(&line));
+                return Some((self.number, row.unwrap_or_else(|| parse_line(&line))));
             }
         }
     }

@@ -8,6 +8,7 @@ use super::TransferFormat;
 use super::csv::{CsvLayout, CsvRows};
 use super::encoding::TextDecoder;
 use super::json_values::JsonValues;
+use super::key_columns::{KeyColumns, ROW_BYTES_MAX, SeenKeys};
 use super::line::NumberedLine;
 use super::ndjson::NdjsonLines;
 use crate::http::response::problem::{Code, Problem};
@@ -44,6 +45,7 @@ impl BodyLayout {
         start: &[u8],
         ended: bool,
         stated: Option<TransferFormat>,
+        key_columns: Option<&KeyColumns>,
     ) -> Result<Option<Self>, Problem> {
         let packed = [
             (&b"PK\x03\x04"[..], "the body is a ZIP file, such as a spreadsheet; save it as CSV"),
@@ -57,10 +59,16 @@ impl BodyLayout {
             (_, None) if start.len() < START_BYTES_MAX => Ok(None),
             (Some(TransferFormat::Ndjson), _) | (None, Some(b'{' | b'[')) => {
                 let ended = ended || start.len() >= START_BYTES_MAX;
-                Ok(Self::of_json(start.trim_ascii_start(), ended))
+                Ok(match Self::of_json(start.trim_ascii_start(), ended) {
+                    // A table may have columns such as `flags`.
+                    Some(Self::ConsulJson | Self::EtcdJson) if key_columns.is_some() => {
+                        Some(Self::Json)
+                    }
+                    layout => layout,
+                })
             }
-            (Some(TransferFormat::Csv), _) => csv(start, ended),
-            (None, _) => match csv(start, ended) {
+            (Some(TransferFormat::Csv), _) => csv(start, ended, key_columns),
+            (None, _) => match csv(start, ended, key_columns) {
                 // The first lines may be no records, such as the messages of a program.
                 Err(_) if has_json_line(start) => Ok(Some(BodyLayout::JsonLines)),
                 result => result,
@@ -127,8 +135,12 @@ impl BodyLayout {
     }
 }
 
-fn csv(start: &[u8], ended: bool) -> Result<Option<BodyLayout>, Problem> {
-    let error = match CsvLayout::of_start(start, ended) {
+fn csv(
+    start: &[u8],
+    ended: bool,
+    key_columns: Option<&KeyColumns>,
+) -> Result<Option<BodyLayout>, Problem> {
+    let error = match CsvLayout::of_start(start, ended, key_columns) {
         Ok(None) if start.len() >= START_BYTES_MAX => Problem::new(
             Code::BadRequest,
             "the body does not begin with JSON, or with a line that names the columns of a CSV file",
@@ -172,6 +184,8 @@ pub(super) struct BodyRecords {
     next_search: usize,
     splitter: Option<Splitter>,
     read_as: String,
+    key_columns: Option<KeyColumns>,
+    seen_keys: SeenKeys,
 }
 
 impl BodyRecords {
@@ -186,7 +200,17 @@ impl BodyRecords {
             next_search: 1,
             splitter: None,
             read_as: String::new(),
+            key_columns: None,
+            seen_keys: SeenKeys::default(),
         }
+    }
+
+    /// Reads the body as a table, if there are key columns.
+    pub(super) fn with_key_columns(mut self, key_columns: Option<KeyColumns>) -> Self {
+        if key_columns.is_some() {
+            self.line_bytes_max = self.line_bytes_max.min(ROW_BYTES_MAX);
+        }
+        Self { key_columns, ..self }
     }
 
     /// Adds a piece of the body. All previous records must have been read. `ended` means that it is
@@ -215,19 +239,22 @@ impl BodyRecords {
     }
 
     fn recognise(&mut self, ended: bool) -> Result<(), Problem> {
-        let Some(layout) = BodyLayout::of_start(&self.start, ended, self.stated)? else {
+        let key_columns = self.key_columns.clone();
+        let layout = BodyLayout::of_start(&self.start, ended, self.stated, key_columns.as_ref())?;
+        let Some(layout) = layout else {
             return Ok(());
         };
         self.read_as = layout.describe(if self.decoder.is_utf16() { "UTF-16" } else { "UTF-8" });
         let (start, line_bytes_max) = (self.start.split().freeze(), self.line_bytes_max);
         self.splitter = Some(match layout {
             BodyLayout::JsonLines => {
-                let mut lines = NdjsonLines::new(line_bytes_max);
+                let mut lines = NdjsonLines::new(line_bytes_max).with_key_columns(key_columns);
                 lines.push(&start);
                 Splitter::Lines(lines)
             }
             BodyLayout::Json | BodyLayout::ConsulJson => {
-                Splitter::Values(JsonValues::new(false, start, line_bytes_max))
+                let values = JsonValues::new(false, start, line_bytes_max);
+                Splitter::Values(values.with_key_columns(key_columns))
             }
             BodyLayout::EtcdJson => Splitter::Values(JsonValues::new(true, start, line_bytes_max)),
             BodyLayout::Csv(layout) => {
@@ -239,11 +266,15 @@ impl BodyRecords {
 
     /// Returns the next complete record. With `ended`, the rest of the body is a record, too.
     pub(super) fn next(&mut self, ended: bool) -> Option<NumberedLine> {
-        match self.splitter.as_mut()? {
+        let (number, record) = match self.splitter.as_mut()? {
             Splitter::Lines(lines) => lines.next(ended),
             Splitter::Values(values) => values.next(ended),
             Splitter::Csv(rows) => rows.next(ended),
-        }
+        }?;
+        Some(match self.key_columns {
+            Some(_) => (number, record.and_then(|record| self.seen_keys.first(record))),
+            None => (number, record),
+        })
     }
 
     /// Returns the bytes in memory that belong to an incomplete line.
@@ -261,9 +292,12 @@ impl BodyRecords {
         matches!(self.splitter, Some(Splitter::Lines(_) | Splitter::Values(_)))
     }
 
-    /// Whether the body ended within an array.
-    pub(super) fn is_cut(&self) -> bool {
-        matches!(&self.splitter, Some(Splitter::Values(values)) if values.is_open())
+    /// Returns the reason why records are missing, once the body has ended.
+    pub(super) fn why_incomplete(&self) -> Option<&'static str> {
+        match &self.splitter {
+            Some(Splitter::Values(values)) => values.why_incomplete(),
+            _ => None,
+        }
     }
 
     /// Describes the format for people. Empty until it is known.

@@ -24,8 +24,6 @@ pub(super) struct ImportTally {
     body: ImportBody,
     /// Whether there was an `end` line of an export. Further lines after it do not matter.
     ended: bool,
-    /// Whether there was an `error` line of an export.
-    errors: bool,
     /// Whether anything may have been written.
     started: bool,
     /// Whether a line has a version and its format has an `end` line.
@@ -48,8 +46,9 @@ impl ImportTally {
         self.ended = true;
     }
 
-    pub(super) fn error(&mut self) {
-        self.errors = true;
+    /// Records why the file lacks records.
+    pub(super) fn incomplete(&mut self, reason: &str) {
+        self.body.why_incomplete = reason.to_owned();
     }
 
     /// Records the format of the body, for people.
@@ -118,7 +117,10 @@ impl ImportTally {
 
     /// Returns the result at the end of the body.
     pub(super) fn finish(mut self) -> ImportBody {
-        self.body.complete = !self.errors && (self.ended || !self.needs_end);
+        if self.needs_end && !self.ended && self.body.why_incomplete.is_empty() {
+            self.incomplete("an export has a last line with \"end\", and this file has none");
+        }
+        self.body.complete = self.body.why_incomplete.is_empty();
         self.body.problems.sort_by_key(|problem| problem.line);
         self.body
     }
@@ -138,6 +140,6 @@ impl ImportBody {
     pub(super) fn nothing_imported(&self) -> Option<String> {
         let first = self.problems.first().filter(|_| self.refused == self.lines)?;
         let LineProblem { line, code, detail, .. } = first;
-        Some(format!("all {} lines were refused; line {line}: {code}: {detail}", self.lines))
+        Some(format!("nothing was imported; line {line}: {code}: {detail}"))
     }
 }

@@ -159,7 +159,7 @@ pub(super) fn with_example(schema: ObjectBuilder, example: &str) -> ObjectBuilde
     schema.example(Some(example.into()))
 }
 
-pub(super) fn pattern(pattern: &str) -> ObjectBuilder {
+pub(in crate::http) fn pattern(pattern: &str) -> ObjectBuilder {
     text().pattern(Some(pattern))
 }
 

@@ -3,10 +3,14 @@
 //! Spreadsheets save what a person sees: a title above the header, empty columns beside the table,
 //! names in any letter case, and the separator of their language.
 
+use std::borrow::Cow;
+
 use csv_core::ReaderBuilder;
 
 use super::CELLS_MAX;
+use crate::http::export_import::key_columns::{KeyColumns, column_name};
 use crate::http::response::problem::{BadParameter, Problem};
+use crate::types::text::counted;
 
 /// The valid columns.
 const COLUMNS: [&str; 11] = [
@@ -37,7 +41,9 @@ pub(in crate::http::export_import) struct CsvLayout {
     /// Whether a space follows each separator. It does not belong to the cell.
     pub(super) has_spaces: bool,
     /// The columns in their order. One without a name is `None`.
-    pub(super) columns: Vec<Option<&'static str>>,
+    pub(super) columns: Vec<Option<Cow<'static, str>>>,
+    /// Set if each row is stored as a JSON object. The columns may then have any name.
+    pub(super) key_columns: Option<KeyColumns>,
     /// The number of lines up to the header, with it.
     pub(super) header_lines: u64,
     /// The length of these lines.
@@ -52,6 +58,7 @@ impl CsvLayout {
     pub(in crate::http::export_import) fn of_start(
         start: &[u8],
         ended: bool,
+        key_columns: Option<&KeyColumns>,
     ) -> Result<Option<Self>, Problem> {
         let (mut header_bytes, mut stated, mut titles) = (0, None, Vec::new());
         for header_lines in 1..=HEADER_LINES_MAX {
@@ -70,20 +77,26 @@ impl CsvLayout {
             let separators = stated.as_ref().map_or(SEPARATORS, |stated| &stated[..]);
             let mut rows =
                 separators.iter().map(|separator| (*separator, cells_of(line, *separator)));
-            let header = rows.find(|(_, cells)| cells.iter().any(|cell| is_key(cell)));
+            let header = rows.find(|(_, cells)| match key_columns {
+                Some(key_columns) => key_columns.missing_from(cells).is_none(),
+                None => cells.iter().any(|cell| is_key(cell)),
+            });
             let Some((separator, cells)) = header else {
                 titles.push((header_lines, line));
                 continue;
             };
             check_titles(&titles, separator, header_lines)?;
-            let columns = columns(&cells, header_lines).map_err(|problem| {
-                if line_length(start).is_some() { problem } else { bad_header(ONE_LINE.into()) }
-            })?;
+            let columns =
+                columns(&cells, header_lines, key_columns.is_some()).map_err(|problem| {
+                    if line_length(start).is_some() { problem } else { bad_header(ONE_LINE.into()) }
+                })?;
             let has_spaces = cells.len() > 1 && cells[1..].iter().all(|cell| cell.starts_with(' '));
-            let layout = Self { separator, has_spaces, columns, header_lines, header_bytes };
+            let key_columns = key_columns.cloned();
+            let layout =
+                Self { separator, has_spaces, columns, key_columns, header_lines, header_bytes };
             return Ok(Some(layout));
         }
-        Err(no_header(&titles))
+        Err(no_header(&titles, key_columns))
     }
 
     /// Describes the layout for people.
@@ -92,8 +105,8 @@ impl CsvLayout {
             b'\t' => "tab".to_owned(),
             separator => format!("\"{}\"", char::from(separator)),
         };
-        let columns = self.columns.iter().flatten().count();
-        format!("CSV, {separator}, {encoding}, {columns} columns")
+        let columns = counted(self.columns.iter().flatten().count(), "column");
+        format!("CSV, {separator}, {encoding}, {columns}")
     }
 }
 
@@ -129,11 +142,6 @@ fn cells_of(line: &[u8], separator: u8) -> Vec<String> {
     cells.map(|(begin, end)| String::from_utf8_lossy(&text[begin..*end]).into_owned()).collect()
 }
 
-/// Returns the name of a column as an import spells it: `Content Type` is `content_type`.
-fn column_name(cell: &str) -> String {
-    cell.trim().to_lowercase().replace([' ', '-'], "_")
-}
-
 fn is_key(cell: &str) -> bool {
     matches!(column_name(cell).as_str(), "key" | "key_base64")
 }
@@ -151,15 +159,27 @@ fn check_titles(titles: &[(u64, &[u8])], separator: u8, header: u64) -> Result<(
     }
 }
 
-fn columns(cells: &[String], line: u64) -> Result<Vec<Option<&'static str>>, Problem> {
+/// Returns the columns of a header. With `is_table`, any name is valid, and keeps its spelling.
+fn columns(
+    cells: &[String],
+    line: u64,
+    is_table: bool,
+) -> Result<Vec<Option<Cow<'static, str>>>, Problem> {
     let (mut columns, mut bad) = (Vec::new(), Vec::new());
     for cell in cells {
         let name = column_name(cell);
-        let column = COLUMNS.into_iter().find(|column| *column == name);
+        let column = if is_table && !name.is_empty() {
+            Some(Cow::Owned(cell.trim().to_owned()))
+        } else {
+            COLUMNS.into_iter().find(|column| *column == name).map(Cow::Borrowed)
+        };
         let reason = if column.is_some() && columns.contains(&column) {
             format!("given more than once in line {line}")
         } else if column.is_none() && !name.is_empty() {
-            format!("unknown column in line {line}; remove it, or name it {}", COLUMNS.join(", "))
+            format!(
+                "unknown column in line {line}; remove it, rename it to value, content_type or ttl, \
+                 or store whole rows as JSON with --key-column key (REST: ?key_column=key)"
+            )
         } else {
             columns.push(column);
             continue;
@@ -169,12 +189,27 @@ fn columns(cells: &[String], line: u64) -> Result<Vec<Option<&'static str>>, Pro
     if bad.is_empty() { Ok(columns) } else { Err(Problem::bad_members(bad)) }
 }
 
-fn no_header(lines: &[(u64, &[u8])]) -> Problem {
-    let first = lines.iter().find(|(_, line)| !line.trim_ascii().is_empty());
-    bad_header(first.map_or("missing; the body has no text".to_owned(), |(number, line)| {
-        let line = quoted(&String::from_utf8_lossy(line));
-        format!("missing; line {number} is {line:?}, which is neither JSON nor names of columns, such as key,value")
-    }))
+fn no_header(lines: &[(u64, &[u8])], key_columns: Option<&KeyColumns>) -> Problem {
+    let Some((number, line)) = lines.iter().find(|(_, line)| !line.trim_ascii().is_empty()) else {
+        return bad_header("missing; the body has no text".to_owned());
+    };
+    let rows = SEPARATORS.iter().map(|separator| cells_of(line, *separator));
+    let cells = rows.max_by_key(Vec::len).unwrap_or_default();
+    let found = format!("line {number} is {:?}", quoted(&String::from_utf8_lossy(line)));
+    if let Some(name) = key_columns.and_then(|key_columns| key_columns.missing_from(&cells)) {
+        let reason = format!("no column has this name; {found}");
+        return Problem::bad_members(vec![BadParameter { name: quoted(name), reason }]);
+    }
+    // People paste the option into a shell, so it has only a harmless name.
+    let is_word = |cell: &&String| {
+        (1..=QUOTED_CHARS_MAX).contains(&cell.len())
+            && cell.chars().all(|sign| sign.is_alphanumeric() || sign == '_')
+    };
+    let name = cells.first().filter(is_word).map_or("NAME", String::as_str);
+    bad_header(format!(
+        "no column has this name; {found}. If these are the names of the columns, choose the key \
+         with --key-column {name} (REST: ?key_column={name}). Otherwise add the first line key,value"
+    ))
 }
 
 fn bad_header(reason: String) -> Problem {
@@ -191,7 +226,7 @@ mod tests {
     use crate::http::response::problem::Code;
 
     fn layout(start: &str) -> CsvLayout {
-        CsvLayout::of_start(start.as_bytes(), true).unwrap().unwrap()
+        CsvLayout::of_start(start.as_bytes(), true, None).unwrap().unwrap()
     }
 
     #[test]
@@ -210,7 +245,8 @@ mod tests {
         ] {
             let found = layout(start);
             let header = start.split_inclusive('\n').take(lines).map(str::len).sum::<usize>();
-            assert_eq!((found.separator, found.columns), (separator, columns), "{start:?}");
+            let names: Vec<_> = found.columns.iter().map(Option::as_deref).collect();
+            assert_eq!((found.separator, names), (separator, columns), "{start:?}");
             assert_eq!((found.header_lines, found.header_bytes), (lines as u64, header));
         }
         let old_mac = layout("key,value\ra,1\r");
@@ -223,18 +259,20 @@ mod tests {
     #[test]
     fn header_needs_its_whole_line() {
         for start in ["", "key,value", "key,value\r", "title\nkey,val", "sep=;\n"] {
-            assert_eq!(CsvLayout::of_start(start.as_bytes(), false), Ok(None), "{start:?}");
+            assert_eq!(CsvLayout::of_start(start.as_bytes(), false, None), Ok(None), "{start:?}");
         }
     }
 
     #[test]
     fn error_names_the_line_and_the_column() {
         let why = |start: &str| {
-            let problem = CsvLayout::of_start(start.as_bytes(), true).unwrap_err();
+            let problem = CsvLayout::of_start(start.as_bytes(), true, None).unwrap_err();
             assert_eq!(problem.code(), Code::BadBody, "{start:?}");
             problem.detail().to_owned()
         };
-        assert!(why("a,1\nb,2\n").contains("line 1 is \"a,1\", which is neither"));
+        assert!(why("a,1\nb,2\n").contains("line 1 is \"a,1\". If these are the names"));
+        assert!(why("id;name;email\n").contains("--key-column id "));
+        assert!(why("$(id),name\n").contains("--key-column NAME "));
         assert!(why("").ends_with("the body has no text"));
         assert!(why("\nkey,notes\n").starts_with("notes: unknown column in line 2"));
         assert!(why("key,Key\n").starts_with("Key: given more than once in line 1"));

@@ -17,12 +17,14 @@ mod tests;
 
 use bytes::{Buf, Bytes};
 use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
+use serde_json::json;
 
 pub(super) use layout::CsvLayout;
 use quotes::{Quotes, SpaceFilter};
 
 use super::line::{LineError, LineFields, NumberedLine};
 use super::ndjson::too_long;
+use crate::types::text::counted;
 
 /// Maximum number of cells of a row. Spreadsheets add empty ones beside a table.
 const CELLS_MAX: usize = 1024;
@@ -188,11 +190,11 @@ impl CsvRows {
             return Ok(None);
         }
         let missing = columns.get(row.cells..).unwrap_or_default();
-        let is_short = missing.iter().flatten().any(|column| !OPTIONAL.contains(column));
+        let is_short = missing.iter().flatten().any(|column| !OPTIONAL.contains(&column.as_ref()));
         if last >= columns.len() || is_short {
             return Err(self.wrong_count(row));
         }
-        let mut members = LineFields::default();
+        let (mut members, mut object) = (LineFields::default(), Vec::new());
         for (at, column) in columns.iter().enumerate() {
             let cell = self.cell(row, at);
             let Some(column) = column else {
@@ -209,14 +211,19 @@ impl CsvRows {
                     "{column}: not UTF-8; save the file as UTF-8, or use key_base64 or value_base64"
                 )));
             };
-            if !text.is_empty() {
+            if self.layout.key_columns.is_some() {
+                object.push(format!("{}:{}", json!(column), json!(text)));
+            } else if !text.is_empty() {
                 set(&mut members, column, text)?;
             }
+        }
+        if let Some(key_columns) = &self.layout.key_columns {
+            return key_columns.record(format!("{{{}}}", object.join(",")).as_bytes()).map(Some);
         }
         // An empty cell is an empty value, unless the row has a value in the other column or is
         // deleted. Without either column the value is missing.
         if members.value.is_none() && members.value_base64.is_none() && !members.deleted {
-            let column = |name| columns.contains(&Some(name));
+            let column = |name: &str| columns.iter().flatten().any(|column| column == name);
             members.value = (column("value") || column("value_base64")).then(String::new);
         }
         match members.version {
@@ -232,8 +239,8 @@ impl CsvRows {
     fn wrong_count(&self, row: CsvRow) -> LineError {
         let cells =
             if row.too_many { format!("more than {CELLS_MAX}") } else { row.cells.to_string() };
-        let columns = self.layout.columns.len();
-        LineError::bad(format!("the header names {columns} columns, and the row has {cells}"))
+        let columns = counted(self.layout.columns.len(), "column");
+        LineError::bad(format!("the header names {columns}, and the row has {cells}"))
     }
 }
 

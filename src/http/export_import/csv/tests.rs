@@ -7,7 +7,7 @@ type ParsedRows = Vec<(u64, Result<[Option<String>; 3], String>)>;
 
 /// Returns key, value and version of each row of a body that arrives in pieces of this size.
 fn parse_rows(body: &[u8], piece: usize, line_bytes_max: usize) -> Result<ParsedRows, Code> {
-    let layout = CsvLayout::of_start(body, true).map_err(|problem| problem.code())?.unwrap();
+    let layout = CsvLayout::of_start(body, true, None).map_err(|problem| problem.code())?.unwrap();
     let (header, body) = body.split_at(layout.header_bytes);
     let header = Bytes::copy_from_slice(header);
     let (mut rows, mut parsed) = (CsvRows::new(layout, header, line_bytes_max), Vec::new());
@@ -30,7 +30,7 @@ fn parse_rows(body: &[u8], piece: usize, line_bytes_max: usize) -> Result<Parsed
 
 /// Returns the members of the first row.
 fn first_row(body: &[u8]) -> Result<LineFields, LineError> {
-    let layout = CsvLayout::of_start(body, true).unwrap().unwrap();
+    let layout = CsvLayout::of_start(body, true, None).unwrap().unwrap();
     CsvRows::new(layout, Bytes::copy_from_slice(body), 1000).next(true).unwrap().1
 }
 
