@@ -31,14 +31,14 @@ export async function ask(method, path, { headers = {}, timeout = TIMEOUT_MS, ..
 
 /** @returns {Problem} */
 function unexplained(status) {
-  return { title: "The answer was no problem document", detail: `Something between here and the node answered ${status}.`, code: "unexplained", status };
+  return { title: "Unexpected response", detail: `A proxy between this page and the node returned status ${status}.`, code: "unexplained", status };
 }
 
 /** @returns {Problem} */
 function unanswered(error, method) {
   const late = error?.name === "TimeoutError";
   const outcome = method === "GET" ? undefined : "unknown";
-  const title = late ? "The node did not answer in time" : "The node cannot be reached";
+  const title = late ? "The node did not respond in time" : "The node cannot be reached";
   return { title, detail: "Try again, or open the console of another node.", code: late ? "late" : "unreachable", status: 0, outcome };
 }
 

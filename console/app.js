@@ -99,7 +99,7 @@ function locked() {
     reconnect();
   } }, field("Access token", input, "This tab keeps it until you close it."), el("button", { class: "primary" }, "Unlock"));
   const command = el("code", {}, "a3 token create console --admin --ttl 1d");
-  return { key: "locked", parts: [el("strong", {}, "This node demands an access token."), " To create one, run this command on the machine of a node: ", command, form] };
+  return { key: "locked", parts: [el("strong", {}, "This node requires an access token."), " To create one, run this command on the machine of a node: ", command, form] };
 }
 
 function lost() {
@@ -114,7 +114,7 @@ function lost() {
 function unready(told) {
   const waits = told.checks.filter(check => !check.ok);
   const why = waits.map(check => `${check.name}: ${check.detail}`).join("; ");
-  return { key: why, parts: [el("strong", {}, `${told.node} does not answer clients yet.`), ` It waits for ${counted(waits.length, "thing")}: ${why}.`] };
+  return { key: why, parts: [el("strong", {}, `${told.node} is not ready yet.`), ` It is waiting for ${why}.`] };
 }
 
 /** Adds views before the others. */

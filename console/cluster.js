@@ -89,7 +89,7 @@ async function redraw(epoch, gone) {
   /** @type {import("./types").Ring} */
   const { slots, warnings, moving } = answer.body;
   parts.ring.draw(slots);
-  if (moving) warnings.unshift(`${moving.text}, since epoch ${moving.since}: ${counted(moving.slots, "slot")} move`);
+  if (moving) warnings.unshift(`${moving.text}, since epoch ${moving.since}: moving ${counted(moving.slots, "slot")}`);
   replace(parts.notes, ...warnings.map(note => el("p", { class: "hint" }, note)));
   parts.ring.gone(gone);
 }
@@ -98,8 +98,8 @@ function hero(cluster, health) {
   const short = health.slots_total - health.slots_full;
   const kind = { healthy: "ok", degraded: "warn", unavailable: "bad" }[health.status];
   const said = {
-    healthy: "Every copy of every key is within reach.",
-    degraded: `Everything can be read and written. ${counted(short, "slot")} of ${health.slots_total} ${short === 1 ? "misses" : "miss"} a copy while ${names(health)} cannot be reached.`,
+    healthy: "All copies of all keys are reachable.",
+    degraded: `Everything can be read and written. ${counted(short, "slot")} of ${health.slots_total} ${short === 1 ? "is" : "are"} missing a copy while ${names(health)} cannot be reached.`,
     unavailable: `${counted(health.slots_unavailable, "slot")} of ${health.slots_total} cannot be served at quorum while ${names(health)} cannot be reached. Bring back a node; reads and writes at one may still work.`,
   }[health.status];
   say(parts.word, kind, capital(health.status));
@@ -108,7 +108,7 @@ function hero(cluster, health) {
   figures(parts.figures, [
     ["Nodes up", `${count(cluster.members.length - health.members_down.length)} of ${count(cluster.members.length)}`],
     ["Operations/s", count(sum("requests_per_second"))],
-    ["Copies kept", count(sum("keys"))],
+    ["Copies stored", count(sum("keys"))],
     ["Hints waiting", count(health.hints_pending)],
     ["Epoch", count(cluster.epoch)],
   ]);
@@ -163,7 +163,7 @@ function refresh(node, member, snapshot, copies) {
     ["Keys", count(member.keys)],
     ["Bytes", bytes(member.bytes)],
     ["Slots", `${count(member.slots)} (${count((100 * member.slots) / copies)}%)`],
-    ["Hints owed", count(member.hints_owed)],
+    ["Hints waiting", count(member.hints_owed)],
   ]);
   node.querySelector("dl").lastChild.classList.toggle("owed", member.hints_owed > 0);
   const facts = [member.zone ? `zone ${member.zone}` : "no zone", member.program ? `version ${member.program}` : "version unknown"];

@@ -23,8 +23,8 @@ export function create() {
   parts.keys = el("div", {});
   parts.said = el("span", { role: "status" });
   parts.compare = button("Compare now", () => compare(false));
-  parts.name = button("Name the keys that differ", () => compare(true));
-  return panel("Do the copies agree?", [
+  parts.name = button("List the keys that differ", () => compare(true));
+  return panel("Are the copies in sync?", [
     el("p", { class: "quiet" }, "The page compares each pair of nodes that share keys. Writes in progress show as ≠ for a moment."),
     parts.map, (parts.scrubs = el("p", { class: "quiet" })),
     el("p", { class: "legend" }, ...Object.entries(SIGNS).flatMap(([status, sign]) => [el("span", { class: `cell ${status}` }, sign), ` ${status} `]), el("span", { class: "cell" }), " not shared"),
@@ -46,7 +46,7 @@ async function compare(keys) {
   busy = false;
   asked = Date.now();
   if (!answer.ok) {
-    replace(parts.said, state("bad", "not known"));
+    replace(parts.said, state("bad", "unknown"));
     return replace(parts.map, empty(answer.problem.title, answer.problem.detail));
   }
   draw(answer.body);
@@ -57,14 +57,14 @@ function draw({ status, pairs, scrubs }) {
   replace(parts.said, verdict(status));
   replace(parts.scrubs, "All rows on disk were last verified: ", ...scrubs.flatMap(({ node, ended_ms: ended }) => [chip(node), " ", ended ? moment(ended) : "not since it started", "  "]));
   if (!pairs.length) return replace(parts.map, empty("There are no copies to compare", "There is one node, or each key has one copy. Add nodes, or raise the replication factor."));
-  const { whole, body } = table("Agreement by pair and chunk", ["Pair", ...Array.from({ length: CHUNKS }, (_, chunk) => chunk.toString(16)), "In short"]);
+  const { whole, body } = table("Comparison by pair and chunk", ["Pair", ...Array.from({ length: CHUNKS }, (_, chunk) => chunk.toString(16)), "Result"]);
   whole.classList.add("map");
   body.append(...pairs.map(line));
   replace(parts.map, whole);
 }
 
 function verdict(status) {
-  return { equal: () => state("ok", "all copies are equal"), differs: () => state("warn", "some copies differ"), unknown: () => state("quiet", "not all is known") }[status]();
+  return { equal: () => state("ok", "all copies are equal"), differs: () => state("warn", "some copies differ"), unknown: () => state("quiet", "not fully compared") }[status]();
 }
 
 function line(pair) {
@@ -81,17 +81,17 @@ function cell(chunk, told) {
 
 /** The result for a pair, in words. */
 function inShort(pair) {
-  if (pair.reason) return [state("quiet", "not known"), el("small", {}, ` ${pair.reason}`)];
+  if (pair.reason) return [state("quiet", "unknown"), el("small", {}, ` ${pair.reason}`)];
   const differ = pair.chunks.filter(chunk => chunk.status === "differs").length;
   if (differ) return [state("warn", `${counted(differ, "chunk")} ${differ === 1 ? "differs" : "differ"}`)];
-  if (pair.status !== "equal") return [state("quiet", "not all is known")];
+  if (pair.status !== "equal") return [state("quiet", "not fully compared")];
   const known = pair.chunks.map(chunk => chunk.equal_up_to_ms).filter(Boolean);
-  return known.length ? [state("ok", "equal"), el("small", {}, " in all written up to "), el("small", {}, moment(Math.min(...known)))] : [state("ok", "equal")];
+  return known.length ? [state("ok", "equal"), el("small", {}, " for writes up to "), el("small", {}, moment(Math.min(...known)))] : [state("ok", "equal")];
 }
 
 function named(pairs) {
   const differing = pairs.filter(pair => pair.keys?.length);
-  if (!differing.length) return replace(parts.keys, el("p", {}, state("ok", "no key differs"), " but for what was written in the last five seconds."));
+  if (!differing.length) return replace(parts.keys, el("p", {}, state("ok", "no key differs"), " (writes of the last five seconds are not compared)."));
   const link = ({ key, key_base64 }) => el("li", {}, el("a", { class: "mono", href: `#keys/${nameOf(key, key_base64)}` }, key));
   replace(parts.keys, ...differing.flatMap(pair => [
     el("h3", {}, chip(pair.nodes[0]), " and ", chip(pair.nodes[1]), `: ${count(pair.differing)} differ`),

@@ -47,7 +47,7 @@ export function add(event) {
 function counts() {
   const shown = parts.list.querySelectorAll("li:not([hidden])").length;
   parts.none.hidden = shown > 0;
-  if (kept && !shown) replace(parts.none, empty("No event of these kinds", "Tick another kind above."));
+  if (kept && !shown) replace(parts.none, empty("No events of these kinds", "Tick another kind above."));
   text(parts.count, shown === kept ? counted(kept, "event") : `${shown} of ${counted(kept, "event")}`);
 }
 

@@ -33,7 +33,7 @@ export function build({ open, create }) {
     event.preventDefault();
     if (prefix) open(prefix);
     else list();
-  } }, parts.up, field("Key, or how it begins", parts.find), el("button", {}, "Open"));
+  } }, parts.up, field("Key or prefix", parts.find), el("button", {}, "Open"));
   return panel("Keys", [search, parts.notes, whole, el("div", { class: "row" }, parts.more, parts.remove), parts.question],
     button("New key", () => create(folder()), { class: "primary" }));
 }
@@ -106,6 +106,6 @@ function notes({ ok, body, problem }) {
   const none = !parts.body.childElementCount && !missing;
   return [
     missing > 0 && el("p", { class: "hint" }, `Keys are missing here: too few replicas of ${missing} of 256 slots can be reached. You can still open a key by its name.`),
-    none && (prefix ? empty("No key begins like this") : empty("There are no keys yet", "Store the first one with “New key”.")),
+    none && (prefix ? empty("No keys have this prefix") : empty("There are no keys yet", "Store the first one with “New key”.")),
   ];
 }

@@ -41,7 +41,7 @@ export function build(store, cancel) {
     field("Key", parts.key, "Any text. A slash makes a folder."),
     field("Value", parts.value),
     el("datalist", { id: "types" }, ...TYPES.map(value => el("option", { value }))),
-    el("div", { class: "pair" }, field("Content type", parts.type), el("div", {}, field("Lives for", parts.ttl), parts.expiry)),
+    el("div", { class: "pair" }, field("Content type", parts.type), el("div", {}, field("Expires in", parts.ttl), parts.expiry)),
     field("Store", parts.condition), parts.versionField,
     el("div", { class: "row" }, el("button", { class: "primary" }, "Store"), button("Cancel", () => {
       close();
@@ -62,8 +62,8 @@ function fill({ key, value, content_type: type, condition, version, expires_at_m
   parts.value.value = value;
   parts.type.value = type;
   parts.ttl.value = "";
-  parts.ttl.placeholder = expires ? "as before" : "for ever";
-  parts.expiry.replaceChildren(...(expires ? ["It expires at ", moment(expires), ". Type “none” to keep it for ever."] : ["Such as 60s, 15m, 24h."]));
+  parts.ttl.placeholder = expires ? "unchanged" : "never";
+  parts.expiry.replaceChildren(...(expires ? ["It expires at ", moment(expires), ". Type “none” to keep it forever."] : ["Such as 60s, 15m, 24h."]));
   parts.condition.value = condition;
   parts.version.value = version;
   conditionChanged();

@@ -38,22 +38,22 @@ export function update(snapshot) {
 
 function repairs() {
   parts.operations = el("ul", { class: "operations" });
-  parts.noRepair = empty("No repair since this node started", "Copies are compared and made equal by themselves now and then. A repair does it at once.");
+  parts.noRepair = empty("No repair since this node started", "Nodes compare and repair their copies in the background. A repair does it now.");
   parts.begun = el("p", { role: "status" });
   const begin = dryRun => async () => {
     const answer = await api.repair(dryRun);
     text(parts.begun, answer.ok ? "" : `${answer.problem.title}: ${answer.problem.detail}`);
   };
   return panel("Repairs", [
-    el("div", { class: "row" }, button("Repair now", begin(false), { class: "primary" }), button("Count what differs", begin(true))),
+    el("div", { class: "row" }, button("Repair now", begin(false), { class: "primary" }), button("Count differences", begin(true))),
     parts.begun, parts.noRepair, parts.operations]);
 }
 
 /** @param {Operation} operation */
 function line(operation) {
-  const what = operation.dry_run ? "Count what differs" : "Repair";
+  const what = operation.dry_run ? "Count differences" : "Repair";
   return el("li", {},
-    el("div", { class: "head" }, el("strong", {}, what), el("small", {}, "begun ", moment(operation.started_ms)), el("span", { class: "is" })),
+    el("div", { class: "head" }, el("strong", {}, what), el("small", {}, "started ", moment(operation.started_ms)), el("span", { class: "is" })),
     el("progress", { max: 1, "aria-label": `${what}: progress` }),
     el("p", { class: "quiet" }),
     button("Abort", event => {
@@ -77,7 +77,7 @@ function progress(node, operation) {
 /** The results of an operation, in words. @param {Operation} operation */
 function account(operation, runs) {
   const said = [`${counted(operation.differing, "record")} differed`];
-  if (!operation.dry_run) said.push(`${count(operation.sent)} given, ${count(operation.received)} taken`);
+  if (!operation.dry_run) said.push(`${count(operation.sent)} sent, ${count(operation.received)} received`);
   said.push(`${bytes(operation.bytes)} moved`);
   if (runs && operation.total) said.push(`${count(operation.done)} of ${counted(operation.total, "leaf", "leaves")}`);
   if (runs && operation.eta_ms !== null) said.push(`${duration(operation.eta_ms)} left`);
@@ -89,9 +89,9 @@ function account(operation, runs) {
 // --- hints ---
 
 function hints() {
-  const { whole, body } = table("Hints", ["Kept by", "For", "#Hints", "#Bytes", "Oldest", "#Dropped"]);
+  const { whole, body } = table("Hints", ["Stored on", "For", "#Hints", "#Bytes", "Oldest", "#Dropped"]);
   Object.assign(parts, { hints: body, hintTable: whole });
-  parts.noHints = empty("No hint waits", "A node stores a hint for a write if a home replica is unreachable. It delivers the hint when that replica is back.");
+  parts.noHints = empty("No hints are waiting", "A node stores a hint for a write if a home replica is unreachable. It delivers the hint when that replica is back.");
   return panel("Hints", [parts.noHints, whole]);
 }
 
@@ -137,7 +137,7 @@ async function remembered(snapshot) {
   /** @type {import("./types").Tombstones} */
   const { waiting_for: waiting, members } = answer.body;
   const why = waiting.flatMap(({ node, reason }) => [" ", chip(node), ` (${reason})`]);
-  replace(parts.waiting, ...(why.length ? [state("warn", "waiting for"), ...why] : [state("ok", "nothing is in the way"), " Each is forgotten when it is old enough."]));
+  replace(parts.waiting, ...(why.length ? [state("warn", "waiting for"), ...why] : [state("ok", "nothing delays the purge"), " Tombstones are purged after the grace period."]));
   const cells = member => [chip(member.node), count(member.tombstones), ago(member.oldest_ms, snapshot), count(member.purged)];
   replace(parts.graves, ...members.map(member => el("tr", {}, ...cells(member).map((cell, at) => el("td", { class: at % 2 && "number" }, cell)))));
 }

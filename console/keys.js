@@ -10,7 +10,7 @@ import * as record from "./record.js";
 
 /** @typedef {import("./names.js").Name} Name */
 
-const LEVELS = [["", "quorum (as usual)"], ["one", "one"], ["all", "all"], ["linearizable", "linearizable"]];
+const LEVELS = [["", "quorum (default)"], ["one", "one"], ["all", "all"], ["linearizable", "linearizable"]];
 
 const parts = {};
 /** The key that is shown. @type {Name | undefined} */
@@ -109,7 +109,7 @@ async function store(what) {
     const isShort = status === 503 && (what.if_match || what.if_none_match);
     return record.refused(problem, shown(what.name),
       isShort && button("Store without the condition", () => store({ ...what, if_match: "", if_none_match: "" })),
-      status === 412 && button("Show the present value", () => read(what.name)));
+      status === 412 && button("Show the current value", () => read(what.name)));
   });
   parts.storing = false;
 }

@@ -40,7 +40,7 @@ export function found(record, { edit, remove }) {
 
 /** The button "Edit". A text field would change some values, so they cannot be edited. */
 function editor({ value }, edit) {
-  const reason = value === undefined ? "The value is no text" : isEditable(value) ? "" : "The value has line ends of several kinds, which editing would change";
+  const reason = value === undefined ? "The value is not text" : isEditable(value) ? "" : "The value has mixed line endings, which editing would change";
   return button("Edit", edit, { disabled: !!reason, title: reason || false });
 }
 
@@ -93,7 +93,7 @@ export function receipt(receipt, ...buttons) {
   return el("div", { class: "result" },
     el("h3", {}, state(receipt.strict ? "ok" : "warn", receipt.message), el("code", {}, receipt.key)),
     hinted.length > 0 && el("p", { class: "hint" }, `${listed(hinted.map(([home, fallback]) => `${fallback} stores it for ${home}`))}, and delivers it when ${hinted.length === 1 ? "that node is" : "those nodes are"} back.`),
-    !receipt.strict && el("p", { class: "hint" }, "Fewer than a majority of the home replicas have it yet, so conditions and linearizable reads may not see it."),
+    !receipt.strict && el("p", { class: "hint" }, "A majority of the home replicas does not have it yet, so conditions and linearizable reads may not see it."),
     facts([
       ["Version", el("code", {}, receipt.version)],
       ["On disk at", receipt.acked.length ? chips(receipt.acked) : "no home replica yet"],
@@ -112,12 +112,13 @@ export function refused(problem, key, ...buttons) {
   const outcome = {
     applied: "The write was applied.",
     not_applied: "Nothing was written.",
-    unknown: "It is not known whether the write was applied: read the key to see.",
+    unknown: "The write may or may not have been applied. Read the key to find out.",
   }[problem.outcome];
   const soft = [404, 412].includes(problem.status);
+  const repeats = problem.code === "no-such-key" || sentence(problem.detail).startsWith(problem.title);
   return el("div", { class: "result" },
     el("h3", {}, state(soft ? "warn" : "bad", problem.code.replaceAll("-", " ")), key && el("code", {}, key)),
-    el("p", {}, el("strong", {}, `${problem.title}.`), ` ${sentence(problem.detail)}`),
+    el("p", {}, !repeats && el("strong", {}, `${problem.title}. `), sentence(problem.detail)),
     outcome && el("p", {}, outcome),
     problem.retryable && el("p", {}, "The same request may succeed later."),
     facts([

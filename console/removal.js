@@ -30,7 +30,7 @@ async function* pages(prefix) {
  */
 export async function ask(place, prefix, done) {
   if (place.dataset.busy) return;
-  const said = el("div", { role: "status" }, "Counting them");
+  const said = el("div", { role: "status" }, "Counting the keys");
   const close = button("Cancel", () => replace(place));
   const remove = button("Delete", () => run(place, prefix, done), { class: "danger", disabled: true });
   const box = el("div", { class: "question" },
@@ -47,7 +47,7 @@ export async function ask(place, prefix, done) {
     if (isMore) break;
   }
   const number = `${isMore ? "More than " : ""}${counted(keys, "key")}`;
-  text(said, keys ? `${number} would be lost for good.` : "There is no such key.");
+  text(said, keys ? `${number} will be deleted permanently.` : "No keys have this prefix.");
   text(remove, isMore ? "Delete them all" : `Delete ${number}`);
   remove.disabled = !keys;
 }
@@ -72,7 +72,7 @@ async function run(place, prefix, done) {
     text(said, `Deleted ${count(deleted)}`);
   }
   delete place.dataset.busy;
-  const end = failure ? "Some keys may be left." : isStopped ? "The others are left." : "";
+  const end = failure ? "Some keys may be left." : isStopped ? "The other keys were not deleted." : "";
   replace(place, el("div", { class: "question" },
     el("p", { role: "status" }, `Deleted ${counted(deleted, "key")} that began with `, el("code", {}, shown(prefix)), `. ${end}`),
     failure && refused(failure),

@@ -37,12 +37,12 @@ export function viewer(record) {
     Hex: whole => hex(whole ? raw : raw.subarray(0, SHOWN_MAX)),
   };
   const body = el("pre", { class: "value", tabindex: 0, "aria-label": "Value" }), more = el("div", {});
-  const buttons = Object.keys(views).map(name => button(name, () => show(name), { disabled: !views[name], title: views[name] ? false : `The value is no ${name === "JSON" ? "JSON" : "text (UTF-8)"}` }));
+  const buttons = Object.keys(views).map(name => button(name, () => show(name), { disabled: !views[name], title: views[name] ? false : `The value is not ${name === "JSON" ? "JSON" : "text (UTF-8)"}` }));
 
   function show(name, whole = raw.length <= SHOWN_MAX) {
     buttons.forEach(button => button.setAttribute("aria-pressed", String(button.textContent === name)));
     body.textContent = raw.length ? views[name](whole) : "";
-    body.dataset.empty = raw.length ? "" : "the empty value";
+    body.dataset.empty = raw.length ? "" : "empty value";
     replace(more, !whole && button(`Show all ${bytes(raw.length)}`, () => show(name, true)));
   }
 

@@ -134,7 +134,7 @@ fn serve(stream: TcpStream, cluster: &str, kept: &mut Kept, keeps: bool) -> std:
             (200, receipt("v0"))
         }
         (_, Some((value, _))) => (200, value.clone()),
-        (_, None) => (404, br#"{"title":"The key has no value","code":"no-such-key"}"#.to_vec()),
+        (_, None) => (404, br#"{"title":"Key not found","code":"no-such-key"}"#.to_vec()),
     };
     let (length, close) = (answer.len(), "Connection: close");
     let head = format!(
@@ -280,7 +280,7 @@ fn put_and_get_preserve_every_byte() {
     assert_eq!(node.run(&["put", "k", "-1"]).0, 0);
     assert_eq!(node.run(&["get", "k"]).1, "-1");
     assert_eq!(node.run(&["delete", "k"]).0, 0);
-    assert_eq!(node.run(&["get", "k"]), (3, String::new(), "a3: The key has no value\n".into()));
+    assert_eq!(node.run(&["get", "k"]), (3, String::new(), "a3: Key not found\n".into()));
 }
 
 #[test]

@@ -125,7 +125,7 @@ pub(super) async fn wait_for<T>(
     let Some(limit) = wait.flatten() else { return work.await };
     let after = |_| {
         CliError::Unavailable(format!(
-            "{what} has not ended within {}, and continues",
+            "{what} has not finished within {}, and is still running",
             show_duration(limit)
         ))
     };
@@ -187,7 +187,7 @@ mod tests {
         assert_eq!(wait_for(Some(None), "the repair", work()).await, Ok(7));
         let limit = Some(Some(Duration::from_secs(5)));
         let ended = wait_for(limit, "the repair", work()).await;
-        let text = "the repair has not ended within 5s, and continues";
+        let text = "the repair has not finished within 5s, and is still running";
         assert_eq!(ended, Err(CliError::Unavailable(text.into())));
     }
 }

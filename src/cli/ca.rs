@@ -58,7 +58,7 @@ pub(super) fn create(file: &Path) -> Result<(), CliError> {
     let content = content.map_err(|e| CliError::Failed(format!("cannot create a CA: {e}")))?;
     write_private(file, &content).map_err(|e| match e.kind() {
         io::ErrorKind::AlreadyExists => {
-            CliError::Failed(format!("{} exists already; nothing was changed", file.display()))
+            CliError::Failed(format!("{} already exists; nothing was changed", file.display()))
         }
         _ => CliError::Failed(format!("cannot write {}: {e}", file.display())),
     })

@@ -59,8 +59,8 @@ pub(super) fn authorization(url: &str) -> Result<Option<HeaderValue>, CliError> 
     }
     let Some(token) = token()? else { return Ok(None) };
     let header = HeaderValue::try_from(format!("Bearer {token}"));
-    let mut header =
-        header.map_err(|_| CliError::Configuration("A3_TOKEN is no access token".to_owned()))?;
+    let mut header = header
+        .map_err(|_| CliError::Configuration("A3_TOKEN is not a valid access token".to_owned()))?;
     header.set_sensitive(true);
     Ok(Some(header))
 }

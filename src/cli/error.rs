@@ -202,11 +202,14 @@ fn readable(status: u16, problem: &ProblemBody) -> String {
     } else {
         title.clone()
     };
+    let is_count = LACKS_REPLICAS.contains(&problem.code.as_str());
     match detail.get(..lines.len()) {
         // A detail may begin with the title, which is then not repeated.
         Some(start) if start.eq_ignore_ascii_case(&lines) => lines.push_str(&detail[lines.len()..]),
         _ if detail.is_empty() => {}
-        _ => lines.push_str(&format!(": {detail}")),
+        _ if is_count => lines.push_str(&format!(": {detail}")),
+        // Other details are whole messages, and the title would only repeat them.
+        _ => lines.clone_from(detail),
     }
     lines.push_str(match problem.outcome.as_deref() {
         Some("applied") => {
@@ -282,7 +285,7 @@ mod tests {
 
     #[test]
     fn problem_text_has_all_details() {
-        let body = r#"{"title":"Not enough replicas","detail":"2 wanted","status":503,"outcome":"unknown","required":2,
+        let body = r#"{"title":"Not enough replicas","detail":"2 wanted","code":"unavailable","status":503,"outcome":"unknown","required":2,
             "acked":["n1"],"failed":[{"node":"n2","reason":"unreachable"}]}"#;
         let text = "Not enough replicas: 2 wanted\n  outcome: unknown (the write may have been applied)\n  \
                     required: 2, acked: n1\n  n2: unreachable";
@@ -337,6 +340,13 @@ mod tests {
     fn detail_that_repeats_the_title_is_shown_once() {
         let body = r#"{"title":"Not enough replicas","detail":"not enough replicas: 1 of 2","status":503}"#;
         assert_eq!(of(503, body), CliError::Unavailable("Not enough replicas: 1 of 2".into()));
+    }
+
+    #[test]
+    fn whole_detail_is_shown_without_its_title() {
+        let body =
+            r#"{"title":"Member not found","detail":"n9 is not a member","code":"no-such-member"}"#;
+        assert_eq!(of(404, body), CliError::NotFound("n9 is not a member".into()));
     }
 
     #[test]

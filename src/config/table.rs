@@ -67,7 +67,7 @@ impl SettingKind {
                 return format!("a size from {} to {}", show_bytes(min), show_bytes(max));
             }
             SettingKind::Text { bytes_max } => {
-                return format!("a text of at most {bytes_max} bytes without control characters");
+                return format!("text of at most {bytes_max} bytes without control characters");
             }
             SettingKind::Switch => "true or false",
             SettingKind::IpAddress => "an IP address",

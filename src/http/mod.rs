@@ -36,7 +36,7 @@ use axum::Router;
 use axum::body::HttpBody;
 use axum::extract::{Request, State};
 use axum::http::header::CONTENT_LENGTH;
-use axum::http::{HeaderValue, Method};
+use axum::http::{HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use tokio::sync::Semaphore;
 use tower::ServiceExt;
@@ -127,7 +127,12 @@ impl Handler for Service {
                 return with_length(Box::pin(handle(middleware, request, put)).await);
             }
         }
-        let Ok(response) = self.router.clone().oneshot(request).await;
+        let method = request.method().clone();
+        let Ok(mut response) = self.router.clone().oneshot(request).await;
+        if response.status() == StatusCode::METHOD_NOT_ALLOWED {
+            response::name_allowed_methods(&method, &mut response);
+            return with_length(response);
+        }
         response
     }
 }

@@ -154,7 +154,7 @@ async fn readyz(State(api): Api, uri: Uri) -> Result<impl IntoResponse, Problem>
     }
     let waiting: Vec<&str> = checks.iter().filter(|c| !c.ok).map(|c| c.name).collect();
     let problem =
-        Problem::new(Code::NotReady, format!("the node waits for: {}", waiting.join(", ")));
+        Problem::new(Code::NotReady, format!("the node is waiting for: {}", waiting.join(", ")));
     Err(if verbose {
         problem.with_checks(checks.into_iter().map(CheckBody::from).collect())
     } else {

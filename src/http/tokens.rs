@@ -152,8 +152,8 @@ struct WantedToken {
 
 fn wanted(body: &[u8]) -> Result<(String, Grants, Option<Ttl>), Problem> {
     let mut fields = JsonFields::of_body(body)?;
-    let name = fields.take("name", None, "a text", |value| value.as_str().map(str::to_owned));
-    let expected = "a list of at most 32 texts";
+    let name = fields.take("name", None, "a string", |value| value.as_str().map(str::to_owned));
+    let expected = "a list of at most 32 strings";
     let mut prefixes = |name| fields.take(name, Some(Vec::new()), expected, texts);
     let [read, write] = [prefixes("read"), prefixes("write")];
     let mut flag = |name| fields.take(name, Some(false), "true or false", |value| value.as_bool());

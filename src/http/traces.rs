@@ -109,8 +109,8 @@ pub(super) fn record_response(recorder: &Recorder, response: &Response) {
     let problem = response.extensions().get::<Problem>().map(|problem| problem.code().about().name);
     let is_weak = response.headers().get(&A3_STRICT).is_some_and(|strict| strict == "false");
     let detail = match problem.or(is_weak.then_some("not strict")) {
-        Some(remark) => format!("the client is told: {remark}"),
-        None => "the client is told".to_owned(),
+        Some(remark) => format!("sent to the client: {remark}"),
+        None => "sent to the client".to_owned(),
     };
     recorder.respond(response.status().as_u16(), &detail);
 }

@@ -332,7 +332,7 @@ pub struct KeyChangeBody<'a> {
 pub struct BatchBody<'a> {
     /// Whether all operations succeeded.
     pub ok: bool,
-    #[schema(example = "3 operations, each by itself (a batch is not atomic): 2 done, 1 not")]
+    #[schema(example = "3 operations: 2 succeeded, 1 failed (a batch is not atomic)")]
     pub message: String,
     /// The number of operations with a status below 400.
     pub done: usize,

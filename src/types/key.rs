@@ -18,9 +18,9 @@ pub struct Key(Bytes);
 /// Why some bytes are not a key. Nothing was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    #[error("a key is at least one byte long")]
+    #[error("the key is empty")]
     Empty,
-    #[error("a key is at most {KEY_BYTES_MAX} bytes long, this one has {0}")]
+    #[error("the key is {0} bytes long; the limit is {KEY_BYTES_MAX}")]
     TooLong(usize),
 }
 

@@ -67,7 +67,7 @@ impl fmt::Display for Level {
 
 /// The text is not a consistency level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a consistency level is one of one, quorum, all, linearizable")]
+#[error("must be one, quorum, all or linearizable")]
 pub struct LevelParseError;
 
 impl FromStr for Level {

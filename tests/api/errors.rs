@@ -132,3 +132,16 @@ async fn unsupported_content_headers_are_rejected() {
     is_empty(&node, "/kv/new").await;
     assert_eq!(node.get("/kv/old").await.header("etag"), Some(etag.as_str()));
 }
+
+#[tokio::test]
+async fn wrong_method_names_the_right_one() {
+    let cluster = Cluster::single().await;
+    let node = cluster.at(1);
+    for (response, detail) in [
+        (node.post("/kv/a", "1").await, "POST is not allowed here; use PUT"),
+        (node.put("/import", "").await, "PUT is not allowed here; use POST"),
+        (node.get("/batch").await, "GET is not allowed here; use POST"),
+    ] {
+        assert_eq!(response.problem(405, "method-not-allowed")["detail"], detail);
+    }
+}

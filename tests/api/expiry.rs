@@ -21,7 +21,10 @@ async fn has_ended(cluster: &Cluster, path: &str, version: &str) {
         for level in LEVELS {
             let answer = cluster.at(number).get(&format!("{path}?consistency={level}")).await;
             let problem = answer.problem(404, "no-such-key");
-            assert_eq!(problem["detail"], "the value has expired", "n{number} at {level}");
+            assert!(
+                problem["detail"].as_str().unwrap().ends_with("not found: it has expired"),
+                "n{number} at {level}"
+            );
             let found = (
                 answer.header("a3-version"),
                 answer.header("a3-deleted"),

@@ -202,7 +202,7 @@ fn secured_cluster_stays_secured_and_is_used_with_its_files() {
     for options in [&["--secure"][..], &[]] {
         let dev = Dev::start_with(temporary.path(), port, options);
         let (code, _, stderr) = put(&[]);
-        assert!(code == 1 && stderr.contains("demands an access token"), "{code}: {stderr}");
+        assert!(code == 1 && stderr.contains("requires an access token"), "{code}: {stderr}");
         let (code, _, stderr) = put(&[("CLUSTER_CA", format!("{dir}/cluster.pem"))]);
         assert_eq!(code, 0, "{stderr}");
         let token = std::fs::read_to_string(temporary.path().join("admin.token")).unwrap();

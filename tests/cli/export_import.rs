@@ -160,7 +160,7 @@ fn export_that_fails_at_once_leaves_no_file() {
     let (code, _, stderr) = run(&["export", "--host", &host]);
     assert_eq!(code, 1);
     assert!(
-        stderr.contains("2 values are damaged") && stderr.contains("fallbacks answered for"),
+        stderr.contains("has 2 keys without a value") && stderr.contains("fallbacks answered for"),
         "{stderr}"
     );
 }
@@ -259,7 +259,7 @@ fn import_reports_how_it_read_the_file() {
     let (host, _asked) = answering(answer(400, &problem), true);
     let (code, stdout, stderr) = run(&["import", "/dev/null", "--host", &host]);
     assert!(code == 1 && stdout.starts_with("LINES"), "{stdout}");
-    assert!(stderr.ends_with("a3: 2 of 2 lines were refused\n"), "{stderr}");
+    assert!(stderr.ends_with("a3: refused 2 of 2 lines\n"), "{stderr}");
     let (code, stdout, _) = run(&["import", "/dev/null", "-o", "json", "--host", &host]);
     assert!(code == 1 && stdout.contains("\"refused\": 2"), "{stdout}");
 }
@@ -273,7 +273,7 @@ fn import_fails_if_it_rejects_lines_or_stops_early() {
     let refused = r#"{"lines":3,"stored":2,"refused":1,"complete":true,"problems":[{"line":2,"key":"b","code":"bad-line","detail":"no"}]}"#;
     let (host, _asked) = answering(answer(200, refused), true);
     let (code, stdout, stderr) = run(&["import", file, "--host", &host]);
-    assert_eq!((code, stderr.as_str()), (1, "a3: 1 of 3 lines were refused\n"));
+    assert_eq!((code, stderr.as_str()), (1, "a3: refused 1 of 3 lines\n"));
     assert!(stdout.ends_with("\nline 2 (b): bad-line: no\n"), "{stdout}");
     let (host, _asked) = answering(answer(200, r#"{"lines":3,"stored":3,"complete":false}"#), true);
     assert_eq!(run(&["import", file, "--host", &host]).0, 1);

@@ -105,3 +105,16 @@ fn import_says_what_is_missing_and_how_to_go_on() {
         assert!(found == code && (stdout + &stderr).contains(wanted), "{file}: {found}, {stderr}");
     }
 }
+
+#[test]
+fn messages_name_the_key_and_count_in_the_singular() {
+    let terminal = Terminal::start();
+    for line in ["a3 get x", "a3 touch x 1h"] {
+        assert_eq!(terminal.run(line), (3, String::new(), "a3: key \"x\" not found\n".into()));
+    }
+    assert!(terminal.must("a3 status").contains(" 1 member, 1 copy "));
+    terminal.must("a3 put x 1");
+    assert!(terminal.run("a3 export file").2.starts_with("1 key, "));
+    assert_eq!(terminal.must("a3 delete --prefix x"), "deleted 1 key\n");
+    assert_eq!(terminal.run("a3 get x").2, "a3: key \"x\" not found: it was deleted\n");
+}

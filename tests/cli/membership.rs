@@ -11,7 +11,7 @@ const PLAN: &str = r#"{"text":"n2 leaves","epoch":3,"rf":2,"rf_before":2,"slots"
 const BEGUN: &str = r#"{"text":"n2 leaves","since":4,"epoch":4,"slots":170,"members":[]}"#;
 const RUNS: &str =
     r#"{"text":"n2 leaves","since":4,"epoch":4,"slots":170,"done":90,"total":170,"members":[]}"#;
-const NONE: &str = r#"{"title":"No change of the topology is under way","code":"no-such-change"}"#;
+const NONE: &str = r#"{"title":"No topology change is in progress","code":"no-such-change"}"#;
 const BEFORE: &str =
     r#"{"epoch":4,"rf":2,"members":[{"id":"n1","weight":1},{"id":"n2","weight":1}]}"#;
 const GONE: &str = r#"{"epoch":5,"rf":2,"members":[{"id":"n1","weight":1}]}"#;
@@ -171,13 +171,13 @@ fn rejected_plan_starts_nothing_and_sets_the_exit_code() {
 fn running_change_is_shown_and_can_be_aborted() {
     let node =
         Actor::start(&[("GET /cluster/change", 200, RUNS), ("DELETE /cluster/change", 200, BEGUN)]);
-    let shown = "n2 leaves: in progress since epoch 4, 170 slots move, 90 of 170 transferred\n";
+    let shown = "n2 leaves: in progress since epoch 4, moving 170 slots, 90 of 170 transferred\n";
     assert_eq!(node.run(&["change"]), (0, shown.to_owned(), String::new()));
     assert_eq!(node.run(&["change", "--abort"]), (0, "n2 leaves: aborted\n".into(), String::new()));
     let none = Actor::start(&[]);
     let (code, stdout, stderr) = none.run(&["change"]);
     assert_eq!((code, stdout.as_str()), (3, ""));
-    assert_eq!(stderr, "a3: No change of the topology is under way\n");
+    assert_eq!(stderr, "a3: No topology change is in progress\n");
 }
 
 #[test]

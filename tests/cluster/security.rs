@@ -223,7 +223,7 @@ async fn open_cluster_gets_tls_node_by_node_under_load() {
     open.unset("CLUSTER_CA");
     open.start();
     eventually("the open node is refused", async || {
-        open.log_text().contains("the peer demands TLS").then_some(())
+        open.log_text().contains("the peer requires TLS").then_some(())
     })
     .await;
     assert_ne!(open.ask("GET", "/readyz", "").await.status, 200);

@@ -21,6 +21,7 @@ use super::credentials;
 use super::data::prefix::{DeletedKeys, PrefixDeletion};
 use super::output::{self, Output};
 use crate::types::Level;
+use crate::types::text::counted;
 use load::{Phase, Workload};
 use report::{BenchTally, Report};
 use requests::{Dialect, Shape};
@@ -161,7 +162,9 @@ impl Bench {
         let failure = deletion.run(&mut result).await.err().map(|error| error.to_string());
         if let Some(why) = failure.or(result.reason) {
             let prefix = &self.prefix;
-            eprintln!("keys of this run are left; a3 delete --prefix {prefix} deletes them: {why}");
+            eprintln!(
+                "cannot delete the keys of this run: {why}\n  to delete them: a3 delete --prefix {prefix}"
+            );
         }
     }
 
@@ -181,11 +184,12 @@ impl Bench {
                 load::run(self.phase(Workload::Load, &hosts, began, None)?, tally()?).await;
             let loaded = loaded.lock().report(began.elapsed());
             eprintln!(
-                "loaded {} keys, {:.0} a second",
-                loaded.operations, loaded.operations_per_second
+                "loaded {}, {:.0} a second",
+                counted(loaded.operations, "key"),
+                loaded.operations_per_second
             );
             if loaded.operations < self.keys {
-                return Err(CliError::Failed(format!("cannot put every key\n{}", loaded.text())));
+                return Err(CliError::Failed(format!("cannot load all keys\n{}", loaded.text())));
             }
         }
         let work = match self.op {

@@ -376,12 +376,13 @@ fn failed(address: &str, error: &hyper_util::client::legacy::Error) -> CliError 
     // The text of rustls for a certificate of an unknown CA.
     if inner.contains("UnknownIssuer") {
         inner.push_str(match credentials::cluster_ca() {
-            Ok(Some(_)) => "; the node has another CA than CLUSTER_CA",
+            Ok(Some(_)) => "; the node's CA is not the one in CLUSTER_CA",
             _ => "; set SSL_CERT_FILE to the output of `a3 ca cert` on a node",
         });
     }
     if inner.contains("corrupt message") {
-        inner = "it has no TLS; if this is right, run the command without CLUSTER_CA".to_owned();
+        inner = "it does not use TLS; if that is intended, run the command without CLUSTER_CA"
+            .to_owned();
     }
     if error.is_connect() {
         CliError::Unreachable(format!("{address}: cannot connect: {inner}"))

@@ -183,7 +183,8 @@ impl PartFile {
         part.push(".part");
         let part = PathBuf::from(part);
         let failed = |e: io::Error| cannot(&part, &e);
-        let taken = || CliError::Failed(format!("{}: another a3 backup writes it", part.display()));
+        let taken =
+            || CliError::Failed(format!("{}: another a3 backup is writing to it", part.display()));
         let file =
             OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&part);
         let file = file.map_err(failed)?;
@@ -255,7 +256,7 @@ mod tests {
         fs::write(&path, "the one before").unwrap();
         let mut first = begin().unwrap();
         let refused = error(begin());
-        assert!(refused.contains("n.db.part: another a3 backup writes it"), "{refused}");
+        assert!(refused.contains("n.db.part: another a3 backup is writing to it"), "{refused}");
         assert!(part.exists());
         drop(first);
         assert!(!part.exists() && fs::read(&path).unwrap() == b"the one before");

@@ -34,7 +34,7 @@ impl Events {
 
 fn render(report: &EventsBody) -> String {
     if report.events.is_empty() {
-        return format!("{} has noticed no events since it started", report.node);
+        return format!("{} has recorded no events since it started", report.node);
     }
     let lines = report
         .events
@@ -54,6 +54,6 @@ mod tests {
             |events| serde_json::from_value(json!({"node": "n1", "events": events})).unwrap();
         let event = json!({"number": 1, "at_ms": 1000, "node": "n2", "text": "is down"});
         assert_eq!(render(&report(json!([event]))), "01 Jan 1970 00:00:01  n2 is down");
-        assert_eq!(render(&report(json!([]))), "n1 has noticed no events since it started");
+        assert_eq!(render(&report(json!([]))), "n1 has recorded no events since it started");
     }
 }

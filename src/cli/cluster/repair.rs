@@ -12,6 +12,7 @@ use crate::cli::client::{Client, Host, HostArgs, RestResponse, block_on, read};
 use crate::cli::output::terminal::progress;
 use crate::cli::output::{self, Output};
 use crate::rest::repair::{OperationBody, RepairBody};
+use crate::types::text::counted;
 use crate::types::units::{about_bytes, show_duration};
 
 /// How often progress is requested.
@@ -108,8 +109,10 @@ fn summary(operation: &OperationBody) -> String {
         operation;
     let kind = if *dry_run { format!("{kind} (dry run)") } else { kind.clone() };
     let total = operation.total.map_or_else(String::new, |total| format!(" of {total}"));
-    let mut line =
-        format!("{kind} {id} {state}: {done}{total} leaves compared, {differing} records differ");
+    let mut line = format!(
+        "{kind} {id} {state}: {done}{total} leaves compared, differences in {}",
+        counted(differing, "record")
+    );
     if !dry_run {
         line.push_str(&format!(", {sent} sent, {received} received"));
     }
@@ -142,7 +145,7 @@ mod tests {
     fn summary_shows_total_and_speed_only_if_known() {
         let running = operation("running");
         assert!(summary(&running).starts_with(
-            "repair 7 running: 5 leaves compared, 3 records differ, 2 sent, 1 received"
+            "repair 7 running: 5 leaves compared, differences in 3 records, 2 sent, 1 received"
         ));
         let known =
             OperationBody { total: Some(9), per_second: 12.4, eta_ms: Some(1500), ..running };
@@ -153,7 +156,7 @@ mod tests {
         let counted = OperationBody { dry_run: true, ..operation("done") };
         assert_eq!(
             summary(&counted),
-            "repair (dry run) 7 done: 5 leaves compared, 3 records differ, 0 B moved"
+            "repair (dry run) 7 done: 5 leaves compared, differences in 3 records, 0 B moved"
         );
     }
 }

@@ -10,6 +10,7 @@ use crate::cli::client::{Client, HostArgs, block_on, fetch};
 use crate::cli::output::{self, Output};
 use crate::rest::NodeName;
 use crate::rest::cluster::{MovingBody, RingBody, ShareBody, SlotBody};
+use crate::types::text::counted;
 
 /// Show which members store which slots.
 #[derive(Debug, Args)]
@@ -42,7 +43,8 @@ fn render(ring: &RingBody) -> String {
     if let Some(moving) = &ring.moving {
         let MovingBody { since, text, slots, .. } = moving;
         parts.push(format!(
-            "{text}, since epoch {since}: {slots} slots move, and writes also go to their previous replicas"
+            "{text}, since epoch {since}: moving {}; writes also go to the previous replicas",
+            counted(slots, "slot")
         ));
     }
     parts.extend(ring.warnings.iter().map(|warning| format!("warning: {warning}")));
@@ -124,7 +126,7 @@ mod tests {
             text.lines().map(|line| line.split_whitespace().collect()).collect();
         assert!(
             text.starts_with(
-                "epoch 2, 2 copies of each key\nn3 joins, since epoch 2: 1 slots move"
+                "epoch 2, 2 copies of each key\nn3 joins, since epoch 2: moving 1 slot;"
             ),
             "{text}"
         );

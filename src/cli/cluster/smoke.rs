@@ -112,7 +112,7 @@ impl Checks {
                 .get(&node.host, &path)
                 .await
                 .and_then(|response| same(response, &value, &receipt));
-            self.note(format!("read the same at {}", node.name), seen)?;
+            self.note(format!("read it back at {}", node.name), seen)?;
         }
         let deleted = self
             .client
@@ -149,7 +149,7 @@ impl Checks {
         let refused =
             self.client.send(Method::PUT, &second.host, &path, absent, "second".into()).await;
         let refused = refused.and_then(|response| check_status(response, 412));
-        self.note(format!("not again at {}", second.name), refused)?;
+        self.note(format!("could not create it again at {}", second.name), refused)?;
         let deleted = self
             .client
             .send(Method::DELETE, &first.host, &path, HeaderMap::new(), Bytes::new())

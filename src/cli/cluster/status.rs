@@ -20,6 +20,7 @@ use crate::cli::output::{self, Output};
 use crate::rest::cluster::{ClusterBody, HealthBody, MemberBody, TombstonesBody};
 use crate::rest::repair::{ConvergenceBody, OperationsBody};
 use crate::rest::topology::ChangeBody;
+use crate::types::text::counted;
 use crate::types::units::about_bytes;
 
 /// Timeout of each response. The node itself may have to query the others, for copies and
@@ -193,7 +194,7 @@ fn running(report: &StatusReport) -> String {
         report.operations.iter().flat_map(|o| &o.operations).filter(|o| o.state == "running");
     let done = |total: Option<u64>| total.map_or_else(String::new, |total| format!(" of {total}"));
     let operations =
-        operations.map(|o| format!("\n{} runs: {}{} done", o.kind, o.done, done(o.total)));
+        operations.map(|o| format!("\n{} in progress: {}{} done", o.kind, o.done, done(o.total)));
     change + &operations.collect::<String>()
 }
 
@@ -207,7 +208,9 @@ fn damaged(report: &StatusReport) -> String {
         .filter_map(|(m, f)| Some((m, f.damaged_rows?)));
     let damaged = damaged.filter(|(_, rows)| *rows > 0.0);
     damaged
-        .map(|(m, rows)| format!("\n{} found {rows} damaged rows since its start", m.id))
+        .map(|(m, rows)| {
+            format!("\n{} found {} since it started", m.id, counted(rows, "damaged row"))
+        })
         .collect()
 }
 
@@ -233,7 +236,8 @@ fn failures(report: &StatusReport) -> Vec<String> {
     let mut problems: Vec<String> =
         report.cluster.members.iter().zip(&report.facts).filter_map(of).collect();
     if report.health.slots_unavailable > 0 {
-        problems.push(format!("{} slots cannot be served", report.health.slots_unavailable));
+        problems
+            .push(format!("{} cannot be served", counted(report.health.slots_unavailable, "slot")));
     }
     problems
 }
@@ -243,8 +247,8 @@ fn about(cluster: &ClusterBody, is_wide: bool) -> String {
     let homes = members.iter().filter(|member| member.slots > 0).count();
     let copies = ring::copies(*rf, homes);
     let id = if is_wide { format!("cluster {cluster_id}, ") } else { String::new() };
-    let count = members.len();
-    format!("{id}epoch {epoch}, {count} members, {copies}, as seen by {node}")
+    let members = counted(members.len(), "member");
+    format!("{id}epoch {epoch}, {members}, {copies}, as seen by {node}")
 }
 
 /// Formats the members with the columns that fit any terminal.
@@ -277,7 +281,7 @@ fn all_columns(members: &[MemberBody], facts: &[NodeReport]) -> String {
         "SLOTS",
         "KEYS",
         "SIZE",
-        "HINTS OWED",
+        "HINTS WAITING",
         "OPS/S",
         "CLOCK",
         "DISK",
@@ -409,7 +413,7 @@ mod tests {
             "n6 is not ready: draining",
         ];
         assert_eq!(failures(&report), wanted);
-        assert_eq!(damaged(&report), "\nn3 found 2 damaged rows since its start");
+        assert_eq!(damaged(&report), "\nn3 found 2 damaged rows since it started");
         let shown = render(&report, false);
         assert!(shown.contains("\n\nnot ready:\nn3: storage: full\n\n"), "{shown}");
         assert!(
@@ -426,7 +430,7 @@ mod tests {
             let line = text.lines().find(|line| line.starts_with("NODE")).unwrap().to_owned();
             line.split_whitespace().count()
         };
-        assert_eq!((header(false), header(true)), (5, 17), "HINTS OWED are two words");
+        assert_eq!((header(false), header(true)), (5, 17), "HINTS WAITING are two words");
     }
 
     #[test]
@@ -447,7 +451,8 @@ mod tests {
         report.change = read(Some(
             &json!({"text": "n4 joins", "since": 2, "slots": 128, "done": 60, "total": 128}),
         ));
-        let change = "\nn4 joins: in progress since epoch 2, 128 slots move, 60 of 128 transferred";
+        let change =
+            "\nn4 joins: in progress since epoch 2, moving 128 slots, 60 of 128 transferred";
         assert_eq!(running(&report), format!("{change}\nrepair runs: 3 of 16 done"));
     }
 

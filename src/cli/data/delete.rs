@@ -12,6 +12,7 @@ use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, key, shown};
 use crate::cli::client::{Client, block_on};
 use crate::cli::output::{self, confirmed};
+use crate::types::text::counted;
 
 const EXAMPLES: &str = "Examples:
   a3 delete color
@@ -79,12 +80,13 @@ async fn delete_all(write: &WriteArgs, prefix: &[u8], yes: bool) -> Result<(), C
     if write.output.is_json() {
         output::json(&json!({ "deleted": deleted, "failed": failed }))?;
     } else {
-        output::line(&format!("deleted {deleted} keys"))?;
+        output::line(&format!("deleted {}", counted(deleted, "key")))?;
     }
     ended?;
     match reason {
         Some(reason) if failed > 0 => Err(CliError::Unavailable(format!(
-            "{failed} keys were not deleted; run the command again. The first reason: {reason}"
+            "could not delete {}; run the command again. The first error: {reason}",
+            counted(failed, "key")
         ))),
         _ => Ok(()),
     }

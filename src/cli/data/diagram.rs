@@ -3,6 +3,7 @@
 use crate::rest::NodeName;
 use crate::rest::traces::{TraceBody, TraceStepBody};
 use crate::types::TraceStepKind;
+use crate::types::text::counted;
 
 /// The width of the diagram. Only very many lanes make it wider.
 const COLUMNS: usize = 80;
@@ -22,7 +23,7 @@ pub(super) fn diagram(trace: &TraceBody) -> String {
     let mut lines = vec![format!("{:>6}  {}", "ms", names.collect::<String>())];
     lines.extend(trace.steps.iter().flat_map(|step| lanes.rows(step)));
     if trace.dropped_steps > 0 {
-        lines.push(format!("{} more steps were not recorded", trace.dropped_steps));
+        lines.push(format!("{} not recorded", counted(trace.dropped_steps, "more step")));
     }
     if !trace.complete {
         lines.push(format!("{} still waits for replies, so more steps may follow", trace.node));
@@ -154,7 +155,7 @@ mod tests {
         ["n1", "reply", "n3", "on disk", "1 of 2"],
         ["n2", "later", "", "news", "of a later\u{1b}release"],
         ["n2", "silence", "n2", "no reply", "a reason that is much too long for a single line"],
-        ["n1", "response", "", "response 200", "the client is told"],
+        ["n1", "response", "", "response 200", "sent to the client"],
     ];
 
     #[test]
@@ -169,7 +170,7 @@ mod tests {
             "   5.5  │               news: of a later release",
             "   6.6  │               ? no reply      │  a reason that is much too long for a",
             "        │               │               │  single line",
-            "   7.7  ◆ response 200  │               │  the client is told",
+            "   7.7  ◆ response 200  │               │  sent to the client",
         ];
         assert_eq!(diagram(&trace(3, &STEPS)).lines().collect::<Vec<_>>(), wanted);
     }

@@ -25,6 +25,7 @@ use crate::cli::client::{HostArgs, RESPONSE_TIMEOUT, block_on, download, piece_w
 use crate::cli::output::{self, Output};
 use crate::rest::records::{ErrorLine, ExportEndBody, ExportEndLine};
 use crate::storage::{self, ExportError};
+use crate::types::text::counted;
 use crate::types::units::about_bytes;
 
 /// Maximum length of the last line that is parsed, in bytes.
@@ -115,7 +116,7 @@ impl Export {
         if self.output.is_json() {
             return output::json(&json!({ "records": records, "node": node }));
         }
-        eprintln!("{records} records of {node}");
+        eprintln!("{} of {node}", counted(records, "record"));
         Ok(())
     }
 
@@ -190,7 +191,7 @@ fn report(
     let Some(ExportEndBody { keys, damaged, strict }) = end else { return Ok(()) };
     if !output.is_json() {
         if !is_stdout {
-            eprintln!("{keys} keys, {}", about_bytes(bytes));
+            eprintln!("{}, {}", counted(keys, "key"), about_bytes(bytes));
         }
         if !strict {
             eprintln!("fallbacks answered for a home replica: strict writes may be missing");
@@ -201,7 +202,8 @@ fn report(
     }
     let left = target.left();
     Err(CliError::Failed(format!(
-        "{damaged} values are damaged, so the export has only their keys{left}"
+        "the export has {} without a value, because the value is damaged{left}",
+        counted(damaged, "key")
     )))
 }
 

@@ -10,6 +10,7 @@ use crate::cli::CliError;
 use crate::cli::output::{self, Output};
 use crate::storage::{self, RestoreError, RestoreOptions, Restored};
 use crate::system::SystemEntropy;
+use crate::types::text::counted;
 
 /// Create a data directory from a backup.
 ///
@@ -75,9 +76,11 @@ fn summary(options: &RestoreOptions, restored: &Restored) -> String {
         )
     };
     format!(
-        "{dir}: {node} of cluster {}, {} records, as a new instance {instance}\n{next}\n\nStart the node with its previous settings:\n  \
+        "{dir}: {node} of cluster {}, {}, as a new instance {instance}\n{next}\n\nStart the node with its previous settings:\n  \
          NODE_NUM={} DATA_DIR={dir} a3 serve",
-        about.cluster, about.rows.records, node.0
+        about.cluster,
+        counted(about.rows.records, "record"),
+        node.0
     )
 }
 

@@ -81,7 +81,7 @@ impl TextDecoder {
             Ok(text) if !ended || self.rest.is_empty() => Ok(text.into()),
             _ => {
                 let detail =
-                    "the body begins as UTF-16 and goes on as something else; save it as UTF-8";
+                    "the body begins as UTF-16, but the rest is not valid UTF-16; save it as UTF-8";
                 Err(Problem::new(Code::BadRequest, detail))
             }
         }

@@ -274,7 +274,7 @@ impl ImportSource<'_> {
         let next = tokio::select! {
             biased;
             () = token_end(&self.api.node, self.holder.as_ref()) => {
-                return Err(Problem::new(Code::NeedsToken, "the access token has ended"));
+                return Err(Problem::new(Code::NeedsToken, "the access token has expired or was revoked"));
             }
             next = self.api.bodies.next(&mut self.body) => next?,
             () = wait_for_stop(&self.api.node) => return Err(Problem::new(Code::NotReady, "the node is stopping")),

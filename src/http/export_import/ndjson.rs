@@ -84,7 +84,7 @@ impl NdjsonLines {
 }
 
 pub(super) fn too_long(line_bytes_max: usize) -> LineError {
-    let detail = format!("a line is at most {line_bytes_max} bytes long on this node");
+    let detail = format!("a line can be at most {line_bytes_max} bytes long");
     LineError { code: Code::LineTooLong, detail, key: None }
 }
 

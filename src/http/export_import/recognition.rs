@@ -49,8 +49,11 @@ impl BodyLayout {
     ) -> Result<Option<Self>, Problem> {
         let packed = [
             (&b"PK\x03\x04"[..], "the body is a ZIP file, such as a spreadsheet; save it as CSV"),
-            (b"\xd0\xcf\x11\xe0", "the body is a file of an old Excel; save it as CSV"),
-            (b"\x1f\x8b", "the body is compressed with gzip; send what `gunzip -c` returns"),
+            (b"\xd0\xcf\x11\xe0", "the body is an Excel file (.xls); save it as CSV"),
+            (
+                b"\x1f\x8b",
+                "the body is compressed with gzip; unpack it first, as with `gunzip -c FILE`",
+            ),
         ];
         if let Some((_, reason)) = packed.iter().find(|(magic, _)| start.starts_with(magic)) {
             return Err(Problem::new(Code::BadRequest, *reason));

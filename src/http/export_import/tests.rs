@@ -215,7 +215,7 @@ fn exported_row(key: &str, value: &str, content_type: Option<&str>) -> (Key, Rec
 
 fn imported_row(row: &str) -> Result<ParsedLine, LineError> {
     let body = Bytes::from([HEADER, row.as_bytes()].concat());
-    let layout = CsvLayout::of_start(&body, true).unwrap().unwrap();
+    let layout = CsvLayout::of_start(&body, true, None).unwrap().unwrap();
     let mut rows = CsvRows::new(layout, body, 100_000);
     rows.next(true).unwrap().1.and_then(|members| members.parse(false, &bodies()))
 }
@@ -338,7 +338,7 @@ proptest! {
         prop_assert_eq!(found.pop(), Some(ParsedLine::End));
         prop_assert_eq!(found.into_iter().map(exact_record).collect::<Vec<_>>(), all.clone());
 
-        let layout = CsvLayout::of_start(HEADER, true).unwrap().unwrap();
+        let layout = CsvLayout::of_start(HEADER, true, None).unwrap().unwrap();
         let (mut read, mut found) =
             (CsvRows::new(layout, Bytes::from_static(HEADER), longest), Vec::new());
         for piece in rows[HEADER.len()..].chunks(piece) {

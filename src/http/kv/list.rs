@@ -58,7 +58,7 @@ const AFTER: ParameterKind<Key> = ParameterKind::new(
 );
 
 const CURSOR: ParameterKind<Bytes> = ParameterKind::new(
-    "the next of a previous page",
+    "the `next` of a previous page",
     |text| {
         cursor::decoded(CursorKind::Listing, text)
             .filter(|position| position.len() <= KEY_BYTES_MAX + 1)
@@ -128,7 +128,10 @@ async fn list(State(api): Api, headers: HeaderMap, uri: Uri) -> Result<Response,
 fn list_request(uri: &Uri, streams: bool) -> Result<(ListRequest, Option<Duration>), Problem> {
     let (params, mut query) = ListParameters::read(uri.query());
     if params.after.is_some() && params.cursor.is_some() {
-        query.fault("cursor", "must not be combined with after; a cursor already has its place");
+        query.fault(
+            "cursor",
+            "must not be combined with after; the cursor already says where to continue",
+        );
     }
     if streams && params.limit.is_some() {
         query.fault("limit", "must not be set for a stream, which lists all keys");

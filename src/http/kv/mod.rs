@@ -255,10 +255,7 @@ pub(super) async fn touch(State(api): Api, request: Request) -> Result<Response,
     {
         Ok(receipt) => Ok(response::receipt(StatusCode::OK, &key, &receipt, "touched")),
         Err(failure) if failure.met.as_ref().is_some_and(|met| met.version.is_none()) => {
-            Err(Problem::new(
-                Code::NoSuchKey,
-                "the key has no value whose expiry time could be changed",
-            ))
+            Err(response::no_value(&key, None))
         }
         Err(failure) => Ok(response::refusal(&parts.headers, failure, api.node.wall_ms())),
     }

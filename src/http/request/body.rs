@@ -72,8 +72,9 @@ impl BodyBudget {
     /// # Errors
     /// The same as [`Self::read`], but `body-too-large` instead of `value-too-large`.
     pub(in crate::http) async fn read_batch(&self, body: Body) -> Result<BufferedBody, Problem> {
-        let too_large =
-            |max| Problem::new(Code::BodyTooLarge, format!("a batch is at most {max} bytes long"));
+        let too_large = |max| {
+            Problem::new(Code::BodyTooLarge, format!("a batch can be at most {max} bytes long"))
+        };
         self.read_within(self.batch_bytes_max, too_large, body).await
     }
 
@@ -94,8 +95,7 @@ impl BodyBudget {
     pub(in crate::http) async fn next(&self, body: &mut Body) -> Result<Option<Bytes>, Problem> {
         loop {
             let frame = tokio::time::timeout(self.timeout, body.frame()).await.map_err(|_| {
-                let detail =
-                    format!("no data of the body arrived for {} s", self.timeout.as_secs_f64());
+                let detail = format!("no data arrived for {} s", self.timeout.as_secs_f64());
                 Problem::new(Code::BodyTimeout, detail)
             })?;
             let Some(frame) = frame.transpose().map_err(|_| broken())? else { return Ok(None) };
@@ -141,7 +141,7 @@ impl BodyBudget {
         if bytes > 0 && before + bytes > self.reserved_max {
             return Err(Problem::new(
                 Code::Overloaded,
-                "the bodies of other requests use all memory for them; try again later",
+                "other requests are using all the memory for request bodies; try again later",
             ));
         }
         Ok(permit)
@@ -151,7 +151,7 @@ impl BodyBudget {
         Problem::new(
             Code::ValueTooLarge,
             format!(
-                "a value is at most {} bytes long on this node (VALUE_BYTES_MAX)",
+                "a value can be at most {} bytes long on this node (VALUE_BYTES_MAX)",
                 self.value_bytes_max
             ),
         )

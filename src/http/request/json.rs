@@ -60,7 +60,7 @@ impl JsonFields {
 
     /// Returns a member that is a text. `null` counts as missing.
     pub(in crate::http) fn text(&mut self, name: &'static str) -> Option<String> {
-        let text = self.take(name, Some(None), "a text", |value| match value {
+        let text = self.take(name, Some(None), "a string", |value| match value {
             Value::String(text) => Some(Some(text)),
             Value::Null => Some(None),
             _ => None,

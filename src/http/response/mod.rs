@@ -13,14 +13,14 @@ use axum::http::header::{
     CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, LAST_MODIFIED, LOCATION,
     RETRY_AFTER, X_CONTENT_TYPE_OPTIONS,
 };
-use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 
 use super::request::conditions::{ReadConditions, ReadDecision, prefers_representation};
 
 use super::request::etag::VersionHeaders;
-use crate::node::kv::request::{FailedCondition, Failure, ReadResult, Receipt};
+use crate::node::kv::request::{FailedCondition, Failure, Outcome, ReadResult, Receipt};
 use crate::rest::records::{ReceiptBody, RecordBody};
 use crate::types::{Content, Key, Record, Version};
 use failure::{FailedOperation, problem_of, unmet};
@@ -81,7 +81,7 @@ pub(super) fn found(
 ) -> Response {
     let record = match &found.record {
         Some(record) if found.live => record,
-        absent => return missing(absent.as_ref(), found.strict),
+        absent => return missing(key, absent.as_ref(), found.strict),
     };
     let mut response = match conditions.evaluate(record) {
         ReadDecision::Failed => {
@@ -136,17 +136,36 @@ pub(super) fn refusal(request_headers: &HeaderMap, failure: Failure, now_ms: u64
 }
 
 /// Returns the problem of a key without a value: it was never written, was deleted or has expired.
-pub(super) fn no_value(record: Option<&Record>) -> Problem {
-    let detail = match record {
-        None => "nothing is stored under this key",
-        Some(record) if record.version.is_expiry() => "the value has expired",
-        Some(_) => "the key was deleted",
+pub(super) fn no_value(key: &Key, record: Option<&Record>) -> Problem {
+    let why = match record {
+        None => "",
+        Some(record) if record.version.is_expiry() => ": it has expired",
+        Some(_) => ": it was deleted",
     };
-    Problem::new(Code::NoSuchKey, detail)
+    let key = String::from_utf8_lossy(key.as_bytes());
+    Problem::new(Code::NoSuchKey, format!("key {key:?} not found{why}"))
 }
 
-fn missing(record: Option<&Record>, strict: bool) -> Response {
-    let mut response = no_value(record).into_response();
+/// Writes the methods that the path supports into the problem of a 405. The router adds the header
+/// `Allow` only after the middleware has rendered the problem.
+pub(super) fn name_allowed_methods(method: &Method, response: &mut Response) {
+    let header = |name| response.headers().get(name).and_then(|value| value.to_str().ok());
+    let (Some(allowed), Some(id)) = (header("allow"), header("x-request-id")) else { return };
+    let allowed: Vec<&str> = allowed.split(',').filter(|name| *name != "HEAD").collect();
+    // `curl -d` sends a POST.
+    let is_put_meant = method == Method::POST && allowed.contains(&"PUT");
+    let instead = if is_put_meant { "PUT".to_owned() } else { allowed.join(" or ") };
+    let detail = format!("{method} is not allowed here; use {instead}");
+    let mut problem = Problem::new(Code::MethodNotAllowed, detail);
+    if !method.is_safe() {
+        problem = problem.with_outcome(Outcome::NotApplied);
+    }
+    let id = id.to_owned();
+    problem.render(&id, response);
+}
+
+fn missing(key: &Key, record: Option<&Record>, strict: bool) -> Response {
+    let mut response = no_value(key, record).into_response();
     let headers = response.headers_mut();
     headers.insert(A3_STRICT.clone(), flag(strict));
     if let Some(record) = record {

@@ -72,92 +72,92 @@ macro_rules! codes {
 codes! {
     BadRequest = "bad-request", BAD_REQUEST, false, "The request is malformed",
         "The node could not parse the request. The detail has the reason.";
-    BadKey = "bad-key", BAD_REQUEST, false, "That is no key",
+    BadKey = "bad-key", BAD_REQUEST, false, "Invalid key",
         "A key has 1 to 1024 bytes. It is everything after /kv/, percent-decoded once. Two hexadecimal digits must follow a %.";
-    BadParameters = "bad-parameters", BAD_REQUEST, false, "Query parameters are wrong",
-        "The member parameters lists each invalid, unknown or repeated query parameter.";
-    BadBody = "bad-body", BAD_REQUEST, false, "The request's body is wrong",
-        "The member parameters lists each invalid or unknown member of the body. Nothing was started.";
-    BadLine = "bad-line", BAD_REQUEST, false, "A line of an import is wrong",
+    BadParameters = "bad-parameters", BAD_REQUEST, false, "Invalid query parameters",
+        "The member `parameters` lists each invalid, unknown or repeated query parameter.";
+    BadBody = "bad-body", BAD_REQUEST, false, "Invalid request body",
+        "The member `parameters` lists each invalid or unknown member of the body. Nothing was started.";
+    BadLine = "bad-line", BAD_REQUEST, false, "Invalid line in an import",
         "This line of the import is not a valid record. The detail has the reason. Correct the line and import it again. The other lines are not affected. An import as a whole has this problem if every line was refused.";
-    CrossSite = "cross-site", FORBIDDEN, false, "A browser may not send this for that page",
+    CrossSite = "cross-site", FORBIDDEN, false, "Cross-site request refused",
         "Pages of other origins may not write, open streams or send expensive requests. List the origin in CORS_ORIGINS, or send the request without a browser. The node's own pages cannot load a stored value as a script or a style.";
-    NoSuchKey = "no-such-key", NOT_FOUND, false, "The key has no value",
-        "The key has no value. If the response has the header A3-Deleted: true, the value was deleted or has expired, and A3-Version is the version of the tombstone.";
-    NoSuchPage = "no-such-page", NOT_FOUND, false, "There is nothing at this path",
+    NoSuchKey = "no-such-key", NOT_FOUND, false, "Key not found",
+        "Nothing is stored under the key. If the response has the header A3-Deleted: true, the value was deleted or has expired, and A3-Version is the version of the tombstone.";
+    NoSuchPage = "no-such-page", NOT_FOUND, false, "Path not found",
         "The API has no such path. GET / lists the most important paths, and /openapi.json describes all of them.";
-    NoSuchOperation = "no-such-operation", NOT_FOUND, false, "There is no such operation",
+    NoSuchOperation = "no-such-operation", NOT_FOUND, false, "Operation not found",
         "Only the node that started an operation knows it, until the node stops. It remembers the last hundred ended operations.";
-    NoSuchTrace = "no-such-trace", NOT_FOUND, false, "There is no such trace",
+    NoSuchTrace = "no-such-trace", NOT_FOUND, false, "Trace not found",
         "Only the node that coordinated a request with trace=true has its trace. It keeps the last 64 traces until it stops.";
-    NoSuchMember = "no-such-member", NOT_FOUND, false, "There is no such member",
+    NoSuchMember = "no-such-member", NOT_FOUND, false, "Member not found",
         "No member of the cluster has this name. GET /cluster lists the members.";
-    NoSuchChange = "no-such-change", NOT_FOUND, false, "No change of the topology is under way",
+    NoSuchChange = "no-such-change", NOT_FOUND, false, "No topology change is in progress",
         "The last change has ended or was aborted, or this node has not yet received a new one from another node.";
-    MethodNotAllowed = "method-not-allowed", METHOD_NOT_ALLOWED, false, "The path does not know this method",
+    MethodNotAllowed = "method-not-allowed", METHOD_NOT_ALLOWED, false, "Method not allowed",
         "The header Allow lists the methods that the path supports.";
     BodyTimeout = "body-timeout", REQUEST_TIMEOUT, true, "The body did not arrive in time",
-        "The body was not complete before the timeout, or an import received no data for too long. Nothing was written, except what the member import reports.";
-    Conflict = "conflict", CONFLICT, true, "Other conditional writes were always first",
+        "The body was not complete before the timeout, or an import received no data for too long. Nothing was written, except what the member `import` reports.";
+    Conflict = "conflict", CONFLICT, true, "Too many competing writes",
         "Other conditional writes of this key were chosen first, until the timeout. Your write was not applied and never will be. Read the key, then send the write again with a condition on the current version.";
-    VersionConflict = "version-conflict", CONFLICT, false, "Another content has this version",
+    VersionConflict = "version-conflict", CONFLICT, false, "This version has a different value",
         "The key has the same version with another value, and keeps it. This happens if two clusters continue from one export, or if an exported line was edited. To write the line as a newer version, import it with restamp=true, or remove its version and written.";
     Exhausted = "condition-count-exhausted", CONFLICT, false, "The key cannot take another conditional write",
         "A version counts the conditional writes since the last plain write, and the count of this key has reached its limit. PUT the key once without a condition and without an Idempotency-Key.";
-    ChangeUnderWay = "change-under-way", CONFLICT, true, "Another change of the topology is under way",
+    ChangeUnderWay = "change-under-way", CONFLICT, true, "Another topology change is in progress",
         "Only one topology change can be in progress. GET /cluster/change reports its progress, and DELETE /cluster/change aborts it. Nothing was started.";
-    ChangeUnfit = "change-unfit", CONFLICT, false, "The cluster cannot be changed so",
+    ChangeUnfit = "change-unfit", CONFLICT, false, "This topology change is not possible",
         "The detail has the reason. For example, the change would have no effect, there would be fewer members than copies, or the node is already a member. Nothing was started.";
-    WatchGone = "watch-gone", GONE, false, "What changed since is remembered no more",
+    WatchGone = "watch-gone", GONE, false, "The cursor is too old",
         "Each node remembers its last 100,000 changes until it restarts. Too few nodes remember all changes since this cursor, or the topology has changed. The watch may have missed changes. Begin a new watch without a cursor. When it has begun, list the keys that you need (GET /kv?prefix=).";
     PreconditionFailed = "precondition-failed", PRECONDITION_FAILED, false, "The condition is false",
         "The condition in If-Match, If-None-Match or If-Unmodified-Since is false. Nothing was written. ETag has the current version, and is absent if the key has no value. With Prefer: return=representation a write returns the current value instead of this problem.";
     ValueTooLarge = "value-too-large", PAYLOAD_TOO_LARGE, false, "The value is too large",
         "The value is longer than VALUE_BYTES_MAX on this node. The detail has the limit. Nothing was written.";
-    BodyTooLarge = "body-too-large", PAYLOAD_TOO_LARGE, false, "The request's body is too large",
+    BodyTooLarge = "body-too-large", PAYLOAD_TOO_LARGE, false, "The request body is too large",
         "The body is longer than this path accepts. The detail has the limit. Nothing was started.";
     LineTooLong = "line-too-long", PAYLOAD_TOO_LARGE, false, "A line of an import is too long",
         "This line of the import is longer than a line with the longest value can be. It was not written. The other lines are not affected.";
-    BatchFull = "batch-answer-full", PAYLOAD_TOO_LARGE, true, "The batch has read as many values as one may",
+    BatchFull = "batch-answer-full", PAYLOAD_TOO_LARGE, true, "The batch response is full",
         "The gets before this one have returned 16 MiB of values. Send this get again in another batch, or alone.";
     KeyTooLong = "key-too-long", URI_TOO_LONG, false, "The key is too long",
         "A key has at most 1024 bytes after percent-decoding.";
-    UriTooLong = "uri-too-long", URI_TOO_LONG, false, "The request target is too long",
+    UriTooLong = "uri-too-long", URI_TOO_LONG, false, "The URL is too long",
         "The path and the query have at most 8192 bytes together.";
-    UnsupportedEncoding = "unsupported-encoding", UNSUPPORTED_MEDIA_TYPE, false, "Content-Encoding is not kept",
+    UnsupportedEncoding = "unsupported-encoding", UNSUPPORTED_MEDIA_TYPE, false, "Content-Encoding is not supported",
         "The node stores the Content-Type of a value, but not its Content-Encoding. Send the bytes without this header.";
-    NeedsToken = "needs-token", UNAUTHORIZED, false, "This node demands an access token",
-        "The node has a CLUSTER_CA, so every client needs an access token. Send it in the header `Authorization: Bearer ...`; a token in the URL does not count. On the machine of a node, `a3 token create` returns a new one.";
+    NeedsToken = "needs-token", UNAUTHORIZED, false, "This node requires an access token",
+        "This node requires an access token, because it has a CLUSTER_CA. Send it in the header `Authorization: Bearer ...`; a token in the URL does not count. On the machine of a node, `a3 token create` returns a new one.";
     NotAllowed = "not-allowed", FORBIDDEN, false, "The access token does not permit this",
-        "The detail has the permissions of the token. `a3 token create` returns one with others.";
+        "The detail has the permissions of the token. Create a token with more permissions with `a3 token create`.";
     TooManyTokens = "too-many-tokens", CONFLICT, false, "The cluster has too many access tokens",
         "The detail has the limit. Revoke tokens that you do not need, and create new ones with a ttl. Nothing was created.";
     NoClusterCa = "no-cluster-ca", CONFLICT, false, "This cluster has no access tokens",
         "Nobody needs a token, because the nodes have no CLUSTER_CA. Nothing was changed.";
-    NeedsHttps = "needs-https", BAD_REQUEST, false, "This node demands HTTPS",
+    NeedsHttps = "needs-https", BAD_REQUEST, false, "This node requires HTTPS",
         "The node has a CLUSTER_CA, so other machines must use https:// instead of http://. On the machine of a node, `a3 ca cert` prints the certificate that clients must trust. The setting HTTP_INSECURE permits requests without TLS and without an access token.";
-    UnknownHost = "unknown-host", MISDIRECTED_REQUEST, false, "This node does not know the name that it was called by",
+    UnknownHost = "unknown-host", MISDIRECTED_REQUEST, false, "Unknown host name",
         "This node does not know the host name in the URL. A web page may have made its own name resolve to the address of the node. If the name is yours, add it to the setting HTTP_HOSTS. IP addresses, localhost and names without a dot always work.";
     KeyReused = "idempotency-key-reused", UNPROCESSABLE_ENTITY, false, "The Idempotency-Key belongs to another request",
         "The same Idempotency-Key was used for another request on this key, with another method, condition, content type, ttl or body. Nothing was written. Use a new Idempotency-Key for each request.";
     HeadersTooLarge = "headers-too-large", REQUEST_HEADER_FIELDS_TOO_LARGE, false, "The headers are too large",
         "All header fields have at most 16384 bytes together.";
-    Internal = "internal", INTERNAL_SERVER_ERROR, true, "The node failed to answer",
-        "This is a defect in the node. Its log has an entry with the same request id.";
-    StoreDamaged = "store-damaged", INTERNAL_SERVER_ERROR, true, "What is stored is damaged",
+    Internal = "internal", INTERNAL_SERVER_ERROR, true, "Internal error",
+        "This is a bug in the node. Its log has an entry with the same request id.";
+    StoreDamaged = "store-damaged", INTERNAL_SERVER_ERROR, true, "The stored data is damaged",
         "A page or a row in the database of this node is damaged, so the node makes no backup. Start a repair (POST /repair, or GET /cluster/convergence?deep=true), then try again.";
-    Overloaded = "overloaded", SERVICE_UNAVAILABLE, true, "Too many requests are under way",
+    Overloaded = "overloaded", SERVICE_UNAVAILABLE, true, "Too many requests",
         "The node or its replicas have reached a limit. Send the request again later.";
     Unavailable = "unavailable", SERVICE_UNAVAILABLE, true, "Not enough replicas",
-        "Too few replicas are reachable for the consistency level. required has the number of replies that the level needs, acked the home replicas that replied, and failed the others with the reason. If the slot moves, both its old and its new replicas must reply. With two copies, conditions, linearizable requests and requests with an Idempotency-Key need both. They survive a dead node after a3 replication-factor 3.";
+        "Too few replicas are reachable for the consistency level. `required` has the number of replies that the level needs, `acked` the home replicas that replied, and `failed` the others with the reason. If the slot moves, both its old and its new replicas must reply. With two copies, conditions, linearizable requests and requests with an Idempotency-Key need both. They survive a dead node after `a3 replication-factor 3`.";
     NotReady = "not-ready", SERVICE_UNAVAILABLE, true, "The node is not ready",
         "The node has not joined a cluster yet, or it is stopping. /readyz?verbose lists what it waits for.";
     ClockSkew = "clock-skew", SERVICE_UNAVAILABLE, true, "This node's clock is off",
         "The clock of this node differs too much from those of its peers, so it coordinates no writes. Send the request to another node, and correct the clock.";
-    BackupRunning = "backup-running", SERVICE_UNAVAILABLE, true, "Another backup is under way",
+    BackupRunning = "backup-running", SERVICE_UNAVAILABLE, true, "Another backup is in progress",
         "A node makes and sends one backup of itself at a time. Try again when the other backup has ended.";
     TimedOut = "timed-out", GATEWAY_TIMEOUT, true, "Not enough replicas answered in time",
-        "Too few replicas replied before the timeout. After a write, outcome says whether it was applied. unknown means that it may become visible later, or never.";
+        "Too few replicas replied before the timeout. After a write, `outcome` says whether it was applied. `unknown` means that it may become visible later, or never.";
     ChangeUndecided = "change-undecided", GATEWAY_TIMEOUT, true, "No majority of the members decided in time",
         "The change may have been decided, or may be decided later. When a majority of the members replies again, check GET /cluster/change.";
     DiskFull = "disk-full", INSUFFICIENT_STORAGE, true, "The replicas' disks are full",

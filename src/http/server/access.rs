@@ -197,7 +197,7 @@ impl AccessCheck {
                 tokio::select! {
                     biased;
                     () = &mut ended => {
-                        let error = io::Error::other("the access token has ended");
+                        let error = io::Error::other("the access token has expired or was revoked");
                         Some((Err(axum::Error::new(error)), None))
                     }
                     frame = body.next() => Some((frame?, Some((body, ended)))),
@@ -228,7 +228,7 @@ fn has_ended(token: &AccessToken) -> Problem {
         if token.expires.is_some() { "it has expired or was revoked" } else { "it was revoked" };
     let name = &token.name;
     needs_token(format!(
-        "the access token {name} has ended: {why}; `a3 token create` returns a new one"
+        "the access token {name} is no longer valid: {why}; create a new one with `a3 token create`"
     ))
 }
 

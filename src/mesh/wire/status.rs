@@ -110,7 +110,7 @@ pub(in crate::mesh) fn connection_error(error: &(dyn Error + 'static)) -> PeerEr
         let reason = cause.downcast_ref().and_then(h2::Error::reason);
         if reason == Some(Reason::INADEQUATE_SECURITY) {
             return PeerError::Untrusted(
-                "the peer demands TLS: copy its CLUSTER_CA to this node".into(),
+                "the peer requires TLS: copy its CLUSTER_CA to this node".into(),
             );
         }
         if cause.is::<ConnectError>() {

@@ -128,7 +128,9 @@ pub enum FailureKind {
     ConditionFailed,
     /// Other conditional writes were first until the deadline: they preempted this one, or it
     /// waited in the queue behind them.
-    #[error("other conditional writes of the key were chosen first, until the timeout")]
+    #[error(
+        "other conditional writes of this key kept winning until the timeout; read the key and try again"
+    )]
     Conflict,
     /// Another request already used the `Idempotency-Key`.
     #[error("the Idempotency-Key was used for another request on this key")]

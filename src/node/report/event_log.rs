@@ -69,11 +69,6 @@ impl EventLog {
     }
 }
 
-/// Returns the count with its noun, for the text of an event.
-pub(in crate::node) fn counted(count: u64, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
-}
-
 /// Cuts the text to [`TEXT_BYTES_MAX`] bytes, between characters.
 fn cut(mut text: String) -> String {
     if text.len() > TEXT_BYTES_MAX {

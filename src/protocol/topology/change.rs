@@ -39,7 +39,7 @@ pub enum InvalidChange {
     Member(NodeNum),
     #[error("the change would have no effect")]
     Nothing,
-    #[error("another change of the topology is under way: {0}")]
+    #[error("another topology change is in progress: {0}")]
     UnderWay(String),
     #[error(
         "{rf} copies of each key need {rf} members that can have slots, but there would be {left}"

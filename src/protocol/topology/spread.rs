@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::planner;
+use crate::types::text::counted;
 use crate::types::{Member, NodeNum, Slot, Topology};
 
 /// The slots of one member.
@@ -64,7 +65,7 @@ impl Spread {
         if kept < usize::from(topology.rf) {
             let (rf, members) = (topology.rf, eligible.len());
             warnings.push(format!(
-                "the replication factor is {rf}, but there are {kept} copies of each key: {members} members have slots"
+                "the replication factor is {rf}, but each key has {}, because the cluster has {} with slots", counted(kept, "copy"), counted(members, "member")
             ));
         }
         if narrow > 0 {
@@ -75,7 +76,9 @@ impl Spread {
         }
         let uneven = shares.iter().filter(|share| share.slots.abs_diff(share.by_weight) > 1);
         let uneven: Vec<String> = uneven
-            .map(|s| format!("{} has {} slots instead of {}", s.node, s.slots, s.by_weight))
+            .map(|s| {
+                format!("{} has {} instead of {}", s.node, counted(s.slots, "slot"), s.by_weight)
+            })
             .collect();
         if !uneven.is_empty() {
             warnings.push(format!("the slots do not match the weights: {}", uneven.join(", ")));
@@ -239,7 +242,7 @@ mod tests {
         assert_eq!(
             warnings("a b", 3),
             [
-                "the replication factor is 3, but there are 2 copies of each key: 2 members have slots"
+                "the replication factor is 3, but each key has 2 copies, because the cluster has 2 members with slots"
             ]
         );
         assert_eq!(

@@ -67,7 +67,7 @@ pub(in crate::storage) fn restore(
     connection::set_synchronous(conn, durability)?;
     match loaded {
         Ok((saved, total_checksum)) if mark == Some(total_checksum) => {
-            tracing::info!(slots = saved.len(), "the sums that the last stop saved are taken over");
+            tracing::info!(slots = saved.len(), "using the sums that were saved at the last stop");
             saved.iter().for_each(|SavedSlot { slot, count, leaves }| {
                 counters.restore(*slot, *count, leaves)
             });

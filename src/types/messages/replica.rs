@@ -131,13 +131,13 @@ pub enum ReplicaReply {
 /// Why a replica rejects a request. Nothing was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum Refusal {
-    #[error("the stamp is {ahead_ms} ms ahead of the replica's clock")]
+    #[error("the timestamp is {ahead_ms} ms ahead of the replica's clock")]
     ClockSkew { ahead_ms: u64 },
     #[error("the disk is full")]
     DiskFull,
     #[error("the store has stopped writing")]
     NotWriting,
-    #[error("the hints kept here reached their limit")]
+    #[error("the node has no room for more hints")]
     HintsFull,
     #[error("the row is damaged")]
     Damaged,
@@ -149,7 +149,7 @@ pub enum Refusal {
     NotMember,
     #[error("the node is not ready")]
     NotReady,
-    #[error("the node has too many requests under way")]
+    #[error("the node has too many requests in progress")]
     Overloaded,
 }
 

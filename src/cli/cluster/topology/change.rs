@@ -19,6 +19,7 @@ use crate::cli::output::terminal::progress;
 use crate::cli::output::{self, Output};
 use crate::rest::cluster::ClusterBody;
 use crate::rest::topology::{ChangeBody, ChangeMemberBody};
+use crate::types::text::counted;
 use crate::types::units::{about_bytes, show_duration};
 
 const PATH: &str = "/cluster/change";
@@ -160,7 +161,8 @@ impl NodeCandidates<'_> {
 /// Formats a change in progress in one line.
 pub(in crate::cli) fn summary(change: &ChangeBody) -> String {
     let ChangeBody { text, since, slots, .. } = change;
-    format!("{text}: in progress since epoch {since}, {slots} slots move{}", advance(change))
+    let moving = counted(slots, "slot");
+    format!("{text}: in progress since epoch {since}, moving {moving}{}", advance(change))
 }
 
 /// Formats only the parts that change, so that the line fits a terminal.
@@ -240,7 +242,7 @@ mod tests {
         .unwrap();
         let text = render(&response, None);
         let lines: Vec<&str> = text.lines().collect();
-        let first = "n4 joins: in progress since epoch 2, 128 slots move, 60 of 128 transferred, about 2s left";
+        let first = "n4 joins: in progress since epoch 2, moving 128 slots, 60 of 128 transferred, about 2s left";
         assert_eq!(lines[..2], [first, "waits for n4: it has caught up on 60 of 128 slots"]);
         assert_eq!(
             lines[4].split_whitespace().collect::<Vec<_>>()[..5],

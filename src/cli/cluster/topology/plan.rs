@@ -10,6 +10,7 @@ use crate::cli::client::{Client, HostArgs, block_on};
 use crate::cli::output::{self, Output};
 use crate::rest::topology::{PlanBody, PlanMemberBody};
 use crate::types::limits::{REPLICATION_FACTOR_MAX, WEIGHT_MAX};
+use crate::types::text::counted;
 use crate::types::units::about_bytes;
 
 /// Show what a topology change would move.
@@ -94,12 +95,13 @@ pub(super) fn render(plan: &PlanBody) -> String {
     } = plan;
     let mut lines = vec![format!("plan: {text} (from epoch {epoch})")];
     if rf != rf_before {
-        lines.push(format!("{rf} copies of each key instead of {rf_before}"));
+        lines.push(format!("{} of each key instead of {rf_before}", counted(rf, "copy")));
     }
     let bytes = about_bytes(*bytes_estimate);
     lines.push(format!("{slots} of 256 slots get other replicas"));
     lines.push(format!(
-        "{copies} copies of slots move, about {bytes}; the fewest that could: {copies_ideal}"
+        "moves {}, about {bytes}; the minimum is {copies_ideal}",
+        counted(copies, "slot copy")
     ));
     lines.extend(plan.warnings.iter().map(|warning| format!("warning: {warning}")));
     let mut table = output::table(&[
@@ -153,8 +155,8 @@ mod tests {
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines[0], "plan: n2 leaves (from epoch 3)");
         assert!(
-            lines[2].starts_with("171 copies of slots move, about 2")
-                && lines[2].ends_with("could: 170"),
+            lines[2].starts_with("moves 171 slot copies, about 2")
+                && lines[2].ends_with("the minimum is 170"),
             "{text}"
         );
         assert_eq!(lines[3], "warning: two zones");

@@ -59,7 +59,7 @@ impl Recover {
                 };
                 let needs = || {
                     CliError::Usage(
-                        "nothing was changed: without a terminal to ask on, a3 recover needs --yes"
+                        "nothing was changed: a3 recover needs --yes if there is no terminal"
                             .into(),
                     )
                 };

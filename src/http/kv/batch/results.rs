@@ -11,6 +11,7 @@ use crate::node::kv::batch::{BatchResult, NotExecuted};
 use crate::node::kv::request::{Outcome, ReadResult, Receipt};
 use crate::rest::records::{BatchBody, ReceiptBody, RecordBody, ResultBody};
 use crate::types::Version;
+use crate::types::text::counted;
 
 impl<'a> BatchBody<'a> {
     /// `node_results` has the results of the valid items, in their order.
@@ -34,7 +35,8 @@ impl<'a> BatchBody<'a> {
         let failed = results.iter().filter(|result| result.status >= 400).count();
         let (all, done) = (results.len(), results.len() - failed);
         let message = format!(
-            "{all} operations, each by itself (a batch is not atomic): {done} done, {failed} not"
+            "{}: {done} succeeded, {failed} failed (a batch is not atomic)",
+            counted(all, "operation")
         );
         Self { ok: failed == 0, message, done, failed, results }
     }
@@ -90,7 +92,7 @@ impl<'a> ResultBody<'a> {
             Some(record) if found.live => record,
             absent => {
                 return Self::refused(
-                    no_value(absent.as_ref()),
+                    no_value(&item.key, absent.as_ref()),
                     absent.as_ref().map(|record| record.version),
                 );
             }

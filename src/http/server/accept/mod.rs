@@ -69,7 +69,7 @@ const LAST_CONNECTIONS_MAX: usize = 2_048;
 const LAST_REQUEST_WAIT: Duration = Duration::from_millis(100);
 
 const REFUSAL: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/problem+json\r\nretry-after: 1\r\n\
-connection: close\r\ncontent-length: 157\r\n\r\n{\"type\":\"/problems/overloaded\",\"title\":\"Too many requests are under way\",\
+connection: close\r\ncontent-length: 143\r\n\r\n{\"type\":\"/problems/overloaded\",\"title\":\"Too many requests\",\
 \"status\":503,\"detail\":\"too many connections\",\"code\":\"overloaded\",\"retryable\":true}\n\n";
 
 metrics::table! {

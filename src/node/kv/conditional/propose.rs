@@ -62,7 +62,7 @@ impl ConditionalWrites {
             }
         };
         let verdict = if let Some(verdict) = self.rejection(&proposal, turn.last_known()) {
-            trace::note("queue", "the write before this one has found the current version");
+            trace::note("queue", "the previous write has found the current version");
             verdict
         } else {
             // Promises contain values, so the number of concurrent proposals is limited.

@@ -60,7 +60,7 @@ impl Coordinator {
             let why = match self.parts.reach.ask_unprobed(node) {
                 _ if have.contains(&node) => "has this version: counts",
                 Reachability::Disconnected => "unreachable",
-                Reachability::LastResort | Reachability::Probe => "did not reply lately",
+                Reachability::LastResort | Reachability::Probe => "has not replied recently",
                 Reachability::Reachable if to.is_empty() => "too few are reachable",
                 Reachability::Reachable => "not needed",
             };

@@ -38,13 +38,13 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::metrics::{self, Counter, DIRECTIONS, Gauge};
 use crate::node::parts::NodeParts;
-use crate::node::report::event_log::counted;
 use crate::node::report::operations::OperationProgress;
 use crate::node::report::{ConvergenceView, EventKind};
 use crate::ports::{PeerError, PeerReply, PeerRequest, StoreError};
 use crate::protocol::repair::hashtree;
 use crate::protocol::topology::ring::Ring;
 use crate::types::limits::{NAMES_BYTES_MAX, NAMES_MAX};
+use crate::types::text::counted;
 use crate::types::{CompareDepth, Epoch, Key, NodeNum, PairConvergence};
 
 use agreement::AgreementHistory;
@@ -200,7 +200,7 @@ impl AntiEntropy {
                 Ok(())
             }
             Ok(_) => {
-                tracing::debug!(target: "a3::events", "anti-entropy with {peer}: {sent} records sent, {received} received");
+                tracing::debug!(target: "a3::events", "anti-entropy with {peer}: {} sent, {received} received", counted(sent, "record"));
                 let (given, taken) = (counted(sent, "record"), counted(received, "record"));
                 self.note(format!(
                     "repaired differences with {peer}: sent {given}, received {taken}"

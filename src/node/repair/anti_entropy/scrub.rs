@@ -81,7 +81,7 @@ impl AntiEntropy {
                     "the scrub found damaged rows; they are repaired from other copies"
                 );
                 let text = format!(
-                    "found damaged rows in {found} leaves of the hash tree; they are repaired from other copies"
+                    "found damaged rows in {found} of the hash tree's leaves; they are repaired from other copies"
                 );
                 self.parts.journal.note(self.parts.me, EventKind::Damage, text);
             }

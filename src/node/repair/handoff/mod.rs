@@ -31,10 +31,10 @@ use crate::metrics::{self, AT_RUNTIME, Counter, Gauge};
 use crate::node::parts::NodeParts;
 use crate::node::peers::health::Reachability;
 use crate::node::report::EventKind;
-use crate::node::report::event_log::counted;
 use crate::ports::HintTotals;
 use crate::protocol::repair::handoff::{HandoffSchedule, HintRoute};
 use crate::protocol::topology::ring::Ring;
+use crate::types::text::counted;
 use crate::types::{Epoch, NodeNum};
 
 use delivery::{DeliveryResult, HintDelivery};
@@ -204,11 +204,11 @@ impl Handoff {
         let result = delivery.result;
         self.delivered.increment(result.delivered + result.rerouted);
         if result.delivered > 0 {
-            tracing::debug!(target: "a3::events", "{} hints delivered to {target}", result.delivered);
+            tracing::debug!(target: "a3::events", "{} delivered to {target}", counted(result.delivered, "hint"));
             self.note(format!("delivered {} to {target}", counted(result.delivered, "hint")));
         }
         if result.rerouted > 0 {
-            tracing::debug!(target: "a3::events", "{} hints for {target} delivered to other home replicas", result.rerouted);
+            tracing::debug!(target: "a3::events", "{} for {target} delivered to other home replicas", counted(result.rerouted, "hint"));
             self.note(format!(
                 "delivered {} for {target} to the other home replicas of the keys",
                 counted(result.rerouted, "hint")

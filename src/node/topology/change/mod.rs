@@ -53,7 +53,7 @@ pub enum ChangeFailure {
     #[error("no majority of the members replied before the timeout")]
     Undecided,
     /// Nothing was changed.
-    #[error("no change of the topology is under way")]
+    #[error("no topology change is in progress")]
     None,
 }
 

@@ -1,6 +1,7 @@
 //! The progress of a topology change, from the reports of its members.
 
 use crate::node::report::{ChangeView, MemberProgress};
+use crate::types::text::counted;
 use crate::types::{CatchUpStatus, NodeNum, Topology};
 
 /// A member's report of its progress, or the reason why there is none.
@@ -37,9 +38,8 @@ pub(super) fn waits_for(
     match report {
         Err(failure) if leaves && dead && !failure.replied => None,
         Err(failure) => Some(failure.why.clone()),
-        Ok(status) if leaves => {
-            (status.hints > 0).then(|| format!("it has {} undelivered hints", status.hints))
-        }
+        Ok(status) if leaves => (status.hints > 0)
+            .then(|| format!("it has {}", counted(status.hints, "undelivered hint"))),
         Ok(status) if status.caught_up => None,
         Ok(status) => {
             let stuck =

@@ -92,7 +92,7 @@ async fn join_is_rejected_while_another_change_is_pending() {
     let reply = one.answer_replace(Epoch(2), newcomer(9, 99), Vec::new()).await;
     assert_eq!(
         reply,
-        Err(PeerError::Refused("another change of the topology is under way: n8 joins".into()))
+        Err(PeerError::Refused("another topology change is in progress: n8 joins".into()))
     );
 }
 

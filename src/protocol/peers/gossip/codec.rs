@@ -47,7 +47,7 @@ pub(super) enum WireError {
     Code(u8),
     #[error("an address in the gossip packet is not text")]
     Address,
-    #[error("the gossip packet has no room for more")]
+    #[error("the gossip packet is full")]
     Full,
 }
 
