@@ -31,7 +31,7 @@ export async function ask(method, path, { headers = {}, timeout = TIMEOUT_MS, ..
 
 /** @returns {Problem} */
 function unexplained(status) {
-  return { title: "Unexpected response", detail: `A proxy between this page and the node returned status ${status}.`, code: "unexplained", status };
+  return { title: "Unexpected response", detail: `A proxy returned status ${status}.`, code: "unexplained", status };
 }
 
 /** @returns {Problem} */

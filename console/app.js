@@ -106,7 +106,7 @@ function lost() {
   const node = snapshot?.node ?? "The node";
   const others = (snapshot?.cluster?.members ?? []).filter(member => member.id !== snapshot.node && member.reachable);
   const links = others.map(member => el("a", { href: `//${member.http_address}/${location.hash}` }, member.id));
-  const parts = [el("strong", {}, `${node} does not respond.`), " The page shows the last known state, and tries again by itself."];
+  const parts = [el("strong", {}, `${node} does not respond.`), " Showing the last known state while reconnecting."];
   if (links.length) parts.push(" Open the console of another node: ", ...links.flatMap(link => [link, " "]));
   return { key: `lost ${links.map(link => link.href)}`, parts };
 }

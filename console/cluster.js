@@ -67,7 +67,7 @@ function finder() {
 export function update(snapshot) {
   const { cluster, health } = snapshot;
   if (!cluster || !health) {
-    replace(parts.none, empty("There is no cluster yet", "The node is still looking for its seeds and the other members. The message above says what it waits for."));
+    replace(parts.none, empty("There is no cluster yet", "The node is still looking for the other members: see the message above."));
     return;
   }
   parts.none.replaceChildren();

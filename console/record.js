@@ -21,7 +21,7 @@ function facts(pairs) {
  * @param {{ edit: () => void, remove: () => void }} actions
  */
 export function found(record, { edit, remove }) {
-  const weak = !record.strict && el("p", { class: "hint" }, "A fallback was counted for a home replica that cannot be reached. So the newest write may be missing.");
+  const weak = !record.strict && el("p", { class: "hint" }, "A fallback replied for an unreachable home replica, so the newest write may be missing.");
   return el("div", { class: "result" },
     el("h3", {}, state("ok", "found"), el("code", {}, record.key)),
     weak,
@@ -115,7 +115,7 @@ export function refused(problem, key, ...buttons) {
     unknown: "The write may or may not have been applied. Read the key to find out.",
   }[problem.outcome];
   const soft = [404, 412].includes(problem.status);
-  const repeats = problem.code === "no-such-key" || sentence(problem.detail).startsWith(problem.title);
+  const repeats = problem.status === 404 || sentence(problem.detail).startsWith(problem.title);
   return el("div", { class: "result" },
     el("h3", {}, state(soft ? "warn" : "bad", problem.code.replaceAll("-", " ")), key && el("code", {}, key)),
     el("p", {}, !repeats && el("strong", {}, `${problem.title}. `), sentence(problem.detail)),

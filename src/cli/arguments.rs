@@ -113,7 +113,7 @@ impl FromStr for NodeArg {
 /// Parses a duration.
 pub(super) fn duration(text: &str) -> Result<Duration, String> {
     parse_duration(text)
-        .ok_or_else(|| "must be whole numbers with units, such as 500ms, 30s or 1h30m".into())
+        .ok_or_else(|| "must be a duration with a unit, such as 500ms, 30s or 1h30m".into())
 }
 
 /// Waits for work that continues without this command, at most for the time of `--wait=TIME`.

@@ -15,8 +15,6 @@ mod credentials;
 mod data;
 mod dev;
 mod error;
-mod habits;
-mod help;
 mod host;
 mod learn;
 mod output;
@@ -31,6 +29,7 @@ use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcomm
 
 pub use error::CliError;
 use output::OutputFormat;
+use reference::{habits, help};
 
 /// Runs the command of this process, and prints its error.
 pub fn run() -> ExitCode {

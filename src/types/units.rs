@@ -21,8 +21,8 @@ const SIZE: &[(&str, u64)] = &[
     ("B", 1),
 ];
 
-/// Parses integers with units, such as `500ms`, `30 s` or `1h30m`. Each unit is smaller than the one
-/// before. Returns `None` for anything else, also for a number without a unit.
+/// Parses integers with units, such as `500ms`, `30 s` or `1h30m`. Each unit is smaller than the
+/// one before. Returns `None` for anything else, also for a number without a unit.
 pub fn parse_duration(text: &str) -> Option<Duration> {
     let (mut rest, mut total, mut last_unit) = (text, 0u64, u64::MAX);
     loop {

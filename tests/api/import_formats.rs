@@ -118,7 +118,7 @@ async fn rows_of_a_table_are_stored_under_their_key_columns() {
         }
     }
     let problem = node.post("/import?key_column=id,dya", "id,day\n").await.problem(400, "bad-body");
-    assert_eq!(problem["detail"], "dya: no column has this name; line 1 is \"id,day\"");
+    assert_eq!(problem["detail"], "dya: column not found; line 1 is \"id,day\"");
 }
 
 #[tokio::test]

@@ -77,7 +77,7 @@ fn export_gets_its_final_name_only_when_complete() {
     let (host, requests) = answering(lines(&body, true), true);
     let whole = path("whole.ndjson");
     let (code, stdout, stderr) = run(&["export", &whole, "--prefix", "a/b", "--host", &host]);
-    assert_eq!((code, stdout.as_str(), stderr.as_str()), (0, "", "1 keys, 69 B\n"), "{stderr}");
+    assert_eq!((code, stdout.as_str(), stderr.as_str()), (0, "", "1 key, 69 B\n"), "{stderr}");
     assert_eq!(std::fs::read_to_string(&whole).unwrap(), body);
     assert_eq!(requests.recv().unwrap().0, "GET /export?format=ndjson&prefix=a%2Fb HTTP/1.1");
     assert_eq!(

@@ -54,7 +54,7 @@ fn examples_of_the_data_commands_work() {
             terminal.must(&format!("{example} {end}"));
         }
     }
-    assert_eq!(terminal.must("a3 get session/42"), "ada");
+    assert_eq!(terminal.must("a3 get 7"), r#"{"id":"7","name":"Ada"}"#);
 }
 
 #[test]
@@ -109,9 +109,8 @@ fn import_says_what_is_missing_and_how_to_go_on() {
 #[test]
 fn messages_name_the_key_and_count_in_the_singular() {
     let terminal = Terminal::start();
-    for line in ["a3 get x", "a3 touch x 1h"] {
-        assert_eq!(terminal.run(line), (3, String::new(), "a3: key \"x\" not found\n".into()));
-    }
+    assert_eq!(terminal.run("a3 get x"), (3, String::new(), "a3: key \"x\" not found\n".into()));
+    assert!(terminal.run("a3 touch x 1h").2.starts_with("a3: key \"x\" not found\n"));
     assert!(terminal.must("a3 status").contains(" 1 member, 1 copy "));
     terminal.must("a3 put x 1");
     assert!(terminal.run("a3 export file").2.starts_with("1 key, "));

@@ -162,7 +162,7 @@ fn rejected_plan_starts_nothing_and_sets_the_exit_code() {
             format!(r#"{{"title":"T","detail":"why","code":"{code}"}}"#).leak();
         let node = Actor::start(&[("POST /cluster/plan", status, problem)]);
         let (code, stdout, stderr) = node.run(&["weight", "n2", "3", "--yes"]);
-        assert_eq!((code, stdout.as_str(), stderr.lines().next()), (exit, "", Some("a3: T: why")));
+        assert_eq!((code, stdout.as_str(), stderr.lines().next()), (exit, "", Some("a3: why")));
         assert_eq!(node.requests().len(), 1, "only the plan was requested");
     }
 }

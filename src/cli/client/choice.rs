@@ -35,7 +35,7 @@ impl Client {
         Ok(address)
     }
 
-    /// Returns the default address. If it belongs to `a3 dev`, returns its first node that is ready.
+    /// Returns the default address, or the first ready node of the `a3 dev` that has it.
     async fn default_address(&self, host: &Host) -> Result<String, CliError> {
         let Some(running) = dev::of_cluster_at(DEFAULT_ADDRESS).await else {
             return Ok(DEFAULT_ADDRESS.to_owned());

@@ -447,7 +447,7 @@ mod tests {
         ));
         assert_eq!(copies(&report), "copies: differs (n1-n3 differs)");
         assert_eq!(tombstones(&report), "tombstones: 3, waiting for n2 (unreachable)");
-        assert_eq!(running(&report), "\nrepair runs: 3 of 16 done");
+        assert_eq!(running(&report), "\nrepair in progress: 3 of 16 done");
         report.change = read(Some(
             &json!({"text": "n4 joins", "since": 2, "slots": 128, "done": 60, "total": 128}),
         ));

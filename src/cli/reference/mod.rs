@@ -3,5 +3,7 @@
 pub(super) mod completions;
 pub(super) mod explain;
 pub(super) mod glossary;
+pub(super) mod habits;
+pub(super) mod help;
 pub(super) mod markup;
 pub(super) mod openapi;

@@ -12,7 +12,7 @@ use crate::http::request::parameter::{ParameterKind, pattern};
 
 /// Maximum length of a row, in bytes. All of its members are in memory at once.
 pub(super) const ROW_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Maximum number of keys that an import remembers, to find rows with the same key. They take 18 MiB.
+/// Maximum number of keys that an import remembers. Their hashes take 18 MiB.
 const SEEN_KEYS_MAX: usize = 1_000_000;
 
 pub(super) const KEY_COLUMNS: ParameterKind<KeyColumns> = ParameterKind::new(

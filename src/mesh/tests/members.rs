@@ -63,7 +63,7 @@ async fn members_exchange_requests() {
 #[tokio::test]
 async fn caller_without_tls_gets_the_reason_alone() {
     let to = with_tls(&new_ca(), instance(2), false);
-    assert_untrusted(exchange(Options::default(), to).await, "demands TLS");
+    assert_untrusted(exchange(Options::default(), to).await, "requires TLS");
 }
 
 #[tokio::test]

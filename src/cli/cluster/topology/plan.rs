@@ -109,10 +109,10 @@ pub(super) fn render(plan: &PlanBody) -> String {
         "ZONE",
         "WEIGHT",
         "SLOTS",
-        "THEN",
+        "AFTER",
         "BY WEIGHT",
-        "GETS",
-        "GIVES UP",
+        "GAINS",
+        "LOSES",
         "FETCHES",
     ]);
     for member in &plan.members {

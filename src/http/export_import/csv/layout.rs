@@ -197,7 +197,7 @@ fn no_header(lines: &[(u64, &[u8])], key_columns: Option<&KeyColumns>) -> Proble
     let cells = rows.max_by_key(Vec::len).unwrap_or_default();
     let found = format!("line {number} is {:?}", quoted(&String::from_utf8_lossy(line)));
     if let Some(name) = key_columns.and_then(|key_columns| key_columns.missing_from(&cells)) {
-        let reason = format!("no column has this name; {found}");
+        let reason = format!("column not found; {found}");
         return Problem::bad_members(vec![BadParameter { name: quoted(name), reason }]);
     }
     // People paste the option into a shell, so it has only a harmless name.
@@ -207,7 +207,7 @@ fn no_header(lines: &[(u64, &[u8])], key_columns: Option<&KeyColumns>) -> Proble
     };
     let name = cells.first().filter(is_word).map_or("NAME", String::as_str);
     bad_header(format!(
-        "no column has this name; {found}. If these are the names of the columns, choose the key \
+        "column not found; {found}. If these are the names of the columns, choose the key \
          with --key-column {name} (REST: ?key_column={name}). Otherwise add the first line key,value"
     ))
 }

@@ -73,7 +73,7 @@ fn too_long_row_does_not_affect_other_rows() {
     for piece in [1, 100, 100_000] {
         let rows = parse_rows(body.as_bytes(), piece, 5000).unwrap();
         let expected = [
-            (2, Err("a line is at most 5000 bytes long on this node".to_owned())),
+            (2, Err("a line can be at most 5000 bytes long".to_owned())),
             (4, cells(["b", "2", "-"])),
             (5, Err("the header names 2 columns, and the row has more than 1024".to_owned())),
             (6, cells(["d", "4", "-"])),

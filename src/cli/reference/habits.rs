@@ -36,7 +36,7 @@ const ADVICE: &[(&[&str], &str)] = &[
 
 /// Rewrites the arguments of the program for the parser. Options move behind the command,
 /// `a3 GET` becomes `a3 get`, and `a3 version` becomes `a3 --version`.
-pub(super) fn usual_form(program: &Command, mut arguments: Vec<OsString>) -> Vec<OsString> {
+pub(in crate::cli) fn usual_form(program: &Command, mut arguments: Vec<OsString>) -> Vec<OsString> {
     let mut name_at = 1;
     while let Some(length) = arguments.get(name_at).and_then(leading_option_length) {
         name_at += length;
@@ -68,7 +68,7 @@ fn leading_option_length(argument: &OsString) -> Option<usize> {
 }
 
 /// Replaces the parser's guess at an unknown command, which goes by spelling alone.
-pub(super) fn with_advice(mut error: Error) -> Error {
+pub(in crate::cli) fn with_advice(mut error: Error) -> Error {
     let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand) else {
         return error;
     };

@@ -27,7 +27,7 @@ Exit codes: 0 done, 1 failed, 2 usage, 3 not found, 4 condition false,
 69 unavailable, 78 configuration.";
 
 /// Returns the program with a help page that lists its commands in groups.
-pub(super) fn with_groups(program: Command) -> Command {
+pub(in crate::cli) fn with_groups(program: Command) -> Command {
     let style = *program.get_styles().get_header();
     let mut page = "{about}\n\n{usage-heading} {usage}\n\n".to_owned();
     for (heading, names) in GROUPS {
