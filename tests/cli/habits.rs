@@ -1,4 +1,4 @@
-//! What a new user types: the examples of the help, and commands from other stores.
+//! The first commands of a new user: the examples of the help, and commands from other stores.
 
 use super::dev::{Dev, free_ports};
 use super::membership::Actor;
