@@ -2,7 +2,7 @@
  * The frame of the page: tabs, header and notice. It passes each snapshot to the visible view.
  */
 import { el, field, replace, text } from "./dom.js";
-import { counted, say } from "./format.js";
+import { say } from "./format.js";
 import { listen } from "./live.js";
 import { keep } from "./session.js";
 import * as cluster from "./cluster.js";

@@ -232,7 +232,7 @@ async fn second_stop_signal_does_not_wait_for_clients() {
     let log_text = node.log_text();
     assert_eq!(log_text.matches("second stop request").count(), 2, "{log_text}");
     assert_eq!(
-        log_text.matches("the last stop saved are taken over").count(),
+        log_text.matches("were saved at the last stop").count(),
         2,
         "each later start uses the saved state: {log_text}"
     );
