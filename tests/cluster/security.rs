@@ -72,7 +72,7 @@ async fn commands_need_the_ca_or_a_token_and_its_certificate() {
 
     assert!(a3(&["token", "revoke", "reader", "--host", &https], &with_ca).status.success());
     let refused = a3(&["get", "name", "--host", &https], &with_token);
-    assert!(text(&refused.stderr).contains("has ended"), "{refused:?}");
+    assert!(text(&refused.stderr).contains("it was revoked"), "{refused:?}");
     let listed = a3(&["token", "ls", "--host", &https], &with_ca);
     assert!(text(&listed.stdout).contains("revoked"), "{listed:?}");
 }

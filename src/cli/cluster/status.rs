@@ -453,7 +453,7 @@ mod tests {
         ));
         let change =
             "\nn4 joins: in progress since epoch 2, moving 128 slots, 60 of 128 transferred";
-        assert_eq!(running(&report), format!("{change}\nrepair runs: 3 of 16 done"));
+        assert_eq!(running(&report), format!("{change}\nrepair in progress: 3 of 16 done"));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! `?key_column=`: imports any table. Some columns make the key, and the whole row is the value, as
 //! a JSON object.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde_json::value::RawValue;
@@ -12,7 +12,7 @@ use crate::http::request::parameter::{ParameterKind, pattern};
 
 /// Maximum length of a row, in bytes. All of its members are in memory at once.
 pub(super) const ROW_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Maximum number of keys that an import remembers. Their hashes take 18 MiB.
+/// Maximum number of keys that an import remembers. Their hashes take about 20 MiB.
 const SEEN_KEYS_MAX: usize = 1_000_000;
 
 pub(super) const KEY_COLUMNS: ParameterKind<KeyColumns> = ParameterKind::new(
@@ -77,7 +77,7 @@ pub(super) fn column_name(cell: &str) -> String {
 /// The hashes of the first keys of a table. If its key columns are not unique, a row would silently
 /// replace an earlier one.
 #[derive(Debug, Default)]
-pub(super) struct SeenKeys(HashSet<u64>);
+pub(super) struct SeenKeys(BTreeSet<u64>);
 
 impl SeenKeys {
     /// Returns the record if no earlier row has its key.
