@@ -15,7 +15,7 @@ const BROWSER: (&str, &str) =
 
 /// Returns the paths of the files that a page of the console names.
 fn named(text: &str) -> Vec<String> {
-    let of_page = text.split("\"/console/").skip(1).map(|rest| rest.split('"').next().unwrap());
+    let of_page = text.split("\"console/").skip(1).map(|rest| rest.split('"').next().unwrap());
     let imported = text.split("from \"./").skip(1).map(|rest| rest.split('"').next().unwrap());
     of_page.chain(imported).map(|name| format!("/console/{name}")).collect()
 }

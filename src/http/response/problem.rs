@@ -4,7 +4,9 @@
 //! middleware renders it, because only it knows the request id. It also renders errors of the
 //! router.
 
-use axum::http::header::{ACCEPT_ENCODING, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
+use axum::http::header::{
+    ACCEPT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE,
+};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 
@@ -338,7 +340,7 @@ impl Problem {
         let about = self.0.code.about();
         *response.status_mut() = about.status;
         let headers = response.headers_mut();
-        headers.remove(axum::http::header::CONTENT_LENGTH);
+        headers.remove(CONTENT_LENGTH);
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
         if about.status == StatusCode::SERVICE_UNAVAILABLE {
             headers.entry(RETRY_AFTER).or_insert(HeaderValue::from_static("1"));

@@ -324,7 +324,7 @@ mod tests {
         let of = |values: &[&'static str]| {
             let mut headers = HeaderMap::new();
             for value in values {
-                headers.append(AUTHORIZATION, axum::http::HeaderValue::from_static(value));
+                headers.append(AUTHORIZATION, http::HeaderValue::from_static(value));
             }
             token_of(&headers).map(|token| token.map(str::to_owned)).map_err(|p| p.code())
         };

@@ -355,7 +355,7 @@ mod tests {
     }
 
     fn request(method: &str, path: &str, headers: &[(&str, &str)]) -> Request {
-        let request = axum::http::Request::builder().method(method).uri(path);
+        let request = http::Request::builder().method(method).uri(path);
         headers.iter().fold(request, |r, (n, v)| r.header(*n, *v)).body(Body::empty()).unwrap()
     }
 

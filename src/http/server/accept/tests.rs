@@ -74,7 +74,7 @@ async fn served(options: Options) -> Served {
         .route("/stream", routing::get(in_turn))
         .route("/", routing::get(|| async { "hi" }))
         .route("/events", routing::get(events))
-        .route("/refuse", routing::put(|| async { axum::http::StatusCode::PAYLOAD_TOO_LARGE }))
+        .route("/refuse", routing::put(|| async { http::StatusCode::PAYLOAD_TOO_LARGE }))
         .route("/slow", routing::get(slow))
         .route("/never", routing::get(never))
         .route("/big", routing::get(|| async { vec![0u8; BIG] }));
