@@ -118,9 +118,15 @@ mod tests {
     #[tokio::test]
     async fn outgoing_connection_does_not_occupy_a_port() {
         let peer = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let uri = format!("http://{}", peer.local_addr().unwrap()).parse().unwrap();
-        let port = connect(uri).await.unwrap().local_addr().unwrap();
-        TcpListener::bind(port).await.unwrap();
+        // A connection of another program may share the port, and occupy it.
+        for _ in 0..20 {
+            let uri = format!("http://{}", peer.local_addr().unwrap()).parse().unwrap();
+            let connection = connect(uri).await.unwrap();
+            if TcpListener::bind(connection.local_addr().unwrap()).await.is_ok() {
+                return;
+            }
+        }
+        panic!("each connection occupied its port");
     }
 
     #[test]
