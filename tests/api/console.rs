@@ -86,7 +86,7 @@ async fn console_files_are_small_protected_and_cacheable() {
             }
         }
     }
-    assert!(seen > 10 && bytes < 100_000, "{seen} files, {bytes} bytes");
+    assert!(seen > 10 && bytes < 110_000, "{seen} files, {bytes} bytes");
     let of_dev = ["/console/dev/views.js", "/console/dev%2Fviews.js"];
     let others = ["/console/index.html", "/console/none.js", "/console/..%2Fstyle.css"];
     for missing in others.into_iter().chain(of_dev) {

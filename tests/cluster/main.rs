@@ -167,7 +167,7 @@ async fn misconfigured_nodes_exit_with_78() {
     foreign.start();
     assert_eq!(foreign.ended().await, 78);
     assert!(
-        foreign.log_text().lines().last().unwrap().contains("belongs to cluster"),
+        foreign.log_text().lines().last().unwrap().contains("needs an empty data directory"),
         "{}",
         foreign.log_text()
     );
