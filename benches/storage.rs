@@ -272,7 +272,7 @@ fn store() {
                 let (number, ballot) =
                     (entropy.below(KEYS), Ballot { hlc: Hlc(hlc), writer: Writer(1) });
                 open = Some((number, ballot));
-                ReplicaRequest::Prepare { key: key(number), ballot }
+                ReplicaRequest::Prepare { key: key(number), ballot, results_of: Vec::new() }
             }
             Some((number, ballot)) => accept(number, ballot),
         });

@@ -84,6 +84,9 @@ impl UnaryCalls {
             PeerRequest::CompareSlot { .. } | PeerRequest::FetchSlot { .. } => {
                 send!(fetch_slot(SlotRequest), repair_sent, repair_received)
             }
+            PeerRequest::FetchResults { .. } => {
+                send!(fetch_results(ResultsRequest), repair_sent, repair_received)
+            }
             PeerRequest::Converge { .. } => {
                 send!(converge(ConvergeRequest), repair_sent, repair_received)
             }
@@ -115,6 +118,7 @@ impl UnaryCalls {
             | PeerRequest::FetchRange(_)
             | PeerRequest::CompareSlot { .. }
             | PeerRequest::FetchSlot { .. }
+            | PeerRequest::FetchResults { .. }
             | PeerRequest::Purge { .. }
             | PeerRequest::Converge { .. } => (&self.repair, message_size::of_repair(request)),
             PeerRequest::Scan { .. } => (&self.listings, message_size::SCAN_BYTES),

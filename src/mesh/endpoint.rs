@@ -109,7 +109,7 @@ mod tests {
     use crate::mesh::wire::proto;
     use crate::mesh::wire::replica::{self, LastTopology};
     use crate::ports::ReplicaReply;
-    use crate::types::limits::REMEMBERED_MAX;
+    use crate::types::limits::REGISTER_RESULTS_MAX;
     use crate::types::{
         Accepted, Ballot, Content, Floor, Hlc, IdempotencyHistory, IdempotencyId,
         IdempotencyRecord, IdempotentResult, OpId, Promise, Record, Version, Writer,
@@ -144,12 +144,18 @@ mod tests {
             request: IdempotencyId { key: 1, request: 2 },
             answer: IdempotentResult::Replaced,
             version: version(1),
+            until_ms: u64::MAX,
         };
-        let recent = IdempotencyHistory::new(vec![remembered; REMEMBERED_MAX]);
+        let recent = IdempotencyHistory::new(vec![remembered; REGISTER_RESULTS_MAX]);
         let accepted =
             Accepted { ballot, op: OpId(uuid::Uuid::nil()), record: Some(record(2)), recent };
         let floor = Floor { written: Hlc(1), version: version(1), ballot };
-        let promise = Promise { accepted: Some(accepted), record: Some(record(1)), floor };
+        let promise = Promise {
+            accepted: Some(accepted),
+            record: Some(record(1)),
+            floor,
+            results: Default::default(),
+        };
         let reply = replica::reply(
             1,
             Ok(ReplicaReply::Promised(Box::new(promise))),

@@ -24,7 +24,7 @@ const REPLY_BYTES: usize = 160;
 /// Size of a register's state without the record's content and the idempotency records.
 const STATE_BYTES: usize = 128;
 /// Size of one idempotency record.
-const REMEMBERED_BYTES: usize = 72;
+const REMEMBERED_BYTES: usize = 84;
 /// Size of a trace without its texts.
 const TRACE_BYTES: usize = 12;
 /// Size of a proposal without its key, content and entity tags.
@@ -59,7 +59,9 @@ pub(super) struct MessageSize {
 
 pub(super) fn of_call(call: &ReplicaCall) -> MessageSize {
     let (content, more) = match &call.request {
-        ReplicaRequest::Read { .. } | ReplicaRequest::Prepare { .. } => (0, 0),
+        ReplicaRequest::Read { .. } => (0, 0),
+        ReplicaRequest::Prepare { results_of, .. } => (0, results_of.len() * REMEMBERED_BYTES),
+        ReplicaRequest::Remember { results, .. } => (0, results.len() * REMEMBERED_BYTES),
         ReplicaRequest::Write { record, .. } | ReplicaRequest::Hint { record, .. } => {
             (record.content_bytes(), 0)
         }
@@ -85,7 +87,8 @@ pub(super) fn of_reply(result: &ReplicaResult) -> MessageSize {
                 .and_then(|a| a.record.as_ref());
             (
                 content(promise.record.as_ref()) + content(own),
-                promise.accepted.as_ref().map_or(0, state),
+                promise.accepted.as_ref().map_or(0, state)
+                    + (promise.results.matches.len() + 1) * REMEMBERED_BYTES,
             )
         }
         Ok(ReplicaReply::WrongEpoch { .. }) => (0, TOPOLOGY_BYTES),
@@ -121,7 +124,9 @@ pub(super) fn of_repair(request: &PeerRequest) -> usize {
                 + reply
         }
         PeerRequest::CompareSlot { digests, .. } => digests.len() * size_of::<u64>(),
-        PeerRequest::FetchSlot { .. } | PeerRequest::Purge { .. } => MESH_MESSAGE_BYTES_MAX,
+        PeerRequest::FetchSlot { .. }
+        | PeerRequest::FetchResults { .. }
+        | PeerRequest::Purge { .. } => MESH_MESSAGE_BYTES_MAX,
         PeerRequest::Converge { look: CompareDepth::Chunks, .. } => 0,
         PeerRequest::Converge { .. } => NAMES_BYTES,
         _ => return 0,

@@ -179,6 +179,7 @@ service! {
     get_chunk_hash(ChunkHashRequest) -> ChunkHashReply, repair_received, repair_sent;
     fetch_range(RangeRequest) -> RangeReply, repair_received, repair_sent;
     fetch_slot(SlotRequest) -> SlotReply, repair_received, repair_sent;
+    fetch_results(ResultsRequest) -> ResultsReply, repair_received, repair_sent;
     purge(PurgeRequest) -> PurgeReply;
     converge(ConvergeRequest) -> ConvergeReply, repair_received, repair_sent;
     scan(ScanRequest) -> ScanReply;

@@ -356,6 +356,9 @@ impl PeerHandler for Node {
                 PeerRequest::FetchSlot { epoch, slot, leaves, after } => {
                     self.rebuild.answer(epoch, slot, leaves, after).await
                 }
+                PeerRequest::FetchResults { epoch, slot, after } => {
+                    self.rebuild.answer_results(epoch, slot, after).await
+                }
                 PeerRequest::Access { digest, list } => self.access.answer(digest, list).await,
                 PeerRequest::CatchUp { epoch } => self.rebuild.answer_catch_up(epoch).await,
                 PeerRequest::Scan { epoch, scan } => {

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::types::Features;
+
 /// The options of a node.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -32,4 +34,8 @@ pub struct Options {
     pub needs_tokens: bool,
     /// Grace period: tombstones are kept at least this long.
     pub gc_grace: Duration,
+    /// The result of a request with an `Idempotency-Key` is kept at least this long.
+    pub results_kept: Duration,
+    /// The features that this node offers to its cluster.
+    pub features: Features,
 }

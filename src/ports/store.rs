@@ -12,8 +12,8 @@ use super::reply::ReplyTo;
 use crate::protocol::access::AccessList;
 use crate::types::{
     DropRequest, DropResult, Floor, HashSum, Hlc, Identity, Key, Leaf, LeafEntry, NodeNum, Record,
-    ReplicaRequest, ScanPage, ScanRequest, SealResult, Slot, SlotEntry, SlotSet, SlotSurvey, Token,
-    Topology, TopologyError, Version, Vote,
+    ReplicaRequest, ResultId, ScanPage, ScanRequest, SealResult, Slot, SlotEntry, SlotSet,
+    SlotSurvey, StoredResult, Token, Topology, TopologyError, Version, Vote,
 };
 
 /// A request for this node's disk.
@@ -172,8 +172,9 @@ pub trait PurgeStore: Send + Sync {
     fn raise_floors(&self, floors: Vec<(Slot, Floor)>) -> StoreFuture<()>;
 
     /// Drops the allowed tombstones, each with its register in one transaction. A slot whose stored
-    /// floor is below the given one stays unchanged.
-    fn drop_tombstones(&self, drops: Vec<DropRequest>) -> StoreFuture<DropResult>;
+    /// floor is below the given one stays unchanged. So does a key with a result that is needed
+    /// at `now`.
+    fn drop_tombstones(&self, drops: Vec<DropRequest>, now: Hlc) -> StoreFuture<DropResult>;
 }
 
 /// A change of the identity.
@@ -284,6 +285,20 @@ pub trait Store: PurgeStore {
     /// Merges another replica's entries where they are newer: the greater record, the higher
     /// promise, the state accepted under the higher ballot. Always on disk before the reply.
     fn merge_slot(&self, entries: Vec<(Token, SlotEntry)>) -> StoreFuture<()>;
+
+    /// Returns at most `limit` stored results of a slot, in order.
+    fn results(
+        &self,
+        slot: Slot,
+        after: Option<ResultId>,
+        limit: usize,
+    ) -> StoreFuture<Vec<StoredResult>>;
+
+    /// Adds another replica's stored results. Always on disk before the reply.
+    fn merge_results(&self, slot: Slot, results: Vec<StoredResult>) -> StoreFuture<()>;
+
+    /// Deletes at most `limit` stored results whose time has passed. Returns their number.
+    fn expire_results(&self, now: Hlc, limit: usize) -> StoreFuture<u64>;
 
     /// Deletes the records of these keys that the floor covers, and returns their number. Registers
     /// stay. Only for records that no source of a slot transfer has.

@@ -19,6 +19,12 @@ struct ClusterBody {
     epoch: u64,
     /// The replication factor. With fewer members, there are fewer copies.
     rf: u8,
+    /// The feature level of the cluster. It rises by itself once all members are upgraded.
+    #[serde(default)]
+    features: u32,
+    /// The level that the program of this node supports.
+    #[serde(default)]
+    features_supported: u32,
     members: Vec<MemberBody>,
 }
 

@@ -41,7 +41,8 @@ use crate::storage::{self, OpenError, SqliteStore};
 use crate::system::{
     StopSignals, SystemClock, SystemEntropy, Tasks, machine_name, open_files_max, tell_manager,
 };
-use crate::types::InstanceId;
+use crate::types::limits::RESULTS_KEPT_MS;
+use crate::types::{Features, InstanceId};
 use crate::{http, mesh};
 pub use faults::InjectedFaults;
 use security::SecurityFiles;
@@ -337,6 +338,8 @@ fn node_options(config: &Config) -> node::Options {
         anti_entropy_interval: config.anti_entropy_interval,
         needs_tokens: config.cluster_ca.is_some(),
         gc_grace: config.gc_grace,
+        results_kept: Duration::from_millis(RESULTS_KEPT_MS),
+        features: Features::SUPPORTED,
     }
 }
 

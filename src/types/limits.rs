@@ -27,8 +27,18 @@ pub const ZONE_BYTES_MAX: usize = 64;
 pub const ADDRESS_BYTES_MAX: usize = 255;
 /// Largest weight of a member.
 pub const WEIGHT_MAX: u32 = 1000;
-/// Number of results that a key's register stores for requests with an `Idempotency-Key`.
-pub const REMEMBERED_MAX: usize = 8;
+/// Time for which the result of a request with an `Idempotency-Key` is kept, in milliseconds.
+pub const RESULTS_KEPT_MS: u64 = 600_000;
+/// Number of a key's last results that its register keeps, however old they are.
+pub const LAST_RESULTS: usize = 8;
+/// Most results in a register. Older ones wait there until the replicas have stored them.
+pub const REGISTER_RESULTS_MAX: usize = LAST_RESULTS + 4 * PROPOSALS_PER_BALLOT_MAX;
+/// Most results that a node stores outside of registers, before it rejects new requests.
+pub const STORED_RESULTS_MAX: u64 = 10_000_000;
+/// Most results in one page of a slot transfer.
+pub const RESULTS_PAGE_MAX: usize = 4096;
+/// Most conditional writes of one key that one ballot decides.
+pub const PROPOSALS_PER_BALLOT_MAX: usize = 64;
 /// Longest `Idempotency-Key`, in bytes.
 pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
 /// Most entity tags in one precondition. A request header of 16 KiB has space for some more.
@@ -89,8 +99,10 @@ mod tests {
             format!("| content type | 1 to {CONTENT_TYPE_BYTES_MAX} visible"),
             format!("1 MiB, at most {} MiB |", VALUE_BYTES_CEILING >> 20),
             format!(
-                "1 to {IDEMPOTENCY_KEY_BYTES_MAX} visible ASCII characters; of each key the last {REMEMBERED_MAX} answers"
+                "1 to {IDEMPOTENCY_KEY_BYTES_MAX} visible ASCII characters; results are kept for {} minutes, and the last {LAST_RESULTS} of each key for longer",
+                RESULTS_KEPT_MS / 60_000
             ),
+            format!("of each key | {}:", thousands(STORED_RESULTS_MAX as usize)),
             format!("`If-None-Match` | {CONDITION_TAGS_MAX} |"),
             format!(
                 "{} items, {} keys looked at",
@@ -117,6 +129,6 @@ mod tests {
 
     fn thousands(number: usize) -> String {
         let (above, below) = (number / 1000, number % 1000);
-        if above == 0 { below.to_string() } else { format!("{above},{below:03}") }
+        if above == 0 { below.to_string() } else { format!("{},{below:03}", thousands(above)) }
     }
 }

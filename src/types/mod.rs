@@ -30,6 +30,7 @@ pub use level::{Level, LevelParseError, majority};
 pub use messages::changes::{
     ChangeKind, ChangesPage, ChangesRequest, KeyChange, LogPosition, WatchFilter,
 };
+pub use messages::features::Features;
 pub use messages::hashtree::{Digest, HashSum, Leaf, LeafEntry, LeafSet, SlotSet, Span};
 pub use messages::peer::{
     Agreement, Announcement, CatchUpStatus, ChunkHashes, ChunkState, CompareDepth, InfoVersion,
@@ -42,8 +43,8 @@ pub use messages::purge::{
     SlotSurvey,
 };
 pub use messages::register::{
-    Accepted, IdempotencyHistory, IdempotencyId, IdempotencyRecord, IdempotentResult, Promise,
-    Register,
+    Accepted, FoundResults, IdempotencyHistory, IdempotencyId, IdempotencyRecord, IdempotentResult,
+    Promise, Register, ResultId, StoredResult,
 };
 pub use messages::replica::{
     PeerError, ReadPart, RecordSummary, Refusal, ReplicaReply, ReplicaRequest, ReplicaResult,

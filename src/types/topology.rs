@@ -20,6 +20,7 @@ use super::key::Slot;
 use super::limits::{
     ADDRESS_BYTES_MAX, MEMBERS_MAX, REPLICATION_FACTOR_MAX, WEIGHT_MAX, ZONE_BYTES_MAX,
 };
+use super::messages::features::Features;
 use super::version::Ballot;
 
 /// A node as the topology lists it.
@@ -51,6 +52,9 @@ pub struct Topology {
     /// The pending topology change. Until it ends, previous home replicas count, too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving: Option<PendingChange>,
+    /// The features that nodes may use. Every member supports them.
+    #[serde(default, skip_serializing_if = "Features::is_default")]
+    pub features: Features,
 }
 
 /// A topology change that has started and not ended.
@@ -225,6 +229,12 @@ impl Topology {
         if rf == 0 || rf > REPLICATION_FACTOR_MAX {
             return unsound(format!(
                 "replication factor {rf}, 1 to {REPLICATION_FACTOR_MAX} allowed"
+            ));
+        }
+        if self.features > Features::SUPPORTED {
+            let level = self.features;
+            return unsound(format!(
+                "the cluster uses features of level {level}; upgrade this node"
             ));
         }
         let instances: BTreeSet<_> = self.members.iter().map(|m| m.instance).collect();

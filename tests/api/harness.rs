@@ -2,6 +2,7 @@
 //! directory, and its mesh and REST on free loopback ports. Only the metrics recorder is missing,
 //! because a process can have only one.
 
+use a3::types::Features;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -258,5 +259,7 @@ fn node_options(place: &Place, setup: &Setup) -> node::Options {
         anti_entropy_interval: Duration::from_secs(30),
         needs_tokens: setup.http.tokens.is_some(),
         gc_grace: Duration::from_secs(86_400),
+        features: Features::SUPPORTED,
+        results_kept: Duration::from_secs(600),
     }
 }

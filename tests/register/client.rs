@@ -15,7 +15,7 @@ use a3::types::{
 };
 use uuid::Uuid;
 
-use crate::spec::{Asks, Op, Said};
+use crate::spec::{Asks, Conditional, Op, Said};
 
 /// No value expires in these tests.
 const NOW: Hlc = Hlc(1);
@@ -44,6 +44,8 @@ enum Doing {
 pub(crate) enum Came {
     Nothing,
     Said(Said),
+    /// `None` is an unknown result.
+    SaidBoth([Option<Said>; 2]),
     /// The result is unknown, and the operation stays in progress for the rest of the run.
     Unknown,
 }
@@ -152,9 +154,9 @@ impl Client {
     /// requires that there is none.
     pub(crate) fn op(&self, planned: Op) -> Op {
         match planned {
-            Op::Propose { asks: Asks::Is(_), value, key: None } => {
+            Op::Propose(Conditional { asks: Asks::Is(_), value, key: None }) => {
                 let asks = self.seen.map_or(Asks::Absent, |(seen, _)| Asks::Is(seen));
-                Op::Propose { asks, value, key: None }
+                Op::Propose(Conditional { asks, value, key: None })
             }
             other => other,
         }
@@ -165,15 +167,26 @@ impl Client {
         self.begun += 1;
         self.unheard = Some(op);
         self.ballots_left = ballots;
-        let Op::Propose { asks, value, key: idempotency } = op else {
-            let mut fold =
-                ReadFold::new(Arc::clone(&self.placement), Level::Linearizable, NOW, false);
-            let asks = fold.start(NodeNum(self.me % 3), &|_| Reachability::Reachable);
-            self.doing = Doing::Reading(Box::new(fold), op);
-            self.fresh = true;
-            self.read(&asks);
-            return Came::Nothing;
+        let proposals = match op {
+            Op::Propose(write) => vec![self.proposal(write)],
+            Op::Both(first, second) => vec![self.proposal(first), self.proposal(second)],
+            Op::Read | Op::Write(_) => {
+                let mut fold =
+                    ReadFold::new(Arc::clone(&self.placement), Level::Linearizable, NOW, false);
+                let asks = fold.start(NodeNum(self.me % 3), &|_| Reachability::Reachable);
+                self.doing = Doing::Reading(Box::new(fold), op);
+                self.fresh = true;
+                self.read(&asks);
+                return Came::Nothing;
+            }
         };
+        let placement = Arc::clone(&self.placement);
+        let fold = ProposerFold::new(placement, key(), proposals, Version::default(), Some(1));
+        self.doing = Doing::Pausing(Box::new(fold));
+        self.prepare(clock)
+    }
+
+    fn proposal(&self, Conditional { asks, value, key: idempotency }: Conditional) -> Proposal {
         let any = Some(EntityTags::Any);
         let condition = match (asks, self.seen) {
             (Asks::Absent, _) => Condition { if_none_match: any, ..Condition::default() },
@@ -187,10 +200,7 @@ impl Client {
         let edit = Edit::Write(value.map_or(NewContent::Tombstone, |v| NewContent::value(vec![v])));
         let op = OpId(Uuid::from_u128(u128::from(self.me) << 32 | self.begun as u128));
         let idempotency = idempotency.map(|k| IdempotencyId { key: k.into(), request: k.into() });
-        let proposal = Proposal { key: key(), condition, edit, op, idempotency };
-        let fold = ProposerFold::new(Arc::clone(&self.placement), proposal, Version::default());
-        self.doing = Doing::Pausing(Box::new(fold));
-        self.prepare(clock)
+        Proposal { key: key(), condition, edit, op, idempotency }
     }
 
     /// Starts the next ballot.
@@ -294,10 +304,11 @@ impl Client {
                 let write = self.send_write(record, &have);
                 return self.commit(fold, write);
             }
+            ProposerStep::Remember { .. } => panic!("so few results stay in the register"),
             ProposerStep::BackOff { .. } => self.doing = Doing::Pausing(fold),
-            ProposerStep::Done(verdict) => {
+            ProposerStep::Done(verdicts) => {
                 self.unused_ballot = fold.unused_ballot();
-                return self.conclude(verdict);
+                return self.conclude(verdicts);
             }
         }
         Came::Nothing
@@ -389,25 +400,34 @@ impl Client {
         self.seen = record.and_then(|r| value.map(|v| (v, r.version)));
     }
 
-    fn conclude(&mut self, verdict: Verdict) -> Came {
+    fn conclude(&mut self, verdicts: Vec<Verdict>) -> Came {
         self.end_round();
         self.ballots_left = 0;
-        match verdict {
+        match verdicts.into_iter().map(|verdict| self.said(verdict)).collect::<Vec<_>>()[..] {
+            [Some(said)] => Came::Said(said),
+            [first, second] => Came::SaidBoth([first, second]),
+            _ => Came::Unknown,
+        }
+    }
+
+    /// Returns `None` if the result is unknown.
+    fn said(&mut self, verdict: Verdict) -> Option<Said> {
+        Some(match verdict {
             Verdict::Applied { version, created, .. } => {
                 self.applied = self.applied.max(Some(version));
                 self.created = created.then_some(version).or(self.created);
-                Came::Said(Said::Applied { created })
+                Said::Applied { created }
             }
             Verdict::ConditionFailed { current } => {
                 self.note(current.as_ref());
-                Came::Said(Said::Failed(value_of(current.as_ref())))
+                Said::Failed(value_of(current.as_ref()))
             }
-            Verdict::FailedBefore { .. } => Came::Said(Said::FailedBefore),
+            Verdict::FailedBefore { .. } => Said::FailedBefore,
             Verdict::KeyReused
             | Verdict::Conflict
             | Verdict::Exhausted
-            | Verdict::Unavailable { .. } => Came::Said(Said::Not),
-            Verdict::Unknown { .. } => Came::Unknown,
-        }
+            | Verdict::Unavailable { .. } => Said::Not,
+            Verdict::Unknown { .. } => return None,
+        })
     }
 }

@@ -6,11 +6,15 @@
 
 use stateright::{Checker, Model};
 
-use crate::spec::{Asks, Op};
+use crate::spec::{Asks, Conditional, Op};
 use crate::world::World;
 
+fn write_if(asks: Asks, value: u8) -> Conditional {
+    Conditional { asks, value: Some(value), key: None }
+}
+
 fn propose(asks: Asks, value: u8) -> Op {
-    Op::Propose { asks, value: Some(value), key: None }
+    Op::Propose(write_if(asks, value))
 }
 
 /// Searches all states. Each client has its operations, and a number of ballots for each of them.
@@ -60,8 +64,15 @@ fn second_read_never_returns_an_older_value() {
 /// Finds: the result of an `Idempotency-Key` that is lost with the state of its accept.
 #[test]
 fn request_repeated_at_another_node_is_applied_once() {
-    let keyed = Op::Propose { asks: Asks::Absent, value: Some(1), key: Some(1) };
+    let keyed = Op::Propose(Conditional { key: Some(1), ..write_if(Asks::Absent, 1) });
     search(None, vec![(vec![keyed], 2), (vec![keyed], 1)]);
+}
+
+/// Finds: a rejection that rests on the write before it in its ballot, although that write is lost.
+#[test]
+fn creates_that_share_a_ballot_have_one_winner_with_a_third() {
+    let both = Op::Both(write_if(Asks::Absent, 1), write_if(Asks::Absent, 2));
+    search(None, vec![(vec![both], 2), (vec![propose(Asks::Absent, 3)], 1)]);
 }
 
 /// 3.6 million steps. Finds: "condition failed" although an accept of the same operation may still

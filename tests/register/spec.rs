@@ -17,13 +17,18 @@ pub(crate) enum Asks {
 pub(crate) enum Op {
     Read,
     Write(u8),
-    Propose {
-        asks: Asks,
-        /// `None` deletes the key.
-        value: Option<u8>,
-        /// The `Idempotency-Key`.
-        key: Option<u8>,
-    },
+    Propose(Conditional),
+    /// The writes of two clients, which one node decides together.
+    Both(Conditional, Conditional),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Conditional {
+    pub(crate) asks: Asks,
+    /// `None` deletes the key.
+    pub(crate) value: Option<u8>,
+    /// The `Idempotency-Key`.
+    pub(crate) key: Option<u8>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -76,7 +81,8 @@ impl SequentialSpec for Spec {
                 self.value = Some(value);
                 Said::Written
             }
-            Op::Propose { asks, value, key } => {
+            Op::Both(..) => panic!("the history has them as two operations"),
+            Op::Propose(Conditional { asks, value, key }) => {
                 let before = self.answered.iter().find(|(k, _)| Some(*k) == key);
                 if let Some((_, said)) = before {
                     return if matches!(said, Said::Failed(_)) {

@@ -59,7 +59,12 @@ impl Cell {
                     Ok(()) => {
                         self.register.promised = *ballot;
                         let (accepted, record) = (self.register.accepted.clone(), self.row.clone());
-                        ReplicaReply::Promised(Box::new(Promise { accepted, record, floor }))
+                        ReplicaReply::Promised(Box::new(Promise {
+                            accepted,
+                            record,
+                            floor,
+                            results: Default::default(),
+                        }))
                     }
                 }
             }
@@ -75,7 +80,9 @@ impl Cell {
                     }
                 }
             }
-            ReplicaRequest::Hint { .. } => panic!("no hints here"),
+            ReplicaRequest::Hint { .. } | ReplicaRequest::Remember { .. } => {
+                panic!("no hints here, and few results")
+            }
         }
     }
 
@@ -181,9 +188,18 @@ impl State {
 
 /// Records the start of an operation when its first message arrives.
 fn hear(history: &mut LinearizabilityTester<usize, Spec>, c: usize, client: &mut Client) {
-    if let Some(op) = client.unheard.take() {
-        history.on_invoke(c, op).unwrap();
+    let ops = match client.unheard.take() {
+        Some(Op::Both(first, second)) => vec![Op::Propose(first), Op::Propose(second)],
+        op => Vec::from_iter(op),
+    };
+    for (thread, op) in threads_of(c).into_iter().zip(ops) {
+        history.on_invoke(thread, op).unwrap();
     }
+}
+
+/// Returns the names of a client's first and second operation in the history.
+fn threads_of(c: usize) -> [usize; 2] {
+    [2 * c, 2 * c + 1]
 }
 
 /// A case: its initial value, and the operations of each client.
@@ -309,14 +325,20 @@ impl World {
             Action::Retry(c) => (c, clients[c].prepare(clock)),
         };
         let came = self.pause(clients, c, clock).unwrap_or(came);
-        match came {
-            Came::Nothing => {}
-            Came::Said(said) => {
+        let results = match came {
+            Came::Nothing => Vec::new(),
+            Came::Said(said) => vec![Some(said)],
+            Came::SaidBoth(both) => both.to_vec(),
+            Came::Unknown => vec![None],
+        };
+        for (thread, said) in threads_of(c).into_iter().zip(results) {
+            if let Some(said) = said {
                 hear(history, c, &mut clients[c]);
-                history.on_return(c, said).unwrap();
+                history.on_return(thread, said).unwrap();
+            } else {
+                // The operation stays in progress for the rest of the run.
+                clients[c].begun = usize::MAX;
             }
-            // The operation stays in progress for the rest of the run.
-            Came::Unknown => clients[c].begun = usize::MAX,
         }
         for client in clients {
             client.late.retain(|(to, request)| !cells[usize::from(to.0)].ignores(request));

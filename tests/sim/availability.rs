@@ -12,7 +12,7 @@ use std::time::Duration;
 use a3::node::kv::request::{NewContent, Put};
 use a3::ports::Entropy;
 use a3::protocol::topology::change::TopologyRequest as Change;
-use a3::types::{Key, Level, Topology, limits::REMEMBERED_MAX};
+use a3::types::{Key, Level, Topology};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::clients::operation;
@@ -156,11 +156,10 @@ impl Requests<'_> {
     /// Writes each key with an `Idempotency-Key`, and then writes a newer value.
     async fn repeats_with_names(&mut self) {
         for key in self.world.keys() {
-            let names = self.world.shared.named(key).len();
-            if names < REMEMBERED_MAX {
-                let terms = Terms { wish: Wish::Nothing, idempotency: Some(format!("i{names}")) };
+            if let Some(name) = self.world.new_name(key) {
+                let terms = Terms { wish: Wish::Nothing, idempotency: Some(name) };
                 let (key, ask) = (key.clone(), Ask::Put(self.text()));
-                self.world.shared.remember(Request {
+                self.world.remember(Request {
                     key,
                     level: Level::Linearizable,
                     ask,
@@ -175,7 +174,7 @@ impl Requests<'_> {
 
     /// Repeats a request with an `Idempotency-Key`. `checks::repeats` verifies the result.
     async fn repeat(&self, key: &Key) {
-        let named = self.world.shared.named(key);
+        let named = self.world.repeatable(key);
         if !named.is_empty() {
             let request = self.random.pick(&named).clone();
             operation(self.world, CLIENT, self.any_member(), request).await;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use a3::node::Node;
 use a3::ports::Entropy;
 use a3::protocol::topology::change::{TopologyRequest, begin};
-use a3::types::{Announcement, InstanceId, NodeNum, Slot, Topology};
+use a3::types::{Announcement, Features, InstanceId, NodeNum, Slot, Topology};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::healing::is_serving;
@@ -46,6 +46,7 @@ pub(crate) fn wandering(seed: u64, topology: &Topology) -> BTreeSet<Slot> {
         http_address: String::new(),
         cluster_size: 1,
         rf: topology.rf,
+        features: Features::SUPPORTED,
     };
     let after = (outsiders(seed) > 0)
         .then(|| begin(topology, &TopologyRequest::Join(newcomer)))

@@ -9,7 +9,7 @@ use std::time::Duration;
 use a3::node::Node;
 use a3::node::kv::request::{ConditionalPut, Edit, Get, NewContent, Put};
 use a3::ports::{Entropy, Spawn};
-use a3::types::{IdempotencyId, Key, Level, Ttl, Version, limits::REMEMBERED_MAX};
+use a3::types::{IdempotencyId, Key, Level, Ttl, Version};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -30,10 +30,6 @@ const OPERATIONS_MAX: usize = 300;
 /// State that all clients of a world share.
 #[derive(Default)]
 pub(crate) struct Shared {
-    /// Requests that were sent with an `Idempotency-Key`. A register remembers the last eight
-    /// results of its key, and a repeat must receive the same result. So clients use at most eight
-    /// names per key.
-    idempotent: Mutex<BTreeMap<Key, Vec<Request>>>,
     asked: Mutex<BTreeMap<Key, usize>>,
     touches: Mutex<u64>,
     quiet: AtomicBool,
@@ -43,17 +39,6 @@ impl Shared {
     /// Whether clients pause, except the one that requested the pause.
     pub(crate) fn is_quiet(&self) -> bool {
         self.quiet.load(Ordering::SeqCst)
-    }
-
-    /// Returns the requests for a key that were sent with an `Idempotency-Key`, in the order of
-    /// their names.
-    pub(crate) fn named(&self, key: &Key) -> Vec<Request> {
-        self.idempotent.lock().get(key).cloned().unwrap_or_default()
-    }
-
-    /// Adds a request with an `Idempotency-Key`, which every client may repeat.
-    pub(crate) fn remember(&self, request: Request) {
-        self.idempotent.lock().entry(request.key.clone()).or_default().push(request);
     }
 
     pub(crate) fn set_quiet(&self, quiet: bool) {
@@ -120,7 +105,8 @@ impl Client {
     }
 
     async fn act(&mut self) {
-        let key = self.random.pick(self.world.keys()).clone();
+        let keys = self.world.keys();
+        let key = self.random.pick(if self.world.has_crowd() { &keys[..1] } else { keys }).clone();
         {
             let mut asked = self.world.shared.asked.lock();
             let asked = asked.entry(key.clone()).or_default();
@@ -192,7 +178,7 @@ impl Client {
         };
         let request = Request { key, level, ask, terms: Some(terms) };
         if request.idempotency().is_some() {
-            self.world.shared.remember(request.clone());
+            self.world.remember(request.clone());
         }
         request
     }
@@ -216,7 +202,7 @@ impl Client {
 
     /// Returns an earlier request of any client, or another request under its `Idempotency-Key`.
     fn again(&mut self, key: &Key) -> Option<Request> {
-        let of_key = self.world.shared.named(key);
+        let of_key = self.world.repeatable(key);
         let last = of_key.len().checked_sub(1)?;
         // Prefer the latest ones, which may still be in progress.
         let back = self.random.below(self.random.below(of_key.len() as u64) + 1) as usize;
@@ -227,9 +213,8 @@ impl Client {
 
     fn terms(&self, key: &Key) -> Terms {
         let random = &self.random;
-        let names = self.world.shared.named(key).len();
-        let named = names < REMEMBERED_MAX && random.below(3) == 0;
-        let idempotency = named.then(|| format!("i{names}"));
+        let is_named = random.below(3) == 0 || self.world.has_crowd();
+        let idempotency = self.world.new_name(key).filter(|_| is_named);
         let wish = match random.below(12) {
             0..7 => self.last.get(key).map_or(Wish::None, |version| Wish::Match(*version)),
             7 => {

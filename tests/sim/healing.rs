@@ -24,6 +24,9 @@ impl World {
             place.clock.set_right();
         }
         self.bring_back().await?;
+        if self.is_upgraded_meanwhile() {
+            self.finish_upgrade().await?;
+        }
         // A member may just have been replaced. Its new instance still fetches its slots.
         let settled = || self.is_settled() && self.all_ready();
         self.until("every change of the topology ends, every member knows, and serves", settled)

@@ -389,8 +389,6 @@ pub(crate) type Contents = BTreeMap<(Key, Version), Held>;
 pub(crate) struct Witness {
     /// Whether this world has touches.
     touches: bool,
-    /// The current position in the order of events.
-    pub(crate) now: Mutex<u64>,
     seen: Mutex<BTreeMap<(Key, Version), Record>>,
     accepted: Mutex<BTreeSet<(Key, Version, Held)>>,
     /// The expiry tombstones of all values that expire: their versions and checksums.
@@ -399,8 +397,6 @@ pub(crate) struct Witness {
     buried: Mutex<BTreeMap<Key, (Version, Hlc)>>,
     /// Tombstones that an import may write over its own record: see [`Self::may_be_taken_back`].
     taken_back: Mutex<BTreeSet<(Key, Version)>>,
-    /// When registers were dropped, as positions in the order of events.
-    forgotten: Mutex<Vec<(Key, u64)>>,
 }
 
 impl Witness {
@@ -430,16 +426,11 @@ impl Witness {
         }
     }
 
-    /// Records that a disk dropped the tombstone of a key, its register, or both.
-    pub(crate) fn purged(&self, key: &Key, tombstone: Option<&Record>, register: bool) {
-        if let Some(record) = tombstone {
-            let mut buried = self.buried.lock();
-            let greatest = buried.entry(key.clone()).or_default();
-            *greatest = (record.version, record.written).max(*greatest);
-        }
-        if register {
-            self.forgotten.lock().push((key.clone(), *self.now.lock()));
-        }
+    /// Records that a disk dropped the tombstone of a key.
+    pub(crate) fn purged(&self, key: &Key, tombstone: &Record) {
+        let mut buried = self.buried.lock();
+        let greatest = buried.entry(key.clone()).or_default();
+        *greatest = (tombstone.version, tombstone.written).max(*greatest);
     }
 
     /// Records that an import of this version begins. If a purge overtakes the import, the import
@@ -456,11 +447,6 @@ impl Witness {
     /// Returns the greatest tombstone of the key that a disk dropped, and when it was written.
     pub(crate) fn buried(&self, key: &Key) -> Option<(Version, Hlc)> {
         self.buried.lock().get(key).copied()
-    }
-
-    /// Returns when registers of the key were dropped.
-    pub(crate) fn forgotten(&self, key: &Key) -> Vec<u64> {
-        self.forgotten.lock().iter().filter(|(k, _)| k == key).map(|(_, at)| *at).collect()
     }
 
     fn will_end(&self, key: &Key, record: &Record) {

@@ -53,6 +53,8 @@ impl Trace {
 pub(crate) struct SimClock {
     began: Instant,
     error: Mutex<ClockError>,
+    /// The least and the greatest error before the last change of the clock.
+    extremes_ms: Mutex<(i64, i64)>,
 }
 
 struct ClockError {
@@ -74,21 +76,33 @@ impl SimClock {
         Arc::new(Self {
             began: now,
             error: Mutex::new(ClockError { off_ms, gains_ms: 0, since: now }),
+            extremes_ms: Mutex::new((off_ms, off_ms)),
         })
+    }
+
+    /// Returns the least and the greatest error so far.
+    pub(crate) fn extremes_ms(&self) -> (i64, i64) {
+        let (now_ms, mut extremes) = (self.error.lock().now_ms(), self.extremes_ms.lock());
+        *extremes = (extremes.0.min(now_ms), extremes.1.max(now_ms));
+        *extremes
     }
 
     /// Steps the clock.
     pub(crate) fn step(&self, by_ms: i64) {
+        self.extremes_ms();
         self.error.lock().off_ms += by_ms;
+        self.extremes_ms();
     }
 
     /// Corrects the clock, and ends its drift.
     pub(crate) fn set_right(&self) {
+        self.extremes_ms();
         *self.error.lock() = ClockError { off_ms: 0, gains_ms: 0, since: Instant::now() };
     }
 
     /// Sets how many milliseconds the clock gains per second.
     pub(crate) fn drift(&self, gains_ms: i64) {
+        self.extremes_ms();
         let mut error = self.error.lock();
         *error = ClockError { off_ms: error.now_ms(), gains_ms, since: Instant::now() };
     }

@@ -25,6 +25,7 @@ mod imports;
 mod lagging_members;
 mod listing;
 mod machine;
+mod names;
 mod network;
 mod replaced_instance;
 mod watch;
@@ -69,7 +70,7 @@ const LONG_STORM: Range<u64> = 20..60;
 const SHOWN: usize = 160;
 
 /// Events that the usual seeds must reach. Without them the seeds prove little.
-const MET: [&str; 31] = [
+const MET: [&str; 32] = [
     "touch: written",
     "touch: condition failed",
     "linearizable read: read, ended",
@@ -101,6 +102,7 @@ const MET: [&str; 31] = [
     "aging: a disk went back in time",
     "aging: its node got the lost data back",
     "clocks: a lock was taken again",
+    "upgrade: the features were switched on",
 ];
 
 struct Run {
@@ -141,7 +143,8 @@ async fn live(world: &Arc<World>) -> Result<(), String> {
         clocks::live(world, until);
     } else {
         world.life.spawn(faults::faults(world.clone(), until).boxed());
-        for number in 0..world.random.between(2, 5) as usize {
+        let clients = world.random.between(2, 5) + if world.has_crowd() { 6 } else { 0 };
+        for number in 0..clients as usize {
             world.life.spawn(clients::client(world.clone(), number, until).boxed());
         }
     }
@@ -201,9 +204,10 @@ fn only() -> fn(u64) -> bool {
         Ok("succession") => |seed| World::new(seed, false).predecessor.is_some(),
         Ok("aging") => |seed| aging::is_in(&World::new(seed, false)),
         Ok("availability") => |seed| availability::is_in(&World::new(seed, false)),
+        Ok("crowds") => |seed| World::new(seed, false).has_crowd(),
         Ok("imports") => imports::is_in,
         Ok(other) => panic!(
-            "SIM_ONLY={other} is none of aging, availability, changes, clocks, imports and succession"
+            "SIM_ONLY={other} is none of aging, availability, changes, clocks, crowds, imports and succession"
         ),
         Err(_) => |_| true,
     }

@@ -20,6 +20,7 @@ use crate::healing::is_serving;
 use crate::history::{History, Witness};
 use crate::listing::List;
 use crate::machine::{Life, Seeded, SimClock, Trace};
+use crate::names::Names;
 use crate::network::Network;
 use crate::network::peers::SimPeers;
 use crate::network::socket::Socket;
@@ -42,6 +43,10 @@ impl Place {
     /// Returns the node and its life while the node is up.
     pub(crate) fn node(&self) -> Option<(Arc<Node>, Arc<Life>)> {
         self.life.lock().clone().filter(|(_, life)| life.is_alive())
+    }
+
+    pub(crate) fn is_in_first_life(&self) -> bool {
+        *self.lives.lock() == 1
     }
 }
 
@@ -84,6 +89,7 @@ pub(crate) struct World {
     /// The keys that clients use. They are known once the cluster exists.
     keys: OnceLock<Keys>,
     pub(crate) shared: Shared,
+    pub(crate) names: Names,
     /// The node whose disk was wiped or that was replaced. It is a new instance once it has fetched
     /// its slots.
     wiped: Mutex<Option<NodeNum>>,
@@ -168,6 +174,7 @@ impl World {
             witness,
             keys: OnceLock::new(),
             shared: Shared::default(),
+            names: Names::default(),
             wiped: Mutex::default(),
             lost_at: Mutex::default(),
             whole_since: Mutex::default(),
@@ -209,6 +216,8 @@ impl World {
             anti_entropy_interval: self.interval,
             needs_tokens: false,
             gc_grace: self.grace.unwrap_or(Duration::from_secs(86_400)),
+            features: self.features(),
+            results_kept: self.results_kept(),
         };
         let ports = Ports {
             peers: SimPeers::new(&self.network, (place.number, place.socket), &life),
@@ -436,9 +445,7 @@ impl World {
 
     /// Returns the next position in the order of events.
     pub(crate) fn tick(&self) -> u64 {
-        let now = self.history.tick();
-        *self.witness.now.lock() = now;
-        now
+        self.history.tick()
     }
 
     /// Returns how many disks have this version of the key or a newer one, as a record or a hint.

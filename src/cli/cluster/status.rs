@@ -243,12 +243,22 @@ fn failures(report: &StatusReport) -> Vec<String> {
 }
 
 fn about(cluster: &ClusterBody, is_wide: bool) -> String {
-    let ClusterBody { node, cluster_id, epoch, rf, members } = cluster;
+    let ClusterBody { node, cluster_id, epoch, rf, features, features_supported, members } =
+        cluster;
     let homes = members.iter().filter(|member| member.slots > 0).count();
     let copies = ring::copies(*rf, homes);
-    let id = if is_wide { format!("cluster {cluster_id}, ") } else { String::new() };
+    let id = if is_wide {
+        format!("cluster {cluster_id}, feature level {features}, ")
+    } else {
+        String::new()
+    };
     let members = counted(members.len(), "member");
-    format!("{id}epoch {epoch}, {members}, {copies}, as seen by {node}")
+    let about = format!("{id}epoch {epoch}, {members}, {copies}, as seen by {node}");
+    if features >= features_supported {
+        return about;
+    }
+    let next = features_supported;
+    format!("{about}\nfeature level {features} until all members are upgraded, then {next}")
 }
 
 /// Formats the members with the columns that fit any terminal.

@@ -19,6 +19,8 @@ impl From<ClusterView> for ClusterBody {
             cluster_id: view.cluster_id.to_string(),
             epoch: view.epoch.0,
             rf: view.rf,
+            features: view.features.0,
+            features_supported: view.features_supported.0,
             members: view.members.into_iter().map(MemberBody::from).collect(),
         }
     }

@@ -38,6 +38,7 @@ async fn every_request_and_reply_kind_round_trips() {
         ReplicaRequest::Prepare {
             key: key.clone(),
             ballot: Ballot { hlc: Hlc(3), writer: Writer(4) },
+            results_of: Vec::new(),
         },
         accept("k", vec![1; 100]).request,
     ];

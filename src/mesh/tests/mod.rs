@@ -89,6 +89,7 @@ pub(super) fn promised(accepted: Option<Vec<u8>>, stored: Option<Vec<u8>>) -> Re
         accepted,
         record: stored.map(|value| record("k", value)),
         floor: Floor::default(),
+        results: Default::default(),
     }))
 }
 
@@ -207,6 +208,7 @@ impl Node {
             return result;
         }
         Ok(match call.request {
+            ReplicaRequest::Remember { .. } => ReplicaReply::Accepted,
             ReplicaRequest::Read { key, .. } => ReplicaReply::Record {
                 record: self.records.lock().get(&key).cloned(),
                 floor: Floor::default(),

@@ -34,6 +34,7 @@ fn get(id: u64, key: &'static [u8]) -> proto::Request {
         request: Some(read),
         behind: false,
         trace: None,
+        results_of: Vec::new(),
     }
 }
 

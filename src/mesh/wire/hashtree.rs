@@ -197,9 +197,9 @@ impl CallMessage for proto::SlotReply {
 
     fn write(reply: PeerReply) -> Result<Self, Malformed> {
         match reply {
-            PeerReply::SlotPage { entries, floor, next } => {
+            PeerReply::SlotPage { entries, floor, next, has_results } => {
                 let (entries, floor) = (entries.into_wire(), floor.into_wire());
-                Ok(Self { entries, floor, next: next.into_wire(), ..Self::default() })
+                Ok(Self { entries, floor, next: next.into_wire(), has_results, ..Self::default() })
             }
             PeerReply::SlotCompared { differing, floor } => {
                 let (floor, differing) = (floor.into_wire(), Some(differing.into_wire()));
@@ -221,7 +221,7 @@ impl CallMessage for proto::SlotReply {
             return Ok(PeerReply::SlotCompared { differing, floor });
         }
         let (entries, next) = (read("entries", self.entries)?, read("next", self.next)?);
-        Ok(PeerReply::SlotPage { entries, floor, next })
+        Ok(PeerReply::SlotPage { entries, floor, next, has_results: self.has_results })
     }
 }
 

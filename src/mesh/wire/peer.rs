@@ -27,7 +27,8 @@ message!(proto::Announcement {
     mesh_address if mesh_address.len() <= ADDRESS_BYTES_MAX,
     http_address if http_address.len() <= ADDRESS_BYTES_MAX,
     cluster_size,
-    rf
+    rf,
+    features
 } = Announcement);
 message!(proto::Info {
     stamp,
@@ -42,7 +43,8 @@ message!(proto::Info {
     bytes,
     hints,
     requests_per_second,
-    p99_us
+    p99_us,
+    features
 } = NodeInfo);
 message!(proto::InfoStamp { node, instance, generation, info } = InfoVersion);
 message!(proto::HintsOwed { target, count, bytes } = (NodeNum, u64, u64): (target, count, bytes));

@@ -3,22 +3,36 @@
 //! A replica that accepts a state usually stores its record next. In a promise, or in a page of a
 //! slot, the accepted record is therefore usually also the stored one. It then travels only once.
 
-use super::value::{WireValue, enumeration, message, read};
+use super::value::{
+    CallMessage, WireValue, calls, enumeration, message, other_call, read, replica_replies,
+    required,
+};
 use super::{Malformed, proto};
-use crate::types::limits::REMEMBERED_MAX;
+use crate::ports::{PeerReply, PeerRequest};
+use crate::types::limits::{PROPOSALS_PER_BALLOT_MAX, REGISTER_RESULTS_MAX, RESULTS_PAGE_MAX};
 use crate::types::{
-    Accepted, IdempotencyHistory, IdempotencyId, IdempotencyRecord, IdempotentResult, Promise,
-    Record, Register,
+    Accepted, Epoch, FoundResults, IdempotencyHistory, IdempotencyId, IdempotencyRecord,
+    IdempotentResult, Promise, Record, Register, StoredResult,
 };
 
 message!(proto::Accepted {
-    ballot, op, record, recent if recent.len() <= REMEMBERED_MAX, ..Default::default()
+    ballot, op, record, recent if recent.len() <= REGISTER_RESULTS_MAX, ..Default::default()
 } = Accepted);
 message!(proto::Idempotency { key, request } = IdempotencyId);
-message!(proto::Remembered { key, request, answer, version } =
+message!(proto::Remembered { key, request, answer, version, until_ms } =
     IdempotencyRecord:
-    IdempotencyRecord { request: IdempotencyId { key, request }, answer, version });
+    IdempotencyRecord { request: IdempotencyId { key, request }, answer, version, until_ms });
 enumeration!(proto::remembered::Answer { Created, Replaced, ConditionFailed } = IdempotentResult);
+required!(proto::Remembered = IdempotencyRecord);
+message!(proto::FoundResults {
+    matches if matches.len() <= PROPOSALS_PER_BALLOT_MAX, has_overflow, is_full
+} = FoundResults);
+message!(proto::StoredResult { id, result } = StoredResult: (id, result));
+message!(proto::ResultsReply {
+    results if results.len() <= RESULTS_PAGE_MAX, ..Default::default()
+} = Vec<StoredResult>: results);
+calls! { ResultsRequest { epoch, slot, after } = PeerRequest::FetchResults { epoch, slot, after }; }
+replica_replies! { ResultsReply = Results; }
 
 impl WireValue<Vec<proto::Remembered>> for IdempotencyHistory {
     fn into_wire(self) -> Vec<proto::Remembered> {
@@ -42,7 +56,9 @@ fn is_stored_record(state: &Accepted, stored: Option<&Record>) -> bool {
 impl WireValue<proto::Promise> for Promise {
     fn into_wire(self) -> proto::Promise {
         let accepted = self.accepted.map(|state| accepted_with_record(state, self.record.as_ref()));
-        proto::Promise { accepted, record: self.record.into_wire(), floor: self.floor.into_wire() }
+        let results = Some(self.results).filter(|found| *found != FoundResults::default());
+        let (record, floor) = (self.record.into_wire(), self.floor.into_wire());
+        proto::Promise { accepted, record, floor, results: results.into_wire() }
     }
 
     fn from_wire(wire: proto::Promise) -> Result<Self, Malformed> {
@@ -51,7 +67,9 @@ impl WireValue<proto::Promise> for Promise {
             .accepted
             .map(|state| read_accepted_with_record(state, record.as_ref()))
             .transpose()?;
-        Ok(Promise { accepted, record, floor: read("floor", wire.floor)? })
+        let results: Option<FoundResults> = read("results", wire.results)?;
+        let floor = read("floor", wire.floor)?;
+        Ok(Promise { accepted, record, floor, results: results.unwrap_or_default() })
     }
 }
 

@@ -10,6 +10,7 @@ use super::value::{WireValue, convert, oneof, read};
 use crate::ports::{
     PeerError, ReadPart, Refusal, ReplicaCall, ReplicaReply, ReplicaRequest, ReplicaResult,
 };
+use crate::types::limits::{PROPOSALS_PER_BALLOT_MAX, REGISTER_RESULTS_MAX};
 use crate::types::{Ballot, Topology, Trace};
 
 // ---------------------------------------------------------------------------------------- requests
@@ -18,6 +19,7 @@ use crate::types::{Ballot, Topology, Trace};
 /// moment of this node's clock.
 pub(in crate::mesh) fn request(id: u64, call: ReplicaCall) -> proto::Request {
     use request::Request;
+    let mut results_of = Vec::new();
     let (key, request) = match call.request {
         ReplicaRequest::Read { key, part, hints } => {
             (key, Request::Read(proto::Read { version_only: part == ReadPart::Version, hints }))
@@ -29,7 +31,13 @@ pub(in crate::mesh) fn request(id: u64, call: ReplicaCall) -> proto::Request {
             let (target, record) = (target.into_wire(), record.into_wire());
             (key, Request::Hint(proto::KeepHint { target, record, counted }))
         }
-        ReplicaRequest::Prepare { key, ballot } => (key, Request::Prepare(ballot.into_wire())),
+        ReplicaRequest::Prepare { key, ballot, results_of: wanted } => {
+            results_of = wanted.into_wire();
+            (key, Request::Prepare(ballot.into_wire()))
+        }
+        ReplicaRequest::Remember { key, results } => {
+            (key, Request::Remember(proto::Remember { results: results.into_wire() }))
+        }
         ReplicaRequest::Accept { key, accepted, next } => {
             let mut state: Box<proto::Accepted> = accepted.into_wire();
             state.next = Some(next).into_wire();
@@ -37,7 +45,15 @@ pub(in crate::mesh) fn request(id: u64, call: ReplicaCall) -> proto::Request {
         }
     };
     let (epoch, key, trace) = (call.epoch.0, key.into_wire(), call.trace.as_deref().map(trace));
-    proto::Request { id, epoch, key, request: Some(request), behind: call.behind, trace }
+    proto::Request {
+        id,
+        epoch,
+        key,
+        request: Some(request),
+        behind: call.behind,
+        trace,
+        results_of,
+    }
 }
 
 /// Converts a received request. Its id is valid even if the rest is not.
@@ -58,8 +74,18 @@ pub(in crate::mesh) fn read_request(request: proto::Request) -> Result<ReplicaCa
             record: read("record", record)?,
             counted,
         },
+        Request::Prepare(_) if request.results_of.len() > PROPOSALS_PER_BALLOT_MAX => {
+            return Err("the prepare asks for too many results".into());
+        }
         Request::Prepare(ballot) => {
-            ReplicaRequest::Prepare { key, ballot: read("prepare", ballot)? }
+            let results_of = read("results_of", request.results_of)?;
+            ReplicaRequest::Prepare { key, ballot: read("prepare", ballot)?, results_of }
+        }
+        Request::Remember(remember) if remember.results.len() > REGISTER_RESULTS_MAX => {
+            return Err("the request has too many results".into());
+        }
+        Request::Remember(remember) => {
+            ReplicaRequest::Remember { key, results: read("results", remember.results)? }
         }
         Request::Accept(state) if state.as_stored => {
             return Err("the register refers to a stored record that was not sent".into());

@@ -18,8 +18,8 @@ use uuid::Uuid;
 
 use super::Malformed;
 use crate::types::{
-    ClusterId, ContentType, Digest, Epoch, Hlc, InstanceId, Key, Leaf, LeafSet, NodeNum, OpId,
-    Slot, SlotSet, Token, Topology, Vote, Writer,
+    ClusterId, ContentType, Digest, Epoch, Features, Hlc, InstanceId, Key, Leaf, LeafSet, NodeNum,
+    OpId, ResultId, Slot, SlotSet, Token, Topology, Vote, Writer,
 };
 
 /// A value that travels as `M`: a message, or the type of a field.
@@ -262,8 +262,8 @@ values! {
 
 newtypes! {
     u64 = Digest, Epoch, Hlc, Token;
-    u32 = Leaf, NodeNum, Slot, Writer;
-    Bytes = ClusterId, InstanceId, OpId;
+    u32 = Features, Leaf, NodeNum, Slot, Writer;
+    Bytes = ClusterId, InstanceId, OpId, ResultId;
 }
 
 fn malformed(error: impl Display) -> Malformed {

@@ -89,7 +89,7 @@ impl MemberDirectory {
     }
 
     /// Returns the version of every stored info.
-    pub(super) fn digest(&self) -> Vec<InfoVersion> {
+    pub(in crate::node) fn digest(&self) -> Vec<InfoVersion> {
         self.0.read().values().filter_map(|e| e.info.as_ref()).map(|info| info.stamp).collect()
     }
 

@@ -49,6 +49,7 @@ pub(in crate::node) fn check_request(
         PeerRequest::GetChunkHash { epoch, .. }
         | PeerRequest::CompareSlot { epoch, .. }
         | PeerRequest::FetchSlot { epoch, .. }
+        | PeerRequest::FetchResults { epoch, .. }
         | PeerRequest::Purge { epoch, .. }
         | PeerRequest::Scan { epoch, .. }
         | PeerRequest::Changes { epoch, .. } => Some(*epoch),

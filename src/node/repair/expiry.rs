@@ -41,7 +41,7 @@ pub(in crate::node) async fn run(parts: NodeParts, own: Arc<SelfReport>) {
         if !own.has_joined() {
             continue;
         }
-        let reaped = reap(&parts).await;
+        let reaped = reap(&parts).await.and(expire_results(&parts).await);
         if let Err(error) = &reaped
             && !failing
         {
@@ -49,6 +49,13 @@ pub(in crate::node) async fn run(parts: NodeParts, own: Arc<SelfReport>) {
         }
         failing = reaped.is_err();
     }
+}
+
+/// Deletes the stored results whose time has passed.
+async fn expire_results(parts: &NodeParts) -> Result<(), StoreError> {
+    let NodeParts { store, clock, .. } = parts;
+    while clock.is_compared() && store.expire_results(clock.middle().earlier, STEP).await? > 0 {}
+    Ok(())
 }
 
 /// Replaces all expired values. Pauses after each step for as long as the step took.

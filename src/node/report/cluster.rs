@@ -24,6 +24,8 @@ impl Node {
             cluster_id: topology.cluster_id,
             epoch: topology.epoch,
             rf: topology.rf,
+            features: topology.features,
+            features_supported: self.parts.options.features,
             members: topology.members.iter().map(|m| self.member(&ring, m)).collect(),
         })
     }

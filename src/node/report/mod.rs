@@ -12,8 +12,8 @@ use crate::protocol::topology::recovery::{Losses, MemberCondition};
 use crate::protocol::topology::slot_moves::SlotMoves;
 use crate::protocol::topology::spread::Spread;
 use crate::types::{
-    ClusterId, Epoch, InstanceId, Key, Member, NodeNum, PairConvergence, Slot, Token, Topology,
-    TopologyChange,
+    ClusterId, Epoch, Features, InstanceId, Key, Member, NodeNum, PairConvergence, Slot, Token,
+    Topology, TopologyChange,
 };
 use std::sync::Arc;
 
@@ -63,6 +63,8 @@ pub struct ClusterView {
     pub cluster_id: ClusterId,
     pub epoch: Epoch,
     pub rf: u8,
+    pub features: Features,
+    pub features_supported: Features,
     pub members: Vec<MemberView>,
 }
 

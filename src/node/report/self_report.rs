@@ -100,6 +100,7 @@ impl SelfReport {
             weight: self.parts.options.weight,
             state: self.state(),
             program: env!("CARGO_PKG_VERSION").to_owned(),
+            features: self.parts.options.features,
             epoch: self.parts.routing.epoch(),
             keys: totals.keys,
             bytes: totals.bytes,

@@ -9,7 +9,7 @@ use crate::node::clock::NodeClock;
 use crate::node::parts::NodeParts;
 use crate::node::{Options, Ports};
 use crate::ports::{Peers, Store};
-use crate::types::{Hlc, Topology};
+use crate::types::{Features, Hlc, Topology};
 
 /// Returns the options of node 1, which bootstraps a cluster alone.
 pub(crate) fn options() -> Options {
@@ -27,6 +27,8 @@ pub(crate) fn options() -> Options {
         anti_entropy_interval: Duration::from_secs(30),
         needs_tokens: false,
         gc_grace: Duration::from_secs(86_400),
+        features: Features::SUPPORTED,
+        results_kept: Duration::from_secs(600),
     }
 }
 

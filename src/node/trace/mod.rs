@@ -12,7 +12,7 @@
 
 use std::sync::Arc;
 
-use tracing::Span;
+use tracing::{Instrument as _, Span};
 
 #[cfg(feature = "otlp")]
 mod otlp;
@@ -39,6 +39,24 @@ pub fn recorded<F: Future>(
     work: F,
 ) -> impl Future<Output = F::Output> {
     CURRENT.scope((trace, recorder), work)
+}
+
+/// The id, the recorder and the span of a request, for another task that works on it.
+#[derive(Clone, Debug)]
+pub(super) struct TraceContext(Option<Arc<Trace>>, Option<Arc<Recorder>>, Span);
+
+impl TraceContext {
+    pub(super) fn current() -> Self {
+        Self(current(), recorder(), Span::current())
+    }
+
+    pub(super) fn records_steps(&self) -> bool {
+        self.1.is_some()
+    }
+
+    pub(super) fn run<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
+        recorded(self.0, self.1, work).instrument(self.2)
+    }
 }
 
 /// Returns the id of the request that this task works on.

@@ -121,6 +121,9 @@ fn request_texts(request: &ReplicaRequest, is_repeated: bool) -> (String, String
         ReplicaRequest::Write { .. } => ("write", ""),
         ReplicaRequest::Prepare { .. } => ("prepare", ""),
         ReplicaRequest::Accept { .. } => ("accept", ""),
+        ReplicaRequest::Remember { .. } => {
+            ("store results", "of earlier requests with an Idempotency-Key")
+        }
         ReplicaRequest::Hint { target, counted, .. } => {
             let detail = match counted {
                 true => format!("counts in place of {target}"),

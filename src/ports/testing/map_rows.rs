@@ -9,13 +9,12 @@ use crate::ports::{
     ReplicaRequest, SlotEntry, StoreTotals,
 };
 use crate::protocol::listing::tell_all;
-use crate::protocol::register;
 use crate::protocol::repair::purge;
 use crate::protocol::replica::{self, HintRule, WriteRule};
 use crate::types::{
-    Accepted, Ballot, DropRequest, DropResult, Floor, HashSum, Hlc, Key, Leaf, NodeNum, Promise,
-    Record, RecordInfo, Register, ScanPage, ScanRequest, SealResult, Slot, SlotFloor, SlotSet,
-    SlotSurvey, Token, TokenSeed, Version,
+    DropRequest, DropResult, Floor, HashSum, Hlc, IdempotencyRecord, Key, Leaf, NodeNum, Record,
+    RecordInfo, Register, ResultId, ScanPage, ScanRequest, SealResult, Slot, SlotFloor, SlotSet,
+    SlotSurvey, StoredResult, Token, TokenSeed, Version,
 };
 
 /// The content bytes after which a page of records ends.
@@ -31,6 +30,7 @@ pub(crate) struct MapRows {
     pub(crate) records: BTreeMap<Key, Record>,
     pub(crate) registers: BTreeMap<Key, Register>,
     pub(crate) hints: BTreeMap<(NodeNum, Slot, Key), Hint>,
+    pub(crate) results: BTreeMap<(Slot, ResultId), IdempotencyRecord>,
     pub(crate) floors: BTreeMap<Slot, SlotFloor>,
     /// Limit of all hints, in bytes of keys and contents.
     pub(crate) hint_bytes_max: Option<u64>,
@@ -102,33 +102,6 @@ impl MapRows {
         }
         ReplicaReply::Hinted
     }
-
-    fn prepare(&mut self, slot: Slot, key: &Key, ballot: Ballot) -> ReplicaReply {
-        let kept = self.kept(slot);
-        let (promised, last) = self.registers.get(key).map_or_else(Default::default, |register| {
-            (register.promised, register.accepted.as_ref().map(|accepted| accepted.ballot))
-        });
-        if let Err(promised) = register::prepare(promised, last, kept.refused_up_to(), ballot) {
-            return ReplicaReply::Preempted { promised };
-        }
-        let register = self.registers.entry(key.clone()).or_default();
-        register.promised = ballot;
-        let (accepted, record) = (register.accepted.clone(), self.records.get(key).cloned());
-        ReplicaReply::Promised(Box::new(Promise { accepted, record, floor: kept.reported_floor() }))
-    }
-
-    fn accept(&mut self, slot: Slot, key: &Key, accepted: &Accepted, next: Ballot) -> ReplicaReply {
-        let promised = self.registers.get(key).map_or(Ballot::default(), |r| r.promised);
-        if let Err(promised) =
-            register::accept(promised, self.kept(slot).refused_up_to(), accepted.ballot)
-        {
-            return ReplicaReply::Preempted { promised };
-        }
-        let promised = accepted.ballot.max(next);
-        let register = Register { promised, accepted: Some(accepted.clone()) };
-        self.registers.insert(key.clone(), register);
-        ReplicaReply::Accepted
-    }
 }
 
 impl Rows for MapRows {
@@ -161,7 +134,14 @@ impl Rows for MapRows {
                 counted: *counted,
                 kept_at_ms: wall_ms,
             }),
-            ReplicaRequest::Prepare { key, ballot } => self.prepare(token.slot(), key, *ballot),
+            ReplicaRequest::Prepare { key, ballot, results_of } => {
+                self.prepare(token.slot(), key, *ballot, results_of)
+            }
+            ReplicaRequest::Remember { key, results } => {
+                let stored = results.iter().map(|r| (ResultId::of(key, r.request.key), *r));
+                self.merge_results(token.slot(), stored.collect());
+                ReplicaReply::Accepted
+            }
             ReplicaRequest::Accept { key, accepted, next } => {
                 self.accept(token.slot(), key, accepted, *next)
             }
@@ -367,6 +347,28 @@ impl Rows for MapRows {
         (before - self.records.len() - self.strays.len()) as u64
     }
 
+    fn results(&self, slot: Slot, after: Option<ResultId>, limit: usize) -> Vec<StoredResult> {
+        let of_slot = self.results.iter().filter(|((of, id), _)| *of == slot && Some(*id) > after);
+        of_slot.map(|((_, id), result)| (*id, *result)).take(limit).collect()
+    }
+
+    fn merge_results(&mut self, slot: Slot, results: Vec<StoredResult>) {
+        for (id, result) in results {
+            let stored = self.results.entry((slot, id)).or_insert(result);
+            if stored.until_ms < result.until_ms {
+                *stored = result;
+            }
+        }
+    }
+
+    fn any_result_due(&self, now: Hlc) -> bool {
+        self.results.values().any(|result| result.until_ms <= now.ms())
+    }
+
+    fn expire_results(&mut self, now: Hlc) -> u64 {
+        self.results.extract_if(.., |_, result| result.until_ms <= now.ms()).count() as u64
+    }
+
     fn kept(&self, slot: Slot) -> SlotFloor {
         self.floors.get(&slot).copied().unwrap_or_default()
     }
@@ -432,12 +434,19 @@ impl Rows for MapRows {
         }
     }
 
-    fn purge(&mut self, seed: TokenSeed, drop: &DropRequest) -> DropResult {
+    fn purge(&mut self, seed: TokenSeed, drop: &DropRequest, now: Hlc) -> DropResult {
         let (floor, mut dropped) = (self.kept(drop.slot).floor, DropResult::default());
         if floor.merge(&drop.floor) != floor {
             return dropped;
         }
         for (key, record, register) in self.slot(seed, drop.slot) {
+            if register
+                .as_ref()
+                .and_then(|r| r.accepted.as_ref())
+                .is_some_and(|a| a.recent.is_needed(now))
+            {
+                continue;
+            }
             let promised = register.map(|r| r.promised);
             match &record {
                 Some(r) if r.is_tombstone() => {

@@ -5,6 +5,7 @@
 //! simulator compiles these files, too, so their paths must exist in its crate.
 
 mod map_rows;
+mod registers;
 mod rows;
 mod store;
 

@@ -7,8 +7,9 @@ use crate::ports::{
     StoreTotals,
 };
 use crate::types::{
-    DropRequest, DropResult, Floor, HashSum, Hlc, Key, Leaf, NodeNum, Record, ScanPage,
-    ScanRequest, SealResult, Slot, SlotFloor, SlotSet, SlotSurvey, Token, TokenSeed, Version,
+    DropRequest, DropResult, Floor, HashSum, Hlc, Key, Leaf, NodeNum, Record, ResultId, ScanPage,
+    ScanRequest, SealResult, Slot, SlotFloor, SlotSet, SlotSurvey, StoredResult, Token, TokenSeed,
+    Version,
 };
 
 pub(crate) trait Rows: Send {
@@ -65,7 +66,18 @@ pub(crate) trait Rows: Send {
     fn unsettled(&self, seed: TokenSeed, slot: Slot) -> SealResult;
 
     /// Drops the tombstones and registers that may be purged.
-    fn purge(&mut self, seed: TokenSeed, drop: &DropRequest) -> DropResult;
+    fn purge(&mut self, seed: TokenSeed, drop: &DropRequest, now: Hlc) -> DropResult;
+
+    /// Returns stored results of a slot, in order.
+    fn results(&self, slot: Slot, after: Option<ResultId>, limit: usize) -> Vec<StoredResult>;
+
+    fn merge_results(&mut self, slot: Slot, results: Vec<StoredResult>);
+
+    /// Whether the time of any stored result has passed.
+    fn any_result_due(&self, now: Hlc) -> bool;
+
+    /// Deletes the stored results whose time has passed, and returns their number.
+    fn expire_results(&mut self, now: Hlc) -> u64;
 
     /// Whether any value has expired.
     fn any_due(&self, seed: TokenSeed, now: Hlc) -> bool;

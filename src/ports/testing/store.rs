@@ -13,8 +13,8 @@ use crate::ports::{
 use crate::protocol::access::AccessList;
 use crate::types::{
     DropRequest, DropResult, Floor, HashSum, Hlc, Identity, Key, KeyChange, Leaf, NodeNum, Record,
-    ScanPage, ScanRequest, SealResult, Slot, SlotFloor, SlotSet, SlotSurvey, Token, TokenSeed,
-    Topology, Version, Vote,
+    ResultId, ScanPage, ScanRequest, SealResult, Slot, SlotFloor, SlotSet, SlotSurvey,
+    StoredResult, Token, TokenSeed, Topology, Version, Vote,
 };
 
 pub(crate) struct ModelStore<A>(pub(crate) A);
@@ -192,6 +192,26 @@ impl<A: DiskAccess> Store for ModelStore<A> {
         })
     }
 
+    fn results(
+        &self,
+        slot: Slot,
+        after: Option<ResultId>,
+        limit: usize,
+    ) -> StoreFuture<Vec<StoredResult>> {
+        self.read(|disk| disk.rows.results(slot, after, limit))
+    }
+
+    fn merge_results(&self, slot: Slot, results: Vec<StoredResult>) -> StoreFuture<()> {
+        self.change(move |disk| disk.rows.merge_results(slot, results))
+    }
+
+    fn expire_results(&self, now: Hlc, _: usize) -> StoreFuture<u64> {
+        if !self.disk().lock().rows.any_result_due(now) {
+            return std::future::ready(Ok(0)).boxed();
+        }
+        self.change(move |disk| disk.rows.expire_results(now))
+    }
+
     fn drop_covered(&self, floor: Floor, keys: Vec<(Token, Key)>) -> StoreFuture<u64> {
         let access = self.0.clone();
         self.change(move |disk| {
@@ -300,14 +320,14 @@ impl<A: DiskAccess> PurgeStore for ModelStore<A> {
         })
     }
 
-    fn drop_tombstones(&self, drops: Vec<DropRequest>) -> StoreFuture<DropResult> {
+    fn drop_tombstones(&self, drops: Vec<DropRequest>, now: Hlc) -> StoreFuture<DropResult> {
         let access = self.0.clone();
         self.change_in_order(move |disk| {
             let Some(seed) = disk.seed() else { return DropResult::default() };
             let mut dropped = DropResult::default();
             for drop in drops {
                 let before = disk.rows.slot(seed, drop.slot);
-                dropped += disk.rows.purge(seed, &drop);
+                dropped += disk.rows.purge(seed, &drop, now);
                 let after = disk.rows.slot(seed, drop.slot);
                 let is_left = |(key, ..): &&SlotEntry| after.iter().any(|(left, ..)| left == key);
                 before

@@ -11,7 +11,7 @@ const EVERYWHERE: [&[u16]; 3] = [ALL, ALL, ALL];
 
 fn fold(op: u8, condition: Condition, edit: Edit) -> ProposerFold {
     let proposal = Proposal { key: key(), condition, edit, op: op_id(op), idempotency: None };
-    ProposerFold::new(placement(&[ALL], &[]), proposal, Version::default())
+    fold_of(placement(&[ALL], &[]), proposal, Version::default())
 }
 
 fn write(op: u8, condition: Condition) -> ProposerFold {

@@ -2,8 +2,9 @@
 //!
 //! Plain writes are ordered by timestamps alone and need no consensus (`quorum`). A conditional
 //! write must know what it replaces, so proposers agree on it. [`acceptor`] has the rules by which
-//! a replica promises and accepts. [`proposer`] is the fold of one operation, from prepare and
-//! accept to the write that makes it visible.
+//! a replica promises and accepts. [`proposer`] is the fold of the operations that wait for a key,
+//! from prepare and accept to the write that makes them visible. [`results`] lets a client repeat
+//! a request.
 //!
 //! The version connects both kinds of writes. A conditional write takes the next even count *on top
 //! of the version that its condition was judged on*. So it never supersedes a plain write that it
@@ -25,6 +26,7 @@
 mod acceptor;
 mod promised_state;
 mod proposer;
+mod results;
 
 #[cfg(test)]
 mod end_tests;
@@ -33,3 +35,4 @@ mod testing;
 
 pub use acceptor::{accept, prepare};
 pub use proposer::{ProposerFold, ProposerStep};
+pub use results::found_results;

@@ -30,8 +30,11 @@ impl<'a> PromisedState<'a> {
         // A state below the floor was chosen if every replica has its record or a newer one,
         // because all copies were compared by then. A replica that gains the slot in the current
         // topology change may not have the record yet, so it is left out.
-        let has_record =
-            |p: &Promise, a: &Accepted| p.record.as_ref().is_some_and(|r| r.version >= a.version());
+        let has_record = |p: &Promise, a: &Accepted| match &p.record {
+            Some(row) => row.version >= a.version(),
+            // A replica that missed the state does not wait for its results with the purge.
+            None => a.record.as_ref().is_some_and(|r| p.floor.covers(&r.version, r.written)),
+        };
         let is_everywhere =
             |a: &Accepted| replies.given_before_change().all(|(_, p)| has_record(p, a));
         let is_valid =

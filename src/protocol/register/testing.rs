@@ -2,19 +2,21 @@
 //! tests.
 
 use std::fmt::Write as _;
+use std::sync::Arc;
 
 use uuid::Uuid;
 
 use super::proposer::{ProposerFold, ProposerStep};
-use super::{accept, prepare};
+use super::{accept, found_results, prepare};
 use crate::protocol::peers::middle_clock::MiddleTime;
 use crate::protocol::quorum::Reachability;
 pub(super) use crate::protocol::quorum::testing::{nodes, placement};
 use crate::protocol::replica::{WriteRule, write};
+use crate::protocol::topology::ring::Placement;
 use crate::types::{
-    Accepted, Ballot, Condition, Content, EntityTags, Floor, Hlc, IdempotencyHistory, Key, NodeNum,
-    OpId, PeerError, Promise, Record, Register, ReplicaReply, ReplicaRequest, ReplicaResult,
-    Verdict, Version, Writer, majority,
+    Accepted, Ballot, Condition, Content, EntityTags, Floor, Hlc, IdempotencyHistory,
+    IdempotencyRecord, Key, NodeNum, OpId, PeerError, Promise, Proposal, Record, Register,
+    ReplicaReply, ReplicaRequest, ReplicaResult, Verdict, Version, Writer, majority,
 };
 
 pub(super) const ALL: &[u16] = &[1, 2, 3];
@@ -30,19 +32,29 @@ pub(super) struct Cell {
     pub(super) row: Option<Record>,
     pub(super) register: Register,
     pub(super) floor: Floor,
+    /// The table of results.
+    pub(super) results: Vec<IdempotencyRecord>,
 }
 
 /// Replicas 1 to n, and a transcript of their requests.
+#[derive(Clone)]
 pub(super) struct Replicas {
     pub(super) cells: Vec<Cell>,
     pub(super) transcript: String,
     /// The time at which proposers check values for expiry.
     pub(super) now: MiddleTime,
+    /// The number of results of other keys in each table.
+    pub(super) other_results: u64,
 }
 
 impl Replicas {
     pub(super) fn new(count: usize) -> Self {
-        Self { cells: vec![Cell::default(); count], transcript: String::new(), now: NOW }
+        Self {
+            cells: vec![Cell::default(); count],
+            transcript: String::new(),
+            now: NOW,
+            other_results: 0,
+        }
     }
 
     /// Returns three replicas with these versions; `None` means no row.
@@ -65,17 +77,29 @@ impl Replicas {
     pub(super) fn ask(&mut self, to: u16, request: &ReplicaRequest) -> ReplicaResult {
         let cell = &mut self.cells[usize::from(to) - 1];
         Ok(match request {
-            ReplicaRequest::Prepare { ballot, .. } => {
+            ReplicaRequest::Remember { results, .. } => {
+                cell.results.extend(results);
+                ReplicaReply::Accepted
+            }
+            ReplicaRequest::Prepare { ballot, results_of, .. } => {
                 let last = cell.register.accepted.as_ref().map(|a| a.ballot);
                 match prepare(cell.register.promised, last, cell.floor.ballot, *ballot) {
                     Err(promised) => ReplicaReply::Preempted { promised },
                     Ok(()) => {
                         cell.register.promised = *ballot;
                         let (accepted, record) = (cell.register.accepted.clone(), cell.row.clone());
+                        let find =
+                            |key| cell.results.iter().rfind(|r| r.request.key == key).copied();
+                        let rows = self.other_results + cell.results.len() as u64;
+                        let results = found_results(results_of, accepted.as_ref(), rows, |key| {
+                            Ok::<_, ()>(find(key))
+                        })
+                        .unwrap();
                         ReplicaReply::Promised(Box::new(Promise {
                             accepted,
                             record,
                             floor: cell.floor,
+                            results,
                         }))
                     }
                 }
@@ -142,6 +166,10 @@ impl Replicas {
                         }
                     }
                 }
+                ProposerStep::Remember { request, .. } => {
+                    heard[2].iter().for_each(|n| drop(self.ask(*n, &request)));
+                    step = fold.write();
+                }
                 ProposerStep::Write { record, have } => {
                     writeln!(
                         self.transcript,
@@ -169,8 +197,17 @@ impl Replicas {
     }
 }
 
+/// Returns the fold of one operation, in a cluster that keeps only the last results.
+pub(super) fn fold_of(
+    placement: Arc<Placement>,
+    proposal: Proposal,
+    base: Version,
+) -> ProposerFold {
+    ProposerFold::new(placement, key(), vec![proposal], base, None)
+}
+
 pub(super) fn describe_accept(accepted: &Accepted) -> String {
-    let op = accepted.op.0.as_u128();
+    let op = accepted.op.0.as_u128() as u64;
     format!(
         "accept {} of op {op} with {:?}",
         accepted.ballot.hlc.0,
@@ -180,23 +217,35 @@ pub(super) fn describe_accept(accepted: &Accepted) -> String {
 
 pub(super) fn outcome(step: &ProposerStep) -> String {
     match step {
-        ProposerStep::Done(Verdict::Applied { version, created, .. }) => {
+        ProposerStep::Done(all) => all.iter().map(describe_verdict).collect::<Vec<_>>().join("; "),
+        ProposerStep::BackOff { above } => format!("back off above {}", above.0),
+        other => format!("{other:?}"),
+    }
+}
+
+/// Returns the verdict of a fold with one operation.
+pub(super) fn only(step: ProposerStep) -> Verdict {
+    let ProposerStep::Done(mut verdicts) = step else { panic!("{step:?}") };
+    verdicts.remove(0)
+}
+
+fn describe_verdict(verdict: &Verdict) -> String {
+    match verdict {
+        Verdict::Applied { version, created, .. } => {
             format!("applied {} created {created}", version.rmw)
         }
-        ProposerStep::Done(Verdict::ConditionFailed { current }) => {
+        Verdict::ConditionFailed { current } => {
             let current = current.as_ref().filter(|r| !r.is_tombstone() || r.version.is_expiry());
             format!("failed of {:?}", current.map(|r| r.version.rmw))
         }
-        ProposerStep::Done(Verdict::FailedBefore { version }) => {
+        Verdict::FailedBefore { version } => {
             format!("failed before of {:?}", version.map(|v| v.rmw))
         }
-        ProposerStep::Done(Verdict::KeyReused) => "key reused".into(),
-        ProposerStep::Done(Verdict::Conflict) => "conflict".into(),
-        ProposerStep::Done(Verdict::Exhausted) => "exhausted".into(),
-        ProposerStep::Done(Verdict::Unavailable { .. }) => "unavailable".into(),
-        ProposerStep::Done(Verdict::Unknown { .. }) => "unknown".into(),
-        ProposerStep::BackOff { above } => format!("back off above {}", above.0),
-        other => format!("{other:?}"),
+        Verdict::KeyReused => "key reused".into(),
+        Verdict::Conflict => "conflict".into(),
+        Verdict::Exhausted => "exhausted".into(),
+        Verdict::Unavailable { .. } => "unavailable".into(),
+        Verdict::Unknown { .. } => "unknown".into(),
     }
 }
 

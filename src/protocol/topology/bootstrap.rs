@@ -384,7 +384,17 @@ pub fn first_topology(founders: &[Announcement], cluster_id: ClusterId) -> Topol
     }
     let rf = founders.first().map_or(1, |a| a.rf);
     let ring = planner::plan(&members, rf, None);
-    Topology { epoch: Epoch::FIRST, cluster_id, rf, ring, members, next_writer, moving: None }
+    let features = founders.iter().map(|a| a.features).min().unwrap_or_default();
+    Topology {
+        epoch: Epoch::FIRST,
+        cluster_id,
+        rf,
+        ring,
+        members,
+        next_writer,
+        moving: None,
+        features,
+    }
 }
 
 /// Returns the proposer of an epoch 1: its lowest number.

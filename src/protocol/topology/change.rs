@@ -12,7 +12,7 @@ use crate::protocol::topology::planner;
 use crate::protocol::topology::slot_sources::one_may_be_missing;
 use crate::types::limits::{MEMBERS_MAX, REPLICATION_FACTOR_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
 use crate::types::{
-    Announcement, Epoch, Member, NodeNum, PendingChange, Topology, TopologyChange, Writer,
+    Announcement, Epoch, Features, Member, NodeNum, PendingChange, Topology, TopologyChange, Writer,
 };
 
 /// A requested topology change.
@@ -240,6 +240,7 @@ pub(super) fn announced(member: &Member, rf: u8) -> Announcement {
         http_address: member.http_address.clone(),
         cluster_size: 0,
         rf,
+        features: Features::default(),
     }
 }
 

@@ -13,8 +13,9 @@
 //! Invariants:
 //! - A vote is on disk before it is sent. It belongs to one instance: a new instance has no votes.
 //! - A member accepts only a topology that is one step from the current one. One kind of step
-//!   replaces one member by a new instance, with the next writer number and the same ring. The
-//!   other kind is a step of a topology change (`topology::change`).
+//!   replaces one member by a new instance, with the next writer number and the same ring. Another
+//!   kind raises the level of features. The third is a step of a topology change
+//!   (`topology::change`).
 //!
 //! Source: Lamport, "Paxos Made Simple" (2001).
 //!
@@ -23,7 +24,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::types::{Announcement, Ballot, Epoch, NodeNum, Slot, Topology, Vote, Writer, majority};
+use crate::types::{
+    Announcement, Ballot, Epoch, Features, NodeNum, Slot, Topology, Vote, Writer, majority,
+};
 
 /// Returns the topology in which the new instance replaces the member of the same number. `None` if
 /// no member has that number, or if the instance is already that member.
@@ -40,6 +43,17 @@ pub fn replaced(topology: &Topology, newcomer: &Announcement) -> Option<Topology
     next.next_writer = Writer(next.next_writer.0.checked_add(1)?);
     next.epoch = Epoch(topology.epoch.0 + 1);
     Some(next)
+}
+
+/// Returns the topology with a higher level of features, which every member must support. `None` if
+/// it has that level already. Also `None` during a change, whose slot transfers would begin again.
+pub fn with_features(topology: &Topology, features: Features) -> Option<Topology> {
+    let epoch = Epoch(topology.epoch.0 + 1);
+    (features > topology.features && topology.moving.is_none()).then(|| Topology {
+        epoch,
+        features,
+        ..topology.clone()
+    })
 }
 
 /// Returns the members that the newer topology removes or lists with another instance.
@@ -72,7 +86,9 @@ fn is_next_epoch(topology: &Topology, proposal: &Topology) -> bool {
             proposal.member(node).map(|member| super::change::announced(member, topology.rf));
         newcomer.and_then(|newcomer| replaced(topology, &newcomer)).as_ref() == Some(proposal)
     };
-    proposal.check().is_ok() && (super::change::is_change_step(topology, proposal) || replaces())
+    let enables = || with_features(topology, proposal.features).as_ref() == Some(proposal);
+    proposal.check().is_ok()
+        && (super::change::is_change_step(topology, proposal) || replaces() || enables())
 }
 
 /// Returns the next vote of a member with this current topology and this saved vote. The member

@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 use super::bootstrap::first_topology;
 use crate::types::{
-    Announcement, ClusterId, Epoch, InstanceId, Member, NodeNum, Slot, Topology, Writer,
+    Announcement, ClusterId, Epoch, Features, InstanceId, Member, NodeNum, Slot, Topology, Writer,
 };
 
 /// The cluster of [`topology`].
@@ -35,6 +35,7 @@ pub(crate) fn topology(epoch: u64, nodes: u16, rf: u8) -> Arc<Topology> {
         ring: Slot::all().map(homes).collect(),
         next_writer: Writer(u32::from(nodes) + 1),
         moving: None,
+        features: Features::SUPPORTED,
     })
 }
 
@@ -49,6 +50,7 @@ pub(crate) fn newcomer(node: u16, instance: u128) -> Announcement {
         http_address: "h:1".into(),
         cluster_size: 3,
         rf: 2,
+        features: Features::SUPPORTED,
     }
 }
 

@@ -54,8 +54,8 @@ use crate::storage::startup::data_dir::{DATABASE, DataDir, RESTORING};
 use crate::storage::startup::migrations::{self, KNOWN, MigrationError};
 use crate::storage::startup::page_check;
 use crate::types::{
-    Announcement, BackupAbout, BackupRows, Identity, InstanceId, Key, NodeNum, Slot, TokenSeed,
-    Topology, Writer,
+    Announcement, BackupAbout, BackupRows, Features, Identity, InstanceId, Key, NodeNum, Slot,
+    TokenSeed, Topology, Writer,
 };
 
 /// An only member draws its writer number from this many above all assigned ones. They suffice for
@@ -360,6 +360,7 @@ fn newcomer(options: &RestoreOptions, topology: &Topology, instance: InstanceId)
         http_address: options.http_address.clone(),
         cluster_size: 1,
         rf: topology.rf,
+        features: Features::SUPPORTED,
     }
 }
 

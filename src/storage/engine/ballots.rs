@@ -8,10 +8,10 @@
 //! prepare has to return that value and is rejected.
 
 use super::register::{self, RegisterHead, RegisterReadError};
-use super::{Batch, MutationOutcome, row};
+use super::{Batch, MutationOutcome, results, row};
 use crate::ports::{Refusal, ReplicaReply};
 use crate::protocol::register as rules;
-use crate::types::{Accepted, Ballot, Key, Promise, Register, Slot};
+use crate::types::{Accepted, Ballot, Key, Promise, Register, ResultId, Slot};
 
 impl Batch<'_> {
     /// Promises the ballot, and returns the accepted state and the record. Changes nothing if the
@@ -21,8 +21,9 @@ impl Batch<'_> {
         slot: Slot,
         key: &Key,
         ballot: Ballot,
+        results_of: &[u128],
     ) -> rusqlite::Result<ReplicaReply> {
-        let reply = self.promise(slot, key, ballot);
+        let reply = self.promise(slot, key, ballot, results_of);
         self.unless_damaged(slot, key, reply, ReplicaReply::Refused(Refusal::Damaged))
     }
 
@@ -73,6 +74,7 @@ impl Batch<'_> {
         slot: Slot,
         key: &Key,
         ballot: Ballot,
+        results_of: &[u128],
     ) -> Result<ReplicaReply, RegisterReadError> {
         let (kept, conn) = (self.kept(slot), &self.engine.conn);
         let RegisterHead { promised, accepted: state } = register::head(conn, slot, key)?;
@@ -87,11 +89,16 @@ impl Batch<'_> {
             "checksum of the record under a register",
         )
         .inspect_err(|_| self.engine.book.rejected(slot))?;
+        let find = |name| match results::find(conn, slot, ResultId::of(key, name))? {
+            Some(None) => Err(RegisterReadError::Damaged("checksum of a stored result")),
+            found => Ok(found.flatten().map(|(_, result)| result)),
+        };
+        let results = rules::found_results(results_of, accepted.as_ref(), self.results, find)?;
         if ballot > promised {
             register::put_promise(conn, slot, key, ballot, state.as_ref())?;
         }
         let floor = kept.reported_floor();
-        Ok(ReplicaReply::Promised(Box::new(Promise { accepted, record, floor })))
+        Ok(ReplicaReply::Promised(Box::new(Promise { accepted, record, floor, results })))
     }
 
     fn accept_state(

@@ -17,11 +17,13 @@ mod hints;
 mod mutation;
 mod purge;
 pub(super) mod register;
+pub(super) mod results;
 pub(super) mod row;
 pub(super) mod singletons;
 pub(super) mod slot_transfer;
 mod test_engine;
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
@@ -52,6 +54,8 @@ pub struct Engine {
     node: NodeNum,
     durability: SyncMode,
     hint_bytes_max: u64,
+    /// The number of rows in the table of results.
+    pub(super) results: Cell<u64>,
     pub(super) metrics: Metrics,
 }
 
@@ -79,6 +83,7 @@ impl Engine {
         let book = Arc::new(Counters::new(hints));
         saved_counters::restore(&conn, &book, durability).map_err(sqlite)?;
         Ok(Self {
+            results: Cell::new(results::count(&conn).map_err(sqlite)? as u64),
             conn,
             book,
             floors,
@@ -238,6 +243,8 @@ pub(super) struct Batch<'e> {
     pub(super) select: CachedStatement<'e>,
     put: CachedStatement<'e>,
     pub(super) hints_stored: u64,
+    /// The number of rows in the table of results, with the changes of this batch.
+    results: u64,
     /// Floors that this batch raised or deleted.
     pub(super) raised: BTreeMap<Slot, SlotFloor>,
     /// Targets that lost a hint: their oldest one may have changed.
@@ -257,6 +264,7 @@ impl<'e> Batch<'e> {
             select: conn.prepare_cached(row::SELECT_RECORD)?,
             put: conn.prepare_cached(row::PUT_RECORD)?,
             hints_stored: 0,
+            results: engine.results.get(),
             raised: BTreeMap::new(),
             reduced_targets: BTreeSet::new(),
             changes: Vec::new(),
@@ -271,7 +279,15 @@ impl<'e> Batch<'e> {
             Mutation::Hint { target, slot, key, record, counted } => {
                 self.hint((*target, *slot, key), record, *counted).map(Reply)
             }
-            Mutation::Prepare { slot, key, ballot } => self.prepare(*slot, key, *ballot).map(Reply),
+            Mutation::Prepare { slot, key, ballot, results_of } => {
+                self.prepare(*slot, key, *ballot, results_of).map(Reply)
+            }
+            Mutation::Remember { slot, results } => {
+                self.store_results(*slot, results).map(|()| Reply(ReplicaReply::Accepted))
+            }
+            Mutation::ExpireResults { now, limit } => {
+                self.expire_results(*now, *limit).map(Dropped)
+            }
             Mutation::Accept { slot, key, accepted, next } => {
                 self.accept(*slot, key, accepted, *next).map(Reply)
             }
@@ -290,7 +306,9 @@ impl<'e> Batch<'e> {
             Mutation::DropCovered { floor, keys } => self.drop_covered(floor, keys).map(Dropped),
             Mutation::DropSlot { seed, slot } => self.drop_slot(*seed, *slot),
             Mutation::Raise(floors) => self.raise(floors).map(done),
-            Mutation::Purge { seed, drop, keys } => self.purge(*seed, drop, keys).map(Purged),
+            Mutation::Purge { seed, drop, now, keys } => {
+                self.purge(*seed, drop, *now, keys).map(Purged)
+            }
             Mutation::Discard { seed, slot, rows } => self.discard(*seed, *slot, rows).map(Dropped),
             Mutation::EndDue { now, limit } => self.expire_due(*now, *limit),
         }
@@ -397,6 +415,7 @@ impl<'e> Batch<'e> {
         self.engine.conn.prepare_cached("COMMIT")?.execute([])?;
         self.engine.book.apply(self.counter_changes);
         self.engine.floors.set(self.raised.into_iter());
+        self.engine.results.set(self.results);
         self.engine.changes.add(self.changes);
         self.metrics.hints_stored.increment(self.hints_stored);
         Ok(())

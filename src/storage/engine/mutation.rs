@@ -5,8 +5,8 @@ use std::sync::Arc;
 use crate::ports::{ReadPart, ReplicaReply, ReplicaRequest, SlotEntry};
 use crate::protocol::access::AccessList;
 use crate::types::{
-    Accepted, Ballot, DropRequest, DropResult, Floor, Hlc, Key, NodeNum, Record, Slot, SlotFloor,
-    Token, TokenSeed, Topology, Version, Vote,
+    Accepted, Ballot, DropRequest, DropResult, Floor, Hlc, IdempotencyRecord, Key, NodeNum, Record,
+    ResultId, Slot, SlotFloor, StoredResult, Token, TokenSeed, Topology, Version, Vote,
 };
 
 /// One change to the database. A batch consists of these.
@@ -28,12 +28,23 @@ pub enum Mutation {
         slot: Slot,
         key: Key,
         ballot: Ballot,
+        results_of: Vec<u128>,
     },
     Accept {
         slot: Slot,
         key: Key,
         accepted: Box<Accepted>,
         next: Ballot,
+    },
+    /// Adds results to the table of results.
+    Remember {
+        slot: Slot,
+        results: Vec<StoredResult>,
+    },
+    /// Deletes at most `limit` stored results whose time has passed.
+    ExpireResults {
+        now: Hlc,
+        limit: usize,
     },
     /// Deletes the hints with these versions, and damaged ones.
     ForgetHints(Vec<(NodeNum, Slot, Key, Version)>),
@@ -75,6 +86,7 @@ pub enum Mutation {
     Purge {
         seed: TokenSeed,
         drop: DropRequest,
+        now: Hlc,
         keys: Vec<(Vec<u8>, Option<Hlc>)>,
     },
     /// Deletes those of these rows (slot and key as stored) that are damaged.
@@ -110,6 +122,7 @@ impl Mutation {
         match self {
             Mutation::Prepare { .. }
             | Mutation::Accept { .. }
+            | Mutation::Remember { .. }
             | Mutation::Topology(_)
             | Mutation::Proposal(_)
             | Mutation::Vote(_)
@@ -125,6 +138,7 @@ impl Mutation {
             | Mutation::ForgetHints(_)
             | Mutation::DropHints { .. }
             | Mutation::EndDue { .. }
+            | Mutation::ExpireResults { .. }
             | Mutation::Purge { .. }
             | Mutation::DropCovered { .. }
             | Mutation::Discard { .. } => false,
@@ -135,9 +149,9 @@ impl Mutation {
 /// The outcome of one mutation in a committed batch.
 #[derive(Clone, Debug, PartialEq)]
 pub enum MutationOutcome {
-    /// For `Write`, `Hint`, `Prepare` and `Accept`.
+    /// For `Write`, `Hint`, `Prepare`, `Accept` and `Remember`.
     Reply(ReplicaReply),
-    /// For `DropHints`, `DropCovered` and `Discard`: the number of deleted rows.
+    /// For `DropHints`, `DropCovered`, `ExpireResults` and `Discard`: the number of deleted rows.
     Dropped(u64),
     /// For `DropSlot`: the number of deleted records and registers, and whether there may be more.
     DroppedPart(u64, bool),
@@ -166,7 +180,14 @@ pub fn change_of(token: Token, request: ReplicaRequest) -> Result<Mutation, (Key
         ReplicaRequest::Hint { target, key, record, counted } => {
             Ok(Mutation::Hint { target, slot, key, record, counted })
         }
-        ReplicaRequest::Prepare { key, ballot } => Ok(Mutation::Prepare { slot, key, ballot }),
+        ReplicaRequest::Prepare { key, ballot, results_of } => {
+            Ok(Mutation::Prepare { slot, key, ballot, results_of })
+        }
+        ReplicaRequest::Remember { key, results } => {
+            let stored =
+                |result: IdempotencyRecord| (ResultId::of(&key, result.request.key), result);
+            Ok(Mutation::Remember { slot, results: results.into_iter().map(stored).collect() })
+        }
         ReplicaRequest::Accept { key, accepted, next } => {
             Ok(Mutation::Accept { slot, key, accepted, next })
         }

@@ -55,6 +55,7 @@ impl Batch<'_> {
         &mut self,
         seed: TokenSeed,
         drop: &DropRequest,
+        now: Hlc,
         keys: &[PurgeCandidate],
     ) -> rusqlite::Result<DropResult> {
         let mut dropped = DropResult::default();
@@ -64,7 +65,7 @@ impl Batch<'_> {
         }
         for (name, listed) in keys {
             match Key::new(name.clone()) {
-                Ok(key) => dropped += self.purge_key(seed, drop, &floor, (&key, *listed))?,
+                Ok(key) => dropped += self.purge_key(seed, drop, now, &floor, (&key, *listed))?,
                 // An entry with a damaged key leads to no record. (A damaged register stays.)
                 Err(_) => self.delete_listed(drop.slot, name, *listed)?,
             }
@@ -80,13 +81,15 @@ impl Batch<'_> {
         &mut self,
         seed: TokenSeed,
         drop: &DropRequest,
+        now: Hlc,
         floor: &Floor,
         (key, listed): (&Key, Option<Hlc>),
     ) -> rusqlite::Result<DropResult> {
         let (slot, conn) = (drop.slot, &self.engine.conn);
         let mut dropped = DropResult::default();
-        let promised = match register::promised(conn, slot, key) {
-            Ok(promised) => promised,
+        let promised = match register::promise_and_results(conn, slot, key) {
+            Ok(Some((_, results))) if results.is_needed(now) => return Ok(dropped),
+            Ok(register) => register.map(|(promised, _)| promised),
             Err(what) => {
                 self.metrics.damaged(slot, key, &what);
                 return Ok(dropped);
@@ -176,7 +179,7 @@ impl PurgeStore for SqliteStore {
         done(self.change(Mutation::Raise(floors.into_iter().map(raised).collect())))
     }
 
-    fn drop_tombstones(&self, drops: Vec<DropRequest>) -> StoreFuture<DropResult> {
+    fn drop_tombstones(&self, drops: Vec<DropRequest>, now: Hlc) -> StoreFuture<DropResult> {
         let (pool, writes) = (self.pool.clone(), self.writes.clone());
         let seed = seed_of(&Store::identity(self));
         async move {
@@ -190,7 +193,9 @@ impl PurgeStore for SqliteStore {
                     (scan, more) = pool.next_chunk(scan).await?;
                     let keys = std::mem::take(&mut scan.found);
                     if !keys.is_empty() {
-                        match change_through(&writes, Mutation::Purge { seed, drop, keys }).await? {
+                        match change_through(&writes, Mutation::Purge { seed, drop, now, keys })
+                            .await?
+                        {
                             MutationOutcome::Purged(step_result) => dropped += step_result,
                             _ => break,
                         }
@@ -245,9 +250,14 @@ impl Engine {
     ///
     /// # Errors
     /// As for [`Self::survey`].
-    pub fn purging(&self, seed: TokenSeed, drop: DropRequest) -> Result<Mutation, StoreError> {
+    pub fn purging(
+        &self,
+        seed: TokenSeed,
+        drop: DropRequest,
+        now: Hlc,
+    ) -> Result<Mutation, StoreError> {
         let keys = PurgeCandidateScan::new(drop).whole(&self.conn, &self.metrics)?.found;
-        Ok(Mutation::Purge { seed, drop, keys })
+        Ok(Mutation::Purge { seed, drop, now, keys })
     }
 
     /// Returns a slot's floor and seal.

@@ -12,9 +12,8 @@
 //!   only under a correct seal.
 //! - The *place* (xxh3-64 of slot and key alone) shows whose row it is, even if the seal is wrong.
 //!
-//! `state` is little-endian: the op id (16 bytes), then 49 bytes for each remembered result, oldest
-//! first. These are the hashes of key and request (16 each), the result (1) and the version (8, 4,
-//! 4). Another layout needs a migration.
+//! `state` is the op id (16 bytes, little-endian), and then the results, oldest first. `results`
+//! has their layout. Another layout needs a migration.
 //!
 //! Invariants:
 //! - A lost promise is never treated as none: a damaged row is an error.
@@ -29,11 +28,10 @@ use smallvec::SmallVec;
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::results;
 use super::row::{self, LoadedRow, RecordColumns};
-use crate::types::limits::REMEMBERED_MAX;
 use crate::types::{
-    Accepted, Ballot, Hlc, IdempotencyHistory, IdempotencyId, IdempotencyRecord, IdempotentResult,
-    Key, OpId, Record, Register, Slot, Version, Writer,
+    Accepted, Ballot, Hlc, IdempotencyHistory, Key, OpId, Record, Register, Slot, Writer,
 };
 
 /// Selects the columns that [`RegisterHead::of`] reads. The rest of the query follows them.
@@ -158,14 +156,21 @@ pub(in crate::storage) fn accepted(
     Ok(Accepted { ballot: state.ballot, op, record, recent })
 }
 
-/// Returns the promise of a key's register; `None` if the key certainly has none.
-pub(super) fn promised(
+/// Returns the promise and the results of a key's register; `None` if the key certainly has none.
+pub(super) fn promise_and_results(
     conn: &Connection,
     slot: Slot,
     key: &Key,
-) -> Result<Option<Ballot>, RegisterReadError> {
+) -> Result<Option<(Ballot, IdempotencyHistory)>, RegisterReadError> {
     let RegisterHead { promised, accepted } = head(conn, slot, key)?;
-    Ok(Some(promised).filter(|_| promised != Ballot::default() || accepted.is_some()))
+    let results = match accepted {
+        Some(state) => {
+            decode(&state.bytes).ok_or(RegisterReadError::Damaged("state of a register"))?.1
+        }
+        None if promised == Ballot::default() => return Ok(None),
+        None => IdempotencyHistory::NONE,
+    };
+    Ok(Some((promised, results)))
 }
 
 /// Deletes the register of a key, which must be intact.
@@ -342,20 +347,8 @@ fn put_ballot(bytes: &mut Vec<u8>, ballot: Ballot) {
 
 /// Returns the bytes of the column `state`.
 fn encode(op: OpId, recent: &IdempotencyHistory) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(16 + 49 * recent.entries().len());
-    bytes.put_u128_le(op.0.as_u128());
-    for IdempotencyRecord { request, answer, version } in recent.entries() {
-        bytes.put_u128_le(request.key);
-        bytes.put_u128_le(request.request);
-        bytes.put_u8(match answer {
-            IdempotentResult::Created => 1,
-            IdempotentResult::Replaced => 2,
-            IdempotentResult::ConditionFailed => 3,
-        });
-        bytes.put_u64_le(version.hlc.0);
-        bytes.put_u32_le(version.writer.0);
-        bytes.put_u32_le(version.rmw);
-    }
+    let mut bytes = op.0.as_u128().to_le_bytes().to_vec();
+    recent.entries().iter().for_each(|result| results::encode(result, &mut bytes));
     bytes
 }
 
@@ -364,29 +357,15 @@ fn decode(mut bytes: &[u8]) -> Option<(OpId, IdempotencyHistory)> {
     let op = OpId(Uuid::from_u128(bytes.try_get_u128_le().ok()?));
     let mut entries = Vec::new();
     while bytes.has_remaining() {
-        let request = IdempotencyId {
-            key: bytes.try_get_u128_le().ok()?,
-            request: bytes.try_get_u128_le().ok()?,
-        };
-        let answer = match bytes.try_get_u8().ok()? {
-            1 => IdempotentResult::Created,
-            2 => IdempotentResult::Replaced,
-            3 => IdempotentResult::ConditionFailed,
-            _ => return None,
-        };
-        let version = Version {
-            hlc: Hlc(bytes.try_get_u64_le().ok()?),
-            writer: Writer(bytes.try_get_u32_le().ok()?),
-            rmw: bytes.try_get_u32_le().ok()?,
-        };
-        entries.push(IdempotencyRecord { request, answer, version });
+        entries.push(results::decode(&mut bytes)?);
     }
-    (entries.len() <= REMEMBERED_MAX).then(|| (op, IdempotencyHistory::new(entries)))
+    Some((op, IdempotencyHistory::new(entries)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::{IdempotencyId, IdempotencyRecord, IdempotentResult, Version};
     use proptest::prelude::*;
 
     fn remembered(seed: u128) -> IdempotencyRecord {
@@ -403,6 +382,7 @@ mod tests {
                 writer: Writer(seed as u32),
                 rmw: !seed as u32,
             },
+            until_ms: if seed.is_multiple_of(2) { 0 } else { seed as u64 },
         }
     }
 
@@ -410,14 +390,17 @@ mod tests {
         #[test]
         fn accepted_state_round_trips(
             op: u128,
-            seeds in prop::collection::vec(any::<u128>(), 0..=REMEMBERED_MAX),
+            seeds in prop::collection::vec(any::<u128>(), 0..=12),
         ) {
             let recent = IdempotencyHistory::new(seeds.into_iter().map(remembered).collect());
             let bytes = encode(OpId(Uuid::from_u128(op)), &recent);
+            let lengths = recent.entries().iter().map(|r| if r.until_ms == 0 { 49 } else { 57 });
+            let mut ends = vec![16];
+            lengths.for_each(|length| ends.push(ends[ends.len() - 1] + length));
             prop_assert_eq!(decode(&bytes), Some((OpId(Uuid::from_u128(op)), recent)));
             // A truncated state is valid only if it was cut between two results.
             for len in 0..bytes.len() {
-                prop_assert_eq!(decode(&bytes[..len]).is_some(), len >= 16 && (len - 16) % 49 == 0);
+                prop_assert_eq!(decode(&bytes[..len]).is_some(), ends.contains(&len));
             }
         }
 

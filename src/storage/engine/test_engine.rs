@@ -1,7 +1,7 @@
 //! The engine without threads, for tests and simulations. Its own connection serves the reads and
 //! recounts, with the same code as in production.
 
-use super::{Engine, slot_transfer};
+use super::{Engine, results, slot_transfer};
 use crate::ports::{
     Hint, HintTotals, LeafContents, ReadPart, RecordPage, ReplicaReply, SlotPage, StoreError,
 };
@@ -10,7 +10,10 @@ use crate::storage::pool::ChunkedScan as _;
 use crate::storage::query::leaf_contents::{self, LeafScan};
 use crate::storage::query::scan;
 use crate::storage::reader::{self, ReadSource};
-use crate::types::{HashSum, Hlc, Key, Leaf, NodeNum, ScanPage, ScanRequest, Slot, TokenSeed};
+use crate::types::{
+    HashSum, Hlc, Key, Leaf, NodeNum, ResultId, ScanPage, ScanRequest, Slot, StoredResult,
+    TokenSeed,
+};
 
 impl Engine {
     /// Returns the reply to a read.
@@ -46,6 +49,27 @@ impl Engine {
     /// [`StoreError::Damaged`] if that cannot be read.
     pub fn any_due(&self, now: Hlc) -> Result<bool, StoreError> {
         expiry::any_due(&self.conn, &self.metrics, now)
+    }
+
+    /// Returns stored results of a slot, in order.
+    ///
+    /// # Errors
+    /// [`StoreError::Damaged`] if they cannot be read.
+    pub fn results(
+        &self,
+        slot: Slot,
+        after: Option<ResultId>,
+        limit: usize,
+    ) -> Result<Vec<StoredResult>, StoreError> {
+        results::page(&self.conn, slot, after, limit).map_err(|e| reader::damaged(&self.metrics, e))
+    }
+
+    /// Whether the time of any stored result has passed.
+    ///
+    /// # Errors
+    /// As for [`Self::results`].
+    pub fn any_result_due(&self, now: Hlc) -> Result<bool, StoreError> {
+        results::any_due(&self.conn, now).map_err(|e| reader::damaged(&self.metrics, e))
     }
 
     /// Returns the hint totals of each target, in order. Reads memory only.

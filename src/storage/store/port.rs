@@ -16,17 +16,17 @@ use crate::ports::{
 use crate::protocol::access::AccessList;
 use crate::storage::backup::BackupSource;
 use crate::storage::engine::{
-    Mutation, MutationOutcome, change_of, drop_slots, singletons, slot_transfer,
+    Mutation, MutationOutcome, change_of, drop_slots, results, singletons, slot_transfer,
 };
 use crate::storage::index::expiry;
 use crate::storage::query::leaf_contents::{self, LeafScan};
 use crate::storage::query::scan;
-use crate::storage::reader::{self, PointRead};
+use crate::storage::reader::{self, PointRead, damaged};
 use crate::storage::startup::identity;
 use crate::storage::writer::{MutationJob, MutationReplyTo, change_through, done, dropped};
 use crate::types::{
-    Floor, HashSum, Hlc, Identity, Key, Leaf, NodeNum, Record, ScanPage, ScanRequest, Slot,
-    SlotSet, Token, Topology, Version, Vote,
+    Floor, HashSum, Hlc, Identity, Key, Leaf, NodeNum, Record, ResultId, ScanPage, ScanRequest,
+    Slot, SlotSet, StoredResult, Token, Topology, Version, Vote,
 };
 
 /// Limit of queued mutations, and of queued reads. More are rejected as `Overloaded`.
@@ -231,6 +231,38 @@ impl Store for SqliteStore {
 
     fn merge_slot(&self, entries: Vec<(Token, SlotEntry)>) -> StoreFuture<()> {
         done(self.change(Mutation::Absorb(entries)))
+    }
+
+    fn results(
+        &self,
+        slot: Slot,
+        after: Option<ResultId>,
+        limit: usize,
+    ) -> StoreFuture<Vec<StoredResult>> {
+        self.pool.read(move |conn, metrics| {
+            results::page(conn, slot, after, limit).map_err(|error| damaged(metrics, error))
+        })
+    }
+
+    fn merge_results(&self, slot: Slot, results: Vec<StoredResult>) -> StoreFuture<()> {
+        done(self.change(Mutation::Remember { slot, results }))
+    }
+
+    fn expire_results(&self, now: Hlc, limit: usize) -> StoreFuture<u64> {
+        // Usually none is due, which a read finds out without the writer.
+        let is_due = self.pool.read(move |conn, metrics| {
+            results::any_due(conn, now).map_err(|error| damaged(metrics, error))
+        });
+        let writes = self.writes.clone();
+        async move {
+            match is_due.await? {
+                true => {
+                    dropped(change_through(&writes, Mutation::ExpireResults { now, limit })).await
+                }
+                false => Ok(0),
+            }
+        }
+        .boxed()
     }
 
     fn drop_covered(&self, floor: Floor, keys: Vec<(Token, Key)>) -> StoreFuture<u64> {

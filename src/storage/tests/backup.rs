@@ -10,7 +10,8 @@ use super::register::ballot;
 use super::*;
 use crate::ports::{Backup, BackupError, PurgeStore};
 use crate::types::{
-    Accepted, Announcement, Ballot, Epoch, Floor, IdempotencyHistory, InstanceId, OpId, Topology,
+    Accepted, Announcement, Ballot, Epoch, Features, Floor, IdempotencyHistory, InstanceId, OpId,
+    Topology,
 };
 
 fn topology(members: u16, rf: u8) -> Topology {
@@ -23,6 +24,7 @@ fn topology(members: u16, rf: u8) -> Topology {
         http_address: format!("127.0.0.1:{}", 8000 + n),
         cluster_size: members,
         rf,
+        features: Features::SUPPORTED,
     };
     crate::protocol::topology::bootstrap::first_topology(
         &(1..=members).map(founder).collect::<Vec<_>>(),

@@ -112,8 +112,9 @@ fn damaged_database_is_set_aside_and_counted() {
         case("gone after a crash", 1, false, &|dir| std::fs::remove_file(file(dir)).unwrap());
         let schema = |dir: &Path| {
             let bytes = std::fs::read(file(dir)).unwrap();
-            let at = bytes.windows(11).position(|w| w == b"content_typ").unwrap();
-            flip(dir, at);
+            // A page that was split keeps a stale copy in its free space.
+            let copies = bytes.windows(11).enumerate().filter(|(_, w)| w == b"content_typ");
+            copies.for_each(|(at, _)| flip(dir, at));
         };
         case("a flipped name in the schema", 1, true, &schema);
     });

@@ -42,7 +42,7 @@ fn fill(store: &SqliteStore, slot: Slot) -> Vec<Key> {
         put(&keys[3], Content::Tombstone),
         accept(&keys[1], 3000),
         accept(&keys[4], 10),
-        ReplicaRequest::Prepare { key: keys[5].clone(), ballot: ballot(4) },
+        ReplicaRequest::Prepare { key: keys[5].clone(), ballot: ballot(4), results_of: Vec::new() },
         ReplicaRequest::Hint {
             target: NodeNum(2),
             key: keys[0].clone(),
@@ -95,7 +95,8 @@ fn dropping_a_slot_deletes_its_rows_and_no_others() {
     assert_eq!(store.slot_sums(), sums, "the sums change with the rows, without a recount");
     assert_eq!(wait(store.slot_page(STAYS, None)), kept);
     assert_eq!(store.changes().head(), last_change, "a dropped slot is no change");
-    let prepare = ReplicaRequest::Prepare { key: keys[5].clone(), ballot: ballot(1) };
+    let prepare =
+        ReplicaRequest::Prepare { key: keys[5].clone(), ballot: ballot(1), results_of: Vec::new() };
     assert!(
         matches!(ask(&*store, prepare), ReplicaReply::Promised(_)),
         "floor, seal and promise are deleted"
@@ -137,7 +138,11 @@ fn many_rows_are_dropped_in_several_transactions() {
         &*store,
         keys.iter().cloned().chain(beside).map(|key| put(&key, Content::value("v"))).collect(),
     );
-    let prepare = |key: &Key| ReplicaRequest::Prepare { key: key.clone(), ballot: ballot(4) };
+    let prepare = |key: &Key| ReplicaRequest::Prepare {
+        key: key.clone(),
+        ballot: ballot(4),
+        results_of: Vec::new(),
+    };
     ask_all(&*store, keys[..ROWS_MAX].iter().map(prepare).collect());
     eventually("the slots are counted", || store.totals().counted);
     let step = || match wait(store.change(Mutation::DropSlot { seed: seed(), slot: GOES })) {

@@ -78,14 +78,13 @@ fn any_record(key: Key) -> impl Strategy<Value = Record> {
 
 fn any_accepted(key: Key) -> impl Strategy<Value = Accepted> {
     let record = prop::option::weighted(0.8, any_record(key));
-    (0u64..8, record, 0usize..=8)
+    (0u64..8, record, 0usize..=10)
         .prop_map(|(at, record, remembered)| accepted(at, record, remembered))
 }
 
 fn any_request() -> impl Strategy<Value = Change> {
     let request = any_key().prop_flat_map(|key| {
-        let (written, hinted, prepared, accepting) =
-            (key.clone(), key.clone(), key.clone(), key.clone());
+        let [written, hinted, prepared, remembering, accepting] = [(); 5].map(|()| key.clone());
         prop_oneof![
             any_record(key.clone())
                 .prop_map(move |record| ReplicaRequest::Write { key: written.clone(), record }),
@@ -101,7 +100,12 @@ fn any_request() -> impl Strategy<Value = Change> {
             ),
             (0u64..8).prop_map(move |at| ReplicaRequest::Prepare {
                 key: prepared.clone(),
-                ballot: ballot(at)
+                ballot: ballot(at),
+                results_of: vec![0, at.into()]
+            }),
+            any_accepted(key.clone()).prop_map(move |accepted| ReplicaRequest::Remember {
+                key: remembering.clone(),
+                results: accepted.recent.overflow().to_vec(),
             }),
             (any_accepted(key), 0u64..9).prop_map(move |(accepted, next)| ReplicaRequest::Accept {
                 key: accepting.clone(),
@@ -153,6 +157,7 @@ fn any_change() -> impl Strategy<Value = Change> {
             Mutation::DropCovered { floor, keys }
         }),
         1 => any_slot().prop_map(|slot| Mutation::DropSlot { seed: seed(), slot }),
+        1 => (0u64..8).prop_map(|ms| Mutation::ExpireResults { now: Hlc::from_ms(ms), limit: 100 }),
         2 => (0u64..8).prop_map(|ms| Mutation::EndDue { now: Hlc::from_ms(ms), limit: 2 }),
     ];
     prop_oneof![3 => any_request(), 1 => rare.prop_map(Change::Rare)]
@@ -198,6 +203,9 @@ fn expected(map: &mut MapRows, wall_ms: u64, change: &Change) -> MutationOutcome
             Mutation::EndDue { now, limit } => {
                 MutationOutcome::Ended(map.end_due(seed(), now, limit))
             }
+            Mutation::ExpireResults { now, .. } => {
+                MutationOutcome::Dropped(map.expire_results(now))
+            }
             other => panic!("{other:?}"),
         },
     }
@@ -223,7 +231,10 @@ fn everything(rows: &dyn Rows) -> impl PartialEq + std::fmt::Debug + use<> {
         let purging = (rows.kept(slot), rows.survey(seed(), slot), rows.unsettled(seed(), slot));
         let tombstones = rows.greatest_tombstone(seed(), slot, Hlc(2));
         let contents = rows.leaf_contents(seed(), slot, &leaves[1..]);
-        (rows.leaf_sums(seed(), slot), contents, rows.slot(seed(), slot), purging, tombstones)
+        let results = rows.results(slot, None, 100);
+        let later = rows.results(slot, results.first().map(|(id, _)| *id), 1);
+        let entries = (rows.slot(seed(), slot), results, later);
+        (rows.leaf_sums(seed(), slot), contents, entries, purging, tombstones)
     };
     let of_slots = slots.into_iter().map(of_slot).collect::<Vec<_>>();
     let scan = |delimiter: &'static str| ScanRequest {
@@ -255,6 +266,7 @@ fn check_tables(map: &MapRows, engine: &Engine) {
             .query_row(&format!("SELECT count(*) FROM {table}"), [], |row| row.get(0))
             .unwrap()
     };
+    assert_eq!(engine.results.get() as usize, map.results.len());
     assert_eq!(rows("registers") as usize, map.registers.len());
     let hinted = map.hints.values().map(|hint| (&hint.key, &hint.record));
     let accepted = map
@@ -295,7 +307,8 @@ proptest! {
                     prop_assert_eq!(sql.change(wall_ms, &mutations), expected);
                 }
                 Step::Purge(drop) => {
-                    prop_assert_eq!(sql.purge(seed(), &drop), map.purge(seed(), &drop));
+                    let now = Hlc::from_ms(wall_ms);
+                    prop_assert_eq!(sql.purge(seed(), &drop, now), map.purge(seed(), &drop, now));
                 }
                 Step::Reopen => sql = open(),
             }

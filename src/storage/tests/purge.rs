@@ -30,7 +30,7 @@ fn delete(text: &str, hlc: u64) -> ReplicaRequest {
 }
 
 fn prepare(text: &str, hlc: u64) -> ReplicaRequest {
-    ReplicaRequest::Prepare { key: key(text), ballot: ballot(hlc) }
+    ReplicaRequest::Prepare { key: key(text), ballot: ballot(hlc), results_of: Vec::new() }
 }
 
 fn accept(text: &str, at: u64, version: u64) -> ReplicaRequest {
@@ -57,17 +57,17 @@ fn floor_rejects_purged_versions_and_survives_a_restart() {
     let before = wait(store.survey(only("k")));
     assert_eq!((before[0].tombstones, before[0].floor), (1, floor(9, 5)));
     assert_eq!(
-        wait(store.drop_tombstones(drop_of("k", floor(10, 5), 6))),
+        wait(store.drop_tombstones(drop_of("k", floor(10, 5), 6), Hlc::ZERO)),
         DropResult::default(),
         "the replica has another floor"
     );
     assert_eq!(
-        wait(store.drop_tombstones(drop_of("k", floor(9, 5), 4))),
+        wait(store.drop_tombstones(drop_of("k", floor(9, 5), 4), Hlc::ZERO)),
         DropResult::default(),
         "the tombstone is too new"
     );
     let gone = DropResult { tombstones: 1, ..DropResult::default() };
-    assert_eq!(wait(store.drop_tombstones(drop_of("k", floor(9, 5), 5))), gone);
+    assert_eq!(wait(store.drop_tombstones(drop_of("k", floor(9, 5), 5), Hlc::ZERO)), gone);
     assert_eq!(ask(&*store, read("k")), ReplicaReply::Record { record: None, floor: floor(9, 5) });
     assert_eq!(ask(&*store, write("k", 4, "old")), ReplicaReply::BelowFloor { floor: floor(9, 5) });
     wait(store.raise_floors(vec![(slot("k"), floor(7, 8))]));
@@ -117,18 +117,24 @@ fn tombstone_is_purged_only_together_with_its_register() {
     let reached = Floor { written: Hlc(9), ..floor(4, 6) };
     let kept = DropResult { kept: 1, ..DropResult::default() };
     assert_eq!(
-        wait(store.drop_tombstones(drop_of("k", reached, 6))),
+        wait(store.drop_tombstones(drop_of("k", reached, 6), Hlc::ZERO)),
         kept,
         "the promise is above the floor"
     );
     wait(store.raise_floors(vec![(slot("k"), floor(9, 6))]));
     let gone = DropResult { tombstones: 1, registers: 1, kept: 0 };
-    assert_eq!(wait(store.drop_tombstones(drop_of("k", floor(9, 6), 6))), gone);
+    assert_eq!(wait(store.drop_tombstones(drop_of("k", floor(9, 6), 6), Hlc::ZERO)), gone);
     ask(&*store, prepare("orphan", 11));
     wait(store.raise_floors(vec![(slot("orphan"), floor(20, 0))]));
     assert_eq!(wait(store.survey(only("orphan")))[0].orphans, 1);
-    assert_eq!(wait(store.drop_tombstones(drop_of("orphan", floor(20, 0), 10))).registers, 0);
-    assert_eq!(wait(store.drop_tombstones(drop_of("orphan", floor(20, 0), 11))).registers, 1);
+    assert_eq!(
+        wait(store.drop_tombstones(drop_of("orphan", floor(20, 0), 10), Hlc::ZERO)).registers,
+        0
+    );
+    assert_eq!(
+        wait(store.drop_tombstones(drop_of("orphan", floor(20, 0), 11), Hlc::ZERO)).registers,
+        1
+    );
     store.close();
     let conn = rusqlite::Connection::open(dir.path().join("a3.db")).unwrap();
     for table in ["records", "registers", "large_values"] {
@@ -148,7 +154,7 @@ fn promise_above_the_floor_survives_the_purge() {
         assert!(matches!(ask(&*store, prepare("k", at)), ReplicaReply::Promised(_)));
     }
     wait(store.raise_floors(vec![(slot("k"), floor(9, 5))]));
-    wait(store.drop_tombstones(drop_of("k", floor(9, 5), 5)));
+    wait(store.drop_tombstones(drop_of("k", floor(9, 5), 5), Hlc::ZERO));
     let outbid = ReplicaReply::Preempted { promised: ballot(12) };
     assert_eq!(
         ask(&*store, accept("k", 11, 6)),
@@ -307,7 +313,7 @@ fn slot_is_purged_in_several_steps() {
         (Some(Hlc(5)), Some(Hlc(4)), Hlc(4))
     );
     wait(store.raise_floors(vec![(slot("k"), floor(9, 5))]));
-    let dropped = wait(store.drop_tombstones(drop_of("k", floor(9, 5), 5)));
+    let dropped = wait(store.drop_tombstones(drop_of("k", floor(9, 5), 5), Hlc::ZERO));
     let all = DropResult {
         tombstones: tombstones.len() as u64,
         registers: orphans.len() as u64,
@@ -339,10 +345,16 @@ fn tombstone_list_follows_the_records() {
         .unwrap();
     conn.execute("UPDATE records SET hlc = hlc + 1", []).unwrap();
     wait(store.raise_floors(vec![(slot("k"), floor(9, 5))]));
-    assert_eq!(wait(store.drop_tombstones(drop_of("k", floor(9, 5), 9))), DropResult::default());
+    assert_eq!(
+        wait(store.drop_tombstones(drop_of("k", floor(9, 5), 9), Hlc::ZERO)),
+        DropResult::default()
+    );
     assert_eq!(listed(), [2, 9]);
     ask(&*store, write("k", 10, "healed"));
-    assert_eq!(wait(store.drop_tombstones(drop_of("k", floor(9, 5), 9))), DropResult::default());
+    assert_eq!(
+        wait(store.drop_tombstones(drop_of("k", floor(9, 5), 9), Hlc::ZERO)),
+        DropResult::default()
+    );
     assert!(listed().is_empty());
 }
 
@@ -362,7 +374,8 @@ fn tombstone_list_is_added_to_an_older_database() {
     store.close();
     drop(store);
     let conn = rusqlite::Connection::open(dir.path().join("a3.db")).unwrap();
-    conn.execute_batch("DROP TABLE tombstones; PRAGMA user_version = 5").unwrap();
+    conn.execute_batch("DROP TABLE tombstones; DROP TABLE results; PRAGMA user_version = 5")
+        .unwrap();
     drop(conn);
     let store = open(dir.path());
     let survey = wait(store.survey(only("k"))).remove(0);

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::ports::{HintTotals, Refusal, StoreError};
-use crate::types::{Epoch, InstanceId, Member, Slot, Token, Topology};
+use crate::types::{Epoch, Features, InstanceId, Member, Slot, Token, Topology};
 use futures_util::future::BoxFuture;
 
 pub(super) fn wait<T>(future: BoxFuture<'static, Result<T, StoreError>>) -> T {
@@ -137,6 +137,7 @@ pub(in crate::storage) fn topology(epoch: u64) -> Arc<Topology> {
         ring: vec![vec![NodeNum(1)]; Slot::COUNT],
         next_writer: Writer(2),
         moving: None,
+        features: Features::SUPPORTED,
     })
 }
 

@@ -20,6 +20,7 @@ pub(super) fn accepted(at: u64, record: Option<Record>, remembered: usize) -> Ac
         request: IdempotencyId { key: n as u128, request: u128::MAX - n as u128 },
         answer: IdempotentResult::Replaced,
         version: version(at),
+        until_ms: at,
     };
     let recent = IdempotencyHistory::new((0..remembered).map(entry).collect());
     Accepted { ballot: ballot(at), op: OpId(Uuid::from_u128(at.into())), record, recent }
@@ -30,7 +31,7 @@ fn value(text: &str, hlc: u64, value: impl Into<bytes::Bytes>) -> Option<Record>
 }
 
 fn prepare(text: &str, hlc: u64) -> ReplicaRequest {
-    ReplicaRequest::Prepare { key: key(text), ballot: ballot(hlc) }
+    ReplicaRequest::Prepare { key: key(text), ballot: ballot(hlc), results_of: Vec::new() }
 }
 
 fn accept(text: &str, accepted: Accepted) -> ReplicaRequest {
@@ -38,7 +39,12 @@ fn accept(text: &str, accepted: Accepted) -> ReplicaRequest {
 }
 
 fn promised(accepted: Option<Accepted>, record: Option<Record>) -> ReplicaReply {
-    ReplicaReply::Promised(Box::new(Promise { accepted, record, floor: Floor::default() }))
+    ReplicaReply::Promised(Box::new(Promise {
+        accepted,
+        record,
+        floor: Floor::default(),
+        results: Default::default(),
+    }))
 }
 
 const DAMAGED: ReplicaReply = ReplicaReply::Refused(Refusal::Damaged);
@@ -194,7 +200,8 @@ fn flipped_bit_never_revokes_a_promise() {
     let text = std::str::from_utf8(marker).unwrap();
     let state = accepted(5, value(text, 5, "a-value-in-the-row"), 2);
     let slot = key(text).token(seed()).slot();
-    let in_slot = |key: Key, ballot| Mutation::Prepare { slot, key, ballot };
+    let in_slot =
+        |key: Key, ballot| Mutation::Prepare { slot, key, ballot, results_of: Vec::new() };
     let mut first = engine(dir.path());
     apply(&mut first, vec![accept(text, state.clone()), prepare(text, 9)]);
     // Neighbours on both sides, in the same slot.
@@ -380,4 +387,50 @@ fn accept_has_the_size_of_its_value() {
     assert_eq!(weight(accept("k", accepted(1, value("k", 1, vec![0; 700]), 8))), 700);
     assert_eq!(weight(accept("k", accepted(1, None, 8))), 0);
     assert_eq!(weight(prepare("k", 1)), 0);
+}
+
+#[test]
+fn stored_results_survive_a_restart_and_end_with_their_time() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = accepted(5, None, 10);
+    let overflow = state.recent.overflow().to_vec();
+    let mut engine = engine(dir.path());
+    let remember = ReplicaRequest::Remember { key: key("k"), results: overflow.clone() };
+    apply(&mut engine, vec![accept("k", state), remember.clone(), remember]);
+    drop(engine);
+
+    let mut engine = self::engine(dir.path());
+    let found = |engine: &mut Engine, text: &str| {
+        let results_of = vec![1, 7];
+        let prepare = ReplicaRequest::Prepare { key: key(text), ballot: ballot(6), results_of };
+        match apply(engine, vec![prepare]).remove(0) {
+            MutationOutcome::Reply(ReplicaReply::Promised(promise)) => promise.results,
+            other => panic!("{other:?}"),
+        }
+    };
+    let expire = |engine: &mut Engine, ms| {
+        let expire = Mutation::ExpireResults { now: Hlc::from_ms(ms), limit: 100 };
+        engine.apply(BatchTime::default(), &[expire]).unwrap().remove(0)
+    };
+    assert_eq!(engine.results.get(), 2);
+    assert_eq!(expire(&mut engine, 4), MutationOutcome::Dropped(0));
+    let results = found(&mut engine, "k");
+    assert_eq!((&results.matches[..], results.has_overflow), (&overflow[1..], true));
+    assert_eq!(found(&mut engine, "other"), Default::default());
+
+    engine.results.set(crate::types::limits::STORED_RESULTS_MAX);
+    assert!(found(&mut engine, "k").is_full);
+    assert_eq!(expire(&mut engine, 5), MutationOutcome::Dropped(2));
+    assert_eq!(found(&mut engine, "k"), Default::default());
+}
+
+#[test]
+fn damaged_result_is_never_treated_as_a_missing_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut engine = engine(dir.path());
+    let results = accepted(5, None, 1).recent.entries().to_vec();
+    apply(&mut engine, vec![ReplicaRequest::Remember { key: key("k"), results }]);
+    engine.conn.execute("UPDATE results SET checksum = ~checksum", []).unwrap();
+    let prepare = ReplicaRequest::Prepare { key: key("k"), ballot: ballot(6), results_of: vec![0] };
+    assert_eq!(apply(&mut engine, vec![prepare]), [MutationOutcome::Reply(DAMAGED)]);
 }

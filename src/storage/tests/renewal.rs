@@ -66,7 +66,11 @@ fn renewed(dir: &Path, renewal: Renewal) -> (Identity, Arc<SqliteStore>) {
 }
 
 fn prepare(hlc: u64) -> ReplicaRequest {
-    ReplicaRequest::Prepare { key: key("k"), ballot: Ballot { hlc: Hlc(hlc), writer: Writer(1) } }
+    ReplicaRequest::Prepare {
+        key: key("k"),
+        ballot: Ballot { hlc: Hlc(hlc), writer: Writer(1) },
+        results_of: Vec::new(),
+    }
 }
 
 const FORGET: Renewal = Renewal::Forget { keeps_instance_above: None, only_copies: Vec::new() };

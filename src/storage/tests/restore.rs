@@ -130,7 +130,7 @@ fn unusable_backup_paths_are_rejected_without_changes() {
 }
 
 fn prepare(text: &str, hlc: u64) -> ReplicaRequest {
-    ReplicaRequest::Prepare { key: key(text), ballot: ballot(hlc) }
+    ReplicaRequest::Prepare { key: key(text), ballot: ballot(hlc), results_of: Vec::new() }
 }
 
 #[test]

@@ -6,8 +6,9 @@ use crate::ports::{
 };
 use crate::storage::{BatchTime, Engine, Mutation, MutationOutcome, change_of};
 use crate::types::{
-    DropRequest, DropResult, Floor, HashSum, Hlc, Key, Leaf, NodeNum, Record, ScanPage,
-    ScanRequest, SealResult, Slot, SlotFloor, SlotSet, SlotSurvey, Token, TokenSeed, Version,
+    DropRequest, DropResult, Floor, HashSum, Hlc, Key, Leaf, NodeNum, Record, ResultId, ScanPage,
+    ScanRequest, SealResult, Slot, SlotFloor, SlotSet, SlotSurvey, StoredResult, Token, TokenSeed,
+    Version,
 };
 
 pub(crate) struct SqlRows(pub(crate) Engine);
@@ -122,6 +123,22 @@ impl Rows for SqlRows {
         self.0.records(keys).expect("the disk is not damaged")
     }
 
+    fn results(&self, slot: Slot, after: Option<ResultId>, limit: usize) -> Vec<StoredResult> {
+        self.0.results(slot, after, limit).expect("the disk is not damaged")
+    }
+
+    fn merge_results(&mut self, slot: Slot, results: Vec<StoredResult>) {
+        self.change(0, &[Mutation::Remember { slot, results }]);
+    }
+
+    fn any_result_due(&self, now: Hlc) -> bool {
+        self.0.any_result_due(now).expect("the disk is not damaged")
+    }
+
+    fn expire_results(&mut self, now: Hlc) -> u64 {
+        self.drop_rows(Mutation::ExpireResults { now, limit: 1 << 30 })
+    }
+
     fn kept(&self, slot: Slot) -> SlotFloor {
         self.0.kept(slot)
     }
@@ -146,8 +163,8 @@ impl Rows for SqlRows {
         self.0.unsettled(slot).expect("the disk is not damaged")
     }
 
-    fn purge(&mut self, seed: TokenSeed, drop: &DropRequest) -> DropResult {
-        let change = self.0.purging(seed, *drop).expect("the disk is not damaged");
+    fn purge(&mut self, seed: TokenSeed, drop: &DropRequest, now: Hlc) -> DropResult {
+        let change = self.0.purging(seed, *drop, now).expect("the disk is not damaged");
         match self.change(0, &[change]).as_slice() {
             [MutationOutcome::Purged(dropped)] => *dropped,
             other => panic!("no count, but {other:?}"),

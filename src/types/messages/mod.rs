@@ -1,6 +1,7 @@
 //! The requests and replies between nodes, as plain values.
 
 pub(super) mod changes;
+pub(super) mod features;
 pub(super) mod hashtree;
 pub(super) mod peer;
 pub(super) mod proposal;

@@ -8,10 +8,11 @@ use super::changes::{ChangesPage, ChangesRequest};
 use super::hashtree::{Digest, Leaf, LeafEntry, LeafSet, SlotSet, Span};
 use super::proposal::{Proposal, Verdict};
 use super::purge::{Floor, PurgeReply, PurgeStep};
-use super::register::Register;
+use super::register::{Register, ResultId, StoredResult};
 use super::scan::{ScanPage, ScanRequest};
 use crate::types::id::{Epoch, InstanceId, NodeNum};
 use crate::types::key::{Key, Slot, Token};
+use crate::types::messages::features::Features;
 use crate::types::record::Record;
 use crate::types::topology::{Topology, Vote};
 use crate::types::trace::{Trace, TraceStep};
@@ -67,6 +68,9 @@ pub enum PeerRequest {
     CompareSlot { epoch: Epoch, slot: Slot, digests: Vec<Digest> },
     /// Requests a page of a slot, in key order: all registers, and the records of these leaves.
     FetchSlot { epoch: Epoch, slot: Slot, leaves: LeafSet, after: Option<Key> },
+    /// Requests a page of the slot's table of results, in order. It follows the slot's last page,
+    /// because results move from the registers into the table.
+    FetchResults { epoch: Epoch, slot: Slot, after: Option<ResultId> },
     /// Requests the receiver's progress with the topology change of that epoch.
     CatchUp { epoch: Epoch },
     /// Requests one step of the purge of tombstones.
@@ -203,7 +207,11 @@ pub enum PeerReply {
         floor: Floor,
         /// The next page begins after this key; `None` at the end of the slot.
         next: Option<Key>,
+        /// Whether the table of results had rows of the slot, after this page was read.
+        has_results: bool,
     },
+    /// To `FetchResults`. An empty page is the last one.
+    Results(Vec<StoredResult>),
     /// To `CatchUp`.
     CaughtUp(CatchUpStatus),
     /// To `Access`: the merged list, or empty if it has the requested digest.
@@ -263,6 +271,8 @@ pub struct Announcement {
     pub http_address: String,
     pub cluster_size: u16,
     pub rf: u8,
+    /// The features that its program supports.
+    pub features: Features,
 }
 
 impl Announcement {
@@ -324,6 +334,8 @@ pub struct NodeInfo {
     pub state: NodeState,
     /// The version of the program, such as `0.1.0`.
     pub program: String,
+    /// The features that the program supports. Older programs drop this when they pass an info on.
+    pub features: Features,
     pub epoch: Epoch,
     pub keys: u64,
     pub bytes: u64,
@@ -350,6 +362,7 @@ impl NodeInfo {
             weight,
             state,
             program,
+            features: _,
             epoch,
             keys,
             hints: _,

@@ -8,9 +8,10 @@ use xxhash_rust::xxh3::Xxh3Default;
 
 use super::purge::Floor;
 use crate::types::id::OpId;
-use crate::types::limits::REMEMBERED_MAX;
+use crate::types::key::Key;
+use crate::types::limits::LAST_RESULTS;
 use crate::types::record::Record;
-use crate::types::version::{Ballot, Version};
+use crate::types::version::{Ballot, Hlc, Version};
 
 /// The register of a key on one replica. A key without one has the default: no promise above the
 /// slot's floor, and nothing accepted.
@@ -46,7 +47,35 @@ pub struct Promise {
     pub accepted: Option<Accepted>,
     pub record: Option<Record>,
     pub floor: Floor,
+    pub results: FoundResults,
 }
+
+/// What a replica's table of results has for a `Prepare`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct FoundResults {
+    /// The results under the requested keys.
+    pub matches: Vec<IdempotencyRecord>,
+    /// Whether the table has the whole [`IdempotencyHistory::overflow`] of the accepted state.
+    pub has_overflow: bool,
+    /// Whether the table has reached its limit.
+    pub is_full: bool,
+}
+
+/// The place of a result in its slot: a hash of the key and of the `Idempotency-Key`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ResultId(pub u128);
+
+impl ResultId {
+    pub fn of(key: &Key, idempotency_key: u128) -> Self {
+        let mut hash = Xxh3Default::new();
+        hash.update(&idempotency_key.to_le_bytes());
+        hash.update(key.as_bytes());
+        Self(hash.digest128())
+    }
+}
+
+/// A row of the table of results.
+pub type StoredResult = (ResultId, IdempotencyRecord);
 
 /// The identity of a request with an `Idempotency-Key`: two hashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -78,6 +107,8 @@ pub struct IdempotencyRecord {
     /// The version that was written, or that failed the condition (the smallest one if there was no
     /// record).
     pub version: Version,
+    /// The result is kept until then, in wall milliseconds. 0 if the cluster kept none by time yet.
+    pub until_ms: u64,
 }
 
 /// The result that a repeated request with the same `Idempotency-Key` gets.
@@ -88,17 +119,15 @@ pub enum IdempotentResult {
     ConditionFailed,
 }
 
-/// The last [`REMEMBERED_MAX`] results of a key, oldest first. Every accept carries them.
+/// The results in the state of a register, oldest first. Every accept carries them.
+/// `protocol::register::results` has the rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct IdempotencyHistory(Vec<IdempotencyRecord>);
 
 impl IdempotencyHistory {
     pub const NONE: IdempotencyHistory = IdempotencyHistory(Vec::new());
 
-    /// Keeps the newest entries.
-    pub fn new(mut entries: Vec<IdempotencyRecord>) -> Self {
-        let over = entries.len().saturating_sub(REMEMBERED_MAX);
-        entries.drain(..over);
+    pub fn new(entries: Vec<IdempotencyRecord>) -> Self {
         Self(entries)
     }
 
@@ -106,41 +135,20 @@ impl IdempotencyHistory {
         &self.0
     }
 
-    /// Returns the result of the request with that `Idempotency-Key`.
-    pub fn find(&self, key: u128) -> Option<&IdempotencyRecord> {
-        self.0.iter().rev().find(|r| r.request.key == key)
+    /// Returns the entries before the [`LAST_RESULTS`]. They are on their way into the table.
+    pub fn overflow(&self) -> &[IdempotencyRecord] {
+        &self.0[..self.0.len().saturating_sub(LAST_RESULTS)]
     }
 
-    /// Returns the history with one more entry. If it is full, the oldest entry is removed.
-    #[must_use]
-    pub fn with(&self, entry: IdempotencyRecord) -> Self {
-        let mut entries = Vec::with_capacity(self.0.len() + 1);
-        entries.extend_from_slice(&self.0);
-        entries.push(entry);
-        Self::new(entries)
+    /// Whether some result must still be kept at that time.
+    pub fn is_needed(&self, now: Hlc) -> bool {
+        self.0.iter().any(|result| result.until_ms > now.ms())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn remembered(key: u128) -> IdempotencyRecord {
-        let request = IdempotencyId { key, request: 0 };
-        IdempotencyRecord {
-            request,
-            answer: IdempotentResult::Created,
-            version: Version::default(),
-        }
-    }
-
-    #[test]
-    fn history_keeps_only_the_last_results() {
-        let recent =
-            (0..10).fold(IdempotencyHistory::default(), |recent, key| recent.with(remembered(key)));
-        assert_eq!(recent.entries().len(), REMEMBERED_MAX);
-        assert!(recent.find(1).is_none() && recent.find(2).is_some() && recent.find(9).is_some());
-    }
 
     #[test]
     fn idempotency_id_depends_on_the_key_and_each_part() {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::purge::Floor;
-use super::register::{Accepted, Promise};
+use super::register::{Accepted, IdempotencyRecord, Promise};
 use crate::types::id::{ClusterId, NodeNum};
 use crate::types::key::Key;
 use crate::types::record::{CopyOrder, Record};
@@ -45,6 +45,8 @@ pub enum ReplicaRequest {
     Prepare {
         key: Key,
         ballot: Ballot,
+        /// Hashes of the `Idempotency-Key`s whose stored results the promise must have.
+        results_of: Vec<u128>,
     },
     /// Accepts this state of the key's register. Reads never see it.
     Accept {
@@ -53,6 +55,11 @@ pub enum ReplicaRequest {
         /// The next ballot of this proposer, which the replica promises, too. Its prepare then has
         /// nothing to write. The default promises nothing more.
         next: Ballot,
+    },
+    /// Stores results of a chosen state in the table of results.
+    Remember {
+        key: Key,
+        results: Vec<IdempotencyRecord>,
     },
 }
 
@@ -63,7 +70,8 @@ impl ReplicaRequest {
             | ReplicaRequest::Write { key, .. }
             | ReplicaRequest::Hint { key, .. }
             | ReplicaRequest::Prepare { key, .. }
-            | ReplicaRequest::Accept { key, .. } => key,
+            | ReplicaRequest::Accept { key, .. }
+            | ReplicaRequest::Remember { key, .. } => key,
         }
     }
 
@@ -118,7 +126,7 @@ pub enum ReplicaReply {
     Hinted,
     /// To `Prepare`: the promise is on disk.
     Promised(Box<Promise>),
-    /// To `Accept`: the state is on disk.
+    /// To `Accept` and `Remember`: the state or the results are on disk.
     Accepted,
     /// To `Prepare` and `Accept`: a ballot as high or higher is promised already. Nothing changed.
     Preempted { promised: Ballot },

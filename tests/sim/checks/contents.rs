@@ -12,14 +12,15 @@ use crate::world::World;
 pub(super) fn all(world: &World, history: &[Operation]) -> Verdict {
     let seen = world.witness.seen();
     match_the_disks(world, history, &seen)?;
-    values_have_few_versions(world, history, &seen)?;
+    values_have_few_versions(history, &seen)?;
     not_applied_is_nowhere(world, history, &seen)?;
     reads_are_of_writes(history)
 }
 
 /// Checks that no version ever has two contents, and that receipts, reads and failed conditions
 /// match the disks. A failed condition or a linearizable read may refer to a version that was
-/// chosen, and superseded before it became a row.
+/// chosen, and superseded before it became a row. A failed condition may also name a write that
+/// shared its ballot with later ones: `linear` checks that.
 fn match_the_disks(world: &World, history: &[Operation], seen: &Contents) -> Verdict {
     if let Some(conflict) = world.witness.conflicts().first() {
         return Err(conflict.clone());
@@ -28,6 +29,9 @@ fn match_the_disks(world: &World, history: &[Operation], seen: &Contents) -> Ver
     let accepted = world.witness.ever_accepted();
     let decided = |o: &Operation, version: Version, content: &dyn Fn(&Held) -> bool| {
         accepted.iter().any(|(key, v, held)| (key, *v) == (o.key(), version) && content(held))
+    };
+    let is_built_upon = |o: &Operation, version: Version| {
+        accepted.iter().any(|(key, v, _)| key == o.key() && v.same_stamp(&version) && *v > version)
     };
     for o in history {
         let agrees = match &o.told {
@@ -49,6 +53,7 @@ fn match_the_disks(world: &World, history: &[Operation], seen: &Contents) -> Ver
             _ => o.met().flatten().is_none_or(|version| {
                 held(o, version).is_some_and(|held| held.text.is_some())
                     || decided(o, version, &|held| held.text.is_some())
+                    || is_built_upon(o, version)
             }),
         };
         if !agrees {
@@ -62,7 +67,7 @@ fn match_the_disks(world: &World, history: &[Operation], seen: &Contents) -> Ver
 /// restamped, once, and only if some disk had another write's version above its first one. Its own
 /// copy, and conditional writes on top of it, are no reason. A restamp would then overwrite writes
 /// that saw the first version.
-fn values_have_few_versions(world: &World, history: &[Operation], seen: &Contents) -> Verdict {
+fn values_have_few_versions(history: &[Operation], seen: &Contents) -> Verdict {
     let mut stamps: BTreeMap<&str, BTreeSet<Version>> = BTreeMap::new();
     for ((_, version), held) in seen.iter().filter(|(_, held)| !held.is_touched()) {
         if let Some(text) = &held.text {
@@ -70,10 +75,6 @@ fn values_have_few_versions(world: &World, history: &[Operation], seen: &Content
         }
     }
     for o in history {
-        if o.request.idempotency().is_some() && !world.witness.forgotten(o.key()).is_empty() {
-            // After a purge of its key, a repeated request is a new request.
-            continue;
-        }
         let Some(versions) = o.request.text().and_then(|text| stamps.get(text)) else { continue };
         let allowed = if o.request.level == Level::Linearizable { 1 } else { 2 };
         if versions.len() > allowed {

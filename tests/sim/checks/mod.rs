@@ -45,7 +45,7 @@ pub(crate) async fn all(world: &World) -> Verdict {
     disks::receipts_count_disks(world, &history)?;
     disks::acknowledged_is_kept(world, &history)?;
     disks::sums_are_of_rows(world)?;
-    repeats::all(world, &history)?;
+    repeats::all(&history)?;
     ends::all(world, &history)?;
     locks::all(world)?;
     let events = events::of(&history);

@@ -1,6 +1,6 @@
 //! Requests with an `Idempotency-Key`. A repeat gets the result of the first request, at any node.
-//! Another request with the same name is rejected. Clients use no more names per key than a
-//! register remembers.
+//! Another request with the same name is rejected. Clients repeat a request only while its
+//! result must be kept (`names`).
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,6 @@ use a3::types::{Key, Version};
 
 use super::Verdict;
 use crate::history::Operation;
-use crate::world::World;
 
 /// A final result, which every repeat must return.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,28 +22,14 @@ fn answer(o: &Operation) -> Option<Answer> {
     wrote.or_else(|| o.met().map(|met| Answer::ConditionFailed { met }))
 }
 
-pub(super) fn all(world: &World, history: &[Operation]) -> Verdict {
+pub(super) fn all(history: &[Operation]) -> Verdict {
     let mut named: BTreeMap<(&Key, &str), Vec<&Operation>> = BTreeMap::new();
     for o in history {
         if let Some(name) = o.request.idempotency() {
             named.entry((o.key(), name)).or_default().push(o);
         }
     }
-    for ((key, _), of_name) in named {
-        // The remembered results are purged with the register. Results before and after a purge may
-        // therefore differ. Requests that were in progress during the purge are skipped, because
-        // they may belong to either side.
-        let mut forgotten = world.witness.forgotten(key);
-        forgotten.push(u64::MAX);
-        let mut from = 0;
-        for to in forgotten {
-            let between: Vec<&Operation> =
-                of_name.iter().filter(|o| o.began >= from && o.ended <= to).copied().collect();
-            told_once(&between)?;
-            from = from.max(to);
-        }
-    }
-    Ok(())
+    named.values().try_for_each(|of_name| told_once(of_name))
 }
 
 fn told_once(of_name: &[&Operation]) -> Verdict {

@@ -259,7 +259,7 @@ impl DiskAccess for Arc<Writer> {
     fn purged(&self, (key, record, register): &SlotEntry) {
         let version = record.as_ref().map(|r| r.version);
         self.trace(format_args!("purges {key:?} {version:?}, {register:?}"));
-        self.disk.witness.purged(key, record.as_ref(), register.is_some());
+        record.iter().for_each(|tombstone| self.disk.witness.purged(key, tombstone));
     }
 
     fn floor_raised(&self, slot: Slot, floor: &Floor) {

@@ -24,7 +24,7 @@ impl Disk {
                     record.version
                 ));
             }
-            (ReplicaRequest::Prepare { key, ballot }, ReplicaReply::Promised(promise)) => {
+            (ReplicaRequest::Prepare { key, ballot, .. }, ReplicaReply::Promised(promise)) => {
                 let record = promise.record.as_ref().map(|r| r.version);
                 let accepted = promise.accepted.as_ref().map(|a| (a.ballot, a.version()));
                 trace.note(format_args!(
@@ -39,7 +39,7 @@ impl Disk {
                     "{me} accepts {key:?} {ballot:?}: {version:?} {text:?} of {op}"
                 ));
             }
-            (ReplicaRequest::Prepare { key, ballot }, ReplicaReply::Preempted { promised }) => {
+            (ReplicaRequest::Prepare { key, ballot, .. }, ReplicaReply::Preempted { promised }) => {
                 trace.note(format_args!("{me} promises not {key:?} {ballot:?}, but {promised:?}"));
             }
             (
@@ -50,6 +50,9 @@ impl Disk {
                     "{me} accepts not {key:?} {:?}: promised {promised:?}",
                     accepted.ballot
                 ));
+            }
+            (ReplicaRequest::Remember { key, results }, _) => {
+                trace.note(format_args!("{me} remembers {} results of {key:?}", results.len()));
             }
             _ => {}
         }

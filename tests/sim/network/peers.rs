@@ -190,6 +190,7 @@ impl fmt::Display for Named<'_> {
             PeerRequest::Converge { .. } => "converge",
             PeerRequest::CompareSlot { .. } => "compare-slot",
             PeerRequest::FetchSlot { .. } => "fetch-slot",
+            PeerRequest::FetchResults { .. } => "fetch-results",
             PeerRequest::Scan { .. } => "a scan",
             PeerRequest::Changes { .. } => "its changes",
             PeerRequest::Propose { proposal, .. } => {

@@ -9,7 +9,7 @@ use crate::http::request::json::JsonFields;
 use crate::http::response::problem::Problem;
 use crate::protocol::topology::change::TopologyRequest;
 use crate::types::limits::{MEMBERS_MAX, REPLICATION_FACTOR_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
-use crate::types::{Announcement, Epoch, InstanceId, NodeNum};
+use crate::types::{Announcement, Epoch, Features, InstanceId, NodeNum};
 
 /// The largest integer that every JSON parser reads exactly.
 const JSON_INTEGER_MAX: f64 = 9_007_199_254_740_991.0;
@@ -147,6 +147,7 @@ impl JsonFields {
             http_address: String::new(),
             cluster_size: 1,
             rf: 1,
+            features: Features::SUPPORTED,
         }))
     }
 }

@@ -22,8 +22,8 @@ use crate::ports::{
     ReplicaReply, ReplicaRequest, ReplicaResult,
 };
 use crate::types::{
-    Ballot, ClusterId, Content, ContentType, Epoch, Floor, Hlc, InstanceId, Key, Member, NodeNum,
-    Record, Slot, Span, Topology, Trace, Version, Writer,
+    Ballot, ClusterId, Content, ContentType, Epoch, Features, Floor, Hlc, InstanceId, Key, Member,
+    NodeNum, Record, Slot, Span, Topology, Trace, Version, Writer,
 };
 
 pub(in crate::mesh) fn topology(members: u16) -> Topology {
@@ -44,6 +44,7 @@ pub(in crate::mesh) fn topology(members: u16) -> Topology {
         ring: Slot::all().map(|s| vec![NodeNum(u16::from(s.0) % members + 1)]).collect(),
         next_writer: Writer(u32::from(members) + 1),
         moving: None,
+        features: Features::SUPPORTED,
     }
 }
 
@@ -114,8 +115,11 @@ pub(in crate::mesh) fn call() -> impl Strategy<Value = ReplicaCall> {
                 ReplicaRequest::Hint { target: NodeNum(target), key, record, counted }
             }
         ),
-        (key(), register::ballot())
-            .prop_map(|(key, ballot)| ReplicaRequest::Prepare { key, ballot }),
+        (key(), register::ballot(), prop::collection::vec(any::<u128>(), 0..3)).prop_map(
+            |(key, ballot, results_of)| ReplicaRequest::Prepare { key, ballot, results_of }
+        ),
+        (key(), prop::collection::vec(register::remembered(), 0..3))
+            .prop_map(|(key, results)| ReplicaRequest::Remember { key, results }),
         (key(), register::accepted(), register::ballot()).prop_map(|(key, accepted, next)| {
             ReplicaRequest::Accept { key, accepted: Box::new(accepted), next }
         }),
@@ -292,6 +296,7 @@ fn malformed_requests_are_rejected() {
         key: key.into(),
         request: Some(request::Request::Write(proto::Write { record })),
         trace: None,
+        results_of: Vec::new(),
     };
     let sound = proto::Record { version: Some(proto::Version::default()), ..Default::default() };
     assert!(replica::read_request(write(Some(sound.clone()), b"k")).is_ok());

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::*;
 use crate::ports::{Announcement, InfoVersion, NodeInfo, NodeState};
 use crate::types::limits::{GOSSIP_PACKET_BYTES_MAX, WEIGHT_MAX};
-use crate::types::{CatchUpStatus, Vote};
+use crate::types::{CatchUpStatus, Features, Vote};
 
 fn announcement() -> impl Strategy<Value = Announcement> {
     let place = (node(), instance(), prop::option::of("[a-z]{0,64}"), 0..=WEIGHT_MAX);
@@ -20,6 +20,7 @@ fn announcement() -> impl Strategy<Value = Announcement> {
                 http_address,
                 cluster_size,
                 rf,
+                features: Features::SUPPORTED,
             }
         },
     )
@@ -62,6 +63,7 @@ fn node_info() -> impl Strategy<Value = NodeInfo> {
             hints,
             requests_per_second,
             p99_us,
+            features: Features::SUPPORTED,
         },
     )
 }

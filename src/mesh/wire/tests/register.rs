@@ -1,29 +1,34 @@
 //! Tests of the register's messages: states, promises, and invalid ones.
 
 use super::*;
-use crate::types::limits::REMEMBERED_MAX;
+use crate::types::limits::REGISTER_RESULTS_MAX;
 use crate::types::{
-    Accepted, IdempotencyHistory, IdempotencyId, IdempotencyRecord, IdempotentResult, OpId, Promise,
+    Accepted, FoundResults, IdempotencyHistory, IdempotencyId, IdempotencyRecord, IdempotentResult,
+    OpId, Promise,
 };
 
 pub(super) fn ballot() -> impl Strategy<Value = Ballot> {
     any::<(u64, u32)>().prop_map(|(hlc, writer)| Ballot { hlc: Hlc(hlc), writer: Writer(writer) })
 }
 
-fn remembered() -> impl Strategy<Value = IdempotencyRecord> {
+pub(super) fn remembered() -> impl Strategy<Value = IdempotencyRecord> {
     let answer = prop::sample::select(vec![
         IdempotentResult::Created,
         IdempotentResult::Replaced,
         IdempotentResult::ConditionFailed,
     ]);
-    (any::<(u128, u128)>(), answer, version()).prop_map(|((key, request), answer, version)| {
-        IdempotencyRecord { request: IdempotencyId { key, request }, answer, version }
-    })
+    (any::<(u128, u128, u64)>(), answer, version()).prop_map(
+        |((key, request, until_ms), answer, version)| IdempotencyRecord {
+            request: IdempotencyId { key, request },
+            answer,
+            version,
+            until_ms,
+        },
+    )
 }
 
 pub(super) fn accepted() -> impl Strategy<Value = Accepted> {
-    let recent =
-        prop::collection::vec(remembered(), 0..=REMEMBERED_MAX).prop_map(IdempotencyHistory::new);
+    let recent = prop::collection::vec(remembered(), 0..=12).prop_map(IdempotencyHistory::new);
     (ballot(), any::<u128>(), prop::option::of(record()), recent).prop_map(
         |(ballot, op, record, recent)| Accepted {
             ballot,
@@ -37,9 +42,13 @@ pub(super) fn accepted() -> impl Strategy<Value = Accepted> {
 /// Often generates a promise whose accepted record is also the stored one.
 pub(super) fn promise() -> impl Strategy<Value = Promise> {
     let parts = (prop::option::of(accepted()), prop::option::of(record()), floor(), any::<bool>());
-    parts.prop_map(|(accepted, record, floor, same)| {
+    let results =
+        (prop::collection::vec(remembered(), 0..3), any::<bool>(), any::<bool>()).prop_map(
+            |(matches, has_overflow, is_full)| FoundResults { matches, has_overflow, is_full },
+        );
+    (parts, results).prop_map(|((accepted, record, floor, same), results)| {
         let stored = accepted.as_ref().filter(|_| same).and_then(|a| a.record.clone());
-        Promise { accepted, record: stored.or(record), floor }
+        Promise { accepted, record: stored.or(record), floor, results }
     })
 }
 
@@ -68,6 +77,7 @@ fn promise_sends_record_once_if_accepted_equals_stored() {
         accepted: Some(state(Some(accepted))),
         record,
         floor: Floor::default(),
+        results: Default::default(),
     };
     let same = promise(record.clone(), Some(record.clone()));
     let one_apart = Record { checksum: record.checksum ^ 1, ..record.clone() };
@@ -90,6 +100,7 @@ fn sound() -> proto::Accepted {
         request: vec![2; 16].into(),
         answer: proto::remembered::Answer::Replaced.into(),
         version: Some(proto::Version::default()),
+        until_ms: 0,
     };
     proto::Accepted {
         ballot: Some(proto::Ballot::default()),
@@ -112,7 +123,10 @@ fn broken_states() -> Vec<proto::Accepted> {
         proto::Accepted { op: vec![3; 15].into(), ..sound() },
         proto::Accepted { op: vec![].into(), ..sound() },
         proto::Accepted { record: Some(proto::Record::default()), ..sound() },
-        proto::Accepted { recent: vec![sound().recent[0].clone(); REMEMBERED_MAX + 1], ..sound() },
+        proto::Accepted {
+            recent: vec![sound().recent[0].clone(); REGISTER_RESULTS_MAX + 1],
+            ..sound()
+        },
         recent(|r| r.key = vec![1; 17].into()),
         recent(|r| r.request = vec![].into()),
         recent(|r| r.answer = 0),
@@ -130,11 +144,14 @@ fn malformed_states_are_rejected() {
         key: "k".into(),
         request: Some(request::Request::Accept(Box::new(state))),
         trace: None,
+        results_of: Vec::new(),
     };
-    let eight =
-        proto::Accepted { recent: vec![sound().recent[0].clone(); REMEMBERED_MAX], ..sound() };
+    let most = proto::Accepted {
+        recent: vec![sound().recent[0].clone(); REGISTER_RESULTS_MAX],
+        ..sound()
+    };
     assert!(replica::read_request(accept(sound())).is_ok());
-    assert!(replica::read_request(accept(eight)).is_ok());
+    assert!(replica::read_request(accept(most)).is_ok());
     assert!(replica::read_request(proto::Request { key: "".into(), ..accept(sound()) }).is_err());
     let refers = proto::Accepted { as_stored: true, ..sound() };
     for state in broken_states().into_iter().chain([refers]) {
@@ -145,7 +162,8 @@ fn malformed_states_are_rejected() {
 #[test]
 fn malformed_promise_becomes_lost() {
     let read = |accepted, record, floor| {
-        let promise = proto::Promise { accepted: Some(accepted), record, floor };
+        let promise =
+            proto::Promise { accepted: Some(accepted), record, floor, results: Default::default() };
         replica::read_reply(
             Some(proto::reply::Reply::Promised(Box::new(promise))),
             &mut LastTopology::default(),

@@ -6,7 +6,7 @@ use crate::mesh::wire::Malformed;
 use crate::types::limits::{CHUNK_HASH_SPANS_MAX, EXCHANGE_ENTRIES_MAX, NAMES_MAX};
 use crate::types::{
     Agreement, ChunkHashes, ChunkState, CompareDepth, Digest, Leaf, LeafComparison, LeafDifference,
-    LeafEntry, LeafSet, PairConvergence, Register, SlotSet, Token,
+    LeafEntry, LeafSet, PairConvergence, Register, ResultId, SlotSet, Token,
 };
 
 pub(in crate::mesh) fn spans() -> impl Strategy<Value = Vec<Span>> {
@@ -90,8 +90,19 @@ fn page() -> impl Strategy<Value = (PeerRequest, PeerReply)> {
             let after = before.and_then(|(_, before)| Key::new(before.to_vec()).ok());
             (
                 PeerRequest::FetchSlot { epoch, slot, leaves, after },
-                PeerReply::SlotPage { entries, floor, next },
+                PeerReply::SlotPage { entries, floor, next, has_results: !more },
             )
+        },
+    )
+}
+
+fn results_page() -> impl Strategy<Value = (PeerRequest, PeerReply)> {
+    let results = prop::collection::btree_map(1u128.., register::remembered(), 0..4);
+    (epoch(), any::<u8>().prop_map(Slot), any::<bool>(), results).prop_map(
+        |(epoch, slot, is_first, results)| {
+            let after = (!is_first).then_some(ResultId(0));
+            let results = results.into_iter().map(|(id, result)| (ResultId(id), result)).collect();
+            (PeerRequest::FetchResults { epoch, slot, after }, PeerReply::Results(results))
         },
     )
 }
@@ -137,7 +148,7 @@ pub(super) fn exchange() -> impl Strategy<Value = (PeerRequest, PeerReply)> {
             PeerReply::SlotCompared { differing, floor },
         )
     });
-    prop_oneof![hashes, comparison(), page(), slot, convergence()]
+    prop_oneof![hashes, comparison(), page(), results_page(), slot, convergence()]
 }
 
 fn assert_rejected<T: std::fmt::Debug>(read: Result<T, Malformed>, expected: &str) {

@@ -29,7 +29,7 @@ pub(super) enum ForwardResult {
 impl ConditionalWrites {
     /// Returns the verdict of the key's proposer, and the replicas of the key.
     pub(super) async fn verdict(
-        &self,
+        self: &Arc<Self>,
         proposal: Proposal,
         deadline: Instant,
     ) -> Result<(Verdict, Arc<Placement>), Failure> {

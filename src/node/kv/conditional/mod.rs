@@ -2,9 +2,9 @@
 //! in `protocol::register`.
 //!
 //! A node forwards a request to the first live home replica of the key that accepts proposals.
-//! There, operations on one key wait in a queue (`queue`), so proposers rarely compete. Correctness
-//! does not depend on this: any node may propose, and two proposers preempt each other until one
-//! backs off (`propose`).
+//! There, operations on one key are decided together (`queue`), so proposers rarely compete.
+//! Correctness does not depend on this: any node may propose, and two proposers preempt each
+//! other until one backs off (`propose`).
 //!
 //! Invariants:
 //! - A forwarded request without a reply has an *unknown* outcome, and is never forwarded again. A
@@ -42,7 +42,7 @@ use metrics::Metrics;
 use queue::ProposalQueue;
 use unused_ballots::UnusedBallots;
 
-/// Operations that one proposer decides concurrently. Each may have the values of all promises in
+/// Batches that one proposer decides concurrently. Each may have the values of all promises in
 /// memory.
 const PROPOSALS_MAX: usize = 512;
 
@@ -53,7 +53,7 @@ pub struct ConditionalWrites {
     coordinator: Arc<Coordinator>,
     queue: ProposalQueue,
     unused_ballots: UnusedBallots,
-    /// A permit for each operation that is being decided.
+    /// A permit for each batch that is being decided.
     permits: Semaphore,
     /// This node is stopping and leaves proposals to the other nodes.
     retired: AtomicBool,
@@ -85,14 +85,14 @@ impl ConditionalWrites {
     /// [`FailureKind::ConditionFailed`], [`FailureKind::Conflict`], [`FailureKind::KeyReused`],
     /// [`FailureKind::Exhausted`] and [`FailureKind::Unavailable`] are definite: nothing was
     /// written. The outcome of [`FailureKind::TimedOut`] is unknown.
-    pub async fn put(&self, put: ConditionalPut) -> Result<Receipt, Failure> {
+    pub async fn put(self: &Arc<Self>, put: ConditionalPut) -> Result<Receipt, Failure> {
         let (deletes, began) = (put.edit.deletes(), self.coordinator.begin());
         let result = Box::pin(self.submit(put)).await;
         self.coordinator.record_write(deletes, Level::Linearizable, began, &result);
         result
     }
 
-    async fn submit(&self, put: ConditionalPut) -> Result<Receipt, Failure> {
+    async fn submit(self: &Arc<Self>, put: ConditionalPut) -> Result<Receipt, Failure> {
         let ConditionalPut { key, condition, edit, idempotency, deadline } = put;
         let proposal =
             Proposal { key, condition, edit, op: OpId(self.parts.entropy.uuid()), idempotency };
@@ -107,7 +107,7 @@ impl ConditionalWrites {
     /// # Errors
     /// This node accepts no proposals now. Nothing was written.
     pub async fn answer(
-        &self,
+        self: &Arc<Self>,
         proposal: Proposal,
         timeout: Duration,
     ) -> Result<PeerReply, PeerError> {

@@ -4,20 +4,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep_until, timeout_at};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep_until};
 
-use super::queue::{ProposerTurn, TurnError};
+use super::queue::{ProposalBatch, ProposalResult};
 use super::{ConditionalWrites, steps};
 use crate::node::kv::coordinator::Broadcast;
 use crate::node::kv::request::{Failure, FailureKind};
 use crate::node::report::debug_log;
 use crate::node::trace;
-use crate::ports::{ReplicaReply, ReplicaRequest};
+use crate::ports::ReplicaReply;
 use crate::protocol::quorum::WriteFold;
 use crate::protocol::register::{ProposerFold, ProposerStep};
 use crate::protocol::topology::ring::{Placement, Ring};
+use crate::types::limits::{LAST_RESULTS, PROPOSALS_PER_BALLOT_MAX};
 use crate::types::{
-    Ballot, Condition, Hlc, Key, Level, NodeNum, PeerError, Proposal, Record, Verdict, Version,
+    Ballot, Condition, Features, Hlc, Key, Level, NodeNum, PeerError, Proposal, Record, Verdict,
+    Version,
 };
 
 /// Limit of the random pause before the second ballot. It doubles with each ballot.
@@ -25,62 +28,57 @@ const PAUSE_FIRST: Duration = Duration::from_millis(4);
 /// Limit of every pause.
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 
-/// A proposal in progress.
-struct ActiveProposal<'a> {
-    fold: ProposerFold,
+/// A batch in progress.
+struct ActiveBatch<'a> {
+    key: &'a Key,
+    fold: &'a Mutex<ProposerFold>,
     ring: Arc<Ring>,
     placement: Arc<Placement>,
     round: Option<Broadcast<'a>>,
     deadline: Instant,
-    /// An unused ballot of an earlier operation, until the first ballot has ended.
+    /// An unused ballot of an earlier batch, until the first ballot has ended.
     kept: Option<Ballot>,
 }
 
 impl ConditionalWrites {
-    /// Proposes from this node, as soon as it is the operation's turn.
+    /// Proposes from this node, together with the other operations that wait for the key.
     ///
     /// # Errors
     /// This node must not propose: it has no topology, is no member (any more), or its clock is
     /// wrong. Nothing was written.
     pub(super) async fn propose(
-        &self,
+        self: &Arc<Self>,
         proposal: Proposal,
         deadline: Instant,
-    ) -> Result<Verdict, Failure> {
+    ) -> ProposalResult {
         let level = Level::Linearizable;
         if let Some(by_ms) = self.parts.clock.skewed_by_ms() {
             return Err(Failure::before(FailureKind::ClockSkew { by_ms }, level).not_applied());
         }
         let ring = self.coordinator.ring(level).map_err(Failure::not_applied)?;
-        let mut turn = match self.queue.turn(&proposal.key, deadline).await {
-            Ok(turn) => turn,
-            Err(TurnError::TooLate) => return Ok(Verdict::Conflict),
-            Err(TurnError::Full) => {
-                let failed = vec![(self.parts.me, PeerError::Overloaded.to_string())];
-                let required = ring.placement(ring.token(&proposal.key).slot()).needed(level);
-                return Ok(Verdict::Unavailable { required, acked: Vec::new(), failed });
-            }
+        let required = ring.placement(ring.token(&proposal.key).slot()).needed(level);
+        let failed = |why: PeerError| vec![(self.parts.me, why.to_string())];
+        let Some(mut ticket) = self.queue.enqueue(proposal.clone(), deadline) else {
+            let failed = failed(PeerError::Overloaded);
+            return Ok(Verdict::Unavailable { required, acked: Vec::new(), failed });
         };
-        let verdict = if let Some(verdict) = self.rejection(&proposal, turn.last_known()) {
-            trace::note("queue", "the previous write has found the current version");
-            verdict
-        } else {
-            // Promises contain values, so the number of concurrent proposals is limited.
-            let Ok(Ok(_permit)) = timeout_at(deadline, self.permits.acquire()).await else {
-                return Ok(Verdict::Conflict);
-            };
-            self.decide_in_turn(proposal.clone(), ring, deadline, &mut turn).await?
-        };
+        if ticket.needs_task {
+            let task = Arc::clone(self).decide_batches(proposal.key.clone(), ring);
+            self.parts.spawn.spawn(Box::pin(task));
+        }
+        let lost =
+            || Verdict::Unknown { required, acked: Vec::new(), failed: failed(PeerError::Lost) };
+        let verdict = ticket.result().await.unwrap_or_else(|| Ok(lost()))?;
         let is_read = proposal.condition == Condition::never();
         if is_read || !matches!(verdict, Verdict::ConditionFailed { .. }) {
             return Ok(verdict);
         }
         // The client may try again with the version in the verdict, so that must be a recent one.
-        let last_known = turn.pause_as_loser(deadline).await;
+        let last_known = ticket.pause_as_loser().await;
         Ok(self.rejection(&proposal, last_known).unwrap_or(verdict))
     }
 
-    /// Returns the verdict if the record that another operation found makes the condition false.
+    /// Returns the verdict if the record that a later batch found makes the condition false, too.
     fn rejection(&self, proposal: &Proposal, found: Option<Option<Record>>) -> Option<Verdict> {
         let current = found?;
         let is_rejected = proposal.idempotency.is_none()
@@ -89,66 +87,99 @@ impl ConditionalWrites {
         is_rejected.then_some(Verdict::ConditionFailed { current })
     }
 
-    async fn decide_in_turn(
-        &self,
-        proposal: Proposal,
-        ring: Arc<Ring>,
-        deadline: Instant,
-        turn: &mut ProposerTurn<'_>,
-    ) -> Result<Verdict, Failure> {
-        let placement = Arc::clone(ring.placement(ring.token(&proposal.key).slot()));
-        let base_version = Version::base_of(ring.topology().cluster_id);
-        let fold = ProposerFold::new(Arc::clone(&placement), proposal, base_version);
-        let kept = self.unused_ballots.take(&fold.proposal().key);
-        let mut proposing = ActiveProposal { fold, ring, placement, round: None, deadline, kept };
-        let mut step = self.ballot(&mut proposing, Hlc::ZERO).await?;
+    /// The task of a key: decides one batch after the other, until no operation waits.
+    async fn decide_batches(self: Arc<Self>, key: Key, mut ring: Arc<Ring>) {
         loop {
-            let has_asked = proposing.round.is_some();
-            steps::proposer(&self.coordinator, &proposing.placement, &step, has_asked);
-            let next = match step {
-                ProposerStep::Done(verdict) => {
-                    if let Some(ballot) = proposing.fold.unused_ballot() {
-                        self.unused_ballots.keep(&proposing.fold.proposal().key, ballot);
-                    }
-                    let definite = matches!(
-                        verdict,
-                        Verdict::Applied { .. } | Verdict::ConditionFailed { .. }
-                    );
-                    if let Some(current) = proposing.fold.current().filter(|_| definite) {
-                        turn.publish(current.clone());
-                    }
-                    return Ok(verdict);
-                }
-                ProposerStep::Send { to, request } => {
-                    if let ReplicaRequest::Prepare { .. } = request {
-                        turn.begins_ballot();
-                    }
-                    let epoch = proposing.ring.epoch();
-                    proposing.round = Some(self.coordinator.ask(&to, epoch, &request, deadline));
-                    Ok(ProposerStep::Wait)
-                }
-                ProposerStep::Wait => self.next_reply(&mut proposing).await,
-                ProposerStep::Write { record, have } => {
-                    Ok(self.write(&mut proposing, record, &have).await)
-                }
-                ProposerStep::BackOff { above } => {
-                    if !self.pause(&mut proposing).await {
-                        return Ok(proposing.fold.give_up());
-                    }
-                    self.ballot(&mut proposing, above).await
-                }
+            // Promises contain values, so the number of concurrent batches is limited.
+            let _permit = self.permits.acquire().await;
+            ring = self.parts.routing.ring().unwrap_or(ring);
+            let (topology, kept_ms) =
+                (ring.topology(), self.parts.options.results_kept.as_millis());
+            let kept_ms =
+                (topology.features >= Features::RESULTS_BY_TIME).then_some(kept_ms as u64);
+            let limit = if kept_ms.is_some() { PROPOSALS_PER_BALLOT_MAX } else { LAST_RESULTS };
+            let placement = Arc::clone(ring.placement(ring.token(&key).slot()));
+            let base_version = Version::base_of(topology.cluster_id);
+            let new_fold = |proposals| {
+                ProposerFold::new(
+                    Arc::clone(&placement),
+                    key.clone(),
+                    proposals,
+                    base_version,
+                    kept_ms,
+                )
             };
-            step = match next {
-                Ok(step) => step,
-                // This node has left the cluster meanwhile. Without a verdict, the node that
-                // forwarded the operation tries the next replica.
-                Err(failure)
-                    if failure.kind == FailureKind::NotReady
-                        && !proposing.fold.may_have_written() =>
-                {
-                    return Err(failure.not_applied());
+            let Some(batch) = self.queue.next_batch(&key, limit, new_fold) else { return };
+            let ProposalBatch { fold, deadline, context, replies } = batch;
+            let (ring, kept) = (Arc::clone(&ring), self.unused_ballots.take(&key));
+            let batch = ActiveBatch {
+                key: &key,
+                fold: &fold,
+                ring,
+                placement,
+                round: None,
+                deadline,
+                kept,
+            };
+            let results = context.run(self.decide(batch)).await;
+            for (reply, result) in replies.into_iter().zip(results) {
+                // The client may have gone.
+                let _ = reply.send(result);
+            }
+        }
+    }
+
+    /// Returns the result of each operation of a batch.
+    async fn decide<'a>(&'a self, mut batch: ActiveBatch<'a>) -> Vec<ProposalResult> {
+        let decided = self.run_ballots(&mut batch).await;
+        let is_definite =
+            |v: &Verdict| matches!(v, Verdict::Applied { .. } | Verdict::ConditionFailed { .. });
+        let is_chosen = decided.as_ref().is_ok_and(|verdicts| verdicts.iter().any(is_definite));
+        let current = batch.fold.lock().current().filter(|_| is_chosen).cloned();
+        self.queue.publish(batch.key, current);
+        let fold = batch.fold.lock();
+        let failure = match decided {
+            Ok(verdicts) => {
+                if let Some(ballot) = fold.unused_ballot() {
+                    self.unused_ballots.keep(batch.key, ballot);
                 }
-                Err(_) => return Ok(proposing.fold.give_up()),
+                return verdicts.into_iter().map(Ok).collect();
+            }
+            Err(failure) => failure.not_applied(),
+        };
+        // Without a verdict, the node that forwarded an operation tries the next replica.
+        let passes_on = failure.kind == FailureKind::NotReady || fold.ballots() == 0;
+        let result = |(index, verdict)| match passes_on && !fold.may_have_written(index) {
+            true => Err(failure.clone()),
+            false => Ok(verdict),
+        };
+        fold.give_up().into_iter().enumerate().map(result).collect()
+    }
+
+    async fn run_ballots<'a>(
+        &'a self,
+        batch: &mut ActiveBatch<'a>,
+    ) -> Result<Vec<Verdict>, Failure> {
+        let mut step = self.ballot(batch, Hlc::ZERO).await?;
+        loop {
+            steps::proposer(&self.coordinator, &batch.placement, &step, batch.round.is_some());
+            let (epoch, deadline) = (batch.ring.epoch(), batch.deadline);
+            step = match step {
+                ProposerStep::Done(verdicts) => return Ok(verdicts),
+                ProposerStep::Send { to, request } => {
+                    batch.round = Some(self.coordinator.ask(&to, epoch, &request, deadline));
+                    ProposerStep::Wait
+                }
+                ProposerStep::Remember { to, request } => {
+                    self.coordinator.ask(&to, epoch, &request, deadline);
+                    batch.fold.lock().write()
+                }
+                ProposerStep::Wait => self.next_reply(batch).await?,
+                ProposerStep::Write { record, have } => self.write(batch, record, &have).await,
+                ProposerStep::BackOff { above } => match self.pause(batch).await {
+                    true => self.ballot(batch, above).await?,
+                    false => ProposerStep::Done(batch.fold.lock().give_up()),
+                },
             };
         }
     }
@@ -156,97 +187,87 @@ impl ConditionalWrites {
     /// Starts the kept ballot, or one above `above` and above all earlier ballots of this node.
     async fn ballot(
         &self,
-        proposing: &mut ActiveProposal<'_>,
+        batch: &mut ActiveBatch<'_>,
         above: Hlc,
     ) -> Result<ProposerStep, Failure> {
-        let first = self.new_ballot(proposing, above).await?;
+        let first = self.new_ballot(batch, above).await?;
         self.metrics.ballots.increment(1);
-        if let Some(kept) = proposing.kept {
-            let asking = self.coordinator.asking(&proposing.placement);
-            return Ok(proposing.fold.prepare_kept(kept, first, &asking));
+        if let Some(kept) = batch.kept {
+            let asking = self.coordinator.asking(&batch.placement);
+            return Ok(batch.fold.lock().prepare_kept(kept, first, &asking));
         }
-        let next = self.new_ballot(proposing, first.hlc).await?;
-        Ok(proposing.fold.prepare(first, next, &self.coordinator.asking(&proposing.placement)))
+        let next = self.new_ballot(batch, first.hlc).await?;
+        Ok(batch.fold.lock().prepare(first, next, &self.coordinator.asking(&batch.placement)))
     }
 
-    async fn new_ballot(
-        &self,
-        proposing: &ActiveProposal<'_>,
-        above: Hlc,
-    ) -> Result<Ballot, Failure> {
-        let stamp = self.coordinator.new_version(&proposing.ring, above, proposing.deadline).await;
+    async fn new_ballot(&self, batch: &ActiveBatch<'_>, above: Hlc) -> Result<Ballot, Failure> {
+        let stamp = self.coordinator.new_version(&batch.ring, above, batch.deadline).await;
         let stamp =
             stamp.map_err(|kind| Failure::before(kind, Level::Linearizable).not_applied())?;
         Ok(Ballot { hlc: stamp.hlc, writer: stamp.writer })
     }
 
     /// Waits for the next reply of the current round, and passes it to the fold.
-    async fn next_reply(
-        &self,
-        proposing: &mut ActiveProposal<'_>,
-    ) -> Result<ProposerStep, Failure> {
-        let received = match &mut proposing.round {
+    async fn next_reply(&self, batch: &mut ActiveBatch<'_>) -> Result<ProposerStep, Failure> {
+        let received = match &mut batch.round {
             Some(round) => round.next().await,
             None => None,
         };
-        if let (Some(round), Some((from, reply))) = (&proposing.round, &received) {
-            round.trace_count(*from, reply, &proposing.placement);
+        if let (Some(round), Some((from, reply))) = (&batch.round, &received) {
+            round.trace_count(*from, reply, &batch.placement);
         }
         Ok(match received {
-            None => ProposerStep::Done(proposing.fold.give_up()),
+            None => ProposerStep::Done(batch.fold.lock().give_up()),
             Some((_, Ok(ReplicaReply::WrongEpoch { topology }))) => {
                 // The operation starts again with a prepare, at the replicas of the newer topology.
-                let deadline = proposing.deadline;
+                let deadline = batch.deadline;
                 let ring = self.coordinator.adopt(topology, Level::Linearizable, deadline).await?;
-                proposing.placement =
-                    Arc::clone(ring.placement(ring.token(&proposing.fold.proposal().key).slot()));
-                proposing.ring = ring;
-                proposing.fold.move_to(Arc::clone(&proposing.placement));
+                batch.placement = Arc::clone(ring.placement(ring.token(batch.key).slot()));
+                batch.ring = ring;
+                batch.fold.lock().move_to(Arc::clone(&batch.placement));
                 ProposerStep::BackOff { above: Hlc::ZERO }
             }
             Some((from, Ok(_))) if from != self.parts.me && !self.parts.clock.is_compared() => {
                 // This process was suspended. Only replies to a new ballot can show the current
                 // time.
-                proposing.fold.move_to(Arc::clone(&proposing.placement));
+                batch.fold.lock().move_to(Arc::clone(&batch.placement));
                 ProposerStep::BackOff { above: Hlc::ZERO }
             }
             Some((from, answer)) => {
-                let answer =
-                    answer.and_then(|reply| check_intact(&proposing.fold.proposal().key, reply));
-                let asking = self.coordinator.asking(&proposing.placement);
-                proposing.fold.on_answer(from, answer, self.parts.clock.middle(), &asking)
+                let answer = answer.and_then(|reply| check_intact(batch.key, reply));
+                let asking = self.coordinator.asking(&batch.placement);
+                batch.fold.lock().on_answer(from, answer, self.parts.clock.middle(), &asking)
             }
         })
     }
 
     async fn write(
         &self,
-        proposing: &mut ActiveProposal<'_>,
+        batch: &mut ActiveBatch<'_>,
         record: Record,
         have: &[NodeNum],
     ) -> ProposerStep {
-        proposing.round = None;
+        batch.round = None;
         // Later timestamps of this node must be above this one, even if the node is no replica of
         // the key.
         self.parts.clock.observe(record.written);
-        let (key, epoch) = (proposing.fold.proposal().key.clone(), proposing.ring.epoch());
+        let (key, epoch) = (batch.key.clone(), batch.ring.epoch());
         if trace::wanted() {
-            debug_log::write(self.parts.me, &key, record.version, &proposing.fold.replicas());
+            debug_log::write(self.parts.me, &key, record.version, &batch.fold.lock().replicas());
         }
-        let placement = Arc::clone(&proposing.placement);
+        let placement = Arc::clone(&batch.placement);
         let fold = WriteFold::write_back(placement, Level::Linearizable, &record, have);
-        let written =
-            self.coordinator.write_back(fold, key, record, epoch, proposing.deadline).await;
-        proposing.fold.on_written(written.map_err(|failure| failure.failed))
+        let written = self.coordinator.write_back(fold, key, record, epoch, batch.deadline).await;
+        batch.fold.lock().on_written(written.map_err(|failure| failure.failed))
     }
 
     /// Waits until another proposer may have finished. Returns whether there is time for the next
     /// ballot.
-    async fn pause(&self, proposing: &mut ActiveProposal<'_>) -> bool {
-        proposing.round = None;
-        let doublings = proposing.fold.ballots().saturating_sub(1).min(16);
+    async fn pause(&self, batch: &mut ActiveBatch<'_>) -> bool {
+        batch.round = None;
+        let doublings = batch.fold.lock().ballots().saturating_sub(1).min(16);
         // That a kept ballot is outdated does not mean that another proposer is active now.
-        let is_outdated = proposing.kept.take().is_some() && !proposing.fold.may_have_written();
+        let is_outdated = batch.kept.take().is_some() && !batch.fold.lock().may_have_written_any();
         let longest = if is_outdated {
             Duration::ZERO
         } else {
@@ -254,8 +275,8 @@ impl ConditionalWrites {
         };
         let pause = Duration::from_micros(self.parts.entropy.below(longest.as_micros() as u64));
         let until = Instant::now() + pause;
-        sleep_until(until.min(proposing.deadline)).await;
-        until < proposing.deadline
+        sleep_until(until.min(batch.deadline)).await;
+        until < batch.deadline
     }
 }
 

@@ -6,6 +6,8 @@
 //! the expiry. The read therefore proposes the tombstone like a write, and returns it once a
 //! majority has accepted it.
 
+use std::sync::Arc;
+
 use tokio::time::Instant;
 
 use super::ConditionalWrites;
@@ -17,14 +19,14 @@ impl ConditionalWrites {
     ///
     /// # Errors
     /// Too few home replicas replied, or the register could not decide an expiry in time.
-    pub async fn get(&self, get: Get) -> Result<ReadResult, Failure> {
+    pub async fn get(self: &Arc<Self>, get: Get) -> Result<ReadResult, Failure> {
         let (level, began) = (get.level, self.coordinator.begin());
         let result = self.read(get).await;
         self.coordinator.record_read(level, began, &result);
         result
     }
 
-    async fn read(&self, get: Get) -> Result<ReadResult, Failure> {
+    async fn read(self: &Arc<Self>, get: Get) -> Result<ReadResult, Failure> {
         let (key, deadline) = (get.key.clone(), get.deadline);
         let found = self.coordinator.read(get).await?;
         if !found.record.as_ref().is_some_and(|record| record.version.is_expiry()) {
@@ -62,7 +64,12 @@ impl ConditionalWrites {
     /// Makes one home replica find the current record of a key. A value that the register may have
     /// chosen is accepted again and written. There is no result: the replicas show whether it
     /// succeeded.
-    pub(in crate::node) async fn settle(&self, at: NodeNum, key: Key, deadline: Instant) {
+    pub(in crate::node) async fn settle(
+        self: &Arc<Self>,
+        at: NodeNum,
+        key: Key,
+        deadline: Instant,
+    ) {
         let proposal = self.question(key);
         if at == self.parts.me {
             let _ = self.propose(proposal, deadline).await;

@@ -20,11 +20,16 @@ pub(super) fn proposer(
             coordinator.trace_majority("prepare", placement, to);
         }
         ProposerStep::Send { to, .. } => coordinator.trace_majority("accept", placement, to),
-        ProposerStep::Done(Verdict::Unavailable { .. }) if !has_asked => {
+        ProposerStep::Done(verdicts)
+            if !has_asked && matches!(verdicts[..], [Verdict::Unavailable { .. }, ..]) =>
+        {
             coordinator.trace_majority("prepare", placement, &[]);
         }
         ProposerStep::BackOff { .. } => trace::note("retry", "the proposer needs a higher ballot"),
-        ProposerStep::Wait | ProposerStep::Write { .. } | ProposerStep::Done(_) => {}
+        ProposerStep::Wait
+        | ProposerStep::Remember { .. }
+        | ProposerStep::Write { .. }
+        | ProposerStep::Done(_) => {}
     }
 }
 

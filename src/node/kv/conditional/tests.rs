@@ -391,7 +391,11 @@ async fn expiry_is_accepted_before_a_linearizable_read_returns_it() {
     assert_eq!((found.live, &found.record), (false, &value.expiry_tombstone(&w.key)));
     let promised = |disk: &FakeStore| {
         let ballot = Ballot { hlc: Hlc::from_ms(NOW_MS + 1_000), writer: Writer(9) };
-        match disk.apply(ReplicaRequest::Prepare { key: w.key.clone(), ballot }) {
+        match disk.apply(ReplicaRequest::Prepare {
+            key: w.key.clone(),
+            ballot,
+            results_of: Vec::new(),
+        }) {
             ReplicaReply::Promised(promise) => {
                 (promise.accepted.and_then(|a| a.record), promise.record)
             }

@@ -205,13 +205,14 @@ impl RequestCheck<'_> {
             ReplicaRequest::Read { hints: false, .. }
             | ReplicaRequest::Write { .. }
             | ReplicaRequest::Prepare { .. }
-            | ReplicaRequest::Accept { .. } => home,
+            | ReplicaRequest::Accept { .. }
+            | ReplicaRequest::Remember { .. } => home,
         };
         if !serves {
             return Err(Refusal::NotMember);
         }
         let timestamp = match request {
-            ReplicaRequest::Read { .. } => Hlc::ZERO,
+            ReplicaRequest::Read { .. } | ReplicaRequest::Remember { .. } => Hlc::ZERO,
             ReplicaRequest::Write { key, record } | ReplicaRequest::Hint { key, record, .. } => {
                 self.check_record(key, record)?
             }

@@ -40,6 +40,7 @@ pub(super) fn without_effect(me: &Announcement, topology: &Topology) -> Vec<Stri
 mod tests {
     use super::*;
     use crate::node::testing::fakes::topology;
+    use crate::types::Features;
     use crate::types::NodeNum;
 
     #[test]
@@ -55,6 +56,7 @@ mod tests {
             http_address: String::new(),
             cluster_size: 3,
             rf: 2,
+            features: Features::SUPPORTED,
         };
         assert_eq!(without_effect(&agreeing, &three), [""; 0]);
         let other = Announcement { zone: Some("b".into()), weight: 2, rf: 3, ..agreeing.clone() };

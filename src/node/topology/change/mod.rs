@@ -12,6 +12,7 @@
 //!   been down for a minute (`TopologyConsensus::is_long_down`) and cannot be asked.
 //! - No change starts while another one is pending (`protocol::topology::change`).
 
+mod features;
 mod plan;
 mod progress;
 
@@ -78,16 +79,17 @@ impl ChangeDriver {
         })
     }
 
-    /// Completes pending changes. Runs for the node's life.
+    /// Completes pending changes, and raises the level of features. Runs for the node's life.
     pub async fn run(self: Arc<Self>) {
         let mut tick = interval(LOOK_EVERY);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tick.tick().await;
-            let Some(ring) = self.changing_ring() else {
-                continue;
-            };
-            if self.is_driver(ring.topology()) && self.is_complete(&ring).await {
+            let ring = self.parts.routing.ring();
+            let Some(ring) = ring.filter(|ring| self.is_driver(ring.topology())) else { continue };
+            if ring.topology().moving.is_none() {
+                self.raise_features(ring.topology()).await;
+            } else if self.is_complete(&ring).await {
                 let since = ring.topology().moving.as_ref().map(|moving| moving.since);
                 let same = |topology: &Topology| topology.epoch == ring.epoch();
                 let step = |now: &Topology| change::complete(now).filter(|_| same(now)).ok_or(());

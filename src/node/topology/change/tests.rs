@@ -18,8 +18,8 @@ use crate::node::testing::world::Tasks;
 use crate::node::topology::routing::Routing;
 use crate::ports::{Destination, NodeInfo, Spawn};
 use crate::types::{
-    Accepted, Ballot, Content, Epoch, Hlc, IdempotencyHistory, InfoVersion, Key, NodeState, OpId,
-    Record, Register, Version, Writer,
+    Accepted, Ballot, Content, Epoch, Features, Hlc, IdempotencyHistory, InfoVersion, Key,
+    NodeState, OpId, Record, Register, Version, Writer,
 };
 
 const NOW_MS: u64 = 1_700_000_000_000;
@@ -257,6 +257,7 @@ fn info(me: NodeNum, epoch: Epoch) -> NodeInfo {
         hints: Vec::new(),
         requests_per_second: 0,
         p99_us: None,
+        features: Features::SUPPORTED,
     }
 }
 

@@ -27,7 +27,8 @@ impl TopologyConsensus {
     /// live member.
     ///
     /// # Errors
-    /// `Refused`, and nothing was changed: its number's member is alive, or it cannot join now.
+    /// `Refused`, and nothing was changed: its number's member is alive, its program lacks
+    /// features that the cluster uses, or it cannot join now.
     pub async fn answer_replace(
         &self,
         epoch: Epoch,
@@ -46,6 +47,11 @@ impl TopologyConsensus {
                 Ok(Some(Arc::clone(ring.topology())))
             }
             _ if ring.epoch() != epoch => Ok(None),
+            _ if newcomer.features < ring.topology().features => {
+                return Err(PeerError::Refused(
+                    "the program of this node is too old for the cluster; upgrade it".into(),
+                ));
+            }
             Some(listed) if listed.node == self.parts.me => Ok(None),
             Some(listed) if succeeds.contains(&listed.instance) || self.is_gone(listed).await? => {
                 self.decide(|now| {

@@ -7,7 +7,7 @@ use crate::node::testing::fakes::{FakeClock, FakePeers, FakeStore, new_disk, top
 use crate::node::testing::parts::node_parts;
 use crate::ports::{Announcement, StoreError};
 use crate::protocol::topology::change::{self, TopologyRequest};
-use crate::types::{Hlc, Writer};
+use crate::types::{Features, Hlc, Writer};
 
 const NOW_MS: u64 = 1_700_000_000_000;
 
@@ -28,6 +28,7 @@ fn newcomer(node: u16, instance: u128) -> Announcement {
         http_address: listed.http_address,
         cluster_size: 3,
         rf: 3,
+        features: Features::SUPPORTED,
     }
 }
 

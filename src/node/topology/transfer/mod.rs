@@ -354,7 +354,6 @@ impl SlotTransfer {
         source: NodeNum,
         existing: &mut ExistingRows,
     ) -> Result<(), FetchError> {
-        let protocol = |what: &str| FetchError::Peer(PeerError::Protocol(what.to_owned()));
         let leaves = self.leaves_to_fetch(ring, slot, source, existing).await?;
         existing.on_request(&leaves);
         let mut throttle = BackgroundThrottle::of(&self.parts.served);
@@ -363,8 +362,10 @@ impl SlotTransfer {
         loop {
             let request = PeerRequest::FetchSlot { epoch: ring.epoch(), slot, leaves, after };
             let reply = self.parts.ask(source, request, WITHIN).await;
-            let (entries, floor, next) = match reply.map_err(FetchError::Peer)? {
-                PeerReply::SlotPage { entries, floor, next } => (entries, floor, next),
+            let (entries, floor, next, has_results) = match reply.map_err(FetchError::Peer)? {
+                PeerReply::SlotPage { entries, floor, next, has_results } => {
+                    (entries, floor, next, has_results)
+                }
                 PeerReply::WrongEpoch { epoch } => return Err(FetchError::Epoch(epoch)),
                 _ => return Err(protocol("the reply is not a page of a slot")),
             };
@@ -391,6 +392,9 @@ impl SlotTransfer {
                 existing.was_sent(&checked);
                 self.parts.store.merge_slot(checked).await.map_err(FetchError::Store)?;
             }
+            if has_results {
+                self.fetch_results(ring, slot, source).await?;
+            }
             throttle.rest().await;
             match next {
                 Some(key) => after = Some(key),
@@ -406,6 +410,32 @@ impl SlotTransfer {
         }
         Ok(())
     }
+
+    /// Fetches all stored results of a slot from one source.
+    async fn fetch_results(
+        &self,
+        ring: &Ring,
+        slot: Slot,
+        source: NodeNum,
+    ) -> Result<(), FetchError> {
+        let mut after = None;
+        loop {
+            let request = PeerRequest::FetchResults { epoch: ring.epoch(), slot, after };
+            let results = match self.parts.ask(source, request, WITHIN).await {
+                Ok(PeerReply::Results(results)) => results,
+                Ok(PeerReply::WrongEpoch { epoch }) => return Err(FetchError::Epoch(epoch)),
+                Ok(_) => return Err(protocol("the reply is not a page of results")),
+                Err(error) => return Err(FetchError::Peer(error)),
+            };
+            let Some((last, _)) = results.last() else { return Ok(()) };
+            after = Some(*last);
+            self.parts.store.merge_results(slot, results).await.map_err(FetchError::Store)?;
+        }
+    }
+}
+
+fn protocol(what: &str) -> FetchError {
+    FetchError::Peer(PeerError::Protocol(what.to_owned()))
 }
 
 fn refused(why: String) -> PeerError {

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use super::{SlotTransfer, refused};
 use crate::ports::{PeerError, PeerReply};
 use crate::protocol::topology::ring::Ring;
-use crate::types::{CatchUpStatus, Epoch, Key, LeafSet, Slot};
+use crate::types::limits::RESULTS_PAGE_MAX;
+use crate::types::{CatchUpStatus, Epoch, Key, LeafSet, ResultId, Slot, StoredResult};
 
 impl SlotTransfer {
     /// Reports this member's progress in the pending change.
@@ -56,7 +57,33 @@ impl SlotTransfer {
             entries.retain(|(_, record, register)| record.is_some() || register.is_some());
         }
         self.meters.sent.increment(entries.len() as u64);
-        Ok(PeerReply::SlotPage { entries, floor: page.floor, next: page.next })
+        let has_results = page.next.is_none() && !self.results(slot, None, 1).await?.is_empty();
+        Ok(PeerReply::SlotPage { entries, floor: page.floor, next: page.next, has_results })
+    }
+
+    /// Returns a page of the slot's stored results.
+    ///
+    /// # Errors
+    /// As [`Self::answer`].
+    pub async fn answer_results(
+        &self,
+        epoch: Epoch,
+        slot: Slot,
+        after: Option<ResultId>,
+    ) -> Result<PeerReply, PeerError> {
+        match self.as_source(epoch, slot)? {
+            Ok(_) => self.results(slot, after, RESULTS_PAGE_MAX).await.map(PeerReply::Results),
+            Err(wrong_epoch) => Ok(wrong_epoch),
+        }
+    }
+
+    async fn results(
+        &self,
+        slot: Slot,
+        after: Option<ResultId>,
+        limit: usize,
+    ) -> Result<Vec<StoredResult>, PeerError> {
+        self.parts.store.results(slot, after, limit).await.map_err(|e| refused(e.to_string()))
     }
 
     /// Returns the ring of that epoch, or the reply to send if another epoch is current.

@@ -1,86 +1,71 @@
-//! Looks for earlier attempts of the operation in the replies to a ballot. One that was chosen
-//! decides the verdict.
+//! Looks for the earlier accepts of this fold in the replies to a ballot.
 
 use super::ProposerFold;
 use crate::protocol::register::promised_state::PromisedState;
-use crate::types::{Accepted, Ballot, IdempotencyRecord, IdempotentResult, OpId, Verdict, Version};
+use crate::types::{Ballot, OpId, Verdict, Version};
 
-/// A state for which this operation sent an accept.
+/// A state for which this fold sent an accept.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct SentAccept {
     pub(super) ballot: Ballot,
-    pub(super) op: OpId,
-    pub(super) version: Version,
-    /// The verdict after the state is written.
-    pub(super) verdict: Verdict,
-}
-
-impl SentAccept {
-    /// Returns the version of the operation's own write, if this state has it.
-    fn applied(&self) -> Option<Version> {
-        if let Verdict::Applied { version, .. } = self.verdict { Some(version) } else { None }
-    }
+    /// The id and the version of the state, if this fold made its record.
+    pub(super) made: Option<(OpId, Version)>,
+    /// The verdicts after the state is written.
+    pub(super) verdicts: Vec<Verdict>,
 }
 
 impl ProposerFold {
-    /// Returns the verdict of an earlier accept that was found again, or `Err` if its result is
-    /// unknown. `None`: no earlier accept can be chosen any more, and no state was built on one.
-    pub(super) fn own_verdict(
-        &self,
-        state: &PromisedState<'_>,
-    ) -> Option<Result<Verdict, Verdict>> {
-        let first = self.first_sent?;
-        let of_ballot = |a: &Accepted| self.sent.iter().find(|s| s.ballot == a.ballot);
-        if let Some(sent) = state.accepted.and_then(of_ballot) {
-            return Some(Ok(sent.verdict.clone()));
-        }
-        if let Some(previous) = self.previous_result(state) {
-            return self.repeated_verdict(previous).map(Ok);
-        }
-        if let Some(a) = state.accepted.filter(|a| a.op == self.proposal.op) {
-            // Another proposer accepted it again. All states with this `op` try to apply it.
-            let sent = self.sent.iter().rev().find(|s| s.op == a.op && s.version == a.version());
-            return Some(sent.map(|s| s.verdict.clone()).ok_or_else(|| self.unknown()));
-        }
-        let preempted =
-            state.accepted.is_some_and(|a| a.ballot > first) || state.floor_ballot > first;
-        preempted.then(|| Err(self.unknown()))
+    /// Returns the first ballot whose accept had the operation's write, or a result under its
+    /// `Idempotency-Key`. From then on, only a verdict of the register is definite.
+    pub(super) fn first_sent(&self, index: usize) -> Option<Ballot> {
+        let has_key = self.proposals[index].idempotency.is_some();
+        let decides = |sent: &&SentAccept| match sent.verdicts[index] {
+            Verdict::Applied { .. } => true,
+            Verdict::ConditionFailed { .. } | Verdict::FailedBefore { .. } => has_key,
+            _ => false,
+        };
+        self.sent.iter().find(decides).map(|sent| sent.ballot)
     }
 
-    /// Whether a row has a version that this operation proposed, or its expiry, without a promise
-    /// that shows the state. A majority accepted it under a higher ballot. The next ballot finds
-    /// it.
+    /// Whether an accept that was sent may still decide the operation.
+    pub fn may_have_written(&self, index: usize) -> bool {
+        self.first_sent(index).is_some()
+    }
+
+    pub fn may_have_written_any(&self) -> bool {
+        (0..self.proposals.len()).any(|index| self.may_have_written(index))
+    }
+
+    /// Returns the verdicts of an earlier accept, if the promises show its state. Another proposer
+    /// may have accepted it again.
+    pub(super) fn found_again(&self, state: &PromisedState<'_>) -> Option<Vec<Verdict>> {
+        let found = state.accepted.filter(|_| self.may_have_written_any())?;
+        let by_ballot = self.sent.iter().find(|sent| sent.ballot == found.ballot);
+        let by_id = || self.sent.iter().find(|sent| sent.made == Some((found.op, found.version())));
+        by_ballot.or_else(by_id).map(|sent| sent.verdicts.clone())
+    }
+
+    /// Whether the state may be built on an accept of the operation, and no result shows it.
+    pub(super) fn is_in_doubt(&self, index: usize, state: &PromisedState<'_>) -> bool {
+        let Some(first) = self.first_sent(index) else { return false };
+        let result_would_show =
+            self.proposals[index].idempotency.is_some() && self.results_kept_ms.is_some();
+        state.floor_ballot > first
+            || !result_would_show && state.accepted.is_some_and(|a| a.ballot > first)
+    }
+
+    /// Whether a row has a version that this fold proposed, or its expiry, without a promise that
+    /// shows a later state. A majority accepted it under a higher ballot. The next ballot finds it.
     pub(super) fn is_preempted(&self, state: &PromisedState<'_>) -> bool {
+        let Some(first) = self.sent.iter().find(|sent| sent.made.is_some()) else { return false };
+        let latest = state.accepted.map_or(state.floor_ballot, |accepted| accepted.ballot);
         let mut rows = state.promises.iter().filter_map(|(_, p)| p.record.as_ref());
         let proposed = |row: Version| {
-            self.sent.iter().filter_map(SentAccept::applied).any(|v| row == v || row == v.expiry())
+            self.sent
+                .iter()
+                .filter_map(|sent| sent.made)
+                .any(|(_, v)| row == v || row == v.expiry())
         };
-        rows.any(|r| proposed(r.version))
-    }
-
-    /// Returns the result recorded under the operation's `Idempotency-Key`.
-    pub(super) fn previous_result(&self, state: &PromisedState<'_>) -> Option<IdempotencyRecord> {
-        let idempotency = self.proposal.idempotency?;
-        state.recent().find(idempotency.key).copied()
-    }
-
-    /// Returns the recorded verdict. `None`: the key belongs to another request.
-    pub(super) fn repeated_verdict(&self, previous: IdempotencyRecord) -> Option<Verdict> {
-        if Some(previous.request) != self.proposal.idempotency {
-            return None;
-        }
-        let applied = |created| Verdict::Applied {
-            version: previous.version,
-            created,
-            expires_at_ms: None,
-            acked: Vec::new(),
-        };
-        Some(match previous.answer {
-            IdempotentResult::Created => applied(true),
-            IdempotentResult::Replaced => applied(false),
-            IdempotentResult::ConditionFailed => Verdict::FailedBefore {
-                version: Some(previous.version).filter(|v| *v != Version::default()),
-            },
-        })
+        latest < first.ballot && rows.any(|r| proposed(r.version))
     }
 }

@@ -35,9 +35,4 @@ impl ProposerFold {
     pub(super) fn is_outdated(&self, state: &PromisedState<'_>) -> bool {
         self.is_kept && state.base().is_some_and(|base| base.version.hlc > self.ballot.hlc)
     }
-
-    /// Whether an accept of this operation may still decide it.
-    pub fn may_have_written(&self) -> bool {
-        self.first_sent.is_some()
-    }
 }

@@ -1,4 +1,5 @@
-//! The proposer: one conditional write, from its first ballot to its verdict.
+//! The proposer: the conditional writes that wait for one key, from their first ballot to their
+//! verdicts. They share each ballot, and take effect in their order (`decision`).
 //!
 //! Each ballot has three rounds, and each round needs a majority. In *prepare*, replicas promise
 //! and return what they have. In *accept*, they accept the new state. In *write*, they store the
@@ -10,16 +11,18 @@
 //! tombstone takes the place of an expired value.
 //!
 //! Invariants:
-//! - An operation takes effect once. If a ballot finds an accepted state of its own operation, it
-//!   completes that state. Another operation's state may be built on its own, if its ballot is
-//!   above the *first* accept. The verdict is then [`Verdict::Unknown`]. The last accept is no safe
-//!   limit: a state built on the first one may be unseen then, and reappear later.
+//! - An operation takes effect once. If a ballot finds an accepted state of its own fold, it
+//!   completes that state. Another state may be built on its own, if that state's ballot is above
+//!   the *first* accept. The verdict is then [`Verdict::Unknown`], unless an `Idempotency-Key`
+//!   shows what happened. The last accept is no safe limit: a state built on the first one may be
+//!   unseen then, and reappear later.
 //! - `ConditionFailed` needs a base that stays. A majority has it in its rows, or accepts it again
 //!   under this ballot and then stores it. An operation that has sent an accept needs the latter,
 //!   which also ends that accept. An expired value needs the latter, because rows may have its
 //!   tombstone before a majority accepts it.
 //! - Before the first accept, every verdict except success means that nothing was written.
 
+mod decision;
 mod earlier_attempts;
 mod kept_ballots;
 
@@ -36,11 +39,11 @@ use crate::protocol::quorum::{QuorumState, ReachabilityOf, Replies, Reply};
 use crate::protocol::register::promised_state::PromisedState;
 use crate::protocol::topology::ring::Placement;
 use crate::types::{
-    Accepted, Ballot, Content, Hlc, IdempotencyHistory, IdempotencyRecord, IdempotentResult, Level,
-    NodeNum, OpId, Promise, Proposal, Record, ReplicaReply, ReplicaRequest, ReplicaResult, Verdict,
-    Version,
+    Accepted, Ballot, Hlc, Key, Level, NodeNum, OpId, Promise, Proposal, Record, ReplicaReply,
+    ReplicaRequest, ReplicaResult, Verdict, Version,
 };
 
+use decision::Decision;
 use earlier_attempts::SentAccept;
 
 /// The maximum number of ballots of an operation that has not sent an accept.
@@ -55,36 +58,36 @@ pub enum ProposerStep {
     /// Wait for more replies.
     Wait,
     /// Send this request to each of these nodes.
-    Send {
-        to: SmallVec<[NodeNum; 4]>,
-        request: ReplicaRequest,
-    },
+    Send { to: SmallVec<[NodeNum; 4]>, request: ReplicaRequest },
+    /// Send this request to each of these nodes, and call [`ProposerFold::write`] without waiting.
+    Remember { to: SmallVec<[NodeNum; 4]>, request: ReplicaRequest },
     /// Write this record to a majority of home replicas, then call [`ProposerFold::on_written`].
     /// The nodes in `have` have it already, and every `Superseded` is an acknowledgement.
-    Write {
-        record: Record,
-        have: SmallVec<[NodeNum; 4]>,
-    },
+    Write { record: Record, have: SmallVec<[NodeNum; 4]> },
     /// Pause, longer each time, then call [`ProposerFold::prepare`] with a ballot above this.
-    BackOff {
-        above: Hlc,
-    },
-    Done(Verdict),
+    BackOff { above: Hlc },
+    /// The verdicts, in the order of the operations.
+    Done(Vec<Verdict>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum ProposerPhase {
     Idle,
     Prepare(Replies<Box<Promise>>),
-    Accept { replies: Replies<()>, accepted: Box<Accepted>, verdict: Verdict },
-    Write { verdict: Verdict },
+    Accept { replies: Replies<()>, accepted: Box<Accepted>, verdicts: Vec<Verdict> },
+    Write { verdicts: Vec<Verdict> },
 }
 
-/// The state of one operation.
+/// The state of the operations that are decided together.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ProposerFold {
     placement: Arc<Placement>,
-    proposal: Proposal,
+    key: Key,
+    proposals: Vec<Proposal>,
+    /// The indexes of the operations whose deadline has passed.
+    withdrawn: Vec<usize>,
+    /// How long results are kept. `None` if the cluster cannot keep them by time yet.
+    results_kept_ms: Option<u64>,
     /// Without a record, the write builds on this version or the purge floor, if that is greater.
     base_version: Version,
     ballot: Ballot,
@@ -99,9 +102,6 @@ pub struct ProposerFold {
     ballots: u32,
     round: ProposerPhase,
     sent: Vec<SentAccept>,
-    /// The first ballot whose accept had the operation's own state, or a result under its
-    /// `Idempotency-Key`. From then on, only a verdict of the register is definite.
-    first_sent: Option<Ballot>,
     /// The key's record (or tombstone) as this ballot found or made it. `None` before that, and if
     /// the ballot completes an earlier state.
     current: Option<Option<Record>>,
@@ -113,11 +113,22 @@ pub struct ProposerFold {
 }
 
 impl ProposerFold {
-    /// Creates the fold. `base_version` is the cluster's [`Version::base_of`].
-    pub fn new(placement: Arc<Placement>, proposal: Proposal, base_version: Version) -> Self {
+    /// Creates the fold for operations of this key. `base_version` is the cluster's
+    /// [`Version::base_of`]. Without `results_kept_ms`, there must be no more operations than a
+    /// register has last results.
+    pub fn new(
+        placement: Arc<Placement>,
+        key: Key,
+        proposals: Vec<Proposal>,
+        base_version: Version,
+        results_kept_ms: Option<u64>,
+    ) -> Self {
         Self {
             placement,
-            proposal,
+            key,
+            proposals,
+            withdrawn: Vec::new(),
+            results_kept_ms,
             base_version,
             ballot: Ballot::default(),
             next: Ballot::default(),
@@ -127,16 +138,11 @@ impl ProposerFold {
             ballots: 0,
             round: ProposerPhase::Idle,
             sent: Vec::new(),
-            first_sent: None,
             current: None,
             preempted_by: None,
             acked: Vec::new(),
             failed: Vec::new(),
         }
-    }
-
-    pub fn proposal(&self) -> &Proposal {
-        &self.proposal
     }
 
     /// Returns the number of ballots.
@@ -177,8 +183,8 @@ impl ProposerFold {
         let mut replies = Replies::new(Arc::clone(&self.placement));
         let to = replies.start(reachability);
         self.round = ProposerPhase::Prepare(replies);
-        let key = self.proposal.key.clone();
-        self.send_or_fail(to, ReplicaRequest::Prepare { key, ballot })
+        let results_of = self.proposals.iter().filter_map(|p| Some(p.idempotency?.key)).collect();
+        self.send_or_fail(to, ReplicaRequest::Prepare { key: self.key.clone(), ballot, results_of })
     }
 
     /// Abandons the current round. The next ballot goes to the replicas of the new topology.
@@ -223,7 +229,7 @@ impl ProposerFold {
             QuorumState::Met if matches!(self.round, ProposerPhase::Prepare(_)) => {
                 self.judge(now, reachability)
             }
-            QuorumState::Met => self.on_chosen(),
+            QuorumState::Met => self.on_chosen(reachability),
         }
     }
 
@@ -232,18 +238,20 @@ impl ProposerFold {
         &mut self,
         acked: Result<Vec<NodeNum>, Vec<(NodeNum, String)>>,
     ) -> ProposerStep {
-        let ProposerPhase::Write { verdict } =
+        let ProposerPhase::Write { mut verdicts } =
             std::mem::replace(&mut self.round, ProposerPhase::Idle)
         else {
             return ProposerStep::Wait;
         };
         match acked {
-            Ok(nodes) => ProposerStep::Done(match verdict {
-                Verdict::Applied { version, created, expires_at_ms, .. } => {
-                    Verdict::Applied { version, created, expires_at_ms, acked: nodes }
+            Ok(nodes) => {
+                for verdict in &mut verdicts {
+                    if let Verdict::Applied { acked, .. } = verdict {
+                        acked.clone_from(&nodes);
+                    }
                 }
-                other => other,
-            }),
+                ProposerStep::Done(verdicts)
+            }
             Err(failed) => {
                 self.failed = failed;
                 self.next_ballot()
@@ -251,19 +259,22 @@ impl ProposerFold {
         }
     }
 
-    /// Returns the verdict at the deadline: [`Verdict::Unknown`] after an accept that may still
-    /// decide the operation, [`Verdict::Conflict`] if the last ballot was preempted, else
-    /// [`Verdict::Unavailable`].
-    pub fn give_up(&self) -> Verdict {
-        let (acked, failed) = match &self.round {
-            ProposerPhase::Prepare(replies) => replies.given_and_failed(),
-            ProposerPhase::Accept { replies, .. } => replies.given_and_failed(),
-            ProposerPhase::Idle | ProposerPhase::Write { .. } => {
-                (self.acked.clone(), self.failed.clone())
-            }
-        };
-        let required = self.required();
-        if self.first_sent.is_some() {
+    /// Ends one operation at its deadline, and returns its verdict. No later state has its write.
+    pub fn withdraw(&mut self, index: usize) -> Verdict {
+        self.withdrawn.push(index);
+        self.verdict_now(index)
+    }
+
+    /// Returns the verdicts if no more steps follow.
+    pub fn give_up(&self) -> Vec<Verdict> {
+        (0..self.proposals.len()).map(|index| self.verdict_now(index)).collect()
+    }
+
+    /// Returns [`Verdict::Unknown`] after an accept that may still decide the operation,
+    /// [`Verdict::Conflict`] if the last ballot was preempted, else [`Verdict::Unavailable`].
+    fn verdict_now(&self, index: usize) -> Verdict {
+        let (required, (acked, failed)) = (self.required(), self.last_replies());
+        if self.may_have_written(index) {
             Verdict::Unknown { required, acked, failed }
         } else if self.preempted_by >= Some(self.ballot) {
             Verdict::Conflict
@@ -272,9 +283,19 @@ impl ProposerFold {
         }
     }
 
+    fn last_replies(&self) -> (Vec<NodeNum>, Vec<(NodeNum, String)>) {
+        match &self.round {
+            ProposerPhase::Prepare(replies) => replies.given_and_failed(),
+            ProposerPhase::Accept { replies, .. } => replies.given_and_failed(),
+            ProposerPhase::Idle | ProposerPhase::Write { .. } => {
+                (self.acked.clone(), self.failed.clone())
+            }
+        }
+    }
+
     // ------------------------------------------------------------------------------------- judging
 
-    /// Judges the condition after a majority has promised.
+    /// Judges the conditions after a majority has promised.
     fn judge(&mut self, now: MiddleTime, reachability: ReachabilityOf<'_>) -> ProposerStep {
         let ProposerPhase::Prepare(replies) =
             std::mem::replace(&mut self.round, ProposerPhase::Idle)
@@ -285,116 +306,53 @@ impl ProposerFold {
         if self.is_outdated(&state) {
             return self.next_ballot();
         }
-        if let Some(verdict) = self.own_verdict(&state) {
-            return match verdict {
-                Ok(verdict) => self.accept_again(state, verdict, reachability),
-                Err(unknown) => ProposerStep::Done(unknown),
-            };
-        }
-        if let Some(previous) = self.previous_result(&state) {
-            return match self.repeated_verdict(previous) {
-                Some(verdict) => self.accept_again(state, verdict, reachability),
-                None if self.first_sent.is_none() => ProposerStep::Done(Verdict::KeyReused),
-                None => ProposerStep::Done(self.unknown()),
-            };
+        if let Some(verdicts) = self.found_again(&state) {
+            return self.accept_again(&state, verdicts, reachability);
         }
         if self.is_preempted(&state) {
             return self.next_ballot();
         }
-        let expired = state.base().and_then(|r| r.end_by(now.earlier, &self.proposal.key));
-        let current = expired.or_else(|| state.base().cloned());
-        let live = current.as_ref().filter(|r| !r.is_tombstone());
-        // This clock may lag behind that of the base. A later state must not look older.
-        let written = current.as_ref().map_or(self.written, |r| r.written.max(self.written));
-        let condition_met = self.proposal.condition.is_met_by(live);
-        let ttl_from = *self.ttl_from.get_or_insert(now.later);
-        match self.proposal.edit.apply(live, ttl_from).filter(|_| condition_met) {
-            Some(content) => self.propose(&state, current, (written, content), reachability),
-            None => self.reject(state, current, reachability),
+        let decision = self.decide(&state, now);
+        if decision.verdicts.iter().all(|verdict| matches!(verdict, Verdict::Unknown { .. })) {
+            return ProposerStep::Done(decision.verdicts);
         }
-    }
-
-    /// Proposes the new record, because the condition is true.
-    fn propose(
-        &mut self,
-        state: &PromisedState<'_>,
-        current: Option<Record>,
-        (written, content): (Hlc, Content),
-        reachability: ReachabilityOf<'_>,
-    ) -> ProposerStep {
-        let previous =
-            current.as_ref().map_or(state.floor_version.max(self.base_version), |r| r.version);
-        let Some(version) = previous.conditional() else {
-            return ProposerStep::Done(if self.first_sent.is_none() {
-                Verdict::Exhausted
-            } else {
-                self.unknown()
-            });
-        };
-        let record = Record::seal(&self.proposal.key, version, written, content);
-        let (created, expires_at_ms) =
-            (current.is_none_or(|r| r.is_tombstone()), record.expires_at_ms());
-        let result = if created { IdempotentResult::Created } else { IdempotentResult::Replaced };
-        let recent = self.history(state, result, version);
-        self.current = Some(Some(record.clone()));
-        let accepted =
-            Accepted { ballot: self.ballot, op: self.proposal.op, record: Some(record), recent };
-        self.accept(
-            accepted,
-            Verdict::Applied { version, created, expires_at_ms, acked: Vec::new() },
-            reachability,
-        )
-    }
-
-    /// Rejects the write, because the condition is false. First, a majority must have the base.
-    fn reject(
-        &mut self,
-        state: PromisedState<'_>,
-        current: Option<Record>,
-        reachability: ReachabilityOf<'_>,
-    ) -> ProposerStep {
-        let version = current
-            .as_ref()
-            .filter(|r| !r.is_tombstone())
-            .map_or_else(Version::default, |r| r.version);
-        self.current = Some(current.clone());
-        let verdict = Verdict::ConditionFailed { current: current.clone() };
-        let is_idempotent = self.proposal.idempotency.is_some();
-        let expiry_pending =
-            current.as_ref().is_some_and(|r| r.version.is_expiry() && !state.is_chosen(r));
-        if !is_idempotent && self.first_sent.is_none() && !state.has_unwritten() && !expiry_pending
-        {
-            return self.settle(&state, verdict);
+        self.current = Some(decision.current.clone());
+        if !self.needs_accept(&state, &decision) {
+            return self.settle(&state, decision.verdicts);
         }
-        let recent = self.history(&state, IdempotentResult::ConditionFailed, version);
-        // The base keeps the ID of the operation that made it, which may still look for it. Under
-        // this operation's ID, a rejection accepted again could pass for an applied write.
-        let origin = state.base_state().filter(|a| a.record.as_ref() == current.as_ref());
-        let op = origin.map_or(NO_OPERATION, |a| a.op);
+        let Decision { current, has_written, recent, verdicts } = decision;
+        // A base keeps the ID of the accept that made it, whose fold may still look for it. Under a
+        // new ID, a rejection accepted again could pass for an applied write.
+        let origin = state.base_state().filter(|a| a.record == current);
+        let op = if has_written { self.new_op() } else { origin.map_or(NO_OPERATION, |a| a.op) };
         let accepted = Accepted { ballot: self.ballot, op, record: current, recent };
-        self.accept(accepted, verdict, reachability)
+        self.accept(accepted, has_written, verdicts, reachability)
     }
 
-    /// Returns the verdict without an accept, once a majority has the base in its rows.
-    fn settle(&mut self, state: &PromisedState<'_>, verdict: Verdict) -> ProposerStep {
+    /// Whether the verdicts need a chosen state. Otherwise a base in the rows of a majority is
+    /// enough.
+    fn needs_accept(&self, state: &PromisedState<'_>, decision: &Decision) -> bool {
+        let is_expiry_pending = |r: &Record| r.version.is_expiry() && !state.is_chosen(r);
+        decision.has_written
+            || self.proposals.iter().any(|proposal| proposal.idempotency.is_some())
+            || self.may_have_written_any()
+            || state.has_unwritten()
+            || decision.current.as_ref().is_some_and(is_expiry_pending)
+    }
+
+    /// Returns an ID for one accept. Two accepts may reach one version with other verdicts.
+    fn new_op(&self) -> OpId {
+        let first = self.proposals.first().map_or(0, |proposal| proposal.op.0.as_u128());
+        OpId(Uuid::from_u128(first.wrapping_add((self.sent.len() as u128) << 64)))
+    }
+
+    /// Returns the verdicts without an accept, once a majority has the base in its rows.
+    fn settle(&mut self, state: &PromisedState<'_>, verdicts: Vec<Verdict>) -> ProposerStep {
         let Some(record) = state.row.filter(|_| !state.is_unanimous()) else {
-            return ProposerStep::Done(verdict);
+            return ProposerStep::Done(verdicts);
         };
-        self.round = ProposerPhase::Write { verdict };
+        self.round = ProposerPhase::Write { verdicts };
         ProposerStep::Write { record: record.clone(), have: state.holders(record) }
-    }
-
-    fn history(
-        &self,
-        state: &PromisedState<'_>,
-        answer: IdempotentResult,
-        version: Version,
-    ) -> IdempotencyHistory {
-        let recent = state.recent();
-        self.proposal.idempotency.map_or_else(
-            || recent.clone(),
-            |request| recent.with(IdempotencyRecord { request, answer, version }),
-        )
     }
 
     fn unknown(&self) -> Verdict {
@@ -406,52 +364,61 @@ impl ProposerFold {
     /// Sends the found state unchanged under this ballot. If it may have been chosen, it now is.
     fn accept_again(
         &mut self,
-        state: PromisedState<'_>,
-        verdict: Verdict,
+        state: &PromisedState<'_>,
+        verdicts: Vec<Verdict>,
         reachability: ReachabilityOf<'_>,
     ) -> ProposerStep {
         let op = state.accepted.map_or(NO_OPERATION, |a| a.op);
         let (record, recent) = (state.base().cloned(), state.recent().clone());
-        self.accept(Accepted { ballot: self.ballot, op, record, recent }, verdict, reachability)
+        let accepted = Accepted { ballot: self.ballot, op, record, recent };
+        self.accept(accepted, false, verdicts, reachability)
     }
 
+    /// `is_new`: this ballot made the record.
     fn accept(
         &mut self,
         accepted: Accepted,
-        verdict: Verdict,
+        is_new: bool,
+        verdicts: Vec<Verdict>,
         reachability: ReachabilityOf<'_>,
     ) -> ProposerStep {
         let mut replies = Replies::new(Arc::clone(&self.placement));
         let to = replies.start(reachability);
         if !to.is_empty() {
-            let may_decide = accepted.op == self.proposal.op || self.proposal.idempotency.is_some();
-            self.first_sent = self.first_sent.or(may_decide.then_some(self.ballot));
-            let (ballot, op, version) = (self.ballot, accepted.op, accepted.version());
-            self.sent.push(SentAccept { ballot, op, version, verdict: verdict.clone() });
+            let made = is_new.then(|| (accepted.op, accepted.version()));
+            self.sent.push(SentAccept { ballot: self.ballot, made, verdicts: verdicts.clone() });
         }
-        let accepted = Box::new(accepted);
-        let request = ReplicaRequest::Accept {
-            key: self.proposal.key.clone(),
-            accepted: accepted.clone(),
-            next: self.next,
-        };
-        self.round = ProposerPhase::Accept { replies, accepted, verdict };
+        let (key, accepted) = (self.key.clone(), Box::new(accepted));
+        let request = ReplicaRequest::Accept { key, accepted: accepted.clone(), next: self.next };
+        self.round = ProposerPhase::Accept { replies, accepted, verdicts };
         self.send_or_fail(to, request)
     }
 
-    /// Continues with the write, after a majority accepted the state.
-    fn on_chosen(&mut self) -> ProposerStep {
-        let ProposerPhase::Accept { accepted, verdict, .. } =
+    /// Continues after a majority accepted the state. Its older results go to the replicas first.
+    fn on_chosen(&mut self, reachability: ReachabilityOf<'_>) -> ProposerStep {
+        match &self.round {
+            ProposerPhase::Accept { accepted, .. } if !accepted.recent.overflow().is_empty() => {
+                let (key, results) = (self.key.clone(), accepted.recent.overflow().to_vec());
+                let to = Replies::<()>::new(Arc::clone(&self.placement)).start(reachability);
+                ProposerStep::Remember { to, request: ReplicaRequest::Remember { key, results } }
+            }
+            _ => self.write(),
+        }
+    }
+
+    /// Continues with the write of the chosen state.
+    pub fn write(&mut self) -> ProposerStep {
+        let ProposerPhase::Accept { accepted, verdicts, .. } =
             std::mem::replace(&mut self.round, ProposerPhase::Idle)
         else {
             return ProposerStep::Wait;
         };
         match accepted.record {
             Some(record) => {
-                self.round = ProposerPhase::Write { verdict };
+                self.round = ProposerPhase::Write { verdicts };
                 ProposerStep::Write { record, have: SmallVec::new() }
             }
-            None => ProposerStep::Done(verdict),
+            None => ProposerStep::Done(verdicts),
         }
     }
 
@@ -466,19 +433,17 @@ impl ProposerFold {
     /// Handles a round without a majority. A preempted operation tries a higher ballot. If replicas
     /// are unreachable and no accept was sent, the operation ends.
     fn on_majority_lost(&mut self) -> ProposerStep {
-        let verdict = self.give_up();
-        if let Verdict::Unavailable { .. } = verdict {
-            return ProposerStep::Done(verdict);
-        }
-        if let Verdict::Unknown { acked, failed, .. } = verdict {
-            (self.acked, self.failed) = (acked, failed);
+        if self.may_have_written_any() {
+            (self.acked, self.failed) = self.last_replies();
+        } else if self.preempted_by < Some(self.ballot) {
+            return ProposerStep::Done(self.give_up());
         }
         self.next_ballot()
     }
 
     fn next_ballot(&mut self) -> ProposerStep {
         self.round = ProposerPhase::Idle;
-        if self.ballots >= BALLOTS_MAX && self.first_sent.is_none() {
+        if self.ballots >= BALLOTS_MAX && !self.may_have_written_any() {
             return ProposerStep::Done(self.give_up());
         }
         ProposerStep::BackOff {

@@ -11,7 +11,8 @@
 //! - **maybes**: all other versions that a disk ever had or accepted. A maybe happened at some
 //!   time, or never. A linearizable or conditional maybe happened after its request was first sent.
 //!   Maybes include writes that are not strict, writes with an unknown or lost result, and the
-//!   first version of a restamped write.
+//!   first version of a restamped write. Writes that share a ballot leave only their last record
+//!   on the disks, so the versions before it are maybes, too ([`unstored`]).
 //!
 //! An expiry is no operation. A value with an expiry time may become its tombstone at any time, and
 //! `locks` checks when.
@@ -250,7 +251,49 @@ fn steps<'a>(world: &World, key: &Key, events: &[Event<'a>], seen: &Contents) ->
         };
         steps.push(step(effect, began, None, live.then_some(first.operation)));
     }
-    with_what_was_seen(steps)
+    let unanswered = of_key().filter(|e| is_unanswered(e.operation)).collect::<Vec<_>>();
+    let is_row = |version: Version| seen.contains_key(&(key.clone(), version));
+    let is_known = |version: Version| claimed.contains(&version) || is_row(version);
+    let unstored = unstored(&steps, &unanswered, is_known, world.floor(key).max(base));
+    let doubtful = unstored.iter().filter_map(Step::version).collect();
+    steps.extend(unstored);
+    with_what_was_seen(steps, doubtful)
+}
+
+/// Whether a conditional write may have happened without a receipt.
+fn is_unanswered(o: &Operation) -> bool {
+    o.request.terms.is_some() && o.receipt().is_none() && !o.without_effect()
+}
+
+/// Returns the maybes for the gaps below conditional versions. Each version of a gap is one of the
+/// unanswered writes, so a gap is no longer than their number.
+fn unstored<'a>(
+    steps: &[Step<'a>],
+    unanswered: &[&Event<'a>],
+    is_known: impl Fn(Version) -> bool,
+    floor: Version,
+) -> Vec<Step<'a>> {
+    let before = |version: &Version| {
+        let rmw = version.rmw.checked_sub(2).filter(|rmw| *rmw > 0)?;
+        Some(Version { rmw, ..*version }).filter(|before| !is_known(*before))
+    };
+    let gap_below =
+        |top: Version| std::iter::successors(before(&top), before).take(unanswered.len());
+    let gaps: BTreeSet<Version> =
+        steps.iter().filter_map(Step::version).flat_map(gap_below).collect();
+    let mut first_began: BTreeMap<(bool, bool), u64> = BTreeMap::new();
+    for event in unanswered {
+        let began = first_began.entry(event.operation.request.leaves()).or_insert(event.began);
+        *began = event.began.min(*began);
+    }
+    let maybes = |version: Version| {
+        first_began.iter().map(move |(&(live, ends), &began)| {
+            let (wish, touches, created) = (Wish::Nothing, false, None);
+            let effect = Effect::Conditional { version, live, ends, wish, touches, created, floor };
+            Step { effect, began, ended: None, operation: None }
+        })
+    };
+    gaps.into_iter().flat_map(maybes).collect()
 }
 
 /// Returns the effect of an operation by its result, and whether the effect is certain.
@@ -289,8 +332,9 @@ fn effect_of(o: &Operation, base: Version) -> Option<(Effect, bool)> {
 
 /// Drops the maybes that no operation saw, named or built upon. Each other maybe happened before
 /// the first operation that saw it returned. It can be placed right before that operation, because
-/// no result reveals the difference. That leaves little to search.
-fn with_what_was_seen(steps: Vec<Step<'_>>) -> Vec<Step<'_>> {
+/// no result reveals the difference. That leaves little to search. The `contested` versions stay
+/// maybes.
+fn with_what_was_seen(steps: Vec<Step<'_>>, mut contested: BTreeSet<Version>) -> Vec<Step<'_>> {
     let (mut kept, mut maybes): (Vec<_>, Vec<_>) =
         steps.into_iter().partition(|s| s.ended.is_some());
     let mut seen = Seen::default();
@@ -299,7 +343,7 @@ fn with_what_was_seen(steps: Vec<Step<'_>>) -> Vec<Step<'_>> {
     // operation that saw a version comes before it.
     maybes.sort_unstable_by_key(|step| Reverse(step.version()));
     let same = maybes.windows(2).filter(|two| two[0].version() == two[1].version());
-    let contested: BTreeSet<Version> = same.filter_map(|two| two[0].version()).collect();
+    contested.extend(same.filter_map(|two| two[0].version()));
     for step in maybes {
         let (Some(version), live) = (step.version(), step.leaves_a_value()) else { continue };
         let witness = seen.versions.get(&version).copied();
@@ -372,7 +416,7 @@ fn explained(key: &Key, steps: &[Step<'_>]) -> String {
         (Some(_), Some(operation)) => format!("  {operation}"),
         (_, operation) => {
             let by =
-                operation.map_or_else(|| "some delete".to_owned(), |o| format!("{}", o.request));
+                operation.map_or_else(|| "some write".to_owned(), |o| format!("{}", o.request));
             format!("  maybe, at {} or later: {:?} by {by}", s.began, s.version())
         }
     };

@@ -14,7 +14,8 @@ fn history(steps: &[(Effect, u64, Option<u64>)]) -> bool {
         ended: *ended,
         operation: None,
     };
-    search(&with_what_was_seen(steps.iter().map(step).collect()), State::Nothing) == Explained::Yes
+    search(&with_what_was_seen(steps.iter().map(step).collect(), BTreeSet::new()), State::Nothing)
+        == Explained::Yes
 }
 
 fn read(found: Option<Version>) -> Effect {

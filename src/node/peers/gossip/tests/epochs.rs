@@ -3,6 +3,7 @@
 use super::*;
 use crate::node::topology::consensus::TopologyConsensus;
 use crate::ports::Spawn;
+use crate::types::Features;
 
 /// Starts a node with its own topology, which follows the epochs of the others.
 fn start(world: &World, node: u16, topology: &Arc<Topology>) -> Node {
@@ -26,6 +27,7 @@ async fn hundred_members_learn_new_epoch_from_one_member() {
         http_address: m.http_address.clone(),
         cluster_size: 99,
         rf: 2,
+        features: Features::SUPPORTED,
     };
     let founders: Vec<Announcement> = world.topology.members[..99].iter().map(announced).collect();
     let founded = Arc::new(first_topology(&founders, world.topology.cluster_id));

@@ -13,7 +13,7 @@ use crate::node::testing::world::{Host, Network, NetworkPeers, Seeded, Tasks};
 use crate::node::topology::routing::Routing;
 use crate::ports::{Announcement, Header, NodeState, PeerError, PeerReply};
 use crate::protocol::topology::bootstrap::first_topology;
-use crate::types::{ClusterId, Epoch, InstanceId, Topology};
+use crate::types::{ClusterId, Epoch, Features, InstanceId, Topology};
 use uuid::Uuid;
 
 struct Node {
@@ -95,6 +95,7 @@ impl World {
             http_address: format!("10.0.0.{node}:8000"),
             cluster_size: members,
             rf: 2,
+            features: Features::SUPPORTED,
         };
         let founders: Vec<Announcement> = (1..=members).map(announce).collect();
         let topology = Arc::new(first_topology(&founders, ClusterId(Uuid::from_u128(7))));
@@ -149,6 +150,7 @@ impl World {
                     hints: Vec::new(),
                     requests_per_second: 0,
                     p99_us: None,
+                    features: Features::SUPPORTED,
                 }
             })
         };

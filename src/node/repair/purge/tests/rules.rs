@@ -257,7 +257,7 @@ async fn tombstone_accepted_after_its_purge_blocks_no_floor() {
     assert_eq!(three.attempt_after(0).await, []);
     let ballot = Ballot { hlc: Hlc::from_ms(NOW_MS + HOUR_MS * 5 / 4), writer: Writer(2) };
     three.attempt_after(HOUR_MS / 8).await;
-    three.send(TWO, ReplicaRequest::Prepare { key: key("k"), ballot });
+    three.send(TWO, ReplicaRequest::Prepare { key: key("k"), ballot, results_of: Vec::new() });
     assert_eq!(three.attempt_after(HOUR_MS / 8).await, []);
     assert_eq!(three.tombstones_left(), [0, 1, 0]);
     three.cut(&[THREE]);

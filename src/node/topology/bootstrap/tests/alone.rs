@@ -1,6 +1,7 @@
 //! Nodes whose only seed is the node itself.
 
 use super::*;
+use crate::types::Features;
 
 #[tokio::test(start_paused = true)]
 async fn node_that_is_its_only_seed_bootstraps_a_cluster_of_one() {
@@ -31,6 +32,7 @@ fn only_fixed_addresses_prove_that_a_node_is_alone() {
         http_address: String::new(),
         cluster_size: 1,
         rf: 2,
+        features: Features::SUPPORTED,
     };
     let mut fold = BootstrapFold::new(me.clone());
     let seeds = |seeds: &[&str]| seeds.iter().map(|seed| (*seed).to_owned()).collect::<Vec<_>>();

@@ -100,7 +100,7 @@ fn node(
 }
 
 fn page(entries: Vec<SlotEntry>) -> Result<PeerReply, PeerError> {
-    Ok(PeerReply::SlotPage { entries, floor: Floor::default(), next: None })
+    Ok(PeerReply::SlotPage { entries, floor: Floor::default(), next: None, has_results: false })
 }
 
 #[tokio::test(start_paused = true)]
@@ -228,7 +228,8 @@ async fn rebuilt_node_rejects_values_purged_at_its_sources() {
         |g, v| Floor { written: Hlc(g), version: version(v), ballot: Ballot::sealing(Hlc(g)) };
     // Each source has a floor that is greater in one part.
     for (node, floor) in [(2, floor(9, 5)), (3, floor(7, 8))] {
-        let page = PeerReply::SlotPage { entries: Vec::new(), floor, next: None };
+        let page =
+            PeerReply::SlotPage { entries: Vec::new(), floor, next: None, has_results: false };
         world.sources.set(node, move |_, _| Ok(page.clone()));
     }
     world.rebuild.run().await.unwrap();
@@ -237,7 +238,8 @@ async fn rebuilt_node_rejects_values_purged_at_its_sources() {
     let record = Record::seal(&key, version(8), Hlc(9), Content::value("old"));
     let write = ReplicaRequest::Write { key: key.clone(), record };
     assert_eq!(ask(write), ReplicaReply::BelowFloor { floor: greatest }, "the value was deleted");
-    let prepare = |ballot| ReplicaRequest::Prepare { key: key.clone(), ballot };
+    let prepare =
+        |ballot| ReplicaRequest::Prepare { key: key.clone(), ballot, results_of: Vec::new() };
     let preempted = ReplicaReply::Preempted { promised: greatest.ballot };
     assert_eq!(
         ask(prepare(Ballot { hlc: Hlc(9), writer: Writer(1) })),

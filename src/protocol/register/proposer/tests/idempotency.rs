@@ -36,8 +36,7 @@ fn recorded_result_survives_a_floor_until_its_key_is_purged() {
     let mut replicas = Replicas::new(3);
     outcomes(&mut replicas, &mut keyed(1, create(), 1), &[(10, EVERYWHERE)]);
     replicas.cells.iter_mut().for_each(|cell| cell.floor = floor);
-    let mut gone =
-        Replicas { cells: replicas.cells.clone(), transcript: String::new(), now: replicas.now };
+    let mut gone = replicas.clone();
     assert_eq!(
         outcomes(&mut replicas, &mut keyed(2, create(), 1), &[(20, EVERYWHERE)]),
         ["applied 2 created true"]
@@ -45,11 +44,7 @@ fn recorded_result_survives_a_floor_until_its_key_is_purged() {
     assert_eq!(replicas.rows()[0].map(|v| v.rmw), Some(2), "nothing was written again");
     gone.cells[0] = Cell { floor, ..Cell::default() };
     let results = outcomes(&mut gone, &mut keyed(2, create(), 1), &[(20, [&[1, 2], ALL, ALL])]);
-    assert_eq!(
-        results,
-        ["failed of Some(2)"],
-        "one replica has purged the result, so only the row counts"
-    );
+    assert_eq!(results, ["applied 2 created true"], "only one replica has purged the key");
 }
 
 /// Replica 3 gains the slot and has no data yet. The other two have a floor above the ballot of the
@@ -63,7 +58,7 @@ fn recorded_result_survives_a_move_of_the_slot() {
     let moving = |op, request| {
         let idempotency = Some(IdempotencyId { key: request, request });
         let proposal = Proposal { idempotency, ..proposal(op, Condition::default()) };
-        ProposerFold::new(placement(&[&[1, 2], &[1, 3]], &[]), proposal, Version::default())
+        fold_of(placement(&[&[1, 2], &[1, 3]], &[]), proposal, Version::default())
     };
     assert_eq!(
         outcomes(&mut replicas, &mut moving(2, 7), &[(20, EVERYWHERE)]),
@@ -113,7 +108,10 @@ fn recorded_failure_keeps_the_operation_id_of_the_state() {
         ["applied 2 created true"]
     );
     let accepted = replicas.cells[0].register.accepted.as_ref().unwrap();
-    assert_eq!(accepted.recent.find(1).map(|r| r.answer), Some(IdempotentResult::ConditionFailed));
+    assert_eq!(
+        accepted.recent.entries().first().map(|r| r.answer),
+        Some(IdempotentResult::ConditionFailed)
+    );
 }
 
 /// A repeated request may find the result on one replica. So it is uncertain whether the operation
@@ -126,7 +124,7 @@ fn failure_is_unknown_until_a_majority_has_recorded_it() {
         outcomes(&mut replicas, &mut mine, &[(10, [&[1, 2], &[1], &[]])]),
         ["back off above 10"]
     );
-    assert!(matches!(mine.give_up(), Verdict::Unknown { .. }));
+    assert!(matches!(mine.give_up()[0], Verdict::Unknown { .. }));
     assert_eq!(
         outcomes(&mut replicas, &mut mine, &[(11, [&[1, 2], ALL, ALL])]),
         ["failed of Some(2)"]

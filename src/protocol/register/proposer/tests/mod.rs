@@ -1,6 +1,7 @@
 //! Tests of the proposer, one for each rule and verdict. `tests/register` searches all
 //! interleavings.
 
+mod batches;
 mod idempotency;
 
 use super::{ProposerFold, ProposerStep};
@@ -22,13 +23,13 @@ fn proposal(op: u8, condition: Condition) -> Proposal {
 }
 
 fn fold(op: u8, condition: Condition) -> ProposerFold {
-    ProposerFold::new(placement(&[ALL], &[]), proposal(op, condition), Version::default())
+    fold_of(placement(&[ALL], &[]), proposal(op, condition), Version::default())
 }
 
 /// Returns an operation with an `Idempotency-Key`.
 fn keyed(op: u8, condition: Condition, request: u128) -> ProposerFold {
     let idempotency = Some(IdempotencyId { key: 1, request });
-    ProposerFold::new(
+    fold_of(
         placement(&[ALL], &[]),
         Proposal { idempotency, ..proposal(op, condition) },
         Version::default(),
@@ -59,8 +60,7 @@ fn true_condition_writes_the_next_even_count_above_the_base() {
     ] {
         let mut replicas = Replicas::holding(rows);
         let step = replicas.run(&mut fold(1, condition), b(10), EVERYWHERE);
-        let ProposerStep::Done(Verdict::Applied { version: applied, created: new, acked, .. }) =
-            step
+        let Verdict::Applied { version: applied, created: new, acked, .. } = only(step.clone())
         else {
             panic!("{step:?}")
         };
@@ -84,7 +84,7 @@ fn base_is_the_newest_row_or_state_of_the_highest_ballot() {
     ] {
         let mut replicas = replicas;
         let step = replicas.run(&mut fold(1, replace()), b(10), [&[1, 2], ALL, &[1, 2]]);
-        let ProposerStep::Done(Verdict::Applied { version, .. }) = step else { panic!("{step:?}") };
+        let Verdict::Applied { version, .. } = only(step.clone()) else { panic!("{step:?}") };
         assert_eq!(Some(version), base.conditional());
     }
 }
@@ -100,7 +100,7 @@ fn floor_hides_older_states_and_raises_new_versions() {
         expires_at_ms: None,
         acked: nodes(ALL),
     };
-    assert_eq!(step, ProposerStep::Done(verdict));
+    assert_eq!(only(step), verdict);
 }
 
 #[test]
@@ -109,9 +109,9 @@ fn new_key_gets_a_version_above_the_clusters_base_version() {
     for (floor, built_on) in [(Version::default(), base), (v(8, 4), v(8, 4))] {
         let mut replicas = Replicas::new(3);
         replicas.cells[1].floor = Floor { written: Hlc(4), version: floor, ballot: b(4) };
-        let mut fold = ProposerFold::new(placement(&[ALL], &[]), proposal(1, create()), base);
+        let mut fold = fold_of(placement(&[ALL], &[]), proposal(1, create()), base);
         let step = replicas.run(&mut fold, b(10), [&[1, 2], ALL, ALL]);
-        let ProposerStep::Done(Verdict::Applied { version, created: true, .. }) = step else {
+        let Verdict::Applied { version, created: true, .. } = only(step.clone()) else {
             panic!("{step:?}")
         };
         assert_eq!(Some(version), built_on.conditional());
@@ -165,14 +165,14 @@ fn operation_fails_when_the_conditional_counts_are_exhausted() {
     let mut replicas = Replicas::holding([Some(v(5, u32::MAX - 1)); 3]);
     assert_eq!(
         replicas.run(&mut fold(1, replace()), b(10), EVERYWHERE),
-        ProposerStep::Done(Verdict::Exhausted)
+        ProposerStep::Done(vec![Verdict::Exhausted])
     );
 }
 
 #[test]
 fn ballot_needs_a_majority_of_both_write_sets() {
     let mut replicas = Replicas::new(5);
-    let mut fold = ProposerFold::new(
+    let mut fold = fold_of(
         placement(&[&[1, 2, 3], &[3, 4, 5]], &[]),
         proposal(1, create()),
         Version::default(),
@@ -402,7 +402,7 @@ fn verdict_at_the_deadline_depends_on_what_was_sent() {
     assert_eq!(verdict(&mine), "unavailable");
     let step = mine.prepare(b(5), b(5), &|_| Reachability::Reachable);
     assert!(matches!(step, ProposerStep::Send { .. }));
-    let Verdict::Unavailable { required, failed, .. } = mine.give_up() else {
+    let Verdict::Unavailable { required, failed, .. } = mine.give_up().remove(0) else {
         panic!("nothing was sent")
     };
     assert_eq!((required, failed.len()), (2, 3));
@@ -428,7 +428,7 @@ fn no_request_is_sent_without_a_reachable_majority() {
     let step = mine.prepare(b(5), b(5), &|node| {
         if node == NodeNum(1) { Reachability::Reachable } else { Reachability::Disconnected }
     });
-    let ProposerStep::Done(Verdict::Unavailable { failed, .. }) = step else { panic!("{step:?}") };
+    let Verdict::Unavailable { failed, .. } = only(step.clone()) else { panic!("{step:?}") };
     assert_eq!(failed.len(), 3);
 }
 

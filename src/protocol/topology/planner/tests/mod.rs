@@ -3,7 +3,7 @@
 mod growth;
 
 use super::*;
-use crate::types::{ClusterId, Epoch, InstanceId, Topology, Writer};
+use crate::types::{ClusterId, Epoch, Features, InstanceId, Topology, Writer};
 use proptest::prelude::*;
 use uuid::Uuid;
 
@@ -54,6 +54,7 @@ fn sound(members: &[Member], rf: u8, ring: &[Vec<NodeNum>]) {
         ring: ring.to_vec(),
         next_writer: Writer(10_000),
         moving: None,
+        features: Features::SUPPORTED,
     };
     topology.check().unwrap();
 }

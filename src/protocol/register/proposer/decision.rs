@@ -1,0 +1,122 @@
+//! Applies the operations of a ballot to its base, one after the other.
+//!
+//! Each write gets a version of its own, and each condition is judged on the write before it. Only
+//! the last record is stored.
+
+use super::ProposerFold;
+use crate::protocol::peers::middle_clock::MiddleTime;
+use crate::protocol::register::promised_state::PromisedState;
+use crate::protocol::register::results::NextResults;
+use crate::types::{
+    Hlc, IdempotencyHistory, IdempotencyId, IdempotencyRecord, IdempotentResult, Proposal, Record,
+    Verdict, Version,
+};
+
+/// The reason in the verdict of a request for whose result there is no room.
+const TOO_MANY_RESULTS: &str = "it keeps too many results of requests with an Idempotency-Key";
+
+/// The effect of all operations. It counts only if it is chosen.
+pub(super) struct Decision {
+    /// The record afterwards. An expired value is its tombstone here.
+    pub(super) current: Option<Record>,
+    pub(super) has_written: bool,
+    pub(super) recent: IdempotencyHistory,
+    pub(super) verdicts: Vec<Verdict>,
+}
+
+impl ProposerFold {
+    pub(super) fn decide(&mut self, state: &PromisedState<'_>, now: MiddleTime) -> Decision {
+        let expired = state.base().and_then(|r| r.end_by(now.earlier, &self.key));
+        let mut current = expired.or_else(|| state.base().cloned());
+        let base_version = current.as_ref().map(|record| record.version);
+        let ttl_from = *self.ttl_from.get_or_insert(now.later);
+        let until_ms = self.results_kept_ms.map_or(0, |kept_ms| now.later.ms() + kept_ms);
+        let mut results = NextResults::new(state, now.earlier);
+        let mut room = results.room();
+        let decide_one = |(index, proposal): (usize, &Proposal)| {
+            let request = proposal.idempotency;
+            let first = request.and_then(|request| results.find(request.key));
+            match first {
+                _ if self.withdrawn.contains(&index) => return Verdict::Conflict,
+                Some(first) if Some(first.request) == request => return repeated(&first),
+                _ if self.is_in_doubt(index, state) => return self.unknown(),
+                Some(_) => return Verdict::KeyReused,
+                None if request.is_some() && room == 0 => return self.without_room(state),
+                None => {}
+            }
+            let verdict = self.apply(proposal, &mut current, state, ttl_from);
+            if let Some(result) = request.and_then(|request| result_of(request, &verdict, until_ms))
+            {
+                results.add(result);
+                room -= 1;
+            }
+            verdict
+        };
+        let verdicts = self.proposals.iter().enumerate().map(decide_one).collect();
+        let has_written = current.as_ref().map(|record| record.version) != base_version;
+        Decision { current, has_written, recent: results.finish(), verdicts }
+    }
+
+    /// Replaces the current record if the condition is true.
+    fn apply(
+        &self,
+        proposal: &Proposal,
+        current: &mut Option<Record>,
+        state: &PromisedState<'_>,
+        ttl_from: Hlc,
+    ) -> Verdict {
+        let live = current.as_ref().filter(|record| !record.is_tombstone());
+        let content = proposal.edit.apply(live, ttl_from);
+        let Some(content) = content.filter(|_| proposal.condition.is_met_by(live)) else {
+            return Verdict::ConditionFailed { current: current.clone() };
+        };
+        let previous =
+            current.as_ref().map_or(state.floor_version.max(self.base_version), |r| r.version);
+        let Some(version) = previous.conditional() else { return Verdict::Exhausted };
+        // This clock may lag behind that of the base. A later state must not look older.
+        let written = current.as_ref().map_or(self.written, |r| r.written.max(self.written));
+        let (created, expires_at_ms) = (live.is_none(), content.expires_at_ms());
+        *current = Some(Record::seal(&self.key, version, written, content));
+        Verdict::Applied { version, created, expires_at_ms, acked: Vec::new() }
+    }
+
+    fn without_room(&self, state: &PromisedState<'_>) -> Verdict {
+        let failed = state.promises.iter().map(|(node, _)| (*node, TOO_MANY_RESULTS.to_owned()));
+        Verdict::Unavailable {
+            required: self.required(),
+            acked: Vec::new(),
+            failed: failed.collect(),
+        }
+    }
+}
+
+/// Returns the result that repeats of this request will get.
+fn result_of(
+    request: IdempotencyId,
+    verdict: &Verdict,
+    until_ms: u64,
+) -> Option<IdempotencyRecord> {
+    let (answer, version) = match verdict {
+        Verdict::Applied { version, created: true, .. } => (IdempotentResult::Created, *version),
+        Verdict::Applied { version, .. } => (IdempotentResult::Replaced, *version),
+        Verdict::ConditionFailed { current } => {
+            let live = current.as_ref().filter(|record| !record.is_tombstone());
+            (IdempotentResult::ConditionFailed, live.map_or_else(Version::default, |r| r.version))
+        }
+        _ => return None,
+    };
+    Some(IdempotencyRecord { request, answer, version, until_ms })
+}
+
+fn repeated(first: &IdempotencyRecord) -> Verdict {
+    let version = first.version;
+    let applied =
+        |created| Verdict::Applied { version, created, expires_at_ms: None, acked: Vec::new() };
+    match first.answer {
+        IdempotentResult::Created => applied(true),
+        IdempotentResult::Replaced => applied(false),
+        IdempotentResult::ConditionFailed => {
+            Verdict::FailedBefore { version: Some(version).filter(|v| *v != Version::default()) }
+        }
+    }
+}

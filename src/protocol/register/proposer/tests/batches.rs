@@ -1,0 +1,143 @@
+//! Several operations in one ballot, and results that are kept by time.
+
+use super::*;
+use crate::types::limits::{LAST_RESULTS, REGISTER_RESULTS_MAX, STORED_RESULTS_MAX};
+
+const KEPT_MS: u64 = 1_000;
+
+fn named(name: u128, condition: Condition) -> Proposal {
+    let idempotency = Some(IdempotencyId { key: name, request: name });
+    Proposal { idempotency, ..proposal(name as u8, condition) }
+}
+
+fn batch(proposals: impl IntoIterator<Item = Proposal>, kept_ms: Option<u64>) -> ProposerFold {
+    let proposals = proposals.into_iter().collect();
+    ProposerFold::new(placement(&[ALL], &[]), key(), proposals, Version::default(), kept_ms)
+}
+
+/// Replicas, and the ballots of one proposer after the other.
+struct History {
+    replicas: Replicas,
+    kept_ms: Option<u64>,
+    ballot: u64,
+}
+
+impl History {
+    /// Request 1 has created the key.
+    fn new(kept_ms: Option<u64>) -> Self {
+        let mut history = Self { replicas: Replicas::new(3), kept_ms, ballot: 0 };
+        assert_eq!(history.create(1, EVERYWHERE), "applied 2 created true");
+        history
+    }
+
+    fn run(&mut self, proposal: Proposal, heard: [&[u16]; 3]) -> String {
+        self.ballot += 10;
+        outcome(&self.replicas.run(&mut batch([proposal], self.kept_ms), b(self.ballot), heard))
+    }
+
+    fn create(&mut self, name: u128, heard: [&[u16]; 3]) -> String {
+        self.run(named(name, create()), heard)
+    }
+
+    fn in_register(&self) -> usize {
+        self.replicas.cells[1].register.accepted.as_ref().unwrap().recent.entries().len()
+    }
+}
+
+#[test]
+fn operations_of_a_ballot_take_effect_in_order() {
+    let mut replicas = Replicas::new(3);
+    let all = [
+        proposal(1, replace()),
+        named(2, create()),
+        proposal(3, create()),
+        named(2, create()),
+        proposal(5, replace()),
+    ];
+    assert_eq!(
+        outcomes(&mut replicas, &mut batch(all, Some(KEPT_MS)), &[(10, EVERYWHERE)]),
+        ["failed of None; applied 2 created true; failed of Some(2); applied 2 created true; \
+          applied 4 created false"]
+    );
+    assert_eq!(replicas.transcript.lines().count(), 4, "prepare, accept, write and the verdicts");
+}
+
+#[test]
+fn only_writes_without_a_result_become_unknown() {
+    let mut replicas = Replicas::new(3);
+    let all = [proposal(1, create()), named(2, replace()), proposal(3, create())];
+    let mut mine = batch(all, Some(KEPT_MS));
+    outcomes(&mut replicas, &mut mine, &[(10, [ALL, &[1], &[]])]);
+    let mut unseen = (replicas.clone(), mine.clone());
+    outcomes(&mut replicas, &mut fold(9, replace()), &[(20, EVERYWHERE)]);
+    assert_eq!(
+        outcomes(&mut replicas, &mut mine, &[(30, EVERYWHERE)]),
+        ["unknown; applied 4 created false; failed of Some(6)"]
+    );
+    outcomes(&mut unseen.0, &mut fold(9, create()), &[(20, [&[2, 3]; 3])]);
+    assert_eq!(
+        outcomes(&mut unseen.0, &mut unseen.1, &[(30, EVERYWHERE)]),
+        ["unknown; applied 4 created false; failed of Some(4)"]
+    );
+}
+
+#[test]
+fn withdrawn_operation_is_never_written() {
+    let mut replicas = Replicas::new(3);
+    let mut mine = batch([proposal(1, create()), proposal(2, create())], None);
+    assert!(matches!(mine.withdraw(0), Verdict::Unavailable { .. }));
+    let results = outcomes(&mut replicas, &mut mine, &[(10, EVERYWHERE)]);
+    assert_eq!(results, ["conflict; applied 2 created true"]);
+}
+
+#[test]
+fn result_outlasts_any_number_of_others_until_its_time() {
+    let mut history = History::new(Some(KEPT_MS));
+    for name in 2..100 {
+        history.create(name, EVERYWHERE);
+    }
+    assert_eq!(history.in_register(), LAST_RESULTS + 1);
+    assert_eq!(history.create(1, EVERYWHERE), "applied 2 created true");
+    assert_eq!(history.create(2, EVERYWHERE), "failed before of Some(2)");
+    history.replicas.now = at(KEPT_MS);
+    history.replicas.cells.iter_mut().for_each(|cell| cell.results.clear());
+    assert_eq!(history.create(99, EVERYWHERE), "failed before of Some(2)", "one of the last");
+    assert_eq!(history.create(1, EVERYWHERE), "failed of Some(2)");
+}
+
+#[test]
+fn result_stays_in_the_register_until_a_majority_has_stored_it() {
+    let mut history = History::new(Some(KEPT_MS));
+    for name in 2..20 {
+        history.create(name, [ALL, ALL, &[1]]);
+    }
+    assert_eq!(history.in_register(), 19);
+    assert_eq!(history.create(1, [&[2, 3]; 3]), "applied 2 created true");
+    history.create(20, [&[2, 3]; 3]);
+    assert_eq!(history.in_register(), LAST_RESULTS + 1);
+}
+
+#[test]
+fn new_requests_are_rejected_at_the_limits() {
+    let mut history = History::new(Some(KEPT_MS));
+    for name in 2..=REGISTER_RESULTS_MAX as u128 {
+        history.create(name, [ALL, ALL, &[]]);
+    }
+    assert_eq!(history.create(1_000, EVERYWHERE), "unavailable");
+    assert_eq!(history.create(1_000, EVERYWHERE), "failed of Some(2)", "the results are stored");
+    history.replicas.other_results = STORED_RESULTS_MAX;
+    assert_eq!(history.create(1_001, EVERYWHERE), "unavailable");
+    assert_eq!(history.create(1, EVERYWHERE), "applied 2 created true");
+    assert_eq!(history.run(proposal(1, replace()), EVERYWHERE), "applied 4 created false");
+}
+
+#[test]
+fn refusals_are_forgotten_first_beside_older_nodes() {
+    let mut history = History::new(None);
+    for name in 2..100 {
+        history.create(name, EVERYWHERE);
+        assert!(history.in_register() <= LAST_RESULTS);
+    }
+    assert_eq!(history.create(1, EVERYWHERE), "applied 2 created true");
+    assert_eq!(history.create(99, EVERYWHERE), "failed before of Some(2)");
+}

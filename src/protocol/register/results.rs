@@ -1,0 +1,106 @@
+//! The results of requests with an `Idempotency-Key`: a repeat gets the result of the first.
+//!
+//! A result is chosen together with its write, as part of the register's state. The state keeps
+//! the last [`LAST_RESULTS`]. Older ones, its *overflow*, move into a table on each replica:
+//!
+//! 1. When a state is chosen, its proposer sends the overflow to the replicas. It does not wait.
+//! 2. Each promise says whether the replica has stored the overflow of its accepted state.
+//! 3. If a majority has, the next state leaves these results out. Otherwise it carries them on.
+//!
+//! Keys with few such requests thus never touch the table, and no request needs another round.
+//!
+//! Invariants:
+//! - Until its time has passed, a result is in the chosen state or in the tables of a majority. A
+//!   prepare asks for both. The purge keeps a register until then, too.
+//! - A table has only results of chosen states.
+//! - At a limit, new requests are rejected. No result is forgotten early.
+//!
+//! Until the cluster has [`Features::RESULTS_BY_TIME`](crate::types::Features::RESULTS_BY_TIME),
+//! results get no time, and older nodes accept no overflow. Failed conditions are then forgotten
+//! first, because a repeat of one writes nothing twice.
+
+use super::promised_state::PromisedState;
+use crate::types::limits::{LAST_RESULTS, REGISTER_RESULTS_MAX, STORED_RESULTS_MAX};
+use crate::types::{
+    Accepted, FoundResults, Hlc, IdempotencyHistory, IdempotencyRecord, IdempotentResult, Promise,
+};
+
+/// Returns a replica's part of a promise. Its table has `rows` rows, and `find` returns the result
+/// under an `Idempotency-Key` of this key.
+///
+/// # Errors
+/// Those of `find`.
+pub fn found_results<E>(
+    results_of: &[u128],
+    accepted: Option<&Accepted>,
+    rows: u64,
+    mut find: impl FnMut(u128) -> Result<Option<IdempotencyRecord>, E>,
+) -> Result<FoundResults, E> {
+    let overflow = accepted.map_or(&[][..], |accepted| accepted.recent.overflow());
+    let mut has_overflow = !overflow.is_empty();
+    for result in overflow {
+        has_overflow = has_overflow && find(result.request.key)? == Some(*result);
+    }
+    let matches = results_of.iter().filter_map(|key| find(*key).transpose());
+    let matches = matches.collect::<Result<_, E>>()?;
+    Ok(FoundResults { matches, has_overflow, is_full: rows >= STORED_RESULTS_MAX })
+}
+
+/// The results of the next state, while a proposer builds it.
+pub(super) struct NextResults<'s, 'a> {
+    state: &'s PromisedState<'a>,
+    now: Hlc,
+    own: Vec<IdempotencyRecord>,
+}
+
+impl<'s, 'a> NextResults<'s, 'a> {
+    pub(super) fn new(state: &'s PromisedState<'a>, now: Hlc) -> Self {
+        Self { state, now, own: Vec::new() }
+    }
+
+    /// Returns the latest result under this `Idempotency-Key`.
+    pub(super) fn find(&self, key: u128) -> Option<IdempotencyRecord> {
+        let stored = self.promises().flat_map(|promise| &promise.results.matches);
+        let all = stored.chain(self.state.recent().entries()).chain(&self.own);
+        all.filter(|result| result.request.key == key).max_by_key(|result| result.until_ms).copied()
+    }
+
+    /// Returns how many more results the state can take.
+    pub(super) fn room(&self) -> usize {
+        let is_full = self.promises().any(|promise| promise.results.is_full);
+        let limit = if is_full { LAST_RESULTS } else { REGISTER_RESULTS_MAX - LAST_RESULTS };
+        let entries = self.state.recent().entries().iter();
+        limit.saturating_sub(entries.filter(|result| !self.may_leave(result)).count())
+    }
+
+    pub(super) fn add(&mut self, result: IdempotencyRecord) {
+        self.own.push(result);
+    }
+
+    pub(super) fn finish(self) -> IdempotencyHistory {
+        let mut entries = self.state.recent().entries().to_vec();
+        let mut surplus = (entries.len() + self.own.len()).saturating_sub(LAST_RESULTS);
+        entries.retain(|result| {
+            let is_refusal = result.answer == IdempotentResult::ConditionFailed;
+            let leaves = surplus > 0 && is_refusal && result.until_ms == 0;
+            surplus -= usize::from(leaves);
+            !leaves
+        });
+        let last = entries.split_off(surplus.min(entries.len()));
+        entries.retain(|result| !self.may_leave(result));
+        IdempotencyHistory::new([entries, last, self.own].concat())
+    }
+
+    /// Whether the time of a result has passed, or a majority has it in its tables.
+    fn may_leave(&self, result: &IdempotencyRecord) -> bool {
+        let has_stored = |promise: &Promise| {
+            promise.results.has_overflow
+                && promise.accepted.as_ref().is_some_and(|a| a.recent.overflow().contains(result))
+        };
+        result.until_ms <= self.now.ms() || self.promises().all(has_stored)
+    }
+
+    fn promises(&self) -> impl Iterator<Item = &Promise> {
+        self.state.promises.iter().map(|(_, promise)| *promise)
+    }
+}

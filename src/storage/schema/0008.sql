@@ -1,0 +1,13 @@
+-- 8: results of requests with an Idempotency-Key that have left their register (src/protocol/register/results.rs).
+--
+-- The rows of `registers` stay as they are. From now on `state` may have more than eight results, each with a time.
+CREATE TABLE results (
+    slot     INTEGER NOT NULL,
+    id       BLOB    NOT NULL,          -- 16 bytes, big-endian: xxh3-128 of the Idempotency-Key's hash and the key
+    until_ms INTEGER NOT NULL,
+    result   BLOB    NOT NULL,          -- as one result in `registers.state`
+    checksum INTEGER NOT NULL,          -- xxh3-64 of slot, id and result
+    PRIMARY KEY (slot, id)
+) STRICT, WITHOUT ROWID;
+
+CREATE INDEX results_by_time ON results (until_ms);

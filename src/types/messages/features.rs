@@ -1,0 +1,35 @@
+//! The switch for features of the mesh that need every member.
+//!
+//! A cluster is upgraded node by node, so a new program must not send what an old one misreads. The
+//! topology therefore has a level of features. Nodes use a feature only if the topology has its
+//! level. The level rises by itself once every member supports a higher one, and never falls.
+//!
+//! A change of the mesh that older nodes cannot ignore adds a level here.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// A level of features. It includes all lower ones. Releases up to 0.2.0 have the default.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+#[serde(transparent)]
+pub struct Features(pub u32);
+
+impl Features {
+    /// The results of requests with an `Idempotency-Key` are kept by time.
+    pub const RESULTS_BY_TIME: Self = Self(1);
+    /// The level of this program.
+    pub const SUPPORTED: Self = Self::RESULTS_BY_TIME;
+
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+impl fmt::Display for Features {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
