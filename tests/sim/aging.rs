@@ -81,7 +81,8 @@ impl World {
     /// Checks that a node with a complete disk does not report lost data.
     pub(crate) fn check_age(&self, place: &Place, node: &Node) {
         let says = |text: &str| text.contains("lost acknowledged data");
-        if !is_in(self) && node.events(0).iter().any(|event| says(&event.text)) {
+        let went_back = is_in(self) || self.operator.has_put_back(node.identity().instance);
+        if !went_back && node.events(0).iter().any(|event| says(&event.text)) {
             self.broken.lock().push(format!("{} takes its disk for an older one", place.number));
         }
     }

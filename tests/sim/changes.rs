@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::healing::is_serving;
 use crate::machine::Seeded;
+use crate::operator;
 use crate::world::{Place, World};
 
 /// How long a member may take to report that a change has started.
@@ -24,13 +25,16 @@ const PATIENCE: Duration = Duration::from_secs(15);
 /// not change.
 pub(crate) fn outsiders(seed: u64) -> u16 {
     let random = Seeded::new(seed, 8);
-    if random.below(4) == 0 { random.between(1, 2) as u16 } else { 0 }
+    let changes = random.below(4) == 0 || operator::is_in(seed);
+    if changes { random.between(1, 2) as u16 } else { 0 }
 }
 
 /// Returns the initial replication factor of a world with topology changes. Low ones are preferred,
 /// because additional copies hide most faults.
 pub(crate) fn copies(seed: u64) -> Option<u8> {
-    (outsiders(seed) > 0).then(|| *Seeded::new(seed, 22).pick(&[1, 1, 1, 2, 2, 3, 3, 5]))
+    let copies: &[u8] =
+        if operator::is_in(seed) { &[1, 2, 2, 3, 3] } else { &[1, 1, 1, 2, 2, 3, 3, 5] };
+    (outsiders(seed) > 0).then(|| *Seeded::new(seed, 22).pick(copies))
 }
 
 /// Returns the slots that the first joining node would get. The keys are chosen from them, so that
@@ -87,7 +91,7 @@ impl World {
     }
 
     /// Returns the places of nodes that are down and not members.
-    fn outside(&self) -> Vec<&Place> {
+    pub(crate) fn outside(&self) -> Vec<&Place> {
         let members = self.members();
         self.places.iter().filter(|p| !members.contains(&p.number) && p.node().is_none()).collect()
     }

@@ -41,6 +41,10 @@ impl Shared {
         self.quiet.load(Ordering::SeqCst)
     }
 
+    pub(crate) fn allow_more_operations(&self) {
+        self.asked.lock().clear();
+    }
+
     pub(crate) fn set_quiet(&self, quiet: bool) {
         self.quiet.store(quiet, Ordering::SeqCst);
     }
@@ -104,7 +108,7 @@ impl Client {
         operation(&self.world, self.number, at, Request::plain(key, level, ask)).await;
     }
 
-    async fn act(&mut self) {
+    pub(crate) async fn act(&mut self) {
         let keys = self.world.keys();
         let key = self.random.pick(if self.world.has_crowd() { &keys[..1] } else { keys }).clone();
         {

@@ -12,9 +12,22 @@ use crate::world::{Place, World};
 pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 
 impl World {
+    /// Recovers from all faults, and waits for the purge if the world has one.
+    pub(crate) async fn heal(&self) -> Result<(), String> {
+        self.recover_without_purge().await?;
+        if self.grace.is_some() {
+            self.purged().await?;
+            self.until("all copies are still equal", || {
+                self.keys().iter().all(|k| self.are_equal(k))
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
     /// Ends all faults, starts all members, and waits until hints are delivered and all copies are
     /// in sync.
-    pub(crate) async fn heal(&self) -> Result<(), String> {
+    pub(crate) async fn recover_without_purge(&self) -> Result<(), String> {
         self.trace.note("healing");
         self.network.set_weather(Weather::default());
         for place in &self.places {
@@ -39,13 +52,6 @@ impl World {
         })
         .await?;
         sleep(Duration::from_secs(1)).await;
-        if self.grace.is_some() {
-            self.purged().await?;
-            self.until("all copies are still equal", || {
-                self.keys().iter().all(|k| self.are_equal(k))
-            })
-            .await?;
-        }
         Ok(())
     }
 

@@ -408,7 +408,9 @@ impl Witness {
         self.will_end(key, record);
         let mut seen = self.seen.lock();
         let before = seen.entry((key.clone(), record.version)).or_insert_with(|| record.clone());
-        if before != record && !self.is_taken_back(key, record.version) {
+        // Each import writes a tombstone with its own time.
+        let is_imported = self.is_taken_back(key, record.version.expiry());
+        if before != record && !(is_imported && before.is_tombstone() && record.is_tombstone()) {
             self.conflicts
                 .lock()
                 .push(format!("one version, two contents: {key:?} {before:?} {record:?}"));
@@ -447,6 +449,11 @@ impl Witness {
     /// Returns the greatest tombstone of the key that a disk dropped, and when it was written.
     pub(crate) fn buried(&self, key: &Key) -> Option<(Version, Hlc)> {
         self.buried.lock().get(key).copied()
+    }
+
+    /// Records that all disks with the key's purge floor are lost.
+    pub(crate) fn forget_purge(&self, key: &Key) {
+        self.buried.lock().remove(key);
     }
 
     fn will_end(&self, key: &Key, record: &Record) {

@@ -42,11 +42,11 @@ pub(crate) fn is_in(seed: u64) -> bool {
 
 /// A line of an export.
 #[derive(Clone, Debug)]
-struct Exported {
-    key: Key,
-    version: Version,
-    written: Hlc,
-    content: Content,
+pub(crate) struct Exported {
+    pub(crate) key: Key,
+    pub(crate) version: Version,
+    pub(crate) written: Hlc,
+    pub(crate) content: Content,
 }
 
 /// Exports and imports until the storm ends.
@@ -158,7 +158,7 @@ async fn import(
 }
 
 /// Imports a record with its own version.
-async fn import_as_it_was(world: &World, at: usize, line: &Exported) {
+pub(crate) async fn import_as_it_was(world: &World, at: usize, line: &Exported) {
     let Exported { key, version, written, content } = line.clone();
     world.trace.note(format_args!(
         "client {CLIENT} imports {key:?} {version:?} at {}",

@@ -27,6 +27,7 @@ mod listing;
 mod machine;
 mod names;
 mod network;
+mod operator;
 mod replaced_instance;
 mod watch;
 mod weather;
@@ -129,6 +130,9 @@ fn run(seed: u64, traced: bool) -> Run {
 async fn live(world: &Arc<World>) -> Result<(), String> {
     clocks::before_the_start(world);
     world.found().await?;
+    if operator::is_in(world.seed) {
+        return operator::live(world).await;
+    }
     let storm = match () {
         () if world.clocks.is_some() => clocks::storm(world.seed),
         () if world.predecessor.is_some() => SUCCESSION_STORM,
@@ -206,8 +210,9 @@ fn only() -> fn(u64) -> bool {
         Ok("availability") => |seed| availability::is_in(&World::new(seed, false)),
         Ok("crowds") => |seed| World::new(seed, false).has_crowd(),
         Ok("imports") => imports::is_in,
+        Ok("operator") => operator::is_in,
         Ok(other) => panic!(
-            "SIM_ONLY={other} is none of aging, availability, changes, clocks, crowds, imports and succession"
+            "SIM_ONLY={other} is none of aging, availability, changes, clocks, crowds, imports, operator and succession"
         ),
         Err(_) => |_| true,
     }

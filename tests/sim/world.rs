@@ -24,6 +24,7 @@ use crate::names::Names;
 use crate::network::Network;
 use crate::network::peers::SimPeers;
 use crate::network::socket::Socket;
+use crate::operator::{self, Operator};
 use crate::replaced_instance::predecessor;
 use crate::watch::Seen;
 use crate::weather::Weather;
@@ -104,7 +105,8 @@ pub(crate) struct World {
     pub(crate) broken: Mutex<Vec<String>>,
     /// The tasks of clients and faults.
     pub(crate) life: Arc<Life>,
-    weather: Weather,
+    pub(crate) weather: Weather,
+    pub(crate) operator: Operator,
 }
 
 impl World {
@@ -115,8 +117,8 @@ impl World {
         let exact = *random.pick(&[0, 1000, 1000, 200, 500, 800]);
         // A separate random stream, so that worlds without purges stay the same.
         let purging = Seeded::new(seed, 3);
-        let grace =
-            (purging.below(4) == 0).then(|| Duration::from_secs(*purging.pick(&[4, 8, 15])));
+        let purges = purging.below(4) == 0 || operator::is_in(seed);
+        let grace = purges.then(|| Duration::from_secs(*purging.pick(&[4, 8, 15])));
         let most_ms = if grace.is_some() { 500 } else { 4_000 };
         let skew_ms = most_ms.min(*random.pick(&[0, 50, 500, 4_000]));
         let clock_skew_max = Duration::from_secs(*random.pick(&[300, 300, 300, 2]));
@@ -182,6 +184,7 @@ impl World {
             broken: Mutex::default(),
             life: Life::new(),
             weather,
+            operator: Operator::default(),
         })
     }
 

@@ -17,14 +17,11 @@ pub(super) fn all(world: &World, history: &[Operation]) -> Verdict {
     reads_are_of_writes(history)
 }
 
-/// Checks that no version ever has two contents, and that receipts, reads and failed conditions
-/// match the disks. A failed condition or a linearizable read may refer to a version that was
-/// chosen, and superseded before it became a row. A failed condition may also name a write that
-/// shared its ballot with later ones: `linear` checks that.
+/// Checks that receipts, reads and failed conditions match the disks. A failed condition or a
+/// linearizable read may refer to a version that was chosen, and superseded before it became a row.
+/// A failed condition may also name a write that shared its ballot with later ones: `linear` checks
+/// that.
 fn match_the_disks(world: &World, history: &[Operation], seen: &Contents) -> Verdict {
-    if let Some(conflict) = world.witness.conflicts().first() {
-        return Err(conflict.clone());
-    }
     let held = |o: &Operation, version: Version| seen.get(&(o.key().clone(), version));
     let accepted = world.witness.ever_accepted();
     let decided = |o: &Operation, version: Version, content: &dyn Fn(&Held) -> bool| {

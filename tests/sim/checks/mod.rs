@@ -36,11 +36,7 @@ type Verdict = Result<(), String>;
 /// Runs all checks on a recovered world.
 pub(crate) async fn all(world: &World) -> Verdict {
     let history = world.history.operations();
-    none(history.iter().filter(|o| matches!(o.told, Told::Stuck)), "never ended")?;
-    world.places.iter().for_each(|place| {
-        place.node().into_iter().for_each(|(node, _)| world.check_age(place, &node));
-    });
-    world.broken.lock().first().map_or(Ok(()), |broken| Err(broken.clone()))?;
+    at_every_step(world, &history)?;
     contents::all(world, &history)?;
     disks::receipts_count_disks(world, &history)?;
     disks::acknowledged_is_kept(world, &history)?;
@@ -58,6 +54,39 @@ pub(crate) async fn all(world: &World) -> Verdict {
         disks::reading_settles(world, key).await?;
     }
     Ok(())
+}
+
+/// Runs the checks that fit a world with an operator. Its histories are too long for [`linear`],
+/// and it may have lost several disks, or acknowledged writes.
+pub(crate) async fn of_operator(world: &World) -> Verdict {
+    let history = world.history.operations();
+    at_every_step(world, &history)?;
+    let events = events::of(&history);
+    order::versions_only_rise(&events)?;
+    disks::sums_are_of_rows(world)?;
+    if !world.operator.has_lost_data() {
+        contents::all(world, &history)?;
+        disks::acknowledged_is_kept(world, &history)?;
+        repeats::all(&history)?;
+        order::all(&history, &events)?;
+    }
+    for key in world.keys() {
+        disks::reading_settles(world, key).await?;
+    }
+    Ok(())
+}
+
+/// Returns the first violation that was found during the run.
+fn at_every_step(world: &World, history: &[Operation]) -> Verdict {
+    none(history.iter().filter(|o| matches!(o.told, Told::Stuck)), "never ended")?;
+    world.places.iter().for_each(|place| {
+        place.node().into_iter().for_each(|(node, _)| world.check_age(place, &node));
+    });
+    // A replaced instance that is cut off answers its own clients from its old rows.
+    let places = world.places.iter().filter(|place| Some(place.number) != world.predecessor);
+    let rows = places.filter_map(|place| place.disk.row_older_than_purged());
+    let broken = world.broken.lock().clone();
+    broken.into_iter().chain(rows).chain(world.witness.conflicts()).next().map_or(Ok(()), Err)
 }
 
 fn none<'a>(mut found: impl Iterator<Item = &'a Operation>, what: &str) -> Verdict {

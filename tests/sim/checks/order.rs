@@ -21,6 +21,23 @@ pub(super) fn all(history: &[Operation], events: &[Event<'_>]) -> Verdict {
     no_version_is_given_twice(events)
 }
 
+/// The rules that hold even if acknowledged writes were lost, so that reads go back.
+pub(super) fn versions_only_rise(events: &[Event<'_>]) -> Verdict {
+    no_version_is_given_twice(events)?;
+    let operations = || events.iter().map(|event| (event, event.operation));
+    for (write, version) in operations().filter_map(|(e, o)| Some((e, o.strict_write()?))) {
+        let is_above = |(event, o): &(&Event<'_>, &Operation)| {
+            event.ended < write.began
+                && o.key() == write.operation.key()
+                && proves(o) >= Some(version)
+        };
+        if let Some((_, earlier)) = operations().find(is_above) {
+            return Err(format!("a version went back:\n  {earlier}\n  {}", write.operation));
+        }
+    }
+    Ok(())
+}
+
 /// Returns the version that this operation proves to exist at its end.
 pub(super) fn proves(o: &Operation) -> Option<Version> {
     o.strict_write().or_else(|| o.strict_read().flatten()).or_else(|| o.met().flatten())

@@ -45,7 +45,31 @@ pub(super) struct Ages {
     kept: bool,
 }
 
+/// The whole content of a disk at one moment.
+pub(crate) struct DiskCopy(Content);
+
+impl DiskCopy {
+    pub(crate) fn instance(&self) -> InstanceId {
+        self.0.identity.instance
+    }
+
+    pub(crate) fn mark(&self) -> u64 {
+        self.0.mark
+    }
+}
+
 impl Disk {
+    /// Returns a copy, if the rows can be copied.
+    pub(crate) fn copy(&self) -> Option<DiskCopy> {
+        copy(&self.content.lock()).map(DiskCopy)
+    }
+
+    /// Replaces the content while the node is down.
+    pub(crate) fn put_back(&self, DiskCopy(state): DiskCopy) {
+        self.trace.note(format_args!("the disk of {} goes back to mark {}", self.at, state.mark));
+        *self.content.lock() = state;
+    }
+
     /// Keeps earlier states from now on.
     pub(crate) fn keep_states(&self) {
         self.ages.lock().kept = true;
@@ -79,8 +103,7 @@ impl Disk {
         else {
             return false;
         };
-        self.trace.note(format_args!("the disk of {} goes back to mark {}", self.at, state.mark));
-        *self.content.lock() = state;
+        self.put_back(DiskCopy(state));
         ages.states.clear();
         true
     }

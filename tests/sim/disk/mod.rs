@@ -11,6 +11,7 @@ mod looks;
 #[path = "../../../src/ports/testing/mod.rs"]
 mod model;
 mod notes;
+mod purged;
 #[path = "../../../src/storage/tests/sql_rows.rs"]
 mod sql_rows;
 
@@ -36,6 +37,7 @@ use crate::history::Witness;
 use crate::machine::{Life, Seeded, SimClock, Trace};
 use crate::network::socket::Socket;
 
+pub(crate) use aging::DiskCopy;
 use aging::{Ages, AgingRows};
 use model::{DiskAccess, DiskState, MapRows, ModelStore, Rows, StoreFuture};
 use sql_rows::SqlRows;
@@ -70,6 +72,7 @@ pub(crate) struct Disk {
     /// The records of each backup of this disk, oldest first.
     backups: Mutex<Vec<Vec<(Token, SlotEntry)>>>,
     ages: Mutex<Ages>,
+    older_than_purged: Mutex<Option<String>>,
 }
 
 impl Disk {
@@ -97,6 +100,7 @@ impl Disk {
             batches,
             backups,
             ages,
+            older_than_purged: Mutex::default(),
         })
     }
 
@@ -325,8 +329,9 @@ async fn read_batches(writer: Arc<Writer>) {
             continue;
         }
         for Submission { token, request, reply_to, .. } in batch {
-            if let ReplicaRequest::Read { key, part, hints } = request {
-                let reply = disk.content.lock().rows.read(token.slot(), &key, part, hints);
+            if let ReplicaRequest::Read { key, part, hints } = &request {
+                let reply = disk.content.lock().rows.read(token.slot(), key, *part, *hints);
+                disk.check_against_purge(&request, &reply);
                 reply_to.send(Ok(reply));
             }
         }

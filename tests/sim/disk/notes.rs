@@ -7,6 +7,7 @@ use crate::history::text_of;
 
 impl Disk {
     pub(super) fn note(&self, request: &ReplicaRequest, reply: &ReplicaReply) {
+        self.check_against_purge(request, reply);
         let (me, trace) = (self.at, &self.trace);
         match (request, reply) {
             (ReplicaRequest::Write { key, record }, ReplicaReply::Stored { .. }) => {
