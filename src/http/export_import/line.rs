@@ -208,7 +208,10 @@ impl LineFields {
                 ));
             }
         };
-        if !version.can_be_of(written) {
+        // An earlier import gave this tombstone a later time.
+        let was_imported =
+            value.is_none() && written > version.hlc && version.can_be_of(version.hlc);
+        if !version.can_be_of(written) && !was_imported {
             return Err(LineError::bad(
                 "version: does not fit the time in written; copy both from the same exported line",
             ));

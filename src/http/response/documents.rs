@@ -120,6 +120,7 @@ mod tests {
                 strict: true,
                 replicas: vec![NodeNum(1), NodeNum(2)],
                 copies: vec![(NodeNum(1), Some(seen)), (NodeNum(2), None)],
+                purged_up_to: Version::default(),
             };
             serde_json::to_value(RecordBody::of(&key, &record, &found).unwrap()).unwrap()
         };

@@ -346,6 +346,7 @@ mod tests {
             strict: true,
             replicas: vec![NodeNum(1)],
             copies: Vec::new(),
+            purged_up_to: Version::default(),
         };
         let read =
             async |name: &'static str, value: &'static str, found_: &ReadResult, record_view| {

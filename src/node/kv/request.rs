@@ -35,6 +35,8 @@ pub struct ReadResult {
     pub replicas: Vec<NodeNum>,
     /// Each replying node with its version of the key, or `None` if it has none.
     pub copies: Vec<(NodeNum, Option<RecordSummary>)>,
+    /// Without a record, the key may have had a tombstone up to this version that was purged.
+    pub purged_up_to: Version,
 }
 
 /// A client's write.

@@ -287,6 +287,7 @@ async fn long_poll_reads_again_only_if_its_key_changes() {
         strict: true,
         replicas: Vec::new(),
         copies: Vec::new(),
+        purged_up_to: Version::default(),
     };
     let read = || {
         reads.fetch_add(1, Ordering::SeqCst);
@@ -335,7 +336,14 @@ async fn long_poll_reads_until_it_finds_the_reported_version() {
         let record = stored.filter(|_| is_visible.load(Ordering::SeqCst));
         let live = record.is_some();
         async move {
-            Ok(ReadResult { record, live, strict: true, replicas: Vec::new(), copies: Vec::new() })
+            Ok(ReadResult {
+                record,
+                live,
+                strict: true,
+                replicas: Vec::new(),
+                copies: Vec::new(),
+                purged_up_to: Version::default(),
+            })
         }
     };
     let until = (Instant::now() + 60 * SECOND, SECOND);

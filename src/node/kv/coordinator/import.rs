@@ -8,6 +8,8 @@
 //!   value that was written later is newer, whatever its version; see [`ActiveImport::written`]. A
 //!   tombstone that is new to the key is stored as if it were written now, so that it lives for a
 //!   whole grace period.
+//! - A key without a record takes no version up to the greatest one that its slot has purged. The
+//!   time of writing does not count here, because a tombstone gets a new one.
 //! - A new record gets one version only. If an attempt may have stored the record, the next attempt
 //!   imports the same one. Another version would supersede writes that were made in between.
 //! - Some replicas may store a record that others always reject because of their purge floor. The
@@ -29,7 +31,7 @@ use tokio::sync::{Mutex, oneshot};
 use tokio::time::Instant;
 
 use crate::node::kv::reply_inbox::ReplyInbox;
-use crate::node::kv::request::{Failure, FailureKind, Get, Put};
+use crate::node::kv::request::{Failure, FailureKind, Get, Put, ReadResult};
 use crate::node::trace;
 use crate::ports::{Refusal, ReplicaReply};
 use crate::protocol::quorum::{
@@ -199,7 +201,7 @@ impl Coordinator {
     ) -> Result<Option<ImportOutcome>, Failure> {
         let get =
             Get { key: import.key.clone(), level: Level::Quorum, deadline, every_copy: false };
-        let existing = self.read(get).await?.record;
+        let ReadResult { record: existing, purged_up_to, .. } = self.read(get).await?;
         let found = |verdict| Ok(Some(ImportOutcome::Done(verdict)));
         if let Some(existing) = &existing {
             match existing.version.cmp(&import.record.version) {
@@ -228,6 +230,9 @@ impl Coordinator {
             }
         }
         if !import.tried {
+            if existing.is_none() && import.record.version <= purged_up_to {
+                return found(ImportVerdict::Older { take_back: false });
+            }
             import.absent = existing.is_none_or(|existing| existing.is_tombstone());
             if import.record.is_tombstone() {
                 let (version, written) = (import.record.version, import.record.written);

@@ -204,9 +204,10 @@ impl Coordinator {
             strict &= placement.meets(Level::Quorum, |node| holders.contains(&node));
         }
         let replicas = placement.home_replicas().to_vec();
+        let purged_up_to = reading.fold.purged_up_to();
         let record = end.or(reading.fold.into_record());
         let live = record.as_ref().is_some_and(|record| !record.is_tombstone());
-        Ok(ReadResult { record, live, strict, replicas, copies })
+        Ok(ReadResult { record, live, strict, replicas, copies, purged_up_to })
     }
 }
 

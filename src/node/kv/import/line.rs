@@ -80,11 +80,10 @@ impl Node {
                 self.coordinator.import(active_import, deadline).await?
             }
             LineWrite::Expired(active_import) => {
-                return self
-                    .coordinator
-                    .import(active_import, deadline)
-                    .await
-                    .map(|_| LineResult::Expired);
+                match self.coordinator.import(active_import, deadline).await? {
+                    older @ ImportOutcome::Done(ImportVerdict::Older { .. }) => older,
+                    _ => return Ok(LineResult::Expired),
+                }
             }
         };
         Ok(match import {

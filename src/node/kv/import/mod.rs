@@ -84,8 +84,7 @@ pub enum LineResult {
     Unchanged,
     /// The key has a newer record, or was deleted and its tombstone purged.
     Older,
-    /// The value had expired. For a line with a version, its expiry tombstone was written unless
-    /// the key has something newer.
+    /// The value had expired. For a line with a version, the key has its expiry tombstone.
     Expired,
     Refused(LineRefusal),
 }

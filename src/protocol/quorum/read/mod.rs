@@ -26,7 +26,7 @@ use crate::protocol::quorum::{Reachability, ReachabilityOf};
 use crate::protocol::topology::ring::Placement;
 use crate::types::{
     CopyOrder, Hlc, Level, NodeNum, PeerError, ReadPart, Record, RecordSummary, Refusal,
-    ReplicaReply, ReplicaResult,
+    ReplicaReply, ReplicaResult, Version,
 };
 
 /// A read request that the driver must send.
@@ -56,6 +56,8 @@ pub struct ReadFold {
     fetching: Option<NodeNum>,
     /// Every home replica is asked, because the client wants to see all copies.
     every_copy: bool,
+    /// The greatest version that a home replica reported as purged in the slot.
+    purged_up_to: Version,
 }
 
 impl ReadFold {
@@ -69,6 +71,7 @@ impl ReadFold {
             record: None,
             fetching: None,
             every_copy,
+            purged_up_to: Version::default(),
         }
     }
 
@@ -117,6 +120,12 @@ impl ReadFold {
     ) -> SmallVec<[ReadToSend; 4]> {
         if self.fetching == Some(from) {
             self.fetching = None;
+        }
+        if let Ok(ReplicaReply::Record { floor, .. } | ReplicaReply::Version { floor, .. }) =
+            &result
+            && self.placement().is_home(from)
+        {
+            self.purged_up_to = self.purged_up_to.max(floor.version);
         }
         let seen = match result {
             Ok(ReplicaReply::Record { record, .. }) => {
@@ -186,6 +195,10 @@ impl ReadFold {
 
     pub fn record(&self) -> Option<&Record> {
         self.record.as_ref()
+    }
+
+    pub fn purged_up_to(&self) -> Version {
+        self.purged_up_to
     }
 
     /// Whether a copy differs from the newest record. The record must then be written back before
