@@ -104,25 +104,31 @@ impl Marks {
 }
 
 /// Whether the other serving members can restore what a rolled-back node lost. A new instance needs
-/// the votes of a majority, and each of its slots needs enough sources. With two members the other
-/// one is enough, because it is part of every majority.
+/// the votes of a majority, and each of its slots needs enough sources. Of two voters the other one
+/// is enough, because it is part of every majority.
 pub fn can_be_renewed(ring: &Ring, me: NodeNum, serving: &BTreeSet<NodeNum>) -> bool {
-    let members = ring.topology().members.len();
-    let votes = if members == 2 { 1 } else { majority(members) };
+    let others = || other_voters(ring, me);
+    let needed = majority(ring.topology().voters().count()).min(others().count());
+    let has_votes = others().filter(|node| serving.contains(node)).count() >= needed;
     // Otherwise two rolled-back replicas would delete their promises, and wait for each other.
     let has_sources = |slot: Slot| {
         let placement = ring.placement(slot);
         !placement.is_home(me) || SlotSources::to_rebuild(placement, me).is_satisfied(serving, None)
     };
-    serving.len() >= votes && Slot::all().all(has_sources)
+    !serving.is_empty() && has_votes && Slot::all().all(has_sources)
+}
+
+fn other_voters(ring: &Ring, me: NodeNum) -> impl Iterator<Item = NodeNum> {
+    ring.topology().voters().map(|member| member.node).filter(move |node| *node != me)
 }
 
 /// Returns what a rolled-back node does at its next start. It becomes a new instance, so no peer
-/// relies on the promises that it lost. With two members it keeps its instance, because the other
-/// member alone cannot vote for a new one.
+/// relies on the promises that it lost. It keeps its instance if the other voters are no majority,
+/// because they cannot vote for a new one.
 pub fn renewal(ring: &Ring, me: NodeNum, found: RolledBack) -> Renewal {
+    let is_needed = other_voters(ring, me).count() < majority(ring.topology().voters().count());
     Renewal::Forget {
-        keeps_instance_above: (ring.topology().members.len() == 2).then_some(found.remembered),
+        keeps_instance_above: is_needed.then_some(found.remembered),
         only_copies: only_copies(ring, me),
     }
 }
@@ -139,7 +145,8 @@ pub fn only_copies(ring: &Ring, me: NodeNum) -> Vec<Slot> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::topology::testing::founded;
+    use crate::protocol::topology::change::{TopologyRequest, begin};
+    use crate::protocol::topology::testing::{founded, newcomer};
     use uuid::Uuid;
 
     const ONE: InstanceId = InstanceId(Uuid::from_u128(1));
@@ -226,6 +233,24 @@ mod tests {
                 "{members} members"
             );
         }
+    }
+
+    #[test]
+    fn joining_member_is_no_voter_for_a_renewal() {
+        let found = RolledBack { member: NodeNum(2), remembered: 70, held: 3 };
+        let joining = |members| {
+            let join = TopologyRequest::Join(newcomer(members + 1, 99));
+            Ring::new(begin(&founded(members, 1), &join).unwrap().into())
+        };
+        let keeps_instance = |members, me| {
+            let renewal = renewal(&joining(members), NodeNum(me), found);
+            matches!(renewal, Renewal::Forget { keeps_instance_above: Some(_), .. })
+        };
+        assert!(keeps_instance(1, 1) && keeps_instance(2, 1));
+        assert!(!keeps_instance(3, 1) && !keeps_instance(2, 3) && !keeps_instance(1, 2));
+        let serving = |nodes: [u16; 2]| nodes.map(NodeNum).into();
+        assert!(!can_be_renewed(&joining(3), NodeNum(1), &serving([2, 4])));
+        assert!(can_be_renewed(&joining(2), NodeNum(1), &serving([2, 3])));
     }
 
     #[test]
