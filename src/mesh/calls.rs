@@ -69,6 +69,7 @@ impl UnaryCalls {
             PeerRequest::Gossip(_) => send!(gossip(GossipRequest)),
             PeerRequest::NodeInfo { .. } => send!(node_info(NodeInfoRequest)),
             PeerRequest::Topology => send!(topology(TopologyRequest)),
+            PeerRequest::DiskReport(_) => send!(report_disk(DiskReportRequest)),
             PeerRequest::Announce(_) => send!(announce(AnnounceRequest)),
             PeerRequest::Found { .. } | PeerRequest::Founded { .. } => send!(found(FoundRequest)),
             PeerRequest::Replace { .. } => send!(replace(ReplaceRequest)),

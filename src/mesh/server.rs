@@ -169,6 +169,7 @@ service! {
     gossip(GossipRequest) -> GossipReply;
     node_info(NodeInfoRequest) -> NodeInfoReply;
     topology(TopologyRequest) -> TopologyReply;
+    report_disk(DiskReportRequest) -> DiskReportReply;
     announce(AnnounceRequest) -> AnnounceReply;
     propose(ProposeRequest) -> ProposeReply;
     replace(ReplaceRequest) -> ReplaceReply;

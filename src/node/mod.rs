@@ -159,6 +159,7 @@ impl Node {
         spawn.spawn(Box::pin(Arc::clone(clock).keep_reserved(Arc::clone(store))));
         spawn.spawn(Box::pin(Handoff::new(&self.parts).run()));
         spawn.spawn(Box::pin(Arc::clone(&self.rollback).keep_identity()));
+        spawn.spawn(Box::pin(Arc::clone(&self.rollback).keep_reporting()));
         self.anti_entropy.start();
         spawn.spawn(Box::pin(Arc::clone(&self.purge).run()));
         spawn.spawn(Box::pin(repair::expiry::run(self.parts.clone(), Arc::clone(&self.own))));
@@ -202,6 +203,7 @@ impl Node {
         }
         self.rebuild.run().await?;
         self.parts.spawn.spawn(Box::pin(Arc::clone(&self.rebuild).follow_topology()));
+        self.parts.spawn.spawn(Box::pin(Arc::clone(&self.rebuild).follow_floors()));
         self.own.set_state(NodeState::Serving);
         self.note("serves clients");
         self.gossip.refresh();
@@ -360,6 +362,7 @@ impl PeerHandler for Node {
                     self.rebuild.answer_results(epoch, slot, after).await
                 }
                 PeerRequest::Access { digest, list } => self.access.answer(digest, list).await,
+                PeerRequest::DiskReport(report) => Ok(self.rollback.answer_report(&report).await),
                 PeerRequest::CatchUp { epoch } => self.rebuild.answer_catch_up(epoch).await,
                 PeerRequest::Scan { epoch, scan } => {
                     self.lister.answer(from.node, epoch, scan).await

@@ -12,6 +12,7 @@ use super::clock::NodeClock;
 use super::options::Options;
 use super::peers::directory::MemberDirectory;
 use super::peers::health::PeerHealthTable;
+use super::repair::missed_slots::MissedSlots;
 use super::report::event_log::EventLog;
 use super::topology::routing::Routing;
 use crate::ports::{
@@ -44,6 +45,7 @@ pub struct NodeParts {
     pub entropy: Arc<dyn Entropy>,
     pub spawn: Arc<dyn Spawn>,
     pub routing: Arc<Routing>,
+    pub missed: Arc<MissedSlots>,
     pub clock: Arc<NodeClock>,
     pub reach: Arc<PeerHealthTable>,
     pub directory: Arc<MemberDirectory>,
@@ -67,6 +69,7 @@ impl NodeParts {
             entropy,
             spawn,
             routing,
+            missed: Arc::default(),
             directory: Arc::default(),
             journal,
             served: Arc::default(),

@@ -12,8 +12,8 @@ use super::reply::ReplyTo;
 use crate::protocol::access::AccessList;
 use crate::types::{
     DropRequest, DropResult, Floor, HashSum, Hlc, Identity, Key, Leaf, LeafEntry, NodeNum, Record,
-    ReplicaRequest, ResultId, ScanPage, ScanRequest, SealResult, Slot, SlotEntry, SlotSet,
-    SlotSurvey, StoredResult, Token, Topology, TopologyError, Version, Vote,
+    ReplicaRequest, ResultId, ScanPage, ScanRequest, SealResult, Slot, SlotEntry, SlotFloor,
+    SlotSet, SlotSurvey, StoredResult, Token, Topology, TopologyError, Version, Vote,
 };
 
 /// A request for this node's disk.
@@ -153,6 +153,9 @@ pub type StoreFuture<T> = BoxFuture<'static, Result<T, StoreError>>;
 
 /// The store's part in the purge of tombstones. `protocol::repair::purge` has the steps.
 pub trait PurgeStore: Send + Sync {
+    /// Returns the floor and the seal of a slot, as they are on disk.
+    fn floor(&self, slot: Slot) -> SlotFloor;
+
     /// Returns the state of these slots, in order.
     fn survey(&self, slots: SlotSet) -> StoreFuture<Vec<SlotSurvey>>;
 

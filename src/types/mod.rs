@@ -33,9 +33,9 @@ pub use messages::changes::{
 pub use messages::features::Features;
 pub use messages::hashtree::{Digest, HashSum, Leaf, LeafEntry, LeafSet, SlotSet, Span};
 pub use messages::peer::{
-    Agreement, Announcement, CatchUpStatus, ChunkHashes, ChunkState, CompareDepth, InfoVersion,
-    LeafComparison, LeafDifference, NodeInfo, NodeState, PairConvergence, PeerReply, PeerRequest,
-    SlotEntry,
+    Agreement, Announcement, CatchUpStatus, ChunkHashes, ChunkState, CompareDepth, DiskReport,
+    InfoVersion, LeafComparison, LeafDifference, NodeInfo, NodeState, PairConvergence, PeerReply,
+    PeerRequest, SlotEntry,
 };
 pub use messages::proposal::{Proposal, Verdict};
 pub use messages::purge::{

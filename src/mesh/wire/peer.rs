@@ -1,16 +1,16 @@
 //! Messages about nodes and their cluster.
 
 use super::Malformed;
-use super::proto::{self, info};
+use super::proto::{self, disk_report, info};
 use super::value::{
     CallMessage, WireValue, calls, enumeration, message, other_call, read, replica_replies,
     required,
 };
 use crate::ports::{Announcement, InfoVersion, NodeInfo, NodeState, PeerReply, PeerRequest};
 use crate::types::limits::{
-    ADDRESS_BYTES_MAX, GOSSIP_PACKET_BYTES_MAX, WEIGHT_MAX, ZONE_BYTES_MAX,
+    ADDRESS_BYTES_MAX, GOSSIP_PACKET_BYTES_MAX, MEMBERS_MAX, WEIGHT_MAX, ZONE_BYTES_MAX,
 };
-use crate::types::{CatchUpStatus, Epoch, NodeNum, Slot};
+use crate::types::{CatchUpStatus, DiskReport, Epoch, Hlc, InstanceId, NodeNum, Slot};
 
 /// Maximum length of a node's program version, in bytes.
 const PROGRAM_BYTES_MAX: usize = 64;
@@ -49,7 +49,13 @@ message!(proto::Info {
 message!(proto::InfoStamp { node, instance, generation, info } = InfoVersion);
 message!(proto::HintsOwed { target, count, bytes } = (NodeNum, u64, u64): (target, count, bytes));
 enumeration!(info::State { Starting, Serving, Draining, Failed } = NodeState);
+message!(proto::DiskReport {
+    node, instance, marks if marks.len() <= MEMBERS_MAX, floors if floors.len() <= Slot::COUNT
+} = DiskReport);
+message!(disk_report::Mark { instance, mark } = (InstanceId, u64): (instance, mark));
+message!(disk_report::FloorTime { slot, written } = (Slot, Hlc): (slot, written));
 required!(proto::Announcement = Announcement, proto::InfoStamp = InfoVersion);
+required!(proto::DiskReport = DiskReport);
 message!(proto::CatchUpReply {
     slots if slots <= Slot::COUNT as u64,
     done if done <= slots,
@@ -68,6 +74,7 @@ calls! {
         PeerRequest::Gossip(packet);
     NodeInfoRequest { digest } = PeerRequest::NodeInfo { digest };
     TopologyRequest {} = PeerRequest::Topology {};
+    DiskReportRequest { report } = PeerRequest::DiskReport(report);
     AnnounceRequest { announcement } = PeerRequest::Announce(announcement);
     ReplaceRequest { epoch, newcomer, succeeds } =
         PeerRequest::Replace { epoch, newcomer, succeeds };
@@ -78,6 +85,7 @@ calls! {
     GossipReply {} = PeerReply::Done {};
     NodeInfoReply { infos, digest } = PeerReply::NodeInfo { infos, digest };
     TopologyReply { topology } = PeerReply::Topology { topology };
+    DiskReportReply { report } = PeerReply::DiskReport(report);
     AnnounceReply { topology, heard } = PeerReply::Announced { topology, heard };
     FoundReply {} = PeerReply::Done {};
     ReplaceReply { topology } = PeerReply::Replaced { topology };

@@ -20,6 +20,9 @@ impl Lister {
             return result;
         }
         let refused = |why: &str| Err(PeerError::Refused(why.to_owned()));
+        if self.parts.missed.get().iter().any(|slot| scan.slots.contains(slot)) {
+            return refused("the node has missed a purge, and transfers some of these slots");
+        }
         // Every member is a home replica or a fallback of every slot.
         match self.parts.store.scan(scan).await {
             Ok(page) => Ok(PeerReply::Scanned(page)),

@@ -37,6 +37,7 @@ pub(in crate::node) fn check_request(
         PeerRequest::Gossip(_)
         | PeerRequest::NodeInfo { .. }
         | PeerRequest::Topology
+        | PeerRequest::DiskReport(_)
         | PeerRequest::Announce(_)
         | PeerRequest::Found { .. }
         | PeerRequest::Founded { .. }

@@ -61,7 +61,8 @@ async fn expire_results(parts: &NodeParts) -> Result<(), StoreError> {
 /// Replaces all expired values. Pauses after each step for as long as the step took.
 pub(super) async fn reap(parts: &NodeParts) -> Result<(), StoreError> {
     let NodeParts { store, clock, .. } = parts;
-    if !clock.is_compared() {
+    // No floor would cover the expiry tombstone of a value that was purged elsewhere.
+    if !clock.is_compared() || !parts.missed.get().is_empty() {
         return Ok(());
     }
     loop {

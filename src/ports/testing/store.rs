@@ -284,6 +284,10 @@ impl<A: DiskAccess> Store for ModelStore<A> {
 }
 
 impl<A: DiskAccess> PurgeStore for ModelStore<A> {
+    fn floor(&self, slot: Slot) -> SlotFloor {
+        self.disk().lock().rows.kept(slot)
+    }
+
     fn survey(&self, slots: SlotSet) -> StoreFuture<Vec<SlotSurvey>> {
         self.read_rows(|rows, seed| slots.iter().map(|slot| rows.survey(seed, slot)).collect())
     }

@@ -2,5 +2,6 @@
 
 pub mod handoff;
 pub mod hashtree;
+pub mod missed_floors;
 pub mod purge;
 pub mod rollback;

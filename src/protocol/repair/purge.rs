@@ -7,9 +7,9 @@
 //! floor. Each step is on disk everywhere before the next one starts:
 //!
 //! 1. *Survey*: all floors are equal. If they are not, the greatest value of each part is stored on
-//!    all replicas first. The next G must reach the greatest clock among the replies. Until the
-//!    floor was complete, a replica may have accepted a write on an old base; that write is older
-//!    than this clock.
+//!    all replicas first, except on those that [missed](super::missed_floors) it. The next G must
+//!    reach the greatest clock among the replies. Until the floor was complete, a replica may have
+//!    accepted a write on an old base; that write is older than this clock.
 //! 2. *Seal* G', some minutes in the past: replicas now reject ballots up to (G', max). A record
 //!    that was accepted under such a ballot may be chosen. If it is newer than the stored record,
 //!    it is settled: proposed again, accepted and written.

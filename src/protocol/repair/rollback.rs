@@ -8,6 +8,9 @@
 //! **The rule.** No member remembers a higher mark than the disk had. If one does, the node *rolled
 //! back*.
 //!
+//! Members also pass on the marks that they know, so that a restarted member gets them back. Such a
+//! mark may be from the node's current run, so it is kept apart from those in messages.
+//!
 //! Invariants:
 //! - A mark is on disk before it is sent.
 //! - A node sends marks to a member only after it compared that member's memory. Otherwise a new
@@ -20,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::protocol::topology::ring::Ring;
 use crate::protocol::topology::slot_sources::SlotSources;
 use crate::types::limits::MEMBERS_MAX;
-use crate::types::{InstanceId, NodeNum, Renewal, Slot, majority};
+use crate::types::{DiskReport, InstanceId, NodeNum, Renewal, Slot, Topology, majority};
 
 /// Marks are kept for at most this many instances: all members, and those that they replaced.
 const INSTANCES_MAX: usize = 4 * MEMBERS_MAX;
@@ -57,6 +60,8 @@ pub struct Marks {
 #[derive(Clone, Copy, Debug, Default)]
 struct PeerMark {
     mark: u64,
+    /// The highest mark that other members have passed on.
+    passed_on: u64,
     compared: bool,
 }
 
@@ -79,12 +84,48 @@ impl Marks {
                 return Err(RolledBack { member, remembered, held });
             }
         }
-        if self.peers.len() < INSTANCES_MAX || self.peers.contains_key(&instance) {
-            let mark = known.mark.max(received.mark.unwrap_or_default());
-            let compared = known.compared || received.remembered.is_some();
-            self.peers.insert(instance, PeerMark { mark, compared });
+        if let Some(peer) = self.peer(instance) {
+            peer.mark = peer.mark.max(received.mark.unwrap_or_default());
+            peer.compared |= received.remembered.is_some();
         }
         Ok(())
+    }
+
+    /// Stores the marks that a member passes on, and compares that of this instance. `own` is this
+    /// node's mark on disk if it may have sent marks since its start.
+    ///
+    /// # Errors
+    /// The node has rolled back.
+    pub fn receive_passed_on(
+        &mut self,
+        report: &DiskReport,
+        me: InstanceId,
+        own: Option<u64>,
+    ) -> Result<(), RolledBack> {
+        let held = own.unwrap_or(self.mark_at_start);
+        for (instance, mark) in report.marks.iter().copied() {
+            if instance == me && mark > held {
+                return Err(RolledBack { member: report.node, remembered: mark, held });
+            }
+            if let Some(peer) = self.peer(instance).filter(|_| instance != me) {
+                peer.passed_on = peer.passed_on.max(mark);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the highest known mark of each other member.
+    pub fn to_pass_on(&self, topology: &Topology) -> Vec<(InstanceId, u64)> {
+        let instances = topology.members.iter().map(|member| member.instance);
+        let known = instances.filter_map(|instance| Some((instance, self.peers.get(&instance)?)));
+        let marks = known.map(|(instance, peer)| (instance, peer.mark.max(peer.passed_on)));
+        marks.filter(|(_, mark)| *mark > 0).collect()
+    }
+
+    /// Returns the entry of an instance, unless there is no room for another one.
+    fn peer(&mut self, instance: InstanceId) -> Option<&mut PeerMark> {
+        let has_room = self.peers.len() < INSTANCES_MAX || self.peers.contains_key(&instance);
+        has_room.then(|| self.peers.entry(instance).or_default())
     }
 
     /// Whether the memory of that instance was compared since the start.
@@ -194,6 +235,28 @@ mod tests {
             (true, 5),
             "late messages change nothing"
         );
+    }
+
+    #[test]
+    fn mark_that_was_passed_on_reveals_a_rollback_and_is_no_false_alarm() {
+        let topology = founded(3, 3);
+        let [first, older, third] = [0, 1, 2].map(|at| topology.members[at].instance);
+        let report = |marks: &Marks, instance| DiskReport {
+            node: NodeNum(7),
+            instance,
+            marks: marks.to_pass_on(&topology),
+            floors: Vec::new(),
+        };
+        let (mut running, mut restarted) = (Marks::new(0), Marks::new(0));
+        running.receive(&received(older, 105, Some(0)), 0).unwrap();
+        restarted.receive_passed_on(&report(&running, third), first, None).unwrap();
+        assert_eq!(restarted.remembered(older), 0, "the mark may be from the node's current run");
+        let passed_on = report(&restarted, first);
+        assert_eq!(
+            Marks::new(100).receive_passed_on(&passed_on, older, None),
+            Err(RolledBack { member: NodeNum(7), remembered: 105, held: 100 })
+        );
+        assert_eq!(Marks::new(100).receive_passed_on(&passed_on, older, Some(105)), Ok(()));
     }
 
     fn ring(members: u16, rf: u8) -> Ring {

@@ -130,6 +130,10 @@ impl Batch<'_> {
 }
 
 impl PurgeStore for SqliteStore {
+    fn floor(&self, slot: Slot) -> SlotFloor {
+        self.floors.get(slot)
+    }
+
     fn survey(&self, slots: SlotSet) -> StoreFuture<Vec<SlotSurvey>> {
         let (pool, floors, book) = (self.pool.clone(), self.floors.clone(), self.book.clone());
         async move {

@@ -20,6 +20,8 @@ pub struct Features(pub u32);
 impl Features {
     /// The results of requests with an `Idempotency-Key` are kept by time.
     pub const RESULTS_BY_TIME: Self = Self(1);
+    /// Members exchange marks and floors, and none stores a floor that it has missed.
+    pub const DISK_REPORTS: Self = Self(1);
     /// The level of this program.
     pub const SUPPORTED: Self = Self::RESULTS_BY_TIME;
 

@@ -80,8 +80,21 @@ pub enum PeerRequest {
     /// Requests the list of access tokens if it has another digest, and sends one to merge. Both
     /// lists are opaque here, and empty if there is none.
     Access { digest: u64, list: Bytes },
+    /// Sends this node's report, and requests the receiver's.
+    DiskReport(DiskReport),
     /// Requests recent changes, for a watch.
     Changes { epoch: Epoch, ask: ChangesRequest },
+}
+
+/// What a node knows that shows whether the disk of another one is behind.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DiskReport {
+    pub node: NodeNum,
+    pub instance: InstanceId,
+    /// The highest mark that it knows of each other member.
+    pub marks: Vec<(InstanceId, u64)>,
+    /// The time of its purge floor, for each slot that it can be a source of.
+    pub floors: Vec<(Slot, Hlc)>,
 }
 
 /// How closely two replicas are compared.
@@ -223,6 +236,8 @@ pub enum PeerReply {
     WrongEpoch {
         epoch: Epoch,
     },
+    /// To `DiskReport`.
+    DiskReport(DiskReport),
     /// To `Purge`.
     Purge(PurgeReply),
     /// To `Scan`.

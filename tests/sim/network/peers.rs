@@ -172,6 +172,7 @@ impl fmt::Display for Named<'_> {
             PeerRequest::Gossip(_) => "gossip",
             PeerRequest::NodeInfo { .. } => "its facts",
             PeerRequest::Topology => "its topology",
+            PeerRequest::DiskReport(_) => "its marks and floors",
             PeerRequest::Announce(_) => "its announcement",
             PeerRequest::Access { .. } => "its access tokens",
             PeerRequest::CatchUp { .. } => "how far it is",

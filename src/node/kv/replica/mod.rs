@@ -37,7 +37,7 @@ use crate::ports::{
 use crate::protocol::replica::too_far_ahead;
 use crate::protocol::topology::ring::Ring;
 use crate::types::limits::VALUE_BYTES_CEILING;
-use crate::types::{Content, Hlc, Key, NodeNum, Record, Token};
+use crate::types::{Content, Hlc, Key, NodeNum, Record, SlotSet, Token};
 
 metrics::table! {
     CLOCK_REFUSED: Counter = "a3_clock_stamps_refused_total",
@@ -115,7 +115,8 @@ impl Replica {
         };
         let is_member = ring.topology().member(from).is_some();
         let now = self.parts.clock.read();
-        let door = RequestCheck { replica: self, ring: &ring, from, latest_ms: now.latest.ms() };
+        let (missed, latest_ms) = (self.parts.missed.get(), now.latest.ms());
+        let door = RequestCheck { replica: self, ring: &ring, missed, from, latest_ms };
         let mut passed = Submissions::with_capacity(batch.len());
         let mut newest = Hlc::ZERO;
         let log = trace::wanted();
@@ -176,6 +177,7 @@ fn refuse_all(batch: Deliveries, refusal: Refusal) {
 struct RequestCheck<'a> {
     replica: &'a Replica,
     ring: &'a Ring,
+    missed: SlotSet,
     from: NodeNum,
     /// This node's hybrid clock. It still accepts timestamps from a time when the wall clock was
     /// ahead.
@@ -210,6 +212,9 @@ impl RequestCheck<'_> {
         };
         if !serves {
             return Err(Refusal::NotMember);
+        }
+        if self.missed.contains(token.slot()) {
+            return Err(Refusal::NotReady);
         }
         let timestamp = match request {
             ReplicaRequest::Read { .. } | ReplicaRequest::Remember { .. } => Hlc::ZERO,

@@ -8,10 +8,12 @@ use futures_util::future::BoxFuture;
 
 use super::Purge;
 use crate::ports::{PeerError, PeerReply, StoreError};
+use crate::protocol::repair::missed_floors::has_missed;
 use crate::protocol::repair::purge;
 use crate::protocol::topology::ring::Ring;
 use crate::types::{
-    DropResult, Epoch, Floor, Hlc, NodeNum, PurgeReply, PurgeStep, SealResult, SlotSet, SlotSurvey,
+    DropResult, Epoch, Floor, Hlc, NodeNum, PurgeReply, PurgeStep, SealResult, Slot, SlotSet,
+    SlotSurvey,
 };
 
 impl Purge {
@@ -106,6 +108,13 @@ impl Purge {
         }
         if !slots.iter().all(|slot| purge::owns_floor(ring, from, slot)) {
             return Err("another node controls the purge floor of a slot");
+        }
+        let is_missed = |(slot, floor): &(Slot, Floor)| {
+            has_missed(ring.topology(), &self.parts.store.floor(*slot), floor.written)
+        };
+        if matches!(step, PurgeStep::Raise { floors } if floors.iter().any(is_missed)) {
+            self.parts.missed.suspected.notify_one();
+            return Err("it has missed a purge, and transfers the slots first");
         }
         let latest = |floor: &Floor| floor.written.max(floor.version.hlc).max(floor.ballot.hlc);
         let latest = match step {

@@ -12,6 +12,8 @@
 //! waits until a member has compared that mark. Otherwise a node that finds no member would start
 //! again and again.
 
+mod reports;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -109,7 +111,14 @@ impl Rollback {
     }
 
     fn note_rollback(&self, found: RolledBack) {
-        if self.rolled_back.lock().replace(found).is_none() {
+        let is_first = {
+            let mut known = self.rolled_back.lock();
+            let before = *known;
+            // A node that keeps its instance must continue above every mark that it has sent.
+            *known = before.into_iter().chain([found]).max_by_key(|found| found.remembered);
+            before.is_none()
+        };
+        if is_first {
             tracing::error!("{}", self.waiting().unwrap_or_default());
             let text = format!(
                 "lost acknowledged data: its disk is older than what {} received from it",
@@ -153,7 +162,8 @@ impl Rollback {
         loop {
             // At its first start, no member can remember the instance.
             if self.me.generation > 1 {
-                topology = self.newest_topology(topology).await;
+                let reports = self.report_at_start(topology.as_deref());
+                topology = tokio::join!(biased; self.newest_topology(topology.clone()), reports).0;
             }
             let found = {
                 let rolled_back = self.rolled_back.lock();

@@ -1,6 +1,6 @@
 //! Transfers slots from other replicas. In a rebuild, a new instance under a known number transfers
 //! all its slots before it serves any. In a topology change, a member transfers the slots that it
-//! gains (`catch_up`).
+//! gains (`catch_up`). A replica also transfers the slots in which it has `missed` a purge floor.
 //!
 //! The replica must learn everything that was decided about a slot: all records and registers that
 //! a majority of the home replicas had. `protocol::topology::slot_sources` names the sources that
@@ -33,6 +33,7 @@
 mod catch_up;
 mod compare;
 mod existing_rows;
+mod missed;
 mod pending;
 mod serve;
 
@@ -52,6 +53,7 @@ use crate::node::kv::replica::Replica;
 use crate::node::parts::NodeParts;
 use crate::node::repair::throttle::BackgroundThrottle;
 use crate::ports::{PeerError, PeerReply, PeerRequest, SlotEntry, StoreError};
+use crate::protocol::repair::missed_floors::has_missed;
 use crate::protocol::topology::recovery;
 use crate::protocol::topology::ring::Ring;
 use crate::protocol::topology::slot_sources::SlotSources;
@@ -282,7 +284,7 @@ impl SlotTransfer {
                 // Most rows are already here.
                 FetchStep::Fetch => {
                     pending.floor = existing.floor();
-                    self.parts.store.raise_floors(vec![(slot, pending.floor)]).await?;
+                    self.take_floor(ring, slot, pending.floor, &existing).await?;
                     return Ok(false);
                 }
             }
@@ -346,7 +348,7 @@ impl SlotTransfer {
         fetching.bytes += fetched.iter().map(bytes).sum::<usize>() as u64;
     }
 
-    /// Fetches all pages of a slot from one source.
+    /// Fetches the rows of a slot from one source, and then stores its floor.
     async fn fetch_from(
         &self,
         ring: &Ring,
@@ -354,6 +356,35 @@ impl SlotTransfer {
         source: NodeNum,
         existing: &mut ExistingRows,
     ) -> Result<(), FetchError> {
+        let floor = self.fetch_rows(ring, slot, source, existing).await?;
+        self.take_floor(ring, slot, floor, existing).await.map_err(FetchError::Store)
+    }
+
+    /// Stores the floor of a source. A member's own rows are not dropped here, so a floor that it
+    /// has missed is left to [`missed`].
+    async fn take_floor(
+        &self,
+        ring: &Ring,
+        slot: Slot,
+        floor: Floor,
+        existing: &ExistingRows,
+    ) -> Result<(), StoreError> {
+        let store = &self.parts.store;
+        let is_missed = has_missed(ring.topology(), &store.floor(slot), floor.written);
+        if floor == Floor::default() || existing.own && is_missed {
+            return Ok(());
+        }
+        store.raise_floors(vec![(slot, floor)]).await
+    }
+
+    /// Fetches all pages of a slot from one source, and returns its floor.
+    async fn fetch_rows(
+        &self,
+        ring: &Ring,
+        slot: Slot,
+        source: NodeNum,
+        existing: &mut ExistingRows,
+    ) -> Result<Floor, FetchError> {
         let leaves = self.leaves_to_fetch(ring, slot, source, existing).await?;
         existing.on_request(&leaves);
         let mut throttle = BackgroundThrottle::of(&self.parts.served);
@@ -401,14 +432,9 @@ impl SlotTransfer {
                 None => break,
             }
         }
-        // The floor is raised after the rows are stored: the source has no rows below its own
-        // floor, and none that it has purged.
         existing.raise_floor(&floors);
         existing.mark_received();
-        if floors != Floor::default() {
-            self.parts.store.raise_floors(vec![(slot, floors)]).await.map_err(FetchError::Store)?;
-        }
-        Ok(())
+        Ok(floors)
     }
 
     /// Fetches all stored results of a slot from one source.

@@ -118,6 +118,9 @@ impl Round<'_> {
             }
             if self.task.newest.is_some() && to == self.this.parts.me {
                 stored += self.replace_lost_rows(&below).await?;
+            } else if below.iter().any(|(_, record)| !record.is_tombstone()) {
+                // Values are never purged, so the copies still differ.
+                self.unsettled[usize::from(slot.0 >> 4)] = true;
             }
             if retry.is_empty() {
                 return Ok(stored);
