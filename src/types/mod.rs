@@ -51,7 +51,9 @@ pub use messages::replica::{
 };
 pub use messages::scan::{RecordInfo, ScanEntry, ScanPage, ScanRequest};
 pub use record::{Content, ContentType, ContentTypeError, CopyOrder, Record};
-pub use topology::{Member, PendingChange, Topology, TopologyChange, TopologyError, Vote};
+pub use topology::{
+    DataLoss, Member, PendingChange, Topology, TopologyChange, TopologyError, Vote,
+};
 pub use trace::{Trace, TraceStep, TraceStepKind};
 pub use version::{Ballot, Hlc, HybridClock, Version, VersionParseError};
 pub use write::{Edit, NewContent, Ttl};

@@ -21,7 +21,7 @@ use super::limits::{
     ADDRESS_BYTES_MAX, MEMBERS_MAX, REPLICATION_FACTOR_MAX, WEIGHT_MAX, ZONE_BYTES_MAX,
 };
 use super::messages::features::Features;
-use super::version::Ballot;
+use super::version::{Ballot, Hlc, Version};
 
 /// A node as the topology lists it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,6 +55,18 @@ pub struct Topology {
     /// The features that nodes may use. Every member supports them.
     #[serde(default, skip_serializing_if = "Features::is_default")]
     pub features: Features,
+    /// The last loss of each slot that has had one, the latest last.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub data_losses: Vec<DataLoss>,
+}
+
+/// Slots that may have lost acknowledged writes. A conditional write takes its version from the one
+/// before, so it would otherwise repeat a lost one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DataLoss {
+    /// A version above all lost ones. Conditional writes build on it if the key has nothing newer.
+    pub base: Version,
+    pub slots: BTreeSet<Slot>,
 }
 
 /// A topology change that has started and not ended.
@@ -202,6 +214,26 @@ impl Topology {
         self.members.iter().filter(move |m| Some(m.node) != joiner)
     }
 
+    /// Returns the version above which the conditional writes of a slot continue.
+    pub fn base_after_loss(&self, slot: Slot) -> Version {
+        let loss = self.data_losses.iter().find(|loss| loss.slots.contains(&slot));
+        loss.map(|loss| loss.base).unwrap_or_default()
+    }
+
+    /// Records that these slots may have lost writes up to `now`, if all members can read that.
+    pub fn record_loss(&mut self, slots: BTreeSet<Slot>, now: Hlc) {
+        if slots.is_empty() || self.features < Features::DATA_LOSSES {
+            return;
+        }
+        let hlc = self.data_losses.last().map_or(now, |last| now.max(last.base.hlc.next()));
+        self.data_losses.retain_mut(|earlier| {
+            earlier.slots.retain(|slot| !slots.contains(slot));
+            !earlier.slots.is_empty()
+        });
+        // No write has this writer number yet, so the version is new even if the clock is wrong.
+        self.data_losses.push(DataLoss { base: Version::plain(hlc, self.next_writer), slots });
+    }
+
     pub fn encode(&self) -> Vec<u8> {
         // Strings, numbers and string keys: serialisation to memory cannot fail.
         serde_json::to_vec(self).unwrap_or_default()
@@ -254,6 +286,9 @@ impl Topology {
                     m.node
                 ));
             }
+        }
+        if self.data_losses.len() > Slot::COUNT {
+            return unsound("more losses than slots".into());
         }
         let keeps = |m: &&Member| m.weight > 0 && Some(m.node) != self.leaving_member();
         let copies = rf.min(self.members.iter().filter(keeps).count().max(1));

@@ -79,7 +79,7 @@ impl HybridClock {
 }
 
 /// The order of writes, and the ETag of a value. A greater version supersedes a smaller one.
-#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Version {
     pub hlc: Hlc,
     pub writer: Writer,

@@ -8,8 +8,9 @@ use serde_json::json;
 use super::settings::SettingFlags;
 use crate::cli::CliError;
 use crate::cli::output::{self, Output};
+use crate::ports::Clock as _;
 use crate::storage::{self, RestoreError, RestoreOptions, Restored};
-use crate::system::SystemEntropy;
+use crate::system::{SystemClock, SystemEntropy};
 use crate::types::text::counted;
 
 /// Create a data directory from a backup.
@@ -37,6 +38,7 @@ impl Restore {
             node: config.node,
             mesh_address: config.mesh_address(),
             http_address: config.http_address(),
+            now_ms: SystemClock.wall_ms(),
         };
         let restored = storage::restore(&options, &SystemEntropy::default())?;
         if self.output.is_json() {
@@ -113,6 +115,7 @@ mod tests {
                 node: NodeNum(1),
                 mesh_address: String::new(),
                 http_address: String::new(),
+                now_ms: 0,
             };
             let about = BackupAbout {
                 node: NodeNum(1),

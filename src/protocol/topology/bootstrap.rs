@@ -394,6 +394,7 @@ pub fn first_topology(founders: &[Announcement], cluster_id: ClusterId) -> Topol
         next_writer,
         moving: None,
         features,
+        data_losses: Vec::new(),
     }
 }
 

@@ -14,8 +14,8 @@
 //! - A vote is on disk before it is sent. It belongs to one instance: a new instance has no votes.
 //! - A member accepts only a topology that is one step from the current one. One kind of step
 //!   replaces one member by a new instance, with the next writer number and the same ring. Another
-//!   kind raises the level of features. The third is a step of a topology change
-//!   (`topology::change`).
+//!   kind raises the level of features, and a third records a loss of data. The fourth is a step of
+//!   a topology change (`topology::change`).
 //!
 //! Source: Lamport, "Paxos Made Simple" (2001).
 //!
@@ -25,7 +25,7 @@
 use std::collections::BTreeSet;
 
 use crate::types::{
-    Announcement, Ballot, Epoch, Features, NodeNum, Slot, Topology, Vote, Writer, majority,
+    Announcement, Ballot, Epoch, Features, Hlc, NodeNum, Slot, Topology, Vote, Writer, majority,
 };
 
 /// Returns the topology in which the new instance replaces the member of the same number. `None` if
@@ -54,6 +54,13 @@ pub fn with_features(topology: &Topology, features: Features) -> Option<Topology
         features,
         ..topology.clone()
     })
+}
+
+/// Returns the topology that records a loss in these slots. `None` if it records nothing.
+pub fn with_loss(topology: &Topology, slots: BTreeSet<Slot>, now: Hlc) -> Option<Topology> {
+    let mut next = Topology { epoch: Epoch(topology.epoch.0 + 1), ..topology.clone() };
+    next.record_loss(slots, now);
+    (next.data_losses != topology.data_losses).then_some(next)
 }
 
 /// Returns the members that the newer topology removes or lists with another instance.
@@ -87,8 +94,13 @@ fn is_next_epoch(topology: &Topology, proposal: &Topology) -> bool {
         newcomer.and_then(|newcomer| replaced(topology, &newcomer)).as_ref() == Some(proposal)
     };
     let enables = || with_features(topology, proposal.features).as_ref() == Some(proposal);
+    let loses = || {
+        let last = proposal.data_losses.last();
+        let next = last.and_then(|loss| with_loss(topology, loss.slots.clone(), loss.base.hlc));
+        next.as_ref() == Some(proposal)
+    };
     proposal.check().is_ok()
-        && (super::change::is_change_step(topology, proposal) || replaces() || enables())
+        && (super::change::is_change_step(topology, proposal) || replaces() || enables() || loses())
 }
 
 /// Returns the next vote of a member with this current topology and this saved vote. The member

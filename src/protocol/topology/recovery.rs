@@ -72,19 +72,33 @@ fn have_all(left: usize, copies: usize) -> bool {
     left > 0 && majority(left) + majority(copies) > copies
 }
 
+/// Returns how many of the slot's copies the whole members have, and how many there were.
+fn copies_left(topology: &Topology, whole: &BTreeSet<NodeNum>, slot: Slot) -> (usize, usize) {
+    // During a topology change, the replicas from before it have everything.
+    let copies = topology.previous_replicas(slot).unwrap_or_else(|| topology.home_replicas(slot));
+    (copies.iter().filter(|node| whole.contains(node)).count(), copies.len())
+}
+
+/// Returns the slots that are lost or at risk.
+pub fn slots_with_losses(topology: &Topology, conditions: &Conditions) -> BTreeSet<Slot> {
+    let whole = in_condition(conditions, MemberCondition::Whole);
+    let is_unsafe = |slot: &Slot| {
+        let (left, copies) = copies_left(topology, &whole, *slot);
+        !have_all(left, copies)
+    };
+    Slot::all().filter(is_unsafe).collect()
+}
+
 /// Counts the slots by the copies that the whole members have.
 pub fn losses(topology: &Topology, conditions: &Conditions) -> Losses {
     let whole = in_condition(conditions, MemberCondition::Whole);
     let mut losses = Losses::default();
     for slot in Slot::all() {
-        // During a topology change, the replicas from before it have everything.
-        let copies =
-            topology.previous_replicas(slot).unwrap_or_else(|| topology.home_replicas(slot));
-        let left = copies.iter().filter(|node| whole.contains(node)).count();
+        let (left, copies) = copies_left(topology, &whole, slot);
         let counted = match left {
             0 => &mut losses.lost,
-            left if left == copies.len() => &mut losses.complete,
-            left if have_all(left, copies.len()) => &mut losses.safe,
+            left if left == copies => &mut losses.complete,
+            left if have_all(left, copies) => &mut losses.safe,
             _ => &mut losses.at_risk,
         };
         *counted += 1;
@@ -226,6 +240,7 @@ mod tests {
             "{counted:?}"
         );
         assert_eq!(counted.lost + counted.at_risk + counted.safe, Slot::COUNT);
+        assert_eq!(slots_with_losses(&old, &conditions).len(), counted.lost + counted.at_risk);
         let left = |slot: Slot| old.home_replicas(slot).iter().filter(|node| node.0 <= 2).count();
         for slot in Slot::all() {
             let before = next.previous_replicas(slot).map(<[_]>::len);

@@ -36,6 +36,7 @@ pub(crate) fn topology(epoch: u64, nodes: u16, rf: u8) -> Arc<Topology> {
         next_writer: Writer(u32::from(nodes) + 1),
         moving: None,
         features: Features::SUPPORTED,
+        data_losses: Vec::new(),
     })
 }
 

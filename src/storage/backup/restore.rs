@@ -19,7 +19,8 @@
 //! No version is issued twice: the new instance gets a writer number that no instance had.
 //! The other members assign the next one. An only member draws it at random, as the backup
 //! may have been restored before. The clock reservation is kept, so new timestamps are
-//! above those in the backup.
+//! above those in the backup. The topology records the loss of the later writes, so that
+//! conditional writes do not repeat their versions.
 //!
 //! Invariants:
 //! - A backup is verified from end to end before it is used, and the verified copy is
@@ -54,7 +55,7 @@ use crate::storage::startup::data_dir::{DATABASE, DataDir, RESTORING};
 use crate::storage::startup::migrations::{self, KNOWN, MigrationError};
 use crate::storage::startup::page_check;
 use crate::types::{
-    Announcement, BackupAbout, BackupRows, Features, Identity, InstanceId, Key, NodeNum, Slot,
+    Announcement, BackupAbout, BackupRows, Features, Hlc, Identity, InstanceId, Key, NodeNum, Slot,
     TokenSeed, Topology, Writer,
 };
 
@@ -71,6 +72,8 @@ pub struct RestoreOptions {
     /// The node's addresses, for a topology that the restore writes itself.
     pub mesh_address: String,
     pub http_address: String,
+    /// The wall clock, in milliseconds since 1970.
+    pub now_ms: u64,
 }
 
 /// The result of a restore.
@@ -327,7 +330,13 @@ fn make(
     let next = if others.is_empty() {
         topology.next_writer = drawn(topology.next_writer, entropy);
         let next = consensus::replaced(&topology, &newcomer(options, &topology, instance));
-        Some(next.ok_or_else(|| unsound("its topology does not list the node".into()))?)
+        let mut next = next.ok_or_else(|| unsound("its topology does not list the node".into()))?;
+        let reserved = singletons::clock_reservation(&conn).map_err(|e| unsound(e.to_string()))?;
+        let now = Hlc::from_ms(options.now_ms).max(reserved);
+        singletons::reserve_clock(&conn, now).map_err(sqlite)?;
+        next.features = Features::SUPPORTED;
+        next.record_loss(Slot::all().collect(), now);
+        Some(next)
     } else {
         None
     };

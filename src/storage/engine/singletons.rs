@@ -67,7 +67,7 @@ pub(in crate::storage) fn clock_reservation(conn: &Connection) -> Result<Hlc, St
 }
 
 /// Reserves the clock up to `until`. A reservation never shrinks.
-pub(super) fn reserve_clock(conn: &Connection, until: Hlc) -> rusqlite::Result<()> {
+pub(in crate::storage) fn reserve_clock(conn: &Connection, until: Hlc) -> rusqlite::Result<()> {
     let stored = read(conn, CLOCK)?
         .and_then(|(body, intact)| <[u8; 8]>::try_from(body).ok().filter(|_| intact));
     if stored.is_some_and(|bytes| u64::from_be_bytes(bytes) >= until.0) {

@@ -100,8 +100,14 @@ impl Kept {
         std::fs::write(&file, bytes).unwrap();
         let (mesh_address, http_address) = ("127.0.0.1:50059".into(), "127.0.0.1:8009".into());
         let data_dir = dir.path().join("data");
-        let options =
-            RestoreOptions { file, data_dir, node: NodeNum(1), mesh_address, http_address };
+        let options = RestoreOptions {
+            file,
+            data_dir,
+            node: NodeNum(1),
+            mesh_address,
+            http_address,
+            now_ms: 0,
+        };
         Self { dir, options }
     }
 

@@ -138,6 +138,7 @@ pub(in crate::storage) fn topology(epoch: u64) -> Arc<Topology> {
         next_writer: Writer(2),
         moving: None,
         features: Features::SUPPORTED,
+        data_losses: Vec::new(),
     })
 }
 

@@ -22,6 +22,8 @@ impl Features {
     pub const RESULTS_BY_TIME: Self = Self(1);
     /// Members exchange marks and floors, and none stores a floor that it has missed.
     pub const DISK_REPORTS: Self = Self(1);
+    /// The topology lists the slots that may have lost writes.
+    pub const DATA_LOSSES: Self = Self(1);
     /// The level of this program.
     pub const SUPPORTED: Self = Self::RESULTS_BY_TIME;
 

@@ -45,6 +45,7 @@ pub(in crate::mesh) fn topology(members: u16) -> Topology {
         next_writer: Writer(u32::from(members) + 1),
         moving: None,
         features: Features::SUPPORTED,
+        data_losses: Vec::new(),
     }
 }
 

@@ -192,6 +192,8 @@ impl ConditionalWrites {
     ) -> Result<ProposerStep, Failure> {
         let first = self.new_ballot(batch, above).await?;
         self.metrics.ballots.increment(1);
+        let slot = batch.ring.token(batch.key).slot();
+        batch.fold.lock().continue_above(batch.ring.topology().base_after_loss(slot));
         if let Some(kept) = batch.kept {
             let asking = self.coordinator.asking(&batch.placement);
             return Ok(batch.fold.lock().prepare_kept(kept, first, &asking));

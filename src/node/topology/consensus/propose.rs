@@ -10,8 +10,8 @@ use tokio::time::sleep;
 use super::{DOWN_FOR, LIVES, TopologyConsensus};
 use crate::ports::{Announcement, PeerError, PeerReply, PeerRequest};
 use crate::protocol::topology::change::{self, TopologyRequest};
-use crate::protocol::topology::consensus::{VoteRound, replaced};
-use crate::types::{Ballot, Epoch, Hlc, InstanceId, Member, NodeNum, Topology};
+use crate::protocol::topology::consensus::{VoteRound, replaced, with_loss};
+use crate::types::{Ballot, Epoch, Hlc, InstanceId, Member, NodeNum, Slot, Topology};
 
 /// How many ballots one step gets before the proposer gives up.
 const BALLOTS_MAX: usize = 5;
@@ -73,6 +73,25 @@ impl TopologyConsensus {
             Err(None) => Ok(PeerReply::Replaced { topology: None }),
             Err(Some(unfit)) => Err(PeerError::Refused(unfit.to_string())),
         }
+    }
+
+    /// Records in the topology that this node has lost the slots of which it had the only copy.
+    /// Returns whether that is done, or not needed.
+    pub(in crate::node) async fn record_only_copies_as_lost(&self) -> bool {
+        let step = |now: &Topology| {
+            let is_only = |slot: &Slot| {
+                now.previous_replicas(*slot).unwrap_or(now.home_replicas(*slot)) == [self.parts.me]
+            };
+            with_loss(now, Slot::all().filter(is_only).collect(), self.time_of_loss()).ok_or(())
+        };
+        !matches!(self.decide(step).await, Ok(None))
+    }
+
+    /// Returns a time after all timestamps that this node has seen, and before all that it issues.
+    pub(super) fn time_of_loss(&self) -> Hlc {
+        let now = self.parts.clock.read().latest.next();
+        self.parts.clock.observe(now);
+        now
     }
 
     /// Whether a member counts as dead. `false` if it has not been down for long enough.

@@ -25,7 +25,7 @@
 //!
 //! Caveats:
 //! - With one copy of each key there is no source. The slots then have the rows of a backup, or
-//!   none, and the log reports it.
+//!   none. The log reports it, and the topology records the loss.
 //! - Too many members may be rebuilt at once, so that a slot lacks a majority of other sources.
 //!   They wait for each other until a person recovers the cluster (`consensus::recover`). `waiting`
 //!   and the log name such a slot.
@@ -150,6 +150,11 @@ impl SlotTransfer {
         }
         tracing::info!("{} transfers its slots from the other members", self.parts.me);
         let began = self.parts.routing.epoch();
+        while !recovery::is_between(began, self.parts.routing.epoch())
+            && !self.succession.record_only_copies_as_lost().await
+        {
+            sleep(Duration::from_millis(PAUSE_MS)).await;
+        }
         while !self.fetch_all(began).await? {}
         // Transferred rows are no new changes. No watch can resume from this log, because a replica
         // that is being rebuilt serves no watch.

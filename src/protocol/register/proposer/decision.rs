@@ -72,9 +72,11 @@ impl ProposerFold {
         };
         let previous =
             current.as_ref().map_or(state.floor_version.max(self.base_version), |r| r.version);
+        let previous = previous.max(self.base_after_loss);
         let Some(version) = previous.conditional() else { return Verdict::Exhausted };
         // This clock may lag behind that of the base. A later state must not look older.
         let written = current.as_ref().map_or(self.written, |r| r.written.max(self.written));
+        let written = written.max(version.hlc);
         let (created, expires_at_ms) = (live.is_none(), content.expires_at_ms());
         *current = Some(Record::seal(&self.key, version, written, content));
         Verdict::Applied { version, created, expires_at_ms, acked: Vec::new() }

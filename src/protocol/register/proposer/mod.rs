@@ -90,6 +90,8 @@ pub struct ProposerFold {
     results_kept_ms: Option<u64>,
     /// Without a record, the write builds on this version or the purge floor, if that is greater.
     base_version: Version,
+    /// Every write builds on this version, unless the key has a newer one.
+    base_after_loss: Version,
     ballot: Ballot,
     /// The ballot that replicas promise together with an accept, for the proposer's next operation.
     next: Ballot,
@@ -130,6 +132,7 @@ impl ProposerFold {
             withdrawn: Vec::new(),
             results_kept_ms,
             base_version,
+            base_after_loss: Version::default(),
             ballot: Ballot::default(),
             next: Ballot::default(),
             is_kept: false,
@@ -143,6 +146,11 @@ impl ProposerFold {
             acked: Vec::new(),
             failed: Vec::new(),
         }
+    }
+
+    /// Sets the version above which writes continue, because earlier ones may be lost.
+    pub fn continue_above(&mut self, base: Version) {
+        self.base_after_loss = base;
     }
 
     /// Returns the number of ballots.

@@ -171,7 +171,12 @@ impl TopologyConsensus {
                 names
             }));
         }
-        let next = recovery::recovered(ring.topology(), &conditions, self.parts.clock.wall_ms());
+        let mut next =
+            recovery::recovered(ring.topology(), &conditions, self.parts.clock.wall_ms());
+        next.record_loss(
+            recovery::slots_with_losses(ring.topology(), &conditions),
+            self.time_of_loss(),
+        );
         next.check().map_err(|error| RecoveryFailure::Unsound(error.to_string()))?;
         let next = Arc::new(next);
         if !self

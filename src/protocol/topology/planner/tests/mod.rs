@@ -55,6 +55,7 @@ fn sound(members: &[Member], rf: u8, ring: &[Vec<NodeNum>]) {
         next_writer: Writer(10_000),
         moving: None,
         features: Features::SUPPORTED,
+        data_losses: Vec::new(),
     };
     topology.check().unwrap();
 }
