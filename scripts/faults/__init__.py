@@ -1,8 +1,8 @@
 """The cases of check-faults: functions whose first line of documentation says what they show."""
 
 from . import (
-    aging, backup, clocks, counting, crashes, disks, elastic, ends, healing, identity, limits, listing, locks, moving,
-    recovery, repeats, stamps, syncs, tombstones, watch, winners,
+    aging, backup, clocks, counting, crashes, deleted, disks, elastic, ends, healing, identity, limits, listing, locks,
+    moving, recovery, repeats, stamps, syncs, tombstones, watch, winners,
 )
 
 CASES = {
@@ -33,6 +33,10 @@ CASES = {
     "older": aging.older,
     "older-late": aging.late,
     "older-rounds": aging.rounds,
+    "older-purged": deleted.older_purged,
+    "older-join": deleted.older_join,
+    "old-exports": deleted.old_exports,
+    "only-copy": deleted.only_copy,
     "backup": backup.backup,
     "ttl": ends.ttl,
     "tombstones": tombstones.tombstones,
@@ -49,6 +53,7 @@ CASES = {
     "elastic": elastic.elastic,
     "survivor": elastic.survivor,
     "recover": recovery.recover,
+    "recover-purged": deleted.recover_purged,
 }
 
 # Cases that CI omits. Some need root, and a kernel with network namespaces and a firewall. Some are
@@ -59,4 +64,5 @@ NOT_IN_CI = ("counter-faults", "rejoin", "cost", "pressure", "listing-million", 
 # commit selects which.
 LONG = (
     "recover", "elastic", "flips", "watch", "drift", "backup", "memory", "listing", "quarantine", "tombstones", "moving", "million",
+    "recover-purged", "older-purged",
 )
