@@ -5,6 +5,9 @@ use serde::{Deserialize, Serialize};
 use super::id::{ClusterId, InstanceId, NodeNum};
 use super::key::Slot;
 
+/// More starts than a node ever has between two marks.
+const STARTS_PER_MARK: u64 = 1_000_000;
+
 /// The identity of a data directory. It is a file beside the database, and stays if the database is
 /// set aside. Once it names a cluster, this directory never bootstraps another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -13,7 +16,7 @@ pub struct Identity {
     pub instance: InstanceId,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterId>,
-    /// Number of starts of this instance, by which gossip orders them.
+    /// Grows with each start of this instance. Gossip orders the starts by it.
     #[serde(default)]
     pub generation: u64,
     /// Last known mesh addresses of members. The node tries them if `SEEDS` do not help.
@@ -82,6 +85,22 @@ impl Identity {
     /// Whether the node belongs to a cluster and has nothing to fetch from other members.
     pub fn is_whole_member(&self) -> bool {
         self.cluster.is_some() && !self.rebuilding && self.renewal.is_none()
+    }
+
+    /// Returns the same instance after its disk went back in time. It fetches its slots again.
+    ///
+    /// Gossip ignores a generation below one that it knows, and the lost starts are not known. So
+    /// the generation follows from `mark`, which is above the marks of all earlier renewals.
+    #[must_use]
+    pub fn renewed_above(self, mark: u64) -> Self {
+        Self {
+            generation: self.generation.max(mark.saturating_mul(STARTS_PER_MARK)),
+            renewal: None,
+            unconfirmed_mark: None,
+            awaits_member: false,
+            rebuilding: true,
+            ..self
+        }
     }
 
     /// Returns a new instance of the same node, which fetches its slots from the other members.

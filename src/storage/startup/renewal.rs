@@ -51,13 +51,9 @@ pub(super) fn renewed(identity: Identity, entropy: &dyn Entropy) -> Identity {
             awaits_member: true,
             ..identity
         },
-        Some(Renewal::Forget { keeps_instance_above: Some(_), .. }) => Identity {
-            renewal: None,
-            unconfirmed_mark: None,
-            awaits_member: false,
-            rebuilding: true,
-            ..identity
-        },
+        Some(Renewal::Forget { keeps_instance_above: Some(mark), .. }) => {
+            identity.renewed_above(mark)
+        }
         Some(Renewal::Forget { .. }) => {
             let new = identity.successor(InstanceId(entropy.uuid()));
             tracing::warn!(

@@ -154,8 +154,8 @@ fn renew(content: &mut Content, renewal: Renewal, instance: InstanceId) {
     content.rows.forget_promises(&only_copies);
     (content.proposal, content.vote) = (None, None);
     content.mark = keeps_instance_above.unwrap_or_default();
-    content.identity = if keeps_instance_above.is_some() {
-        Identity { unconfirmed_mark: None, awaits_member: false, rebuilding: true, ..identity }
+    content.identity = if let Some(mark) = keeps_instance_above {
+        identity.renewed_above(mark)
     } else {
         content.topology = None;
         identity.successor(instance)
