@@ -348,6 +348,19 @@ async fn older_value_does_not_return_after_the_newer_one_expired() {
     }
 }
 
+/// An imported tombstone has the time of its import, and so has its line in a later backup.
+#[tokio::test]
+async fn tombstone_of_an_earlier_import_can_be_imported_again() {
+    let cluster = Cluster::single().await;
+    let (version, written) = ("0000000000060000-1-0", "0000000000090000");
+    let lines = [
+        json!({"key": "k", "deleted": true, "version": version, "written": written}),
+        json!({"key": "k", "value": "old", "version": "0000000000050000-1-0"}),
+    ];
+    let result = imported(&cluster.at(1), "", lines.each_ref().map(line).concat()).await;
+    assert_eq!(counts(&result), [2, 1, 0, 1, 0, 0], "{result}");
+}
+
 #[tokio::test]
 async fn import_reports_whether_the_export_was_complete() {
     let cluster = Cluster::single().await;

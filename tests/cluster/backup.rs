@@ -43,6 +43,7 @@ async fn single_node_is_restored_from_its_backup() {
     assert!(metrics.contains("a3_backups_total{result=\"done\"} 1"), "{metrics}");
 
     assert_eq!(node.ask("PUT", "/kv/later", "lost").await.status, 201);
+    let lost = node.ask_with("PUT", "/kv/once", &[("if-match", "*")], "lost").await.json();
     let data = node.dir.display().to_string();
     let refused = a3(&node, &["restore", &file, "--data-dir", &data]);
     assert_eq!(refused.status.code(), Some(78), "{}", text(&refused.stderr));
@@ -65,7 +66,8 @@ async fn single_node_is_restored_from_its_backup() {
     assert_eq!(node.ask("GET", "/kv/later", "").await.status, 404);
     // The restored register remembers the key: it cannot be created again, and it can be changed.
     assert_eq!(node.ask_with("PUT", "/kv/once", &condition, "second").await.status, 412);
-    assert_eq!(node.ask_with("PUT", "/kv/once", &[("if-match", "*")], "third").await.status, 200);
+    let third = node.ask_with("PUT", "/kv/once", &[("if-match", "*")], "third").await.json();
+    assert!(third["version"].as_str() > lost["version"].as_str(), "{third} after {lost}");
     assert_eq!(node.ask("PUT", "/kv/name", "again").await.status, 200);
     let cluster = node.ask("GET", "/cluster", "").await.json();
     assert_eq!(cluster["epoch"], 2);

@@ -71,7 +71,7 @@ const LONG_STORM: Range<u64> = 20..60;
 const SHOWN: usize = 160;
 
 /// Events that the usual seeds must reach. Without them the seeds prove little.
-const MET: [&str; 32] = [
+const MET: [&str; 35] = [
     "touch: written",
     "touch: condition failed",
     "linearizable read: read, ended",
@@ -102,6 +102,9 @@ const MET: [&str; 32] = [
     "succession: both were asked",
     "aging: a disk went back in time",
     "aging: its node got the lost data back",
+    "operator: a record from before a purge was imported",
+    "operator: an older disk after a rolling restart",
+    "operator: the cluster was recovered",
     "clocks: a lock was taken again",
     "upgrade: the features were switched on",
 ];

@@ -229,6 +229,19 @@ mod tests {
     }
 
     #[test]
+    fn loss_is_one_step_and_raises_the_base_of_its_slots_only() {
+        let slots = |numbers: [u8; 2]| numbers.map(Slot).into();
+        let first = with_loss(&founded(3, 1), slots([1, 2]), Hlc(50)).unwrap();
+        let second = with_loss(&first, slots([2, 3]), Hlc(7)).unwrap();
+        assert!(is_next_epoch(&first, &second) && !is_next_epoch(&founded(3, 1), &second));
+        let second = Topology::decode(&second.encode()).unwrap();
+        let bases = [0, 1, 2, 3].map(|slot| second.base_after_loss(Slot(slot)).hlc.0);
+        assert_eq!(bases, [0, 50, 51, 51], "a base never falls, even if the clock does");
+        let mixed = Topology { features: Features::default(), ..founded(3, 1) };
+        assert_eq!(with_loss(&mixed, slots([1, 2]), Hlc(50)), None);
+    }
+
+    #[test]
     fn votes_never_return_to_a_lower_ballot() {
         let old = founded(3, 2);
         let next = replaced(&old, &newcomer(2, 20)).unwrap();

@@ -117,6 +117,7 @@ fn loss_found_while_serving_is_compared_at_the_next_start() {
         (old.instance, Some(3), true)
     );
     assert!(matches!(ask(&*store, prepare(5)), ReplicaReply::Preempted { .. }));
+    assert!(store.identity().generation > 1_000, "gossip may know of starts that the disk lost");
 }
 
 #[test]

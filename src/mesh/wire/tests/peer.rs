@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::*;
 use crate::ports::{Announcement, InfoVersion, NodeInfo, NodeState};
 use crate::types::limits::{GOSSIP_PACKET_BYTES_MAX, WEIGHT_MAX};
-use crate::types::{CatchUpStatus, Features, Vote};
+use crate::types::{CatchUpStatus, DiskReport, Features, Hlc, Slot, Vote};
 
 fn announcement() -> impl Strategy<Value = Announcement> {
     let place = (node(), instance(), prop::option::of("[a-z]{0,64}"), 0..=WEIGHT_MAX);
@@ -68,6 +68,13 @@ fn node_info() -> impl Strategy<Value = NodeInfo> {
     )
 }
 
+fn disk_report() -> impl Strategy<Value = DiskReport> {
+    let marks = prop::collection::vec((instance(), any::<u64>()), 0..3);
+    let floor = any::<(u8, u64)>().prop_map(|(slot, written)| (Slot(slot), Hlc(written)));
+    (node(), instance(), marks, prop::collection::vec(floor, 0..3))
+        .prop_map(|(node, instance, marks, floors)| DiskReport { node, instance, marks, floors })
+}
+
 pub(super) fn exchange() -> impl Strategy<Value = (PeerRequest, PeerReply)> {
     let topology = || (1u16..4).prop_map(|members| Arc::new(topology(members)));
     let [current, voted, replaced, announced] = [(); 4].map(|()| prop::option::of(topology()));
@@ -83,6 +90,9 @@ pub(super) fn exchange() -> impl Strategy<Value = (PeerRequest, PeerReply)> {
         topology().prop_map(|topology| (PeerRequest::Founded { topology }, PeerReply::Done)),
         (any::<u64>(), lists.clone(), lists).prop_map(|(digest, sent, list)| {
             (PeerRequest::Access { digest, list: sent }, PeerReply::Access { list })
+        }),
+        (disk_report(), disk_report()).prop_map(|(ours, theirs)| {
+            (PeerRequest::DiskReport(ours), PeerReply::DiskReport(theirs))
         }),
         current.prop_map(|topology| (PeerRequest::Topology, PeerReply::Topology { topology })),
         (asked, prop::collection::vec(node_info(), 0..3), known).prop_map(

@@ -95,6 +95,22 @@ async fn import_below_the_purge_floor_stores_no_record_or_hint() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn version_below_a_purged_one_is_older_whenever_it_was_written() {
+    let world = world(3, 3);
+    let key = world.key(1);
+    for node in 1..=3 {
+        world.raise(node, &key, 10).await;
+    }
+    let conditional = at(5).conditional().unwrap();
+    let written_later = Record::seal(&key, conditional, Hlc::from_ms(20), Content::value("v"));
+    for record in [tombstone(&key, at(5)), tombstone(&key, at(10)), written_later] {
+        assert_eq!(world.import(&key, record).await.unwrap(), OLDER);
+        assert_eq!([1, 2, 3].map(|node| world.on(node, &key)), [None, None, None]);
+    }
+    assert_eq!(world.import(&key, tombstone(&key, at(11))).await.unwrap(), STORED);
+}
+
+#[tokio::test(start_paused = true)]
 async fn import_is_removed_if_one_replica_rejects_it_by_its_floor() {
     let world = world(3, 3);
     let key = world.key(1);

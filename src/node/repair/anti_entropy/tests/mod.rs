@@ -17,9 +17,9 @@ use crate::node::report::Liveness;
 use crate::node::testing::fakes::{FakeClock, FakeStore, TestPeers, key, topology};
 use crate::node::testing::parts::node_parts;
 use crate::node::topology::routing::Routing;
-use crate::ports::{Destination, Refusal, ReplicaCall, ReplicaReply, ReplyTo};
+use crate::ports::{Destination, PurgeStore as _, Refusal, ReplicaCall, ReplicaReply, ReplyTo};
 use crate::protocol::topology::ring::Ring;
-use crate::types::{Agreement, Content, Hlc, Key, Record, Slot, Version, Writer};
+use crate::types::{Agreement, Content, Floor, Hlc, Key, Record, Slot, Version, Writer};
 
 const NOW_MS: u64 = 1_700_000_000_000;
 
@@ -284,6 +284,18 @@ async fn rejected_record_does_not_block_other_repairs() {
     );
     let left = two.compare(CompareDepth::Keys).await;
     assert_eq!((left.keys, left.differing), (vec![first], 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn copies_still_differ_if_a_floor_rejects_a_value() {
+    let two = two();
+    two.put(ONE, "k", 1, "x");
+    let (slot, hlc) = (two.wire.ring.get().unwrap().token(&key("k")).slot(), Hlc::from_ms(5));
+    let floor = Floor { written: hlc, version: Version::plain(hlc, Writer(1)), ..Floor::default() };
+    two.wire.stores[&OTHER].raise_floors(vec![(slot, floor)]).await.unwrap();
+    let progress = OperationProgress::default();
+    let round = two.drivers[&ONE].round(&RoundTask::new(OTHER, &progress)).await.unwrap();
+    assert!(round.chunks.iter().any(|chunk| chunk.agreement == Agreement::Differs));
 }
 
 #[tokio::test(start_paused = true)]

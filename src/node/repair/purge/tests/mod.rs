@@ -398,3 +398,18 @@ async fn floor_is_raised_soon_after_a_member_returns() {
     assert!(three.kept()[0].floor.written.ms() >= NOW_MS);
     tasks.crash();
 }
+
+#[tokio::test(start_paused = true)]
+async fn replica_that_missed_a_floor_does_not_get_it_from_the_purge() {
+    let three = three();
+    three.delete(&[ONE, TWO, THREE], "k");
+    three.pass_grace_period().await;
+    three.attempt_after(0).await;
+    three.wire.stores[&THREE].rows().floors.clear();
+    let waiting = three.attempt_after(HOUR_MS).await;
+    assert!(
+        matches!(&waiting[..], [(THREE, why)] if why.contains("missed a purge")),
+        "{waiting:?}"
+    );
+    assert_eq!(three.kept()[2], SlotFloor::default());
+}

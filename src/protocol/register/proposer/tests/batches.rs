@@ -15,6 +15,20 @@ fn batch(proposals: impl IntoIterator<Item = Proposal>, kept_ms: Option<u64>) ->
     ProposerFold::new(placement(&[ALL], &[]), key(), proposals, Version::default(), kept_ms)
 }
 
+#[test]
+fn write_after_a_loss_continues_above_it_unless_the_key_is_newer() {
+    let base = v(8, 0);
+    for (row, next) in [(None, v(8, 2)), (Some(v(5, 2)), v(8, 2)), (Some(v(9, 0)), v(9, 2))] {
+        let mut fold = batch([proposal(1, Condition::default())], None);
+        fold.continue_above(base);
+        let verdict = only(Replicas::holding([row; 3]).run(&mut fold, b(10), [ALL; 3]));
+        assert!(
+            matches!(verdict, Verdict::Applied { version, .. } if version == next),
+            "{verdict:?}"
+        );
+    }
+}
+
 /// Replicas, and the ballots of one proposer after the other.
 struct History {
     replicas: Replicas,
