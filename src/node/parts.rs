@@ -18,7 +18,7 @@ use super::topology::routing::Routing;
 use crate::ports::{
     Clock, Destination, Entropy, PeerError, PeerReply, PeerRequest, Peers, Spawn, Store, StoreError,
 };
-use crate::types::{Hlc, NodeNum, Topology};
+use crate::types::{Hlc, NodeNum, SlotSet, Topology};
 
 /// The ports through which a node reaches its peers, its disk, the clock, random numbers and tasks.
 pub struct Ports {
@@ -74,6 +74,11 @@ impl NodeParts {
             journal,
             served: Arc::default(),
         }
+    }
+
+    /// Returns the slots that this replica must not serve under that topology.
+    pub fn missed_slots(&self, topology: &Topology) -> SlotSet {
+        self.missed.slots(topology, &*self.store)
     }
 
     /// Returns the interval, plus or minus a fifth at random.

@@ -50,7 +50,11 @@ message!(proto::InfoStamp { node, instance, generation, info } = InfoVersion);
 message!(proto::HintsOwed { target, count, bytes } = (NodeNum, u64, u64): (target, count, bytes));
 enumeration!(info::State { Starting, Serving, Draining, Failed } = NodeState);
 message!(proto::DiskReport {
-    node, instance, marks if marks.len() <= MEMBERS_MAX, floors if floors.len() <= Slot::COUNT
+    node,
+    instance,
+    epoch,
+    marks if marks.len() <= MEMBERS_MAX,
+    floors if floors.len() <= Slot::COUNT
 } = DiskReport);
 message!(disk_report::Mark { instance, mark } = (InstanceId, u64): (instance, mark));
 message!(disk_report::FloorTime { slot, written } = (Slot, Hlc): (slot, written));

@@ -20,7 +20,8 @@ impl Lister {
             return result;
         }
         let refused = |why: &str| Err(PeerError::Refused(why.to_owned()));
-        if self.parts.missed.get().iter().any(|slot| scan.slots.contains(slot)) {
+        let missed = self.parts.routing.topology().map(|now| self.parts.missed_slots(&now));
+        if missed.unwrap_or_default().iter().any(|slot| scan.slots.contains(slot)) {
             return refused("the node has missed a purge, and transfers some of these slots");
         }
         // Every member is a home replica or a fallback of every slot.

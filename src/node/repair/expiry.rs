@@ -62,7 +62,9 @@ async fn expire_results(parts: &NodeParts) -> Result<(), StoreError> {
 pub(super) async fn reap(parts: &NodeParts) -> Result<(), StoreError> {
     let NodeParts { store, clock, .. } = parts;
     // No floor would cover the expiry tombstone of a value that was purged elsewhere.
-    if !clock.is_compared() || !parts.missed.get().is_empty() {
+    let has_missed =
+        parts.routing.topology().is_some_and(|now| !parts.missed_slots(&now).is_empty());
+    if !clock.is_compared() || has_missed {
         return Ok(());
     }
     loop {

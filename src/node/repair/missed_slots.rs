@@ -7,31 +7,45 @@
 use parking_lot::RwLock;
 use tokio::sync::Notify;
 
-use crate::protocol::repair::missed_floors::MissedFloors;
-use crate::types::{InstanceId, Slot, SlotSet};
+use crate::ports::Store;
+use crate::protocol::repair::missed_floors::{Missed, ReportedFloors};
+use crate::types::{Epoch, SlotSet, Topology};
 
 #[derive(Debug, Default)]
 pub struct MissedSlots {
-    floors: RwLock<MissedFloors>,
+    state: RwLock<State>,
     /// Wakes the task that transfers the slots.
-    pub(in crate::node) found: Notify,
+    pub(in crate::node) changed: Notify,
     /// Wakes the task that asks the members for their floors.
     pub(in crate::node) suspected: Notify,
 }
 
+#[derive(Debug, Default)]
+struct State {
+    reported: ReportedFloors,
+    /// The missed slots of one epoch. Every request reads them.
+    cached: Option<(Epoch, SlotSet)>,
+}
+
 impl MissedSlots {
-    pub(in crate::node) fn get(&self) -> SlotSet {
-        self.floors.read().slots()
+    pub(in crate::node) fn slots(&self, topology: &Topology, store: &dyn Store) -> SlotSet {
+        let cached = self.state.read().cached.filter(|(epoch, _)| *epoch == topology.epoch);
+        cached.map_or_else(|| self.check(topology, store).slots, |(_, slots)| slots)
     }
 
-    pub(in crate::node) fn sources(&self) -> Vec<(Slot, InstanceId)> {
-        self.floors.read().sources()
+    /// Compares the reported floors with those in the store.
+    pub(in crate::node) fn check(&self, topology: &Topology, store: &dyn Store) -> Missed {
+        let mut state = self.state.write();
+        let missed =
+            state.reported.missed(topology, store.identity().node, |slot| store.floor(slot));
+        state.cached = Some((topology.epoch, missed.slots));
+        missed
     }
 
-    pub(in crate::node) fn update(&self, update: impl FnOnce(&mut MissedFloors)) {
-        update(&mut self.floors.write());
-        if !self.get().is_empty() {
-            self.found.notify_one();
-        }
+    pub(in crate::node) fn update(&self, update: impl FnOnce(&mut ReportedFloors)) {
+        let mut state = self.state.write();
+        update(&mut state.reported);
+        state.cached = None;
+        self.changed.notify_one();
     }
 }

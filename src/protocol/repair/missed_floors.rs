@@ -17,7 +17,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::types::{Features, Hlc, InstanceId, NodeNum, Slot, SlotFloor, SlotSet, Topology};
+use super::rollback::INSTANCES_MAX;
+use crate::types::{
+    DiskReport, Epoch, Features, Hlc, InstanceId, NodeNum, Slot, SlotFloor, SlotSet, Topology,
+};
 
 /// Whether a replica with this floor and seal has missed the floor of that time.
 pub fn has_missed(topology: &Topology, own: &SlotFloor, floor: Hlc) -> bool {
@@ -29,44 +32,62 @@ pub fn is_settled_replica(topology: &Topology, node: NodeNum, slot: Slot) -> boo
     topology.previous_replicas(slot).unwrap_or(topology.home_replicas(slot)).contains(&node)
 }
 
-/// The floors that other replicas have reported, and that this one has missed.
+/// The last floors that each instance has reported, with the epoch of the report.
 #[derive(Debug, Default)]
-pub struct MissedFloors {
-    reported: BTreeMap<(Slot, InstanceId), Hlc>,
-    slots: SlotSet,
+pub struct ReportedFloors(BTreeMap<InstanceId, (Epoch, BTreeMap<Slot, Hlc>)>);
+
+/// The slots in which a replica has missed a floor.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Missed {
+    pub slots: SlotSet,
+    /// Each slot with each member that it can be transferred from.
+    pub sources: Vec<(Slot, NodeNum)>,
 }
 
-impl MissedFloors {
-    /// Replaces the floors that an instance has reported. [`Self::check`] must follow.
-    pub fn report(&mut self, from: InstanceId, floors: &[(Slot, Hlc)]) {
-        self.reported.retain(|(_, instance), _| *instance != from);
-        self.reported.extend(floors.iter().map(|(slot, floor)| ((*slot, from), *floor)));
+impl ReportedFloors {
+    /// Replaces the floors of an instance, unless there is no room for another one.
+    pub fn insert(&mut self, report: &DiskReport) {
+        if self.0.len() < INSTANCES_MAX || self.0.contains_key(&report.instance) {
+            self.0.insert(report.instance, (report.epoch, report.floors.iter().copied().collect()));
+        }
     }
 
-    /// Forgets the report of a slot that was transferred from this instance. [`Self::check`] must
-    /// follow.
+    /// Forgets the floor of a slot that was transferred from this instance. The instance may have
+    /// had a lower one by then.
     pub fn transferred(&mut self, slot: Slot, from: InstanceId) {
-        self.reported.remove(&(slot, from));
+        if let Some((_, floors)) = self.0.get_mut(&from) {
+            floors.remove(&slot);
+        }
     }
 
-    /// Keeps only the floors that `me` has missed, of replicas that this topology lists.
-    pub fn check(&mut self, topology: &Topology, me: NodeNum, own: impl Fn(Slot) -> SlotFloor) {
-        self.reported.retain(|(slot, instance), floor| {
-            let is_replica = |node| is_settled_replica(topology, node, *slot);
-            has_missed(topology, &own(*slot), *floor)
-                && is_replica(me)
-                && topology.members.iter().any(|m| m.instance == *instance && is_replica(m.node))
-        });
-        self.slots = self.reported.keys().map(|(slot, _)| *slot).collect();
-    }
-
-    pub fn slots(&self) -> SlotSet {
-        self.slots
-    }
-
-    /// Returns each of the slots with each instance that it can be transferred from.
-    pub fn sources(&self) -> Vec<(Slot, InstanceId)> {
-        self.reported.keys().copied().collect()
+    /// Returns what `me` has missed under this topology.
+    pub fn missed(
+        &self,
+        topology: &Topology,
+        me: NodeNum,
+        own: impl Fn(Slot) -> SlotFloor,
+    ) -> Missed {
+        let mut missed = Missed::default();
+        for (instance, (epoch, floors)) in &self.0 {
+            let member = topology.members.iter().find(|member| member.instance == *instance);
+            for (slot, floor) in floors {
+                let is_replica = |node| is_settled_replica(topology, node, *slot);
+                if !has_missed(topology, &own(*slot), *floor) {
+                    continue;
+                }
+                if *epoch > topology.epoch {
+                    // This topology may be from an older disk, and its change long complete.
+                    if is_replica(me) || topology.home_replicas(*slot).contains(&me) {
+                        missed.slots.insert(*slot);
+                    }
+                } else if let Some(source) = member.filter(|m| is_replica(m.node) && is_replica(me))
+                {
+                    missed.slots.insert(*slot);
+                    missed.sources.push((*slot, source.node));
+                }
+            }
+        }
+        missed
     }
 }
 
@@ -80,13 +101,18 @@ mod tests {
 
     const FLOOR: Hlc = Hlc(50);
 
-    /// Returns the slots that a node misses after n1 has reported a floor for each slot.
-    fn missed(topology: &Topology, me: u16, own: SlotFloor) -> MissedFloors {
-        let mut missed = MissedFloors::default();
-        let floors: Vec<_> = Slot::all().map(|slot| (slot, FLOOR)).collect();
-        missed.report(topology.members[0].instance, &floors);
-        missed.check(topology, NodeNum(me), |_| own);
-        missed
+    /// Returns the report of n1 with a floor for each slot.
+    fn report(topology: &Topology) -> DiskReport {
+        let (node, instance) = (NodeNum(1), topology.members[0].instance);
+        let floors = Slot::all().map(|slot| (slot, FLOOR)).collect();
+        DiskReport { node, instance, epoch: topology.epoch, marks: Vec::new(), floors }
+    }
+
+    /// Returns what a node without floors has missed after these reports.
+    fn missed(topology: &Topology, me: u16, reports: &[DiskReport]) -> Missed {
+        let mut reported = ReportedFloors::default();
+        reports.iter().for_each(|report| reported.insert(report));
+        reported.missed(topology, NodeNum(me), |_| SlotFloor::default())
     }
 
     #[test]
@@ -94,32 +120,41 @@ mod tests {
         let sealed = |at| SlotFloor { sealed: Hlc(at), ..SlotFloor::default() };
         let floor = Floor { written: FLOOR, ..Floor::default() };
         let transferred = SlotFloor { floor, ..SlotFloor::default() };
-        let counts = [sealed(49), sealed(50), transferred]
-            .map(|own| missed(&founded(3, 3), 2, own).slots().count());
-        assert_eq!(counts, [256, 0, 0]);
+        let topology = founded(3, 3);
+        let found =
+            [sealed(49), sealed(50), transferred].map(|own| has_missed(&topology, &own, FLOOR));
+        assert_eq!(found, [true, false, false]);
+        let mixed = Topology { features: Features::default(), ..topology };
+        assert!(!has_missed(&mixed, &sealed(49), FLOOR));
     }
 
     #[test]
-    fn floor_counts_only_between_replicas_that_have_the_whole_slot() {
-        let none = SlotFloor::default();
-        let two_copies = founded(3, 2);
-        let is_shared = |slot: &Slot| !two_copies.home_replicas(*slot).contains(&NodeNum(3));
-        assert_eq!(missed(&two_copies, 2, none).slots(), Slot::all().filter(is_shared).collect());
+    fn only_shared_slots_are_missed() {
+        let topology = founded(3, 2);
+        let shared =
+            || Slot::all().filter(|slot| !topology.home_replicas(*slot).contains(&NodeNum(3)));
+        let sources = shared().map(|slot| (slot, NodeNum(1))).collect();
+        assert_eq!(
+            missed(&topology, 2, &[report(&topology)]),
+            Missed { slots: shared().collect(), sources }
+        );
+    }
+
+    #[test]
+    fn member_that_gains_a_slot_has_missed_only_a_floor_of_a_later_epoch() {
         let joining = begin(&founded(3, 3), &TopologyRequest::Join(newcomer(4, 4))).unwrap();
-        assert!(missed(&joining, 4, none).slots().is_empty());
-        let mixed = Topology { features: Features::default(), ..founded(3, 3) };
-        assert!(missed(&mixed, 2, none).slots().is_empty());
+        assert_eq!(missed(&joining, 4, &[report(&joining)]), Missed::default());
+        let later = DiskReport { epoch: Epoch(9), ..report(&joining) };
+        let waits = Missed { slots: joining.moving_slots().collect(), sources: Vec::new() };
+        assert_eq!(missed(&joining, 4, &[later]), waits);
     }
 
     #[test]
     fn replica_stops_waiting_for_a_floor_that_is_lost() {
-        let (topology, none) = (founded(3, 3), SlotFloor::default());
-        let mut waiting = missed(&topology, 2, none);
-        waiting.check(&replaced(&topology, &newcomer(1, 11)).unwrap(), NodeNum(2), |_| none);
-        assert!(waiting.slots().is_empty(), "the instance was replaced");
-        let mut waiting = missed(&topology, 2, none);
-        waiting.report(topology.members[0].instance, &[]);
-        waiting.check(&topology, NodeNum(2), |_| none);
-        assert!(waiting.slots().is_empty(), "the instance is being rebuilt");
+        let topology = founded(3, 3);
+        let without_it = replaced(&topology, &newcomer(1, 11)).unwrap();
+        assert_eq!(missed(&without_it, 2, &[report(&topology)]), Missed::default());
+        let rebuilding = DiskReport { floors: Vec::new(), ..report(&topology) };
+        assert_eq!(missed(&topology, 2, &[report(&topology), rebuilding]), Missed::default());
     }
 }

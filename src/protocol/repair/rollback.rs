@@ -26,7 +26,7 @@ use crate::types::limits::MEMBERS_MAX;
 use crate::types::{DiskReport, InstanceId, NodeNum, Renewal, Slot, Topology, majority};
 
 /// Marks are kept for at most this many instances: all members, and those that they replaced.
-const INSTANCES_MAX: usize = 4 * MEMBERS_MAX;
+pub(super) const INSTANCES_MAX: usize = 4 * MEMBERS_MAX;
 
 /// A member remembers a higher mark than the disk has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -244,6 +244,7 @@ mod tests {
         let report = |marks: &Marks, instance| DiskReport {
             node: NodeNum(7),
             instance,
+            epoch: topology.epoch,
             marks: marks.to_pass_on(&topology),
             floors: Vec::new(),
         };

@@ -91,6 +91,7 @@ pub enum PeerRequest {
 pub struct DiskReport {
     pub node: NodeNum,
     pub instance: InstanceId,
+    pub epoch: Epoch,
     /// The highest mark that it knows of each other member.
     pub marks: Vec<(InstanceId, u64)>,
     /// The time of its purge floor, for each slot that it can be a source of.

@@ -121,7 +121,9 @@ async fn older_disk_after_full_stop(
         world.start(member).await;
         sleep(Duration::from_millis(random.below(300))).await;
     }
-    world.until("all members have started", || members.iter().all(|m| is_serving(m))).await?;
+    // A late message of an earlier life may show the loss after all. The node then ends.
+    let has_started = |member: &&Place| is_serving(member) || member.node().is_none();
+    world.until("all members have started", || members.iter().all(has_started)).await?;
     world.shared.set_quiet(false);
     world.history.count("operator: an older disk after a full stop");
     Ok(())

@@ -71,8 +71,15 @@ fn node_info() -> impl Strategy<Value = NodeInfo> {
 fn disk_report() -> impl Strategy<Value = DiskReport> {
     let marks = prop::collection::vec((instance(), any::<u64>()), 0..3);
     let floor = any::<(u8, u64)>().prop_map(|(slot, written)| (Slot(slot), Hlc(written)));
-    (node(), instance(), marks, prop::collection::vec(floor, 0..3))
-        .prop_map(|(node, instance, marks, floors)| DiskReport { node, instance, marks, floors })
+    (node(), instance(), epoch(), marks, prop::collection::vec(floor, 0..3)).prop_map(
+        |(node, instance, epoch, marks, floors)| DiskReport {
+            node,
+            instance,
+            epoch,
+            marks,
+            floors,
+        },
+    )
 }
 
 pub(super) fn exchange() -> impl Strategy<Value = (PeerRequest, PeerReply)> {

@@ -37,7 +37,7 @@ use crate::ports::{
 use crate::protocol::replica::too_far_ahead;
 use crate::protocol::topology::ring::Ring;
 use crate::types::limits::VALUE_BYTES_CEILING;
-use crate::types::{Content, Hlc, Key, NodeNum, Record, SlotSet, Token};
+use crate::types::{Content, Hlc, Key, NodeNum, Record, Token};
 
 metrics::table! {
     CLOCK_REFUSED: Counter = "a3_clock_stamps_refused_total",
@@ -115,8 +115,7 @@ impl Replica {
         };
         let is_member = ring.topology().member(from).is_some();
         let now = self.parts.clock.read();
-        let (missed, latest_ms) = (self.parts.missed.get(), now.latest.ms());
-        let door = RequestCheck { replica: self, ring: &ring, missed, from, latest_ms };
+        let door = RequestCheck { replica: self, ring: &ring, from, latest_ms: now.latest.ms() };
         let mut passed = Submissions::with_capacity(batch.len());
         let mut newest = Hlc::ZERO;
         let log = trace::wanted();
@@ -177,7 +176,6 @@ fn refuse_all(batch: Deliveries, refusal: Refusal) {
 struct RequestCheck<'a> {
     replica: &'a Replica,
     ring: &'a Ring,
-    missed: SlotSet,
     from: NodeNum,
     /// This node's hybrid clock. It still accepts timestamps from a time when the wall clock was
     /// ahead.
@@ -213,7 +211,7 @@ impl RequestCheck<'_> {
         if !serves {
             return Err(Refusal::NotMember);
         }
-        if self.missed.contains(token.slot()) {
+        if self.replica.parts.missed_slots(self.ring.topology()).contains(token.slot()) {
             return Err(Refusal::NotReady);
         }
         let timestamp = match request {

@@ -20,8 +20,9 @@ use crate::types::{DiskReport, Features, Hlc, NodeNum, Slot, Topology};
 impl Rollback {
     fn report(&self, topology: Option<&Topology>) -> DiskReport {
         let (node, instance) = (self.me.node, self.me.instance);
+        let epoch = topology.map(|topology| topology.epoch).unwrap_or_default();
         let Some(topology) = topology else {
-            return DiskReport { node, instance, marks: Vec::new(), floors: Vec::new() };
+            return DiskReport { node, instance, epoch, marks: Vec::new(), floors: Vec::new() };
         };
         let marks = self.marks.lock().to_pass_on(topology);
         // A node that is being rebuilt is no source.
@@ -30,10 +31,10 @@ impl Rollback {
             .filter(|slot| is_source && is_settled_replica(topology, node, *slot))
             .map(|slot| (slot, self.parts.store.floor(slot).floor.written))
             .filter(|(_, floor)| *floor > Hlc::ZERO);
-        DiskReport { node, instance, marks, floors: floors.collect() }
+        DiskReport { node, instance, epoch, marks, floors: floors.collect() }
     }
 
-    fn take_report(&self, topology: Option<&Topology>, report: &DiskReport) {
+    fn take_report(&self, report: &DiskReport) {
         if report.instance == self.me.instance {
             return;
         }
@@ -43,12 +44,7 @@ impl Rollback {
             self.note_rollback(found);
             self.compared.notify_one();
         }
-        if let Some(topology) = self.parts.routing.topology().as_deref().or(topology) {
-            self.parts.missed.update(|missed| {
-                missed.report(report.instance, &report.floors);
-                missed.check(topology, self.me.node, |slot| self.parts.store.floor(slot));
-            });
-        }
+        self.parts.missed.update(|floors| floors.insert(report));
     }
 
     /// Takes the report of another node, and returns this node's.
@@ -58,7 +54,7 @@ impl Rollback {
             None => self.parts.store.topology().await.ok().flatten().map(Arc::new),
             current => current,
         };
-        self.take_report(topology.as_deref(), report);
+        self.take_report(report);
         PeerReply::DiskReport(self.report(topology.as_deref()))
     }
 
@@ -67,7 +63,7 @@ impl Rollback {
         let request = PeerRequest::DiskReport(self.report(stored));
         for reply in self.ask_all(stored, request).await {
             if let PeerReply::DiskReport(report) = reply {
-                self.take_report(stored, &report);
+                self.take_report(&report);
             }
         }
     }
@@ -106,7 +102,7 @@ impl Rollback {
         let request = PeerRequest::DiskReport(self.report(Some(topology)));
         let reply = self.parts.ask(node, request, REPLY_TIMEOUT).await;
         let Ok(PeerReply::DiskReport(report)) = reply else { return None };
-        self.take_report(Some(topology), &report);
+        self.take_report(&report);
         Some(node)
     }
 }

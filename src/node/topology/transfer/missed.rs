@@ -16,59 +16,62 @@ use crate::node::report::EventKind;
 use crate::ports::PeerError;
 use crate::protocol::topology::ring::Ring;
 use crate::types::text::counted;
-use crate::types::{Floor, InstanceId, NodeNum, Slot};
+use crate::types::{Floor, NodeNum, Slot, SlotSet};
 
 impl SlotTransfer {
     /// Transfers missed slots for the node's life, once it serves.
     pub async fn follow_floors(self: Arc<Self>) {
-        let me = self.parts.me;
+        let mut epoch = self.parts.routing.follow_epoch();
         loop {
-            self.parts.missed.found.notified().await;
-            let slots = self.check_missed(None);
-            if slots == 0 {
-                continue;
+            if let Some((_, sources)) = self.missed_sources() {
+                self.report_missed(&sources);
+                while let Some((ring, sources)) = self.missed_sources() {
+                    self.missed_round(&ring, sources).await;
+                    sleep(Duration::from_millis(PAUSE_MS)).await;
+                }
+                tracing::info!("{} serves all its slots again", self.parts.me);
             }
-            let text = format!(
-                "has missed a purge in {}, and transfers them from the other replicas",
-                counted(slots as u64, "slot")
-            );
-            tracing::warn!("{me} {text}");
-            self.parts.journal.note(me, EventKind::Damage, text);
-            while self.missed_round().await > 0 {
-                sleep(Duration::from_millis(PAUSE_MS)).await;
+            tokio::select! {
+                biased;
+                () = epoch.changed() => {}
+                () = self.parts.missed.changed.notified() => {}
             }
-            tracing::info!("{me} serves all its slots again");
         }
     }
 
-    /// Updates the missed slots, perhaps after one was transferred, and returns their number.
-    fn check_missed(&self, transferred: Option<(Slot, InstanceId)>) -> usize {
-        let Some(ring) = self.parts.routing.ring() else { return 0 };
-        self.parts.missed.update(|missed| {
-            transferred.into_iter().for_each(|(slot, from)| missed.transferred(slot, from));
-            missed.check(ring.topology(), self.parts.me, |slot| self.parts.store.floor(slot));
-        });
-        self.parts.missed.get().count()
+    /// Returns the missed slots with their sources, if there are any.
+    fn missed_sources(&self) -> Option<(Arc<Ring>, Vec<(Slot, NodeNum)>)> {
+        let ring = self.parts.routing.ring()?;
+        let sources = self.parts.missed.check(ring.topology(), &*self.parts.store).sources;
+        (!sources.is_empty()).then_some((ring, sources))
     }
 
-    /// Tries each source of each missed slot once. Returns the number of slots that are left.
-    async fn missed_round(&self) -> usize {
+    fn report_missed(&self, sources: &[(Slot, NodeNum)]) {
+        let slots: SlotSet = sources.iter().map(|(slot, _)| *slot).collect();
+        let (me, slots) = (self.parts.me, counted(slots.count(), "slot"));
+        let text = format!("has missed a purge, and transfers {slots} from the other replicas");
+        tracing::warn!("{me} {text}");
+        self.parts.journal.note(me, EventKind::Damage, text);
+    }
+
+    /// Tries each source of each missed slot once.
+    async fn missed_round(&self, ring: &Ring, sources: Vec<(Slot, NodeNum)>) {
         let mut silent = BTreeSet::new();
-        for (slot, instance) in self.parts.missed.sources() {
-            let Some(ring) = self.parts.routing.ring() else { break };
-            let source = ring.topology().members.iter().find(|member| member.instance == instance);
-            let source = source.map(|member| member.node).filter(|node| !silent.contains(node));
-            let Some(source) = source.filter(|_| self.parts.missed.get().contains(slot)) else {
+        for (slot, source) in sources {
+            let Some(member) = ring.topology().member(source) else { continue };
+            if silent.contains(&source) || !self.parts.missed_slots(ring.topology()).contains(slot)
+            {
                 continue;
-            };
-            match self.transfer_missed(&ring, slot, source).await {
-                Ok(()) => drop(self.check_missed(Some((slot, instance)))),
+            }
+            match self.transfer_missed(ring, slot, source).await {
+                Ok(()) => {
+                    self.parts.missed.update(|floors| floors.transferred(slot, member.instance))
+                }
                 // The source may have missed a later floor of this slot only.
                 Err(FetchError::Peer(PeerError::Refused(_))) => {}
                 Err(_) => drop(silent.insert(source)),
             }
         }
-        self.check_missed(None)
     }
 
     async fn transfer_missed(

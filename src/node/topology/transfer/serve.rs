@@ -102,7 +102,7 @@ impl SlotTransfer {
         if !ring.placement(slot).is_home(self.parts.me) {
             return Err(refused("it has no copy of that slot".into()));
         }
-        if self.parts.missed.get().contains(slot) {
+        if self.parts.missed_slots(ring.topology()).contains(slot) {
             return Err(refused("it has missed a purge, and transfers that slot itself".into()));
         }
         Ok(Ok(ring))
