@@ -1,8 +1,8 @@
 """The cases of check-faults: functions whose first line of documentation says what they show."""
 
 from . import (
-    aging, backup, clocks, counting, crashes, deleted, disks, elastic, ends, healing, identity, limits, listing, locks,
-    moving, recovery, repeats, stamps, syncs, tombstones, watch, winners,
+    aging, ahead, backup, clocks, counting, crashes, deleted, disks, elastic, ends, healing, identity, limits, listing,
+    locks, moving, recovery, repeats, stamps, syncs, tombstones, watch, winners,
 )
 
 CASES = {
@@ -13,6 +13,8 @@ CASES = {
     "hour": clocks.hour,
     "corrected": locks.corrected,
     "locks": locks.locks,
+    "first": ahead.first,
+    "ahead": ahead.ahead,
     "ports": identity.ports,
     "refusals": identity.refusals,
     "seeds": identity.seeds,

@@ -1,7 +1,7 @@
 //! The preconditions of a conditional write (RFC 9110, section 13).
 
 use super::record::Record;
-use super::version::Version;
+use super::version::{Hlc, Version};
 
 /// A list of entity tags, or any tag.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -28,6 +28,9 @@ pub struct Condition {
     pub if_none_match: Option<EntityTags>,
     /// Seconds since 1970. It counts only if there is no `if_match`.
     pub if_unmodified_since: Option<u64>,
+    /// What the hybrid clock showed in that second. Records up to it were written by then, though
+    /// their timestamps are ahead. The node that judges the condition sets it.
+    pub timestamp_then: Hlc,
 }
 
 impl Condition {
@@ -41,13 +44,20 @@ impl Condition {
         Self { if_match: Some(EntityTags::Of(Vec::new())), ..Self::default() }
     }
 
+    /// Translates the date to a timestamp, with a function of the seconds since 1970.
+    pub fn translate_date(&mut self, timestamp_at: impl Fn(u64) -> Hlc) {
+        self.timestamp_then = self.if_unmodified_since.map_or(Hlc::ZERO, timestamp_at);
+    }
+
     /// Whether the live record meets the condition, or its absence does. The order is that of RFC
     /// 9110, section 13.2.2. Times are compared in whole seconds, as in `Last-Modified`. A key
     /// without a value has no modification time, so any `if_unmodified_since` is met.
     pub fn is_met_by(&self, current: Option<&Record>) -> bool {
         let first = match (&self.if_match, self.if_unmodified_since) {
             (Some(tags), _) => tags.match_record(current),
-            (None, Some(since)) => current.is_none_or(|record| record.written.ms() / 1000 <= since),
+            (None, Some(since)) => current.is_none_or(|record| {
+                record.written.ms() / 1000 <= since || record.written <= self.timestamp_then
+            }),
             (None, None) => true,
         };
         first && !self.if_none_match.as_ref().is_some_and(|tags| tags.match_record(current))
@@ -57,7 +67,7 @@ impl Condition {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Content, Hlc, Key, Writer};
+    use crate::types::{Content, Key, Writer};
 
     fn record(hlc: u64) -> Record {
         let version = Version::plain(Hlc::from_ms(hlc), Writer(1));

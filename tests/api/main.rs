@@ -7,6 +7,7 @@
 //! - `batch`, `listing`, `watch`: several operations, lists and changes
 //! - `export_import`, `import_formats`, `interrupted_export_import`: export and import
 //! - `change`, `repair`, `tombstones`, `views`: topology changes, repair and the state of a cluster
+//! - `clocks`: timestamps that are ahead of the time
 //! - `traces`: the steps of a request
 //! - `tokens`: the permissions of clients in a cluster with a CA
 //! - `browser`, `console`, `proxies`: pages of other origins, the console, and what proxies need
@@ -17,6 +18,7 @@ mod batch;
 mod browser;
 mod change;
 mod client;
+mod clocks;
 mod conditions;
 mod console;
 mod errors;

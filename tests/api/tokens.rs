@@ -11,6 +11,7 @@ use rand::{Rng as _, SeedableRng as _};
 use serde_json::{Value, json};
 
 use crate::client::{Answer, Client, encoded};
+use crate::clocks::line_ahead;
 use crate::harness::{Cluster, Setup, eventually};
 use crate::watch::Stream;
 
@@ -297,6 +298,36 @@ async fn limited_token_sees_only_the_traces_of_its_keys() {
     assert_eq!(count(admin.ask("GET", "/traces", "").await), 2);
     assert_eq!(count(shop.ask("GET", "/traces?prefix=catalog%2F", "").await), 1);
     assert_eq!(shop.status("GET", "/traces?prefix=stock%2F").await, 403);
+}
+
+#[tokio::test]
+async fn only_an_administrator_imports_lines_ahead_of_the_time_or_over_the_limit() {
+    let signer = new_signer();
+    let mut setup = Setup::default();
+    (setup.http.tokens, setup.http.value_bytes_max) = (Some(signer.clone()), 1000);
+    let cluster = Cluster::start(1, setup).await;
+    let tiny = Holder::new(cluster.at(1), &signer, &token("tiny", limited("tiny/", "tiny/")));
+    let admin = Holder::new(cluster.at(1), &signer, &token("admin", admin()));
+    let lines = [
+        line_ahead("tiny/now", "v", 0),
+        line_ahead("tiny/minutes", "v", 240_000),
+        line_ahead("tiny/days", "v", 300 * 86_400_000),
+        line_ahead("tiny/large", &"x".repeat(1001), 0),
+    ];
+    let problems = async |holder: &Holder, path: &str| {
+        let result = holder.ask("POST", path, &lines.concat()).await.json();
+        let of = |problem: &Value| format!("{} {}", problem["line"], problem["code"]);
+        result["problems"].as_array().unwrap().iter().map(of).collect::<BTreeSet<_>>()
+    };
+    let refused = [r#"2 "clock-skew""#, r#"3 "clock-skew""#, r#"4 "value-too-large""#];
+    assert_eq!(Vec::from_iter(problems(&tiny, "/import").await), refused);
+    let written = tiny.ask("PUT", "/kv/tiny%2Flater", "v").await.json();
+    let in_a_minute: Value = serde_json::from_str(&line_ahead("k", "v", 60_000)).unwrap();
+    assert!(written["version"].as_str() < in_a_minute["version"].as_str(), "{written}");
+    assert_eq!(problems(&admin, "/import").await, BTreeSet::new());
+    let again = tiny.ask("POST", "/import", &lines[2]).await.json();
+    assert_eq!(again["unchanged"], 1, "the cluster has such timestamps now: {again}");
+    assert_eq!(Vec::from_iter(problems(&tiny, "/import?restamp=true").await), refused[2..]);
 }
 
 #[tokio::test]

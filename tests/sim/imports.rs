@@ -125,7 +125,7 @@ async fn export(world: &World, at: usize) -> Vec<Exported> {
 }
 
 /// Imports one line. Returns `None` if the node died before it replied.
-async fn import(
+pub(crate) async fn import(
     world: &World,
     at: usize,
     line: ImportLine,
@@ -133,10 +133,12 @@ async fn import(
 ) -> Option<Result<LineResult, Told>> {
     let (node, life) = world.places[at].node()?;
     let (tell, told) = oneshot::channel();
+    // An administrator may move the clocks, which `hybrid_clocks` would report.
+    let is_admin = world.clocks.is_none();
     let work = async move {
         let became = Mutex::new(None);
         let lines = stream::iter([Ok::<_, ()>(line)]);
-        let options = Options { restamp, attempt: ATTEMPT };
+        let options = Options { restamp, is_admin, attempt: ATTEMPT };
         let ended = node.import(lines, options, |_, result| *became.lock() = Some(result)).await;
         let answer = match (ended, became.into_inner()) {
             (Ok(()), Some(became)) => Ok(became),
@@ -152,6 +154,7 @@ async fn import(
     };
     life.spawn(work.boxed());
     match timeout(ENDS_WITHIN, told).await {
+        Err(_) if life.was_suspended() => None,
         Err(_) => Some(Err(Told::Stuck)),
         Ok(answer) => answer.ok().filter(|_| life.is_alive()),
     }

@@ -87,6 +87,11 @@ impl SimClock {
         *extremes
     }
 
+    /// Returns what a correct clock shows, in milliseconds since 1970.
+    pub(crate) fn right_ms(&self) -> u64 {
+        EPOCH_MS + self.began.elapsed().as_millis() as u64
+    }
+
     /// Steps the clock.
     pub(crate) fn step(&self, by_ms: i64) {
         self.extremes_ms();
@@ -110,8 +115,7 @@ impl SimClock {
 
 impl Clock for SimClock {
     fn wall_ms(&self) -> u64 {
-        let now_ms = EPOCH_MS + self.began.elapsed().as_millis() as u64;
-        now_ms.saturating_add_signed(self.error.lock().now_ms())
+        self.right_ms().saturating_add_signed(self.error.lock().now_ms())
     }
 }
 

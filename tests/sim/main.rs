@@ -21,6 +21,7 @@ mod disk;
 mod faults;
 mod healing;
 mod history;
+mod hybrid_clocks;
 mod imports;
 mod lagging_members;
 mod listing;
@@ -71,7 +72,7 @@ const LONG_STORM: Range<u64> = 20..60;
 const SHOWN: usize = 160;
 
 /// Events that the usual seeds must reach. Without them the seeds prove little.
-const MET: [&str; 35] = [
+const MET: &[&str] = &[
     "touch: written",
     "touch: condition failed",
     "linearizable read: read, ended",
@@ -106,6 +107,8 @@ const MET: [&str; 35] = [
     "operator: an older disk after a rolling restart",
     "operator: the cluster was recovered",
     "clocks: a lock was taken again",
+    "clocks: a minority started first, with its clocks ahead",
+    "clocks: a line ahead of the time was refused",
     "upgrade: the features were switched on",
 ];
 
@@ -148,6 +151,7 @@ async fn live(world: &Arc<World>) -> Result<(), String> {
     let until = Instant::now() + Duration::from_secs(world.random.between(storm.start, storm.end));
     if world.clocks.is_some() {
         clocks::live(world, until);
+        hybrid_clocks::live(world, until);
     } else {
         world.life.spawn(faults::faults(world.clone(), until).boxed());
         let clients = world.random.between(2, 5) + if world.has_crowd() { 6 } else { 0 };

@@ -65,8 +65,8 @@ pub(crate) struct World {
     pub(crate) ending: u64,
     /// `CLOCK_SKEW_MAX` of the nodes. In some worlds the clocks differ by more.
     clock_skew_max: Duration,
-    /// Present in worlds whose clocks are wrong by more than the limit. These worlds have no other
-    /// faults.
+    /// Present in worlds whose clocks are wrong by more than the limit. These worlds have faults
+    /// of their own.
     pub(crate) clocks: Option<Clocks>,
     /// The grace period, in worlds that purge tombstones. In the others it is longer than the run.
     pub(crate) grace: Option<Duration>,
@@ -122,11 +122,10 @@ impl World {
         let most_ms = if grace.is_some() { 500 } else { 4_000 };
         let skew_ms = most_ms.min(*random.pick(&[0, 50, 500, 4_000]));
         let clock_skew_max = Duration::from_secs(*random.pick(&[300, 300, 300, 2]));
-        let clocks =
-            (clocks::is_in(seed) && grace.is_none() && outsiders(seed) == 0).then(Clocks::default);
+        let clocks = (clocks::is_in(seed) && outsiders(seed) == 0).then(Clocks::default);
         let (trace, witness) = (Trace::new(traced), Arc::new(Witness::new(clocks.is_none())));
         let (skew_ms, clock_skew_max) = match clocks {
-            Some(_) => (clocks::RIGHT_WITHIN_MS, Duration::from_secs(300)),
+            Some(_) => (clocks::RIGHT_WITHIN_MS, clocks::SKEW_MAX),
             None => (skew_ms, clock_skew_max),
         };
         let sync_ms = *random.pick(&[1, 4, 40]);

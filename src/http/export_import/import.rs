@@ -37,6 +37,7 @@ use crate::node::Node;
 use crate::node::kv::import::{BYTES_HELD_MAX, ImportEntry, ImportError, ImportLine, Options};
 use crate::node::kv::request::Outcome;
 use crate::rest::problem::ImportBody;
+use crate::types::Content;
 
 /// Maximum number of concurrent imports. More requests get a 503.
 pub(in crate::http) const IMPORTS_MAX: usize = 4;
@@ -66,7 +67,8 @@ parameters! {
 /// written to a majority of the key's home replicas, and only if they have nothing as new. You can
 /// therefore import a file twice. If the key has the same version with another value, the line is
 /// refused (`version-conflict`). A line without a `version` is a new write, each time that you
-/// import it. A deleted key stays deleted, unless you set `restamp=true`.
+/// import it. A deleted key stays deleted, unless you set `restamp=true`. Only an administrator's
+/// lines may have a version ahead of the time, or a value over `VALUE_BYTES_MAX`.
 ///
 /// The body has no size limit. A line may be as long as 64 MiB of value in base64, plus 16 KiB.
 /// Lines with the same key are written in their order, other lines in parallel. An invalid line is
@@ -110,12 +112,15 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
     let dry_run = params.dry_run.unwrap_or_default();
     let tally = Mutex::new(ImportTally::new(dry_run));
     let restamp = params.restamp.unwrap_or_default();
+    let holder = TokenHolder::of(&parts.extensions);
+    let is_admin = holder.as_ref().is_none_or(|TokenHolder(token)| token.grants.admin);
     let mut source = ImportSource {
         body,
         records: BodyRecords::new(format, LINE_BYTES_MAX).with_key_columns(params.key_column),
         restamp,
         api: &api,
-        holder: TokenHolder::of(&parts.extensions),
+        holder,
+        is_admin,
         tally: &tally,
         ended: false,
         usual_bytes,
@@ -124,7 +129,7 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
     let result = if dry_run {
         Box::pin(source.preview()).await
     } else {
-        let options = Options { restamp, attempt: api.request_timeout };
+        let options = Options { restamp, is_admin, attempt: api.request_timeout };
         let on_result =
             |line: ImportLine, line_result| tally.lock().count(line.number, &line.key, line_result);
         let lines = stream::unfold(source, async |mut source| {
@@ -196,6 +201,8 @@ struct ImportSource<'a> {
     api: &'a ApiState,
     /// `None` if clients need no token.
     holder: Option<TokenHolder>,
+    /// Whether the client is an administrator. Without tokens, every client is.
+    is_admin: bool,
     tally: &'a Mutex<ImportTally>,
     ended: bool,
     /// Maximum length of a line whose value clients may store now.
@@ -259,10 +266,18 @@ impl ImportSource<'_> {
         None
     }
 
-    /// Checks whether the client may write the key of a line.
+    /// Checks whether the client may write a line: its key, and the size of its value. Only an
+    /// administrator may restore values from before `VALUE_BYTES_MAX` was lowered.
     fn permitted(&self, line: ParsedLine) -> Result<ParsedLine, LineError> {
-        if let (Some(holder), ParsedLine::Entry { key, .. }) = (&self.holder, &line)
-            && let Err(problem) = holder.check(key, true)
+        if let (Some(holder), ParsedLine::Entry { key, entry }) = (&self.holder, &line)
+            && let Err(problem) = holder.check(key, true).and_then(|()| match entry {
+                ImportEntry::Exact { content: Content::Value { bytes, .. }, .. }
+                    if !self.is_admin =>
+                {
+                    self.api.bodies.check_value(bytes)
+                }
+                _ => Ok(()),
+            })
         {
             let key = Some(String::from_utf8_lossy(key.as_bytes()).into_owned());
             return Err(LineError { code: problem.code(), detail: problem.detail().into(), key });

@@ -97,7 +97,7 @@ impl ImportTally {
             LineResult::Expired => &mut self.body.expired,
             LineResult::Refused(refusal) => {
                 let code = match refusal {
-                    LineRefusal::Ahead { .. } => Code::ClockSkew,
+                    LineRefusal::Ahead { .. } | LineRefusal::NeedsAdmin { .. } => Code::ClockSkew,
                     LineRefusal::TooLarge => Code::ValueTooLarge,
                     LineRefusal::Differs => Code::VersionConflict,
                     LineRefusal::EndTooFar | LineRefusal::Damaged => Code::BadLine,

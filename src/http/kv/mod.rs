@@ -117,7 +117,8 @@ pub(super) async fn get(State(api): Api, request: Request) -> Result<Response, P
     let key = key_of_path(parts.uri.path())?;
     let (params, query) = GetParameters::read(parts.uri.query());
     query.finish()?;
-    let conditions = ReadConditions::of(&parts.headers)?;
+    let mut conditions = ReadConditions::of(&parts.headers)?;
+    conditions.translate_dates(|second| api.node.timestamp_at(second));
     let (level, record_view) = (params.consistency.unwrap_or_default(), params.view.is_some());
     let timeout = params.timeout.unwrap_or(api.request_timeout);
     let get = Get {
@@ -140,7 +141,8 @@ pub(super) async fn get(State(api): Api, request: Request) -> Result<Response, P
         }
     };
     let found = found.map_err(|failure| problem_of(FailedOperation::Read, failure))?;
-    let mut response = response::found(&key, &found, &conditions, record_view, api.node.wall_ms());
+    let mut response =
+        response::found(&key, &found, &conditions, record_view, api.node.present_ms());
     if params.wait.is_some() {
         response.extensions_mut().insert(LongPolled);
     }
@@ -219,7 +221,7 @@ pub(super) async fn put(State(api): Api, request: Request) -> Result<Response, P
             let status = if receipt.created { StatusCode::CREATED } else { StatusCode::OK };
             Ok(response::receipt(status, &key, &receipt, "stored"))
         }
-        Err(failure) => Ok(response::refusal(&parts.headers, failure, api.node.wall_ms())),
+        Err(failure) => Ok(response::refusal(&parts.headers, failure, api.node.present_ms())),
     }
 }
 
@@ -257,7 +259,7 @@ pub(super) async fn touch(State(api): Api, request: Request) -> Result<Response,
         Err(failure) if failure.met.as_ref().is_some_and(|met| met.version.is_none()) => {
             Err(response::no_value(&key, None))
         }
-        Err(failure) => Ok(response::refusal(&parts.headers, failure, api.node.wall_ms())),
+        Err(failure) => Ok(response::refusal(&parts.headers, failure, api.node.present_ms())),
     }
 }
 
@@ -288,7 +290,7 @@ pub(super) async fn delete(State(api): Api, request: Request) -> Result<Response
         .await
     {
         Ok(receipt) => Ok(response::receipt(StatusCode::OK, &key, &receipt, "deleted")),
-        Err(failure) => Ok(response::refusal(&parts.headers, failure, api.node.wall_ms())),
+        Err(failure) => Ok(response::refusal(&parts.headers, failure, api.node.present_ms())),
     }
 }
 

@@ -22,7 +22,7 @@ use super::parameter::{describe, pattern, text};
 use crate::http::response::problem::{Code, Problem};
 use crate::node::kv::request::{Edit, NewContent, ReadResult, Ttl};
 use crate::types::limits::IDEMPOTENCY_KEY_BYTES_MAX;
-use crate::types::{Condition, EntityTags, IdempotencyId, Record};
+use crate::types::{Condition, EntityTags, Hlc, IdempotencyId, Record};
 
 static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 static PREFER: HeaderName = HeaderName::from_static("prefer");
@@ -85,7 +85,7 @@ impl<'a> WriteConditions<'a> {
         edit: &Edit,
     ) -> Option<IdempotencyId> {
         let key = self.key?;
-        let Condition { if_match, if_none_match, if_unmodified_since } = &self.condition;
+        let Condition { if_match, if_none_match, if_unmodified_since, .. } = &self.condition;
         let (if_match, if_none_match) =
             (tags_text(if_match.as_ref()), tags_text(if_none_match.as_ref()));
         let since = if_unmodified_since.map_or_else(String::new, |seconds| seconds.to_string());
@@ -113,7 +113,7 @@ fn first(headers: &HeaderMap) -> Result<Condition, Problem> {
     let if_match = tags(headers, &IF_MATCH)?;
     let if_unmodified_since =
         if if_match.is_none() { date(headers, &IF_UNMODIFIED_SINCE) } else { None };
-    Ok(Condition { if_match, if_none_match: None, if_unmodified_since })
+    Ok(Condition { if_match, if_unmodified_since, ..Condition::default() })
 }
 
 /// Returns the seconds since 1970 of a header with one HTTP date. The RFC demands that anything
@@ -173,8 +173,8 @@ pub(in crate::http) struct ReadConditions {
     must: Condition,
     /// Only `If-None-Match`.
     unless: Condition,
-    /// `If-Modified-Since`, in seconds since 1970.
-    modified_since: Option<u64>,
+    /// The opposite of `If-Modified-Since`.
+    unmodified: Condition,
 }
 
 headers! {
@@ -197,8 +197,14 @@ impl ReadConditions {
         Ok(Self {
             must,
             unless: Condition { if_none_match, ..Condition::default() },
-            modified_since,
+            unmodified: Condition { if_unmodified_since: modified_since, ..Condition::default() },
         })
+    }
+
+    /// Translates the dates; see [`Condition::translate_date`].
+    pub(in crate::http) fn translate_dates(&mut self, timestamp_at: impl Fn(u64) -> Hlc) {
+        self.must.translate_date(&timestamp_at);
+        self.unmodified.translate_date(&timestamp_at);
     }
 
     /// Evaluates the conditions in the order of section 13.2.2.
@@ -206,8 +212,7 @@ impl ReadConditions {
         if !self.must.is_met_by(Some(record)) {
             return ReadDecision::Failed;
         }
-        let unmodified =
-            self.modified_since.is_some_and(|since| record.written.ms() / 1000 <= since);
+        let unmodified = !self.unmodified.is_empty() && self.unmodified.is_met_by(Some(record));
         if unmodified || !self.unless.is_met_by(Some(record)) {
             ReadDecision::NotModified
         } else {
@@ -258,7 +263,7 @@ fn split_unquoted(list: &str) -> impl Iterator<Item = &str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Content, ContentType, Hlc, Key, Version, Writer};
+    use crate::types::{Content, ContentType, Key, Version, Writer};
 
     const TAG: &str = "\"000000000000018f-2-0\"";
     const DATE: &str = "Thu, 01 Jan 1970 00:00:05 GMT";
@@ -300,11 +305,7 @@ mod tests {
             write(&[("if-match", "*"), ("if-none-match", TAG), ("if-unmodified-since", DATE)]);
         assert_eq!(
             both,
-            Ok(Condition {
-                if_match: Some(EntityTags::Any),
-                if_none_match: of(),
-                if_unmodified_since: None
-            })
+            Ok(Condition { if_match: Some(EntityTags::Any), if_none_match: of(), ..none() })
         );
         assert_eq!(write(&[("if-modified-since", DATE)]), Ok(none()), "this header is for reads");
     }

@@ -78,7 +78,24 @@ fn read_edit(content: Option<Content>, ttl_ms: u64) -> Result<Edit, Malformed> {
     })
 }
 
-message!(proto::Condition { if_match, if_none_match, if_unmodified_since } = Condition);
+impl WireValue<proto::Condition> for Condition {
+    fn into_wire(self) -> proto::Condition {
+        proto::Condition {
+            if_match: self.if_match.into_wire(),
+            if_none_match: self.if_none_match.into_wire(),
+            if_unmodified_since: self.if_unmodified_since,
+        }
+    }
+
+    fn from_wire(wire: proto::Condition) -> Result<Self, Malformed> {
+        Ok(Self {
+            if_match: read("if_match", wire.if_match)?,
+            if_none_match: read("if_none_match", wire.if_none_match)?,
+            if_unmodified_since: wire.if_unmodified_since,
+            ..Self::default()
+        })
+    }
+}
 
 impl WireValue<condition::Tags> for EntityTags {
     fn into_wire(self) -> condition::Tags {

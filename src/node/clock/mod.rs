@@ -12,19 +12,19 @@
 //!   far ahead it is. So replicas accept the writes of a node whose wall clock was ahead and has
 //!   been corrected. Any other timestamp more than `CLOCK_SKEW_MAX` ahead is ignored, so a wrong
 //!   clock cannot move this one.
+//! - The wall clock is *confirmed* if more than half of the members' clocks are at most
+//!   `CLOCK_SKEW_MAX` behind it. Otherwise it gets into no header and no reservation, except
+//!   through a write that needs no other clock (`kv::coordinator::clock_check`).
 //! - While the wall clock is too far off the median of the known clocks, no timestamp is issued or
 //!   reserved.
 //! - After a crash the node still accepts every timestamp that it has stored. Therefore the
 //!   reservation also follows the timestamps of other nodes, at a distance of half
 //!   `CLOCK_SKEW_MAX`.
 //!
-//! The reservation grows only while timestamps are issued: a node that has issued none for ten
-//! seconds writes once in minutes. It reaches 2 s ahead of the wall clock, and at least 1 s ahead
-//! of the hybrid clock. The second distance is short, so that repeated restarts do not move a node
-//! far ahead of its peers. A clean stop releases the unused part ([`NodeClock::close`]).
-//!
 //! Caveat: if the wall clock is set back, [`NodeClock::now`] goes back to the last timestamp issued
 //! or seen.
+
+mod issuing;
 
 use std::fmt;
 use std::sync::Arc;
@@ -32,29 +32,16 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 
 use super::topology::routing::Routing;
 use crate::metrics::{self, Gauge};
-use crate::ports::{Clock, Store, StoreError};
+use crate::ports::Clock;
 use crate::protocol::peers::middle_clock::{Median, MiddleClock, MiddleTime, WALL_MS_CEILING};
+use crate::protocol::peers::timeline::Timeline;
 use crate::protocol::replica::too_far_ahead;
 use crate::types::{Epoch, Hlc, HybridClock, NodeNum};
 
-/// Distance of the reservation ahead of the wall clock, in milliseconds.
-const RESERVE_MS: u64 = 2_000;
-/// Least distance of the reservation ahead of the hybrid clock, in milliseconds.
-const RESERVE_BEYOND_MS: u64 = 1_000;
-/// While timestamps are issued, the reservation is extended when it can grow by this much, in
-/// milliseconds. That is when 1 s is left.
-const EXTEND_AT_MS: u64 = 1_000;
-/// How long the clock counts as in use after a timestamp. With a write every few seconds, no write
-/// then waits for the disk.
-const IN_USE_FOR: Duration = Duration::from_secs(10);
-/// Interval between the driver's checks.
-const CHECK_EVERY: Duration = Duration::from_millis(500);
-/// If a check is late by this much, the process was suspended.
-const SUSPENDED: Duration = Duration::from_secs(5);
 /// How long a node waits for another member's clock before it relies on its own.
 pub(super) const COMPARE_WAIT: Duration = Duration::from_secs(2);
 /// Interval between checks whether such a clock has arrived.
@@ -84,6 +71,8 @@ pub struct NodeClock {
 struct ClockState {
     hybrid: HybridClock,
     middle: MiddleClock,
+    /// The hybrid clock at the end of each second of the middle clock, if it was ahead.
+    timeline: Timeline,
     /// Epoch of the topology whose members `middle` has.
     epoch: Epoch,
     /// The reservation on disk. Timestamps may be issued up to it.
@@ -108,6 +97,18 @@ pub struct Reading {
     pub latest: Hlc,
 }
 
+/// How the wall clock compares with the clocks of the other members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WallClock {
+    Confirmed,
+    /// Too few of the known clocks agree with it.
+    Unconfirmed,
+    /// It is too far off the median (positive: ahead).
+    Skewed {
+        by_ms: i64,
+    },
+}
+
 impl NodeClock {
     /// Creates the clocks of a node. `reserved` is the reservation in the store: timestamps up to
     /// it may have been issued before the restart. No timestamp is issued before
@@ -126,6 +127,7 @@ impl NodeClock {
             state: Mutex::new(ClockState {
                 hybrid: HybridClock::starting_above(reserved),
                 middle: MiddleClock::default(),
+                timeline: Timeline::default(),
                 epoch: Epoch::default(),
                 reserved,
                 last_issued: None,
@@ -142,7 +144,9 @@ impl NodeClock {
     /// Creates the clock of a node without other members, for tests of something else.
     #[cfg(test)]
     pub fn new(wall: Arc<dyn Clock>, skew_max: Duration, reserved: Hlc) -> Arc<Self> {
-        Self::among(Arc::default(), wall, skew_max, reserved)
+        let clock = Self::among(Arc::default(), wall, skew_max, reserved);
+        clock.state.lock().middle.set_members([NodeNum(1)].into(), 0);
+        clock
     }
 
     /// Returns the wall clock, in milliseconds since 1970.
@@ -155,10 +159,53 @@ impl NodeClock {
         self.skew_max_ms
     }
 
-    /// Returns the hybrid time, without issuing a timestamp.
+    /// Returns the hybrid time, without issuing a timestamp. The wall clock counts if it is
+    /// confirmed.
     pub fn now(&self) -> Hlc {
+        let mut state = self.state.lock();
+        let wall_ms = self.confirmed_wall_ms(&mut state);
+        state.hybrid.now(wall_ms)
+    }
+
+    /// Returns the greatest timestamp that was issued or seen.
+    pub fn last(&self) -> Hlc {
+        self.state.lock().hybrid.now(0)
+    }
+
+    /// Returns the wall clock if it is confirmed, and else zero.
+    fn confirmed_wall_ms(&self, state: &mut ClockState) -> u64 {
         let wall_ms = self.wall_ms();
-        self.state.lock().hybrid.now(wall_ms)
+        if self.confirms(state, wall_ms, self.monotonic_ms()) { wall_ms } else { 0 }
+    }
+
+    fn confirms(&self, state: &mut ClockState, wall_ms: u64, now_ms: u64) -> bool {
+        self.member_clocks(state).confirms(wall_ms.saturating_sub(self.skew_max_ms), now_ms)
+    }
+
+    /// Returns a time that has surely come: the wall clock, or the middle clock if that is earlier.
+    pub fn present_ms(&self) -> u64 {
+        let (wall_ms, now_ms) = (self.wall_ms(), self.monotonic_ms());
+        self.member_clocks(&mut self.state.lock()).time(wall_ms, now_ms).later.ms().min(wall_ms)
+    }
+
+    /// Returns what the hybrid clock showed at the end of that second since 1970, if it was ahead.
+    /// Otherwise, or if that was before the node's start, returns an earlier timestamp.
+    pub fn timestamp_at(&self, second: u64) -> Hlc {
+        let mut state = self.state.lock();
+        self.advance(&mut state, Hlc::ZERO, self.wall_ms());
+        state.timeline.reading_at(second)
+    }
+
+    /// Advances the hybrid clock to at least that timestamp, and records when this was.
+    fn advance(&self, state: &mut ClockState, to: Hlc, wall_ms: u64) {
+        state.hybrid.observe(to);
+        let now_ms = self.monotonic_ms();
+        let middle = self.member_clocks(state).time(wall_ms, now_ms);
+        let (last, second) = (state.hybrid.now(0), middle.later.ms() / 1000);
+        // If too few clocks are known, the second may be any.
+        if last.ms() / 1000 > second && self.confirms(state, wall_ms, now_ms) {
+            state.timeline.record(second, last);
+        }
     }
 
     pub fn read(&self) -> Reading {
@@ -205,19 +252,20 @@ impl NodeClock {
     /// ignored.
     pub fn observe(&self, seen: Hlc) {
         let mut state = self.state.lock();
-        if !self.is_too_far_ahead(seen, &mut state) {
-            state.hybrid.observe(seen);
+        if seen > state.hybrid.now(0) && !self.is_too_far_ahead(seen, &mut state) {
+            self.advance(&mut state, seen, self.wall_ms());
         }
     }
 
     /// Advances the hybrid clock to that of another node, if the wall clock of that node is right.
     pub fn follow(&self, hlc: Hlc, wall_ms: u64) {
         let mut state = self.state.lock();
-        if hlc > state.hybrid.now(0)
-            && hlc.ms() <= WALL_MS_CEILING
-            && !self.is_off(self.median(&mut state, self.wall_ms()).off_by_ms(wall_ms))
-        {
-            state.hybrid.observe(hlc);
+        if hlc <= state.hybrid.now(0) || hlc.ms() > WALL_MS_CEILING {
+            return;
+        }
+        let own_ms = self.wall_ms();
+        if !self.is_off(self.median(&mut state, own_ms).off_by_ms(wall_ms)) {
+            self.advance(&mut state, hlc, own_ms);
         }
     }
 
@@ -252,6 +300,23 @@ impl NodeClock {
     /// `None` if the clock is good enough for writes.
     pub fn skewed_by_ms(&self) -> Option<i64> {
         Some(self.off_by_ms()).filter(|by_ms| self.is_off(*by_ms))
+    }
+
+    /// Compares the wall clock with the clocks of the other members.
+    pub fn check_wall(&self) -> WallClock {
+        let (wall_ms, now_ms) = (self.wall_ms(), self.monotonic_ms());
+        let mut state = self.state.lock();
+        match self.member_clocks(&mut state).median(wall_ms, now_ms).off_by_ms(wall_ms) {
+            by_ms if self.is_off(by_ms) => WallClock::Skewed { by_ms },
+            _ if self.confirms(&mut state, wall_ms, now_ms) => WallClock::Confirmed,
+            _ => WallClock::Unconfirmed,
+        }
+    }
+
+    /// Returns by how many milliseconds the wall clock is ahead of that node's, if this is known.
+    pub fn ahead_of_ms(&self, node: NodeNum) -> Option<i64> {
+        let (wall_ms, now_ms) = (self.wall_ms(), self.monotonic_ms());
+        self.member_clocks(&mut self.state.lock()).ahead_of_ms(node, wall_ms, now_ms)
     }
 
     fn off_by_ms(&self) -> i64 {
@@ -295,162 +360,9 @@ impl NodeClock {
         }
     }
 
-    /// Issues a timestamp above `above` and above every timestamp issued or seen. Returns `None`,
-    /// without a change, if the reservation is used up or `above` is too far ahead.
-    pub fn issue(&self, above: Hlc) -> Option<Hlc> {
-        let wall_ms = self.wall_ms();
-        let mut state = self.state.lock();
-        if self.is_too_far_ahead(above, &mut state) {
-            return None;
-        }
-        let mut clock = state.hybrid;
-        clock.observe(above);
-        let timestamp = clock.tick(wall_ms);
-        if state.closed {
-            return None;
-        }
-        if timestamp > state.reserved {
-            state.demanded = state.demanded.max(timestamp);
-            return None;
-        }
-        state.hybrid = clock;
-        state.last_issued = Some(Instant::now());
-        Some(timestamp)
-    }
-
-    /// Like [`Self::issue`], but waits until the reservation is extended. Returns `None` if the
-    /// store fails, this node's clock is wrong ([`Self::skewed_by_ms`]), or `above` is too far
-    /// ahead.
-    pub async fn issue_reserved(&self, above: Hlc) -> Option<Hlc> {
-        if let Some(timestamp) = self.issue(above) {
-            return Some(timestamp);
-        }
-        let failures = self.state.lock().failures;
-        loop {
-            // Created before the next attempt, so that an extension after that attempt wakes this
-            // task.
-            let outcome = self.outcome.notified();
-            if let Some(timestamp) = self.issue(above) {
-                return Some(timestamp);
-            }
-            {
-                let mut state = self.state.lock();
-                if state.closed || self.is_too_far_ahead(above, &mut state) {
-                    return None;
-                }
-            }
-            self.demand.notify_one();
-            outcome.await;
-            if self.state.lock().failures != failures {
-                return None;
-            }
-        }
-    }
-
-    /// Keeps the reservation ahead of the clock while timestamps are issued. Never returns. If the
-    /// store fails, it is tried again for the next timestamp.
-    pub async fn keep_reserved(self: Arc<Self>, store: Arc<dyn Store>) {
-        let mut next_check = Instant::now();
-        let (mut failing, mut rejecting, mut compared) = (false, false, false);
-        loop {
-            tokio::select! {
-                biased;
-                () = self.demand.notified() => {}
-                () = sleep_until(next_check) => {}
-            }
-            if compared && next_check.elapsed() > SUSPENDED {
-                // The known clocks are out of date, and this node's own may be wrong.
-                self.compare().await;
-            }
-            if Instant::now() >= next_check {
-                (rejecting, compared) = (self.report_skew(rejecting), self.is_compared());
-                next_check = Instant::now() + CHECK_EVERY;
-            }
-            let Some(until) = self.extension_due() else { continue };
-            if let Some(by_ms) = self.skewed_by_ms() {
-                tracing::debug!(by_ms, "no timestamps are reserved while the clock is wrong");
-                self.on_failure();
-                continue;
-            }
-            match store.reserve_clock(until).await {
-                Ok(()) => {
-                    self.on_reserved(until);
-                    failing = false;
-                }
-                Err(error) => {
-                    self.on_failure();
-                    log_first_failure(&error, &mut failing);
-                }
-            }
-        }
-    }
-
-    /// Updates the skew metric, and logs when this node starts or stops rejecting writes because of
-    /// its wall clock. Returns whether it rejects them.
-    fn report_skew(&self, rejected: bool) -> bool {
-        let off_ms = self.off_by_ms();
-        self.skew_seconds.set(off_ms as f64 / 1000.0);
-        let rejects = self.is_off(off_ms);
-        match (rejected, rejects) {
-            (false, true) => {
-                tracing::warn!(
-                    off_ms,
-                    "this node rejects writes: its wall clock differs too much from those of the other members"
-                )
-            }
-            (true, false) => {
-                tracing::info!(off_ms, "the wall clock is correct again: this node accepts writes")
-            }
-            _ => {}
-        }
-        rejects
-    }
-
-    /// Returns how far to extend the reservation, if it must be extended now.
-    fn extension_due(&self) -> Option<Hlc> {
-        let wall_ms = self.wall_ms();
-        let state = self.state.lock();
-        if state.closed {
-            return None;
-        }
-        let ahead_ms = state.hybrid.now(wall_ms).max(state.demanded).ms() + RESERVE_BEYOND_MS;
-        let target = Hlc::from_ms(ahead_ms.max(wall_ms + RESERVE_MS));
-        let waited_for = state.demanded > state.reserved;
-        let in_use = state.last_issued.is_some_and(|at| at.elapsed() < IN_USE_FOR);
-        let running_out = in_use && target.ms() >= state.reserved.ms() + EXTEND_AT_MS;
-        let seen_ahead = state.hybrid.now(0).ms() > state.reserved.ms() + self.skew_max_ms / 2;
-        (waited_for || running_out || seen_ahead).then_some(target)
-    }
-
-    fn on_reserved(&self, until: Hlc) {
-        let mut state = self.state.lock();
-        state.reserved = state.reserved.max(until);
-        state.demanded = Hlc::ZERO;
-        drop(state);
-        self.outcome.notify_waiters();
-    }
-
-    fn on_failure(&self) {
-        let mut state = self.state.lock();
-        state.last_issued = None;
-        state.demanded = Hlc::ZERO;
-        state.failures += 1;
-        drop(state);
-        self.outcome.notify_waiters();
-    }
-
     fn monotonic_ms(&self) -> u64 {
         self.started.elapsed().as_millis() as u64
     }
-}
-
-/// Logs the first of several failures in a row. Otherwise every write that waits for a timestamp
-/// would repeat it.
-fn log_first_failure(error: &StoreError, failing: &mut bool) {
-    if !*failing {
-        tracing::warn!(%error, "cannot reserve timestamps on disk: this node coordinates no writes");
-    }
-    *failing = true;
 }
 
 impl fmt::Debug for NodeClock {

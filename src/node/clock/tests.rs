@@ -1,7 +1,9 @@
 //! Tests of the clock with restarts, idle times and wrong wall clocks.
 
+use super::issuing::{CHECK_EVERY, RESERVE_MS};
 use super::*;
 use crate::node::testing::fakes::{FakeClock, FakeStore, topology};
+use crate::ports::{Store, StoreError};
 use tokio::task::JoinHandle;
 
 const WALL: u64 = 1_700_000_000_000;
@@ -17,13 +19,17 @@ struct World {
 impl World {
     /// A cluster of one node.
     fn new() -> Self {
-        Self { wall: FakeClock::at(WALL), store: FakeStore::new(), routing: Arc::default() }
+        Self::of(1)
     }
 
     fn of_three() -> Self {
-        let world = Self::new();
-        world.routing.install(topology(1, 3, 2));
-        world
+        Self::of(3)
+    }
+
+    fn of(members: u16) -> Self {
+        let routing = Arc::<Routing>::default();
+        routing.install(topology(1, members, 1));
+        Self { wall: FakeClock::at(WALL), store: FakeStore::new(), routing }
     }
 
     /// Starts a node with the reservation on disk.
@@ -271,4 +277,58 @@ async fn closed_clock_releases_its_reservation_and_issues_nothing() {
         world.store.release_clock(left).await.unwrap();
     }
     assert_eq!(last.ms(), WALL, "the clock did not run ahead");
+}
+
+#[tokio::test(start_paused = true)]
+async fn unconfirmed_wall_clock_gets_into_no_header_ballot_or_reservation() {
+    let world = World::of_three();
+    world.wall.set(WALL + HOUR_MS);
+    let (clock, _driver) = world.start().await;
+    assert_eq!(clock.check_wall(), WallClock::Unconfirmed);
+    clock.observe(Hlc::from_ms(WALL));
+    let ballot = clock.issue_confirmed(Hlc::ZERO).await.unwrap();
+    sleep(CHECK_EVERY * 2).await;
+    let reserved = world.store.clock_reservation().await.unwrap();
+    assert_eq!([ballot, clock.now(), reserved].map(Hlc::ms), [WALL, WALL, WALL + RESERVE_MS]);
+    clock.observe_wall(NodeNum(2), WALL + HOUR_MS, Duration::ZERO);
+    assert_eq!((clock.check_wall(), clock.now().ms()), (WallClock::Confirmed, WALL + HOUR_MS));
+}
+
+#[tokio::test(start_paused = true)]
+async fn timestamps_far_ahead_are_reserved_however_little_they_rise() {
+    let world = World::new();
+    let (clock, _driver) = world.start().await;
+    for ahead in [HOUR_MS, HOUR_MS + 2_000].map(|ms| Hlc::from_ms(WALL + ms)) {
+        clock.follow(ahead, WALL);
+        sleep(CHECK_EVERY * 2).await;
+        assert!(world.store.clock_reservation().await.unwrap() >= ahead);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn date_translates_to_the_last_timestamp_of_its_second() {
+    let world = World::new();
+    let (clock, _driver) = world.start().await;
+    clock.follow(Hlc::from_ms(WALL + HOUR_MS), WALL);
+    let mut issued = Vec::new();
+    for _ in 0..4 {
+        issued.push(clock.issue_reserved(Hlc::ZERO).await.unwrap());
+        world.wall.advance(500);
+    }
+    let second = WALL / 1000;
+    assert_eq!(
+        [second - 1, second, second + 1, second + 60].map(|second| clock.timestamp_at(second)),
+        [Hlc::ZERO, issued[1], issued[3], issued[3]]
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn present_is_ahead_of_neither_the_wall_clock_nor_the_middle_clock() {
+    let world = World::of_three();
+    let (clock, _driver) = world.start().await;
+    hear_others(&clock);
+    for (wall_ms, present_ms) in [(WALL + 90_000, WALL + 20), (WALL - 90_000, WALL - 90_000)] {
+        world.wall.set(wall_ms);
+        assert_eq!(clock.present_ms(), present_ms);
+    }
 }

@@ -9,7 +9,7 @@ use crate::node::report::{
 };
 use crate::ports::NodeState;
 use crate::protocol::topology::ring::{Ring, SlotHealth};
-use crate::types::{Key, Member, NodeNum, Slot};
+use crate::types::{Hlc, Key, Member, NodeNum, Slot};
 
 /// The name of the check that the wall clock is right.
 const CLOCK: &str = "clock";
@@ -170,6 +170,16 @@ impl Node {
     /// Returns this node's wall clock, in Unix milliseconds.
     pub fn wall_ms(&self) -> u64 {
         self.parts.clock.wall_ms()
+    }
+
+    /// Returns a time that has surely come, in Unix milliseconds.
+    pub fn present_ms(&self) -> u64 {
+        self.parts.clock.present_ms()
+    }
+
+    /// Returns a timestamp that the hybrid clock had reached in that second since 1970.
+    pub fn timestamp_at(&self, second: u64) -> Hlc {
+        self.parts.clock.timestamp_at(second)
     }
 
     /// Returns the state of this node.

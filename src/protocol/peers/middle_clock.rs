@@ -5,6 +5,7 @@
 //! - **A `ttl` counts** from a time that the clocks of more than half of the members have not
 //!   passed yet.
 //! - **The median** of the known clocks shows whether a wall clock is off.
+//! - **A time is confirmed** when the clocks of more than half of the members have reached it.
 //!
 //! A value thus never expires early while more than half of the members have correct clocks. This
 //! is also true if some clocks are unknown because their members are down: an unknown clock has
@@ -121,6 +122,21 @@ impl MiddleClock {
     pub fn is_compared(&mut self, now_ms: u64) -> bool {
         self.refresh(now_ms);
         self.members.len() < 2 || !self.bases_ms.is_empty()
+    }
+
+    /// Whether the clocks of more than half of the members have reached a time that this node's own
+    /// clock has reached. False until the members are known.
+    pub fn confirms(&mut self, wall_ms: u64, now_ms: u64) -> bool {
+        self.refresh(now_ms);
+        let least_ms = difference(wall_ms, now_ms);
+        let others = self.bases_ms.iter().filter(|base_ms| **base_ms >= least_ms).count();
+        !self.members.is_empty() && 2 * (others + 1) > self.members.len()
+    }
+
+    /// Returns by how many milliseconds that time is ahead of a node's clock, if that is known.
+    pub fn ahead_of_ms(&mut self, node: NodeNum, wall_ms: u64, now_ms: u64) -> Option<i64> {
+        self.refresh(now_ms);
+        self.samples.get(&node).map(|sample| difference(wall_ms, now_ms) - sample.base_ms)
     }
 
     /// Returns the members to ask for their clocks: those without a recent one, this node included.
@@ -263,6 +279,15 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn time_is_confirmed_by_more_than_half_of_all_members() {
+        let confirms = |members, others: &[i64]| clock_with(members, others).confirms(WALL, 5_000);
+        assert!(confirms(1, &[]) && confirms(3, &[0]) && confirms(5, &[0, HOUR, -HOUR]));
+        assert!(!confirms(2, &[]) && !confirms(4, &[0]) && !confirms(3, &[-1, -HOUR]));
+        assert!(!confirms(0, &[]), "a node starts without its topology");
+        assert!(!confirms(5, &[0, -HOUR]), "most of the known clocks are not enough");
     }
 
     #[test]

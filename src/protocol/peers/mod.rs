@@ -4,3 +4,4 @@ pub mod gossip;
 pub mod health;
 pub mod latency;
 pub mod middle_clock;
+pub mod timeline;

@@ -175,15 +175,10 @@ pub fn next_floor(floor: &Floor, sealed: Hlc, greatest: Version) -> Floor {
     floor.merge(&Floor { written: sealed, version: greatest, ballot: Ballot::sealing(sealed) })
 }
 
-/// Returns the time up to which tombstones are past the grace period.
-pub fn grace_cutoff(now: Hlc, grace_ms: u64) -> Hlc {
-    Hlc::from_ms(now.ms().saturating_sub(grace_ms))
-}
-
 /// Returns the time up to which tombstones may be dropped once a floor above `before` is complete.
 /// `before` covers these tombstones, and they are past the grace period.
-pub fn drop_up_to(before: &Floor, now: Hlc, grace_ms: u64) -> Hlc {
-    before.written.min(grace_cutoff(now, grace_ms))
+pub fn drop_up_to(before: &Floor, grace_cutoff: Hlc) -> Hlc {
+    before.written.min(grace_cutoff)
 }
 
 #[cfg(test)]
@@ -321,7 +316,7 @@ mod tests {
             let now = Hlc::from_ms(written + look * look_ms);
             let seal = Hlc::from_ms(now.ms() - seal_age_ms(grace_ms, 50).min(now.ms()));
             let (reply, grace_cutoff) =
-                ((now, kept, Some(tombstone.hlc)), grace_cutoff(now, grace_ms));
+                ((now, kept, Some(tombstone.hlc)), Hlc::from_ms(now.ms().saturating_sub(grace_ms)));
             let PurgeAction::Raise(before) =
                 complete.next(Epoch(1), Slot(0), &[reply, reply], (seal, grace_cutoff))
             else {
@@ -329,7 +324,7 @@ mod tests {
             };
             assert!(tombstone.hlc <= grace_cutoff, "the floor was raised without need");
             floors += 1;
-            let up_to = drop_up_to(&before, now, grace_ms);
+            let up_to = drop_up_to(&before, grace_cutoff);
             let greatest = if tombstone.hlc <= up_to { tombstone } else { Version::default() };
             kept = next_floor(&before, seal, greatest);
             if may_drop(&kept, up_to, (&tombstone, tombstone.hlc), None) == Ok(true) {
@@ -362,8 +357,8 @@ mod tests {
         );
         let at = |ms: u64| Hlc::from_ms(ms);
         let before = Floor { written: at(50), ..before };
-        assert_eq!(drop_up_to(&before, at(100), 20), at(50));
-        assert_eq!(drop_up_to(&before, at(100), 60), at(40));
+        assert_eq!(drop_up_to(&before, at(80)), at(50));
+        assert_eq!(drop_up_to(&before, at(40)), at(40));
         assert_eq!(seal_age_ms(86_400_000, 300_000), 720_000);
         assert_eq!(seal_age_ms(5_000, 300_000), 5_000);
     }

@@ -24,6 +24,9 @@ impl Features {
     pub const DISK_REPORTS: Self = Self(1);
     /// The topology lists the slots that may have lost writes.
     pub const DATA_LOSSES: Self = Self(1);
+    /// Tombstones are purged while the hybrid clock is ahead. Older nodes import tombstones with
+    /// the time of their wall clocks, which such a purge floor covers.
+    pub const PURGE_WHILE_AHEAD: Self = Self(1);
     /// The level of this program.
     pub const SUPPORTED: Self = Self::RESULTS_BY_TIME;
 

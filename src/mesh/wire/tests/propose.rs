@@ -29,7 +29,12 @@ fn edit() -> impl Strategy<Value = Edit> {
 pub(in crate::mesh) fn proposal() -> impl Strategy<Value = Proposal> {
     let condition =
         (tags(), tags(), any::<Option<u64>>()).prop_map(|(if_match, if_none_match, since)| {
-            Condition { if_match, if_none_match, if_unmodified_since: since }
+            Condition {
+                if_match,
+                if_none_match,
+                if_unmodified_since: since,
+                ..Condition::default()
+            }
         });
     let idempotency = any::<Option<(u128, u128)>>();
     let parts = (key(), condition, edit(), any::<u128>(), idempotency);

@@ -48,14 +48,21 @@ impl ConditionalWrites {
     /// wrong. Nothing was written.
     pub(super) async fn propose(
         self: &Arc<Self>,
-        proposal: Proposal,
+        mut proposal: Proposal,
         deadline: Instant,
     ) -> ProposalResult {
         let level = Level::Linearizable;
-        if let Some(by_ms) = self.parts.clock.skewed_by_ms() {
-            return Err(Failure::before(FailureKind::ClockSkew { by_ms }, level).not_applied());
-        }
         let ring = self.coordinator.ring(level).map_err(Failure::not_applied)?;
+        match self.coordinator.check_clock(&ring, &proposal.key, level, deadline).await {
+            Ok(()) => {}
+            Err(failure @ Failure { kind: FailureKind::ClockSkew { .. }, .. }) => {
+                return Err(failure);
+            }
+            Err(Failure { required, acked, failed, .. }) => {
+                return Ok(Verdict::Unavailable { required, acked, failed });
+            }
+        }
+        proposal.condition.translate_date(|second| self.parts.clock.timestamp_at(second));
         let required = ring.placement(ring.token(&proposal.key).slot()).needed(level);
         let failed = |why: PeerError| vec![(self.parts.me, why.to_string())];
         let Some(mut ticket) = self.queue.enqueue(proposal.clone(), deadline) else {

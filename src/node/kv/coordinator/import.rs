@@ -153,9 +153,7 @@ impl Coordinator {
         deadline: Instant,
     ) -> Result<ImportOutcome, Failure> {
         let ring = self.ring(Level::Quorum)?;
-        if let Some(by_ms) = self.parts.clock.skewed_by_ms() {
-            return Err(Failure::before(FailureKind::ClockSkew { by_ms }, Level::Quorum));
-        }
+        self.check_clock(&ring, &import.key, Level::Quorum, deadline).await?;
         if import.replacement.is_none() {
             let imported = match self.find_existing(import, deadline).await? {
                 Some(imported) => imported,
@@ -186,9 +184,9 @@ impl Coordinator {
         Ok(ImportOutcome::Done(ImportVerdict::Older { take_back: true }))
     }
 
-    /// Returns the time by the wall clock. The hybrid clock may be ahead of it.
+    /// Returns a time that no purge floor has reached. Floors follow a hybrid clock that is ahead.
     fn now(&self) -> Hlc {
-        Hlc::from_ms(self.parts.clock.wall_ms())
+        Hlc::from_ms(self.parts.clock.wall_ms()).max(self.parts.clock.last().next())
     }
 
     /// Checks whether a majority already has the record, another content with its version, or
@@ -252,7 +250,10 @@ impl Coordinator {
         loop {
             let placement = ring.placement(ring.token(&import.key).slot());
             let planted = std::mem::replace(&mut import.tried, true) && import.absent;
-            let terms = ImportTerms::at(import.record.written, self.parts.clock.wall_ms(), planted);
+            let mut terms =
+                ImportTerms::at(import.record.written, self.parts.clock.wall_ms(), planted);
+            // While the hybrid clock is ahead, old records look recent.
+            terms.hints &= self.parts.clock.hybrid_ahead_ms().is_none();
             let mut fold = ImportFold::new(Arc::clone(placement), &import.record, terms);
             let (inbox, mut flight) = (ReplyInbox::new(), RequestsInFlight::default());
             let reachability = |n| self.parts.reach.ask_unprobed(n);

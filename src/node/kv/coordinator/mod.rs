@@ -11,6 +11,7 @@
 
 mod active_write;
 mod broadcast;
+mod clock_check;
 mod import;
 mod in_flight;
 mod late_replies;

@@ -77,9 +77,7 @@ impl Coordinator {
     async fn write(&self, put: Put, sent: &mut Option<Record>) -> Result<Receipt, Failure> {
         let not_applied = |kind| Failure::before(kind, put.level).not_applied();
         let mut ring = self.ring(put.level).map_err(Failure::not_applied)?;
-        if let Some(by_ms) = self.parts.clock.skewed_by_ms() {
-            return Err(not_applied(FailureKind::ClockSkew { by_ms }));
-        }
+        self.check_clock(&ring, &put.key, put.level, put.deadline).await?;
         let mut before = PriorVersions::default();
         if put.level == Level::Linearizable {
             // Boxed, so that the futures of other writes need no memory for it.

@@ -24,6 +24,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 const NEW_S: u64 = 24 * 60 * 60;
 /// How far an import may set the hybrid clock of a new cluster ahead, in milliseconds.
 const AHEAD_MS_MAX: u64 = 366 * 24 * 60 * 60 * 1000;
+/// How far any client's line may be ahead of the time, in milliseconds.
+const RIGHT_CLOCKS_DIFFER_MS: u64 = 1_000;
 
 /// The write that a line results in.
 enum LineWrite {
@@ -41,13 +43,17 @@ impl Node {
         line: &ImportLine,
         options: Options,
     ) -> Result<LineResult, Failure> {
-        let mut write = match self.write_for(line, options.restamp).await {
+        let mut write = match self.write_for(line, options).await {
             Ok(write) => write,
             Err(result) => return Ok(result),
         };
         let until = Instant::now() + PATIENCE;
         let mut pause = PAUSE_FIRST;
         loop {
+            // Checked for each attempt, as a wrong wall clock may have been noticed since.
+            if let Some(ahead_ms) = self.needs_admin(line, options) {
+                return Ok(LineResult::Refused(LineRefusal::NeedsAdmin { ahead_ms }));
+            }
             let deadline = (Instant::now() + options.attempt).min(until);
             match self.import_once(line, &mut write, deadline).await {
                 Ok(result) => return Ok(result),
@@ -102,18 +108,24 @@ impl Node {
     }
 
     /// Returns the write for a line, by this node's clock.
-    async fn write_for(&self, line: &ImportLine, restamp: bool) -> Result<LineWrite, LineResult> {
+    async fn write_for(
+        &self,
+        line: &ImportLine,
+        options: Options,
+    ) -> Result<LineWrite, LineResult> {
         let now = self.parts.clock.middle();
         let new_write = |content| LineWrite::New(content, None);
         match &line.entry {
             ImportEntry::New { content, expires_at_ms } => {
                 new_content(content.clone(), *expires_at_ms, now).map(new_write)
             }
-            ImportEntry::Exact { content, .. } if restamp => {
+            ImportEntry::Exact { content, .. } if options.restamp => {
                 restamped(content.clone(), now).map(new_write)
             }
             ImportEntry::Exact { version, written, content } => {
-                self.follow(version.hlc.max(*written)).await?;
+                if options.is_admin {
+                    self.follow(version.hlc.max(*written)).await?;
+                }
                 let record = Record::seal(&line.key, *version, *written, content.clone());
                 let written = surely_written_by(&record);
                 let active_import = |record| {
@@ -127,6 +139,16 @@ impl Node {
                 ))
             }
         }
+    }
+
+    /// Returns by how many milliseconds a line is ahead, if its client may not import it for this.
+    fn needs_admin(&self, line: &ImportLine, options: Options) -> Option<u64> {
+        let ImportEntry::Exact { version, written, .. } = &line.entry else { return None };
+        let (timestamp, clock) = (version.hlc.max(*written), &self.parts.clock);
+        if options.is_admin || options.restamp || timestamp <= clock.last() {
+            return None;
+        }
+        too_far_ahead(timestamp, clock.present_ms(), RIGHT_CLOCKS_DIFFER_MS)
     }
 
     /// Advances the hybrid clock to the timestamp of a line. The record must not be newer than the
@@ -146,14 +168,14 @@ impl Node {
             self.parts.clock.follow(timestamp, self.parts.clock.wall_ms());
         }
         // If the clock cannot be reserved, the write fails, too, and reports the reason.
-        let _ = timeout(PATIENCE, self.parts.clock.issue_reserved(timestamp)).await;
+        let _ = timeout(PATIENCE, self.parts.clock.issue_confirmed(timestamp)).await;
         Ok(())
     }
 }
 
 /// Whether the hybrid clock may follow a timestamp more than `CLOCK_SKEW_MAX` ahead. The hybrid
 /// clock of the exporting cluster may have been ahead, so a new cluster follows it. An old cluster
-/// does not, as it would purge its tombstones that much later.
+/// does not, as this cannot be undone.
 fn may_follow(timestamp: Hlc, founded_s: u32, now: Hlc) -> bool {
     u64::from(founded_s) + NEW_S > now.ms() / 1000 && timestamp.ms() <= now.ms() + AHEAD_MS_MAX
 }

@@ -71,6 +71,8 @@ impl ImportLine {
 pub struct Options {
     /// Whether every line is written as a new record.
     pub restamp: bool,
+    /// Whether the client is an administrator. The lines of others must not move the hybrid clock.
+    pub is_admin: bool,
     /// Timeout of one attempt to write a line.
     pub attempt: Duration,
 }
@@ -97,6 +99,11 @@ pub enum LineRefusal {
          import it into a new cluster, or with restamp=true"
     )]
     Ahead { ahead_ms: u64 },
+    #[error(
+        "its version is {ahead_ms} ms ahead of the clock; only an administrator may import it, \
+         unless you set restamp=true"
+    )]
+    NeedsAdmin { ahead_ms: u64 },
     #[error("its expiry time is too far in the future")]
     EndTooFar,
     #[error("its value is too large for the home replicas")]

@@ -35,6 +35,7 @@ impl Purge {
     pub(super) async fn attempt(&self, ring: Arc<Ring>) -> BlockingMembers {
         let mut waiting = BlockingMembers::new();
         self.drop_pending(&ring, &mut waiting).await;
+        self.record_passed(&ring).await;
         let (seal, of_age) = self.times();
         let mut floors = self.survey(&ring, (seal, of_age), &mut waiting).await;
         if floors.is_empty() || !waiting.is_empty() && self.blocks_all(&waiting) {
@@ -57,9 +58,10 @@ impl Purge {
 
     /// Returns the time up to which to seal, and the time at which the grace period starts.
     fn times(&self) -> (Hlc, Hlc) {
-        let (now, grace_ms) = (self.parts.clock.now(), self.grace_ms());
+        let grace_ms = self.grace_ms();
         let age_ms = purge::seal_age_ms(grace_ms, self.parts.clock.skew_max_ms());
-        (Hlc::from_ms(now.ms().saturating_sub(age_ms)), purge::grace_cutoff(now, grace_ms))
+        let grace_cutoff = self.older_than(grace_ms);
+        (self.older_than(age_ms), grace_cutoff)
     }
 
     /// Sends a step to the home replicas of these slots, each with its own slots. Removes a slot
@@ -395,10 +397,10 @@ impl Purge {
         floors: &FloorsToRaise,
         waiting: &mut BlockingMembers,
     ) {
-        let (now, store) = (self.parts.clock.now(), &self.parts.store);
+        let (grace_cutoff, store) = (self.older_than(self.grace_ms()), &self.parts.store);
         let mut raised = BTreeMap::new();
         for (slot, floor) in floors {
-            let up_to = purge::drop_up_to(floor, now, self.grace_ms());
+            let up_to = purge::drop_up_to(floor, grace_cutoff);
             let greatest = match store.greatest_tombstone(*slot, up_to).await {
                 Ok(greatest) => greatest,
                 Err(error) => {

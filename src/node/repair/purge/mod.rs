@@ -12,6 +12,7 @@
 //! Caveat: a restarted node forgets which tombstones were still to be dropped. The next floor,
 //! which any tombstone causes, drops them.
 
+mod ages;
 mod attempt;
 mod serve;
 
@@ -35,7 +36,11 @@ use crate::node::parts::NodeParts;
 use crate::ports::{PeerError, PeerReply, PeerRequest};
 use crate::protocol::repair::purge::CompleteFloors;
 use crate::protocol::topology::ring::Ring;
-use crate::types::{DropRequest, Epoch, NodeNum, PurgeReply, PurgeStatus, PurgeStep, Slot};
+use crate::types::{
+    DropRequest, Epoch, Features, NodeNum, PurgeReply, PurgeStatus, PurgeStep, Slot,
+};
+
+use ages::PassedTimestamps;
 
 /// The limits of the interval between two attempts, which is an eighth of `GC_GRACE`.
 const LOOK_EVERY: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(600)];
@@ -60,6 +65,7 @@ pub struct Purge {
     anti_entropy: Arc<AntiEntropy>,
     turn: TurnLock<()>,
     complete: Mutex<CompleteFloors>,
+    passed: Mutex<PassedTimestamps>,
     /// The tombstones that some replicas may not have dropped yet, and the epoch of the floors.
     pending_drops: Mutex<(Epoch, BTreeMap<Slot, DropRequest>)>,
     status: Mutex<PurgeStatus>,
@@ -80,6 +86,7 @@ impl Purge {
             anti_entropy: Arc::clone(anti_entropy),
             turn: TurnLock::new(()),
             complete: Mutex::default(),
+            passed: Mutex::new(PassedTimestamps::new()),
             pending_drops: Mutex::default(),
             status: Mutex::default(),
             meters: Metrics::new(),
@@ -151,11 +158,12 @@ impl Purge {
             // It would seal times that are still to come.
             return Some("its clock is wrong".to_owned());
         }
-        if let Some(ahead_ms) = self.parts.clock.hybrid_ahead_ms() {
-            // By the hybrid clock, every tombstone would look older by that much.
+        if let Some(ahead_ms) = self.parts.clock.hybrid_ahead_ms()
+            && self.parts.routing.topology()?.features < Features::PURGE_WHILE_AHEAD
+        {
             let ahead_s = ahead_ms / 1000;
             return Some(format!(
-                "its timestamps are {ahead_s} s ahead of the time, because a clock was wrong: the purge waits that long"
+                "its timestamps are {ahead_s} s ahead of the time, because a clock was wrong: the purge waits until all members are upgraded"
             ));
         }
         self.parts.routing.is_rebuilding().then(|| "it is being rebuilt".to_owned())

@@ -146,7 +146,7 @@ impl TopologyConsensus {
                 }
             };
             let Some(member) = topology.member(self.parts.me) else { return Ok(None) };
-            let Some(hlc) = self.parts.clock.issue_reserved(above).await else { return Ok(None) };
+            let Some(hlc) = self.parts.clock.issue_confirmed(above).await else { return Ok(None) };
             // Members that the new topology removes are informed, too.
             recipients.extend(topology.members.iter().map(|m| m.node));
             wanted = Some(Arc::new(own.clone()));
@@ -173,7 +173,7 @@ impl TopologyConsensus {
         let Some(ring) = self.parts.routing.ring() else { return };
         let topology = ring.topology();
         let Some(member) = topology.member(self.parts.me) else { return };
-        let Some(hlc) = self.parts.clock.issue_reserved(Hlc::ZERO).await else { return };
+        let Some(hlc) = self.parts.clock.issue_confirmed(Hlc::ZERO).await else { return };
         if let Ok(Some(decided)) =
             self.ballot(topology, Ballot { hlc, writer: member.writer }, None, &mut None).await
         {

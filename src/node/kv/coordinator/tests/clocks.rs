@@ -63,6 +63,45 @@ async fn node_with_a_wrong_clock_serves_reads_but_no_writes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn write_that_needs_other_nodes_gets_no_timestamp_from_an_unconfirmed_clock() {
+    let cases = [
+        (Mode::Down, FailureKind::Unavailable),
+        (Mode::Silent, FailureKind::TimedOut),
+        (Mode::Up, FailureKind::ClockSkew { by_ms: HOUR_MS as i64 }),
+    ];
+    for (mode, kind) in cases {
+        let w = world(3, 3).comparing(if mode == Mode::Up { 0 } else { u64::MAX });
+        [2, 3].into_iter().for_each(|node| w.net.set(node, mode.clone()));
+        w.clock.advance(HOUR_MS);
+        let failure = w.put(&w.key(1), "v", Level::Quorum).await.unwrap_err();
+        assert_eq!((failure.kind, failure.outcome), (kind, Some(Outcome::NotApplied)));
+        assert!(w.coordinator.parts.clock.last().ms() < NOW_MS, "{mode:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_without_other_clocks_still_writes_alone_or_with_slow_replicas() {
+    let w = world(3, 3).comparing(u64::MAX);
+    assert_eq!(w.put(&w.key(1), "v", Level::Quorum).await.unwrap().version.hlc.ms(), NOW_MS);
+    [2, 3].into_iter().for_each(|node| w.net.set(node, Mode::Down));
+    w.clock.advance(HOUR_MS);
+    let receipt = w.put(&w.key(1), "v", Level::One).await.unwrap();
+    assert_eq!(receipt.version.hlc.ms(), NOW_MS + HOUR_MS);
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_wrong_clocks_of_five_do_not_outvote_a_replica_that_they_need() {
+    let w = world(5, 5).comparing(u64::MAX);
+    [4, 5].into_iter().for_each(|node| w.net.set(node, Mode::Down));
+    w.clock.advance(HOUR_MS);
+    let clock = &w.coordinator.parts.clock;
+    clock.observe_wall(NodeNum(2), NOW_MS + HOUR_MS, Duration::ZERO);
+    clock.observe_wall(NodeNum(3), NOW_MS, Duration::ZERO);
+    let failure = w.put(&w.key(1), "v", Level::Quorum).await.unwrap_err();
+    assert_eq!(failure.kind, FailureKind::ClockSkew { by_ms: HOUR_MS as i64 });
+}
+
+#[tokio::test(start_paused = true)]
 async fn probes_keep_the_middle_clock_of_an_idle_node_current() {
     let w = world(5, 3).comparing(0);
     assert_eq!(w.coordinator.parts.clock.middle().earlier, Hlc::ZERO);

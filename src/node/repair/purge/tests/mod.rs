@@ -275,11 +275,15 @@ async fn purge_reports_no_blocking_member_without_tombstones() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn floor_is_not_raised_while_the_hybrid_clock_is_ahead() {
+async fn floor_is_not_raised_while_the_hybrid_clock_is_ahead_before_the_upgrade() {
     let three = three();
+    let old = Arc::new(Topology { features: Features::default(), ..(*topology(2, 3, 3)).clone() });
+    for node in [ONE, TWO, THREE] {
+        three.driver(node).parts.routing.install(Arc::clone(&old));
+    }
     three.delete(&[ONE, TWO, THREE], "k");
     three.driver(ONE).parts.clock.follow(Hlc::from_ms(NOW_MS + 3 * HOUR_MS), NOW_MS);
-    let why = "its timestamps are 7200 s ahead of the time, because a clock was wrong: the purge waits that long";
+    let why = "its timestamps are 7200 s ahead of the time, because a clock was wrong: the purge waits until all members are upgraded";
     assert_eq!(three.attempt_after(HOUR_MS).await, waits(ONE, why));
     assert_eq!(three.kept(), [SlotFloor::default(); 3]);
     three.wall.advance(2 * HOUR_MS);
@@ -288,6 +292,34 @@ async fn floor_is_not_raised_while_the_hybrid_clock_is_ahead() {
         (vec![], vec![])
     );
     assert!(three.kept()[0].floor.written.ms() >= NOW_MS);
+}
+
+#[tokio::test(start_paused = true)]
+async fn tombstone_ahead_of_the_time_is_purged_a_grace_period_after_all_members_passed_it() {
+    let (three, all) = (three(), [ONE, TWO, THREE]);
+    three.delete(&all, "k");
+    three.wall.set(NOW_MS - 100 * HOUR_MS);
+    let attempt = async |followers: &[NodeNum], after_ms| {
+        // These drivers exchange no headers, so the test passes the hybrid clock on.
+        let ahead = Hlc::from_ms(NOW_MS).max(three.driver(ONE).parts.clock.last()).next();
+        for clock in followers.iter().map(|node| &three.driver(*node).parts.clock) {
+            clock.follow(ahead, clock.wall_ms());
+        }
+        sleep(Duration::from_millis(after_ms)).await;
+        assert_eq!(three.attempt_after(after_ms).await, []);
+        three.tombstones_left()
+    };
+    for _ in 0..6 {
+        assert_eq!(attempt(&[ONE, TWO], HOUR_MS / 2).await, [1; 3], "n3 has not passed it");
+    }
+    for after_ms in [1, HOUR_MS / 2, HOUR_MS / 2 - 1] {
+        assert_eq!(attempt(&all, after_ms).await, [1; 3]);
+        assert_eq!(three.kept(), [SlotFloor::default(); 3], "the grace period has not ended");
+    }
+    for _ in 0..4 {
+        attempt(&all, HOUR_MS / 4).await;
+    }
+    assert_eq!(three.tombstones_left(), [0; 3]);
 }
 
 #[tokio::test(start_paused = true)]

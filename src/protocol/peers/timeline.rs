@@ -1,0 +1,58 @@
+//! A record of what the hybrid clock showed at which time.
+//!
+//! A timestamp usually shows when it was issued. While the hybrid clock is ahead of the time, it
+//! only counts. The age of a timestamp then follows from this record.
+
+use std::collections::VecDeque;
+
+use crate::types::Hlc;
+
+/// Limit of the readings. With one in every second, they cover a day.
+const READINGS_MAX: usize = 86_400;
+
+/// Readings of the hybrid clock in the order of their times. The owner chooses the unit of time.
+#[derive(Clone, Debug, Default)]
+pub struct Timeline(VecDeque<(u64, Hlc)>);
+
+impl Timeline {
+    /// Records a reading. It replaces those of this time or later, as a clock may be set back.
+    pub fn record(&mut self, at: u64, timestamp: Hlc) {
+        while self.0.back().is_some_and(|(last, _)| *last >= at) {
+            self.0.pop_back();
+        }
+        if self.0.len() == READINGS_MAX {
+            self.0.pop_front();
+        }
+        self.0.push_back((at, timestamp));
+    }
+
+    /// Returns the last reading up to that time, or zero if there is none.
+    pub fn reading_at(&self, at: u64) -> Hlc {
+        let later = self.0.partition_point(|(time, _)| *time <= at);
+        later.checked_sub(1).and_then(|last| self.0.get(last)).map_or(Hlc::ZERO, |(_, hlc)| *hlc)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reading_counts_from_its_time_until_the_next_one() {
+        let mut timeline = Timeline::default();
+        for (at, timestamp) in [(10, 1), (10, 2), (20, 3), (30, 4)] {
+            timeline.record(at, Hlc(timestamp));
+        }
+        let readings = |of: &Timeline| [9, 10, 19, 20, 99].map(|at| of.reading_at(at).0);
+        assert_eq!(readings(&timeline), [0, 2, 2, 3, 4]);
+        timeline.record(15, Hlc(5));
+        assert_eq!(readings(&timeline), [0, 2, 5, 5, 5], "the clock was set back");
+    }
+
+    #[test]
+    fn oldest_reading_is_deleted_at_the_limit() {
+        let mut timeline = Timeline::default();
+        (0..=READINGS_MAX as u64).for_each(|at| timeline.record(at, Hlc(at + 1)));
+        assert_eq!([0, 1].map(|at| timeline.reading_at(at).0), [0, 2]);
+    }
+}
