@@ -62,6 +62,10 @@ check-learn *args:
 check-security *args:
     scripts/check-security {{args}}
 
+# A revoked token, tried while nodes start again, are replaced and restored
+check-revocations *args:
+    scripts/check-revocations {{args}}
+
 # The examples of README and of the pages on REST, operations and imports, typed into a shell
 check-examples *args:
     scripts/check-examples {{args}}

@@ -21,6 +21,8 @@ const byId = id => document.getElementById(id);
 let snapshot = null;
 /** @type {import("./types").Connection} */
 let connection = "connecting";
+/** Why the node has refused the stream. @type {string | undefined} */
+let refusal;
 let shown = "";
 /** Connects again at once. */
 let reconnect = () => {};
@@ -97,18 +99,21 @@ function locked() {
     event.preventDefault();
     keep(input.value);
     reconnect();
+    // The view may show what the node returned without this token.
+    show();
   } }, field("Access token", input, "This tab keeps it until you close it."), el("button", { class: "primary" }, "Unlock"));
   const command = el("code", {}, "a3 token create console --admin --ttl 1d");
-  return { key: "locked", parts: [el("strong", {}, "This node requires an access token."), " To create one, run this command on the machine of a node: ", command, form] };
+  const title = refusal ? `The node refused the token: ${refusal}.` : "This node requires an access token.";
+  return { key: title, parts: [el("strong", {}, title), " To create one, run this command with CLUSTER_CA set: ", command, form] };
 }
 
 function lost() {
   const node = snapshot?.node ?? "The node";
   const others = (snapshot?.cluster?.members ?? []).filter(member => member.id !== snapshot.node && member.reachable);
   const links = others.map(member => el("a", { href: `//${member.http_address}/${location.hash}` }, member.id));
-  const parts = [el("strong", {}, `${node} does not respond.`), " Showing the last known state while reconnecting."];
+  const parts = [el("strong", {}, refusal ? `${node} refused the request: ${refusal}.` : `${node} does not respond.`), " Showing the last known state while reconnecting."];
   if (links.length) parts.push(" Open the console of another node: ", ...links.flatMap(link => [link, " "]));
-  return { key: `lost ${links.map(link => link.href)}`, parts };
+  return { key: `lost ${refusal} ${links.map(link => link.href)}`, parts };
 }
 
 function unready(told) {
@@ -137,8 +142,9 @@ function start() {
       update();
     },
     event: events.add,
-    connection: now => {
+    connection: (now, reason) => {
       connection = now;
+      refusal = reason;
       if (now === "lost") dev?.then(onLost => onLost(snapshot));
       header();
       notice();

@@ -7,6 +7,7 @@ import { attribute, button, el, empty, field, panel, replace, row, table } from 
 import { bytes, duration, state } from "./format.js";
 import { SLASH, folderOf, nameOf, shown } from "./names.js";
 import * as removal from "./removal.js";
+import { readable } from "./session.js";
 
 /** @typedef {import("./names.js").Name} Name */
 
@@ -64,7 +65,7 @@ export async function list(cursor) {
   const mine = (parts.asked = Symbol()), isFirst = !cursor;
   let answer;
   do {
-    answer = await api.list({ prefix, delimiter: SLASH, limit: PAGE, partial: true, cursor });
+    answer = permitted() ?? await api.list({ prefix, delimiter: SLASH, limit: PAGE, partial: true, cursor });
     if (parts.asked !== mine) return;
     cursor = answer.body?.next;
     // A page without keys is not the end: the node examines a limited number of keys for each.
@@ -76,6 +77,13 @@ export async function list(cursor) {
   parts.up.disabled = parts.remove.disabled = !prefix;
   parts.whole.hidden = !parts.body.childElementCount;
   replace(parts.notes, ...notes(answer));
+}
+
+/** A page with the prefixes of the token below this folder, if the token may not list the folder itself. */
+function permitted() {
+  const all = readable() ?? [], below = all.filter(text => nameOf(text).startsWith(prefix));
+  if (!below.length || all.some(text => prefix.startsWith(nameOf(text)))) return undefined;
+  return { ok: true, body: { items: [], common_prefixes: below.map(text => ({ prefix: text })) } };
 }
 
 /** Folders are above the keys, whatever page they are on. */

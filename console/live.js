@@ -30,6 +30,9 @@ async function read(response, receive) {
   }
 }
 
+/** The reason in a response without success. @param {Response} response @returns {Promise<string | undefined>} */
+const detail = response => response.json().then(problem => problem.detail, () => undefined);
+
 /**
  * Follows the stream while the page is visible. Browsers open six connections to a node for all of
  * their tabs, so a hidden tab closes its own.
@@ -64,18 +67,22 @@ export function listen(listener) {
     const { signal } = (stream = new AbortController());
     timer = setTimeout(lost, SILENCE_MS + AGAIN_MS);
     const headers = { ...authorization(), Accept: "text/event-stream", ...(last ? { "Last-Event-ID": last } : {}) };
+    let refusal;
     try {
       const response = await fetch("cluster/events", { headers, signal, cache: "no-store", credentials: "omit" });
       if ([401, 403].includes(response.status)) {
         clearTimeout(timer);
-        return listener.connection("locked");
+        const reason = headers.Authorization && await detail(response);
+        if (!signal.aborted) listener.connection("locked", reason);
+        return;
       }
       if (response.ok) await read(response, receive);
+      else refusal = await detail(response);
     } catch {
       // The connection is lost, or this page has closed it.
     }
     if (signal.aborted) return;
-    listener.connection("lost");
+    listener.connection("lost", refusal);
     clearTimeout(timer);
     timer = setTimeout(open, AGAIN_MS);
   }

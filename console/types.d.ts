@@ -100,7 +100,8 @@ export type Connection = "connecting" | "live" | "lost" | "locked";
 export interface Listener {
   snapshot(told: Snapshot): void;
   event(told: Happening): void;
-  connection(now: Connection): void;
+  /** `reason` is the detail of a problem that the node has returned. */
+  connection(now: Connection, reason?: string): void;
 }
 
 /** The true state of an `a3 dev` cluster. Nodes are numbers here: 3 is n3. */

@@ -6,7 +6,6 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::{LazyLock, OnceLock};
-use std::time::Duration;
 
 use hyper::Uri;
 use hyper::header::HeaderValue;
@@ -17,10 +16,7 @@ use crate::config::is_loopback;
 use crate::ports::{Clock as _, Entropy as _};
 use crate::security::ClusterCa;
 use crate::system::{SystemClock, SystemEntropy};
-use crate::types::{AccessId, AccessToken, Grants};
-
-/// How long the token of a command is valid. Exports and watches may take long.
-const VALID: Duration = Duration::from_secs(7 * 24 * 3600);
+use crate::types::{AccessId, AccessToken};
 
 /// The CA in the directory of a secured development cluster. The cluster stays secured as long as
 /// it has this file.
@@ -93,24 +89,33 @@ fn variable(name: &str) -> Option<String> {
 ///
 /// # Errors
 /// The file in `CLUSTER_CA` is unusable.
-pub(super) fn token() -> Result<Option<&'static str>, CliError> {
+fn token() -> Result<Option<&'static str>, CliError> {
     static TOKEN: OnceLock<Option<String>> = OnceLock::new();
-    let given = || variable("A3_TOKEN").filter(|_| DEV_CA.get().is_none());
     let signed = cluster_ca()?.map(|ca| || ca.tokens().sign(&own_token()));
     let token = TOKEN.get_or_init(|| {
-        given().map(|token| token.trim().to_owned()).or_else(|| signed.map(|sign| sign()))
+        given_token().map(|token| token.trim().to_owned()).or_else(|| signed.map(|sign| sign()))
     });
     Ok(token.as_deref())
 }
 
-fn own_token() -> AccessToken {
-    let now = SystemClock.wall_ms() / 1000;
-    AccessToken {
-        id: AccessId::of(SystemEntropy::default().uuid()),
-        name: "a3".to_owned(),
-        created: now,
-        expires: Some(now + VALID.as_secs()),
-        grants: Grants { admin: true, ..Grants::default() },
+fn given_token() -> Option<String> {
+    variable("A3_TOKEN").filter(|_| DEV_CA.get().is_none())
+}
+
+pub(super) fn own_token() -> AccessToken {
+    let id = AccessId::of(SystemEntropy::default().uuid());
+    AccessToken::of_command(id, SystemClock.wall_ms() / 1000)
+}
+
+/// Returns why a node may have rejected this command for its token, and what to do.
+pub(super) fn advice() -> &'static str {
+    match (given_token(), cluster_ca()) {
+        (Some(_), Ok(Some(_))) => "the token is from A3_TOKEN; unset it to use CLUSTER_CA",
+        (Some(_), _) => "the token is from A3_TOKEN; ask an administrator for a new one",
+        (None, Ok(Some(_))) => {
+            "the token was signed with CLUSTER_CA; check that file and the clock"
+        }
+        (None, _) => "set CLUSTER_CA to the file of the cluster's CA, or A3_TOKEN to a token",
     }
 }
 

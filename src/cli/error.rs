@@ -61,7 +61,7 @@ const OTHER_NODES: &str = "to use another node: --host HOST:PORT, or --host n2 f
 
 const UNKNOWN: &str = "\n  outcome: unknown (the write may have been applied)";
 /// Problems that mean "not found". Other 404s are failures.
-const NOT_FOUND: &[&str] = &["no-such-key", "no-such-member", "no-such-change"];
+const NOT_FOUND: &[&str] = &["no-such-key", "no-such-member", "no-such-change", "no-such-token"];
 /// Problems of a request that too few replicas answered.
 const LACKS_REPLICAS: &[&str] = &["unavailable", "timed-out"];
 const STRICT_ADVICE: &str = "\n  conditions, linearizable and all need home replicas of the key, which a3 where KEY \
@@ -204,6 +204,8 @@ fn readable(status: u16, problem: &ProblemBody) -> String {
     };
     let is_count = LACKS_REPLICAS.contains(&problem.code.as_str());
     match detail.get(..lines.len()) {
+        // That detail is advice for clients of REST. Commands have their own.
+        Some(start) if problem.code == "needs-token" && start == title => {}
         // A detail may begin with the title, which is then not repeated.
         Some(start) if start.eq_ignore_ascii_case(&lines) => lines.push_str(&detail[lines.len()..]),
         _ if detail.is_empty() => {}
@@ -248,8 +250,11 @@ fn word_to_explain(problem: &ProblemBody) -> Option<&'static str> {
     WORDS_OF_PROBLEMS.iter().find(|(code, _)| *code == problem.code).map(|(_, word)| *word)
 }
 
-/// Returns what still works, if a request failed because nodes are down.
+/// Returns what to do about a token, or what still works if nodes are down.
 fn advice(problem: &ProblemBody) -> String {
+    if problem.code == "needs-token" {
+        return format!("\n  {}", super::credentials::advice());
+    }
     let replied = problem.acked.iter().flatten();
     // Replicas are not asked if too many others are down. One of them would reply.
     let failed = problem.failed.iter().flatten();

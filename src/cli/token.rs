@@ -12,6 +12,8 @@ use super::arguments::{duration, shown};
 use super::client::{self, Client, HostArgs, block_on, fetch};
 use super::output::{self, Output, time};
 use crate::rest::tokens::{NewTokenBody, RevocationBody, TokenBody, TokensBody};
+use crate::security::TokenSigner;
+use crate::types::AccessId;
 
 /// Create, list and revoke the access tokens of clients.
 #[derive(Debug, Args)]
@@ -64,7 +66,7 @@ struct ListTokens {
 
 #[derive(Debug, Args)]
 struct RevokeToken {
-    /// Id of the token, or its name.
+    /// Id of the token, its name, or the token itself.
     token: String,
     #[command(flatten)]
     asked: HostArgs,
@@ -100,12 +102,11 @@ impl ListTokens {
 
 fn render(body: &TokensBody) -> String {
     let rows: Vec<Vec<String>> = body.tokens.iter().map(row).collect();
-    output::rows(&["ID", "NAME", "MAY", "CREATED", "EXPIRES"], &rows)
+    output::rows(&["ID", "NAME", "MAY", "CREATED", "EXPIRES", "BY"], &rows)
 }
 
 fn row(token: &TokenBody) -> Vec<String> {
-    let TokenBody { id, name, read, write, metrics, admin, created_ms, expires_ms, revoked } =
-        token;
+    let TokenBody { id, name, read, write, metrics, admin, revoked, .. } = token;
     let keys = |what: &str, prefixes: &[String]| {
         let texts = prefixes.iter().map(|prefix| match prefix.as_str() {
             "" => format!("{what} every key"),
@@ -120,7 +121,9 @@ fn row(token: &TokenBody) -> Vec<String> {
         may = vec!["nothing: revoked".to_owned()];
     }
     let name = shown(name.as_bytes());
-    vec![id.clone(), name, may.join(", "), time(*created_ms), time(*expires_ms)]
+    let (created, expires) = (time(token.created_ms), time(token.expires_ms));
+    let creator = token.created_by.clone().unwrap_or_else(|| "-".to_owned());
+    vec![id.clone(), name, may.join(", "), created, expires, creator]
 }
 
 impl RevokeToken {
@@ -129,7 +132,7 @@ impl RevokeToken {
         let revocation = block_on(async {
             let rest = Client::new();
             let known: TokensBody = fetch(&rest, &asked.host, "/tokens").await?;
-            let id = id_of(&token, &known)?;
+            let id = id_of(token.trim(), &known)?;
             let path = format!("/tokens/{}", percent_encode(id.as_bytes(), NON_ALPHANUMERIC));
             let sent = rest.send_json(Method::DELETE, &asked.host, &path, None).await?;
             client::read::<RevocationBody>(&sent.json()?)
@@ -149,18 +152,27 @@ impl RevokeToken {
     }
 }
 
-/// Returns the id of the token with this id or name. An id that the cluster does not know can be
-/// revoked, too: it may have lost the token's entry.
+/// Returns what names a token in the request: its id, or the token itself if the node does not list
+/// it. The node decides about an id that it does not list, because another member may.
 fn id_of(text: &str, known: &TokensBody) -> Result<String, CliError> {
-    let is_meant = |token: &&TokenBody| !token.revoked && token.name == text;
-    let named: Vec<&str> = known.tokens.iter().filter(is_meant).map(|t| t.id.as_str()).collect();
+    // Release 0.2.0 lists any text as revoked, without a name.
+    let is_listed = |id: &str| known.tokens.iter().any(|one| one.id == id && !one.name.is_empty());
+    if TokenSigner::find_in(text).is_some() {
+        let id = TokenSigner::claims_of(text).map(|token| token.id.0).filter(|id| is_listed(id));
+        return Ok(id.unwrap_or_else(|| text.to_owned()));
+    }
+    let with_name = || known.tokens.iter().filter(|token| token.name == text);
+    let named: Vec<&str> = with_name().filter(|t| !t.revoked).map(|t| t.id.as_str()).collect();
     match named[..] {
-        _ if known.tokens.iter().any(|token| token.id == text) => Ok(text.to_owned()),
+        _ if is_listed(text) => Ok(text.to_owned()),
         [id] => Ok(id.to_owned()),
-        [] if text.len() == 12 && text.bytes().all(|b| b.is_ascii_hexdigit()) => {
-            Ok(text.to_owned())
+        [] => {
+            // A revocation that found no majority is listed, and must be repeated.
+            let revoked = with_name().max_by_key(|token| token.created_ms);
+            let id = revoked.map(|token| token.id.clone());
+            id.or_else(|| AccessId::parse(text).map(|id| id.0))
+                .ok_or_else(|| CliError::NotFound(format!("no token has the name or id {text}")))
         }
-        [] => Err(CliError::NotFound(format!("no valid token has the name or id {text}"))),
         _ => Err(CliError::Usage(format!(
             "{} tokens have this name; revoke them by their ids: {}",
             named.len(),
@@ -185,12 +197,15 @@ mod tests {
             token("2", "shop", true),
             token("3", "bot", false),
             token("4", "bot", false),
+            token("5", "old", true),
         ];
         let known = TokensBody { tokens };
         let id = |text: &str| id_of(text, &known).ok();
         let lost = "0c59d0d4a3b1";
         assert_eq!([id("shop"), id("4"), id(lost)], ["1", "4", lost].map(|id| Some(id.to_owned())));
         assert_eq!([id("bot"), id("shpo")], [None, None]);
+        assert_eq!(id("0C59D0D4A3B1").as_deref(), Some(lost));
+        assert_eq!(id("old").as_deref(), Some("5"), "a revocation that failed is repeated");
     }
 
     #[test]

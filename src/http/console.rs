@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     /// Maximum size of all files together, uncompressed, in bytes.
-    const BYTES_MAX: usize = 100_000;
+    const BYTES_MAX: usize = 110_000;
     /// The same for the files of `a3 dev`.
     const DEV_BYTES_MAX: usize = 45_000;
 

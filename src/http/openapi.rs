@@ -120,6 +120,7 @@ const COMMON: &[(u16, &str)] = &[
 const NOT_FOUND: (u16, &str) = (404, "The API has no such path.");
 const NO_OPERATION: (u16, &str) = (404, "The node has no such operation.");
 const NO_TRACE: (u16, &str) = (404, "The node has no trace with this id.");
+const NO_TOKEN: (u16, &str) = (404, "The cluster knows no such token. Nothing was revoked.");
 const NO_MEMBER: (u16, &str) = (404, "There is no such member.");
 const NO_CA: (u16, &str) = (
     409,
@@ -193,7 +194,7 @@ fn problems_of(operation: &str) -> Vec<(u16, &'static str)> {
         "batch" => &[BODY_TIMEOUT, BATCH_TOO_LARGE],
         "importRecords" => &[STALLED, ENCODED, TIMED_OUT, DISK_FULL],
         "createToken" => &[BODY_TIMEOUT, TOO_LARGE, NO_CA],
-        "revokeToken" => &[NO_CA],
+        "revokeToken" => &[NO_TOKEN, NO_CA],
         "createBackup" => &[NO_ROOM],
         "repair" => &[BODY_TIMEOUT, TOO_LARGE],
         "planChange" => &[NO_MEMBER, BODY_TIMEOUT, UNFIT, TOO_LARGE],

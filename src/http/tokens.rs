@@ -2,10 +2,9 @@
 
 use std::sync::Arc;
 
-use axum::Json;
-use axum::body::Body;
-use axum::extract::{Path, State};
+use axum::extract::{Path, Request, State};
 use axum::http::StatusCode;
+use axum::{Extension, Json};
 use serde_json::Value;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -14,16 +13,16 @@ use super::request::json::JsonFields;
 use super::request::parameter::TTL;
 use super::request::query::NoParameters;
 use super::response::problem::{Code, Problem};
+use super::server::access::TokenHolder;
+use super::server::audit::TokenChange;
 use super::{Api, ApiState};
-use crate::node::access::AccessError;
+use crate::node::access::{AccessError, Informed};
+use crate::node::kv::request::Outcome;
 use crate::protocol::access::ListedToken;
 use crate::rest::tokens::{MissingMemberBody, NewTokenBody, RevocationBody, TokenBody, TokensBody};
 use crate::security::TokenSigner;
 use crate::types::limits::ACCESS_PREFIXES_MAX;
 use crate::types::{AccessId, AccessToken, Grants, Ttl};
-
-/// Maximum length of an id in a path, in bytes.
-const ID_BYTES_MAX: usize = 64;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     OpenApiRouter::new().routes(routes!(list, create)).routes(routes!(revoke))
@@ -31,24 +30,28 @@ pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
 
 /// Create an access token
 ///
-/// Returns the text that a client sends after `Authorization: Bearer`. Every node accepts it at
-/// once. Only clusters with a `CLUSTER_CA` have access tokens.
+/// Returns the text that a client sends after `Authorization: Bearer`. Every node of this cluster
+/// accepts it at once. Only clusters with a `CLUSTER_CA` have access tokens.
 #[utoipa::path(post, path = "/tokens", operation_id = "createToken", tag = "tokens",
     request_body(content = WantedToken, description = "The name and the permissions."),
     responses((status = 201, description = "The token.", body = NewTokenBody)))]
 async fn create(
     State(api): Api,
     _: NoParameters,
-    body: Body,
-) -> Result<(StatusCode, Json<NewTokenBody>), Problem> {
-    let (name, grants, ttl) = wanted(&api.bodies.read(body).await?.bytes)?;
-    let signer = signer(&api)?;
+    request: Request,
+) -> Result<(StatusCode, Extension<TokenChange>, Json<NewTokenBody>), Problem> {
+    let creator = TokenHolder::of(request.extensions());
+    let (name, grants, ttl) = wanted(&api.bodies.read(request.into_body()).await?.bytes)?;
+    let (signer, creator) = (signer(&api)?, creator.ok_or_else(no_ca)?);
     let access = api.node.access();
     let token = access.new_token(name, grants, ttl);
     token.check().map_err(|reason| Problem::new(Code::BadBody, reason))?;
-    let (id, text) = (token.id.0.clone(), signer.sign(&token));
-    access.add(token).await.map_err(problem)?;
-    Ok((StatusCode::CREATED, Json(NewTokenBody { id, token: text })))
+    let token = access.add(token, &creator.0).await.map_err(|error| match error {
+        AccessError::Creator(why) => creator.rejected(why),
+        error => problem(&error),
+    })?;
+    let body = NewTokenBody { id: token.id.0.clone(), token: signer.sign(&token) };
+    Ok((StatusCode::CREATED, Extension(TokenChange::Created(token.into())), Json(body)))
 }
 
 /// List the access tokens
@@ -58,63 +61,79 @@ async fn create(
 #[utoipa::path(get, path = "/tokens", operation_id = "listTokens", tag = "tokens",
     responses((status = 200, description = "The tokens.", body = TokensBody)))]
 async fn list(State(api): Api, _: NoParameters) -> Json<TokensBody> {
-    let tokens = api.node.access().list();
-    Json(TokensBody {
-        tokens: tokens.into_iter().map(|(id, token)| token_body(id, token)).collect(),
-    })
+    let tokens = api.node.access().list().0.into_iter();
+    // Release 0.2.0 lists any text as revoked, even a name.
+    let tokens = tokens.filter(|(id, one)| one.token.is_some() || AccessId::parse(&id.0).is_some());
+    Json(TokensBody { tokens: tokens.map(|(id, token)| token_body(id, token)).collect() })
 }
 
 /// Revoke an access token
 ///
-/// The members in `informed` reject the token from now on. Streams that were opened with it end.
-/// The members in `missing` reject the token as soon as they reach another member.
+/// Succeeds when a majority of the members has stored the revocation. The members in `informed`
+/// reject the token from now on, and streams that were opened with it end. The members in `missing`
+/// reject the token as soon as they reach another member, and after any restart.
 #[utoipa::path(delete, path = "/tokens/{id}", operation_id = "revokeToken", tag = "tokens",
-    params(("id" = String, Path, description = "The `id` of the token.", min_length = 1, max_length = 64)),
+    params(("id" = String, Path, description = "The `id` of the token, or the whole token.", min_length = 1)),
     responses((status = 200, description = "The token is revoked.", body = RevocationBody)))]
 async fn revoke(
     State(api): Api,
-    Path(id): Path<String>,
+    Path(text): Path<String>,
     _: NoParameters,
-) -> Result<Json<RevocationBody>, Problem> {
-    signer(&api)?;
-    if id.len() > ID_BYTES_MAX {
-        return Err(Problem::new(Code::BadRequest, "the id of a token has at most 64 bytes"));
-    }
-    let revoked = api.node.access().revoke(AccessId(id.clone())).await;
-    let informed = revoked.map_err(problem)?;
+) -> Result<(Extension<TokenChange>, Json<RevocationBody>), Problem> {
+    let token = signer(&api)?.verify(&text);
+    let id = token.as_ref().map(|token| token.id.clone()).or_else(|| AccessId::parse(&text));
+    // The detail does not repeat the text, which may be a part of a secret.
+    let detail = "this is neither the id of a token nor a whole token of this cluster; GET /tokens has the id for each name";
+    let id = id.ok_or_else(|| Problem::new(Code::NoSuchToken, detail))?;
+    let informed = api.node.access().revoke(&id, token).await.map_err(|error| problem(&error))?;
     let missing = informed.missing.into_iter();
-    Ok(Json(RevocationBody {
-        id,
+    let body = RevocationBody {
+        id: id.0.clone(),
         informed: informed.members.into_iter().map(Into::into).collect(),
         missing: missing
             .map(|(node, reason)| MissingMemberBody { node: node.into(), reason })
             .collect(),
-    }))
+    };
+    Ok((Extension(TokenChange::Revoked(id)), Json(body)))
 }
 
 /// Returns what signs the tokens of this cluster.
 fn signer(api: &ApiState) -> Result<&TokenSigner, Problem> {
-    api.tokens
-        .as_ref()
-        .ok_or_else(|| Problem::new(Code::NoClusterCa, Code::NoClusterCa.about().help))
+    api.tokens.as_ref().ok_or_else(no_ca)
 }
 
-fn problem(error: AccessError) -> Problem {
-    let code = match &error {
-        AccessError::Full(_) => Code::TooManyTokens,
-        AccessError::Store(_) => Code::Unavailable,
+fn no_ca() -> Problem {
+    Problem::new(Code::NoClusterCa, Code::NoClusterCa.about().help)
+}
+
+fn problem(error: &AccessError) -> Problem {
+    let problem = |code| Problem::new(code, error.to_string());
+    let unavailable = |informed: &Informed, required| {
+        let failed: Vec<_> = informed.missing.clone().into_iter().collect();
+        problem(Code::Unavailable).with_replies(required, &informed.members, &failed)
     };
-    Problem::new(code, error.to_string())
+    match error {
+        AccessError::Full(_) => problem(Code::TooManyTokens),
+        AccessError::NotReady => problem(Code::NotReady),
+        AccessError::Unknown => problem(Code::NoSuchToken),
+        AccessError::Creator(_) => Problem::invalid_token(error.to_string()),
+        AccessError::Unconfirmed => problem(Code::Unavailable),
+        AccessError::NotListed(informed) => unavailable(informed, 1),
+        AccessError::NoMajority(informed) => {
+            unavailable(informed, informed.required()).with_outcome(Outcome::Unknown)
+        }
+    }
 }
 
 fn token_body(AccessId(id): AccessId, ListedToken { token, revoked }: ListedToken) -> TokenBody {
-    let Some(AccessToken { name, created, expires, grants, .. }) = token else {
+    let Some(AccessToken { name, created, expires, creator, grants, .. }) = token else {
         return TokenBody { id, revoked, ..TokenBody::default() };
     };
     let Grants { admin, metrics, read, write } = grants;
     let ms = |seconds: u64| seconds.saturating_mul(1000);
     let (created_ms, expires_ms) = (Some(ms(created)), expires.map(ms));
-    TokenBody { id, name, read, write, metrics, admin, created_ms, expires_ms, revoked }
+    let created_by = creator.map(|AccessId(id)| id);
+    TokenBody { id, name, read, write, metrics, admin, created_ms, created_by, expires_ms, revoked }
 }
 
 /// The access token to create. It needs at least one permission.

@@ -3,14 +3,16 @@
 //! Invariants:
 //! - A node keeps at most [`TRACES_MAX`] traces, whatever ids its clients send.
 //! - A client sees only traces of keys that it may read.
+//! - Clients choose the ids. So a trace replaces only one of the same client.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
-use axum::http::{HeaderValue, Method, Uri};
+use axum::http::{Extensions, HeaderValue, Method, Uri};
 use axum::response::Response;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -23,13 +25,14 @@ use super::request::query::{NoParameters, parameters};
 use super::response::A3_STRICT;
 use super::response::problem::{Code, Problem};
 use super::server::access::TokenHolder;
+use super::server::hosts::ConnectionAddresses;
 use super::{Api, ApiState};
 use crate::node::Node;
 use crate::node::trace::{RecordedSteps, Recorder, Recording};
 use crate::rest::traces::{TraceBody, TraceStepBody, TracesBody};
 use crate::rest::{key_texts, names};
 use crate::types::limits::TRACES_MAX;
-use crate::types::{Key, NodeNum, TraceStep};
+use crate::types::{AccessId, Key, NodeNum, TraceStep};
 
 pub(super) const TRACE_HELP: &str = "Records the steps of this request. The response stays the same. `GET /traces/{id}` at the same node returns the steps, by the `X-Request-Id` of the response.";
 
@@ -55,9 +58,26 @@ pub(super) struct RecentTraces {
     requests: Mutex<VecDeque<Arc<TracedRequest>>>,
 }
 
+/// The sender of a request: its token, or else its address.
+#[derive(Debug, PartialEq, Eq)]
+enum Sender {
+    Token(AccessId),
+    Address(Option<IpAddr>),
+}
+
+impl Sender {
+    fn of(holder: Option<&TokenHolder>, extensions: &Extensions) -> Self {
+        match holder {
+            Some(TokenHolder(token)) => Self::Token(token.id.clone()),
+            None => Self::Address(extensions.get::<ConnectionAddresses>().map(|ends| ends.client)),
+        }
+    }
+}
+
 #[derive(Debug)]
 struct TracedRequest {
     id: String,
+    sender: Sender,
     node: NodeNum,
     method: Method,
     key: Key,
@@ -70,8 +90,13 @@ impl RecentTraces {
         Arc::new(Self { node, requests: Mutex::default() })
     }
 
-    /// Starts the trace of a request that asks for one. It replaces an older one with the same id.
-    pub(super) fn begin(&self, request: &Request, id: &HeaderValue) -> Option<Arc<Recorder>> {
+    /// Starts the trace of a request that asks for one.
+    pub(super) fn begin(
+        &self,
+        request: &Request,
+        id: &HeaderValue,
+        holder: Option<&TokenHolder>,
+    ) -> Option<Arc<Recorder>> {
         // Most queries end here without being parsed. A name may be percent-encoded.
         let query = request.uri().query().filter(|q| q.contains("trace") || q.contains('%'))?;
         let method = request.method().clone();
@@ -85,11 +110,13 @@ impl RecentTraces {
         let (id, node) = (id.to_str().ok()?.to_owned(), self.node.identity().node);
         let recorder = Recorder::new(node);
         let (started_ms, recording) = (self.node.wall_ms(), recorder.recording());
+        let sender = Sender::of(holder, request.extensions());
         let mut requests = self.requests.lock();
-        requests.retain(|older| older.id != id);
+        requests.retain(|older| older.id != id || older.sender != sender);
         requests.truncate(TRACES_MAX - 1);
         requests.push_front(Arc::new(TracedRequest {
             id,
+            sender,
             node,
             method,
             key,
@@ -144,12 +171,15 @@ async fn trace(
 ) -> Result<Json<TraceBody>, Problem> {
     let id = request.uri.path().strip_prefix("/traces/").unwrap_or_default();
     let id = percent_decoded(id.as_bytes()).unwrap_or_default();
-    let traced = api.traces.matching(|traced| *traced.id.as_bytes() == *id).pop();
+    let holder = TokenHolder::of(&request.extensions);
+    let sender = Sender::of(holder.as_ref(), &request.extensions);
+    let check = |key| holder.as_ref().map_or(Ok(()), |holder| holder.check(key, false));
+    let named = api.traces.matching(|traced| *traced.id.as_bytes() == *id);
+    // The client's own trace comes first, and then the newest that it may read.
+    let traced = named.iter().min_by_key(|one| (one.sender != sender, check(&one.key).is_err()));
     let traced =
         traced.ok_or_else(|| Problem::new(Code::NoSuchTrace, Code::NoSuchTrace.about().help))?;
-    if let Some(holder) = TokenHolder::of(&request.extensions) {
-        holder.check(&traced.key, false)?;
-    }
+    check(&traced.key)?;
     Ok(Json(traced.document()))
 }
 

@@ -129,12 +129,13 @@ impl Node {
         let succession = TopologyConsensus::new(&parts);
         let rebuild = SlotTransfer::new(&parts, &replica, &succession);
         let report = Arc::clone(&own);
+        let access = AccessTokens::new(&parts, access);
         let node = Arc::new(Self {
             identity: parts.store.identity(),
             lister: Lister::new(&parts, &coordinator, &succession),
             watches: Watches::new(&parts, &succession),
             rollback: Rollback::new(&parts),
-            changer: ChangeDriver::new(&parts, &succession, &rebuild),
+            changer: ChangeDriver::new(&parts, &succession, &rebuild, &access),
             founding: Bootstrap::new(&parts),
             gossip: Gossip::new(&parts, Box::new(move |timestamp| report.info(timestamp))),
             purge: Purge::new(&parts, &replica, &conditional, &anti_entropy),
@@ -146,7 +147,7 @@ impl Node {
             own,
             anti_entropy,
             operations: Arc::default(),
-            access: AccessTokens::new(&parts, access),
+            access,
             cluster: OnceLock::new(),
             parts,
         });
@@ -168,9 +169,6 @@ impl Node {
         let succession = Arc::clone(&self.succession);
         spawn.spawn(Box::pin(Arc::clone(&self.replica).keep_redelivering(succession)));
         spawn.spawn(Box::pin(Arc::clone(&self.changer).run()));
-        if self.parts.options.needs_tokens {
-            spawn.spawn(Box::pin(Arc::clone(&self.access).run()));
-        }
         self.coordinator.start();
         self.watches.start();
     }
@@ -189,6 +187,9 @@ impl Node {
     /// # Errors
     /// As [`Self::join_cluster`], and if the cluster does not accept the node in this role.
     pub async fn join_cluster_as(&self, mode: JoinMode) -> Result<(), BootstrapError> {
+        if self.parts.options.needs_tokens {
+            self.access.mark_new_instance().await?;
+        }
         self.rollback.compare_disk().await?;
         self.founding.run(mode).await?;
         self.gossip.start();
@@ -199,7 +200,7 @@ impl Node {
         }
         if self.parts.options.needs_tokens {
             // Tokens may have been revoked while this node was down.
-            self.access.exchange_with_all().await;
+            self.access.start().await;
         }
         self.rebuild.run().await?;
         self.parts.spawn.spawn(Box::pin(Arc::clone(&self.rebuild).follow_topology()));
@@ -361,7 +362,7 @@ impl PeerHandler for Node {
                 PeerRequest::FetchResults { epoch, slot, after } => {
                     self.rebuild.answer_results(epoch, slot, after).await
                 }
-                PeerRequest::Access { digest, list } => self.access.answer(digest, list).await,
+                request @ PeerRequest::Access { .. } => self.access.answer(from, request).await,
                 PeerRequest::DiskReport(report) => Ok(self.rollback.answer_report(&report).await),
                 PeerRequest::CatchUp { epoch } => self.rebuild.answer_catch_up(epoch).await,
                 PeerRequest::Scan { epoch, scan } => {

@@ -9,11 +9,11 @@ use smallvec::SmallVec;
 use super::backup::{Backup, BackupError};
 use super::change_log::ChangeLog;
 use super::reply::ReplyTo;
-use crate::protocol::access::AccessList;
+use crate::protocol::access::{AccessList, ListedToken};
 use crate::types::{
-    DropRequest, DropResult, Floor, HashSum, Hlc, Identity, Key, Leaf, LeafEntry, NodeNum, Record,
-    ReplicaRequest, ResultId, ScanPage, ScanRequest, SealResult, Slot, SlotEntry, SlotFloor,
-    SlotSet, SlotSurvey, StoredResult, Token, Topology, TopologyError, Version, Vote,
+    AccessId, DropRequest, DropResult, Floor, HashSum, Hlc, Identity, Key, Leaf, LeafEntry,
+    NodeNum, Record, ReplicaRequest, ResultId, ScanPage, ScanRequest, SealResult, Slot, SlotEntry,
+    SlotFloor, SlotSet, SlotSurvey, StoredResult, Token, Topology, TopologyError, Version, Vote,
 };
 
 /// A request for this node's disk.
@@ -276,8 +276,8 @@ pub trait Store: PurgeStore {
     /// Returns the saved list of access tokens.
     fn access_list(&self) -> StoreFuture<AccessList>;
 
-    /// Replaces the list of access tokens. Always on disk before the reply.
-    fn save_access_list(&self, list: Arc<AccessList>) -> StoreFuture<()>;
+    /// Replaces or deletes entries of that list. Always on disk before the reply.
+    fn save_tokens(&self, changes: Vec<(AccessId, Option<ListedToken>)>) -> StoreFuture<()>;
 
     /// Returns a page of a slot in key order after `after`, about 1 MiB. The pages have everything
     /// acknowledged before the first one was requested.

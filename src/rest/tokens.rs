@@ -30,6 +30,9 @@ struct TokenBody {
     admin: bool,
     /// When the token was created, in milliseconds since 1970.
     created_ms: Option<u64>,
+    /// The id of the token that created this one. Null if a command with the CA did, or release
+    /// 0.2.0.
+    created_by: Option<String>,
     /// When the token expires, in milliseconds since 1970. Null if it does not expire.
     expires_ms: Option<u64>,
     /// Whether the token was revoked.
@@ -55,12 +58,12 @@ struct RevocationBody {
     id: String,
     /// The members that reject the token from now on.
     informed: Vec<NodeName>,
-    /// The members that could not be reached. They reject the token as soon as they reach another
+    /// The members that have not stored it. They reject the token as soon as they reach another
     /// member.
     missing: Vec<MissingMemberBody>,
 }
 
-/// A member that could not be reached.
+/// A member that has not stored a revocation.
 #[schema(as = MissingMember)]
 struct MissingMemberBody {
     node: NodeName,

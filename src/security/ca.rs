@@ -11,8 +11,8 @@ use std::{fmt, fs, io};
 
 use pem::Pem;
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SignatureAlgorithm, date_time_ymd,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SignatureAlgorithm, date_time_ymd,
 };
 use ring::digest::{SHA256, digest};
 use rustls::pki_types::pem::PemObject as _;
@@ -20,10 +20,13 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::version::TLS13;
 use rustls::{ClientConfig, RootCertStore};
 
-use super::{TokenSigner, provider};
+use super::{TokenSigner, pem_text, provider};
 
 /// The bytes of the id of a CA. People compare it by eye.
 const ID_BYTES: usize = 4;
+
+/// The beginning of the name of every CA. Its id follows.
+const NAME: &str = "a3 cluster CA";
 
 /// All clients support this kind. The default of `rcgen` takes ten times as long to sign with.
 const KEY_KIND: &SignatureAlgorithm = &PKCS_ECDSA_P256_SHA256;
@@ -36,6 +39,10 @@ pub enum CaError {
     Unreadable(io::Error),
     #[error("it has no certificate")]
     NoCertificate,
+    #[error(
+        "`a3 ca new` did not create it, and nodes can use no other CA: run `a3 ca new`. A certificate of your own authority belongs in TLS_CERT"
+    )]
+    Foreign,
     #[error("it has no private key: copy the whole file that `a3 ca new` wrote")]
     NoKey,
     #[error(
@@ -106,14 +113,16 @@ impl ClusterCa {
     /// # Errors
     /// The file cannot be read, or is incomplete or damaged.
     pub fn load(path: &Path) -> Result<Self, CaError> {
-        Self::read(&fs::read(path).map_err(CaError::Unreadable)?)
+        Self::read(&pem_text(fs::read(path).map_err(CaError::Unreadable)?))
     }
 
     fn read(pem: &[u8]) -> Result<Self, CaError> {
         let certificates = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>();
         let certificates = certificates.map_err(CaError::damaged)?;
-        if certificates.is_empty() {
-            return Err(CaError::NoCertificate);
+        let first = certificates.first().ok_or(CaError::NoCertificate)?;
+        let subject = webpki::anchor_from_trusted_cert(first).map_err(CaError::damaged)?.subject;
+        if !subject.windows(NAME.len()).any(|part| part == NAME.as_bytes()) {
+            return Err(CaError::Foreign);
         }
         let keys = PrivateKeyDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>();
         let keys = keys.map_err(CaError::damaged)?;
@@ -165,6 +174,10 @@ impl ClusterCa {
         parameters.distinguished_name.push(DnType::CommonName, "a3.store");
         // Python demands it since version 3.13.
         parameters.use_authority_key_identifier_extension = true;
+        if let Validity::ForClients { .. } = validity {
+            // Apple's systems demand it. Members use their certificates on both sides.
+            parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        }
         validity.apply(&mut parameters);
         let certificate = parameters.signed_by(&key, &self.issuer).map_err(CaError::damaged)?;
         Ok((certificate.der().clone(), PrivateKeyDer::Pkcs8(key.serialize_der().into())))
@@ -207,7 +220,7 @@ fn roots_of(certificates: &[CertificateDer<'static>]) -> Result<RootCertStore, C
 fn parameters(key: &KeyPair) -> CertificateParams {
     let mut parameters = CertificateParams::default();
     parameters.distinguished_name = DistinguishedName::new();
-    parameters.distinguished_name.push(DnType::CommonName, format!("a3 cluster CA {}", id_of(key)));
+    parameters.distinguished_name.push(DnType::CommonName, format!("{NAME} {}", id_of(key)));
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     Validity::Always.apply(&mut parameters);
@@ -231,6 +244,18 @@ mod tests {
     }
 
     #[test]
+    fn file_from_windows_is_read() {
+        let (text, file) = (ClusterCa::create().unwrap(), tempfile::NamedTempFile::new().unwrap());
+        let marked = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+        let wide = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for content in [marked.into_bytes(), wide] {
+            fs::write(file.path(), content).unwrap();
+            let ca = ClusterCa::load(file.path()).unwrap();
+            assert_eq!(ca.id(), ClusterCa::read(text.as_bytes()).unwrap().id());
+        }
+    }
+
+    #[test]
     fn incomplete_file_is_refused_with_the_reason() {
         let [one, other] = [(); 2].map(|()| ClusterCa::create().unwrap());
         let split = |file: &str| {
@@ -243,6 +268,9 @@ mod tests {
         assert!(matches!(refused(&key), CaError::NoCertificate));
         assert!(matches!(refused(&certificate), CaError::NoKey));
         assert!(matches!(refused(&(certificate.clone() + &other_key)), CaError::OtherKey));
+        let foreign = rcgen::generate_simple_self_signed(["ca.example".to_owned()]).unwrap();
+        let foreign = foreign.cert.pem() + &foreign.signing_key.serialize_pem();
+        assert!(matches!(refused(&foreign), CaError::Foreign));
         let cut = one.replacen("MII", "", 1);
         assert!(matches!(refused(&cut), CaError::Damaged(_)), "{:?}", refused(&cut));
     }

@@ -34,6 +34,13 @@ use rustls::crypto::ring::cipher_suite::{
 use rustls::crypto::ring::kx_group::{SECP256R1, SECP384R1, X25519};
 use rustls::crypto::{CryptoProvider, ring};
 
+/// Returns the ASCII text of a PEM file. Editors and shells on Windows add a byte order mark, or
+/// write UTF-16.
+fn pem_text(mut file: Vec<u8>) -> Vec<u8> {
+    file.retain(|byte| byte.is_ascii() && *byte != 0);
+    file
+}
+
 /// Returns the cryptography of the commands. They keep P-384, because a proxy may require it.
 #[expect(
     deprecated,

@@ -13,10 +13,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::sign::CertifiedKey;
+use rustls::sign::{CertifiedKey, SigningKey};
 use webpki::EndEntityCert;
 
-use super::node_provider;
+use super::{node_provider, pem_text};
 
 /// Maximum size of each file, in bytes. A chain of certificates has a few thousand.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
@@ -36,7 +36,7 @@ pub enum CertificateError {
     NoNames,
     #[error("TLS_KEY has no private key in PEM; a key with a password does not count")]
     NoKey,
-    #[error("the key in TLS_KEY does not belong to the first certificate in TLS_CERT")]
+    #[error("the key in TLS_KEY does not belong to any certificate in TLS_CERT")]
     OtherKey,
     #[error(
         "TLS_CERT or TLS_KEY is damaged, or its key is none of RSA (2,048 to 4,096 bits), P-256, P-384 and Ed25519: {0}"
@@ -119,21 +119,40 @@ impl LoadedCertificate {
     fn read(certificate_path: &Path, key_path: &Path) -> Result<Self, CertificateError> {
         let chain = read_file("TLS_CERT", certificate_path)?;
         let chain = CertificateDer::pem_slice_iter(&chain).collect::<Result<Vec<_>, _>>();
-        let chain = chain.map_err(|_| CertificateError::NoCertificate)?;
-        let first = chain.first().ok_or(CertificateError::NoCertificate)?;
-        let first = EndEntityCert::try_from(first).map_err(damaged)?;
+        let mut chain = chain.map_err(|_| CertificateError::NoCertificate)?;
+        if chain.is_empty() {
+            return Err(CertificateError::NoCertificate);
+        }
+        let key = PrivateKeyDer::from_pem_slice(&read_file("TLS_KEY", key_path)?);
+        let key = key.map_err(|_| CertificateError::NoKey)?;
+        let key = node_provider().key_provider.load_private_key(key).map_err(damaged)?;
+        // The certificate of the key must be the first. The order of the others does not matter
+        // (RFC 8446, section 4.4.2).
+        let own = position_of(&key, &chain)?;
+        chain[..=own].reverse();
+        let first = EndEntityCert::try_from(&chain[0]).map_err(damaged)?;
         if !has_names(&first) {
             return Err(CertificateError::NoNames);
         }
         let (not_before, not_after) = dates(&first)?;
-        let key = PrivateKeyDer::from_pem_slice(&read_file("TLS_KEY", key_path)?);
-        let key = key.map_err(|_| CertificateError::NoKey)?;
-        match CertifiedKey::from_der(chain, key, &node_provider()) {
-            Ok(key) => Ok(Self { key: Arc::new(key), not_before, not_after }),
-            Err(rustls::Error::InconsistentKeys(_)) => Err(CertificateError::OtherKey),
-            Err(error) => Err(damaged(error)),
+        Ok(Self { key: Arc::new(CertifiedKey::new(chain, key)), not_before, not_after })
+    }
+}
+
+/// Returns the position of the certificate that belongs to a key.
+fn position_of(
+    key: &Arc<dyn SigningKey>,
+    chain: &[CertificateDer<'static>],
+) -> Result<usize, CertificateError> {
+    let mut failure = CertificateError::OtherKey;
+    for (at, certificate) in chain.iter().enumerate() {
+        match CertifiedKey::new(vec![certificate.clone()], Arc::clone(key)).keys_match() {
+            Ok(()) => return Ok(at),
+            Err(rustls::Error::InconsistentKeys(_)) => {}
+            Err(error) => failure = damaged(error),
         }
     }
+    Err(failure)
 }
 
 fn damaged(error: impl fmt::Display) -> CertificateError {
@@ -148,7 +167,7 @@ fn read_file(setting: &'static str, path: &Path) -> Result<Vec<u8>, CertificateE
         {
             return Err(io::Error::other(format!("it has more than {FILE_BYTES_MAX} bytes")));
         }
-        Ok(content)
+        Ok(pem_text(content))
     };
     read().map_err(|error| CertificateError::Unreadable { setting, path: path.to_owned(), error })
 }
@@ -233,6 +252,18 @@ mod tests {
         write(&new);
         assert!(own.reload(NOW_MS).unwrap());
         assert!(own.for_name("old.example").is_none() && own.for_name("new.example").is_some());
+    }
+
+    #[test]
+    fn chain_may_be_reversed_and_have_a_byte_order_mark() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let ((issuer, _), (own, key)) = (pair("", 2020, 2040), pair("own.example", 2026, 2028));
+        for chain in [format!("\u{feff}{own}{issuer}"), format!("{issuer}{own}")] {
+            fs::write(file.path(), chain + &key).unwrap();
+            let own = OwnCertificate::load(file.path(), file.path()).unwrap();
+            assert_eq!(own.for_name("own.example").unwrap().cert.len(), 2);
+            assert_eq!(own.expires(), START_OF_2028);
+        }
     }
 
     #[test]

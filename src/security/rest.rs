@@ -63,7 +63,13 @@ impl RestTls {
         own: Option<Arc<OwnCertificate>>,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        Self { ca, names: names.to_vec(), own, clock, issued: Mutex::default() }
+        let (names, unfit): (Vec<_>, Vec<_>) = names.iter().cloned().partition(|n| n.is_ascii());
+        for name in unfit {
+            tracing::warn!(
+                "the certificate of this node lacks the name {name}, which is not ASCII; if clients call it, add its Punycode form (xn--...) to HTTP_HOSTS"
+            );
+        }
+        Self { ca, names, own, clock, issued: Mutex::default() }
     }
 
     /// Accepts a client.
@@ -157,7 +163,9 @@ mod tests {
         let now = 1_800_000_000_000;
         let clock = Arc::new(SetClock(AtomicU64::new(now)));
         let ca = ClusterCa::load(file.path()).unwrap();
-        let tls = RestTls::new(ca, &["a3.example.com".to_owned()], None, clock.clone());
+        // A name that no certificate can have does not prevent the others.
+        let names = ["a3.example.com", "bücher.example"].map(str::to_owned);
+        let tls = RestTls::new(ca, &names, None, clock.clone());
         let at = |address: &str, ms| {
             clock.0.store(ms, Ordering::SeqCst);
             Arc::clone(tls.acceptor(address.parse().unwrap()).unwrap().config())

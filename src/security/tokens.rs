@@ -53,8 +53,22 @@ impl TokenSigner {
         if !self.keys.iter().any(is_signed) {
             return None;
         }
-        serde_json::from_slice(&URL_SAFE_NO_PAD.decode(claims).ok()?).ok()
+        decoded(claims)
     }
+
+    /// Returns what a text claims to be, without a check of its signature.
+    pub fn claims_of(text: &str) -> Option<AccessToken> {
+        decoded(text.strip_prefix(HEADER)?.split('.').nth(1)?)
+    }
+
+    /// Returns where the first token in a text begins.
+    pub fn find_in(text: &str) -> Option<usize> {
+        text.find(HEADER)
+    }
+}
+
+fn decoded(claims: &str) -> Option<AccessToken> {
+    serde_json::from_slice(&URL_SAFE_NO_PAD.decode(claims).ok()?).ok()
 }
 
 #[cfg(test)]
@@ -68,6 +82,8 @@ mod tests {
             name: "shop".into(),
             created: 1_800_000_000,
             expires: Some(1_800_000_060),
+            cluster: Some(AccessToken::ANY_CLUSTER),
+            creator: None,
             grants: Grants { write: vec!["orders/".into()], ..Grants::default() },
         }
     }

@@ -5,7 +5,15 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::id::ClusterId;
 use super::limits::{ACCESS_NAME_BYTES_MAX, ACCESS_PREFIXES_MAX, KEY_BYTES_MAX};
+
+/// The number of hexadecimal digits of an id.
+const ID_DIGITS: usize = 12;
+/// The name of the token that a command signs for itself.
+const COMMAND_NAME: &str = "a3";
+/// How long the token of a command is valid, in seconds. Exports and watches may take long.
+const COMMAND_VALID_S: u64 = 7 * 24 * 3600;
 
 /// The id of an access token, by which it is revoked.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -15,7 +23,13 @@ pub struct AccessId(pub String);
 impl AccessId {
     /// Returns an id of 48 random bits.
     pub fn of(random: Uuid) -> Self {
-        Self(random.simple().to_string()[..12].to_owned())
+        Self(random.simple().to_string()[..ID_DIGITS].to_owned())
+    }
+
+    /// Reads an id, in upper or lower case.
+    pub fn parse(text: &str) -> Option<Self> {
+        let is_id = text.len() == ID_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        is_id.then(|| Self(text.to_ascii_lowercase()))
     }
 }
 
@@ -33,6 +47,13 @@ pub struct AccessToken {
     /// When the token expires, in seconds since 1970.
     #[serde(rename = "exp", default, skip_serializing_if = "Option::is_none")]
     pub expires: Option<u64>,
+    /// The cluster in which the token is valid. Another one with the same CA would not know of its
+    /// revocation. `None` for commands, and for tokens of release 0.2.0.
+    #[serde(rename = "aud", default, skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<ClusterId>,
+    /// The token that created this one. `None` if a command with the CA did.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub creator: Option<AccessId>,
     #[serde(flatten)]
     pub grants: Grants,
 }
@@ -72,6 +93,30 @@ impl Grants {
 }
 
 impl AccessToken {
+    /// The cluster of a token that is signed before its cluster exists, as `a3 dev` does.
+    pub const ANY_CLUSTER: ClusterId = ClusterId(Uuid::nil());
+
+    /// Returns the token that a command signs with the CA. No file or output has it, so it needs no
+    /// revocation, and works at a node without the list.
+    pub fn of_command(id: AccessId, now_s: u64) -> Self {
+        Self {
+            id,
+            name: COMMAND_NAME.to_owned(),
+            created: now_s,
+            expires: Some(now_s + COMMAND_VALID_S),
+            cluster: None,
+            creator: None,
+            grants: Grants { admin: true, ..Grants::default() },
+        }
+    }
+
+    /// Whether this is a token of [`Self::of_command`]. Those of release 0.2.0 have the same form.
+    pub fn is_of_command(&self) -> bool {
+        self.cluster.is_none()
+            && self.name == COMMAND_NAME
+            && self.expires == Some(self.created.saturating_add(COMMAND_VALID_S))
+    }
+
     /// Checks the limits of a new token.
     ///
     /// # Errors

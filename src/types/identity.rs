@@ -29,6 +29,9 @@ pub struct Identity {
     /// The node has not fetched all its slots yet, and must not serve them.
     #[serde(default)]
     pub rebuilding: bool,
+    /// The instance is new, and has not stored the cluster's revocations of access tokens yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_tokens: bool,
     /// The disk's mark at a start after which no member has compared it yet: see
     /// `protocol::repair::rollback`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -76,6 +79,7 @@ impl Identity {
             known_addresses: Vec::new(),
             succeeds: Vec::new(),
             rebuilding: false,
+            lacks_tokens: false,
             unconfirmed_mark: None,
             awaits_member: false,
             renewal: None,

@@ -19,8 +19,8 @@ pub const ACCESS_NAME_BYTES_MAX: usize = 64;
 pub const ACCESS_PREFIXES_MAX: usize = 32;
 /// Most access tokens of a cluster that are not revoked.
 pub const ACCESS_TOKENS_MAX: usize = 1_000;
-/// Most access tokens in the list of a cluster, with the revoked ones.
-pub const ACCESS_LIST_MAX: usize = 10_000;
+/// Most listed access tokens with an expiry time, and most without one. Revoked ones count.
+pub const ACCESS_LIST_MAX: usize = 50_000;
 /// Longest zone name, in bytes.
 pub const ZONE_BYTES_MAX: usize = 64;
 /// Longest published address (`host:port`), in bytes.
@@ -116,7 +116,7 @@ mod tests {
             format!("| copies of a key | 1 to {REPLICATION_FACTOR_MAX} |"),
             format!("| weight of a member | 0 to {} |", thousands(WEIGHT_MAX as usize)),
             format!(
-                "| access tokens | {}, and {} with the revoked",
+                "| access tokens | {} valid ones. With the revoked ones, {} that have a `ttl`",
                 thousands(ACCESS_TOKENS_MAX),
                 thousands(ACCESS_LIST_MAX)
             ),

@@ -9,6 +9,7 @@
 //! - `change`, `repair`, `tombstones`, `views`: topology changes, repair and the state of a cluster
 //! - `clocks`: timestamps that are ahead of the time
 //! - `traces`: the steps of a request
+//! - `revocations`: requests that revoke a token, and those of its client afterwards
 //! - `tokens`: the permissions of clients in a cluster with a CA
 //! - `browser`, `console`, `proxies`: pages of other origins, the console, and what proxies need
 
@@ -32,6 +33,7 @@ mod outage;
 mod proxies;
 mod repair;
 mod responses;
+mod revocations;
 mod tokens;
 mod tombstones;
 mod traces;

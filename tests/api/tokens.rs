@@ -18,28 +18,29 @@ use crate::watch::Stream;
 /// The operations that need no token.
 const OPEN: &[&str] = &["getIndex", "getLiveness", "getReadiness", "getOpenApi", "getProblemPage"];
 
-fn new_signer() -> TokenSigner {
+pub(crate) fn new_signer() -> TokenSigner {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), ClusterCa::create().unwrap()).unwrap();
     ClusterCa::load(file.path()).unwrap().tokens().clone()
 }
 
-fn token(name: &str, grants: Grants) -> AccessToken {
+pub(crate) fn token(name: &str, grants: Grants) -> AccessToken {
     let id = AccessId(name.to_owned());
-    AccessToken { id, name: name.to_owned(), created: 0, expires: None, grants }
+    let (name, cluster) = (name.to_owned(), Some(AccessToken::ANY_CLUSTER));
+    AccessToken { id, name, created: 0, expires: None, cluster, creator: None, grants }
 }
 
-fn admin() -> Grants {
+pub(crate) fn admin() -> Grants {
     Grants { admin: true, ..Grants::default() }
 }
 
 /// Returns the grants to read keys with one prefix, and to write those with another one.
-fn limited(read: &str, write: &str) -> Grants {
+pub(crate) fn limited(read: &str, write: &str) -> Grants {
     Grants { read: vec![read.into()], write: vec![write.into()], ..Grants::default() }
 }
 
 /// A cluster whose clients need tokens, and what signs them.
-async fn secured(size: u16) -> (Cluster, TokenSigner) {
+pub(crate) async fn secured(size: u16) -> (Cluster, TokenSigner) {
     let signer = new_signer();
     let mut setup = Setup::default();
     setup.http.tokens = Some(signer.clone());
@@ -47,22 +48,22 @@ async fn secured(size: u16) -> (Cluster, TokenSigner) {
 }
 
 /// A client with a token.
-struct Holder {
-    client: Client,
-    header: String,
+pub(crate) struct Holder {
+    pub(crate) client: Client,
+    pub(crate) header: String,
 }
 
 impl Holder {
-    fn new(client: Client, signer: &TokenSigner, token: &AccessToken) -> Self {
+    pub(crate) fn new(client: Client, signer: &TokenSigner, token: &AccessToken) -> Self {
         Self { client, header: format!("Bearer {}", signer.sign(token)) }
     }
 
-    async fn ask(&self, method: &str, path: &str, body: &str) -> Answer {
+    pub(crate) async fn ask(&self, method: &str, path: &str, body: &str) -> Answer {
         self.client.ask(method, path, &[("authorization", &self.header)], body.to_owned()).await
     }
 
     /// Returns the status alone, as some responses have no end.
-    async fn status(&self, method: &str, path: &str) -> u16 {
+    pub(crate) async fn status(&self, method: &str, path: &str) -> u16 {
         match method {
             "GET" => {
                 self.client.open(path, &[("authorization", &self.header)]).await.status().into()
@@ -93,7 +94,7 @@ async fn no_operation_answers_without_a_valid_token() {
     let node = cluster.at(1);
     let revoked = token("revoked", admin());
     let by_admin = Holder::new(node.clone(), &signer, &token("admin", admin()));
-    assert_eq!(by_admin.ask("DELETE", "/tokens/revoked", "").await.status, 200);
+    assert_eq!(by_admin.status("DELETE", &format!("/tokens/{}", signer.sign(&revoked))).await, 200);
     let text = signer.sign(&token("admin", admin()));
     let wrong = [
         format!("Bearer {}", new_signer().sign(&token("admin", admin()))),
@@ -396,10 +397,8 @@ async fn revoked_token_ends_at_all_nodes_with_its_streams() {
         answer.problem(401, "needs-token");
         let by_admin = Holder { client: cluster.at(number), header: admin.header.clone() };
         let listed = by_admin.ask("GET", "/tokens", "").await.json();
-        assert_eq!(
-            (&listed["tokens"][0]["name"], &listed["tokens"][0]["revoked"]),
-            (&"shop".into(), &true.into())
-        );
+        let shop = listed["tokens"].as_array().unwrap().iter().find(|one| one["name"] == "shop");
+        assert_eq!(shop.unwrap()["revoked"], true);
     }
 }
 
@@ -408,10 +407,11 @@ async fn node_that_was_down_learns_of_revocations_before_it_serves() {
     let (mut cluster, signer) = secured(3).await;
     let admin = Holder::new(cluster.at(1), &signer, &token("admin", admin()));
     cluster.stop(3).await;
-    let revoked = admin.ask("DELETE", "/tokens/shop", "").await.json();
+    let shop = token("shop", limited("", ""));
+    let revoked = admin.ask("DELETE", &format!("/tokens/{}", signer.sign(&shop)), "").await.json();
     assert_eq!(revoked["missing"][0]["node"], "n3", "{revoked}");
     cluster.restart(3).await;
-    let shop = Holder::new(cluster.at(3), &signer, &token("shop", limited("", "")));
+    let shop = Holder::new(cluster.at(3), &signer, &shop);
     assert_eq!(shop.ask("GET", "/kv/a", "").await.status, 401);
     // Members also compare their lists while they run.
     cluster.stop(2).await;
@@ -419,7 +419,7 @@ async fn node_that_was_down_learns_of_revocations_before_it_serves() {
     eventually("all lists are equal", async || {
         let by_admin = Holder { client: cluster.at(2), header: admin.header.clone() };
         let listed = by_admin.ask("GET", "/tokens", "").await.json();
-        (listed["tokens"][0]["revoked"] == true).then_some(())
+        (listed["tokens"][1]["revoked"] == true).then_some(())
     })
     .await;
 }

@@ -4,13 +4,14 @@ use std::process::{Command, Output};
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3::security::{ClusterCa, MemberTls, provider};
+use a3::security::{ClusterCa, MemberTls, TokenSigner, provider};
 use a3::types::InstanceId;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use rustls::pki_types::PrivateKeyDer;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -70,7 +71,12 @@ async fn commands_need_the_ca_or_a_token_and_its_certificate() {
     assert_eq!(refused.status.code(), Some(69));
     assert!(text(&refused.stderr).contains("set SSL_CERT_FILE"), "{refused:?}");
 
-    assert!(a3(&["token", "revoke", "reader", "--host", &https], &with_ca).status.success());
+    let without = a3(&["token", "create", "me", "--admin", "--host", &http], &[]);
+    let said = text(&without.stderr);
+    assert!(said.contains("set CLUSTER_CA") && !said.contains("a3 token create"), "{said}");
+    let revoke = |what: &str| a3(&["token", "revoke", what, "--host", &https], &with_ca).status;
+    assert_eq!(revoke("0123456789ab").code(), Some(3));
+    assert!(revoke(&token).success() && revoke("reader").success());
     let refused = a3(&["get", "name", "--host", &https], &with_token);
     assert!(text(&refused.stderr).contains("it was revoked"), "{refused:?}");
     let listed = a3(&["token", "ls", "--host", &https], &with_ca);
@@ -109,6 +115,24 @@ async fn audit_log_has_each_kind_of_refusal_within_its_limit() {
     assert_eq!(tokio::join!(poll, revoke_during_poll).0.status, 401);
     let polled = lines_with("/kv/polled");
     assert!(matches!(&polled[..], [line] if line.contains("refused a request")), "{polled:?}");
+
+    assert_eq!(node.ask_with("GET", "/kv/later", &token, "").await.status, 401);
+    run(&["export", "--prefix", "shop/"]);
+    let id = TokenSigner::claims_of(&bearer[7..]).unwrap().id.0;
+    for (line, fields) in [
+        ("/kv/later", json!({ "who": "poller", "token": id })),
+        (r#""created""#, json!({ "who": "a3", "created": id, "name": "poller", "admin": true })),
+        ("DELETE", json!({ "revoked": id })),
+        ("/export", json!({ "prefix": "shop/" })),
+    ] {
+        let line: Value = serde_json::from_str(&lines_with(line)[0]).unwrap();
+        assert!(fields.as_object().unwrap().iter().all(|(name, is)| line[name] == *is), "{line}");
+    }
+    let signature = bearer.rsplit('.').next().unwrap();
+    for (folder, secret) in [("tokens", &bearer[7..]), ("tokens", signature), ("x", &bearer[7..])] {
+        node.ask("DELETE", &format!("/{folder}/{secret}"), "").await;
+    }
+    assert_eq!((lines_with("/...").len(), lines_with(signature).len()), (3, 0));
 
     // These are refused before their token is looked at.
     let (long_path, began) = (format!("/flood{}", "x".repeat(20_000)), tokio::time::Instant::now());

@@ -30,6 +30,7 @@ mod names;
 mod network;
 mod operator;
 mod replaced_instance;
+mod tokens;
 mod watch;
 mod weather;
 mod world;
@@ -87,6 +88,9 @@ const MET: &[&str] = &[
     "linearizable write: clock skew",
     "plain write: written, not strict",
     "plain read: read, not strict",
+    "tokens: revoked",
+    "tokens: a revocation failed",
+    "tokens: a node waited for the list",
     "list: listed",
     "list: listed, not strict",
     "watch: told",
@@ -179,6 +183,7 @@ async fn live(world: &Arc<World>) -> Result<(), String> {
     if watch::is_in(world.seed) && world.clocks.is_none() {
         world.life.spawn(watch::client(world.clone()).boxed());
     }
+    let tokens = tokens::live(world, until);
     sleep_until(until).await;
     // Requests in flight end, and nodes start again.
     sleep(Duration::from_secs(2)).await;
@@ -188,7 +193,7 @@ async fn live(world: &Arc<World>) -> Result<(), String> {
         availability::holds(world, corrected).await?;
         judge(world).await?;
     }
-    Ok(())
+    tokens::agree(world, &tokens).await
 }
 
 /// Ends all faults, waits until the cluster has recovered, and runs every check.
@@ -218,8 +223,9 @@ fn only() -> fn(u64) -> bool {
         Ok("crowds") => |seed| World::new(seed, false).has_crowd(),
         Ok("imports") => imports::is_in,
         Ok("operator") => operator::is_in,
+        Ok("tokens") => tokens::is_in,
         Ok(other) => panic!(
-            "SIM_ONLY={other} is none of aging, availability, changes, clocks, crowds, imports, operator and succession"
+            "SIM_ONLY={other} is none of aging, availability, changes, clocks, crowds, imports, operator, succession and tokens"
         ),
         Err(_) => |_| true,
     }
@@ -297,7 +303,7 @@ fn every_seed_holds() {
             println!("{}", transcript(&run(seeds().start, true).trace, ""));
         }
         let missing: Vec<&str> =
-            MET.into_iter().filter(|what| !tally.contains_key(*what)).collect();
+            MET.iter().copied().filter(|what| !tally.contains_key(*what)).collect();
         assert!(seeds() != SEEDS || missing.is_empty(), "never met: {missing:?}");
         return;
     };

@@ -26,6 +26,7 @@ use crate::network::peers::SimPeers;
 use crate::network::socket::Socket;
 use crate::operator::{self, Operator};
 use crate::replaced_instance::predecessor;
+use crate::tokens;
 use crate::watch::Seen;
 use crate::weather::Weather;
 
@@ -216,7 +217,7 @@ impl World {
             clock_skew_max: self.clock_skew_max,
             hint_window: Duration::from_secs(3600),
             anti_entropy_interval: self.interval,
-            needs_tokens: false,
+            needs_tokens: tokens::is_in(self.seed),
             gc_grace: self.grace.unwrap_or(Duration::from_secs(86_400)),
             features: self.features(),
             results_kept: self.results_kept(),

@@ -8,6 +8,7 @@ use super::plan::quoted;
 use crate::cli::ca::{create, write_private};
 use crate::cli::credentials::DEV_CA_FILE;
 use crate::cli::{CliError, credentials};
+use crate::types::AccessToken;
 
 /// The files with which clients reach a secured cluster.
 #[derive(Debug)]
@@ -34,13 +35,15 @@ impl DevSecurity {
         let Some(ca) = credentials::cluster_ca()? else { return Ok(None) };
         let files = Self { ca: file, token: dir.join("admin.token"), curl: dir.join("curl.conf") };
         let certificate = dir.join("ca.pem");
-        let token = credentials::token()?.unwrap_or_default();
+        // A token in a file can leak, so nodes treat it like that of any client.
+        let (name, cluster) = ("dev".to_owned(), Some(AccessToken::ANY_CLUSTER));
+        let token = ca.tokens().sign(&AccessToken { name, cluster, ..credentials::own_token() });
         // In this format, a backslash and a quotation mark need a backslash.
         let path = certificate.display().to_string().replace('\\', r"\\").replace('"', r#"\""#);
         let curl = format!("cacert = \"{path}\"\nheader = \"Authorization: Bearer {token}\"\n");
         for (file, content) in [
             (&certificate, ca.certificates_pem().as_str()),
-            (&files.token, token),
+            (&files.token, token.as_str()),
             (&files.curl, curl.as_str()),
         ] {
             replace(file, content)

@@ -172,9 +172,9 @@ fn response(
 }
 
 /// Waits until the token of the client ends. An import may take longer than a token is valid.
-async fn token_end(node: &Node, holder: Option<&TokenHolder>) {
+async fn token_end(node: &Node, holder: Option<&TokenHolder>) -> Problem {
     match holder {
-        Some(TokenHolder(token)) => node.access().ended(token).await,
+        Some(holder) => holder.rejected(node.access().ended(&holder.0).await),
         None => std::future::pending().await,
     }
 }
@@ -288,9 +288,7 @@ impl ImportSource<'_> {
     async fn read(&mut self) -> Result<(), Problem> {
         let next = tokio::select! {
             biased;
-            () = token_end(&self.api.node, self.holder.as_ref()) => {
-                return Err(Problem::new(Code::NeedsToken, "the access token has expired or was revoked"));
-            }
+            problem = token_end(&self.api.node, self.holder.as_ref()) => return Err(problem),
             next = self.api.bodies.next(&mut self.body) => next?,
             () = wait_for_stop(&self.api.node) => return Err(Problem::new(Code::NotReady, "the node is stopping")),
         };

@@ -1,6 +1,8 @@
 //! Reads request bodies: up to the maximum length, before a deadline, and within the memory for all
 //! bodies.
 
+use std::error::Error;
+use std::iter::successors;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -13,6 +15,7 @@ use http_body_util::BodyExt;
 
 use crate::http::options::Options;
 use crate::http::response::problem::{Code, Problem};
+use crate::protocol::access::TokenRejection;
 
 /// The request bodies in memory, and their limits.
 #[derive(Debug)]
@@ -98,7 +101,9 @@ impl BodyBudget {
                 let detail = format!("no data arrived for {} s", self.timeout.as_secs_f64());
                 Problem::new(Code::BodyTimeout, detail)
             })?;
-            let Some(frame) = frame.transpose().map_err(|_| broken())? else { return Ok(None) };
+            let Some(frame) = frame.transpose().map_err(|error| broken(&error))? else {
+                return Ok(None);
+            };
             if let Ok(data) = frame.into_data() {
                 return Ok(Some(data));
             }
@@ -171,8 +176,12 @@ pub(in crate::http) fn check_unencoded(headers: &HeaderMap) -> Result<(), Proble
     Err(Problem::new(Code::UnsupportedEncoding, Code::UnsupportedEncoding.about().help))
 }
 
-fn broken() -> Problem {
-    Problem::new(Code::BadRequest, "the body ended early or is malformed")
+fn broken(error: &(dyn Error + 'static)) -> Problem {
+    let mut causes = successors(Some(error), |&error| error.source());
+    match causes.find_map(|cause| cause.downcast_ref::<TokenRejection>()) {
+        Some(why) => Problem::invalid_token(format!("the access token {why} during the request")),
+        None => Problem::new(Code::BadRequest, "the body ended early or is malformed"),
+    }
 }
 
 async fn collect(
@@ -183,7 +192,7 @@ async fn collect(
     let mut first = Bytes::new();
     let mut rest = BytesMut::new();
     while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|_| broken())?;
+        let frame = frame.map_err(|error| broken(&error))?;
         let Ok(data) = frame.into_data() else { continue };
         if first.len() + rest.len() + data.len() > max {
             return Err(too_large(max));

@@ -33,7 +33,7 @@ static A3_EXPIRES_AT: HeaderName = HeaderName::from_static("a3-expires-at");
 static PREFERENCE_APPLIED: HeaderName = HeaderName::from_static("preference-applied");
 
 /// The response headers that a page of an allowed origin may read.
-pub(super) static EXPOSED_HEADERS: [HeaderName; 9] = [
+pub(super) static EXPOSED_HEADERS: [HeaderName; 10] = [
     ETAG,
     LOCATION,
     RETRY_AFTER,
@@ -42,6 +42,7 @@ pub(super) static EXPOSED_HEADERS: [HeaderName; 9] = [
     HeaderName::from_static("a3-deleted"),
     HeaderName::from_static("a3-expires-at"),
     HeaderName::from_static("preference-applied"),
+    HeaderName::from_static("www-authenticate"),
     HeaderName::from_static("x-request-id"),
 ];
 

@@ -92,6 +92,8 @@ codes! {
         "Only the node that started an operation knows it, until the node stops. It remembers the last hundred ended operations.";
     NoSuchTrace = "no-such-trace", NOT_FOUND, false, "Trace not found",
         "Only the node that coordinated a request with trace=true has its trace. It keeps the last 64 traces until it stops.";
+    NoSuchToken = "no-such-token", NOT_FOUND, false, "Access token not found",
+        "The cluster knows no access token with this id. GET /tokens lists the ids. You can also send the whole token in place of its id. Nothing was revoked.";
     NoSuchMember = "no-such-member", NOT_FOUND, false, "Member not found",
         "No member of the cluster has this name. GET /cluster lists the members.";
     NoSuchChange = "no-such-change", NOT_FOUND, false, "No topology change is in progress",
@@ -129,7 +131,7 @@ codes! {
     UnsupportedEncoding = "unsupported-encoding", UNSUPPORTED_MEDIA_TYPE, false, "Content-Encoding is not supported",
         "The node stores the Content-Type of a value, but not its Content-Encoding. Send the bytes without this header.";
     NeedsToken = "needs-token", UNAUTHORIZED, false, "This node requires an access token",
-        "This node requires an access token, because it has a CLUSTER_CA. Send it in the header `Authorization: Bearer ...`; a token in the URL does not count. On the machine of a node, `a3 token create` returns a new one.";
+        "This node requires an access token, because it has a CLUSTER_CA. Send it in the header `Authorization: Bearer ...`; a token in the URL does not count. `a3 token create` returns a new one, if CLUSTER_CA names the file of the cluster.";
     NotAllowed = "not-allowed", FORBIDDEN, false, "The access token does not permit this",
         "The detail has the permissions of the token. Create a token with more permissions with `a3 token create`.";
     TooManyTokens = "too-many-tokens", CONFLICT, false, "The cluster has too many access tokens",
@@ -153,7 +155,7 @@ codes! {
     Unavailable = "unavailable", SERVICE_UNAVAILABLE, true, "Not enough replicas",
         "Too few replicas are reachable for the consistency level. `required` has the number of replies that the level needs, `acked` the home replicas that replied, and `failed` the others with the reason. If the slot moves, both its old and its new replicas must reply. With two copies, conditions, linearizable requests and requests with an Idempotency-Key need both. They survive a dead node after `a3 replication-factor 3`.";
     NotReady = "not-ready", SERVICE_UNAVAILABLE, true, "The node is not ready",
-        "The node has not joined a cluster yet, or it is stopping. /readyz?verbose lists what it waits for.";
+        "The node has not joined a cluster yet, does not know yet which access tokens are revoked, or is stopping. /readyz?verbose lists what it waits for.";
     ClockSkew = "clock-skew", SERVICE_UNAVAILABLE, true, "This node's clock is off",
         "The clock of this node differs too much from those of its peers, so it coordinates no writes. Send the request to another node, and correct the clock.";
     BackupRunning = "backup-running", SERVICE_UNAVAILABLE, true, "Another backup is in progress",
@@ -199,6 +201,8 @@ struct Inner {
     body: ProblemBody,
     /// Whether the response has its own body, which replaces the problem.
     rendered: bool,
+    /// The value of `WWW-Authenticate` (RFC 6750, section 3).
+    challenge: Option<&'static str>,
 }
 
 impl Problem {
@@ -213,7 +217,19 @@ impl Problem {
             retryable: about.retryable,
             ..ProblemBody::default()
         };
-        Self(Box::new(Inner { code, body, rendered: false }))
+        let challenge = match code {
+            Code::NeedsToken => Some("Bearer"),
+            Code::NotAllowed => Some(r#"Bearer error="insufficient_scope""#),
+            _ => None,
+        };
+        Self(Box::new(Inner { code, body, rendered: false, challenge }))
+    }
+
+    /// Returns the problem of a request with a token that is not valid.
+    pub(in crate::http) fn invalid_token(detail: impl Into<String>) -> Self {
+        let mut problem = Self::new(Code::NeedsToken, detail);
+        problem.0.challenge = Some(r#"Bearer error="invalid_token""#);
+        problem
     }
 
     pub(in crate::http) fn bad_parameters(parameters: Vec<BadParameter>) -> Self {
@@ -243,7 +259,7 @@ impl Problem {
     }
 
     /// Adds the replies of the replicas to a failed operation.
-    pub(super) fn with_replies(
+    pub(in crate::http) fn with_replies(
         mut self,
         required: usize,
         acked: &[NodeNum],
@@ -345,8 +361,8 @@ impl Problem {
         if about.status == StatusCode::SERVICE_UNAVAILABLE {
             headers.entry(RETRY_AFTER).or_insert(HeaderValue::from_static("1"));
         }
-        if about.status == StatusCode::UNAUTHORIZED {
-            headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        if let Some(challenge) = self.0.challenge {
+            headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static(challenge));
         }
         if self.0.code == Code::UnsupportedEncoding {
             // Shows that the encoding is wrong, and not the type (RFC 9110, section 15.5.16).

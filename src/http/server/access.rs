@@ -3,19 +3,22 @@
 //! Invariants:
 //! - A request that [`Needed::of`] does not know needs the permission of an administrator.
 //! - Nothing is filtered in silence. A client that may not see all that it asks for gets a 403.
+//! - A token counts only while it is valid: also for the body of a request, and for a stream.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 
-use axum::body::{Body, HttpBody as _};
+use axum::body::{Body, HttpBody};
 use axum::http::header::AUTHORIZATION;
 use axum::http::{Extensions, HeaderMap, Method, Request};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use http_body_util::{BodyStream, StreamBody};
+use hyper::body::{Frame, SizeHint};
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 
@@ -26,6 +29,7 @@ use crate::http::request::query::parameters;
 use crate::http::response::problem::{Code, Problem};
 use crate::metrics::{self, Counter};
 use crate::node::Node;
+use crate::protocol::access::TokenRejection;
 use crate::security::TokenSigner;
 use crate::types::{AccessToken, Grants, Key};
 
@@ -42,6 +46,11 @@ parameters! {
     PrefixParameter {
         prefix: Bytes = PREFIX, "The first bytes of the keys.";
     }
+}
+
+/// Returns the parameter `prefix` of a query.
+pub(super) fn prefix_of(query: Option<&str>) -> Option<Bytes> {
+    PrefixParameter::read(query).0.prefix
 }
 
 /// The permission that a request needs.
@@ -81,9 +90,9 @@ impl<'a> Needed<'a> {
                 Self::Nothing
             }
             "/metrics" => Self::Metrics,
-            "/kv" | "/watch" | "/export" | "/traces" => Self::Read(
-                PrefixParameter::read(query).0.prefix.unwrap_or_default().to_vec().into(),
-            ),
+            "/kv" | "/watch" | "/export" | "/traces" => {
+                Self::Read(prefix_of(query).unwrap_or_default().to_vec().into())
+            }
             // With parameters, this names keys.
             "/cluster/convergence" if query.is_some() => Self::Read(Cow::default()),
             "/hints" | "/tombstones" | "/cluster" => Self::Any,
@@ -138,11 +147,11 @@ impl AccessCheck {
         Some(token)
     }
 
-    /// Checks a request. Sets `holder` if the token is valid, even if it does not allow the
-    /// request. The audit log names that client, too.
-    pub(super) fn check<B>(
+    /// Checks a request. Sets `holder` if this cluster's CA has signed the token, even if it is
+    /// rejected. The audit log names that client, too.
+    pub(super) fn check(
         &self,
-        request: &mut Request<B>,
+        request: &mut Request<Body>,
         holder: &mut Option<TokenHolder>,
     ) -> Result<(), Problem> {
         let uri = request.uri();
@@ -152,7 +161,9 @@ impl AccessCheck {
         }
         let token = match token_of(request.headers())? {
             Some(text) => self.verify(text).ok_or_else(|| {
-                needs_token("the access token was not issued by this cluster, or is incomplete")
+                Problem::invalid_token(
+                    "the access token was not issued by this cluster, or is incomplete",
+                )
             })?,
             // A new token would still be valid once all requests need one.
             None if self.is_optional && !uri.path().starts_with("/tokens") => {
@@ -161,10 +172,8 @@ impl AccessCheck {
             }
             None => return Err(needs_token(Code::NeedsToken.about().help)),
         };
-        if !self.node.access().is_valid(&token) {
-            return Err(has_ended(&token));
-        }
         let holder = holder.insert(TokenHolder(token));
+        self.node.access().check(&holder.0).map_err(|why| holder.rejected(why))?;
         if !needed.is_granted(&holder.0.grants) {
             return Err(not_allowed(&holder.0));
         }
@@ -172,16 +181,20 @@ impl AccessCheck {
         if !uri.path().starts_with("/kv/") {
             request.extensions_mut().insert(holder.clone());
         }
+        if !request.body().is_end_stream() {
+            let (body, node) = (std::mem::take(request.body_mut()), Arc::clone(&self.node));
+            *request.body_mut() = Body::new(CheckedBody { body, node, holder: holder.clone() });
+        }
         Ok(())
     }
 
     /// Limits a response to the time in which the token of its client is valid.
     ///
     /// A stream then ends with an error, so that the client does not take it for complete.
-    pub(super) fn limit(&self, TokenHolder(token): TokenHolder, response: Response) -> Response {
+    pub(super) fn limit(&self, holder: TokenHolder, response: Response) -> Response {
         let is_long_poll = response.extensions().get::<LongPolled>().is_some();
-        if is_long_poll && !self.node.access().is_valid(&token) {
-            let mut response = has_ended(&token).into_response();
+        if is_long_poll && let Err(why) = self.node.access().check(&holder.0) {
+            let mut response = holder.rejected(why).into_response();
             response.extensions_mut().insert(LongPolled);
             return response;
         }
@@ -189,21 +202,50 @@ impl AccessCheck {
             return response;
         }
         let node = Arc::clone(&self.node);
-        let ended = Box::pin(async move { node.access().ended(&token).await });
+        let ended = Box::pin(async move { node.access().ended(&holder.0).await });
         response.map(|body| {
             let frames = Some((BodyStream::new(body), ended));
             Body::new(StreamBody::new(stream::unfold(frames, async |frames| {
                 let (mut body, mut ended) = frames?;
                 tokio::select! {
                     biased;
-                    () = &mut ended => {
-                        let error = io::Error::other("the access token has expired or was revoked");
-                        Some((Err(axum::Error::new(error)), None))
-                    }
+                    why = &mut ended => Some((Err(axum::Error::new(why)), None)),
                     frame = body.next() => Some((frame?, Some((body, ended)))),
                 }
             })))
         })
+    }
+}
+
+/// The body of a request, which fails when the token of its client is no longer valid. Otherwise a
+/// client could send the head before a revocation, and decide afterwards what to write.
+struct CheckedBody {
+    body: Body,
+    node: Arc<Node>,
+    holder: TokenHolder,
+}
+
+impl HttpBody for CheckedBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+        match self.node.access().check(&self.holder.0) {
+            Ok(()) => Poll::Ready(frame),
+            Err(why) => Poll::Ready(Some(Err(axum::Error::new(why)))),
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
     }
 }
 
@@ -221,15 +263,6 @@ fn token_of(headers: &HeaderMap) -> Result<Option<&str>, Problem> {
         Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => Ok(Some(token.trim())),
         _ => Err(needs_token("the header Authorization must be `Bearer` and an access token")),
     }
-}
-
-fn has_ended(token: &AccessToken) -> Problem {
-    let why =
-        if token.expires.is_some() { "it has expired or was revoked" } else { "it was revoked" };
-    let name = &token.name;
-    needs_token(format!(
-        "the access token {name} is no longer valid: {why}; create a new one with `a3 token create`"
-    ))
 }
 
 fn needs_token(detail: impl Into<String>) -> Problem {
@@ -269,6 +302,17 @@ impl TokenHolder {
     /// the key, which is then checked already.
     pub(in crate::http) fn of(extensions: &Extensions) -> Option<Self> {
         extensions.get().cloned()
+    }
+
+    /// Returns the problem of this client, whose token the node does not accept.
+    pub(in crate::http) fn rejected(&self, why: TokenRejection) -> Problem {
+        let name = &self.0.name;
+        match why {
+            TokenRejection::ListIncomplete => {
+                Problem::new(Code::NotReady, format!("the access token {name} {why}"))
+            }
+            _ => Problem::invalid_token(format!("the access token {name} is not valid: it {why}")),
+        }
     }
 
     /// # Errors

@@ -4,26 +4,37 @@
 //! change or copy the whole cluster. `debug` has the others. A line has no value, no token and no
 //! header, except the request id.
 
+use std::borrow::Cow;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use axum::extract::Request;
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
+use axum::response::Response;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::level_filters::LevelFilter;
 use tracing::{debug, info};
 
-use super::access::TokenHolder;
+use super::access::{RefusedInPart, TokenHolder, prefix_of};
 use super::hosts::ConnectionAddresses;
 use super::sites::is_safe;
 use crate::http::options::URI_BYTES_MAX;
+use crate::security::TokenSigner;
+use crate::types::{AccessId, AccessToken};
 
 const TARGET: &str = "a3::audit";
 /// Maximum number of refused requests that are logged within [`REFUSALS_PER`]. The others are
 /// counted, so that a client cannot fill the log.
 const REFUSALS_MAX: u32 = 10;
 const REFUSALS_PER: Duration = Duration::from_secs(1);
+
+/// Marks a response with what the request has done to a token.
+#[derive(Clone, Debug)]
+pub(in crate::http) enum TokenChange {
+    Created(Box<AccessToken>),
+    Revoked(AccessId),
+}
 
 /// A request that is logged when it is dropped. The log thus also has requests whose client has
 /// gone.
@@ -38,7 +49,16 @@ pub(super) struct AuditedRequest<'a> {
     /// Whether the request reached its handler.
     is_admitted: bool,
     /// `None` until there is a response.
-    pub(super) status: Option<StatusCode>,
+    status: Option<StatusCode>,
+    change: Option<TokenChange>,
+}
+
+impl AuditedRequest<'_> {
+    pub(super) fn note(&mut self, response: &mut Response) {
+        let is_refused = response.extensions().get::<RefusedInPart>().is_some();
+        self.status = Some(if is_refused { StatusCode::FORBIDDEN } else { response.status() });
+        self.change = response.extensions_mut().remove();
+    }
 }
 
 impl Drop for AuditedRequest<'_> {
@@ -77,6 +97,7 @@ impl AuditLog {
             id: id.clone(),
             is_admitted,
             status: None,
+            change: None,
         })
     }
 
@@ -86,9 +107,19 @@ impl AuditLog {
         let who = token.map_or("-", |token| token.name.as_str());
         let token = token.map_or("-", |token| token.id.0.as_str());
         let from = from.map(tracing::field::display);
-        // The path of a request is escaped, so it cannot break a line.
-        let (path, request_id) = (uri.path(), id.to_str().unwrap_or_default());
-        let path = &path[..path.floor_char_boundary(URI_BYTES_MAX)];
+        let (path, request_id) = (&*logged_path(uri.path()), id.to_str().unwrap_or_default());
+        let prefix = prefix_of(uri.query());
+        let prefix = prefix.as_deref().map(String::from_utf8_lossy);
+        let prefix = prefix.as_deref().map(without_token);
+        let prefix = prefix.as_deref();
+        let (created, revoked) = match &request.change {
+            Some(TokenChange::Created(token)) => (Some(token), None),
+            Some(TokenChange::Revoked(id)) => (None, Some(id.0.as_str())),
+            None => (None, None),
+        };
+        let name = created.map(|token| token.name.as_str());
+        let admin = created.map(|token| token.grants.admin);
+        let created = created.map(|token| token.id.0.as_str());
         let is_refused = !is_admitted
             || matches!(*status, Some(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN));
         // A request without a response may have been executed.
@@ -96,7 +127,8 @@ impl AuditLog {
         macro_rules! log {
             ($level:ident $($more:tt)*) => {
                 $level!(
-                    target: TARGET, who, token, from, %method, path, status, request_id $($more)*
+                    target: TARGET, who, token, from, %method, path, prefix, status, request_id,
+                    created, name, admin, revoked $($more)*
                 )
             };
         }
@@ -129,6 +161,21 @@ impl AuditLog {
             }
         }
     }
+}
+
+/// Returns a path without secrets. It is escaped, so it cannot break a line.
+fn logged_path(path: &str) -> Cow<'_, str> {
+    match path.strip_prefix("/tokens/") {
+        // A client may send a token, or any part of it, in place of the id.
+        Some(id) if AccessId::parse(id).is_none() => "/tokens/...".into(),
+        _ => without_token(path),
+    }
+}
+
+/// Cuts a text where an access token begins, or at the length of a URL.
+fn without_token(text: &str) -> Cow<'_, str> {
+    let text = &text[..text.floor_char_boundary(URI_BYTES_MAX)];
+    TokenSigner::find_in(text).map_or(text.into(), |at| format!("{}...", &text[..at]).into())
 }
 
 /// Whether a request concerns one key, and is certainly no long poll. A long poll is refused later

@@ -19,9 +19,9 @@ const DEFAULT_PORT: u16 = 80;
 
 /// The two ends of the connection on which a request arrived.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ConnectionAddresses {
+pub(in crate::http) struct ConnectionAddresses {
     pub(super) local: SocketAddr,
-    pub(super) client: IpAddr,
+    pub(in crate::http) client: IpAddr,
 }
 
 impl ConnectionAddresses {

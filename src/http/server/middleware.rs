@@ -6,25 +6,25 @@
 //! - metrics, and the rendering of problems. A panic in a handler becomes a 500.
 
 use std::panic::AssertUnwindSafe;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use axum::extract::{Request, State};
 use axum::http::header::{CACHE_CONTROL, CONTENT_LENGTH, CONTENT_SECURITY_POLICY};
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use axum::http::{HeaderName, HeaderValue, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use bytes::Bytes;
 use futures_util::FutureExt;
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use super::access::{AccessCheck, LongPolled, RefusedInPart};
+use super::access::{AccessCheck, LongPolled};
 use super::audit::AuditLog;
 use super::hosts::{ConnectionAddresses, Hosts, authority_of, check_host};
 use super::metrics::Metrics;
 use super::prefix::ProxyPrefix;
-use super::sites::{is_allowed, is_safe};
+use super::request_ids::{RequestIds, X_REQUEST_ID};
+use super::sites::{allow_origin, is_allowed, is_safe, listed_origin};
 use crate::http::options::{HEADERS_BYTES_MAX, Options, URI_BYTES_MAX};
 use crate::http::response::problem::{Code, Problem};
 use crate::http::traces::{RecentTraces, record_response};
@@ -32,9 +32,8 @@ use crate::node::kv::request::Outcome;
 use crate::node::trace;
 use crate::ports::Entropy;
 use crate::types::Trace;
-use crate::types::trace::{is_request_id, is_traceparent};
+use crate::types::trace::is_traceparent;
 
-pub(super) static X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 static TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 /// The content security policy of a response that has none of its own.
 const UNFRAMED: &str = "frame-ancestors 'none'";
@@ -81,7 +80,7 @@ impl Middleware {
         access: Option<AccessCheck>,
     ) -> Self {
         Self {
-            ids: RequestIds { prefix: entropy.u64() >> 16, next: AtomicU64::new(1) },
+            ids: RequestIds::new(entropy),
             metrics: Metrics::default(),
             in_flight: AtomicUsize::new(0),
             in_flight_max: options.in_flight_max,
@@ -152,39 +151,6 @@ pub(super) fn is_health(path: &str) -> bool {
     matches!(path, "/livez" | "/readyz")
 }
 
-/// The source of request ids. It uses the client's id if that is valid, otherwise a new one.
-#[derive(Debug)]
-struct RequestIds {
-    /// 48 random bits, so that a restarted node does not repeat ids.
-    prefix: u64,
-    next: AtomicU64,
-}
-
-impl RequestIds {
-    fn of(&self, headers: &HeaderMap) -> HeaderValue {
-        let given = headers.get(&X_REQUEST_ID);
-        given.filter(|id| is_request_id(id.as_bytes())).cloned().unwrap_or_else(|| self.generate())
-    }
-
-    fn generate(&self) -> HeaderValue {
-        let n = self.next.fetch_add(1, Ordering::Relaxed);
-        let mut id = [0u8; 24];
-        hex(self.prefix, &mut id[..12]);
-        hex(n, &mut id[12..]);
-        // Hexadecimal digits are always a valid header value.
-        HeaderValue::from_maybe_shared(Bytes::copy_from_slice(&id))
-            .unwrap_or(HeaderValue::from_static(""))
-    }
-}
-
-/// Writes the last digits of a number in hexadecimal.
-fn hex(mut number: u64, digits: &mut [u8]) {
-    for digit in digits.iter_mut().rev() {
-        *digit = b"0123456789abcdef"[(number & 15) as usize];
-        number >>= 4;
-    }
-}
-
 /// Counts a request as in progress until it is dropped.
 struct InFlight<'a>(&'a Middleware);
 
@@ -240,6 +206,7 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
         request.headers().get(&TRACEPARENT).filter(|t| is_traceparent(t.as_bytes())).cloned();
     let method = request.method().clone();
     let prefix = ProxyPrefix::of(request.headers());
+    let origin = listed_origin(request.headers(), &middleware.origins);
     let trace = request_trace(&request, &id, traceparent.as_ref());
     // This span adds the request's id to the log lines of a write. If these lines are off, it costs
     // one atomic load.
@@ -253,7 +220,8 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
     }
     let mut response = match admitted {
         Ok(()) => {
-            let recorder = middleware.traces.as_ref().and_then(|all| all.begin(&request, &id));
+            let traces = middleware.traces.as_ref();
+            let recorder = traces.and_then(|all| all.begin(&request, &id, holder.as_ref()));
             let response =
                 AssertUnwindSafe(trace::recorded(trace, recorder.clone(), handler(request)))
                     .catch_unwind()
@@ -269,12 +237,14 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
         response = access.limit(holder, response);
     }
     finish(&mut response, &method, &id);
+    if let Some(origin) = origin {
+        allow_origin(origin, response.headers_mut());
+    }
     if let Some(prefix) = prefix {
         prefix.apply(response.headers_mut());
     }
     if let Some(request) = &mut audited {
-        let is_refused = response.extensions().get::<RefusedInPart>().is_some();
-        request.status = Some(if is_refused { StatusCode::FORBIDDEN } else { response.status() });
+        request.note(&mut response);
     }
     if is_safe(&method) {
         // Keeps pages of other sites from showing a page of this node in a frame and misusing the
@@ -337,7 +307,7 @@ fn finish(response: &mut Response, method: &Method, id: &HeaderValue) {
 mod tests {
     use super::*;
     use axum::body::Body;
-    use axum::http::Version;
+    use axum::http::{HeaderMap, Version};
 
     fn middleware(origins: &[&str]) -> Middleware {
         struct Zero;

@@ -2,10 +2,11 @@
 
 pub(super) mod accept;
 pub(super) mod access;
-mod audit;
+pub(super) mod audit;
 mod guard;
 pub(super) mod hosts;
 pub(super) mod metrics;
 pub(super) mod middleware;
 mod prefix;
+mod request_ids;
 pub(super) mod sites;

@@ -6,11 +6,14 @@
 //! browsers send none of these headers. Browsers send `Sec-Fetch-*` only over TLS and to this
 //! machine.
 
-use axum::http::header::ORIGIN;
-use axum::http::{HeaderName, HeaderValue, Method, Request};
+use axum::http::header::{
+    ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_EXPOSE_HEADERS, ORIGIN, VARY,
+};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request};
 use percent_encoding::percent_decode_str;
 
 use super::hosts::authority_of;
+use crate::http::response::EXPOSED_HEADERS;
 
 static SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 static SEC_FETCH_DEST: HeaderName = HeaderName::from_static("sec-fetch-dest");
@@ -57,6 +60,26 @@ pub(in crate::http) fn is_allowed<B>(request: &Request<B>, allowed: &[HeaderValu
     // A preflight only asks for permission. A user who follows a link leaves the other site.
     request.method() == Method::OPTIONS
         || is_safe(request.method()) && (is_cheap || dest == Some(b"document"))
+}
+
+/// Returns the origin of a request, if CORS_ORIGINS lists it.
+pub(super) fn listed_origin<'a>(
+    headers: &HeaderMap,
+    allowed: &'a [HeaderValue],
+) -> Option<&'a HeaderValue> {
+    allowed.iter().find(|allowed| headers.get(ORIGIN) == Some(allowed))
+}
+
+/// Lets a page read a response that the middleware has made, such as a 401. Responses of handlers
+/// have these headers from the router.
+pub(super) fn allow_origin(origin: &HeaderValue, headers: &mut HeaderMap) {
+    if !headers.contains_key(ACCESS_CONTROL_ALLOW_ORIGIN) {
+        headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
+        headers.append(VARY, ORIGIN.into());
+        let exposed = EXPOSED_HEADERS.iter().map(HeaderName::as_str).collect::<Vec<_>>().join(",");
+        let exposed = HeaderValue::try_from(exposed).ok();
+        headers.extend(exposed.map(|exposed| (ACCESS_CONTROL_EXPOSE_HEADERS, exposed)));
+    }
 }
 
 fn is_own_origin(origin: &HeaderValue, authority: Option<&str>) -> bool {

@@ -83,7 +83,7 @@ calls! {
     ReplaceRequest { epoch, newcomer, succeeds } =
         PeerRequest::Replace { epoch, newcomer, succeeds };
     VoteRequest { epoch, ballot, proposal } = PeerRequest::Vote { epoch, ballot, proposal };
-    AccessRequest { digest, list } = PeerRequest::Access { digest, list };
+    AccessRequest { digest, list, partial } = PeerRequest::Access { digest, list, partial };
     CatchUpRequest { epoch } = PeerRequest::CatchUp { epoch };
 
     GossipReply {} = PeerReply::Done {};
@@ -93,7 +93,7 @@ calls! {
     AnnounceReply { topology, heard } = PeerReply::Announced { topology, heard };
     FoundReply {} = PeerReply::Done {};
     ReplaceReply { topology } = PeerReply::Replaced { topology };
-    AccessReply { list } = PeerReply::Access { list };
+    AccessReply { list, unreliable } = PeerReply::Access { list, unreliable };
     VoteReply { vote } = PeerReply::Voted(vote);
 }
 replica_replies! { CatchUpReply = CaughtUp after shorten; }

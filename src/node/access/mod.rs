@@ -1,49 +1,81 @@
-//! Keeps the list of access tokens equal at all members.
+//! The list of access tokens at this node: checks, new tokens and revocations. `exchange` keeps it
+//! equal at all members.
 //!
-//! A change goes to all members at once. A member that misses it gets it when it asks another one,
-//! which each does regularly, and before it serves clients.
+//! Invariants:
+//! - After a start, the node accepts only the tokens of commands until its list is complete.
+//! - A revocation takes effect in memory at once. The node counts as informed only when it is on
+//!   disk, and tries to save it until then.
 
-use std::collections::BTreeMap;
+mod exchange;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::parts::NodeParts;
-use crate::ports::{PeerError, PeerReply, PeerRequest, StoreError};
-use crate::protocol::access::{AccessList, ListedToken};
-use crate::types::{AccessId, AccessToken, Grants, NodeNum, Ttl};
+use crate::ports::StoreError;
+use crate::protocol::access::{AccessEntries, AccessList, ListedToken, TokenRejection, quorum};
+use crate::types::{AccessId, AccessToken, ClusterId, Grants, NodeNum, Ttl, majority};
 
-/// How often a node compares its list with that of another member.
-const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a member may take to reply.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often a stream checks its token, because the clock may be corrected.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The reason why the list was not changed.
+/// The reason why a request for a new token or a revocation failed.
 #[derive(Debug, thiserror::Error)]
 pub enum AccessError {
     #[error("{0}")]
     Full(String),
-    #[error(transparent)]
-    Store(#[from] StoreError),
+    #[error("the node has not joined its cluster yet")]
+    NotReady,
+    #[error("no member that replied knows a token with this id")]
+    Unknown,
+    #[error("the token of the client {0}")]
+    Creator(TokenRejection),
+    #[error("too few members replied to confirm that the token of the client is not revoked")]
+    Unconfirmed,
+    #[error("no member has stored the new token")]
+    NotListed(Informed),
+    #[error(
+        "no majority of the members has stored the revocation, so the token may work again; repeat the request"
+    )]
+    NoMajority(Informed),
 }
 
-/// The members that know of a change.
+/// The members that have stored a change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Informed {
     pub members: Vec<NodeNum>,
     /// The other members, with the reason.
     pub missing: BTreeMap<NodeNum, String>,
+    replies: quorum::Replies,
+}
+
+impl Informed {
+    /// Returns how many members a majority has.
+    pub fn required(&self) -> usize {
+        majority(self.members.len() + self.missing.len())
+    }
+}
+
+#[derive(Default)]
+struct AccessState {
+    list: AccessList,
+    /// The entries that differ from those on disk.
+    unsaved: BTreeSet<AccessId>,
+    /// The node's cluster, once the list has all its revocations.
+    complete_for: Option<ClusterId>,
 }
 
 /// The list of access tokens at this node.
 pub struct AccessTokens {
     parts: NodeParts,
-    list: Mutex<AccessList>,
+    state: Mutex<AccessState>,
+    /// Held during a save, so that the newest entry is saved last.
+    saving: tokio::sync::Mutex<()>,
     /// Changes with the list.
     changed: watch::Sender<()>,
 }
@@ -56,26 +88,49 @@ impl fmt::Debug for AccessTokens {
 
 impl AccessTokens {
     pub(super) fn new(parts: &NodeParts, list: AccessList) -> Arc<Self> {
-        let changed = watch::Sender::new(());
-        Arc::new(Self { parts: parts.clone(), list: Mutex::new(list), changed })
+        Arc::new(Self {
+            parts: parts.clone(),
+            state: Mutex::new(AccessState { list, ..AccessState::default() }),
+            saving: tokio::sync::Mutex::default(),
+            changed: watch::Sender::new(()),
+        })
     }
 
-    /// Whether a token is neither expired nor revoked.
-    pub fn is_valid(&self, token: &AccessToken) -> bool {
-        !token.is_expired(self.parts.clock.wall_ms()) && !self.list.lock().is_revoked(&token.id)
+    /// Checks a token whose signature is valid. If the list has lost the token, it gets it again,
+    /// so that people see every token that is in use.
+    ///
+    /// # Errors
+    /// The reason why the token is not accepted.
+    pub fn check(&self, token: &AccessToken) -> Result<(), TokenRejection> {
+        let now_ms = self.parts.clock.wall_ms();
+        let is_unlisted = {
+            let state = self.state.lock();
+            state.list.judge(token, state.complete_for, now_ms)?
+        };
+        if is_unlisted {
+            self.merge(AccessEntries::of(token.clone(), false));
+        }
+        Ok(())
     }
 
-    /// Waits until a token is expired or revoked.
-    pub async fn ended(&self, token: &AccessToken) {
+    /// Waits until a token is no longer accepted, and returns the reason.
+    pub async fn ended(&self, token: &AccessToken) -> TokenRejection {
         let mut changed = self.changed.subscribe();
-        while self.is_valid(token) {
-            // Also looks regularly, because the clock may be corrected.
-            let _ = tokio::time::timeout(REPLY_TIMEOUT, changed.changed()).await;
+        loop {
+            if let Err(rejection) = self.check(token) {
+                return rejection;
+            }
+            let _ = tokio::time::timeout(CHECK_INTERVAL, changed.changed()).await;
         }
     }
 
-    pub fn list(&self) -> Vec<(AccessId, ListedToken)> {
-        self.list.lock().iter().map(|(id, listed)| (id.clone(), listed.clone())).collect()
+    /// Whether the list has every revocation that succeeded before this node started.
+    pub(super) fn is_complete(&self) -> bool {
+        self.state.lock().complete_for.is_some()
+    }
+
+    pub fn list(&self) -> AccessEntries {
+        self.state.lock().list.entries().clone()
     }
 
     /// Returns a new token, which still needs a signature.
@@ -86,116 +141,113 @@ impl AccessTokens {
             name,
             created: now_ms / 1000,
             expires: ttl.map(|ttl| now_ms.saturating_add(ttl.ms()).div_ceil(1000)),
+            cluster: None,
+            creator: None,
             grants,
         }
     }
 
-    /// Adds a new token to the list, so that people see it. It is valid without this.
+    /// Lists a new token of this cluster, and returns it as it is to be signed.
+    ///
+    /// A new token outlives that of its `creator`. So the other members first confirm that the
+    /// creator's token is not revoked: this node may have missed that.
     ///
     /// # Errors
-    /// The list is full, or it was not saved.
-    pub async fn add(&self, token: AccessToken) -> Result<Informed, AccessError> {
-        let now_ms = self.parts.clock.wall_ms();
-        self.change(|list| list.add(token, now_ms)).await
-    }
-
-    /// Revokes a token. From then on, no member that knows of it accepts the token.
-    ///
-    /// # Errors
-    /// The list was not saved.
-    pub async fn revoke(&self, id: AccessId) -> Result<Informed, AccessError> {
-        self.change(|list| {
-            list.revoke(id);
-            Ok(())
-        })
-        .await
-    }
-
-    async fn change(
+    /// The token must not be signed.
+    pub async fn add(
         &self,
-        change: impl FnOnce(&mut AccessList) -> Result<(), String>,
+        mut token: AccessToken,
+        creator: &AccessToken,
+    ) -> Result<AccessToken, AccessError> {
+        let topology = self.parts.routing.topology().ok_or(AccessError::NotReady)?;
+        token.cluster = Some(topology.cluster_id);
+        if !creator.is_of_command() {
+            let asked = self.spread(self.entry(&creator.id)).await;
+            self.check(creator).map_err(AccessError::Creator)?;
+            if !self.holds(quorum::has_every_revocation, &asked.replies) {
+                return Err(AccessError::Unconfirmed);
+            }
+            token.creator = Some(creator.id.clone());
+        }
+        let now_ms = self.parts.clock.wall_ms();
+        self.state.lock().list.check_room(&token, now_ms).map_err(AccessError::Full)?;
+        self.merge(AccessEntries::of(token.clone(), false));
+        let informed = self.spread(self.entry(&token.id)).await;
+        if informed.members.is_empty() { Err(AccessError::NotListed(informed)) } else { Ok(token) }
+    }
+
+    /// Revokes the token with this id. `token` is known if the client has sent its text.
+    ///
+    /// # Errors
+    /// The token is unknown, or too few members have stored the revocation.
+    pub async fn revoke(
+        &self,
+        id: &AccessId,
+        token: Option<AccessToken>,
     ) -> Result<Informed, AccessError> {
-        let saved = {
-            let mut list = self.list.lock();
-            change(&mut list).map_err(AccessError::Full)?;
-            self.save(&list)
+        self.parts.routing.topology().ok_or(AccessError::NotReady)?;
+        let is_unknown = || token.is_none() && self.entry(id).0.is_empty();
+        if is_unknown() {
+            self.compare_with_all().await;
+        }
+        if is_unknown() {
+            return Err(AccessError::Unknown);
+        }
+        self.merge(AccessEntries([(id.clone(), ListedToken { token, revoked: true })].into()));
+        let informed = self.spread(self.entry(id)).await;
+        match self.holds(quorum::is_majority, &informed.replies) {
+            true => Ok(informed),
+            false => Err(AccessError::NoMajority(informed)),
+        }
+    }
+
+    fn entry(&self, id: &AccessId) -> AccessEntries {
+        self.state.lock().list.only([id])
+    }
+
+    fn merge(&self, entries: AccessEntries) {
+        let mut state = self.state.lock();
+        let changed = state.list.merge(entries);
+        if !changed.is_empty() {
+            state.unsaved.extend(changed);
+            self.changed.send_replace(());
+        }
+    }
+
+    /// Drops expired tokens by the middle clock, so that one wrong clock ends no revocation.
+    fn drop_expired(&self) {
+        if self.parts.clock.is_compared() {
+            let now_ms = self.parts.clock.middle().earlier.ms();
+            let mut state = self.state.lock();
+            let dropped = state.list.drop_expired(now_ms);
+            state.unsaved.extend(dropped);
+        }
+    }
+
+    /// Saves all entries that have changed.
+    async fn save(&self) -> Result<(), StoreError> {
+        let _saving = self.saving.lock().await;
+        let changes: Vec<_> = {
+            let AccessState { list, unsaved, .. } = &*self.state.lock();
+            unsaved.iter().map(|id| (id.clone(), list.get(id).cloned())).collect()
         };
-        saved.await?;
-        Ok(self.exchange_with_all().await)
+        if changes.is_empty() {
+            return Ok(());
+        }
+        self.parts.store.save_tokens(changes.clone()).await?;
+        let AccessState { list, unsaved, .. } = &mut *self.state.lock();
+        for (id, _) in changes.iter().filter(|(id, saved)| list.get(id) == saved.as_ref()) {
+            unsaved.remove(id);
+        }
+        Ok(())
     }
 
-    /// Saves the list. Called while it is locked, so that the newest one is saved last.
-    fn save(&self, list: &AccessList) -> impl Future<Output = Result<(), StoreError>> + use<> {
-        self.changed.send_replace(());
-        self.parts.store.save_access_list(Arc::new(list.clone()))
-    }
-
-    async fn merge(&self, theirs: &[u8]) -> Result<(), PeerError> {
-        let theirs = AccessList::decode(theirs).map_err(PeerError::Protocol)?;
-        let saved = {
-            let mut list = self.list.lock();
-            let is_new = list.merge(theirs, self.parts.clock.wall_ms());
-            is_new.then(|| self.save(&list))
+    /// Returns when these entries are on disk. Others need not be.
+    async fn ensure_saved(&self, entries: &AccessEntries) -> Result<(), StoreError> {
+        let is_saved = || {
+            let state = self.state.lock();
+            !entries.0.keys().any(|id| state.unsaved.contains(id))
         };
-        match saved {
-            Some(saved) => saved.await.map_err(|error| PeerError::Refused(error.to_string())),
-            None => Ok(()),
-        }
-    }
-
-    pub(super) async fn answer(&self, digest: u64, theirs: Bytes) -> Result<PeerReply, PeerError> {
-        if !theirs.is_empty() {
-            self.merge(&theirs).await?;
-        }
-        let list = self.list.lock();
-        let list = if list.digest() == digest { Bytes::new() } else { list.encode().into() };
-        Ok(PeerReply::Access { list })
-    }
-
-    /// Sends the list to all other members, and merges theirs.
-    pub(super) async fn exchange_with_all(&self) -> Informed {
-        let exchanges = self.others().into_iter().map(|node| async move {
-            let (digest, list) = {
-                let list = self.list.lock();
-                (list.digest(), list.encode().into())
-            };
-            (node, self.exchange(node, PeerRequest::Access { digest, list }).await)
-        });
-        let mut informed = Informed { members: vec![self.parts.me], ..Informed::default() };
-        for (node, result) in join_all(exchanges).await {
-            match result {
-                Ok(()) => informed.members.push(node),
-                Err(error) => drop(informed.missing.insert(node, error.to_string())),
-            }
-        }
-        informed
-    }
-
-    /// Compares the list with that of a random member, again and again.
-    pub(super) async fn run(self: Arc<Self>) {
-        loop {
-            tokio::time::sleep(self.parts.jittered(COMPARE_INTERVAL)).await;
-            let others = self.others();
-            let chosen = self.parts.entropy.below(others.len() as u64) as usize;
-            let Some(node) = others.get(chosen) else { continue };
-            let digest = self.list.lock().digest();
-            let request = PeerRequest::Access { digest, list: Bytes::new() };
-            if let Err(error) = self.exchange(*node, request).await {
-                tracing::debug!(%node, %error, "cannot compare the list of access tokens");
-            }
-        }
-    }
-
-    async fn exchange(&self, node: NodeNum, request: PeerRequest) -> Result<(), PeerError> {
-        match self.parts.ask(node, request, REPLY_TIMEOUT).await? {
-            PeerReply::Access { list } if list.is_empty() => Ok(()),
-            PeerReply::Access { list } => self.merge(&list).await,
-            _ => Err(PeerError::Protocol("a reply of the wrong kind".into())),
-        }
-    }
-
-    fn others(&self) -> Vec<NodeNum> {
-        let Some(topology) = self.parts.routing.topology() else { return Vec::new() };
-        topology.members.iter().map(|m| m.node).filter(|node| *node != self.parts.me).collect()
+        self.save().await.or_else(|error| if is_saved() { Ok(()) } else { Err(error) })
     }
 }

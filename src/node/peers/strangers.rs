@@ -44,8 +44,10 @@ pub(in crate::node) fn check_request(
         | PeerRequest::Replace { .. }
         | PeerRequest::Vote { .. }
         | PeerRequest::CatchUp { .. }
-        | PeerRequest::Access { .. } => return Ok(()),
-        PeerRequest::Propose { .. } | PeerRequest::Converge { .. } => None,
+        | PeerRequest::Access { partial: false, .. } => return Ok(()),
+        PeerRequest::Propose { .. }
+        | PeerRequest::Converge { .. }
+        | PeerRequest::Access { partial: true, .. } => None,
         PeerRequest::FetchRange(comparison) => Some(comparison.epoch),
         PeerRequest::GetChunkHash { epoch, .. }
         | PeerRequest::CompareSlot { epoch, .. }

@@ -204,7 +204,7 @@ impl Node {
         let has_topology = self.parts.routing.ring().is_some();
         let joined = has_topology && self.own.has_joined();
         let check = |name, ok, detail: String| Check { name, ok, detail };
-        let checks = vec![
+        let mut checks = vec![
             check(
                 "storage",
                 totals.writable,
@@ -243,6 +243,16 @@ impl Node {
                 if state == NodeState::Draining { "finishing" } else { "no" }.into(),
             ),
         ];
+        if self.parts.options.needs_tokens {
+            let is_complete = self.access.is_complete();
+            let detail = match is_complete {
+                true => "has the list of revoked access tokens",
+                false => {
+                    "needs half of the members to learn which access tokens are revoked; until then only commands with CLUSTER_CA work"
+                }
+            };
+            checks.push(check("tokens", is_complete, detail.into()));
+        }
         // While it is unknown which clock is wrong, all nodes reject writes and serve reads.
         let ready = checks.iter().all(|c| c.ok || c.name == CLOCK && !self.parts.clock.is_wrong());
         Readiness { ready, checks }

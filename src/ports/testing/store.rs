@@ -10,11 +10,11 @@ use crate::ports::{
     ChangeLog, Hint, HintTotals, IdentityUpdate, LeafContents, PurgeStore, RecordPage, SlotEntry,
     SlotPage, Store, StoreError, StoreTotals, Submissions,
 };
-use crate::protocol::access::AccessList;
+use crate::protocol::access::{AccessList, ListedToken};
 use crate::types::{
-    DropRequest, DropResult, Floor, HashSum, Hlc, Identity, Key, KeyChange, Leaf, NodeNum, Record,
-    ResultId, ScanPage, ScanRequest, SealResult, Slot, SlotFloor, SlotSet, SlotSurvey,
-    StoredResult, Token, TokenSeed, Topology, Version, Vote,
+    AccessId, DropRequest, DropResult, Floor, HashSum, Hlc, Identity, Key, KeyChange, Leaf,
+    NodeNum, Record, ResultId, ScanPage, ScanRequest, SealResult, Slot, SlotFloor, SlotSet,
+    SlotSurvey, StoredResult, Token, TokenSeed, Topology, Version, Vote,
 };
 
 pub(crate) struct ModelStore<A>(pub(crate) A);
@@ -167,8 +167,11 @@ impl<A: DiskAccess> Store for ModelStore<A> {
         self.read(|disk| (*disk.access).clone())
     }
 
-    fn save_access_list(&self, list: Arc<AccessList>) -> StoreFuture<()> {
-        self.change(|disk| disk.access = list)
+    fn save_tokens(&self, changes: Vec<(AccessId, Option<ListedToken>)>) -> StoreFuture<()> {
+        self.change(|disk| {
+            let list = Arc::make_mut(&mut disk.access);
+            changes.into_iter().for_each(|(id, listed)| list.set(id, listed));
+        })
     }
 
     fn slot_page(&self, slot: Slot, after: Option<Key>) -> StoreFuture<SlotPage> {

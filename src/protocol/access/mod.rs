@@ -2,11 +2,16 @@
 //!
 //! A signature proves that a token is valid, so a node also accepts tokens that are not in its
 //! list. The list shows people which tokens exist. It also has the revoked ones, which no node may
-//! accept.
+//! accept. [`quorum`] decides how many members must have a revocation.
 //!
 //! Invariants:
 //! - Two lists merge to the same result in any order. A revocation wins every merge.
 //! - A revocation stays until the token has expired. Without an expiry time it stays for ever.
+//! - The cost of a merge depends on the entries that it adds, and not on those that the list has.
+
+pub mod quorum;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 
@@ -14,15 +19,28 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::types::limits::{ACCESS_LIST_MAX, ACCESS_TOKENS_MAX};
-use crate::types::{AccessId, AccessToken, Grants};
+use crate::types::{AccessId, AccessToken, ClusterId, Grants};
 
 /// How long an expired token stays listed. The clocks of nodes differ by less.
 const KEPT_EXPIRED_MS: u64 = 24 * 3600 * 1000;
 
+/// The reason why a node does not accept a token with a valid signature.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TokenRejection {
+    #[error("has expired")]
+    Expired,
+    #[error("was revoked")]
+    Revoked,
+    #[error("belongs to another cluster with the same CA, or to an earlier one")]
+    OtherCluster,
+    #[error("cannot be checked until this node has fetched the revocations from the other members")]
+    ListIncomplete,
+}
+
 /// One token in the list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedToken {
-    /// `None` if the token was revoked by its id alone, and the list did not have it.
+    /// `None` if release 0.2.0 revoked an id that its list did not have.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<AccessToken>,
     #[serde(default)]
@@ -30,178 +48,177 @@ pub struct ListedToken {
 }
 
 impl ListedToken {
-    /// Drops the grants of a revoked token, which may be long and have no effect any more.
-    fn shorten(&mut self) {
-        if self.revoked
-            && let Some(token) = &mut self.token
-        {
+    fn merged(self, other: Self) -> Self {
+        let revoked = self.revoked || other.revoked;
+        // Both are the same token, but an older release drops the fields that it does not know.
+        let mut token = self.token.max(other.token);
+        if revoked && let Some(token) = &mut token {
+            // The grants may be long, and have no effect any more.
             token.grants = Grants::default();
         }
+        Self { token, revoked }
+    }
+
+    fn is_expired(&self, now_ms: u64) -> bool {
+        self.token.as_ref().is_some_and(|token| token.is_expired(now_ms))
+    }
+
+    fn expires(&self) -> bool {
+        self.token.as_ref().is_some_and(|token| token.expires.is_some())
     }
 }
 
-/// The list of a cluster's access tokens.
+/// Some entries of a list, or all. Nodes send and store them in this form.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct AccessList(BTreeMap<AccessId, ListedToken>);
+pub struct AccessEntries(pub BTreeMap<AccessId, ListedToken>);
 
-impl AccessList {
-    pub fn iter(&self) -> impl Iterator<Item = (&AccessId, &ListedToken)> {
-        self.0.iter()
+impl AccessEntries {
+    pub fn of(token: AccessToken, revoked: bool) -> Self {
+        Self([(token.id.clone(), ListedToken { token: Some(token), revoked })].into())
     }
 
-    pub fn is_revoked(&self, id: &AccessId) -> bool {
-        self.0.get(id).is_some_and(|listed| listed.revoked)
-    }
-
-    /// Adds a new token.
-    ///
-    /// # Errors
-    /// The list is full.
-    pub fn add(&mut self, token: AccessToken, now_ms: u64) -> Result<(), String> {
-        self.drop_expired(now_ms);
-        let is_valid = |listed: &&ListedToken| {
-            !listed.revoked && !listed.token.as_ref().is_some_and(|t| t.is_expired(now_ms))
-        };
-        if self.0.values().filter(is_valid).count() >= ACCESS_TOKENS_MAX {
-            return Err(format!("a cluster has at most {ACCESS_TOKENS_MAX} tokens; revoke some"));
-        }
-        if self.0.len() >= ACCESS_LIST_MAX {
-            return Err("the list of revoked and expired tokens is full; try again tomorrow".into());
-        }
-        self.0.insert(token.id.clone(), ListedToken { token: Some(token), revoked: false });
-        Ok(())
-    }
-
-    /// Revokes a token, even if the list does not have it.
-    pub fn revoke(&mut self, id: AccessId) {
-        let listed = self.0.entry(id).or_default();
-        listed.revoked = true;
-        listed.shorten();
-    }
-
-    /// Adds what another node knows. Returns whether this list changed.
-    pub fn merge(&mut self, theirs: Self, now_ms: u64) -> bool {
-        let before = self.digest();
-        for (id, listed) in theirs.0 {
-            let ours = self.0.entry(id).or_default();
-            ours.revoked |= listed.revoked;
-            // Both are the same token, unless two were signed with one id.
-            ours.token = ours.token.take().max(listed.token);
-            ours.shorten();
-        }
-        self.drop_expired(now_ms);
-        self.digest() != before
-    }
-
-    /// Drops tokens that expired a while ago. No node accepts them, revoked or not.
-    pub fn drop_expired(&mut self, now_ms: u64) {
-        let then = now_ms.saturating_sub(KEPT_EXPIRED_MS);
-        self.0.retain(|_, listed| !listed.token.as_ref().is_some_and(|t| t.is_expired(then)));
-    }
-
-    /// Returns the list in JSON, for the disk and for other nodes.
+    /// Returns the entries in JSON.
     pub fn encode(&self) -> Vec<u8> {
         // Strings, numbers and lists under string keys: serializing them to memory cannot fail.
         serde_json::to_vec(self).unwrap_or_default()
     }
 
-    /// Reads the list that [`Self::encode`] wrote.
+    /// Reads the entries that [`Self::encode`] wrote. An empty text has none.
     ///
     /// # Errors
     /// The text is no such list.
     pub fn decode(text: &[u8]) -> Result<Self, String> {
+        if text.is_empty() {
+            return Ok(Self::default());
+        }
         serde_json::from_slice(text).map_err(|error| error.to_string())
+    }
+
+    /// Returns the entries that differ from those of `other`, or that it lacks.
+    pub fn without(&self, other: &Self) -> Self {
+        let differing = self.0.iter().filter(|(id, listed)| other.0.get(id) != Some(listed));
+        Self(differing.map(|(id, listed)| (id.clone(), listed.clone())).collect())
+    }
+}
+
+/// The list of a cluster's access tokens.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AccessList {
+    entries: AccessEntries,
+    /// The XOR of the hashes of all entries.
+    digest: u64,
+    /// Tokens that had expired by this time are not listed.
+    expired_by_ms: u64,
+}
+
+impl AccessList {
+    pub fn entries(&self) -> &AccessEntries {
+        &self.entries
+    }
+
+    pub fn get(&self, id: &AccessId) -> Option<&ListedToken> {
+        self.entries.0.get(id)
+    }
+
+    /// Returns the entries with these ids, as far as the list has them.
+    pub fn only<'a>(&self, ids: impl IntoIterator<Item = &'a AccessId>) -> AccessEntries {
+        let found = ids.into_iter().filter_map(|id| Some((id.clone(), self.get(id)?.clone())));
+        AccessEntries(found.collect())
     }
 
     /// Returns a number that is equal for equal lists.
     pub fn digest(&self) -> u64 {
-        xxh3_64(&self.encode())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    const NOW_MS: u64 = 1_800_000_000_000;
-
-    fn token(id: u8, expires: Option<u64>) -> AccessToken {
-        let grants = Grants { admin: true, ..Grants::default() };
-        let id = AccessId(id.to_string());
-        AccessToken { name: format!("t{}", id.0), id, created: 0, expires, grants }
+        self.digest
     }
 
-    /// A list after some tokens were created and revoked.
-    fn list() -> impl Strategy<Value = AccessList> {
-        prop::collection::vec((0u8..6, any::<bool>()), 0..8).prop_map(|steps| {
-            let mut list = AccessList::default();
-            for (id, revokes) in steps {
-                let id_text = AccessId(id.to_string());
-                match revokes {
-                    true => list.revoke(id_text),
-                    false if !list.is_revoked(&id_text) => {
-                        list.add(token(id, None), NOW_MS).unwrap()
-                    }
-                    false => {}
-                }
-            }
-            list
+    /// Decides whether a node accepts a token, and returns whether the list should get it.
+    /// `complete_for` is the node's cluster, once the list has all its revocations.
+    ///
+    /// # Errors
+    /// The reason why the token is not accepted.
+    pub fn judge(
+        &self,
+        token: &AccessToken,
+        complete_for: Option<ClusterId>,
+        now_ms: u64,
+    ) -> Result<bool, TokenRejection> {
+        let listed = self.get(&token.id);
+        if listed.is_some_and(|listed| listed.revoked) {
+            return Err(TokenRejection::Revoked);
+        }
+        if token.is_expired(now_ms) {
+            return Err(TokenRejection::Expired);
+        }
+        if token.is_of_command() {
+            return Ok(false);
+        }
+        let cluster = complete_for.ok_or(TokenRejection::ListIncomplete)?;
+        let is_ours = match token.cluster {
+            Some(named) => named == cluster || named == AccessToken::ANY_CLUSTER,
+            // Release 0.2.0 names no cluster. A cluster issues no token before its bootstrap.
+            None => listed.is_some() || token.created > u64::from(cluster.founded_s()),
+        };
+        if is_ours { Ok(listed.is_none()) } else { Err(TokenRejection::OtherCluster) }
+    }
+
+    /// Checks that the list has room for a new token. Tokens that expire have a limit of their own,
+    /// so that revocations which stay for ever cannot prevent all new tokens.
+    ///
+    /// # Errors
+    /// The limit, and what to do.
+    pub fn check_room(&self, token: &AccessToken, now_ms: u64) -> Result<(), String> {
+        let all = || self.entries.0.values();
+        if all().filter(|one| !one.revoked && !one.is_expired(now_ms)).count() >= ACCESS_TOKENS_MAX
+        {
+            return Err(format!("a cluster has at most {ACCESS_TOKENS_MAX} tokens; revoke some"));
+        }
+        let expires = token.expires.is_some();
+        if all().filter(|one| one.expires() == expires).count() < ACCESS_LIST_MAX {
+            return Ok(());
+        }
+        Err(match expires {
+            true => format!(
+                "the list has {ACCESS_LIST_MAX} tokens with a ttl; each one leaves it a day after it has expired"
+            ),
+            false => format!(
+                "the list has {ACCESS_LIST_MAX} tokens without a ttl, and keeps the revoked ones for ever; create this token with a ttl"
+            ),
         })
     }
 
-    proptest! {
-        #[test]
-        fn merging_is_independent_of_the_order_and_keeps_revocations(
-            (a, b, c) in (list(), list(), list()),
-        ) {
-            let merged = |lists: [&AccessList; 3]| {
-                let mut all = AccessList::default();
-                for list in lists {
-                    all.merge(list.clone(), NOW_MS);
-                }
-                all
-            };
-            let all = merged([&a, &b, &c]);
-            prop_assert_eq!(&all, &merged([&c, &a, &b]));
-            prop_assert_eq!(&all, &merged([&all, &b, &b]));
-            for list in [&a, &b, &c] {
-                for (id, listed) in list.iter() {
-                    prop_assert!(!listed.revoked || all.is_revoked(id));
-                }
+    /// Adds entries, and returns the ids of those that changed.
+    pub fn merge(&mut self, entries: AccessEntries) -> Vec<AccessId> {
+        let mut changed = Vec::new();
+        for (id, listed) in entries.0 {
+            // Release 0.2.0 stores an id in upper case as it was typed.
+            let id = AccessId::parse(&id.0).filter(|_| listed.token.is_none()).unwrap_or(id);
+            let merged = self.get(&id).cloned().unwrap_or_default().merged(listed);
+            if self.get(&id) != Some(&merged) && !merged.is_expired(self.expired_by_ms) {
+                self.set(id.clone(), Some(merged));
+                changed.push(id);
             }
-            prop_assert_eq!(AccessList::decode(&all.encode()), Ok(all));
         }
+        changed
     }
 
-    #[test]
-    fn revocation_stays_until_the_token_has_expired_everywhere() {
-        let expires = NOW_MS / 1000;
-        let mut list = AccessList::default();
-        list.add(token(1, Some(expires)), 0).unwrap();
-        list.add(token(2, None), 0).unwrap();
-        ["1", "2"].iter().for_each(|id| list.revoke(AccessId((*id).to_owned())));
-        list.drop_expired(NOW_MS + 1000);
-        assert!(list.is_revoked(&AccessId("1".into())));
-        list.drop_expired(NOW_MS + KEPT_EXPIRED_MS);
-        assert!(!list.is_revoked(&AccessId("1".into())));
-        list.drop_expired(u64::MAX);
-        assert!(list.is_revoked(&AccessId("2".into())));
+    /// Drops tokens that expired a while ago, and returns their ids. No node accepts them, revoked
+    /// or not.
+    pub fn drop_expired(&mut self, now_ms: u64) -> Vec<AccessId> {
+        self.expired_by_ms = now_ms.saturating_sub(KEPT_EXPIRED_MS);
+        let expired = self.entries.0.iter().filter(|(_, one)| one.is_expired(self.expired_by_ms));
+        let expired: Vec<AccessId> = expired.map(|(id, _)| id.clone()).collect();
+        expired.iter().for_each(|id| self.set(id.clone(), None));
+        expired
     }
 
-    #[test]
-    fn full_list_still_revokes_and_forgets_expired_tokens() {
-        let mut list = AccessList::default();
-        let numbered =
-            |n: usize, expires| AccessToken { id: AccessId(n.to_string()), ..token(0, expires) };
-        let soon = Some(NOW_MS / 1000 + 1);
-        (0..ACCESS_TOKENS_MAX).for_each(|n| list.add(numbered(n, soon), NOW_MS).unwrap());
-        let next = numbered(ACCESS_TOKENS_MAX, None);
-        assert!(list.add(next.clone(), NOW_MS).is_err());
-        assert!(list.clone().add(next.clone(), NOW_MS + 1000).is_ok(), "the others have expired");
-        list.revoke(AccessId("0".into()));
-        list.add(next, NOW_MS).unwrap();
+    /// Replaces or removes one entry.
+    pub fn set(&mut self, id: AccessId, listed: Option<ListedToken>) {
+        let hash = |listed: &ListedToken| {
+            // As in `AccessEntries::encode`.
+            xxh3_64(&serde_json::to_vec(&(&id, listed)).unwrap_or_default())
+        };
+        self.digest ^= self.entries.0.remove(&id).iter().chain(&listed).fold(0, |a, b| a ^ hash(b));
+        self.entries.0.extend(listed.map(|listed| (id, listed)));
     }
 }

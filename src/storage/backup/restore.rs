@@ -3,7 +3,7 @@
 //! The directory belongs to a **new instance** of the node, in the same cluster. The old instance
 //! has acknowledged writes and made promises that are not in the backup, and may even be alive. So
 //! if other members have copies, the new instance is rebuilt from them. Then the backup only saves
-//! transfers. Its *records* are kept, and these are deleted:
+//! transfers. Its *records* and its list of access tokens are kept, and these are deleted:
 //!
 //! - the topology: the other members know it, and decide whether this instance may
 //!   replace the old one
@@ -381,7 +381,7 @@ fn drawn(next: Writer, entropy: &dyn Entropy) -> Writer {
     Writer(next.0 + entropy.below(range.into()) as u32)
 }
 
-/// The data that [`delete_promises`] keeps, besides the records and the clock reservation.
+/// The data that [`delete_promises`] keeps, besides records, tokens and the clock reservation.
 pub(in crate::storage) struct Kept<'a> {
     pub(in crate::storage) hints: bool,
     /// Slots that no other node has. Their registers and purge floors are kept.
@@ -411,7 +411,7 @@ pub(in crate::storage) fn delete_promises(
     transaction.execute_batch(&format!(
         "DELETE FROM floors WHERE slot NOT IN ({only_copies}); DELETE FROM sums;"
     ))?;
-    singletons::forget_all_but_clock(&transaction)?;
+    singletons::forget_instance(&transaction)?;
     if let Some(topology) = kept.topology {
         singletons::save_topology(&transaction, topology)?;
     }

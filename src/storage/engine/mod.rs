@@ -22,6 +22,7 @@ pub(super) mod row;
 pub(super) mod singletons;
 pub(super) mod slot_transfer;
 mod test_engine;
+pub(super) mod tokens;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -297,7 +298,7 @@ impl<'e> Batch<'e> {
             }
             Mutation::Topology(topology) => singletons::save_topology(conn, topology).map(done),
             Mutation::Proposal(topology) => singletons::save_proposal(conn, topology).map(done),
-            Mutation::Access(list) => singletons::save_access(conn, list).map(done),
+            Mutation::Tokens(changes) => tokens::save(conn, changes).map(done),
             Mutation::Vote(vote) => singletons::save_vote(conn, vote).map(done),
             Mutation::Mark(mark) => singletons::save_mark(conn, *mark).map(done),
             Mutation::ReserveClock(until) => singletons::reserve_clock(conn, *until).map(done),

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use crate::ports::{ReadPart, ReplicaReply, ReplicaRequest, SlotEntry};
-use crate::protocol::access::AccessList;
+use crate::protocol::access::ListedToken;
 use crate::types::{
-    Accepted, Ballot, DropRequest, DropResult, Floor, Hlc, IdempotencyRecord, Key, NodeNum, Record,
-    ResultId, Slot, SlotFloor, StoredResult, Token, TokenSeed, Topology, Version, Vote,
+    Accepted, AccessId, Ballot, DropRequest, DropResult, Floor, Hlc, IdempotencyRecord, Key,
+    NodeNum, Record, ResultId, Slot, SlotFloor, StoredResult, Token, TokenSeed, Topology, Version,
+    Vote,
 };
 
 /// One change to the database. A batch consists of these.
@@ -57,7 +58,8 @@ pub enum Mutation {
     Topology(Arc<Topology>),
     Proposal(Arc<Topology>),
     Vote(Box<Vote>),
-    Access(Arc<AccessList>),
+    /// Replaces or deletes entries of the list of access tokens.
+    Tokens(Vec<(AccessId, Option<ListedToken>)>),
     ReserveClock(Hlc),
     /// Saves the number of marks.
     Mark(u64),
@@ -126,7 +128,7 @@ impl Mutation {
             | Mutation::Topology(_)
             | Mutation::Proposal(_)
             | Mutation::Vote(_)
-            | Mutation::Access(_)
+            | Mutation::Tokens(_)
             | Mutation::ReserveClock(_)
             | Mutation::ReleaseClock(_)
             | Mutation::Mark(_)

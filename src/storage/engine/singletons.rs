@@ -1,11 +1,10 @@
 //! Single values in the database: topology, proposal, vote, clock reservation, the number of marks,
-//! the list of access tokens, and the checksum of the saved counters.
+//! the access tokens of release 0.2.0, and the checksum of the saved counters.
 
 use rusqlite::{Connection, OptionalExtension, params};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::ports::StoreError;
-use crate::protocol::access::AccessList;
 use crate::types::{Hlc, Topology, Vote};
 
 const TOPOLOGY: &str = "topology";
@@ -43,13 +42,9 @@ pub(super) fn save_proposal(conn: &Connection, topology: &Topology) -> rusqlite:
     save(conn, PROPOSAL, &topology.encode())
 }
 
-pub(in crate::storage) fn access(conn: &Connection) -> Result<AccessList, StoreError> {
-    let Some(body) = load(conn, ACCESS)? else { return Ok(AccessList::default()) };
-    AccessList::decode(&body).map_err(|e| StoreError::Damaged(format!("the stored {ACCESS}: {e}")))
-}
-
-pub(super) fn save_access(conn: &Connection, list: &AccessList) -> rusqlite::Result<()> {
-    save(conn, ACCESS, &list.encode())
+/// Returns the list of access tokens that release 0.2.0 stored. It is empty if there is none.
+pub(super) fn released_tokens(conn: &Connection) -> Result<Vec<u8>, StoreError> {
+    Ok(load(conn, ACCESS)?.unwrap_or_default())
 }
 
 pub(in crate::storage) fn vote(conn: &Connection) -> Result<Option<Vote>, StoreError> {
@@ -91,9 +86,10 @@ pub(in crate::storage) fn save_mark(conn: &Connection, mark: u64) -> rusqlite::R
     save(conn, MARK, &mark.to_be_bytes())
 }
 
-/// Deletes everything but the clock reservation, for a copy that becomes another instance's.
-pub(in crate::storage) fn forget_all_but_clock(conn: &Connection) -> rusqlite::Result<()> {
-    conn.execute("DELETE FROM facts WHERE name <> ?1", [CLOCK])?;
+/// Deletes the values of an instance, for a copy that becomes another instance's. The clock
+/// reservation and the access tokens stay.
+pub(in crate::storage) fn forget_instance(conn: &Connection) -> rusqlite::Result<()> {
+    conn.execute("DELETE FROM facts WHERE name NOT IN (?1, ?2)", [CLOCK, ACCESS])?;
     Ok(())
 }
 

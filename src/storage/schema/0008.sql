@@ -11,3 +11,10 @@ CREATE TABLE results (
 ) STRICT, WITHOUT ROWID;
 
 CREATE INDEX results_by_time ON results (until_ms);
+
+-- The list of access tokens (src/storage/engine/tokens.rs).
+CREATE TABLE tokens (
+    id       TEXT    NOT NULL PRIMARY KEY,
+    body     BLOB    NOT NULL,          -- JSON: a list with this one entry
+    checksum INTEGER NOT NULL           -- xxh3-64 of body
+) STRICT, WITHOUT ROWID;

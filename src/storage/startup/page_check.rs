@@ -19,7 +19,7 @@ use rusqlite::{Connection, ErrorCode};
 use super::migrations;
 use crate::storage::engine::batch_error::is_damage;
 use crate::storage::engine::floors::FloorTable;
-use crate::storage::engine::singletons;
+use crate::storage::engine::{singletons, tokens};
 use crate::storage::status::StoreStatus;
 
 /// Files up to this many bytes are checked at every start, which takes little time.
@@ -91,7 +91,7 @@ fn examine(conn: &Connection, walk: bool) -> rusqlite::Result<Option<String>> {
         singletons::vote(conn).map(drop).err(),
         singletons::clock_reservation(conn).map(drop).err(),
         singletons::mark(conn).map(drop).err(),
-        singletons::access(conn).map(drop).err(),
+        tokens::load(conn).map(drop).err(),
         FloorTable::load(conn).map(drop).err(),
         singletons::are_known(conn).err(),
     ];

@@ -13,10 +13,10 @@ use crate::ports::{
     ReplicaReply, SlotEntry, SlotPage, Store, StoreError, StoreFuture, StoreTotals, Submission,
     Submissions,
 };
-use crate::protocol::access::AccessList;
+use crate::protocol::access::{AccessList, ListedToken};
 use crate::storage::backup::BackupSource;
 use crate::storage::engine::{
-    Mutation, MutationOutcome, change_of, drop_slots, results, singletons, slot_transfer,
+    Mutation, MutationOutcome, change_of, drop_slots, results, singletons, slot_transfer, tokens,
 };
 use crate::storage::index::expiry;
 use crate::storage::query::leaf_contents::{self, LeafScan};
@@ -25,8 +25,8 @@ use crate::storage::reader::{self, PointRead, damaged};
 use crate::storage::startup::identity;
 use crate::storage::writer::{MutationJob, MutationReplyTo, change_through, done, dropped};
 use crate::types::{
-    Floor, HashSum, Hlc, Identity, Key, Leaf, NodeNum, Record, ResultId, ScanPage, ScanRequest,
-    Slot, SlotSet, StoredResult, Token, Topology, Version, Vote,
+    AccessId, Floor, HashSum, Hlc, Identity, Key, Leaf, NodeNum, Record, ResultId, ScanPage,
+    ScanRequest, Slot, SlotSet, StoredResult, Token, Topology, Version, Vote,
 };
 
 /// Limit of queued mutations, and of queued reads. More are rejected as `Overloaded`.
@@ -215,11 +215,11 @@ impl Store for SqliteStore {
     }
 
     fn access_list(&self) -> StoreFuture<AccessList> {
-        self.pool.read(|conn, _| singletons::access(conn))
+        self.pool.read(|conn, _| tokens::load(conn))
     }
 
-    fn save_access_list(&self, list: Arc<AccessList>) -> StoreFuture<()> {
-        done(self.change(Mutation::Access(list)))
+    fn save_tokens(&self, changes: Vec<(AccessId, Option<ListedToken>)>) -> StoreFuture<()> {
+        done(self.change(Mutation::Tokens(changes)))
     }
 
     fn slot_page(&self, slot: Slot, after: Option<Key>) -> StoreFuture<SlotPage> {

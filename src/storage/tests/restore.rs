@@ -5,7 +5,8 @@ use super::rare::{eventually, wait};
 use super::register::ballot;
 use super::*;
 use crate::ports::PurgeStore as _;
-use crate::types::{Epoch, Floor, SlotSet};
+use crate::protocol::access::{AccessEntries, ListedToken};
+use crate::types::{AccessId, Epoch, Floor, SlotSet};
 
 #[test]
 fn restored_single_node_keeps_its_data_in_the_next_epoch() {
@@ -39,6 +40,24 @@ fn restored_single_node_keeps_its_data_in_the_next_epoch() {
     let survey = wait(copy.survey(SlotSet::from_iter([slot("k0")])));
     assert_eq!(survey[0].floor, floor(3));
     assert!(wait(copy.hints(NodeNum(2), None, 10)).is_empty());
+}
+
+#[test]
+fn restore_keeps_the_revocations_of_both_releases() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = store(dir.path(), 3, 2);
+    let revoked = |id: &str| (AccessId(id.into()), ListedToken { token: None, revoked: true });
+    let saved = ["dropped", "new"].map(revoked).map(|(id, listed)| (id, Some(listed)));
+    wait(store.save_tokens(saved.into()));
+    wait(store.save_tokens(vec![(AccessId("dropped".into()), None)]));
+    let kept = Kept::new(&backup_of(&store));
+    let (conn, old) =
+        (rusqlite::Connection::open(&kept.options.file), br#"{"old":{"revoked":true}}"#);
+    let row = rusqlite::params![&old[..], xxhash_rust::xxh3::xxh3_64(old) as i64];
+    conn.unwrap().execute("INSERT INTO facts VALUES ('access', ?1, ?2)", row).unwrap();
+    kept.restore().unwrap();
+    let list = wait(open(&kept.options.data_dir).access_list());
+    assert_eq!(*list.entries(), AccessEntries(["new", "old"].map(revoked).into()));
 }
 
 /// Both restored nodes may serve, so they must never issue the same version.

@@ -78,8 +78,9 @@ pub enum PeerRequest {
     /// Requests the keys of some slots, for a listing.
     Scan { epoch: Epoch, scan: ScanRequest },
     /// Requests the list of access tokens if it has another digest, and sends one to merge. Both
-    /// lists are opaque here, and empty if there is none.
-    Access { digest: u64, list: Bytes },
+    /// lists are opaque here, and empty if there is none. With `partial`, the reply has only the
+    /// entries of `list` that the receiver knows in another state.
+    Access { digest: u64, list: Bytes, partial: bool },
     /// Sends this node's report, and requests the receiver's.
     DiskReport(DiskReport),
     /// Requests recent changes, for a watch.
@@ -231,6 +232,8 @@ pub enum PeerReply {
     /// To `Access`: the merged list, or empty if it has the requested digest.
     Access {
         list: Bytes,
+        /// The sender of the request must not conclude that the list has all revocations.
+        unreliable: bool,
     },
     /// To a request that compares, fetches or lists slots, to `CatchUp` and to `Changes`: the
     /// receiver has another topology. Nothing was done.

@@ -95,8 +95,10 @@ pub(super) fn exchange() -> impl Strategy<Value = (PeerRequest, PeerReply)> {
         gossip.prop_map(|request| (request, PeerReply::Done)),
         topology().prop_map(|topology| (PeerRequest::Found { topology }, PeerReply::Done)),
         topology().prop_map(|topology| (PeerRequest::Founded { topology }, PeerReply::Done)),
-        (any::<u64>(), lists.clone(), lists).prop_map(|(digest, sent, list)| {
-            (PeerRequest::Access { digest, list: sent }, PeerReply::Access { list })
+        (any::<(u64, bool, bool)>(), lists.clone(), lists).prop_map(|(more, sent, list)| {
+            let (digest, partial, unreliable) = more;
+            let request = PeerRequest::Access { digest, list: sent, partial };
+            (request, PeerReply::Access { list, unreliable })
         }),
         (disk_report(), disk_report()).prop_map(|(ours, theirs)| {
             (PeerRequest::DiskReport(ours), PeerReply::DiskReport(theirs))

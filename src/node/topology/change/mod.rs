@@ -27,6 +27,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::consensus::TopologyConsensus;
 use super::transfer::SlotTransfer;
+use crate::node::access::AccessTokens;
 use crate::node::parts::NodeParts;
 use crate::node::report::{ChangeView, Liveness};
 use crate::ports::{PeerError, PeerReply, PeerRequest};
@@ -64,6 +65,7 @@ pub struct ChangeDriver {
     parts: NodeParts,
     succession: Arc<TopologyConsensus>,
     rebuild: Arc<SlotTransfer>,
+    access: Arc<AccessTokens>,
 }
 
 impl ChangeDriver {
@@ -71,11 +73,13 @@ impl ChangeDriver {
         parts: &NodeParts,
         succession: &Arc<TopologyConsensus>,
         rebuild: &Arc<SlotTransfer>,
+        access: &Arc<AccessTokens>,
     ) -> Arc<Self> {
         Arc::new(Self {
             parts: parts.clone(),
             succession: Arc::clone(succession),
             rebuild: Arc::clone(rebuild),
+            access: Arc::clone(access),
         })
     }
 
@@ -89,7 +93,8 @@ impl ChangeDriver {
             let Some(ring) = ring.filter(|ring| self.is_driver(ring.topology())) else { continue };
             if ring.topology().moving.is_none() {
                 self.raise_features(ring.topology()).await;
-            } else if self.is_complete(&ring).await {
+            } else if self.is_complete(&ring).await && self.access.hand_over(ring.topology()).await
+            {
                 let since = ring.topology().moving.as_ref().map(|moving| moving.since);
                 let same = |topology: &Topology| topology.epoch == ring.epoch();
                 let step = |now: &Topology| change::complete(now).filter(|_| same(now)).ok_or(());

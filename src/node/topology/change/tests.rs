@@ -138,7 +138,8 @@ fn driver(me: NodeNum, topology: &Arc<Topology>, wire: &Arc<Wire>, tasks: &Arc<T
     tasks.spawn(Arc::clone(&parts.clock).keep_reserved(store.clone()).boxed());
     let succession = TopologyConsensus::new(&parts);
     let rebuild = SlotTransfer::new(&parts, &Replica::new(&parts), &succession);
-    let changer = ChangeDriver::new(&parts, &succession, &rebuild);
+    let access = AccessTokens::new(&parts, crate::protocol::access::AccessList::default());
+    let changer = ChangeDriver::new(&parts, &succession, &rebuild, &access);
     let NodeParts { routing, directory, .. } = parts;
     tasks.spawn(Arc::clone(&succession).run().boxed());
     tasks.spawn(Arc::clone(&rebuild).follow_topology().boxed());
