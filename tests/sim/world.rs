@@ -367,6 +367,8 @@ impl World {
         };
         let copies =
             topology.moving.as_ref().map_or(topology.rf, |moving| moving.rf.min(topology.rf));
+        // A recovery may leave fewer members than copies.
+        let copies = usize::from(copies).min(topology.members.len());
         copies >= 3 && self.wiped().is_none() && self.predecessor.is_none()
     }
 

@@ -19,8 +19,7 @@ pub(super) fn all(world: &World, history: &[Operation]) -> Verdict {
 
 /// Checks that receipts, reads and failed conditions match the disks. A failed condition or a
 /// linearizable read may refer to a version that was chosen, and superseded before it became a row.
-/// A failed condition may also name a write that shared its ballot with later ones: `linear` checks
-/// that.
+/// Both may also name a write that shared its ballot with later ones: `linear` checks that.
 fn match_the_disks(world: &World, history: &[Operation], seen: &Contents) -> Verdict {
     let held = |o: &Operation, version: Version| seen.get(&(o.key().clone(), version));
     let accepted = world.witness.ever_accepted();
@@ -43,8 +42,11 @@ fn match_the_disks(world: &World, history: &[Operation], seen: &Contents) -> Ver
             }
             Told::Found { version: Some(version), text, .. } => {
                 let on_disk = held(o, *version).is_some_and(|held| held.text == *text);
-                let settled = || o.request.level == Level::Linearizable;
-                on_disk || settled() && decided(o, *version, &|held| held.text == *text)
+                let is_decided = || {
+                    decided(o, *version, &|held| held.text == *text)
+                        || held(o, *version).is_none() && is_built_upon(o, *version)
+                };
+                on_disk || o.request.level == Level::Linearizable && is_decided()
             }
             Told::Found { version: None, .. } => true,
             _ => o.met().flatten().is_none_or(|version| {
