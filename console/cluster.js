@@ -1,9 +1,9 @@
 /**
- * The view "Cluster": its health, the ring, and a card for each node.
+ * The view "Cluster": its health, the ring, and a card or a row for each node.
  */
 import * as api from "./api.js";
 import { nameOf } from "./names.js";
-import { attribute, el, empty, field, follow, panel, replace, svg, text } from "./dom.js";
+import { attribute, el, empty, field, follow, panel, replace, row, svg, table, text } from "./dom.js";
 import { UNKNOWN, bytes, chip, chips, colour, count, counted, duration, listed, say } from "./format.js";
 import * as ring from "./ring.js";
 
@@ -11,6 +11,8 @@ import * as ring from "./ring.js";
 const CURVE_SECONDS = 60;
 /** Up to this many cards form one column. More cards form several. */
 const FEW = 4;
+/** From this many nodes on, a table replaces the cards. */
+const MANY = 10;
 
 /** @typedef {import("./types").Member} Member @typedef {import("./types").Snapshot} Snapshot */
 
@@ -28,13 +30,16 @@ export function build(root) {
   parts.slot = el("p", { class: "legend", "aria-live": "polite" });
   parts.notes = el("div", { class: "result", role: "status" });
   parts.cards = el("div", { class: "cards" });
+  parts.table = table("Nodes", ["Node", "State", "Zone", "#Ops/s", "#p99", "#Keys", "#Slots", "#Hints"]);
+  parts.rows = panel("Nodes", parts.table.whole);
+  parts.nodes = el("section", { "aria-label": "Nodes" }, parts.cards);
   parts.none = el("div", {});
   root.append(
     el("section", { class: "panel hero", "aria-label": "Health" }, el("div", {}, parts.word, parts.said), parts.figures),
     parts.none,
     el("div", { class: "split" },
       panel("Ring", [parts.ring.picture, parts.slot, parts.notes, finder()]),
-      el("section", { "aria-label": "Nodes" }, parts.cards)),
+      parts.nodes),
   );
   rest();
 }
@@ -76,7 +81,10 @@ export function update(snapshot) {
   const gone = new Set(cluster.members.filter(member => !member.reachable).map(member => member.id));
   parts.cards.classList.toggle("few", cluster.members.length <= FEW);
   const copies = cluster.members.reduce((all, member) => all + member.slots, 0);
-  follow(parts.cards, cluster.members, member => member.id, card, (node, member) => refresh(node, member, snapshot, copies));
+  const shown = cluster.members.length < MANY ? parts.cards : parts.rows;
+  if (!shown.parentNode) replace(parts.nodes, shown);
+  if (shown === parts.rows) follow(parts.table.body, cluster.members, member => member.id, line, refreshLine);
+  else follow(parts.cards, cluster.members, member => member.id, card, (node, member) => refresh(node, member, snapshot, copies));
   if (drawn !== cluster.epoch) redraw(cluster.epoch, gone);
   parts.ring.gone(gone);
   parts.ring.rest(counted(cluster.members.length, "node"), `${counted(cluster.rf, "copy", "copies")} of each key`);
@@ -97,13 +105,16 @@ async function redraw(epoch, gone) {
 function hero(cluster, health) {
   const short = health.slots_total - health.slots_full;
   const kind = { healthy: "ok", degraded: "warn", unavailable: "bad" }[health.status];
+  const works = health.slots_without_writes ? `Writes fail or are late in ${counted(health.slots_without_writes, "slot")} of ${health.slots_total}.` : "Everything can be read and written.";
+  const missing = short ? ` ${counted(short, "slot")} of ${health.slots_total} ${short === 1 ? "is" : "are"} missing a copy while ${names(health)} cannot be reached.` : "";
+  const sick = health.sick.map(one => `${one.text[0] === "n" ? one.text : capital(one.text)}: ${one.advice}. `).join("");
   const said = {
     healthy: "All copies of all keys are reachable.",
-    degraded: `Everything can be read and written. ${counted(short, "slot")} of ${health.slots_total} ${short === 1 ? "is" : "are"} missing a copy while ${names(health)} cannot be reached.`,
+    degraded: works + missing,
     unavailable: `${counted(health.slots_unavailable, "slot")} of ${health.slots_total} cannot be served at quorum while ${names(health)} cannot be reached. Bring back a node; reads and writes at one may still work.`,
   }[health.status];
   say(parts.word, kind, capital(health.status));
-  text(parts.said, said);
+  text(parts.said, sick + said);
   const sum = of => cluster.members.reduce((all, member) => all + (member.reachable ? member[of] ?? 0 : 0), 0);
   figures(parts.figures, [
     ["Nodes up", `${count(cluster.members.length - health.members_down.length)} of ${count(cluster.members.length)}`],
@@ -134,6 +145,20 @@ function remember(members) {
     known.push(member.reachable ? member.requests_per_second ?? 0 : 0);
     rates.set(member.id, known.slice(-CURVE_SECONDS));
   }
+}
+
+/** @param {Member} member */
+function line(member) {
+  const made = row(el("a", { href: `//${member.http_address}/` }, chip(member.id)), el("span", { class: "is" }), ...Array(6).fill(""));
+  [...made.children].slice(3).forEach(cell => attribute(cell, "class", "number"));
+  return made;
+}
+
+/** @param {Element} node @param {Member} member */
+function refreshLine(node, member) {
+  say(node.querySelector(".is"), ...condition(member));
+  const now = member.reachable ? [count(member.requests_per_second), duration(member.latency_p99_ms)] : [UNKNOWN, UNKNOWN];
+  [member.zone ?? "", ...now, ...[member.keys, member.slots, member.hints_owed].map(n => count(n))].forEach((value, at) => text(node.children[at + 2], value));
 }
 
 /** @param {Member} member */
@@ -183,6 +208,7 @@ function refresh(node, member, snapshot, copies) {
 export function condition(member) {
   if (member.liveness === "down") return member.state === "draining" ? ["bad", "stopped"] : ["bad", "down"];
   if (!member.reachable) return ["bad", "unreachable"];
+  if (member.sick.length) return ["warn", member.sick.join(", ").replaceAll("-", " ")];
   if (member.liveness === "suspect") return ["warn", "suspect"];
   return { serving: ["ok", "serving"], draining: ["warn", "draining"], failed: ["bad", "failed"], starting: ["quiet", "starting"] }[member.state] ?? ["quiet", "unknown"];
 }

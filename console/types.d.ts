@@ -15,6 +15,7 @@ export interface Member {
   http_address: string;
   zone: string | null;
   hints_owed: number;
+  sick: string[];
   /** What only the member can know is null until it has told. */
   state: "starting" | "serving" | "draining" | "failed" | null;
   program: string | null;
@@ -33,7 +34,9 @@ export interface Health {
   slots_full: number;
   slots_unavailable: number;
   slots_total: number;
+  slots_without_writes: number;
   members_down: string[];
+  sick: { text: string; advice: string }[];
   hints_pending: number;
 }
 
@@ -108,7 +111,7 @@ export interface Listener {
 export interface Dev {
   serial: number;
   nodes: DevNode[];
-  faults: { cuts: [number, number][]; slow_ms: [number, number][]; clock_ms: [number, number][] };
+  faults: { cuts: [number, number][]; slow_ms: [number, number][]; clock_ms: [number, number][]; disks: [number, "full" | "frozen"][] };
   step: { run: number; lesson: number; step: number; running: boolean } | null;
   setup: { running: boolean; error: string | null } | null;
   load: Load | null;

@@ -62,13 +62,16 @@ function draw() {
 function actions(row) {
   const { node } = row, from = nodes().map(other => other.node).filter(other => other !== node);
   const isAlone = from.length && from.every(other => isCut(node, other));
-  const slow = amount("slow_ms", node), clock = amount("clock_ms", node);
+  const slow = amount("slow_ms", node), clock = amount("clock_ms", node), disk = new Map(now.dev.faults.disks).get(node);
+  const ofDisk = (fault, label) => [disk === fault ? "Fix disk" : label, { do: "disk", node, fault: disk === fault ? null : fault }, disk === fault];
   return [
     row.pid ? ["Kill", { do: "kill", node }] : ["Start", { do: "start", node }, true],
     life(row) === "paused" ? ["Resume", { do: "start", node }, true] : ["Pause", row.pid && { do: "pause", node }],
     isAlone ? ["Reconnect", { do: "heal", node, from }, true] : ["Cut off", from.length && { do: "cut", node }],
     [slow ? "Speed up" : "Slow down", { do: "slow", node, ms: slow ? 0 : SLOW_MS }, slow],
     [clock ? "Fix clock" : "Wrong clock", { do: "clock", node, ms: clock ? 0 : CLOCK_MS }, clock],
+    ofDisk("full", "Fill disk"),
+    ofDisk("frozen", "Freeze disk"),
   ];
 }
 

@@ -154,6 +154,14 @@ groups:
           summary: '{{ $labels.instance }} rejects writes'
           description: 'The store of {{ $labels.instance }} does not write: its disk is full, or a write or sync failed.'
           runbook_url: docs/runbooks/store-not-writable.md
+      - alert: A3NodeSick
+        expr: a3_node_sick{cause!="disk-full"} == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.instance }} is sick: {{ $labels.cause }}'
+          description: '{{ $labels.instance }} is alive, but cannot do all of its work. The others go on without it as far as the number of copies allows.'
+          runbook_url: docs/runbooks/node-sick.md
       - alert: A3DiskFilling
         expr: a3_store_disk_free_bytes < 2147483648 or predict_linear(a3_store_disk_free_bytes[1h], 4 * 3600) < 0
         for: 5m

@@ -2,7 +2,7 @@
 
 from . import (
     aging, ahead, backup, clocks, counting, crashes, deleted, disks, elastic, ends, healing, identity, limits, listing,
-    locks, moving, recovery, repeats, stamps, syncs, tombstones, watch, winners,
+    locks, moving, recovery, repeats, room, shares, sick, stamps, syncs, tombstones, watch, winners,
 )
 
 CASES = {
@@ -28,6 +28,17 @@ CASES = {
     "stamps": stamps.stamps,
     "eio": disks.eio,
     "full": disks.full,
+    "room": room.room,
+    "sick": sick.sick,
+    "loaded": sick.loaded,
+    "firewall": sick.firewall,
+    "unread-log": sick.unread_log,
+    "far": sick.far,
+    "thin": sick.thin,
+    "soak": sick.soak,
+    "greedy": shares.greedy,
+    "large": shares.large,
+    "goodput": shares.goodput,
     "quarantine": disks.quarantine,
     "flips": disks.flips,
     "failed-sync": syncs.failed_sync,
@@ -60,11 +71,11 @@ CASES = {
 
 # Cases that CI omits. Some need root, and a kernel with network namespaces and a firewall. Some are
 # benchmarks. `survivor` waits for a minute, and shows less than `elastic`.
-NOT_IN_CI = ("counter-faults", "rejoin", "cost", "pressure", "listing-million", "survivor")
+NOT_IN_CI = ("counter-faults", "rejoin", "cost", "pressure", "listing-million", "survivor", "soak", "goodput", "loaded", "large")
 
 # Cases that take one to four minutes, the longest first. CI runs every third of them, and the
 # commit selects which.
 LONG = (
     "recover", "elastic", "flips", "watch", "drift", "backup", "memory", "listing", "quarantine", "tombstones", "moving", "million",
-    "recover-purged", "older-purged",
+    "recover-purged", "older-purged", "room", "thin", "far",
 )

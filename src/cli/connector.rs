@@ -14,6 +14,7 @@ use tokio::net::TcpStream;
 use tower::{BoxError, Service};
 
 use super::credentials::cluster_ca;
+use crate::mesh::Resolver;
 use crate::security::{CLUSTER_NAME, provider};
 
 /// Timeout of connecting.
@@ -25,11 +26,11 @@ const KEEPALIVE_RETRIES: u32 = 4;
 
 /// Connects to a node, with TLS if the address begins with `https://`.
 #[derive(Clone, Debug)]
-pub(super) struct Connector(HttpConnector);
+pub(super) struct Connector(HttpConnector<Resolver>);
 
 impl Connector {
     pub(super) fn new() -> Self {
-        let mut connector = HttpConnector::new();
+        let mut connector = HttpConnector::new_with_resolver(Resolver::shared());
         connector.enforce_http(false);
         connector.set_connect_timeout(Some(CONNECT));
         connector.set_keepalive(Some(KEEPALIVE));

@@ -38,7 +38,6 @@ use axum::extract::{Request, State};
 use axum::http::header::CONTENT_LENGTH;
 use axum::http::{HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
-use tokio::sync::Semaphore;
 use tower::ServiceExt;
 use tower_http::compression::CompressionLayer;
 use tower_http::cors::{AllowHeaders, AllowMethods, AllowOrigin, CorsLayer, ExposeHeaders};
@@ -57,6 +56,7 @@ use request::body::BodyBudget;
 use server::accept::Handler;
 use server::access::AccessCheck;
 use server::middleware::{Middleware, handle};
+use server::shares::SharedLimit;
 
 /// The tables of all files of this layer that record metrics.
 pub const METRIC_TABLES: &[&[Metric]] = &[
@@ -73,16 +73,16 @@ pub type RenderMetrics = Arc<dyn Fn() -> String + Send + Sync>;
 struct ApiState {
     node: Arc<Node>,
     bodies: BodyBudget,
+    turns: kv::turns::Turns,
     request_timeout: Duration,
     render_metrics: RenderMetrics,
-    /// Permits for event streams.
-    streams: Arc<Semaphore>,
-    /// Permits for streams of keys, including exports.
-    listings: Arc<Semaphore>,
-    watches: Arc<Semaphore>,
-    long_polls: Arc<Semaphore>,
-    /// Permits for imports.
-    imports: Arc<Semaphore>,
+    /// The limit of event streams.
+    streams: Arc<SharedLimit>,
+    /// The limit of streams of keys, including exports.
+    listings: Arc<SharedLimit>,
+    watches: Arc<SharedLimit>,
+    long_polls: Arc<SharedLimit>,
+    imports: Arc<SharedLimit>,
     /// Signs access tokens. `None` if clients need none.
     tokens: Option<TokenSigner>,
     traces: Arc<traces::RecentTraces>,
@@ -161,13 +161,14 @@ pub fn service(
     let api = Arc::new(ApiState {
         node,
         bodies: BodyBudget::new(options),
+        turns: kv::turns::Turns::new(options),
         request_timeout: options.request_timeout,
         render_metrics,
-        streams: Arc::new(Semaphore::new(cluster::events::STREAMS_MAX)),
-        listings: Arc::new(Semaphore::new(kv::list_stream::STREAMS_MAX)),
-        watches: Arc::new(Semaphore::new(kv::watch::WATCHES_MAX)),
-        long_polls: Arc::new(Semaphore::new(kv::LONG_POLLS_MAX)),
-        imports: Arc::new(Semaphore::new(export_import::IMPORTS_MAX)),
+        streams: SharedLimit::new(cluster::events::STREAMS_MAX),
+        listings: SharedLimit::new(kv::list_stream::STREAMS_MAX),
+        watches: SharedLimit::new(kv::watch::WATCHES_MAX),
+        long_polls: SharedLimit::new(kv::LONG_POLLS_MAX),
+        imports: SharedLimit::new(export_import::IMPORTS_MAX),
         tokens: options.tokens.clone(),
         traces,
         change_progress: cluster::change::ProgressEstimator::default(),

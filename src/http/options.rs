@@ -27,7 +27,7 @@ pub struct Options {
     pub request_timeout: Duration,
     /// How long a head may take from its first byte, and a new connection until its first request.
     pub header_timeout: Duration,
-    /// How long a request's body may take.
+    /// How long a request's body may be silent, or late for its minimum rate.
     pub body_timeout: Duration,
     /// How long a connection may be idle between requests. It must exceed the idle timeout of
     /// clients, up to 600 s at load balancers. Otherwise they send requests to a connection that is
@@ -35,15 +35,12 @@ pub struct Options {
     pub idle_timeout: Duration,
     /// How long a client may take nothing of its response before the connection is closed.
     pub write_timeout: Duration,
-    /// Maximum number of open connections. More are refused.
+    /// Maximum number of open connections. This limit and the next two have some headroom for
+    /// clients that use little.
     pub connections_max: usize,
-    /// Maximum number of open connections from one address.
-    pub connections_per_address_max: usize,
-    /// Maximum number of concurrent requests. More get a 503. Probes and metrics always get a
-    /// response.
+    /// Maximum number of concurrent requests. More wait, except for probes and metrics.
     pub in_flight_max: usize,
-    /// Maximum bytes of request bodies in memory. More requests get a 503. A single value or batch
-    /// is always accepted.
+    /// Maximum bytes of large request bodies in memory. More of them wait.
     pub body_bytes_held_max: usize,
     /// Origins whose pages may use the API from a browser, such as `https://app.example`. Empty if
     /// CORS is off.
@@ -81,9 +78,8 @@ impl Default for Options {
             idle_timeout: Duration::from_secs(620),
             write_timeout: Duration::from_secs(30),
             connections_max: 8192,
-            connections_per_address_max: 4096,
             in_flight_max: 4096,
-            body_bytes_held_max: 256 * 1024 * 1024,
+            body_bytes_held_max: 128 * 1024 * 1024,
             cors_origins: Vec::new(),
             hosts: Vec::new(),
             own_names: Vec::new(),

@@ -91,7 +91,10 @@ async fn revoke(
         id: id.0.clone(),
         informed: informed.members.into_iter().map(Into::into).collect(),
         missing: missing
-            .map(|(node, reason)| MissingMemberBody { node: node.into(), reason })
+            .map(|(node, reason)| MissingMemberBody {
+                node: node.into(),
+                reason: reason.to_string(),
+            })
             .collect(),
     };
     Ok((Extension(TokenChange::Revoked(id)), Json(body)))

@@ -24,7 +24,7 @@ use tonic::Extensions;
 use tonic::transport::server::Connected;
 
 use super::Options;
-use super::endpoint::MeshStream;
+use super::endpoint::{MeshStream, send_promptly};
 use crate::ports::{Header, PeerError};
 use crate::security::{HandshakeError, MemberTls, begins_with_tls};
 use crate::types::InstanceId;
@@ -132,9 +132,7 @@ fn accepted(
                 match listener.accept().await {
                     Ok((stream, peer)) => match Arc::clone(&permits).try_acquire_owned() {
                         Ok(permit) => {
-                            // This fails only if the connection is already closed, which its reader
-                            // will notice.
-                            let _ = stream.set_nodelay(true);
+                            send_promptly(&stream);
                             return Some(((stream, peer, permit), listener));
                         }
                         Err(_) => warnings.warn(&format!(

@@ -10,9 +10,9 @@
 
 use std::sync::Arc;
 
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
-use super::channels::Channels;
+use super::channels::{Channels, PooledChannel};
 use super::context::MeshContext;
 use super::wire::{self, CallMessage, proto, status};
 use super::{endpoint, message_size};
@@ -37,18 +37,33 @@ impl UnaryCalls {
     }
 
     /// Sends a request to an address and returns the reply. If `instance` is given, every other
-    /// instance rejects the request.
+    /// instance rejects the request. A call of repair may pass its deadline while bytes arrive.
     pub(super) async fn call(
         &self,
         address: &str,
         instance: Option<InstanceId>,
         request: PeerRequest,
+        deadline: Instant,
     ) -> Result<PeerReply, PeerError> {
-        let sent_at = Instant::now();
         let (channels, bytes) = self.channels_for(&request);
-        let handler = self.shared.handler().ok_or(PeerError::Unreachable)?;
         let pooled = channels.to(address, &self.shared)?;
         let _permits = pooled.reserve(bytes)?;
+        let call = Box::pin(self.call_on(&pooled, instance, request));
+        let result = match std::ptr::eq(channels, &self.repair) {
+            true => pooled.progress.unless_silent(deadline, call).await,
+            false => timeout_at(deadline, call).await.ok(),
+        };
+        result.unwrap_or(Err(PeerError::TimedOut))
+    }
+
+    async fn call_on(
+        &self,
+        pooled: &PooledChannel,
+        instance: Option<InstanceId>,
+        request: PeerRequest,
+    ) -> Result<PeerReply, PeerError> {
+        let sent_at = Instant::now();
+        let handler = self.shared.handler().ok_or(PeerError::Unreachable)?;
         let mut client = endpoint::client(pooled.channel.clone());
         let header = Some(wire::header(&handler.header(instance), instance));
         let metrics = &self.shared.metrics;

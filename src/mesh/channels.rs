@@ -10,10 +10,12 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
 use super::context::MeshContext;
 use super::endpoint::{self, STREAMS_MAX};
+use super::progress::Progress;
 use crate::ports::PeerError;
 
 /// At most [`channels_max`](super::Options::channels_max) connections. A new one replaces the least
@@ -32,6 +34,7 @@ struct OpenChannels {
 #[derive(Clone)]
 pub(super) struct PooledChannel {
     pub(super) channel: Channel,
+    pub(super) progress: Progress,
     limits: Arc<ChannelLimits>,
 }
 
@@ -60,15 +63,17 @@ impl Channels {
             return Ok(pooled.clone());
         }
         let options = &shared.options;
-        let channel = endpoint::endpoint(address, options, &shared.spawn)?
-            .connect_with_connector_lazy(endpoint::connector(options.tls.clone(), None));
+        let progress = Progress::default();
+        let channel =
+            endpoint::endpoint(address, options, &shared.spawn, CancellationToken::new())?
+                .connect_with_connector_lazy(endpoint::connector(options, None, progress.clone()));
         let bytes_max = options.bytes_in_flight_max.min(Semaphore::MAX_PERMITS);
         let limits = ChannelLimits {
             calls: Semaphore::new(STREAMS_MAX as usize),
             bytes: Semaphore::new(bytes_max),
             bytes_max,
         };
-        let pooled = PooledChannel { channel, limits: Arc::new(limits) };
+        let pooled = PooledChannel { channel, progress, limits: Arc::new(limits) };
         if open.by_address.len() >= options.channels_max {
             let oldest = open
                 .by_address

@@ -121,7 +121,7 @@ impl Peers for MeshPeers {
         let calls = self.calls.clone();
         Box::pin(async move {
             let (address, instance) = target.ok_or(PeerError::Unreachable)?;
-            with_deadline(deadline, calls.call(&address, instance, request)).await
+            calls.call(&address, instance, request, deadline).await
         })
     }
 
@@ -166,7 +166,8 @@ impl MeshPeers {
         async move {
             let handler = handler.ok_or(PeerError::Unreachable)?;
             let header = handler.header(None);
-            with_deadline(deadline, handler.handle(header, request)).await
+            let reply = tokio::time::timeout_at(deadline, handler.handle(header, request)).await;
+            reply.unwrap_or(Err(PeerError::TimedOut))
         }
     }
 
@@ -181,13 +182,6 @@ impl MeshPeers {
             self.shared.fail(overdue.queued, &unsent);
         }
     }
-}
-
-async fn with_deadline(
-    deadline: Instant,
-    call: impl Future<Output = Result<PeerReply, PeerError>>,
-) -> Result<PeerReply, PeerError> {
-    tokio::time::timeout_at(deadline, call).await.unwrap_or(Err(PeerError::TimedOut))
 }
 
 /// Times out requests whose deadline has passed, until the peers are dropped.

@@ -3,19 +3,24 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use hyper::Uri;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 use tokio_util::either::Either;
+use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
 use tower::{BoxError, Service, service_fn};
 
 use super::Options;
+use super::progress::{CountedStream, Progress};
+use super::resolver::Resolver;
 use super::wire::proto::mesh_client::MeshClient;
 use crate::ports::{PeerError, Spawn};
-use crate::security::{HandshakeError, MemberTls, TlsStream};
+use crate::security::{HandshakeError, TlsStream};
 use crate::types::InstanceId;
 use crate::types::limits::{MESH_MESSAGE_BYTES_MAX, VALUE_BYTES_CEILING};
 
@@ -29,16 +34,18 @@ pub(super) const STREAMS_MAX: u32 = 1024;
 /// A connection between two nodes, without or with TLS.
 pub(super) type MeshStream = Either<TcpStream, TlsStream>;
 
-/// Runs the tasks of connections as tasks of the node, so that they end with it.
-struct ConnectionExecutor(Arc<dyn Spawn>);
+/// Runs the tasks of connections as tasks of the node, so that they end with it. The token ends
+/// them sooner: a stream that waits for its next request would keep its connection open for ever.
+struct ConnectionExecutor(Arc<dyn Spawn>, CancellationToken);
 
 impl hyper::rt::Executor<Pin<Box<dyn Future<Output = ()> + Send>>> for ConnectionExecutor {
     fn execute(&self, task: Pin<Box<dyn Future<Output = ()> + Send>>) {
-        self.0.spawn(task);
+        let task = self.1.clone().run_until_cancelled_owned(task);
+        self.0.spawn(Box::pin(async { task.await.unwrap_or(()) }));
     }
 }
 
-/// Returns an endpoint at `host:port`.
+/// Returns an endpoint at `host:port`. Its connections end with `end` at the latest.
 ///
 /// # Errors
 /// [`PeerError::Unreachable`] if the address is invalid.
@@ -46,39 +53,51 @@ pub(super) fn endpoint(
     address: &str,
     options: &Options,
     spawn: &Arc<dyn Spawn>,
+    end: CancellationToken,
 ) -> Result<Endpoint, PeerError> {
     let endpoint =
         Endpoint::from_shared(format!("http://{address}")).map_err(|_| PeerError::Unreachable)?;
     Ok(endpoint
-        .connect_timeout(options.connect_timeout)
         .http2_keep_alive_interval(options.keep_alive_interval)
         .keep_alive_timeout(options.keep_alive_timeout)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(options.stream_window_bytes)
         .initial_connection_window_size(options.connection_window_bytes)
-        .executor(ConnectionExecutor(spawn.clone())))
+        .executor(ConnectionExecutor(spawn.clone(), end)))
 }
 
 /// Returns the connector of endpoints. With TLS, it connects only to a member of the cluster, and
 /// only to the expected instance. If this node allows peers without TLS, they are tried without it.
+///
+/// The look-up, the connection and the handshake each have a timeout of their own.
 pub(super) fn connector(
-    tls: Option<Arc<MemberTls>>,
+    options: &Options,
     expected: Option<InstanceId>,
-) -> impl Service<Uri, Response = TokioIo<MeshStream>, Error = BoxError, Future: Send + 'static>
-+ Send
-+ 'static {
+    progress: Progress,
+) -> impl Service<
+    Uri,
+    Response = TokioIo<CountedStream<MeshStream>>,
+    Error = BoxError,
+    Future: Send + 'static,
+> + Send
++ use<> {
+    let Options { tls, connect_timeout, greeting_timeout, .. } = options.clone();
     service_fn(move |uri: Uri| {
-        let tls = tls.clone();
+        let (tls, progress) = (tls.clone(), progress.clone());
         async move {
-            let stream = connect(uri.clone()).await?;
-            let Some(tls) = tls else { return Ok(TokioIo::new(Either::Left(stream))) };
-            match tls.connect(stream, expected).await {
-                Ok(stream) => Ok(TokioIo::new(Either::Right(stream))),
-                Err(HandshakeError::NoTls) if tls.allows_plain() => {
-                    Ok(TokioIo::new(Either::Left(connect(uri).await?)))
-                }
-                Err(error) => Err(error.into()),
-            }
+            let stream = connect(uri.clone(), connect_timeout).await?;
+            let stream = match tls {
+                None => Either::Left(stream),
+                Some(tls) => match timeout(greeting_timeout, tls.connect(stream, expected)).await {
+                    Ok(Ok(stream)) => Either::Right(stream),
+                    Ok(Err(HandshakeError::NoTls)) if tls.allows_plain() => {
+                        Either::Left(connect(uri, connect_timeout).await?)
+                    }
+                    Ok(Err(error)) => return Err(error.into()),
+                    Err(late) => return Err(std::io::Error::from(late).into()),
+                },
+            };
+            Ok(TokioIo::new(CountedStream(stream, progress)))
         }
     })
 }
@@ -87,12 +106,23 @@ pub(super) fn connector(
 ///
 /// The usual mesh ports are among those that Linux gives to outgoing connections. With
 /// `SO_REUSEADDR`, such a connection does not keep a node from listening on its port.
-async fn connect(uri: Uri) -> Result<TcpStream, BoxError> {
-    let mut connector = HttpConnector::new();
+async fn connect(uri: Uri, timeout: Duration) -> Result<TcpStream, BoxError> {
+    let mut connector = HttpConnector::new_with_resolver(Resolver::shared());
+    connector.set_connect_timeout(Some(timeout));
     connector.enforce_http(false);
-    connector.set_nodelay(true);
     connector.set_reuse_address(true);
-    Ok(connector.call(uri).await?.into_inner())
+    let stream = connector.call(uri).await?.into_inner();
+    send_promptly(&stream);
+    Ok(stream)
+}
+
+/// Keeps small messages from waiting in the operating system: for an acknowledgement, or behind
+/// megabytes of values. On a slow link, a ping would time out there, and end the connection.
+pub(super) fn send_promptly(stream: &TcpStream) {
+    // These fail only if the connection is already closed, which its reader will notice.
+    let _ = stream.set_nodelay(true);
+    #[cfg(target_os = "linux")]
+    let _ = socket2::SockRef::from(stream).set_tcp_notsent_lowat(128 * 1024);
 }
 
 pub(super) fn client(channel: Channel) -> MeshClient<Channel> {
@@ -121,7 +151,7 @@ mod tests {
         // A connection of another program may share the port, and occupy it.
         for _ in 0..20 {
             let uri = format!("http://{}", peer.local_addr().unwrap()).parse().unwrap();
-            let connection = connect(uri).await.unwrap();
+            let connection = connect(uri, Duration::from_secs(30)).await.unwrap();
             if TcpListener::bind(connection.local_addr().unwrap()).await.is_ok() {
                 return;
             }

@@ -19,7 +19,9 @@
 //! 5. `wire` converts from and to protobuf.
 //!
 //! Invariants:
-//! - Each request gets exactly one result, at most 0.1 s after its deadline.
+//! - Each request gets exactly one result, at most 0.1 s after its deadline. Background work
+//!   times out on silence instead: it gets the time that its bytes need on a slow link.
+//! - An attempt to connect that ends closes its connection.
 //! - [`Unreachable`](crate::ports::PeerError::Unreachable), `Overloaded`, `WrongRecipient` and
 //!   `ForeignCluster` mean that the request was never sent. A sent request without a reply fails
 //!   with `TimedOut` or `Lost`.
@@ -42,6 +44,8 @@ mod context;
 mod endpoint;
 mod message_size;
 mod metrics;
+mod progress;
+mod resolver;
 mod server;
 mod stream;
 mod wire;
@@ -53,6 +57,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use client::MeshPeers;
+pub use resolver::Resolver;
 pub use server::serve;
 pub use stream::batcher::Batcher;
 pub use stream::pending::{Lane, OverdueRequests, PendingRequest, PendingRequests};
@@ -67,8 +72,7 @@ pub const METRIC_TABLES: &[&[Metric]] = &[metrics::METRICS, stream::peer::METRIC
 /// The options of the mesh. The defaults are meant for production.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// How long connecting and greeting may take. A longer timeout keeps requests to a vanished
-    /// host in the queue for longer. With a shorter one, a slow network looks like a dead one.
+    /// How long a TCP connection may take, and how long requests wait for the first link to a peer.
     pub connect_timeout: Duration,
     /// The wait before the second connection attempt. It doubles with each failure and has jitter.
     pub reconnect_min: Duration,
@@ -94,7 +98,7 @@ pub struct Options {
     /// Maximum number of connections from peers. Further connections are closed at once. A member
     /// opens a few.
     pub connections_max: usize,
-    /// How long a new connection may take to send the HTTP/2 preface.
+    /// How long a new connection may take for its TLS handshake, and for its greetings.
     pub greeting_timeout: Duration,
     /// HTTP/2's flow-control window for one stream, in bytes. It must fit several messages;
     /// otherwise the sender waits for the window instead of the network.

@@ -33,7 +33,7 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join};
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
@@ -74,6 +74,7 @@ pub const METRIC_TABLES: &[&[Metric]] = &[
     watch::METRICS,
     clock::METRICS,
     peers::gossip::METRICS,
+    peers::monitor::METRICS,
     topology::transfer::METRICS,
     repair::handoff::METRICS,
     repair::anti_entropy::METRICS,
@@ -169,6 +170,7 @@ impl Node {
         let succession = Arc::clone(&self.succession);
         spawn.spawn(Box::pin(Arc::clone(&self.replica).keep_redelivering(succession)));
         spawn.spawn(Box::pin(Arc::clone(&self.changer).run()));
+        spawn.spawn(Box::pin(peers::monitor::run(self.parts.clone())));
         self.coordinator.start();
         self.watches.start();
     }
@@ -194,7 +196,7 @@ impl Node {
         self.founding.run(mode).await?;
         self.gossip.start();
         // The node must know that its clock is wrong before it gives any write a timestamp.
-        self.parts.clock.compare().await;
+        join(self.parts.clock.compare(), self.coordinator.measure_peers()).await;
         if self.parts.routing.is_rebuilding() {
             self.note("is a new instance: it transfers its slots from the other members before it serves clients");
         }
@@ -272,6 +274,10 @@ impl Node {
     }
 }
 
+fn refused(failure: kv::request::Failure) -> PeerError {
+    PeerError::Refused(failure.kind.to_string())
+}
+
 impl PeerHandler for Node {
     fn header(&self, to: Option<InstanceId>) -> Header {
         let (mark, known_mark) = self.rollback.marks_for(to);
@@ -326,6 +332,9 @@ impl PeerHandler for Node {
     ) -> BoxFuture<'static, Result<PeerReply, PeerError>> {
         Box::pin(async move {
             peers::strangers::check_request(&self.parts.routing, &from, &request)?;
+            if from.node != self.parts.me {
+                self.parts.reach.on_call();
+            }
             match request {
                 PeerRequest::Gossip(packet) => {
                     self.gossip.handle(&packet);
@@ -335,8 +344,7 @@ impl PeerHandler for Node {
                     Ok(self.gossip.answer_node_info(from.node, &digest))
                 }
                 PeerRequest::Propose { proposal, timeout_ms, trace, wants_steps } => {
-                    self.check_joined(Level::Linearizable)
-                        .map_err(|f| PeerError::Refused(f.kind.to_string()))?;
+                    self.check_joined(Level::Linearizable).map_err(refused)?;
                     let span = trace::span(trace.as_deref());
                     let trace = trace::within(&span, trace);
                     let answer =
@@ -379,12 +387,10 @@ impl PeerHandler for Node {
                 }
                 PeerRequest::Replace { epoch, newcomer, succeeds } => {
                     if (from.node, from.instance) != newcomer.node_instance() {
-                        return Err(PeerError::Protocol(
-                            "the request is on behalf of another node than its sender".into(),
-                        ));
+                        let why = "the request is on behalf of another node than its sender";
+                        return Err(PeerError::Protocol(why.into()));
                     }
-                    self.check_joined(Level::Linearizable)
-                        .map_err(|f| PeerError::Refused(f.kind.to_string()))?;
+                    self.check_joined(Level::Linearizable).map_err(refused)?;
                     self.succession.answer_replace(epoch, newcomer, succeeds).await
                 }
                 PeerRequest::Founded { topology } if self.is_same_cluster(&topology) => {

@@ -13,7 +13,8 @@ use crate::protocol::access::{AccessList, ListedToken};
 use crate::types::{
     AccessId, DropRequest, DropResult, Floor, HashSum, Hlc, Identity, Key, Leaf, LeafEntry,
     NodeNum, Record, ReplicaRequest, ResultId, ScanPage, ScanRequest, SealResult, Slot, SlotEntry,
-    SlotFloor, SlotSet, SlotSurvey, StoredResult, Token, Topology, TopologyError, Version, Vote,
+    SlotFloor, SlotSet, SlotSurvey, StoredResult, Token, Topology, TopologyError, Version, Vitals,
+    Vote,
 };
 
 /// A request for this node's disk.
@@ -134,6 +135,9 @@ pub enum StoreError {
     /// A read got no connection, for example at the limit of open files. A later read may succeed.
     #[error("cannot open a connection to the database: {0}")]
     NoConnection(String),
+    /// Nothing was written. A later write may succeed.
+    #[error("another program has locked the database")]
+    Busy,
     /// The store is closing. Nothing was written.
     #[error("the store is closing")]
     Closing,
@@ -214,6 +218,9 @@ pub trait Store: PurgeStore {
 
     /// Returns the contents of the store, from memory.
     fn totals(&self) -> StoreTotals;
+
+    /// Returns what the store has measured of itself. Never waits for the disk.
+    fn vitals(&self) -> Vitals;
 
     /// Returns the keys of some slots in order, each with the newest of its record and hints. All
     /// come from one snapshot, which has everything acknowledged before. A page is limited in rows

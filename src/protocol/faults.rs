@@ -1,4 +1,4 @@
-//! Faults by name: cut links, slow nodes and wrong clocks.
+//! Faults by name: cut links, slow nodes, wrong clocks, and full or frozen disks.
 //!
 //! `a3 dev` and the simulator both ask [`NetworkFaults`] what becomes of a message. A cut thus
 //! means the same in both. Times are durations since any fixed moment of the caller.
@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::NodeNum;
 use crate::types::units::show_duration;
+use crate::types::{DiskFault, NodeNum};
 
 /// The time after which a node notices that the connection over a cut link is dead.
 pub const DISCONNECTED_AFTER: Duration = Duration::from_secs(3);
@@ -56,6 +56,11 @@ impl<N: Copy + Ord> NetworkFaults<N> {
         }
     }
 
+    /// Delays each message to or from a node.
+    pub fn set_delay(&mut self, node: N, by: Duration) {
+        self.delays.insert(node, by);
+    }
+
     /// Returns what becomes of a message. The delays of both ends add up.
     pub fn fate(&self, from: N, to: N) -> MessageFate {
         if self.cuts.contains_key(&(from, to)) {
@@ -83,8 +88,10 @@ impl NetworkFaults<NodeNum> {
         for link in links {
             self.cuts.entry(link).or_insert((1, now));
         }
-        self.delays =
-            faults.slow_ms.iter().map(|(node, ms)| (*node, Duration::from_millis(*ms))).collect();
+        self.delays.clear();
+        for (node, ms) in &faults.slow_ms {
+            self.set_delay(*node, Duration::from_millis(*ms));
+        }
     }
 }
 
@@ -95,6 +102,8 @@ pub struct FaultSet {
     cuts: BTreeSet<(NodeNum, NodeNum)>,
     slow_ms: BTreeSet<(NodeNum, u64)>,
     clock_ms: BTreeSet<(NodeNum, i64)>,
+    #[serde(default)]
+    disks: BTreeSet<(NodeNum, DiskFault)>,
 }
 
 impl FaultSet {
@@ -114,6 +123,15 @@ impl FaultSet {
         self.clock_ms.extend((ms != 0).then_some((node, ms)));
     }
 
+    pub fn set_disk(&mut self, node: NodeNum, fault: Option<DiskFault>) {
+        self.disks.retain(|(sick, _)| *sick != node);
+        self.disks.extend(fault.map(|fault| (node, fault)));
+    }
+
+    pub fn disk(&self, node: NodeNum) -> Option<DiskFault> {
+        self.disks.iter().find(|(sick, _)| *sick == node).map(|(_, fault)| *fault)
+    }
+
     pub fn heal_link(&mut self, one: NodeNum, other: NodeNum) {
         self.cuts.remove(&(one.min(other), one.max(other)));
     }
@@ -123,6 +141,7 @@ impl FaultSet {
         self.cuts.retain(|(one, other)| node != *one && node != *other);
         self.set_delay(node, 0);
         self.set_clock(node, 0);
+        self.set_disk(node, None);
     }
 
     /// Whether messages pass between two nodes without loss or delay.
@@ -140,7 +159,9 @@ impl FaultSet {
     pub fn names(&self) -> Vec<FaultName<NodeNum>> {
         let slow = self.slow_ms.iter().map(|(node, ms)| FaultName::Slow(*node, *ms));
         let clocks = self.clock_ms.iter().map(|(node, ms)| FaultName::Clock(*node, *ms));
-        FaultName::of_cuts(&self.links()).into_iter().chain(slow).chain(clocks).collect()
+        let disks = self.disks.iter().map(|(node, fault)| FaultName::Disk(*node, *fault));
+        let cuts = FaultName::of_cuts(&self.links()).into_iter();
+        cuts.chain(slow).chain(clocks).chain(disks).collect()
     }
 
     /// Returns both directions of each cut link.
@@ -159,6 +180,7 @@ pub enum FaultName<N> {
     Slow(N, u64),
     /// The clock is ahead by so many milliseconds.
     Clock(N, i64),
+    Disk(N, DiskFault),
 }
 
 impl<N: Copy + Ord> FaultName<N> {
@@ -194,6 +216,8 @@ impl<N: fmt::Display> fmt::Display for FaultName<N> {
             Self::Cut(node, others) => write!(f, "cut {node} {}", list(others)),
             Self::CutOneWay(node, others) => write!(f, "cut {node} {} one way", list(others)),
             Self::Slow(node, ms) => write!(f, "slow {node} {}", time(*ms)),
+            Self::Disk(node, DiskFault::Full) => write!(f, "fill {node}"),
+            Self::Disk(node, DiskFault::Frozen) => write!(f, "freeze {node}"),
             Self::Clock(node, ms) => {
                 let sign = if *ms < 0 { '-' } else { '+' };
                 write!(f, "clock {node} {sign}{}", time(ms.unsigned_abs()))

@@ -39,6 +39,13 @@ struct MemberBody {
     liveness: String,
     /// Whether the node that you asked would send requests to the member now.
     reachable: bool,
+    /// The round trip from the node that you asked, in milliseconds. Null for that node itself, and
+    /// for a member that does not reply.
+    #[serde(default)]
+    round_trip_ms: Option<u32>,
+    /// The causes of the member's sicknesses, as in `/cluster/health`.
+    #[serde(default)]
+    sick: Vec<String>,
     /// The number of slots (of 256) of which the member is a home replica.
     slots: usize,
     /// The address for other nodes, as `host:port`.
@@ -82,8 +89,9 @@ struct HintsKeptBody {
 /// Whether all keys can be read and written.
 #[schema(as = Health)]
 struct HealthBody {
-    /// `healthy`: every home replica of every slot is reachable. `degraded`: every slot can be read
-    /// and written at quorum, counting fallbacks. `unavailable`: some slot cannot.
+    /// `healthy`: every home replica of every slot is reachable, and no member is sick.
+    /// `degraded`: every slot can be read and written at quorum, counting fallbacks.
+    /// `unavailable`: some slot cannot.
     #[schema(example = "healthy")]
     status: String,
     /// The number of slots whose home replicas are all reachable.
@@ -91,12 +99,42 @@ struct HealthBody {
     /// The number of slots with a majority of their home replicas reachable, including those with
     /// all.
     slots_at_quorum: usize,
-    /// The number of slots that cannot be read and written at quorum, even with fallbacks.
+    /// The number of slots with too few reachable nodes for a quorum, even with fallbacks.
     slots_unavailable: usize,
     slots_total: usize,
     members_down: Vec<NodeName>,
     /// The number of undelivered hints on all nodes that reported theirs.
     hints_pending: u64,
+    /// The number of slots that take no values in time, because members are down or sick.
+    #[serde(default)]
+    slots_without_writes: usize,
+    /// The number of slots that serve no conditional writes, because members are down or sick.
+    #[serde(default)]
+    slots_without_conditions: usize,
+    /// The members that are reachable, but cannot do all of their work.
+    #[serde(default)]
+    sick: Vec<SicknessBody>,
+}
+
+/// One sickness of one member.
+#[schema(as = Sickness)]
+struct SicknessBody {
+    node: NodeName,
+    /// `disk-frozen`, `disk-full`, `unreached`, `slow`, `hints-full` or `few-descriptors`.
+    #[schema(example = "disk-full")]
+    cause: String,
+    /// The cause, for people.
+    text: String,
+    /// The next step for an operator.
+    advice: String,
+}
+
+/// A member that may be stopped now.
+#[schema(as = OkToStop)]
+struct OkToStopBody {
+    node: NodeName,
+    /// The number of slots that serve no conditional writes meanwhile, as they have two copies.
+    slots_without_conditions: usize,
 }
 
 /// The ring: the home replicas of each slot, and the slots of each member.

@@ -1,4 +1,5 @@
-//! The network and the clock of a node that `a3 dev` started. They wrap the real ports.
+//! The network, the clock and the disk of a node that `a3 dev` started. The first two wrap the real
+//! ports. The store has the faults of its disk itself.
 //!
 //! The wrapper of the network sees each request leave and its reply return. Every node of the
 //! cluster has one, so both directions of a link are covered.
@@ -9,8 +10,8 @@
 //! - `Unreachable` still means that nothing was sent.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -22,8 +23,9 @@ use crate::ports::{
     ReplicaResult, ReplyTo, Spawn,
 };
 use crate::protocol::faults::{FaultSet, MessageFate, NetworkFaults};
+use crate::storage::SqliteStore;
 use crate::system::SystemClock;
-use crate::types::{InstanceId, NodeNum};
+use crate::types::{DiskFault, InstanceId, NodeNum};
 
 /// The timeout of a lost request that has no deadline. The mesh has the same.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -37,6 +39,7 @@ pub struct InjectedFaults {
     /// The node at each mesh address. Gossip names its receiver by the address alone.
     addresses: RwLock<BTreeMap<String, NodeNum>>,
     clock_ms: AtomicI64,
+    disk: Mutex<(Option<DiskFault>, Weak<SqliteStore>)>,
 }
 
 impl InjectedFaults {
@@ -47,6 +50,7 @@ impl InjectedFaults {
             network: RwLock::default(),
             addresses: RwLock::default(),
             clock_ms: AtomicI64::new(0),
+            disk: Mutex::default(),
         }
     }
 
@@ -55,6 +59,17 @@ impl InjectedFaults {
         *self.addresses.write() = addresses;
         self.network.write().follow(faults, self.began.elapsed());
         self.clock_ms.store(faults.clock_ms(self.me), Ordering::Relaxed);
+        let (fault, store) = &mut *self.disk.lock();
+        // Only a change, because a node that stops has ended the fault by itself.
+        if std::mem::replace(fault, faults.disk(self.me)) != *fault {
+            store.upgrade().inspect(|store| store.set_fault(*fault));
+        }
+    }
+
+    pub(super) fn set_store(&self, store: &Arc<SqliteStore>) {
+        let mut disk = self.disk.lock();
+        disk.1 = Arc::downgrade(store);
+        store.set_fault(disk.0);
     }
 
     /// Returns the fate of a message to or from a peer. These faults affect both directions alike.

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
@@ -19,6 +20,9 @@ const UPKEEP_EVERY: Duration = Duration::from_secs(1);
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const SLOT_HEALTH: [&str; 4] = ["full", "quorum", "stood_in", "lost"];
 
+/// The lines that the log has dropped. It begins before there are metrics.
+pub static LOG_LINES_DROPPED: AtomicU64 = AtomicU64::new(0);
+
 metrics::table! {
     READY: Gauge = "a3_node_ready", "Whether the node is ready for clients (1) or not (0).";
     EPOCH: Gauge = "a3_topology_epoch",
@@ -30,10 +34,12 @@ metrics::table! {
     STORE_KEYS: Gauge = "a3_store_keys", "Live keys on this node.";
     STORE_TOMBSTONES: Gauge = "a3_store_tombstones", "Tombstones on this node.";
     STORE_BYTES: Gauge = "a3_store_bytes", "Size of the keys and values on this node, in bytes.";
-    STORE_FILE: Gauge = "a3_store_file_bytes", "Size of the database file, in bytes.";
+    STORE_FILE: Gauge = "a3_store_file_bytes", "Space that the database file takes on the disk, in bytes.";
     STORE_WAL: Gauge = "a3_store_wal_bytes", "Size of the write-ahead log, in bytes.";
     STORE_DISK_FREE: Gauge = "a3_store_disk_free_bytes",
         "Free space on the disk of the data directory, in bytes.";
+    LOG_DROPPED: Counter = "a3_log_lines_dropped_total",
+        "Log lines that were dropped, because stderr failed or was not read.";
     BUILD: Gauge = "a3_build_info",
         "Always 1. The label has the version of the program.", version: &[VERSION];
 }
@@ -94,6 +100,7 @@ pub(super) async fn upkeep(
         if let Ok(disk) = statvfs(&data_dir) {
             gauges.disk_free.set(disk.f_bavail as f64 * disk.f_frsize as f64);
         }
+        metrics::counter(LOG_DROPPED, &[]).absolute(LOG_LINES_DROPPED.load(Ordering::Relaxed));
         process.collect();
         recorder.run_upkeep();
     }

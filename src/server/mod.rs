@@ -45,12 +45,15 @@ use crate::types::limits::RESULTS_KEPT_MS;
 use crate::types::{Features, InstanceId};
 use crate::{http, mesh};
 pub use faults::InjectedFaults;
+pub use metrics::LOG_LINES_DROPPED;
 use security::SecurityFiles;
 
 /// A write-ahead log of this size is checkpointed completely between two commits.
 const WAL_BYTES_MAX: u64 = 256 * 1024 * 1024;
 /// How long the store may take to close after a second stop request.
 const CLOSED_WITHIN: Duration = Duration::from_secs(2);
+/// The time for the last line of the log, before the process exits.
+const LAST_LINE_WAIT: Duration = Duration::from_millis(50);
 
 /// The reason why a node did not start, or had to stop.
 #[derive(Debug, thiserror::Error)]
@@ -128,6 +131,7 @@ pub async fn serve(config: Config, dev: Option<DevHooks>) -> Result<Ended, Serve
     let clock = faults::clock(faults.as_ref());
     let files = SecurityFiles::load(&config).map_err(ServeError::Security)?;
     let store = SqliteStore::open(storage_options(&config), clock.clone(), &*entropy)?;
+    faults.iter().for_each(|faults| faults.set_store(&store));
     let http_listener = listen("REST", config.http_listen()).await?;
     let mesh_listener = listen("mesh", config.mesh_listen()).await?;
 
@@ -167,14 +171,9 @@ pub async fn serve(config: Config, dev: Option<DevHooks>) -> Result<Ended, Serve
     let life = async {
         let life = async {
             ended = run_until_stopped(&config, &node, &store, &asked).await;
-            notify_manager(match &ended {
-                // No `STOPPING=1` here: a service manager would kill the process that replaces this
-                // one.
-                Ok(Ended::StartAgain) => {
-                    "STATUS=restarts to fetch the lost data from the other members"
-                }
-                _ => "STOPPING=1\nSTATUS=finishes the requests in progress",
-            });
+            notify_manager_of_end(&ended);
+            // The stop needs the disk.
+            store.set_fault(None);
             node.announce_leave().await;
             stop_http.cancel();
         };
@@ -228,6 +227,7 @@ impl StopRequests {
             tracing::error!(
                 "the store was not closed in time; the next start recovers it as after a crash"
             );
+            tokio::time::sleep(LAST_LINE_WAIT).await;
             std::process::exit(1);
         }));
         Ok(asked)
@@ -275,6 +275,14 @@ async fn run_until_stopped(
     }
     tracing::info!(node = %config.node, "stopping");
     Ok(Ended::Stopped)
+}
+
+fn notify_manager_of_end(ended: &Result<Ended, ServeError>) {
+    notify_manager(match ended {
+        // No `STOPPING=1` here: a service manager would kill the process that replaces this one.
+        Ok(Ended::StartAgain) => "STATUS=restarts to fetch the lost data from the other members",
+        _ => "STOPPING=1\nSTATUS=finishes the requests in progress",
+    });
 }
 
 /// Notifies the service manager, if there is one.

@@ -1,15 +1,15 @@
 //! Checkpoints: a thread of its own copies the write-ahead log into the database in steps,
-//! so that no commit has to.
+//! so that no commit has to. It also measures the disk, and gives free space back.
 //!
 //! Invariants:
 //! - The log stays below its limit. Past half of it, the checkpointer blocks commits (by the gate
 //!   of the counters), copies the rest and restarts the log. A writer that reaches the limit before
 //!   that waits. The checkpointer waits for readers, too, whose snapshots are short.
-//! - The log's file keeps its length: a sync after overwriting has less metadata
-//!   than after growing.
+//! - Up to that limit the log's file keeps its length: a sync after overwriting has less metadata
+//!   than after growing. It is never empty, which the next start would take for a lost log.
 //! - A failed sync stops the store here, too. A full disk only delays the checkpoint.
 
-use std::path::PathBuf;
+use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,10 +17,15 @@ use parking_lot::{Condvar, Mutex};
 use rusqlite::{Connection, ErrorCode};
 
 use super::engine::Engine;
+use super::engine::batch_error::{BatchError, is_damage};
 use super::files::lacks_quota;
+use super::free_pages::Reclaim;
 use super::index::counters::Counters;
+use super::room::{Disk, DiskUsage};
 use super::startup::connection::{self, PAGE_BYTES};
+use super::startup::migrations::KNOWN;
 use super::status::StoreStatus;
+use super::threads;
 
 /// Bytes of a frame in the log: its header and one page.
 const FRAME_BYTES: u64 = PAGE_BYTES + 24;
@@ -31,6 +36,13 @@ const STEP_BYTES: u64 = 16 * 1024 * 1024;
 const LIMIT_WAIT: Duration = Duration::from_secs(2);
 /// After this long without a step the rest of the log is copied, too.
 const IDLE: Duration = Duration::from_secs(1);
+/// The pause between two steps that give space back.
+const RECLAIM_PAUSE: Duration = Duration::from_millis(250);
+/// A file that is almost empty is written again, which also reduces its length. Its pages in use
+/// must be at most this many bytes, and the free ones at least twice as many.
+const REWRITE_BYTES_MAX: u64 = 16 * 1024 * 1024;
+/// How often a backup tries to complete a checkpoint. Each attempt may wait for readers.
+const SNAPSHOT_ATTEMPTS: usize = 50;
 
 /// The length of the log, and how much of it is in the database.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -52,8 +64,9 @@ impl WalStatus {
 struct CheckpointSignal {
     due: bool,
     wrote: bool,
-    /// The next step is due at this many bytes that are not copied yet.
-    due_at: u64,
+    /// The bytes that the last step could not copy. While a snapshot is held, more attempts only
+    /// take time, so the next step counts from here.
+    left_bytes: u64,
     /// How often the log restarted.
     restarts: u64,
     /// The log could not restart in time, as a snapshot of it is held. Then no writer waits again.
@@ -68,9 +81,7 @@ pub(super) struct Checkpointer {
     restarted: Condvar,
     status: Arc<StoreStatus>,
     book: Arc<Counters>,
-    wal_bytes_max: u64,
-    step_bytes: u64,
-    files: [PathBuf; 2],
+    pub(super) disk: Disk,
 }
 
 enum CheckpointMode {
@@ -96,18 +107,11 @@ fn checkpoint(conn: &Connection, mode: &CheckpointMode) -> rusqlite::Result<(boo
 }
 
 impl Checkpointer {
-    pub(super) fn new(
-        status: Arc<StoreStatus>,
-        book: Arc<Counters>,
-        wal_bytes_max: u64,
-        database: PathBuf,
-        wal: PathBuf,
-    ) -> Self {
-        let step_bytes = STEP_BYTES.min(wal_bytes_max / 4);
+    pub(super) fn new(status: Arc<StoreStatus>, book: Arc<Counters>, disk: Disk) -> Self {
         let signal = CheckpointSignal {
             due: false,
             wrote: false,
-            due_at: step_bytes,
+            left_bytes: 0,
             restarts: 0,
             pinned: false,
             closing: false,
@@ -118,11 +122,9 @@ impl Checkpointer {
             restarted: Condvar::new(),
             status,
             book,
-            wal_bytes_max,
-            step_bytes,
-            files: [database, wal],
+            disk,
         };
-        checkpointer.measure();
+        checkpointer.publish_sizes();
         checkpointer
     }
 
@@ -132,10 +134,12 @@ impl Checkpointer {
         self.status.wrote();
         let Ok((_, log)) = checkpoint(&engine.conn, &CheckpointMode::Noop) else { return };
         let mut signal = self.signal.lock();
-        let at_limit = log.bytes() >= self.wal_bytes_max && !signal.pinned;
-        let first = !std::mem::replace(&mut signal.wrote, true);
-        signal.due |= at_limit || log.waiting_bytes() >= signal.due_at;
-        if signal.due || first {
+        let limit = self.disk.log_limit();
+        let at_limit = log.bytes() >= limit && !signal.pinned;
+        signal.wrote = true;
+        signal.due |=
+            at_limit || log.waiting_bytes() >= signal.left_bytes + STEP_BYTES.min(limit / 4);
+        if signal.due {
             self.wake.notify_one();
         }
         if at_limit {
@@ -163,10 +167,26 @@ impl Checkpointer {
 
     /// Runs until [`Self::close`]; the writer has stopped by then. Returns whether the database has
     /// everything that is in the log. SQLite deletes the log when the last connection closes.
-    pub(super) fn run(&self, conn: &Connection) -> bool {
-        while self.wait() {
-            self.step(conn);
-            self.measure();
+    pub(super) fn run(&self, conn: &Connection, file: &File) -> bool {
+        let (mut reclaim, mut pause, mut may_rewrite) = (Reclaim::default(), IDLE, true);
+        while let Some(has_written) = self.wait(pause) {
+            if !self.status.writable() {
+                continue;
+            }
+            let usage = self.disk.measure(conn, &self.status);
+            self.disk.keep_spare(&usage);
+            let is_too_long = usage.log > self.disk.log_limit() / 4 * 5;
+            if has_written || is_too_long {
+                self.step(conn, is_too_long);
+            }
+            pause = IDLE;
+            if may_rewrite && !has_written && is_worth_rewriting(&usage) {
+                may_rewrite = self.between_commits(conn, || self.rewrite(conn)).unwrap_or(true);
+            } else if reclaim.is_due(&usage) {
+                self.between_commits(conn, || reclaim.step(file));
+                pause = RECLAIM_PAUSE;
+            }
+            self.publish_sizes();
         }
         let last = if self.status.writable() {
             self.attempt(conn, &CheckpointMode::Passive)
@@ -180,51 +200,81 @@ impl Checkpointer {
         checkpointed
     }
 
-    /// Waits until a step is due, or for [`IDLE`] after a write. Returns `false` when closing.
-    fn wait(&self) -> bool {
+    /// Waits until a step is due, or for a pause. Returns whether anything was written, or `None`
+    /// when closing.
+    fn wait(&self, pause: Duration) -> Option<bool> {
         let mut signal = self.signal.lock();
-        loop {
-            if signal.closing {
-                return false;
-            }
-            if std::mem::take(&mut signal.due) {
-                return true;
-            }
-            if signal.wrote {
-                if self.wake.wait_for(&mut signal, IDLE).timed_out() {
-                    signal.wrote = false;
-                    signal.due = false;
-                    return !signal.closing;
-                }
-            } else {
-                self.wake.wait(&mut signal);
-            }
+        self.wake.wait_while_for(&mut signal, |signal| !signal.closing && !signal.due, pause);
+        // A step that was due leaves the last commits in the log.
+        let has_written = std::mem::take(&mut signal.due) || std::mem::take(&mut signal.wrote);
+        (!signal.closing).then_some(has_written)
+    }
+
+    fn step(&self, conn: &Connection, is_too_long: bool) {
+        let Some((_, log)) = self.attempt(conn, &CheckpointMode::Passive) else { return };
+        self.signal.lock().left_bytes = log.waiting_bytes();
+        if is_too_long {
+            self.between_commits(conn, || self.shorten_log(conn));
+        } else if log.bytes() >= self.disk.log_limit() / 2 {
+            self.between_commits(conn, || ());
         }
     }
 
-    fn step(&self, conn: &Connection) {
-        if !self.status.writable() {
-            return;
+    /// Restarts the log, and runs `then` before the next commit. The database file then has all
+    /// commits, and no reader has an older snapshot. Returns `None` if a reader prevents this.
+    fn between_commits<T>(&self, conn: &Connection, then: impl FnOnce() -> T) -> Option<T> {
+        // Another pass, so that little is left to copy while the writer waits.
+        let (_, log) = self.attempt(conn, &CheckpointMode::Passive)?;
+        if log.waiting_bytes() > 0 && self.signal.lock().pinned {
+            return None;
         }
-        let Some((_, mut log)) = self.attempt(conn, &CheckpointMode::Passive) else { return };
-        let mut restarted = false;
-        if log.bytes() >= self.wal_bytes_max / 2 {
-            // A second pass, so that little is left to copy while the writer waits.
-            self.attempt(conn, &CheckpointMode::Passive);
-            let _between_commits = self.book.gate();
-            if let Some((blocked, now)) = self.attempt(conn, &CheckpointMode::Restart) {
-                (restarted, log) = (!blocked, now);
-            }
-        }
+        let _gate = self.book.gate();
+        self.attempt(conn, &CheckpointMode::Restart).filter(|(blocked, _)| !blocked)?;
         let mut signal = self.signal.lock();
-        // Counted from what could not be copied: while a snapshot is held, more
-        // attempts only take time.
-        signal.due_at = self.step_bytes + if restarted { 0 } else { log.waiting_bytes() };
-        if restarted {
-            signal.restarts += 1;
-            signal.pinned = false;
-            self.restarted.notify_one();
+        (signal.restarts, signal.pinned, signal.left_bytes) = (signal.restarts + 1, false, 0);
+        self.restarted.notify_one();
+        drop(signal);
+        Some(then())
+    }
+
+    /// SQLite cuts the log's file with the first commit after a restart, so this makes one.
+    fn shorten_log(&self, conn: &Connection) {
+        let cut = conn
+            .pragma_update(None, "journal_size_limit", (self.disk.log_limit() / 2) as i64)
+            .and_then(|()| conn.pragma_update(None, "user_version", KNOWN));
+        self.after_commit(cut);
+    }
+
+    /// Returns `false` for a database with a damaged page, which cannot be written again.
+    fn rewrite(&self, conn: &Connection) -> bool {
+        let result = conn.execute_batch("PRAGMA temp_store = MEMORY; VACUUM");
+        let is_damaged = result.as_ref().is_err_and(|error| {
+            is_damage(error) || error.sqlite_error_code() == Some(ErrorCode::ConstraintViolation)
+        });
+        if !is_damaged {
+            self.after_commit(result);
         }
+        !is_damaged
+    }
+
+    fn after_commit(&self, result: rusqlite::Result<()>) {
+        match result {
+            Ok(()) => self.signal.lock().wrote = true,
+            Err(error) => self.on_error(&error),
+        }
+    }
+
+    /// Opens a snapshot on a connection that may write. Until it ends, the database file has
+    /// exactly this snapshot. Returns `None` if other readers prevent this.
+    pub(super) fn hold_file(&self, conn: &Connection) -> Option<rusqlite::Result<()>> {
+        let begin = || conn.execute_batch("BEGIN; SELECT count(*) FROM sqlite_schema");
+        (0..SNAPSHOT_ATTEMPTS).find_map(|_| {
+            self.between_commits(conn, begin).or_else(|| {
+                // The checkpointer may have the lock, and SQLite does not wait for that one.
+                threads::pause(RECLAIM_PAUSE / 4);
+                None
+            })
+        })
     }
 
     /// Returns whether another connection kept the checkpoint from completing, and the state of the
@@ -235,21 +285,30 @@ impl Checkpointer {
                 self.status.metrics.checkpoints.increment(1);
                 Some(done)
             }
-            Err(e) => {
-                match e.sqlite_error_code() {
-                    Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked) => {}
-                    Some(ErrorCode::DiskFull) => self.status.disk_full(),
-                    _ if lacks_quota(&e, &self.files[0]) => self.status.disk_full(),
-                    _ => drop(self.status.fail(format!("checkpoint: {e}"))),
-                }
+            Err(error) => {
+                self.on_error(&error);
                 None
             }
         }
     }
 
-    fn measure(&self) {
-        let [file, wal] = &self.files;
-        let bytes = |path| std::fs::metadata(path).map_or(0, |meta| meta.len());
-        self.book.measured(bytes(file), bytes(wal));
+    fn on_error(&self, error: &rusqlite::Error) {
+        match BatchError::of(error) {
+            BatchError::Busy => {}
+            BatchError::Full => self.status.disk_full(),
+            _ if lacks_quota(error, &self.disk.database) => self.status.disk_full(),
+            _ => drop(self.status.fail(format!("checkpoint: {error}"))),
+        }
     }
+
+    fn publish_sizes(&self) {
+        let DiskUsage { length, allocated, log, .. } = self.disk.files();
+        self.book.measured(length.min(allocated), log);
+    }
+}
+
+fn is_worth_rewriting(usage: &DiskUsage) -> bool {
+    usage.live <= REWRITE_BYTES_MAX
+        && usage.length >= usage.live + 2 * REWRITE_BYTES_MAX
+        && usage.free > 2 * usage.live
 }

@@ -2,10 +2,12 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
+use std::os::fd::AsRawFd as _;
 use std::path::Path;
 
 use rusqlite::ffi;
-use rustix::io::Errno;
+use rustix::io::{Errno, fcntl_dupfd_cloexec};
+use rustix::process::{Resource, getrlimit};
 
 /// Room that every write fits in: a batch, or one value of the maximum size.
 const ROOM_BYTES: usize = 96 * 1024 * 1024;
@@ -57,6 +59,16 @@ fn write_room(path: &Path) -> io::Result<()> {
     }
     let chunk = vec![1; CHUNK_BYTES];
     (0..ROOM_BYTES / CHUNK_BYTES).try_for_each(|_| file.write_all(&chunk))
+}
+
+/// Whether nine tenths of the files that the process may open are open. A new file gets the lowest
+/// free number, so nothing has to be counted.
+pub(super) fn has_few_descriptors() -> bool {
+    let Some(limit) = getrlimit(Resource::Nofile).current else { return false };
+    match fcntl_dupfd_cloexec(io::stderr(), 0) {
+        Ok(lowest) => u64::try_from(lowest.as_raw_fd()).is_ok_and(|fd| fd >= limit - limit / 10),
+        Err(error) => error == Errno::MFILE,
+    }
 }
 
 #[cfg(test)]

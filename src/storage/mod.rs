@@ -5,7 +5,7 @@
 //! submit ---> write queue ---> writer thread: one transaction per batch ---> replies
 //!        \--> read queue ----> reader threads: one snapshot per batch -----> replies
 //! scans ----> pool's queue --> connections of `deadpool-sqlite` -----------> pages
-//!                              checkpointer thread: copies the write-ahead log into the database
+//!                              checkpointer thread: copies the log into the database, frees space
 //!                              counter thread: recounts slots after an unclean stop or damage
 //!                              walker thread: checks the pages of a large database after its start
 //! ```
@@ -15,8 +15,8 @@
 //! - Each record is verified by its checksum when it is read. A damaged record is never served.
 //! - Registers are verified, too. A damaged one is never treated as missing: its promises are
 //!   unknown, so all requests for it are rejected.
-//! - A failed write or sync stops all writing until the next start. A full disk or an exhausted
-//!   quota rejects writes until there is room.
+//! - A failed write or sync stops all writing until the next start. A disk that is almost full
+//!   rejects values, and keeps a reserve for all else (`room`).
 //! - Only one process uses the directory.
 //! - A database that is damaged outside of its rows is set aside if other members have its records.
 //!   The directory then belongs to a new instance (`data_dir`, `page_check`).
@@ -31,11 +31,13 @@ mod backup;
 mod checkpoint;
 mod engine;
 mod files;
+mod free_pages;
 mod index;
 mod metrics;
 mod pool;
 mod query;
 mod reader;
+mod room;
 mod startup;
 mod status;
 mod store;

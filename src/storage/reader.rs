@@ -10,7 +10,9 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
+use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use rusqlite::{CachedStatement, Connection};
 use smallvec::SmallVec;
@@ -22,12 +24,17 @@ use super::metrics::Metrics;
 use super::query::slot_walk;
 use super::status::StoreStatus;
 use crate::ports::{Hint, ReadPart, RecordSummary, Refusal, ReplicaReply, ReplyTo, StoreError};
-use crate::types::{Hlc, Identity, Key, NodeNum, Record, Slot, TokenSeed};
+use crate::types::limits::SMALL_VALUE_BYTES_MAX;
+use crate::types::{Content, Hlc, Identity, Key, NodeNum, Record, Slot, TokenSeed};
 
 /// Limit of point reads in one snapshot. It is small, so that all readers share a burst.
 const DRAIN_MAX: usize = 128;
 /// A page ends at this many bytes of keys and contents.
 const PAGE_BYTES_MAX: usize = 1024 * 1024;
+
+/// Limit of the large values that were read and are still in memory, in bytes. The size of a value
+/// is unknown before the read, so no earlier limit can count it.
+const VALUE_BYTES_HELD_MAX: usize = 256 * 1024 * 1024;
 
 /// A read of one key.
 pub(super) struct PointRead {
@@ -49,9 +56,40 @@ struct ReadBacklog {
 pub(super) struct ReadQueue {
     backlog: Mutex<ReadBacklog>,
     wake: Condvar,
+    held_bytes: Arc<AtomicUsize>,
+}
+
+/// A large value, which counts as held until its last user drops it.
+struct HeldValue(Bytes, Arc<AtomicUsize>);
+
+impl AsRef<[u8]> for HeldValue {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl Drop for HeldValue {
+    fn drop(&mut self) {
+        self.1.fetch_sub(self.0.len(), Ordering::Relaxed);
+    }
 }
 
 impl ReadQueue {
+    /// Counts the value of a reply as held. Rejects the read if too much is held already.
+    fn hold(&self, mut reply: ReplicaReply) -> ReplicaReply {
+        if let ReplicaReply::Record { record: Some(record), .. } = &mut reply
+            && let Content::Value { bytes, .. } = &mut record.content
+            && bytes.len() > SMALL_VALUE_BYTES_MAX
+        {
+            let before = self.held_bytes.fetch_add(bytes.len(), Ordering::Relaxed);
+            *bytes = Bytes::from_owner(HeldValue(bytes.clone(), Arc::clone(&self.held_bytes)));
+            if before >= VALUE_BYTES_HELD_MAX {
+                return ReplicaReply::Refused(Refusal::Overloaded);
+            }
+        }
+        reply
+    }
+
     /// Queues reads. Returns the rejected ones: those after closing, and those over the limit.
     pub(super) fn push(
         &self,
@@ -142,7 +180,7 @@ impl ReaderThread {
         for PointRead { slot, key, part, hints, reply_to } in reads.drain(..) {
             let targets = if hints { &targets[..] } else { &[] };
             let reply = reply_to_read(&source, &self.floors, now, (slot, &key), part, targets);
-            reply_to.send(Ok(reply));
+            reply_to.send(Ok(self.queue.hold(reply)));
         }
         if open
             && self.conn.prepare_cached("COMMIT").and_then(|mut commit| commit.execute([])).is_err()

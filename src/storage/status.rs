@@ -2,13 +2,21 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::engine::BatchTime;
 use super::metrics::Metrics;
 use crate::ports::{Clock, StoreError};
-use crate::types::Hlc;
+use crate::types::limits::transfer_time;
+use crate::types::{DiskFault, Hlc};
+
+/// The places in [`StoreStatus::full`].
+const FAILED_WRITE: usize = 0;
+const WATERMARK: usize = 1;
 
 pub(super) struct StoreStatus {
     pub(super) metrics: Metrics,
@@ -18,7 +26,12 @@ pub(super) struct StoreStatus {
     /// The number of marks on disk; see `protocol::repair::rollback`.
     mark: AtomicU64,
     failure: watch::Sender<Option<StoreError>>,
-    full: AtomicBool,
+    /// Whether a write has failed for lack of space, and whether the watermark is reached.
+    full: [AtomicBool; 2],
+    fault: Mutex<Option<DiskFault>>,
+    fault_changed: Condvar,
+    /// When the running commit should have ended, by its size.
+    commit_due: Mutex<Option<Instant>>,
     /// Whether other members have these records. Then a damaged database is rebuilt, not served.
     replaceable: AtomicBool,
     damage: OnceLock<String>,
@@ -28,8 +41,7 @@ impl StoreStatus {
     pub(super) fn new(clock: Arc<dyn Clock>, mark: u64) -> Self {
         let metrics = Metrics::new();
         metrics.writable.set(1.0);
-        let (time, full) =
-            (AtomicU64::new(Hlc::from_ms(clock.wall_ms()).0), AtomicBool::new(false));
+        let time = AtomicU64::new(Hlc::from_ms(clock.wall_ms()).0);
         let (failure, replaceable, damage) =
             (watch::Sender::new(None), AtomicBool::new(false), OnceLock::new());
         Self {
@@ -38,7 +50,10 @@ impl StoreStatus {
             time,
             mark: AtomicU64::new(mark),
             failure,
-            full,
+            full: Default::default(),
+            fault: Mutex::new(None),
+            fault_changed: Condvar::new(),
+            commit_due: Mutex::new(None),
             replaceable,
             damage,
         }
@@ -121,18 +136,67 @@ impl StoreStatus {
         self.failure.subscribe()
     }
 
-    /// Reports a full disk, but only once until a write succeeds again.
-    pub(super) fn disk_full(&self) {
-        if !self.full.swap(true, Ordering::Relaxed) {
-            self.metrics.writable.set(0.0);
-            tracing::error!("the disk is full; writes are rejected until there is space");
+    /// Notes that a commit of this many bytes begins now, or with `None` that it has ended.
+    pub(super) fn set_commit(&self, bytes: Option<usize>) {
+        let due = |bytes| Instant::now() + transfer_time(bytes);
+        *self.commit_due.lock() = bytes.map(due);
+    }
+
+    pub(super) fn commit_delay(&self) -> Duration {
+        self.commit_due.lock().map_or(Duration::ZERO, |due| due.elapsed())
+    }
+
+    pub(super) fn fault(&self) -> Option<DiskFault> {
+        *self.fault.lock()
+    }
+
+    pub(super) fn set_fault(&self, fault: Option<DiskFault>) {
+        let before = std::mem::replace(&mut *self.fault.lock(), fault);
+        self.fault_changed.notify_all();
+        if before != fault && [before, fault].contains(&Some(DiskFault::Full)) {
+            self.set_watermark(fault == Some(DiskFault::Full));
         }
     }
 
+    pub(super) fn wait_while_frozen(&self) {
+        let is_frozen = |fault: &mut _| *fault == Some(DiskFault::Frozen);
+        self.fault_changed.wait_while(&mut self.fault.lock(), is_frozen);
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.full.iter().any(|flag| flag.load(Ordering::Relaxed))
+    }
+
+    /// Notes that a write has failed for lack of space.
+    pub(super) fn disk_full(&self) {
+        self.set_full(FAILED_WRITE, true);
+    }
+
     pub(super) fn wrote(&self) {
-        if self.full.load(Ordering::Relaxed) && self.full.swap(false, Ordering::Relaxed) {
-            self.metrics.writable.set(f64::from(u8::from(self.writable())));
-            tracing::info!("the disk has space again; writes are accepted");
+        self.set_full(FAILED_WRITE, false);
+    }
+
+    pub(super) fn set_watermark(&self, is_reached: bool) {
+        if self.set_full(WATERMARK, is_reached) && !is_reached {
+            // There may be no write that could show the new room.
+            self.set_full(FAILED_WRITE, false);
         }
+    }
+
+    /// Sets one of the two flags, and reports a change of the state. Returns whether it changed.
+    fn set_full(&self, flag: usize, to: bool) -> bool {
+        let was_full = self.is_full();
+        if self.full[flag].swap(to, Ordering::Relaxed) == to {
+            return false;
+        }
+        self.metrics.writable.set(f64::from(self.writable() && !self.is_full()));
+        match (was_full, self.is_full()) {
+            (false, true) => {
+                tracing::error!("the disk is full; values are rejected until there is space")
+            }
+            (true, false) => tracing::info!("the disk has space again; writes are accepted"),
+            _ => {}
+        }
+        true
     }
 }

@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::Arc;
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use super::status::StoreStatus;
 
@@ -40,4 +41,13 @@ pub(super) fn join<T>(thread: JoinHandle<T>) -> Option<T> {
     // The store may be dropped by one of its own threads, which cannot join itself. A panic was
     // reported by `ThreadGuard`.
     if thread.thread().id() == std::thread::current().id() { None } else { thread.join().ok() }
+}
+
+/// Pauses one of the store's threads.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "SQLite and an async channel signal no condition variable"
+)]
+pub(super) fn pause(time: Duration) {
+    std::thread::sleep(time);
 }

@@ -24,6 +24,7 @@ use tokio::time::Instant;
 use super::checkpoint::Checkpointer;
 use super::engine::batch_error::BatchError;
 use super::engine::{Engine, Mutation, MutationOutcome};
+use super::room::Allowance;
 use super::startup::connection;
 use super::status::StoreStatus;
 use crate::ports::{Refusal, ReplicaReply, ReplyTo, StoreError, StoreFuture};
@@ -252,9 +253,10 @@ pub(super) struct WriterThread {
 impl WriterThread {
     pub(super) fn run(mut self) {
         let (mut changes, mut receivers, mut others_wrote) = (Vec::new(), Vec::new(), None);
-        let mut marked: Option<Instant> = None;
+        let (mut marked, mut allowance) = (None::<Instant>, Allowance::default());
         while let Some((tasks, mut jobs)) = self.queue.take(&mut others_wrote) {
             tasks.into_iter().for_each(|task| task());
+            self.reject_without_room(&mut jobs, &mut allowance);
             while !jobs.is_empty() {
                 fill(&mut jobs, &mut changes, &mut receivers);
                 if marked.is_none_or(|at| at.elapsed() >= MARK_EVERY) {
@@ -272,6 +274,23 @@ impl WriterThread {
         }
     }
 
+    fn reject_without_room(&self, jobs: &mut VecDeque<MutationJob>, allowance: &mut Allowance) {
+        if allowance.is_outdated() || self.status.is_full() {
+            let disk = &self.checkpointer.disk;
+            *allowance = Allowance::new(disk.measure(&self.engine.conn, &self.status));
+        }
+        let now = self.status.hlc();
+        for _ in 0..jobs.len() {
+            let Some(job) = jobs.pop_front() else { break };
+            let is_background = job.behind || matches!(job.change, Mutation::Absorb(_));
+            if allowance.admits(&job.change, is_background, now) {
+                jobs.push_back(job);
+            } else {
+                job.answer.refuse(Refusal::DiskFull, &StoreError::DiskFull);
+            }
+        }
+    }
+
     fn commit(
         &mut self,
         changes: &[Mutation],
@@ -283,7 +302,11 @@ impl WriterThread {
         }
         let now = self.status.now();
         let started = Instant::now();
-        match self.engine.apply(now, changes) {
+        self.status.set_commit(Some(changes.iter().map(Mutation::content_bytes).sum()));
+        self.status.wait_while_frozen();
+        let applied = self.engine.apply(now, changes);
+        self.status.set_commit(None);
+        match applied {
             Ok(outcomes) => {
                 self.status.metrics.commit_seconds.record(started.elapsed());
                 self.status.metrics.commit_batch.record(receivers.len() as f64);
@@ -312,8 +335,8 @@ impl WriterThread {
                 tracing::warn!(
                     "another program has locked the database; writes are rejected until it releases the lock"
                 );
-                let busy = StoreError::Damaged("another program has locked the database".into());
-                receivers.for_each(|receiver| receiver.refuse(Refusal::Overloaded, &busy));
+                receivers
+                    .for_each(|receiver| receiver.refuse(Refusal::Overloaded, &StoreError::Busy));
             }
             Err(BatchError::Failed(reason)) => {
                 let error = self.status.fail(reason);

@@ -28,8 +28,8 @@ pub struct Condition {
     pub if_none_match: Option<EntityTags>,
     /// Seconds since 1970. It counts only if there is no `if_match`.
     pub if_unmodified_since: Option<u64>,
-    /// What the hybrid clock showed in that second. Records up to it were written by then, though
-    /// their timestamps are ahead. The node that judges the condition sets it.
+    /// The reading of the hybrid clock in that second. Records up to it were written by then,
+    /// though their timestamps are ahead. The node that judges the condition sets it.
     pub timestamp_then: Hlc,
 }
 

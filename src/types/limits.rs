@@ -1,6 +1,13 @@
 //! All limits that are not settings, with their units. Settings (value size, hint bytes, timeouts)
 //! are in `config`, and reach a module through its `Options`.
 
+use std::time::Duration;
+
+/// Returns how long a busy network and disk may take for a value: a second for 8 MB.
+pub fn transfer_time(bytes: usize) -> Duration {
+    Duration::from_micros(bytes as u64 / 8)
+}
+
 /// Longest key, in bytes. The shortest is one byte.
 pub const KEY_BYTES_MAX: usize = 1024;
 /// Longest content type that is stored with a value, in bytes.

@@ -32,6 +32,7 @@ pub use messages::changes::{
 };
 pub use messages::features::Features;
 pub use messages::hashtree::{Digest, HashSum, Leaf, LeafEntry, LeafSet, SlotSet, Span};
+pub use messages::health::{DiskFault, HealthReport, PeerDistance, Sickness, Vitals};
 pub use messages::peer::{
     Agreement, Announcement, CatchUpStatus, ChunkHashes, ChunkState, CompareDepth, DiskReport,
     InfoVersion, LeafComparison, LeafDifference, NodeInfo, NodeState, PairConvergence, PeerReply,
@@ -48,6 +49,7 @@ pub use messages::register::{
 };
 pub use messages::replica::{
     PeerError, ReadPart, RecordSummary, Refusal, ReplicaReply, ReplicaRequest, ReplicaResult,
+    ReplyError,
 };
 pub use messages::scan::{RecordInfo, ScanEntry, ScanPage, ScanRequest};
 pub use record::{Content, ContentType, ContentTypeError, CopyOrder, Record};

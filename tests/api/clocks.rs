@@ -1,4 +1,4 @@
-//! Timestamps that are ahead of the time: who may import them, and dates in conditions meanwhile.
+//! Timestamps that are ahead of the time: their import, and dates in conditions meanwhile.
 
 use a3::ports::Clock as _;
 use a3::system::SystemClock;

@@ -83,6 +83,7 @@ async fn single_node_reports_that_it_is_healthy() {
     let health = json!({
         "status": "healthy", "slots_full": 256, "slots_at_quorum": 256, "slots_unavailable": 0, "slots_total": 256,
         "members_down": [], "hints_pending": 0,
+        "sick": [], "slots_without_writes": 0, "slots_without_conditions": 0,
     });
     assert_eq!(node.get("/cluster/health").await.json(), health);
     assert_eq!(node.get("/hints").await.json(), json!({"node": "n1", "pending": 0, "targets": []}));
@@ -123,6 +124,7 @@ async fn api_description_is_served_without_external_files() {
             Some("getValue" | "getOperation" | "getOperationEvents" | "getChange" | "getTrace") => {
                 404
             }
+            Some(_) if path.contains("{node}") => 404,
             Some("getPlacement") => 400,
             Some(_) => 200,
             None => 405,

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use a3::protocol::peers::middle_clock::MiddleTime;
+use a3::protocol::peers::picture::HealthPicture;
 use a3::protocol::quorum::{
     QuorumState, Reachability, ReadFold, ReadToSend, WriteFold, WriteState, WriteToSend,
 };
@@ -173,7 +174,8 @@ impl Client {
             Op::Read | Op::Write(_) => {
                 let mut fold =
                     ReadFold::new(Arc::clone(&self.placement), Level::Linearizable, NOW, false);
-                let asks = fold.start(NodeNum(self.me % 3), &|_| Reachability::Reachable);
+                let asks = fold
+                    .start(&HealthPicture::new(NodeNum(self.me % 3)), &|_| Reachability::Reachable);
                 self.doing = Doing::Reading(Box::new(fold), op);
                 self.fresh = true;
                 self.read(&asks);

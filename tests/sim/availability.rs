@@ -22,7 +22,7 @@ use crate::machine::Seeded;
 use crate::world::{Place, World};
 
 /// How soon a node accepts writes after its clock was corrected.
-const CLOCK_CORRECTED_FOR: Duration = Duration::from_secs(5);
+pub(crate) const CLOCK_CORRECTED_FOR: Duration = Duration::from_secs(5);
 /// How soon fallbacks take writes for a dead member. It takes no time, because the member's
 /// connections break when it dies.
 const DOWN_FOR: Duration = Duration::ZERO;

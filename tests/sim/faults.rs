@@ -36,6 +36,10 @@ enum Fault {
     Drift,
     /// The disk of a node rejects writes.
     Full,
+    /// No sync of a node's disk returns.
+    Freeze,
+    /// The messages of a node are late.
+    Slow,
     /// The process dies, and its disk loses everything.
     Wipe,
 }
@@ -55,7 +59,7 @@ impl Fault {
 }
 
 /// The relative frequency of each fault.
-const FAULTS: [(Fault, u64); 11] = [
+const FAULTS: [(Fault, u64); 13] = [
     (Fault::Crash, 8),
     (Fault::PowerLoss, 2),
     (Fault::Restart, 3),
@@ -66,6 +70,8 @@ const FAULTS: [(Fault, u64); 11] = [
     (Fault::Step, 2),
     (Fault::Drift, 1),
     (Fault::Full, 2),
+    (Fault::Freeze, 2),
+    (Fault::Slow, 2),
     (Fault::Wipe, 1),
 ];
 
@@ -149,6 +155,16 @@ async fn befall(world: Arc<World>, fault: Fault, at: usize, ends: Instant, chanc
             sleep_until(ends).await;
             trace.note(format_args!("the disk of {me} has room"));
             place.disk.set_full(false);
+        }
+        Fault::Freeze => {
+            trace.note(format_args!("the disk of {me} is frozen for {:?}", ends - Instant::now()));
+            place.disk.freeze(ends);
+        }
+        Fault::Slow => {
+            trace.note(FaultName::Slow(me, chance % 400));
+            world.network.slow(me, Duration::from_millis(chance % 400));
+            sleep_until(ends).await;
+            world.network.slow(me, Duration::ZERO);
         }
         Fault::Wipe if world.may_wipe(place) => {
             world.crash(place);

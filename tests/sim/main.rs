@@ -30,6 +30,7 @@ mod names;
 mod network;
 mod operator;
 mod replaced_instance;
+mod sickness;
 mod tokens;
 mod watch;
 mod weather;
@@ -113,6 +114,11 @@ const MET: &[&str] = &[
     "clocks: a lock was taken again",
     "clocks: a minority started first, with its clocks ahead",
     "clocks: a line ahead of the time was refused",
+    "sickness: Firewall",
+    "sickness: Frozen",
+    "sickness: Full",
+    "sickness: Slow",
+    "sickness: Stalls",
     "upgrade: the features were switched on",
 ];
 
@@ -189,6 +195,10 @@ async fn live(world: &Arc<World>) -> Result<(), String> {
     sleep(Duration::from_secs(2)).await;
     let corrected = Instant::now();
     judge(world).await?;
+    if sickness::is_in(world.seed) {
+        sickness::costs_no_more_than_death(world, corrected).await?;
+        judge(world).await?;
+    }
     if availability::is_in(world) {
         availability::holds(world, corrected).await?;
         judge(world).await?;
@@ -221,11 +231,12 @@ fn only() -> fn(u64) -> bool {
         Ok("aging") => |seed| aging::is_in(&World::new(seed, false)),
         Ok("availability") => |seed| availability::is_in(&World::new(seed, false)),
         Ok("crowds") => |seed| World::new(seed, false).has_crowd(),
+        Ok("sickness") => sickness::is_in,
         Ok("imports") => imports::is_in,
         Ok("operator") => operator::is_in,
         Ok("tokens") => tokens::is_in,
         Ok(other) => panic!(
-            "SIM_ONLY={other} is none of aging, availability, changes, clocks, crowds, imports, operator, succession and tokens"
+            "SIM_ONLY={other} is none of aging, availability, changes, clocks, crowds, imports, operator, sickness, succession and tokens"
         ),
         Err(_) => |_| true,
     }

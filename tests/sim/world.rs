@@ -125,10 +125,9 @@ impl World {
         let clock_skew_max = Duration::from_secs(*random.pick(&[300, 300, 300, 2]));
         let clocks = (clocks::is_in(seed) && outsiders(seed) == 0).then(Clocks::default);
         let (trace, witness) = (Trace::new(traced), Arc::new(Witness::new(clocks.is_none())));
-        let (skew_ms, clock_skew_max) = match clocks {
-            Some(_) => (clocks::RIGHT_WITHIN_MS, clocks::SKEW_MAX),
-            None => (skew_ms, clock_skew_max),
-        };
+        let of_wrong_clocks =
+            clocks.is_some().then_some((clocks::RIGHT_WITHIN_MS, clocks::SKEW_MAX));
+        let (skew_ms, clock_skew_max) = of_wrong_clocks.unwrap_or((skew_ms, clock_skew_max));
         let sync_ms = *random.pick(&[1, 4, 40]);
         let sql = random.below(10) == 0;
         let interval = Duration::from_secs(*random.pick(&[2, 30]));
@@ -191,11 +190,8 @@ impl World {
     /// Starts a node that is down. It joins by itself, and then serves.
     pub(crate) async fn start(&self, place: &Place) {
         let life = Life::new();
-        let lives = {
-            let mut lives = place.lives.lock();
-            *lives += 1;
-            *lives
-        };
+        *place.lives.lock() += 1;
+        let lives = *place.lives.lock();
         self.trace.note(format_args!("{} starts", place.socket));
         self.check_promises(place);
         let options = Options {

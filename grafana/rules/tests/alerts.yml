@@ -355,6 +355,28 @@ tests:
       - eval_time: 2m
         alertname: A3StoreNotWritable
         exp_alerts: []
+  - name: A3NodeSick fires
+    interval: 1m
+    input_series:
+      - {series: 'a3_node_sick{job="a3", instance="n1", cause="slow"}', values: '0 1x10'}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: A3NodeSick
+        exp_alerts:
+          - exp_labels: {severity: warning, job: a3, instance: n1, cause: slow}
+            exp_annotations:
+              summary: 'n1 is sick: slow'
+              description: 'n1 is alive, but cannot do all of its work. The others go on without it as far as the number of copies allows.'
+              runbook_url: docs/runbooks/node-sick.md
+  - name: A3NodeSick stays quiet
+    interval: 1m
+    input_series:
+      - {series: 'a3_node_sick{job="a3", instance="n1", cause="slow"}', values: '0 0 0 1 0x10'}
+      - {series: 'a3_node_sick{job="a3", instance="n1", cause="disk-full"}', values: '1x10'}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: A3NodeSick
+        exp_alerts: []
   - name: A3DiskFilling fires
     interval: 1m
     input_series:

@@ -7,10 +7,11 @@ use clap::Args;
 use tokio::time::{Instant, sleep};
 
 use crate::cli::CliError;
-use crate::cli::arguments::duration;
+use crate::cli::arguments::{NodeArg, duration};
 use crate::cli::client::{Client, Host, HostArgs, block_on, read, within};
 use crate::cli::output::{self, Output};
-use crate::rest::cluster::HealthBody;
+use crate::rest::cluster::{HealthBody, OkToStopBody};
+use crate::types::Sickness;
 
 /// The pause between two checks.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -25,6 +26,9 @@ pub(in crate::cli) struct Health {
     /// Check whether this one node is ready for clients instead.
     #[arg(long)]
     ready: bool,
+    /// Check whether this member may be stopped now instead, such as for a restart.
+    #[arg(long, value_name = "NODE", conflicts_with = "ready")]
+    ok_to_stop: Option<NodeArg>,
     /// Repeat the check until it succeeds, for at most this time if you give one, such as 30s.
     #[arg(long, value_name = "TIME", num_args = 0..=1, value_parser = duration)]
     wait: Option<Option<Duration>>,
@@ -59,12 +63,18 @@ impl Health {
 
     /// Checks once, and prints the response if it is good.
     async fn ask(&self, client: &Client) -> Result<(), CliError> {
-        let path = if self.ready { "/readyz?verbose" } else { "/cluster/health" };
+        let path = match &self.ok_to_stop {
+            Some(node) => format!("/cluster/members/{node}/ok-to-stop"),
+            None if self.ready => "/readyz?verbose".to_owned(),
+            None => "/cluster/health".to_owned(),
+        };
         let host = &self.asked.host;
-        let response = within(TIMEOUT, host, client.get(host, path)).await?.success()?;
+        let response = within(TIMEOUT, host, client.get(host, &path)).await?.success()?;
         let value = response.json()?;
         let line = if self.ready {
             "ready".to_owned()
+        } else if self.ok_to_stop.is_some() {
+            may_stop(&read(&value)?)
         } else {
             let facts: HealthBody = read(&value)?;
             if facts.status == "unavailable" {
@@ -73,6 +83,13 @@ impl Health {
             summary(&facts)
         };
         if self.output.is_json() { output::json(&value) } else { output::line(&line) }
+    }
+}
+
+fn may_stop(OkToStopBody { node, slots_without_conditions }: &OkToStopBody) -> String {
+    match slots_without_conditions {
+        0 => format!("{node} may stop"),
+        slots => format!("{node} may stop. With two copies, conditions then fail in {slots} slots"),
     }
 }
 
@@ -87,7 +104,7 @@ pub(in crate::cli) async fn ready(
     response.success().map(|_| ())
 }
 
-/// Formats the cluster's health. If nodes are down, it says what works, what fails, and what to do.
+/// Formats the cluster's health: if nodes are down or sick, also what works, and what to do.
 pub(super) fn summary(health: &HealthBody) -> String {
     let HealthBody { status, slots_total, slots_at_quorum, slots_unavailable, .. } = health;
     let hints = match health.hints_pending {
@@ -98,18 +115,30 @@ pub(super) fn summary(health: &HealthBody) -> String {
     if health.members_down.is_empty() && status == "healthy" {
         return format!("healthy: every key has all its replicas{hints}");
     }
-    let mut lines = vec![match &health.members_down[..] {
-        [] => format!("{status}: replicas are unreachable{hints}"),
-        [one] => format!("{status}: {one} is down or unreachable{hints}"),
-        many => format!("{status}: {} are down or unreachable{hints}", many.join(", ")),
-    }];
-    if *slots_unavailable == 0 {
+    let down = match &health.members_down[..] {
+        [] if health.sick.is_empty() => Some("replicas are unreachable".to_owned()),
+        [] => None,
+        [one] => Some(format!("{one} is down or unreachable")),
+        many => Some(format!("{} are down or unreachable", many.join(", "))),
+    };
+    let causes: Vec<String> =
+        down.into_iter().chain(health.sick.iter().map(|s| s.text.clone())).collect();
+    let mut lines = vec![format!("{status}: {}{hints}", causes.join("; "))];
+    // A node of an older release reports only what is reachable.
+    let without_writes = health.slots_without_writes.max(*slots_unavailable);
+    let (served, read_only) =
+        (slots_total.saturating_sub(without_writes), without_writes - slots_unavailable);
+    if without_writes == 0 {
         lines.push("works: plain reads and writes of all keys".to_owned());
-    } else {
-        let served = slots_total.saturating_sub(*slots_unavailable);
-        if served > 0 {
-            lines.push(format!("works: plain reads and writes in {served} of {slots_total} slots"));
-        }
+    } else if served > 0 {
+        lines.push(format!("works: plain reads and writes in {served} of {slots_total} slots"));
+    }
+    let is_slow = health.sick.iter().any(|sickness| sickness.cause == Sickness::Slow.as_str());
+    let fails = if is_slow { "late or fails" } else { "fails" };
+    if read_only > 0 {
+        lines.push(format!("{fails}: writes in {read_only} of {slots_total} slots"));
+    }
+    if *slots_unavailable > 0 {
         lines
             .push(format!("fails: reads and writes in {slots_unavailable} of {slots_total} slots"));
         lines.push(
@@ -117,12 +146,14 @@ pub(super) fn summary(health: &HealthBody) -> String {
                 .to_owned(),
         );
     }
-    let no_majority = slots_total.saturating_sub(*slots_at_quorum);
+    let no_majority =
+        slots_total.saturating_sub(*slots_at_quorum).max(health.slots_without_conditions);
     if no_majority > 0 {
         lines.push(format!(
-            "fails: conditional and linearizable requests in {no_majority} of {slots_total} slots"
+            "{fails}: conditional and linearizable requests in {no_majority} of {slots_total} slots"
         ));
     }
+    lines.extend(health.sick.iter().map(|sickness| format!("to do: {}", sickness.advice)));
     match &health.members_down[..] {
         [] => {}
         [node] => lines.push(format!(

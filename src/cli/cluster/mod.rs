@@ -13,3 +13,4 @@ pub(super) mod smoke;
 pub(super) mod status;
 pub(super) mod tombstones;
 pub(super) mod topology;
+mod zones;

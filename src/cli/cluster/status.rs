@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::health::{ready, summary};
 use super::node_report::{self, BEHIND_PROXY, NodeReport};
-use super::{ring, topology};
+use super::{ring, topology, zones};
 use crate::cli::CliError;
 use crate::cli::client::{Client, Host, HostArgs, block_on, fetch, within};
 use crate::cli::output::{self, Output};
@@ -26,16 +26,18 @@ use crate::types::units::about_bytes;
 /// Timeout of each response. The node itself may have to query the others, for copies and
 /// tombstones. These parts are missing if they take longer.
 const TIMEOUT: Duration = Duration::from_secs(3);
+/// Most pairs of members that are named because their copies differ.
+const PAIRS_SHOWN: usize = 6;
 
 /// Show the health of the cluster and its members.
 ///
-/// Exits with code 69 if a member is down, unreachable or not ready.
+/// Exits with code 69 if a member is down, unreachable, not ready or sick.
 ///
 /// STATE is the view of the node --host. `?` marks an unknown value.
 ///
 /// With -o wide there are more columns. READY, UP, CLOCK, DISK and FREE come from each member
 /// itself. UP is the uptime, and CLOCK the difference to the other clocks. DISK is the size of the
-/// database, and FREE the free disk space.
+/// database, and FREE the free disk space. RTT is the round trip from the node --host.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Status {
     #[command(flatten)]
@@ -138,7 +140,8 @@ fn render(report: &StatusReport, is_wide: bool) -> String {
     let about =
         [about(cluster, is_wide), summary(health), copies(report), tombstones(report)].join("\n");
     let mut text = format!(
-        "{about}{}{}\n\n{}",
+        "{about}{}{}{}\n\n{}",
+        zones::line(&cluster.members),
         running(report),
         damaged(report),
         members(&cluster.members, facts)
@@ -159,12 +162,16 @@ fn render(report: &StatusReport, is_wide: bool) -> String {
 
 fn copies(report: &StatusReport) -> String {
     let Some(convergence) = &report.convergence else { return "copies: no response".into() };
-    let differing: Vec<String> = convergence
+    let mut differing: Vec<String> = convergence
         .pairs
         .iter()
         .filter(|pair| pair.status != "equal")
         .map(|pair| format!("{} {}", pair.nodes.join("-"), pair.status))
         .collect();
+    if differing.len() > PAIRS_SHOWN {
+        let more = differing.split_off(PAIRS_SHOWN).len();
+        differing.push(format!("and {}", counted(more, "more pair")));
+    }
     match differing.is_empty() {
         true => format!("copies: {}", convergence.status),
         false => format!("copies: {} ({})", convergence.status, differing.join(", ")),
@@ -233,8 +240,17 @@ fn failures(report: &StatusReport) -> Vec<String> {
             }
         }
     };
-    let mut problems: Vec<String> =
-        report.cluster.members.iter().zip(&report.facts).filter_map(of).collect();
+    let dead_zones = zones::dead(&report.cluster.members);
+    let members = report.cluster.members.iter().zip(&report.facts);
+    let others =
+        members.filter(|(m, _)| !m.zone.as_deref().is_some_and(|z| dead_zones.contains(&z)));
+    let dead_zones = dead_zones.iter().map(|zone| format!("zone {zone} is down or unreachable"));
+    let mut problems: Vec<String> = dead_zones.chain(others.filter_map(of)).collect();
+    for sickness in &report.health.sick {
+        if !problems.iter().any(|problem| problem.contains(&sickness.text)) {
+            problems.push(sickness.text.clone());
+        }
+    }
     if report.health.slots_unavailable > 0 {
         problems
             .push(format!("{} cannot be served", counted(report.health.slots_unavailable, "slot")));
@@ -293,6 +309,7 @@ fn all_columns(members: &[MemberBody], facts: &[NodeReport]) -> String {
         "SIZE",
         "HINTS WAITING",
         "OPS/S",
+        "RTT",
         "CLOCK",
         "DISK",
         "FREE",
@@ -313,6 +330,7 @@ fn all_columns(members: &[MemberBody], facts: &[NodeReport]) -> String {
             size(m, f),
             m.hints_owed.to_string(),
             known(m.requests_per_second, |n| n.to_string()),
+            m.round_trip_ms.map_or_else(|| "-".to_owned(), |ms| format!("{ms}ms")),
             known(f.clock_skew_seconds, skew),
             known(f.disk_used_bytes, bytes),
             known(f.disk_free_bytes, bytes),
@@ -357,6 +375,9 @@ fn state(member: &MemberBody) -> String {
     }
     if !member.reachable && member.liveness == "alive" {
         state.push_str(", unreachable");
+    }
+    for cause in &member.sick {
+        state = format!("{state}, {cause}");
     }
     state
 }
@@ -440,7 +461,7 @@ mod tests {
             let line = text.lines().find(|line| line.starts_with("NODE")).unwrap().to_owned();
             line.split_whitespace().count()
         };
-        assert_eq!((header(false), header(true)), (5, 17), "HINTS WAITING are two words");
+        assert_eq!((header(false), header(true)), (5, 18), "HINTS WAITING are two words");
     }
 
     #[test]

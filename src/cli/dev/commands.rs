@@ -23,8 +23,8 @@ use super::settle::Settled;
 use super::state::{DevNodeRow, DevState, PAUSED};
 use crate::cli::credentials::use_dev_cluster;
 use crate::protocol::faults::DISCONNECTED_AFTER;
-use crate::types::NodeNum;
 use crate::types::limits::{MEMBERS_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
+use crate::types::{DiskFault, NodeNum};
 
 /// How long a command waits for the nodes to notice each other. It succeeds without that.
 const NOTICED: Duration = Duration::from_secs(20);
@@ -70,7 +70,7 @@ pub(super) enum DevCommand {
         #[command(flatten)]
         asked: DevClusterArgs,
     },
-    /// Freeze the process of a node, until start or heal.
+    /// Pause the process of a node, until start or heal.
     Pause {
         /// Node, such as n2.
         #[arg(value_parser = member)]
@@ -108,6 +108,22 @@ pub(super) enum DevCommand {
         /// Difference from the real time, such as +90s or -90s.
         #[arg(value_parser = offset, allow_hyphen_values = true)]
         offset: i64,
+        #[command(flatten)]
+        asked: DevClusterArgs,
+    },
+    /// Fill the disk of a node. It then rejects values, and still takes deletes.
+    Fill {
+        /// Node, such as n2.
+        #[arg(value_parser = member)]
+        node: u16,
+        #[command(flatten)]
+        asked: DevClusterArgs,
+    },
+    /// Freeze the disk of a node. The process runs, but no write ends.
+    Freeze {
+        /// Node, such as n2.
+        #[arg(value_parser = member)]
+        node: u16,
         #[command(flatten)]
         asked: DevClusterArgs,
     },
@@ -216,6 +232,12 @@ impl DevCommand {
                 Self::Slow { node, delay: ms, asked } => (asked, ControlRequest::Slow { node, ms }),
                 Self::Clock { node, offset, asked } => {
                     (asked, ControlRequest::Clock { node, ms: offset })
+                }
+                Self::Fill { node, asked } => {
+                    (asked, ControlRequest::Disk { node, fault: Some(DiskFault::Full) })
+                }
+                Self::Freeze { node, asked } => {
+                    (asked, ControlRequest::Disk { node, fault: Some(DiskFault::Frozen) })
                 }
                 Self::Heal { node, from, asked } => (asked, ControlRequest::Heal { node, from }),
             };

@@ -7,8 +7,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::faults::FaultName;
-use crate::types::NodeNum;
 use crate::types::units::show_duration;
+use crate::types::{DiskFault, NodeNum};
 
 /// A request. Its reply is the state after it, unless its description names another one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +36,8 @@ pub(in crate::cli) enum ControlRequest {
     Slow { node: u16, ms: u64 },
     /// Sets the clock of a node ahead, or back.
     Clock { node: u16, ms: i64 },
+    /// Gives the disk of a node a fault, or ends it.
+    Disk { node: u16, fault: Option<DiskFault> },
     /// Ends all faults, those of one node, or the cuts between this node and some others.
     Heal {
         node: Option<u16>,
@@ -72,6 +74,10 @@ impl ControlRequest {
             Self::Cut { node, from } => links("cut", node, from),
             Self::Slow { node, ms } => FaultName::Slow(NodeNum(*node), *ms).to_string(),
             Self::Clock { node, ms } => FaultName::Clock(NodeNum(*node), *ms).to_string(),
+            Self::Disk { node, fault: Some(fault) } => {
+                FaultName::Disk(NodeNum(*node), *fault).to_string()
+            }
+            Self::Disk { node, fault: None } => format!("heal n{node}"),
             Self::Heal { node: None, .. } => "heal".into(),
             Self::Heal { node: Some(node), from } => links("heal", node, from),
             _ => return None,
@@ -108,6 +114,11 @@ impl ControlRequest {
                 let side = if *ms < 0 { "behind" } else { "ahead" };
                 format!("the clock of n{node} is {} {side}", time(ms.unsigned_abs()))
             }
+            Self::Disk { node, fault } => match fault {
+                Some(DiskFault::Full) => format!("the disk of n{node} is full"),
+                Some(DiskFault::Frozen) => format!("the disk of n{node} finishes no more writes"),
+                None => format!("the disk of n{node} works again"),
+            },
             Self::Load { on: true, .. } => "the clients have started, and count from zero".into(),
             Self::Load { on: false, .. } => "the clients have stopped".into(),
             Self::Heal { node: None, .. } => "all faults are healed".into(),

@@ -139,6 +139,9 @@ impl RunningCluster {
                 check_limit("the offset of a clock", ms.unsigned_abs(), CLOCK_ERROR_MAX)?;
                 self.faults.set_clock(self.member(*node)?, *ms);
             }
+            ControlRequest::Disk { node, fault } => {
+                self.faults.set_disk(self.member(*node)?, *fault)
+            }
             ControlRequest::Heal { node, from } => {
                 let before = self.faults.clone();
                 let is_paused = self.cluster.rows().iter().any(|row| row.state == PAUSED);

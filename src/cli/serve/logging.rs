@@ -1,17 +1,19 @@
 //! Sets up the destination and the format of log lines.
 //!
-//! Invariant: if a line cannot be written (a full disk, a closed pipe), only this line is lost. By
-//! default the library would report the error on stderr. If stderr itself has failed, that panics
-//! in the task that logged the line.
+//! Invariant: if a line cannot be written (a full disk, a pipe that is closed or not read), only
+//! this line is lost.
 
 use std::io::IsTerminal as _;
+use std::sync::Arc;
 
 use tracing_subscriber::{EnvFilter, fmt};
 #[cfg(feature = "otlp")]
 use tracing_subscriber::{Layer as _, layer::SubscriberExt as _, util::SubscriberInitExt as _};
 
+use super::log_queue::LogQueue;
 use crate::cli::CliError;
 use crate::config::{Config, LogFormat};
+use crate::server::LOG_LINES_DROPPED;
 
 /// The log target of the events that `DEBUG_LOG` shows.
 const EVENTS: &str = "a3::events=debug";
@@ -19,8 +21,15 @@ const EVENTS: &str = "a3::events=debug";
 /// Must live for as long as lines are logged.
 #[derive(Debug)]
 pub(super) struct Logging {
+    queue: Arc<LogQueue>,
     #[cfg(feature = "otlp")]
     _traces: Option<super::traces::Traces>,
+}
+
+impl Drop for Logging {
+    fn drop(&mut self) {
+        self.queue.wait_until_written();
+    }
 }
 
 /// Sends log lines to stderr: text on a terminal, and one JSON object for each line elsewhere,
@@ -42,10 +51,12 @@ pub(super) fn init(config: &Config) -> Result<Logging, CliError> {
         LogFormat::Text => false,
         LogFormat::Json => true,
     };
+    let queue = LogQueue::start(std::io::stderr(), &LOG_LINES_DROPPED)
+        .map_err(|e| CliError::Failed(format!("cannot set up logging: {e}")))?;
     #[cfg(feature = "otlp")]
     if let Some(traces) = super::traces::Traces::begin(config)? {
         let lines = fmt::layer()
-            .with_writer(std::io::stderr)
+            .with_writer(Arc::clone(&queue))
             .with_ansi(terminal)
             .log_internal_errors(false);
         let lines = if json { lines.json().flatten_event(true).boxed() } else { lines.boxed() };
@@ -53,11 +64,11 @@ pub(super) fn init(config: &Config) -> Result<Logging, CliError> {
             tracing_subscriber::registry().with(lines.with_filter(filter)).with(traces.layer());
         both.try_init().map_err(|e| CliError::Failed(format!("cannot set up logging: {e}")))?;
         traces.warnings.iter().for_each(|line| tracing::warn!("{line}"));
-        return Ok(Logging { _traces: Some(traces) });
+        return Ok(Logging { queue, _traces: Some(traces) });
     }
     let lines = fmt()
         .with_env_filter(filter)
-        .with_writer(std::io::stderr)
+        .with_writer(Arc::clone(&queue))
         .with_ansi(terminal)
         .log_internal_errors(false);
     let set = if json { lines.json().flatten_event(true).try_init() } else { lines.try_init() };
@@ -71,6 +82,7 @@ pub(super) fn init(config: &Config) -> Result<Logging, CliError> {
         }
     }
     Ok(Logging {
+        queue,
         #[cfg(feature = "otlp")]
         _traces: None,
     })

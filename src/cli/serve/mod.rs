@@ -2,6 +2,7 @@
 
 pub(super) mod config;
 pub(super) mod join;
+mod log_queue;
 mod logging;
 mod parent;
 pub(super) mod restore;

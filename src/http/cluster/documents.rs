@@ -7,10 +7,10 @@ use crate::node::report::{
 use crate::protocol::topology::spread::MemberShare;
 use crate::rest::cluster::{
     ClusterBody, HealthBody, HintTargetBody, HintsBody, MemberBody, MovingBody, PlacementBody,
-    RingBody, ShareBody, SlotBody,
+    RingBody, ShareBody, SicknessBody, SlotBody,
 };
 use crate::rest::{key_texts, names};
-use crate::types::{Slot, Topology};
+use crate::types::{NodeNum, Sickness, Slot, Topology};
 
 impl From<ClusterView> for ClusterBody {
     fn from(view: ClusterView) -> Self {
@@ -33,6 +33,8 @@ impl From<MemberView> for MemberBody {
             instance: view.instance.to_string(),
             liveness: view.liveness.as_str().to_owned(),
             reachable: view.reachable,
+            round_trip_ms: view.round_trip_ms,
+            sick: view.sicknesses.iter().map(|sickness| sickness.as_str().to_owned()).collect(),
             slots: view.slots,
             hints_owed: view.hints_owed,
             mesh_address: view.mesh_address,
@@ -55,7 +57,23 @@ impl From<HealthView> for HealthBody {
             ClusterHealth::Degraded => "degraded",
             ClusterHealth::Unavailable => "unavailable",
         };
+        let sickness = |&(node, sickness): &(NodeNum, Sickness)| SicknessBody {
+            node: node.into(),
+            cause: sickness.as_str().to_owned(),
+            text: match sickness {
+                Sickness::Slow => format!(
+                    "{}: a round trip takes {} ms",
+                    sickness.describe(node),
+                    view.picture.slowness_ms(node)
+                ),
+                _ => sickness.describe(node),
+            },
+            advice: sickness.advice(node),
+        };
         Self {
+            sick: view.picture.sick().iter().map(sickness).collect(),
+            slots_without_writes: view.slots_without_writes,
+            slots_without_conditions: view.slots_without_conditions,
             status: status.to_owned(),
             slots_full: view.slots_full,
             slots_at_quorum: view.slots_at_quorum,

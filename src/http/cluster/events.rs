@@ -16,7 +16,6 @@ use axum::response::{IntoResponse, Response};
 use futures_util::stream::{self, Stream, StreamExt};
 use serde::Serialize;
 use serde_json::value::RawValue;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -25,6 +24,7 @@ use crate::http::request::accept::prefers;
 use crate::http::request::query::NoParameters;
 use crate::http::response::event_stream::event_stream;
 use crate::http::response::problem::{Code, Problem};
+use crate::http::server::shares::{Requester, Share};
 use crate::http::{Api, ApiState, DevPanel};
 use crate::node::{Node, report};
 use crate::rest::cluster::{
@@ -63,16 +63,21 @@ pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     params(("Last-Event-ID" = inline(String), Header, description = "The `id` of the last event that you received. Any other text is ignored.")),
     responses((status = 200, description = "The events.",
         content((EventsBody = "application/json"), (LiveEvent = "text/event-stream")))))]
-async fn events(State(api): Api, headers: HeaderMap, _: NoParameters) -> Result<Response, Problem> {
+async fn events(
+    State(api): Api,
+    client: Requester,
+    headers: HeaderMap,
+    _: NoParameters,
+) -> Result<Response, Problem> {
     let vary = [(VARY, "accept")];
     if !prefers(&headers, "text/event-stream", "application/json") {
         let events = api.node.events(0).into_iter().map(EventBody::from).collect();
         let body = EventsBody { node: api.node.identity().node.into(), events };
         return Ok((vary, Json(body)).into_response());
     }
-    let permit = Arc::clone(&api.streams).try_acquire_owned();
+    let permit = api.streams.try_take(&client, 1);
     let permit =
-        permit.map_err(|_| Problem::new(Code::Overloaded, "too many event streams are open"))?;
+        permit.ok_or_else(|| Problem::new(Code::Overloaded, "too many event streams are open"))?;
     let start_id = start_id(&api.node.identity());
     let after =
         headers.get(&LAST_EVENT_ID).and_then(|id| event_number(id.to_str().ok()?, &start_id));
@@ -106,13 +111,13 @@ struct LiveStream {
     ticks: Interval,
     /// The number of the last event that was sent.
     after: u64,
-    _permit: OwnedSemaphorePermit,
+    _permit: Share,
 }
 
 fn live_events(
     api: &ApiState,
     after: u64,
-    permit: OwnedSemaphorePermit,
+    permit: Share,
 ) -> impl Stream<Item = Result<Event, axum::Error>> + use<> {
     let mut ticks = interval(SNAPSHOT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

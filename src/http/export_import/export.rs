@@ -20,6 +20,7 @@ use crate::http::request::accept::prefers;
 use crate::http::request::parameter::PREFIX;
 use crate::http::request::query::parameters;
 use crate::http::response::problem::{Code, Problem};
+use crate::http::server::shares::Requester;
 use crate::node::listing::{KeyPage, ListRequest};
 use crate::rest::records::{ErrorLine, ExportEndBody, ExportEndLine, ExportLineBody, RecordLine};
 use crate::types::limits::LISTING_ITEMS_MAX;
@@ -57,6 +58,7 @@ parameters! {
 )]
 pub(super) async fn export(
     State(api): Api,
+    client: Requester,
     headers: HeaderMap,
     uri: Uri,
 ) -> Result<Response, Problem> {
@@ -68,7 +70,7 @@ pub(super) async fn export(
     };
     let end = ExportEndBody { keys: 0, damaged: 0, strict: true };
     let writer = RecordWriter { format, header, end };
-    stream_pages(&api, request, TIMEOUTS, content_type, writer).await
+    stream_pages(&api, &client, request, TIMEOUTS, content_type, writer).await
 }
 
 /// Parses the request.

@@ -10,7 +10,6 @@
 //! - A stopping node does not wait for the rest of the body. It reports what was done.
 //! - An invalid line is listed in the result and does not affect the others.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
@@ -26,12 +25,13 @@ use super::line::{LineError, LineFields, ParsedLine};
 use super::recognition::BodyRecords;
 use super::result::ImportTally;
 use super::{FORMAT, LINE_BYTES_MAX, TransferFormat, line_bytes_max};
-use crate::http::request::body::{BodyBudget, BodyPermit};
+use crate::http::request::body::BodyBudget;
 use crate::http::request::parameter::FLAG;
 use crate::http::request::query::parameters;
 use crate::http::response::failure::{FailedOperation, problem_of};
 use crate::http::response::problem::{Code, Problem};
 use crate::http::server::access::TokenHolder;
+use crate::http::server::shares::{Requester, Share};
 use crate::http::{Api, ApiState};
 use crate::node::Node;
 use crate::node::kv::import::{BYTES_HELD_MAX, ImportEntry, ImportError, ImportLine, Options};
@@ -103,11 +103,12 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
     let stated = params.format.map(|format| Ok(Some(format)));
     let format = stated.unwrap_or_else(|| TransferFormat::of_body(&parts.headers));
     let format = format.map_err(|reason| Problem::new(Code::BadRequest, reason))?;
-    let permit = Arc::clone(&api.imports).try_acquire_owned();
+    let client = Requester::of(&parts.extensions);
+    let permit = api.imports.try_take(&client, 1);
     let _permit =
-        permit.map_err(|_| Problem::new(Code::Overloaded, "too many imports are running"))?;
+        permit.ok_or_else(|| Problem::new(Code::Overloaded, "too many imports are running"))?;
     let usual_bytes = line_bytes_max(api.bodies.value_bytes_max());
-    let _memory = api.bodies.reserve(2 * usual_bytes + BYTES_HELD_MAX)?;
+    let _memory = api.bodies.reserve(&client, 2 * usual_bytes + BYTES_HELD_MAX)?;
 
     let dry_run = params.dry_run.unwrap_or_default();
     let tally = Mutex::new(ImportTally::new(dry_run));
@@ -119,6 +120,7 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
         records: BodyRecords::new(format, LINE_BYTES_MAX).with_key_columns(params.key_column),
         restamp,
         api: &api,
+        client,
         holder,
         is_admin,
         tally: &tally,
@@ -200,6 +202,7 @@ struct ImportSource<'a> {
     restamp: bool,
     api: &'a ApiState,
     /// `None` if clients need no token.
+    client: Requester,
     holder: Option<TokenHolder>,
     /// Whether the client is an administrator. Without tokens, every client is.
     is_admin: bool,
@@ -208,7 +211,7 @@ struct ImportSource<'a> {
     /// Maximum length of a line whose value clients may store now.
     usual_bytes: usize,
     /// Memory for longer lines. Their values were stored before `VALUE_BYTES_MAX` was lowered.
-    long_line: Option<BodyPermit>,
+    long_line: Option<Share>,
 }
 
 impl ImportSource<'_> {
@@ -296,8 +299,9 @@ impl ImportSource<'_> {
         self.records.push(next.unwrap_or_default(), self.ended)?;
         self.tally.lock().read_as(self.records.read_as());
         if self.long_line.is_none() && self.records.buffered_bytes() > self.usual_bytes {
-            self.long_line =
-                Some(self.api.bodies.reserve(2 * (LINE_BYTES_MAX - self.usual_bytes))?);
+            self.long_line = Some(
+                self.api.bodies.reserve(&self.client, 2 * (LINE_BYTES_MAX - self.usual_bytes))?,
+            );
         }
         Ok(())
     }

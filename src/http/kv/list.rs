@@ -22,11 +22,13 @@ use crate::http::request::cursor::{self, CursorKind};
 use crate::http::request::parameter::{FLAG, PREFIX, ParameterKind, TIMEOUT, custom, text};
 use crate::http::request::query::parameters;
 use crate::http::response::problem::Problem;
+use crate::http::server::shares::Requester;
 use crate::http::{Api, ApiState};
 use crate::node::listing::{KeyPage, ListRequest};
 use crate::protocol::listing::behind;
 use crate::rest::records::{ListingEndBody, ListingEndLine, ListingLineBody, PageBody};
 use crate::types::Key;
+use crate::types::limits::LISTING_BYTES_MAX;
 use crate::types::limits::{DELIMITER_BYTES_MAX, KEY_BYTES_MAX, LISTING_ITEMS_MAX};
 
 /// Default number of keys on a page.
@@ -104,15 +106,21 @@ const DELIMITER: ParameterKind<Bytes> = ParameterKind::new(
         content((PageBody = "application/json"), (ListingLineBody = "application/x-ndjson")),
         headers(("Link" = String, description = "The address of the next page, with `rel=\"next\"`. Absent on the last page and for a stream.")))),
 )]
-async fn list(State(api): Api, headers: HeaderMap, uri: Uri) -> Result<Response, Problem> {
+async fn list(
+    State(api): Api,
+    client: Requester,
+    headers: HeaderMap,
+    uri: Uri,
+) -> Result<Response, Problem> {
     let streams = prefers(&headers, NDJSON, "application/json");
     let (request, timeout) = list_request(&uri, streams)?;
     let timeout = timeout.unwrap_or(api.request_timeout);
     if streams {
         let writer = ListingWriter(ListingEndBody { strict: true, ..ListingEndBody::default() });
         let timeouts = PageTimeouts { page: timeout, retry: Duration::ZERO };
-        return stream_pages(&api, request, timeouts, NDJSON, writer).await;
+        return stream_pages(&api, &client, request, timeouts, NDJSON, writer).await;
     }
+    let _room = api.turns.room_for(&client, LISTING_BYTES_MAX, None).await?;
     let page =
         api.node.list(request.clone(), Instant::now() + timeout).await.map_err(problem_of)?;
     let cursor = page.next.as_ref().map(|position| encoded(position));
@@ -121,7 +129,7 @@ async fn list(State(api): Api, headers: HeaderMap, uri: Uri) -> Result<Response,
     if let Some(link) = link {
         response.headers_mut().insert(LINK, link);
     }
-    Ok(response)
+    Ok(api.turns.counted_response(&client, response).await)
 }
 
 /// Parses the query. Returns the request and the timeout of a page.

@@ -15,13 +15,13 @@ use axum::http::header::{CONTENT_TYPE, VARY};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep};
 
 use super::list_documents::{problem_of, write_line};
 use crate::http::ApiState;
 use crate::http::response::problem::{Code, Problem};
 use crate::http::server::middleware::RequestName;
+use crate::http::server::shares::{Requester, Share};
 use crate::node::Node;
 use crate::node::listing::{KeyPage, ListRequest};
 use crate::rest::records::ErrorLine;
@@ -66,20 +66,21 @@ struct RemainingPages<W> {
     writer: W,
     /// The id of the request, for a problem in the last line.
     name: RequestName,
-    _permit: OwnedSemaphorePermit,
+    _permit: Share,
 }
 
 /// Streams all pages. The first page is read before the response begins, so that its error can set
 /// the status.
 pub(in crate::http) async fn stream_pages(
     api: &ApiState,
+    client: &Requester,
     request: ListRequest,
     timeouts: PageTimeouts,
     content_type: &'static str,
     writer: impl PageWriter,
 ) -> Result<Response, Problem> {
-    let permit = Arc::clone(&api.listings).try_acquire_owned();
-    let permit = permit.map_err(|_| {
+    let permit = api.listings.try_take(client, 1);
+    let permit = permit.ok_or_else(|| {
         Problem::new(Code::Overloaded, "too many exports and listing streams are open")
     })?;
     let (node, name) = (Arc::clone(&api.node), RequestName::default());

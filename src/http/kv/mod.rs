@@ -8,11 +8,13 @@ pub(super) mod batch;
 pub(super) mod list;
 pub(super) mod list_documents;
 pub(super) mod list_stream;
+pub(super) mod turns;
 pub(super) mod watch;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::body::HttpBody as _;
 use axum::extract::{Request, State};
 use axum::http::header::{CONTENT_RANGE, CONTENT_TYPE};
 use axum::http::request::Parts;
@@ -36,11 +38,13 @@ use super::response::problem::{Code, Problem};
 use super::server::access::LongPolled;
 use super::traces::TRACE_HELP;
 use super::{Api, ApiState, response};
+use crate::http::server::shares::Requester;
 use crate::node::kv::request::{
     ConditionalPut, Edit, Failure, Get, NewContent, Put, ReadResult, Receipt, Write,
 };
 use crate::rest::records::{ReceiptBody, RecordBody};
-use crate::types::{ContentType, Key, Level, Ttl};
+use crate::types::limits::SMALL_VALUE_BYTES_MAX;
+use crate::types::{ContentType, Key, Level, Record, Ttl};
 use watch::WatchPermit;
 
 /// Maximum number of concurrent long polls. More requests get a 503.
@@ -52,8 +56,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     OpenApiRouter::new().routes(routes!(get, head, put, touch, delete)).route("/kv/", empty)
 }
 
-const TIMEOUT_HELP: &str =
-    "The timeout of the operation, from 50ms to 60s. The default is the node's REQUEST_TIMEOUT.";
+const TIMEOUT_HELP: &str = "The timeout of the operation, from 50ms to 60s. The default is the node's REQUEST_TIMEOUT, and longer for large values.";
 const WRITE_LEVEL_HELP: &str = "The nodes that must have the write on disk before the response. `one`: any one node. `quorum` (default): a majority of the home replicas, where fallbacks count for unreachable ones. `all`: every home replica, without fallbacks. `linearizable`: a majority of the home replicas, without fallbacks, in one order with conditional writes and linearizable reads. A write with a condition or an `Idempotency-Key` is always linearizable. It returns 400 with `one` or `all`.";
 
 parameters! {
@@ -120,29 +123,39 @@ pub(super) async fn get(State(api): Api, request: Request) -> Result<Response, P
     let mut conditions = ReadConditions::of(&parts.headers)?;
     conditions.translate_dates(|second| api.node.timestamp_at(second));
     let (level, record_view) = (params.consistency.unwrap_or_default(), params.view.is_some());
-    let timeout = params.timeout.unwrap_or(api.request_timeout);
-    let get = Get {
-        key: key.clone(),
-        level,
-        deadline: Instant::now() + timeout,
-        every_copy: record_view,
+    let client = Requester::of(&parts.extensions);
+    let get = |deadline| Get { key: key.clone(), level, deadline, every_copy: record_view };
+    let failed = |failure| problem_of(FailedOperation::Read, failure);
+    let read = async || {
+        let turn = api.turns.read(&client, params.timeout).await?;
+        api.node.get(get(turn.deadline)).await.map_err(failed)
     };
-    let found = match params.wait {
-        None => api.node.get(get).await,
+    let mut found = match params.wait {
+        None => read().await?,
         Some(wait) => {
-            let permit = Arc::clone(&api.long_polls).try_acquire_owned();
+            let permit = api.long_polls.try_take(&client, 1);
             let permit = permit
-                .map_err(|_| Problem::new(Code::Overloaded, "too many long polls are open"))?;
-            let (_permit, deadline) =
-                (WatchPermit::new("long_poll", permit), Instant::now() + wait);
+                .ok_or_else(|| Problem::new(Code::Overloaded, "too many long polls are open"))?;
+            let (_permit, now) = (WatchPermit::new("long_poll", permit), Instant::now());
+            let timeout = params.timeout.unwrap_or(api.turns.timeout());
             let is_change = |found: &ReadResult| conditions.is_change(found);
             // Boxed, so that the futures of other reads need no memory for it.
-            Box::pin(api.node.get_new(get, timeout, is_change, deadline)).await
+            let changed = api.node.get_new(get(now + timeout), timeout, is_change, now + wait);
+            Box::pin(changed).await.map_err(failed)?
         }
     };
-    let found = found.map_err(|failure| problem_of(FailedOperation::Read, failure))?;
+    let (bytes, mut _room) = (found.record.as_ref().map_or(0, Record::content_bytes), None);
+    if parts.method != Method::HEAD && !api.turns.has_room_for(&client, bytes) {
+        // The request waits without the value, which would need that memory.
+        drop(found);
+        _room = Some(api.turns.room_for(&client, bytes, params.timeout).await?);
+        found = Box::pin(read()).await?;
+    }
     let mut response =
         response::found(&key, &found, &conditions, record_view, api.node.present_ms());
+    if response.body().size_hint().lower() > SMALL_VALUE_BYTES_MAX as u64 {
+        response = api.turns.counted_response(&client, response).await;
+    }
     if params.wait.is_some() {
         response.extensions_mut().insert(LongPolled);
     }
@@ -208,14 +221,13 @@ pub(super) async fn put(State(api): Api, request: Request) -> Result<Response, P
     }
     query.finish()?;
     let content_type = stored_content_type(&parts)?;
-    let buffered = api.bodies.read(body).await?;
+    let buffered = api.bodies.read_value(&Requester::of(&parts.extensions), body).await?;
     let edit = Edit::Write(NewContent::Value {
         bytes: buffered.bytes.clone(),
         content_type,
         ttl: params.ttl,
     });
-    match write(&api, &key, (params.consistency, params.timeout), &conditions, &parts.method, edit)
-        .await
+    match write(&api, &parts, &key, (params.consistency, params.timeout), &conditions, edit).await?
     {
         Ok(receipt) => {
             let status = if receipt.created { StatusCode::CREATED } else { StatusCode::OK };
@@ -252,8 +264,7 @@ pub(super) async fn touch(State(api): Api, request: Request) -> Result<Response,
         ));
     }
     let edit = Edit::Touch { ttl: params.ttl.flatten() };
-    match write(&api, &key, (params.consistency, params.timeout), &conditions, &parts.method, edit)
-        .await
+    match write(&api, &parts, &key, (params.consistency, params.timeout), &conditions, edit).await?
     {
         Ok(receipt) => Ok(response::receipt(StatusCode::OK, &key, &receipt, "touched")),
         Err(failure) if failure.met.as_ref().is_some_and(|met| met.version.is_none()) => {
@@ -286,26 +297,29 @@ pub(super) async fn delete(State(api): Api, request: Request) -> Result<Response
     }
     query.finish()?;
     let edit = Edit::Write(NewContent::Tombstone);
-    match write(&api, &key, (params.consistency, params.timeout), &conditions, &parts.method, edit)
-        .await
+    match write(&api, &parts, &key, (params.consistency, params.timeout), &conditions, edit).await?
     {
         Ok(receipt) => Ok(response::receipt(StatusCode::OK, &key, &receipt, "deleted")),
         Err(failure) => Ok(response::refusal(&parts.headers, failure, api.node.present_ms())),
     }
 }
 
+/// Waits for the turn of a write, and runs it.
 async fn write(
     api: &ApiState,
+    parts: &Parts,
     key: &Key,
     (level, timeout): (Option<Level>, Option<Duration>),
     conditions: &WriteConditions<'_>,
-    method: &Method,
     edit: Edit,
-) -> Result<Receipt, Failure> {
-    let deadline = Instant::now() + timeout.unwrap_or(api.request_timeout);
-    api.node
-        .write(write_of(key, (level.unwrap_or_default(), deadline), conditions, method, edit))
-        .await
+) -> Result<Result<Receipt, Failure>, Problem> {
+    let bytes = match &edit {
+        Edit::Write(NewContent::Value { bytes, .. }) => bytes.len(),
+        _ => 0,
+    };
+    let turn = api.turns.write(&Requester::of(&parts.extensions), bytes, timeout).await?;
+    let level = level.unwrap_or_default();
+    Ok(api.node.write(write_of(key, (level, turn.deadline), conditions, &parts.method, edit)).await)
 }
 
 /// Returns a write for the key's register if the request requires it. Otherwise it is a write for

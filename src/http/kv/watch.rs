@@ -21,7 +21,6 @@ use axum::response::Response;
 use axum::response::sse::Event;
 use bytes::Bytes;
 use futures_util::stream::{self, Stream, StreamExt};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -33,6 +32,7 @@ use crate::http::request::query::parameters;
 use crate::http::response::event_stream::event_stream;
 use crate::http::response::problem::{Code, Problem};
 use crate::http::server::middleware::RequestName;
+use crate::http::server::shares::{Requester, Share};
 use crate::http::{Api, ApiState};
 use crate::metrics::{self, Gauge};
 use crate::node::Node;
@@ -99,7 +99,12 @@ const CURSOR: ParameterKind<Cursor> = ParameterKind::new(
     ),
     responses((status = 200, description = "The changes, as they happen.", content((KeyChangeBody = "text/event-stream")))),
 )]
-async fn watch(State(api): Api, headers: HeaderMap, uri: Uri) -> Result<Response, Problem> {
+async fn watch(
+    State(api): Api,
+    client: Requester,
+    headers: HeaderMap,
+    uri: Uri,
+) -> Result<Response, Problem> {
     let (params, query) = WatchParameters::read(uri.query());
     query.finish()?;
     let header = headers.get(&LAST_EVENT_ID).filter(|id| !id.is_empty());
@@ -107,8 +112,9 @@ async fn watch(State(api): Api, headers: HeaderMap, uri: Uri) -> Result<Response
     let header_cursor = header_cursor
         .map_err(|reason| Problem::new(Code::BadRequest, format!("Last-Event-ID: {reason}")))?;
     let filter = WatchFilter::Prefix(params.prefix.unwrap_or_default());
-    let permit = Arc::clone(&api.watches).try_acquire_owned();
-    let permit = permit.map_err(|_| Problem::new(Code::Overloaded, "too many watches are open"))?;
+    let permit = api.watches.try_take(&client, 1);
+    let permit =
+        permit.ok_or_else(|| Problem::new(Code::Overloaded, "too many watches are open"))?;
     let deadline = Instant::now() + params.timeout.unwrap_or(api.request_timeout);
     let watch = api.node.watch(filter, header_cursor.or(params.cursor).as_ref(), deadline).await;
     let (watching, name) = (watch.map_err(problem_of)?, RequestName::default());
@@ -159,11 +165,11 @@ metrics::table! {
 /// A permit for a watch or a long poll, counted in the metrics.
 pub(super) struct WatchPermit {
     count: Gauge,
-    _permit: OwnedSemaphorePermit,
+    _permit: Share,
 }
 
 impl WatchPermit {
-    pub(super) fn new(kind: &'static str, permit: OwnedSemaphorePermit) -> Self {
+    pub(super) fn new(kind: &'static str, permit: Share) -> Self {
         let count = metrics::gauge(WATCHES, &[("kind", kind)]);
         count.increment(1.0);
         Self { count, _permit: permit }

@@ -1,21 +1,31 @@
-//! Reads request bodies: up to the maximum length, before a deadline, and within the memory for all
-//! bodies.
+//! Reads request bodies: up to the maximum length, while data arrives, and within the memory for
+//! all bodies.
+//!
+//! A body counts by the bytes that have arrived, whatever length it announces. Small bodies do not
+//! count, as the number of requests limits them. At the limit the large ones wait, except for one.
+//! Otherwise they might all be half read, and wait for each other.
 
 use std::error::Error;
 use std::iter::successors;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody};
 use axum::http::header::CONTENT_ENCODING;
 use axum::http::{HeaderMap, HeaderValue};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use http_body_util::BodyExt;
+use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::time::{Instant, timeout_at};
 
 use crate::http::options::Options;
 use crate::http::response::problem::{Code, Problem};
+use crate::http::server::shares::{Requester, Share, SharedLimit};
 use crate::protocol::access::TokenRejection;
+use crate::types::limits::SMALL_VALUE_BYTES_MAX;
+
+/// The slowest upload: each of these bytes gives a body one more second.
+const BYTES_PER_SECOND_MIN: u32 = 16 * 1024;
 
 /// The request bodies in memory, and their limits.
 #[derive(Debug)]
@@ -23,28 +33,17 @@ pub(in crate::http) struct BodyBudget {
     value_bytes_max: usize,
     batch_bytes_max: usize,
     timeout: Duration,
-    reserved: Arc<AtomicUsize>,
-    reserved_max: usize,
+    memory: Arc<SharedLimit>,
+    /// Its holder is the one body that may exceed the limit.
+    overdraft: Arc<Mutex<()>>,
 }
 
 /// A body in memory. It counts towards the limit until it is dropped.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(in crate::http) struct BufferedBody {
     pub(in crate::http) bytes: Bytes,
-    _permit: BodyPermit,
-}
-
-/// A number of bytes that count towards the limit until this is dropped.
-#[derive(Debug)]
-pub(in crate::http) struct BodyPermit {
-    reserved: Arc<AtomicUsize>,
-    bytes: usize,
-}
-
-impl Drop for BodyPermit {
-    fn drop(&mut self) {
-        self.reserved.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
+    shares: Vec<Share>,
+    overdraft: Option<OwnedMutexGuard<()>>,
 }
 
 impl BodyBudget {
@@ -53,52 +52,71 @@ impl BodyBudget {
             value_bytes_max: options.value_bytes_max,
             batch_bytes_max: options.batch_bytes_max,
             timeout: options.body_timeout,
-            reserved: Arc::default(),
-            reserved_max: options
-                .body_bytes_held_max
-                .max(options.value_bytes_max)
-                .max(options.batch_bytes_max),
+            memory: SharedLimit::new(options.body_bytes_held_max),
+            overdraft: Arc::default(),
         }
     }
 
-    /// Reads a whole body that is a value, or has at most the length of one. If the announced
-    /// length is too large, nothing is read.
+    /// Reads a whole body that is usually small. It may have the length of a value.
+    ///
+    /// # Errors
+    /// The same as [`Self::read_value`].
+    pub(in crate::http) async fn read(&self, body: Body) -> Result<BufferedBody, Problem> {
+        self.read_value(&Requester::default(), body).await
+    }
+
+    /// Reads a whole body that is a value. If the announced length is too large, nothing is read.
     ///
     /// # Errors
     /// A problem of the kinds `value-too-large`, `body-timeout`, `overloaded` and `bad-request`.
-    pub(in crate::http) async fn read(&self, body: Body) -> Result<BufferedBody, Problem> {
-        self.read_within(self.value_bytes_max, |_| self.value_too_large(), body).await
+    pub(in crate::http) async fn read_value(
+        &self,
+        client: &Requester,
+        body: Body,
+    ) -> Result<BufferedBody, Problem> {
+        self.read_within(client, self.value_bytes_max, |_| self.value_too_large(), body).await
     }
 
     /// Reads a whole body that is a batch.
     ///
     /// # Errors
-    /// The same as [`Self::read`], but `body-too-large` instead of `value-too-large`.
-    pub(in crate::http) async fn read_batch(&self, body: Body) -> Result<BufferedBody, Problem> {
+    /// The same as [`Self::read_value`], but `body-too-large` instead of `value-too-large`.
+    pub(in crate::http) async fn read_batch(
+        &self,
+        client: &Requester,
+        body: Body,
+    ) -> Result<BufferedBody, Problem> {
         let too_large = |max| {
             Problem::new(Code::BodyTooLarge, format!("a batch can be at most {max} bytes long"))
         };
-        self.read_within(self.batch_bytes_max, too_large, body).await
+        self.read_within(client, self.batch_bytes_max, too_large, body).await
     }
 
-    /// Counts this many bytes towards the limit. More than the limit are accepted if nothing else
-    /// is in memory.
+    /// Counts this many bytes towards the limit.
     ///
     /// # Errors
     /// A problem of the kind `overloaded`.
-    pub(in crate::http) fn reserve(&self, bytes: usize) -> Result<BodyPermit, Problem> {
-        self.take_permit(bytes.min(self.reserved_max))
+    pub(in crate::http) fn reserve(
+        &self,
+        client: &Requester,
+        bytes: usize,
+    ) -> Result<Share, Problem> {
+        self.memory.try_take(client, bytes).ok_or_else(no_memory)
     }
 
-    /// Returns the next piece of a body without a maximum length, or `None` at its end. Each piece
-    /// may take as long as a whole body elsewhere.
+    /// Returns the next piece of a body without a maximum length, or `None` at its end.
     ///
     /// # Errors
     /// A problem of the kinds `body-timeout` and `bad-request`.
     pub(in crate::http) async fn next(&self, body: &mut Body) -> Result<Option<Bytes>, Problem> {
+        self.next_until(body, Instant::now() + self.timeout).await
+    }
+
+    async fn next_until(&self, body: &mut Body, until: Instant) -> Result<Option<Bytes>, Problem> {
         loop {
-            let frame = tokio::time::timeout(self.timeout, body.frame()).await.map_err(|_| {
-                let detail = format!("no data arrived for {} s", self.timeout.as_secs_f64());
+            let frame = timeout_at(until, body.frame()).await.map_err(|_| {
+                let seconds = self.timeout.as_secs_f64();
+                let detail = format!("no data arrived for {seconds} s, or it arrived too slowly");
                 Problem::new(Code::BodyTimeout, detail)
             })?;
             let Some(frame) = frame.transpose().map_err(|error| broken(&error))? else {
@@ -122,34 +140,62 @@ impl BodyBudget {
 
     async fn read_within(
         &self,
+        client: &Requester,
         max: usize,
         too_large: impl Fn(usize) -> Problem,
-        body: Body,
+        mut body: Body,
     ) -> Result<BufferedBody, Problem> {
-        let announced = body.size_hint().exact();
-        if announced.is_some_and(|length| length > max as u64) {
+        let expected = body.size_hint().exact().unwrap_or(max as u64);
+        if expected > max as u64 {
             return Err(too_large(max));
         }
-        let permit = self.take_permit(announced.map_or(max, |length| length as usize))?;
-        match tokio::time::timeout(self.timeout, collect(max, too_large, body)).await {
-            Ok(collected) => Ok(BufferedBody { bytes: collected?, _permit: permit }),
-            Err(_) => Err(Problem::new(
-                Code::BodyTimeout,
-                format!("the body was not complete after {} s", self.timeout.as_secs_f64()),
-            )),
+        let (mut read, mut all) = (BufferedBody::default(), Vec::new());
+        let (mut until, mut counted) = (Instant::now() + self.timeout, SMALL_VALUE_BYTES_MAX);
+        while let Some(piece) = self.next_until(&mut body, until).await? {
+            let length = all.len() + piece.len();
+            if length > max {
+                return Err(too_large(max));
+            }
+            if length > counted {
+                // In steps, so that tiny pieces do not each get a share.
+                let (step, began) = (length + SMALL_VALUE_BYTES_MAX - counted, Instant::now());
+                Box::pin(self.count(&mut read, client, step)).await?;
+                (counted, until) = (counted + step, until + began.elapsed());
+            }
+            // A body in one piece, as small ones are, is not copied.
+            if all.is_empty() && body.is_end_stream() {
+                return Ok(BufferedBody { bytes: piece, ..read });
+            }
+            if length > all.capacity() {
+                all.reserve_exact((8 * length).min(expected as usize).max(length) - all.len());
+            }
+            all.extend_from_slice(&piece);
+            let earned = Duration::from_secs(piece.len() as u64) / BYTES_PER_SECOND_MIN;
+            until = (until + earned).min(Instant::now() + self.timeout);
         }
+        Ok(BufferedBody { bytes: all.into(), ..read })
     }
 
-    fn take_permit(&self, bytes: usize) -> Result<BodyPermit, Problem> {
-        let permit = BodyPermit { reserved: Arc::clone(&self.reserved), bytes };
-        let before = self.reserved.fetch_add(bytes, Ordering::Relaxed);
-        if bytes > 0 && before + bytes > self.reserved_max {
-            return Err(Problem::new(
-                Code::Overloaded,
-                "other requests are using all the memory for request bodies; try again later",
-            ));
+    /// Waits until a body may have this many bytes more.
+    async fn count(
+        &self,
+        body: &mut BufferedBody,
+        client: &Requester,
+        bytes: usize,
+    ) -> Result<(), Problem> {
+        if body.overdraft.is_none() {
+            let overdraft = Arc::clone(&self.overdraft).lock_owned();
+            tokio::select! {
+                biased;
+                share = self.memory.take(client, bytes, Instant::now() + self.timeout) => {
+                    body.shares.push(share.ok_or_else(no_memory)?);
+                    return Ok(());
+                }
+                overdraft = overdraft => body.overdraft = Some(overdraft),
+            }
         }
-        Ok(permit)
+        body.shares.push(self.memory.force(client, bytes));
+        Ok(())
     }
 
     fn value_too_large(&self) -> Problem {
@@ -184,33 +230,9 @@ fn broken(error: &(dyn Error + 'static)) -> Problem {
     }
 }
 
-async fn collect(
-    max: usize,
-    too_large: impl Fn(usize) -> Problem,
-    mut body: Body,
-) -> Result<Bytes, Problem> {
-    let mut first = Bytes::new();
-    let mut rest = BytesMut::new();
-    while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|error| broken(&error))?;
-        let Ok(data) = frame.into_data() else { continue };
-        if first.len() + rest.len() + data.len() > max {
-            return Err(too_large(max));
-        }
-        // A body in one piece, as small ones are, is not copied.
-        if first.is_empty() && rest.is_empty() {
-            first = data;
-            continue;
-        }
-        if rest.is_empty() {
-            rest.reserve(
-                body.size_hint().exact().map_or(0, |left| left as usize) + first.len() + data.len(),
-            );
-            rest.extend_from_slice(&std::mem::take(&mut first));
-        }
-        rest.extend_from_slice(&data);
-    }
-    Ok(if rest.is_empty() { first } else { rest.freeze() })
+fn no_memory() -> Problem {
+    let detail = "other requests are using all the memory for request bodies; try again later";
+    Problem::new(Code::Overloaded, detail)
 }
 
 #[cfg(test)]
@@ -255,12 +277,24 @@ mod tests {
             bodies.read(Body::from_stream(broken)).await.unwrap_err().code(),
             Code::BadRequest
         );
-        assert_eq!(bodies.read_batch(Body::from("123456789012")).await.unwrap().bytes.len(), 12);
         assert_eq!(
-            bodies.read_batch(Body::from("1234567890123")).await.unwrap_err().code(),
+            bodies
+                .read_batch(&Requester::default(), Body::from("123456789012"))
+                .await
+                .unwrap()
+                .bytes
+                .len(),
+            12
+        );
+        assert_eq!(
+            bodies
+                .read_batch(&Requester::default(), Body::from("1234567890123"))
+                .await
+                .unwrap_err()
+                .code(),
             Code::BodyTooLarge
         );
-        assert_eq!(bodies.reserved.load(Ordering::Relaxed), 0);
+        assert_eq!(bodies.memory.used(), 0);
     }
 
     #[test]
@@ -281,7 +315,7 @@ mod tests {
     async fn endless_body_times_out() {
         let endless =
             stream::iter([Ok::<_, Error>(Bytes::from_static(b"1"))]).chain(stream::pending());
-        let started = tokio::time::Instant::now();
+        let started = Instant::now();
         assert_eq!(
             bodies(6).read(Body::from_stream(endless)).await.unwrap_err().code(),
             Code::BodyTimeout
@@ -291,7 +325,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn streamed_body_times_out_only_between_pieces() {
-        let (bodies, started) = (bodies(6), tokio::time::Instant::now());
+        let (bodies, started) = (bodies(6), Instant::now());
         let slow = stream::iter(0..10).then(async |_| {
             tokio::time::sleep(Duration::from_secs(29)).await;
             Ok::<_, Error>(Bytes::from_static(b"1234567"))
@@ -309,14 +343,45 @@ mod tests {
         assert!(bodies.next(&mut Body::empty()).await.unwrap().is_none());
     }
 
-    #[tokio::test]
-    async fn bodies_share_a_memory_limit_until_dropped() {
-        let bodies = bodies(6);
-        let first = bodies.read(Body::from("123456")).await.unwrap();
-        let second = bodies.read(Body::from("12345")).await.unwrap();
-        assert_eq!(bodies.read(Body::from("12")).await.unwrap_err().code(), Code::Overloaded);
-        assert!(bodies.read(Body::empty()).await.is_ok());
-        drop((first, second));
-        assert!(bodies.read(Body::from("123456")).await.is_ok());
+    const MIB: usize = 1024 * 1024;
+
+    /// Returns a body of pieces of this size, each after that many seconds.
+    fn arriving(count: usize, bytes: usize, seconds: u64) -> Body {
+        Body::from_stream(stream::iter(0..count).then(move |_| async move {
+            tokio::time::sleep(Duration::from_secs(seconds)).await;
+            Ok::<_, Error>(vec![0; bytes])
+        }))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn body_may_take_long_while_enough_arrives() {
+        let bodies = bodies(8 * MIB);
+        assert_eq!(bodies.read(arriving(8, MIB, 29)).await.unwrap().bytes.len(), 8 * MIB);
+        assert_eq!(bodies.read(arriving(8, 100, 10)).await.unwrap_err().code(), Code::BodyTimeout);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn bodies_that_do_not_fit_together_all_arrive_and_small_ones_do_not_wait() {
+        let bodies = bodies(8 * MIB);
+        let large = async |_| {
+            let _body = bodies.read(arriving(8, MIB, 1)).await.unwrap();
+            assert!(bodies.memory.used() <= (16 + 8 + 2) * MIB, "{}", bodies.memory.used());
+        };
+        let small = async {
+            tokio::time::sleep(Duration::from_secs(5)).await;
+            let (began, used) = (Instant::now(), bodies.memory.used());
+            assert!(bodies.read(Body::from("v")).await.is_ok());
+            assert!(began.elapsed().is_zero() && used >= 16 * MIB);
+        };
+        tokio::join!(futures_util::future::join_all([(); 6].map(large)), small);
+        assert_eq!(bodies.memory.used(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn body_that_has_not_arrived_takes_no_memory() {
+        let bodies = bodies(8 * MIB);
+        let mut waiting = Box::pin(bodies.read(arriving(2, 1, 10)));
+        assert!(tokio::time::timeout(Duration::from_secs(15), &mut waiting).await.is_err());
+        assert_eq!(bodies.memory.used(), 0);
     }
 }

@@ -6,6 +6,12 @@ use serde_json::{Map, Value};
 use super::parameter::ParameterKind;
 use crate::http::response::problem::{BadParameter, Code, Problem};
 
+/// Maximum number of values in a body. A full batch has about 12,000. In memory, a value takes up
+/// to a hundred times its length.
+const VALUES_MAX: usize = 32_000;
+/// Maximum number of errors that a problem lists.
+const FAULTS_MAX: usize = 32;
+
 /// The members of a JSON object. The caller takes them one by one, and errors are collected.
 #[derive(Debug)]
 pub(in crate::http) struct JsonFields {
@@ -23,8 +29,15 @@ impl From<Map<String, Value>> for JsonFields {
 
 impl JsonFields {
     /// # Errors
-    /// A problem of the kind `bad-request` if the body is not a JSON object.
+    /// A problem of the kind `bad-request` if the body is not a JSON object, and `bad-body` if it
+    /// has too many values.
     pub(in crate::http) fn of_body(body: &[u8]) -> Result<Self, Problem> {
+        if has_too_many_values(body) {
+            let detail = format!(
+                "the body has more than {VALUES_MAX} JSON values; a batch may have 1000 operations"
+            );
+            return Err(Problem::new(Code::BadBody, detail));
+        }
         let members: Result<Map<String, Value>, _> = serde_json::from_slice(body);
         members.map(Self::from).map_err(|error| {
             Problem::new(Code::BadRequest, format!("the body is not a JSON object: {error}"))
@@ -80,7 +93,7 @@ impl JsonFields {
 
     pub(in crate::http) fn fault(&mut self, name: &str, reason: impl Into<String>) {
         // At most one error for each member.
-        if !self.bad.iter().any(|b| b.name == name) {
+        if self.bad.len() < FAULTS_MAX && !self.bad.iter().any(|b| b.name == name) {
             self.bad.push(BadParameter {
                 name: name.chars().take(64).collect(),
                 reason: reason.into(),
@@ -108,5 +121,29 @@ impl JsonFields {
             Some(value) if self.bad.is_empty() => Ok(value),
             _ => Err(self.problem()),
         }
+    }
+}
+
+/// Counts the values without parsing them: each follows a comma or a bracket outside of a string.
+fn has_too_many_values(json: &[u8]) -> bool {
+    let (mut is_in_string, mut is_escaped) = (false, false);
+    let mut begins_value = |byte: &&u8| {
+        is_in_string ^= **byte == b'"' && !is_escaped;
+        is_escaped = is_in_string && **byte == b'\\' && !is_escaped;
+        !is_in_string && matches!(**byte, b',' | b'[' | b'{')
+    };
+    json.len() > VALUES_MAX && json.iter().filter(&mut begins_value).nth(VALUES_MAX).is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_are_counted_before_they_are_parsed() {
+        let of = |text: String| JsonFields::of_body(text.as_bytes()).err().map(|p| p.code());
+        let many = r#"{"":0},"#.repeat(VALUES_MAX);
+        assert_eq!(of(format!(r#"{{"a\\": [{many}0]}}"#)), Some(Code::BadBody));
+        assert_eq!(of(format!(r#"{{"a": "{}"}}"#, many.replace('"', "\\\""))), None);
     }
 }

@@ -2,8 +2,7 @@
 
 use super::problem::{Code, Problem};
 use crate::node::kv::request::{Failure, FailureKind, Outcome};
-use crate::protocol::quorum::ReplyError;
-use crate::types::{Level, NodeNum, PeerError, Version};
+use crate::types::{Level, NodeNum, PeerError, ReplyError, Version};
 
 /// The way out if one of two copies is down, and the request needs a majority of them.
 const THREE_COPIES: &str = "Conditions, linearizable requests and requests with an Idempotency-Key \
@@ -59,8 +58,8 @@ pub(in crate::http) fn unmet(version: Option<&Version>) -> Problem {
 fn shortage(failure: &Failure) -> String {
     let Failure { kind, level, required, acked, failed, placement, .. } = failure;
     let Some(placement) = placement else { return kind.to_string() };
-    let may_reply = [ReplyError::NotAsked, ReplyError::NoReply].map(|why| why.to_string());
-    let is_down = [PeerError::Unreachable, PeerError::Lost].map(|why| why.to_string());
+    let may_reply = [ReplyError::NotAsked, ReplyError::NoReply];
+    let is_down = [PeerError::Unreachable, PeerError::Lost].map(ReplyError::Peer);
     let failing =
         || failed.iter().filter(|(node, why)| placement.is_home(*node) && !may_reply.contains(why));
     let counts = |node: &&NodeNum| match kind {
@@ -88,6 +87,11 @@ fn shortage(failure: &Failure) -> String {
     };
     let needed = level.required(total);
     let mut text = format!("{count} of {total} {which}replicas {state}, {name} needs {needed}");
+    for (fallback, why) in failed.iter().filter(|(node, _)| !placement.is_home(*node)) {
+        if let ReplyError::Refused(refusal) = why {
+            text.push_str(&format!("; the fallback {fallback} took no hint: {refusal}"));
+        }
+    }
     if sets.len() > 1 {
         text.push_str(" (a topology change is moving the key)");
     } else if *level == Level::Linearizable
@@ -125,7 +129,7 @@ mod tests {
             required: 3,
             placement: None,
             acked: vec![NodeNum(1)],
-            failed: vec![(NodeNum(2), "unreachable".into())],
+            failed: vec![(NodeNum(2), ReplyError::Peer(PeerError::Unreachable))],
             met: None,
         };
         serde_json::from_slice(&problem_of(operation, failure).body("r")).unwrap()
@@ -178,7 +182,7 @@ mod tests {
         let write_sets = sets.iter().map(|set| set.iter().copied().map(NodeNum).collect());
         let placement = Placement { write_sets: write_sets.collect(), fallbacks: Vec::new() };
         let replies = (1..).map(NodeNum).zip(reasons.iter().map(|why| (*why).to_owned()));
-        let (acked, failed): (Vec<_>, _) = replies.partition(|(_, why)| why.is_empty());
+        let (acked, failed): (Vec<_>, Vec<_>) = replies.partition(|(_, why)| why.is_empty());
         shortage(&Failure {
             kind,
             outcome: None,
@@ -186,7 +190,10 @@ mod tests {
             required: placement.needed(level),
             placement: Some(placement.into()),
             acked: acked.into_iter().map(|(node, _)| node).collect(),
-            failed,
+            failed: failed
+                .into_iter()
+                .map(|(node, why)| (node, ReplyError::from_text(why)))
+                .collect(),
             met: None,
         })
     }

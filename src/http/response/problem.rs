@@ -15,7 +15,7 @@ use crate::node::report::Check;
 use crate::rest::names;
 pub(in crate::http) use crate::rest::problem::BadParameter;
 use crate::rest::problem::{CheckBody, FailedReplica, ImportBody, ProblemBody};
-use crate::types::NodeNum;
+use crate::types::{NodeNum, ReplyError};
 
 /// A kind of problem, as its page and `a3 explain` describe it.
 #[derive(Clone, Copy, Debug)]
@@ -154,6 +154,8 @@ codes! {
         "The node or its replicas have reached a limit. Send the request again later.";
     Unavailable = "unavailable", SERVICE_UNAVAILABLE, true, "Not enough replicas",
         "Too few replicas are reachable for the consistency level. `required` has the number of replies that the level needs, `acked` the home replicas that replied, and `failed` the others with the reason. If the slot moves, both its old and its new replicas must reply. With two copies, conditions, linearizable requests and requests with an Idempotency-Key need both. They survive a dead node after `a3 replication-factor 3`.";
+    NotOkToStop = "not-ok-to-stop", SERVICE_UNAVAILABLE, true, "The member is needed",
+        "Requests would fail without this member, or another member has not caught up yet. The detail has the reasons. With one copy of each key, or with two members, no member can stop without failures.";
     NotReady = "not-ready", SERVICE_UNAVAILABLE, true, "The node is not ready",
         "The node has not joined a cluster yet, does not know yet which access tokens are revoked, or is stopping. /readyz?verbose lists what it waits for.";
     ClockSkew = "clock-skew", SERVICE_UNAVAILABLE, true, "This node's clock is off",
@@ -263,7 +265,7 @@ impl Problem {
         mut self,
         required: usize,
         acked: &[NodeNum],
-        failed: &[(NodeNum, String)],
+        failed: &[(NodeNum, ReplyError)],
     ) -> Self {
         self.0.body.required = Some(required);
         self.0.body.acked = Some(names(acked));
@@ -372,9 +374,9 @@ impl Problem {
     }
 }
 
-impl From<&(NodeNum, String)> for FailedReplica {
-    fn from((node, reason): &(NodeNum, String)) -> Self {
-        Self { node: (*node).into(), reason: reason.clone() }
+impl<Reason: ToString> From<&(NodeNum, Reason)> for FailedReplica {
+    fn from((node, reason): &(NodeNum, Reason)) -> Self {
+        Self { node: (*node).into(), reason: reason.to_string() }
     }
 }
 
@@ -406,7 +408,11 @@ mod tests {
     fn failed_write_reports_outcome_and_replicas() {
         let problem = Problem::new(Code::Unavailable, "1 of 2 replicas answered")
             .with_outcome(Outcome::Unknown)
-            .with_replies(2, &[NodeNum(1)], &[(NodeNum(2), "unreachable".into())]);
+            .with_replies(
+                2,
+                &[NodeNum(1)],
+                &[(NodeNum(2), ReplyError::from_text("unreachable".into()))],
+            );
         let body: serde_json::Value = serde_json::from_slice(&problem.body("r-1")).unwrap();
         assert_eq!(
             body,

@@ -177,10 +177,7 @@ impl AccessCheck {
         if !needed.is_granted(&holder.0.grants) {
             return Err(not_allowed(&holder.0));
         }
-        // The handlers of single keys need no holder, and an extension costs an allocation.
-        if !uri.path().starts_with("/kv/") {
-            request.extensions_mut().insert(holder.clone());
-        }
+        request.extensions_mut().insert(holder.clone());
         if !request.body().is_end_stream() {
             let (body, node) = (std::mem::take(request.body_mut()), Arc::clone(&self.node));
             *request.body_mut() = Body::new(CheckedBody { body, node, holder: holder.clone() });
@@ -298,8 +295,7 @@ pub(in crate::http) struct LongPolled;
 pub(in crate::http) struct TokenHolder(pub(in crate::http) Arc<AccessToken>);
 
 impl TokenHolder {
-    /// Returns the client of a request. `None` if the request needs no token, or if its path has
-    /// the key, which is then checked already.
+    /// Returns the client of a request. `None` if the request needs no token.
     pub(in crate::http) fn of(extensions: &Extensions) -> Option<Self> {
         extensions.get().cloned()
     }

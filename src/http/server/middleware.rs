@@ -6,8 +6,8 @@
 //! - metrics, and the rendering of problems. A panic in a handler becomes a 500.
 
 use std::panic::AssertUnwindSafe;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use axum::extract::{Request, State};
 use axum::http::header::{CACHE_CONTROL, CONTENT_LENGTH, CONTENT_SECURITY_POLICY};
@@ -24,6 +24,7 @@ use super::hosts::{ConnectionAddresses, Hosts, authority_of, check_host};
 use super::metrics::Metrics;
 use super::prefix::ProxyPrefix;
 use super::request_ids::{RequestIds, X_REQUEST_ID};
+use super::shares::{Requester, Share, SharedLimit};
 use super::sites::{allow_origin, is_allowed, is_safe, listed_origin};
 use crate::http::options::{HEADERS_BYTES_MAX, Options, URI_BYTES_MAX};
 use crate::http::response::problem::{Code, Problem};
@@ -47,6 +48,10 @@ pub(super) struct ConflictingLengths;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct MissingTls;
 
+/// Marks the response to a request with a valid access token.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct HadToken;
+
 /// The id of a request, for a handler that still sends events after its response has begun. The
 /// handler attaches this to the response, and the middleware sets the id.
 #[derive(Clone, Debug, Default)]
@@ -63,8 +68,10 @@ impl RequestName {
 pub(in crate::http) struct Middleware {
     ids: RequestIds,
     metrics: Metrics,
-    in_flight: AtomicUsize,
-    in_flight_max: usize,
+    requests: Arc<SharedLimit>,
+    /// How long a request waits at that limit. A client that is rejected at once asks again at
+    /// once.
+    wait_max: Duration,
     origins: Vec<HeaderValue>,
     hosts: Hosts,
     /// `None` if clients need no access tokens.
@@ -82,8 +89,8 @@ impl Middleware {
         Self {
             ids: RequestIds::new(entropy),
             metrics: Metrics::default(),
-            in_flight: AtomicUsize::new(0),
-            in_flight_max: options.in_flight_max,
+            requests: SharedLimit::new(options.in_flight_max),
+            wait_max: options.request_timeout,
             origins: options
                 .cors_origins
                 .iter()
@@ -100,12 +107,19 @@ impl Middleware {
         Self { traces: Some(Arc::clone(traces)), ..self }
     }
 
-    /// Decides whether a request may continue, by its head and the number of other requests.
-    fn admit(&self, request: &Request, other_requests: usize) -> Result<(), Problem> {
-        if other_requests >= self.in_flight_max && !is_probe(request.uri().path()) {
-            self.metrics.shed();
-            return Err(Problem::new(Code::Overloaded, Code::Overloaded.about().help));
-        }
+    /// Waits until the client of an admitted request may have one more. A probe has no client.
+    async fn place_of(
+        &self,
+        client: Result<Option<Requester>, Problem>,
+        started: Instant,
+    ) -> Result<Option<Share>, Problem> {
+        let Some(client) = client? else { return Ok(None) };
+        let place = self.requests.take(&client, 1, started + self.wait_max).await;
+        place.map(Some).ok_or_else(|| Problem::new(Code::Overloaded, Code::Overloaded.about().help))
+    }
+
+    /// Decides whether a request may continue, by its head.
+    fn admit(&self, request: &Request) -> Result<(), Problem> {
         let headers = request.headers();
         if request.uri().path_and_query().is_some_and(|p| p.as_str().len() > URI_BYTES_MAX) {
             return Err(Problem::new(Code::UriTooLong, Code::UriTooLong.about().help));
@@ -155,16 +169,14 @@ pub(super) fn is_health(path: &str) -> bool {
 struct InFlight<'a>(&'a Middleware);
 
 impl<'a> InFlight<'a> {
-    /// Also returns the number of other requests in progress.
-    fn enter(middleware: &'a Middleware) -> (Self, usize) {
+    fn enter(middleware: &'a Middleware) -> Self {
         middleware.metrics.enter();
-        (Self(middleware), middleware.in_flight.fetch_add(1, Ordering::Relaxed))
+        Self(middleware)
     }
 }
 
 impl Drop for InFlight<'_> {
     fn drop(&mut self) {
-        self.0.in_flight.fetch_sub(1, Ordering::Relaxed);
         self.0.metrics.leave();
     }
 }
@@ -200,7 +212,7 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
     handler: impl FnOnce(Request) -> F,
 ) -> Response {
     let started = Instant::now();
-    let (_in_flight, other_requests) = InFlight::enter(middleware);
+    let _in_flight = InFlight::enter(middleware);
     let id = middleware.ids.of(request.headers());
     let traceparent =
         request.headers().get(&TRACEPARENT).filter(|t| is_traceparent(t.as_bytes())).cloned();
@@ -212,14 +224,16 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
     // one atomic load.
     let span = trace::span(trace.as_deref());
     let trace = trace::within(&span, trace);
-    let mut admitted = middleware.admit(&request, other_requests);
+    let mut admitted = middleware.admit(&request);
     let (mut holder, mut audited) = (None, None);
     if let Some(access) = &middleware.access {
         admitted = admitted.and_then(|()| access.check(&mut request, &mut holder));
         audited = middleware.audit.begin(&request, &id, holder.as_ref(), admitted.is_ok());
     }
-    let mut response = match admitted {
-        Ok(()) => {
+    let had_token = admitted.is_ok() && holder.is_some();
+    let client = (!is_probe(request.uri().path())).then(|| Requester::of(request.extensions()));
+    let mut response = match middleware.place_of(admitted.map(|()| client), started).await {
+        Ok(_place) => {
             let traces = middleware.traces.as_ref();
             let recorder = traces.and_then(|all| all.begin(&request, &id, holder.as_ref()));
             let response =
@@ -236,7 +250,10 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
     if let (Some(access), Some(holder)) = (&middleware.access, holder) {
         response = access.limit(holder, response);
     }
-    finish(&mut response, &method, &id);
+    finish(&mut response, &method, &id, &middleware.metrics);
+    if had_token {
+        response.extensions_mut().insert(HadToken);
+    }
     if let Some(origin) = origin {
         allow_origin(origin, response.headers_mut());
     }
@@ -274,7 +291,7 @@ fn panicked(method: &Method) -> Response {
     if is_safe(method) { problem } else { problem.with_outcome(Outcome::Unknown) }.into_response()
 }
 
-fn finish(response: &mut Response, method: &Method, id: &HeaderValue) {
+fn finish(response: &mut Response, method: &Method, id: &HeaderValue, metrics: &Metrics) {
     let status = response.status();
     if status == StatusCode::METHOD_NOT_ALLOWED && *method == Method::OPTIONS {
         *response.status_mut() = StatusCode::NO_CONTENT;
@@ -292,6 +309,9 @@ fn finish(response: &mut Response, method: &Method, id: &HeaderValue) {
     }
     problem.render(id, response);
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    if problem.code() == Code::Overloaded {
+        metrics.shed();
+    }
     match problem.code() {
         Code::Internal => {
             tracing::error!(request_id = id, %method, "a request failed because of a defect in this node")
@@ -335,7 +355,7 @@ mod tests {
         path: &str,
         headers: &[(&str, &str)],
     ) -> Option<Code> {
-        middleware.admit(&request(method, path, headers), 0).err().map(|p| p.code())
+        middleware.admit(&request(method, path, headers)).err().map(|p| p.code())
     }
 
     #[test]
@@ -364,7 +384,7 @@ mod tests {
         let refused = |path: &str| {
             let mut request = request("GET", path, &[("host", "a")]);
             request.extensions_mut().insert(MissingTls);
-            middleware(&[]).admit(&request, 0).err().map(|problem| problem.code())
+            middleware(&[]).admit(&request).err().map(|problem| problem.code())
         };
         assert_eq!([refused("/livez"), refused("/readyz")], [None, None]);
         for path in ["/kv/a", "/metrics", "/", "/livez/x"] {
@@ -409,7 +429,7 @@ mod tests {
             let mut request = request(method, "/kv/a", &headers);
             let local = "127.0.0.1:8001".parse().unwrap();
             request.extensions_mut().insert(ConnectionAddresses { local, client: local.ip() });
-            let problem = middleware.admit(&request, 0).unwrap_err();
+            let problem = middleware.admit(&request).unwrap_err();
             assert_eq!(problem.code(), Code::UnknownHost, "{method}");
             assert!(problem.detail().contains("host name evil.example"), "{}", problem.detail());
         }
@@ -421,21 +441,24 @@ mod tests {
         let of = |origin| {
             let mut request = request("PUT", "http://a:8001/kv/a", &[("origin", origin)]);
             *request.version_mut() = Version::HTTP_2;
-            middleware.admit(&request, 0).err().map(|p| p.code())
+            middleware.admit(&request).err().map(|p| p.code())
         };
         assert_eq!([of("http://a:8001"), of("http://b:8001")], [None, Some(Code::CrossSite)]);
     }
 
-    #[test]
-    fn excess_requests_are_rejected_except_probes() {
+    #[tokio::test(start_paused = true)]
+    async fn excess_requests_wait_and_are_rejected_except_probes() {
         let middleware = middleware(&[]);
-        let host = [("host", "a")];
-        assert!(middleware.admit(&request("GET", "/kv/a", &host), 1).is_ok());
-        assert_eq!(
-            middleware.admit(&request("GET", "/kv/a", &host), 2).unwrap_err().code(),
-            Code::Overloaded
-        );
-        assert!(middleware.admit(&request("GET", "/livez", &host), 2).is_ok());
+        let status = async |(path, takes_ms)| {
+            let handler = async |_| {
+                tokio::time::sleep(Duration::from_millis(takes_ms)).await;
+                StatusCode::OK.into_response()
+            };
+            handle(&middleware, request("GET", path, &[("host", "a")]), handler).await.status()
+        };
+        let requests = [("/a", 900), ("/b", 5000), ("/c", 900), ("/d", 0), ("/livez", 0)];
+        let statuses = futures_util::future::join_all(requests.map(status)).await;
+        assert_eq!(statuses, [200, 200, 200, 503, 200]);
     }
 
     #[test]

@@ -4,18 +4,23 @@
 //! both, and ends when either stream ends. While the link is down, requests fail at once. The task
 //! reconnects after a wait that doubles with each failure.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use futures_util::stream::{self, Stream, StreamExt};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataValue;
+use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 use super::peer::{Attempt, MatchedReply, Outbox, Peer};
 use super::pending::Lane;
 use crate::mesh::context::MeshContext;
 use crate::mesh::endpoint;
+use crate::mesh::progress::Progress;
 use crate::mesh::server::{LANE, LINK, lane_name};
 use crate::mesh::wire::replica::LastTopology;
 use crate::mesh::wire::{proto, replica, status};
@@ -77,11 +82,20 @@ fn backoff(failures: u32, min: Duration, max: Duration, entropy: &dyn Entropy) -
 /// Runs one link from its first packet to its end. Returns whether it was up, and the error that
 /// ended it.
 async fn run(peer: &Arc<Peer>, shared: &Arc<MeshContext>, attempt: &Attempt) -> (bool, PeerError) {
-    let connecting = open(peer, shared, attempt);
-    let replies = match tokio::time::timeout(shared.options.connect_timeout, connecting).await {
-        Err(_) => return (false, PeerError::Unreachable),
-        Ok(Err(error)) => return (false, error),
-        Ok(Ok(replies)) => replies,
+    let end = CancellationToken::new();
+    let _closes_connection = end.clone().drop_guard();
+    let mut connecting = pin!(open(peer, shared, attempt, end));
+    let opened = match timeout(shared.options.connect_timeout, &mut connecting).await {
+        Ok(opened) => opened,
+        Err(_) => {
+            // Requests wait no longer. The peer may only be far away, so the attempt goes on.
+            shared.fail(peer.close(attempt, &PeerError::Unreachable), &PeerError::Unreachable);
+            connecting.await
+        }
+    };
+    let replies = match opened {
+        Ok(replies) => replies,
+        Err(error) => return (false, error),
     };
     peer.mark_up(attempt);
     tracing::info!(peer = %peer.node, address = %attempt.target.address, "connected to a peer");
@@ -96,37 +110,41 @@ async fn open(
     peer: &Arc<Peer>,
     shared: &Arc<MeshContext>,
     attempt: &Attempt,
+    end: CancellationToken,
 ) -> Result<impl Stream<Item = Incoming> + use<>, PeerError> {
-    let endpoint = endpoint::endpoint(&attempt.target.address, &shared.options, &shared.spawn)?;
-    let connector = endpoint::connector(shared.options.tls.clone(), Some(attempt.target.instance));
+    let (options, target) = (&shared.options, &attempt.target);
+    let endpoint = endpoint::endpoint(&target.address, options, &shared.spawn, end)?;
+    let connector = endpoint::connector(options, Some(target.instance), Progress::default());
     let channel = endpoint.connect_with_connector(connector).await;
     let channel = channel.map_err(|error| never_up(status::connection_error(&error)))?;
-    let link = MetadataValue::try_from(shared.entropy.uuid().to_string())
+    let link = shared.entropy.uuid().to_string();
+    let lanes = Lane::BOTH.map(|lane| greet(peer, shared, attempt, channel.clone(), &link, lane));
+    let lanes = timeout(options.greeting_timeout, try_join_all(lanes)).await;
+    Ok(stream::select_all(lanes.unwrap_or(Err(PeerError::Unreachable))?))
+}
+
+/// Opens one stream of a link, and returns its replies after the greeting.
+async fn greet(
+    peer: &Arc<Peer>,
+    shared: &Arc<MeshContext>,
+    attempt: &Attempt,
+    channel: Channel,
+    link: &str,
+    lane: Lane,
+) -> Result<stream::BoxStream<'static, Incoming>, PeerError> {
+    let link = MetadataValue::try_from(link)
         .map_err(|_| PeerError::Protocol("a UUID is printable ASCII".into()))?;
-    let mut lanes = Vec::with_capacity(Lane::BOTH.len());
-    for lane in Lane::BOTH {
-        let outbox = Outbox::new(peer.clone(), shared.clone(), attempt.clone(), lane);
-        let mut request = Request::new(outbox);
-        request.metadata_mut().insert(LINK, link.clone());
-        request.metadata_mut().insert(LANE, MetadataValue::from_static(lane_name(lane)));
-        let sent_at = Instant::now();
-        let mut replies = endpoint::client(channel.clone())
-            .exchange(request)
-            .await
-            .map_err(|status| never_up(status::error(&status)))?
-            .into_inner();
-        let greeting =
-            replies.message().await.map_err(|status| never_up(status::error(&status)))?;
-        let greeting = greeting.ok_or(PeerError::Unreachable)?;
-        shared.admit_reply(greeting.header, Some(attempt.target.instance), sent_at)?;
-        lanes.push(
-            replies
-                .map(|message| message.map(Some))
-                .chain(stream::once(async { Ok(None) }))
-                .boxed(),
-        );
-    }
-    Ok(stream::select_all(lanes))
+    let mut request =
+        Request::new(Outbox::new(peer.clone(), shared.clone(), attempt.clone(), lane));
+    request.metadata_mut().insert(LINK, link);
+    request.metadata_mut().insert(LANE, MetadataValue::from_static(lane_name(lane)));
+    let (sent_at, failed) = (Instant::now(), |status| never_up(status::error(&status)));
+    let mut replies =
+        endpoint::client(channel).exchange(request).await.map_err(failed)?.into_inner();
+    let greeting = replies.message().await.map_err(failed)?.ok_or(PeerError::Unreachable)?;
+    shared.admit_reply(greeting.header, Some(attempt.target.instance), sent_at)?;
+    let replies = replies.map(|message| message.map(Some));
+    Ok(replies.chain(stream::once(async { Ok(None) })).boxed())
 }
 
 /// Returns the error of a link that never was up. No request was sent, so a lost connection counts

@@ -21,6 +21,9 @@ use crate::mesh::message_size::{self, MessageSize};
 use crate::ports::{ReplicaCall, ReplyTo};
 use crate::types::limits::SMALL_VALUE_BYTES_MAX;
 
+/// The slowest link that background work waits for.
+const BYTES_PER_SECOND_MIN: usize = 64 * 1024;
+
 /// One of the two streams of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
@@ -109,7 +112,12 @@ impl PendingRequests {
             return Err(reply_to);
         }
         self.bytes[lane.index()] += bytes;
-        let deadline = call.deadline.unwrap_or_else(|| now + self.request_timeout);
+        let mut deadline = call.deadline.unwrap_or_else(|| now + self.request_timeout);
+        if call.behind {
+            // It would only be sent again. Pings end a link that is silent meanwhile.
+            let ahead = self.bytes.iter().sum::<usize>() / BYTES_PER_SECOND_MIN;
+            deadline += Duration::from_secs(ahead as u64);
+        }
         let queue = &mut self.queues[lane.index()];
         let first = queue.is_empty();
         queue.push(

@@ -10,7 +10,10 @@ use crate::ports::{Announcement, InfoVersion, NodeInfo, NodeState, PeerReply, Pe
 use crate::types::limits::{
     ADDRESS_BYTES_MAX, GOSSIP_PACKET_BYTES_MAX, MEMBERS_MAX, WEIGHT_MAX, ZONE_BYTES_MAX,
 };
-use crate::types::{CatchUpStatus, DiskReport, Epoch, Hlc, InstanceId, NodeNum, Slot};
+use crate::types::{
+    CatchUpStatus, DiskReport, Epoch, HealthReport, Hlc, InstanceId, NodeNum, PeerDistance,
+    Sickness, Slot,
+};
 
 /// Maximum length of a node's program version, in bytes.
 const PROGRAM_BYTES_MAX: usize = 64;
@@ -44,8 +47,28 @@ message!(proto::Info {
     hints,
     requests_per_second,
     p99_us,
-    features
+    features,
+    health
 } = NodeInfo);
+message!(proto::health::Distance { node, ms, is_slow } = PeerDistance);
+
+impl WireValue<Option<proto::Health>> for HealthReport {
+    fn into_wire(self) -> Option<proto::Health> {
+        let sicknesses = self.sicknesses.iter().map(|sickness| sickness.as_str().into()).collect();
+        Some(proto::Health { sicknesses, distances: self.distances.into_wire() })
+    }
+
+    fn from_wire(wire: Option<proto::Health>) -> Result<Self, Malformed> {
+        let proto::Health { sicknesses, distances } = wire.unwrap_or_default();
+        if distances.len() > MEMBERS_MAX {
+            return Err("there are more distances than members".into());
+        }
+        let is_named = |known: &Sickness| sicknesses.iter().any(|name| name == known.as_str());
+        let sicknesses = Sickness::ALL.into_iter().filter(is_named).collect();
+        Ok(Self { sicknesses, distances: read("distances", distances)? })
+    }
+}
+
 message!(proto::InfoStamp { node, instance, generation, info } = InfoVersion);
 message!(proto::HintsOwed { target, count, bytes } = (NodeNum, u64, u64): (target, count, bytes));
 enumeration!(info::State { Starting, Serving, Draining, Failed } = NodeState);

@@ -8,8 +8,8 @@ use super::{Malformed, replica};
 use crate::ports::{PeerReply, PeerRequest};
 use crate::types::limits::{CONDITION_TAGS_MAX, MEMBERS_MAX, PROPOSAL_TIMEOUT_MS_MAX};
 use crate::types::{
-    Condition, Content, Edit, EntityTags, NewContent, NodeNum, Proposal, TraceStep, TraceStepKind,
-    Ttl, Verdict,
+    Condition, Content, Edit, EntityTags, NewContent, NodeNum, Proposal, ReplyError, TraceStep,
+    TraceStepKind, Ttl, Verdict,
 };
 
 // ---------------------------------------------------------------------------------------- requests
@@ -134,7 +134,16 @@ oneof!(propose_reply::Verdict = Verdict {
     Unknown(propose_reply::Shortfall { required, acked, failed }) =
         Unknown { required, acked, failed },
 } else "the verdict is of an unknown kind");
-message!(propose_reply::shortfall::Failed { node, reason } = (NodeNum, String): (node, reason));
+impl WireValue<String> for ReplyError {
+    fn into_wire(self) -> String {
+        self.to_string()
+    }
+
+    fn from_wire(text: String) -> Result<Self, Malformed> {
+        Ok(Self::from_text(text))
+    }
+}
+message!(propose_reply::shortfall::Failed { node, reason } = (NodeNum, ReplyError): (node, reason));
 
 values! {
     Option<propose_reply::Verdict> = Box<Verdict>:

@@ -18,7 +18,7 @@ use super::{AccessTokens, Informed};
 use crate::ports::{Header, PeerError, PeerReply, PeerRequest, StoreError};
 use crate::protocol::access::AccessEntries;
 use crate::protocol::access::quorum::{self, Replies};
-use crate::types::{Epoch, Member, NodeNum, Topology};
+use crate::types::{Epoch, Member, NodeNum, ReplyError, Topology};
 
 /// How often a node compares its list with that of another member.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
@@ -199,10 +199,12 @@ impl AccessTokens {
         let list = &Bytes::from(entries.encode());
         let sent = self.others().into_iter().map(|member| async move {
             let stored = self.send(member.node, list.clone()).await;
-            (member.node, member.instance, stored.map_err(|error| error.to_string()))
+            (member.node, member.instance, stored.map_err(ReplyError::Peer))
         });
         let (saved, sent) = join(self.ensure_saved(&entries), join_all(sent)).await;
-        let saved = saved.map(|()| self.is_reliable()).map_err(|error| error.to_string());
+        let saved = saved
+            .map(|()| self.is_reliable())
+            .map_err(|error| ReplyError::Other(error.to_string()));
         let own = (self.parts.me, self.parts.store.identity().instance, saved);
         let mut informed = Informed::default();
         for (node, instance, stored) in [own].into_iter().chain(sent) {

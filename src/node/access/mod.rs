@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use super::parts::NodeParts;
 use crate::ports::StoreError;
 use crate::protocol::access::{AccessEntries, AccessList, ListedToken, TokenRejection, quorum};
-use crate::types::{AccessId, AccessToken, ClusterId, Grants, NodeNum, Ttl, majority};
+use crate::types::{AccessId, AccessToken, ClusterId, Grants, NodeNum, ReplyError, Ttl, majority};
 
 /// How often a stream checks its token, because the clock may be corrected.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -50,7 +50,7 @@ pub enum AccessError {
 pub struct Informed {
     pub members: Vec<NodeNum>,
     /// The other members, with the reason.
-    pub missing: BTreeMap<NodeNum, String>,
+    pub missing: BTreeMap<NodeNum, ReplyError>,
     replies: quorum::Replies,
 }
 

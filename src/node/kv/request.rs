@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::ports::RecordSummary;
 use crate::protocol::topology::ring::Placement;
-use crate::types::{Condition, IdempotencyId, Key, Level, NodeNum, Record, Version};
+use crate::types::{Condition, IdempotencyId, Key, Level, NodeNum, Record, ReplyError, Version};
 pub use crate::types::{Edit, NewContent, Ttl};
 
 /// A client's read.
@@ -166,7 +166,7 @@ pub struct Failure {
     /// The replicas of the key. `None` if the operation failed before it needed them.
     pub placement: Option<Arc<Placement>>,
     pub acked: Vec<NodeNum>,
-    pub failed: Vec<(NodeNum, String)>,
+    pub failed: Vec<(NodeNum, ReplyError)>,
     /// For [`FailureKind::ConditionFailed`] only.
     pub met: Option<Box<FailedCondition>>,
 }

@@ -143,9 +143,13 @@ impl Lister {
         };
         let ring = self.parts.routing.ring().ok_or_else(|| failure(FailureKind::NotReady))?;
         let mut epoch = ring.epoch();
-        let mut fold =
-            ListingFold::new(request, self.parts.me, ring, self.parts.clock.middle().earlier);
-        let asking = |node| self.parts.reach.ask_unprobed(node);
+        let mut fold = ListingFold::new(
+            request,
+            self.parts.reach.picture(),
+            ring,
+            self.parts.clock.middle().earlier,
+        );
+        let asking = |node| self.parts.reach.reachability(node);
         let mut flight = ScansInFlight::default();
         let mut to_send = fold.start(&asking);
         loop {

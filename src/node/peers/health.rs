@@ -5,9 +5,10 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use tokio::time::{Instant, sleep};
 
 use crate::node::latest::{Follower, Latest};
@@ -16,7 +17,9 @@ use crate::node::report::{EventKind, Liveness};
 use crate::ports::Peers;
 use crate::protocol::peers::health::PeerHealth;
 pub use crate::protocol::peers::health::Reachability;
-use crate::types::NodeNum;
+use crate::protocol::peers::picture::HealthPicture;
+use crate::protocol::peers::round_trip::RoundTrip;
+use crate::types::{NodeNum, Sickness};
 
 /// How often a wait checks whether a node is reachable.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -29,6 +32,13 @@ pub struct PeerHealthTable {
     started: Instant,
     known: Mutex<BTreeMap<NodeNum, PeerEntry>>,
     returned: Latest<BTreeMap<NodeNum, u64>>,
+    picture: RwLock<Arc<HealthPicture>>,
+    /// Whether the disk of this node is frozen. Every write looks at this part of the picture.
+    is_frozen: AtomicBool,
+    /// The shortest timeout of all other members, in microseconds.
+    least_timeout_us: AtomicU64,
+    /// When another node last called this one, in microseconds since `started`.
+    last_call_us: AtomicU64,
 }
 
 #[derive(Default)]
@@ -41,11 +51,21 @@ struct PeerEntry {
 impl PeerHealthTable {
     pub fn new(peers: Arc<dyn Peers>, me: NodeNum, journal: Arc<EventLog>) -> Arc<Self> {
         let (started, returned) = (Instant::now(), Latest::default());
-        Arc::new(Self { me, peers, journal, started, known: Mutex::default(), returned })
+        Arc::new(Self {
+            me,
+            peers,
+            journal,
+            started,
+            known: Mutex::default(),
+            returned,
+            picture: RwLock::new(Arc::new(HealthPicture::new(me))),
+            is_frozen: AtomicBool::new(false),
+            least_timeout_us: AtomicU64::new(PeerHealth::default().timeout().as_micros() as u64),
+            last_call_us: AtomicU64::new(0),
+        })
     }
 
-    /// Returns whether to send a request to that node now. A caller that gets
-    /// [`Reachability::Probe`] should send, because a peer gets only one probe a second.
+    /// Returns whether to send a request to that node now.
     pub fn reachability(&self, node: NodeNum) -> Reachability {
         if node == self.me {
             return Reachability::Reachable;
@@ -53,26 +73,19 @@ impl PeerHealthTable {
         if !self.peers.is_connected(node) {
             return Reachability::Disconnected;
         }
-        let now_us = self.now_us();
-        self.known.lock().entry(node).or_default().reach.reachability(now_us)
+        self.look(node, PeerHealth::reachability)
     }
 
-    /// Like [`Self::reachability`], but never returns a probe. For callers that may not send the
-    /// probe or do not wait for a late reply: fallbacks and reads. If they used up the probes, a
-    /// node that hung would stay unreachable.
-    pub fn ask_unprobed(&self, node: NodeNum) -> Reachability {
-        match (self.is_reachable(node), self.peers.is_connected(node)) {
-            (true, _) => Reachability::Reachable,
-            (false, true) => Reachability::LastResort,
-            (false, false) => Reachability::Disconnected,
+    fn look<T>(&self, node: NodeNum, at: impl FnOnce(&PeerHealth) -> T) -> T {
+        match self.known.lock().get(&node) {
+            Some(entry) => at(&entry.reach),
+            None => at(&PeerHealth::default()),
         }
     }
 
-    /// Whether [`Self::reachability`] would return [`Reachability::Reachable`]. Uses no probe.
+    /// Whether the node replies, however slowly.
     pub fn is_reachable(&self, node: NodeNum) -> bool {
-        node == self.me
-            || self.peers.is_connected(node)
-                && self.known.lock().get(&node).is_none_or(|k| k.reach.is_reachable())
+        matches!(self.reachability(node), Reachability::Reachable | Reachability::Slow)
     }
 
     /// Waits until the node is reachable, but not beyond the deadline. A node that returns is
@@ -86,10 +99,59 @@ impl PeerHealthTable {
     /// Returns how long to wait for that node before a fallback is asked as well: 4 times its usual
     /// p99, at least 50 ms and at most 1 s.
     pub fn timeout(&self, node: NodeNum) -> Duration {
-        self.known
-            .lock()
-            .get(&node)
-            .map_or_else(|| PeerHealth::default().timeout(), |k| k.reach.timeout())
+        self.look(node, PeerHealth::timeout)
+    }
+
+    /// Returns how long a read waits for that node before it asks another home replica as well.
+    pub fn timeout_with_spare(&self, node: NodeNum) -> Duration {
+        let least = Duration::from_micros(self.least_timeout_us.load(Ordering::Relaxed));
+        self.look(node, |peer| peer.timeout_with_spare(least))
+    }
+
+    /// Returns the health of all members, as of the last look of the monitor.
+    pub fn picture(&self) -> Arc<HealthPicture> {
+        Arc::clone(&self.picture.read())
+    }
+
+    /// Whether the disk of this node does not finish its writes.
+    pub fn is_frozen(&self) -> bool {
+        self.is_frozen.load(Ordering::Relaxed)
+    }
+
+    /// Replaces the picture. `peers` are the other members that are reachable.
+    pub(super) fn set_picture(&self, picture: HealthPicture, peers: &[NodeNum]) {
+        for (node, entry) in self.known.lock().iter_mut() {
+            entry.reach.set_slow(picture.has(*node, Sickness::Slow));
+        }
+        if let Some(least) = peers.iter().map(|node| self.timeout(*node)).min() {
+            self.least_timeout_us.store(least.as_micros() as u64, Ordering::Relaxed);
+        }
+        self.is_frozen.store(picture.has(self.me, Sickness::DiskFrozen), Ordering::Relaxed);
+        *self.picture.write() = Arc::new(picture);
+    }
+
+    pub fn round_trip(&self, node: NodeNum) -> RoundTrip {
+        self.look(node, |peer| *peer.round_trip())
+    }
+
+    /// Whether the node needs probes in quick succession.
+    pub fn is_in_doubt(&self, node: NodeNum) -> bool {
+        self.look(node, PeerHealth::is_in_doubt)
+    }
+
+    /// Notes the time of a probe, or that it got no reply.
+    pub fn on_probe(&self, node: NodeNum, took: Option<Duration>) {
+        self.note(node, |peer| peer.on_probe(took.map(|took| took.as_millis() as u32)));
+    }
+
+    /// Notes that another node has called this one.
+    pub fn on_call(&self) {
+        self.last_call_us.store(self.now_us(), Ordering::Relaxed);
+    }
+
+    pub(super) fn since_last_call(&self) -> Duration {
+        let last_us = self.last_call_us.load(Ordering::Relaxed);
+        Duration::from_micros(self.now_us().saturating_sub(last_us))
     }
 
     /// Notes a reply, even a late one or a refusal.
@@ -120,7 +182,7 @@ impl PeerHealthTable {
         }
         let now_us = self.now_us();
         if self.known.lock().entry(node).or_default().reach.on_timeout(now_us) {
-            tracing::warn!(%node, "a member does not reply to requests: fallbacks take its place, and one probe a second tests it");
+            tracing::warn!(%node, "a member does not reply to requests: fallbacks take its place");
             self.journal.note(
                 node,
                 EventKind::Membership,
@@ -131,10 +193,13 @@ impl PeerHealthTable {
 
     /// Sets the liveness that gossip reports.
     pub fn gossip(&self, node: NodeNum, liveness: Liveness) {
+        // A node that gets no calls receives no gossip. Only replies show which peers are down.
+        let is_down =
+            liveness == Liveness::Down && !self.picture().has(self.me, Sickness::Unreached);
         let mut known = self.known.lock();
         let entry = known.entry(node).or_default();
         entry.liveness = Some(liveness);
-        let has_returned = entry.reach.set_down(liveness == Liveness::Down);
+        let has_returned = entry.reach.set_down(is_down);
         drop(known);
         if has_returned {
             self.note_return(node);
@@ -216,12 +281,6 @@ mod tests {
             reach.on_timeout(OTHER);
         }
         assert_eq!(reach.reachability(OTHER), Reachability::LastResort);
-        sleep(Duration::from_secs(1)).await;
-        assert!(!reach.is_reachable(OTHER));
-        assert_eq!(
-            (reach.reachability(OTHER), reach.reachability(OTHER)),
-            (Reachability::Probe, Reachability::LastResort)
-        );
         reach.answered(OTHER, Duration::from_millis(1));
         assert_eq!(reach.reachability(OTHER), Reachability::Reachable);
         assert!(returns.changed().now_or_never().is_some());
@@ -266,17 +325,5 @@ mod tests {
             reach.answered(ME, Duration::from_millis(100));
         }
         assert!(reach.timeout(ME) >= Duration::from_millis(300));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn unprobed_request_does_not_use_up_the_probe() {
-        let (_, reach) = world();
-        for _ in 0..3 {
-            sleep(reach.timeout(OTHER)).await;
-            reach.on_timeout(OTHER);
-        }
-        sleep(Duration::from_secs(1)).await;
-        assert_eq!(reach.ask_unprobed(OTHER), Reachability::LastResort);
-        assert_eq!(reach.reachability(OTHER), Reachability::Probe, "the probe is still available");
     }
 }

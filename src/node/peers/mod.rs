@@ -3,4 +3,5 @@
 pub mod directory;
 pub mod gossip;
 pub mod health;
+pub mod monitor;
 pub(super) mod strangers;

@@ -8,8 +8,10 @@ use crate::node::report::{
     MemberView, PlacementView, Readiness, RingView,
 };
 use crate::ports::NodeState;
+use crate::protocol::peers::picture::HealthPicture;
+use crate::protocol::peers::service::{Ability, takes_conditions, takes_writes};
 use crate::protocol::topology::ring::{Ring, SlotHealth};
-use crate::types::{Hlc, Key, Member, NodeNum, Slot};
+use crate::types::{Hlc, Key, Member, NodeNum, Sickness, Slot};
 
 /// The name of the check that the wall clock is right.
 const CLOCK: &str = "clock";
@@ -62,6 +64,8 @@ impl Node {
             instance: member.instance,
             liveness: self.liveness(node),
             reachable: self.parts.reach.is_reachable(node),
+            round_trip_ms: self.parts.reach.round_trip(node).ms(),
+            sicknesses: self.parts.reach.picture().sicknesses(node).collect(),
             slots,
             mesh_address: info
                 .as_ref()
@@ -97,10 +101,24 @@ impl Node {
                 SlotHealth::Lost => lost += 1,
             }
         }
-        let health = match (full, lost) {
-            (Slot::COUNT, _) => ClusterHealth::Healthy,
-            (_, 0) => ClusterHealth::Degraded,
-            _ => ClusterHealth::Unavailable,
+        let picture = self.parts.reach.picture();
+        let of_reachable = |ability: fn(NodeNum, &HealthPicture) -> Ability| {
+            let (reachable, picture) = (&reachable, &picture);
+            move |node| {
+                if reachable.contains(&node) { ability(node, picture) } else { Ability::Nothing }
+            }
+        };
+        let (at_all, in_time) = (of_reachable(Ability::of), of_reachable(Ability::in_time));
+        let placements = || Slot::all().map(|slot| ring.placement(slot));
+        let slots_without_writes = placements().filter(|p| !takes_writes(p, in_time)).count();
+        let slots_without_conditions =
+            placements().filter(|p| !takes_conditions(p, in_time)).count();
+        let health = if full == Slot::COUNT && picture.sick().is_empty() {
+            ClusterHealth::Healthy
+        } else if placements().all(|placement| takes_writes(placement, at_all)) {
+            ClusterHealth::Degraded
+        } else {
+            ClusterHealth::Unavailable
         };
         Some(HealthView {
             health,
@@ -114,6 +132,9 @@ impl Node {
                 .filter(|n| !reachable.contains(n))
                 .collect(),
             hints_pending: self.hints_pending(members),
+            slots_without_writes,
+            slots_without_conditions,
+            picture,
         })
     }
 
@@ -205,11 +226,13 @@ impl Node {
         let joined = has_topology && self.own.has_joined();
         let check = |name, ok, detail: String| Check { name, ok, detail };
         let mut checks = vec![
-            check(
-                "storage",
-                totals.writable,
-                if totals.writable { "accepts writes" } else { "accepts no writes" }.into(),
-            ),
+            match (totals.writable, self.parts.reach.is_frozen()) {
+                (true, false) => check("storage", true, "accepts writes".into()),
+                (true, true) => {
+                    check("storage", false, Sickness::DiskFrozen.describe(self.parts.me))
+                }
+                (false, _) => check("storage", false, "accepts no writes".into()),
+            },
             check(
                 "cluster",
                 joined,

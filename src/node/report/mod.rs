@@ -6,14 +6,16 @@ pub mod event_log;
 pub mod operations;
 pub mod repair;
 pub mod self_report;
+pub mod stop;
 
 use crate::ports::{HintTotals, NodeInfo};
+use crate::protocol::peers::picture::HealthPicture;
 use crate::protocol::topology::recovery::{Losses, MemberCondition};
 use crate::protocol::topology::slot_moves::SlotMoves;
 use crate::protocol::topology::spread::Spread;
 use crate::types::{
-    ClusterId, Epoch, Features, InstanceId, Key, Member, NodeNum, PairConvergence, Slot, Token,
-    Topology, TopologyChange,
+    ClusterId, Epoch, Features, InstanceId, Key, Member, NodeNum, PairConvergence, Sickness, Slot,
+    Token, Topology, TopologyChange,
 };
 use std::sync::Arc;
 
@@ -43,6 +45,9 @@ pub struct MemberView {
     pub liveness: Liveness,
     /// Whether the coordinator here would send it a request now.
     pub reachable: bool,
+    /// The round trip from here, unless it is this node or does not reply.
+    pub round_trip_ms: Option<u32>,
+    pub sicknesses: Vec<Sickness>,
     /// The number of slots of which it is a home replica.
     pub slots: usize,
     /// The current address, or that of the topology.
@@ -71,7 +76,7 @@ pub struct ClusterView {
 /// Whether the cluster can serve reads and writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterHealth {
-    /// Every home replica of every slot is reachable.
+    /// Every home replica of every slot is reachable, and no member is sick.
     Healthy,
     /// Every slot can be read and written at quorum, if necessary with fallbacks.
     Degraded,
@@ -92,6 +97,10 @@ pub struct HealthView {
     pub members_down: Vec<NodeNum>,
     /// Hints on all nodes, as far as the nodes have reported them.
     pub hints_pending: u64,
+    /// Slots that serve no plain writes of values, because members are down or sick.
+    pub slots_without_writes: usize,
+    pub slots_without_conditions: usize,
+    pub picture: Arc<HealthPicture>,
 }
 
 /// The replicas of a key.

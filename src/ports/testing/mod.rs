@@ -23,7 +23,7 @@ pub(crate) use crate::ports::StoreFuture;
 use crate::ports::{ChangeLog, ReplicaReply, ReplicaRequest, SlotEntry, Submissions};
 use crate::protocol::access::AccessList;
 use crate::types::{
-    Floor, Hlc, Identity, Key, KeyChange, Record, Slot, Token, TokenSeed, Topology, Vote,
+    Floor, Hlc, Identity, Key, KeyChange, Record, Slot, Token, TokenSeed, Topology, Vitals, Vote,
 };
 
 /// The content of a disk.
@@ -106,6 +106,10 @@ pub(crate) trait DiskAccess: Clone + Send + Sync + 'static {
     /// Returns what was read from the disk.
     fn reply<T: Send + 'static>(&self, read: T) -> StoreFuture<T> {
         async { Ok(read) }.boxed()
+    }
+
+    fn vitals(&self) -> Vitals {
+        Vitals::default()
     }
 
     fn set_time(&self, _: Hlc) {}

@@ -14,7 +14,7 @@ use crate::protocol::access::{AccessList, ListedToken};
 use crate::types::{
     AccessId, DropRequest, DropResult, Floor, HashSum, Hlc, Identity, Key, KeyChange, Leaf,
     NodeNum, Record, ResultId, ScanPage, ScanRequest, SealResult, Slot, SlotFloor, SlotSet,
-    SlotSurvey, StoredResult, Token, TokenSeed, Topology, Version, Vote,
+    SlotSurvey, StoredResult, Token, TokenSeed, Topology, Version, Vitals, Vote,
 };
 
 pub(crate) struct ModelStore<A>(pub(crate) A);
@@ -81,6 +81,10 @@ impl<A: DiskAccess> Store for ModelStore<A> {
 
     fn totals(&self) -> StoreTotals {
         self.disk().lock().rows.totals()
+    }
+
+    fn vitals(&self) -> Vitals {
+        self.0.vitals()
     }
 
     fn scan(&self, scan: ScanRequest) -> StoreFuture<ScanPage> {

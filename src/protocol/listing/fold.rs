@@ -20,6 +20,7 @@ use bytes::Bytes;
 
 use super::sources::ScanSources;
 use super::{behind, common, prefix_end};
+use crate::protocol::peers::picture::HealthPicture;
 use crate::protocol::quorum::ReachabilityOf;
 use crate::protocol::topology::ring::Ring;
 use crate::types::limits::{LISTING_BYTES_MAX, LISTING_ROWS_MAX};
@@ -106,14 +107,19 @@ pub struct ListingFold {
 }
 
 impl ListingFold {
-    pub fn new(request: ListRequest, me: NodeNum, ring: Arc<Ring>, now: Hlc) -> Self {
+    pub fn new(
+        request: ListRequest,
+        picture: Arc<HealthPicture>,
+        ring: Arc<Ring>,
+        now: Hlc,
+    ) -> Self {
         let at = Some(request.from.clone().max(request.prefix.clone()));
         let at = at.filter(|at| prefix_end(&request.prefix).is_none_or(|end| *at < end));
         Self {
             ring,
             now,
             request,
-            sources: ScanSources::new(me),
+            sources: ScanSources::new(picture),
             at,
             damaged_copy: None,
             items: Vec::new(),
@@ -137,7 +143,8 @@ impl ListingFold {
         ring: Arc<Ring>,
         reachability: ReachabilityOf<'_>,
     ) -> Vec<ScanToSend> {
-        (self.ring, self.sources, self.damaged_copy) = (ring, ScanSources::new(self.me()), None);
+        (self.ring, self.sources, self.damaged_copy) =
+            (ring, ScanSources::new(self.sources.picture()), None);
         self.start(reachability)
     }
 
@@ -241,10 +248,6 @@ impl ListingFold {
     }
 
     // ----------------------------------------------------------------------------------- internals
-
-    fn me(&self) -> NodeNum {
-        self.sources.me()
-    }
 
     /// Whether required slots are unavailable. The page keeps its keys, but gets no more.
     fn is_failed(&self) -> bool {

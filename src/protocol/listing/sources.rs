@@ -9,11 +9,13 @@
 //!   dropped, too, and the source is asked again from there.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::behind;
+use crate::protocol::peers::picture::HealthPicture;
 use crate::protocol::quorum::{Reachability, ReachabilityOf};
 use crate::protocol::topology::ring::{Placement, Ring};
 use crate::types::{Key, NodeNum, ScanEntry, ScanPage, Slot, SlotSet};
@@ -99,7 +101,7 @@ struct CountedNodes {
 /// All sources of a listing.
 #[derive(Debug)]
 pub(super) struct ScanSources {
-    me: NodeNum,
+    picture: Arc<HealthPicture>,
     all: Vec<ScanSource>,
     slots: Vec<CountedNodes>,
     missing: SlotSet,
@@ -109,9 +111,9 @@ pub(super) struct ScanSources {
 }
 
 impl ScanSources {
-    pub(super) fn new(me: NodeNum) -> Self {
+    pub(super) fn new(picture: Arc<HealthPicture>) -> Self {
         Self {
-            me,
+            picture,
             all: Vec::new(),
             slots: vec![CountedNodes::default(); Slot::COUNT],
             missing: SlotSet::NONE,
@@ -120,8 +122,8 @@ impl ScanSources {
         }
     }
 
-    pub(super) fn me(&self) -> NodeNum {
-        self.me
+    pub(super) fn picture(&self) -> Arc<HealthPicture> {
+        Arc::clone(&self.picture)
     }
 
     pub(super) fn get(&self, number: usize) -> Option<&ScanSource> {
@@ -221,7 +223,8 @@ impl ScanSources {
         let mut lost = SlotSet::NONE;
         for slot in slots.iter() {
             let placement = ring.placement(slot);
-            let Some(more) = choose(placement, &self.slots[slot.index()], self.me, &states, &busy)
+            let Some(more) =
+                choose(placement, &self.slots[slot.index()], &self.picture, &states, &busy)
             else {
                 lost.insert(slot);
                 for node in placement.home_replicas() {
@@ -251,18 +254,19 @@ impl ScanSources {
 }
 
 /// Returns the nodes to ask in addition; `None` if there are not enough. Reachable home replicas
-/// come first: this node, then nodes that are asked anyway. Reachable fallbacks follow. Nodes that
-/// timed out recently come last.
+/// come first: the nearest, and of equals those that are asked anyway. Reachable fallbacks follow.
+/// Nodes that are slow or timed out recently come last.
 fn choose(
     placement: &Placement,
     counted: &CountedNodes,
-    me: NodeNum,
+    picture: &HealthPicture,
     states: &BTreeMap<NodeNum, Reachability>,
     busy: &BTreeSet<NodeNum>,
 ) -> Option<Nodes> {
     let state_of = |node: &NodeNum| states.get(node).copied().unwrap_or(Reachability::Disconnected);
     let mut homes = placement.home_replicas();
-    homes.sort_by_key(|node| (*node != me, !busy.contains(node)));
+    homes.sort_by_key(|node| !busy.contains(node));
+    picture.order_for_reads(&mut homes);
     let (ready, slow): (Nodes, Nodes) =
         homes.into_iter().partition(|node| state_of(node) == Reachability::Reachable);
     let fallbacks = |reachable: bool| {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use proptest::prelude::*;
 
 use super::*;
+use crate::protocol::peers::picture::HealthPicture;
 use crate::protocol::quorum::Reachability;
 use crate::protocol::topology::ring::Ring;
 use crate::protocol::topology::testing::topology;
@@ -176,8 +177,12 @@ impl World {
         let asking = |node| {
             if down.contains(&node) { Reachability::Disconnected } else { Reachability::Reachable }
         };
-        let mut fold =
-            ListingFold::new(question, NodeNum(1), Arc::clone(&self.ring), Hlc::from_ms(NOW));
+        let mut fold = ListingFold::new(
+            question,
+            HealthPicture::new(NodeNum(1)).into(),
+            Arc::clone(&self.ring),
+            Hlc::from_ms(NOW),
+        );
         let mut under_way = fold.start(&asking);
         loop {
             let more = match fold.state() {
@@ -385,7 +390,12 @@ fn failed_page_keeps_only_keys_settled_before_the_failure() {
     let mut world = world(2, 2, names(3000), Vec::new());
     // One source returns 100 of 1,000 keys and then fails. No other node is left.
     let ring = Arc::clone(&world.ring);
-    let mut fold = ListingFold::new(question("", "", 1000), NodeNum(1), ring, Hlc::from_ms(NOW));
+    let mut fold = ListingFold::new(
+        question("", "", 1000),
+        HealthPicture::new(NodeNum(1)).into(),
+        ring,
+        Hlc::from_ms(NOW),
+    );
     let asks = fold.start(&|_| Reachability::Reachable);
     let first = world.answer(&asks[0]).unwrap();
     fold.on_answer(asks[0].number, Ok(first), &|_| Reachability::Reachable);
@@ -465,7 +475,7 @@ fn page_keeps_settled_keys_after_a_topology_change() {
     let yes = |_| Reachability::Reachable;
     let mut fold = ListingFold::new(
         question("", "", 30),
-        NodeNum(1),
+        HealthPicture::new(NodeNum(1)).into(),
         Arc::clone(&world.ring),
         Hlc::from_ms(NOW),
     );

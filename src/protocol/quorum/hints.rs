@@ -2,7 +2,7 @@
 
 use smallvec::SmallVec;
 
-use crate::types::{NodeNum, ReplicaReply, ReplicaResult};
+use crate::types::{NodeNum, ReplicaReply, ReplicaResult, ReplyError};
 
 /// A hint that was sent in place of a home replica's copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -17,8 +17,8 @@ pub(super) struct WriteHint {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct WriteHints {
     pub(super) sent: SmallVec<[WriteHint; 2]>,
-    /// Fallbacks that did not store a hint.
-    pub(super) refused: SmallVec<[NodeNum; 2]>,
+    /// Fallbacks that did not store a hint, and why.
+    pub(super) refused: Vec<(NodeNum, ReplyError)>,
 }
 
 impl WriteHints {
@@ -36,8 +36,12 @@ impl WriteHints {
             self.sent[at].kept = true;
         } else {
             self.sent.remove(at);
-            self.refused.push(from);
+            self.refused.push((from, ReplyError::of(reply)));
         }
+    }
+
+    pub(super) fn has_refused(&self, node: NodeNum) -> bool {
+        self.refused.iter().any(|(fallback, _)| *fallback == node)
     }
 
     /// Whether some reply is still missing.

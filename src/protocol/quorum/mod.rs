@@ -17,7 +17,7 @@ mod write;
 
 pub use import::{ImportFold, ImportState, ImportTerms, ImportVerdict};
 pub use read::{ReadFold, ReadToSend};
-pub use replies::{QuorumState, Replies, Reply, ReplyError};
+pub use replies::{QuorumState, Replies, Reply};
 pub use write::{WriteFold, WriteState, WriteToSend};
 
 pub use crate::protocol::peers::health::Reachability;

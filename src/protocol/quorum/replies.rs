@@ -9,14 +9,14 @@ use smallvec::SmallVec;
 
 use super::{Reachability, ReachabilityOf};
 use crate::protocol::topology::ring::{Placement, WriteSet};
-use crate::types::{Epoch, Level, NodeNum, PeerError, Refusal, ReplicaReply, ReplicaResult};
+use crate::types::{Level, NodeNum, PeerError, Refusal, ReplicaResult, ReplyError};
 
 /// The reply of one replica.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Reply<T> {
     /// The request was sent, and there is no reply yet.
     Silent,
-    /// The request was sent, but the peer timed out or is only probed. Another node may take its
+    /// The request was sent, but the peer timed out or is slow. Another node may take its
     /// place. A late reply still counts.
     Hung,
     Given(T),
@@ -26,14 +26,7 @@ pub enum Reply<T> {
 impl<T> Reply<T> {
     /// Returns the reply that failed for the reason in this result.
     pub fn failed(result: &ReplicaResult) -> Self {
-        Reply::Failed(match result {
-            Ok(ReplicaReply::Refused(refusal)) => ReplyError::Refused(*refusal),
-            Ok(ReplicaReply::BelowFloor { .. }) => ReplyError::BelowFloor,
-            Ok(ReplicaReply::Preempted { .. }) => ReplyError::Preempted,
-            Ok(ReplicaReply::WrongEpoch { topology }) => ReplyError::WrongEpoch(topology.epoch),
-            Ok(_) => ReplyError::WrongKind,
-            Err(error) => ReplyError::Peer(error.clone()),
-        })
+        Reply::Failed(ReplyError::of(result))
     }
 
     /// Whether a reply may still arrive.
@@ -45,33 +38,6 @@ impl<T> Reply<T> {
     pub(super) fn needs_fallback(&self) -> bool {
         matches!(self, Reply::Hung | Reply::Failed(_))
     }
-}
-
-/// Why a reply does not count.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error)]
-pub enum ReplyError {
-    #[error("not asked: the level cannot be met")]
-    NotAsked,
-    #[error("no reply yet")]
-    NoReply,
-    #[error("a fallback without a hint for the key")]
-    NoHint,
-    #[error("has a newer version")]
-    NewerVersion,
-    #[error("has the same version with another value")]
-    OtherValue,
-    #[error("may have purged the record")]
-    BelowFloor,
-    #[error("has promised a higher ballot")]
-    Preempted,
-    #[error("uses the newer epoch {0}")]
-    WrongEpoch(Epoch),
-    #[error("sent a reply of the wrong kind")]
-    WrongKind,
-    #[error(transparent)]
-    Refused(Refusal),
-    #[error(transparent)]
-    Peer(PeerError),
 }
 
 /// Whether enough replicas of every write set replied.
@@ -121,7 +87,7 @@ impl<T> Replies<T> {
                     Reply::Failed(ReplyError::Peer(PeerError::Unreachable))
                 }
                 Reachability::Reachable => Reply::Silent,
-                Reachability::Probe | Reachability::LastResort => Reply::Hung,
+                Reachability::Slow | Reachability::LastResort => Reply::Hung,
             };
             if reply.is_open() {
                 to.push(node);
@@ -217,7 +183,7 @@ impl<T> Replies<T> {
     }
 
     /// Returns the replicas that gave a reply, and the others with the reasons.
-    pub fn given_and_failed(&self) -> (Vec<NodeNum>, Vec<(NodeNum, String)>) {
+    pub fn given_and_failed(&self) -> (Vec<NodeNum>, Vec<(NodeNum, ReplyError)>) {
         (self.given().map(|(n, _)| n).collect(), self.failed(|_, _| None))
     }
 
@@ -226,22 +192,23 @@ impl<T> Replies<T> {
     pub(super) fn failed(
         &self,
         rejected: impl Fn(NodeNum, &T) -> Option<ReplyError>,
-    ) -> Vec<(NodeNum, String)> {
+    ) -> Vec<(NodeNum, ReplyError)> {
         let why = |(node, reply): (NodeNum, &Reply<T>)| match reply {
-            Reply::Silent | Reply::Hung => Some((node, ReplyError::NoReply.to_string())),
-            Reply::Given(given) => rejected(node, given).map(|why| (node, why.to_string())),
-            Reply::Failed(why) => Some((node, why.to_string())),
+            Reply::Silent | Reply::Hung => Some((node, ReplyError::NoReply)),
+            Reply::Given(given) => rejected(node, given).map(|why| (node, why)),
+            Reply::Failed(why) => Some((node, why.clone())),
         };
         self.iter().filter_map(why).collect()
     }
 
-    /// Whether every replica without a copy reported a full disk.
+    /// Whether every replica without a copy reported a full disk, or is about to reply.
     pub(super) fn disks_full(&self, has_copy: impl Fn(&Reply<T>) -> bool) -> bool {
-        let mut missing = self.iter().filter(|(_, reply)| !has_copy(reply)).peekable();
-        missing.peek().is_some()
-            && missing.all(|(_, reply)| {
-                matches!(reply, Reply::Failed(ReplyError::Refused(Refusal::DiskFull)))
-            })
+        let missing = self.iter().map(|(_, reply)| reply).filter(|reply| !has_copy(reply));
+        let mut failed = missing.filter(|reply| !matches!(reply, Reply::Silent)).peekable();
+        let is_full = |reply: &Reply<T>| {
+            matches!(reply, Reply::Failed(ReplyError::Refused(Refusal::DiskFull)))
+        };
+        failed.peek().is_some() && failed.all(is_full)
     }
 }
 
@@ -262,7 +229,7 @@ mod tests {
         assert_eq!(replies.state(), QuorumState::Met);
         assert_eq!(
             replies.given_and_failed(),
-            (nodes(&[1, 2, 4, 5]), vec![(n(3), "no reply yet".to_owned())])
+            (nodes(&[1, 2, 4, 5]), vec![(n(3), ReplyError::NoReply)])
         );
     }
 

@@ -6,12 +6,12 @@
 //! records forever, and without it deleted keys would come back.
 //!
 //! **The rule.** Every replica seals a slot before any has the floor. So a replica whose seal is
-//! below a floor has missed it. It rejects requests for that slot, transfers the slot from a replica
-//! that has the floor, and stores the floor last.
+//! below a floor has missed it. It rejects requests for that slot, transfers the slot from a
+//! replica that has the floor, and stores the floor last.
 //!
 //! Invariants:
-//! - A replica with a floor has the records that the floor covers. Older programs break this, so the
-//!   rule needs a level of features.
+//! - A replica with a floor has the records that the floor covers. Older programs break this, so
+//!   the rule needs a level of features.
 //! - A member that gains a slot in a topology change has missed nothing: it does not count alone,
 //!   and its catch-up brings the floor.
 

@@ -145,8 +145,8 @@ impl Marks {
 }
 
 /// Whether the other serving members can restore what a rolled-back node lost. A new instance needs
-/// the votes of a majority, and each of its slots needs enough sources. Of two voters the other one
-/// is enough, because it is part of every majority.
+/// the votes of a majority, and each of its slots needs enough sources. With two voters, the other
+/// one is enough, because it is part of every majority.
 pub fn can_be_renewed(ring: &Ring, me: NodeNum, serving: &BTreeSet<NodeNum>) -> bool {
     let others = || other_voters(ring, me);
     let needed = majority(ring.topology().voters().count()).min(others().count());

@@ -1,6 +1,7 @@
 //! The ring, and the agreement of all members on the next topology.
 
 pub mod bootstrap;
+mod bootstrap_conflict;
 pub mod change;
 pub mod consensus;
 pub mod planner;

@@ -1,25 +1,25 @@
 //! Creates a backup of a database that is in use.
 //!
 //! A connection of the pool copies the database (`VACUUM INTO`). A thread of the backup verifies
-//! and hashes the copy, and sends it in chunks.
+//! and hashes the copy, and sends it in chunks. Without room for a copy, the thread does the same
+//! with the database itself (`in_place`).
 //!
 //! Invariants:
 //! - The copy's name is deleted before its first byte is sent, so nothing remains if this process
 //!   or the client dies. The next start deletes a copy that a crash left (`data_dir`).
-//! - A backup is aborted if its client is gone, if the store closes, or before it uses the last
-//!   [`RESERVE_BYTES`] of the disk.
-//! - Only one backup runs at a time, until its last chunk was read: each needs the space of the
-//!   whole database.
+//! - A backup is aborted if its client is gone, or if the store closes.
+//! - A copy never takes the last room for values.
+//! - Only one backup runs at a time, until its last chunk was read.
 //!
-//! Caveat: one snapshot is held while pages are copied (not while they are verified or sent). So
-//! the log exceeds its limit by what is written meanwhile, as during a page check. The log's space
-//! counts towards the limit of the disk, too.
+//! Caveat: one snapshot is held while pages are copied, and without a copy until they are sent. So
+//! the log exceeds its limit by what is written meanwhile, as during a page check.
 
 use std::fs::{self, File};
-use std::io::{self, Read as _, Seek as _};
+use std::io::{self, Read, Seek as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -30,34 +30,40 @@ use rusqlite::{Connection, ErrorCode, OpenFlags};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
+use super::in_place::SnapshotPages;
 use super::verify::{self, InvalidBackup};
 use crate::metrics::{self, Counter, Gauge};
 use crate::ports::{Backup, BackupError, StoreError};
+use crate::storage::checkpoint::Checkpointer;
 use crate::storage::engine::batch_error::is_damage;
 use crate::storage::engine::singletons;
 use crate::storage::files::lacks_quota;
 use crate::storage::pool::ReadPool;
+use crate::storage::room;
+use crate::storage::startup::connection::{self, Role};
 use crate::storage::startup::migrations::KNOWN;
 use crate::storage::startup::page_check;
 use crate::storage::status::StoreStatus;
-use crate::storage::threads::thread;
+use crate::storage::threads::{pause, thread};
 use crate::types::{BackupAbout, Epoch, Identity, TokenSeed};
 
-/// Bytes of the disk that a backup leaves free, since clients' writes need them more.
+/// Bytes that a copy leaves above the watermark, since clients' writes need them more.
 const RESERVE_BYTES: u64 = 16 * 1024 * 1024;
 /// Instructions of SQLite's virtual machine between two checks whether to continue:
 /// a few thousand rows.
 const CHECK_INTERVAL: i32 = 10_000;
 /// Bytes of one chunk, and how many chunks wait for the client.
 const CHUNK_BYTES: usize = 128 * 1024;
-const CHUNKS_MAX: usize = 4;
+const CHUNKS_MAX: usize = 8;
+/// How often a backup looks whether its client has taken a chunk, or the store closes.
+const SEND_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The backups of one store.
 #[derive(Default)]
 pub(in crate::storage) struct Backups {
     busy: AtomicBool,
     closing: Arc<AtomicBool>,
-    /// Whether a backup reads or writes a database.
+    /// Whether a backup may have the database open.
     running: Mutex<bool>,
     finished: Condvar,
 }
@@ -65,8 +71,9 @@ pub(in crate::storage) struct Backups {
 /// The connections, the files and the identity of a backup.
 pub(in crate::storage) struct BackupSource {
     pub(in crate::storage) pool: Arc<ReadPool>,
-    pub(in crate::storage) database: PathBuf,
-    pub(in crate::storage) wal: PathBuf,
+    pub(in crate::storage) checkpointer: Arc<Checkpointer>,
+    /// The database.
+    pub(in crate::storage) file: Arc<File>,
     /// The copy, in the same directory. A start deletes it.
     pub(in crate::storage) copy: PathBuf,
     pub(in crate::storage) identity: Identity,
@@ -90,24 +97,24 @@ impl Backups {
         });
         let (permit, waiter) =
             (BackupPermit(Arc::clone(self)), BackupWaiter(Arc::clone(&cancellation)));
-        let now_ms = status.now().wall_ms;
+        let (now_ms, is_full) = (status.now().wall_ms, status.is_full());
         let started = thread("a3-backup", status, move || {
             let job = BackupJob {
                 source,
                 cancellation,
                 now_ms,
+                is_full,
                 started_at: Instant::now(),
                 metrics: Metrics::new(),
             };
             let result = job.make();
-            permit.0.finish();
             // The client may have stopped waiting. The permit is dropped first: a client that sees
             // the end may start the next backup.
             match result {
-                Ok((backup, file, chunks)) => {
+                Ok((backup, contents, chunks)) => {
                     let bytes = backup.bytes;
                     if sender.send(Ok(backup)).is_ok() {
-                        send_chunks(permit, file, bytes, &chunks);
+                        send_chunks(permit, contents, bytes, &chunks);
                     }
                 }
                 Err(error) => {
@@ -135,8 +142,7 @@ impl Backups {
         self.finished.notify_all();
     }
 
-    /// Aborts a running backup, and waits until it has closed the database. A file that is being
-    /// sent has no name and needs no cleanup.
+    /// Aborts a running backup, and waits until it has closed the database.
     pub(in crate::storage) fn close(&self) {
         self.closing.store(true, Ordering::SeqCst);
         let mut running = self.running.lock();
@@ -210,15 +216,37 @@ struct BackupJob {
     source: BackupSource,
     cancellation: Arc<BackupCancellation>,
     now_ms: u64,
+    is_full: bool,
     started_at: Instant,
     metrics: Metrics,
 }
 
 type Chunks = mpsc::Sender<io::Result<Bytes>>;
+/// The length of a backup, and its SHA-256.
+type Digest = (u64, Vec<u8>);
+
+/// The bytes of a verified backup.
+enum Contents {
+    /// A file without a name. It is sent to its end even if the store closes.
+    Copy(File),
+    InPlace(Box<SnapshotPages>),
+}
 
 impl BackupJob {
-    fn make(&self) -> Result<(Backup, File, Chunks), BackupError> {
-        let result = self.copy_and_verify();
+    fn make(&self) -> Result<(Backup, Contents, Chunks), BackupError> {
+        sweep(&self.source.copy);
+        let result = match self.with_copy() {
+            Err(BackupError::DiskFull(why)) => {
+                tracing::info!("{why}; the backup reads the database itself");
+                sweep(&self.source.copy);
+                self.in_place()
+            }
+            result => result,
+        };
+        let result = result.map(|(about, (bytes, sha256), contents)| {
+            let (chunks, taken) = mpsc::channel(CHUNKS_MAX);
+            (Backup { about, bytes, sha256, chunks: taken }, contents, chunks)
+        });
         // In any case the name is deleted; an open file keeps its contents.
         sweep(&self.source.copy);
         match &result {
@@ -237,38 +265,71 @@ impl BackupJob {
         result
     }
 
-    fn copy_and_verify(&self) -> Result<(Backup, File, Chunks), BackupError> {
-        sweep(&self.source.copy);
+    fn with_copy(&self) -> Result<(BackupAbout, Digest, Contents), BackupError> {
         self.check_room()?;
         self.copy()?;
-        let about = self.verify_copy()?;
+        let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+        let conn = Connection::open_with_flags(&self.source.copy, flags).map_err(sqlite)?;
+        // No journal and no syncs: the next start deletes a copy that a crash left.
+        conn.execute_batch(
+            "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA trusted_schema = OFF",
+        )
+        .map_err(sqlite)?;
+        let about = self.verify(&conn)?;
+        super::describe(&conn, &about).map_err(sqlite)?;
+        conn.close().map_err(|(_, error)| sqlite(error))?;
         let mut file = File::open(&self.source.copy).map_err(failed)?;
-        let (bytes, sha256) = self.hash(&mut file)?;
-        let (chunks, taken) = mpsc::channel(CHUNKS_MAX);
-        Ok((Backup { about, bytes, sha256, chunks: taken }, file, chunks))
+        let digest = self.hash(&mut file)?;
+        file.rewind().map_err(failed)?;
+        Ok((about, digest, Contents::Copy(file)))
     }
 
-    /// Checks the free space. The copy may take as much as the database and its log.
+    fn in_place(&self) -> Result<(BackupAbout, Digest, Contents), BackupError> {
+        let conn = connection::open(self.database(), Role::Checkpointer).map_err(failed)?;
+        let held = self.source.checkpointer.hold_file(&conn).ok_or_else(|| {
+            let why = "the disk has no room for a copy, and the log cannot be written into the \
+                       database; free some space, or end other programs that read the database";
+            BackupError::DiskFull(why.into())
+        });
+        held?.map_err(sqlite)?;
+        let about = self.verify(&conn)?;
+        let (file, description) = (Arc::clone(&self.source.file), super::description_page(&about));
+        let mut pages = SnapshotPages::new(conn, file, description).map_err(failed)?;
+        let digest = self.hash(&mut pages)?;
+        pages.position = 0;
+        Ok((about, digest, Contents::InPlace(Box::new(pages))))
+    }
+
+    fn database(&self) -> &Path {
+        &self.source.checkpointer.disk.database
+    }
+
+    /// Returns the free bytes that a copy must leave.
+    fn free_bytes_min(&self) -> u64 {
+        self.source.checkpointer.disk.files().reserve() + RESERVE_BYTES
+    }
+
     fn check_room(&self) -> Result<(), BackupError> {
-        let length = |path: &Path| fs::metadata(path).map_or(0, |meta| meta.len());
-        let needed = length(&self.source.database) + length(&self.source.wal) + RESERVE_BYTES;
-        let free = free_bytes(&self.source.database).map_err(failed)?;
+        if self.is_full {
+            return Err(BackupError::DiskFull("the disk is full".into()));
+        }
+        let live = self.source.pool.read_detached(room::live_bytes).map_err(of_store)?;
+        let needed = live.map_err(sqlite)? + self.free_bytes_min();
+        let (_, free) = room::space(self.database()).map_err(failed)?;
         if free < needed {
-            let reason = format!(
-                "a backup needs {needed} free bytes beside the database, but only {free} are free"
-            );
+            let reason = format!("a copy needs {needed} free bytes, but only {free} are free");
             return Err(BackupError::DiskFull(reason));
         }
         Ok(())
     }
 
     fn copy(&self) -> Result<(), BackupError> {
-        let (cancellation, database) =
-            (Arc::clone(&self.cancellation), self.source.database.clone());
+        let (cancellation, database) = (Arc::clone(&self.cancellation), self.database().to_owned());
+        let free_min = self.free_bytes_min();
         let full = Arc::new(AtomicBool::new(false));
         let found_full = Arc::clone(&full);
         let should_stop = move || {
-            let lacks_room = free_bytes(&database).is_ok_and(|free| free < RESERVE_BYTES);
+            let lacks_room = room::space(&database).is_ok_and(|(_, free)| free < free_min);
             found_full.fetch_or(lacks_room, Ordering::Relaxed);
             lacks_room || cancellation.is_cancelled()
         };
@@ -280,51 +341,35 @@ impl BackupJob {
             conn.progress_handler(CHECK_INTERVAL, Some(should_stop))?;
             conn.execute("VACUUM INTO ?1", [copy])
         });
-        let copied = copied.map_err(|error| match error {
-            StoreError::Damaged(what) => BackupError::Damaged(what),
-            other => failed(other),
-        })?;
-        copied.map(drop).map_err(|error| match error.sqlite_error_code() {
-            _ if lacks_quota(&error, &self.source.database) => {
+        copied.map_err(of_store)?.map(drop).map_err(|error| match error.sqlite_error_code() {
+            _ if lacks_quota(&error, self.database()) => {
                 BackupError::DiskFull("the quota was exhausted during the backup".into())
             }
             Some(ErrorCode::OperationInterrupted) if full.load(Ordering::Relaxed) => {
                 BackupError::DiskFull("the disk became full during the backup".into())
             }
-            Some(ErrorCode::OperationInterrupted) => failed("the backup was cancelled"),
-            _ => of_sqlite(&error),
+            _ => sqlite(error),
         })
     }
 
-    /// Verifies every page and row of the copy. Writes its description into it, and returns that.
-    fn verify_copy(&self) -> Result<BackupAbout, BackupError> {
-        let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-        let sqlite = |error: rusqlite::Error| match error.sqlite_error_code() {
-            Some(ErrorCode::OperationInterrupted) => failed("the backup was cancelled"),
-            _ => of_sqlite(&error),
-        };
-        let conn = Connection::open_with_flags(&self.source.copy, flags).map_err(sqlite)?;
-        // No journal and no syncs: the next start deletes a copy that a crash left.
-        conn.execute_batch(
-            "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA trusted_schema = OFF",
-        )
-        .map_err(sqlite)?;
+    /// Verifies every page and row, and returns the description.
+    fn verify(&self, conn: &Connection) -> Result<BackupAbout, BackupError> {
         let cancellation = Arc::clone(&self.cancellation);
         conn.progress_handler(CHECK_INTERVAL, Some(move || cancellation.is_cancelled()))
             .map_err(sqlite)?;
         let unready = || BackupError::NotReady("the node has not joined a cluster yet".into());
         let Identity { node, instance, cluster, .. } = self.source.identity;
         let cluster = cluster.ok_or_else(unready)?;
-        if let Some(what) = page_check::contents(&conn, true).map_err(sqlite)? {
+        if let Some(what) = page_check::contents(conn, true).map_err(sqlite)? {
             return Err(BackupError::Damaged(what));
         }
         let topology =
-            singletons::topology(&conn).map_err(|e| BackupError::Damaged(e.to_string()))?;
-        let rows = verify::rows(&conn, TokenSeed::of(cluster)).map_err(|wrong| match wrong {
+            singletons::topology(conn).map_err(|e| BackupError::Damaged(e.to_string()))?;
+        let rows = verify::rows(conn, TokenSeed::of(cluster)).map_err(|wrong| match wrong {
             InvalidBackup::Damaged(what) => BackupError::Damaged(what),
             InvalidBackup::Sqlite(error) => sqlite(error),
         })?;
-        let about = BackupAbout {
+        Ok(BackupAbout {
             node,
             instance,
             cluster,
@@ -333,13 +378,10 @@ impl BackupJob {
             program: env!("CARGO_PKG_VERSION").to_owned(),
             schema: KNOWN,
             rows,
-        };
-        super::describe(&conn, &about).map_err(sqlite)?;
-        conn.close().map_err(|(_, error)| sqlite(error))?;
-        Ok(about)
+        })
     }
 
-    fn hash(&self, file: &mut File) -> Result<(u64, Vec<u8>), BackupError> {
+    fn hash(&self, file: &mut impl Read) -> Result<Digest, BackupError> {
         let (mut sha256, mut bytes) = (Context::new(&SHA256), 0);
         let mut buffer = vec![0; CHUNK_BYTES];
         loop {
@@ -353,14 +395,20 @@ impl BackupJob {
             sha256.update(&buffer[..read]);
             bytes += read as u64;
         }
-        file.rewind().map_err(failed)?;
         Ok((bytes, sha256.finish().as_ref().to_vec()))
     }
 }
 
 /// Sends the `bytes` of the file in chunks, until their end or until the client is gone. The file
 /// is closed before the permit is dropped, since the next backup needs its space.
-fn send_chunks(permit: BackupPermit, mut file: File, mut bytes: u64, chunks: &Chunks) {
+fn send_chunks(permit: BackupPermit, contents: Contents, mut bytes: u64, chunks: &Chunks) {
+    let (mut file, needs_store): (Box<dyn Read>, _) = match contents {
+        Contents::Copy(file) => (Box::new(file), false),
+        Contents::InPlace(pages) => (pages, true),
+    };
+    if !needs_store {
+        permit.0.finish();
+    }
     let last = loop {
         let mut buffer = vec![0; bytes.min(CHUNK_BYTES as u64) as usize];
         bytes -= buffer.len() as u64;
@@ -368,8 +416,13 @@ fn send_chunks(permit: BackupPermit, mut file: File, mut bytes: u64, chunks: &Ch
         if bytes == 0 || chunk.is_err() {
             break chunk;
         }
-        if chunks.blocking_send(chunk).is_err() {
-            return;
+        // A blocking send could keep the store from closing.
+        let is_closing = || needs_store && permit.0.closing.load(Ordering::Relaxed);
+        while chunks.capacity() == 0 && !chunks.is_closed() && !is_closing() {
+            pause(SEND_INTERVAL);
+        }
+        if is_closing() || chunks.try_send(chunk).is_err() {
+            break Err(io::Error::other("the store is closing"));
         }
     };
     // A client knows the length, so it sees the end with the last chunk. Closing a large file that
@@ -393,22 +446,24 @@ pub(in crate::storage) fn sweep(copy: &Path) {
     }
 }
 
-/// Returns the free bytes of the disk that this process may use.
-fn free_bytes(path: &Path) -> io::Result<u64> {
-    let disk = rustix::fs::statvfs(path)?;
-    Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
-}
-
 fn failed(error: impl std::fmt::Display) -> BackupError {
     BackupError::Failed(error.to_string())
 }
 
-fn of_sqlite(error: &rusqlite::Error) -> BackupError {
+fn of_store(error: StoreError) -> BackupError {
+    match error {
+        StoreError::Damaged(what) => BackupError::Damaged(what),
+        other => failed(other),
+    }
+}
+
+fn sqlite(error: rusqlite::Error) -> BackupError {
     match error.sqlite_error_code() {
+        Some(ErrorCode::OperationInterrupted) => failed("the backup was cancelled"),
         Some(ErrorCode::DiskFull) => {
             BackupError::DiskFull("the disk became full during the backup".into())
         }
-        _ if is_damage(error) => BackupError::Damaged(error.to_string()),
+        _ if is_damage(&error) => BackupError::Damaged(error.to_string()),
         _ => failed(error),
     }
 }

@@ -117,7 +117,7 @@ pub fn export(file: &Path, out: &mut dyn Write) -> Result<BackupAbout, ExportErr
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let conn = Connection::open_with_flags(file, flags).map_err(sqlite)?;
     conn.pragma_update(None, "trusted_schema", false).map_err(sqlite)?;
-    let about = described(&conn).map_err(|wrong| export_error(ExportAbort::Wrong(wrong)))?;
+    let about = described(&conn, file).map_err(|wrong| export_error(ExportAbort::Wrong(wrong)))?;
     if about.schema > KNOWN {
         return Err(unsound(format!(
             "it has schema {}, but this program supports schemas up to {KNOWN}",

@@ -265,7 +265,7 @@ fn check(options: &RestoreOptions, database: &Path) -> Result<VerifiedCopy, Rest
     conn.pragma_update(None, "trusted_schema", false).map_err(sqlite)?;
     let found: u32 =
         conn.pragma_query_value(None, "user_version", |row| row.get(0)).map_err(sqlite)?;
-    let about = described(&conn).map_err(wrong)?;
+    let about = described(&conn, database).map_err(wrong)?;
     if found > KNOWN {
         return Err(RestoreError::NewerSchema { path: path(), found });
     }
@@ -285,7 +285,10 @@ fn check(options: &RestoreOptions, database: &Path) -> Result<VerifiedCopy, Rest
     if let Some(what) = page_check::walk_pages(&conn).map_err(sqlite)? {
         return Err(unsound(what));
     }
-    conn.execute_batch("DROP TABLE backup").map_err(sqlite)?;
+    let length = super::database_bytes(&conn).map_err(sqlite)?;
+    let file = OpenOptions::new().write(true).open(database);
+    file.and_then(|file| file.set_len(length)).map_err(failed)?;
+    conn.execute_batch("DROP TABLE IF EXISTS backup").map_err(sqlite)?;
     migrations::migrate(&mut conn).map_err(|e| match e {
         MigrationError::Newer { found } => RestoreError::NewerSchema { path: path(), found },
         MigrationError::Sqlite(error) => sqlite(error),

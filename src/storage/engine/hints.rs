@@ -33,7 +33,11 @@ impl Batch<'_> {
             (self.engine.hint_bytes_max + old_bytes).saturating_sub(self.hint_counters().bytes());
         let kept = found.as_ref().zip(stored).map(|(hint, stored)| (stored.version, hint.counted));
         match replica::hint(kept, record.version, counted, bytes, room) {
-            HintRule::Full => return Ok(ReplicaReply::Refused(Refusal::HintsFull)),
+            HintRule::Full => {
+                let kept_bytes = self.hint_counters().bytes();
+                self.engine.book.reject_hint(kept_bytes);
+                return Ok(ReplicaReply::Refused(Refusal::HintsFull));
+            }
             HintRule::Kept => return Ok(ReplicaReply::Hinted),
             HintRule::Promote => {
                 conn.prepare_cached(

@@ -118,6 +118,19 @@ impl Mutation {
         }
     }
 
+    /// Returns when its value was written. `None` if it stores no value.
+    pub(in crate::storage) fn value_written(&self) -> Option<Hlc> {
+        let written = |record: &Record| (!record.is_tombstone()).then_some(record.written);
+        match self {
+            Mutation::Write { record, .. } | Mutation::Hint { record, .. } => written(record),
+            Mutation::Accept { accepted, .. } => accepted.record.as_ref().and_then(written),
+            Mutation::Absorb(entries) => {
+                entries.iter().flat_map(|(_, (_, record, _))| record).find_map(written)
+            }
+            _ => None,
+        }
+    }
+
     /// Whether the reply waits for a sync, whatever `DURABILITY` says, as other nodes rely on it.
     /// If a power cut removed a register's promise, two conditional writes could win.
     pub(in crate::storage) fn always_syncs(&self) -> bool {

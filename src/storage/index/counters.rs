@@ -145,6 +145,8 @@ pub(in crate::storage) struct Counters {
     due: Condvar,
     hints: Mutex<HintCounters>,
     hints_kept: AtomicU64,
+    /// The bytes of all hints when one was last rejected for lack of room, or 0.
+    hints_full_at: AtomicU64,
     file_bytes: AtomicU64,
     wal_bytes: AtomicU64,
 }
@@ -163,6 +165,7 @@ impl Counters {
             rows: Mutex::new(rows),
             due: Condvar::new(),
             hints_kept: AtomicU64::new(hints.count()),
+            hints_full_at: AtomicU64::new(0),
             hints: Mutex::new(hints),
             file_bytes: AtomicU64::new(0),
             wal_bytes: AtomicU64::new(0),
@@ -312,6 +315,20 @@ impl Counters {
 
     pub(in crate::storage) fn hints(&self) -> HintCounters {
         self.hints.lock().clone()
+    }
+
+    pub(in crate::storage) fn reject_hint(&self, kept_bytes: u64) {
+        self.hints_full_at.store(kept_bytes, Ordering::Relaxed);
+    }
+
+    /// Whether a hint was rejected, and less than a tenth of the hints has gone since.
+    pub(in crate::storage) fn has_full_hints(&self) -> bool {
+        let full_at = self.hints_full_at.load(Ordering::Relaxed);
+        if full_at > 0 && self.hints.lock().bytes() < full_at - full_at / 10 {
+            self.hints_full_at.store(0, Ordering::Relaxed);
+            return false;
+        }
+        full_at > 0
     }
 
     /// Returns the targets with hints. Takes no lock if there are none.

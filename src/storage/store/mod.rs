@@ -2,6 +2,7 @@
 
 mod port;
 
+use std::fs::File;
 use std::io;
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -17,6 +18,7 @@ use super::index::counters::Counters;
 use super::index::recount;
 use super::pool::{PoolThread, ReadPool};
 use super::reader::{ReadQueue, ReaderThread};
+use super::room::Disk;
 use super::startup::connection::{self, Role};
 use super::startup::data_dir::DataDir;
 use super::startup::migrations::MigrationError;
@@ -25,7 +27,7 @@ use super::status::StoreStatus;
 use super::threads::{join, thread};
 use super::writer::{WriteQueue, WriterThread, change_through};
 use crate::ports::{ChangeLog, Clock, Entropy, StoreFuture};
-use crate::types::{Identity, TokenSeed};
+use crate::types::{DiskFault, Identity, TokenSeed};
 
 /// Limit of reader threads.
 const READERS_MAX: usize = 4;
@@ -61,6 +63,8 @@ struct Threads {
     walker: Option<(InterruptHandle, JoinHandle<()>)>,
     /// Returns the last connection, and whether the database has everything that is in the log.
     checkpointer: JoinHandle<(Connection, bool)>,
+    /// The database. It is closed after the last connection: see `free_pages`.
+    file: Arc<File>,
     /// Unlocked last.
     dir: Arc<DataDir>,
 }
@@ -101,14 +105,9 @@ impl SqliteStore {
         let (book, floors) = (engine.book.clone(), engine.floors());
         let changes = Arc::new(ChangeLog::new(entropy.u64()));
         engine.set_change_log(&changes);
-        let wal = dir.wal();
-        let checkpointer = Checkpointer::new(
-            status.clone(),
-            book.clone(),
-            options.wal_bytes_max,
-            database.clone(),
-            wal,
-        );
+        let disk = Disk::new(database.clone(), dir.wal(), options.wal_bytes_max);
+        disk.measure(&engine.conn, &status);
+        let checkpointer = Checkpointer::new(status.clone(), book.clone(), disk);
         let io_error = |source| OpenError::Io { path: database.clone(), source };
         let (pool, pool_thread) =
             ReadPool::new(database.clone(), readers(), status.clone()).map_err(io_error)?;
@@ -163,8 +162,10 @@ impl SqliteStore {
         };
         let walker = conns.walker.map(walk).transpose()?;
         let (checkpointer, conn) = (self.checkpointer.clone(), conns.checkpointer);
+        let file = Arc::new(File::options().read(true).write(true).open(dir.database())?);
+        let database = Arc::clone(&file);
         let checkpointing = thread("a3-checkpointer", status, move || {
-            let checkpointed = checkpointer.run(&conn);
+            let checkpointed = checkpointer.run(&conn, &database);
             (conn, checkpointed)
         })?;
         let writer = WriterThread {
@@ -174,7 +175,16 @@ impl SqliteStore {
             checkpointer: self.checkpointer.clone(),
         };
         let writer = thread("a3-writer", status, move || writer.run())?;
-        Ok(Threads { writer, readers, pool, counter, walker, checkpointer: checkpointing, dir })
+        Ok(Threads {
+            writer,
+            readers,
+            pool,
+            counter,
+            walker,
+            checkpointer: checkpointing,
+            file,
+            dir,
+        })
     }
 
     /// Finishes queued work, checkpoints the log, stops the threads and unlocks the
@@ -182,6 +192,7 @@ impl SqliteStore {
     /// second call does nothing.
     pub fn close(&self) {
         let Some(threads) = self.threads.lock().take() else { return };
+        self.status.set_fault(None);
         self.backups.close();
         self.writes.close();
         join(threads.writer);
@@ -210,7 +221,13 @@ impl SqliteStore {
         // SQLite deletes the log here. The identity file must record the clean stop before that:
         // otherwise a kill in between would look like a lost log.
         drop(last);
+        drop(threads.file);
         drop(threads.dir);
+    }
+
+    /// Gives the disk a fault of `a3 dev`, or ends it.
+    pub fn set_fault(&self, fault: Option<DiskFault>) {
+        self.status.set_fault(fault);
     }
 
     pub(super) fn change(&self, change: Mutation) -> StoreFuture<MutationOutcome> {

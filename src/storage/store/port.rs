@@ -18,6 +18,7 @@ use crate::storage::backup::BackupSource;
 use crate::storage::engine::{
     Mutation, MutationOutcome, change_of, drop_slots, results, singletons, slot_transfer, tokens,
 };
+use crate::storage::files;
 use crate::storage::index::expiry;
 use crate::storage::query::leaf_contents::{self, LeafScan};
 use crate::storage::query::scan;
@@ -26,7 +27,7 @@ use crate::storage::startup::identity;
 use crate::storage::writer::{MutationJob, MutationReplyTo, change_through, done, dropped};
 use crate::types::{
     AccessId, Floor, HashSum, Hlc, Identity, Key, Leaf, NodeNum, Record, ResultId, ScanPage,
-    ScanRequest, Slot, SlotSet, StoredResult, Token, Topology, Version, Vote,
+    ScanRequest, Slot, SlotSet, StoredResult, Token, Topology, Version, Vitals, Vote,
 };
 
 /// Limit of queued mutations, and of queued reads. More are rejected as `Overloaded`.
@@ -123,6 +124,15 @@ impl Store for SqliteStore {
 
     fn totals(&self) -> StoreTotals {
         self.book.totals(self.status.writable())
+    }
+
+    fn vitals(&self) -> Vitals {
+        Vitals {
+            is_full: self.status.is_full(),
+            has_full_hints: self.book.has_full_hints(),
+            has_few_descriptors: files::has_few_descriptors(),
+            commit_delay: self.status.commit_delay(),
+        }
     }
 
     fn scan(&self, scan: ScanRequest) -> StoreFuture<ScanPage> {
@@ -290,21 +300,20 @@ impl Store for SqliteStore {
     }
 
     fn backup(&self) -> BoxFuture<'static, Result<Backup, BackupError>> {
-        let Some(dir) = self.threads.lock().as_ref().map(|threads| threads.dir.clone()) else {
+        let threads = self.threads.lock();
+        let Some((dir, file)) = threads.as_ref().map(|threads| (&threads.dir, &threads.file))
+        else {
             return std::future::ready(Err(BackupError::NotReady("the store is closing".into())))
                 .boxed();
         };
-        let (database, wal, copy) = (dir.database(), dir.wal(), dir.backup());
-        self.backups.take(
-            BackupSource {
-                pool: self.pool.clone(),
-                database,
-                wal,
-                copy,
-                identity: Store::identity(self),
-            },
-            &self.status,
-        )
+        let source = BackupSource {
+            pool: self.pool.clone(),
+            checkpointer: self.checkpointer.clone(),
+            file: Arc::clone(file),
+            copy: dir.backup(),
+            identity: Store::identity(self),
+        };
+        self.backups.take(source, &self.status)
     }
 
     fn failed(&self) -> BoxFuture<'static, StoreError> {

@@ -73,7 +73,7 @@ pub(super) fn floor(g: u64) -> Floor {
 }
 
 /// Returns the whole backup, after a check of its length and checksum.
-fn bytes_of(backup: Backup) -> Vec<u8> {
+pub(super) fn bytes_of(backup: Backup) -> Vec<u8> {
     let Backup { bytes, sha256, mut chunks, .. } = backup;
     let mut all = Vec::new();
     while let Some(chunk) = chunks.blocking_recv() {

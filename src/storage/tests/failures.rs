@@ -252,8 +252,11 @@ fn store_accepts_no_writes_after_a_failed_commit() {
     engine.conn.commit_hook(Some(|| true)).unwrap();
     let status = Arc::new(StoreStatus::new(Arc::new(SystemClock), 0));
     let (database, wal) = (dir.path().join("a3.db"), dir.path().join("a3.db-wal"));
-    let checkpointer =
-        Arc::new(Checkpointer::new(status.clone(), engine.book.clone(), 1 << 28, database, wal));
+    let checkpointer = Arc::new(Checkpointer::new(
+        status.clone(),
+        engine.book.clone(),
+        room::Disk::new(database, wal, 1 << 28),
+    ));
     let queue = Arc::new(WriteQueue::default());
     let (sender, answers) = mpsc::channel();
     let tray: Arc<dyn Inbox> = Arc::new(Tray(sender));

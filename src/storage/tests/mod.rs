@@ -14,6 +14,7 @@ mod register;
 mod renewal;
 mod restore;
 mod scan;
+mod space;
 mod sql_rows;
 mod tree;
 

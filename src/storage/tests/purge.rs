@@ -374,8 +374,10 @@ fn tombstone_list_is_added_to_an_older_database() {
     store.close();
     drop(store);
     let conn = rusqlite::Connection::open(dir.path().join("a3.db")).unwrap();
-    conn.execute_batch("DROP TABLE tombstones; DROP TABLE results; PRAGMA user_version = 5")
-        .unwrap();
+    conn.execute_batch(
+        "DROP TABLE tombstones; DROP TABLE results; DROP TABLE tokens; PRAGMA user_version = 5",
+    )
+    .unwrap();
     drop(conn);
     let store = open(dir.path());
     let survey = wait(store.survey(only("k"))).remove(0);

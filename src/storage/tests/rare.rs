@@ -218,9 +218,9 @@ fn open_transaction_of_another_reader_does_not_block_writes() {
     let pinned = fill(1);
     assert!(pinned > 8 << 20, "{pinned}");
     conn.execute_batch("COMMIT").unwrap();
-    fill(21);
-    // The log's file keeps its length, and is overwritten from its beginning.
-    assert!(fill(41) < pinned + (6 << 20));
+    let length = || std::fs::metadata(dir.path().join("a3.db-wal")).unwrap().len();
+    eventually("the log shrinks without a further write", || length() <= 4 << 20);
+    assert!(length() > 0 && fill(21) < pinned);
 }
 
 #[test]

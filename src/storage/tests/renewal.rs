@@ -105,6 +105,7 @@ fn one_of_two_members_keeps_its_instance_after_a_rollback() {
         "no other node has its registers"
     );
     assert_eq!(store.mark(), 71);
+    assert!(store.identity().generation > 1_000, "gossip may know of starts that the disk lost");
 }
 
 #[test]
@@ -117,7 +118,6 @@ fn loss_found_while_serving_is_compared_at_the_next_start() {
         (old.instance, Some(3), true)
     );
     assert!(matches!(ask(&*store, prepare(5)), ReplicaReply::Preempted { .. }));
-    assert!(store.identity().generation > 1_000, "gossip may know of starts that the disk lost");
 }
 
 #[test]

@@ -3,6 +3,7 @@
 pub(super) mod changes;
 pub(super) mod features;
 pub(super) mod hashtree;
+pub(super) mod health;
 pub(super) mod peer;
 pub(super) mod proposal;
 pub(super) mod purge;

@@ -13,6 +13,7 @@ use super::scan::{ScanPage, ScanRequest};
 use crate::types::id::{Epoch, InstanceId, NodeNum};
 use crate::types::key::{Key, Slot, Token};
 use crate::types::messages::features::Features;
+use crate::types::messages::health::HealthReport;
 use crate::types::record::Record;
 use crate::types::topology::{Topology, Vote};
 use crate::types::trace::{Trace, TraceStep};
@@ -87,7 +88,7 @@ pub enum PeerRequest {
     Changes { epoch: Epoch, ask: ChangesRequest },
 }
 
-/// What a node knows that shows whether the disk of another one is behind.
+/// The marks and floors that show whether the disk of another node is behind.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskReport {
     pub node: NodeNum,
@@ -364,6 +365,8 @@ pub struct NodeInfo {
     pub requests_per_second: u64,
     /// The p99 of client operations in the last ten seconds, in microseconds, if there were any.
     pub p99_us: Option<u64>,
+    /// Older programs report nothing, and drop this when they pass an info on.
+    pub health: HealthReport,
 }
 
 impl NodeInfo {
@@ -389,8 +392,10 @@ impl NodeInfo {
             bytes: _,
             requests_per_second: _,
             p99_us: _,
+            health,
         } = self;
         moved(*keys, other.keys)
+            || health.differs_much(&other.health)
             || moved(hints(self), hints(other))
             || (mesh_address, http_address, zone)
                 != (&other.mesh_address, &other.http_address, &other.zone)

@@ -1,6 +1,7 @@
 //! A conditional write on its way to its proposer, and the verdict on its way back.
 
 use super::register::IdempotencyId;
+use super::replica::ReplyError;
 use crate::types::condition::Condition;
 use crate::types::id::{NodeNum, OpId};
 use crate::types::key::Key;
@@ -46,7 +47,7 @@ pub enum Verdict {
     /// The key has used up its conditional writes since the last plain one. Nothing was written.
     Exhausted,
     /// No majority of home replicas could be reached. Nothing was written.
-    Unavailable { required: usize, acked: Vec<NodeNum>, failed: Vec<(NodeNum, String)> },
+    Unavailable { required: usize, acked: Vec<NodeNum>, failed: Vec<(NodeNum, ReplyError)> },
     /// The write was proposed, but its result is unknown: it may have been written.
-    Unknown { required: usize, acked: Vec<NodeNum>, failed: Vec<(NodeNum, String)> },
+    Unknown { required: usize, acked: Vec<NodeNum>, failed: Vec<(NodeNum, ReplyError)> },
 }

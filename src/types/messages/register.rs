@@ -50,7 +50,7 @@ pub struct Promise {
     pub results: FoundResults,
 }
 
-/// What a replica's table of results has for a `Prepare`.
+/// The entries of a replica's table of results for a `Prepare`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct FoundResults {
     /// The results under the requested keys.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::purge::Floor;
 use super::register::{Accepted, IdempotencyRecord, Promise};
-use crate::types::id::{ClusterId, NodeNum};
+use crate::types::id::{ClusterId, Epoch, NodeNum};
 use crate::types::key::Key;
 use crate::types::record::{CopyOrder, Record};
 use crate::types::topology::Topology;
@@ -145,7 +145,7 @@ pub enum Refusal {
     DiskFull,
     #[error("the store has stopped writing")]
     NotWriting,
-    #[error("the node has no room for more hints")]
+    #[error("the node has no room for more hints (HINT_BYTES_MAX)")]
     HintsFull,
     #[error("the row is damaged")]
     Damaged,
@@ -197,6 +197,65 @@ impl PeerError {
     /// Whether the request may have been executed all the same.
     pub fn may_have_executed(&self) -> bool {
         matches!(self, PeerError::TimedOut | PeerError::Lost)
+    }
+}
+
+/// Why a reply does not count.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error)]
+pub enum ReplyError {
+    #[error("not asked: the level cannot be met")]
+    NotAsked,
+    #[error("no reply yet")]
+    NoReply,
+    #[error("a fallback without a hint for the key")]
+    NoHint,
+    #[error("has a newer version")]
+    NewerVersion,
+    #[error("has the same version with another value")]
+    OtherValue,
+    #[error("may have purged the record")]
+    BelowFloor,
+    #[error("has promised a higher ballot")]
+    Preempted,
+    #[error("uses the newer epoch {0}")]
+    WrongEpoch(Epoch),
+    #[error("sent a reply of the wrong kind")]
+    WrongKind,
+    #[error(transparent)]
+    Refused(Refusal),
+    #[error(transparent)]
+    Peer(PeerError),
+    #[error("keeps too many results of requests with an Idempotency-Key")]
+    TooManyResults,
+    /// The text of another node, which this one has no case for.
+    #[error("{0}")]
+    Other(String),
+}
+
+impl ReplyError {
+    /// Returns why this result does not count, for a caller that expected another one.
+    pub fn of(result: &ReplicaResult) -> Self {
+        match result {
+            Ok(ReplicaReply::Refused(refusal)) => Self::Refused(*refusal),
+            Ok(ReplicaReply::BelowFloor { .. }) => Self::BelowFloor,
+            Ok(ReplicaReply::Preempted { .. }) => Self::Preempted,
+            Ok(ReplicaReply::WrongEpoch { topology }) => Self::WrongEpoch(topology.epoch),
+            Ok(_) => Self::WrongKind,
+            Err(error) => Self::Peer(error.clone()),
+        }
+    }
+
+    /// Returns the reason that another node sent as text. It knows those on which a response
+    /// depends.
+    pub fn from_text(text: String) -> Self {
+        let known = [
+            Self::NotAsked,
+            Self::NoReply,
+            Self::Refused(Refusal::DiskFull),
+            Self::Peer(PeerError::Unreachable),
+            Self::Peer(PeerError::Lost),
+        ];
+        known.into_iter().find(|reason| reason.to_string() == text).unwrap_or(Self::Other(text))
     }
 }
 

@@ -103,8 +103,10 @@ fn finds(attempt: &Attempt, version: Version) -> Option<bool> {
 /// Whether the node or a replica rejected the attempt because of a clock.
 fn was_refused(attempt: &Attempt) -> bool {
     let Told::Failed(failure) = &attempt.told else { return false };
-    let by_a_replica =
-        failure.failed.iter().any(|(_, why)| why.contains("ahead of the replica's clock"));
+    let by_a_replica = failure
+        .failed
+        .iter()
+        .any(|(_, why)| why.to_string().contains("ahead of the replica's clock"));
     by_a_replica || matches!(failure.kind, FailureKind::ClockSkew { .. })
 }
 

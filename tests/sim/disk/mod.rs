@@ -2,8 +2,8 @@
 //! of the node access to it.
 //!
 //! A batch is applied when its virtual sync ends, and acknowledged a moment later. A crash may fall
-//! before the sync, or between sync and acknowledgement. A disk may be full for a while. A wiped
-//! disk belongs to a new instance.
+//! before the sync, or between sync and acknowledgement. A disk may be full or frozen for a while.
+//! A wiped disk belongs to a new instance.
 
 mod aging;
 mod backups;
@@ -27,11 +27,11 @@ use a3::ports::{
     Submission, Submissions,
 };
 use a3::storage::{Engine, SyncMode};
-use a3::types::{Floor, Identity, InstanceId, Key, NodeNum, Record, Slot, Token, Topology};
+use a3::types::{Floor, Identity, InstanceId, Key, NodeNum, Record, Slot, Token, Topology, Vitals};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::history::Witness;
 use crate::machine::{Life, Seeded, SimClock, Trace};
@@ -59,6 +59,8 @@ pub(crate) struct Disk {
     sql: bool,
     content: Mutex<Content>,
     full: AtomicBool,
+    /// Until when no sync returns, and since when one has been waiting.
+    frozen: Mutex<(Option<Instant>, Option<Instant>)>,
     /// Notified when a batch is on disk and not yet acknowledged.
     pub(crate) synced: Notify,
     /// The maximum duration of most syncs, in milliseconds.
@@ -85,12 +87,13 @@ impl Disk {
         trace: Arc<Trace>,
     ) -> Arc<Self> {
         let content = Mutex::new(blank(node, sql, &random));
-        let (full, synced, watched, batches, backups, ages) = Default::default();
+        let (full, frozen, synced, watched, batches, backups, ages) = Default::default();
         Arc::new(Self {
             at,
             sql,
             content,
             full,
+            frozen,
             synced,
             sync_ms,
             random,
@@ -115,6 +118,20 @@ impl Disk {
 
     fn is_full(&self) -> bool {
         self.full.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn freeze(&self, until: Instant) {
+        self.frozen.lock().0 = Some(until);
+    }
+
+    async fn sync(&self) {
+        sleep(self.sync_time()).await;
+        let Some(until) = self.frozen.lock().0.filter(|until| *until > Instant::now()) else {
+            return;
+        };
+        self.frozen.lock().1.get_or_insert_with(Instant::now);
+        sleep_until(until).await;
+        self.frozen.lock().1 = None;
     }
 
     /// Returns the duration of the next sync.
@@ -222,7 +239,7 @@ impl DiskAccess for Arc<Writer> {
     ) -> StoreFuture<T> {
         let (disk, life) = (self.disk.clone(), self.life.clone());
         async move {
-            sleep(disk.sync_time()).await;
+            disk.sync().await;
             if !life.is_alive() {
                 return Err(StoreError::Closing);
             }
@@ -256,6 +273,13 @@ impl DiskAccess for Arc<Writer> {
         async move { told.await.unwrap_or(Err(StoreError::Closing)) }.boxed()
     }
 
+    fn vitals(&self) -> Vitals {
+        let (until, waits_since) = *self.disk.frozen.lock();
+        let waits_since = waits_since.filter(|_| until > Some(Instant::now()));
+        let commit_delay = waits_since.map_or(Duration::ZERO, |since| since.elapsed());
+        Vitals { is_full: self.disk.is_full(), commit_delay, ..Vitals::default() }
+    }
+
     fn stored(&self, key: &Key, record: &Record) {
         self.disk.witness.stored(key, record);
     }
@@ -286,7 +310,7 @@ async fn write_batches(writer: Arc<Writer>, clock: Arc<SimClock>) {
             queue.wrote.notified().await;
             continue;
         }
-        sleep(disk.sync_time()).await;
+        disk.sync().await;
         let mut told: Vec<Told> = Vec::new();
         let mut jobs = batch.into_iter().peekable();
         while let Some(job) = jobs.next() {

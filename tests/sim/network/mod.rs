@@ -50,6 +50,8 @@ struct State {
     faults: NetworkFaults<Socket>,
     /// Nodes whose messages are held back, and until when.
     hung: BTreeMap<Socket, Instant>,
+    /// The node behind a firewall: it calls others, and cannot be called.
+    walled: Option<Socket>,
     weather: Weather,
 }
 
@@ -104,6 +106,19 @@ impl Network {
 
     pub(crate) fn hang(&self, at: Socket, until: Instant) {
         self.state.lock().hung.insert(at, until);
+    }
+
+    pub(crate) fn slow(&self, at: Socket, by: Duration) {
+        self.state.lock().faults.set_delay(at, by);
+    }
+
+    pub(crate) fn set_firewall(&self, at: Option<Socket>) {
+        self.state.lock().walled = at;
+    }
+
+    /// Like [`Self::travel`], for a request.
+    async fn reaches(&self, way: Way) -> bool {
+        self.travel(way.from, way.to).await && self.state.lock().walled != Some(way.to)
     }
 
     /// Drops all messages in flight, and removes all nodes.
@@ -218,7 +233,7 @@ impl Network {
 
     /// Whether the request arrives.
     async fn arrives(&self, way: Way, call: &ReplicaCall) -> bool {
-        let arrives = self.travel(way.from, way.to).await;
+        let arrives = self.reaches(way).await;
         if !arrives {
             let key = call.request.key();
             self.trace
@@ -273,7 +288,7 @@ impl Network {
         request: PeerRequest,
     ) -> Option<Result<PeerReply, PeerError>> {
         let asked = Instant::now();
-        if !self.travel(way.from, way.to).await {
+        if !self.reaches(way).await {
             return None;
         }
         let Some((handler, life)) = self.host(way.to) else {

@@ -159,7 +159,8 @@ impl Peers for SimPeers {
         let state = self.network.state.lock();
         let noticed = Duration::from_millis(50);
         let up = state.gone.get(&to).is_none_or(|since| since.elapsed() < noticed);
-        up && !state.faults.is_disconnected(from, to, self.network.began.elapsed())
+        up && state.walled != Some(to)
+            && !state.faults.is_disconnected(from, to, self.network.began.elapsed())
     }
 }
 

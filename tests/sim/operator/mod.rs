@@ -1,4 +1,5 @@
-//! Worlds with an operator, in which the procedures of `docs/operations.md` meet purges and imports.
+//! Worlds with an operator, in which the procedures of `docs/operations.md` meet purges and
+//! imports.
 //!
 //! Each round has three steps. The disks are copied. A storm follows, and then keys are deleted and
 //! purged. At last the operator runs one of the [`procedures`], which may put such a copy back.
@@ -22,7 +23,7 @@ use crate::healing::is_serving;
 use crate::history::{Ask, Request};
 use crate::imports::{Exported, import_as_it_was};
 use crate::machine::Seeded;
-use crate::world::World;
+use crate::world::{Place, World};
 use crate::{changes, checks, faults};
 
 /// The client number of the operator in the history.
@@ -34,7 +35,7 @@ pub(crate) fn is_in(seed: u64) -> bool {
     Seeded::new(seed, 60).below(16) == 0
 }
 
-/// What the operator did that the checks must know.
+/// The actions of the operator that the checks must know.
 #[derive(Default)]
 pub(crate) struct Operator {
     has_lost_data: AtomicBool,
@@ -74,10 +75,7 @@ pub(crate) async fn live(world: &Arc<World>) -> Result<(), String> {
         procedures::run_one(world, &random, copies).await?;
         sleep(Duration::from_secs(2)).await;
         pause_clients(world).await;
-        world.recover_without_purge().await?;
-        world
-            .until("the copies of an unused key are equal", || world.are_equal(&bystander))
-            .await?;
+        reach_equal_copies(world, &bystander, async || world.recover_without_purge().await).await?;
     }
     settle(world, &bystander).await?;
     checks::of_operator(world).await
@@ -105,8 +103,27 @@ async fn pause_clients(world: &World) {
 
 /// Waits until all copies are in sync, and all tombstones are purged.
 async fn settle(world: &World, bystander: &Key) -> Result<(), String> {
-    world.heal().await?;
-    world.until("the copies of an unused key are equal", || world.are_equal(bystander)).await
+    reach_equal_copies(world, bystander, async || world.heal().await).await
+}
+
+async fn reach_equal_copies(
+    world: &World,
+    bystander: &Key,
+    recover: impl AsyncFn() -> Result<(), String>,
+) -> Result<(), String> {
+    let attempt = async || {
+        recover().await?;
+        world.until("the copies of an unused key are equal", || world.are_equal(bystander)).await
+    };
+    // A late message of an earlier life may show the loss of an older disk at any time. The node
+    // then ends, and the next attempt starts it again.
+    let has_ended = |place: &Place| {
+        place.node().is_none() && world.operator.has_put_back(place.disk.instance())
+    };
+    match attempt().await {
+        Err(_) if world.member_places().into_iter().any(has_ended) => attempt().await,
+        result => result,
+    }
 }
 
 async fn send(world: &World, key: &Key, ask: Ask) {

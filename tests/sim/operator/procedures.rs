@@ -200,7 +200,8 @@ async fn give_up(world: &World, at: &Place, lost: &BTreeSet<InstanceId>) -> Outc
     Ok(())
 }
 
-/// Records that these disks are lost with their data. A key that only they had loses its purge, too.
+/// Records that these disks are lost with their data. A key that only they had loses its purge,
+/// too.
 fn accept_loss_of(world: &World, lost: &[NodeNum]) {
     world.operator.has_lost_data.store(true, Ordering::SeqCst);
     for key in world.keys() {

@@ -11,7 +11,7 @@ use serde::Serialize;
 pub(super) use parser::parse;
 
 /// The pages of the built-in lessons, in their order.
-pub(super) const PAGES: [&str; 10] = [
+pub(super) const PAGES: [&str; 11] = [
     include_str!("../../../../docs/learn/01-copies.md"),
     include_str!("../../../../docs/learn/02-quorum.md"),
     include_str!("../../../../docs/learn/03-hints.md"),
@@ -22,6 +22,7 @@ pub(super) const PAGES: [&str; 10] = [
     include_str!("../../../../docs/learn/08-partition.md"),
     include_str!("../../../../docs/learn/09-tombstones.md"),
     include_str!("../../../../docs/learn/10-members.md"),
+    include_str!("../../../../docs/learn/11-slow.md"),
 ];
 
 /// Returns the built-in lessons. A test ensures that each page is valid.

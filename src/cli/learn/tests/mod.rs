@@ -27,7 +27,7 @@ fn one_number_begins_there_and_several_run_alone() {
     assert_eq!(chosen(&["8"]).unwrap(), "8 9 10");
     assert_eq!(chosen(&["8", "--check"]).unwrap(), "8");
     assert_eq!(chosen(&["8", "2"]).unwrap(), "8 2");
-    for missing in ["0", "11"] {
+    for missing in ["0", "12"] {
         assert!(matches!(chosen(&[missing]), Err(CliError::NotFound(_))), "{missing}");
     }
 }

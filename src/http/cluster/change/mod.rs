@@ -5,6 +5,7 @@ mod estimate;
 mod recovery;
 mod request;
 mod request_schema;
+mod stop;
 
 use std::sync::Arc;
 
@@ -41,6 +42,7 @@ pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
         .routes(routes!(replication_factor))
         .routes(routes!(change, abort))
         .merge(recovery::routes())
+        .merge(stop::routes())
 }
 
 /// Plan a topology change

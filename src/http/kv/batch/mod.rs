@@ -24,6 +24,7 @@ use crate::http::request::parameter::{LEVEL, TIMEOUT, TIMEOUT_MAX};
 use crate::http::request::query::parameters;
 use crate::http::response::problem::{Code, Problem};
 use crate::http::server::access::{RefusedInPart, TokenHolder};
+use crate::http::server::shares::Requester;
 use crate::http::{Api, ApiState};
 use crate::rest::records::BatchBody;
 use crate::types::Level;
@@ -33,6 +34,10 @@ use operation::{BatchOperationBody, Defaults, ParsedOperation};
 const OPERATIONS_MAX: usize = 1000;
 /// The default timeout of a batch, as a multiple of REQUEST_TIMEOUT.
 const TIMEOUTS: u32 = 10;
+/// A batch takes the turn of a write of at least this many bytes, as it may have many operations.
+const TURN_BYTES_MIN: usize = 128 * 1024;
+/// The memory that a batch reserves for the values of its gets, at most.
+const EXPECTED_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     OpenApiRouter::new().routes(routes!(batch))
@@ -66,10 +71,21 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
     let (params, query) = BatchParameters::read(parts.uri.query());
     query.finish()?;
     // Kept until the response is ready, because the operations use this memory.
-    let buffered = api.bodies.read_batch(body).await?;
-    let values = operations(&buffered.bytes)?;
-    let default_timeout = (api.request_timeout * TIMEOUTS).min(TIMEOUT_MAX);
-    let deadline = Instant::now() + params.timeout.unwrap_or(default_timeout);
+    let sender = Requester::of(&parts.extensions);
+    let buffered = api.bodies.read_batch(&sender, body).await?;
+    let usual_timeout = (api.request_timeout * TIMEOUTS).min(TIMEOUT_MAX);
+    let bytes = buffered.bytes.len().max(TURN_BYTES_MIN);
+    let turn = api.turns.large_write(&sender, bytes, params.timeout, usual_timeout).await?;
+    let (values, deadline) = (operations(&buffered.bytes)?, turn.deadline);
+    let gets = values.iter().filter(|operation| operation["op"] == "get").count();
+    let expected = (gets * api.bodies.value_bytes_max()).min(EXPECTED_BYTES_MAX);
+    let _room = match gets {
+        0 => None,
+        _ => {
+            let left = deadline.saturating_duration_since(Instant::now());
+            Some(api.turns.room_for(&sender, expected, Some(left)).await?)
+        }
+    };
     let defaults = Defaults { level: params.consistency, deadline, bodies: &api.bodies };
     let client = TokenHolder::of(&parts.extensions);
     let permitted = |operation: Result<ParsedOperation, Problem>| {
@@ -84,7 +100,8 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
         .collect();
     let operations = items.iter().flatten().map(|item| item.operation.clone()).collect();
     let results = api.node.batch(operations, deadline).await;
-    let mut response = json(&BatchBody::of(&items, &results));
+    let response = json(&BatchBody::of(&items, &results));
+    let mut response = api.turns.counted_response(&sender, response).await;
     let is_refused =
         |item: &Result<_, Problem>| matches!(item, Err(p) if p.code() == Code::NotAllowed);
     if items.iter().any(is_refused) {

@@ -37,7 +37,7 @@ pub(super) struct ParsedOperation {
 /// The kind of an operation. It decides the form of the result.
 #[derive(Debug)]
 pub(super) enum Verb {
-    Get(ReadConditions),
+    Get(Box<ReadConditions>),
     Put,
     Delete,
 }
@@ -77,7 +77,11 @@ fn get(mut members: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperati
     let key = members.finish(key)??;
     let conditions = ReadConditions::of(&headers)?;
     let get = Get { key: key.clone(), level, deadline: defaults.deadline, every_copy: false };
-    Ok(ParsedOperation { key, verb: Verb::Get(conditions), operation: BatchOperation::Get(get) })
+    Ok(ParsedOperation {
+        key,
+        verb: Verb::Get(Box::new(conditions)),
+        operation: BatchOperation::Get(get),
+    })
 }
 
 fn put(mut members: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperation, Problem> {

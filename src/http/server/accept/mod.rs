@@ -10,15 +10,15 @@
 //! Caveat: hyper itself rejects a request line or header that it cannot parse, and more than 100
 //! header fields. It sends a bare 400, 414 or 431 before any code of this crate sees the request.
 
+mod admission;
 mod http2;
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -32,7 +32,6 @@ use hyper::rt::Executor;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
-use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
 use tokio_util::either::Either;
@@ -41,10 +40,11 @@ use tokio_util::task::TaskTracker;
 
 use super::guard::{ConnectionDeadlines, GuardedStream, Traffic};
 use super::hosts::ConnectionAddresses;
-use super::middleware::{ConflictingLengths, MissingTls, is_health};
+use super::middleware::{ConflictingLengths, HadToken, MissingTls, is_health};
 use crate::http::options::{HEADERS_BYTES_MAX, Options, URI_BYTES_MAX};
-use crate::metrics::{self, Counter, Gauge};
+use crate::metrics::{self, Counter};
 use crate::security::{RestTls, TlsStream, begins_with_tls};
+use admission::{Admission, ConnectionPermit};
 use http2::{GuardedRequest, StreamRules};
 
 /// The size of hyper's buffer for a whole head. It exceeds the limits of this crate, so that most
@@ -147,7 +147,10 @@ impl<H: Handler> Server<H> {
             tasks,
             leaving: Arc::default(),
             draining: CancellationToken::new(),
-            admission: Arc::new(Admission::new(options)),
+            admission: Admission::new(
+                options.connections_max,
+                metrics::gauge(HTTP_CONNECTIONS, &[]),
+            ),
             deadlines,
             tls: options.tls.clone(),
             allows_plain: options.allows_plain,
@@ -178,7 +181,7 @@ impl<H: Handler> Server<H> {
     }
 
     fn spawn_connection(self: &Arc<Self>, stream: TcpStream, peer: SocketAddr) {
-        let Some(permit) = self.admission.admit(peer.ip()) else {
+        let Some(permit) = self.admission.admit(peer.ip(), self.draining.child_token()) else {
             self.disconnected.increment(1);
             // A client with TLS would conclude from plain text that this node has no TLS.
             if self.tls.is_none() {
@@ -188,10 +191,7 @@ impl<H: Handler> Server<H> {
             return;
         };
         let server = Arc::clone(self);
-        self.tasks.execute(async move {
-            server.connection(stream, peer).await;
-            drop(permit);
-        });
+        self.tasks.execute(async move { server.connection(stream, peer, &permit).await });
     }
 
     /// Accepts the connections in the system's backlog, and closes the listener. Their clients are
@@ -208,7 +208,7 @@ impl<H: Handler> Server<H> {
         }
     }
 
-    async fn connection(&self, stream: TcpStream, peer: SocketAddr) {
+    async fn connection(&self, stream: TcpStream, peer: SocketAddr, permit: &ConnectionPermit) {
         // This fails only if the connection is already closed.
         let Ok(local) = stream.local_addr() else { return };
         let addresses = ConnectionAddresses { local, client: peer.ip() };
@@ -217,7 +217,7 @@ impl<H: Handler> Server<H> {
         let _ = stream.set_nodelay(true);
         let stream = match &self.tls {
             None => Either::Left(stream),
-            Some(tls) => match self.greet(stream, tls).await {
+            Some(tls) => match self.greet(stream, tls, &permit.close).await {
                 Some(stream) => stream,
                 None => return,
             },
@@ -225,8 +225,8 @@ impl<H: Handler> Server<H> {
         let is_missing_tls = self.tls.is_some()
             && matches!(stream, Either::Left(_))
             && !is_on_this_machine(peer.ip(), local.ip());
-        let traffic = Arc::new(Traffic::default());
-        let io = TokioIo::new(GuardedStream::new(stream, Arc::clone(&traffic), self.deadlines));
+        let traffic = &permit.traffic;
+        let io = TokioIo::new(GuardedStream::new(stream, Arc::clone(traffic), self.deadlines));
         let leaving = &self.leaving;
         let service = service_fn(|mut request: Request<Incoming>| {
             request.extensions_mut().insert(addresses);
@@ -238,10 +238,10 @@ impl<H: Handler> Server<H> {
             let mut request = request.map(Body::new);
             let is_http2 = request.version() == Version::HTTP_2;
             let http2 = is_http2.then(|| self.stream_rules.guard(&mut request));
-            respond(self.handler.clone(), Arc::clone(&traffic), Arc::clone(leaving), request, http2)
+            respond(self.handler.clone(), Arc::clone(traffic), Arc::clone(leaving), request, http2)
         });
         let mut connection = pin!(self.http.serve_connection(io, service));
-        let mut draining = pin!(self.draining.cancelled());
+        let mut draining = pin!(permit.close.cancelled());
         let mut stopping = false;
         let served = loop {
             tokio::select! {
@@ -263,7 +263,12 @@ impl<H: Handler> Server<H> {
 
     /// Waits for the first byte of a client, which shows whether it uses TLS. Then accepts it.
     /// Returns `None` if the client does not finish the handshake.
-    async fn greet(&self, stream: TcpStream, tls: &RestTls) -> Option<ClientStream> {
+    async fn greet(
+        &self,
+        stream: TcpStream,
+        tls: &RestTls,
+        close: &CancellationToken,
+    ) -> Option<ClientStream> {
         let accepting = async {
             if !begins_with_tls(&stream).await? {
                 return Ok(Either::Left(stream));
@@ -271,7 +276,7 @@ impl<H: Handler> Server<H> {
             tls.accept(stream).await.map(Either::Right)
         };
         let accepted = tokio::time::timeout(self.deadlines.header, accepting);
-        match self.draining.run_until_cancelled(accepted).await? {
+        match close.run_until_cancelled(accepted).await? {
             Ok(Ok(stream)) => Some(stream),
             Ok(Err(error)) => {
                 tracing::debug!(%error, "the TLS handshake of a client failed");
@@ -311,6 +316,9 @@ async fn respond(
     }
     let mut response = handler.handle(request).await;
     traffic.on_response(response.status().is_success());
+    if response.extensions().get::<HadToken>().is_some() {
+        traffic.on_token();
+    }
     if let Some(request) = http2 {
         return Ok(request.finish(response));
     }
@@ -381,72 +389,6 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for ConnectionTasks {
         self.tracker.spawn(async move {
             end.run_until_cancelled(task).await;
         });
-    }
-}
-
-/// Counts connections, in total and by client address, and enforces their limits.
-#[derive(Debug)]
-struct Admission {
-    all: AtomicUsize,
-    all_max: usize,
-    by_address: Mutex<BTreeMap<IpAddr, usize>>,
-    by_address_max: usize,
-    open: OpenConnections,
-}
-
-struct OpenConnections(Gauge);
-
-impl std::fmt::Debug for OpenConnections {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("OpenConnections")
-    }
-}
-
-impl Admission {
-    fn new(options: &Options) -> Self {
-        Self {
-            all: AtomicUsize::new(0),
-            all_max: options.connections_max,
-            by_address: Mutex::default(),
-            by_address_max: options.connections_per_address_max,
-            open: OpenConnections(metrics::gauge(HTTP_CONNECTIONS, &[])),
-        }
-    }
-
-    fn admit(self: &Arc<Self>, address: IpAddr) -> Option<ConnectionPermit> {
-        let mut by_address = self.by_address.lock();
-        let count = by_address.entry(address).or_default();
-        if *count >= self.by_address_max || self.all.load(Ordering::Relaxed) >= self.all_max {
-            if *count == 0 {
-                by_address.remove(&address);
-            }
-            return None;
-        }
-        *count += 1;
-        self.all.fetch_add(1, Ordering::Relaxed);
-        self.open.0.increment(1.0);
-        Some(ConnectionPermit { admission: Arc::clone(self), address })
-    }
-}
-
-/// The permit of one connection, returned when it is dropped.
-#[derive(Debug)]
-struct ConnectionPermit {
-    admission: Arc<Admission>,
-    address: IpAddr,
-}
-
-impl Drop for ConnectionPermit {
-    fn drop(&mut self) {
-        let mut by_address = self.admission.by_address.lock();
-        if let Some(count) = by_address.get_mut(&self.address) {
-            *count -= 1;
-            if *count == 0 {
-                by_address.remove(&self.address);
-            }
-        }
-        self.admission.all.fetch_sub(1, Ordering::Relaxed);
-        self.admission.open.0.decrement(1.0);
     }
 }
 

@@ -338,19 +338,18 @@ async fn response_arrives_after_rejected_body() {
 }
 
 #[tokio::test]
-async fn connections_are_limited_in_total_and_per_address() {
-    let limits = [(2, 100), (100, 2)];
-    for (connections_max, connections_per_address_max) in limits {
-        let served =
-            served(Options { connections_max, connections_per_address_max, ..short() }).await;
-        let first = open(&served, GET).await;
-        let mut second = open(&served, GET).await;
-        assert!(soon(second.read(&mut [0; 512])).await.unwrap() > 0);
-        let refused = rest(&mut open(&served, b"").await).await;
-        assert!(refused.starts_with("HTTP/1.1 503"), "{refused}");
-        drop((first, second));
-        wait_until_accepting(&served).await;
-    }
+async fn idle_connection_makes_way_at_the_limit_but_a_busy_one_does_not() {
+    let long = Duration::from_secs(60);
+    let served = served(Options { connections_max: 2, idle_timeout: long, ..short() }).await;
+    let mut busy = open(&served, b"GET /never HTTP/1.1\r\nhost: a\r\n\r\n").await;
+    served.started.notified().await;
+    let mut idle = open(&served, GET).await;
+    assert!(soon(idle.read(&mut [0; 512])).await.unwrap() > 0);
+    let refused = rest(&mut open(&served, b"").await).await;
+    assert!(refused.starts_with("HTTP/1.1 503"), "{refused}");
+    wait_until_accepting(&served).await;
+    assert_eq!(rest(&mut idle).await, "");
+    assert!(futures_util::FutureExt::now_or_never(busy.read(&mut [0; 1])).is_none());
 }
 
 #[tokio::test]

@@ -51,8 +51,12 @@ pub(super) struct ConnectionDeadlines {
 }
 
 /// The requests of one connection, as far as the stream must know them.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Traffic {
+    opened: Instant,
+    /// When the last request ended, in milliseconds since `opened`.
+    ended_ms: AtomicU64,
+    had_token: AtomicBool,
     started: AtomicU64,
     ended: AtomicU64,
     multiplexed: AtomicBool,
@@ -62,7 +66,38 @@ pub(super) struct Traffic {
     head: Mutex<Vec<u8>>,
 }
 
+impl Default for Traffic {
+    fn default() -> Self {
+        let (ended_ms, had_token, started, ended, multiplexed, unread, head) = Default::default();
+        Self {
+            opened: Instant::now(),
+            ended_ms,
+            had_token,
+            started,
+            ended,
+            multiplexed,
+            unread,
+            head,
+        }
+    }
+}
+
 impl Traffic {
+    /// Returns for how long no request was in progress.
+    pub(super) fn idle_time(&self, now: Instant) -> Duration {
+        let ended = self.opened + Duration::from_millis(self.ended_ms.load(Ordering::Relaxed));
+        if self.is_busy() { Duration::ZERO } else { now.saturating_duration_since(ended) }
+    }
+
+    pub(super) fn on_token(&self) {
+        self.had_token.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether any request had a valid access token.
+    pub(super) fn had_token(&self) -> bool {
+        self.had_token.load(Ordering::Relaxed)
+    }
+
     pub(super) fn begin(self: &Arc<Self>, multiplexed: bool) -> UnderWay {
         if multiplexed {
             self.multiplexed.store(true, Ordering::Relaxed);
@@ -101,6 +136,7 @@ pub(super) struct UnderWay(Arc<Traffic>);
 
 impl Drop for UnderWay {
     fn drop(&mut self) {
+        self.0.ended_ms.store(self.0.opened.elapsed().as_millis() as u64, Ordering::Relaxed);
         self.0.ended.fetch_add(1, Ordering::Relaxed);
     }
 }

@@ -5,7 +5,9 @@ use bytes::Bytes;
 use super::*;
 use crate::ports::{Announcement, InfoVersion, NodeInfo, NodeState};
 use crate::types::limits::{GOSSIP_PACKET_BYTES_MAX, WEIGHT_MAX};
-use crate::types::{CatchUpStatus, DiskReport, Features, Hlc, Slot, Vote};
+use crate::types::{
+    CatchUpStatus, DiskReport, Features, HealthReport, Hlc, PeerDistance, Sickness, Slot, Vote,
+};
 
 fn announcement() -> impl Strategy<Value = Announcement> {
     let place = (node(), instance(), prop::option::of("[a-z]{0,64}"), 0..=WEIGHT_MAX);
@@ -44,11 +46,20 @@ fn node_info() -> impl Strategy<Value = NodeInfo> {
         epoch(),
         hints,
     );
-    (parts, any::<[u64; 3]>(), any::<Option<u64>>()).prop_map(
+    let distance = (node(), any::<(u32, bool)>()).prop_map(|(node, (ms, is_slow))| PeerDistance {
+        node,
+        ms,
+        is_slow,
+    });
+    let sicknesses = prop::sample::subsequence(Sickness::ALL.to_vec(), 0..3);
+    let health = (sicknesses, prop::collection::vec(distance, 0..3))
+        .prop_map(|(sicknesses, distances)| HealthReport { sicknesses, distances });
+    (parts, any::<[u64; 3]>(), any::<Option<u64>>(), health).prop_map(
         |(
             (stamp, place, state, program, epoch, hints),
             [keys, bytes, requests_per_second],
             p99_us,
+            health,
         )| NodeInfo {
             stamp,
             mesh_address: place.mesh_address,
@@ -63,6 +74,7 @@ fn node_info() -> impl Strategy<Value = NodeInfo> {
             hints,
             requests_per_second,
             p99_us,
+            health,
             features: Features::SUPPORTED,
         },
     )

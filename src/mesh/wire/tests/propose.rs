@@ -4,7 +4,7 @@ use super::*;
 use crate::mesh::wire::proto::{condition, propose_reply};
 use crate::types::limits::{CONDITION_TAGS_MAX, MEMBERS_MAX, PROPOSAL_TIMEOUT_MS_MAX, TTL_MS_MAX};
 use crate::types::{
-    Condition, Edit, EntityTags, IdempotencyId, NewContent, OpId, Proposal, TraceStep,
+    Condition, Edit, EntityTags, IdempotencyId, NewContent, OpId, Proposal, ReplyError, TraceStep,
     TraceStepKind, Ttl, Verdict,
 };
 
@@ -51,8 +51,11 @@ fn nodes() -> impl Strategy<Value = Vec<NodeNum>> {
     prop::collection::vec(any::<u16>().prop_map(NodeNum), 0..5)
 }
 
-fn shortfall() -> impl Strategy<Value = (usize, Vec<NodeNum>, Vec<(NodeNum, String)>)> {
-    let failed = prop::collection::vec((any::<u16>().prop_map(NodeNum), ".{0,20}"), 0..5);
+fn shortfall() -> impl Strategy<Value = (usize, Vec<NodeNum>, Vec<(NodeNum, ReplyError)>)> {
+    let known = [ReplyError::NoReply, ReplyError::Refused(Refusal::DiskFull)];
+    let why =
+        prop_oneof![prop::sample::select(known.to_vec()), ".{0,9}".prop_map(ReplyError::Other)];
+    let failed = prop::collection::vec((any::<u16>().prop_map(NodeNum), why), 0..5);
     (any::<u32>().prop_map(|r| r as usize), nodes(), failed)
 }
 

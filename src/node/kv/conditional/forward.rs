@@ -11,7 +11,7 @@ use crate::node::kv::request::Failure;
 use crate::node::trace;
 use crate::ports::{Destination, PeerError, PeerReply, PeerRequest, ReadPart, ReplicaRequest};
 use crate::protocol::topology::ring::Placement;
-use crate::types::{Level, NodeNum, Proposal, Verdict};
+use crate::types::{Level, NodeNum, Proposal, ReplyError, Verdict};
 
 /// Limit of the time that is reserved for the proposer's reply to arrive. The reserve is a tenth of
 /// the time until the client's deadline.
@@ -42,7 +42,7 @@ impl ConditionalWrites {
                 ForwardResult::NotDone => {}
                 ForwardResult::Lost(error) => {
                     let required = Level::Linearizable.required(replicas.len());
-                    let failed = vec![(to, error.to_string())];
+                    let failed = vec![(to, ReplyError::Peer(error))];
                     return Ok((
                         Verdict::Unknown { required, acked: Vec::new(), failed },
                         placement,
@@ -55,11 +55,17 @@ impl ConditionalWrites {
 
     /// Returns the live home replicas that should propose instead of this node, in order.
     fn before_this_node(&self, replicas: &[NodeNum]) -> Vec<NodeNum> {
-        let live = replicas.iter().copied().filter(|n| self.parts.reach.is_reachable(*n));
-        if self.retired.load(Ordering::Relaxed) {
-            return live.filter(|n| *n != self.parts.me).collect();
+        let mut live = replicas.to_vec();
+        live.retain(|node| self.parts.reach.is_reachable(*node));
+        self.parts.reach.picture().order_for_proposals(&mut live, replicas.len());
+        match live.iter().position(|node| *node == self.parts.me) {
+            Some(_) if self.retired.load(Ordering::Relaxed) => {
+                live.retain(|node| *node != self.parts.me)
+            }
+            Some(at) => live.truncate(at),
+            None => {}
         }
-        live.take_while(|n| *n != self.parts.me).collect()
+        live
     }
 
     pub(super) async fn forward(

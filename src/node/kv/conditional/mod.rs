@@ -1,7 +1,7 @@
 //! Conditional writes, and other operations on a key's register. This is the driver of the proposer
 //! in `protocol::register`.
 //!
-//! A node forwards a request to the first live home replica of the key that accepts proposals.
+//! A node forwards a request to the first live home replica of the key that is well and near.
 //! There, operations on one key are decided together (`queue`), so proposers rarely compete.
 //! Correctness does not depend on this: any node may propose, and two proposers preempt each
 //! other until one backs off (`propose`).
@@ -36,7 +36,7 @@ use crate::node::parts::NodeParts;
 use crate::node::trace;
 use crate::ports::{PeerError, PeerReply};
 use crate::protocol::topology::ring::Placement;
-use crate::types::{Level, OpId, Proposal, Refusal, Verdict};
+use crate::types::{Level, OpId, Proposal, Refusal, ReplyError, Sickness, Verdict};
 
 use metrics::Metrics;
 use queue::ProposalQueue;
@@ -114,6 +114,9 @@ impl ConditionalWrites {
         if self.retired.load(Ordering::Relaxed) {
             return Err(PeerError::Refused("the node is stopping".into()));
         }
+        if self.parts.reach.is_frozen() {
+            return Err(PeerError::Refused(Sickness::DiskFrozen.describe(self.parts.me)));
+        }
         let verdict = self.propose(proposal, Instant::now() + timeout).await;
         let verdict = verdict.map_err(|failure| PeerError::Refused(failure.kind.to_string()))?;
         let steps = trace::recorder().map(|recorder| recorder.recording().read().steps);
@@ -149,8 +152,10 @@ fn receipt_of(verdict: Verdict, placement: Arc<Placement>) -> Result<Receipt, Fa
         Verdict::Conflict => failure(FailureKind::Conflict),
         Verdict::Exhausted => failure(FailureKind::Exhausted),
         Verdict::Unavailable { required, acked, failed } => {
-            let full = Refusal::DiskFull.to_string();
-            let disks_full = !failed.is_empty() && failed.iter().all(|(_, why)| *why == full);
+            let full = ReplyError::Refused(Refusal::DiskFull);
+            let reasons = failed.iter().map(|(_, why)| why);
+            let mut reasons = reasons.filter(|why| **why != ReplyError::NoReply).peekable();
+            let disks_full = reasons.peek().is_some() && reasons.all(|why| *why == full);
             let kind = if disks_full { FailureKind::DiskFull } else { FailureKind::Unavailable };
             let (placement, before) = (Some(placement), Failure::before(kind, level));
             Err(Failure { required, placement, acked, failed, ..before }.not_applied())

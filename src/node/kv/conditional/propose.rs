@@ -19,8 +19,8 @@ use crate::protocol::register::{ProposerFold, ProposerStep};
 use crate::protocol::topology::ring::{Placement, Ring};
 use crate::types::limits::{LAST_RESULTS, PROPOSALS_PER_BALLOT_MAX};
 use crate::types::{
-    Ballot, Condition, Features, Hlc, Key, Level, NodeNum, PeerError, Proposal, Record, Verdict,
-    Version,
+    Ballot, Condition, Features, Hlc, Key, Level, NodeNum, PeerError, Proposal, Record, ReplyError,
+    Verdict, Version,
 };
 
 /// Limit of the random pause before the second ballot. It doubles with each ballot.
@@ -64,7 +64,7 @@ impl ConditionalWrites {
         }
         proposal.condition.translate_date(|second| self.parts.clock.timestamp_at(second));
         let required = ring.placement(ring.token(&proposal.key).slot()).needed(level);
-        let failed = |why: PeerError| vec![(self.parts.me, why.to_string())];
+        let failed = |why: PeerError| vec![(self.parts.me, ReplyError::Peer(why))];
         let Some(mut ticket) = self.queue.enqueue(proposal.clone(), deadline) else {
             let failed = failed(PeerError::Overloaded);
             return Ok(Verdict::Unavailable { required, acked: Vec::new(), failed });
@@ -202,11 +202,11 @@ impl ConditionalWrites {
         let slot = batch.ring.token(batch.key).slot();
         batch.fold.lock().continue_above(batch.ring.topology().base_after_loss(slot));
         if let Some(kept) = batch.kept {
-            let asking = self.coordinator.asking(&batch.placement);
+            let asking = self.coordinator.asking();
             return Ok(batch.fold.lock().prepare_kept(kept, first, &asking));
         }
         let next = self.new_ballot(batch, first.hlc).await?;
-        Ok(batch.fold.lock().prepare(first, next, &self.coordinator.asking(&batch.placement)))
+        Ok(batch.fold.lock().prepare(first, next, &self.coordinator.asking()))
     }
 
     async fn new_ballot(&self, batch: &ActiveBatch<'_>, above: Hlc) -> Result<Ballot, Failure> {
@@ -244,7 +244,7 @@ impl ConditionalWrites {
             }
             Some((from, answer)) => {
                 let answer = answer.and_then(|reply| check_intact(batch.key, reply));
-                let asking = self.coordinator.asking(&batch.placement);
+                let asking = self.coordinator.asking();
                 batch.fold.lock().on_answer(from, answer, self.parts.clock.middle(), &asking)
             }
         })

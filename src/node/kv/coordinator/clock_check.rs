@@ -16,9 +16,9 @@ use super::Coordinator;
 use crate::node::clock::WallClock;
 use crate::node::kv::request::{Failure, FailureKind};
 use crate::ports::{ReadPart, ReplicaRequest};
-use crate::protocol::quorum::{Reachability, ReplyError, WriteFold, WriteState};
+use crate::protocol::quorum::{Reachability, WriteFold, WriteState};
 use crate::protocol::topology::ring::{Placement, Ring};
-use crate::types::{Key, Level, NodeNum, Version};
+use crate::types::{Key, Level, NodeNum, ReplyError, Version};
 
 impl Coordinator {
     /// Returns when a write of the key at this level may get a timestamp.
@@ -53,7 +53,7 @@ impl Coordinator {
         let is_too_far =
             |by_ms: &i64| u64::try_from(*by_ms).is_ok_and(|ms| ms > clock.skew_max_ms());
         let members = || ring.topology().members.iter().map(|member| member.node);
-        let is_connected = |node| self.parts.reach.ask_unprobed(node) != Reachability::Disconnected;
+        let is_connected = |node| self.parts.reach.reachability(node) != Reachability::Disconnected;
         let (mut round, mut replied) = (None, vec![self.parts.me]);
         let mut pending: Vec<NodeNum> = members()
             .filter(|node| *node != self.parts.me && is_connected(*node))
@@ -88,7 +88,7 @@ impl Coordinator {
             let Some((from, reply)) = next else {
                 let (agreed, silent): (Vec<_>, Vec<_>) =
                     placement.home_replicas().iter().partition(|node| agrees(**node));
-                let failed = silent.into_iter().map(|n| (n, ReplyError::NoReply.to_string()));
+                let failed = silent.into_iter().map(|n| (n, ReplyError::NoReply));
                 let kind = FailureKind::TimedOut;
                 return Err(Failure::with_replies(
                     kind,
@@ -109,10 +109,10 @@ impl Coordinator {
         placement: &Arc<Placement>,
         level: Level,
         takes_part: impl Fn(NodeNum) -> bool,
-    ) -> Option<Vec<(NodeNum, String)>> {
+    ) -> Option<Vec<(NodeNum, ReplyError)>> {
         let mut fold = WriteFold::plain(Arc::clone(placement), level, Version::default());
         fold.start(&|node| match takes_part(node) {
-            true => self.parts.reach.ask_unprobed(node),
+            true => self.parts.reach.reachability(node),
             false => Reachability::Disconnected,
         });
         (fold.state() == WriteState::Failed).then(|| fold.failed())

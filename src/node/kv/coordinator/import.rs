@@ -256,8 +256,8 @@ impl Coordinator {
             terms.hints &= self.parts.clock.hybrid_ahead_ms().is_none();
             let mut fold = ImportFold::new(Arc::clone(placement), &import.record, terms);
             let (inbox, mut flight) = (ReplyInbox::new(), RequestsInFlight::default());
-            let reachability = |n| self.parts.reach.ask_unprobed(n);
-            let mut asks = fold.start(&self.asking(placement));
+            let reachability = |n| self.parts.reach.reachability(n);
+            let mut asks = fold.start(&self.asking());
             let newer = loop {
                 self.send_import(import, &inbox, &mut flight, (ring.epoch(), deadline), &asks);
                 import.has_stored |= fold.has_stored();

@@ -146,7 +146,7 @@ impl LateReplies {
     }
 
     fn finish(&self, writing: &ActiveWrite) {
-        let reachability = |n| self.parts.reach.ask_unprobed(n);
+        let reachability = |n| self.parts.reach.reachability(n);
         for ask in writing.fold.uncounted_hints(self.parts.me, &reachability) {
             // The client's deadline has usually passed, so the mesh's own timeout applies.
             writing.send(&*self.parts.peers, ask, None);

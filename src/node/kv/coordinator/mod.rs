@@ -36,7 +36,7 @@ use crate::node::trace;
 use crate::ports::{ReplicaCall, ReplicaRequest, ReplyTo};
 use crate::protocol::quorum::Reachability;
 use crate::protocol::topology::ring::{Placement, Ring};
-use crate::types::{Epoch, Level, NodeNum, Topology};
+use crate::types::{Epoch, Level, NodeNum, ReplyError, Topology};
 
 pub(in crate::node) use broadcast::Broadcast;
 pub(in crate::node) use import::{ActiveImport, ImportOutcome};
@@ -108,19 +108,9 @@ impl Coordinator {
         }
     }
 
-    /// Returns the reachability of nodes for this placement. A request to an unreachable home
-    /// replica may serve as its probe, one to a fallback may not.
-    pub(in crate::node) fn asking<'a>(
-        &'a self,
-        placement: &'a Placement,
-    ) -> impl Fn(NodeNum) -> Reachability + 'a {
-        move |n| {
-            if placement.is_home(n) {
-                self.parts.reach.reachability(n)
-            } else {
-                self.parts.reach.ask_unprobed(n)
-            }
-        }
+    /// Returns the reachability of nodes, for a fold.
+    pub(in crate::node) fn asking(&self) -> impl Fn(NodeNum) -> Reachability + '_ {
+        |node| self.parts.reach.reachability(node)
     }
 
     fn send(
@@ -166,7 +156,7 @@ impl Failure {
         level: Level,
         placement: &Placement,
         acked: Vec<NodeNum>,
-        failed: Vec<(NodeNum, String)>,
+        failed: Vec<(NodeNum, ReplyError)>,
     ) -> Self {
         let (required, placement) = (placement.needed(level), Some(Arc::new(placement.clone())));
         Self { required, placement, acked, failed, ..Self::before(kind, level) }

@@ -58,7 +58,7 @@ impl Coordinator {
     async fn look_under(&self, ring: &Ring, put: &Put) -> Result<PriorReadEnd, Failure> {
         let placement = ring.placement(ring.token(&put.key).slot());
         let mut replies = Replies::<PriorVersion>::new(Arc::clone(placement));
-        let to = replies.start(&self.asking(placement));
+        let to = replies.start(&self.asking());
         let request =
             ReplicaRequest::Read { key: put.key.clone(), part: ReadPart::Version, hints: false };
         self.trace_majority("read", placement, &to);

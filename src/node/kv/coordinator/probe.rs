@@ -1,52 +1,74 @@
-//! Probes of peers that client requests do not reach: unreachable peers, and peers whose clocks are
-//! unknown.
+//! Probes: small reads that measure the round trip to each peer, and bring its clock.
 //!
-//! After three timeouts in a row, a peer gets only one probe a second. The next client request
-//! serves as the probe (`peers::health`). Without this task, a node without client requests would
-//! treat such a peer as unreachable forever. It would also know too few clocks to expire values, as
-//! each reply has the peer's clock.
+//! Peers take turns, so a quiet cluster sends two probes a second from each node, whatever its
+//! size. A peer whose state is in doubt gets four a second. Clients' requests thus never have to
+//! find out whether a peer is back.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::ports::{ReadPart, ReplicaRequest};
-use crate::protocol::quorum::Reachability;
 use crate::types::{Key, NodeNum};
 
 use super::Coordinator;
 
-/// Interval between checks of the peers. It exceeds the probe interval, so that client requests
-/// usually serve as probes.
-const EVERY: Duration = Duration::from_millis(1_500);
-/// How long to wait for a reply.
-const TIMEOUT: Duration = Duration::from_secs(1);
+const EVERY: Duration = Duration::from_millis(250);
+/// A later reply measures a pause of the peer, and not its round trip.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the start waits for the first replies.
+const FIRST_WAIT: Duration = Duration::from_millis(500);
 
 impl Coordinator {
     pub(super) async fn probe_peers(self: Arc<Self>) {
-        let mut tick = interval(EVERY);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            tick.tick().await;
-            let Some(ring) = self.parts.routing.ring() else { continue };
-            let unheard = self.parts.clock.unheard();
-            let is_due = |node: &NodeNum| match self.parts.reach.is_reachable(*node) {
-                true => *node != self.parts.me && unheard.contains(node),
-                false => self.parts.reach.reachability(*node) == Reachability::Probe,
-            };
-            let members: Vec<NodeNum> =
-                ring.topology().members.iter().map(|m| m.node).filter(is_due).collect();
-            // Every reply counts, even that the peer is no home replica of this key.
-            let Ok(key) = Key::new("probe") else { continue };
-            let request = ReplicaRequest::Read { key, part: ReadPart::Version, hints: false };
-            let until = Instant::now() + TIMEOUT;
-            join_all(members.iter().map(|n| {
-                let mut round = self.ask(std::slice::from_ref(n), ring.epoch(), &request, until);
-                async move { round.next().await.map(drop) }
-            }))
-            .await;
+        let mut probes = FuturesUnordered::new();
+        for tick in 0usize.. {
+            let (peers, unheard) = (self.other_members(), self.parts.clock.unheard());
+            let turn = peers.get(tick / 2 % peers.len().max(1)).filter(|_| tick % 2 == 0);
+            for node in &peers {
+                if !self.parts.peers.is_connected(*node) {
+                    self.parts.reach.on_probe(*node, None);
+                } else if Some(node) == turn
+                    || self.parts.reach.is_in_doubt(*node)
+                    || unheard.contains(node)
+                {
+                    probes.push(self.probe(*node));
+                }
+            }
+            // A peer that stalls at regular times must not always be probed between its stalls.
+            let next = Instant::now() + self.parts.jittered(EVERY);
+            loop {
+                tokio::select! {
+                    biased;
+                    Some(()) = probes.next() => {}
+                    () = sleep_until(next) => break,
+                }
+            }
         }
+    }
+
+    /// Probes every peer once, so that the first requests of clients give far peers enough time.
+    pub(in crate::node) async fn measure_peers(&self) {
+        let probes = self.other_members().into_iter().map(|node| self.probe(node));
+        timeout(FIRST_WAIT, join_all(probes)).await.ok();
+    }
+
+    fn other_members(&self) -> Vec<NodeNum> {
+        let topology = self.parts.routing.topology();
+        let members = topology.iter().flat_map(|topology| &topology.members);
+        members.map(|member| member.node).filter(|node| *node != self.parts.me).collect()
+    }
+
+    async fn probe(&self, node: NodeNum) {
+        // Every reply counts, even that the peer is no home replica of this key.
+        let Ok(key) = Key::new("probe") else { return };
+        let request = ReplicaRequest::Read { key, part: ReadPart::Version, hints: false };
+        let (sent, epoch) = (Instant::now(), self.parts.routing.epoch());
+        let reply = self.ask(&[node], epoch, &request, sent + TIMEOUT).next().await;
+        let has_replied = matches!(reply, Some((_, Ok(_))));
+        self.parts.reach.on_probe(node, has_replied.then(|| sent.elapsed()));
     }
 }

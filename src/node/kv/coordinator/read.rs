@@ -78,7 +78,7 @@ impl Coordinator {
                 deadline: get.deadline,
                 inbox: ReplyInbox::of_request(),
             };
-            let asks = reading.fold.start(self.parts.me, &|n| self.parts.reach.ask_unprobed(n));
+            let asks = reading.fold.start(&self.parts.reach.picture(), &self.asking());
             match self.drive_read(&mut reading, asks).await {
                 // This process was suspended. Only new replies can show the current time.
                 ReadEnd::State(QuorumState::Met) if self.lacks_time(&reading) => {}
@@ -113,7 +113,7 @@ impl Coordinator {
         self.trace_read(&reading.inbox, &reading.fold, &asks);
         let mut flight = RequestsInFlight::default();
         self.send_reads(reading, &mut flight, asks);
-        let reachability = |n| self.parts.reach.ask_unprobed(n);
+        let reachability = |n| self.parts.reach.reachability(n);
         loop {
             match reading.fold.state() {
                 QuorumState::Waiting => {}
@@ -153,7 +153,11 @@ impl Coordinator {
             if hints {
                 self.metrics.fallback_requests.increment(1);
             }
-            flight.sent(to, now, self.parts.reach.timeout(to));
+            let timeout = match reading.fold.has_spare_replica() {
+                true => self.parts.reach.timeout_with_spare(to),
+                false => self.parts.reach.timeout(to),
+            };
+            flight.sent(to, now, timeout);
             let request = ReplicaRequest::Read { key: reading.key.clone(), part, hints };
             let tag = RequestTag::Query { from: to }.pack();
             let reply_to = reading.inbox.reply_to_request(tag, to, &request);

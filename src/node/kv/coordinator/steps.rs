@@ -57,10 +57,10 @@ impl Coordinator {
         skipped.retain(|node| !to.contains(node));
         skipped.sort_unstable();
         for node in skipped {
-            let why = match self.parts.reach.ask_unprobed(node) {
+            let why = match self.parts.reach.reachability(node) {
                 _ if have.contains(&node) => "has this version: counts",
                 Reachability::Disconnected => "unreachable",
-                Reachability::LastResort | Reachability::Probe => "has not replied recently",
+                Reachability::LastResort | Reachability::Slow => "has not replied recently",
                 Reachability::Reachable if to.is_empty() => "too few are reachable",
                 Reachability::Reachable => "not needed",
             };

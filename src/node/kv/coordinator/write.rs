@@ -14,6 +14,7 @@ use crate::ports::ReplicaReply;
 use crate::protocol::quorum::{WriteFold, WriteState, WriteToSend};
 use crate::protocol::topology::consensus;
 use crate::protocol::topology::ring::Ring;
+use crate::types::limits::transfer_time;
 use crate::types::{Epoch, Hlc, Key, Level, NodeNum, Record, Topology, Version};
 
 use super::Coordinator;
@@ -109,7 +110,7 @@ impl Coordinator {
         if trace::wanted() {
             debug_log::write(self.parts.me, &writing.key, version, &writing.fold.replicas());
         }
-        let asks = writing.fold.start(&self.asking(placement));
+        let asks = writing.fold.start(&self.asking());
         let end = self.drive(&mut writing, asks).await;
         let result = self.finish(&mut writing, ring, end).await;
         let failure =
@@ -143,8 +144,7 @@ impl Coordinator {
                     let version = stamped.map_err(|kind| self.failure(writing, kind))?;
                     writing.record = writing.record.with_version(&writing.key, version);
                     writing.round += 1;
-                    let placement = ring.placement(ring.token(&writing.key).slot());
-                    let asks = writing.fold.restart(version, &self.asking(placement));
+                    let asks = writing.fold.restart(version, &self.asking());
                     end = self.drive(writing, asks).await;
                 }
                 WriteEnd::State(WriteState::Met) => return Ok(receipt(writing, level)),
@@ -162,7 +162,7 @@ impl Coordinator {
         let slot = ring.token(&writing.key).slot();
         let placement = ring.placement(slot);
         let void = consensus::discounted_acks(older.topology(), ring.topology(), slot);
-        let asks = writing.fold.move_to(Arc::clone(placement), &void, &self.asking(placement));
+        let asks = writing.fold.move_to(Arc::clone(placement), &void, &self.asking());
         self.drive(writing, asks).await
     }
 
@@ -190,8 +190,7 @@ impl Coordinator {
             trace: trace::current(),
         };
         let mut writing = self.stragglers.track(writing);
-        let placement = Arc::clone(writing.fold.placement());
-        let asks = writing.fold.start(&self.asking(&placement));
+        let asks = writing.fold.start(&self.asking());
         match self.drive(&mut writing, asks).await {
             WriteEnd::State(WriteState::Met) => Ok(writing.fold.acked().collect()),
             WriteEnd::TimedOut => Err(self.failure(&writing, FailureKind::TimedOut)),
@@ -215,6 +214,7 @@ impl Coordinator {
         let writer = ring.topology().member(self.parts.me).ok_or(FailureKind::NotReady)?.writer;
         let hlc = match self.parts.clock.issue(above) {
             Some(hlc) => hlc,
+            None if self.parts.reach.is_frozen() => return Err(FailureKind::NotReady),
             None => {
                 let reserved = timeout_at(deadline, self.parts.clock.issue_reserved(above)).await;
                 reserved.map_err(|_| FailureKind::TimedOut)?.ok_or(FailureKind::NotReady)?
@@ -227,7 +227,7 @@ impl Coordinator {
         self.trace_write(&writing.inbox, &writing.fold, &asks);
         let mut flight = RequestsInFlight::default();
         self.send_write(writing, &mut flight, asks);
-        let reachability = |n| self.parts.reach.ask_unprobed(n);
+        let reachability = |n| self.parts.reach.reachability(n);
         loop {
             match writing.fold.state() {
                 WriteState::Waiting => {}
@@ -255,7 +255,7 @@ impl Coordinator {
         if asks.is_empty() {
             return;
         }
-        let now = Instant::now();
+        let (now, for_size) = (Instant::now(), transfer_time(writing.record.content_bytes()));
         for ask in asks {
             let (to, target) = match ask {
                 WriteToSend::Write { to } => (to, None),
@@ -264,7 +264,7 @@ impl Coordinator {
                     (to, Some(target))
                 }
             };
-            flight.sent(to, now, self.parts.reach.timeout(to));
+            flight.sent(to, now, self.parts.reach.timeout(to) + for_size);
             debug_log::sent(to, target, &writing.key, writing.fold.version());
             writing.send(&*self.parts.peers, ask, Some(writing.deadline));
         }

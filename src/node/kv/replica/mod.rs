@@ -214,6 +214,10 @@ impl RequestCheck<'_> {
         if self.replica.parts.missed_slots(self.ring.topology()).contains(token.slot()) {
             return Err(Refusal::NotReady);
         }
+        if request.is_write() && self.replica.parts.reach.is_frozen() {
+            // The coordinator then goes on without this node, instead of waiting for it.
+            return Err(Refusal::NotWriting);
+        }
         let timestamp = match request {
             ReplicaRequest::Read { .. } | ReplicaRequest::Remember { .. } => Hlc::ZERO,
             ReplicaRequest::Write { key, record } | ReplicaRequest::Hint { key, record, .. } => {

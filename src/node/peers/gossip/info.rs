@@ -61,6 +61,8 @@ impl Gossip {
                 stamp.info = published.stamp.info + 1;
             }
         }
+        let sicknesses = own.published.as_ref().map(|(_, info)| &info.health.sicknesses[..]);
+        let is_urgent = sicknesses.unwrap_or_default() != info.health.sicknesses;
         info.stamp = stamp;
         own.published = Some((now, info.clone()));
         let address = self.parts.options.mesh_address.as_str().into();
@@ -68,6 +70,10 @@ impl Gossip {
         self.parts.directory.learn(info);
         drop(own);
         self.machine.lock().membership.set_info(stamp.info);
+        if is_urgent {
+            // Gossip may take many seconds to reach all. A member that is asked fetches the info.
+            self.ask_all();
+        }
     }
 
     /// Returns the infos that the peer lacks, and always this node's own. If the peer has newer
@@ -154,6 +160,10 @@ impl Gossip {
             return;
         }
         *last_refresh = Some(now);
+        self.ask_all();
+    }
+
+    fn ask_all(&self) {
         let mut wanted = self.wanted.lock();
         let others =
             self.parts.directory.all().into_iter().filter(|(node, _)| *node != self.identity.node);

@@ -61,6 +61,8 @@ struct ScrubResult {
     /// The number of damaged leaves.
     damaged: usize,
     lost: bool,
+    /// Why a slot could not be read, although it may be intact.
+    unread: Option<StoreError>,
 }
 
 impl AntiEntropy {
@@ -74,7 +76,10 @@ impl AntiEntropy {
             }
             let is_due = Instant::now() >= next;
             let slots = if is_due { SlotSet::ALL } else { self.parts.store.totals().rejecting };
-            let ScrubResult { damaged: found, lost } = self.scrub(slots).await;
+            let ScrubResult { damaged: found, lost, unread } = self.scrub(slots).await;
+            if let Some(error) = &unread {
+                tracing::warn!(%error, "the scrub could not read all slots, and tries again later");
+            }
             if found > 0 {
                 tracing::warn!(
                     damaged = found,
@@ -91,10 +96,12 @@ impl AntiEntropy {
             if lost {
                 self.set_aside_database().await;
             }
-            let now_ms = self.parts.clock.wall_ms();
-            self.scrubbed_ms.store(now_ms, Ordering::Relaxed);
-            self.meters.scrubbed.set(now_ms as f64 / 1000.0);
-            next = Instant::now() + if found > 0 { AGAIN } else { EVERY };
+            next = Instant::now() + if found > 0 || unread.is_some() { AGAIN } else { EVERY };
+            if unread.is_none() {
+                let now_ms = self.parts.clock.wall_ms();
+                self.scrubbed_ms.store(now_ms, Ordering::Relaxed);
+                self.meters.scrubbed.set(now_ms as f64 / 1000.0);
+            }
         }
     }
 
@@ -113,9 +120,13 @@ impl AntiEntropy {
                     found.lost |= suspects.lost;
                     self.repair_leaves(&ring, slot, suspects).await
                 }
-                Err(error) => {
+                Err(error @ StoreError::Damaged(_)) => {
                     tracing::error!(%slot, %error, "cannot read a slot");
                     Leaf::IN_SLOT
+                }
+                Err(error) => {
+                    found.unread = Some(error);
+                    0
                 }
             };
             sleep((began.elapsed() * REST_FACTOR).max(REST_MIN)).await;

@@ -60,8 +60,12 @@ pub(super) fn fate(reply: ReplicaResult) -> Result<RepairWriteResult, RoundError
             Err(RoundError::Refused("it has a newer topology".into()))
         }
         Ok(ReplicaReply::Refused(Refusal::Damaged)) => Ok(RepairWriteResult::Damaged),
+        // A full disk still takes tombstones, and needs them most.
         Ok(ReplicaReply::Refused(
-            Refusal::ClockSkew { .. } | Refusal::TooLarge { .. } | Refusal::Corrupt,
+            Refusal::ClockSkew { .. }
+            | Refusal::TooLarge { .. }
+            | Refusal::Corrupt
+            | Refusal::DiskFull,
         )) => Ok(RepairWriteResult::Refused),
         Ok(ReplicaReply::Refused(Refusal::Overloaded)) | Err(PeerError::Overloaded) => {
             Ok(RepairWriteResult::Later)

@@ -40,11 +40,6 @@ pub(super) struct DeliveryResult {
 }
 
 impl DeliveryResult {
-    /// Whether the target replied to a hint and accepts more.
-    pub(super) fn has_reply(&self) -> bool {
-        self.delivered + self.kept > 0 && !self.stopped
-    }
-
     /// Whether to continue without a wait. A delivery that moved nothing always waits.
     pub(super) fn ok(&self) -> bool {
         self.delivered + self.rerouted > 0 && self.kept == 0 && !self.stopped
@@ -62,10 +57,10 @@ pub(super) struct HintDelivery<'a> {
     target: NodeNum,
     /// Whether the target is reachable.
     pub(super) direct: bool,
-    /// Whether hints that cannot go to the target are rerouted to the home replicas.
-    pub(super) may_reroute: bool,
     /// Replicas that accept nothing at the moment.
     rejecting: BTreeSet<NodeNum>,
+    /// Replicas without room for values. They still take tombstones, and need them most.
+    full: BTreeSet<NodeNum>,
     pub(super) result: DeliveryResult,
 }
 
@@ -90,28 +85,27 @@ impl<'a> HintDelivery<'a> {
         target: NodeNum,
         direct: bool,
     ) -> Self {
-        let (rejecting, result) = Default::default();
-        Self { parts, ring, target, direct, may_reroute: false, rejecting, result }
+        let (rejecting, full, result) = Default::default();
+        Self { parts, ring, target, direct, rejecting, full, result }
     }
 
-    /// Delivers up to `pages_max` pages of `size` hints.
-    pub(super) async fn pages(&mut self, size: usize, pages_max: usize) -> Result<(), StoreError> {
+    /// Delivers the hints in pages of this size.
+    pub(super) async fn pages(&mut self, size: usize) -> Result<(), StoreError> {
         let mut under_way: VecDeque<SentPage> = VecDeque::new();
         let mut after = None;
-        let mut left = pages_max;
+        let mut has_more = true;
         loop {
-            while left > 0 && under_way.len() < PAGES_UNDER_WAY {
+            while has_more && under_way.len() < PAGES_UNDER_WAY {
                 let Some(from) = self.next(after.take()) else {
-                    left = 0;
+                    has_more = false;
                     break;
                 };
                 let page = self.parts.store.hints(self.target, from, size).await?;
                 let Some(last) = page.last() else {
-                    left = 0;
+                    has_more = false;
                     break;
                 };
                 after = Some((last.slot, last.key.clone()));
-                left -= 1;
                 under_way.push_back(self.send(page));
             }
             let Some(page) = under_way.pop_front() else { return Ok(()) };
@@ -134,7 +128,6 @@ impl<'a> HintDelivery<'a> {
 
     fn route(&mut self, slot: Slot) -> HintRoute {
         match route(&self.ring, self.parts.me, self.target, slot, |node| self.can_reach(node)) {
-            HintRoute::Rerouted if !self.may_reroute => HintRoute::Blocked,
             HintRoute::Blocked if !self.ring.placement(slot).remains_home(self.target) => {
                 self.result.blocked = true;
                 HintRoute::Blocked
@@ -163,7 +156,8 @@ impl<'a> HintDelivery<'a> {
                     homes.into_iter().filter(|node| self.can_reach(*node)).collect()
                 }
             };
-            for node in to {
+            let has_room = |node: &NodeNum| hint.record.is_tombstone() || !self.full.contains(node);
+            for node in to.into_iter().filter(has_room) {
                 let request =
                     ReplicaRequest::Write { key: hint.key.clone(), record: hint.record.clone() };
                 let call = ReplicaCall {
@@ -202,6 +196,10 @@ impl<'a> HintDelivery<'a> {
                     }
                 }
                 HintWriteResult::Kept => {}
+                HintWriteResult::Stop if reply == Ok(ReplicaReply::Refused(Refusal::DiskFull)) => {
+                    self.full.insert(node);
+                    self.result.stopped = true;
+                }
                 HintWriteResult::Stop => {
                     self.rejecting.insert(node);
                     self.result.stopped = true;

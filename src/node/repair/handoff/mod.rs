@@ -29,7 +29,6 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::metrics::{self, AT_RUNTIME, Counter, Gauge};
 use crate::node::parts::NodeParts;
-use crate::node::peers::health::Reachability;
 use crate::node::report::EventKind;
 use crate::ports::HintTotals;
 use crate::protocol::repair::handoff::{HandoffSchedule, HintRoute};
@@ -65,14 +64,6 @@ pub struct Handoff {
     started: Instant,
     meters: Mutex<Metrics>,
     delivered: Counter,
-}
-
-/// A delivery that is due.
-struct PlannedDelivery {
-    target: NodeNum,
-    /// Whether to try the target with one hint first.
-    probe: bool,
-    route: HintRoute,
 }
 
 /// When all hints of a target that could be rerouted were delivered, in the current epoch.
@@ -142,21 +133,10 @@ impl Handoff {
             schedule.reset();
         }
         let leaving = ring.topology().leaving_member() == Some(self.parts.me);
-        let mut probes = Vec::new();
         let mut due = Vec::new();
         for (target, _) in totals.into_iter().filter(|(_, t)| t.count > 0) {
             let is_member = ring.topology().member(target).is_some();
-            let mut direct = is_member && self.parts.reach.is_reachable(target);
-            // Asking for the probe uses it up. The target was unreachable, so the schedule starts
-            // this delivery now.
-            if is_member
-                && !direct
-                && !schedule.is_running(target)
-                && self.parts.reach.reachability(target) == Reachability::Probe
-            {
-                probes.push(target);
-                direct = true;
-            }
+            let direct = is_member && self.parts.reach.is_reachable(target);
             let route = match direct {
                 true => HintRoute::Direct,
                 false if leaving || !is_member || !swept.targets.contains_key(&target) => {
@@ -171,33 +151,17 @@ impl Handoff {
                 .iter()
                 .find(|(node, _)| *node == target)
                 .map_or(HintRoute::Blocked, |(_, route)| *route);
-            let planned = PlannedDelivery { target, probe: probes.contains(&target), route };
             let (this, ring) = (Arc::clone(self), Arc::clone(&ring));
             running.push(Box::pin(async move {
-                (target, ring.epoch(), this.deliver(planned, ring).await)
+                (target, ring.epoch(), this.deliver(target, route, ring).await)
             }));
         }
     }
 
     /// Delivers all hints of one target that can be sent, page by page.
-    async fn deliver(
-        &self,
-        PlannedDelivery { target, probe, route }: PlannedDelivery,
-        ring: Arc<Ring>,
-    ) -> DeliveryResult {
+    async fn deliver(&self, target: NodeNum, route: HintRoute, ring: Arc<Ring>) -> DeliveryResult {
         let mut delivery = HintDelivery::new(&self.parts, ring, target, route == HintRoute::Direct);
-        if probe {
-            let sent_at = Instant::now();
-            match delivery.pages(1, 1).await {
-                Ok(()) if delivery.result.has_reply() => {
-                    self.parts.reach.answered(target, sent_at.elapsed())
-                }
-                // The hints to reroute were not read.
-                _ => return DeliveryResult { blocked: true, ..delivery.result },
-            }
-        }
-        delivery.may_reroute = true;
-        if let Err(error) = delivery.pages(PAGE, usize::MAX).await {
+        if let Err(error) = delivery.pages(PAGE).await {
             tracing::warn!(%target, %error, "cannot read or delete hints");
             delivery.result.stopped = true;
         }

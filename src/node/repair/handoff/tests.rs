@@ -93,7 +93,7 @@ async fn hints_for_a_down_target_wait_until_it_returns() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn target_that_times_out_is_probed_with_one_hint() {
+async fn target_that_times_out_gets_its_hints_when_it_replies_again() {
     let world = World::start();
     for _ in 0..3 {
         world.reach.on_timeout(TARGET);
@@ -102,10 +102,10 @@ async fn target_that_times_out_is_probed_with_one_hint() {
     world.peers.set(TARGET, |_| Err(PeerError::TimedOut));
     world.keep(300);
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert!((3..=6).contains(&world.peers.sent()), "{} sent", world.peers.sent());
+    assert_eq!(world.peers.sent(), 0);
     world.target_takes_all();
-    assert!(world.left(0).await <= Duration::from_secs(2));
-    assert!(world.reach.is_reachable(TARGET));
+    world.reach.answered(TARGET, Duration::from_millis(1));
+    assert!(world.left(0).await <= Duration::from_millis(100));
 }
 
 #[tokio::test(start_paused = true)]

@@ -43,6 +43,8 @@ const FOREIGN_FOR: Duration = Duration::from_secs(3);
 /// The pause between two rounds of announcements, in milliseconds: the minimum and the jitter.
 const PAUSE_MS: u64 = 200;
 const PAUSE_JITTER_MS: u64 = 300;
+/// Every eight other nodes add the minimum once more, up to this.
+const PAUSE_FOR_OTHERS_MS_MAX: u64 = 1_400;
 
 /// Why the start failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -416,7 +418,10 @@ impl Bootstrap {
     /// Waits until the next round, or until another node sent a topology.
     async fn pause(&self) {
         let mut epoch = self.parts.routing.follow_epoch();
-        let pause = Duration::from_millis(PAUSE_MS + self.parts.entropy.below(PAUSE_JITTER_MS));
+        let for_others_ms =
+            (self.addresses().len() as u64 / 8 * PAUSE_MS).min(PAUSE_FOR_OTHERS_MS_MAX);
+        let jitter_ms = self.parts.entropy.below(PAUSE_JITTER_MS);
+        let pause = Duration::from_millis(PAUSE_MS + for_others_ms + jitter_ms);
         if self.parts.routing.ring().is_some() {
             return;
         }

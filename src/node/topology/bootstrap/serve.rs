@@ -49,7 +49,7 @@ impl Bootstrap {
             gathering.expire(now);
             gathering.announced(other, now);
         }
-        Ok(PeerReply::Announced { topology, heard: gathering.heard() })
+        Ok(PeerReply::Announced { topology, heard: gathering.reply_to(from.node) })
     }
 
     async fn answer_found(

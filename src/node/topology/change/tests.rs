@@ -259,6 +259,7 @@ fn info(me: NodeNum, epoch: Epoch) -> NodeInfo {
         requests_per_second: 0,
         p99_us: None,
         features: Features::SUPPORTED,
+        health: Default::default(),
     }
 }
 

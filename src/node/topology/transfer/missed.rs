@@ -18,6 +18,8 @@ use crate::protocol::topology::ring::Ring;
 use crate::types::text::counted;
 use crate::types::{Floor, NodeNum, Slot, SlotSet};
 
+type SourceOfEach = Vec<(Slot, NodeNum)>;
+
 impl SlotTransfer {
     /// Transfers missed slots for the node's life, once it serves.
     pub async fn follow_floors(self: Arc<Self>) {
@@ -40,7 +42,7 @@ impl SlotTransfer {
     }
 
     /// Returns the missed slots with their sources, if there are any.
-    fn missed_sources(&self) -> Option<(Arc<Ring>, Vec<(Slot, NodeNum)>)> {
+    fn missed_sources(&self) -> Option<(Arc<Ring>, SourceOfEach)> {
         let ring = self.parts.routing.ring()?;
         let sources = self.parts.missed.check(ring.topology(), &*self.parts.store).sources;
         (!sources.is_empty()).then_some((ring, sources))

@@ -53,11 +53,12 @@ use std::sync::Arc;
 use smallvec::SmallVec;
 
 use super::hints::{WriteHint, WriteHints};
-use super::replies::{QuorumState, Replies, Reply, ReplyError};
+use super::replies::{QuorumState, Replies, Reply};
 use super::{Reachability, ReachabilityOf, WriteToSend};
 use crate::protocol::topology::ring::{Placement, WriteSet};
 use crate::types::{
-    Hlc, Level, NodeNum, Record, RecordSummary, Refusal, ReplicaReply, ReplicaResult, Version,
+    Hlc, Level, NodeNum, Record, RecordSummary, Refusal, ReplicaReply, ReplicaResult, ReplyError,
+    Version,
 };
 
 /// The maximum age of a record for which hints are left, in milliseconds. An import retries a
@@ -304,7 +305,7 @@ impl ImportFold {
     }
 
     /// Returns the home replicas without the record, with the reasons.
-    pub fn failed(&self) -> Vec<(NodeNum, String)> {
+    pub fn failed(&self) -> Vec<(NodeNum, ReplyError)> {
         self.homes.failed(|_, reply| reply.error())
     }
 
@@ -340,8 +341,7 @@ impl ImportFold {
             .map(|(n, _)| n);
         for target in targets.collect::<SmallVec<[NodeNum; 4]>>() {
             let free = |n: &NodeNum| {
-                !self.hints.refused.contains(n)
-                    && !self.hints.sent.iter().any(|hint| hint.holder == *n)
+                !self.hints.has_refused(*n) && !self.hints.sent.iter().any(|hint| hint.holder == *n)
             };
             let holder = self
                 .placement()

@@ -21,12 +21,13 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 
-use crate::protocol::quorum::replies::{QuorumState, Replies, Reply, ReplyError};
+use crate::protocol::peers::picture::HealthPicture;
+use crate::protocol::quorum::replies::{QuorumState, Replies, Reply};
 use crate::protocol::quorum::{Reachability, ReachabilityOf};
 use crate::protocol::topology::ring::Placement;
 use crate::types::{
     CopyOrder, Hlc, Level, NodeNum, PeerError, ReadPart, Record, RecordSummary, Refusal,
-    ReplicaReply, ReplicaResult, Version,
+    ReplicaReply, ReplicaResult, ReplyError, Version,
 };
 
 /// A read request that the driver must send.
@@ -46,9 +47,9 @@ pub struct ReadFold {
     level: Level,
     /// The time at which records are checked for expiry.
     now: Hlc,
-    /// Reachable home replicas in the order in which they are asked, this node first.
+    /// Reachable home replicas in the order in which they are asked.
     candidates: SmallVec<[NodeNum; 4]>,
-    /// Home replicas that are not connected or timed out recently. The latter are a last resort.
+    /// Home replicas that are not connected, or slow or silent. The latter are a last resort.
     unreachable: SmallVec<[NodeNum; 4]>,
     /// The newest full record of all replies.
     record: Option<Record>,
@@ -83,22 +84,19 @@ impl ReadFold {
         &self.replies.placement
     }
 
-    /// Starts the read. It asks as many home replicas as the level needs, this node first. If the
+    /// Starts the read. It asks as many home replicas as the level needs, the nearest first. If the
     /// level cannot be met, nothing is sent.
     pub fn start(
         &mut self,
-        me: NodeNum,
+        picture: &HealthPicture,
         reachability: ReachabilityOf<'_>,
     ) -> SmallVec<[ReadToSend; 4]> {
         let mut homes = self.placement().home_replicas();
-        if let Some(at) = homes.iter().position(|n| *n == me) {
-            homes[..=at].rotate_right(1);
-        }
+        picture.order_for_reads(&mut homes);
         for node in homes {
             match reachability(node) {
                 Reachability::Reachable => self.candidates.push(node),
-                // A read does not wait for late replies, so it cannot be a probe.
-                Reachability::Disconnected | Reachability::LastResort | Reachability::Probe => {
+                Reachability::Disconnected | Reachability::LastResort | Reachability::Slow => {
                     self.unreachable.push(node)
                 }
             }
@@ -145,6 +143,11 @@ impl ReadFold {
             && !self.placement().is_home(from);
         self.replies.set(from, if no_hint { Reply::Failed(ReplyError::NoHint) } else { seen });
         self.ask_on(reachability)
+    }
+
+    /// Whether a reachable home replica has not been asked.
+    pub fn has_spare_replica(&self) -> bool {
+        self.candidates.iter().any(|node| self.replies.get(*node).is_none())
     }
 
     /// Handles the timeout of these nodes.
@@ -236,14 +239,15 @@ impl ReadFold {
     }
 
     /// Returns the nodes without a reply that counts, with the reasons.
-    pub fn failed(&self) -> Vec<(NodeNum, String)> {
+    pub fn failed(&self) -> Vec<(NodeNum, ReplyError)> {
         let has_result = self.has_result();
         let no_hint = |node, _: &_| {
             (!has_result && !self.placement().is_home(node)).then_some(ReplyError::NoHint)
         };
         let not_contacted =
             self.unreachable.iter().filter(|node| self.replies.get(**node).is_none());
-        let unreachable = not_contacted.map(|node| (*node, PeerError::Unreachable.to_string()));
+        let unreachable =
+            not_contacted.map(|node| (*node, ReplyError::Peer(PeerError::Unreachable)));
         self.replies.failed(no_hint).into_iter().chain(unreachable).collect()
     }
 
@@ -325,7 +329,7 @@ impl ReadFold {
     /// Whether the replies that arrived or are expected soon are too few.
     fn needs_more_replies(&self) -> bool {
         !self.is_enough(|reply| matches!(reply, Reply::Given(_) | Reply::Silent), 0)
-            || (self.every_copy && self.candidates.iter().any(|n| self.replies.get(*n).is_none()))
+            || (self.every_copy && self.has_spare_replica())
     }
 
     /// Returns the order of the newest copy of all replies.

@@ -1,9 +1,11 @@
 //! Tests of the read fold, one for each rule.
 
+use crate::protocol::peers::picture::HealthPicture;
 use crate::protocol::quorum::testing::*;
 use crate::protocol::quorum::{QuorumState, Reachability, ReadFold, ReadToSend};
 use crate::types::{
-    Floor, Hlc, Level, NodeNum, PeerError, ReadPart, Refusal, ReplicaReply, ReplicaResult, Version,
+    Floor, Hlc, Level, NodeNum, PeerError, ReadPart, Refusal, ReplicaReply, ReplicaResult,
+    ReplyError, Version,
 };
 
 fn fold(homes: &[u16], fallbacks: &[u16], level: Level) -> ReadFold {
@@ -36,7 +38,7 @@ fn version_reply(version: Option<Version>) -> ReplicaResult {
 #[test]
 fn read_asks_this_node_first_and_no_more_than_needed() {
     let mut fold = fold(&[1, 2, 3], &[4], Level::Quorum);
-    assert_eq!(fold.start(n(3), &all_up).as_slice(), [whole(3), part(1)]);
+    assert_eq!(fold.start(&HealthPicture::new(n(3)), &all_up).as_slice(), [whole(3), part(1)]);
     fold.on_answer(n(1), version_reply(Some(version(5, 1))), &all_up);
     assert_eq!(fold.state(), QuorumState::Waiting);
     fold.on_answer(n(3), record_reply(Some(version(5, 1))), &all_up);
@@ -47,7 +49,7 @@ fn read_asks_this_node_first_and_no_more_than_needed() {
 #[test]
 fn newer_version_is_fetched_and_written_back() {
     let mut fold = fold(&[1, 2], &[], Level::Quorum);
-    fold.start(n(1), &all_up);
+    fold.start(&HealthPicture::new(n(1)), &all_up);
     fold.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
     let asks = fold.on_answer(n(2), version_reply(Some(version(6, 2))), &all_up);
     assert_eq!(asks.as_slice(), [whole(2)]);
@@ -62,7 +64,7 @@ fn newer_version_is_fetched_and_written_back() {
 #[test]
 fn key_absent_on_all_replicas_needs_no_repair() {
     let mut fold = fold(&[1, 2], &[], Level::Quorum);
-    fold.start(n(9), &all_up);
+    fold.start(&HealthPicture::new(n(9)), &all_up);
     fold.on_answer(n(1), record_reply(None), &all_up);
     fold.on_answer(n(2), version_reply(None), &all_up);
     assert_eq!(fold.state(), QuorumState::Met);
@@ -73,7 +75,7 @@ fn key_absent_on_all_replicas_needs_no_repair() {
 #[test]
 fn missing_copy_needs_repair() {
     let mut fold = fold(&[1, 2], &[], Level::Quorum);
-    fold.start(n(1), &all_up);
+    fold.start(&HealthPicture::new(n(1)), &all_up);
     fold.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
     fold.on_answer(n(2), version_reply(None), &all_up);
     assert!(fold.needs_repair());
@@ -83,7 +85,10 @@ fn missing_copy_needs_repair() {
 #[test]
 fn read_with_a_fallback_succeeds_but_is_not_strict() {
     let mut fold = fold(&[1, 2], &[3], Level::Quorum);
-    assert_eq!(fold.start(n(1), &down(&[2])).as_slice(), [whole(1), from_fallback(3)]);
+    assert_eq!(
+        fold.start(&HealthPicture::new(n(1)), &down(&[2])).as_slice(),
+        [whole(1), from_fallback(3)]
+    );
     fold.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
     fold.on_answer(n(3), record_reply(None), &all_up);
     assert_eq!(fold.state(), QuorumState::Met);
@@ -94,7 +99,7 @@ fn read_with_a_fallback_succeeds_but_is_not_strict() {
 #[test]
 fn record_found_only_in_a_hint_is_written_back() {
     let mut fold = fold(&[1, 2], &[3], Level::Quorum);
-    fold.start(n(1), &down(&[2]));
+    fold.start(&HealthPicture::new(n(1)), &down(&[2]));
     fold.on_answer(n(1), record_reply(None), &all_up);
     fold.on_answer(n(3), record_reply(Some(version(5, 1))), &all_up);
     assert_eq!(fold.state(), QuorumState::Met);
@@ -106,7 +111,7 @@ fn record_found_only_in_a_hint_is_written_back() {
 fn levels_all_and_linearizable_use_no_fallbacks() {
     for level in [Level::All, Level::Linearizable] {
         let mut fold = fold(&[1, 2], &[3], level);
-        fold.start(n(1), &all_up);
+        fold.start(&HealthPicture::new(n(1)), &all_up);
         assert!(fold.on_answer(n(2), Err(PeerError::Lost), &all_up).is_empty());
         assert_eq!(fold.state(), QuorumState::Failed);
     }
@@ -122,10 +127,10 @@ fn no_request_is_sent_if_the_level_cannot_be_met() {
     ];
     for (level, unreachable, reachable) in cases {
         let mut fold = fold(&[1, 2], &[3], level);
-        assert!(fold.start(n(1), &down(unreachable)).is_empty(), "{level}");
+        assert!(fold.start(&HealthPicture::new(n(1)), &down(unreachable)).is_empty(), "{level}");
         assert_eq!(fold.state(), QuorumState::Failed, "{level}");
         let not_asked: Vec<_> =
-            fold.failed().into_iter().filter(|(_, why)| why.starts_with("not asked")).collect();
+            fold.failed().into_iter().filter(|(_, why)| *why == ReplyError::NotAsked).collect();
         assert_eq!(
             not_asked.into_iter().map(|(n, _)| n).collect::<Vec<_>>(),
             nodes(reachable),
@@ -141,7 +146,7 @@ fn read_of_a_moving_slot_asks_although_one_set_cannot_be_met() {
     let first_is_down =
         |node| if node == n(1) { Reachability::Disconnected } else { Reachability::Reachable };
     assert_eq!(
-        fold.start(n(2), &first_is_down).len(),
+        fold.start(&HealthPicture::new(n(2)), &first_is_down).len(),
         2,
         "a reply may bring the topology after the change"
     );
@@ -151,7 +156,7 @@ fn read_of_a_moving_slot_asks_although_one_set_cannot_be_met() {
 #[test]
 fn read_at_one_tries_the_next_replica_after_a_failure() {
     let mut fold = fold(&[1, 2], &[3], Level::One);
-    assert_eq!(fold.start(n(2), &all_up).as_slice(), [whole(2)]);
+    assert_eq!(fold.start(&HealthPicture::new(n(2)), &all_up).as_slice(), [whole(2)]);
     let damaged: ReplicaResult = Ok(ReplicaReply::Refused(Refusal::Damaged));
     assert_eq!(fold.on_answer(n(2), damaged, &all_up).as_slice(), [part(1)]);
     let asks = fold.on_answer(n(1), version_reply(Some(version(5, 1))), &all_up);
@@ -164,11 +169,14 @@ fn read_at_one_tries_the_next_replica_after_a_failure() {
 #[test]
 fn fallback_cannot_prove_absence_at_level_one() {
     let mut fold = fold(&[1, 2], &[3], Level::One);
-    assert_eq!(fold.start(n(9), &down(&[1, 2])).as_slice(), [from_fallback(3)]);
+    assert_eq!(
+        fold.start(&HealthPicture::new(n(9)), &down(&[1, 2])).as_slice(),
+        [from_fallback(3)]
+    );
     fold.on_answer(n(3), record_reply(None), &down(&[1, 2]));
     assert_eq!(fold.state(), QuorumState::Failed);
     let mut fold = self::fold(&[1, 2], &[3], Level::One);
-    fold.start(n(9), &down(&[1, 2]));
+    fold.start(&HealthPicture::new(n(9)), &down(&[1, 2]));
     fold.on_answer(n(3), record_reply(Some(version(5, 1))), &down(&[1, 2]));
     assert_eq!(fold.state(), QuorumState::Met);
 }
@@ -178,7 +186,7 @@ fn fallbacks_alone_return_records_but_cannot_prove_absence() {
     let of_five = |down_homes: &[u16], answers: &[(u16, Option<Version>)]| {
         let mut fold = fold(&[1, 2, 3], &[4, 5], Level::Quorum);
         let asking = down(down_homes);
-        fold.start(n(4), &asking);
+        fold.start(&HealthPicture::new(n(4)), &asking);
         for (from, version) in answers {
             fold.on_answer(n(*from), record_reply(*version), &asking);
         }
@@ -191,8 +199,8 @@ fn fallbacks_alone_return_records_but_cannot_prove_absence() {
         "fallbacks cannot prove that the key is absent"
     );
     assert_eq!(nothing.copies(), [], "neither reply counts");
-    let why = |node| (n(node), "a fallback without a hint for the key".to_owned());
-    let gone = |node| (n(node), "unreachable".to_owned());
+    let why = |node| (n(node), ReplyError::NoHint);
+    let gone = |node| (n(node), ReplyError::Peer(PeerError::Unreachable));
     assert_eq!(nothing.failed(), [why(4), why(5), gone(1), gone(2), gone(3)]);
 
     let hinted = of_five(&[1, 2, 3], &[(4, None), (5, Some(version(5, 1)))]);
@@ -206,7 +214,7 @@ fn fallbacks_alone_return_records_but_cannot_prove_absence() {
     );
 
     let mut damaged = fold(&[1, 2], &[3, 4], Level::Quorum);
-    damaged.start(n(3), &down(&[1]));
+    damaged.start(&HealthPicture::new(n(3)), &down(&[1]));
     damaged.on_answer(n(2), Ok(ReplicaReply::Refused(Refusal::Damaged)), &down(&[1]));
     damaged.on_answer(n(3), record_reply(None), &down(&[1]));
     damaged.on_answer(n(4), record_reply(None), &down(&[1]));
@@ -214,7 +222,7 @@ fn fallbacks_alone_return_records_but_cannot_prove_absence() {
 
     // The fold waits for a home replica that timed out, and its late reply counts.
     let mut late = fold(&[1, 2], &[3, 4], Level::Quorum);
-    late.start(n(3), &down(&[1]));
+    late.start(&HealthPicture::new(n(3)), &down(&[1]));
     assert_eq!(late.on_silence(&nodes(&[2]), &down(&[1])).as_slice(), [from_fallback(4)]);
     late.on_answer(n(3), record_reply(None), &down(&[1]));
     late.on_answer(n(4), record_reply(None), &down(&[1]));
@@ -231,7 +239,7 @@ fn fallbacks_alone_return_records_but_cannot_prove_absence() {
 #[test]
 fn read_asks_another_node_if_a_replica_is_silent() {
     let mut fold = fold(&[1, 2, 3], &[4], Level::Quorum);
-    fold.start(n(1), &all_up);
+    fold.start(&HealthPicture::new(n(1)), &all_up);
     assert_eq!(fold.on_silence(&nodes(&[2]), &all_up).as_slice(), [part(3)]);
     assert_eq!(fold.on_silence(&nodes(&[3]), &all_up).as_slice(), [from_fallback(4)]);
     fold.on_answer(n(1), record_reply(None), &all_up);
@@ -243,7 +251,7 @@ fn read_asks_another_node_if_a_replica_is_silent() {
 #[test]
 fn timed_out_fetch_is_abandoned_for_other_replicas() {
     let mut fold = fold(&[1, 2, 3], &[], Level::Quorum);
-    fold.start(n(1), &all_up);
+    fold.start(&HealthPicture::new(n(1)), &all_up);
     fold.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
     assert_eq!(
         fold.on_answer(n(2), version_reply(Some(version(6, 1))), &all_up).as_slice(),
@@ -258,7 +266,7 @@ fn timed_out_fetch_is_abandoned_for_other_replicas() {
 #[test]
 fn read_waits_for_every_copy_if_requested() {
     let mut fold = ReadFold::new(placement(&[&[1, 2, 3]], &[]), Level::Quorum, Hlc::ZERO, true);
-    assert_eq!(fold.start(n(1), &all_up).len(), 3);
+    assert_eq!(fold.start(&HealthPicture::new(n(1)), &all_up).len(), 3);
     fold.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
     fold.on_answer(n(2), version_reply(Some(version(5, 1))), &all_up);
     assert_eq!(fold.state(), QuorumState::Waiting);
@@ -270,7 +278,7 @@ fn read_waits_for_every_copy_if_requested() {
 #[test]
 fn missing_copy_is_omitted_at_the_deadline() {
     let mut fold = ReadFold::new(placement(&[&[1, 2, 3]], &[]), Level::Quorum, Hlc::ZERO, true);
-    fold.start(n(1), &all_up);
+    fold.start(&HealthPicture::new(n(1)), &all_up);
     fold.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
     assert_ne!(fold.clone().on_deadline(), QuorumState::Met, "one reply is not enough");
     fold.on_answer(n(2), version_reply(Some(version(5, 1))), &all_up);
@@ -285,16 +293,19 @@ fn recently_silent_node_is_asked_as_a_last_resort() {
         if node == n(2) { Reachability::LastResort } else { Reachability::Reachable }
     };
     assert_eq!(
-        fold(&[1, 2], &[3], Level::Quorum).start(n(1), &last).as_slice(),
+        fold(&[1, 2], &[3], Level::Quorum).start(&HealthPicture::new(n(1)), &last).as_slice(),
         [whole(1), from_fallback(3)]
     );
     assert_eq!(
-        fold(&[1, 2], &[], Level::Quorum).start(n(1), &last).as_slice(),
+        fold(&[1, 2], &[], Level::Quorum).start(&HealthPicture::new(n(1)), &last).as_slice(),
         [whole(1), part(2)]
     );
-    assert_eq!(fold(&[1, 2], &[3], Level::All).start(n(1), &last).as_slice(), [whole(1), part(2)]);
     assert_eq!(
-        fold(&[1, 2, 3], &[], Level::Quorum).start(n(1), &last).as_slice(),
+        fold(&[1, 2], &[3], Level::All).start(&HealthPicture::new(n(1)), &last).as_slice(),
+        [whole(1), part(2)]
+    );
+    assert_eq!(
+        fold(&[1, 2, 3], &[], Level::Quorum).start(&HealthPicture::new(n(1)), &last).as_slice(),
         [whole(1), part(3)]
     );
     let only_fallback = |node: NodeNum| match node.0 {
@@ -303,7 +314,9 @@ fn recently_silent_node_is_asked_as_a_last_resort() {
         _ => Reachability::LastResort,
     };
     assert_eq!(
-        fold(&[1, 2], &[3], Level::Quorum).start(n(1), &only_fallback).as_slice(),
+        fold(&[1, 2], &[3], Level::Quorum)
+            .start(&HealthPicture::new(n(1)), &only_fallback)
+            .as_slice(),
         [whole(1), from_fallback(3)]
     );
 }
@@ -311,11 +324,11 @@ fn recently_silent_node_is_asked_as_a_last_resort() {
 #[test]
 fn failure_lists_unasked_and_unreachable_replicas() {
     let mut fold = fold(&[1, 2], &[3], Level::All);
-    assert!(fold.start(n(1), &down(&[2])).is_empty());
+    assert!(fold.start(&HealthPicture::new(n(1)), &down(&[2])).is_empty());
     assert_eq!(fold.state(), QuorumState::Failed);
     let failed = fold.failed();
     assert_eq!(
         failed,
-        [(n(1), "not asked: the level cannot be met".to_owned()), (n(2), "unreachable".to_owned())]
+        [(n(1), ReplyError::NotAsked), (n(2), ReplyError::Peer(PeerError::Unreachable))]
     );
 }

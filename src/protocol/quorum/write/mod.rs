@@ -19,11 +19,12 @@ use std::sync::Arc;
 use smallvec::SmallVec;
 
 use super::hints::{WriteHint, WriteHints};
-use super::replies::{QuorumState, Replies, Reply, ReplyError};
+use super::replies::{QuorumState, Replies, Reply};
 use crate::protocol::quorum::{Reachability, ReachabilityOf};
 use crate::protocol::topology::ring::{Placement, WriteSet};
 use crate::types::{
-    Hlc, Level, NodeNum, PeerError, Record, RecordSummary, ReplicaReply, ReplicaResult, Version,
+    Hlc, Level, NodeNum, PeerError, Record, RecordSummary, ReplicaReply, ReplicaResult, ReplyError,
+    Version,
 };
 
 /// A request that the driver must send.
@@ -412,10 +413,11 @@ impl WriteFold {
         self.maybe_stored || self.homes.any(may_have_copy) || !self.hints.sent.is_empty()
     }
 
-    /// Returns the home replicas without a copy, with the reasons.
-    pub fn failed(&self) -> Vec<(NodeNum, String)> {
-        self.homes
-            .failed(|_, reply| (*reply != WriteReply::Acked).then_some(ReplyError::NewerVersion))
+    /// Returns the home replicas without a copy and the fallbacks without a hint, with the reasons.
+    pub fn failed(&self) -> Vec<(NodeNum, ReplyError)> {
+        let is_newer =
+            |_, reply: &_| (*reply != WriteReply::Acked).then_some(ReplyError::NewerVersion);
+        [self.homes.failed(is_newer), self.hints.refused.clone()].concat()
     }
 
     /// Whether every home replica without a copy reported a full disk.
@@ -441,7 +443,7 @@ impl WriteFold {
             .fallbacks
             .iter()
             .copied()
-            .filter(move |n| !self.hints.refused.contains(n) && may(*n))
+            .filter(move |n| !self.hints.has_refused(*n) && may(*n))
     }
 
     /// Sends hints for home replicas that are unreachable or timed out. A hint is counted only if

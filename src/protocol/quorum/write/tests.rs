@@ -244,9 +244,9 @@ fn hint_that_is_not_promoted_may_still_be_delivered() {
 }
 
 #[test]
-fn probed_replica_gets_a_hint_from_the_start() {
+fn slow_replica_gets_a_hint_from_the_start() {
     let probing =
-        |node: NodeNum| if node == n(2) { Reachability::Probe } else { Reachability::Reachable };
+        |node: NodeNum| if node == n(2) { Reachability::Slow } else { Reachability::Reachable };
     let mut fold = fold(&[1, 2], &[3], Level::Quorum);
     assert_eq!(fold.start(&probing).as_slice(), [write(1), write(2), hint(3, 2, true)]);
 }

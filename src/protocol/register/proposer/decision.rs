@@ -9,11 +9,8 @@ use crate::protocol::register::promised_state::PromisedState;
 use crate::protocol::register::results::NextResults;
 use crate::types::{
     Hlc, IdempotencyHistory, IdempotencyId, IdempotencyRecord, IdempotentResult, Proposal, Record,
-    Verdict, Version,
+    ReplyError, Verdict, Version,
 };
-
-/// The reason in the verdict of a request for whose result there is no room.
-const TOO_MANY_RESULTS: &str = "it keeps too many results of requests with an Idempotency-Key";
 
 /// The effect of all operations. It counts only if it is chosen.
 pub(super) struct Decision {
@@ -83,7 +80,7 @@ impl ProposerFold {
     }
 
     fn without_room(&self, state: &PromisedState<'_>) -> Verdict {
-        let failed = state.promises.iter().map(|(node, _)| (*node, TOO_MANY_RESULTS.to_owned()));
+        let failed = state.promises.iter().map(|(node, _)| (*node, ReplyError::TooManyResults));
         Verdict::Unavailable {
             required: self.required(),
             acked: Vec::new(),

@@ -40,7 +40,7 @@ use crate::protocol::register::promised_state::PromisedState;
 use crate::protocol::topology::ring::Placement;
 use crate::types::{
     Accepted, Ballot, Hlc, Key, Level, NodeNum, OpId, Promise, Proposal, Record, ReplicaReply,
-    ReplicaRequest, ReplicaResult, Verdict, Version,
+    ReplicaRequest, ReplicaResult, ReplyError, Verdict, Version,
 };
 
 use decision::Decision;
@@ -111,7 +111,7 @@ pub struct ProposerFold {
     preempted_by: Option<Ballot>,
     /// The replies of the last round that failed.
     acked: Vec<NodeNum>,
-    failed: Vec<(NodeNum, String)>,
+    failed: Vec<(NodeNum, ReplyError)>,
 }
 
 impl ProposerFold {
@@ -244,7 +244,7 @@ impl ProposerFold {
     /// Handles the end of a write: the nodes that acknowledged, or the reasons for a failure.
     pub fn on_written(
         &mut self,
-        acked: Result<Vec<NodeNum>, Vec<(NodeNum, String)>>,
+        acked: Result<Vec<NodeNum>, Vec<(NodeNum, ReplyError)>>,
     ) -> ProposerStep {
         let ProposerPhase::Write { mut verdicts } =
             std::mem::replace(&mut self.round, ProposerPhase::Idle)
@@ -291,7 +291,7 @@ impl ProposerFold {
         }
     }
 
-    fn last_replies(&self) -> (Vec<NodeNum>, Vec<(NodeNum, String)>) {
+    fn last_replies(&self) -> (Vec<NodeNum>, Vec<(NodeNum, ReplyError)>) {
         match &self.round {
             ProposerPhase::Prepare(replies) => replies.given_and_failed(),
             ProposerPhase::Accept { replies, .. } => replies.given_and_failed(),

@@ -5,6 +5,7 @@
 //! lock                 locked while a process uses the directory; contains its process id
 //! identity             the node's identity, and how its last process ended; outlives the database
 //! a3.db                the database, with a3.db-wal and a3.db-shm while it is open
+//! spare                takes 1 MiB, and is deleted when other programs have filled the disk
 //! backup.tmp           a backup in progress; the next start deletes one that a crash left
 //! restoring            a backup is being restored: no node starts until that is done
 //! a3.db.damaged-<ms>   a database that was set aside, with its -wal; never read, never deleted
@@ -33,7 +34,7 @@ use serde::{Deserialize, Serialize};
 use crate::metrics;
 use crate::ports::Entropy;
 use crate::storage::files::sync_directory;
-use crate::storage::{OpenError, backup};
+use crate::storage::{OpenError, backup, room};
 use crate::types::{Identity, InstanceId, NodeNum};
 
 metrics::table! {
@@ -132,6 +133,7 @@ impl DataDir {
             Err(TryLockError::Error(source)) => return Err(failed(source)),
         }
         restrict_permissions(path);
+        room::free_spare(&path.join(DATABASE));
         // The id is for people only, so a full disk must not keep the node from starting.
         let _ = lock.set_len(0).and_then(|()| writeln!(lock, "{}", std::process::id()));
         Ok(Self { path: path.to_owned(), marks: Mutex::default(), _lock: lock })

@@ -88,7 +88,7 @@ async fn import_below_the_purge_floor_stores_no_record_or_hint() {
     world.net.set(homes[2].0, Mode::Down);
     assert_eq!(world.import(&key, value(&key, at(5))).await.unwrap(), OLDER);
     world.net.set(homes[1].0, Mode::Down);
-    assert!(world.import(&key, value(&key, at(5))).await.is_err());
+    assert_eq!(world.import(&key, value(&key, at(5))).await.unwrap(), OLDER);
     for node in 1..=4 {
         assert_eq!((world.on(node, &key), world.net.disks[&NodeNum(node)].hint_count()), (None, 0));
     }

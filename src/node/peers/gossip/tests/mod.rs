@@ -151,6 +151,7 @@ impl World {
                     requests_per_second: 0,
                     p99_us: None,
                     features: Features::SUPPORTED,
+                    health: Default::default(),
                 }
             })
         };

@@ -297,6 +297,7 @@ async fn recovery_survives_crash_of_the_node_that_started_it() {
     lives[0].is_clear().await;
     network.cut_requests(|from, to, request| {
         (from, to) == (&*at(1), &*at(2)) && matches!(request, PeerRequest::Founded { .. })
+            || from == at(2) && matches!(request, PeerRequest::Topology)
     });
     let next = lives[0].recover().await;
     assert_eq!(
@@ -305,6 +306,7 @@ async fn recovery_survives_crash_of_the_node_that_started_it() {
         "n2 missed the new topology"
     );
     drop(lives.remove(0));
+    network.cut_requests(|_, _, _| false);
     sleep(Duration::from_secs(30)).await;
     let one = Life::start(&network, &disks[0]).await;
     until("both have it", || lives[0].topology() == next && one.topology() == next).await;

@@ -1,0 +1,63 @@
+//! Whether a member may be stopped now.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::{Path, State};
+use axum::http::Uri;
+use tokio::time::{Instant, sleep};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::request_schema::NodeText;
+use super::{no_member, request};
+use crate::http::cluster::no_cluster;
+use crate::http::request::parameter::TIMEOUT;
+use crate::http::request::query::parameters;
+use crate::http::response::problem::{Code, Problem};
+use crate::http::{Api, ApiState};
+use crate::rest::cluster::OkToStopBody;
+
+const CHECK_EVERY: Duration = Duration::from_millis(500);
+
+pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
+    OpenApiRouter::new().routes(routes!(ok_to_stop))
+}
+
+parameters! {
+    StopParameters {
+        wait: Duration = TIMEOUT, "Waits up to this time until the member may stop, from 50ms to 60s.";
+    }
+}
+
+/// Check whether a member may stop
+///
+/// Returns 200 if the other members can do without this one, and have all their hints. Otherwise it
+/// returns 503 with the reasons. Ask this before each node of a rolling restart.
+#[utoipa::path(get, path = "/cluster/members/{node}/ok-to-stop", operation_id = "checkOkToStop", tag = "cluster",
+    params(("node" = inline(NodeText), Path, description = "The member that you want to stop.", example = "n2"), StopParameters),
+    responses((status = 200, description = "The member may stop.", body = OkToStopBody)))]
+async fn ok_to_stop(
+    State(api): Api,
+    Path(name): Path<String>,
+    uri: Uri,
+) -> Result<Json<OkToStopBody>, Problem> {
+    let (params, query) = StopParameters::read(uri.query());
+    query.finish()?;
+    let node = request::node(&name).ok_or_else(|| no_member(&name))?;
+    api.node.ring().ok_or_else(no_cluster)?;
+    let until = Instant::now() + params.wait.unwrap_or_default();
+    loop {
+        let view = api.node.stop_check(node).await.ok_or_else(|| no_member(&name))?;
+        if view.reasons.is_empty() {
+            let slots_without_conditions = view.cost.with_two_copies;
+            return Ok(Json(OkToStopBody { node: node.into(), slots_without_conditions }));
+        }
+        if Instant::now() + CHECK_EVERY > until || api.node.is_stopping() {
+            let detail = format!("do not stop {node} now: {}", view.reasons.join("; "));
+            return Err(Problem::new(Code::NotOkToStop, detail));
+        }
+        sleep(CHECK_EVERY).await;
+    }
+}

@@ -1,0 +1,95 @@
+//! The monitor: four times a second, it collects this node's measurements and the reports of the
+//! members into the picture of health (`protocol::peers::picture`).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use crate::metrics::{self, Gauge};
+use crate::node::parts::NodeParts;
+use crate::node::report::EventKind;
+use crate::protocol::peers::diagnosis::{Diagnosis, Measures, PeerMeasure};
+use crate::protocol::peers::picture::HealthPicture;
+use crate::types::{Member, NodeNum, Sickness};
+
+const EVERY: Duration = Duration::from_millis(250);
+/// A node that others can reach gets a call in each interval of gossip. This many may be lost.
+const INTERVALS_WITHOUT_CALL: u32 = 3;
+
+const CAUSES: [&str; Sickness::ALL.len()] = {
+    let [a, b, c, d, e, f] = Sickness::ALL;
+    [a.as_str(), b.as_str(), c.as_str(), d.as_str(), e.as_str(), f.as_str()]
+};
+
+metrics::table! {
+    SICK: Gauge = "a3_node_sick",
+        "Whether this node has this sickness (1) or not (0). It is `slow` if most other members say so.",
+        cause: &CAUSES;
+    ROUND_TRIP: Gauge = "a3_peer_round_trip_seconds",
+        "Round trip of probes to another member, by peer; 0 without a reply.", peer: &[];
+    PEER_SLOW: Gauge = "a3_peer_slow",
+        "Whether another member is much slower than it should be (1) or not (0), by peer.", peer: &[];
+}
+
+/// Runs for the node's life.
+pub(in crate::node) async fn run(parts: NodeParts) {
+    let (started, mut diagnosis) = (Instant::now(), Diagnosis::default());
+    let own = Sickness::ALL.map(|s| (s, metrics::gauge(SICK, &[("cause", s.as_str())])));
+    let mut of_peers: BTreeMap<NodeNum, [Gauge; 2]> = BTreeMap::new();
+    loop {
+        sleep(EVERY).await;
+        let topology = parts.routing.topology();
+        let members = topology.as_ref().map_or(&[][..], |topology| &topology.members);
+        let measures = measure(&parts, members);
+        let others = || members.iter().map(|member| member.node).filter(|node| *node != parts.me);
+        let reachable: Vec<NodeNum> = others().filter(|n| parts.reach.is_reachable(*n)).collect();
+        let reported = |node: &NodeNum| Some((*node, parts.directory.info(*node)?.health.clone()));
+        let mut reports: BTreeMap<_, _> = reachable.iter().filter_map(reported).collect();
+        reports.insert(parts.me, diagnosis.report(&measures, started.elapsed()));
+        let picture = HealthPicture::of(parts.me, reports);
+        report_changes(&parts, &parts.reach.picture(), &picture);
+        for (sickness, gauge) in &own {
+            gauge.set(f64::from(picture.has(parts.me, *sickness)));
+        }
+        for node in others() {
+            let gauge = |metric| metrics::gauge(metric, &[("peer", &node.to_string())]);
+            let gauges = of_peers.entry(node).or_insert_with(|| [ROUND_TRIP, PEER_SLOW].map(gauge));
+            gauges[0].set(f64::from(parts.reach.round_trip(node).ms().unwrap_or(0)) / 1000.0);
+            gauges[1].set(f64::from(picture.has(node, Sickness::Slow)));
+        }
+        parts.reach.set_picture(picture, &reachable);
+    }
+}
+
+fn measure(parts: &NodeParts, members: &[Member]) -> Measures {
+    let own_zone = members.iter().find(|member| member.node == parts.me).map(|me| &me.zone);
+    let measured = |member: &Member| {
+        let (node, trip) = (member.node, parts.reach.round_trip(member.node));
+        let is_in_other_zone = Some(&member.zone) != own_zone;
+        Some(PeerMeasure { node, ms: trip.ms()?, best_ms: trip.best_ms(), is_in_other_zone })
+    };
+    // Gossip begins when the node has found its cluster.
+    let gossips = parts.directory.info(parts.me).is_some();
+    let silence_max = parts.options.gossip_interval * INTERVALS_WITHOUT_CALL;
+    Measures {
+        vitals: parts.store.vitals(),
+        peers: members.iter().filter_map(measured).collect(),
+        gets_no_calls: gossips && parts.reach.since_last_call() > silence_max,
+    }
+}
+
+fn report_changes(parts: &NodeParts, before: &HealthPicture, now: &HealthPicture) {
+    for (node, sickness) in now.sick().iter().filter(|(node, s)| !before.has(*node, *s)) {
+        let cause = sickness.describe(*node);
+        tracing::warn!("{cause}: {}", sickness.advice(*node));
+        parts.journal.note(*node, EventKind::Membership, format!("is sick: {cause}"));
+    }
+    for (node, sickness) in before.sick().iter().filter(|(node, s)| !now.has(*node, *s)) {
+        if parts.reach.is_reachable(*node) {
+            tracing::info!(%node, cause = sickness.as_str(), "a member has recovered");
+            let text = format!("has recovered ({})", sickness.as_str());
+            parts.journal.note(*node, EventKind::Membership, text);
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! One picture of the cluster's health, from the reports of all members. It decides whom to ask,
+//! and it is what status, console and metrics show.
+//!
+//! Invariants:
+//! - The picture changes only the order of replicas, never how many must reply.
+//! - Nodes keep the order of the ring unless they differ clearly. So a healthy cluster spreads its
+//!   reads evenly, and all nodes choose the same proposer.
+
+use std::collections::BTreeMap;
+
+use smallvec::SmallVec;
+
+use crate::types::{HealthReport, NodeNum, PeerDistance, Sickness, majority};
+
+/// The reports of this node and of the members that it reaches.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HealthPicture {
+    me: NodeNum,
+    /// Only the reports that are not empty.
+    reports: BTreeMap<NodeNum, HealthReport>,
+    /// Each sickness of each member, in order.
+    sick: Vec<(NodeNum, Sickness)>,
+}
+
+impl HealthPicture {
+    /// Returns the picture of a cluster in which all is well and near.
+    pub fn new(me: NodeNum) -> Self {
+        Self::of(me, BTreeMap::new())
+    }
+
+    pub fn of(me: NodeNum, mut reports: BTreeMap<NodeNum, HealthReport>) -> Self {
+        let reported = reports.iter().flat_map(|(node, report)| {
+            report.sicknesses.iter().map(move |sickness| (*node, *sickness))
+        });
+        let distances = reports.get(&me).into_iter().flat_map(|own| &own.distances);
+        let slow = distances.filter(|distance| distance.is_slow).map(|distance| distance.node);
+        // To a slow node, all others look slow alike. It must believe them.
+        let others = || reports.iter().filter(|(node, _)| **node != me);
+        let accusers = others().filter(|(_, report)| report.distance(me).is_slow).count();
+        let slow = slow.chain((accusers >= majority(others().count()).max(2)).then_some(me));
+        let mut sick: Vec<_> = reported.chain(slow.map(|node| (node, Sickness::Slow))).collect();
+        sick.sort_unstable();
+        reports.retain(|_, report| *report != HealthReport::default());
+        Self { me, reports, sick }
+    }
+
+    pub fn sick(&self) -> &[(NodeNum, Sickness)] {
+        &self.sick
+    }
+
+    pub fn sicknesses(&self, of: NodeNum) -> impl Iterator<Item = Sickness> {
+        self.sick.iter().filter(move |(node, _)| *node == of).map(|(_, sickness)| *sickness)
+    }
+
+    pub fn has(&self, node: NodeNum, sickness: Sickness) -> bool {
+        self.sick.contains(&(node, sickness))
+    }
+
+    /// Returns the report of this node.
+    pub fn own_report(&self) -> HealthReport {
+        self.reports.get(&self.me).cloned().unwrap_or_default()
+    }
+
+    /// Returns the round trip between two members, as the more doubtful of the two reports it.
+    fn between_ms(&self, one: NodeNum, other: NodeNum) -> u32 {
+        self.measured_ms(one, other).max(self.measured_ms(other, one))
+    }
+
+    fn measured_ms(&self, by: NodeNum, to: NodeNum) -> u32 {
+        self.reports.get(&by).map_or(0, |report| report.distance(to).ms)
+    }
+
+    /// Returns the round trip that shows a member to be slow.
+    pub fn slowness_ms(&self, node: NodeNum) -> u32 {
+        let reported = self.reports.values().map(|report| report.distance(node));
+        reported.filter(|distance| distance.is_slow).map(|d| d.ms).max().unwrap_or(0)
+    }
+
+    /// Whether a member misses writes. A read that asks it must often repair it.
+    fn lags(&self, node: NodeNum) -> bool {
+        let lags = [Sickness::DiskFrozen, Sickness::DiskFull, Sickness::Unreached];
+        lags.into_iter().any(|sickness| self.has(node, sickness))
+    }
+
+    /// Orders replicas for a read: this node, then the nearest. Those that lag come last.
+    pub fn order_for_reads(&self, nodes: &mut [NodeNum]) {
+        if let Some(at) = nodes.iter().position(|node| *node == self.me) {
+            nodes[..=at].rotate_right(1);
+        }
+        self.order(nodes, |node| (self.lags(node), self.measured_ms(self.me, node)));
+    }
+
+    /// Orders the reachable replicas of a key as its proposers: first those that reach a majority
+    /// of all `replicas` soonest.
+    pub fn order_for_proposals(&self, reachable: &mut [NodeNum], replicas: usize) {
+        let voters = SmallVec::<[NodeNum; 4]>::from_slice(reachable);
+        self.order(reachable, |node| {
+            let mut trips: SmallVec<[u32; 4]> =
+                voters.iter().map(|voter| self.between_ms(node, *voter)).collect();
+            trips.sort_unstable();
+            let round_ms = trips.get(majority(replicas) - 1).copied().unwrap_or(0);
+            (self.lags(node) || self.has(node, Sickness::Slow), round_ms)
+        });
+    }
+
+    /// Moves a node back if it is sick, or if its time is clearly longer than that of a later one.
+    fn order(&self, nodes: &mut [NodeNum], cost: impl Fn(NodeNum) -> (bool, u32)) {
+        if self.reports.is_empty() {
+            return;
+        }
+        for from in 0..nodes.len() {
+            let rest = &mut nodes[from..];
+            let (is_best_sick, best_ms) = rest.iter().map(|n| cost(*n)).min().unwrap_or_default();
+            let is_as_good = |node: &NodeNum| {
+                let (is_sick, ms) = cost(*node);
+                is_sick == is_best_sick && !PeerDistance::is_clearly_longer(ms, best_ms)
+            };
+            if let Some(first) = rest.iter().position(is_as_good) {
+                rest[..=first].rotate_right(1);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the picture at `me` from the round trips that n1, n2 and n3 report. 300 ms are slow.
+    fn picture(me: u16, trips: [[u32; 3]; 3], sick: &[(u16, Sickness)]) -> HealthPicture {
+        let report = |(row, by): ([u32; 3], u16)| {
+            let is_slow = |ms| ms >= 300 && row.iter().sum::<u32>() < 600;
+            let distance = |(ms, to)| PeerDistance { node: NodeNum(to), ms, is_slow: is_slow(ms) };
+            let distances = row.into_iter().zip(1..).map(distance).filter(|d| d.ms > 0).collect();
+            let sicknesses = sick.iter().filter(|(node, _)| *node == by).map(|(_, s)| *s).collect();
+            (NodeNum(by), HealthReport { sicknesses, distances })
+        };
+        HealthPicture::of(NodeNum(me), trips.into_iter().zip(1..).map(report).collect())
+    }
+
+    fn readers(picture: &HealthPicture, ring: [u16; 3]) -> [u16; 3] {
+        let mut nodes = ring.map(NodeNum);
+        picture.order_for_reads(&mut nodes);
+        nodes.map(|node| node.0)
+    }
+
+    fn proposer(picture: &HealthPicture, ring: [u16; 3]) -> u16 {
+        let mut nodes = ring.map(NodeNum);
+        picture.order_for_proposals(&mut nodes, 3);
+        nodes[0].0
+    }
+
+    const NEAR: [[u32; 3]; 3] = [[0; 3]; 3];
+    const ZONES: [[u32; 3]; 3] = [[0, 30, 80], [30, 0, 80], [80, 80, 0]];
+    const SLOW_N2: [[u32; 3]; 3] = [[0, 300, 0], [300, 0, 300], [0, 300, 0]];
+
+    #[test]
+    fn small_differences_keep_the_order_of_the_ring() {
+        let busy = picture(1, [[0, 40, 25], [15, 0, 30], [20, 12, 0]], &[]);
+        assert_eq!([readers(&busy, [2, 3, 1]), readers(&busy, [3, 1, 2])], [[1, 2, 3], [1, 3, 2]]);
+        assert_eq!([[1, 2, 3], [2, 3, 1], [3, 1, 2]].map(|ring| proposer(&busy, ring)), [1, 2, 3]);
+    }
+
+    #[test]
+    fn far_zone_is_asked_last_and_all_nodes_agree_that_it_does_not_propose() {
+        assert_eq!(readers(&picture(1, ZONES, &[]), [3, 2, 1]), [1, 2, 3]);
+        assert_eq!([1, 2, 3].map(|me| proposer(&picture(me, ZONES, &[]), [3, 2, 1])), [2; 3]);
+        assert_eq!(picture(1, ZONES, &[]).sick(), []);
+    }
+
+    #[test]
+    fn every_node_names_the_slow_one_and_avoids_it() {
+        for me in 1..=3 {
+            let picture = picture(me, SLOW_N2, &[]);
+            assert_eq!(picture.sick(), [(NodeNum(2), Sickness::Slow)]);
+            assert_eq!((proposer(&picture, [2, 3, 1]), picture.slowness_ms(NodeNum(2))), (3, 300));
+        }
+    }
+
+    #[test]
+    fn node_that_misses_writes_comes_last_even_for_itself() {
+        for me in 1..=3 {
+            let picture = picture(me, NEAR, &[(1, Sickness::DiskFrozen)]);
+            assert_eq!((readers(&picture, [1, 2, 3])[2], proposer(&picture, [1, 2, 3])), (1, 2));
+        }
+        assert_eq!(proposer(&picture(2, NEAR, &[(1, Sickness::HintsFull)]), [1, 2, 3]), 1);
+    }
+}

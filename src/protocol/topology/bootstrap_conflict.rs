@@ -1,0 +1,80 @@
+//! The reasons why a node cannot start, each with what a person can do.
+
+use crate::types::{ClusterId, Epoch, InstanceId, NodeNum};
+
+/// Why this node cannot start. Nothing was stored.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BootstrapConflict {
+    #[error(
+        "two nodes were started as {node}: instance {mine} at {here} (this one) and instance \
+         {other} at {there}; stop one of them, or give it another NODE_NUM"
+    )]
+    SameNumber { node: NodeNum, mine: InstanceId, here: String, other: InstanceId, there: String },
+    #[error(
+        "{setting} differs: {mine} here and {other} at {who} ({there}); nodes that bootstrap a \
+         cluster together need the same value"
+    )]
+    Mismatch { setting: &'static str, mine: u64, other: u64, who: NodeNum, there: String },
+    #[error(
+        "cluster {cluster} has {node} as instance {listed} at {there}, but this data directory is \
+         instance {mine}; start {node} with the data directory of that instance"
+    )]
+    Replaced {
+        cluster: ClusterId,
+        node: NodeNum,
+        listed: InstanceId,
+        there: String,
+        mine: InstanceId,
+    },
+    #[error(
+        "{node} comes from a backup as a new instance, but the old instance is still alive: {why}; start only one of them"
+    )]
+    Lives { node: NodeNum, why: String },
+    #[error(
+        "{node} (instance {mine}) is not a member of cluster {cluster} any more: it left, its join \
+         was aborted, or a3 recover gave it up. In epoch {epoch} the members are {members}. You \
+         can delete its data directory, and join again with an empty one"
+    )]
+    Removed { cluster: ClusterId, node: NodeNum, mine: InstanceId, epoch: Epoch, members: String },
+    /// The node must ask to join first.
+    #[error("cluster {cluster} has the members {members}, and {node} is not one of them yet")]
+    NotListed { cluster: ClusterId, node: NodeNum, members: String },
+    #[error(
+        "{node} is already a member of cluster {cluster} (instance {listed} at {there}). To add a \
+         member, give this node a number that none of {members} has. To replace that member when \
+         it is down for good, use a3 replace {node}"
+    )]
+    NumberTaken {
+        cluster: ClusterId,
+        node: NodeNum,
+        listed: InstanceId,
+        there: String,
+        members: String,
+    },
+    #[error(
+        "cluster {cluster} has no member {node} to replace; it has {members}. To replace one of \
+         these, give its number. To add {node} as a new member, use a3 join --node-num {}", node.0
+    )]
+    NumberFree { cluster: ClusterId, node: NodeNum, members: String },
+    #[error(
+        "this data directory belongs to cluster {mine}, and {there} to cluster {theirs}; check \
+         SEEDS and DATA_DIR. To join that cluster, this node needs an empty data directory"
+    )]
+    Foreign { mine: ClusterId, theirs: ClusterId, there: String },
+    #[error(
+        "this data directory belongs to cluster {cluster}, but its database is missing; put the \
+         database back, because a replica without its records must not serve"
+    )]
+    DatabaseLost { cluster: ClusterId },
+    #[error(
+        "CLUSTER_SIZE is {cluster_size}, but there are no SEEDS to find the other nodes; set \
+         SEEDS, or CLUSTER_SIZE=1 for a cluster with one node"
+    )]
+    Alone { cluster_size: u16 },
+    #[error(
+        "this data directory has accepted to bootstrap a cluster with {members} and may belong to \
+         it; start with SEEDS that name these nodes, or delete the data directory, which has no \
+         data yet"
+    )]
+    Promised { members: String },
+}

@@ -1,0 +1,246 @@
+//! The room on the disk. Values are rejected at a watermark, so that a reserve is left for all that
+//! makes room or keeps the node running: deletes, expiry, the purge, the clock, revocations.
+//!
+//! Caveats:
+//! - The file system does not report a quota. Only a failed write shows it, and it has no reserve.
+//! - Other programs may take the reserve. The spare file then leaves room for a start.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use rusqlite::Connection;
+use tokio::time::Instant;
+
+use super::engine::Mutation;
+use super::startup::connection::PAGE_BYTES;
+use super::status::StoreStatus;
+use crate::types::{DiskFault, Hlc};
+
+const MIB: u64 = 1024 * 1024;
+/// The reserve is this part of the disk, within the limits that follow.
+const RESERVE_PART: u64 = 32;
+const RESERVE_BYTES_MIN: u64 = 4 * MIB;
+const RESERVE_BYTES_MAX: u64 = 64 * MIB;
+/// The log may take this part of the free space, and at least the bytes that follow.
+const LOG_PART: u64 = 8;
+const LOG_BYTES_MIN: u64 = MIB;
+/// The spare file, and its size.
+const SPARE: &str = "spare";
+const SPARE_BYTES: u64 = MIB;
+/// Other programs use the disk, too. So no measurement counts for longer than this.
+const MEASURE_EVERY: Duration = Duration::from_secs(1);
+/// A value of this age is no new write. A read must copy it to a majority before it returns it.
+const SETTLED_AFTER_MS: u64 = 2_000;
+
+/// The sizes of the disk and of the store's files, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct DiskUsage {
+    pub(super) total: u64,
+    pub(super) free: u64,
+    /// The length of the database file, and the part of it that takes space on the disk.
+    pub(super) length: u64,
+    pub(super) allocated: u64,
+    /// The pages in use, also those that are only in the log yet.
+    pub(super) live: u64,
+    pub(super) log: u64,
+}
+
+impl DiskUsage {
+    pub(super) fn reserve(&self) -> u64 {
+        (self.total / RESERVE_PART).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX)
+    }
+
+    /// Returns the bytes that are left for values. It is negative below the watermark.
+    pub(super) fn room(&self) -> i64 {
+        if self.total == 0 {
+            // Some FUSE file systems report no sizes.
+            return i64::MAX / 2;
+        }
+        let [free, reserve] = [self.free, self.reserve()].map(|bytes| bytes as i64);
+        // A file system that compresses allocates less than the pages have.
+        let unused = (self.allocated as i64 - self.live as i64).max(-(self.log as i64));
+        // Free pages take new values, but the log needs free space.
+        (free + unused - reserve).min(if free < reserve / 4 { 0 } else { i64::MAX })
+    }
+}
+
+/// Measures the disk of a store.
+pub(super) struct Disk {
+    pub(super) database: PathBuf,
+    wal: PathBuf,
+    wal_bytes_max: u64,
+    /// The limit of the log by the last measurement. It falls with the free space.
+    log_limit: AtomicU64,
+}
+
+impl Disk {
+    pub(super) fn new(database: PathBuf, wal: PathBuf, wal_bytes_max: u64) -> Self {
+        Self { database, wal, wal_bytes_max, log_limit: AtomicU64::new(wal_bytes_max) }
+    }
+
+    pub(super) fn log_limit(&self) -> u64 {
+        self.log_limit.load(Ordering::Relaxed)
+    }
+
+    /// Returns the sizes that need no connection. Those that cannot be read are 0.
+    pub(super) fn files(&self) -> DiskUsage {
+        let (total, free) = space(&self.database).unwrap_or_default();
+        let database = fs::metadata(&self.database);
+        let (length, allocated) = database.map_or((0, 0), |file| (file.len(), file.blocks() * 512));
+        let log = fs::metadata(&self.wal).map_or(0, |file| file.len());
+        DiskUsage { total, free, length, allocated, live: length, log }
+    }
+
+    /// Returns all sizes, and tells the status whether values fit.
+    pub(super) fn measure(&self, conn: &Connection, status: &StoreStatus) -> DiskUsage {
+        let mut usage = self.files();
+        usage.live = live_bytes(conn).unwrap_or(usage.live);
+        if usage.total > 0 {
+            let limit = ((usage.free + usage.log) / LOG_PART).max(LOG_BYTES_MIN);
+            self.log_limit.store(limit.min(self.wal_bytes_max), Ordering::Relaxed);
+        }
+        if status.fault() == Some(DiskFault::Full) {
+            usage = DiskUsage { free: usage.reserve(), allocated: usage.live, ..usage };
+        }
+        status.set_watermark(usage.room() <= 0);
+        if usage.room() <= 0 {
+            free_spare(&self.database);
+        }
+        usage
+    }
+
+    /// Creates the spare file if there is room.
+    pub(super) fn keep_spare(&self, usage: &DiskUsage) {
+        let spare = self.database.with_file_name(SPARE);
+        if usage.room() > SPARE_BYTES as i64 && !spare.exists() {
+            // A part of it is as good as there can be.
+            let _ = fs::write(spare, vec![0; SPARE_BYTES as usize]);
+        }
+    }
+}
+
+/// Deletes the spare file beside a database if the disk has almost no space.
+pub(super) fn free_spare(database: &Path) {
+    let spare = database.with_file_name(SPARE);
+    if space(&spare).is_ok_and(|(_, free)| free < SPARE_BYTES / 4) {
+        // Without it, the next write reports the full disk.
+        let _ = fs::remove_file(spare);
+    }
+}
+
+/// Returns the size of the disk that has a file, and the free bytes that this process may use.
+pub(super) fn space(path: &Path) -> io::Result<(u64, u64)> {
+    let disk = rustix::fs::statvfs(path)?;
+    let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize).min(i64::MAX as u64 / 4);
+    Ok((bytes(disk.f_blocks), bytes(disk.f_bavail)))
+}
+
+/// Returns the bytes of the pages that are in use.
+pub(super) fn live_bytes(conn: &Connection) -> rusqlite::Result<u64> {
+    let pages = |pragma| conn.pragma_query_value(None, pragma, |row| row.get::<_, u32>(0));
+    Ok(u64::from(pages("page_count")?.saturating_sub(pages("freelist_count")?)) * PAGE_BYTES)
+}
+
+/// The room that the writer may use until it measures again.
+#[derive(Debug, Default)]
+pub(super) struct Allowance {
+    usage: DiskUsage,
+    spent: i64,
+    measured: Option<Instant>,
+}
+
+impl Allowance {
+    pub(super) fn new(usage: DiskUsage) -> Self {
+        Self { usage, spent: 0, measured: Some(Instant::now()) }
+    }
+
+    /// Whether the disk must be measured again. Far from the watermark that is seldom.
+    pub(super) fn is_outdated(&self) -> bool {
+        self.spent >= self.usage.room() / 8
+            || self.measured.is_none_or(|at| at.elapsed() >= MEASURE_EVERY)
+    }
+
+    /// Whether a mutation may be applied. If so, it counts as spent.
+    pub(super) fn admits(&mut self, change: &Mutation, is_background: bool, now: Hlc) -> bool {
+        // The contents go into the log and into the database, and may split a page.
+        let cost = 2 * change.content_bytes() as i64 + PAGE_BYTES as i64;
+        let left = self.usage.room() - self.spent;
+        // The last value may cross the watermark, so that the disk is then plainly full.
+        let fits = left + self.usage.reserve() as i64 / 2 >= cost;
+        let is_admitted = change.value_written().is_none_or(|written| {
+            let is_for_read = !is_background && now.ms() > written.ms() + SETTLED_AFTER_MS;
+            fits && (left > 0 || is_for_read)
+        });
+        self.spent += if is_admitted { cost } else { 0 };
+        is_admitted
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{Content, Key, Record, Token, Version, Writer};
+
+    const NOW: u64 = 10_000;
+
+    /// A disk of 400 MiB, which has a reserve of 12.5 MiB.
+    fn usage(free_mib: u64, unused_mib: u64) -> DiskUsage {
+        let (live, allocated) = (300 * MIB, (300 + unused_mib) * MIB);
+        let (total, free) = (400 * MIB, free_mib * MIB);
+        DiskUsage { total, free, length: allocated, allocated, live, log: MIB }
+    }
+
+    fn write(content: Content, written_ms: u64) -> Mutation {
+        let (key, written) = (Key::new("k").unwrap(), Hlc::from_ms(written_ms));
+        let record = Record::seal(&key, Version::plain(written, Writer(1)), written, content);
+        Mutation::Write { token: Token(0), key, record }
+    }
+
+    fn value(mib: u64, written_ms: u64) -> Mutation {
+        write(Content::value(vec![0; (mib * MIB) as usize]), written_ms)
+    }
+
+    fn admits(usage: DiskUsage, change: &Mutation, is_background: bool) -> bool {
+        Allowance::new(usage).admits(change, is_background, Hlc::from_ms(NOW))
+    }
+
+    #[test]
+    fn reserve_takes_deletes_but_no_new_values() {
+        assert!(admits(usage(13, 0), &value(1, NOW), false));
+        assert!(!admits(usage(13, 0), &value(8, NOW), false));
+        assert!(!admits(usage(12, 0), &value(0, NOW), false));
+        assert!(admits(usage(0, 0), &write(Content::Tombstone, NOW), true));
+        assert!(admits(usage(0, 0), &Mutation::ReserveClock(Hlc(1)), false));
+    }
+
+    #[test]
+    fn read_may_use_half_of_the_reserve_but_repair_may_not() {
+        assert!(admits(usage(12, 0), &value(1, 0), false));
+        assert!(!admits(usage(12, 0), &value(1, 0), true));
+        assert!(!admits(usage(7, 0), &value(1, 0), false));
+    }
+
+    #[test]
+    fn free_pages_are_room_while_the_log_has_space() {
+        assert!(admits(usage(12, 5), &value(1, NOW), false));
+        assert!(!admits(usage(1, 50), &value(0, NOW), false));
+    }
+
+    #[test]
+    fn values_of_one_batch_add_up() {
+        let mut allowance = Allowance::new(usage(17, 0));
+        let admitted = (0..9).filter(|_| allowance.admits(&value(1, NOW), false, Hlc::ZERO));
+        assert_eq!(admitted.count(), 3);
+        assert!(allowance.is_outdated());
+    }
+
+    #[test]
+    fn compression_and_unknown_sizes_do_not_look_full() {
+        assert!(DiskUsage { allocated: 30 * MIB, ..usage(50, 0) }.room() > 0);
+        assert!(DiskUsage::default().room() > 0);
+    }
+}
