@@ -91,4 +91,4 @@ def room(options: argparse.Namespace) -> None:
             cluster.settle(60)
         first.kill()
         fill(os.path.dirname(first.data))
-        check(first.start().wait_ready().delete("after").ok, "a node starts on a disk that another program has filled")
+        check(first.start().wait_ready().get("after").ok, "a node starts and reads on a disk that another program has filled")

@@ -157,7 +157,7 @@ impl RevokeToken {
 fn id_of(text: &str, known: &TokensBody) -> Result<String, CliError> {
     // Release 0.2.0 lists any text as revoked, without a name.
     let is_listed = |id: &str| known.tokens.iter().any(|one| one.id == id && !one.name.is_empty());
-    if TokenSigner::find_in(text).is_some() {
+    if let Some(text) = TokenSigner::find_in(text).map(|at| text[at..].trim_end()) {
         let id = TokenSigner::claims_of(text).map(|token| token.id.0).filter(|id| is_listed(id));
         return Ok(id.unwrap_or_else(|| text.to_owned()));
     }
@@ -170,8 +170,11 @@ fn id_of(text: &str, known: &TokensBody) -> Result<String, CliError> {
             // A revocation that found no majority is listed, and must be repeated.
             let revoked = with_name().max_by_key(|token| token.created_ms);
             let id = revoked.map(|token| token.id.clone());
-            id.or_else(|| AccessId::parse(text).map(|id| id.0))
-                .ok_or_else(|| CliError::NotFound(format!("no token has the name or id {text}")))
+            id.or_else(|| AccessId::parse(text).map(|id| id.0)).ok_or_else(|| {
+                // A text that is longer than any name may be a damaged token, which is secret.
+                let shown = if text.len() > 64 { "that you gave" } else { text };
+                CliError::NotFound(format!("no token has the name or id {shown}"))
+            })
         }
         _ => Err(CliError::Usage(format!(
             "{} tokens have this name; revoke them by their ids: {}",

@@ -72,7 +72,9 @@ impl SettingKind {
             SettingKind::Switch => "true or false",
             SettingKind::IpAddress => "an IP address",
             SettingKind::Host => "an IP address or a DNS name, without a port",
-            SettingKind::Hosts => "DNS names without ports, separated by commas",
+            SettingKind::Hosts => {
+                "DNS names in ASCII (Punycode) without ports, separated by commas"
+            }
             SettingKind::Addresses => "host:port addresses, separated by commas",
             SettingKind::Origins => {
                 "origins such as https://host or http://host:port, separated by commas"

@@ -22,13 +22,12 @@ use super::files::lacks_quota;
 use super::free_pages::Reclaim;
 use super::index::counters::Counters;
 use super::room::{Disk, DiskUsage};
-use super::startup::connection::{self, PAGE_BYTES};
+use super::startup::connection;
 use super::startup::migrations::KNOWN;
 use super::status::StoreStatus;
 use super::threads;
+use super::wal::{CheckpointMode, WalStatus, checkpoint};
 
-/// Bytes of a frame in the log: its header and one page.
-const FRAME_BYTES: u64 = PAGE_BYTES + 24;
 /// Bytes of the log that one step copies. Many, so that a page that changes often is copied once.
 const STEP_BYTES: u64 = 16 * 1024 * 1024;
 /// How long a writer at the limit waits for the log to restart, before it exceeds the limit. Only a
@@ -43,23 +42,6 @@ const RECLAIM_PAUSE: Duration = Duration::from_millis(250);
 const REWRITE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// How often a backup tries to complete a checkpoint. Each attempt may wait for readers.
 const SNAPSHOT_ATTEMPTS: usize = 50;
-
-/// The length of the log, and how much of it is in the database.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct WalStatus {
-    frames: u64,
-    checkpointed: u64,
-}
-
-impl WalStatus {
-    fn bytes(self) -> u64 {
-        self.frames * FRAME_BYTES
-    }
-
-    fn waiting_bytes(self) -> u64 {
-        self.frames.saturating_sub(self.checkpointed) * FRAME_BYTES
-    }
-}
 
 struct CheckpointSignal {
     due: bool,
@@ -82,28 +64,6 @@ pub(super) struct Checkpointer {
     status: Arc<StoreStatus>,
     book: Arc<Counters>,
     pub(super) disk: Disk,
-}
-
-enum CheckpointMode {
-    /// Copies nothing: returns the state of the log.
-    Noop,
-    /// Copies as much as possible without waiting for readers or writers.
-    Passive,
-    /// Copies everything and waits for readers. The next write then restarts the log.
-    Restart,
-}
-
-fn checkpoint(conn: &Connection, mode: &CheckpointMode) -> rusqlite::Result<(bool, WalStatus)> {
-    let sql = match mode {
-        CheckpointMode::Noop => "PRAGMA wal_checkpoint(NOOP)",
-        CheckpointMode::Passive => "PRAGMA wal_checkpoint(PASSIVE)",
-        CheckpointMode::Restart => "PRAGMA wal_checkpoint(RESTART)",
-    };
-    conn.prepare_cached(sql)?.query_row([], |row| {
-        // -1 if there is no log.
-        let frames = |column| row.get::<_, i64>(column).map(|n| n.max(0) as u64);
-        Ok((row.get::<_, i64>(0)? != 0, WalStatus { frames: frames(1)?, checkpointed: frames(2)? }))
-    })
 }
 
 impl Checkpointer {
@@ -146,17 +106,25 @@ impl Checkpointer {
             let before = signal.restarts;
             let waited = self.restarted.wait_while_for(
                 &mut signal,
-                |signal| signal.restarts == before,
+                |signal| signal.restarts == before && !signal.pinned,
                 LIMIT_WAIT,
             );
             if waited.timed_out() {
-                signal.pinned = true;
                 drop(signal);
-                tracing::warn!(
-                    bytes = log.bytes(),
-                    "the write-ahead log exceeds its limit, because a reader uses an old snapshot"
-                );
+                self.mark_pinned(log);
             }
+        }
+    }
+
+    /// Lets the writer go on, although the log cannot restart.
+    fn mark_pinned(&self, log: WalStatus) {
+        let was_pinned = std::mem::replace(&mut self.signal.lock().pinned, true);
+        self.restarted.notify_one();
+        if !was_pinned {
+            tracing::warn!(
+                bytes = log.bytes(),
+                "the write-ahead log may exceed its limit, because a reader uses an old snapshot"
+            );
         }
     }
 
@@ -183,16 +151,12 @@ impl Checkpointer {
             if may_rewrite && !has_written && is_worth_rewriting(&usage) {
                 may_rewrite = self.between_commits(conn, || self.rewrite(conn)).unwrap_or(true);
             } else if reclaim.is_due(&usage) {
-                self.between_commits(conn, || reclaim.step(file));
+                self.between_commits(conn, || reclaim.step(file, &usage));
                 pause = RECLAIM_PAUSE;
             }
             self.publish_sizes();
         }
-        let last = if self.status.writable() {
-            self.attempt(conn, &CheckpointMode::Passive)
-        } else {
-            None
-        };
+        let last = self.attempt(conn, &CheckpointMode::Passive);
         let checkpointed = last.is_some_and(|(blocked, log)| !blocked && log.waiting_bytes() == 0);
         if !self.status.writable() {
             connection::leave_log(conn);
@@ -229,7 +193,14 @@ impl Checkpointer {
             return None;
         }
         let _gate = self.book.gate();
-        self.attempt(conn, &CheckpointMode::Restart).filter(|(blocked, _)| !blocked)?;
+        let (is_blocked, log) = self.attempt(conn, &CheckpointMode::Restart)?;
+        if is_blocked {
+            // Otherwise each further attempt would make commits wait for the same reader.
+            if log.waiting_bytes() > self.disk.log_limit() / 4 {
+                self.mark_pinned(log);
+            }
+            return None;
+        }
         let mut signal = self.signal.lock();
         (signal.restarts, signal.pinned, signal.left_bytes) = (signal.restarts + 1, false, 0);
         self.restarted.notify_one();
@@ -280,6 +251,10 @@ impl Checkpointer {
     /// Returns whether another connection kept the checkpoint from completing, and the state of the
     /// log. Returns `None` after an error; the next step tries again.
     fn attempt(&self, conn: &Connection, mode: &CheckpointMode) -> Option<(bool, WalStatus)> {
+        // After a failed sync, the next one may succeed although the pages are lost.
+        if !self.status.writable() {
+            return None;
+        }
         match checkpoint(conn, mode) {
             Ok(done) => {
                 self.status.metrics.checkpoints.increment(1);

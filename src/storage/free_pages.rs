@@ -13,7 +13,7 @@
 use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -83,9 +83,10 @@ impl FreePages {
 pub(super) struct Reclaim {
     /// The page at which the running pass continues.
     next: Option<u64>,
-    /// The unused bytes that the last pass could not return. `None` until they are measured.
-    left_over: Option<u64>,
-    has_passed: bool,
+    /// The bytes in use when that pass began.
+    live_before: u64,
+    /// The unused bytes that the last pass could not return.
+    left_over: u64,
     has_failed: bool,
 }
 
@@ -94,18 +95,23 @@ impl Reclaim {
     pub(super) fn is_due(&mut self, usage: &DiskUsage) -> bool {
         let unused = usage.allocated.saturating_sub(usage.live);
         if self.next.is_none() && !self.has_failed {
-            let before = self.left_over.unwrap_or(if self.has_passed { unused } else { 0 });
-            let left_over = *self.left_over.insert(before.min(unused));
-            let is_worth = unused - left_over >= UNUSED_BYTES_MIN.max(usage.live / UNUSED_PART);
-            self.next = is_worth.then_some(0);
+            self.left_over = self.left_over.min(unused);
+            if unused - self.left_over >= UNUSED_BYTES_MIN.max(usage.live / UNUSED_PART) {
+                (self.next, self.live_before) = (Some(0), usage.live);
+            }
         }
         self.next.is_some()
     }
 
     /// Continues the pass for a moment. See the invariants of this file.
-    pub(super) fn step(&mut self, file: &File) {
+    pub(super) fn step(&mut self, file: &File, usage: &DiskUsage) {
         match self.next.map_or(Ok(None), |from| make_holes(file, from)) {
-            Ok(next) => *self = Self { next, has_passed: true, ..Self::default() },
+            Ok(next) => {
+                // Pages that became free behind the pass are for the next one.
+                let allocated = file.metadata().map_or(0, |file| file.blocks() * 512);
+                self.left_over = allocated.saturating_sub(self.live_before.max(usage.live));
+                self.next = next;
+            }
             Err(error) => {
                 tracing::warn!(%error, "cannot return free space to the file system; the database reuses it");
                 (self.next, self.has_failed) = (None, true);

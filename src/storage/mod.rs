@@ -42,6 +42,7 @@ mod startup;
 mod status;
 mod store;
 mod threads;
+mod wal;
 mod writer;
 
 #[cfg(test)]

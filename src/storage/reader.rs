@@ -11,11 +11,13 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use rusqlite::{CachedStatement, Connection};
 use smallvec::SmallVec;
+use tokio::time::Instant;
 
 use super::engine::floors::FloorTable;
 use super::engine::row::{self, AFTER_RECORD, LoadedHint, LoadedRow};
@@ -34,7 +36,10 @@ const PAGE_BYTES_MAX: usize = 1024 * 1024;
 
 /// Limit of the large values that were read and are still in memory, in bytes. The size of a value
 /// is unknown before the read, so no earlier limit can count it.
-const VALUE_BYTES_HELD_MAX: usize = 256 * 1024 * 1024;
+const VALUE_BYTES_HELD_MAX: usize = 192 * 1024 * 1024;
+/// After this time, a batch rejects the reads of values that are larger than a page. Otherwise a
+/// crowd of them would keep all other reads waiting.
+const DRAIN_TIME: Duration = Duration::from_millis(100);
 
 /// A read of one key.
 pub(super) struct PointRead {
@@ -75,17 +80,14 @@ impl Drop for HeldValue {
 }
 
 impl ReadQueue {
-    /// Counts the value of a reply as held. Rejects the read if too much is held already.
+    /// Counts the value of a reply as held.
     fn hold(&self, mut reply: ReplicaReply) -> ReplicaReply {
         if let ReplicaReply::Record { record: Some(record), .. } = &mut reply
             && let Content::Value { bytes, .. } = &mut record.content
             && bytes.len() > SMALL_VALUE_BYTES_MAX
         {
-            let before = self.held_bytes.fetch_add(bytes.len(), Ordering::Relaxed);
+            self.held_bytes.fetch_add(bytes.len(), Ordering::Relaxed);
             *bytes = Bytes::from_owner(HeldValue(bytes.clone(), Arc::clone(&self.held_bytes)));
-            if before >= VALUE_BYTES_HELD_MAX {
-                return ReplicaReply::Refused(Refusal::Overloaded);
-            }
         }
         reply
     }
@@ -177,7 +179,16 @@ impl ReaderThread {
         // read has a snapshot of its own.
         let open =
             self.conn.prepare_cached("BEGIN").and_then(|mut begin| begin.execute([])).is_ok();
+        let began = Instant::now();
         for PointRead { slot, key, part, hints, reply_to } in reads.drain(..) {
+            let is_over = |limit| row::large_bytes(&self.conn, slot, &key) > limit;
+            let is_crowded = self.queue.held_bytes.load(Ordering::Relaxed) >= VALUE_BYTES_HELD_MAX;
+            if is_crowded && part == ReadPart::Record && is_over(SMALL_VALUE_BYTES_MAX)
+                || began.elapsed() > DRAIN_TIME && is_over(PAGE_BYTES_MAX)
+            {
+                reply_to.send(Ok(ReplicaReply::Refused(Refusal::Overloaded)));
+                continue;
+            }
             let targets = if hints { &targets[..] } else { &[] };
             let reply = reply_to_read(&source, &self.floors, now, (slot, &key), part, targets);
             reply_to.send(Ok(self.queue.hold(reply)));

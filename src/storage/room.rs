@@ -1,5 +1,6 @@
 //! The room on the disk. Values are rejected at a watermark, so that a reserve is left for all that
 //! makes room or keeps the node running: deletes, expiry, the purge, the clock, revocations.
+//! Deletes and expiry stop before its last quarter, which the purge needs to free their tombstones.
 //!
 //! Caveats:
 //! - The file system does not report a quota. Only a failed write shows it, and it has no reserve.
@@ -18,6 +19,7 @@ use tokio::time::Instant;
 use super::engine::Mutation;
 use super::startup::connection::PAGE_BYTES;
 use super::status::StoreStatus;
+use super::wal::{CheckpointMode, checkpoint};
 use crate::types::{DiskFault, Hlc};
 
 const MIB: u64 = 1024 * 1024;
@@ -47,6 +49,8 @@ pub(super) struct DiskUsage {
     /// The pages in use, also those that are only in the log yet.
     pub(super) live: u64,
     pub(super) log: u64,
+    /// The part of the log that is not in the database yet. A checkpoint may need as much space.
+    pub(super) waiting: u64,
 }
 
 impl DiskUsage {
@@ -64,7 +68,16 @@ impl DiskUsage {
         // A file system that compresses allocates less than the pages have.
         let unused = (self.allocated as i64 - self.live as i64).max(-(self.log as i64));
         // Free pages take new values, but the log needs free space.
-        (free + unused - reserve).min(if free < reserve / 4 { 0 } else { i64::MAX })
+        (free + unused - reserve).min(self.room_for_deletes() - reserve / 4)
+    }
+
+    /// Returns the bytes that are left for rows without a value. A log that took more could not be
+    /// copied into the database, and so would never become shorter.
+    fn room_for_deletes(&self) -> i64 {
+        if self.total == 0 {
+            return i64::MAX / 2;
+        }
+        self.free as i64 - self.waiting as i64 - self.reserve() as i64 / 4
     }
 }
 
@@ -92,24 +105,23 @@ impl Disk {
         let database = fs::metadata(&self.database);
         let (length, allocated) = database.map_or((0, 0), |file| (file.len(), file.blocks() * 512));
         let log = fs::metadata(&self.wal).map_or(0, |file| file.len());
-        DiskUsage { total, free, length, allocated, live: length, log }
+        DiskUsage { total, free, length, allocated, live: length, log, waiting: 0 }
     }
 
     /// Returns all sizes, and tells the status whether values fit.
     pub(super) fn measure(&self, conn: &Connection, status: &StoreStatus) -> DiskUsage {
         let mut usage = self.files();
         usage.live = live_bytes(conn).unwrap_or(usage.live);
+        usage.waiting =
+            checkpoint(conn, &CheckpointMode::Noop).map_or(0, |(_, log)| log.waiting_bytes());
         if usage.total > 0 {
             let limit = ((usage.free + usage.log) / LOG_PART).max(LOG_BYTES_MIN);
             self.log_limit.store(limit.min(self.wal_bytes_max), Ordering::Relaxed);
         }
-        if status.fault() == Some(DiskFault::Full) {
-            usage = DiskUsage { free: usage.reserve(), allocated: usage.live, ..usage };
+        if status.fault() == Some(DiskFault::Full) && usage.room() > 0 {
+            usage = DiskUsage { free: usage.reserve(), allocated: usage.live, waiting: 0, ..usage };
         }
         status.set_watermark(usage.room() <= 0);
-        if usage.room() <= 0 {
-            free_spare(&self.database);
-        }
         usage
     }
 
@@ -171,10 +183,13 @@ impl Allowance {
         let left = self.usage.room() - self.spent;
         // The last value may cross the watermark, so that the disk is then plainly full.
         let fits = left + self.usage.reserve() as i64 / 2 >= cost;
-        let is_admitted = change.value_written().is_none_or(|written| {
-            let is_for_read = !is_background && now.ms() > written.ms() + SETTLED_AFTER_MS;
-            fits && (left > 0 || is_for_read)
-        });
+        let is_admitted = match change.value_written() {
+            Some(written) => {
+                let is_for_read = !is_background && now.ms() > written.ms() + SETTLED_AFTER_MS;
+                fits && (left > 0 || is_for_read) && self.usage.room_for_deletes() > self.spent
+            }
+            None => !change.adds_rows() || self.usage.room_for_deletes() > self.spent,
+        };
         self.spent += if is_admitted { cost } else { 0 };
         is_admitted
     }
@@ -191,7 +206,7 @@ mod tests {
     fn usage(free_mib: u64, unused_mib: u64) -> DiskUsage {
         let (live, allocated) = (300 * MIB, (300 + unused_mib) * MIB);
         let (total, free) = (400 * MIB, free_mib * MIB);
-        DiskUsage { total, free, length: allocated, allocated, live, log: MIB }
+        DiskUsage { total, free, length: allocated, allocated, live, log: MIB, waiting: 0 }
     }
 
     fn write(content: Content, written_ms: u64) -> Mutation {
@@ -213,7 +228,14 @@ mod tests {
         assert!(admits(usage(13, 0), &value(1, NOW), false));
         assert!(!admits(usage(13, 0), &value(8, NOW), false));
         assert!(!admits(usage(12, 0), &value(0, NOW), false));
-        assert!(admits(usage(0, 0), &write(Content::Tombstone, NOW), true));
+        assert!(admits(usage(4, 0), &write(Content::Tombstone, NOW), true));
+    }
+
+    #[test]
+    fn last_quarter_of_the_reserve_is_for_the_checkpoint_and_the_node() {
+        let delete = write(Content::Tombstone, NOW);
+        assert!(!admits(usage(3, 0), &delete, false));
+        assert!(!admits(DiskUsage { waiting: 8 * MIB, ..usage(11, 0) }, &delete, false));
         assert!(admits(usage(0, 0), &Mutation::ReserveClock(Hlc(1)), false));
     }
 

@@ -78,9 +78,9 @@ impl Health {
         } else {
             let facts: HealthBody = read(&value)?;
             if facts.status == "unavailable" {
-                return Err(CliError::Unavailable(summary(&facts)));
+                return Err(CliError::Unavailable(summary(&facts, &[])));
             }
-            summary(&facts)
+            summary(&facts, &[])
         };
         if self.output.is_json() { output::json(&value) } else { output::line(&line) }
     }
@@ -105,7 +105,7 @@ pub(in crate::cli) async fn ready(
 }
 
 /// Formats the cluster's health: if nodes are down or sick, also what works, and what to do.
-pub(super) fn summary(health: &HealthBody) -> String {
+pub(super) fn summary(health: &HealthBody, dead_zones: &[&str]) -> String {
     let HealthBody { status, slots_total, slots_at_quorum, slots_unavailable, .. } = health;
     let hints = match health.hints_pending {
         0 => String::new(),
@@ -121,8 +121,9 @@ pub(super) fn summary(health: &HealthBody) -> String {
         [one] => Some(format!("{one} is down or unreachable")),
         many => Some(format!("{} are down or unreachable", many.join(", "))),
     };
+    let zones = dead_zones.iter().map(|zone| format!("all of zone {zone} is down"));
     let causes: Vec<String> =
-        down.into_iter().chain(health.sick.iter().map(|s| s.text.clone())).collect();
+        zones.chain(down).chain(health.sick.iter().map(|s| s.text.clone())).collect();
     let mut lines = vec![format!("{status}: {}{hints}", causes.join("; "))];
     // A node of an older release reports only what is reachable.
     let without_writes = health.slots_without_writes.max(*slots_unavailable);
@@ -154,6 +155,11 @@ pub(super) fn summary(health: &HealthBody) -> String {
         ));
     }
     lines.extend(health.sick.iter().map(|sickness| format!("to do: {}", sickness.advice)));
+    lines.extend(
+        dead_zones
+            .iter()
+            .map(|zone| format!("to do: check the power and the network of zone {zone}")),
+    );
     match &health.members_down[..] {
         [] => {}
         [node] => lines.push(format!(
@@ -187,21 +193,21 @@ mod tests {
     #[test]
     fn healthy_cluster_takes_one_line() {
         let fine = health("healthy", 256, 0, &[]);
-        assert_eq!(summary(&fine), "healthy: every key has all its replicas");
+        assert_eq!(summary(&fine, &[]), "healthy: every key has all its replicas");
         let hints = HealthBody { hints_pending: 7, ..fine };
-        assert!(summary(&hints).ends_with("; 7 hints to deliver"));
+        assert!(summary(&hints, &[]).ends_with("; 7 hints to deliver"));
     }
 
     #[test]
     fn summary_says_what_works_what_fails_and_what_to_do() {
-        let text = summary(&health("degraded", 86, 0, &[2]));
+        let text = summary(&health("degraded", 86, 0, &[2]), &[]);
         let lines: Vec<&str> = text.lines().map(str::trim).collect();
         assert_eq!(lines[0], "degraded: n2 is down or unreachable");
         assert_eq!(lines[1], "works: plain reads and writes of all keys");
         assert_eq!(lines[2], "fails: conditional and linearizable requests in 170 of 256 slots");
         assert!(lines[3].starts_with("to do: start n2 again"), "{text}");
 
-        let text = summary(&health("unavailable", 0, 86, &[2, 3]));
+        let text = summary(&health("unavailable", 0, 86, &[2, 3]), &[]);
         assert!(text.starts_with("unavailable: n2, n3 are down or unreachable\n"), "{text}");
         for part in
             ["in 170 of 256 slots", "?consistency=one", "reads and writes in 86 of 256 slots"]
@@ -209,7 +215,9 @@ mod tests {
             assert!(text.contains(part), "{part}: {text}");
         }
         assert!(text.contains("start n2, n3 again") && text.ends_with("a3 recover"), "{text}");
-        let nothing = summary(&health("unavailable", 0, 256, &[2, 3]));
+        let text = summary(&health("degraded", 256, 0, &[2, 3]), &["b"]);
+        assert!(text.starts_with("degraded: all of zone b is down; n2, n3 are down"), "{text}");
+        let nothing = summary(&health("unavailable", 0, 256, &[2, 3]), &[]);
         assert!(!nothing.contains("works: "), "{nothing}");
     }
 }

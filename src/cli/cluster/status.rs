@@ -137,8 +137,8 @@ fn read<T: DeserializeOwned>(value: Option<&Value>) -> Option<T> {
 fn render(report: &StatusReport, is_wide: bool) -> String {
     let StatusReport { cluster, health, facts, .. } = report;
     let members = if is_wide { all_columns } else { members };
-    let about =
-        [about(cluster, is_wide), summary(health), copies(report), tombstones(report)].join("\n");
+    let summary = summary(health, &zones::dead(&cluster.members));
+    let about = [about(cluster, is_wide), summary, copies(report), tombstones(report)].join("\n");
     let mut text = format!(
         "{about}{}{}{}\n\n{}",
         zones::line(&cluster.members),

@@ -34,7 +34,9 @@ use crate::http::server::access::TokenHolder;
 use crate::http::server::shares::{Requester, Share};
 use crate::http::{Api, ApiState};
 use crate::node::Node;
-use crate::node::kv::import::{BYTES_HELD_MAX, ImportEntry, ImportError, ImportLine, Options};
+use crate::node::kv::import::{
+    BYTES_HELD_MAX, ImportEntry, ImportError, ImportLine, LineResult, Options,
+};
 use crate::node::kv::request::Outcome;
 use crate::rest::problem::ImportBody;
 use crate::types::Content;
@@ -128,10 +130,10 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
         usual_bytes,
         long_line: None,
     };
+    let options = Options { restamp, is_admin, attempt: api.request_timeout };
     let result = if dry_run {
-        Box::pin(source.preview()).await
+        Box::pin(source.preview(options)).await
     } else {
-        let options = Options { restamp, is_admin, attempt: api.request_timeout };
         let on_result =
             |line: ImportLine, line_result| tally.lock().count(line.number, &line.key, line_result);
         let lines = stream::unfold(source, async |mut source| {
@@ -240,9 +242,12 @@ impl ImportSource<'_> {
     ///
     /// # Errors
     /// If the rest of the body cannot be read.
-    async fn preview(&mut self) -> Result<(), ImportError<Problem>> {
+    async fn preview(&mut self, options: Options) -> Result<(), ImportError<Problem>> {
         while let Some(line) = self.next().await.map_err(ImportError::Source)? {
-            self.tally.lock().preview(&line);
+            match self.api.node.needs_admin(&line, options).map(LineResult::Refused) {
+                Some(refused) => self.tally.lock().count(line.number, &line.key, refused),
+                None => self.tally.lock().preview(&line),
+            }
         }
         Ok(())
     }

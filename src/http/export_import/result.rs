@@ -98,6 +98,7 @@ impl ImportTally {
             LineResult::Refused(refusal) => {
                 let code = match refusal {
                     LineRefusal::Ahead { .. } | LineRefusal::NeedsAdmin { .. } => Code::ClockSkew,
+                    LineRefusal::CountNeedsAdmin => Code::NotAllowed,
                     LineRefusal::TooLarge => Code::ValueTooLarge,
                     LineRefusal::Differs => Code::VersionConflict,
                     LineRefusal::EndTooFar | LineRefusal::Damaged => Code::BadLine,

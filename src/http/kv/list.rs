@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
+use axum::body::HttpBody as _;
 use axum::extract::State;
 use axum::http::header::{LINK, VARY};
 use axum::http::{HeaderMap, HeaderValue, Uri};
@@ -28,7 +29,6 @@ use crate::node::listing::{KeyPage, ListRequest};
 use crate::protocol::listing::behind;
 use crate::rest::records::{ListingEndBody, ListingEndLine, ListingLineBody, PageBody};
 use crate::types::Key;
-use crate::types::limits::LISTING_BYTES_MAX;
 use crate::types::limits::{DELIMITER_BYTES_MAX, KEY_BYTES_MAX, LISTING_ITEMS_MAX};
 
 /// Default number of keys on a page.
@@ -120,16 +120,26 @@ async fn list(
         let timeouts = PageTimeouts { page: timeout, retry: Duration::ZERO };
         return stream_pages(&api, &client, request, timeouts, NDJSON, writer).await;
     }
-    let _room = api.turns.room_for(&client, LISTING_BYTES_MAX, None).await?;
-    let page =
-        api.node.list(request.clone(), Instant::now() + timeout).await.map_err(problem_of)?;
+    let until = Instant::now() + timeout;
+    let read = async || api.node.list(request.clone(), until).await.map_err(problem_of);
+    let mut response = page_response(&request, &read().await?);
+    let (bytes, mut _room) = (response.body().size_hint().lower() as usize, None);
+    if !api.turns.has_room_for(&client, bytes) {
+        drop(response);
+        _room = Some(api.turns.room_for(&client, bytes, until).await?);
+        response = page_response(&request, &Box::pin(read()).await?);
+    }
+    Ok(api.turns.counted_response(&client, response).await)
+}
+
+fn page_response(request: &ListRequest, page: &KeyPage) -> Response {
     let cursor = page.next.as_ref().map(|position| encoded(position));
-    let link = cursor.as_ref().and_then(|cursor| link(&request, cursor));
-    let mut response = ([(VARY, "accept")], Json(PageBody::of(&page, cursor))).into_response();
+    let link = cursor.as_ref().and_then(|cursor| link(request, cursor));
+    let mut response = ([(VARY, "accept")], Json(PageBody::of(page, cursor))).into_response();
     if let Some(link) = link {
         response.headers_mut().insert(LINK, link);
     }
-    Ok(api.turns.counted_response(&client, response).await)
+    response
 }
 
 /// Parses the query. Returns the request and the timeout of a page.

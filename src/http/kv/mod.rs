@@ -21,7 +21,7 @@ use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use axum::routing;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -45,6 +45,7 @@ use crate::node::kv::request::{
 use crate::rest::records::{ReceiptBody, RecordBody};
 use crate::types::limits::SMALL_VALUE_BYTES_MAX;
 use crate::types::{ContentType, Key, Level, Record, Ttl};
+use turns::LARGE_WAIT;
 use watch::WatchPermit;
 
 /// Maximum number of concurrent long polls. More requests get a 503.
@@ -94,6 +95,9 @@ parameters! {
     }
 }
 
+/// The pause before a read is repeated that replicas have rejected twice for their memory.
+const CROWDED_PAUSE: Duration = Duration::from_millis(100);
+
 const VIEW: ParameterKind<()> =
     ParameterKind::new("record", |text| (text == b"record").then_some(()), || words(["record"]));
 
@@ -128,7 +132,7 @@ pub(super) async fn get(State(api): Api, request: Request) -> Result<Response, P
     let failed = |failure| problem_of(FailedOperation::Read, failure);
     let read = async || {
         let turn = api.turns.read(&client, params.timeout).await?;
-        api.node.get(get(turn.deadline)).await.map_err(failed)
+        Ok::<_, Problem>(api.node.get(get(turn.deadline)).await)
     };
     let mut found = match params.wait {
         None => read().await?,
@@ -141,16 +145,33 @@ pub(super) async fn get(State(api): Api, request: Request) -> Result<Response, P
             let is_change = |found: &ReadResult| conditions.is_change(found);
             // Boxed, so that the futures of other reads need no memory for it.
             let changed = api.node.get_new(get(now + timeout), timeout, is_change, now + wait);
-            Box::pin(changed).await.map_err(failed)?
+            Box::pin(changed).await
         }
     };
-    let (bytes, mut _room) = (found.record.as_ref().map_or(0, Record::content_bytes), None);
-    if parts.method != Method::HEAD && !api.turns.has_room_for(&client, bytes) {
-        // The request waits without the value, which would need that memory.
+    let (mut room, mut until) = (None, None);
+    // A read waits for room without its value, which would need that memory.
+    loop {
+        let bytes = match &found {
+            Ok(found) if room.is_none() && parts.method != Method::HEAD => {
+                Some(found.record.as_ref().map_or(0, Record::content_bytes))
+                    .filter(|bytes| !api.turns.has_room_for(&client, *bytes))
+            }
+            Err(failure) if failure.is_crowded() => Some(api.bodies.value_bytes_max()),
+            _ => None,
+        };
+        let Some(bytes) = bytes else { break };
+        let until = *until.get_or_insert(Instant::now() + params.timeout.unwrap_or(LARGE_WAIT));
+        if room.take().is_some() {
+            sleep(CROWDED_PAUSE).await;
+        }
+        if found.is_err() && Instant::now() >= until {
+            break;
+        }
         drop(found);
-        _room = Some(api.turns.room_for(&client, bytes, params.timeout).await?);
+        room = Some(api.turns.room_for(&client, bytes, until).await?);
         found = Box::pin(read()).await?;
     }
+    let found = found.map_err(failed)?;
     let mut response =
         response::found(&key, &found, &conditions, record_view, api.node.present_ms());
     if response.body().size_hint().lower() > SMALL_VALUE_BYTES_MAX as u64 {
@@ -317,9 +338,10 @@ async fn write(
         Edit::Write(NewContent::Value { bytes, .. }) => bytes.len(),
         _ => 0,
     };
-    let turn = api.turns.write(&Requester::of(&parts.extensions), bytes, timeout).await?;
     let level = level.unwrap_or_default();
-    Ok(api.node.write(write_of(key, (level, turn.deadline), conditions, &parts.method, edit)).await)
+    let turn = api.turns.write(&Requester::of(&parts.extensions), (bytes, level), timeout).await?;
+    let write = write_of(key, (level, turn.deadline), conditions, &parts.method, edit);
+    Ok(turn.run(api.node.write(write)).await)
 }
 
 /// Returns a write for the key's register if the request requires it. Otherwise it is a write for

@@ -4,32 +4,39 @@
 //! is done. A request that waits too long is rejected before any work. Its default timeout begins
 //! with its turn.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::response::Response;
 use bytes::Bytes;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::http::options::Options;
 use crate::http::request::parameter::TIMEOUT_MAX;
 use crate::http::response::problem::{Code, Problem};
 use crate::http::server::shares::{Requester, Share, SharedLimit};
+use crate::node::kv::batch::KEYS_AT_ONCE;
+use crate::types::Level;
 use crate::types::limits::{SMALL_VALUE_BYTES_MAX, transfer_time};
 
-/// Maximum number of operations that run at a time, without large writes.
+/// Maximum number of operations that run at a time, without large writes. Batches have as many
+/// of their own.
 const OPERATIONS_MAX: usize = 1024;
+/// The bytes of the shortest operation of a batch.
+const OPERATION_BYTES_MIN: usize = r#"{"op":"get","key":"k"},"#.len();
 /// Maximum bytes of the large writes that run at a time. One transaction has as many.
 const WRITE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Maximum bytes of the large responses that wait for their clients.
 const RESPONSE_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// How long a large write or response waits for its turn, unless the request has a timeout.
-const LARGE_WAIT: Duration = Duration::from_secs(30);
+pub(super) const LARGE_WAIT: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub(in crate::http) struct Turns {
     operations: Arc<SharedLimit>,
+    batched: Arc<SharedLimit>,
     write_bytes: Arc<SharedLimit>,
     response_bytes: Arc<SharedLimit>,
     /// The default timeout. It grows with the largest value, as any operation may read one, or wait
@@ -40,7 +47,23 @@ pub(in crate::http) struct Turns {
 /// The turn of an operation, which lasts until this is dropped.
 pub(super) struct Turn {
     pub(super) deadline: Instant,
-    _share: Share,
+    _operations: Option<Share>,
+    /// The share of a large write, and how long the disks may need for it.
+    bytes: Option<(Share, Duration)>,
+}
+
+impl Turn {
+    /// Runs a write. One that takes longer than the disks need waits for a member, so the next
+    /// large write may begin.
+    pub(super) async fn run<T>(mut self, write: impl Future<Output = T>) -> T {
+        let mut write = pin!(write);
+        if let Some((_share, time)) = self.bytes.take()
+            && let Ok(result) = Box::pin(timeout(time, &mut write)).await
+        {
+            return result;
+        }
+        write.await
+    }
 }
 
 impl Turns {
@@ -49,6 +72,7 @@ impl Turns {
             options.value_bytes_max.saturating_sub(Options::default().value_bytes_max);
         Self {
             operations: SharedLimit::new(OPERATIONS_MAX),
+            batched: SharedLimit::new(OPERATIONS_MAX),
             write_bytes: SharedLimit::new(WRITE_BYTES_MAX),
             response_bytes: SharedLimit::new(RESPONSE_BYTES_MAX),
             timeout: options.request_timeout + transfer_time(unusual_bytes),
@@ -72,17 +96,23 @@ impl Turns {
     pub(super) async fn write(
         &self,
         client: &Requester,
-        bytes: usize,
+        (bytes, level): (usize, Level),
         timeout: Option<Duration>,
     ) -> Result<Turn, Problem> {
         if bytes <= SMALL_VALUE_BYTES_MAX {
             return self.small(client, timeout, self.default_for(self.timeout)).await;
         }
-        self.large_write(client, bytes, timeout, self.timeout).await
+        let until = Instant::now() + timeout.unwrap_or(LARGE_WAIT);
+        let share = self.write_bytes.take(client, bytes, until).await.ok_or_else(no_turn)?;
+        let default = self.default_for(self.timeout);
+        let deadline = timeout.map_or_else(|| Instant::now() + default, |_| until);
+        // At this level, one silent member keeps every write waiting.
+        let time = if level == Level::All { default / 4 } else { default };
+        Ok(Turn { deadline, _operations: None, bytes: Some((share, time)) })
     }
 
-    /// Waits for the turn of these bytes. `usual` is the default timeout without any bytes.
-    pub(super) async fn large_write(
+    /// Waits for the turn of a batch with a body of this many bytes.
+    pub(super) async fn batch(
         &self,
         client: &Requester,
         bytes: usize,
@@ -90,9 +120,16 @@ impl Turns {
         usual: Duration,
     ) -> Result<Turn, Problem> {
         let until = Instant::now() + timeout.unwrap_or(LARGE_WAIT);
-        let share = self.write_bytes.take(client, bytes, until).await.ok_or_else(no_turn)?;
+        let mut large = None;
+        if bytes > SMALL_VALUE_BYTES_MAX {
+            let share = self.write_bytes.take(client, bytes, until).await.ok_or_else(no_turn)?;
+            large = Some((share, self.default_for(self.timeout)));
+        }
+        // Estimated, because a parsed batch needs more memory while it waits.
+        let at_once = (bytes / OPERATION_BYTES_MIN).clamp(1, KEYS_AT_ONCE);
+        let share = self.batched.take(client, at_once, until).await.ok_or_else(no_turn)?;
         let deadline = timeout.map_or_else(|| Instant::now() + self.default_for(usual), |_| until);
-        Ok(Turn { deadline, _share: share })
+        Ok(Turn { deadline, _operations: Some(share), bytes: large })
     }
 
     /// A write may wait at the disks for all large writes that run.
@@ -108,11 +145,11 @@ impl Turns {
     ) -> Result<Turn, Problem> {
         let until = Instant::now() + timeout.unwrap_or(default);
         if let Some(share) = self.operations.try_take(client, 1) {
-            return Ok(Turn { deadline: until, _share: share });
+            return Ok(Turn { deadline: until, _operations: Some(share), bytes: None });
         }
         let share = self.operations.take(client, 1, until).await.ok_or_else(no_turn)?;
         let deadline = timeout.map_or_else(|| Instant::now() + default, |_| until);
-        Ok(Turn { deadline, _share: share })
+        Ok(Turn { deadline, _operations: Some(share), bytes: None })
     }
 
     /// Whether a response of this length may be kept for its client now.
@@ -125,9 +162,8 @@ impl Turns {
         &self,
         client: &Requester,
         bytes: usize,
-        timeout: Option<Duration>,
+        until: Instant,
     ) -> Result<Share, Problem> {
-        let until = Instant::now() + timeout.unwrap_or(LARGE_WAIT);
         self.response_bytes.take(client, bytes, until).await.ok_or_else(|| {
             let detail = "responses that other clients have not read yet use all the memory for responses; try again later";
             Problem::new(Code::Overloaded, detail)

@@ -123,7 +123,7 @@ codes! {
     LineTooLong = "line-too-long", PAYLOAD_TOO_LARGE, false, "A line of an import is too long",
         "This line of the import is longer than a line with the longest value can be. It was not written. The other lines are not affected.";
     BatchFull = "batch-answer-full", PAYLOAD_TOO_LARGE, true, "The batch response is full",
-        "The gets before this one have returned 16 MiB of values. Send this get again in another batch, or alone.";
+        "The gets before this one have returned 16 MiB of values, or the node has no memory for more responses. Send this get again in another batch, or alone.";
     KeyTooLong = "key-too-long", URI_TOO_LONG, false, "The key is too long",
         "A key has at most 1024 bytes after percent-decoding.";
     UriTooLong = "uri-too-long", URI_TOO_LONG, false, "The URL is too long",

@@ -7,7 +7,7 @@
 //! Invariants:
 //! - Operations on one key run one after the other, in the given order. Those on different keys run
 //!   in any order.
-//! - An operation with the result [`NotExecuted::Late`] or [`NotExecuted::Full`] was never started.
+//! - An operation with the result [`NotExecuted::Late`] or [`NotExecuted::Full`] has no effect.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,7 +20,7 @@ use crate::node::Node;
 use crate::types::{Content, Key};
 
 /// Number of keys with an operation in progress.
-const KEYS_AT_ONCE: usize = 64;
+pub const KEYS_AT_ONCE: usize = 64;
 /// Limit of value bytes that one batch reads. No read starts once they are reached, so a batch has
 /// at most this and [`KEYS_AT_ONCE`] more values in memory.
 const VALUE_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -56,7 +56,7 @@ pub enum NotExecuted {
     Failed(Failure),
     /// The deadline of the batch passed before the operation could start.
     Late,
-    /// The reads before it have reached the byte limit of a batch.
+    /// The response has no room for the value of this read.
     Full,
 }
 
@@ -123,7 +123,8 @@ fn by_key(operations: Vec<BatchOperation>) -> Vec<Vec<(usize, BatchOperation)>> 
     groups
 }
 
-fn value_bytes(found: &ReadResult) -> usize {
+/// Returns the bytes of the value that a read has found.
+pub fn value_bytes(found: &ReadResult) -> usize {
     match found.record.as_ref().map(|record| &record.content) {
         Some(Content::Value { bytes, .. }) => bytes.len(),
         _ => 0,

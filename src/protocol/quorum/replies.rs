@@ -156,6 +156,11 @@ impl<T> Replies<T> {
         }
     }
 
+    /// Whether no majority is left without the replicas that are slow.
+    pub fn needs_slow_replica(&self) -> bool {
+        !self.meets(Level::Quorum, |reply| matches!(reply, Reply::Given(_) | Reply::Silent))
+    }
+
     /// Whether enough home replicas of every write set have a reply that counts.
     pub(super) fn meets(&self, level: Level, counts: impl Fn(&Reply<T>) -> bool) -> bool {
         self.meets_with(level, counts, |_| 0)

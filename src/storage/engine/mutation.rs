@@ -118,6 +118,21 @@ impl Mutation {
         }
     }
 
+    /// Whether it may add rows for keys, even without a value.
+    pub(in crate::storage) fn adds_rows(&self) -> bool {
+        use Mutation::{Absorb, Accept, EndDue, Hint, Prepare, Remember, Write};
+        matches!(
+            self,
+            Write { .. }
+                | Hint { .. }
+                | Prepare { .. }
+                | Accept { .. }
+                | Remember { .. }
+                | EndDue { .. }
+                | Absorb(_)
+        )
+    }
+
     /// Returns when its value was written. `None` if it stores no value.
     pub(in crate::storage) fn value_written(&self) -> Option<Hlc> {
         let written = |record: &Record| (!record.is_tombstone()).then_some(record.written);

@@ -259,6 +259,15 @@ pub(in crate::storage) fn load(
     select.query_row(params![slot.0, key.as_bytes()], |row| LoadedRow::of(row, key)).optional()
 }
 
+/// Returns the length of a record's large value without reading it, or 0. It is not verified.
+pub(in crate::storage) fn large_bytes(conn: &Connection, slot: Slot, key: &Key) -> usize {
+    conn.prepare_cached("SELECT large_bytes FROM records WHERE slot = ?1 AND key = ?2")
+        .and_then(|mut select| {
+            select.query_row(params![slot.0, key.as_bytes()], |row| row.get::<_, u32>(0))
+        })
+        .map_or(0, |bytes| bytes as usize)
+}
+
 /// A hint, with the columns that only hints have.
 pub(in crate::storage) struct LoadedHint {
     pub(in crate::storage) row: LoadedRow,

@@ -23,8 +23,8 @@ fn chosen(arguments: &[&str]) -> Result<String, CliError> {
 
 #[test]
 fn one_number_begins_there_and_several_run_alone() {
-    assert_eq!(chosen(&[]).unwrap(), "1 2 3 4 5 6 7 8 9 10");
-    assert_eq!(chosen(&["8"]).unwrap(), "8 9 10");
+    assert_eq!(chosen(&[]).unwrap(), "1 2 3 4 5 6 7 8 9 10 11");
+    assert_eq!(chosen(&["8"]).unwrap(), "8 9 10 11");
     assert_eq!(chosen(&["8", "--check"]).unwrap(), "8");
     assert_eq!(chosen(&["8", "2"]).unwrap(), "8 2");
     for missing in ["0", "12"] {

@@ -15,7 +15,6 @@ use axum::http::HeaderValue;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::Response;
 use serde_json::Value;
-use tokio::time::Instant;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -26,6 +25,7 @@ use crate::http::response::problem::{Code, Problem};
 use crate::http::server::access::{RefusedInPart, TokenHolder};
 use crate::http::server::shares::Requester;
 use crate::http::{Api, ApiState};
+use crate::node::kv::batch::{BatchResult, NotExecuted, value_bytes};
 use crate::rest::records::BatchBody;
 use crate::types::Level;
 use operation::{BatchOperationBody, Defaults, ParsedOperation};
@@ -34,10 +34,6 @@ use operation::{BatchOperationBody, Defaults, ParsedOperation};
 const OPERATIONS_MAX: usize = 1000;
 /// The default timeout of a batch, as a multiple of REQUEST_TIMEOUT.
 const TIMEOUTS: u32 = 10;
-/// A batch takes the turn of a write of at least this many bytes, as it may have many operations.
-const TURN_BYTES_MIN: usize = 128 * 1024;
-/// The memory that a batch reserves for the values of its gets, at most.
-const EXPECTED_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     OpenApiRouter::new().routes(routes!(batch))
@@ -74,18 +70,9 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
     let sender = Requester::of(&parts.extensions);
     let buffered = api.bodies.read_batch(&sender, body).await?;
     let usual_timeout = (api.request_timeout * TIMEOUTS).min(TIMEOUT_MAX);
-    let bytes = buffered.bytes.len().max(TURN_BYTES_MIN);
-    let turn = api.turns.large_write(&sender, bytes, params.timeout, usual_timeout).await?;
+    let turn =
+        api.turns.batch(&sender, buffered.bytes.len(), params.timeout, usual_timeout).await?;
     let (values, deadline) = (operations(&buffered.bytes)?, turn.deadline);
-    let gets = values.iter().filter(|operation| operation["op"] == "get").count();
-    let expected = (gets * api.bodies.value_bytes_max()).min(EXPECTED_BYTES_MAX);
-    let _room = match gets {
-        0 => None,
-        _ => {
-            let left = deadline.saturating_duration_since(Instant::now());
-            Some(api.turns.room_for(&sender, expected, Some(left)).await?)
-        }
-    };
     let defaults = Defaults { level: params.consistency, deadline, bodies: &api.bodies };
     let client = TokenHolder::of(&parts.extensions);
     let permitted = |operation: Result<ParsedOperation, Problem>| {
@@ -99,7 +86,8 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
         .map(permitted)
         .collect();
     let operations = items.iter().flatten().map(|item| item.operation.clone()).collect();
-    let results = api.node.batch(operations, deadline).await;
+    let mut results = turn.run(api.node.batch(operations, deadline)).await;
+    drop_values_without_room(&mut results, |bytes| api.turns.has_room_for(&sender, bytes));
     let response = json(&BatchBody::of(&items, &results));
     let mut response = api.turns.counted_response(&sender, response).await;
     let is_refused =
@@ -108,6 +96,21 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
         response.extensions_mut().insert(RefusedInPart);
     }
     Ok(response)
+}
+
+/// A batch cannot wait for room and run again, as a single read does.
+fn drop_values_without_room(
+    results: &mut [Result<BatchResult, NotExecuted>],
+    has_room_for: impl Fn(usize) -> bool,
+) {
+    let mut kept = 0;
+    for result in results {
+        let Ok(BatchResult::Found(found)) = result else { continue };
+        match kept + value_bytes(found) {
+            bytes if has_room_for(bytes) => kept = bytes,
+            _ => *result = Err(NotExecuted::Full),
+        }
+    }
 }
 
 /// Returns the operations in a body.

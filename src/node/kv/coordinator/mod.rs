@@ -33,7 +33,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::node::kv::request::{Failure, FailureKind, Outcome};
 use crate::node::parts::NodeParts;
 use crate::node::trace;
-use crate::ports::{ReplicaCall, ReplicaRequest, ReplyTo};
+use crate::ports::{Refusal, ReplicaCall, ReplicaRequest, ReplyTo};
 use crate::protocol::quorum::Reachability;
 use crate::protocol::topology::ring::{Placement, Ring};
 use crate::types::{Epoch, Level, NodeNum, ReplyError, Topology};
@@ -131,6 +131,11 @@ impl Coordinator {
 }
 
 impl Failure {
+    /// Whether a replica has rejected the operation because it has too much in progress.
+    pub fn is_crowded(&self) -> bool {
+        self.failed.iter().any(|(_, error)| *error == ReplyError::Refused(Refusal::Overloaded))
+    }
+
     /// Returns a failure of an operation that had sent nothing yet.
     pub(in crate::node) fn before(kind: FailureKind, level: Level) -> Self {
         Self {

@@ -26,6 +26,9 @@ const NEW_S: u64 = 24 * 60 * 60;
 const AHEAD_MS_MAX: u64 = 366 * 24 * 60 * 60 * 1000;
 /// How far any client's line may be ahead of the time, in milliseconds.
 const RIGHT_CLOCKS_DIFFER_MS: u64 = 1_000;
+/// The count of conditional writes in any client's line. A higher one could leave the key no room
+/// for further conditional writes.
+const RMW_MAX: u32 = u32::MAX / 2;
 
 /// The write that a line results in.
 enum LineWrite {
@@ -51,8 +54,8 @@ impl Node {
         let mut pause = PAUSE_FIRST;
         loop {
             // Checked for each attempt, as a wrong wall clock may have been noticed since.
-            if let Some(ahead_ms) = self.needs_admin(line, options) {
-                return Ok(LineResult::Refused(LineRefusal::NeedsAdmin { ahead_ms }));
+            if let Some(refusal) = self.needs_admin(line, options) {
+                return Ok(LineResult::Refused(refusal));
             }
             let deadline = (Instant::now() + options.attempt).min(until);
             match self.import_once(line, &mut write, deadline).await {
@@ -141,14 +144,19 @@ impl Node {
         }
     }
 
-    /// Returns by how many milliseconds a line is ahead, if its client may not import it for this.
-    fn needs_admin(&self, line: &ImportLine, options: Options) -> Option<u64> {
+    /// Returns why the client may not import the version of a line.
+    pub fn needs_admin(&self, line: &ImportLine, options: Options) -> Option<LineRefusal> {
         let ImportEntry::Exact { version, written, .. } = &line.entry else { return None };
         let (timestamp, clock) = (version.hlc.max(*written), &self.parts.clock);
-        if options.is_admin || options.restamp || timestamp <= clock.last() {
+        if options.is_admin || options.restamp {
             return None;
         }
+        if version.rmw > RMW_MAX {
+            return Some(LineRefusal::CountNeedsAdmin);
+        }
         too_far_ahead(timestamp, clock.present_ms(), RIGHT_CLOCKS_DIFFER_MS)
+            .filter(|_| timestamp > clock.last())
+            .map(|ahead_ms| LineRefusal::NeedsAdmin { ahead_ms })
     }
 
     /// Advances the hybrid clock to the timestamp of a line. The record must not be newer than the

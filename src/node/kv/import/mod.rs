@@ -104,6 +104,11 @@ pub enum LineRefusal {
          unless you set restamp=true"
     )]
     NeedsAdmin { ahead_ms: u64 },
+    #[error(
+        "its version counts over a billion conditional writes; only an administrator may import it, \
+         unless you set restamp=true"
+    )]
+    CountNeedsAdmin,
     #[error("its expiry time is too far in the future")]
     EndTooFar,
     #[error("its value is too large for the home replicas")]

@@ -309,7 +309,7 @@ impl ImportFold {
         self.homes.failed(|_, reply| reply.error())
     }
 
-    /// Whether every home replica without the record reported a full disk.
+    /// Whether every home replica without the record reported a full disk, or is about to reply.
     pub fn disks_full(&self) -> bool {
         self.homes.disks_full(has_record)
     }

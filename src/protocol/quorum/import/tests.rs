@@ -199,8 +199,8 @@ fn permanent_rejection_by_a_majority_ends_the_import() {
     let full = refused(Refusal::DiskFull);
     let mut fold = ImportFold::new(placement(&[&[1, 2]], &[]), &old(), LATELY);
     fold.start(&all_up);
-    fold.on_write(n(1), &full, &all_up);
     assert!(!fold.disks_full());
+    fold.on_write(n(1), &full, &all_up);
     fold.on_write(n(2), &fresh(), &all_up);
     assert!(fold.disks_full() && fold.has_stored());
     assert_eq!(

@@ -212,14 +212,14 @@ impl ProposerFold {
         if let Ok(ReplicaReply::Preempted { promised }) = &reply {
             self.preempted_by = self.preempted_by.max(Some(*promised));
         }
-        let state = match &mut self.round {
+        let (state, needs_slow_replica) = match &mut self.round {
             ProposerPhase::Prepare(replies) => {
                 let promise = match reply {
                     Ok(ReplicaReply::Promised(promise)) => Reply::Given(promise),
                     other => Reply::failed(&other),
                 };
                 replies.on_reply(from, promise);
-                replies.state()
+                (replies.state(), replies.needs_slow_replica())
             }
             ProposerPhase::Accept { replies, .. } => {
                 let accepted = match reply {
@@ -227,11 +227,15 @@ impl ProposerFold {
                     other => Reply::failed(&other),
                 };
                 replies.on_reply(from, accepted);
-                replies.state()
+                (replies.state(), replies.needs_slow_replica())
             }
             ProposerPhase::Idle | ProposerPhase::Write { .. } => return ProposerStep::Wait,
         };
         match state {
+            // A higher ballot at the fast replicas is quicker than the reply of the slow one.
+            QuorumState::Waiting if needs_slow_replica && self.preempted_by > Some(self.ballot) => {
+                self.on_majority_lost()
+            }
             QuorumState::Waiting => ProposerStep::Wait,
             QuorumState::Failed => self.on_majority_lost(),
             QuorumState::Met if matches!(self.round, ProposerPhase::Prepare(_)) => {
