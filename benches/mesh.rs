@@ -11,12 +11,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use a3::mesh::{MeshPeers, Options, serve};
-use a3::ports::{
+use a3::system::{SystemEntropy, Tasks};
+use a3_ports::{
     Deliveries, Destination, Header, Inbox, PeerError, PeerHandler, PeerReply, PeerRequest, Peers,
     ReplicaCall, ReplicaReply, ReplicaRequest, ReplicaResult, ReplyTo,
 };
-use a3::system::{SystemEntropy, Tasks};
-use a3::types::{
+use a3_types::{
     Condition, Content, Edit, EntityTags, Epoch, Hlc, InstanceId, Key, NewContent, NodeNum, OpId,
     Proposal, Record, Verdict, Version, Writer,
 };

@@ -8,17 +8,16 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use a3::ports::{
+use a3::system::{SystemClock, SystemEntropy};
+use a3_ports::{
     Entropy, Inbox, ReadPart, ReplicaReply, ReplicaRequest, ReplicaResult, ReplyTo, Store,
     Submission,
 };
-use a3::storage::{Options, SqliteStore, SyncMode};
-use a3::system::{SystemClock, SystemEntropy};
-use a3::types::{
+use a3_storage::{Options, SqliteStore, SyncMode};
+use a3_types::{
     Accepted, Ballot, ClusterId, Content, Hlc, IdempotencyHistory, Key, NodeNum, OpId, Record,
     TokenSeed, Version, Writer,
 };

@@ -7,6 +7,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use a3_ports::{Clock, Entropy, Spawn};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
@@ -16,8 +17,6 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-
-use crate::ports::{Clock, Entropy, Spawn};
 
 /// Keeps the system from giving huge pages to this process. An idle node would fill them only in
 /// part, and need 13 MiB more.

@@ -10,11 +10,11 @@ use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::str::FromStr;
 use std::time::Duration;
 
+use a3_types::units::{parse_duration, show_duration};
 use clap::Args;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 
 use super::CliError;
-use crate::types::units::{parse_duration, show_duration};
 
 /// The beginning and the end of a key that is printed with escapes.
 const QUOTES: (&[u8], &[u8]) = (b"$'", b"'");
@@ -134,8 +134,9 @@ pub(super) async fn wait_for<T>(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn read(text: &str) -> Vec<u8> {
         KeyArg::of(text.into()).0

@@ -7,16 +7,16 @@
 use std::path::{Path, PathBuf};
 use std::sync::{LazyLock, OnceLock};
 
+use a3_ports::{Clock as _, Entropy as _};
+use a3_types::{AccessId, AccessToken};
 use hyper::Uri;
 use hyper::header::HeaderValue;
 
 use super::CliError;
 use super::host::HTTPS;
 use crate::config::is_loopback;
-use crate::ports::{Clock as _, Entropy as _};
 use crate::security::ClusterCa;
 use crate::system::{SystemClock, SystemEntropy};
-use crate::types::{AccessId, AccessToken};
 
 /// The CA in the directory of a secured development cluster. The cluster stays secured as long as
 /// it has this file.

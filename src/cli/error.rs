@@ -6,11 +6,11 @@
 use std::io::Write as _;
 use std::process::ExitCode;
 
+use a3_types::Slot;
 use serde_json::json;
 
 use crate::config::ConfigError;
 use crate::rest::problem::ProblemBody;
-use crate::types::Slot;
 
 /// The reason why a command failed. The variant decides the exit code, and the text is for people.
 #[derive(Debug, PartialEq, thiserror::Error)]

@@ -5,12 +5,12 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_types::limits::MEMBERS_MAX;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use hyper::Uri;
 use parking_lot::Mutex;
 
 use super::arguments::{NodeArg, duration};
-use crate::types::limits::MEMBERS_MAX;
 
 /// The beginning of an address with TLS.
 pub(super) const HTTPS: &str = "https://";
@@ -212,8 +212,9 @@ impl FromArgMatches for HostArgs {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use clap::Parser;
+
+    use super::*;
 
     #[derive(Parser)]
     struct Line {

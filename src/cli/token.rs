@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use a3_types::AccessId;
 use clap::{Args, Subcommand};
 use hyper::Method;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
@@ -13,7 +14,6 @@ use super::client::{self, Client, HostArgs, block_on, fetch};
 use super::output::{self, Output, time};
 use crate::rest::tokens::{NewTokenBody, RevocationBody, TokenBody, TokensBody};
 use crate::security::TokenSigner;
-use crate::types::AccessId;
 
 /// Create, list and revoke the access tokens of clients.
 #[derive(Debug, Args)]

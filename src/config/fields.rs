@@ -4,10 +4,11 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use a3_protocol::topology::bootstrap::JoinMode;
+use a3_types::NodeNum;
+
 use super::reader::{SettingReader, narrow};
 use super::table;
-use crate::protocol::topology::bootstrap::JoinMode;
-use crate::types::NodeNum;
 
 /// The guarantee for acknowledged writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,9 +54,9 @@ pub struct Config {
     /// How this node joins the cluster if it is not a member yet. The command decides this, not a
     /// setting.
     pub place: JoinMode,
-    /// 1 to [`REPLICATION_FACTOR_MAX`](crate::types::limits::REPLICATION_FACTOR_MAX).
+    /// 1 to [`REPLICATION_FACTOR_MAX`](a3_types::limits::REPLICATION_FACTOR_MAX).
     pub replication_factor: u8,
-    /// 1 to [`MEMBERS_MAX`](crate::types::limits::MEMBERS_MAX).
+    /// 1 to [`MEMBERS_MAX`](a3_types::limits::MEMBERS_MAX).
     pub cluster_size: u16,
     pub data_dir: PathBuf,
     pub debug_log: bool,
@@ -66,7 +67,7 @@ pub struct Config {
     /// Time between two anti-entropy rounds.
     pub anti_entropy_interval: Duration,
     pub hint_bytes_max: u64,
-    /// At most [`VALUE_BYTES_CEILING`](crate::types::limits::VALUE_BYTES_CEILING).
+    /// At most [`VALUE_BYTES_CEILING`](a3_types::limits::VALUE_BYTES_CEILING).
     pub value_bytes_max: usize,
     pub clock_skew_max: Duration,
     pub request_timeout: Duration,
@@ -75,7 +76,7 @@ pub struct Config {
     /// Host names that clients may use for this node, in addition to the built-in ones.
     pub http_hosts: Vec<String>,
     pub zone: Option<String>,
-    /// 0 to [`WEIGHT_MAX`](crate::types::limits::WEIGHT_MAX).
+    /// 0 to [`WEIGHT_MAX`](a3_types::limits::WEIGHT_MAX).
     pub weight: u32,
     /// The syntax is that of `tracing_subscriber`'s `EnvFilter`.
     pub log_filter: String,

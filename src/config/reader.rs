@@ -3,12 +3,12 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use a3_types::limits::ADDRESS_BYTES_MAX;
+use a3_types::units::{parse_bytes, parse_duration};
 use tracing_subscriber::EnvFilter;
 
 use super::raw::{Origin, RawConfig, StatedSetting};
 use super::table::{self, Setting, SettingKind};
-use crate::types::limits::ADDRESS_BYTES_MAX;
-use crate::types::units::{parse_bytes, parse_duration};
 
 /// A setting's value after its own check.
 pub(super) enum SettingValue {

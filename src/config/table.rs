@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use crate::types::limits::{
+use a3_types::limits::{
     MEMBERS_MAX, REPLICATION_FACTOR_MAX, VALUE_BYTES_CEILING, WEIGHT_MAX, ZONE_BYTES_MAX,
 };
-use crate::types::units::{show_bytes, show_duration};
+use a3_types::units::{show_bytes, show_duration};
 
 /// The texts that a setting accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,12 +4,13 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use a3_protocol::repair::purge::seal_age_ms;
+use a3_types::limits::ADDRESS_BYTES_MAX;
+use a3_types::units::show_duration;
+
 use super::raw::{Origin, RawConfig};
 use super::reader::SettingReader;
 use super::{Config, ConfigError, table};
-use crate::protocol::repair::purge::seal_age_ms;
-use crate::types::limits::ADDRESS_BYTES_MAX;
-use crate::types::units::show_duration;
 
 /// Checks every setting and the rules between them.
 ///

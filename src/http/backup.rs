@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use a3_ports::{Backup, BackupError};
+use a3_types::BackupAbout;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::HeaderName;
@@ -18,8 +20,6 @@ use super::request::query::NoParameters;
 use super::response::date;
 use super::response::problem::{Code, Problem};
 use super::{Api, ApiState};
-use crate::ports::{Backup, BackupError};
-use crate::types::BackupAbout;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     OpenApiRouter::new().routes(routes!(backup))
@@ -83,8 +83,9 @@ fn problem_of(error: BackupError) -> Problem {
 
 #[cfg(test)]
 mod tests {
+    use a3_types::{BackupRows, ClusterId, Epoch, InstanceId, NodeNum};
+
     use super::*;
-    use crate::types::{BackupRows, ClusterId, Epoch, InstanceId, NodeNum};
 
     #[test]
     fn backup_name_has_node_instance_and_time() {

@@ -8,6 +8,7 @@
 
 use std::sync::Arc;
 
+use a3_node::kv::request::Outcome;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse as _, Response};
 use axum::{Json, Router, routing};
@@ -19,7 +20,6 @@ use super::response::problem::{Code, Problem};
 use super::server::hosts::is_on_loopback;
 use super::server::sites::is_allowed;
 use super::{Api, ApiState};
-use crate::node::kv::request::Outcome;
 
 /// Maximum length of a request, in bytes.
 const BODY_BYTES_MAX: usize = 2 << 10;

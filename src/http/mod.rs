@@ -48,9 +48,10 @@ pub use options::{DevPanel, DevPanelError, Options};
 pub use response::problem::{About, problem_kinds};
 pub use server::accept::serve;
 
-use crate::metrics::Metric;
-use crate::node::Node;
-use crate::ports::Entropy;
+use a3_node::Node;
+use a3_ports::Entropy;
+use a3_ports::metrics::Metric;
+
 use crate::security::TokenSigner;
 use request::body::BodyBudget;
 use server::accept::Handler;

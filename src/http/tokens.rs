@@ -2,6 +2,11 @@
 
 use std::sync::Arc;
 
+use a3_node::access::{AccessError, Informed};
+use a3_node::kv::request::Outcome;
+use a3_protocol::access::ListedToken;
+use a3_types::limits::ACCESS_PREFIXES_MAX;
+use a3_types::{AccessId, AccessToken, Grants, Ttl};
 use axum::extract::{Path, Request, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
@@ -16,13 +21,8 @@ use super::response::problem::{Code, Problem};
 use super::server::access::TokenHolder;
 use super::server::audit::TokenChange;
 use super::{Api, ApiState};
-use crate::node::access::{AccessError, Informed};
-use crate::node::kv::request::Outcome;
-use crate::protocol::access::ListedToken;
 use crate::rest::tokens::{MissingMemberBody, NewTokenBody, RevocationBody, TokenBody, TokensBody};
 use crate::security::TokenSigner;
-use crate::types::limits::ACCESS_PREFIXES_MAX;
-use crate::types::{AccessId, AccessToken, Grants, Ttl};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     OpenApiRouter::new().routes(routes!(list, create)).routes(routes!(revoke))

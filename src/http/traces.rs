@@ -9,6 +9,10 @@ use std::collections::{BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use a3_node::Node;
+use a3_node::trace::{RecordedSteps, Recorder, Recording};
+use a3_types::limits::TRACES_MAX;
+use a3_types::{AccessId, Key, NodeNum, TraceStep};
 use axum::Json;
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
@@ -27,12 +31,8 @@ use super::response::problem::{Code, Problem};
 use super::server::access::TokenHolder;
 use super::server::hosts::ConnectionAddresses;
 use super::{Api, ApiState};
-use crate::node::Node;
-use crate::node::trace::{RecordedSteps, Recorder, Recording};
 use crate::rest::traces::{TraceBody, TraceStepBody, TracesBody};
 use crate::rest::{key_texts, names};
-use crate::types::limits::TRACES_MAX;
-use crate::types::{AccessId, Key, NodeNum, TraceStep};
 
 pub(super) const TRACE_HELP: &str = "Records the steps of this request. The response stays the same. `GET /traces/{id}` at the same node returns the steps, by the `X-Request-Id` of the response.";
 

@@ -13,6 +13,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use a3_ports::{Header, PeerError};
+use a3_types::InstanceId;
 use futures_util::stream::{self, Stream, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
@@ -25,9 +27,7 @@ use tonic::transport::server::Connected;
 
 use super::Options;
 use super::endpoint::{MeshStream, send_promptly};
-use crate::ports::{Header, PeerError};
 use crate::security::{HandshakeError, MemberTls, begins_with_tls};
-use crate::types::InstanceId;
 
 /// The pause after a connection could not be accepted.
 const ACCEPT_REST: Duration = Duration::from_millis(100);

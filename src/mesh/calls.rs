@@ -10,14 +10,14 @@
 
 use std::sync::Arc;
 
+use a3_ports::{PeerError, PeerReply, PeerRequest};
+use a3_types::InstanceId;
 use tokio::time::{Instant, timeout_at};
 
 use super::channels::{Channels, PooledChannel};
 use super::context::MeshContext;
 use super::wire::{self, CallMessage, proto, status};
 use super::{endpoint, message_size};
-use crate::ports::{PeerError, PeerReply, PeerRequest};
-use crate::types::InstanceId;
 
 /// Makes the calls.
 pub(super) struct UnaryCalls {

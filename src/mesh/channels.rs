@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use a3_ports::PeerError;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio_util::sync::CancellationToken;
@@ -16,7 +17,6 @@ use tonic::transport::Channel;
 use super::context::MeshContext;
 use super::endpoint::{self, STREAMS_MAX};
 use super::progress::Progress;
-use crate::ports::PeerError;
 
 /// At most [`channels_max`](super::Options::channels_max) connections. A new one replaces the least
 /// recently used one.

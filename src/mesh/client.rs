@@ -4,6 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use a3_ports::{
+    Delivery, Destination, Entropy, PeerError, PeerHandler, PeerReply, PeerRequest, Peers,
+    ReplicaCall, ReplyTo, Spawn,
+};
+use a3_types::{InstanceId, NodeNum};
 use futures_util::future::BoxFuture;
 use parking_lot::RwLock;
 use smallvec::smallvec;
@@ -17,11 +22,6 @@ use super::metrics::Metrics;
 use super::stream::link;
 use super::stream::peer::{Peer, PeerAddress};
 use super::stream::pending::PendingRequests;
-use crate::ports::{
-    Delivery, Destination, Entropy, PeerError, PeerHandler, PeerReply, PeerRequest, Peers,
-    ReplicaCall, ReplyTo, Spawn,
-};
-use crate::types::{InstanceId, NodeNum};
 
 /// How often deadlines are checked. A timeout may be reported this much too late.
 const SWEEP: Duration = Duration::from_millis(100);

@@ -2,14 +2,14 @@
 
 use std::sync::{Arc, Weak};
 
+use a3_ports::{Entropy, Header, PeerError, PeerHandler, ReplyTo, Spawn};
+use a3_types::{InstanceId, NodeNum};
 use tokio::sync::SetOnce;
 use tokio::time::Instant;
 
 use super::Options;
 use super::metrics::Metrics;
 use super::wire::{self, proto};
-use crate::ports::{Entropy, Header, PeerError, PeerHandler, ReplyTo, Spawn};
-use crate::types::{InstanceId, NodeNum};
 
 /// The node behind the mesh, and the ports, options and metrics of its connections.
 pub(super) struct MeshContext {

@@ -5,6 +5,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::{PeerError, Spawn};
+use a3_types::InstanceId;
+use a3_types::limits::{MESH_MESSAGE_BYTES_MAX, VALUE_BYTES_CEILING};
 use hyper::Uri;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
@@ -19,10 +22,7 @@ use super::Options;
 use super::progress::{CountedStream, Progress};
 use super::resolver::Resolver;
 use super::wire::proto::mesh_client::MeshClient;
-use crate::ports::{PeerError, Spawn};
 use crate::security::{HandshakeError, TlsStream};
-use crate::types::InstanceId;
-use crate::types::limits::{MESH_MESSAGE_BYTES_MAX, VALUE_BYTES_CEILING};
 
 /// Maximum size of a message that this node reads: two values of the maximum size, and the other
 /// fields. A promise contains both the accepted and the stored record.
@@ -131,6 +131,12 @@ pub(super) fn client(channel: Channel) -> MeshClient<Channel> {
 
 #[cfg(test)]
 mod tests {
+    use a3_ports::ReplicaReply;
+    use a3_types::limits::REGISTER_RESULTS_MAX;
+    use a3_types::{
+        Accepted, Ballot, Content, Floor, Hlc, IdempotencyHistory, IdempotencyId,
+        IdempotencyRecord, IdempotentResult, OpId, Promise, Record, Version, Writer,
+    };
     use bytes::Bytes;
     use prost::Message;
     use tokio::net::TcpListener;
@@ -138,12 +144,6 @@ mod tests {
     use super::*;
     use crate::mesh::wire::proto;
     use crate::mesh::wire::replica::{self, LastTopology};
-    use crate::ports::ReplicaReply;
-    use crate::types::limits::REGISTER_RESULTS_MAX;
-    use crate::types::{
-        Accepted, Ballot, Content, Floor, Hlc, IdempotencyHistory, IdempotencyId,
-        IdempotencyRecord, IdempotentResult, OpId, Promise, Record, Version, Writer,
-    };
 
     #[tokio::test]
     async fn outgoing_connection_does_not_occupy_a_port() {

@@ -5,16 +5,17 @@
 //! replica's reply, unless it carries a topology. Messages and queues therefore stay within their
 //! limits.
 
-use super::wire::register::is_as_stored;
-use crate::ports::{PeerRequest, ReplicaCall, ReplicaReply, ReplicaRequest, ReplicaResult};
-use crate::types::limits::{
+use a3_ports::{PeerRequest, ReplicaCall, ReplicaReply, ReplicaRequest, ReplicaResult};
+use a3_types::limits::{
     CHANGES_BYTES_MAX, CHANGES_PAGE_MAX, KEY_BYTES_MAX, MESH_MESSAGE_BYTES_MAX, NAMES_BYTES_MAX,
     NAMES_MAX, SCAN_BYTES_MAX,
 };
-use crate::types::{
+use a3_types::{
     Accepted, ChangesRequest, CompareDepth, Condition, EntityTags, LeafEntry, Proposal, Record,
     Span, Trace, WatchFilter,
 };
+
+use super::wire::register::is_as_stored;
 
 /// Size of a request without its key and content: ids, versions, checksum, framing, and its entry
 /// in the tables of this node.
@@ -156,6 +157,12 @@ fn state(accepted: &Accepted) -> usize {
 mod tests {
     use std::sync::Arc;
 
+    use a3_ports::PeerReply;
+    use a3_types::limits::SMALL_VALUE_BYTES_MAX;
+    use a3_types::{
+        Agreement, ChunkHashes, ChunkState, Digest, Epoch, Floor, Key, Leaf, LeafDifference,
+        LeafSet, NodeNum, PairConvergence, Slot, SlotSet, Token,
+    };
     use proptest::prelude::*;
     use prost::Message;
 
@@ -167,12 +174,6 @@ mod tests {
     use crate::mesh::wire::tests::tree::{leaf_comparison, spans};
     use crate::mesh::wire::tests::{call, replica_result, topology, trace};
     use crate::mesh::wire::{CallMessage, proto};
-    use crate::ports::PeerReply;
-    use crate::types::limits::SMALL_VALUE_BYTES_MAX;
-    use crate::types::{
-        Agreement, ChunkHashes, ChunkState, Digest, Epoch, Floor, Key, Leaf, LeafDifference,
-        LeafSet, NodeNum, PairConvergence, Slot, SlotSet, Token,
-    };
 
     /// Returns the size of a request or reply on the wire.
     fn sent<M: CallMessage + Message>(value: M::Value) -> usize {

@@ -2,10 +2,9 @@
 //!
 //! They count the messages themselves, without the frames and headers of HTTP/2.
 
+use a3_ports::PeerError;
+use a3_ports::metrics::{self, Counter, DIRECTIONS, Histogram};
 use prost::Message;
-
-use crate::metrics::{self, Counter, DIRECTIONS, Histogram};
-use crate::ports::PeerError;
 
 /// gRPC puts a flag and a length before each message.
 const PREFIX_BYTES: usize = 5;

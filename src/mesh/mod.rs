@@ -1,5 +1,5 @@
-//! The mesh: gRPC between nodes. It implements [`Peers`](crate::ports::Peers) and calls the
-//! [`PeerHandler`](crate::ports::PeerHandler) of the node.
+//! The mesh: gRPC between nodes. It implements [`Peers`](a3_ports::Peers) and calls the
+//! [`PeerHandler`](a3_ports::PeerHandler) of the node.
 //!
 //! ```text
 //!  send -> Peer (queue and pending requests)             streams -> PeerHandler.deliver
@@ -22,7 +22,7 @@
 //! - Each request gets exactly one result, at most 0.1 s after its deadline. Background work
 //!   times out on silence instead: it gets the time that its bytes need on a slow link.
 //! - An attempt to connect that ends closes its connection.
-//! - [`Unreachable`](crate::ports::PeerError::Unreachable), `Overloaded`, `WrongRecipient` and
+//! - [`Unreachable`](a3_ports::PeerError::Unreachable), `Overloaded`, `WrongRecipient` and
 //!   `ForeignCluster` mean that the request was never sent. A sent request without a reply fails
 //!   with `TimedOut` or `Lost`.
 //! - No request is sent before both sides have exchanged greetings. The peer is then the expected
@@ -62,9 +62,10 @@ pub use server::serve;
 pub use stream::batcher::Batcher;
 pub use stream::pending::{Lane, OverdueRequests, PendingRequest, PendingRequests};
 
-use crate::metrics::Metric;
+use a3_ports::metrics::Metric;
+use a3_types::limits::MEMBERS_MAX;
+
 use crate::security::MemberTls;
-use crate::types::limits::MEMBERS_MAX;
 
 /// The tables of all files of this layer that record metrics.
 pub const METRIC_TABLES: &[&[Metric]] = &[metrics::METRICS, stream::peer::METRICS];

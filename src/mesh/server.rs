@@ -4,6 +4,7 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use a3_ports::{PeerHandler, PeerReply, PeerRequest};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
@@ -20,7 +21,6 @@ use super::stream::replies::{ServedStream, StreamState};
 use super::stream::reply_queues::Bounds;
 use super::wire::proto::mesh_server::{Mesh, MeshServer};
 use super::wire::{self, CallMessage, Malformed, proto, status};
-use crate::ports::{PeerHandler, PeerReply, PeerRequest};
 
 /// The metadata of a stream: the name of its link, and its lane.
 pub(super) const LINK: &str = "a3-link";

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::types::Features;
+use a3_types::Features;
 
 /// The options of a node.
 #[derive(Clone, Debug)]

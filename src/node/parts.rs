@@ -5,6 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use a3_ports::{
+    Clock, Destination, Entropy, PeerError, PeerReply, PeerRequest, Peers, Spawn, Store, StoreError,
+};
+use a3_types::{Hlc, NodeNum, SlotSet, Topology};
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
@@ -15,10 +19,6 @@ use super::peers::health::PeerHealthTable;
 use super::repair::missed_slots::MissedSlots;
 use super::report::event_log::EventLog;
 use super::topology::routing::Routing;
-use crate::ports::{
-    Clock, Destination, Entropy, PeerError, PeerReply, PeerRequest, Peers, Spawn, Store, StoreError,
-};
-use crate::types::{Hlc, NodeNum, SlotSet, Topology};
 
 /// The ports through which a node reaches its peers, its disk, the clock, random numbers and tasks.
 pub struct Ports {
@@ -128,11 +128,11 @@ impl fmt::Debug for NodeParts {
 pub struct ClientRequestCount(AtomicU64);
 
 impl ClientRequestCount {
-    pub(super) fn add(&self, requests: u64) {
+    pub(crate) fn add(&self, requests: u64) {
         self.0.fetch_add(requests, Ordering::Relaxed);
     }
 
-    pub(super) fn total(&self) -> u64 {
+    pub(crate) fn total(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }

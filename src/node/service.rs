@@ -22,10 +22,11 @@ use super::topology::change::ChangeFailure;
 use super::topology::consensus::recover::RecoveryFailure;
 #[cfg(doc)]
 use super::watch::Watches;
+use a3_ports::{Backup, BackupError};
+use a3_protocol::topology::change::TopologyRequest;
+use a3_types::{Epoch, InstanceId, Level, Topology, WatchFilter};
+
 use super::watch::{ActiveWatch, Cursor, WatchError};
-use crate::ports::{Backup, BackupError};
-use crate::protocol::topology::change::TopologyRequest;
-use crate::types::{Epoch, InstanceId, Level, Topology, WatchFilter};
 
 impl Node {
     /// Reads a key; see [`Coordinator::get`] and [`ConditionalWrites::get`].
@@ -185,7 +186,7 @@ impl Node {
     }
 
     /// Rejects a write before the node's clock was compared with the other members' clocks.
-    pub(super) fn check_joined(&self, level: Level) -> Result<(), Failure> {
+    pub(crate) fn check_joined(&self, level: Level) -> Result<(), Failure> {
         if self.own.has_joined() {
             return Ok(());
         }

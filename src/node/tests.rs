@@ -1,14 +1,15 @@
 //! Tests of a whole node over fake ports.
 
+use a3_ports::{Delivery, ReadPart, Refusal, ReplicaCall, ReplicaReply, ReplicaRequest, Spawn};
+use a3_types::{CompareDepth, Epoch, Hlc, Key, LeafSet, Slot};
+
 use super::kv::reply_inbox::ReplyInbox;
 use super::kv::request::{FailureKind, NewContent, Outcome, Put};
 use super::testing::fakes::{FakeClock, FakePeers, FakeStore, new_disk, topology};
 use super::testing::parts::options;
 use super::testing::world::{Seeded, Tasks};
 use super::*;
-use crate::node::clock::COMPARE_WAIT;
-use crate::ports::{Delivery, ReadPart, Refusal, ReplicaCall, ReplicaReply, ReplicaRequest, Spawn};
-use crate::types::{CompareDepth, Epoch, Hlc, Key, LeafSet, Slot};
+use crate::clock::COMPARE_WAIT;
 
 const WALL: u64 = 1_700_000_000_000;
 

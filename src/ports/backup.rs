@@ -2,10 +2,9 @@
 
 use std::{fmt, io};
 
+use a3_types::BackupAbout;
 use bytes::Bytes;
 use tokio::sync::mpsc;
-
-use crate::types::BackupAbout;
 
 /// A verified database file that is being sent. Dropping this value ends the backup.
 pub struct Backup {

@@ -12,11 +12,10 @@
 use std::collections::VecDeque;
 use std::fmt;
 
+use a3_types::limits::{CHANGES_BYTES_MAX, CHANGES_PAGE_MAX};
+use a3_types::{ChangesPage, KeyChange, LogPosition, WatchFilter};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-
-use crate::types::limits::{CHANGES_BYTES_MAX, CHANGES_PAGE_MAX};
-use crate::types::{ChangesPage, KeyChange, LogPosition, WatchFilter};
 
 /// Limit of changes in the log.
 pub const CHANGES_MAX: usize = 100_000;
@@ -144,9 +143,10 @@ impl fmt::Debug for ChangeLog {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::types::{ChangeKind, Key, Version};
+    use a3_types::{ChangeKind, Key, Version};
     use bytes::Bytes;
+
+    use super::*;
 
     fn change(key: impl Into<Bytes>) -> KeyChange {
         KeyChange {

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
+use a3_types::{
+    ClusterId, Epoch, Hlc, InstanceId, NodeNum, PeerError, PeerReply, PeerRequest, ReplicaRequest,
+    Trace,
+};
 use futures_util::future::BoxFuture;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use super::reply::ReplyTo;
-use crate::types::{
-    ClusterId, Epoch, Hlc, InstanceId, NodeNum, PeerError, PeerReply, PeerRequest, ReplicaRequest,
-    Trace,
-};
 
 /// The header of every message between nodes, in both directions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

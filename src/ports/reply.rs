@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use crate::types::{PeerError, ReplicaResult};
+use a3_types::{PeerError, ReplicaResult};
 
 /// Receives replies. `deliver` only stores the reply and wakes the reader; it never blocks.
 pub trait Inbox: Send + Sync {

@@ -3,19 +3,19 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use a3_protocol::access::{AccessList, ListedToken};
+use a3_types::{
+    AccessId, DropRequest, DropResult, Floor, HashSum, Hlc, Identity, Key, Leaf, LeafEntry,
+    NodeNum, Record, ReplicaRequest, ResultId, ScanPage, ScanRequest, SealResult, Slot, SlotEntry,
+    SlotFloor, SlotSet, SlotSurvey, StoredResult, Token, Topology, TopologyError, Version, Vitals,
+    Vote,
+};
 use futures_util::future::BoxFuture;
 use smallvec::SmallVec;
 
 use super::backup::{Backup, BackupError};
 use super::change_log::ChangeLog;
 use super::reply::ReplyTo;
-use crate::protocol::access::{AccessList, ListedToken};
-use crate::types::{
-    AccessId, DropRequest, DropResult, Floor, HashSum, Hlc, Identity, Key, Leaf, LeafEntry,
-    NodeNum, Record, ReplicaRequest, ResultId, ScanPage, ScanRequest, SealResult, Slot, SlotEntry,
-    SlotFloor, SlotSet, SlotSurvey, StoredResult, Token, Topology, TopologyError, Version, Vitals,
-    Vote,
-};
 
 /// A request for this node's disk.
 #[derive(Debug)]

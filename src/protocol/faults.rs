@@ -7,10 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
+use a3_types::units::show_duration;
+use a3_types::{DiskFault, NodeNum};
 use serde::{Deserialize, Serialize};
-
-use crate::types::units::show_duration;
-use crate::types::{DiskFault, NodeNum};
 
 /// The time after which a node notices that the connection over a cut link is dead.
 pub const DISCONNECTED_AFTER: Duration = Duration::from_secs(3);

@@ -3,7 +3,7 @@
 //! The store loads the row, calls these functions and saves the result in the same transaction. It
 //! replies when the transaction is on disk.
 
-use crate::types::{Floor, Hlc, Record, Version};
+use a3_types::{Floor, Hlc, Record, Version};
 
 /// The effect of a `Write` on a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,9 +80,10 @@ pub fn too_far_ahead(timestamp: Hlc, wall_ms: u64, skew_max_ms: u64) -> Option<u
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::types::{Content, Key, Writer};
+    use a3_types::{Content, Key, Writer};
     use proptest::prelude::*;
+
+    use super::*;
 
     fn record(hlc: u64, value: Option<u8>) -> Record {
         let key = Key::new("k").unwrap();

@@ -1,10 +1,11 @@
 //! The cluster and its members: state, health, ring, hints, tombstones and events.
 
+use a3_types::{NodeInfo, NodeNum, NodeState};
+
 use super::NodeName;
 use super::problem::CheckBody;
 use super::records::CopyBody;
 use super::repair::OperationBody;
-use crate::types::{NodeInfo, NodeNum, NodeState};
 
 documents! {
 

@@ -41,12 +41,11 @@ pub mod traces;
 use std::borrow::{Borrow, Cow};
 use std::fmt;
 
+use a3_types::NodeNum;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
-
-use crate::types::NodeNum;
 
 /// The name of a node, such as `n1`.
 #[derive(

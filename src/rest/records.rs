@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
+use a3_types::{Content, Key, Record};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde::{Deserialize, Serialize};
@@ -13,7 +14,6 @@ use utoipa::ToSchema;
 
 use super::problem::ProblemBody;
 use super::{NodeName, key_texts};
-use crate::types::{Content, Key, Record};
 
 documents! {
 

@@ -4,10 +4,10 @@
 //! that calls a known instance demands the second one, so that another instance at that address is
 //! noticed before anything is sent.
 
-use std::fmt;
-use std::io;
 use std::sync::Arc;
+use std::{fmt, io};
 
+use a3_types::InstanceId;
 use rustls::client::Resumption;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::WebPkiClientVerifier;
@@ -18,7 +18,6 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::ca::Validity;
 use super::{CaError, ClusterCa, TlsStream, node_provider};
-use crate::types::InstanceId;
 
 /// The name that all members share. No public name is below `localhost` (RFC 6761).
 const SHARED_NAME: &str = "mesh.localhost";

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
+use a3_ports::Clock;
 use parking_lot::Mutex;
 use rustls::ServerConfig;
 use rustls::server::{ClientHello, ResolvesServerCert};
@@ -16,7 +17,6 @@ use tokio_rustls::TlsAcceptor;
 
 use super::ca::Validity;
 use super::{CaError, ClusterCa, OwnCertificate, TlsStream, node_provider};
-use crate::ports::Clock;
 
 /// How old a certificate gets before the next connection gets a new one.
 const RENEW_AFTER: Duration = Duration::from_secs(24 * 3600);

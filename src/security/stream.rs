@@ -74,6 +74,8 @@ mod tests {
     use std::sync::Arc;
     use std::time::Duration;
 
+    use a3_ports::Clock;
+    use a3_types::InstanceId;
     use futures_util::FutureExt as _;
     use rustls::pki_types::UnixTime;
     use rustls::{HandshakeKind, NamedGroup};
@@ -82,9 +84,7 @@ mod tests {
     use tokio_rustls::TlsConnector;
 
     use super::*;
-    use crate::ports::Clock;
     use crate::security::{CLUSTER_NAME, ClusterCa, MemberTls, RestTls};
-    use crate::types::InstanceId;
 
     /// The clock by which a client checks a certificate.
     struct ClientClock;

@@ -3,11 +3,10 @@
 //! A token is a JSON Web Token (RFC 7519) with HMAC-SHA256. The key comes from the CA of the
 //! cluster, so every node can check every token, and a new CA ends all tokens.
 
+use a3_types::AccessToken;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::hmac;
-
-use crate::types::AccessToken;
 
 /// `{"alg":"HS256","typ":"JWT"}` in base64. Another header is refused, so a token cannot choose how
 /// it is checked.
@@ -73,8 +72,9 @@ fn decoded(claims: &str) -> Option<AccessToken> {
 
 #[cfg(test)]
 mod tests {
+    use a3_types::{AccessId, Grants};
+
     use super::*;
-    use crate::types::{AccessId, Grants};
 
     fn token() -> AccessToken {
         AccessToken {

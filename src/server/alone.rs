@@ -1,11 +1,12 @@
 //! A node that started alone, and is then asked to form a cluster with others. Two clusters cannot
 //! be merged, so all such nodes but one need an empty data directory.
 
+use a3_node::topology::bootstrap::BootstrapError;
+use a3_ports::Store;
+use a3_protocol::topology::bootstrap::BootstrapConflict;
+
 use super::ServeError;
 use crate::config::Config;
-use crate::node::topology::bootstrap::BootstrapError;
-use crate::ports::Store;
-use crate::protocol::topology::bootstrap::BootstrapConflict;
 
 /// Returns the error of a failed start. It names the way out if the node is a cluster of its own.
 pub(super) async fn explain(

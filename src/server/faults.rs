@@ -14,18 +14,18 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use a3_ports::{
+    Clock, Destination, Inbox, PeerError, PeerReply, PeerRequest, Peers, ReplicaCall,
+    ReplicaResult, ReplyTo, Spawn,
+};
+use a3_protocol::faults::{FaultSet, MessageFate, NetworkFaults};
+use a3_storage::SqliteStore;
+use a3_types::{DiskFault, InstanceId, NodeNum};
 use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use crate::ports::{
-    Clock, Destination, Inbox, PeerError, PeerReply, PeerRequest, Peers, ReplicaCall,
-    ReplicaResult, ReplyTo, Spawn,
-};
-use crate::protocol::faults::{FaultSet, MessageFate, NetworkFaults};
-use crate::storage::SqliteStore;
 use crate::system::SystemClock;
-use crate::types::{DiskFault, InstanceId, NodeNum};
 
 /// The timeout of a lost request that has no deadline. The mesh has the same.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -230,12 +230,12 @@ impl Inbox for AwaitedReply {
 
 #[cfg(test)]
 mod tests {
+    use a3_ports::{ReadPart, Refusal, ReplicaReply, ReplicaRequest};
+    use a3_types::{Epoch, Key};
     use tokio::sync::mpsc;
 
     use super::*;
-    use crate::ports::{ReadPart, Refusal, ReplicaReply, ReplicaRequest};
     use crate::system::Tasks;
-    use crate::types::{Epoch, Key};
 
     const ME: NodeNum = NodeNum(1);
     const PEER: NodeNum = NodeNum(2);
@@ -267,9 +267,11 @@ mod tests {
         }
     }
 
-    impl Inbox for mpsc::UnboundedSender<ReplicaResult> {
+    struct Replies(mpsc::UnboundedSender<ReplicaResult>);
+
+    impl Inbox for Replies {
         fn deliver(&self, _: u64, answer: ReplicaResult) {
-            let _ = self.send(answer);
+            let _ = self.0.send(answer);
         }
     }
 
@@ -303,7 +305,7 @@ mod tests {
                 behind: false,
                 trace: None,
             };
-            self.peers.send(PEER, call, ReplyTo::new(Arc::new(inbox), 0));
+            self.peers.send(PEER, call, ReplyTo::new(Arc::new(Replies(inbox)), 0));
             results
         }
 

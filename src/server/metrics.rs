@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use a3_node::Node;
+use a3_ports::Store as _;
+use a3_ports::metrics::{self, Gauge, Metric};
+use a3_storage::SqliteStore;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use rustix::fs::statvfs;
 
 use super::ServeError;
-use crate::metrics::{self, Gauge, Metric};
-use crate::node::{self, Node};
-use crate::ports::Store as _;
-use crate::storage::{self, SqliteStore};
 use crate::{http, mesh};
 
 /// The interval at which gauges are read and the metrics recorder does its upkeep.
@@ -48,9 +48,9 @@ metrics::table! {
 const TABLES: [&[&[Metric]]; 5] = [
     &[METRICS, super::security::METRICS],
     http::METRIC_TABLES,
-    node::METRIC_TABLES,
+    a3_node::METRIC_TABLES,
     mesh::METRIC_TABLES,
-    storage::METRIC_TABLES,
+    a3_storage::METRIC_TABLES,
 ];
 
 /// Returns all metrics.

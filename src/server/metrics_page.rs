@@ -4,8 +4,9 @@
 use std::fmt::Write as _;
 use std::fs;
 
+use a3_ports::metrics::{BUCKETS, Metric, MetricKind};
+
 use super::metrics::all;
-use crate::metrics::{BUCKETS, Metric, MetricKind};
 
 const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/metrics.md");
 

@@ -29,20 +29,20 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_node::topology::bootstrap::BootstrapError;
+use a3_node::{Node, Ports};
+use a3_ports::{Entropy, PeerHandler, Spawn, Store, StoreError};
+use a3_storage::{OpenError, SqliteStore};
+use a3_types::limits::RESULTS_KEPT_MS;
+use a3_types::{Features, InstanceId};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Durability};
-use crate::node::topology::bootstrap::BootstrapError;
-use crate::node::{self, Node, Ports};
-use crate::ports::{Entropy, PeerHandler, Spawn, Store, StoreError};
 use crate::security::{ClusterCa, MemberTls, RestTls};
-use crate::storage::{self, OpenError, SqliteStore};
 use crate::system::{
     StopSignals, SystemClock, SystemEntropy, Tasks, machine_name, open_files_max, tell_manager,
 };
-use crate::types::limits::RESULTS_KEPT_MS;
-use crate::types::{Features, InstanceId};
 use crate::{http, mesh};
 pub use faults::InjectedFaults;
 pub use metrics::LOG_LINES_DROPPED;
@@ -318,21 +318,21 @@ async fn listen(what: &'static str, address: SocketAddr) -> Result<TcpListener, 
     TcpListener::bind(address).await.map_err(|source| ServeError::Listen { what, address, source })
 }
 
-fn storage_options(config: &Config) -> storage::Options {
-    storage::Options {
+fn storage_options(config: &Config) -> a3_storage::Options {
+    a3_storage::Options {
         data_dir: config.data_dir.clone(),
         node: config.node,
         durability: match config.durability {
-            Durability::Full => storage::SyncMode::Full,
-            Durability::Normal => storage::SyncMode::Normal,
+            Durability::Full => a3_storage::SyncMode::Full,
+            Durability::Normal => a3_storage::SyncMode::Normal,
         },
         hint_bytes_max: config.hint_bytes_max,
         wal_bytes_max: WAL_BYTES_MAX,
     }
 }
 
-fn node_options(config: &Config) -> node::Options {
-    node::Options {
+fn node_options(config: &Config) -> a3_node::Options {
+    a3_node::Options {
         seeds: config.seeds.clone(),
         cluster_size: config.cluster_size,
         rf: config.replication_factor,

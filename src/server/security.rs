@@ -6,9 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::{Clock as _, metrics};
+
 use crate::config::Config;
-use crate::metrics;
-use crate::ports::Clock as _;
 use crate::security::{CaError, ClusterCa, OwnCertificate};
 use crate::system::SystemClock;
 

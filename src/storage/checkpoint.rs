@@ -13,6 +13,7 @@ use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::log;
 use parking_lot::{Condvar, Mutex};
 use rusqlite::{Connection, ErrorCode};
 
@@ -57,17 +58,17 @@ struct CheckpointSignal {
 }
 
 /// The state that the writer and the checkpointer share.
-pub(super) struct Checkpointer {
+pub(crate) struct Checkpointer {
     signal: Mutex<CheckpointSignal>,
     wake: Condvar,
     restarted: Condvar,
     status: Arc<StoreStatus>,
     book: Arc<Counters>,
-    pub(super) disk: Disk,
+    pub(crate) disk: Disk,
 }
 
 impl Checkpointer {
-    pub(super) fn new(status: Arc<StoreStatus>, book: Arc<Counters>, disk: Disk) -> Self {
+    pub(crate) fn new(status: Arc<StoreStatus>, book: Arc<Counters>, disk: Disk) -> Self {
         let signal = CheckpointSignal {
             due: false,
             wrote: false,
@@ -90,7 +91,7 @@ impl Checkpointer {
 
     /// Called after a commit. Wakes the checkpointer if a step is due, and waits for
     /// it at the limit.
-    pub(super) fn wrote(&self, engine: &Engine) {
+    pub(crate) fn wrote(&self, engine: &Engine) {
         self.status.wrote();
         let Ok((_, log)) = checkpoint(&engine.conn, &CheckpointMode::Noop) else { return };
         let mut signal = self.signal.lock();
@@ -121,21 +122,21 @@ impl Checkpointer {
         let was_pinned = std::mem::replace(&mut self.signal.lock().pinned, true);
         self.restarted.notify_one();
         if !was_pinned {
-            tracing::warn!(
+            log::warn!(
                 bytes = log.bytes(),
                 "the write-ahead log may exceed its limit, because a reader uses an old snapshot"
             );
         }
     }
 
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         self.signal.lock().closing = true;
         self.wake.notify_one();
     }
 
     /// Runs until [`Self::close`]; the writer has stopped by then. Returns whether the database has
     /// everything that is in the log. SQLite deletes the log when the last connection closes.
-    pub(super) fn run(&self, conn: &Connection, file: &File) -> bool {
+    pub(crate) fn run(&self, conn: &Connection, file: &File) -> bool {
         let (mut reclaim, mut pause, mut may_rewrite) = (Reclaim::default(), IDLE, true);
         while let Some(has_written) = self.wait(pause) {
             if !self.status.writable() {
@@ -237,7 +238,7 @@ impl Checkpointer {
 
     /// Opens a snapshot on a connection that may write. Until it ends, the database file has
     /// exactly this snapshot. Returns `None` if other readers prevent this.
-    pub(super) fn hold_file(&self, conn: &Connection) -> Option<rusqlite::Result<()>> {
+    pub(crate) fn hold_file(&self, conn: &Connection) -> Option<rusqlite::Result<()>> {
         let begin = || conn.execute_batch("BEGIN; SELECT count(*) FROM sqlite_schema");
         (0..SNAPSHOT_ATTEMPTS).find_map(|_| {
             self.between_commits(conn, begin).or_else(|| {

@@ -33,7 +33,7 @@ fn is_unsupported(error: &io::Error) -> bool {
 
 /// Whether a write failed because there is no room for it: on the disk, in the quota, or within the
 /// limit of a file's size.
-pub(super) fn is_out_of_room(error: &io::Error) -> bool {
+pub(crate) fn is_out_of_room(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge
@@ -43,7 +43,7 @@ pub(super) fn is_out_of_room(error: &io::Error) -> bool {
 /// Whether SQLite could not write because a quota is exhausted. SQLite reports only a full disk as
 /// such, and does not pass on other errors. So this writes a file of its own beside the database,
 /// and looks at that error.
-pub(super) fn lacks_quota(error: &rusqlite::Error, database: &Path) -> bool {
+pub(crate) fn lacks_quota(error: &rusqlite::Error, database: &Path) -> bool {
     let extended_code = error.sqlite_error().map(|error| error.extended_code);
     extended_code == Some(ffi::SQLITE_IOERR_WRITE)
         && write_room(&database.with_extension("room")).is_err_and(|error| is_out_of_room(&error))
@@ -63,7 +63,7 @@ fn write_room(path: &Path) -> io::Result<()> {
 
 /// Whether nine tenths of the files that the process may open are open. A new file gets the lowest
 /// free number, so nothing has to be counted.
-pub(super) fn has_few_descriptors() -> bool {
+pub(crate) fn has_few_descriptors() -> bool {
     let Some(limit) = getrlimit(Resource::Nofile).current else { return false };
     match fcntl_dupfd_cloexec(io::stderr(), 0) {
         Ok(lowest) => u64::try_from(lowest.as_raw_fd()).is_ok_and(|fd| fd >= limit - limit / 10),

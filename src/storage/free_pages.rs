@@ -16,6 +16,7 @@ use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::time::Duration;
 
+use a3_ports::log;
 use tokio::time::Instant;
 
 use super::room::DiskUsage;
@@ -29,16 +30,16 @@ const STEP_TIME: Duration = Duration::from_millis(20);
 const HOLE_PAGES_MAX: u64 = 2048;
 
 /// The leaves of the list of free pages. Pages count from 0 here, and from 1 in the file.
-pub(super) struct FreePages {
+pub(crate) struct FreePages {
     bits: Vec<u64>,
     /// The number of all pages.
-    pub(super) pages: u64,
+    pub(crate) pages: u64,
 }
 
 impl FreePages {
     /// # Errors
     /// If the file cannot be read, or its list contradicts its header.
-    pub(super) fn read(file: &File) -> io::Result<Self> {
+    pub(crate) fn read(file: &File) -> io::Result<Self> {
         let damaged = || io::Error::other("the list of free pages is damaged");
         let mut page = [0; PAGE_BYTES as usize];
         let word = |page: &[u8], at: usize| {
@@ -65,7 +66,7 @@ impl FreePages {
         if left == 0 { Ok(Self { bits, pages }) } else { Err(damaged()) }
     }
 
-    pub(super) fn contains(&self, page: u64) -> bool {
+    pub(crate) fn contains(&self, page: u64) -> bool {
         self.bits.get(page as usize / 64).is_some_and(|bits| bits >> (page % 64) & 1 == 1)
     }
 
@@ -80,7 +81,7 @@ impl FreePages {
 
 /// The passes over the file that make holes.
 #[derive(Debug, Default)]
-pub(super) struct Reclaim {
+pub(crate) struct Reclaim {
     /// The page at which the running pass continues.
     next: Option<u64>,
     /// The bytes in use when that pass began.
@@ -92,7 +93,7 @@ pub(super) struct Reclaim {
 
 impl Reclaim {
     /// Whether a pass is running, or should begin.
-    pub(super) fn is_due(&mut self, usage: &DiskUsage) -> bool {
+    pub(crate) fn is_due(&mut self, usage: &DiskUsage) -> bool {
         let unused = usage.allocated.saturating_sub(usage.live);
         if self.next.is_none() && !self.has_failed {
             self.left_over = self.left_over.min(unused);
@@ -104,7 +105,7 @@ impl Reclaim {
     }
 
     /// Continues the pass for a moment. See the invariants of this file.
-    pub(super) fn step(&mut self, file: &File, usage: &DiskUsage) {
+    pub(crate) fn step(&mut self, file: &File, usage: &DiskUsage) {
         match self.next.map_or(Ok(None), |from| make_holes(file, from)) {
             Ok(next) => {
                 // Pages that became free behind the pass are for the next one.
@@ -113,7 +114,7 @@ impl Reclaim {
                 self.next = next;
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot return free space to the file system; the database reuses it");
+                log::warn!(%error, "cannot return free space to the file system; the database reuses it");
                 (self.next, self.has_failed) = (None, true);
             }
         }

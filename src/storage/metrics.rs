@@ -3,10 +3,10 @@
 use std::fmt::Display;
 use std::sync::{Arc, OnceLock};
 
+use a3_ports::log;
+use a3_ports::metrics::{self, Counter, Gauge, Histogram};
+use a3_types::{Key, Slot, Version};
 use rusqlite::ErrorCode;
-
-use crate::metrics::{self, Counter, Gauge, Histogram};
-use crate::types::{Key, Slot, Version};
 
 metrics::table! {
     STORE_COMMIT_SECONDS: Histogram = "a3_store_commit_duration_seconds",
@@ -16,7 +16,7 @@ metrics::table! {
         "Checkpoints of the write-ahead log.";
     STORE_WRITABLE: Gauge = "a3_store_writable",
         "Whether the store accepts writes (1) or not (0), because its disk is full or it has stopped.";
-    pub(super) STORE_DAMAGED: Counter = "a3_store_damaged_rows_total", "Rows that failed their checksum.";
+    pub(crate) STORE_DAMAGED: Counter = "a3_store_damaged_rows_total", "Rows that failed their checksum.";
     STORE_CONFLICTS: Counter = "a3_store_version_conflicts_total",
         "Records with equal versions and different contents. This must stay 0.";
     HINTS_STORED: Counter = "a3_hints_stored_total",
@@ -25,13 +25,13 @@ metrics::table! {
 }
 
 #[derive(Clone)]
-pub(super) struct Metrics {
-    pub(super) commit_seconds: Histogram,
-    pub(super) commit_batch: Histogram,
-    pub(super) checkpoints: Counter,
-    pub(super) writable: Gauge,
-    pub(super) hints_stored: Counter,
-    pub(super) hints_dropped: Counter,
+pub(crate) struct Metrics {
+    pub(crate) commit_seconds: Histogram,
+    pub(crate) commit_batch: Histogram,
+    pub(crate) checkpoints: Counter,
+    pub(crate) writable: Gauge,
+    pub(crate) hints_stored: Counter,
+    pub(crate) hints_dropped: Counter,
     damaged: Counter,
     conflicts: Counter,
     /// SQLite's error message for the first damaged page.
@@ -39,7 +39,7 @@ pub(super) struct Metrics {
 }
 
 impl Metrics {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             commit_seconds: metrics::histogram(STORE_COMMIT_SECONDS, &[]),
             commit_batch: metrics::histogram(STORE_COMMIT_BATCH, &[]),
@@ -54,13 +54,13 @@ impl Metrics {
     }
 
     /// Counts and logs a damaged row.
-    pub(super) fn damaged(&self, slot: Slot, key: &dyn Display, what: &dyn Display) {
+    pub(crate) fn damaged(&self, slot: Slot, key: &dyn Display, what: &dyn Display) {
         self.damaged.increment(1);
-        tracing::error!(%slot, %key, %what, "a stored row is damaged and is not used");
+        log::error!(%slot, %key, %what, "a stored row is damaged and is not used");
     }
 
     /// Remembers the error if it means that the file is damaged outside of its rows.
-    pub(super) fn record_damage(&self, error: &rusqlite::Error) {
+    pub(crate) fn record_damage(&self, error: &rusqlite::Error) {
         if matches!(
             error.sqlite_error_code(),
             Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase)
@@ -70,13 +70,13 @@ impl Metrics {
     }
 
     /// Returns the error message for the first damaged page.
-    pub(super) fn page(&self) -> Option<&str> {
+    pub(crate) fn page(&self) -> Option<&str> {
         self.page.get().map(String::as_str)
     }
 
     /// Counts and logs two different records with the same version.
-    pub(super) fn conflict(&self, slot: Slot, key: &Key, version: &Version) {
+    pub(crate) fn conflict(&self, slot: Slot, key: &Key, version: &Version) {
         self.conflicts.increment(1);
-        tracing::error!(%slot, %key, %version, "two records of one version differ; was a file restored?");
+        log::error!(%slot, %key, %version, "two records of one version differ; was a file restored?");
     }
 }

@@ -15,6 +15,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use a3_ports::{StoreError, StoreFuture};
 use deadpool_sqlite::{Config, Hook, HookError, Object, Pool, PoolError, Runtime};
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;
@@ -28,16 +29,15 @@ use super::reader::damaged;
 use super::startup::connection::{self, Role};
 use super::startup::migrations::MigrationError;
 use super::status::StoreStatus;
-use crate::ports::{StoreError, StoreFuture};
 
 /// Queues reads for the pool.
-pub(super) struct ReadPool {
+pub(crate) struct ReadPool {
     /// `None` once the pool is closed.
     queue: Mutex<Option<mpsc::UnboundedSender<PooledRead>>>,
 }
 
 /// The state of the pool's thread.
-pub(super) struct PoolThread {
+pub(crate) struct PoolThread {
     pool: Pool,
     queue: mpsc::UnboundedReceiver<PooledRead>,
     status: Arc<StoreStatus>,
@@ -62,7 +62,7 @@ enum Lease {
 
 impl ReadPool {
     /// Returns a pool of at most `size` connections, and the state of the thread that serves it.
-    pub(super) fn new(
+    pub(crate) fn new(
         database: PathBuf,
         size: usize,
         status: Arc<StoreStatus>,
@@ -84,7 +84,7 @@ impl ReadPool {
     }
 
     /// Queues a short read. Other reads may wait for its connection.
-    pub(super) fn read<T: Send + 'static>(
+    pub(crate) fn read<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Connection, &Metrics) -> Result<T, StoreError> + Send + 'static,
     ) -> StoreFuture<T> {
@@ -94,7 +94,7 @@ impl ReadPool {
 
     /// Runs a read that may take minutes, and may change the settings of its connection. Blocks
     /// the calling thread.
-    pub(super) fn read_detached<T: Send + 'static>(
+    pub(crate) fn read_detached<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Connection) -> T + Send + 'static,
     ) -> Result<T, StoreError> {
@@ -120,12 +120,12 @@ impl ReadPool {
     }
 
     /// Rejects later reads. The thread ends after those that are queued.
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         self.queue.lock().take();
     }
 
     /// Reads the next chunk of a scan. Returns `false` after the last one.
-    pub(super) async fn next_chunk<S: ChunkedScan + Send + 'static>(
+    pub(crate) async fn next_chunk<S: ChunkedScan + Send + 'static>(
         &self,
         mut scan: S,
     ) -> Result<(S, bool), StoreError> {
@@ -137,7 +137,7 @@ impl ReadPool {
     }
 
     /// Runs a whole scan. Other reads run between its chunks.
-    pub(super) async fn run_in_chunks<S: ChunkedScan + Send + 'static>(
+    pub(crate) async fn run_in_chunks<S: ChunkedScan + Send + 'static>(
         &self,
         mut scan: S,
     ) -> Result<S, StoreError> {
@@ -150,7 +150,7 @@ impl ReadPool {
 }
 
 impl PoolThread {
-    pub(super) fn run(self) {
+    pub(crate) fn run(self) {
         let Self { pool, mut queue, status } = self;
         let runtime = tokio::runtime::Builder::new_current_thread()
             .thread_name("a3-pool-read")
@@ -212,7 +212,7 @@ fn reject(read: PooledRead, error: PoolError, status: &StoreStatus) {
 }
 
 /// A scan of many rows, in chunks. Each chunk has a short snapshot of its own.
-pub(super) trait ChunkedScan: Sized {
+pub(crate) trait ChunkedScan: Sized {
     /// Reads the next chunk. Returns `false` after the last one.
     fn read_chunk(&mut self, conn: &Connection, metrics: &Metrics) -> rusqlite::Result<bool>;
 

@@ -13,6 +13,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use a3_ports::{Hint, ReadPart, RecordSummary, Refusal, ReplicaReply, ReplyTo, StoreError};
+use a3_types::limits::SMALL_VALUE_BYTES_MAX;
+use a3_types::{Content, Hlc, Identity, Key, NodeNum, Record, Slot, TokenSeed};
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use rusqlite::{CachedStatement, Connection};
@@ -25,9 +28,6 @@ use super::index::counters::Counters;
 use super::metrics::Metrics;
 use super::query::slot_walk;
 use super::status::StoreStatus;
-use crate::ports::{Hint, ReadPart, RecordSummary, Refusal, ReplicaReply, ReplyTo, StoreError};
-use crate::types::limits::SMALL_VALUE_BYTES_MAX;
-use crate::types::{Content, Hlc, Identity, Key, NodeNum, Record, Slot, TokenSeed};
 
 /// Limit of point reads in one snapshot. It is small, so that all readers share a burst.
 const DRAIN_MAX: usize = 128;
@@ -42,12 +42,12 @@ const VALUE_BYTES_HELD_MAX: usize = 192 * 1024 * 1024;
 const DRAIN_TIME: Duration = Duration::from_millis(100);
 
 /// A read of one key.
-pub(super) struct PointRead {
-    pub(super) slot: Slot,
-    pub(super) key: Key,
-    pub(super) part: ReadPart,
-    pub(super) hints: bool,
-    pub(super) reply_to: ReplyTo,
+pub(crate) struct PointRead {
+    pub(crate) slot: Slot,
+    pub(crate) key: Key,
+    pub(crate) part: ReadPart,
+    pub(crate) hints: bool,
+    pub(crate) reply_to: ReplyTo,
 }
 
 #[derive(Default)]
@@ -58,7 +58,7 @@ struct ReadBacklog {
 
 /// The reads that wait for a reader.
 #[derive(Default)]
-pub(super) struct ReadQueue {
+pub(crate) struct ReadQueue {
     backlog: Mutex<ReadBacklog>,
     wake: Condvar,
     held_bytes: Arc<AtomicUsize>,
@@ -93,7 +93,7 @@ impl ReadQueue {
     }
 
     /// Queues reads. Returns the rejected ones: those after closing, and those over the limit.
-    pub(super) fn push(
+    pub(crate) fn push(
         &self,
         reads: impl Iterator<Item = PointRead>,
         limit: usize,
@@ -122,7 +122,7 @@ impl ReadQueue {
         refused
     }
 
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         self.backlog.lock().closing = true;
         self.wake.notify_all();
     }
@@ -142,25 +142,25 @@ impl ReadQueue {
 }
 
 /// The state of a reader thread.
-pub(super) struct ReaderThread {
-    pub(super) conn: Connection,
-    pub(super) queue: Arc<ReadQueue>,
-    pub(super) book: Arc<Counters>,
-    pub(super) floors: Arc<FloorTable>,
-    pub(super) status: Arc<StoreStatus>,
-    pub(super) identity: Arc<Mutex<Identity>>,
+pub(crate) struct ReaderThread {
+    pub(crate) conn: Connection,
+    pub(crate) queue: Arc<ReadQueue>,
+    pub(crate) book: Arc<Counters>,
+    pub(crate) floors: Arc<FloorTable>,
+    pub(crate) status: Arc<StoreStatus>,
+    pub(crate) identity: Arc<Mutex<Identity>>,
 }
 
 /// The connection, the metrics and the seed that a read uses.
-pub(super) struct ReadSource<'a> {
-    pub(super) conn: &'a Connection,
-    pub(super) metrics: &'a Metrics,
+pub(crate) struct ReadSource<'a> {
+    pub(crate) conn: &'a Connection,
+    pub(crate) metrics: &'a Metrics,
     /// The seed of the tokens, if it is known.
-    pub(super) seed: Option<TokenSeed>,
+    pub(crate) seed: Option<TokenSeed>,
 }
 
 impl ReaderThread {
-    pub(super) fn run(self) {
+    pub(crate) fn run(self) {
         let mut reads = Vec::with_capacity(DRAIN_MAX);
         while self.queue.take(&mut reads) {
             self.drain(&mut reads);
@@ -204,7 +204,7 @@ impl ReaderThread {
 }
 
 /// Returns a replica's reply to a read. Includes the hints stored for `targets`.
-pub(super) fn reply_to_read(
+pub(crate) fn reply_to_read(
     source: &ReadSource<'_>,
     floors: &FloorTable,
     now: Hlc,
@@ -269,9 +269,9 @@ fn newest(
 }
 
 /// A page of hints, and the damaged hints among them, which cannot be delivered.
-pub(super) type HintPage = (Vec<Hint>, SmallVec<[(Slot, Key); 1]>);
+pub(crate) type HintPage = (Vec<Hint>, SmallVec<[(Slot, Key); 1]>);
 
-pub(super) fn scan_hints(
+pub(crate) fn scan_hints(
     conn: &Connection,
     metrics: &Metrics,
     target: NodeNum,
@@ -307,34 +307,34 @@ pub(super) fn scan_hints(
     Ok((page.items, damaged_hints))
 }
 
-pub(super) fn key_of(row: &rusqlite::Row<'_>, column: usize) -> Option<Key> {
+pub(crate) fn key_of(row: &rusqlite::Row<'_>, column: usize) -> Option<Key> {
     let bytes = row.get_ref(column).ok()?.as_blob().ok()?;
     Key::new(bytes.to_vec()).ok()
 }
 
 /// Returns a failed read as damage, which does not stop the store. Remembers a damaged page.
-pub(super) fn damaged(metrics: &Metrics, error: rusqlite::Error) -> StoreError {
+pub(crate) fn damaged(metrics: &Metrics, error: rusqlite::Error) -> StoreError {
     metrics.record_damage(&error);
     StoreError::Damaged(error.to_string())
 }
 
 /// Collects the items of one page, up to its limits.
-pub(super) struct PageBuilder<T> {
-    pub(super) items: Vec<T>,
+pub(crate) struct PageBuilder<T> {
+    pub(crate) items: Vec<T>,
     bytes: usize,
     limit: usize,
 }
 
 impl<T> PageBuilder<T> {
-    pub(super) fn new(limit: usize) -> Self {
+    pub(crate) fn new(limit: usize) -> Self {
         Self { items: Vec::new(), bytes: 0, limit }
     }
 
-    pub(super) fn full(&self) -> bool {
+    pub(crate) fn full(&self) -> bool {
         self.items.len() >= self.limit || self.bytes >= PAGE_BYTES_MAX
     }
 
-    pub(super) fn add(&mut self, item: T, bytes: u64) {
+    pub(crate) fn add(&mut self, item: T, bytes: u64) {
         self.items.push(item);
         self.bytes += bytes as usize;
     }

@@ -6,13 +6,13 @@
 //! - The file system does not report a quota. Only a failed write shows it, and it has no reserve.
 //! - Other programs may take the reserve. The spare file then leaves room for a start.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use std::{fs, io};
 
+use a3_types::{DiskFault, Hlc};
 use rusqlite::Connection;
 use tokio::time::Instant;
 
@@ -20,7 +20,6 @@ use super::engine::Mutation;
 use super::startup::connection::PAGE_BYTES;
 use super::status::StoreStatus;
 use super::wal::{CheckpointMode, checkpoint};
-use crate::types::{DiskFault, Hlc};
 
 const MIB: u64 = 1024 * 1024;
 /// The reserve is this part of the disk, within the limits that follow.
@@ -40,26 +39,26 @@ const SETTLED_AFTER_MS: u64 = 2_000;
 
 /// The sizes of the disk and of the store's files, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct DiskUsage {
-    pub(super) total: u64,
-    pub(super) free: u64,
+pub(crate) struct DiskUsage {
+    pub(crate) total: u64,
+    pub(crate) free: u64,
     /// The length of the database file, and the part of it that takes space on the disk.
-    pub(super) length: u64,
-    pub(super) allocated: u64,
+    pub(crate) length: u64,
+    pub(crate) allocated: u64,
     /// The pages in use, also those that are only in the log yet.
-    pub(super) live: u64,
-    pub(super) log: u64,
+    pub(crate) live: u64,
+    pub(crate) log: u64,
     /// The part of the log that is not in the database yet. A checkpoint may need as much space.
-    pub(super) waiting: u64,
+    pub(crate) waiting: u64,
 }
 
 impl DiskUsage {
-    pub(super) fn reserve(&self) -> u64 {
+    pub(crate) fn reserve(&self) -> u64 {
         (self.total / RESERVE_PART).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX)
     }
 
     /// Returns the bytes that are left for values. It is negative below the watermark.
-    pub(super) fn room(&self) -> i64 {
+    pub(crate) fn room(&self) -> i64 {
         if self.total == 0 {
             // Some FUSE file systems report no sizes.
             return i64::MAX / 2;
@@ -82,8 +81,8 @@ impl DiskUsage {
 }
 
 /// Measures the disk of a store.
-pub(super) struct Disk {
-    pub(super) database: PathBuf,
+pub(crate) struct Disk {
+    pub(crate) database: PathBuf,
     wal: PathBuf,
     wal_bytes_max: u64,
     /// The limit of the log by the last measurement. It falls with the free space.
@@ -91,16 +90,16 @@ pub(super) struct Disk {
 }
 
 impl Disk {
-    pub(super) fn new(database: PathBuf, wal: PathBuf, wal_bytes_max: u64) -> Self {
+    pub(crate) fn new(database: PathBuf, wal: PathBuf, wal_bytes_max: u64) -> Self {
         Self { database, wal, wal_bytes_max, log_limit: AtomicU64::new(wal_bytes_max) }
     }
 
-    pub(super) fn log_limit(&self) -> u64 {
+    pub(crate) fn log_limit(&self) -> u64 {
         self.log_limit.load(Ordering::Relaxed)
     }
 
     /// Returns the sizes that need no connection. Those that cannot be read are 0.
-    pub(super) fn files(&self) -> DiskUsage {
+    pub(crate) fn files(&self) -> DiskUsage {
         let (total, free) = space(&self.database).unwrap_or_default();
         let database = fs::metadata(&self.database);
         let (length, allocated) = database.map_or((0, 0), |file| (file.len(), file.blocks() * 512));
@@ -109,7 +108,7 @@ impl Disk {
     }
 
     /// Returns all sizes, and tells the status whether values fit.
-    pub(super) fn measure(&self, conn: &Connection, status: &StoreStatus) -> DiskUsage {
+    pub(crate) fn measure(&self, conn: &Connection, status: &StoreStatus) -> DiskUsage {
         let mut usage = self.files();
         usage.live = live_bytes(conn).unwrap_or(usage.live);
         usage.waiting =
@@ -126,7 +125,7 @@ impl Disk {
     }
 
     /// Creates the spare file if there is room.
-    pub(super) fn keep_spare(&self, usage: &DiskUsage) {
+    pub(crate) fn keep_spare(&self, usage: &DiskUsage) {
         let spare = self.database.with_file_name(SPARE);
         if usage.room() > SPARE_BYTES as i64 && !spare.exists() {
             // A part of it is as good as there can be.
@@ -136,7 +135,7 @@ impl Disk {
 }
 
 /// Deletes the spare file beside a database if the disk has almost no space.
-pub(super) fn free_spare(database: &Path) {
+pub(crate) fn free_spare(database: &Path) {
     let spare = database.with_file_name(SPARE);
     if space(&spare).is_ok_and(|(_, free)| free < SPARE_BYTES / 4) {
         // Without it, the next write reports the full disk.
@@ -145,39 +144,39 @@ pub(super) fn free_spare(database: &Path) {
 }
 
 /// Returns the size of the disk that has a file, and the free bytes that this process may use.
-pub(super) fn space(path: &Path) -> io::Result<(u64, u64)> {
+pub(crate) fn space(path: &Path) -> io::Result<(u64, u64)> {
     let disk = rustix::fs::statvfs(path)?;
     let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize).min(i64::MAX as u64 / 4);
     Ok((bytes(disk.f_blocks), bytes(disk.f_bavail)))
 }
 
 /// Returns the bytes of the pages that are in use.
-pub(super) fn live_bytes(conn: &Connection) -> rusqlite::Result<u64> {
+pub(crate) fn live_bytes(conn: &Connection) -> rusqlite::Result<u64> {
     let pages = |pragma| conn.pragma_query_value(None, pragma, |row| row.get::<_, u32>(0));
     Ok(u64::from(pages("page_count")?.saturating_sub(pages("freelist_count")?)) * PAGE_BYTES)
 }
 
 /// The room that the writer may use until it measures again.
 #[derive(Debug, Default)]
-pub(super) struct Allowance {
+pub(crate) struct Allowance {
     usage: DiskUsage,
     spent: i64,
     measured: Option<Instant>,
 }
 
 impl Allowance {
-    pub(super) fn new(usage: DiskUsage) -> Self {
+    pub(crate) fn new(usage: DiskUsage) -> Self {
         Self { usage, spent: 0, measured: Some(Instant::now()) }
     }
 
     /// Whether the disk must be measured again. Far from the watermark that is seldom.
-    pub(super) fn is_outdated(&self) -> bool {
+    pub(crate) fn is_outdated(&self) -> bool {
         self.spent >= self.usage.room() / 8
             || self.measured.is_none_or(|at| at.elapsed() >= MEASURE_EVERY)
     }
 
     /// Whether a mutation may be applied. If so, it counts as spent.
-    pub(super) fn admits(&mut self, change: &Mutation, is_background: bool, now: Hlc) -> bool {
+    pub(crate) fn admits(&mut self, change: &Mutation, is_background: bool, now: Hlc) -> bool {
         // The contents go into the log and into the database, and may split a page.
         let cost = 2 * change.content_bytes() as i64 + PAGE_BYTES as i64;
         let left = self.usage.room() - self.spent;
@@ -197,8 +196,9 @@ impl Allowance {
 
 #[cfg(test)]
 mod tests {
+    use a3_types::{Content, Key, Record, Token, Version, Writer};
+
     use super::*;
-    use crate::types::{Content, Key, Record, Token, Version, Writer};
 
     const NOW: u64 = 10_000;
 

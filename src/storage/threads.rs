@@ -11,7 +11,7 @@ use super::status::StoreStatus;
     clippy::disallowed_methods,
     reason = "storage owns its threads, and this is the one place that starts them"
 )]
-pub(super) fn thread<T: Send + 'static>(
+pub(crate) fn thread<T: Send + 'static>(
     name: &'static str,
     status: &Arc<StoreStatus>,
     run: impl FnOnce() -> T + Send + 'static,
@@ -37,7 +37,7 @@ impl Drop for ThreadGuard {
     }
 }
 
-pub(super) fn join<T>(thread: JoinHandle<T>) -> Option<T> {
+pub(crate) fn join<T>(thread: JoinHandle<T>) -> Option<T> {
     // The store may be dropped by one of its own threads, which cannot join itself. A panic was
     // reported by `ThreadGuard`.
     if thread.thread().id() == std::thread::current().id() { None } else { thread.join().ok() }
@@ -48,6 +48,6 @@ pub(super) fn join<T>(thread: JoinHandle<T>) -> Option<T> {
     clippy::disallowed_methods,
     reason = "SQLite and an async channel signal no condition variable"
 )]
-pub(super) fn pause(time: Duration) {
+pub(crate) fn pause(time: Duration) {
     std::thread::sleep(time);
 }

@@ -9,22 +9,22 @@ const FRAME_BYTES: u64 = PAGE_BYTES + 24;
 
 /// The length of the log, and how much of it is in the database.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct WalStatus {
+pub(crate) struct WalStatus {
     frames: u64,
     checkpointed: u64,
 }
 
 impl WalStatus {
-    pub(super) fn bytes(self) -> u64 {
+    pub(crate) fn bytes(self) -> u64 {
         self.frames * FRAME_BYTES
     }
 
-    pub(super) fn waiting_bytes(self) -> u64 {
+    pub(crate) fn waiting_bytes(self) -> u64 {
         self.frames.saturating_sub(self.checkpointed) * FRAME_BYTES
     }
 }
 
-pub(super) enum CheckpointMode {
+pub(crate) enum CheckpointMode {
     /// Copies nothing: returns the state of the log.
     Noop,
     /// Copies as much as possible without waiting for readers or writers.
@@ -33,7 +33,7 @@ pub(super) enum CheckpointMode {
     Restart,
 }
 
-pub(super) fn checkpoint(
+pub(crate) fn checkpoint(
     conn: &Connection,
     mode: &CheckpointMode,
 ) -> rusqlite::Result<(bool, WalStatus)> {

@@ -16,6 +16,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::{Refusal, ReplicaReply, ReplyTo, StoreError, StoreFuture, log};
 use futures_util::FutureExt;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
@@ -27,7 +28,6 @@ use super::engine::{Engine, Mutation, MutationOutcome};
 use super::room::Allowance;
 use super::startup::connection;
 use super::status::StoreStatus;
-use crate::ports::{Refusal, ReplicaReply, ReplyTo, StoreError, StoreFuture};
 
 /// Limit of mutations in one transaction. It limits how long the next ones wait.
 const BATCH_MAX: usize = 1024;
@@ -50,20 +50,20 @@ const OTHERS_WITHIN: Duration = Duration::from_millis(50);
 const MARK_EVERY: Duration = Duration::from_secs(1);
 
 /// The receiver of a mutation's result.
-pub(super) enum MutationReplyTo {
+pub(crate) enum MutationReplyTo {
     Replica(ReplyTo),
     Caller(oneshot::Sender<Result<MutationOutcome, StoreError>>),
 }
 
-pub(super) struct MutationJob {
-    pub(super) change: Mutation,
-    pub(super) answer: MutationReplyTo,
+pub(crate) struct MutationJob {
+    pub(crate) change: Mutation,
+    pub(crate) answer: MutationReplyTo,
     /// Whether the mutation has low priority, as those of repair do.
-    pub(super) behind: bool,
+    pub(crate) behind: bool,
 }
 
 /// Work for the writer thread that does not change the database.
-pub(super) type WriterTask = Box<dyn FnOnce() + Send>;
+pub(crate) type WriterTask = Box<dyn FnOnce() + Send>;
 
 #[derive(Default)]
 struct WriteBacklog {
@@ -77,14 +77,14 @@ struct WriteBacklog {
 
 /// The mutations that wait for the writer.
 #[derive(Default)]
-pub(super) struct WriteQueue {
+pub(crate) struct WriteQueue {
     waiting: Mutex<WriteBacklog>,
     wake: Condvar,
 }
 
 impl WriteQueue {
     /// Queues mutations. Rejects those after closing, and those over a limit of the queue.
-    pub(super) fn push(&self, jobs: impl Iterator<Item = MutationJob>, limit: usize) {
+    pub(crate) fn push(&self, jobs: impl Iterator<Item = MutationJob>, limit: usize) {
         let mut refused = Vec::new();
         let mut backlog = self.waiting.lock();
         for job in jobs {
@@ -106,7 +106,7 @@ impl WriteQueue {
     }
 
     /// Queues a task. After closing, the task is dropped, and with it the sender of its result.
-    pub(super) fn push_task(&self, task: WriterTask) {
+    pub(crate) fn push_task(&self, task: WriterTask) {
         let mut backlog = self.waiting.lock();
         if !backlog.closing {
             backlog.tasks.push(task);
@@ -115,7 +115,7 @@ impl WriteQueue {
         }
     }
 
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         self.waiting.lock().closing = true;
         self.wake.notify_one();
     }
@@ -152,7 +152,7 @@ impl WriteQueue {
 }
 
 /// Queues a mutation, and waits until it is on disk.
-pub(super) fn change_through(
+pub(crate) fn change_through(
     writes: &WriteQueue,
     change: Mutation,
 ) -> StoreFuture<MutationOutcome> {
@@ -243,15 +243,15 @@ impl MutationReplyTo {
 }
 
 /// The state of the writer thread.
-pub(super) struct WriterThread {
-    pub(super) engine: Engine,
-    pub(super) queue: Arc<WriteQueue>,
-    pub(super) status: Arc<StoreStatus>,
-    pub(super) checkpointer: Arc<Checkpointer>,
+pub(crate) struct WriterThread {
+    pub(crate) engine: Engine,
+    pub(crate) queue: Arc<WriteQueue>,
+    pub(crate) status: Arc<StoreStatus>,
+    pub(crate) checkpointer: Arc<Checkpointer>,
 }
 
 impl WriterThread {
-    pub(super) fn run(mut self) {
+    pub(crate) fn run(mut self) {
         let (mut changes, mut receivers, mut others_wrote) = (Vec::new(), Vec::new(), None);
         let (mut marked, mut allowance) = (None::<Instant>, Allowance::default());
         while let Some((tasks, mut jobs)) = self.queue.take(&mut others_wrote) {
@@ -270,7 +270,7 @@ impl WriterThread {
         if !self.status.writable() {
             connection::leave_log(&self.engine.conn);
         } else if let Err(error) = self.engine.save_sums() {
-            tracing::warn!(%error, "cannot save the sums; the next start counts the records again");
+            log::warn!(%error, "cannot save the sums; the next start counts the records again");
         }
     }
 
@@ -332,7 +332,7 @@ impl WriterThread {
                 receivers.for_each(|receiver| receiver.send_lost(&StoreError::DiskFull));
             }
             Err(BatchError::Busy) => {
-                tracing::warn!(
+                log::warn!(
                     "another program has locked the database; writes are rejected until it releases the lock"
                 );
                 receivers
@@ -361,12 +361,12 @@ fn fill(
     }
 }
 
-pub(super) fn done(outcome: StoreFuture<MutationOutcome>) -> StoreFuture<()> {
+pub(crate) fn done(outcome: StoreFuture<MutationOutcome>) -> StoreFuture<()> {
     outcome.map(|outcome| outcome.map(|_| ())).boxed()
 }
 
 /// Returns the number of dropped rows.
-pub(super) fn dropped(outcome: StoreFuture<MutationOutcome>) -> StoreFuture<u64> {
+pub(crate) fn dropped(outcome: StoreFuture<MutationOutcome>) -> StoreFuture<u64> {
     outcome
         .map(|outcome| {
             outcome
@@ -377,9 +377,10 @@ pub(super) fn dropped(outcome: StoreFuture<MutationOutcome>) -> StoreFuture<u64>
 
 #[cfg(test)]
 mod tests {
+    use a3_types::{Content, Hlc, Key, Record, Token, Version, Writer as WriterNum};
+
     use super::*;
-    use crate::storage::tests::rare::topology;
-    use crate::types::{Content, Hlc, Key, Record, Token, Version, Writer as WriterNum};
+    use crate::tests::rare::topology;
 
     fn job(
         bytes: usize,

@@ -67,7 +67,7 @@ impl Condition {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Content, Key, Writer};
+    use crate::{Content, Key, Writer};
 
     fn record(hlc: u64) -> Record {
         let version = Version::plain(Hlc::from_ms(hlc), Writer(1));

@@ -204,9 +204,10 @@ fn checksum(key: &Key, version: &Version, written: Hlc, content: &Content) -> u6
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::types::Writer;
     use proptest::prelude::*;
+
+    use super::*;
+    use crate::Writer;
 
     fn key(text: &str) -> Key {
         Key::new(text.to_owned()).unwrap()

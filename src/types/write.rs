@@ -124,7 +124,7 @@ impl Edit {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Key, Version, Writer};
+    use crate::{Key, Version, Writer};
 
     #[test]
     fn ttl_has_limits_and_counts_from_the_write() {

@@ -1,7 +1,7 @@
 //! Timestamps that are ahead of the time: their import, and dates in conditions meanwhile.
 
-use a3::ports::Clock as _;
 use a3::system::SystemClock;
+use a3_ports::Clock as _;
 use serde_json::json;
 
 use crate::export_import::{counts, imported, line};

@@ -1,7 +1,7 @@
 //! Export and import: their formats, results and errors.
 
-use a3::ports::Clock as _;
 use a3::system::SystemClock;
+use a3_ports::Clock as _;
 use serde_json::{Value, json};
 
 use crate::client::{Client, encoded};

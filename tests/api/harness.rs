@@ -2,17 +2,16 @@
 //! directory, and its mesh and REST on free loopback ports. Only the metrics recorder is missing,
 //! because a process can have only one.
 
-use a3::types::Features;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3::node::{self, Node, Ports};
-use a3::ports::{Entropy, PeerHandler, Spawn};
-use a3::storage::{self, SqliteStore, SyncMode};
 use a3::system::{SystemClock, SystemEntropy, Tasks};
-use a3::types::NodeNum;
 use a3::{http, mesh};
+use a3_node::{Node, Ports};
+use a3_ports::{Entropy, PeerHandler, Spawn};
+use a3_storage::{SqliteStore, SyncMode};
+use a3_types::{Features, NodeNum};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
@@ -188,7 +187,7 @@ impl Life {
         let me = NodeNum(place.number);
         let entropy: Arc<dyn Entropy> = Arc::new(SystemEntropy::default());
         let clock = Arc::new(SystemClock);
-        let store_options = storage::Options {
+        let store_options = a3_storage::Options {
             data_dir: dir.join(format!("node{}", place.number)),
             node: me,
             durability: SyncMode::Full,
@@ -244,8 +243,8 @@ impl Life {
     }
 }
 
-fn node_options(place: &Place, setup: &Setup) -> node::Options {
-    node::Options {
+fn node_options(place: &Place, setup: &Setup) -> a3_node::Options {
+    a3_node::Options {
         seeds: place.seeds.clone(),
         cluster_size: place.size,
         rf: setup.rf,

@@ -1,6 +1,6 @@
 //! Requests that revoke a token, and those of its client afterwards.
 
-use a3::types::{AccessToken, ClusterId};
+use a3_types::{AccessToken, ClusterId};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;

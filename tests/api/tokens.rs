@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use a3::security::{ClusterCa, TokenSigner};
-use a3::types::{AccessId, AccessToken, Grants};
+use a3_types::{AccessId, AccessToken, Grants};
 use http_body_util::BodyExt as _;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;

@@ -1,7 +1,7 @@
 //! Keys and values of every kind are the same at every node.
 
-use a3::ports::Entropy as _;
 use a3::system::SystemEntropy;
+use a3_ports::Entropy as _;
 
 use crate::client::encoded;
 use crate::harness::Cluster;

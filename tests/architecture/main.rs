@@ -346,7 +346,7 @@ fn every_rule_reports_its_violations() {
         ),
         ("src/mesh/a.rs", "fn f() { crate :: node::run() }", "mesh must not look at node"),
         ("src/types/a.rs", "use super::super::ports::Clock;", "types must not look at ports"),
-        ("src/metrics.rs", "use super::mesh::Client;", "metrics must not look at mesh"),
+        ("src/ports/metrics.rs", "use super::mesh::Client;", "metrics must not look at mesh"),
         (
             "src/mesh/a.rs",
             "use crate::system::Tasks;\n#[cfg(test)]\nmod tests {}",

@@ -7,7 +7,7 @@ use std::net::TcpStream;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use a3::types::Version;
+use a3_types::Version;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::time::Instant;

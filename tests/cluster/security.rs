@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3::security::{ClusterCa, MemberTls, TokenSigner, provider};
-use a3::types::InstanceId;
+use a3_types::InstanceId;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper_util::rt::{TokioExecutor, TokioIo};

@@ -3,14 +3,14 @@
 
 use std::sync::Arc;
 
-use a3::protocol::peers::middle_clock::MiddleTime;
-use a3::protocol::peers::picture::HealthPicture;
-use a3::protocol::quorum::{
+use a3_protocol::peers::middle_clock::MiddleTime;
+use a3_protocol::peers::picture::HealthPicture;
+use a3_protocol::quorum::{
     QuorumState, Reachability, ReadFold, ReadToSend, WriteFold, WriteState, WriteToSend,
 };
-use a3::protocol::register::{ProposerFold, ProposerStep};
-use a3::protocol::topology::ring::Placement;
-use a3::types::{
+use a3_protocol::register::{ProposerFold, ProposerStep};
+use a3_protocol::topology::ring::Placement;
+use a3_types::{
     Ballot, Condition, Content, Edit, EntityTags, Hlc, IdempotencyId, Key, Level, NewContent,
     NodeNum, OpId, Proposal, Record, ReplicaRequest, ReplicaResult, Verdict, Version, Writer,
 };
@@ -264,7 +264,7 @@ impl Client {
         let silent = self.open.clone();
         for (node, _) in silent {
             if matches!(self.doing, Doing::Proposing(_) | Doing::Committing(..)) {
-                let came = self.on_answer(node, Err(a3::types::PeerError::TimedOut), clock);
+                let came = self.on_answer(node, Err(a3_types::PeerError::TimedOut), clock);
                 if !matches!(came, Came::Nothing) {
                     return came;
                 }

@@ -13,14 +13,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use a3::protocol::register::{accept, prepare};
-use a3::protocol::replica::{WriteRule, write};
-use a3::protocol::topology::ring::Placement;
-use a3::types::{
+use a3_protocol::register::{accept, prepare};
+use a3_protocol::replica::{WriteRule, write};
+use a3_protocol::topology::ring::Placement;
+use a3_types::{
     Ballot, Floor, Hlc, NodeNum, Promise, ReadPart, Record, RecordSummary, Register, ReplicaReply,
-    ReplicaRequest, Version,
+    ReplicaRequest, Version, Writer, majority,
 };
-use a3::types::{Writer, majority};
 use stateright::semantics::{ConsistencyTester, LinearizabilityTester};
 use stateright::{Model, Property};
 

@@ -7,8 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3::node::Node;
-use a3::ports::{Entropy, PeerHandler};
+use a3_node::Node;
+use a3_ports::{Entropy, PeerHandler};
 use tokio::time::{Instant, sleep};
 
 use crate::machine::{Life, Seeded};

@@ -9,10 +9,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3::node::kv::request::{NewContent, Put};
-use a3::ports::Entropy;
-use a3::protocol::topology::change::TopologyRequest as Change;
-use a3::types::{Key, Level, Topology};
+use a3_node::kv::request::{NewContent, Put};
+use a3_ports::Entropy;
+use a3_protocol::topology::change::TopologyRequest as Change;
+use a3_types::{Key, Level, Topology};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::clients::operation;

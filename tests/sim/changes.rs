@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3::node::Node;
-use a3::ports::Entropy;
-use a3::protocol::topology::change::{TopologyRequest, begin};
-use a3::types::{Announcement, Features, InstanceId, NodeNum, Slot, Topology};
+use a3_node::Node;
+use a3_ports::Entropy;
+use a3_protocol::topology::change::{TopologyRequest, begin};
+use a3_types::{Announcement, Features, InstanceId, NodeNum, Slot, Topology};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::healing::is_serving;

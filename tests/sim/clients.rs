@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use a3::node::Node;
-use a3::node::kv::request::{ConditionalPut, Edit, Get, NewContent, Put};
-use a3::ports::{Entropy, Spawn};
-use a3::types::{IdempotencyId, Key, Level, Ttl, Version};
+use a3_node::Node;
+use a3_node::kv::request::{ConditionalPut, Edit, Get, NewContent, Put};
+use a3_ports::{Entropy, Spawn};
+use a3_types::{IdempotencyId, Key, Level, Ttl, Version};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;

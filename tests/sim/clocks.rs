@@ -8,9 +8,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3::ports::{Entropy, Spawn};
-use a3::protocol::faults::FaultName;
-use a3::types::{Level, Ttl};
+use a3_ports::{Entropy, Spawn};
+use a3_protocol::faults::FaultName;
+use a3_types::{Level, Ttl};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};

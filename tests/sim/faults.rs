@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3::ports::{Entropy, Spawn};
-use a3::protocol::faults::FaultName;
+use a3_ports::{Entropy, Spawn};
+use a3_protocol::faults::FaultName;
 use futures_util::FutureExt;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use a3::ports::NodeState;
+use a3_ports::NodeState;
 use tokio::time::{sleep, timeout};
 
 use crate::weather::Weather;

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use a3::node::kv::request::{Failure, FailureKind, Outcome, ReadResult, Receipt};
-use a3::types::{Accepted, Condition, Content, EntityTags, Hlc, Key, Level, Record, Ttl, Version};
+use a3_node::kv::request::{Failure, FailureKind, Outcome, ReadResult, Receipt};
+use a3_types::{Accepted, Condition, Content, EntityTags, Hlc, Key, Level, Record, Ttl, Version};
 use parking_lot::Mutex;
 
 use crate::network::socket::Socket;

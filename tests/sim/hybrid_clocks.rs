@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3::node::kv::import::{ImportEntry, ImportLine, LineResult};
-use a3::ports::{Clock, Entropy, PeerHandler, Spawn};
-use a3::types::{Content, Hlc, Key, Level, Version, Writer, majority};
+use a3_node::kv::import::{ImportEntry, ImportLine, LineResult};
+use a3_ports::{Clock, Entropy, PeerHandler, Spawn};
+use a3_types::{Content, Hlc, Key, Level, Version, Writer, majority};
 use futures_util::FutureExt;
 use tokio::time::{Instant, sleep};
 

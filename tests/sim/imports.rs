@@ -10,11 +10,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3::node::kv::import::{ImportEntry, ImportError, ImportLine, LineResult, Options, PATIENCE};
-use a3::node::kv::request::{NewContent, Outcome};
-use a3::node::listing::ListRequest;
-use a3::ports::{Clock, Entropy, Spawn};
-use a3::types::{Content, Hlc, Key, Level, Version, Writer, majority};
+use a3_node::kv::import::{ImportEntry, ImportError, ImportLine, LineResult, Options, PATIENCE};
+use a3_node::kv::request::{NewContent, Outcome};
+use a3_node::listing::ListRequest;
+use a3_ports::{Clock, Entropy, Spawn};
+use a3_types::{Content, Hlc, Key, Level, Version, Writer, majority};
 use bytes::Bytes;
 use futures_util::{FutureExt, stream};
 use parking_lot::Mutex;

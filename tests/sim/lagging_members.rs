@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3::ports::Entropy;
-use a3::types::{Key, NodeNum, Version};
+use a3_ports::Entropy;
+use a3_types::{Key, NodeNum, Version};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::clients::Client;

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3::node::Node;
-use a3::node::listing::{ListRequest, ListingFailure};
-use a3::ports::{Entropy, Spawn};
-use a3::types::{Key, Version};
+use a3_node::Node;
+use a3_node::listing::{ListRequest, ListingFailure};
+use a3_ports::{Entropy, Spawn};
+use a3_types::{Key, Version};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use tokio::sync::oneshot;
@@ -99,8 +99,8 @@ async fn pages(node: Arc<Node>, limit: usize) -> Result<Told, ListingFailure> {
     }
     // The limit of pages is reached, so the listing is incomplete.
     Err(ListingFailure {
-        kind: a3::node::kv::request::FailureKind::TimedOut,
-        slots: a3::types::SlotSet::NONE,
+        kind: a3_node::kv::request::FailureKind::TimedOut,
+        slots: a3_types::SlotSet::NONE,
         failed: Vec::new(),
     })
 }

@@ -41,9 +41,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use a3::ports::Spawn;
-// The model of a disk in `src/` finds them here.
-use a3::{ports, protocol, storage, types};
+use a3_ports::Spawn;
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};

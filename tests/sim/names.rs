@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use a3::ports::Entropy;
-use a3::types::limits::{LAST_RESULTS, RESULTS_KEPT_MS};
-use a3::types::{Features, Key};
+use a3_ports::Entropy;
+use a3_types::limits::{LAST_RESULTS, RESULTS_KEPT_MS};
+use a3_types::{Features, Key};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

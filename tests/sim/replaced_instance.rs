@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3::ports::Entropy;
-use a3::types::NodeNum;
+use a3_ports::Entropy;
+use a3_types::NodeNum;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 

@@ -7,9 +7,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3::node::report::HealthView;
-use a3::ports::{Entropy, Spawn};
-use a3::types::{Level, Sickness};
+use a3_node::report::HealthView;
+use a3_ports::{Entropy, Spawn};
+use a3_types::{Level, Sickness};
 use futures_util::FutureExt;
 use tokio::time::{Instant, sleep, sleep_until};
 

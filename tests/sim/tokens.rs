@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use a3::node::Node;
-use a3::ports::{Entropy, Spawn};
-use a3::protocol::access::TokenRejection;
-use a3::types::{AccessId, AccessToken, Grants, NodeNum};
+use a3_node::Node;
+use a3_ports::{Entropy, Spawn};
+use a3_protocol::access::TokenRejection;
+use a3_types::{AccessId, AccessToken, Grants, NodeNum};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3::node::watch::{ActiveWatch, Cursor, WatchError, WatchGone};
-use a3::ports::Entropy;
-use a3::types::{Key, Version, WatchFilter};
+use a3_node::watch::{ActiveWatch, Cursor, WatchError, WatchGone};
+use a3_ports::Entropy;
+use a3_types::{Key, Version, WatchFilter};
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 

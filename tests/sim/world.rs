@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use a3::node::{Node, Options, Ports};
-use a3::ports::{Entropy, PeerHandler, Spawn};
-use a3::types::{Key, NodeNum, Slot, TokenSeed, Version, majority};
+use a3_node::{Node, Options, Ports};
+use a3_ports::{Entropy, PeerHandler, Spawn};
+use a3_types::{Key, NodeNum, Slot, TokenSeed, Version, majority};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::time::sleep;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use a3_ports::Entropy as _;
 use bytes::{Buf as _, BytesMut};
 use hyper_rustls::MaybeHttpsStream;
 use hyper_util::rt::TokioIo;
@@ -21,7 +22,6 @@ use super::report::BenchTally;
 use super::requests::{Shape, Template};
 use super::wire::{self, Etag, Response};
 use crate::cli::connector::Connector;
-use crate::ports::Entropy as _;
 use crate::system::SystemEntropy;
 
 /// A connection with or without TLS.

@@ -12,16 +12,15 @@ mod wire;
 
 use std::time::Duration;
 
+use a3_types::Level;
+use a3_types::text::counted;
 use clap::{Args, ValueEnum};
 use tokio::time::Instant;
 
-use super::CliError;
 use super::client::{Client, Host};
-use super::credentials;
 use super::data::prefix::{DeletedKeys, PrefixDeletion};
 use super::output::{self, Output};
-use crate::types::Level;
-use crate::types::text::counted;
+use super::{CliError, credentials};
 use load::{Phase, Workload};
 use report::{BenchTally, Report};
 use requests::{Dialect, Shape};

@@ -26,13 +26,12 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
-use super::CliError;
 use super::arguments::KeyArg;
 use super::connector::Connector;
-use super::credentials;
 pub(super) use super::host::{Host, HostArgs};
-use crate::types::Level;
-use crate::types::units::show_duration;
+use super::{CliError, credentials};
+use a3_types::Level;
+use a3_types::units::show_duration;
 
 /// Timeout of a response. It exceeds the longest `?timeout=`, so that the node reports a timeout
 /// first.

@@ -14,6 +14,7 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use a3_storage::sync_directory;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use clap::Args;
@@ -29,7 +30,6 @@ use crate::cli::CliError;
 use crate::cli::client::{Host, HostArgs, block_on, empty_body, innermost, open, piece_within};
 use crate::cli::data::lines::TransferProgressLine;
 use crate::cli::output::{self, Output};
-use crate::storage::sync_directory;
 
 /// How long a node may copy and verify before its response begins.
 const START_TIMEOUT: Duration = Duration::from_secs(3600);

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use a3_types::Sickness;
 use clap::Args;
 use tokio::time::{Instant, sleep};
 
@@ -11,7 +12,6 @@ use crate::cli::arguments::{NodeArg, duration};
 use crate::cli::client::{Client, Host, HostArgs, block_on, read, within};
 use crate::cli::output::{self, Output};
 use crate::rest::cluster::{HealthBody, OkToStopBody};
-use crate::types::Sickness;
 
 /// The pause between two checks.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -176,8 +176,9 @@ pub(super) fn summary(health: &HealthBody, dead_zones: &[&str]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use a3_types::NodeNum;
+
     use super::*;
-    use crate::types::NodeNum;
 
     fn health(status: &str, at_quorum: usize, unavailable: usize, down: &[u16]) -> HealthBody {
         HealthBody {

@@ -1,5 +1,6 @@
 //! `a3 hints`: shows the writes that nodes keep for unreachable home replicas.
 
+use a3_types::units::about_bytes;
 use clap::Args;
 use serde_json::{Value, json};
 
@@ -7,7 +8,6 @@ use crate::cli::CliError;
 use crate::cli::client::{Client, HostArgs, block_on, fetch};
 use crate::cli::output::{self, Output};
 use crate::rest::cluster::{ClusterBody, HintsKeptBody};
-use crate::types::units::about_bytes;
 
 /// Show the writes that wait for unreachable replicas.
 ///

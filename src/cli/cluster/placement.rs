@@ -1,5 +1,6 @@
 //! `a3 where`: shows which nodes store a key, and whether their copies are equal.
 
+use a3_types::Version;
 use clap::Args;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
@@ -10,7 +11,6 @@ use crate::cli::output::{self, Output};
 use crate::rest::NodeName;
 use crate::rest::cluster::PlacementBody;
 use crate::rest::records::CopyBody;
-use crate::types::Version;
 
 /// Show the home replicas and the fallbacks of a key.
 ///
@@ -127,7 +127,7 @@ mod tests {
 
     #[test]
     fn copies_are_compared_by_their_versions() {
-        let homes = [1, 2, 3].map(|node| NodeName::from(crate::types::NodeNum(node)));
+        let homes = [1, 2, 3].map(|node| NodeName::from(a3_types::NodeNum(node)));
         // As text, the older version would be the greater one.
         let (old, new) = (Some("018f3c5a1b2c0000-1-f"), Some("018f3c5a1b2c0000-1-10"));
         let compared = |versions: &[Option<&str>], live| {

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use a3_types::text::counted;
+use a3_types::units::{about_bytes, show_duration};
 use clap::Args;
 use hyper::Method;
 use serde_json::{Value, json};
@@ -12,8 +14,6 @@ use crate::cli::client::{Client, Host, HostArgs, RestResponse, block_on, read};
 use crate::cli::output::terminal::progress;
 use crate::cli::output::{self, Output};
 use crate::rest::repair::{OperationBody, RepairBody};
-use crate::types::text::counted;
-use crate::types::units::{about_bytes, show_duration};
 
 /// How often progress is requested.
 const PROGRESS: Duration = Duration::from_secs(1);

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use a3_types::text::counted;
 use clap::Args;
 
 use crate::cli::CliError;
@@ -10,7 +11,6 @@ use crate::cli::client::{Client, HostArgs, block_on, fetch};
 use crate::cli::output::{self, Output};
 use crate::rest::NodeName;
 use crate::rest::cluster::{MovingBody, RingBody, ShareBody, SlotBody};
-use crate::types::text::counted;
 
 /// Show which members store which slots.
 #[derive(Debug, Args)]
@@ -91,9 +91,10 @@ fn ranges(slots: &[usize]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use a3_types::NodeNum;
+
     use super::*;
     use crate::rest::names;
-    use crate::types::NodeNum;
 
     #[test]
     fn slots_are_grouped_by_home_replicas() {

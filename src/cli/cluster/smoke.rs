@@ -2,6 +2,7 @@
 //! deletes it. Then it creates another key at one node, and checks that a second node refuses to
 //! create it again.
 
+use a3_ports::Entropy as _;
 use bytes::Bytes;
 use clap::Args;
 use hyper::Method;
@@ -11,7 +12,6 @@ use serde::Serialize;
 use crate::cli::CliError;
 use crate::cli::client::{Client, Host, HostArgs, RestResponse, block_on, fetch, key_path, read};
 use crate::cli::output::{self, Output};
-use crate::ports::Entropy as _;
 use crate::rest::NodeName;
 use crate::rest::cluster::ClusterBody;
 use crate::rest::records::ReceiptBody;

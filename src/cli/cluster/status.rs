@@ -6,6 +6,8 @@
 
 use std::time::Duration;
 
+use a3_types::text::counted;
+use a3_types::units::about_bytes;
 use clap::Args;
 use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
@@ -20,8 +22,6 @@ use crate::cli::output::{self, Output};
 use crate::rest::cluster::{ClusterBody, HealthBody, MemberBody, TombstonesBody};
 use crate::rest::repair::{ConvergenceBody, OperationsBody};
 use crate::rest::topology::ChangeBody;
-use crate::types::text::counted;
-use crate::types::units::about_bytes;
 
 /// Timeout of each response. The node itself may have to query the others, for copies and
 /// tombstones. These parts are missing if they take longer.

@@ -1,5 +1,6 @@
 //! `a3 delete`: deletes a key, or all keys with a prefix.
 
+use a3_types::text::counted;
 use bytes::Bytes;
 use clap::Args;
 use hyper::Method;
@@ -12,7 +13,6 @@ use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, key, shown};
 use crate::cli::client::{Client, block_on};
 use crate::cli::output::{self, confirmed};
-use crate::types::text::counted;
 
 const EXAMPLES: &str = "Examples:
   a3 delete color

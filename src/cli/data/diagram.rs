@@ -1,9 +1,10 @@
 //! Draws a trace as a time diagram: a lane for each node, and a row for each step.
 
+use a3_types::TraceStepKind;
+use a3_types::text::counted;
+
 use crate::rest::NodeName;
 use crate::rest::traces::{TraceBody, TraceStepBody};
-use crate::types::TraceStepKind;
-use crate::types::text::counted;
 
 /// The width of the diagram. Only very many lanes make it wider.
 const COLUMNS: usize = 80;

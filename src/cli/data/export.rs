@@ -9,6 +9,9 @@ use std::io::{self, BufWriter, IsTerminal as _, Write as _};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+use a3_storage::ExportError;
+use a3_types::text::counted;
+use a3_types::units::about_bytes;
 use bytes::Bytes;
 use clap::Args;
 use http_body_util::BodyExt as _;
@@ -24,9 +27,6 @@ use crate::cli::arguments::{KeyArg, key};
 use crate::cli::client::{HostArgs, RESPONSE_TIMEOUT, block_on, download, piece_within};
 use crate::cli::output::{self, Output};
 use crate::rest::records::{ErrorLine, ExportEndBody, ExportEndLine};
-use crate::storage::{self, ExportError};
-use crate::types::text::counted;
-use crate::types::units::about_bytes;
 
 /// Maximum length of the last line that is parsed, in bytes.
 const LAST_BYTES_MAX: usize = 64 * 1024;
@@ -101,7 +101,7 @@ impl Export {
             ));
         }
         let mut target = ExportDestination::of(self.file.as_deref())?.target()?;
-        let read = storage::export(backup, &mut BufWriter::new(&mut target));
+        let read = a3_storage::export(backup, &mut BufWriter::new(&mut target));
         let about = match read {
             Ok(about) => about,
             // The reader has closed the pipe, which is no error.

@@ -13,6 +13,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use a3_types::text::counted;
+use a3_types::units::show_duration;
 use bytes::{Bytes, BytesMut};
 use clap::Args;
 use futures_util::stream;
@@ -32,8 +34,6 @@ use crate::cli::client::{
 };
 use crate::cli::output::{self, Output};
 use crate::rest::problem::{ImportBody, LinePreview, LineProblem, ProblemBody};
-use crate::types::text::counted;
-use crate::types::units::show_duration;
 
 /// Bytes of the file that are read at a time.
 const PIECE_BYTES: usize = 64 * 1024;
@@ -299,9 +299,10 @@ impl ImportBody {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
     use tokio::time::sleep;
+
+    use super::*;
 
     #[tokio::test(start_paused = true)]
     async fn import_times_out_only_without_progress() {

@@ -4,11 +4,11 @@ use std::io::{self, IsTerminal as _};
 use std::path::Path;
 use std::time::Duration;
 
+use a3_types::units::about_bytes;
 use clap::ValueEnum;
 use tokio::time::Instant;
 
 use crate::cli::output::terminal::progress;
-use crate::types::units::about_bytes;
 
 /// Minimum time between two updates of the terminal.
 const SHOW_INTERVAL: Duration = Duration::from_millis(500);

@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use std::io::{self, IsTerminal as _};
 use std::os::unix::ffi::OsStrExt as _;
 
+use a3_types::limits::LISTING_ITEMS_MAX;
 use clap::Args;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
@@ -14,7 +15,6 @@ use crate::cli::client::{Client, HostArgs, block_on, fetch, timeout_parameter};
 use crate::cli::output::{self, Output};
 use crate::rest::key_bytes;
 use crate::rest::records::{ItemBody, PageBody};
-use crate::types::limits::LISTING_ITEMS_MAX;
 
 /// Width of the version. Conditional writes of new keys have longer ones.
 const VERSION_COLUMNS: usize = 20;
@@ -178,8 +178,9 @@ impl Ls {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use clap::Parser;
+
+    use super::*;
 
     #[derive(Parser)]
     struct Line {

@@ -1,5 +1,6 @@
 //! Deletes all keys with a prefix, page by page. `a3 delete --prefix` and `a3 bench` use this.
 
+use a3_types::limits::LISTING_ITEMS_MAX;
 use hyper::Method;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::Deserialize;
@@ -10,7 +11,6 @@ use crate::cli::client::{Client, Host, fetch, read, timeout_parameter};
 use crate::rest::problem::ProblemBody;
 use crate::rest::records::{ItemBody, PageBody};
 use crate::rest::{key_bytes, key_texts};
-use crate::types::limits::LISTING_ITEMS_MAX;
 
 /// The keys to delete, and how.
 #[derive(Debug)]

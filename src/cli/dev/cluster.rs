@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
 
+use a3_types::limits::{MEMBERS_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
 use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
 
@@ -18,7 +19,6 @@ use super::plan::{DevClusterPlan, DevNodePlan, SavedDevNode, quoted};
 use super::process::{DevProcess, exit_text, failed, has_left, is_a3};
 use super::state::{DevNodeRow, LEFT, PAUSED, RUNNING, STOPPED, STOPPING, no_such_node};
 use crate::system::StopSignals;
-use crate::types::limits::{MEMBERS_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
 
 /// How long all nodes together may take to become ready.
 pub(super) const READY: Duration = Duration::from_secs(60);

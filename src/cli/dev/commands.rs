@@ -4,16 +4,19 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use a3_protocol::faults::DISCONNECTED_AFTER;
+use a3_types::limits::{MEMBERS_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
+use a3_types::{DiskFault, NodeNum};
 use clap::{Args, Subcommand, ValueEnum};
 use comfy_table::ContentArrangement;
 use tokio::time::{Instant, sleep};
 
+use super::super::CliError;
 use super::super::arguments::{NodeArg, duration};
 use super::super::client::{self, Client, Host};
 use super::super::cluster::health::ready;
 use super::super::output::terminal::fits;
-use super::super::output::{self, Output};
-use super::super::{CliError, output::line};
+use super::super::output::{self, Output, line};
 use super::cluster::{POLL_INTERVAL, READY, STOP};
 use super::control::{ask, find};
 use super::load::table::render;
@@ -22,9 +25,6 @@ use super::request::ControlRequest;
 use super::settle::Settled;
 use super::state::{DevNodeRow, DevState, PAUSED};
 use crate::cli::credentials::use_dev_cluster;
-use crate::protocol::faults::DISCONNECTED_AFTER;
-use crate::types::limits::{MEMBERS_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
-use crate::types::{DiskFault, NodeNum};
 
 /// How long a command waits for the nodes to notice each other. It succeeds without that.
 const NOTICED: Duration = Duration::from_secs(20);

@@ -16,6 +16,7 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _}
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use a3_ports::Entropy as _;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -26,7 +27,6 @@ use tokio::time::timeout;
 use super::super::CliError;
 use super::request::ControlRequest;
 use super::state::DevState;
-use crate::ports::Entropy as _;
 use crate::system::SystemEntropy;
 
 /// The name of the socket in the cluster's directory.

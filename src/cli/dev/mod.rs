@@ -24,6 +24,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use a3_types::limits::{MEMBERS_MAX, REPLICATION_FACTOR_MAX};
 use clap::Args;
 use parking_lot::Mutex;
 use tokio::net::unix::pipe;
@@ -35,7 +36,6 @@ use super::cluster::ring;
 use super::{CliError, output};
 use crate::rest::cluster::ClusterBody;
 use crate::system::StopSignals;
-use crate::types::limits::{MEMBERS_MAX, REPLICATION_FACTOR_MAX};
 use cluster::{DevCluster, POLL_INTERVAL, READY};
 use commands::DevCommand;
 use control::Control;

@@ -4,11 +4,10 @@
 
 use std::time::Duration;
 
+use a3_protocol::faults::FaultName;
+use a3_types::units::show_duration;
+use a3_types::{DiskFault, NodeNum};
 use serde::{Deserialize, Serialize};
-
-use crate::protocol::faults::FaultName;
-use crate::types::units::show_duration;
-use crate::types::{DiskFault, NodeNum};
 
 /// A request. Its reply is the state after it, unless its description names another one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

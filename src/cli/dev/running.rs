@@ -7,6 +7,9 @@
 use std::path::Path;
 use std::time::Duration;
 
+use a3_protocol::faults::FaultSet;
+use a3_types::NodeNum;
+use a3_types::units::show_duration;
 use serde::Serialize;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -20,10 +23,7 @@ use super::load::{CountingLoad, LoadPace};
 use super::request::ControlRequest;
 use super::state::{DevState, PAUSED};
 use super::steps::ConsoleSteps;
-use crate::protocol::faults::FaultSet;
 use crate::system::Tasks;
-use crate::types::NodeNum;
-use crate::types::units::show_duration;
 
 /// Maximum delay of a slow node. It is far above the timeout of a request.
 const DELAY_MAX: Duration = Duration::from_secs(10);

@@ -1,14 +1,14 @@
 //! `a3 dev --secure`: the files of a secured development cluster.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use a3_types::AccessToken;
 
 use super::plan::quoted;
+use crate::cli::CliError;
 use crate::cli::ca::{create, write_private};
-use crate::cli::credentials::DEV_CA_FILE;
-use crate::cli::{CliError, credentials};
-use crate::types::AccessToken;
+use crate::cli::credentials::{self, DEV_CA_FILE};
 
 /// The files with which clients reach a secured cluster.
 #[derive(Debug)]

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
+use a3_types::NodeNum;
 use tokio::time::{Instant, sleep};
 
 use super::super::CliError;
@@ -15,7 +16,6 @@ use super::control::ask;
 use super::request::ControlRequest;
 use super::state::{DevNodeRow, DevState, STOPPING};
 use crate::rest::cluster::ClusterBody;
-use crate::types::NodeNum;
 
 /// The timeout of one check of one node.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);

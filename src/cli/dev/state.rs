@@ -3,11 +3,11 @@
 
 use std::path::PathBuf;
 
+use a3_protocol::faults::FaultSet;
 use serde::{Deserialize, Serialize};
 
 use super::super::CliError;
 use super::load::report::LoadReport;
-use crate::protocol::faults::FaultSet;
 
 /// The `state` of a node that runs, and is neither paused nor about to stop.
 pub(super) const RUNNING: &str = "running";

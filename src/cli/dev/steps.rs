@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::Spawn;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde_json::Value;
@@ -19,7 +20,6 @@ use super::super::learn::runner::{LessonRunner, StepResult};
 use super::control::ask;
 use super::request::ControlRequest;
 use super::state::{SetupProgress, StepProgress};
-use crate::ports::Spawn;
 
 /// How long a node may take to return its traces.
 const TRACES_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,8 +1,9 @@
 //! The cluster that lessons need, and the changes that turn another cluster into it.
 
+use a3_types::NodeNum;
+
 use crate::rest::NodeName;
 use crate::rest::cluster::RingBody;
-use crate::types::NodeNum;
 
 /// Lessons begin with the nodes up to this number. Each of them has a copy of every key.
 pub(super) const NODES: u16 = 3;

@@ -6,15 +6,14 @@
 
 use std::process::ExitCode;
 
+use a3_protocol::topology::bootstrap::JoinMode;
+use a3_types::Identity;
 use clap::Args;
 
 use super::Serve;
 use crate::cli::CliError;
 use crate::cli::arguments::NodeArg;
 use crate::config::{Config, table};
-use crate::protocol::topology::bootstrap::JoinMode;
-use crate::storage;
-use crate::types::Identity;
 
 /// Run a node that joins an existing cluster.
 ///
@@ -85,8 +84,8 @@ fn into_cluster(config: Config, command: &str, place: JoinMode) -> Result<Config
 /// cases are allowed: a replacement that is not a member yet, and a member that restarts itself to
 /// fetch lost data.
 fn check_empty(config: &Config) -> Result<(), CliError> {
-    let failed = |e: storage::OpenError| CliError::Configuration(e.to_string());
-    let identity = storage::identity_of(&config.data_dir).map_err(failed)?;
+    let failed = |e: a3_storage::OpenError| CliError::Configuration(e.to_string());
+    let identity = a3_storage::identity_of(&config.data_dir).map_err(failed)?;
     match identity.filter(Identity::is_whole_member) {
         None => Ok(()),
         Some(identity) => Err(CliError::Configuration(format!(

@@ -22,7 +22,7 @@ use rustix::process::{Signal, getpid, kill_process};
 use super::{CliError, output};
 use crate::config::Config;
 use crate::server::{Ended, ServeError};
-use crate::{storage, system};
+use crate::system;
 use parent::ParentPipe;
 use settings::SettingFlags;
 
@@ -89,7 +89,7 @@ impl Serve {
 
 /// Whether the node is about to bootstrap a cluster without other nodes.
 fn starts_alone(config: &Config) -> bool {
-    let is_new = storage::identity_of(&config.data_dir)
+    let is_new = a3_storage::identity_of(&config.data_dir)
         .is_ok_and(|identity| identity.is_none_or(|identity| identity.cluster.is_none()));
     is_new && config.seeds.is_empty() && config.cluster_size == 1
 }

@@ -6,6 +6,7 @@ use std::os::fd::AsFd as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use a3_types::NodeNum;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -20,7 +21,6 @@ use crate::cli::dev::request::ControlRequest;
 use crate::cli::dev::state::DevState;
 use crate::http::{DevPanel, DevPanelError};
 use crate::server::{DevHooks, InjectedFaults};
-use crate::types::NodeNum;
 
 pub(super) struct ParentPipe {
     lines: BufReader<pipe::Receiver>,

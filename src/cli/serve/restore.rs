@@ -2,16 +2,16 @@
 
 use std::path::PathBuf;
 
+use a3_ports::Clock as _;
+use a3_storage::{RestoreError, RestoreOptions, Restored};
+use a3_types::text::counted;
 use clap::Args;
 use serde_json::json;
 
 use super::settings::SettingFlags;
 use crate::cli::CliError;
 use crate::cli::output::{self, Output};
-use crate::ports::Clock as _;
-use crate::storage::{self, RestoreError, RestoreOptions, Restored};
 use crate::system::{SystemClock, SystemEntropy};
-use crate::types::text::counted;
 
 /// Create a data directory from a backup.
 ///
@@ -40,7 +40,7 @@ impl Restore {
             http_address: config.http_address(),
             now_ms: SystemClock.wall_ms(),
         };
-        let restored = storage::restore(&options, &SystemEntropy::default())?;
+        let restored = a3_storage::restore(&options, &SystemEntropy::default())?;
         if self.output.is_json() {
             return output::json(&json!({
                 "data_dir": options.data_dir.display().to_string(),
@@ -102,9 +102,10 @@ impl From<RestoreError> for CliError {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::types::{BackupAbout, BackupRows, ClusterId, Epoch, InstanceId, NodeNum};
+    use a3_types::{BackupAbout, BackupRows, ClusterId, Epoch, InstanceId, NodeNum};
     use uuid::Uuid;
+
+    use super::*;
 
     #[test]
     fn restore_summary_fits_the_number_of_members() {

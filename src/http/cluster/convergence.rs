@@ -2,6 +2,9 @@
 
 use std::sync::Arc;
 
+use a3_node::report::repair::RepairRefused;
+use a3_node::report::{ConvergenceView, RepairRequest};
+use a3_types::{Agreement, ChunkState, CompareDepth, Key, NodeNum, PairConvergence, Span};
 use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
@@ -17,14 +20,10 @@ use crate::http::request::parameter::FLAG;
 use crate::http::request::query::{NoParameters, parameters};
 use crate::http::response::problem::{Code, Problem};
 use crate::http::{Api, ApiState};
-use crate::node::report::ConvergenceView;
-use crate::node::report::RepairRequest;
-use crate::node::report::repair::RepairRefused;
 use crate::rest::repair::{
     ChunkBody, ConvergenceBody, KeyBody, OperationBody, PairBody, RepairBody, ScrubBody,
 };
 use crate::rest::{key_texts, names};
-use crate::types::{Agreement, ChunkState, CompareDepth, Key, NodeNum, PairConvergence, Span};
 
 pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     OpenApiRouter::new().routes(routes!(convergence)).routes(routes!(repair))
@@ -199,8 +198,9 @@ fn overall<'a>(parts: impl Iterator<Item = &'a str> + Clone) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
+
+    use super::*;
 
     fn convergence(agreements: &[Agreement], keys: &[&[u8]]) -> PairConvergence {
         let chunk = |(n, agreement): (usize, &Agreement)| ChunkState {

@@ -1,16 +1,17 @@
 //! Converts views of the cluster to documents.
 
-use super::change::kind;
-use crate::node::report::{
+use a3_node::report::{
     ClusterHealth, ClusterView, HealthView, HintsView, MemberView, PlacementView, RingView,
 };
-use crate::protocol::topology::spread::MemberShare;
+use a3_protocol::topology::spread::MemberShare;
+use a3_types::{NodeNum, Sickness, Slot, Topology};
+
+use super::change::kind;
 use crate::rest::cluster::{
     ClusterBody, HealthBody, HintTargetBody, HintsBody, MemberBody, MovingBody, PlacementBody,
     RingBody, ShareBody, SicknessBody, SlotBody,
 };
 use crate::rest::{key_texts, names};
-use crate::types::{NodeNum, Sickness, Slot, Topology};
 
 impl From<ClusterView> for ClusterBody {
     fn from(view: ClusterView) -> Self {

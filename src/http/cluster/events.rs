@@ -7,6 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_node::{Node, report};
+use a3_types::Identity;
 use axum::Json;
 use axum::extract::State;
 use axum::http::header::VARY;
@@ -26,13 +28,11 @@ use crate::http::response::event_stream::event_stream;
 use crate::http::response::problem::{Code, Problem};
 use crate::http::server::shares::{Requester, Share};
 use crate::http::{Api, ApiState, DevPanel};
-use crate::node::{Node, report};
 use crate::rest::cluster::{
     ClusterBody, EventBody, EventsBody, HealthBody, LiveEvent, SnapshotBody, state_name,
 };
 use crate::rest::problem::CheckBody;
 use crate::rest::repair::OperationBody;
-use crate::types::Identity;
 
 /// The interval between two snapshots.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(1);

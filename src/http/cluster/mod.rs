@@ -9,6 +9,8 @@ pub(super) mod tombstones;
 
 use std::sync::Arc;
 
+use a3_node::kv::request::Get;
+use a3_types::{Key, Level};
 use axum::Json;
 use axum::extract::State;
 use axum::http::request::Parts;
@@ -23,10 +25,8 @@ use super::request::query::{NoParameters, parameters};
 use super::response::problem::{Code, Problem};
 use super::server::access::TokenHolder;
 use super::{Api, ApiState};
-use crate::node::kv::request::Get;
 use crate::rest::cluster::{ClusterBody, HealthBody, HintsBody, PlacementBody, RingBody};
 use crate::rest::records::CopyBody;
-use crate::types::{Key, Level};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     OpenApiRouter::new()

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_node::report::{OperationState, OperationView};
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::response::Response;
@@ -18,7 +19,6 @@ use crate::http::request::query::NoParameters;
 use crate::http::response::event_stream::event_stream;
 use crate::http::response::problem::{Code, Problem};
 use crate::http::{Api, ApiState};
-use crate::node::report::{OperationState, OperationView};
 use crate::rest::repair::{OperationBody, OperationEvent, OperationsBody};
 
 /// The interval between two progress events.
@@ -147,10 +147,10 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     use http_body_util::BodyExt;
+    use serde_json::json;
     use tokio::time::Instant;
 
     use super::*;
-    use serde_json::json;
 
     fn operation(state: OperationState) -> OperationView {
         OperationView {

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use a3_node::report::{MemberTombstones, TombstonesView};
+use a3_types::NodeNum;
 use axum::Json;
 use axum::extract::State;
 use utoipa_axum::router::OpenApiRouter;
@@ -11,9 +13,7 @@ use super::no_cluster;
 use crate::http::request::query::NoParameters;
 use crate::http::response::problem::Problem;
 use crate::http::{Api, ApiState};
-use crate::node::report::{MemberTombstones, TombstonesView};
 use crate::rest::cluster::{MemberTombstonesBody, TombstonesBody, WaitingBody};
-use crate::types::NodeNum;
 
 pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     OpenApiRouter::new().routes(routes!(tombstones))

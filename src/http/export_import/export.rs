@@ -6,6 +6,8 @@
 use std::io;
 use std::time::Duration;
 
+use a3_node::listing::{KeyPage, ListRequest};
+use a3_types::limits::LISTING_ITEMS_MAX;
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
@@ -21,9 +23,7 @@ use crate::http::request::parameter::PREFIX;
 use crate::http::request::query::parameters;
 use crate::http::response::problem::{Code, Problem};
 use crate::http::server::shares::Requester;
-use crate::node::listing::{KeyPage, ListRequest};
 use crate::rest::records::{ErrorLine, ExportEndBody, ExportEndLine, ExportLineBody, RecordLine};
-use crate::types::limits::LISTING_ITEMS_MAX;
 
 /// A failed page is retried for a while, because a restarting member is usually back by then.
 const TIMEOUTS: PageTimeouts =
@@ -139,11 +139,11 @@ impl PageWriter for RecordWriter {
 
 #[cfg(test)]
 mod tests {
+    use a3_types::limits::KEY_BYTES_MAX;
     use axum::http::HeaderValue;
     use axum::http::header::ACCEPT;
 
     use super::*;
-    use crate::types::limits::KEY_BYTES_MAX;
 
     fn format(query: &str, accept: &'static str) -> Result<TransferFormat, Code> {
         let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(accept))]);

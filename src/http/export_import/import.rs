@@ -12,6 +12,12 @@
 
 use std::time::Duration;
 
+use a3_node::Node;
+use a3_node::kv::import::{
+    BYTES_HELD_MAX, ImportEntry, ImportError, ImportLine, LineResult, Options,
+};
+use a3_node::kv::request::Outcome;
+use a3_types::Content;
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -33,13 +39,7 @@ use crate::http::response::problem::{Code, Problem};
 use crate::http::server::access::TokenHolder;
 use crate::http::server::shares::{Requester, Share};
 use crate::http::{Api, ApiState};
-use crate::node::Node;
-use crate::node::kv::import::{
-    BYTES_HELD_MAX, ImportEntry, ImportError, ImportLine, LineResult, Options,
-};
-use crate::node::kv::request::Outcome;
 use crate::rest::problem::ImportBody;
-use crate::types::Content;
 
 /// Maximum number of concurrent imports. More requests get a 503.
 pub(in crate::http) const IMPORTS_MAX: usize = 4;

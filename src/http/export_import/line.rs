@@ -1,5 +1,8 @@
 //! Converts the members of a line to a record, whatever format they were parsed from.
 
+use a3_node::kv::import::ImportEntry;
+use a3_types::limits::{TTL_MS_MAX, VALUE_BYTES_CEILING};
+use a3_types::{Content, Hlc, Key, KeyError, NewContent, Record, Version};
 use bytes::Bytes;
 use serde::de::{Error as _, IgnoredAny};
 use serde::{Deserialize, Deserializer};
@@ -8,9 +11,6 @@ use serde_json::value::RawValue;
 use crate::http::request::body::BodyBudget;
 use crate::http::request::parameter::{BASE64, ParameterKind, TTL, VALUE_TYPE};
 use crate::http::response::problem::Code;
-use crate::node::kv::import::ImportEntry;
-use crate::types::limits::{TTL_MS_MAX, VALUE_BYTES_CEILING};
-use crate::types::{Content, Hlc, Key, KeyError, NewContent, Record, Version};
 
 /// The prefix of a content type in base64. A CSV export has it where a spreadsheet might run the
 /// text.
@@ -186,7 +186,7 @@ impl LineFields {
         }
     }
 
-    fn content_type(&self) -> Result<Option<crate::types::ContentType>, LineError> {
+    fn content_type(&self) -> Result<Option<a3_types::ContentType>, LineError> {
         read("content_type", &VALUE_TYPE, self.content_type.as_deref().unwrap_or_default())
     }
 

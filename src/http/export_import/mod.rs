@@ -26,6 +26,7 @@ mod tests;
 
 use std::sync::Arc;
 
+use a3_types::limits::VALUE_BYTES_CEILING;
 use axum::http::HeaderMap;
 use axum::http::header::CONTENT_TYPE;
 use utoipa_axum::router::OpenApiRouter;
@@ -33,7 +34,6 @@ use utoipa_axum::routes;
 
 use super::ApiState;
 use super::request::parameter::{ParameterKind, words};
-use crate::types::limits::VALUE_BYTES_CEILING;
 
 pub(super) use import::IMPORTS_MAX;
 

@@ -1,12 +1,12 @@
 //! Counts the results of an import.
 
+use a3_node::kv::import::{ImportEntry, ImportLine, LineRefusal, LineResult};
+use a3_types::{Content, Key, NewContent};
 use bytes::Bytes;
 
 use super::line::LineError;
 use crate::http::response::problem::Code;
-use crate::node::kv::import::{ImportEntry, ImportLine, LineRefusal, LineResult};
 use crate::rest::problem::{ImportBody, LinePreview, LineProblem};
-use crate::types::{Content, Key, NewContent};
 
 /// Maximum number of rejected lines that are listed.
 const PROBLEMS_MAX: usize = 100;

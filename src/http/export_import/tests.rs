@@ -2,6 +2,11 @@
 
 use std::time::Duration;
 
+use a3_node::kv::import::ImportEntry;
+use a3_node::listing::ListedKey;
+use a3_types::{
+    Content, ContentType, Hlc, Key, NewContent, Record, RecordInfo, Ttl, Version, Writer,
+};
 use bytes::Bytes;
 use proptest::prelude::*;
 
@@ -14,12 +19,7 @@ use crate::http::kv::list_documents::write_line;
 use crate::http::options::Options;
 use crate::http::request::body::BodyBudget;
 use crate::http::response::problem::Code;
-use crate::node::kv::import::ImportEntry;
-use crate::node::listing::ListedKey;
 use crate::rest::records::{ExportEndBody, ExportEndLine, RecordLine};
-use crate::types::{
-    Content, ContentType, Hlc, Key, NewContent, Record, RecordInfo, Ttl, Version, Writer,
-};
 
 const VALUE_BYTES_MAX: usize = 3000;
 

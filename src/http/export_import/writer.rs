@@ -9,14 +9,14 @@
 
 use std::borrow::Cow;
 
+use a3_node::listing::ListedKey;
+use a3_types::{Hlc, text};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 
 use super::line::{ENCODED_TYPE, checksum_text};
-use crate::node::listing::ListedKey;
 use crate::rest::key_texts;
 use crate::rest::records::RecordLine;
-use crate::types::{Hlc, text};
 
 /// The columns in their order.
 pub(super) const HEADER: &[u8] =

@@ -3,6 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_node::listing::{KeyPage, ListRequest};
+use a3_protocol::listing::behind;
+use a3_types::Key;
+use a3_types::limits::{DELIMITER_BYTES_MAX, KEY_BYTES_MAX, LISTING_ITEMS_MAX};
 use axum::Json;
 use axum::body::HttpBody as _;
 use axum::extract::State;
@@ -25,11 +29,7 @@ use crate::http::request::query::parameters;
 use crate::http::response::problem::Problem;
 use crate::http::server::shares::Requester;
 use crate::http::{Api, ApiState};
-use crate::node::listing::{KeyPage, ListRequest};
-use crate::protocol::listing::behind;
 use crate::rest::records::{ListingEndBody, ListingEndLine, ListingLineBody, PageBody};
-use crate::types::Key;
-use crate::types::limits::{DELIMITER_BYTES_MAX, KEY_BYTES_MAX, LISTING_ITEMS_MAX};
 
 /// Default number of keys on a page.
 const ITEMS: usize = 100;

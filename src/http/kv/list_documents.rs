@@ -2,17 +2,17 @@
 
 use std::borrow::Cow;
 
+use a3_node::kv::request::FailureKind;
+use a3_node::listing::{KeyPage, ListedKey, ListingFailure};
+use a3_types::{Slot, SlotSet};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use serde::Serialize;
 
 use crate::http::response::problem::{Code, Problem};
-use crate::node::kv::request::FailureKind;
-use crate::node::listing::{KeyPage, ListedKey, ListingFailure};
 use crate::rest::key_texts;
 use crate::rest::records::{CommonPrefixBody, ItemBody, ListingEndBody, PageBody};
-use crate::types::{Slot, SlotSet};
 
 impl<'a> From<&'a ListedKey> for ItemBody<'a> {
     fn from(item: &'a ListedKey) -> Self {
@@ -117,9 +117,10 @@ pub(in crate::http) fn write_line(body: &impl Serialize, lines: &mut Vec<u8>) {
 
 #[cfg(test)]
 mod tests {
+    use a3_types::{Content, ContentType, Hlc, Key, Record, RecordInfo, Version, Writer};
+
     use super::*;
     use crate::rest::records::ListingEndLine;
-    use crate::types::{Content, ContentType, Hlc, Key, Record, RecordInfo, Version, Writer};
 
     fn item(key: &[u8], value: Option<&'static [u8]>) -> ListedKey {
         let key = Key::new(key.to_vec()).unwrap();

@@ -10,6 +10,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_node::Node;
+use a3_node::listing::{KeyPage, ListRequest};
 use axum::body::Body;
 use axum::http::header::{CONTENT_TYPE, VARY};
 use axum::response::{IntoResponse, Response};
@@ -22,8 +24,6 @@ use crate::http::ApiState;
 use crate::http::response::problem::{Code, Problem};
 use crate::http::server::middleware::RequestName;
 use crate::http::server::shares::{Requester, Share};
-use crate::node::Node;
-use crate::node::listing::{KeyPage, ListRequest};
 use crate::rest::records::ErrorLine;
 
 /// Maximum number of concurrent streams. More requests get a 503.

@@ -14,6 +14,11 @@ pub(super) mod watch;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_node::kv::request::{
+    ConditionalPut, Edit, Failure, Get, NewContent, Put, ReadResult, Receipt, Write,
+};
+use a3_types::limits::SMALL_VALUE_BYTES_MAX;
+use a3_types::{ContentType, Key, Level, Record, Ttl};
 use axum::body::HttpBody as _;
 use axum::extract::{Request, State};
 use axum::http::header::{CONTENT_RANGE, CONTENT_TYPE};
@@ -27,7 +32,7 @@ use utoipa_axum::routes;
 
 use super::request::body::check_unencoded;
 use super::request::conditions::{ReadConditions, WriteConditions};
-use super::request::key::key_of_path;
+use super::request::key::{KeyInPath, key_of_path};
 use super::request::parameter::{
     FLAG, LEVEL, NEW_TTL, ParameterKind, REGISTER_LEVEL, TIMEOUT, TTL, VALUE_TYPE, words,
 };
@@ -39,12 +44,7 @@ use super::server::access::LongPolled;
 use super::traces::TRACE_HELP;
 use super::{Api, ApiState, response};
 use crate::http::server::shares::Requester;
-use crate::node::kv::request::{
-    ConditionalPut, Edit, Failure, Get, NewContent, Put, ReadResult, Receipt, Write,
-};
 use crate::rest::records::{ReceiptBody, RecordBody};
-use crate::types::limits::SMALL_VALUE_BYTES_MAX;
-use crate::types::{ContentType, Key, Level, Record, Ttl};
 use turns::LARGE_WAIT;
 use watch::WatchPermit;
 
@@ -107,7 +107,7 @@ const VIEW: ParameterKind<()> =
 /// is a JSON document with the value, its version and the copy of each replica.
 #[utoipa::path(
     get, path = "/kv/{*key}", operation_id = "getValue", tag = "kv",
-    params(Key, GetParameters, ReadConditions),
+    params(KeyInPath, GetParameters, ReadConditions),
     responses(
         (status = 200, description = "The value.",
             content((ValueBytes = "application/octet-stream"), (ValueBytes = "*/*"),
@@ -188,7 +188,7 @@ pub(super) async fn get(State(api): Api, request: Request) -> Result<Response, P
 /// Returns the headers that a GET would return, without the value.
 #[utoipa::path(
     head, path = "/kv/{*key}", operation_id = "headValue", tag = "kv",
-    params(Key, GetParameters, ReadConditions),
+    params(KeyInPath, GetParameters, ReadConditions),
     responses(
         (status = 200, description = "The key has a value.",
             headers(("ETag" = String, description = "The version in quotes."), ("A3-Version" = String, description = "The version."),
@@ -221,7 +221,7 @@ pub(super) async fn head(state: Api, request: Request) -> Result<Response, Probl
 /// the key, or repeat the request with its `Idempotency-Key`.
 #[utoipa::path(
     put, path = "/kv/{*key}", operation_id = "putValue", tag = "kv",
-    params(Key, PutParameters, WriteConditions),
+    params(KeyInPath, PutParameters, WriteConditions),
     request_body(content = ValueBytes, description = "The value, with any content type. Without a body, the value is empty.", content_type = "application/octet-stream"),
     responses(
         (status = 200, description = "The value was stored. The key had a value before.", body = ReceiptBody,
@@ -265,7 +265,7 @@ pub(super) async fn put(State(api): Api, request: Request) -> Result<Response, P
 /// accepts the conditions and the `Idempotency-Key` of a PUT.
 #[utoipa::path(
     patch, path = "/kv/{*key}", operation_id = "touchValue", tag = "kv",
-    params(Key, PatchParameters, WriteConditions),
+    params(KeyInPath, PatchParameters, WriteConditions),
     responses(
         (status = 200, description = "The expiry time was changed or removed.", body = ReceiptBody,
             headers(("ETag" = String, description = "The version in quotes."), ("A3-Version" = String, description = "The version."),
@@ -302,7 +302,7 @@ pub(super) async fn touch(State(api): Api, request: Request) -> Result<Response,
 /// created again, its ETags do not repeat.
 #[utoipa::path(
     delete, path = "/kv/{*key}", operation_id = "deleteValue", tag = "kv",
-    params(Key, DeleteParameters, WriteConditions),
+    params(KeyInPath, DeleteParameters, WriteConditions),
     responses(
         (status = 200, description = "The key has no value any more. It may have had none before.", body = ReceiptBody,
             headers(("ETag" = String, description = "The version of the tombstone in quotes."), ("A3-Version" = String, description = "The version of the tombstone."))),

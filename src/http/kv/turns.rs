@@ -8,6 +8,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_node::kv::batch::KEYS_AT_ONCE;
+use a3_types::Level;
+use a3_types::limits::{SMALL_VALUE_BYTES_MAX, transfer_time};
 use axum::body::Body;
 use axum::response::Response;
 use bytes::Bytes;
@@ -17,9 +20,6 @@ use crate::http::options::Options;
 use crate::http::request::parameter::TIMEOUT_MAX;
 use crate::http::response::problem::{Code, Problem};
 use crate::http::server::shares::{Requester, Share, SharedLimit};
-use crate::node::kv::batch::KEYS_AT_ONCE;
-use crate::types::Level;
-use crate::types::limits::{SMALL_VALUE_BYTES_MAX, transfer_time};
 
 /// Maximum number of operations that run at a time, without large writes. Batches have as many
 /// of their own.

@@ -14,6 +14,11 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_node::Node;
+use a3_node::kv::request::FailureKind;
+use a3_node::watch::{ActiveWatch, Cursor, WatchError, WatchGone, WatchUpdate};
+use a3_ports::metrics::{self, Gauge};
+use a3_types::{ChangeKind, KeyChange, WatchFilter};
 use axum::extract::State;
 use axum::http::header::{ACCEPT, ACCEPT_ENCODING, CONNECTION, USER_AGENT};
 use axum::http::{HeaderMap, HeaderName, Uri};
@@ -34,13 +39,8 @@ use crate::http::response::problem::{Code, Problem};
 use crate::http::server::middleware::RequestName;
 use crate::http::server::shares::{Requester, Share};
 use crate::http::{Api, ApiState};
-use crate::metrics::{self, Gauge};
-use crate::node::Node;
-use crate::node::kv::request::FailureKind;
-use crate::node::watch::{ActiveWatch, Cursor, WatchError, WatchGone, WatchUpdate};
 use crate::rest::key_texts;
 use crate::rest::records::KeyChangeBody;
-use crate::types::{ChangeKind, KeyChange, WatchFilter};
 
 /// Maximum number of concurrent watches. More requests get a 503.
 pub(in crate::http) const WATCHES_MAX: usize = 256;

@@ -10,6 +10,8 @@ use std::iter::successors;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_protocol::access::TokenRejection;
+use a3_types::limits::SMALL_VALUE_BYTES_MAX;
 use axum::body::{Body, HttpBody};
 use axum::http::header::CONTENT_ENCODING;
 use axum::http::{HeaderMap, HeaderValue};
@@ -21,8 +23,6 @@ use tokio::time::{Instant, timeout_at};
 use crate::http::options::Options;
 use crate::http::response::problem::{Code, Problem};
 use crate::http::server::shares::{Requester, Share, SharedLimit};
-use crate::protocol::access::TokenRejection;
-use crate::types::limits::SMALL_VALUE_BYTES_MAX;
 
 /// The slowest upload: each of these bytes gives a body one more second.
 const BYTES_PER_SECOND_MIN: u32 = 16 * 1024;
@@ -237,9 +237,10 @@ fn no_memory() -> Problem {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use axum::Error;
     use futures_util::{StreamExt, stream};
+
+    use super::*;
 
     fn bodies(max: usize) -> BodyBudget {
         let options = Options {

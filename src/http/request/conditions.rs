@@ -11,6 +11,9 @@
 
 use std::time::UNIX_EPOCH;
 
+use a3_node::kv::request::{Edit, NewContent, ReadResult, Ttl};
+use a3_types::limits::IDEMPOTENCY_KEY_BYTES_MAX;
+use a3_types::{Condition, EntityTags, Hlc, IdempotencyId, Record};
 use axum::http::header::{IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method};
 use utoipa::IntoParams;
@@ -20,9 +23,6 @@ use utoipa::openapi::path::{Parameter, ParameterIn};
 use super::etag::{tags, tags_schema};
 use super::parameter::{describe, pattern, text};
 use crate::http::response::problem::{Code, Problem};
-use crate::node::kv::request::{Edit, NewContent, ReadResult, Ttl};
-use crate::types::limits::IDEMPOTENCY_KEY_BYTES_MAX;
-use crate::types::{Condition, EntityTags, Hlc, IdempotencyId, Record};
 
 static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 static PREFER: HeaderName = HeaderName::from_static("prefer");
@@ -262,8 +262,9 @@ fn split_unquoted(list: &str) -> impl Iterator<Item = &str> {
 
 #[cfg(test)]
 mod tests {
+    use a3_types::{Content, ContentType, Key, Version, Writer};
+
     use super::*;
-    use crate::types::{Content, ContentType, Key, Version, Writer};
 
     const TAG: &str = "\"000000000000018f-2-0\"";
     const DATE: &str = "Thu, 01 Jan 1970 00:00:05 GMT";

@@ -2,14 +2,14 @@
 
 use std::fmt::Write;
 
+use a3_types::limits::CONDITION_TAGS_MAX;
+use a3_types::{EntityTags, Version};
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use bytes::Bytes;
 use utoipa::openapi::ObjectBuilder;
 
 use super::parameter::custom;
 use crate::http::response::problem::{Code, Problem};
-use crate::types::limits::CONDITION_TAGS_MAX;
-use crate::types::{EntityTags, Version};
 
 /// A version as two header values: quoted for `ETag`, plain for `A3-Version`. They share their
 /// bytes.
@@ -122,9 +122,10 @@ fn is_tag_byte(byte: u8) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::types::{Hlc, Writer};
+    use a3_types::{Hlc, Writer};
     use axum::http::header::IF_MATCH;
+
+    use super::*;
 
     const OURS: &str = "000000000000018f-2-0";
 

@@ -6,13 +6,13 @@
 
 use std::borrow::Cow;
 
+use a3_types::{Key, KeyError};
 use bytes::Bytes;
 use utoipa::IntoParams;
 use utoipa::openapi::path::{Parameter, ParameterIn};
 
 use super::parameter::{ParameterKind, describe, text, with_example};
 use crate::http::response::problem::{Code, Problem};
-use crate::types::{Key, KeyError};
 
 const PREFIX: &str = "/kv/";
 
@@ -25,7 +25,9 @@ pub(in crate::http) const KEY: ParameterKind<Bytes> = ParameterKind::new(
 .required();
 
 /// Describes the key in the path.
-impl IntoParams for Key {
+pub(in crate::http) struct KeyInPath;
+
+impl IntoParams for KeyInPath {
     fn into_params(_: impl Fn() -> Option<ParameterIn>) -> Vec<Parameter> {
         let help = "The key: 1 to 1024 bytes of any kind.\n\nIn the path it is percent-encoded. Everything after `/kv/` is the key, so you can send a `/` as it is or as `%2F`. The node decodes the key once and does not normalize it. Many clients do: they remove `.` and `..` between slashes, also as `%2E`. So send a `/` beside them as `%2F`, and use `POST /batch` for the keys `.` and `..`.";
         vec![describe(ParameterIn::Path, "key", true, (KEY.schema)(), help)]
@@ -96,9 +98,10 @@ fn nibble(digit: u8) -> Option<u8> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::types::limits::KEY_BYTES_MAX;
+    use a3_types::limits::KEY_BYTES_MAX;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn key(path: &str) -> Result<Vec<u8>, Code> {
         key_of_path(path).map(|k| k.as_bytes().to_vec()).map_err(|p| p.code())

@@ -3,15 +3,14 @@
 
 use std::time::Duration;
 
+use a3_types::limits::KEY_BYTES_MAX;
+use a3_types::units::parse_duration;
+use a3_types::{ContentType, Level, Ttl};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
 use utoipa::openapi::{ObjectBuilder, RefOr, Required, Schema, SchemaFormat, Type};
-
-use crate::types::limits::KEY_BYTES_MAX;
-use crate::types::units::parse_duration;
-use crate::types::{ContentType, Level, Ttl};
 
 /// Limits of `?timeout=`.
 const TIMEOUT_MIN: Duration = Duration::from_millis(50);

@@ -1,12 +1,12 @@
 //! Converts records and receipts to documents.
 
+use a3_node::kv::request::{ReadResult, Receipt};
+use a3_ports::RecordSummary;
+use a3_types::{Key, NodeNum, Record};
 use utoipa::ToSchema;
 
-use crate::node::kv::request::{ReadResult, Receipt};
-use crate::ports::RecordSummary;
 use crate::rest::records::{CopyBody, ReceiptBody, RecordBody};
 use crate::rest::{key_texts, names};
-use crate::types::{Key, NodeNum, Record};
 
 /// A value, which is any bytes.
 #[derive(Debug, ToSchema)]
@@ -65,9 +65,10 @@ impl<'a> RecordBody<'a> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::types::{Content, ContentType, Hlc, Level, Version, Writer};
+    use a3_types::{Content, ContentType, Hlc, Level, Version, Writer};
     use serde_json::json;
+
+    use super::*;
 
     fn receipt() -> Receipt {
         Receipt {

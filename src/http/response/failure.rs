@@ -1,8 +1,9 @@
 //! Converts failures of the node to problems. The conversion is exhaustive.
 
+use a3_node::kv::request::{Failure, FailureKind, Outcome};
+use a3_types::{Level, NodeNum, PeerError, ReplyError, Version};
+
 use super::problem::{Code, Problem};
-use crate::node::kv::request::{Failure, FailureKind, Outcome};
-use crate::types::{Level, NodeNum, PeerError, ReplyError, Version};
 
 /// The way out if one of two copies is down, and the request needs a majority of them.
 const THREE_COPIES: &str = "Conditions, linearizable requests and requests with an Idempotency-Key \
@@ -114,8 +115,9 @@ fn decided(outcome: Option<Outcome>) -> Outcome {
 
 #[cfg(test)]
 mod tests {
+    use a3_protocol::topology::ring::Placement;
+
     use super::*;
-    use crate::protocol::topology::ring::Placement;
 
     fn shown(
         operation: FailedOperation,

@@ -8,6 +8,8 @@ pub(super) mod problem;
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use a3_node::kv::request::{FailedCondition, Failure, Outcome, ReadResult, Receipt};
+use a3_types::{Content, Key, Record, Version};
 use axum::body::Body;
 use axum::http::header::{
     CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, LAST_MODIFIED, LOCATION,
@@ -18,11 +20,8 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 
 use super::request::conditions::{ReadConditions, ReadDecision, prefers_representation};
-
 use super::request::etag::VersionHeaders;
-use crate::node::kv::request::{FailedCondition, Failure, Outcome, ReadResult, Receipt};
 use crate::rest::records::{ReceiptBody, RecordBody};
-use crate::types::{Content, Key, Record, Version};
 use failure::{FailedOperation, problem_of, unmet};
 use problem::{Code, Problem};
 
@@ -233,11 +232,12 @@ fn flag(value: bool) -> HeaderValue {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::node::kv::request::{FailureKind, Outcome};
-    use crate::types::{ContentType, Hlc, Level, NodeNum, Writer};
+    use a3_node::kv::request::{FailureKind, Outcome};
+    use a3_types::{ContentType, Hlc, Level, NodeNum, Writer};
     use axum::http::header::RETRY_AFTER;
     use http_body_util::BodyExt as _;
+
+    use super::*;
 
     const ETAG_TEXT: &str = "\"0000000000050000-1-2\"";
     const NOW_MS: u64 = 60_000;

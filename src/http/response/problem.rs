@@ -4,18 +4,19 @@
 //! middleware renders it, because only it knows the request id. It also renders errors of the
 //! router.
 
+use a3_node::kv::request::Outcome;
+use a3_node::report::Check;
 use axum::http::header::{
     ACCEPT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE,
 };
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 
-use crate::node::kv::request::Outcome;
-use crate::node::report::Check;
 use crate::rest::names;
 pub(in crate::http) use crate::rest::problem::BadParameter;
+use a3_types::{NodeNum, ReplyError};
+
 use crate::rest::problem::{CheckBody, FailedReplica, ImportBody, ProblemBody};
-use crate::types::{NodeNum, ReplyError};
 
 /// A kind of problem, as its page and `a3 explain` describe it.
 #[derive(Clone, Copy, Debug)]
@@ -390,8 +391,9 @@ impl IntoResponse for Problem {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::collections::BTreeSet;
+
+    use super::*;
 
     #[test]
     fn problem_codes_have_unique_names() {

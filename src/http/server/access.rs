@@ -11,6 +11,10 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use a3_node::Node;
+use a3_ports::metrics::{self, Counter};
+use a3_protocol::access::TokenRejection;
+use a3_types::{AccessToken, Grants, Key};
 use axum::body::{Body, HttpBody};
 use axum::http::header::AUTHORIZATION;
 use axum::http::{Extensions, HeaderMap, Method, Request};
@@ -27,11 +31,7 @@ use crate::http::request::key::key_bytes;
 use crate::http::request::parameter::PREFIX;
 use crate::http::request::query::parameters;
 use crate::http::response::problem::{Code, Problem};
-use crate::metrics::{self, Counter};
-use crate::node::Node;
-use crate::protocol::access::TokenRejection;
 use crate::security::TokenSigner;
-use crate::types::{AccessToken, Grants, Key};
 
 /// Maximum number of tokens whose signature is remembered.
 const VERIFIED_MAX: usize = 1024;

@@ -8,6 +8,7 @@ use std::borrow::Cow;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use a3_types::{AccessId, AccessToken};
 use axum::extract::Request;
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::response::Response;
@@ -21,7 +22,6 @@ use super::hosts::ConnectionAddresses;
 use super::sites::is_safe;
 use crate::http::options::URI_BYTES_MAX;
 use crate::security::TokenSigner;
-use crate::types::{AccessId, AccessToken};
 
 const TARGET: &str = "a3::audit";
 /// Maximum number of refused requests that are logged within [`REFUSALS_PER`]. The others are

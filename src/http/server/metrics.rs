@@ -3,9 +3,8 @@
 
 use std::time::Duration;
 
+use a3_ports::metrics::{self, Counter, Gauge, Histogram};
 use axum::http::{Method, StatusCode};
-
-use crate::metrics::{self, Counter, Gauge, Histogram};
 
 const METHODS: [&str; 8] = ["GET", "HEAD", "PUT", "PATCH", "DELETE", "POST", "OPTIONS", "other"];
 const CLASSES: [&str; 4] = ["2xx", "3xx", "4xx", "5xx"];

@@ -9,6 +9,11 @@ use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use a3_node::kv::request::Outcome;
+use a3_node::trace;
+use a3_ports::Entropy;
+use a3_types::Trace;
+use a3_types::trace::is_traceparent;
 use axum::extract::{Request, State};
 use axum::http::header::{CACHE_CONTROL, CONTENT_LENGTH, CONTENT_SECURITY_POLICY};
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode};
@@ -29,11 +34,6 @@ use super::sites::{allow_origin, is_allowed, is_safe, listed_origin};
 use crate::http::options::{HEADERS_BYTES_MAX, Options, URI_BYTES_MAX};
 use crate::http::response::problem::{Code, Problem};
 use crate::http::traces::{RecentTraces, record_response};
-use crate::node::kv::request::Outcome;
-use crate::node::trace;
-use crate::ports::Entropy;
-use crate::types::Trace;
-use crate::types::trace::is_traceparent;
 
 static TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 /// The content security policy of a response that has none of its own.
@@ -325,9 +325,10 @@ fn finish(response: &mut Response, method: &Method, id: &HeaderValue, metrics: &
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use axum::body::Body;
     use axum::http::{HeaderMap, Version};
+
+    use super::*;
 
     fn middleware(origins: &[&str]) -> Middleware {
         struct Zero;

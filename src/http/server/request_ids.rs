@@ -2,11 +2,10 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use a3_ports::Entropy;
+use a3_types::trace::is_request_id;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use bytes::Bytes;
-
-use crate::ports::Entropy;
-use crate::types::trace::is_request_id;
 
 pub(super) static X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 

@@ -10,6 +10,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use a3_types::AccessId;
 use axum::extract::FromRequestParts;
 use axum::http::Extensions;
 use axum::http::request::Parts;
@@ -20,7 +21,6 @@ use tokio::time::{Instant, timeout_at};
 
 use super::access::TokenHolder;
 use super::hosts::ConnectionAddresses;
-use crate::types::AccessId;
 
 /// The headroom is this part of a limit, and one client may have the second part in it.
 const HEADROOM_PART: usize = 8;
@@ -205,8 +205,9 @@ mod tests {
     use std::iter::from_fn;
     use std::time::Duration;
 
+    use a3_types::{AccessToken, Grants};
+
     use super::*;
-    use crate::types::{AccessToken, Grants};
 
     fn at(number: u8) -> Requester {
         Requester::at([10, 0, 0, number].into())

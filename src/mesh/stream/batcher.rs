@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::collections::vec_deque::Drain;
 
-use crate::types::limits::MESH_MESSAGE_BYTES_MAX;
+use a3_types::limits::MESH_MESSAGE_BYTES_MAX;
 
 /// A first-in, first-out queue of items with their sizes in bytes.
 #[derive(Debug)]
@@ -68,8 +68,9 @@ impl<T> Batcher<T> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn next(batcher: &mut Batcher<u32>) -> Vec<u32> {
         batcher.message().map(|(_, item)| item).collect()

@@ -8,6 +8,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::{Entropy, Header, PeerError};
 use futures_util::future::try_join_all;
 use futures_util::stream::{self, Stream, StreamExt};
 use tokio::time::{Instant, timeout};
@@ -22,9 +23,8 @@ use crate::mesh::context::MeshContext;
 use crate::mesh::endpoint;
 use crate::mesh::progress::Progress;
 use crate::mesh::server::{LANE, LINK, lane_name};
-use crate::mesh::wire::replica::LastTopology;
-use crate::mesh::wire::{proto, replica, status};
-use crate::ports::{Entropy, Header, PeerError};
+use crate::mesh::wire::replica::{self, LastTopology};
+use crate::mesh::wire::{proto, status};
 
 /// Maintains a link to the peer until the node is dropped.
 pub(in crate::mesh) async fn maintain(peer: Arc<Peer>, shared: Arc<MeshContext>) {

@@ -8,6 +8,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
+use a3_ports::metrics::{self, AT_RUNTIME, Gauge};
+use a3_ports::{PeerError, ReplicaCall, ReplicaResult, ReplyTo};
+use a3_types::{InstanceId, NodeNum};
 use futures_util::Stream;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -16,9 +19,6 @@ use tokio::time::Instant;
 use super::pending::{Lane, OverdueRequests, PendingRequest, PendingRequests};
 use crate::mesh::context::MeshContext;
 use crate::mesh::wire::{self, proto};
-use crate::metrics::{self, AT_RUNTIME, Gauge};
-use crate::ports::{PeerError, ReplicaCall, ReplicaResult, ReplyTo};
-use crate::types::{InstanceId, NodeNum};
 
 metrics::table! {
     MESH_CONNECTED: Gauge = "a3_mesh_peer_connected",

@@ -14,12 +14,12 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use a3_ports::{ReplicaCall, ReplyTo};
+use a3_types::limits::SMALL_VALUE_BYTES_MAX;
 use tokio::time::Instant;
 
 use super::batcher::Batcher;
 use crate::mesh::message_size::{self, MessageSize};
-use crate::ports::{ReplicaCall, ReplyTo};
-use crate::types::limits::SMALL_VALUE_BYTES_MAX;
 
 /// The slowest link that background work waits for.
 const BYTES_PER_SECOND_MIN: usize = 64 * 1024;
@@ -230,9 +230,10 @@ impl SentRequests {
 
 #[cfg(test)]
 mod tests {
+    use a3_ports::PeerError;
+
     use super::*;
     use crate::mesh::tests::{CollectedReplies, read, write};
-    use crate::ports::PeerError;
 
     fn requests() -> PendingRequests {
         PendingRequests::new(100_000, Duration::from_secs(1))

@@ -12,6 +12,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use a3_ports::{Deliveries, Delivery, Header, Inbox, PeerHandler, ReplicaResult, ReplyTo};
+use a3_types::InstanceId;
 use futures_util::Stream;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::{Status, Streaming};
@@ -23,8 +25,6 @@ use crate::mesh::accept::CertifiedInstance;
 use crate::mesh::metrics::Metrics;
 use crate::mesh::wire::replica::{self, LastTopology};
 use crate::mesh::wire::{self, proto, status};
-use crate::ports::{Deliveries, Delivery, Header, Inbox, PeerHandler, ReplicaResult, ReplyTo};
-use crate::types::InstanceId;
 
 /// One stream of a link. HTTP/2 polls it for replies, and each poll also reads requests. A stream
 /// is therefore one task, and it reads no faster than its replies leave.

@@ -5,13 +5,13 @@
 
 use std::task::{Context, Waker};
 
+use a3_ports::{Inbox, ReplicaResult};
 use parking_lot::Mutex;
 
 use super::batcher::Batcher;
 use super::peer::IdleYield;
 use super::pending::Lane;
 use crate::mesh::message_size::{self, MessageSize};
-use crate::ports::{Inbox, ReplicaResult};
 
 /// The replies of one link that wait for their streams.
 #[derive(Debug)]
@@ -153,11 +153,12 @@ impl Inbox for ReplyQueues {
 
 #[cfg(test)]
 mod tests {
+    use a3_ports::{ReplicaReply, ReplicaRequest};
+    use a3_types::Floor;
+    use a3_types::limits::SMALL_VALUE_BYTES_MAX;
+
     use super::*;
     use crate::mesh::tests::write;
-    use crate::ports::{ReplicaReply, ReplicaRequest};
-    use crate::types::Floor;
-    use crate::types::limits::SMALL_VALUE_BYTES_MAX;
 
     const BOUNDS: Bounds = Bounds { in_flight_max: 2, bytes_max: 1_000_000 };
 

@@ -1,9 +1,10 @@
 //! Tests of the hot path: requests, batches, and the ways in which a link can end.
 
+use a3_ports::{Peers, Refusal};
+use a3_types::ContentType;
+use a3_types::limits::SMALL_VALUE_BYTES_MAX;
+
 use super::*;
-use crate::ports::{Peers, Refusal};
-use crate::types::ContentType;
-use crate::types::limits::SMALL_VALUE_BYTES_MAX;
 
 const TWO: NodeNum = NodeNum(2);
 

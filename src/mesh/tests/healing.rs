@@ -1,13 +1,13 @@
 //! Tests of repair calls over real sockets: refusals, invalid messages, and gossip meanwhile.
 
-use tokio::time::Instant;
-
-use super::*;
-use crate::ports::{Destination, Peers};
-use crate::types::{
+use a3_ports::{Destination, Peers};
+use a3_types::{
     ChunkHashes, CompareDepth, Digest, Leaf, LeafComparison, LeafEntry, LeafSet, Slot, SlotSet,
     Span, Token,
 };
+use tokio::time::Instant;
+
+use super::*;
 
 const TWO: NodeNum = NodeNum(2);
 

@@ -1,7 +1,8 @@
 //! Tests of the mesh with TLS: members reach each other, and no other caller gets a reply.
 
+use a3_ports::{Destination, Peers};
+
 use super::*;
-use crate::ports::{Destination, Peers};
 use crate::security::{ClusterCa, MemberTls};
 
 const TWO: NodeNum = NodeNum(2);

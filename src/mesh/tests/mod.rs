@@ -13,6 +13,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use a3_ports::{
+    Deliveries, Header, Inbox, PeerError, PeerHandler, PeerReply, PeerRequest, ReadPart,
+    RecordSummary, ReplicaCall, ReplicaReply, ReplicaRequest, ReplicaResult, ReplyTo, Spawn,
+};
+use a3_types::{
+    Accepted, Ballot, ClusterId, Content, Epoch, Floor, Hlc, IdempotencyHistory, InstanceId, Key,
+    NodeNum, OpId, Promise, Record, Version, Writer,
+};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
@@ -22,15 +30,7 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::{MeshPeers, Options, serve};
-use crate::ports::{
-    Deliveries, Header, Inbox, PeerError, PeerHandler, PeerReply, PeerRequest, ReadPart,
-    RecordSummary, ReplicaCall, ReplicaReply, ReplicaRequest, ReplicaResult, ReplyTo, Spawn,
-};
 use crate::system::{SystemEntropy, Tasks};
-use crate::types::{
-    Accepted, Ballot, ClusterId, Content, Epoch, Floor, Hlc, IdempotencyHistory, InstanceId, Key,
-    NodeNum, OpId, Promise, Record, Version, Writer,
-};
 
 /// Timeout for everything in these tests.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);

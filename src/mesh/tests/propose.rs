@@ -1,13 +1,13 @@
 //! Tests of proposals: each is sent once, and fails with the right error if no reply comes.
 
+use a3_ports::{Destination, Peers};
+use a3_types::limits::PROPOSAL_TIMEOUT_MS_MAX;
+use a3_types::{Condition, Edit, EntityTags, NewContent, Proposal, Verdict};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use super::*;
-use crate::ports::{Destination, Peers};
-use crate::types::limits::PROPOSAL_TIMEOUT_MS_MAX;
-use crate::types::{Condition, Edit, EntityTags, NewContent, Proposal, Verdict};
 
 const TWO: NodeNum = NodeNum(2);
 

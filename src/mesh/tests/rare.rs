@@ -1,11 +1,11 @@
 //! Tests of rare requests: every kind, refusals and deadlines.
 
+use a3_ports::{Destination, Peers};
 use proptest::prelude::*;
 use tokio::time::Instant;
 
 use super::*;
 use crate::mesh::wire::tests::exchange;
-use crate::ports::{Destination, Peers};
 
 const TWO: NodeNum = NodeNum(2);
 

@@ -1,14 +1,15 @@
 //! Messages of watches: a request for the recent changes of a replica, and its reply.
 
+use a3_ports::{PeerReply, PeerRequest};
+use a3_types::limits::{CHANGES_PAGE_MAX, CHANGES_WAIT_MS_MAX, KEY_BYTES_MAX};
+use a3_types::{
+    ChangeKind, ChangesPage, ChangesRequest, Epoch, KeyChange, LogPosition, Version, WatchFilter,
+};
+
 use super::value::{
     CallMessage, WireValue, convert, message, oneof, other_call, read, replica_replies, required,
 };
 use super::{Malformed, proto};
-use crate::ports::{PeerReply, PeerRequest};
-use crate::types::limits::{CHANGES_PAGE_MAX, CHANGES_WAIT_MS_MAX, KEY_BYTES_MAX};
-use crate::types::{
-    ChangeKind, ChangesPage, ChangesRequest, Epoch, KeyChange, LogPosition, Version, WatchFilter,
-};
 
 message!(proto::ChangesRequest { watched, from, wait_ms, ..Default::default() } = ChangesRequest);
 message!(proto::ChangesReply {

@@ -5,6 +5,12 @@
 //! and empty ones are not sent. A reply is checked against its request and may contain only what
 //! the request asks for.
 
+use a3_ports::{PeerReply, PeerRequest, SlotEntry};
+use a3_types::limits::{CHUNK_HASH_SPANS_MAX, EXCHANGE_ENTRIES_MAX, NAMES_MAX};
+use a3_types::{
+    Agreement, ChunkHashes, ChunkState, CompareDepth, Epoch, Hlc, Key, Leaf, LeafComparison,
+    LeafDifference, LeafEntry, LeafSet, PairConvergence, Record, Span, Token, Version, Writer,
+};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::Malformed;
@@ -12,12 +18,6 @@ use super::proto::{self, chunk_state, converge_request};
 use super::register::{read_register, register};
 use super::value::{
     CallMessage, WireValue, calls, enumeration, message, other_call, read, replica_replies, values,
-};
-use crate::ports::{PeerReply, PeerRequest, SlotEntry};
-use crate::types::limits::{CHUNK_HASH_SPANS_MAX, EXCHANGE_ENTRIES_MAX, NAMES_MAX};
-use crate::types::{
-    Agreement, ChunkHashes, ChunkState, CompareDepth, Epoch, Hlc, Key, Leaf, LeafComparison,
-    LeafDifference, LeafEntry, LeafSet, PairConvergence, Record, Span, Token, Version, Writer,
 };
 
 // ----------------------------------------------------------------------------------------- digests

@@ -24,11 +24,11 @@ pub(super) mod tests;
 
 use std::borrow::Cow;
 
+use a3_ports::{Header, PeerError, PeerReply, PeerRequest};
+use a3_types::InstanceId;
 pub(super) use value::CallMessage;
-use value::{WireValue, message, read};
 
-use crate::ports::{Header, PeerError, PeerReply, PeerRequest};
-use crate::types::InstanceId;
+use value::{WireValue, message, read};
 
 /// The code of `proto/a3/mesh/v1/mesh.proto`. `build.rs` generates it.
 pub(super) mod proto {

@@ -1,18 +1,19 @@
 //! Messages about nodes and their cluster.
 
+use a3_ports::{Announcement, InfoVersion, NodeInfo, NodeState, PeerReply, PeerRequest};
+use a3_types::limits::{
+    ADDRESS_BYTES_MAX, GOSSIP_PACKET_BYTES_MAX, MEMBERS_MAX, WEIGHT_MAX, ZONE_BYTES_MAX,
+};
+use a3_types::{
+    CatchUpStatus, DiskReport, Epoch, HealthReport, Hlc, InstanceId, NodeNum, PeerDistance,
+    Sickness, Slot,
+};
+
 use super::Malformed;
 use super::proto::{self, disk_report, info};
 use super::value::{
     CallMessage, WireValue, calls, enumeration, message, other_call, read, replica_replies,
     required,
-};
-use crate::ports::{Announcement, InfoVersion, NodeInfo, NodeState, PeerReply, PeerRequest};
-use crate::types::limits::{
-    ADDRESS_BYTES_MAX, GOSSIP_PACKET_BYTES_MAX, MEMBERS_MAX, WEIGHT_MAX, ZONE_BYTES_MAX,
-};
-use crate::types::{
-    CatchUpStatus, DiskReport, Epoch, HealthReport, Hlc, InstanceId, NodeNum, PeerDistance,
-    Sickness, Slot,
 };
 
 /// Maximum length of a node's program version, in bytes.

@@ -1,16 +1,17 @@
 //! Messages of proposals: a conditional write to its proposer, and the verdict back.
 
+use a3_ports::{PeerReply, PeerRequest};
+use a3_types::limits::{CONDITION_TAGS_MAX, MEMBERS_MAX, PROPOSAL_TIMEOUT_MS_MAX};
+use a3_types::{
+    Condition, Content, Edit, EntityTags, NewContent, NodeNum, Proposal, ReplyError, TraceStep,
+    TraceStepKind, Ttl, Verdict,
+};
+
 use super::proto::{self, condition, propose_reply};
 use super::value::{
     CallMessage, WireValue, calls, convert, message, oneof, other_call, read, values,
 };
 use super::{Malformed, replica};
-use crate::ports::{PeerReply, PeerRequest};
-use crate::types::limits::{CONDITION_TAGS_MAX, MEMBERS_MAX, PROPOSAL_TIMEOUT_MS_MAX};
-use crate::types::{
-    Condition, Content, Edit, EntityTags, NewContent, NodeNum, Proposal, ReplyError, TraceStep,
-    TraceStepKind, Ttl, Verdict,
-};
 
 // ---------------------------------------------------------------------------------------- requests
 

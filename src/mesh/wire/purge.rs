@@ -1,15 +1,16 @@
 //! Messages that purge tombstones. They are rare but concern many slots at once, so sets of slots
 //! are bitmaps.
 
-use super::Malformed;
-use super::proto::{self, purge_reply, purge_request};
-use super::value::{CallMessage, WireValue, calls, convert, message, oneof, other_call, read};
-use crate::ports::{PeerReply, PeerRequest};
-use crate::protocol::repair::purge::UNSETTLED_MAX;
-use crate::types::{
+use a3_ports::{PeerReply, PeerRequest};
+use a3_protocol::repair::purge::UNSETTLED_MAX;
+use a3_types::{
     DropRequest, DropResult, Floor, NodeNum, PurgeReply, PurgeStatus, PurgeStep, SealResult, Slot,
     SlotSurvey,
 };
+
+use super::Malformed;
+use super::proto::{self, purge_reply, purge_request};
+use super::value::{CallMessage, WireValue, calls, convert, message, oneof, other_call, read};
 
 /// Maximum length of a reason, in characters. Longer ones are truncated.
 const REASON_CHARS_MAX: usize = 200;

@@ -1,9 +1,10 @@
 //! Messages that many others contain: versions, records and floors.
 
+use a3_ports::RecordSummary;
+use a3_types::{Ballot, Content, Floor, Key, Record, Version};
+
 use super::value::{WireValue, message, read, required};
 use super::{Malformed, proto};
-use crate::ports::RecordSummary;
-use crate::types::{Ballot, Content, Floor, Key, Record, Version};
 
 message!(proto::Version { hlc, writer, rmw } = Version);
 message!(proto::Ballot { hlc, writer } = Ballot);

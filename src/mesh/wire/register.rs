@@ -3,17 +3,18 @@
 //! A replica that accepts a state usually stores its record next. In a promise, or in a page of a
 //! slot, the accepted record is therefore usually also the stored one. It then travels only once.
 
+use a3_ports::{PeerReply, PeerRequest};
+use a3_types::limits::{PROPOSALS_PER_BALLOT_MAX, REGISTER_RESULTS_MAX, RESULTS_PAGE_MAX};
+use a3_types::{
+    Accepted, Epoch, FoundResults, IdempotencyHistory, IdempotencyId, IdempotencyRecord,
+    IdempotentResult, Promise, Record, Register, StoredResult,
+};
+
 use super::value::{
     CallMessage, WireValue, calls, enumeration, message, other_call, read, replica_replies,
     required,
 };
 use super::{Malformed, proto};
-use crate::ports::{PeerReply, PeerRequest};
-use crate::types::limits::{PROPOSALS_PER_BALLOT_MAX, REGISTER_RESULTS_MAX, RESULTS_PAGE_MAX};
-use crate::types::{
-    Accepted, Epoch, FoundResults, IdempotencyHistory, IdempotencyId, IdempotencyRecord,
-    IdempotentResult, Promise, Record, Register, StoredResult,
-};
 
 message!(proto::Accepted {
     ballot, op, record, recent if recent.len() <= REGISTER_RESULTS_MAX, ..Default::default()

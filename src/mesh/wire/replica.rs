@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
+use a3_ports::{
+    PeerError, ReadPart, Refusal, ReplicaCall, ReplicaReply, ReplicaRequest, ReplicaResult,
+};
+use a3_types::limits::{PROPOSALS_PER_BALLOT_MAX, REGISTER_RESULTS_MAX};
+use a3_types::{Ballot, Topology, Trace};
 use bytes::Bytes;
 
 use super::Malformed;
 use super::proto::{self, failed, refused, reply, request};
 use super::value::{WireValue, convert, oneof, read};
-use crate::ports::{
-    PeerError, ReadPart, Refusal, ReplicaCall, ReplicaReply, ReplicaRequest, ReplicaResult,
-};
-use crate::types::limits::{PROPOSALS_PER_BALLOT_MAX, REGISTER_RESULTS_MAX};
-use crate::types::{Ballot, Topology, Trace};
 
 // ---------------------------------------------------------------------------------------- requests
 

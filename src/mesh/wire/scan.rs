@@ -1,10 +1,11 @@
 //! Messages of listings: a request for keys in order, and its reply.
 
+use a3_ports::{PeerReply, PeerRequest};
+use a3_types::limits::{DELIMITER_BYTES_MAX, KEY_BYTES_MAX, SCAN_ROWS_MAX};
+use a3_types::{Epoch, RecordInfo, ScanEntry, ScanPage, ScanRequest, Version};
+
 use super::value::{CallMessage, WireValue, message, other_call, read, replica_replies};
 use super::{Malformed, proto};
-use crate::ports::{PeerReply, PeerRequest};
-use crate::types::limits::{DELIMITER_BYTES_MAX, KEY_BYTES_MAX, SCAN_ROWS_MAX};
-use crate::types::{Epoch, RecordInfo, ScanEntry, ScanPage, ScanRequest, Version};
 
 /// A position may be one byte longer than a key.
 const POSITION_BYTES_MAX: usize = KEY_BYTES_MAX + 1;

@@ -13,14 +13,14 @@
 
 use std::error::Error;
 
+use a3_ports::{PeerError, PeerHandler};
+use a3_types::ClusterId;
 use h2::Reason;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, ConnectError, Status};
 
 use super::Malformed;
-use crate::ports::{PeerError, PeerHandler};
 use crate::security::HandshakeError;
-use crate::types::ClusterId;
 
 const REFUSAL: &str = "a3-refusal";
 const CLUSTER: &str = "a3-cluster";

@@ -13,14 +13,14 @@ use std::convert::identity;
 use std::fmt::{Debug, Display};
 use std::sync::Arc;
 
+use a3_types::{
+    ClusterId, ContentType, Digest, Epoch, Features, Hlc, InstanceId, Key, Leaf, LeafSet, NodeNum,
+    OpId, ResultId, Slot, SlotSet, Token, Topology, Vote, Writer,
+};
 use bytes::Bytes;
 use uuid::Uuid;
 
 use super::Malformed;
-use crate::types::{
-    ClusterId, ContentType, Digest, Epoch, Features, Hlc, InstanceId, Key, Leaf, LeafSet, NodeNum,
-    OpId, ResultId, Slot, SlotSet, Token, Topology, Vote, Writer,
-};
 
 /// A value that travels as `M`: a message, or the type of a field.
 pub(super) trait WireValue<M>: Sized {
@@ -30,7 +30,7 @@ pub(super) trait WireValue<M>: Sized {
 
 /// The request or the reply of a call, without its header.
 pub(in crate::mesh) trait CallMessage: Sized {
-    /// [`PeerRequest`](crate::ports::PeerRequest) or [`PeerReply`](crate::ports::PeerReply).
+    /// [`PeerRequest`](a3_ports::PeerRequest) or [`PeerReply`](a3_ports::PeerReply).
     type Value;
 
     /// # Errors

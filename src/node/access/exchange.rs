@@ -9,16 +9,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::{Header, PeerError, PeerReply, PeerRequest, StoreError, log};
+use a3_protocol::access::AccessEntries;
+use a3_protocol::access::quorum::{self, Replies};
+use a3_types::{Epoch, Member, NodeNum, ReplyError, Topology};
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::{AccessTokens, Informed};
-use crate::ports::{Header, PeerError, PeerReply, PeerRequest, StoreError};
-use crate::protocol::access::AccessEntries;
-use crate::protocol::access::quorum::{self, Replies};
-use crate::types::{Epoch, Member, NodeNum, ReplyError, Topology};
 
 /// How often a node compares its list with that of another member.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
@@ -34,7 +34,7 @@ impl AccessTokens {
     ///
     /// # Errors
     /// The store failed.
-    pub(in crate::node) async fn mark_new_instance(&self) -> Result<(), StoreError> {
+    pub(crate) async fn mark_new_instance(&self) -> Result<(), StoreError> {
         let store = &self.parts.store;
         let identity = store.identity();
         if !identity.lacks_tokens && (identity.rebuilding || store.topology().await?.is_none()) {
@@ -47,7 +47,7 @@ impl AccessTokens {
     ///
     /// The first round waits for more members than it needs. The node thus also learns of
     /// revocations that found no majority.
-    pub(in crate::node) async fn start(self: &Arc<Self>) {
+    pub(crate) async fn start(self: &Arc<Self>) {
         let epoch = self.parts.routing.epoch();
         let replies = self.compare_with_all().await;
         if epoch == self.parts.routing.epoch() {
@@ -94,7 +94,7 @@ impl AccessTokens {
         loop {
             self.drop_expired();
             if let Err(error) = self.save_and_unmark().await {
-                tracing::debug!(%error, "cannot save the list of access tokens");
+                log::debug!(%error, "cannot save the list of access tokens");
             }
             sleep(self.parts.jittered(COMPARE_INTERVAL)).await;
             let others = self.others();
@@ -102,7 +102,7 @@ impl AccessTokens {
             if let Some(Member { node, .. }) = others.get(chosen)
                 && let Err(error) = self.compare(*node, BACKGROUND_TIMEOUT).await
             {
-                tracing::debug!(%node, %error, "cannot compare the list of access tokens");
+                log::debug!(%node, %error, "cannot compare the list of access tokens");
             }
         }
     }
@@ -118,7 +118,7 @@ impl AccessTokens {
 
     /// Passes the list on to a majority, before a join or a leave completes. Another majority
     /// may have stored the revocations. Returns whether the change may complete.
-    pub(in crate::node) async fn hand_over(&self, topology: &Topology) -> bool {
+    pub(crate) async fn hand_over(&self, topology: &Topology) -> bool {
         if !self.parts.options.needs_tokens || topology.transient_member().is_none() {
             return true;
         }
@@ -127,7 +127,7 @@ impl AccessTokens {
         // Members of release 0.1.0 store no tokens.
         let waits = !is_handed_over && !self.may_have_old_members();
         if waits {
-            tracing::warn!("the topology change waits until a majority stores the access tokens");
+            log::warn!("the topology change waits until a majority stores the access tokens");
         }
         !waits
     }
@@ -243,7 +243,7 @@ impl AccessTokens {
     ///
     /// # Errors
     /// `Refused` if the entries of the request are not on disk.
-    pub(in crate::node) async fn answer(
+    pub(crate) async fn answer(
         &self,
         from: Header,
         request: PeerRequest,

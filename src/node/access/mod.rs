@@ -13,13 +13,13 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::StoreError;
+use a3_protocol::access::{AccessEntries, AccessList, ListedToken, TokenRejection, quorum};
+use a3_types::{AccessId, AccessToken, ClusterId, Grants, NodeNum, ReplyError, Ttl, majority};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::parts::NodeParts;
-use crate::ports::StoreError;
-use crate::protocol::access::{AccessEntries, AccessList, ListedToken, TokenRejection, quorum};
-use crate::types::{AccessId, AccessToken, ClusterId, Grants, NodeNum, ReplyError, Ttl, majority};
 
 /// How often a stream checks its token, because the clock may be corrected.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -87,7 +87,7 @@ impl fmt::Debug for AccessTokens {
 }
 
 impl AccessTokens {
-    pub(super) fn new(parts: &NodeParts, list: AccessList) -> Arc<Self> {
+    pub(crate) fn new(parts: &NodeParts, list: AccessList) -> Arc<Self> {
         Arc::new(Self {
             parts: parts.clone(),
             state: Mutex::new(AccessState { list, ..AccessState::default() }),
@@ -125,7 +125,7 @@ impl AccessTokens {
     }
 
     /// Whether the list has every revocation that succeeded before this node started.
-    pub(super) fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.state.lock().complete_for.is_some()
     }
 

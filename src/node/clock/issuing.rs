@@ -8,11 +8,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::{Store, StoreError, log};
+use a3_types::Hlc;
 use tokio::time::{Instant, sleep_until};
 
 use super::{ClockState, NodeClock};
-use crate::ports::{Store, StoreError};
-use crate::types::Hlc;
 
 /// Distance of the reservation ahead of the wall clock, in milliseconds.
 pub(super) const RESERVE_MS: u64 = 2_000;
@@ -123,7 +123,7 @@ impl NodeClock {
             }
             let Some(until) = self.extension_due() else { continue };
             if let Some(by_ms) = self.skewed_by_ms() {
-                tracing::debug!(by_ms, "no timestamps are reserved while the clock is wrong");
+                log::debug!(by_ms, "no timestamps are reserved while the clock is wrong");
                 self.on_failure();
                 continue;
             }
@@ -148,13 +148,13 @@ impl NodeClock {
         let rejects = self.is_off(off_ms);
         match (rejected, rejects) {
             (false, true) => {
-                tracing::warn!(
+                log::warn!(
                     off_ms,
                     "this node rejects writes: its wall clock differs too much from those of the other members"
                 )
             }
             (true, false) => {
-                tracing::info!(off_ms, "the wall clock is correct again: this node accepts writes")
+                log::info!(off_ms, "the wall clock is correct again: this node accepts writes")
             }
             _ => {}
         }
@@ -204,7 +204,7 @@ impl NodeClock {
 /// would repeat it.
 fn log_first_failure(error: &StoreError, failing: &mut bool) {
     if !*failing {
-        tracing::warn!(%error, "cannot reserve timestamps on disk: this node coordinates no writes");
+        log::warn!(%error, "cannot reserve timestamps on disk: this node coordinates no writes");
     }
     *failing = true;
 }

@@ -30,20 +30,20 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::Clock;
+use a3_ports::metrics::{self, Gauge};
+use a3_protocol::peers::middle_clock::{Median, MiddleClock, MiddleTime, WALL_MS_CEILING};
+use a3_protocol::peers::timeline::Timeline;
+use a3_protocol::replica::too_far_ahead;
+use a3_types::{Epoch, Hlc, HybridClock, NodeNum};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use super::topology::routing::Routing;
-use crate::metrics::{self, Gauge};
-use crate::ports::Clock;
-use crate::protocol::peers::middle_clock::{Median, MiddleClock, MiddleTime, WALL_MS_CEILING};
-use crate::protocol::peers::timeline::Timeline;
-use crate::protocol::replica::too_far_ahead;
-use crate::types::{Epoch, Hlc, HybridClock, NodeNum};
 
 /// How long a node waits for another member's clock before it relies on its own.
-pub(super) const COMPARE_WAIT: Duration = Duration::from_secs(2);
+pub(crate) const COMPARE_WAIT: Duration = Duration::from_secs(2);
 /// Interval between checks whether such a clock has arrived.
 const COMPARE_EVERY: Duration = Duration::from_millis(20);
 

@@ -1,10 +1,12 @@
 //! Tests of the clock with restarts, idle times and wrong wall clocks.
 
+use a3_ports::testing::ModelStore;
+use a3_ports::{Store, StoreError};
+use tokio::task::JoinHandle;
+
 use super::issuing::{CHECK_EVERY, RESERVE_MS};
 use super::*;
-use crate::node::testing::fakes::{FakeClock, FakeStore, topology};
-use crate::ports::{Store, StoreError};
-use tokio::task::JoinHandle;
+use crate::testing::fakes::{FakeClock, FakeStore, topology};
 
 const WALL: u64 = 1_700_000_000_000;
 const HOUR_MS: u64 = 3_600_000;
@@ -12,7 +14,7 @@ const MAX: Duration = Duration::from_secs(300);
 
 struct World {
     wall: Arc<FakeClock>,
-    store: Arc<FakeStore>,
+    store: Arc<ModelStore<FakeStore>>,
     routing: Arc<Routing>,
 }
 

@@ -12,12 +12,12 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use a3_types::{Content, Key};
 use futures_util::stream::{self, StreamExt};
 use tokio::time::Instant;
 
 use super::request::{Failure, Get, ReadResult, Receipt, Write};
-use crate::node::Node;
-use crate::types::{Content, Key};
+use crate::Node;
 
 /// Number of keys with an operation in progress.
 pub const KEYS_AT_ONCE: usize = 64;
@@ -133,9 +133,10 @@ pub fn value_bytes(found: &ReadResult) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use a3_types::{Level, NewContent};
+
     use super::*;
-    use crate::node::kv::request::Put;
-    use crate::types::{Level, NewContent};
+    use crate::kv::request::Put;
 
     fn put(key: &'static str, deadline: Instant) -> BatchOperation {
         let (key, content) = (Key::new(key).unwrap(), NewContent::Tombstone);

@@ -7,11 +7,10 @@
 //!
 //! Invariant: a request waits here at most once. If it is then rejected, that is its reply.
 
+use a3_ports::{Delivery, Refusal, ReplicaReply};
+use a3_types::NodeNum;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-
-use crate::ports::{Delivery, Refusal, ReplicaReply};
-use crate::types::NodeNum;
 
 /// Number of requests that may wait; further ones are rejected.
 const WAITING_MAX: usize = 4096;

@@ -11,12 +11,12 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
+use a3_ports::{Inbox, ReplicaRequest, ReplicaResult, ReplyTo};
+use a3_types::NodeNum;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
-use crate::node::trace::{self, RoundRecorder};
-use crate::ports::{Inbox, ReplicaRequest, ReplicaResult, ReplyTo};
-use crate::types::NodeNum;
+use crate::trace::{self, RoundRecorder};
 
 /// The reply inbox of one operation.
 #[derive(Default)]
@@ -135,8 +135,9 @@ impl fmt::Debug for ReplyInbox {
 mod tests {
     use std::time::Duration;
 
+    use a3_ports::{PeerError, ReplicaReply};
+
     use super::*;
-    use crate::ports::{PeerError, ReplicaReply};
 
     #[test]
     fn replies_are_returned_once_and_in_order() {

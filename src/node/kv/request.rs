@@ -3,12 +3,11 @@
 
 use std::sync::Arc;
 
+use a3_ports::RecordSummary;
+use a3_protocol::topology::ring::Placement;
+use a3_types::{Condition, IdempotencyId, Key, Level, NodeNum, Record, ReplyError, Version};
+pub use a3_types::{Edit, NewContent, Ttl};
 use tokio::time::Instant;
-
-use crate::ports::RecordSummary;
-use crate::protocol::topology::ring::Placement;
-use crate::types::{Condition, IdempotencyId, Key, Level, NodeNum, Record, ReplyError, Version};
-pub use crate::types::{Edit, NewContent, Ttl};
 
 /// A client's read.
 #[derive(Clone, Debug)]

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use crate::metrics::{self, Counter, Histogram};
-use crate::node::kv::coordinator::metrics::{OPERATION_FAILURES, OPERATION_SECONDS};
+use a3_ports::metrics::{self, Counter, Histogram};
+
+use crate::kv::coordinator::metrics::{OPERATION_FAILURES, OPERATION_SECONDS};
 
 #[derive(Debug)]
 pub(super) struct Metrics {

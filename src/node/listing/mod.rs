@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::{Destination, PeerError, PeerReply, PeerRequest};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::Semaphore;
@@ -26,11 +27,10 @@ use tokio::time::{Instant, timeout_at};
 use super::kv::coordinator::Coordinator;
 use super::kv::request::{FailureKind, Get};
 use super::topology::consensus::TopologyConsensus;
-use crate::node::parts::NodeParts;
-use crate::ports::{Destination, PeerError, PeerReply, PeerRequest};
-pub use crate::protocol::listing::{KeyPage, ListRequest, ListedKey};
-use crate::protocol::listing::{ListingFold, ListingState, ScanToSend};
-use crate::types::{Key, Level, NodeNum, RecordInfo, SlotSet};
+use crate::parts::NodeParts;
+pub use a3_protocol::listing::{KeyPage, ListRequest, ListedKey};
+use a3_protocol::listing::{ListingFold, ListingState, ScanToSend};
+use a3_types::{Key, Level, NodeNum, RecordInfo, SlotSet};
 
 use metrics::Metrics;
 
@@ -101,7 +101,7 @@ impl ScansInFlight {
 }
 
 impl Lister {
-    pub(super) fn new(
+    pub(crate) fn new(
         parts: &NodeParts,
         coordinator: &Arc<Coordinator>,
         succession: &Arc<TopologyConsensus>,
@@ -194,7 +194,7 @@ impl Lister {
         &self,
         flight: &mut ScansInFlight,
         to_send: Vec<ScanToSend>,
-        epoch: crate::types::Epoch,
+        epoch: a3_types::Epoch,
         deadline: Instant,
     ) {
         for ScanToSend { number, to, scan } in to_send {

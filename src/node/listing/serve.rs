@@ -1,8 +1,9 @@
 //! Replies to the scans of other members.
 
+use a3_ports::{PeerError, PeerReply, StoreError};
+use a3_types::{Epoch, NodeNum, ScanRequest};
+
 use super::Lister;
-use crate::ports::{PeerError, PeerReply, StoreError};
-use crate::types::{Epoch, NodeNum, ScanRequest};
 
 impl Lister {
     /// Returns the keys of these slots, for a member's listing. A node that is being rebuilt

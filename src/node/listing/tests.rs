@@ -2,15 +2,16 @@
 
 use std::sync::OnceLock;
 
+use a3_ports::testing::ModelStore;
+use a3_ports::{ReplicaCall, ReplyTo, StoreError};
+use a3_types::{Content, Hlc, Record, ScanRequest, Version, Writer};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::*;
-use crate::node::testing::fakes::{FakeClock, FakeStore, TestPeers, topology};
-use crate::node::testing::parts::node_parts;
-use crate::ports::{ReplicaCall, ReplyTo, StoreError};
-use crate::types::{Content, Hlc, Record, ScanRequest, Version, Writer};
+use crate::testing::fakes::{FakeClock, FakeStore, TestPeers, topology};
+use crate::testing::parts::node_parts;
 
 const NOW_MS: u64 = 1_700_000_000_000;
 const ONE: NodeNum = NodeNum(1);
@@ -27,7 +28,7 @@ enum Fate {
 
 #[derive(Default)]
 struct Wire {
-    stores: BTreeMap<NodeNum, Arc<FakeStore>>,
+    stores: BTreeMap<NodeNum, Arc<ModelStore<FakeStore>>>,
     listers: OnceLock<BTreeMap<NodeNum, Arc<Lister>>>,
     fates: Mutex<BTreeMap<NodeNum, Fate>>,
     /// The nodes that scans were sent to.

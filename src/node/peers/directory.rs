@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use a3_ports::{InfoVersion, NodeInfo};
+use a3_types::{InstanceId, NodeNum};
 use parking_lot::RwLock;
 
-use crate::node::report::Liveness;
-use crate::ports::{InfoVersion, NodeInfo};
-use crate::types::{InstanceId, NodeNum};
+use crate::report::Liveness;
 
 /// The directory's entry for one member.
 #[derive(Clone, Debug, PartialEq)]
@@ -59,7 +59,7 @@ impl MemberDirectory {
 
     /// Sets what gossip reports of a member, and returns the previous entry of the same instance. A
     /// new instance starts without an info.
-    pub(in crate::node) fn set(
+    pub(crate) fn set(
         &self,
         node: NodeNum,
         instance: InstanceId,
@@ -74,7 +74,7 @@ impl MemberDirectory {
     }
 
     /// Stores an info if it is newer than the one of the same instance. Returns whether it was.
-    pub(in crate::node) fn learn(&self, info: NodeInfo) -> bool {
+    pub(crate) fn learn(&self, info: NodeInfo) -> bool {
         let InfoVersion { node, instance, .. } = info.stamp;
         let mut entries = self.0.write();
         let entry = entries.entry(node).or_insert_with(|| MemberEntry::unknown(instance));
@@ -89,7 +89,7 @@ impl MemberDirectory {
     }
 
     /// Returns the version of every stored info.
-    pub(in crate::node) fn digest(&self) -> Vec<InfoVersion> {
+    pub(crate) fn digest(&self) -> Vec<InfoVersion> {
         self.0.read().values().filter_map(|e| e.info.as_ref()).map(|info| info.stamp).collect()
     }
 

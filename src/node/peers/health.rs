@@ -8,18 +8,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use a3_ports::{Peers, log};
+use a3_protocol::peers::health::PeerHealth;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::{Instant, sleep};
 
-use crate::node::latest::{Follower, Latest};
-use crate::node::report::event_log::EventLog;
-use crate::node::report::{EventKind, Liveness};
-use crate::ports::Peers;
-use crate::protocol::peers::health::PeerHealth;
-pub use crate::protocol::peers::health::Reachability;
-use crate::protocol::peers::picture::HealthPicture;
-use crate::protocol::peers::round_trip::RoundTrip;
-use crate::types::{NodeNum, Sickness};
+use crate::latest::{Follower, Latest};
+use crate::report::event_log::EventLog;
+use crate::report::{EventKind, Liveness};
+pub use a3_protocol::peers::health::Reachability;
+use a3_protocol::peers::picture::HealthPicture;
+use a3_protocol::peers::round_trip::RoundTrip;
+use a3_types::{NodeNum, Sickness};
 
 /// How often a wait checks whether a node is reachable.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -169,7 +169,7 @@ impl PeerHealthTable {
     fn note(&self, node: NodeNum, update: impl FnOnce(&mut PeerHealth) -> bool) {
         let has_returned = update(&mut self.known.lock().entry(node).or_default().reach);
         if has_returned {
-            tracing::info!(%node, "a member replies to requests again");
+            log::info!(%node, "a member replies to requests again");
             self.journal.note(node, EventKind::Membership, "replies to requests again");
             self.note_return(node);
         }
@@ -182,7 +182,7 @@ impl PeerHealthTable {
         }
         let now_us = self.now_us();
         if self.known.lock().entry(node).or_default().reach.on_timeout(now_us) {
-            tracing::warn!(%node, "a member does not reply to requests: fallbacks take its place");
+            log::warn!(%node, "a member does not reply to requests: fallbacks take its place");
             self.journal.note(
                 node,
                 EventKind::Membership,
@@ -236,11 +236,11 @@ impl fmt::Debug for PeerHealthTable {
 
 #[cfg(test)]
 mod tests {
+    use a3_ports::PeerError;
     use futures_util::FutureExt as _;
 
     use super::*;
-    use crate::node::testing::fakes::{FakePeers, journal};
-    use crate::ports::PeerError;
+    use crate::testing::fakes::{FakePeers, journal};
 
     const ME: NodeNum = NodeNum(1);
     const OTHER: NodeNum = NodeNum(2);

@@ -4,4 +4,4 @@ pub mod directory;
 pub mod gossip;
 pub mod health;
 pub mod monitor;
-pub(super) mod strangers;
+pub(crate) mod strangers;

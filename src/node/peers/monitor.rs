@@ -4,14 +4,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use a3_ports::log;
+use a3_ports::metrics::{self, Gauge};
+use a3_protocol::peers::diagnosis::{Diagnosis, Measures, PeerMeasure};
+use a3_protocol::peers::picture::HealthPicture;
+use a3_types::{Member, NodeNum, Sickness};
 use tokio::time::{Instant, sleep};
 
-use crate::metrics::{self, Gauge};
-use crate::node::parts::NodeParts;
-use crate::node::report::EventKind;
-use crate::protocol::peers::diagnosis::{Diagnosis, Measures, PeerMeasure};
-use crate::protocol::peers::picture::HealthPicture;
-use crate::types::{Member, NodeNum, Sickness};
+use crate::parts::NodeParts;
+use crate::report::EventKind;
 
 const EVERY: Duration = Duration::from_millis(250);
 /// A node that others can reach gets a call in each interval of gossip. This many may be lost.
@@ -33,7 +34,7 @@ metrics::table! {
 }
 
 /// Runs for the node's life.
-pub(in crate::node) async fn run(parts: NodeParts) {
+pub(crate) async fn run(parts: NodeParts) {
     let (started, mut diagnosis) = (Instant::now(), Diagnosis::default());
     let own = Sickness::ALL.map(|s| (s, metrics::gauge(SICK, &[("cause", s.as_str())])));
     let mut of_peers: BTreeMap<NodeNum, [Gauge; 2]> = BTreeMap::new();
@@ -82,12 +83,12 @@ fn measure(parts: &NodeParts, members: &[Member]) -> Measures {
 fn report_changes(parts: &NodeParts, before: &HealthPicture, now: &HealthPicture) {
     for (node, sickness) in now.sick().iter().filter(|(node, s)| !before.has(*node, *s)) {
         let cause = sickness.describe(*node);
-        tracing::warn!("{cause}: {}", sickness.advice(*node));
+        log::warn!("{cause}: {}", sickness.advice(*node));
         parts.journal.note(*node, EventKind::Membership, format!("is sick: {cause}"));
     }
     for (node, sickness) in before.sick().iter().filter(|(node, s)| !now.has(*node, *s)) {
         if parts.reach.is_reachable(*node) {
-            tracing::info!(%node, cause = sickness.as_str(), "a member has recovered");
+            log::info!(%node, cause = sickness.as_str(), "a member has recovered");
             let text = format!("has recovered ({})", sickness.as_str());
             parts.journal.note(*node, EventKind::Membership, text);
         }

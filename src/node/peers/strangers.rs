@@ -4,12 +4,13 @@
 //! epoch gets the reply that its driver has for that case. From this reply, a former member learns
 //! that it must stop.
 
-use crate::node::topology::routing::Routing;
-use crate::ports::{Deliveries, Header, PeerError, PeerRequest, Refusal, ReplicaReply};
-use crate::types::{InstanceId, NodeNum};
+use a3_ports::{Deliveries, Header, PeerError, PeerRequest, Refusal, ReplicaReply};
+use a3_types::{InstanceId, NodeNum};
+
+use crate::topology::routing::Routing;
 
 /// Refuses the requests of a stranger, and removes them from the batch.
-pub(in crate::node) fn refuse_deliveries(
+pub(crate) fn refuse_deliveries(
     routing: &Routing,
     from: NodeNum,
     instance: InstanceId,
@@ -27,7 +28,7 @@ pub(in crate::node) fn refuse_deliveries(
 
 /// # Errors
 /// `Refused` if a stranger asks to read or write records. Nothing was done.
-pub(in crate::node) fn check_request(
+pub(crate) fn check_request(
     routing: &Routing,
     from: &Header,
     request: &PeerRequest,

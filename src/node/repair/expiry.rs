@@ -11,13 +11,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::{StoreError, log, metrics};
+use a3_types::Hlc;
 use tokio::time::{Instant, sleep};
 
-use crate::metrics;
-use crate::node::parts::NodeParts;
-use crate::node::report::self_report::SelfReport;
-use crate::ports::StoreError;
-use crate::types::Hlc;
+use crate::parts::NodeParts;
+use crate::report::self_report::SelfReport;
 
 /// The interval between two runs, in milliseconds.
 const LOOK_EVERY_MS: u64 = 1_000;
@@ -30,7 +29,7 @@ metrics::table! {
 }
 
 /// Expires values every second. Runs for the node's life.
-pub(in crate::node) async fn run(parts: NodeParts, own: Arc<SelfReport>) {
+pub(crate) async fn run(parts: NodeParts, own: Arc<SelfReport>) {
     let mut failing = false;
     loop {
         sleep(Duration::from_millis(
@@ -45,7 +44,7 @@ pub(in crate::node) async fn run(parts: NodeParts, own: Arc<SelfReport>) {
         if let Err(error) = &reaped
             && !failing
         {
-            tracing::warn!(%error, "cannot replace expired values with tombstones; reads do not return these values");
+            log::warn!(%error, "cannot replace expired values with tombstones; reads do not return these values");
         }
         failing = reaped.is_err();
     }
@@ -84,10 +83,11 @@ pub(super) async fn reap(parts: &NodeParts) -> Result<(), StoreError> {
 
 #[cfg(test)]
 mod tests {
+    use a3_types::{Content, Key, NodeNum, Record, ReplicaRequest, Version, Writer};
+
     use super::*;
-    use crate::node::testing::fakes::{FakeClock, FakePeers, FakeStore, topology};
-    use crate::node::testing::parts::new_parts;
-    use crate::types::{Content, Key, NodeNum, Record, ReplicaRequest, Version, Writer};
+    use crate::testing::fakes::{FakeClock, FakePeers, FakeStore, topology};
+    use crate::testing::parts::new_parts;
 
     const WALL: u64 = 1_700_000_000_000;
 

@@ -1,23 +1,22 @@
 //! The slots that this replica must not serve, because it has missed a purge floor
-//! ([`missed_floors`](crate::protocol::repair::missed_floors)).
+//! ([`missed_floors`](a3_protocol::repair::missed_floors)).
 //!
 //! `rollback` collects the floors of the other members, and `topology::transfer` fetches the slots.
 //! The list is in memory only. After a restart, the same floors show the same slots again.
 
+use a3_ports::Store;
+use a3_protocol::repair::missed_floors::{Missed, ReportedFloors};
+use a3_types::{Epoch, SlotSet, Topology};
 use parking_lot::RwLock;
 use tokio::sync::Notify;
-
-use crate::ports::Store;
-use crate::protocol::repair::missed_floors::{Missed, ReportedFloors};
-use crate::types::{Epoch, SlotSet, Topology};
 
 #[derive(Debug, Default)]
 pub struct MissedSlots {
     state: RwLock<State>,
     /// Wakes the task that transfers the slots.
-    pub(in crate::node) changed: Notify,
+    pub(crate) changed: Notify,
     /// Wakes the task that asks the members for their floors.
-    pub(in crate::node) suspected: Notify,
+    pub(crate) suspected: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -28,13 +27,13 @@ struct State {
 }
 
 impl MissedSlots {
-    pub(in crate::node) fn slots(&self, topology: &Topology, store: &dyn Store) -> SlotSet {
+    pub(crate) fn slots(&self, topology: &Topology, store: &dyn Store) -> SlotSet {
         let cached = self.state.read().cached.filter(|(epoch, _)| *epoch == topology.epoch);
         cached.map_or_else(|| self.check(topology, store).slots, |(_, slots)| slots)
     }
 
     /// Compares the reported floors with those in the store.
-    pub(in crate::node) fn check(&self, topology: &Topology, store: &dyn Store) -> Missed {
+    pub(crate) fn check(&self, topology: &Topology, store: &dyn Store) -> Missed {
         let mut state = self.state.write();
         let missed =
             state.reported.missed(topology, store.identity().node, |slot| store.floor(slot));
@@ -42,7 +41,7 @@ impl MissedSlots {
         missed
     }
 
-    pub(in crate::node) fn update(&self, update: impl FnOnce(&mut ReportedFloors)) {
+    pub(crate) fn update(&self, update: impl FnOnce(&mut ReportedFloors)) {
         let mut state = self.state.write();
         update(&mut state.reported);
         state.cached = None;

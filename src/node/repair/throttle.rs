@@ -9,34 +9,34 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::node::parts::ClientRequestCount;
+use crate::parts::ClientRequestCount;
 
 /// A step takes this many times as long as the pause after it.
 const WORK_FACTOR: u32 = 2;
 /// The longest pause.
 const REST_MAX: Duration = Duration::from_millis(500);
 
-pub(in crate::node) struct BackgroundThrottle<'a> {
+pub(crate) struct BackgroundThrottle<'a> {
     served: &'a ClientRequestCount,
     /// The number of served requests at the end of the previous step.
     served_before: u64,
     began: Instant,
     /// Whether the peer serves clients, as it reported with its last list.
-    pub(in crate::node) peer_serves: bool,
+    pub(crate) peer_serves: bool,
 }
 
 impl<'a> BackgroundThrottle<'a> {
-    pub(in crate::node) fn of(served: &'a ClientRequestCount) -> Self {
+    pub(crate) fn of(served: &'a ClientRequestCount) -> Self {
         Self { served, served_before: served.total(), began: Instant::now(), peer_serves: false }
     }
 
     /// Starts a step. Earlier time does not count towards its pause.
-    pub(in crate::node) fn begin(&mut self) {
+    pub(crate) fn begin(&mut self) {
         self.began = Instant::now();
     }
 
     /// Ends a step, and pauses before the next one.
-    pub(in crate::node) async fn rest(&mut self) {
+    pub(crate) async fn rest(&mut self) {
         let served = self.served.total();
         if self.peer_serves || served != self.served_before {
             sleep((self.began.elapsed() / WORK_FACTOR).min(REST_MAX)).await;

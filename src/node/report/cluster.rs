@@ -2,16 +2,17 @@
 
 use std::sync::Arc;
 
-use crate::node::Node;
-use crate::node::report::{
+use a3_ports::NodeState;
+use a3_protocol::peers::picture::HealthPicture;
+use a3_protocol::peers::service::{Ability, takes_conditions, takes_writes};
+use a3_protocol::topology::ring::{Ring, SlotHealth};
+use a3_types::{Hlc, Key, Member, NodeNum, Sickness, Slot};
+
+use crate::Node;
+use crate::report::{
     Check, ClusterHealth, ClusterView, Event, EventKind, HealthView, HintsView, Liveness,
     MemberView, PlacementView, Readiness, RingView,
 };
-use crate::ports::NodeState;
-use crate::protocol::peers::picture::HealthPicture;
-use crate::protocol::peers::service::{Ability, takes_conditions, takes_writes};
-use crate::protocol::topology::ring::{Ring, SlotHealth};
-use crate::types::{Hlc, Key, Member, NodeNum, Sickness, Slot};
 
 /// The name of the check that the wall clock is right.
 const CLOCK: &str = "clock";
@@ -184,7 +185,7 @@ impl Node {
     }
 
     /// Logs an event about this node.
-    pub(in crate::node) fn note(&self, text: &str) {
+    pub(crate) fn note(&self, text: &str) {
         self.parts.journal.note(self.identity.node, EventKind::Membership, text);
     }
 

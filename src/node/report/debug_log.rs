@@ -6,19 +6,19 @@
 use std::fmt;
 use std::sync::Arc;
 
+use a3_ports::{Inbox, ReplicaCall, ReplicaReply, ReplicaRequest, ReplicaResult, ReplyTo};
+use a3_types::{Key, NodeNum, Trace, Version};
 use parking_lot::Mutex;
 
-use crate::node::trace;
-use crate::ports::{Inbox, ReplicaCall, ReplicaReply, ReplicaRequest, ReplicaResult, ReplyTo};
-use crate::types::{Key, NodeNum, Trace, Version};
+use crate::trace;
 
 /// Logs that a coordinator starts a write.
-pub(in crate::node) fn write(node: NodeNum, key: &Key, version: Version, replicas: &[NodeNum]) {
+pub(crate) fn write(node: NodeNum, key: &Key, version: Version, replicas: &[NodeNum]) {
     tracing::debug!(target: "a3::events", %node, %key, %version, "write to {}", NodeList(replicas));
 }
 
 /// Logs that a coordinator sent a record, or to a fallback a hint for `target`.
-pub(in crate::node) fn sent(to: NodeNum, target: Option<NodeNum>, key: &Key, version: Version) {
+pub(crate) fn sent(to: NodeNum, target: Option<NodeNum>, key: &Key, version: Version) {
     match target {
         None => tracing::debug!(target: "a3::events", %key, %version, "replicate sent to {to}"),
         Some(home) => {
@@ -28,7 +28,7 @@ pub(in crate::node) fn sent(to: NodeNum, target: Option<NodeNum>, key: &Key, ver
 }
 
 /// Logs the reply that the coordinator received.
-pub(in crate::node) fn answered(
+pub(crate) fn answered(
     from: NodeNum,
     target: Option<NodeNum>,
     key: &Key,
@@ -55,7 +55,7 @@ pub(in crate::node) fn answered(
 }
 
 /// Wraps the reply channel of a write from another node, or of a hint, so that the reply is logged.
-pub(in crate::node) fn log_reply(
+pub(crate) fn log_reply(
     node: NodeNum,
     from: NodeNum,
     call: &ReplicaCall,

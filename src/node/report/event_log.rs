@@ -11,11 +11,11 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
 
+use a3_ports::Clock;
+use a3_types::NodeNum;
 use parking_lot::Mutex;
 
 use super::{Event, EventKind};
-use crate::ports::Clock;
-use crate::types::NodeNum;
 
 /// How many events are kept.
 pub const EVENTS_MAX: usize = 1_000;
@@ -90,7 +90,7 @@ impl fmt::Debug for EventLog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::testing::fakes::FakeClock;
+    use crate::testing::fakes::FakeClock;
 
     const N1: NodeNum = NodeNum(1);
     const N2: NodeNum = NodeNum(2);

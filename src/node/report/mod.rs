@@ -1,23 +1,24 @@
 //! Views of a node and its cluster for people: plain values, collected from memory.
 
 mod cluster;
-pub(super) mod debug_log;
+pub(crate) mod debug_log;
 pub mod event_log;
 pub mod operations;
 pub mod repair;
 pub mod self_report;
 pub mod stop;
 
-use crate::ports::{HintTotals, NodeInfo};
-use crate::protocol::peers::picture::HealthPicture;
-use crate::protocol::topology::recovery::{Losses, MemberCondition};
-use crate::protocol::topology::slot_moves::SlotMoves;
-use crate::protocol::topology::spread::Spread;
-use crate::types::{
+use std::sync::Arc;
+
+use a3_ports::{HintTotals, NodeInfo};
+use a3_protocol::peers::picture::HealthPicture;
+use a3_protocol::topology::recovery::{Losses, MemberCondition};
+use a3_protocol::topology::slot_moves::SlotMoves;
+use a3_protocol::topology::spread::Spread;
+use a3_types::{
     ClusterId, Epoch, Features, InstanceId, Key, Member, NodeNum, PairConvergence, Sickness, Slot,
     Token, Topology, TopologyChange,
 };
-use std::sync::Arc;
 
 /// The state of a member, as gossip reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -40,7 +40,7 @@ impl OperationProgress {
     }
 
     /// Adds a compared peer and the leaves to settle with it. Zero if the peer was unreachable.
-    pub(in crate::node) fn expect(&self, leaves: u64) {
+    pub(crate) fn expect(&self, leaves: u64) {
         self.total.fetch_add(leaves, Ordering::Relaxed);
         self.compared.fetch_add(1, Ordering::Relaxed);
     }
@@ -59,42 +59,39 @@ impl OperationProgress {
     }
 
     /// Adds settled leaves.
-    pub(in crate::node) fn settled(&self, leaves: u64) {
+    pub(crate) fn settled(&self, leaves: u64) {
         self.done.fetch_add(leaves, Ordering::Relaxed);
     }
 
-    pub(in crate::node) fn found(&self, differing: u64) {
+    pub(crate) fn found(&self, differing: u64) {
         self.differing.fetch_add(differing, Ordering::Relaxed);
     }
 
-    pub(in crate::node) fn sent(&self, records: u64) {
+    pub(crate) fn sent(&self, records: u64) {
         self.sent.fetch_add(records, Ordering::Relaxed);
     }
 
-    pub(in crate::node) fn received(&self, records: u64) {
+    pub(crate) fn received(&self, records: u64) {
         self.received.fetch_add(records, Ordering::Relaxed);
     }
 
-    pub(in crate::node) fn carried(&self, bytes: u64) {
+    pub(crate) fn carried(&self, bytes: u64) {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Returns the number of records sent and received so far.
-    pub(in crate::node) fn moved(&self) -> (u64, u64) {
+    pub(crate) fn moved(&self) -> (u64, u64) {
         (self.sent.load(Ordering::Relaxed), self.received.load(Ordering::Relaxed))
     }
 
-    pub(in crate::node) fn abort(&self) {
+    pub(crate) fn abort(&self) {
         self.aborted.store(true, Ordering::Relaxed);
         self.abort.notify_waiters();
     }
 
     /// Runs the work until it ends or is aborted. Returns `None` if it was aborted. Requests that
     /// were sent before may still be executed.
-    pub(in crate::node) async fn unless_aborted<T>(
-        &self,
-        work: impl Future<Output = T>,
-    ) -> Option<T> {
+    pub(crate) async fn unless_aborted<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let abort = self.abort.notified();
         if self.aborted.load(Ordering::Relaxed) {
             return None;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_types::{CompareDepth, NodeNum};
 use tokio::time::Instant;
 use uuid::Uuid;
 
@@ -12,9 +13,8 @@ use super::{
     ConvergenceView, EventKind, MemberTombstones, OperationState, OperationView, RepairRequest,
     TombstonesView,
 };
-use crate::node::Node;
-use crate::node::repair::anti_entropy::{AntiEntropy, RoundError};
-use crate::types::{CompareDepth, NodeNum};
+use crate::Node;
+use crate::repair::anti_entropy::{AntiEntropy, RoundError};
 
 /// How many repairs may run at once. Further ones would only wait, and are rejected.
 pub const REPAIRS_MAX: usize = 4;

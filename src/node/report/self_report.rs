@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
+use a3_ports::{InfoVersion, NodeInfo, NodeState};
+use a3_protocol::peers::latency::LatencyWindow;
 use parking_lot::Mutex;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::node::kv::coordinator::Coordinator;
-use crate::node::parts::NodeParts;
-use crate::ports::{InfoVersion, NodeInfo, NodeState};
-use crate::protocol::peers::latency::LatencyWindow;
+use crate::kv::coordinator::Coordinator;
+use crate::parts::NodeParts;
 
 /// The fixed facts about this node, and the sources of those that change.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ struct RecentLatency {
 }
 
 impl SelfReport {
-    pub(in crate::node) fn new(parts: &NodeParts, coordinator: &Arc<Coordinator>) -> Arc<Self> {
+    pub(crate) fn new(parts: &NodeParts, coordinator: &Arc<Coordinator>) -> Arc<Self> {
         Arc::new(Self {
             parts: parts.clone(),
             coordinator: Arc::clone(coordinator),
@@ -56,7 +56,7 @@ impl SelfReport {
     }
 
     /// Whether the node is past its start: it serves, or is stopping.
-    pub(in crate::node) fn has_joined(&self) -> bool {
+    pub(crate) fn has_joined(&self) -> bool {
         self.state.load(Ordering::Relaxed) != NodeState::Starting as u8
     }
 
@@ -65,12 +65,12 @@ impl SelfReport {
         self.state.load(Ordering::Relaxed) == NodeState::Draining as u8
     }
 
-    pub(in crate::node) fn set_state(&self, state: NodeState) {
+    pub(crate) fn set_state(&self, state: NodeState) {
         self.state.store(state as u8, Ordering::Relaxed);
     }
 
     /// Updates the request rate and the latency every second. Runs for the node's life.
-    pub(in crate::node) async fn sample_rates(self: Arc<Self>) {
+    pub(crate) async fn sample_rates(self: Arc<Self>) {
         let mut second = interval(Duration::from_secs(1));
         second.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {

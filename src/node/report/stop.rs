@@ -6,14 +6,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use a3_ports::{NodeInfo, NodeState, PeerReply, PeerRequest};
+use a3_protocol::peers::picture::HealthPicture;
+use a3_protocol::peers::service::{Ability, StopCost};
+use a3_types::text::counted;
+use a3_types::{NodeNum, Sickness};
 use futures_util::future::join_all;
 
-use crate::node::Node;
-use crate::ports::{NodeInfo, NodeState, PeerReply, PeerRequest};
-use crate::protocol::peers::picture::HealthPicture;
-use crate::protocol::peers::service::{Ability, StopCost};
-use crate::types::text::counted;
-use crate::types::{NodeNum, Sickness};
+use crate::Node;
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 

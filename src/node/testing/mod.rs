@@ -1,8 +1,8 @@
 //! Fakes and a simulated world for the tests of drivers.
 
 #[cfg(test)]
-pub(super) mod fakes;
+pub(crate) mod fakes;
 #[cfg(test)]
-pub(super) mod parts;
+pub(crate) mod parts;
 #[cfg(test)]
-pub(super) mod world;
+pub(crate) mod world;

@@ -3,13 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::testing::ModelStore;
+use a3_ports::{Peers, Store};
+use a3_types::{Features, Hlc, Topology};
+
 use super::fakes::{FakeClock, FakeStore};
 use super::world::{Seeded, Tasks};
-use crate::node::clock::NodeClock;
-use crate::node::parts::NodeParts;
-use crate::node::{Options, Ports};
-use crate::ports::{Peers, Store};
-use crate::types::{Features, Hlc, Topology};
+use crate::clock::NodeClock;
+use crate::parts::NodeParts;
+use crate::{Options, Ports};
 
 /// Returns the options of node 1, which bootstraps a cluster alone.
 pub(crate) fn options() -> Options {
@@ -35,7 +37,7 @@ pub(crate) fn options() -> Options {
 /// Returns the parts of the store's node, which has no topology yet.
 pub(crate) fn new_parts(
     peers: Arc<dyn Peers>,
-    store: &Arc<FakeStore>,
+    store: &Arc<ModelStore<FakeStore>>,
     wall: &Arc<FakeClock>,
     tasks: &Arc<Tasks>,
 ) -> NodeParts {
@@ -52,7 +54,7 @@ pub(crate) fn new_parts(
 /// Returns the parts of the store's node in that topology. Its clock knows no other members.
 pub(crate) fn node_parts(
     peers: Arc<dyn Peers>,
-    store: &Arc<FakeStore>,
+    store: &Arc<ModelStore<FakeStore>>,
     wall: &Arc<FakeClock>,
     tasks: &Arc<Tasks>,
     topology: Arc<Topology>,

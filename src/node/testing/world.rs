@@ -6,6 +6,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::{
+    Destination, Entropy, Header, PeerError, PeerReply, PeerRequest, Peers, ReplicaCall, ReplyTo,
+    Spawn,
+};
+use a3_types::{Hlc, Identity, InstanceId, NodeNum};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
@@ -13,11 +18,6 @@ use rand::{RngCore, SeedableRng};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::fakes::Disk;
-use crate::ports::{
-    Destination, Entropy, Header, PeerError, PeerReply, PeerRequest, Peers, ReplicaCall, ReplyTo,
-    Spawn,
-};
-use crate::types::{Hlc, Identity, InstanceId, NodeNum};
 
 pub(crate) struct Seeded(Mutex<StdRng>);
 

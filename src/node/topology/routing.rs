@@ -14,12 +14,12 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use a3_ports::{PeerError, PeerReply, Peers, Store, StoreError};
+use a3_protocol::topology::ring::Ring;
+use a3_types::{Epoch, InstanceId, NodeNum, Slot, SlotSet, Topology};
 use parking_lot::{Mutex, RwLock};
 
-use crate::node::latest::{Follower, Latest};
-use crate::ports::{PeerError, PeerReply, Peers, Store, StoreError};
-use crate::protocol::topology::ring::Ring;
-use crate::types::{Epoch, InstanceId, NodeNum, Slot, SlotSet, Topology};
+use crate::latest::{Follower, Latest};
 
 /// The newest topology that this node has.
 #[derive(Debug)]
@@ -262,17 +262,19 @@ fn slots_to_drop(before: Option<&Topology>, now: &Topology, node: NodeNum) -> Sl
 
 #[cfg(test)]
 mod tests {
+    use a3_ports::testing::ModelStore;
+    use a3_protocol::topology::change::{TopologyRequest, abort, begin};
+    use a3_protocol::topology::recovery::{MemberCondition, recovered};
+    use a3_types::{Content, Hlc, InstanceId, Key, Record, Version, Writer};
+
     use super::*;
-    use crate::node::testing::fakes::{FakePeers, FakeStore, topology};
-    use crate::protocol::topology::change::{TopologyRequest, abort, begin};
-    use crate::protocol::topology::recovery::{MemberCondition, recovered};
-    use crate::types::{Content, Hlc, InstanceId, Key, Record, Version, Writer};
+    use crate::testing::fakes::{FakePeers, FakeStore, topology};
 
     const ME: NodeNum = NodeNum(1);
     const TWO: NodeNum = NodeNum(2);
 
     /// Returns this node's store with a key in a slot that the node does not own.
-    fn left_over(routing: &Routing) -> (Arc<FakeStore>, Slot, Key) {
+    fn left_over(routing: &Routing) -> (Arc<ModelStore<FakeStore>>, Slot, Key) {
         let (store, ring) = (FakeStore::new(), routing.ring().unwrap());
         let me = store.identity().node;
         let key = (0u32..).map(|n| Key::new(format!("k{n}")).unwrap());

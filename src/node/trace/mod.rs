@@ -19,9 +19,9 @@ mod otlp;
 mod recorder;
 mod round;
 
-use crate::types::Trace;
+use a3_types::Trace;
 pub use recorder::{RecordedSteps, Recorder, Recording};
-pub(super) use round::RoundRecorder;
+pub(crate) use round::RoundRecorder;
 
 tokio::task_local! {
     static CURRENT: (Option<Arc<Trace>>, Option<Arc<Recorder>>);
@@ -43,34 +43,34 @@ pub fn recorded<F: Future>(
 
 /// The id, the recorder and the span of a request, for another task that works on it.
 #[derive(Clone, Debug)]
-pub(super) struct TraceContext(Option<Arc<Trace>>, Option<Arc<Recorder>>, Span);
+pub(crate) struct TraceContext(Option<Arc<Trace>>, Option<Arc<Recorder>>, Span);
 
 impl TraceContext {
-    pub(super) fn current() -> Self {
+    pub(crate) fn current() -> Self {
         Self(current(), recorder(), Span::current())
     }
 
-    pub(super) fn records_steps(&self) -> bool {
+    pub(crate) fn records_steps(&self) -> bool {
         self.1.is_some()
     }
 
-    pub(super) fn run<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
+    pub(crate) fn run<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
         recorded(self.0, self.1, work).instrument(self.2)
     }
 }
 
 /// Returns the id of the request that this task works on.
-pub(super) fn current() -> Option<Arc<Trace>> {
+pub(crate) fn current() -> Option<Arc<Trace>> {
     CURRENT.try_with(|(trace, _)| trace.clone()).ok().flatten()
 }
 
 /// Returns the recorder of the request that this task works on, if its client asked for the steps.
-pub(super) fn recorder() -> Option<Arc<Recorder>> {
+pub(crate) fn recorder() -> Option<Arc<Recorder>> {
     CURRENT.try_with(|(_, recorder)| recorder.clone()).ok().flatten()
 }
 
 /// Records a decision, if the request has a recorder.
-pub(super) fn note(label: &str, detail: &str) {
+pub(crate) fn note(label: &str, detail: &str) {
     if let Some(recorder) = recorder() {
         recorder.note(label, detail);
     }

@@ -2,14 +2,13 @@
 
 use std::sync::Arc;
 
+use a3_types::Trace;
 use opentelemetry::Context;
 use opentelemetry::trace::{
     SpanContext, SpanId, TraceContextExt as _, TraceFlags, TraceId, TraceState,
 };
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt as _;
-
-use crate::types::Trace;
 
 /// Makes the span a child of the sender's span. Does nothing if no spans are exported.
 pub(super) fn join(span: &Span, trace: &Trace) {

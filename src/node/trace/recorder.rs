@@ -7,11 +7,10 @@
 
 use std::sync::Arc;
 
+use a3_types::limits::{TRACE_STEPS_MAX, TRACE_TEXT_CHARS_MAX};
+use a3_types::{NodeNum, TraceStep, TraceStepKind};
 use parking_lot::Mutex;
 use tokio::time::Instant;
-
-use crate::types::limits::{TRACE_STEPS_MAX, TRACE_TEXT_CHARS_MAX};
-use crate::types::{NodeNum, TraceStep, TraceStepKind};
 
 /// The recorded steps of a request.
 #[derive(Clone, Debug, Default)]
@@ -64,12 +63,12 @@ impl Recorder {
     }
 
     /// Records a decision of this node.
-    pub(in crate::node) fn note(&self, label: &str, detail: &str) {
+    pub(crate) fn note(&self, label: &str, detail: &str) {
         self.push(self.step(TraceStepKind::Note, None, label, detail));
     }
 
     /// Records a step that concerns a peer. Returns its index, or `None` beyond the limit.
-    pub(in crate::node) fn add(
+    pub(crate) fn add(
         &self,
         kind: TraceStepKind,
         peer: NodeNum,
@@ -89,7 +88,7 @@ impl Recorder {
 
     /// Adds the steps of a proposer that got its request at `sent_us` or later. Its times count
     /// from there and end now at the latest, so that no clocks are compared.
-    pub(in crate::node) fn include(&self, sent_us: u64, steps: Vec<TraceStep>) {
+    pub(crate) fn include(&self, sent_us: u64, steps: Vec<TraceStep>) {
         let now_us = self.elapsed_us();
         for step in steps {
             let at_us = sent_us.saturating_add(step.at_us).min(now_us);
@@ -103,7 +102,7 @@ impl Recorder {
     }
 
     /// Returns the microseconds since the request began.
-    pub(in crate::node) fn elapsed_us(&self) -> u64 {
+    pub(crate) fn elapsed_us(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 

@@ -3,16 +3,16 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use a3_ports::{ReadPart, ReplicaReply, ReplicaRequest, ReplicaResult};
+use a3_types::{NodeNum, TraceStepKind};
 use parking_lot::Mutex;
 
 use super::recorder::Recorder;
-use crate::ports::{ReadPart, ReplicaReply, ReplicaRequest, ReplicaResult};
-use crate::types::{NodeNum, TraceStepKind};
 
 /// Records the requests whose replies share one inbox. A reply is recorded when it arrives, also
 /// if no driver waits for it any more.
 #[derive(Debug)]
-pub(in crate::node) struct RoundRecorder {
+pub(crate) struct RoundRecorder {
     recorder: Arc<Recorder>,
     requests: Mutex<Vec<RecordedRequest>>,
     /// Whether the round has enough replies, so that further ones are late.
@@ -32,16 +32,16 @@ struct RecordedRequest {
 }
 
 impl RoundRecorder {
-    pub(in crate::node) fn new(recorder: Arc<Recorder>) -> Self {
+    pub(crate) fn new(recorder: Arc<Recorder>) -> Self {
         Self { recorder, requests: Mutex::default(), is_met: AtomicBool::new(false) }
     }
 
-    pub(in crate::node) fn recorder(&self) -> &Recorder {
+    pub(crate) fn recorder(&self) -> &Recorder {
         &self.recorder
     }
 
     /// Records a request whose reply will have this tag.
-    pub(in crate::node) fn sent(&self, tag: u64, to: NodeNum, request: &ReplicaRequest) {
+    pub(crate) fn sent(&self, tag: u64, to: NodeNum, request: &ReplicaRequest) {
         let mut requests = self.requests.lock();
         let is_repeated = requests.iter().any(|request| request.tag == tag);
         let is_after_met = self.is_met.load(Ordering::Relaxed);
@@ -57,7 +57,7 @@ impl RoundRecorder {
         self.recorder.add(TraceStepKind::Send, to, &label, &detail);
     }
 
-    pub(in crate::node) fn replied(&self, tag: u64, reply: &ReplicaResult) {
+    pub(crate) fn replied(&self, tag: u64, reply: &ReplicaResult) {
         let mut requests = self.requests.lock();
         let Some(request) = requests.iter_mut().find(|r| r.tag == tag && r.is_open) else { return };
         request.is_open = false;
@@ -78,7 +78,7 @@ impl RoundRecorder {
     }
 
     /// Notes at a reply that it counts: the round now has `have` of the replies that it needs.
-    pub(in crate::node) fn counted(&self, tag: u64, have: usize, needed: usize, is_met: bool) {
+    pub(crate) fn counted(&self, tag: u64, have: usize, needed: usize, is_met: bool) {
         self.is_met.fetch_or(is_met, Ordering::Relaxed);
         self.amend(
             tag,
@@ -92,12 +92,12 @@ impl RoundRecorder {
     }
 
     /// Notes at a reply that it does not count.
-    pub(in crate::node) fn uncounted(&self, tag: u64) {
+    pub(crate) fn uncounted(&self, tag: u64) {
         self.amend(tag, false, "not counted");
     }
 
     /// Returns the nodes whose replies were counted.
-    pub(in crate::node) fn counted_nodes(&self) -> Vec<NodeNum> {
+    pub(crate) fn counted_nodes(&self) -> Vec<NodeNum> {
         self.requests.lock().iter().filter(|request| request.is_counted).map(|r| r.to).collect()
     }
 

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_types::{Key, Version, WatchFilter};
 use tokio::time::{Instant, sleep_until};
 
 use super::{ActiveWatch, WatchGone, Watches};
-use crate::node::kv::request::{Failure, ReadResult};
-use crate::types::{Key, Version, WatchFilter};
+use crate::kv::request::{Failure, ReadResult};
 
 /// Pause before a watch that could not start is tried again.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);

@@ -1,6 +1,6 @@
 //! Watches: streams of changes, which any member can serve.
 //!
-//! This is the driver of [`protocol::watch`](crate::protocol::watch). It repeatedly asks each
+//! This is the driver of [`protocol::watch`](a3_protocol::watch). It repeatedly asks each
 //! member with watched keys for the changes after a position in the member's log. A member without
 //! such changes waits for one before it replies.
 //!
@@ -23,6 +23,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::metrics::{self, Counter};
+use a3_ports::{ChangeLog, Destination, PeerError, PeerReply, PeerRequest};
+use a3_protocol::watch::WatchFold;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::Semaphore;
@@ -30,12 +33,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::kv::request::FailureKind;
 use super::topology::consensus::TopologyConsensus;
-use crate::metrics::{self, Counter};
-use crate::node::parts::NodeParts;
-use crate::ports::{ChangeLog, Destination, PeerError, PeerReply, PeerRequest};
-use crate::protocol::watch::WatchFold;
-pub use crate::protocol::watch::{Cursor, WatchGone};
-use crate::types::{ChangesRequest, KeyChange, NodeNum, Slot, SlotSet, WatchFilter};
+use crate::parts::NodeParts;
+pub use a3_protocol::watch::{Cursor, WatchGone};
+use a3_types::{ChangesRequest, KeyChange, NodeNum, Slot, SlotSet, WatchFilter};
 
 use notifier::ChangeNotifier;
 
@@ -109,7 +109,7 @@ pub struct ActiveWatch {
 type ChangesAnswer = (NodeNum, u64, Result<PeerReply, PeerError>);
 
 impl Watches {
-    pub(super) fn new(parts: &NodeParts, succession: &Arc<TopologyConsensus>) -> Arc<Self> {
+    pub(crate) fn new(parts: &NodeParts, succession: &Arc<TopologyConsensus>) -> Arc<Self> {
         Arc::new(Self {
             parts: parts.clone(),
             succession: Arc::clone(succession),
@@ -121,7 +121,7 @@ impl Watches {
         })
     }
 
-    pub(super) fn start(&self) {
+    pub(crate) fn start(&self) {
         self.parts.spawn.spawn(Box::pin(Arc::clone(&self.notifier).run(Arc::clone(&self.log))));
     }
 

@@ -12,12 +12,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::ChangeLog;
+use a3_types::{Key, KeyChange, WatchFilter};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
-
-use crate::ports::ChangeLog;
-use crate::types::{Key, KeyChange, WatchFilter};
 
 /// How long changes are gathered before the waiting requests are woken.
 const GATHER: Duration = Duration::from_millis(5);

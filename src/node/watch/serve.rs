@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use a3_ports::{PeerError, PeerReply};
+use a3_types::{ChangesRequest, Epoch, LogPosition, NodeNum};
 use tokio::time::Instant;
 
 use super::Watches;
-use crate::ports::{PeerError, PeerReply};
-use crate::types::{ChangesRequest, Epoch, LogPosition, NodeNum};
 
 impl Watches {
     /// Returns the changes that this node stored after a log position, for a member's watch. If

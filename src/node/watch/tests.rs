@@ -3,21 +3,22 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use a3_ports::testing::ModelStore;
+use a3_ports::{CHANGES_MAX, ReplicaRequest, Store as _};
+use a3_types::limits::CHANGES_PAGE_MAX;
+use a3_types::{
+    ChangeKind, Content, Epoch, Hlc, LogPosition, PendingChange, Record, TopologyChange, Version,
+    Writer,
+};
 use bytes::Bytes;
 use futures_util::{FutureExt, poll};
 use parking_lot::Mutex;
 
 use super::*;
-use crate::node::kv::request::ReadResult;
-use crate::node::testing::fakes::{FakeClock, FakeStore, TestPeers, key, topology};
-use crate::node::testing::parts::node_parts;
-use crate::node::testing::world::Tasks;
-use crate::ports::{CHANGES_MAX, ReplicaRequest, Store as _};
-use crate::types::limits::CHANGES_PAGE_MAX;
-use crate::types::{
-    ChangeKind, Content, Epoch, Hlc, LogPosition, PendingChange, Record, TopologyChange, Version,
-    Writer,
-};
+use crate::kv::request::ReadResult;
+use crate::testing::fakes::{FakeClock, FakeStore, TestPeers, key, topology};
+use crate::testing::parts::node_parts;
+use crate::testing::world::Tasks;
 
 const NOW_MS: u64 = 1_700_000_000_000;
 const ONE: NodeNum = NodeNum(1);
@@ -27,7 +28,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 struct Wire {
-    stores: BTreeMap<NodeNum, Arc<FakeStore>>,
+    stores: BTreeMap<NodeNum, Arc<ModelStore<FakeStore>>>,
     nodes: OnceLock<BTreeMap<NodeNum, Arc<Watches>>>,
     gone: Mutex<Vec<NodeNum>>,
     requests: AtomicUsize,

@@ -3,18 +3,19 @@
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Rows;
-use crate::ports::{
-    Hint, HintTotals, LeafContents, ReadPart, RecordPage, RecordSummary, Refusal, ReplicaReply,
-    ReplicaRequest, SlotEntry, StoreTotals,
-};
-use crate::protocol::listing::tell_all;
-use crate::protocol::repair::purge;
-use crate::protocol::replica::{self, HintRule, WriteRule};
-use crate::types::{
+use a3_protocol::listing::tell_all;
+use a3_protocol::repair::purge;
+use a3_protocol::replica::{self, HintRule, WriteRule};
+use a3_types::{
     DropRequest, DropResult, Floor, HashSum, Hlc, IdempotencyRecord, Key, Leaf, NodeNum, Record,
     RecordInfo, Register, ResultId, ScanPage, ScanRequest, SealResult, Slot, SlotFloor, SlotSet,
     SlotSurvey, StoredResult, Token, TokenSeed, Version,
+};
+
+use super::Rows;
+use crate::{
+    Hint, HintTotals, LeafContents, ReadPart, RecordPage, RecordSummary, Refusal, ReplicaReply,
+    ReplicaRequest, SlotEntry, StoreTotals,
 };
 
 /// The content bytes after which a page of records ends.
@@ -25,27 +26,27 @@ fn bytes_of(hint: &Hint) -> u64 {
 }
 
 /// Rows in ordered maps. A test may damage them.
-#[derive(Clone, Default)]
-pub(crate) struct MapRows {
-    pub(crate) records: BTreeMap<Key, Record>,
-    pub(crate) registers: BTreeMap<Key, Register>,
-    pub(crate) hints: BTreeMap<(NodeNum, Slot, Key), Hint>,
-    pub(crate) results: BTreeMap<(Slot, ResultId), IdempotencyRecord>,
-    pub(crate) floors: BTreeMap<Slot, SlotFloor>,
+#[derive(Clone, Debug, Default)]
+pub struct MapRows {
+    pub records: BTreeMap<Key, Record>,
+    pub registers: BTreeMap<Key, Register>,
+    pub hints: BTreeMap<(NodeNum, Slot, Key), Hint>,
+    pub results: BTreeMap<(Slot, ResultId), IdempotencyRecord>,
+    pub floors: BTreeMap<Slot, SlotFloor>,
     /// Limit of all hints, in bytes of keys and contents.
-    pub(crate) hint_bytes_max: Option<u64>,
+    pub hint_bytes_max: Option<u64>,
     /// Keys whose records are damaged.
-    pub(crate) damaged: BTreeSet<Key>,
+    pub damaged: BTreeSet<Key>,
     /// Keys whose registers are damaged.
-    pub(crate) lost: BTreeSet<Key>,
+    pub lost: BTreeSet<Key>,
     /// Rows with a damaged key.
-    pub(crate) strays: Vec<(Slot, Vec<u8>)>,
+    pub strays: Vec<(Slot, Vec<u8>)>,
     /// Slots without hash sums, as after a crash.
-    pub(crate) uncounted: SlotSet,
+    pub uncounted: SlotSet,
     /// Slots in which a damaged row rejected a write.
-    pub(crate) rejecting: SlotSet,
+    pub rejecting: SlotSet,
     /// The number of records that were read for `leaf_contents`.
-    pub(crate) listed: Cell<u64>,
+    pub listed: Cell<u64>,
 }
 
 impl MapRows {

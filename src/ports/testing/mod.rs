@@ -1,10 +1,10 @@
 //! The store of all tests: a model of a node's disk under the rules of `protocol`.
 //!
 //! [`Rows`] is what the disk has, [`DiskState`] adds what it has once, and [`ModelStore`] is the
-//! `Store` over it. A test gives the store its [`DiskAccess`]: delays, failures and crashes. The
-//! simulator compiles these files, too, so their paths must exist in its crate.
+//! `Store` over it. A test gives the store its [`DiskAccess`]: delays, failures and crashes.
 
 mod map_rows;
+mod peers;
 mod registers;
 mod rows;
 mod store;
@@ -15,31 +15,34 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 
-pub(crate) use map_rows::MapRows;
-pub(crate) use rows::Rows;
-pub(crate) use store::ModelStore;
+pub use map_rows::MapRows;
+pub use peers::TestPeers;
+pub use rows::Rows;
+pub use store::ModelStore;
 
-pub(crate) use crate::ports::StoreFuture;
-use crate::ports::{ChangeLog, ReplicaReply, ReplicaRequest, SlotEntry, Submissions};
-use crate::protocol::access::AccessList;
-use crate::types::{
+pub use crate::StoreFuture;
+use a3_protocol::access::AccessList;
+use a3_types::{
     Floor, Hlc, Identity, Key, KeyChange, Record, Slot, Token, TokenSeed, Topology, Vitals, Vote,
 };
 
+use crate::{ChangeLog, ReplicaReply, ReplicaRequest, SlotEntry, Submissions};
+
 /// The content of a disk.
-pub(crate) struct DiskState<R: ?Sized = MapRows> {
-    pub(crate) identity: Identity,
-    pub(crate) topology: Option<Arc<Topology>>,
-    pub(crate) proposal: Option<Arc<Topology>>,
-    pub(crate) vote: Option<Vote>,
-    pub(crate) access: Arc<AccessList>,
-    pub(crate) reserved: Hlc,
-    pub(crate) mark: u64,
-    pub(crate) rows: Box<R>,
+#[expect(missing_debug_implementations, reason = "`dyn Rows` has none")]
+pub struct DiskState<R: ?Sized = MapRows> {
+    pub identity: Identity,
+    pub topology: Option<Arc<Topology>>,
+    pub proposal: Option<Arc<Topology>>,
+    pub vote: Option<Vote>,
+    pub access: Arc<AccessList>,
+    pub reserved: Hlc,
+    pub mark: u64,
+    pub rows: Box<R>,
 }
 
 impl<R: Rows + ?Sized> DiskState<R> {
-    pub(crate) fn new(identity: Identity, rows: Box<R>) -> Self {
+    pub fn new(identity: Identity, rows: Box<R>) -> Self {
         Self {
             identity,
             topology: None,
@@ -54,12 +57,12 @@ impl<R: Rows + ?Sized> DiskState<R> {
 
     /// Returns the seed of tokens, or `None` before there is a cluster. A disk has no records
     /// before that.
-    pub(crate) fn seed(&self) -> Option<TokenSeed> {
+    pub fn seed(&self) -> Option<TokenSeed> {
         self.identity.cluster.map(TokenSeed::of)
     }
 
     /// Applies a batch as one transaction, and reports its changes to the log.
-    pub(crate) fn apply(
+    pub fn apply(
         &mut self,
         wall_ms: u64,
         batch: &[(Token, ReplicaRequest)],
@@ -80,7 +83,7 @@ impl<R: Rows + ?Sized> DiskState<R> {
 }
 
 /// How a store reaches its disk. The other methods tell a test what the store did.
-pub(crate) trait DiskAccess: Clone + Send + Sync + 'static {
+pub trait DiskAccess: Send + Sync + 'static {
     type Rows: Rows + ?Sized;
 
     fn disk(&self) -> &Mutex<DiskState<Self::Rows>>;
@@ -91,13 +94,13 @@ pub(crate) trait DiskAccess: Clone + Send + Sync + 'static {
 
     /// Applies a change. It is on disk when the future returns.
     fn change<T: Send + 'static>(
-        &self,
+        self: &Arc<Self>,
         change: impl FnOnce(&mut DiskState<Self::Rows>) -> T + Send + 'static,
     ) -> StoreFuture<T>;
 
     /// Applies a change in order with the submitted requests.
     fn change_in_order<T: Send + 'static>(
-        &self,
+        self: &Arc<Self>,
         change: impl FnOnce(&mut DiskState<Self::Rows>) -> T + Send + 'static,
     ) -> StoreFuture<T> {
         self.change(change)

@@ -2,10 +2,11 @@
 
 use std::convert::Infallible;
 
+use a3_protocol::register;
+use a3_types::{Accepted, Ballot, Key, Promise, Register, ResultId, Slot};
+
 use super::{MapRows, Rows};
-use crate::ports::ReplicaReply;
-use crate::protocol::register;
-use crate::types::{Accepted, Ballot, Key, Promise, Register, ResultId, Slot};
+use crate::ReplicaReply;
 
 impl MapRows {
     pub(super) fn prepare(

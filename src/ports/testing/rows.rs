@@ -2,17 +2,18 @@
 //! maps under the rules of `protocol`, and `SqlRows`, the real engine. A property test of `storage`
 //! compares them.
 
-use crate::ports::{
-    Hint, HintTotals, LeafContents, ReadPart, RecordPage, ReplicaReply, ReplicaRequest, SlotEntry,
-    StoreTotals,
-};
-use crate::types::{
+use a3_types::{
     DropRequest, DropResult, Floor, HashSum, Hlc, Key, Leaf, NodeNum, Record, ResultId, ScanPage,
     ScanRequest, SealResult, Slot, SlotFloor, SlotSet, SlotSurvey, StoredResult, Token, TokenSeed,
     Version,
 };
 
-pub(crate) trait Rows: Send {
+use crate::{
+    Hint, HintTotals, LeafContents, ReadPart, RecordPage, ReplicaReply, ReplicaRequest, SlotEntry,
+    StoreTotals,
+};
+
+pub trait Rows: Send {
     /// Applies a batch in order, as one transaction, and returns a reply to each request.
     fn apply(&mut self, wall_ms: u64, batch: &[(Token, ReplicaRequest)]) -> Vec<ReplicaReply>;
 

@@ -3,26 +3,27 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
-use futures_util::FutureExt;
-
-use super::{DiskAccess, DiskState, Rows, StoreFuture};
-use crate::ports::{
-    ChangeLog, Hint, HintTotals, IdentityUpdate, LeafContents, PurgeStore, RecordPage, SlotEntry,
-    SlotPage, Store, StoreError, StoreTotals, Submissions,
-};
-use crate::protocol::access::{AccessList, ListedToken};
-use crate::types::{
+use a3_protocol::access::{AccessList, ListedToken};
+use a3_types::{
     AccessId, DropRequest, DropResult, Floor, HashSum, Hlc, Identity, Key, KeyChange, Leaf,
     NodeNum, Record, ResultId, ScanPage, ScanRequest, SealResult, Slot, SlotFloor, SlotSet,
     SlotSurvey, StoredResult, Token, TokenSeed, Topology, Version, Vitals, Vote,
 };
+use futures_util::FutureExt;
 
-pub(crate) struct ModelStore<A>(pub(crate) A);
+use super::{DiskAccess, DiskState, Rows, StoreFuture};
+use crate::{
+    ChangeLog, Hint, HintTotals, IdentityUpdate, LeafContents, PurgeStore, RecordPage, SlotEntry,
+    SlotPage, Store, StoreError, StoreTotals, Submissions,
+};
+
+#[derive(Debug)]
+pub struct ModelStore<A>(pub Arc<A>);
 
 impl<A> Deref for ModelStore<A> {
-    type Target = A;
+    type Target = Arc<A>;
 
-    fn deref(&self) -> &A {
+    fn deref(&self) -> &Arc<A> {
         &self.0
     }
 }

@@ -15,11 +15,10 @@ mod tests;
 
 use std::collections::BTreeMap;
 
+use a3_types::limits::{ACCESS_LIST_MAX, ACCESS_TOKENS_MAX};
+use a3_types::{AccessId, AccessToken, ClusterId, Grants};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
-
-use crate::types::limits::{ACCESS_LIST_MAX, ACCESS_TOKENS_MAX};
-use crate::types::{AccessId, AccessToken, ClusterId, Grants};
 
 /// How long an expired token stays listed. The clocks of nodes differ by less.
 const KEPT_EXPIRED_MS: u64 = 24 * 3600 * 1000;

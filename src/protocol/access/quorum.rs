@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::types::{InstanceId, Topology, majority};
+use a3_types::{InstanceId, Topology, majority};
 
 /// The instances that have replied, with the node that asked. `false` marks a list that may lack
 /// revocations which an earlier instance of its node had stored.
@@ -36,12 +36,12 @@ fn counts(topology: &Topology, counts: impl Fn(&InstanceId) -> bool) -> [(usize,
 
 #[cfg(test)]
 mod tests {
+    use a3_types::NodeNum;
     use uuid::Uuid;
 
     use super::*;
-    use crate::protocol::topology::change::{TopologyRequest, begin};
-    use crate::protocol::topology::testing::{founded, newcomer};
-    use crate::types::NodeNum;
+    use crate::topology::change::{TopologyRequest, begin};
+    use crate::topology::testing::{founded, newcomer};
 
     /// Each bit is a node.
     fn replies(nodes: u32) -> Replies {

@@ -16,15 +16,15 @@
 
 use std::sync::Arc;
 
+use a3_types::limits::{LISTING_BYTES_MAX, LISTING_ROWS_MAX};
+use a3_types::{Hlc, Key, NodeNum, RecordInfo, ScanPage, ScanRequest, Slot, SlotSet};
 use bytes::Bytes;
 
 use super::sources::ScanSources;
 use super::{behind, common, prefix_end};
-use crate::protocol::peers::picture::HealthPicture;
-use crate::protocol::quorum::ReachabilityOf;
-use crate::protocol::topology::ring::Ring;
-use crate::types::limits::{LISTING_BYTES_MAX, LISTING_ROWS_MAX};
-use crate::types::{Hlc, Key, NodeNum, RecordInfo, ScanPage, ScanRequest, Slot, SlotSet};
+use crate::peers::picture::HealthPicture;
+use crate::quorum::ReachabilityOf;
+use crate::topology::ring::Ring;
 
 /// The request for a page.
 #[derive(Clone, Debug, PartialEq, Eq)]

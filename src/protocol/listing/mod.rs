@@ -15,9 +15,8 @@ mod tests;
 pub use fold::{KeyPage, ListRequest, ListedKey, ListingFold, ListingState, ScanToSend};
 pub use scan_page::{ScanPageBuilder, ScanStep, tell_all};
 
+use a3_types::Key;
 use bytes::Bytes;
-
-use crate::types::Key;
 
 /// Returns the first position after a key.
 pub fn behind(key: &Key) -> Bytes {

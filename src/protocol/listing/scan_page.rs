@@ -5,11 +5,11 @@
 //! is not live. The fold then asks again from the position after the key, for more keys of the
 //! prefix.
 
+use a3_types::limits::{SCAN_BYTES_MAX, SCAN_ROWS_MAX};
+use a3_types::{Key, RecordInfo, ScanEntry, ScanPage, ScanRequest};
 use bytes::Bytes;
 
 use super::{behind, common, prefix_end};
-use crate::types::limits::{SCAN_BYTES_MAX, SCAN_ROWS_MAX};
-use crate::types::{Key, RecordInfo, ScanEntry, ScanPage, ScanRequest};
 
 /// The key that the replica must pass to the builder next.
 #[derive(Clone, Debug, PartialEq, Eq)]

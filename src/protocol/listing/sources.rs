@@ -11,14 +11,14 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use a3_types::{Key, NodeNum, ScanEntry, ScanPage, Slot, SlotSet};
 use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::behind;
-use crate::protocol::peers::picture::HealthPicture;
-use crate::protocol::quorum::{Reachability, ReachabilityOf};
-use crate::protocol::topology::ring::{Placement, Ring};
-use crate::types::{Key, NodeNum, ScanEntry, ScanPage, Slot, SlotSet};
+use crate::peers::picture::HealthPicture;
+use crate::quorum::{Reachability, ReachabilityOf};
+use crate::topology::ring::{Placement, Ring};
 
 type Nodes = SmallVec<[NodeNum; 4]>;
 

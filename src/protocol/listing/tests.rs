@@ -3,17 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use proptest::prelude::*;
-
-use super::*;
-use crate::protocol::peers::picture::HealthPicture;
-use crate::protocol::quorum::Reachability;
-use crate::protocol::topology::ring::Ring;
-use crate::protocol::topology::testing::topology;
-use crate::types::{
+use a3_types::{
     Hlc, NodeNum, PendingChange, RecordInfo, ScanPage, ScanRequest, Slot, SlotSet, TopologyChange,
     Version, Writer,
 };
+use proptest::prelude::*;
+
+use super::*;
+use crate::peers::picture::HealthPicture;
+use crate::quorum::Reachability;
+use crate::topology::ring::Ring;
+use crate::topology::testing::topology;
 
 const NOW: u64 = 1_000;
 

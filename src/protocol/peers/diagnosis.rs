@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::types::{HealthReport, NodeNum, PeerDistance, Sickness, Vitals};
+use a3_types::{HealthReport, NodeNum, PeerDistance, Sickness, Vitals};
 
 /// A commit that takes this long is stuck. Busy disks need up to a second.
 const COMMIT_STUCK: Duration = Duration::from_secs(2);

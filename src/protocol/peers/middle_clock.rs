@@ -24,7 +24,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::types::{Hlc, NodeNum};
+use a3_types::{Hlc, NodeNum};
 
 /// A clock counts for this long after a reply showed it, in milliseconds.
 const VALID_FOR_MS: u64 = 30_000;

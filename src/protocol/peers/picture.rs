@@ -8,9 +8,8 @@
 
 use std::collections::BTreeMap;
 
+use a3_types::{HealthReport, NodeNum, PeerDistance, Sickness, majority};
 use smallvec::SmallVec;
-
-use crate::types::{HealthReport, NodeNum, PeerDistance, Sickness, majority};
 
 /// The reports of this node and of the members that it reaches.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,7 +4,7 @@
 //! with two of three probes, and falls only when six in a row are faster. So one late reply changes
 //! nothing, and a node that stalls most of the time never looks fast.
 
-use crate::types::PeerDistance;
+use a3_types::PeerDistance;
 
 const PROBES_TO_RISE: usize = 3;
 const PROBES_TO_FALL: usize = 6;

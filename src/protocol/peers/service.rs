@@ -1,8 +1,9 @@
 //! Which requests a slot can serve with the members as they are, and whether one more may stop.
 
+use a3_types::{Level, NodeNum, Sickness, Slot};
+
 use super::picture::HealthPicture;
-use crate::protocol::topology::ring::{Placement, Ring, WriteSet};
-use crate::types::{Level, NodeNum, Sickness, Slot};
+use crate::topology::ring::{Placement, Ring, WriteSet};
 
 /// The work that a member can do. Each case includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -85,7 +86,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::protocol::topology::testing::founded;
+    use crate::topology::testing::founded;
 
     fn may_stop_n1(members: u16, copies: u8, n2: Ability) -> bool {
         let ring = Ring::new(Arc::new(founded(members, copies)));

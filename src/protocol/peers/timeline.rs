@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use crate::types::Hlc;
+use a3_types::Hlc;
 
 /// Limit of the readings. With one in every second, they cover a day.
 const READINGS_MAX: usize = 86_400;

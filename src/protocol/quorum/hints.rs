@@ -1,8 +1,7 @@
 //! The hints of one write: copies on other nodes in place of those of home replicas.
 
+use a3_types::{NodeNum, ReplicaReply, ReplicaResult, ReplyError};
 use smallvec::SmallVec;
-
-use crate::types::{NodeNum, ReplicaReply, ReplicaResult, ReplyError};
 
 /// A hint that was sent in place of a home replica's copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

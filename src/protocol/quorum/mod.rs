@@ -20,8 +20,8 @@ pub use read::{ReadFold, ReadToSend};
 pub use replies::{QuorumState, Replies, Reply};
 pub use write::{WriteFold, WriteState, WriteToSend};
 
-pub use crate::protocol::peers::health::Reachability;
-use crate::types::NodeNum;
+pub use crate::peers::health::Reachability;
+use a3_types::NodeNum;
 
 /// A function that returns the reachability of a node.
 pub type ReachabilityOf<'a> = &'a dyn Fn(NodeNum) -> Reachability;
@@ -32,27 +32,24 @@ pub(super) mod testing {
 
     use std::sync::Arc;
 
-    use smallvec::SmallVec;
-
-    use super::Reachability;
-    use crate::protocol::topology::ring::Placement;
-    use crate::types::{
+    use a3_types::{
         Content, Hlc, Key, NodeNum, Record, RecordSummary, ReplicaReply, ReplicaResult, Version,
         Writer,
     };
+    use smallvec::SmallVec;
+
+    use super::Reachability;
+    use crate::topology::ring::Placement;
 
     pub(super) fn n(number: u16) -> NodeNum {
         NodeNum(number)
     }
 
-    pub(in crate::protocol) fn nodes(numbers: &[u16]) -> Vec<NodeNum> {
+    pub(crate) fn nodes(numbers: &[u16]) -> Vec<NodeNum> {
         numbers.iter().copied().map(NodeNum).collect()
     }
 
-    pub(in crate::protocol) fn placement(
-        write_sets: &[&[u16]],
-        fallbacks: &[u16],
-    ) -> Arc<Placement> {
+    pub(crate) fn placement(write_sets: &[&[u16]], fallbacks: &[u16]) -> Arc<Placement> {
         let write_sets = write_sets
             .iter()
             .map(|set| set.iter().copied().map(NodeNum).collect())

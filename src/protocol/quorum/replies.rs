@@ -5,11 +5,11 @@
 
 use std::sync::Arc;
 
+use a3_types::{Level, NodeNum, PeerError, Refusal, ReplicaResult, ReplyError};
 use smallvec::SmallVec;
 
 use super::{Reachability, ReachabilityOf};
-use crate::protocol::topology::ring::{Placement, WriteSet};
-use crate::types::{Level, NodeNum, PeerError, Refusal, ReplicaResult, ReplyError};
+use crate::topology::ring::{Placement, WriteSet};
 
 /// The reply of one replica.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -220,7 +220,7 @@ impl<T> Replies<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::quorum::testing::{all_up, n, nodes, placement};
+    use crate::quorum::testing::{all_up, n, nodes, placement};
 
     #[test]
     fn majority_of_every_write_set_must_reply() {

@@ -3,7 +3,7 @@
 //! The store saves the promise or the accepted state in the same transaction. It replies when the
 //! transaction is on disk.
 
-use crate::types::Ballot;
+use a3_types::Ballot;
 
 /// Checks `Prepare{ballot}`: a replica promises no ballot below an earlier one. It may promise one
 /// again until it accepts a state under it. Ballots up to `refused` are below the slot's purge
@@ -33,8 +33,9 @@ pub fn accept(promised: Ballot, refused: Ballot, ballot: Ballot) -> Result<(), B
 
 #[cfg(test)]
 mod tests {
+    use a3_types::{Hlc, Writer};
+
     use super::*;
-    use crate::types::{Hlc, Writer};
 
     fn ballot(hlc: u64, writer: u32) -> Ballot {
         Ballot { hlc: Hlc(hlc), writer: Writer(writer) }

@@ -1,11 +1,12 @@
 //! Tests of the proposer with values that expire, one for each rule.
 
-use super::proposer::ProposerFold;
-use super::testing::*;
-use crate::types::{
+use a3_types::{
     Accepted, Condition, Content, Edit, Hlc, IdempotencyHistory, NewContent, Proposal, Record,
     Register, Ttl, Version,
 };
+
+use super::proposer::ProposerFold;
+use super::testing::*;
 
 const EVERYWHERE: [&[u16]; 3] = [ALL, ALL, ALL];
 

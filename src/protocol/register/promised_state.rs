@@ -1,9 +1,9 @@
 //! The promises of a majority, and the base that follows from them.
 
+use a3_types::{Accepted, Ballot, IdempotencyHistory, NodeNum, Promise, Record, Version};
 use smallvec::SmallVec;
 
-use crate::protocol::quorum::Replies;
-use crate::types::{Accepted, Ballot, IdempotencyHistory, NodeNum, Promise, Record, Version};
+use crate::quorum::Replies;
 
 /// The promises of a majority. A proposer judges its condition on their newest state.
 pub(super) struct PromisedState<'a> {

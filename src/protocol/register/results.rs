@@ -15,15 +15,16 @@
 //! - A table has only results of chosen states.
 //! - At a limit, new requests are rejected. No result is forgotten early.
 //!
-//! Until the cluster has [`Features::RESULTS_BY_TIME`](crate::types::Features::RESULTS_BY_TIME),
+//! Until the cluster has [`Features::RESULTS_BY_TIME`](a3_types::Features::RESULTS_BY_TIME),
 //! results get no time, and older nodes accept no overflow. Failed conditions are then forgotten
 //! first, because a repeat of one writes nothing twice.
 
-use super::promised_state::PromisedState;
-use crate::types::limits::{LAST_RESULTS, REGISTER_RESULTS_MAX, STORED_RESULTS_MAX};
-use crate::types::{
+use a3_types::limits::{LAST_RESULTS, REGISTER_RESULTS_MAX, STORED_RESULTS_MAX};
+use a3_types::{
     Accepted, FoundResults, Hlc, IdempotencyHistory, IdempotencyRecord, IdempotentResult, Promise,
 };
+
+use super::promised_state::PromisedState;
 
 /// Returns a replica's part of a promise. Its table has `rows` rows, and `find` returns the result
 /// under an `Idempotency-Key` of this key.

@@ -8,16 +8,17 @@ use uuid::Uuid;
 
 use super::proposer::{ProposerFold, ProposerStep};
 use super::{accept, found_results, prepare};
-use crate::protocol::peers::middle_clock::MiddleTime;
-use crate::protocol::quorum::Reachability;
-pub(super) use crate::protocol::quorum::testing::{nodes, placement};
-use crate::protocol::replica::{WriteRule, write};
-use crate::protocol::topology::ring::Placement;
-use crate::types::{
+use crate::peers::middle_clock::MiddleTime;
+use crate::quorum::Reachability;
+pub(super) use crate::quorum::testing::{nodes, placement};
+use a3_types::{
     Accepted, Ballot, Condition, Content, EntityTags, Floor, Hlc, IdempotencyHistory,
     IdempotencyRecord, Key, NodeNum, OpId, PeerError, Promise, Proposal, Record, Register,
     ReplicaReply, ReplicaRequest, ReplicaResult, Verdict, Version, Writer, majority,
 };
+
+use crate::replica::{WriteRule, write};
+use crate::topology::ring::Placement;
 
 pub(super) const ALL: &[u16] = &[1, 2, 3];
 pub(super) const NOW: MiddleTime = MiddleTime { earlier: Hlc::ZERO, later: Hlc::ZERO };

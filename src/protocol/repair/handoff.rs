@@ -17,8 +17,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::protocol::topology::ring::Ring;
-use crate::types::{Level, NodeNum, Slot};
+use a3_types::{Level, NodeNum, Slot};
+
+use crate::topology::ring::Ring;
 
 /// The route that a hint can take now.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -131,10 +132,11 @@ impl HandoffSchedule {
 mod tests {
     use std::sync::Arc;
 
+    use a3_types::{Topology, TopologyChange};
+
     use super::HintRoute::{Blocked, Direct, Rerouted};
     use super::*;
-    use crate::protocol::topology::testing::founded;
-    use crate::types::{Topology, TopologyChange};
+    use crate::topology::testing::founded;
 
     const A: NodeNum = NodeNum(1);
     const B: NodeNum = NodeNum(2);
@@ -232,7 +234,7 @@ mod tests {
         let moving = |change| {
             ring(|topology| {
                 let before = topology.clone();
-                let moving = crate::types::PendingChange {
+                let moving = a3_types::PendingChange {
                     since: before.epoch,
                     change,
                     rf: 2,
@@ -262,7 +264,7 @@ mod tests {
         );
         let three = ring(|topology| {
             let change = TopologyChange::Leave { node: me };
-            topology.moving = Some(crate::types::PendingChange {
+            topology.moving = Some(a3_types::PendingChange {
                 since: topology.epoch,
                 change,
                 rf: 2,

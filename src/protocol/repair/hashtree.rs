@@ -17,10 +17,9 @@
 
 use std::cmp::Ordering;
 
-use crate::protocol::topology::ring::Ring;
-use crate::types::{
-    Digest, HashSum, Hlc, Key, Leaf, LeafEntry, NodeNum, Slot, SlotSet, Span, Token,
-};
+use a3_types::{Digest, HashSum, Hlc, Key, Leaf, LeafEntry, NodeNum, Slot, SlotSet, Span, Token};
+
+use crate::topology::ring::Ring;
 
 /// A record whose version is younger than this, in milliseconds, is in flight: its write may still
 /// reach the other replicas without help.
@@ -185,10 +184,12 @@ pub fn lots<'a>(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::types::{Version, Writer};
-    use proptest::prelude::*;
     use std::collections::BTreeMap;
+
+    use a3_types::{Version, Writer};
+    use proptest::prelude::*;
+
+    use super::*;
 
     /// One replica: its versions by token.
     #[derive(Clone, Debug, Default)]

@@ -17,10 +17,11 @@
 
 use std::collections::BTreeMap;
 
-use super::rollback::INSTANCES_MAX;
-use crate::types::{
+use a3_types::{
     DiskReport, Epoch, Features, Hlc, InstanceId, NodeNum, Slot, SlotFloor, SlotSet, Topology,
 };
+
+use super::rollback::INSTANCES_MAX;
 
 /// Whether a replica with this floor and seal has missed the floor of that time.
 pub fn has_missed(topology: &Topology, own: &SlotFloor, floor: Hlc) -> bool {
@@ -93,11 +94,12 @@ impl ReportedFloors {
 
 #[cfg(test)]
 mod tests {
+    use a3_types::Floor;
+
     use super::*;
-    use crate::protocol::topology::change::{TopologyRequest, begin};
-    use crate::protocol::topology::consensus::replaced;
-    use crate::protocol::topology::testing::{founded, newcomer};
-    use crate::types::Floor;
+    use crate::topology::change::{TopologyRequest, begin};
+    use crate::topology::consensus::replaced;
+    use crate::topology::testing::{founded, newcomer};
 
     const FLOOR: Hlc = Hlc(50);
 

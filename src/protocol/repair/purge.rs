@@ -35,10 +35,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::protocol::topology::ring::Ring;
-use crate::types::{
-    Ballot, Epoch, Floor, Hlc, NodeNum, Record, Register, Slot, SlotFloor, Version,
-};
+use a3_types::{Ballot, Epoch, Floor, Hlc, NodeNum, Record, Register, Slot, SlotFloor, Version};
+
+use crate::topology::ring::Ring;
 
 /// The minimum age of a seal, in milliseconds, without the allowance for clock skew. It is longer
 /// than any request may take.
@@ -183,8 +182,9 @@ pub fn drop_up_to(before: &Floor, grace_cutoff: Hlc) -> Hlc {
 
 #[cfg(test)]
 mod tests {
+    use a3_types::{Accepted, Content, IdempotencyHistory, Key, OpId, Writer};
+
     use super::*;
-    use crate::types::{Accepted, Content, IdempotencyHistory, Key, OpId, Writer};
 
     fn version(hlc: u64) -> Version {
         Version::plain(Hlc(hlc), Writer(1))

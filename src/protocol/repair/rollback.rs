@@ -20,10 +20,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::protocol::topology::ring::Ring;
-use crate::protocol::topology::slot_sources::SlotSources;
-use crate::types::limits::MEMBERS_MAX;
-use crate::types::{DiskReport, InstanceId, NodeNum, Renewal, Slot, Topology, majority};
+use a3_types::limits::MEMBERS_MAX;
+use a3_types::{DiskReport, InstanceId, NodeNum, Renewal, Slot, Topology, majority};
+
+use crate::topology::ring::Ring;
+use crate::topology::slot_sources::SlotSources;
 
 /// Marks are kept for at most this many instances: all members, and those that they replaced.
 pub(super) const INSTANCES_MAX: usize = 4 * MEMBERS_MAX;
@@ -185,10 +186,11 @@ pub fn only_copies(ring: &Ring, me: NodeNum) -> Vec<Slot> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::protocol::topology::change::{TopologyRequest, begin};
-    use crate::protocol::topology::testing::{founded, newcomer};
     use uuid::Uuid;
+
+    use super::*;
+    use crate::topology::change::{TopologyRequest, begin};
+    use crate::topology::testing::{founded, newcomer};
 
     const ONE: InstanceId = InstanceId(Uuid::from_u128(1));
     const TWO: InstanceId = InstanceId(Uuid::from_u128(2));

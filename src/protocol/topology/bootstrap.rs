@@ -23,8 +23,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 pub use super::bootstrap_conflict::BootstrapConflict;
+use a3_types::{Announcement, ClusterId, Epoch, InstanceId, Member, NodeNum, Topology, Writer};
+
 use super::planner;
-use crate::types::{Announcement, ClusterId, Epoch, InstanceId, Member, NodeNum, Topology, Writer};
 
 /// A node that was silent for this long does not take part. Every node announces itself at least
 /// every three seconds.

@@ -1,6 +1,6 @@
 //! The reasons why a node cannot start, each with what a person can do.
 
-use crate::types::{ClusterId, Epoch, InstanceId, NodeNum};
+use a3_types::{ClusterId, Epoch, InstanceId, NodeNum};
 
 /// Why this node cannot start. Nothing was stored.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -8,12 +8,13 @@
 //! Invariant: the same topology and the same request give the same step on every node, so a voter
 //! can check a proposal. Nodes of different versions must plan alike for this.
 
-use crate::protocol::topology::planner;
-use crate::protocol::topology::slot_sources::one_may_be_missing;
-use crate::types::limits::{MEMBERS_MAX, REPLICATION_FACTOR_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
-use crate::types::{
+use a3_types::limits::{MEMBERS_MAX, REPLICATION_FACTOR_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
+use a3_types::{
     Announcement, Epoch, Features, Member, NodeNum, PendingChange, Topology, TopologyChange, Writer,
 };
+
+use crate::topology::planner;
+use crate::topology::slot_sources::one_may_be_missing;
 
 /// A requested topology change.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -257,12 +258,14 @@ pub(super) fn is_change_step(topology: &Topology, proposal: &Topology) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::protocol::topology::ring::Ring;
-    use crate::protocol::topology::testing::{founded, newcomer};
-    use crate::types::Slot;
-    use proptest::prelude::*;
     use std::sync::Arc;
+
+    use a3_types::Slot;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::topology::ring::Ring;
+    use crate::topology::testing::{founded, newcomer};
 
     #[test]
     fn joining_member_gets_its_share_beside_the_old_replicas() {

@@ -24,7 +24,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::types::{
+use a3_types::{
     Announcement, Ballot, Epoch, Features, Hlc, NodeNum, Slot, Topology, Vote, Writer, majority,
 };
 
@@ -184,11 +184,12 @@ impl VoteRound {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::protocol::topology::testing::{founded, newcomer};
-    use crate::types::{ClusterId, Hlc};
+    use a3_types::{ClusterId, Hlc};
     use proptest::prelude::*;
     use uuid::Uuid;
+
+    use super::*;
+    use crate::topology::testing::{founded, newcomer};
 
     fn ballot(hlc: u64, writer: u32) -> Ballot {
         Ballot { hlc: Hlc(hlc), writer: Writer(writer) }

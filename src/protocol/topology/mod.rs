@@ -11,5 +11,5 @@ pub mod slot_moves;
 pub mod slot_sources;
 pub mod spread;
 
-#[cfg(test)]
-pub(crate) mod testing;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;

@@ -22,10 +22,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::protocol::topology::planner;
-use crate::protocol::topology::ring::Ring;
-use crate::protocol::topology::slot_sources::SlotSources;
-use crate::types::{Epoch, NodeNum, PendingChange, Slot, Topology, TopologyChange, majority};
+use a3_types::{Epoch, NodeNum, PendingChange, Slot, Topology, TopologyChange, majority};
+
+use crate::topology::planner;
+use crate::topology::ring::Ring;
+use crate::topology::slot_sources::SlotSources;
 
 /// The smallest distance to the previous epoch. It matters only if the clock is far behind.
 const EPOCHS_AHEAD: u64 = 1_000_000;
@@ -187,11 +188,12 @@ pub fn recovered(topology: &Topology, conditions: &Conditions, now_ms: u64) -> T
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::MemberCondition::{Lost, Rebuilding, Whole};
     use super::*;
-    use crate::protocol::topology::change::{TopologyRequest, begin, complete};
-    use crate::protocol::topology::testing::{founded, newcomer};
-    use proptest::prelude::*;
+    use crate::topology::change::{TopologyRequest, begin, complete};
+    use crate::topology::testing::{founded, newcomer};
 
     const NOW_MS: u64 = 1_700_000_000_000;
 

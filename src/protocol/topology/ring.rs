@@ -7,9 +7,8 @@
 
 use std::sync::Arc;
 
+use a3_types::{Epoch, Key, Level, NodeNum, Slot, Token, TokenSeed, Topology};
 use smallvec::SmallVec;
-
-use crate::types::{Epoch, Key, Level, NodeNum, Slot, Token, TokenSeed, Topology};
 
 /// Home replicas of which a write needs a quorum. While a slot moves, it has two write sets.
 pub type WriteSet = SmallVec<[NodeNum; 4]>;
@@ -171,8 +170,8 @@ pub enum SlotHealth {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::topology::change::{self, TopologyRequest};
-    use crate::protocol::topology::testing::{founded, newcomer, topology};
+    use crate::topology::change::{self, TopologyRequest};
+    use crate::topology::testing::{founded, newcomer, topology};
 
     #[test]
     fn preference_list_has_each_member_once_and_homes_first() {

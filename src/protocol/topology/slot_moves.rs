@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::types::{Member, NodeNum, Slot, Topology};
+use a3_types::{Member, NodeNum, Slot, Topology};
 
 /// The slots that one member gains and gives up.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -101,21 +101,17 @@ fn by_slots(before: &Topology, after: &Topology) -> usize {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use super::*;
-    use crate::protocol::topology::bootstrap::first_topology;
-    use crate::protocol::topology::change::{self, TopologyRequest};
-    use crate::protocol::topology::planner;
-    use crate::protocol::topology::testing::{founded, newcomer};
-    use crate::types::{Announcement, ClusterId};
+    use a3_types::{Announcement, ClusterId};
     use proptest::prelude::*;
     use uuid::Uuid;
 
-    pub(in crate::protocol) fn founder(
-        node: u16,
-        zone: Option<&str>,
-        weight: u32,
-        rf: u8,
-    ) -> Announcement {
+    use super::*;
+    use crate::topology::bootstrap::first_topology;
+    use crate::topology::change::{self, TopologyRequest};
+    use crate::topology::planner;
+    use crate::topology::testing::{founded, newcomer};
+
+    pub(crate) fn founder(node: u16, zone: Option<&str>, weight: u32, rf: u8) -> Announcement {
         let zone = zone.map(str::to_owned);
         Announcement { zone, weight, rf, ..newcomer(node, node.into()) }
     }

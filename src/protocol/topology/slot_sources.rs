@@ -19,10 +19,10 @@
 
 use std::collections::BTreeSet;
 
+use a3_types::{NodeNum, majority};
 use smallvec::SmallVec;
 
-use crate::protocol::topology::ring::{Placement, WriteSet};
-use crate::types::{NodeNum, majority};
+use crate::topology::ring::{Placement, WriteSet};
 
 /// The sources of one slot, and how many of them must reply.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -7,9 +7,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use a3_types::text::counted;
+use a3_types::{Member, NodeNum, Slot, Topology};
+
 use super::planner;
-use crate::types::text::counted;
-use crate::types::{Member, NodeNum, Slot, Topology};
 
 /// The slots of one member.
 #[derive(Clone, Debug, PartialEq)]
@@ -179,12 +180,13 @@ fn is_crowded(topology: &Topology, slot: Slot) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::protocol::topology::bootstrap::first_topology;
-    use crate::protocol::topology::change::{self, TopologyRequest};
-    use crate::protocol::topology::slot_moves::tests::founder;
-    use crate::types::ClusterId;
+    use a3_types::ClusterId;
     use uuid::Uuid;
+
+    use super::*;
+    use crate::topology::bootstrap::first_topology;
+    use crate::topology::change::{self, TopologyRequest};
+    use crate::topology::slot_moves::tests::founder;
 
     /// Returns a cluster whose members are in these zones; `-` means no zone.
     fn in_zones(zones: &str, rf: u8) -> Topology {

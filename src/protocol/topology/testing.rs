@@ -2,19 +2,19 @@
 
 use std::sync::Arc;
 
+use a3_types::{
+    Announcement, ClusterId, Epoch, Features, InstanceId, Member, NodeNum, Slot, Topology, Writer,
+};
 use uuid::Uuid;
 
 use super::bootstrap::first_topology;
-use crate::types::{
-    Announcement, ClusterId, Epoch, Features, InstanceId, Member, NodeNum, Slot, Topology, Writer,
-};
 
 /// The cluster of [`topology`].
-pub(crate) const CLUSTER: ClusterId = ClusterId(Uuid::from_u128(7));
+pub const CLUSTER: ClusterId = ClusterId(Uuid::from_u128(7));
 
 /// Returns a topology of nodes 1 to `nodes`. Slot s is on `rf` of them, starting with node s mod
 /// `nodes` + 1.
-pub(crate) fn topology(epoch: u64, nodes: u16, rf: u8) -> Arc<Topology> {
+pub fn topology(epoch: u64, nodes: u16, rf: u8) -> Arc<Topology> {
     let member = |n: u16| Member {
         node: NodeNum(n),
         instance: InstanceId(Uuid::from_u128(n.into())),
@@ -41,7 +41,7 @@ pub(crate) fn topology(epoch: u64, nodes: u16, rf: u8) -> Arc<Topology> {
 }
 
 /// Returns the announcement of an instance.
-pub(crate) fn newcomer(node: u16, instance: u128) -> Announcement {
+pub fn newcomer(node: u16, instance: u128) -> Announcement {
     Announcement {
         node: NodeNum(node),
         instance: InstanceId(Uuid::from_u128(instance)),
@@ -56,7 +56,7 @@ pub(crate) fn newcomer(node: u16, instance: u128) -> Announcement {
 }
 
 /// Returns the first topology of nodes 1 to `nodes`.
-pub(crate) fn founded(nodes: u16, rf: u8) -> Topology {
+pub fn founded(nodes: u16, rf: u8) -> Topology {
     let founders: Vec<_> =
         (1..=nodes).map(|n| Announcement { rf, ..newcomer(n, n.into()) }).collect();
     first_topology(&founders, ClusterId(Uuid::from_u128(9)))

@@ -1,6 +1,6 @@
 //! The cursor of a watch. Its bytes let a client resume the watch at any member.
 
-use crate::types::{Epoch, LogPosition, NodeNum};
+use a3_types::{Epoch, LogPosition, NodeNum};
 
 /// The format of the bytes. Cursors of other formats are rejected.
 const FORMAT: u8 = 1;
@@ -13,7 +13,7 @@ const PLACE_BYTES: usize = 2 + 8 + 8;
 /// covers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cursor {
-    /// Identifies the cluster: [`ClusterId::digest`](crate::types::ClusterId::digest).
+    /// Identifies the cluster: [`ClusterId::digest`](a3_types::ClusterId::digest).
     pub cluster: u32,
     pub epoch: Epoch,
     /// Log positions, sorted by node.
@@ -64,8 +64,9 @@ fn place(bytes: &[u8; PLACE_BYTES]) -> (NodeNum, LogPosition) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     proptest! {
         #[test]

@@ -54,14 +54,14 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use a3_types::{
+    ChangesPage, Epoch, KeyChange, LogPosition, NodeNum, Slot, SlotSet, Topology, majority,
+};
 pub use cursor::{Cursor, CursorError};
-use reported::ReportedVersions;
 
 use super::topology::consensus;
 use super::topology::ring::{Ring, WriteSet};
-use crate::types::{
-    ChangesPage, Epoch, KeyChange, LogPosition, NodeNum, Slot, SlotSet, Topology, majority,
-};
+use reported::ReportedVersions;
 
 /// The maximum time in milliseconds that a stored write takes to the other replicas. After it, the
 /// write has arrived or is lost.

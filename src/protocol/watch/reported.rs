@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::types::{Key, KeyChange, Version};
+use a3_types::{Key, KeyChange, Version};
 
 /// The maximum number of keys.
 pub(super) const KEYS_MAX: usize = 8_192;
@@ -51,8 +51,9 @@ impl ReportedVersions {
 
 #[cfg(test)]
 mod tests {
+    use a3_types::{ChangeKind, Hlc, Writer};
+
     use super::*;
-    use crate::types::{ChangeKind, Hlc, Writer};
 
     fn change(key: String, hlc: u64) -> KeyChange {
         let version = Version::plain(Hlc(hlc), Writer(1));

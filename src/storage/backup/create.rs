@@ -21,6 +21,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use a3_ports::metrics::{self, Counter, Gauge};
+use a3_ports::{Backup, BackupError, StoreError, log};
+use a3_types::{BackupAbout, Epoch, Identity, TokenSeed};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -32,20 +35,17 @@ use tokio::time::Instant;
 
 use super::in_place::SnapshotPages;
 use super::verify::{self, InvalidBackup};
-use crate::metrics::{self, Counter, Gauge};
-use crate::ports::{Backup, BackupError, StoreError};
-use crate::storage::checkpoint::Checkpointer;
-use crate::storage::engine::batch_error::is_damage;
-use crate::storage::engine::singletons;
-use crate::storage::files::lacks_quota;
-use crate::storage::pool::ReadPool;
-use crate::storage::room;
-use crate::storage::startup::connection::{self, Role};
-use crate::storage::startup::migrations::KNOWN;
-use crate::storage::startup::page_check;
-use crate::storage::status::StoreStatus;
-use crate::storage::threads::{pause, thread};
-use crate::types::{BackupAbout, Epoch, Identity, TokenSeed};
+use crate::checkpoint::Checkpointer;
+use crate::engine::batch_error::is_damage;
+use crate::engine::singletons;
+use crate::files::lacks_quota;
+use crate::pool::ReadPool;
+use crate::room;
+use crate::startup::connection::{self, Role};
+use crate::startup::migrations::KNOWN;
+use crate::startup::page_check;
+use crate::status::StoreStatus;
+use crate::threads::{pause, thread};
 
 /// Bytes that a copy leaves above the watermark, since clients' writes need them more.
 const RESERVE_BYTES: u64 = 16 * 1024 * 1024;
@@ -60,7 +60,7 @@ const SEND_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The backups of one store.
 #[derive(Default)]
-pub(in crate::storage) struct Backups {
+pub(crate) struct Backups {
     busy: AtomicBool,
     closing: Arc<AtomicBool>,
     /// Whether a backup may have the database open.
@@ -69,18 +69,18 @@ pub(in crate::storage) struct Backups {
 }
 
 /// The connections, the files and the identity of a backup.
-pub(in crate::storage) struct BackupSource {
-    pub(in crate::storage) pool: Arc<ReadPool>,
-    pub(in crate::storage) checkpointer: Arc<Checkpointer>,
+pub(crate) struct BackupSource {
+    pub(crate) pool: Arc<ReadPool>,
+    pub(crate) checkpointer: Arc<Checkpointer>,
     /// The database.
-    pub(in crate::storage) file: Arc<File>,
+    pub(crate) file: Arc<File>,
     /// The copy, in the same directory. A start deletes it.
-    pub(in crate::storage) copy: PathBuf,
-    pub(in crate::storage) identity: Identity,
+    pub(crate) copy: PathBuf,
+    pub(crate) identity: Identity,
 }
 
 impl Backups {
-    pub(in crate::storage) fn take(
+    pub(crate) fn take(
         self: &Arc<Self>,
         source: BackupSource,
         status: &Arc<StoreStatus>,
@@ -143,7 +143,7 @@ impl Backups {
     }
 
     /// Aborts a running backup, and waits until it has closed the database.
-    pub(in crate::storage) fn close(&self) {
+    pub(crate) fn close(&self) {
         self.closing.store(true, Ordering::SeqCst);
         let mut running = self.running.lock();
         while *running {
@@ -237,7 +237,7 @@ impl BackupJob {
         sweep(&self.source.copy);
         let result = match self.with_copy() {
             Err(BackupError::DiskFull(why)) => {
-                tracing::info!("{why}; the backup reads the database itself");
+                log::info!("{why}; the backup reads the database itself");
                 sweep(&self.source.copy);
                 self.in_place()
             }
@@ -255,11 +255,11 @@ impl BackupJob {
                 self.metrics.last.set(self.now_ms as f64 / 1e3);
                 self.metrics.seconds.set(self.started_at.elapsed().as_secs_f64());
                 self.metrics.bytes.set(backup.bytes as f64);
-                tracing::info!(bytes = backup.bytes, took = ?self.started_at.elapsed(), "created and verified a backup");
+                log::info!(bytes = backup.bytes, took = ?self.started_at.elapsed(), "created and verified a backup");
             }
             Err(error) => {
                 self.metrics.failed.increment(1);
-                tracing::warn!(%error, "cannot create a backup");
+                log::warn!(%error, "cannot create a backup");
             }
         }
         result
@@ -433,13 +433,13 @@ fn send_chunks(permit: BackupPermit, contents: Contents, mut bytes: u64, chunks:
 }
 
 /// Deletes a copy, and the journal that SQLite may have left beside it.
-pub(in crate::storage) fn sweep(copy: &Path) {
+pub(crate) fn sweep(copy: &Path) {
     let mut journal = copy.as_os_str().to_owned();
     journal.push("-journal");
     for path in [copy, Path::new(&journal)] {
         match fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(%error, path = %path.display(), "cannot delete the remains of a backup");
+                log::warn!(%error, path = %path.display(), "cannot delete the remains of a backup");
             }
             _ => {}
         }

@@ -23,6 +23,7 @@
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use a3_types::{BackupAbout, Content, Key, Record, TokenSeed, text};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use rusqlite::{Connection, OpenFlags};
@@ -30,9 +31,8 @@ use serde::Serialize;
 
 use super::described;
 use super::verify::{self, InvalidBackup};
-use crate::storage::startup::migrations::KNOWN;
-use crate::storage::startup::page_check;
-use crate::types::{BackupAbout, Content, Key, Record, TokenSeed, text};
+use crate::startup::migrations::KNOWN;
+use crate::startup::page_check;
 
 /// Why an export stopped.
 #[derive(Debug, thiserror::Error)]
@@ -191,8 +191,9 @@ fn line<'a>(key: &'a Key, record: &'a Record) -> BackupLine<'a> {
 
 #[cfg(test)]
 mod tests {
+    use a3_types::{Hlc, Version, Writer};
+
     use super::*;
-    use crate::types::{Hlc, Version, Writer};
 
     #[test]
     fn exported_lines_fit_the_import_limit() {

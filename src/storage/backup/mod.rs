@@ -13,26 +13,26 @@
 //!   row has a correct checksum.
 //! - A backup is never a replica. A data directory made from one belongs to a new instance.
 
-pub(super) mod create;
-pub(super) mod export;
+pub(crate) mod create;
+pub(crate) mod export;
 mod in_place;
-pub(super) mod restore;
+pub(crate) mod restore;
 mod verify;
 
-pub(super) use create::{BackupSource, Backups, sweep};
+pub(crate) use create::{BackupSource, Backups, sweep};
 pub use export::{ExportError, export};
-pub(super) use restore::{Kept, delete_promises};
+pub(crate) use restore::{Kept, delete_promises};
 pub use restore::{RestoreError, RestoreOptions, Restored, restore};
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
+use a3_types::BackupAbout;
 use rusqlite::{Connection, OptionalExtension, params};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::storage::startup::connection::PAGE_BYTES;
-use crate::types::BackupAbout;
+use crate::startup::connection::PAGE_BYTES;
 use verify::InvalidBackup;
 
 const CREATE: &str = "CREATE TABLE backup (about TEXT NOT NULL, checksum INTEGER NOT NULL) STRICT";

@@ -39,25 +39,25 @@ use std::io;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, chown};
 use std::path::{Path, PathBuf};
 
+use a3_ports::Entropy;
+use a3_protocol::repair::rollback::only_copies;
+use a3_protocol::topology::consensus;
+use a3_protocol::topology::ring::Ring;
+use a3_types::{
+    Announcement, BackupAbout, BackupRows, Features, Hlc, Identity, InstanceId, Key, NodeNum, Slot,
+    TokenSeed, Topology, Writer,
+};
 use rusqlite::{Connection, OpenFlags, params};
 
 use super::described;
 use super::verify::{self, InvalidBackup};
-use crate::ports::Entropy;
-use crate::protocol::repair::rollback::only_copies;
-use crate::protocol::topology::consensus;
-use crate::protocol::topology::ring::Ring;
-use crate::storage::OpenError;
-use crate::storage::engine::singletons;
-use crate::storage::files::sync_directory;
-use crate::storage::index::expiry;
-use crate::storage::startup::data_dir::{DATABASE, DataDir, RESTORING};
-use crate::storage::startup::migrations::{self, KNOWN, MigrationError};
-use crate::storage::startup::page_check;
-use crate::types::{
-    Announcement, BackupAbout, BackupRows, Features, Hlc, Identity, InstanceId, Key, NodeNum, Slot,
-    TokenSeed, Topology, Writer,
-};
+use crate::OpenError;
+use crate::engine::singletons;
+use crate::files::sync_directory;
+use crate::index::expiry;
+use crate::startup::data_dir::{DATABASE, DataDir, RESTORING};
+use crate::startup::migrations::{self, KNOWN, MigrationError};
+use crate::startup::page_check;
 
 /// An only member draws its writer number from this many above all assigned ones. They suffice for
 /// a few hundred restores in a row, and versions stay short.
@@ -385,18 +385,15 @@ fn drawn(next: Writer, entropy: &dyn Entropy) -> Writer {
 }
 
 /// The data that [`delete_promises`] keeps, besides records, tokens and the clock reservation.
-pub(in crate::storage) struct Kept<'a> {
-    pub(in crate::storage) hints: bool,
+pub(crate) struct Kept<'a> {
+    pub(crate) hints: bool,
     /// Slots that no other node has. Their registers and purge floors are kept.
-    pub(in crate::storage) only_copies: &'a [Slot],
-    pub(in crate::storage) topology: Option<&'a Topology>,
+    pub(crate) only_copies: &'a [Slot],
+    pub(crate) topology: Option<&'a Topology>,
 }
 
 /// Deletes all that only the old instance could vouch for.
-pub(in crate::storage) fn delete_promises(
-    conn: &Connection,
-    kept: &Kept<'_>,
-) -> rusqlite::Result<()> {
+pub(crate) fn delete_promises(conn: &Connection, kept: &Kept<'_>) -> rusqlite::Result<()> {
     conn.pragma_update(None, "synchronous", "FULL")?;
     let transaction = conn.unchecked_transaction()?;
     let clear = |table: &str, kept: &str| {
@@ -450,7 +447,7 @@ fn rebuild_lists(conn: &Connection, seed: TokenSeed) -> rusqlite::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::system::SystemEntropy;
+    use crate::tests::system::Distinct;
 
     #[test]
     fn only_files_of_root_get_the_owner_of_the_directory() {
@@ -466,7 +463,7 @@ mod tests {
 
     #[test]
     fn new_writer_number_exceeds_all_earlier_ones() {
-        let entropy = SystemEntropy::default();
+        let entropy = Distinct;
         for (next, last) in
             [(2, 1 + WRITERS), (u32::MAX - 9, u32::MAX - 2), (u32::MAX - 1, u32::MAX - 1)]
         {

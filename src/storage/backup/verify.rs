@@ -1,10 +1,10 @@
 //! Verifies a copy from end to end: every row is intact, and where it belongs.
 
+use a3_types::{BackupRows, Key, Record, Slot, TokenSeed};
 use rusqlite::Connection;
 
-use crate::storage::engine::register;
-use crate::storage::engine::row::{self, AFTER_RECORD, LoadedRow};
-use crate::types::{BackupRows, Key, Record, Slot, TokenSeed};
+use crate::engine::register;
+use crate::engine::row::{self, AFTER_RECORD, LoadedRow};
 
 /// Why a copy is not a valid backup.
 #[derive(Debug)]

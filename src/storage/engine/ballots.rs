@@ -7,11 +7,12 @@
 //! Caveat: an accept needs only the promise, so it may replace an accepted value that is damaged. A
 //! prepare has to return that value and is rejected.
 
+use a3_ports::{Refusal, ReplicaReply};
+use a3_protocol::register as rules;
+use a3_types::{Accepted, Ballot, Key, Promise, Register, ResultId, Slot};
+
 use super::register::{self, RegisterHead, RegisterReadError};
 use super::{Batch, MutationOutcome, results, row};
-use crate::ports::{Refusal, ReplicaReply};
-use crate::protocol::register as rules;
-use crate::types::{Accepted, Ballot, Key, Promise, Register, ResultId, Slot};
 
 impl Batch<'_> {
     /// Promises the ballot, and returns the accepted state and the record. Changes nothing if the

@@ -22,7 +22,7 @@ pub enum BatchError {
 }
 
 impl BatchError {
-    pub(in crate::storage) fn of(error: &rusqlite::Error) -> Self {
+    pub(crate) fn of(error: &rusqlite::Error) -> Self {
         match error.sqlite_error_code() {
             Some(ErrorCode::DiskFull) => BatchError::Full,
             _ if lacks_room_for_index(error) => BatchError::Full,
@@ -31,7 +31,7 @@ impl BatchError {
         }
     }
 
-    pub(in crate::storage) fn of_commit(error: &rusqlite::Error) -> Self {
+    pub(crate) fn of_commit(error: &rusqlite::Error) -> Self {
         if lacks_room_for_index(error) { BatchError::FullInCommit } else { BatchError::of(error) }
     }
 }
@@ -43,7 +43,7 @@ fn lacks_room_for_index(error: &rusqlite::Error) -> bool {
 }
 
 /// Whether the error means that the database on disk is damaged.
-pub(in crate::storage) fn is_damage(error: &rusqlite::Error) -> bool {
+pub(crate) fn is_damage(error: &rusqlite::Error) -> bool {
     match error.sqlite_error_code() {
         // A statement that rewrites a row found a column of another type than the declared one.
         _ if error

@@ -25,29 +25,29 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use a3_ports::StoreFuture;
+use a3_types::{HashSum, Key, Leaf, Slot, SlotSet, TokenSeed};
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use rusqlite::{Connection, params};
 
 use super::register::{self, RegisterHead};
 use super::{Batch, Mutation, MutationOutcome, row};
-use crate::ports::StoreFuture;
-use crate::storage::index::hashtree::HashTreeChange;
-use crate::storage::index::slot_count::{RowSize, SlotCount};
-use crate::storage::query::slot_walk::{self, RowPlacement, SlotWalk};
-use crate::storage::writer::{WriteQueue, change_through};
-use crate::types::{HashSum, Key, Leaf, Slot, SlotSet, TokenSeed};
+use crate::index::hashtree::HashTreeChange;
+use crate::index::slot_count::{RowSize, SlotCount};
+use crate::query::slot_walk::{self, RowPlacement, SlotWalk};
+use crate::writer::{WriteQueue, change_through};
 
 /// Limit of slots that are dropped at a time.
 const SLOTS_AT_ONCE: usize = 16;
 /// Limit of records, and of registers, dropped in one step.
-pub(in crate::storage) const ROWS_MAX: usize = 256;
+pub(crate) const ROWS_MAX: usize = 256;
 /// Limit of their contents, in bytes. A single row may be larger.
 const BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// Drops these slots, step by step. Returns the number of dropped records and registers. Without a
 /// cluster there is nothing to drop.
-pub(in crate::storage) fn drop_slots(
+pub(crate) fn drop_slots(
     writes: Arc<WriteQueue>,
     seed: Option<TokenSeed>,
     slots: SlotSet,

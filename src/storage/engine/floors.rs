@@ -10,25 +10,24 @@
 
 use std::sync::Arc;
 
+use a3_ports::StoreError;
+use a3_types::{Ballot, Floor, Hlc, Slot, SlotFloor, Version, Writer};
 use parking_lot::RwLock;
 use rusqlite::{Connection, Row, params};
 use xxhash_rust::xxh3::xxh3_64;
-
-use crate::ports::StoreError;
-use crate::types::{Ballot, Floor, Hlc, Slot, SlotFloor, Version, Writer};
 
 const SELECT: &str = "SELECT slot, written, hlc, writer, rmw, ballot_hlc, ballot_writer, sealed, checksum FROM floors ORDER BY slot";
 const PUT: &str = "REPLACE INTO floors VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9)";
 
 /// The floors of all slots, shared by the store's threads.
-pub(in crate::storage) struct FloorTable(RwLock<Box<[SlotFloor]>>);
+pub(crate) struct FloorTable(RwLock<Box<[SlotFloor]>>);
 
 impl FloorTable {
     /// Reads all floors.
     ///
     /// # Errors
     /// [`StoreError::Damaged`] if a floor is damaged or cannot be read.
-    pub(in crate::storage) fn load(conn: &Connection) -> Result<Arc<Self>, StoreError> {
+    pub(crate) fn load(conn: &Connection) -> Result<Arc<Self>, StoreError> {
         let mut floors = vec![SlotFloor::default(); Slot::COUNT];
         let damaged = |e: rusqlite::Error| StoreError::Damaged(format!("the floors: {e}"));
         let mut select = conn.prepare(SELECT).map_err(damaged)?;
@@ -41,7 +40,7 @@ impl FloorTable {
         Ok(Arc::new(Self(RwLock::new(floors.into()))))
     }
 
-    pub(in crate::storage) fn get(&self, slot: Slot) -> SlotFloor {
+    pub(crate) fn get(&self, slot: Slot) -> SlotFloor {
         self.0.read()[slot.index()]
     }
 

@@ -5,14 +5,14 @@
 //!   oldest hint of each target that lost one.
 //! - A damaged hint counts as not stored. A new hint replaces it, and deleting it always succeeds.
 
+use a3_ports::{Refusal, ReplicaReply};
+use a3_protocol::replica::{self, HintRule};
+use a3_types::{Key, KeyChange, NodeNum, Record, Slot, Version};
 use rusqlite::params;
 
 use super::Batch;
 use super::row::{self, LoadedHint, RecordColumns};
-use crate::ports::{Refusal, ReplicaReply};
-use crate::protocol::replica::{self, HintRule};
-use crate::storage::index::counters::HintCounters;
-use crate::types::{Key, KeyChange, NodeNum, Record, Slot, Version};
+use crate::index::counters::HintCounters;
 
 impl Batch<'_> {
     pub(super) fn hint(

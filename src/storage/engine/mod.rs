@@ -10,25 +10,29 @@
 //!   what it could not write, so a later sync that succeeds proves nothing.
 
 mod ballots;
-pub(super) mod batch_error;
-pub(super) mod drop_slots;
-pub(super) mod floors;
+pub(crate) mod batch_error;
+pub(crate) mod drop_slots;
+pub(crate) mod floors;
 mod hints;
 mod mutation;
 mod purge;
-pub(super) mod register;
-pub(super) mod results;
-pub(super) mod row;
-pub(super) mod singletons;
-pub(super) mod slot_transfer;
+pub(crate) mod register;
+pub(crate) mod results;
+pub(crate) mod row;
+pub(crate) mod singletons;
+pub(crate) mod slot_transfer;
+#[cfg(any(test, feature = "testing"))]
 mod test_engine;
-pub(super) mod tokens;
+pub(crate) mod tokens;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
+use a3_ports::{ChangeLog, RecordSummary, Refusal, ReplicaReply, log};
+use a3_protocol::replica::{self, WriteRule};
+use a3_types::{Floor, Key, KeyChange, NodeNum, Record, Slot, SlotFloor, Token};
 use rusqlite::{CachedStatement, Connection, params};
 
 use super::files::lacks_quota;
@@ -38,9 +42,6 @@ use super::index::saved_counters;
 use super::metrics::Metrics;
 use super::startup::connection::{self, Role, SyncMode};
 use super::startup::migrations::MigrationError;
-use crate::ports::{ChangeLog, RecordSummary, Refusal, ReplicaReply};
-use crate::protocol::replica::{self, WriteRule};
-use crate::types::{Floor, Key, KeyChange, NodeNum, Record, Slot, SlotFloor, Token};
 use batch_error::{BatchError, is_damage};
 use floors::FloorTable;
 pub use mutation::{BatchTime, Mutation, MutationOutcome, change_of};
@@ -48,16 +49,16 @@ use row::{LoadedRow, RecordColumns};
 
 /// The connection that writes, and the state in memory that follows its commits.
 pub struct Engine {
-    pub(super) conn: Connection,
-    pub(super) book: Arc<Counters>,
-    pub(super) floors: Arc<FloorTable>,
+    pub(crate) conn: Connection,
+    pub(crate) book: Arc<Counters>,
+    pub(crate) floors: Arc<FloorTable>,
     changes: Arc<ChangeLog>,
     node: NodeNum,
     durability: SyncMode,
     hint_bytes_max: u64,
     /// The number of rows in the table of results.
-    pub(super) results: Cell<u64>,
-    pub(super) metrics: Metrics,
+    pub(crate) results: Cell<u64>,
+    pub(crate) metrics: Metrics,
 }
 
 impl Engine {
@@ -97,11 +98,11 @@ impl Engine {
     }
 
     /// Reports all further changes to this log.
-    pub(super) fn set_change_log(&mut self, changes: &Arc<ChangeLog>) {
+    pub(crate) fn set_change_log(&mut self, changes: &Arc<ChangeLog>) {
         self.changes = Arc::clone(changes);
     }
 
-    pub(super) fn floors(&self) -> Arc<FloorTable> {
+    pub(crate) fn floors(&self) -> Arc<FloorTable> {
         self.floors.clone()
     }
 
@@ -191,7 +192,7 @@ impl Engine {
             | Mutation::Accept { slot, key, .. } => {
                 self.metrics.damaged(*slot, key, error);
             }
-            _ => tracing::error!(%error, "the database is damaged"),
+            _ => log::error!(%error, "the database is damaged"),
         }
     }
 
@@ -236,21 +237,21 @@ impl From<rusqlite::Error> for BatchAbort {
 }
 
 /// An open transaction, with the prepared statements that most writes need.
-pub(super) struct Batch<'e> {
-    pub(super) engine: &'e Engine,
-    pub(super) now: BatchTime,
-    pub(super) counter_changes: CounterChanges,
-    pub(super) metrics: &'e Metrics,
-    pub(super) select: CachedStatement<'e>,
+pub(crate) struct Batch<'e> {
+    pub(crate) engine: &'e Engine,
+    pub(crate) now: BatchTime,
+    pub(crate) counter_changes: CounterChanges,
+    pub(crate) metrics: &'e Metrics,
+    pub(crate) select: CachedStatement<'e>,
     put: CachedStatement<'e>,
-    pub(super) hints_stored: u64,
+    pub(crate) hints_stored: u64,
     /// The number of rows in the table of results, with the changes of this batch.
     results: u64,
     /// Floors that this batch raised or deleted.
-    pub(super) raised: BTreeMap<Slot, SlotFloor>,
+    pub(crate) raised: BTreeMap<Slot, SlotFloor>,
     /// Targets that lost a hint: their oldest one may have changed.
-    pub(super) reduced_targets: BTreeSet<NodeNum>,
-    pub(super) changes: Vec<KeyChange>,
+    pub(crate) reduced_targets: BTreeSet<NodeNum>,
+    pub(crate) changes: Vec<KeyChange>,
 }
 
 impl<'e> Batch<'e> {
@@ -315,7 +316,7 @@ impl<'e> Batch<'e> {
         }
     }
 
-    pub(super) fn write(
+    pub(crate) fn write(
         &mut self,
         token: Token,
         key: &Key,
@@ -328,7 +329,7 @@ impl<'e> Batch<'e> {
     /// Writes a record if the rules allow it. Without a floor, the record is the newest of the
     /// slot's other replicas. Such a record is above any floor that both have, and it replaces a
     /// damaged row of any version.
-    pub(super) fn write_over(
+    pub(crate) fn write_over(
         &mut self,
         token: Token,
         key: &Key,
@@ -366,7 +367,7 @@ impl<'e> Batch<'e> {
         })
     }
 
-    pub(super) fn store(
+    pub(crate) fn store(
         &mut self,
         token: Token,
         key: &Key,
@@ -382,7 +383,7 @@ impl<'e> Batch<'e> {
     }
 
     /// Deletes an intact row, its large value, and what was derived from it.
-    pub(super) fn delete_record(
+    pub(crate) fn delete_record(
         &mut self,
         token: Token,
         key: &Key,

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use crate::ports::{ReadPart, ReplicaReply, ReplicaRequest, SlotEntry};
-use crate::protocol::access::ListedToken;
-use crate::types::{
+use a3_ports::{ReadPart, ReplicaReply, ReplicaRequest, SlotEntry};
+use a3_protocol::access::ListedToken;
+use a3_types::{
     Accepted, AccessId, Ballot, DropRequest, DropResult, Floor, Hlc, IdempotencyRecord, Key,
     NodeNum, Record, ResultId, Slot, SlotFloor, StoredResult, Token, TokenSeed, Topology, Version,
     Vote,
@@ -101,7 +101,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// Returns the bytes of values and content types.
-    pub(in crate::storage) fn content_bytes(&self) -> usize {
+    pub(crate) fn content_bytes(&self) -> usize {
         match self {
             Mutation::Write { record, .. } | Mutation::Hint { record, .. } => {
                 record.content_bytes()
@@ -119,7 +119,7 @@ impl Mutation {
     }
 
     /// Whether it may add rows for keys, even without a value.
-    pub(in crate::storage) fn adds_rows(&self) -> bool {
+    pub(crate) fn adds_rows(&self) -> bool {
         use Mutation::{Absorb, Accept, EndDue, Hint, Prepare, Remember, Write};
         matches!(
             self,
@@ -134,7 +134,7 @@ impl Mutation {
     }
 
     /// Returns when its value was written. `None` if it stores no value.
-    pub(in crate::storage) fn value_written(&self) -> Option<Hlc> {
+    pub(crate) fn value_written(&self) -> Option<Hlc> {
         let written = |record: &Record| (!record.is_tombstone()).then_some(record.written);
         match self {
             Mutation::Write { record, .. } | Mutation::Hint { record, .. } => written(record),
@@ -148,7 +148,7 @@ impl Mutation {
 
     /// Whether the reply waits for a sync, whatever `DURABILITY` says, as other nodes rely on it.
     /// If a power cut removed a register's promise, two conditional writes could win.
-    pub(in crate::storage) fn always_syncs(&self) -> bool {
+    pub(crate) fn always_syncs(&self) -> bool {
         match self {
             Mutation::Prepare { .. }
             | Mutation::Accept { .. }

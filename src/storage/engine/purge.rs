@@ -5,23 +5,23 @@
 //!   `protocol::repair::purge`. That transaction checks again what a scan found.
 //! - Damaged rows stay: a damaged tombstone or register does not show whether it may be dropped.
 
+use a3_ports::{PurgeStore, Store, StoreError, StoreFuture};
+use a3_protocol::repair::purge;
+use a3_types::{
+    DropRequest, DropResult, Floor, Hlc, Key, SealResult, Slot, SlotFloor, SlotSet, SlotSurvey,
+    TokenSeed, Version,
+};
 use futures_util::FutureExt;
 
 use super::row::{self, LoadedRow};
 use super::{Batch, Engine, Mutation, MutationOutcome, floors, register};
-use crate::ports::{PurgeStore, Store, StoreError, StoreFuture};
-use crate::protocol::repair::purge;
-use crate::storage::index::tombstones::{
+use crate::index::tombstones::{
     GreatestTombstoneScan, HintedSlotsScan, PurgeCandidate, PurgeCandidateScan, SurveyScan,
     UnsettledScan,
 };
-use crate::storage::pool::ChunkedScan as _;
-use crate::storage::store::{SqliteStore, seed_of};
-use crate::storage::writer::{change_through, done};
-use crate::types::{
-    DropRequest, DropResult, Floor, Hlc, Key, SealResult, Slot, SlotFloor, SlotSet, SlotSurvey,
-    TokenSeed, Version,
-};
+use crate::pool::ChunkedScan as _;
+use crate::store::{SqliteStore, seed_of};
+use crate::writer::{change_through, done};
 
 impl Batch<'_> {
     /// Returns the slot's floor and seal, including what this batch raised.

@@ -22,6 +22,9 @@
 //!   search for its key ends beside it.
 //! - A new accepted state removes the large value of the previous one.
 
+use a3_types::{
+    Accepted, Ballot, Hlc, IdempotencyHistory, Key, OpId, Record, Register, Slot, Writer,
+};
 use bytes::{Buf, BufMut};
 use rusqlite::{Connection, OptionalExtension, Row, params};
 use smallvec::SmallVec;
@@ -30,9 +33,6 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::results;
 use super::row::{self, LoadedRow, RecordColumns};
-use crate::types::{
-    Accepted, Ballot, Hlc, IdempotencyHistory, Key, OpId, Record, Register, Slot, Writer,
-};
 
 /// Selects the columns that [`RegisterHead::of`] reads. The rest of the query follows them.
 macro_rules! select_heads {
@@ -51,7 +51,7 @@ const HEAD_BEFORE: &str = select_heads!(
 );
 const HEAD_AFTER: &str =
     select_heads!(" FROM registers WHERE (slot, key) > (?1, ?2) ORDER BY slot, key LIMIT 1");
-pub(in crate::storage) const SCAN_HEADS: &str =
+pub(crate) const SCAN_HEADS: &str =
     select_heads!(" FROM registers WHERE slot = ?1 AND key > ?2 ORDER BY key LIMIT ?3");
 /// Rows after a place, across slots, with the length of the large value.
 pub(super) const WALK_HEADS: &str =
@@ -76,7 +76,7 @@ const PUT_ABSENT: &str = "REPLACE INTO registers \
 
 /// Why a register cannot be read.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::storage) enum RegisterReadError {
+pub(crate) enum RegisterReadError {
     /// The damaged part.
     #[error("{0}")]
     Damaged(&'static str),
@@ -138,7 +138,7 @@ pub(super) fn head(
     Ok(RegisterHead::default())
 }
 
-pub(in crate::storage) fn accepted(
+pub(crate) fn accepted(
     conn: &Connection,
     slot: Slot,
     key: &Key,
@@ -188,11 +188,7 @@ pub(super) fn remove(conn: &Connection, slot: Slot, key: &Key) -> rusqlite::Resu
 ///
 /// # Errors
 /// The damaged part, as text.
-pub(in crate::storage) fn read(
-    conn: &Connection,
-    slot: Slot,
-    key: &Key,
-) -> Result<Option<Register>, String> {
+pub(crate) fn read(conn: &Connection, slot: Slot, key: &Key) -> Result<Option<Register>, String> {
     let text = |error: RegisterReadError| error.to_string();
     let RegisterHead { promised, accepted: state } = head(conn, slot, key).map_err(text)?;
     let accepted =
@@ -203,7 +199,7 @@ pub(in crate::storage) fn read(
 
 /// Adds the keys of damaged registers in a part of a slot to `lost`, as they are stored. Returns
 /// the key after which to continue. No copy can repair them, since their promises are unknown.
-pub(in crate::storage) fn lost(
+pub(crate) fn lost(
     conn: &Connection,
     slot: Slot,
     after: &[u8],
@@ -262,23 +258,23 @@ pub(super) fn intact_record(
 
 /// A register's row without its record's contents: the part under the seal. The default is no row.
 #[derive(Default)]
-pub(in crate::storage) struct RegisterHead {
-    pub(in crate::storage) promised: Ballot,
-    pub(in crate::storage) accepted: Option<AcceptedRow>,
+pub(crate) struct RegisterHead {
+    pub(crate) promised: Ballot,
+    pub(crate) accepted: Option<AcceptedRow>,
 }
 
-pub(in crate::storage) struct AcceptedRow {
-    pub(in crate::storage) ballot: Ballot,
+pub(crate) struct AcceptedRow {
+    pub(crate) ballot: Ballot,
     /// The column `state`, made by [`encode`].
     bytes: Vec<u8>,
     /// The checksum of the record, if the state has one.
-    pub(in crate::storage) checksum: Option<u64>,
+    pub(crate) checksum: Option<u64>,
     large: Option<i64>,
 }
 
 impl RegisterHead {
     /// Returns `None` if the seal does not match the columns.
-    pub(in crate::storage) fn of(row: &Row<'_>) -> Option<Self> {
+    pub(crate) fn of(row: &Row<'_>) -> Option<Self> {
         let int = |column| row.get_ref(column).ok()?.as_i64_or_null().ok()?;
         let blob = |column| row.get_ref(column).ok()?.as_blob_or_null().ok()?;
         let ballot = |hlc, writer| {
@@ -364,9 +360,10 @@ fn decode(mut bytes: &[u8]) -> Option<(OpId, IdempotencyHistory)> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::types::{IdempotencyId, IdempotencyRecord, IdempotentResult, Version};
+    use a3_types::{IdempotencyId, IdempotencyRecord, IdempotentResult, Version};
     use proptest::prelude::*;
+
+    use super::*;
 
     fn remembered(seed: u128) -> IdempotencyRecord {
         let answers = [

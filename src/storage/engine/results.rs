@@ -6,15 +6,15 @@
 //! A damaged row rejects the prepares that ask for it, until its time has passed. A slot transfer
 //! leaves it out, as the slot is worth more than one result.
 
+use a3_types::{
+    Hlc, IdempotencyId, IdempotencyRecord, IdempotentResult, ResultId, Slot, StoredResult, Version,
+    Writer,
+};
 use bytes::{Buf, BufMut};
 use rusqlite::{Connection, OptionalExtension as _, Row, params};
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::Batch;
-use crate::types::{
-    Hlc, IdempotencyId, IdempotencyRecord, IdempotentResult, ResultId, Slot, StoredResult, Version,
-    Writer,
-};
 
 const HAS_TIME: u8 = 0x80;
 
@@ -33,12 +33,12 @@ pub(super) fn count(conn: &Connection) -> rusqlite::Result<i64> {
     conn.query_row("SELECT count(*) FROM results", [], |row| row.get(0))
 }
 
-pub(in crate::storage) fn any_due(conn: &Connection, now: Hlc) -> rusqlite::Result<bool> {
+pub(crate) fn any_due(conn: &Connection, now: Hlc) -> rusqlite::Result<bool> {
     conn.prepare_cached(ANY_DUE)?.query_row([now.ms() as i64], |row| row.get(0))
 }
 
 /// Returns at most `limit` intact results of a slot, in order.
-pub(in crate::storage) fn page(
+pub(crate) fn page(
     conn: &Connection,
     slot: Slot,
     after: Option<ResultId>,

@@ -6,19 +6,19 @@
 //! - The totals count each row by its raw columns alone, damaged or not, and always
 //!   in the same way.
 
+use a3_types::{
+    Content, ContentType, Hlc, Key, NodeNum, Record, RecordInfo, Slot, Version, Writer,
+};
 use rusqlite::types::ValueRef;
 use rusqlite::{
     CachedStatement, Connection, OptionalExtension, Row, ToSql, params, params_from_iter,
 };
 
-use crate::storage::index::slot_count::RowSize;
-use crate::types::{
-    Content, ContentType, Hlc, Key, NodeNum, Record, RecordInfo, Slot, Version, Writer,
-};
+use crate::index::slot_count::RowSize;
 
 /// Key, content type and value are stored in the row itself up to this many bytes together. A
 /// larger value has its own row in `large_values`. Chosen by docs/decisions/0001-record-table.md.
-pub(in crate::storage) const INLINE_BYTES_MAX: usize = 512;
+pub(crate) const INLINE_BYTES_MAX: usize = 512;
 
 /// Selects the columns that [`LoadedRow::of`] reads, with `$large` as the large value. The rest of
 /// the query follows them. `r` is the row of the record.
@@ -45,52 +45,52 @@ macro_rules! select_outlines {
     };
 }
 
-pub(in crate::storage) const SELECT_RECORD: &str = select_records!(
+pub(crate) const SELECT_RECORD: &str = select_records!(
     " FROM records r LEFT JOIN large_values l ON l.id = r.large WHERE r.slot = ?1 AND r.key = ?2"
 );
 /// Rows after a place, across slots, without large values. A row is complete if
 /// [`COLUMN_LARGE`] is NULL.
-pub(in crate::storage) const WALK_OUTLINES: &str = select_outlines!(
+pub(crate) const WALK_OUTLINES: &str = select_outlines!(
     ", r.key, r.slot FROM records r WHERE (r.slot, r.key) > (?1, ?2) ORDER BY r.slot, r.key"
 );
 /// Like [`WALK_OUTLINES`], but including the row at the place itself.
-pub(in crate::storage) const SCAN_OUTLINES: &str = select_outlines!(
+pub(crate) const SCAN_OUTLINES: &str = select_outlines!(
     ", r.key, r.slot FROM records r WHERE (r.slot, r.key) >= (?1, ?2) ORDER BY r.slot, r.key"
 );
 /// A slot's tombstones from the list of tombstones, after a place in it and up to a time. The query
 /// walks the list, not the rows.
-pub(in crate::storage) const LISTED_TOMBSTONES: &str = select_outlines!(
+pub(crate) const LISTED_TOMBSTONES: &str = select_outlines!(
     ", t.key, t.written FROM tombstones t CROSS JOIN records r ON r.slot = t.slot AND r.key = t.key \
      WHERE t.slot = ?1 AND (t.written, t.key) > (?2, ?3) AND t.written <= ?4 \
      AND r.value IS NULL AND r.large IS NULL ORDER BY t.written, t.key LIMIT ?5"
 );
 /// The last row before a place. [`OUTLINE_AFTER`] is the first one after it.
-pub(in crate::storage) const OUTLINE_BEFORE: &str = select_outlines!(
+pub(crate) const OUTLINE_BEFORE: &str = select_outlines!(
     ", r.key, r.slot FROM records r WHERE (r.slot, r.key) < (?1, ?2) ORDER BY r.slot DESC, r.key DESC LIMIT 1"
 );
-pub(in crate::storage) const OUTLINE_AFTER: &str = select_outlines!(
+pub(crate) const OUTLINE_AFTER: &str = select_outlines!(
     ", r.key, r.slot FROM records r WHERE (r.slot, r.key) > (?1, ?2) ORDER BY r.slot, r.key LIMIT 1"
 );
 /// All records in the order of slots and keys, and all hints, with their large values.
-pub(in crate::storage) const ALL_RECORDS: &str = select_records!(
+pub(crate) const ALL_RECORDS: &str = select_records!(
     ", r.key, r.slot FROM records r LEFT JOIN large_values l ON l.id = r.large ORDER BY r.slot, r.key"
 );
-pub(in crate::storage) const ALL_HINTS: &str =
+pub(crate) const ALL_HINTS: &str =
     select_records!(", r.key, r.slot FROM hints r LEFT JOIN large_values l ON l.id = r.large");
-pub(in crate::storage) const SELECT_HINT: &str = select_records!(
+pub(crate) const SELECT_HINT: &str = select_records!(
     ", r.counted, r.kept_at_ms FROM hints r LEFT JOIN large_values l ON l.id = r.large \
      WHERE r.target = ?1 AND r.slot = ?2 AND r.key = ?3"
 );
-pub(in crate::storage) const SCAN_HINTS: &str = select_records!(
+pub(crate) const SCAN_HINTS: &str = select_records!(
     ", r.counted, r.kept_at_ms, r.slot, r.key FROM hints r LEFT JOIN large_values l ON l.id = r.large \
      WHERE r.target = ?1 AND (r.slot, r.key) > (?2, ?3) ORDER BY r.slot, r.key"
 );
 /// The hints of one node and slot from a key on, without large values.
-pub(in crate::storage) const SCAN_HINT_OUTLINES: &str = select_outlines!(
+pub(crate) const SCAN_HINT_OUTLINES: &str = select_outlines!(
     ", r.key FROM hints r WHERE r.target = ?1 AND r.slot = ?2 AND r.key >= ?3 ORDER BY r.key LIMIT ?4"
 );
 /// The number, age and bytes of the hints by target. The bytes are those of [`weight`].
-pub(in crate::storage) const HINT_TOTALS: &str = "SELECT target, count(*), min(kept_at_ms), \
+pub(crate) const HINT_TOTALS: &str = "SELECT target, count(*), min(kept_at_ms), \
      sum(length(key) + ifnull(length(content_type), 0) + ifnull(length(value), ifnull(large_bytes, 0))) \
      FROM hints GROUP BY target";
 /// The record that a key's register accepted.
@@ -98,9 +98,9 @@ pub(super) const SELECT_ACCEPTED: &str = select_records!(
     " FROM registers r LEFT JOIN large_values l ON l.id = r.large WHERE r.slot = ?1 AND r.key = ?2"
 );
 /// The first column after those of a record.
-pub(in crate::storage) const AFTER_RECORD: usize = 11;
+pub(crate) const AFTER_RECORD: usize = 11;
 /// The column with the pointer to a large value.
-pub(in crate::storage) const COLUMN_LARGE: usize = 8;
+pub(crate) const COLUMN_LARGE: usize = 8;
 
 /// Puts a row with a record. `$columns` are the other columns of the table, and come first.
 macro_rules! put_record {
@@ -126,24 +126,24 @@ pub(super) const PUT_HINT: &str =
     put_record!("hints", "target, slot, key, counted, kept_at_ms", "?1, ?2, ?3, ?4, ?5");
 
 /// A row as it was read.
-pub(in crate::storage) struct LoadedRow {
-    pub(in crate::storage) weight: RowSize,
+pub(crate) struct LoadedRow {
+    pub(crate) weight: RowSize,
     /// The version in the columns, even of a damaged row.
     pub(super) raw_version: Option<Version>,
     /// `None` if the row is damaged.
-    pub(in crate::storage) stored: Option<IntactRow>,
+    pub(crate) stored: Option<IntactRow>,
 }
 
 /// A row whose checksum is correct.
-pub(in crate::storage) struct IntactRow {
-    pub(in crate::storage) record: Record,
+pub(crate) struct IntactRow {
+    pub(crate) record: Record,
     /// The id of its row in `large_values`.
     pub(super) large: Option<i64>,
 }
 
 impl LoadedRow {
     /// Reads the columns of `select_columns`, which come first in the row.
-    pub(in crate::storage) fn of(row: &Row<'_>, key: &Key) -> rusqlite::Result<Self> {
+    pub(crate) fn of(row: &Row<'_>, key: &Key) -> rusqlite::Result<Self> {
         let weight = weight(row, key.as_bytes())?;
         let stored = columns(row).filter(|stored| stored.record.is_intact(key));
         Ok(Self {
@@ -154,7 +154,7 @@ impl LoadedRow {
     }
 
     /// Returns the record, unless the row is damaged.
-    pub(in crate::storage) fn record(&self) -> Option<&Record> {
+    pub(crate) fn record(&self) -> Option<&Record> {
         self.stored.as_ref().map(|stored| &stored.record)
     }
 
@@ -165,7 +165,7 @@ impl LoadedRow {
 }
 
 /// Returns what the row adds to the totals.
-pub(in crate::storage) fn weight(row: &Row<'_>, key: &[u8]) -> rusqlite::Result<RowSize> {
+pub(crate) fn weight(row: &Row<'_>, key: &[u8]) -> rusqlite::Result<RowSize> {
     let content_type = row.get_ref(6)?;
     let value = row.get_ref(7)?;
     let large = row.get_ref(COLUMN_LARGE)?;
@@ -180,7 +180,7 @@ pub(in crate::storage) fn weight(row: &Row<'_>, key: &[u8]) -> rusqlite::Result<
 }
 
 /// Returns the version and checksum in the columns, unverified. Returns `None` if they are invalid.
-pub(in crate::storage) fn version_and_checksum(row: &Row<'_>) -> Option<(Version, u64)> {
+pub(crate) fn version_and_checksum(row: &Row<'_>) -> Option<(Version, u64)> {
     let int = |column| row.get_ref(column).ok()?.as_i64().ok();
     let writer = Writer(u32::try_from(int(1)?).ok()?);
     let version = Version { hlc: Hlc(int(0)? as u64), writer, rmw: u32::try_from(int(2)?).ok()? };
@@ -188,7 +188,7 @@ pub(in crate::storage) fn version_and_checksum(row: &Row<'_>) -> Option<(Version
 }
 
 /// A row that was read without its large value.
-pub(in crate::storage) enum RowInfo {
+pub(crate) enum RowInfo {
     Whole(Record),
     /// The value is in `large_values` and was not verified.
     Part(RecordInfo),
@@ -196,7 +196,7 @@ pub(in crate::storage) enum RowInfo {
 }
 
 /// Reads a row whose large value was not selected.
-pub(in crate::storage) fn read_info(row: &Row<'_>, key: &Key) -> rusqlite::Result<RowInfo> {
+pub(crate) fn read_info(row: &Row<'_>, key: &Key) -> rusqlite::Result<RowInfo> {
     if row.get_ref(COLUMN_LARGE)? == ValueRef::Null {
         return Ok(LoadedRow::of(row, key)?
             .stored
@@ -222,7 +222,7 @@ pub(in crate::storage) fn read_info(row: &Row<'_>, key: &Key) -> rusqlite::Resul
     Ok(part().map_or(RowInfo::Damaged, RowInfo::Part))
 }
 
-pub(in crate::storage) fn bytes_of(value: ValueRef<'_>) -> Option<&[u8]> {
+pub(crate) fn bytes_of(value: ValueRef<'_>) -> Option<&[u8]> {
     value.as_bytes_or_null().ok().flatten()
 }
 
@@ -251,7 +251,7 @@ fn columns(row: &Row<'_>) -> Option<IntactRow> {
 }
 
 /// Returns the row of a key, if there is one.
-pub(in crate::storage) fn load(
+pub(crate) fn load(
     select: &mut CachedStatement<'_>,
     slot: Slot,
     key: &Key,
@@ -260,7 +260,7 @@ pub(in crate::storage) fn load(
 }
 
 /// Returns the length of a record's large value without reading it, or 0. It is not verified.
-pub(in crate::storage) fn large_bytes(conn: &Connection, slot: Slot, key: &Key) -> usize {
+pub(crate) fn large_bytes(conn: &Connection, slot: Slot, key: &Key) -> usize {
     conn.prepare_cached("SELECT large_bytes FROM records WHERE slot = ?1 AND key = ?2")
         .and_then(|mut select| {
             select.query_row(params![slot.0, key.as_bytes()], |row| row.get::<_, u32>(0))
@@ -269,14 +269,14 @@ pub(in crate::storage) fn large_bytes(conn: &Connection, slot: Slot, key: &Key) 
 }
 
 /// A hint, with the columns that only hints have.
-pub(in crate::storage) struct LoadedHint {
-    pub(in crate::storage) row: LoadedRow,
-    pub(in crate::storage) counted: bool,
-    pub(in crate::storage) kept_at_ms: u64,
+pub(crate) struct LoadedHint {
+    pub(crate) row: LoadedRow,
+    pub(crate) counted: bool,
+    pub(crate) kept_at_ms: u64,
 }
 
 impl LoadedHint {
-    pub(in crate::storage) fn of(row: &Row<'_>, key: &Key) -> rusqlite::Result<Self> {
+    pub(crate) fn of(row: &Row<'_>, key: &Key) -> rusqlite::Result<Self> {
         Ok(Self {
             row: LoadedRow::of(row, key)?,
             counted: row.get_ref(AFTER_RECORD)?.as_i64().is_ok_and(|n| n != 0),
@@ -285,7 +285,7 @@ impl LoadedHint {
     }
 }
 
-pub(in crate::storage) fn load_hint(
+pub(crate) fn load_hint(
     select: &mut CachedStatement<'_>,
     target: NodeNum,
     slot: Slot,

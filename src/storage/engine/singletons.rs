@@ -1,11 +1,10 @@
 //! Single values in the database: topology, proposal, vote, clock reservation, the number of marks,
 //! the access tokens of release 0.2.0, and the checksum of the saved counters.
 
+use a3_ports::StoreError;
+use a3_types::{Hlc, Topology, Vote};
 use rusqlite::{Connection, OptionalExtension, params};
 use xxhash_rust::xxh3::xxh3_64;
-
-use crate::ports::StoreError;
-use crate::types::{Hlc, Topology, Vote};
 
 const TOPOLOGY: &str = "topology";
 const PROPOSAL: &str = "proposal";
@@ -15,15 +14,12 @@ const SUMS: &str = "sums";
 const MARK: &str = "mark";
 const ACCESS: &str = "access";
 
-pub(in crate::storage) fn topology(conn: &Connection) -> Result<Option<Topology>, StoreError> {
+pub(crate) fn topology(conn: &Connection) -> Result<Option<Topology>, StoreError> {
     Ok(load(conn, TOPOLOGY)?.map(|body| Topology::decode(&body)).transpose()?)
 }
 
 /// Saves a topology that is newer than the stored one, and deletes the proposal. Ignores any other.
-pub(in crate::storage) fn save_topology(
-    conn: &Connection,
-    topology: &Topology,
-) -> rusqlite::Result<()> {
+pub(crate) fn save_topology(conn: &Connection, topology: &Topology) -> rusqlite::Result<()> {
     let stored = read(conn, TOPOLOGY)?
         .and_then(|(body, intact)| Topology::decode(&body).ok().filter(|_| intact));
     if stored.is_some_and(|s| s.epoch >= topology.epoch) {
@@ -34,7 +30,7 @@ pub(in crate::storage) fn save_topology(
     Ok(())
 }
 
-pub(in crate::storage) fn proposal(conn: &Connection) -> Result<Option<Topology>, StoreError> {
+pub(crate) fn proposal(conn: &Connection) -> Result<Option<Topology>, StoreError> {
     Ok(load(conn, PROPOSAL)?.map(|body| Topology::decode(&body)).transpose()?)
 }
 
@@ -47,7 +43,7 @@ pub(super) fn released_tokens(conn: &Connection) -> Result<Vec<u8>, StoreError> 
     Ok(load(conn, ACCESS)?.unwrap_or_default())
 }
 
-pub(in crate::storage) fn vote(conn: &Connection) -> Result<Option<Vote>, StoreError> {
+pub(crate) fn vote(conn: &Connection) -> Result<Option<Vote>, StoreError> {
     Ok(load(conn, VOTE)?.map(|body| Vote::decode(&body)).transpose()?)
 }
 
@@ -55,14 +51,14 @@ pub(super) fn save_vote(conn: &Connection, vote: &Vote) -> rusqlite::Result<()> 
     save(conn, VOTE, &vote.encode())
 }
 
-pub(in crate::storage) fn clock_reservation(conn: &Connection) -> Result<Hlc, StoreError> {
+pub(crate) fn clock_reservation(conn: &Connection) -> Result<Hlc, StoreError> {
     let Some(body) = load(conn, CLOCK)? else { return Ok(Hlc::ZERO) };
     let bytes = body.try_into().map_err(|_| StoreError::Damaged("the clock reservation".into()))?;
     Ok(Hlc(u64::from_be_bytes(bytes)))
 }
 
 /// Reserves the clock up to `until`. A reservation never shrinks.
-pub(in crate::storage) fn reserve_clock(conn: &Connection, until: Hlc) -> rusqlite::Result<()> {
+pub(crate) fn reserve_clock(conn: &Connection, until: Hlc) -> rusqlite::Result<()> {
     let stored = read(conn, CLOCK)?
         .and_then(|(body, intact)| <[u8; 8]>::try_from(body).ok().filter(|_| intact));
     if stored.is_some_and(|bytes| u64::from_be_bytes(bytes) >= until.0) {
@@ -77,34 +73,34 @@ pub(super) fn release_clock(conn: &Connection, last: Hlc) -> rusqlite::Result<()
 }
 
 /// Returns the number of marks on disk; see `protocol::repair::rollback`.
-pub(in crate::storage) fn mark(conn: &Connection) -> Result<u64, StoreError> {
+pub(crate) fn mark(conn: &Connection) -> Result<u64, StoreError> {
     let Some(body) = load(conn, MARK)? else { return Ok(0) };
     body.try_into().map(u64::from_be_bytes).map_err(|_| StoreError::Damaged("the mark".into()))
 }
 
-pub(in crate::storage) fn save_mark(conn: &Connection, mark: u64) -> rusqlite::Result<()> {
+pub(crate) fn save_mark(conn: &Connection, mark: u64) -> rusqlite::Result<()> {
     save(conn, MARK, &mark.to_be_bytes())
 }
 
 /// Deletes the values of an instance, for a copy that becomes another instance's. The clock
 /// reservation and the access tokens stay.
-pub(in crate::storage) fn forget_instance(conn: &Connection) -> rusqlite::Result<()> {
+pub(crate) fn forget_instance(conn: &Connection) -> rusqlite::Result<()> {
     conn.execute("DELETE FROM facts WHERE name NOT IN (?1, ?2)", [CLOCK, ACCESS])?;
     Ok(())
 }
 
 /// Marks the saved sums as those of the current rows. `checksum` identifies them.
-pub(in crate::storage) fn mark_sums(conn: &Connection, checksum: u64) -> rusqlite::Result<()> {
+pub(crate) fn mark_sums(conn: &Connection, checksum: u64) -> rusqlite::Result<()> {
     save(conn, SUMS, &checksum.to_be_bytes())
 }
 
 /// Returns the checksum that marks the saved sums. `Some(None)` means that it is damaged.
-pub(in crate::storage) fn sums_mark(conn: &Connection) -> rusqlite::Result<Option<Option<u64>>> {
+pub(crate) fn sums_mark(conn: &Connection) -> rusqlite::Result<Option<Option<u64>>> {
     let found = read(conn, SUMS)?;
     Ok(found.map(|(body, intact)| body.try_into().ok().filter(|_| intact).map(u64::from_be_bytes)))
 }
 
-pub(in crate::storage) fn unmark_sums(conn: &Connection) -> rusqlite::Result<()> {
+pub(crate) fn unmark_sums(conn: &Connection) -> rusqlite::Result<()> {
     conn.execute("DELETE FROM facts WHERE name = ?1", [SUMS])?;
     Ok(())
 }
@@ -114,7 +110,7 @@ pub(in crate::storage) fn unmark_sums(conn: &Connection) -> rusqlite::Result<()>
 ///
 /// # Errors
 /// [`StoreError::Damaged`] if a value has an unknown name.
-pub(in crate::storage) fn are_known(conn: &Connection) -> Result<(), StoreError> {
+pub(crate) fn are_known(conn: &Connection) -> Result<(), StoreError> {
     let damaged = |what: String| StoreError::Damaged(format!("the single values: {what}"));
     let names = || -> rusqlite::Result<Vec<String>> {
         conn.prepare("SELECT name FROM facts")?.query_map([], |row| row.get(0))?.collect()

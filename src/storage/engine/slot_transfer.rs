@@ -8,16 +8,16 @@
 //! - A merge only moves forward. It keeps the newer record, the higher promise, and the accepted
 //!   state with the higher ballot.
 
+use a3_ports::{SlotEntry, SlotPage, StoreError};
+use a3_types::{Floor, Key, Record, Slot, Token, TokenSeed};
 use rusqlite::{Connection, params};
 
 use super::floors::FloorTable;
 use super::row::{self, LoadedRow};
 use super::{Batch, MutationOutcome, register};
-use crate::ports::{SlotEntry, SlotPage, StoreError};
-use crate::storage::metrics::Metrics;
-use crate::storage::query::slot_walk::{self, RowPlacement, SlotWalk};
-use crate::storage::reader::damaged;
-use crate::types::{Floor, Key, Record, Slot, Token, TokenSeed};
+use crate::metrics::Metrics;
+use crate::query::slot_walk::{self, RowPlacement, SlotWalk};
+use crate::reader::damaged;
 
 /// Limits of a page: its keys, and about how many bytes of keys and contents.
 const KEYS_MAX: usize = 1024;
@@ -30,7 +30,7 @@ const KEYS: &str = "SELECT key FROM records WHERE slot = ?1 AND key > ?2 \
 ///
 /// # Errors
 /// [`StoreError::Damaged`] if any part of the page is damaged.
-pub(in crate::storage) fn page(
+pub(crate) fn page(
     conn: &Connection,
     metrics: &Metrics,
     seed: Option<TokenSeed>,

@@ -1,19 +1,20 @@
 //! The engine without threads, for tests and simulations. Its own connection serves the reads and
 //! recounts, with the same code as in production.
 
-use super::{Engine, results, slot_transfer};
-use crate::ports::{
+use a3_ports::{
     Hint, HintTotals, LeafContents, ReadPart, RecordPage, ReplicaReply, SlotPage, StoreError,
 };
-use crate::storage::index::{expiry, recount};
-use crate::storage::pool::ChunkedScan as _;
-use crate::storage::query::leaf_contents::{self, LeafScan};
-use crate::storage::query::scan;
-use crate::storage::reader::{self, ReadSource};
-use crate::types::{
+use a3_types::{
     HashSum, Hlc, Key, Leaf, NodeNum, ResultId, ScanPage, ScanRequest, Slot, StoredResult,
     TokenSeed,
 };
+
+use super::{Engine, results, slot_transfer};
+use crate::index::{expiry, recount};
+use crate::pool::ChunkedScan as _;
+use crate::query::leaf_contents::{self, LeafScan};
+use crate::query::scan;
+use crate::reader::{self, ReadSource};
 
 impl Engine {
     /// Returns the reply to a read.

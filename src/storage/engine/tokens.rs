@@ -3,15 +3,15 @@
 //! Release 0.2.0 stored the whole list as one single value. That value stays as it is, and the rows
 //! are merged into it.
 
+use a3_ports::StoreError;
+use a3_protocol::access::{AccessEntries, AccessList, ListedToken};
+use a3_types::AccessId;
 use rusqlite::{Connection, params};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::singletons;
-use crate::ports::StoreError;
-use crate::protocol::access::{AccessEntries, AccessList, ListedToken};
-use crate::types::AccessId;
 
-pub(in crate::storage) fn load(conn: &Connection) -> Result<AccessList, StoreError> {
+pub(crate) fn load(conn: &Connection) -> Result<AccessList, StoreError> {
     let damaged = |what: String| StoreError::Damaged(format!("the stored access tokens: {what}"));
     let rows = || -> rusqlite::Result<Vec<(Vec<u8>, i64)>> {
         let mut select = conn.prepare("SELECT body, checksum FROM tokens")?;

@@ -13,33 +13,33 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use a3_ports::{HintTotals, StoreTotals};
+use a3_types::{HashSum, Leaf, NodeNum, Slot};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use rusqlite::Connection;
 use smallvec::SmallVec;
 
 use super::hashtree::{HashTree, HashTreeChange};
 use super::slot_count::SlotCount;
-use crate::ports::{HintTotals, StoreTotals};
-use crate::storage::engine::row;
-use crate::types::{HashSum, Leaf, NodeNum, Slot};
+use crate::engine::row;
 
 /// The changes that a transaction makes to the counters once it is committed.
 #[derive(Debug, Default)]
-pub(in crate::storage) struct CounterChanges {
-    pub(in crate::storage) rows: SmallVec<[HashTreeChange; 16]>,
+pub(crate) struct CounterChanges {
+    pub(crate) rows: SmallVec<[HashTreeChange; 16]>,
     /// The new hint totals of all targets; `None` if no hint changed.
-    pub(in crate::storage) hints: Option<HintCounters>,
+    pub(crate) hints: Option<HintCounters>,
 }
 
 /// The totals of the stored hints, by target.
 #[derive(Clone, Debug, Default)]
-pub(in crate::storage) struct HintCounters {
-    pub(in crate::storage) targets: BTreeMap<NodeNum, HintTotals>,
+pub(crate) struct HintCounters {
+    pub(crate) targets: BTreeMap<NodeNum, HintTotals>,
 }
 
 impl HintCounters {
     /// Counts all hints. Only the start does this.
-    pub(in crate::storage) fn load(conn: &Connection) -> rusqlite::Result<Self> {
+    pub(crate) fn load(conn: &Connection) -> rusqlite::Result<Self> {
         let mut targets = BTreeMap::new();
         let mut select = conn.prepare(row::HINT_TOTALS)?;
         let mut rows = select.query([])?;
@@ -52,7 +52,7 @@ impl HintCounters {
         Ok(Self { targets })
     }
 
-    pub(in crate::storage) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.targets.values().map(|t| t.bytes).sum()
     }
 
@@ -124,21 +124,21 @@ impl RecordCounters {
 }
 
 /// The totals and hash sums of a slot, counted from its rows.
-pub(in crate::storage) struct SlotRecount {
-    pub(in crate::storage) count: SlotCount,
+pub(crate) struct SlotRecount {
+    pub(crate) count: SlotCount,
     /// `None` if the tokens of the rows are unknown.
-    pub(in crate::storage) leaves: Option<Vec<HashSum>>,
+    pub(crate) leaves: Option<Vec<HashSum>>,
 }
 
 /// The counters of a slot when a snapshot of it was opened.
-pub(in crate::storage) struct CounterSnapshot {
+pub(crate) struct CounterSnapshot {
     count: SlotCount,
     leaves: Vec<HashSum>,
     times_uncertain: u64,
 }
 
 /// The counters of a store, shared by its threads and by callers that need totals.
-pub(in crate::storage) struct Counters {
+pub(crate) struct Counters {
     gate: Mutex<()>,
     rows: Mutex<RecordCounters>,
     /// Signals that a slot needs a recount, or that recounts stop.
@@ -152,7 +152,7 @@ pub(in crate::storage) struct Counters {
 }
 
 impl Counters {
-    pub(in crate::storage) fn new(hints: HintCounters) -> Self {
+    pub(crate) fn new(hints: HintCounters) -> Self {
         let rows = RecordCounters {
             slots: vec![SlotCount::default(); Slot::COUNT].into(),
             all: SlotCount::default(),
@@ -174,12 +174,12 @@ impl Counters {
 
     /// The writer holds the gate during each transaction, until the counters have it. So any other
     /// holder is between two commits.
-    pub(in crate::storage) fn gate(&self) -> MutexGuard<'_, ()> {
+    pub(crate) fn gate(&self) -> MutexGuard<'_, ()> {
         self.gate.lock()
     }
 
     /// Adds the changes of a commit. The caller holds the gate.
-    pub(in crate::storage) fn apply(&self, changes: CounterChanges) {
+    pub(crate) fn apply(&self, changes: CounterChanges) {
         if !changes.rows.is_empty() {
             let mut rows = self.rows.lock();
             for HashTreeChange { leaf, count, sum, doubtful } in changes.rows {
@@ -198,7 +198,7 @@ impl Counters {
     }
 
     /// Returns the counters of a slot. The caller holds the gate, and opens its snapshot under it.
-    pub(in crate::storage) fn booked(&self, slot: Slot) -> CounterSnapshot {
+    pub(crate) fn booked(&self, slot: Slot) -> CounterSnapshot {
         let rows = self.rows.lock();
         let times_uncertain = rows.recounts[slot.index()].times_uncertain;
         CounterSnapshot {
@@ -209,12 +209,7 @@ impl Counters {
     }
 
     /// Adds what a recount found in its snapshot, and subtracts the counters as of that snapshot.
-    pub(in crate::storage) fn apply_recount(
-        &self,
-        slot: Slot,
-        found: &SlotRecount,
-        booked: &CounterSnapshot,
-    ) {
+    pub(crate) fn apply_recount(&self, slot: Slot, found: &SlotRecount, booked: &CounterSnapshot) {
         let mut rows = self.rows.lock();
         rows.merge(slot, found.count, 1);
         rows.merge(slot, booked.count, -1);
@@ -228,13 +223,13 @@ impl Counters {
     }
 
     /// Marks the sums of a slot as uncertain, so that it is recounted.
-    pub(in crate::storage) fn mark_uncertain(&self, slot: Slot) {
+    pub(crate) fn mark_uncertain(&self, slot: Slot) {
         self.rows.lock().recounts[slot.index()].mark_uncertain();
         self.due.notify_one();
     }
 
     /// Notes that a damaged row of the slot rejected a write.
-    pub(in crate::storage) fn rejected(&self, slot: Slot) {
+    pub(crate) fn rejected(&self, slot: Slot) {
         self.rows.lock().recounts[slot.index()].rejecting = true;
     }
 
@@ -244,7 +239,7 @@ impl Counters {
     }
 
     /// Returns a slot that needs a recount.
-    pub(in crate::storage) fn take_due(&self) -> Option<Slot> {
+    pub(crate) fn take_due(&self) -> Option<Slot> {
         self.rows.lock().take_due()
     }
 
@@ -270,13 +265,13 @@ impl Counters {
         }
     }
 
-    pub(in crate::storage) fn stop_recounts(&self) {
+    pub(crate) fn stop_recounts(&self) {
         self.rows.lock().closing = true;
         self.due.notify_all();
     }
 
     /// Returns the hash sum of each slot, in order, if it is exact.
-    pub(in crate::storage) fn slot_sums(&self) -> Vec<Option<HashSum>> {
+    pub(crate) fn slot_sums(&self) -> Vec<Option<HashSum>> {
         let rows = self.rows.lock();
         Slot::all()
             .map(|slot| rows.recounts[slot.index()].summed.then(|| rows.tree.slot(slot)))
@@ -284,7 +279,7 @@ impl Counters {
     }
 
     /// Returns the hash sums of a slot's leaves, in order, if they are exact.
-    pub(in crate::storage) fn leaf_sums(&self, slot: Slot) -> Option<Vec<HashSum>> {
+    pub(crate) fn leaf_sums(&self, slot: Slot) -> Option<Vec<HashSum>> {
         self.slot(slot).map(|(_, leaves)| leaves)
     }
 
@@ -297,7 +292,7 @@ impl Counters {
     }
 
     /// Sets the counters of a slot to saved ones, in place of a recount. They must be empty before.
-    pub(in crate::storage) fn restore(&self, slot: Slot, count: SlotCount, leaves: &[HashSum]) {
+    pub(crate) fn restore(&self, slot: Slot, count: SlotCount, leaves: &[HashSum]) {
         let mut rows = self.rows.lock();
         rows.merge(slot, count, 1);
         rows.tree.replace(slot, leaves, &[HashSum::default(); Leaf::IN_SLOT]);
@@ -306,23 +301,23 @@ impl Counters {
     }
 
     /// Returns the number of tombstones in a slot; `None` until the slot was counted.
-    pub(in crate::storage) fn tombstones(&self, slot: Slot) -> Option<u64> {
+    pub(crate) fn tombstones(&self, slot: Slot) -> Option<u64> {
         let rows = self.rows.lock();
         rows.recounts[slot.index()]
             .counted
             .then(|| rows.slots[slot.index()].tombstones.max(0) as u64)
     }
 
-    pub(in crate::storage) fn hints(&self) -> HintCounters {
+    pub(crate) fn hints(&self) -> HintCounters {
         self.hints.lock().clone()
     }
 
-    pub(in crate::storage) fn reject_hint(&self, kept_bytes: u64) {
+    pub(crate) fn reject_hint(&self, kept_bytes: u64) {
         self.hints_full_at.store(kept_bytes, Ordering::Relaxed);
     }
 
     /// Whether a hint was rejected, and less than a tenth of the hints has gone since.
-    pub(in crate::storage) fn has_full_hints(&self) -> bool {
+    pub(crate) fn has_full_hints(&self) -> bool {
         let full_at = self.hints_full_at.load(Ordering::Relaxed);
         if full_at > 0 && self.hints.lock().bytes() < full_at - full_at / 10 {
             self.hints_full_at.store(0, Ordering::Relaxed);
@@ -332,7 +327,7 @@ impl Counters {
     }
 
     /// Returns the targets with hints. Takes no lock if there are none.
-    pub(in crate::storage) fn hint_targets(&self) -> SmallVec<[NodeNum; 4]> {
+    pub(crate) fn hint_targets(&self) -> SmallVec<[NodeNum; 4]> {
         if self.hints_kept.load(Ordering::Acquire) == 0 {
             return SmallVec::new();
         }
@@ -345,12 +340,12 @@ impl Counters {
             .collect()
     }
 
-    pub(in crate::storage) fn measured(&self, file_bytes: u64, wal_bytes: u64) {
+    pub(crate) fn measured(&self, file_bytes: u64, wal_bytes: u64) {
         self.file_bytes.store(file_bytes, Ordering::Relaxed);
         self.wal_bytes.store(wal_bytes, Ordering::Relaxed);
     }
 
-    pub(in crate::storage) fn totals(&self, writable: bool) -> StoreTotals {
+    pub(crate) fn totals(&self, writable: bool) -> StoreTotals {
         let rows = self.rows.lock();
         // Until a slot was counted, its totals may be negative.
         let non_negative = |n: i64| n.max(0) as u64;

@@ -11,26 +11,26 @@
 
 use std::sync::Arc;
 
+use a3_ports::{StoreError, StoreFuture};
+use a3_types::{Hlc, Key, Record, Token};
 use futures_util::FutureExt;
 use rusqlite::{Connection, params};
 
-use crate::ports::{StoreError, StoreFuture};
-use crate::storage::engine::row::{self, LoadedRow};
-use crate::storage::engine::{Batch, Mutation, MutationOutcome};
-use crate::storage::metrics::Metrics;
-use crate::storage::pool::ReadPool;
-use crate::storage::reader::damaged;
-use crate::storage::writer::{WriteQueue, change_through};
-use crate::types::{Hlc, Key, Record, Token};
+use crate::engine::row::{self, LoadedRow};
+use crate::engine::{Batch, Mutation, MutationOutcome};
+use crate::metrics::Metrics;
+use crate::pool::ReadPool;
+use crate::reader::damaged;
+use crate::writer::{WriteQueue, change_through};
 
-pub(in crate::storage) const PUT: &str = "REPLACE INTO ends VALUES (?1, ?2, ?3)";
+pub(crate) const PUT: &str = "REPLACE INTO ends VALUES (?1, ?2, ?3)";
 const DELETE: &str = "DELETE FROM ends WHERE expires_at_ms = ?1 AND token = ?2 AND key = ?3";
 const DUE: &str = "SELECT expires_at_ms, token, key FROM ends WHERE expires_at_ms <= ?1 ORDER BY expires_at_ms, token, key LIMIT ?2";
 const ANY_DUE: &str = "SELECT EXISTS (SELECT 1 FROM ends WHERE expires_at_ms <= ?1)";
 
 /// Writes the tombstones that are due. Usually there are none, which a read finds
 /// out without the writer.
-pub(in crate::storage) fn write_due_tombstones(
+pub(crate) fn write_due_tombstones(
     pool: &ReadPool,
     writes: Arc<WriteQueue>,
     now: Hlc,
@@ -50,18 +50,14 @@ pub(in crate::storage) fn write_due_tombstones(
 }
 
 /// Whether any value has expired.
-pub(in crate::storage) fn any_due(
-    conn: &Connection,
-    metrics: &Metrics,
-    now: Hlc,
-) -> Result<bool, StoreError> {
+pub(crate) fn any_due(conn: &Connection, metrics: &Metrics, now: Hlc) -> Result<bool, StoreError> {
     let mut select = conn.prepare_cached(ANY_DUE).map_err(|e| damaged(metrics, e))?;
     select.query_row([now.ms() as i64], |row| row.get(0)).map_err(|e| damaged(metrics, e))
 }
 
 impl Batch<'_> {
     /// Updates the list when `new` replaces `old`. Either may be missing.
-    pub(in crate::storage) fn update_expiry(
+    pub(crate) fn update_expiry(
         &self,
         token: Token,
         key: &Key,
@@ -83,7 +79,7 @@ impl Batch<'_> {
     }
 
     /// Replaces at most `limit` expired values with their tombstones.
-    pub(in crate::storage) fn expire_due(
+    pub(crate) fn expire_due(
         &mut self,
         now: Hlc,
         limit: usize,

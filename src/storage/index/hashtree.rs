@@ -3,23 +3,24 @@
 //! Commits and recounts update it (see `counters` and `recount`). A flipped bit on disk changes no
 //! sum: only reading the row finds that.
 
+use a3_types::{HashSum, Key, Leaf, Record, Slot, Token};
+
 use super::slot_count::{RowSize, SlotCount};
-use crate::storage::engine::row::LoadedRow;
-use crate::types::{HashSum, Key, Leaf, Record, Slot, Token};
+use crate::engine::row::LoadedRow;
 
 /// The change to the tree when a row is replaced or deleted.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::storage) struct HashTreeChange {
-    pub(in crate::storage) leaf: Leaf,
-    pub(in crate::storage) count: SlotCount,
-    pub(in crate::storage) sum: HashSum,
+pub(crate) struct HashTreeChange {
+    pub(crate) leaf: Leaf,
+    pub(crate) count: SlotCount,
+    pub(crate) sum: HashSum,
     /// The old row was damaged. Its share of the sums is unknown, so the slot must be recounted.
-    pub(in crate::storage) doubtful: bool,
+    pub(crate) doubtful: bool,
 }
 
 impl HashTreeChange {
     /// Returns the change when `new` replaces the row `old`. Without `new`, the row is deleted.
-    pub(in crate::storage) fn new(
+    pub(crate) fn new(
         token: Token,
         key: &Key,
         old: Option<&LoadedRow>,

@@ -1,9 +1,9 @@
 //! Data derived from the records: counters, hash tree, tombstones, expiry times.
 
-pub(super) mod counters;
-pub(super) mod expiry;
-pub(super) mod hashtree;
-pub(super) mod recount;
-pub(super) mod saved_counters;
-pub(super) mod slot_count;
-pub(super) mod tombstones;
+pub(crate) mod counters;
+pub(crate) mod expiry;
+pub(crate) mod hashtree;
+pub(crate) mod recount;
+pub(crate) mod saved_counters;
+pub(crate) mod slot_count;
+pub(crate) mod tombstones;

@@ -8,14 +8,15 @@
 
 use std::time::Duration;
 
+use a3_ports::log;
+use a3_types::{HashSum, Key, Leaf, Slot, Token, TokenSeed};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Row, params};
 
 use super::counters::{Counters, SlotRecount};
 use super::slot_count::SlotCount;
-use crate::storage::engine::row::{self, COLUMN_LARGE, LoadedRow};
-use crate::storage::query::slot_walk;
-use crate::types::{HashSum, Key, Leaf, Slot, Token, TokenSeed};
+use crate::engine::row::{self, COLUMN_LARGE, LoadedRow};
+use crate::query::slot_walk;
 
 /// How long to wait before a slot is read again after an error.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
@@ -23,7 +24,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(60);
 /// Runs the counter thread: recounts each slot that is due, until the counters stop it.
 /// Calls `seed` under each snapshot: a node that has rows has a cluster by then. Calls
 /// `failed` with each error.
-pub(in crate::storage) fn run(
+pub(crate) fn run(
     conn: &Connection,
     counters: &Counters,
     seed: impl Fn() -> Option<TokenSeed>,
@@ -40,7 +41,7 @@ pub(in crate::storage) fn run(
 }
 
 /// Does the same for an engine without threads. Returns once no slot is due.
-pub(in crate::storage) fn run_due(conn: &Connection, counters: &Counters, seed: Option<TokenSeed>) {
+pub(crate) fn run_due(conn: &Connection, counters: &Counters, seed: Option<TokenSeed>) {
     while let Some(slot) = counters.take_due() {
         report(slot, count(conn, counters, slot, &|| seed));
     }
@@ -48,7 +49,7 @@ pub(in crate::storage) fn run_due(conn: &Connection, counters: &Counters, seed: 
 
 fn report(slot: Slot, result: rusqlite::Result<()>) {
     if let Err(error) = result {
-        tracing::error!(%slot, %error, "cannot count the records of a slot; it is not compared with its copies");
+        log::error!(%slot, %error, "cannot count the records of a slot; it is not compared with its copies");
     }
 }
 

@@ -10,16 +10,17 @@
 //! - The copy lacks slots without records, and slots whose sums were uncertain. These are
 //!   counted from their rows.
 
+use a3_ports::log;
+use a3_types::{HashSum, Slot};
 use rusqlite::{Connection, params};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::counters::Counters;
 use super::hashtree;
 use super::slot_count::SlotCount;
-use crate::storage::engine::batch_error::is_damage;
-use crate::storage::engine::singletons;
-use crate::storage::startup::connection::{self, SyncMode};
-use crate::types::{HashSum, Slot};
+use crate::engine::batch_error::is_damage;
+use crate::engine::singletons;
+use crate::startup::connection::{self, SyncMode};
 
 /// One slot of the saved copy.
 struct SavedSlot {
@@ -29,7 +30,7 @@ struct SavedSlot {
 }
 
 /// Saves the copy and its mark in one transaction. The caller must change nothing afterwards.
-pub(in crate::storage) fn save(conn: &Connection, counters: &Counters) -> rusqlite::Result<()> {
+pub(crate) fn save(conn: &Connection, counters: &Counters) -> rusqlite::Result<()> {
     let transaction = conn.unchecked_transaction()?;
     transaction.execute("DELETE FROM sums", [])?;
     let mut total_checksum = Xxh3::new();
@@ -55,7 +56,7 @@ pub(in crate::storage) fn save(conn: &Connection, counters: &Counters) -> rusqli
 ///
 /// # Errors
 /// If the mark could not be deleted. Then nothing may be written.
-pub(in crate::storage) fn restore(
+pub(crate) fn restore(
     conn: &Connection,
     counters: &Counters,
     durability: SyncMode,
@@ -67,14 +68,14 @@ pub(in crate::storage) fn restore(
     connection::set_synchronous(conn, durability)?;
     match loaded {
         Ok((saved, total_checksum)) if mark == Some(total_checksum) => {
-            tracing::info!(slots = saved.len(), "using the sums that were saved at the last stop");
+            log::info!(slots = saved.len(), "using the sums that were saved at the last stop");
             saved.iter().for_each(|SavedSlot { slot, count, leaves }| {
                 counters.restore(*slot, *count, leaves)
             });
         }
-        Ok(_) => tracing::warn!("the saved sums are damaged; the records are counted again"),
+        Ok(_) => log::warn!("the saved sums are damaged; the records are counted again"),
         Err(error) if is_damage(&error) => {
-            tracing::warn!(%error, "the saved sums are damaged; the records are counted again")
+            log::warn!(%error, "the saved sums are damaged; the records are counted again")
         }
         Err(error) => return Err(error),
     }

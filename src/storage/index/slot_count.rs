@@ -1,17 +1,17 @@
 //! The totals of a slot: its keys, tombstones and bytes.
 
-use crate::types::{Key, Record};
+use a3_types::{Key, Record};
 
 /// The share of one row in the totals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::storage) struct RowSize {
-    pub(in crate::storage) tombstone: bool,
+pub(crate) struct RowSize {
+    pub(crate) tombstone: bool,
     /// Bytes of key, content type and value.
-    pub(in crate::storage) bytes: u64,
+    pub(crate) bytes: u64,
 }
 
 impl RowSize {
-    pub(in crate::storage) fn of(key: &Key, record: &Record) -> Self {
+    pub(crate) fn of(key: &Key, record: &Record) -> Self {
         let bytes = key.as_bytes().len() as u64 + record.content_bytes() as u64;
         Self { tombstone: record.is_tombstone(), bytes }
     }
@@ -19,14 +19,14 @@ impl RowSize {
 
 /// The totals of a slot, or the change that a commit makes to them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::storage) struct SlotCount {
+pub(crate) struct SlotCount {
     pub(super) keys: i64,
     pub(super) tombstones: i64,
     pub(super) bytes: i64,
 }
 
 impl SlotCount {
-    pub(in crate::storage) fn add(&mut self, size: RowSize, sign: i64) {
+    pub(crate) fn add(&mut self, size: RowSize, sign: i64) {
         if size.tombstone {
             self.tombstones += sign;
         } else {

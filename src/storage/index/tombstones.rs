@@ -12,25 +12,25 @@
 //!
 //! Caveat: a tombstone whose entry in the list was damaged stays until the key is written again.
 
-use rusqlite::{Connection, OptionalExtension, Row, params};
-
-use crate::protocol::repair::purge::{self, UNSETTLED_MAX};
-use crate::storage::engine::Batch;
-use crate::storage::engine::register::{self, RegisterHead, RegisterReadError};
-use crate::storage::engine::row::{self, LoadedRow};
-use crate::storage::metrics::Metrics;
-use crate::storage::pool::ChunkedScan;
-use crate::types::{
+use a3_protocol::repair::purge::{self, UNSETTLED_MAX};
+use a3_types::{
     DropRequest, Floor, Hlc, Key, Record, Register, SealResult, Slot, SlotFloor, SlotSet,
     SlotSurvey, Token, Version,
 };
+use rusqlite::{Connection, OptionalExtension, Row, params};
+
+use crate::engine::Batch;
+use crate::engine::register::{self, RegisterHead, RegisterReadError};
+use crate::engine::row::{self, LoadedRow};
+use crate::metrics::Metrics;
+use crate::pool::ChunkedScan;
 
 /// Limit of rows in one chunk: one or two milliseconds of a connection's time.
 const ROWS_MAX: usize = 2048;
 /// Limit of the values that one chunk reads, in bytes.
 const BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// Limit of keys dropped in one transaction. Other writes are committed between two of them.
-pub(in crate::storage) const DROP_STEP: usize = 256;
+pub(crate) const DROP_STEP: usize = 256;
 
 const PUT: &str = "REPLACE INTO tombstones VALUES (?1, ?2, ?3)";
 const DELETE: &str = "DELETE FROM tombstones WHERE slot = ?1 AND written = ?2 AND key = ?3";
@@ -47,7 +47,7 @@ const HINTS: &str = "SELECT target, slot, key, ifnull(written, hlc) FROM hints \
 
 impl Batch<'_> {
     /// Updates the list when `new` replaces `old`. Either may be missing.
-    pub(in crate::storage) fn update_tombstones(
+    pub(crate) fn update_tombstones(
         &self,
         token: Token,
         key: &Key,
@@ -69,7 +69,7 @@ impl Batch<'_> {
         Ok(())
     }
 
-    pub(in crate::storage) fn delete_tombstone_entry(
+    pub(crate) fn delete_tombstone_entry(
         &self,
         slot: Slot,
         written: Hlc,
@@ -89,15 +89,15 @@ fn hlc_of(row: &Row<'_>, column: usize) -> rusqlite::Result<Hlc> {
 }
 
 /// The scan for a [`SlotSurvey`].
-pub(in crate::storage) struct SurveyScan {
-    pub(in crate::storage) found: SlotSurvey,
+pub(crate) struct SurveyScan {
+    pub(crate) found: SlotSurvey,
     counted: bool,
     after: Vec<u8>,
 }
 
 impl SurveyScan {
     /// `tombstones` is the count in memory, if it is known.
-    pub(in crate::storage) fn new(slot: Slot, floor: Floor, tombstones: Option<u64>) -> Self {
+    pub(crate) fn new(slot: Slot, floor: Floor, tombstones: Option<u64>) -> Self {
         let found = SlotSurvey {
             tombstones: tombstones.unwrap_or_default(),
             ..SlotSurvey::empty(slot, floor)
@@ -140,15 +140,15 @@ impl ChunkedScan for SurveyScan {
 }
 
 /// Finds the greatest version among a slot's tombstones that were written up to a time.
-pub(in crate::storage) struct GreatestTombstoneScan {
-    pub(in crate::storage) found: Version,
+pub(crate) struct GreatestTombstoneScan {
+    pub(crate) found: Version,
     slot: Slot,
     up_to: Hlc,
     after: (i64, Vec<u8>),
 }
 
 impl GreatestTombstoneScan {
-    pub(in crate::storage) fn new(slot: Slot, up_to: Hlc) -> Self {
+    pub(crate) fn new(slot: Slot, up_to: Hlc) -> Self {
         Self { found: Version::default(), slot, up_to, after: (-1, Vec::new()) }
     }
 }
@@ -177,14 +177,14 @@ impl ChunkedScan for GreatestTombstoneScan {
 }
 
 /// Finds the slots with hints that were written up to a time.
-pub(in crate::storage) struct HintedSlotsScan {
-    pub(in crate::storage) found: SlotSet,
+pub(crate) struct HintedSlotsScan {
+    pub(crate) found: SlotSet,
     up_to: Hlc,
     after: (i64, i64, Vec<u8>),
 }
 
 impl HintedSlotsScan {
-    pub(in crate::storage) fn new(up_to: Hlc) -> Self {
+    pub(crate) fn new(up_to: Hlc) -> Self {
         Self { found: SlotSet::NONE, up_to, after: (-1, -1, Vec::new()) }
     }
 }
@@ -212,14 +212,14 @@ impl ChunkedScan for HintedSlotsScan {
 }
 
 /// Finds the registers of a slot that a seal leaves unsettled.
-pub(in crate::storage) struct UnsettledScan {
-    pub(in crate::storage) found: SealResult,
+pub(crate) struct UnsettledScan {
+    pub(crate) found: SealResult,
     floor: SlotFloor,
     after: Vec<u8>,
 }
 
 impl UnsettledScan {
-    pub(in crate::storage) fn new(slot: Slot, floor: SlotFloor) -> Self {
+    pub(crate) fn new(slot: Slot, floor: SlotFloor) -> Self {
         Self { found: SealResult::empty(slot), floor, after: Vec::new() }
     }
 
@@ -294,11 +294,11 @@ impl ChunkedScan for UnsettledScan {
 }
 
 /// A key that may be dropped, as stored, and the time of its entry in the list.
-pub(in crate::storage) type PurgeCandidate = (Vec<u8>, Option<Hlc>);
+pub(crate) type PurgeCandidate = (Vec<u8>, Option<Hlc>);
 
 /// Finds the keys that may be dropped. A chunk ends at [`DROP_STEP`] of them.
-pub(in crate::storage) struct PurgeCandidateScan {
-    pub(in crate::storage) found: Vec<PurgeCandidate>,
+pub(crate) struct PurgeCandidateScan {
+    pub(crate) found: Vec<PurgeCandidate>,
     drop: DropRequest,
     from: PurgeScanPosition,
 }
@@ -309,7 +309,7 @@ enum PurgeScanPosition {
 }
 
 impl PurgeCandidateScan {
-    pub(in crate::storage) fn new(drop: DropRequest) -> Self {
+    pub(crate) fn new(drop: DropRequest) -> Self {
         Self { found: Vec::new(), drop, from: PurgeScanPosition::Listed(-1, Vec::new()) }
     }
 }

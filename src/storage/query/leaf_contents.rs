@@ -5,18 +5,18 @@
 //! between. A row that changes meanwhile is listed in its old or its new state. A new row before
 //! the position reached is not listed.
 
+use a3_ports::{LeafContents, RecordPage, StoreError};
+use a3_types::{Key, Leaf, Slot, TokenSeed};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Row, params};
 
 use super::slot_walk::{self, RowPlacement, SlotWalk};
-use crate::ports::{LeafContents, RecordPage, StoreError};
-use crate::storage::engine::register;
-use crate::storage::engine::row::{self, COLUMN_LARGE, LoadedRow};
-use crate::storage::index::counters::Counters;
-use crate::storage::metrics::Metrics;
-use crate::storage::pool::ChunkedScan;
-use crate::storage::reader::{PageBuilder, damaged};
-use crate::types::{Key, Leaf, Slot, TokenSeed};
+use crate::engine::register;
+use crate::engine::row::{self, COLUMN_LARGE, LoadedRow};
+use crate::index::counters::Counters;
+use crate::metrics::Metrics;
+use crate::pool::ChunkedScan;
+use crate::reader::{PageBuilder, damaged};
 
 /// Limit of rows in one chunk: one or two milliseconds of a connection's time.
 const ROWS_MAX: usize = 2048;
@@ -24,7 +24,7 @@ const ROWS_MAX: usize = 2048;
 const BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// Reads some leaves of one slot. If these are all leaves, it checks the registers, too.
-pub(in crate::storage) struct LeafScan {
+pub(crate) struct LeafScan {
     seed: TokenSeed,
     slot: Slot,
     leaves: [bool; Leaf::IN_SLOT],
@@ -37,7 +37,7 @@ pub(in crate::storage) struct LeafScan {
 
 impl LeafScan {
     /// Ignores leaves of other slots.
-    pub(in crate::storage) fn new(seed: TokenSeed, slot: Slot, leaves: &[Leaf]) -> Self {
+    pub(crate) fn new(seed: TokenSeed, slot: Slot, leaves: &[Leaf]) -> Self {
         let mut wanted = [false; Leaf::IN_SLOT];
         leaves
             .iter()
@@ -48,7 +48,7 @@ impl LeafScan {
     }
 
     /// Returns the contents, sorted by token.
-    pub(in crate::storage) fn finish(mut self, counters: &Counters) -> LeafContents {
+    pub(crate) fn finish(mut self, counters: &Counters) -> LeafContents {
         if !self.found.strays.is_empty() {
             // The hash tree still includes the original keys of these rows.
             counters.mark_uncertain(self.slot);
@@ -154,7 +154,7 @@ fn load(
 
 /// Returns the records of these keys up to the limits of a page, and how many keys were looked up.
 /// Damaged records are counted, but not returned.
-pub(in crate::storage) fn records(
+pub(crate) fn records(
     conn: &Connection,
     metrics: &Metrics,
     keys: &[(Slot, Key)],

@@ -1,5 +1,5 @@
 //! Reads over many rows, each row verified.
 
-pub(super) mod leaf_contents;
-pub(super) mod scan;
-pub(super) mod slot_walk;
+pub(crate) mod leaf_contents;
+pub(crate) mod scan;
+pub(crate) mod slot_walk;

@@ -16,16 +16,16 @@
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 
+use a3_ports::StoreError;
+use a3_protocol::listing::{ScanPageBuilder, ScanStep, behind};
+use a3_types::{Key, NodeNum, RecordInfo, ScanPage, ScanRequest, Slot, SlotSet, TokenSeed};
 use bytes::Bytes;
 use rusqlite::{Connection, params};
 
 use super::slot_walk::{self, RowPlacement, SlotWalk};
-use crate::ports::StoreError;
-use crate::protocol::listing::{ScanPageBuilder, ScanStep, behind};
-use crate::storage::engine::row::{self, AFTER_RECORD, LoadedRow, RowInfo, load};
-use crate::storage::metrics::Metrics;
-use crate::storage::reader::{damaged, key_of};
-use crate::types::{Key, NodeNum, RecordInfo, ScanPage, ScanRequest, Slot, SlotSet, TokenSeed};
+use crate::engine::row::{self, AFTER_RECORD, LoadedRow, RowInfo, load};
+use crate::metrics::Metrics;
+use crate::reader::{damaged, key_of};
 
 /// Limit of rows in a chunk.
 const CHUNK_MAX: usize = 64;
@@ -34,7 +34,7 @@ const CHUNK_MAX: usize = 64;
 ///
 /// # Errors
 /// [`StoreError::Damaged`] if the page cannot be read.
-pub(in crate::storage) fn page(
+pub(crate) fn page(
     conn: &Connection,
     metrics: &Metrics,
     seed: Option<TokenSeed>,

@@ -11,16 +11,16 @@
 //! Caveat: if a large value is not read, its row's key is only compared with the slot. One damaged
 //! key in 256 passes that, until a scrub reads the value.
 
+use a3_types::{HashSum, Key, Leaf, Slot, Token, TokenSeed};
 use rusqlite::{Connection, OptionalExtension, Row, ffi, params};
 
-use crate::storage::engine::Batch;
-use crate::storage::engine::row::{self, AFTER_RECORD, COLUMN_LARGE, LoadedRow};
-use crate::storage::index::hashtree::HashTreeChange;
-use crate::storage::index::slot_count::SlotCount;
-use crate::types::{HashSum, Key, Leaf, Slot, Token, TokenSeed};
+use crate::engine::Batch;
+use crate::engine::row::{self, AFTER_RECORD, COLUMN_LARGE, LoadedRow};
+use crate::index::hashtree::HashTreeChange;
+use crate::index::slot_count::SlotCount;
 
 /// The place of a row in a walk through a slot.
-pub(in crate::storage) enum RowPlacement {
+pub(crate) enum RowPlacement {
     /// In the slot, with a key of this token.
     Here(Token),
     /// A stray: its slot and key do not belong together.
@@ -30,7 +30,7 @@ pub(in crate::storage) enum RowPlacement {
 }
 
 /// A walk through one slot. [`SlotWalk::place`] gets each row of [`row::WALK_OUTLINES`] in turn.
-pub(in crate::storage) struct SlotWalk {
+pub(crate) struct SlotWalk {
     seed: TokenSeed,
     slot: Slot,
     last: (i64, Vec<u8>),
@@ -40,7 +40,7 @@ pub(in crate::storage) struct SlotWalk {
 
 impl SlotWalk {
     /// Starts after this key. Empty bytes are the start of the slot.
-    pub(in crate::storage) fn new(seed: TokenSeed, slot: Slot, after: &[u8]) -> Self {
+    pub(crate) fn new(seed: TokenSeed, slot: Slot, after: &[u8]) -> Self {
         Self { seed, slot, last: (slot.0.into(), after.to_vec()), included: false }
     }
 
@@ -53,7 +53,7 @@ impl SlotWalk {
     ///
     /// # Errors
     /// If the row is out of order, or its key is invalid.
-    pub(in crate::storage) fn place(&mut self, row: &Row<'_>) -> rusqlite::Result<RowPlacement> {
+    pub(crate) fn place(&mut self, row: &Row<'_>) -> rusqlite::Result<RowPlacement> {
         let (slot, name) = slot_and_key(row)?;
         let (last_slot, last) = &mut self.last;
         let order = (*last_slot, &last[..]).cmp(&(slot, name));
@@ -75,7 +75,7 @@ impl SlotWalk {
 }
 
 /// Returns slot and key as stored.
-pub(in crate::storage) fn slot_and_key<'a>(row: &'a Row<'_>) -> rusqlite::Result<(i64, &'a [u8])> {
+pub(crate) fn slot_and_key<'a>(row: &'a Row<'_>) -> rusqlite::Result<(i64, &'a [u8])> {
     let name = row.get_ref(AFTER_RECORD)?.as_blob();
     let slot = row.get_ref(AFTER_RECORD + 1)?.as_i64();
     slot.ok().zip(name.ok()).ok_or_else(|| unsound("the key of a record is invalid"))
@@ -87,7 +87,7 @@ fn unsound(what: &str) -> rusqlite::Error {
 
 /// Whether a key that a search did not find is certainly absent. A row whose key was damaged is
 /// still at its old position, and a search for that key ends beside it.
-pub(in crate::storage) fn is_absent(
+pub(crate) fn is_absent(
     conn: &Connection,
     seed: TokenSeed,
     slot: Slot,
@@ -133,7 +133,7 @@ pub(super) fn is_intact(row: &Row<'_>, seed: TokenSeed) -> rusqlite::Result<bool
 impl Batch<'_> {
     /// Deletes those of these rows that are still damaged. Their share of the hash sums is unknown,
     /// so the slot is recounted.
-    pub(in crate::storage) fn discard(
+    pub(crate) fn discard(
         &mut self,
         seed: TokenSeed,
         slot: Slot,

@@ -22,7 +22,7 @@ pub enum SyncMode {
 
 /// The purpose of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::storage) enum Role {
+pub(crate) enum Role {
     /// Creates the file and migrates its schema.
     Writer(SyncMode),
     /// Serves reads, through a memory-mapped file.
@@ -33,7 +33,7 @@ pub(in crate::storage) enum Role {
 }
 
 /// The size of a database page, in bytes. Chosen by docs/decisions/0001-record-table.md.
-pub(in crate::storage) const PAGE_BYTES: u64 = 4096;
+pub(crate) const PAGE_BYTES: u64 = 4096;
 /// The page cache of a connection, in KiB. The operating system caches the rest.
 const CACHE_KIB: i64 = 2048;
 /// The writer's page cache, in KiB. The writer often reads pages that it changed a moment ago. They
@@ -47,7 +47,7 @@ const BUSY: Duration = Duration::from_secs(5);
 const CHECKPOINT_BUSY: Duration = Duration::from_millis(100);
 
 /// Opens the database for a role.
-pub(in crate::storage) fn open(path: &Path, role: Role) -> Result<Connection, MigrationError> {
+pub(crate) fn open(path: &Path, role: Role) -> Result<Connection, MigrationError> {
     let access = match role {
         Role::Writer(_) => OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE,
         Role::Checkpointer => OpenFlags::SQLITE_OPEN_READ_WRITE,
@@ -91,15 +91,12 @@ pub(in crate::storage) fn open(path: &Path, role: Role) -> Result<Connection, Mi
 /// Makes the connection leave the log as it is when it closes. After a failed sync, the
 /// operating system may have forgotten what it could not write. So this process must not copy
 /// the log into the database.
-pub(in crate::storage) fn leave_log(conn: &Connection) {
+pub(crate) fn leave_log(conn: &Connection) {
     // This fails only for a connection that cannot be closed, either.
     let _ = conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true);
 }
 
-pub(in crate::storage) fn set_synchronous(
-    conn: &Connection,
-    durability: SyncMode,
-) -> rusqlite::Result<()> {
+pub(crate) fn set_synchronous(conn: &Connection, durability: SyncMode) -> rusqlite::Result<()> {
     let level = match durability {
         SyncMode::Full => "FULL",
         SyncMode::Normal => "NORMAL",

@@ -4,17 +4,17 @@
 //! - Node, instance and generation never change.
 //! - The identity in memory is on disk, too.
 
+use a3_ports::{IdentityUpdate, StoreError};
+use a3_types::Identity;
 use parking_lot::Mutex;
 
 use super::data_dir::DataDir;
-use crate::ports::{IdentityUpdate, StoreError};
-use crate::storage::files::is_out_of_room;
-use crate::storage::status::StoreStatus;
-use crate::types::Identity;
+use crate::files::is_out_of_room;
+use crate::status::StoreStatus;
 
 /// Applies the update and saves the identity. Runs on the writer thread, so that each
 /// update sees those before it.
-pub(in crate::storage) fn update(
+pub(crate) fn update(
     dir: &DataDir,
     current: &Mutex<Identity>,
     status: &StoreStatus,

@@ -21,11 +21,11 @@ const MIGRATIONS: &[&str] = &[
 ];
 
 /// The schema that this program writes.
-pub(in crate::storage) const KNOWN: u32 = MIGRATIONS.len() as u32;
+pub(crate) const KNOWN: u32 = MIGRATIONS.len() as u32;
 
 /// Why a file could not be migrated. The file is unchanged.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::storage) enum MigrationError {
+pub(crate) enum MigrationError {
     #[error("the file has schema {found}, but this program supports schemas up to {KNOWN}")]
     Newer { found: u32 },
     #[error(transparent)]
@@ -34,7 +34,7 @@ pub(in crate::storage) enum MigrationError {
 
 /// Migrates the file to [`KNOWN`] in one transaction. After a crash it has the old
 /// schema or the new one.
-pub(in crate::storage) fn migrate(conn: &mut Connection) -> Result<(), MigrationError> {
+pub(crate) fn migrate(conn: &mut Connection) -> Result<(), MigrationError> {
     let found: u32 = conn.pragma_query_value(None, "user_version", |row| row.get(0))?;
     if found > KNOWN {
         return Err(MigrationError::Newer { found });

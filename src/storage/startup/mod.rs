@@ -1,24 +1,24 @@
 //! From a data directory to a database that can be trusted: the existing one, or an
 //! empty one in its place.
 
-pub(super) mod connection;
-pub(super) mod data_dir;
-pub(super) mod identity;
-pub(super) mod migrations;
-pub(super) mod page_check;
-pub(super) mod renewal;
+pub(crate) mod connection;
+pub(crate) mod data_dir;
+pub(crate) mod identity;
+pub(crate) mod migrations;
+pub(crate) mod page_check;
+pub(crate) mod renewal;
 
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
+use a3_ports::Entropy;
+use a3_types::{ClusterId, Identity, NodeNum, Renewal};
 use rustix::fs::{FlockOperation, fcntl_lock};
 
 use super::engine::{Engine, singletons};
 use super::files::{is_out_of_room, sync_directory};
-use crate::ports::Entropy;
-use crate::types::{ClusterId, Identity, NodeNum, Renewal};
 use connection::SyncMode;
 use data_dir::DataDir;
 use migrations::KNOWN;
@@ -74,11 +74,11 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    pub(super) fn damaged(path: &Path, error: &crate::ports::StoreError) -> Self {
+    pub(crate) fn damaged(path: &Path, error: &a3_ports::StoreError) -> Self {
         OpenError::Damaged { path: path.to_owned(), reason: error.to_string() }
     }
 
-    pub(super) fn sqlite(path: &Path, error: &rusqlite::Error) -> Self {
+    pub(crate) fn sqlite(path: &Path, error: &rusqlite::Error) -> Self {
         let (path, reason) = (path.to_owned(), error.to_string());
         if page_check::is_unsound(error) {
             OpenError::Damaged { path, reason }
@@ -91,7 +91,7 @@ impl OpenError {
 /// Opens the database, and sets a damaged one aside. Notes on disk that the directory is in
 /// use, so that the loss of any later write is noticed. Returns whether the page check is
 /// complete, or not needed.
-pub(super) fn open(
+pub(crate) fn open(
     dir: &DataDir,
     options: &Options,
     now_ms: u64,

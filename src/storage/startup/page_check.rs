@@ -14,13 +14,14 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::Path;
 
+use a3_ports::log;
 use rusqlite::{Connection, ErrorCode};
 
 use super::migrations;
-use crate::storage::engine::batch_error::is_damage;
-use crate::storage::engine::floors::FloorTable;
-use crate::storage::engine::{singletons, tokens};
-use crate::storage::status::StoreStatus;
+use crate::engine::batch_error::is_damage;
+use crate::engine::floors::FloorTable;
+use crate::engine::{singletons, tokens};
+use crate::status::StoreStatus;
 
 /// Files up to this many bytes are checked at every start, which takes little time.
 const ALWAYS_BYTES: u64 = 64 * 1024 * 1024;
@@ -47,7 +48,7 @@ const HEADER_LATER: [(usize, &[u8]); 2] = [(44, &[0, 0, 0, 4]), (56, &[0, 0, 0, 
 ///
 /// # Errors
 /// If the file cannot be read.
-pub(in crate::storage) fn header(path: &Path) -> io::Result<Option<&'static str>> {
+pub(crate) fn header(path: &Path) -> io::Result<Option<&'static str>> {
     let mut bytes = Vec::with_capacity(100);
     File::open(path)?.take(100).read_to_end(&mut bytes)?;
     let part = |at: usize, len: usize| bytes.get(at..at + len);
@@ -71,10 +72,7 @@ pub(super) fn is_worth_walking(bytes: u64, unclean: bool) -> bool {
 ///
 /// # Errors
 /// If the database cannot be read for another reason than damage.
-pub(in crate::storage) fn contents(
-    conn: &Connection,
-    walk: bool,
-) -> rusqlite::Result<Option<String>> {
+pub(crate) fn contents(conn: &Connection, walk: bool) -> rusqlite::Result<Option<String>> {
     match examine(conn, walk) {
         Err(error) if is_unsound(&error) => Ok(Some(error.to_string())),
         other => other,
@@ -108,7 +106,7 @@ fn examine(conn: &Connection, walk: bool) -> rusqlite::Result<Option<String>> {
 ///
 /// # Errors
 /// If the pages cannot be read.
-pub(in crate::storage) fn walk_pages(conn: &Connection) -> rusqlite::Result<Option<String>> {
+pub(crate) fn walk_pages(conn: &Connection) -> rusqlite::Result<Option<String>> {
     // Not `quick_check`: it ignores rows of a `WITHOUT ROWID` table that are out of order.
     let found: String = conn.query_row("PRAGMA integrity_check(1)", [], |row| row.get(0))?;
     Ok((found != "ok").then(|| found.replace('\n', " ")))
@@ -119,28 +117,29 @@ pub(in crate::storage) fn walk_pages(conn: &Connection) -> rusqlite::Result<Opti
 /// thread; an interrupt ends the check.
 ///
 /// Caveat: the check holds one snapshot, so the log exceeds its limit by what is written meanwhile.
-pub(in crate::storage) fn run(conn: &Connection, status: &StoreStatus) {
+pub(crate) fn run(conn: &Connection, status: &StoreStatus) {
     let started = tokio::time::Instant::now();
     match walk_pages(conn) {
-        Ok(None) => tracing::info!(took = ?started.elapsed(), "checked all pages of the database"),
+        Ok(None) => log::info!(took = ?started.elapsed(), "checked all pages of the database"),
         Ok(Some(what)) => status.stop_for_damage(&what),
         Err(error) if is_damage(&error) => status.stop_for_damage(&error.to_string()),
         Err(error) if error.sqlite_error_code() == Some(ErrorCode::OperationInterrupted) => {}
-        Err(error) => tracing::warn!(%error, "cannot check the pages of the database"),
+        Err(error) => log::warn!(%error, "cannot check the pages of the database"),
     }
 }
 
 /// Whether the error of one of this program's statements means that the database is damaged.
-pub(in crate::storage) fn is_unsound(error: &rusqlite::Error) -> bool {
+pub(crate) fn is_unsound(error: &rusqlite::Error) -> bool {
     // `SQLITE_ERROR`: the schema lacks a name that the statement uses.
     is_damage(error) || error.sqlite_error_code() == Some(ErrorCode::Unknown)
 }
 
 #[cfg(test)]
 mod tests {
+    use a3_types::NodeNum;
+
     use super::*;
-    use crate::storage::{Engine, SyncMode};
-    use crate::types::NodeNum;
+    use crate::{Engine, SyncMode};
 
     #[test]
     fn damaged_header_is_detected() {
@@ -184,7 +183,8 @@ mod tests {
         engine.conn.execute_batch(&["key-a", "key-b", "key-c"].map(row).concat()).unwrap();
         drop(engine);
         let walked = |replaceable| {
-            let status = StoreStatus::new(std::sync::Arc::new(crate::system::SystemClock), 0);
+            let status =
+                StoreStatus::new(std::sync::Arc::new(crate::tests::system::SystemClock), 0);
             status.set_replaceable(replaceable);
             run(&Connection::open(&path).unwrap(), &status);
             status.damage()

@@ -5,14 +5,14 @@
 
 use std::path::Path;
 
+use a3_ports::{Entropy, log};
+use a3_types::{Identity, InstanceId, Renewal, Slot};
 use rusqlite::Connection;
 
 use super::connection;
-use crate::ports::Entropy;
-use crate::storage::OpenError;
-use crate::storage::backup::{Kept, delete_promises};
-use crate::storage::engine::singletons;
-use crate::types::{Identity, InstanceId, Renewal, Slot};
+use crate::OpenError;
+use crate::backup::{Kept, delete_promises};
+use crate::engine::singletons;
 
 /// Deletes the node's promises, except for slots that no other node has. Hints stay: one may be the
 /// only copy of an acknowledged write, and an old hint does no harm when it is delivered. The
@@ -21,7 +21,7 @@ use crate::types::{Identity, InstanceId, Renewal, Slot};
 /// # Errors
 /// [`OpenError::Damaged`] if the database is damaged, and [`OpenError::Sqlite`] if
 /// it cannot be written.
-pub(in crate::storage) fn forget_promises(
+pub(crate) fn forget_promises(
     database: &Path,
     conn: &Connection,
     keeps_instance_above: Option<u64>,
@@ -56,7 +56,7 @@ pub(super) fn renewed(identity: Identity, entropy: &dyn Entropy) -> Identity {
         }
         Some(Renewal::Forget { .. }) => {
             let new = identity.successor(InstanceId(entropy.uuid()));
-            tracing::warn!(
+            log::warn!(
                 was = %identity.instance, instance = %new.instance,
                 "{} starts as a new instance and keeps its records", new.node
             );

@@ -7,6 +7,8 @@ use std::io;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
+use a3_ports::{ChangeLog, Clock, Entropy, StoreFuture, log};
+use a3_types::{DiskFault, Identity, TokenSeed};
 use parking_lot::Mutex;
 use rusqlite::{Connection, InterruptHandle};
 
@@ -26,8 +28,6 @@ use super::startup::{self, OpenError, Options, page_check};
 use super::status::StoreStatus;
 use super::threads::{join, thread};
 use super::writer::{WriteQueue, WriterThread, change_through};
-use crate::ports::{ChangeLog, Clock, Entropy, StoreFuture};
-use crate::types::{DiskFault, Identity, TokenSeed};
 
 /// Limit of reader threads.
 const READERS_MAX: usize = 4;
@@ -41,12 +41,12 @@ fn readers() -> usize {
 
 /// The store of a node, with its threads.
 pub struct SqliteStore {
-    pub(super) writes: Arc<WriteQueue>,
+    pub(crate) writes: Arc<WriteQueue>,
     reads: Arc<ReadQueue>,
-    pub(super) pool: Arc<ReadPool>,
+    pub(crate) pool: Arc<ReadPool>,
     status: Arc<StoreStatus>,
-    pub(super) book: Arc<Counters>,
-    pub(super) floors: Arc<FloorTable>,
+    pub(crate) book: Arc<Counters>,
+    pub(crate) floors: Arc<FloorTable>,
     changes: Arc<ChangeLog>,
     identity: Arc<Mutex<Identity>>,
     checkpointer: Arc<Checkpointer>,
@@ -215,7 +215,7 @@ impl SqliteStore {
             // If this is unknown, the next start treats the stop as unclean.
             let checkpointed = last.as_ref().is_some_and(|(_, checkpointed)| *checkpointed);
             if let Err(error) = threads.dir.closed(&self.identity.lock(), checkpointed, damage) {
-                tracing::warn!(%error, "cannot record the stop of the node on disk");
+                log::warn!(%error, "cannot record the stop of the node on disk");
             }
         }
         // SQLite deletes the log here. The identity file must record the clean stop before that:
@@ -230,7 +230,7 @@ impl SqliteStore {
         self.status.set_fault(fault);
     }
 
-    pub(super) fn change(&self, change: Mutation) -> StoreFuture<MutationOutcome> {
+    pub(crate) fn change(&self, change: Mutation) -> StoreFuture<MutationOutcome> {
         change_through(&self.writes, change)
     }
 }
@@ -244,7 +244,7 @@ struct Connections {
 }
 
 /// Returns the seed of the store's tokens; `None` before the node belongs to a cluster.
-pub(super) fn seed_of(identity: &Identity) -> Option<TokenSeed> {
+pub(crate) fn seed_of(identity: &Identity) -> Option<TokenSeed> {
     identity.cluster.map(TokenSeed::of)
 }
 

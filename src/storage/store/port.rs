@@ -2,33 +2,33 @@
 
 use std::sync::Arc;
 
+use a3_ports::{
+    Backup, BackupError, ChangeLog, Hint, HintTotals, IdentityUpdate, LeafContents, RecordPage,
+    ReplicaReply, SlotEntry, SlotPage, Store, StoreError, StoreFuture, StoreTotals, Submission,
+    Submissions,
+};
+use a3_protocol::access::{AccessList, ListedToken};
+use a3_types::{
+    AccessId, Floor, HashSum, Hlc, Identity, Key, Leaf, NodeNum, Record, ResultId, ScanPage,
+    ScanRequest, Slot, SlotSet, StoredResult, Token, Topology, Version, Vitals, Vote,
+};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use smallvec::SmallVec;
 use tokio::sync::oneshot;
 
 use super::{SqliteStore, seed_of};
-use crate::ports::{
-    Backup, BackupError, ChangeLog, Hint, HintTotals, IdentityUpdate, LeafContents, RecordPage,
-    ReplicaReply, SlotEntry, SlotPage, Store, StoreError, StoreFuture, StoreTotals, Submission,
-    Submissions,
-};
-use crate::protocol::access::{AccessList, ListedToken};
-use crate::storage::backup::BackupSource;
-use crate::storage::engine::{
+use crate::backup::BackupSource;
+use crate::engine::{
     Mutation, MutationOutcome, change_of, drop_slots, results, singletons, slot_transfer, tokens,
 };
-use crate::storage::files;
-use crate::storage::index::expiry;
-use crate::storage::query::leaf_contents::{self, LeafScan};
-use crate::storage::query::scan;
-use crate::storage::reader::{self, PointRead, damaged};
-use crate::storage::startup::identity;
-use crate::storage::writer::{MutationJob, MutationReplyTo, change_through, done, dropped};
-use crate::types::{
-    AccessId, Floor, HashSum, Hlc, Identity, Key, Leaf, NodeNum, Record, ResultId, ScanPage,
-    ScanRequest, Slot, SlotSet, StoredResult, Token, Topology, Version, Vitals, Vote,
-};
+use crate::files;
+use crate::index::expiry;
+use crate::query::leaf_contents::{self, LeafScan};
+use crate::query::scan;
+use crate::reader::{self, PointRead, damaged};
+use crate::startup::identity;
+use crate::writer::{MutationJob, MutationReplyTo, change_through, done, dropped};
 
 /// Limit of queued mutations, and of queued reads. More are rejected as `Overloaded`.
 const WAITING_MAX: usize = 65_536;

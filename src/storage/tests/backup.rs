@@ -2,17 +2,17 @@
 
 use std::path::PathBuf;
 
+use a3_ports::{Backup, BackupError, PurgeStore};
+use a3_types::{
+    Accepted, Announcement, Ballot, Epoch, Features, Floor, IdempotencyHistory, InstanceId, OpId,
+    Topology,
+};
 use ring::digest::{SHA256, digest};
 
 use super::damage::wait_for;
 use super::rare::{eventually, wait};
 use super::register::ballot;
 use super::*;
-use crate::ports::{Backup, BackupError, PurgeStore};
-use crate::types::{
-    Accepted, Announcement, Ballot, Epoch, Features, Floor, IdempotencyHistory, InstanceId, OpId,
-    Topology,
-};
 
 fn topology(members: u16, rf: u8) -> Topology {
     let founder = |n: u16| Announcement {
@@ -26,7 +26,7 @@ fn topology(members: u16, rf: u8) -> Topology {
         rf,
         features: Features::SUPPORTED,
     };
-    crate::protocol::topology::bootstrap::first_topology(
+    a3_protocol::topology::bootstrap::first_topology(
         &(1..=members).map(founder).collect::<Vec<_>>(),
         cluster(),
     )
@@ -64,7 +64,7 @@ pub(super) fn store(dir: &Path, members: u16, rf: u8) -> Arc<SqliteStore> {
     store
 }
 
-pub(super) fn slot(text: &str) -> crate::types::Slot {
+pub(super) fn slot(text: &str) -> a3_types::Slot {
     key(text).token(seed()).slot()
 }
 
@@ -112,7 +112,7 @@ impl Kept {
     }
 
     pub(super) fn restore(&self) -> Result<Restored, RestoreError> {
-        restore(&self.options, &SystemEntropy::default())
+        restore(&self.options, &Distinct)
     }
 
     fn refused(&self) -> String {
@@ -273,7 +273,7 @@ fn backup_is_exported_without_a_cluster() {
     let odd = Key::new(vec![0xff, 0xfe]).unwrap();
     let content = Content::Value {
         bytes: vec![0x80].into(),
-        content_type: Some(crate::types::ContentType::new(b"image/png".to_vec()).unwrap()),
+        content_type: Some(a3_types::ContentType::new(b"image/png".to_vec()).unwrap()),
         expires_at_ms: Some(99),
     };
     ask(&*store, ReplicaRequest::Write { key: odd.clone(), record: record(&odd, 5, content) });

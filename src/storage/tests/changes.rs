@@ -1,8 +1,9 @@
 //! The change log has everything that was stored, in that order, and nothing else.
 
+use a3_ports::ChangeLog;
+use a3_types::{ChangeKind, KeyChange, LogPosition};
+
 use super::*;
-use crate::ports::ChangeLog;
-use crate::types::{ChangeKind, KeyChange, LogPosition};
 
 fn changes_in(log: &ChangeLog) -> Vec<(String, u64, ChangeKind)> {
     let page = log.all(LogPosition { boot: log.head().boot, seq: 0 });

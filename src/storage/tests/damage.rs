@@ -1,11 +1,12 @@
 //! A member's database that was truncated, changed or lost is set aside. The node
 //! never serves what it lost.
 
-use super::*;
-use crate::ports::Refusal;
-use crate::storage::startup::data_dir::STORE_SET_ASIDE;
-use crate::types::Identity;
+use a3_ports::Refusal;
+use a3_types::Identity;
 use metrics_exporter_prometheus::PrometheusBuilder;
+
+use super::*;
+use crate::startup::data_dir::STORE_SET_ASIDE;
 
 const KEYS: usize = 400;
 
@@ -144,8 +145,7 @@ fn damaged_database_of_a_single_node_stays_in_place() {
     let mut bytes = std::fs::read(&file).unwrap();
     bytes[0] ^= 1;
     std::fs::write(&file, &bytes).unwrap();
-    let refused =
-        SqliteStore::open(options(dir.path()), Arc::new(SystemClock), &SystemEntropy::default());
+    let refused = SqliteStore::open(options(dir.path()), Arc::new(SystemClock), &Distinct);
     assert!(matches!(refused, Err(OpenError::Damaged { .. })));
     assert_eq!((std::fs::read(&file).unwrap(), kept(dir.path())), (bytes, vec![]));
 }

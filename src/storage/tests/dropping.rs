@@ -1,11 +1,12 @@
 //! Dropping whole slots: nothing of them remains, and nothing else changes.
 
+use a3_ports::PurgeStore;
+use a3_types::{Ballot, Floor, HashSum, Slot, SlotSet};
+
 use super::rare::{eventually, wait};
 use super::register::{accepted, ballot};
 use super::*;
-use crate::ports::PurgeStore;
-use crate::storage::engine::drop_slots::ROWS_MAX;
-use crate::types::{Ballot, Floor, HashSum, Slot, SlotSet};
+use crate::engine::drop_slots::ROWS_MAX;
 
 /// The slot that is dropped, and one that stays.
 const GOES: Slot = Slot(7);

@@ -1,20 +1,20 @@
 //! The store's errors when the directory, the disk or a row is not as it should be.
 
-use super::*;
-use crate::ports::{PeerError, Refusal, StoreError};
-use crate::storage::checkpoint::Checkpointer;
-use crate::storage::startup::migrations;
-use crate::storage::status::StoreStatus;
-use crate::storage::writer::{MutationJob, MutationReplyTo, WriteQueue, WriterThread};
-use crate::types::{Identity, Token};
+use a3_ports::{PeerError, Refusal, StoreError};
+use a3_types::{Identity, Token};
 use futures_util::FutureExt;
+
+use super::*;
+use crate::checkpoint::Checkpointer;
+use crate::startup::migrations;
+use crate::status::StoreStatus;
+use crate::writer::{MutationJob, MutationReplyTo, WriteQueue, WriterThread};
 
 #[test]
 fn directory_opens_only_once_and_only_for_its_own_node() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    let again =
-        |options| SqliteStore::open(options, Arc::new(SystemClock), &SystemEntropy::default());
+    let again = |options| SqliteStore::open(options, Arc::new(SystemClock), &Distinct);
     assert!(matches!(again(options(dir.path())), Err(OpenError::Locked { .. })));
     store.close();
     let other = Options { node: NodeNum(2), ..options(dir.path()) };
@@ -38,11 +38,7 @@ fn member_without_its_database_does_not_start() {
     let (database, aside) = (dir.path().join("a3.db"), dir.path().join("aside.db"));
     std::fs::rename(&database, &aside).unwrap();
     for _ in 0..2 {
-        let refused = SqliteStore::open(
-            options(dir.path()),
-            Arc::new(SystemClock),
-            &SystemEntropy::default(),
-        );
+        let refused = SqliteStore::open(options(dir.path()), Arc::new(SystemClock), &Distinct);
         let text = refused.unwrap_err().to_string();
         assert!(
             text.contains("a3.db: the database is missing")
@@ -70,8 +66,7 @@ fn newer_schema_is_rejected() {
     let newer = text.replace(&format!("\"schema\": {}", migrations::KNOWN), "\"schema\": 999");
     assert_ne!(text, newer);
     std::fs::write(&identity, newer).unwrap();
-    let opened =
-        SqliteStore::open(options(dir.path()), Arc::new(SystemClock), &SystemEntropy::default());
+    let opened = SqliteStore::open(options(dir.path()), Arc::new(SystemClock), &Distinct);
     assert!(matches!(opened, Err(OpenError::NewerSchema { found: 999, .. })));
 }
 

@@ -8,17 +8,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Seek, SeekFrom, Write as _};
 
+use a3_ports::{LeafContents, Refusal, StoreError};
+use a3_types::{
+    Accepted, Ballot, HashSum, IdempotencyHistory, InstanceId, Leaf, OpId, RecordInfo, Slot,
+    SlotSet, Span,
+};
 use futures_util::FutureExt;
 
 use super::damage::{value, wait_for};
 use super::rare::{eventually, topology, wait};
 use super::scan::every_slot;
 use super::*;
-use crate::ports::{LeafContents, Refusal, StoreError};
-use crate::types::{
-    Accepted, Ballot, HashSum, IdempotencyHistory, InstanceId, Leaf, OpId, RecordInfo, Slot,
-    SlotSet, Span,
-};
 
 const KEYS: usize = 300;
 const FLIPS: usize = 40;

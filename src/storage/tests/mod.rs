@@ -9,13 +9,13 @@ mod flips;
 mod model;
 mod pool;
 mod purge;
-pub(super) mod rare;
+pub(crate) mod rare;
 mod register;
 mod renewal;
 mod restore;
 mod scan;
 mod space;
-mod sql_rows;
+pub(crate) mod system;
 mod tree;
 
 use std::collections::BTreeMap;
@@ -23,20 +23,20 @@ use std::path::Path;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use a3_ports::testing::Rows;
+use a3_ports::{
+    Clock, Inbox, ReadPart, RecordSummary, ReplicaReply, ReplicaRequest, ReplicaResult, ReplyTo,
+    Store, StoreError, Submission,
+};
+use a3_types::{
+    ClusterId, Content, Hlc, Identity, Key, NodeNum, Record, TokenSeed, Version, Writer,
+};
 use futures_util::future::BoxFuture;
 use smallvec::SmallVec;
 use uuid::Uuid;
 
 use super::*;
-use crate::ports::testing::Rows;
-use crate::ports::{
-    Clock, Inbox, ReadPart, RecordSummary, ReplicaReply, ReplicaRequest, ReplicaResult, ReplyTo,
-    Store, StoreError, Submission,
-};
-use crate::system::{SystemClock, SystemEntropy};
-use crate::types::{
-    ClusterId, Content, Hlc, Identity, Key, NodeNum, Record, TokenSeed, Version, Writer,
-};
+use system::{Distinct, SystemClock};
 
 fn options(dir: &Path) -> Options {
     Options {
@@ -54,8 +54,7 @@ fn open(dir: &Path) -> Arc<SqliteStore> {
 
 /// Opens a store that belongs to a cluster, as every node's store does before it has records.
 fn open_with(options: Options) -> Arc<SqliteStore> {
-    let store =
-        SqliteStore::open(options, Arc::new(SystemClock), &SystemEntropy::default()).unwrap();
+    let store = SqliteStore::open(options, Arc::new(SystemClock), &Distinct).unwrap();
     let identity = store.identity();
     if identity.cluster.is_none() {
         let named = store.update_identity(Box::new(|identity| identity.cluster = Some(cluster())));

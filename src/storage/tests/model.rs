@@ -3,17 +3,17 @@
 
 use std::collections::BTreeSet;
 
+use a3_ports::SlotEntry;
+use a3_ports::testing::MapRows;
+use a3_types::{
+    Accepted, Ballot, DropRequest, Floor, Leaf, Register, ScanRequest, Slot, SlotFloor, Span, Token,
+};
 use proptest::prelude::*;
 
 use super::register::{accepted, ballot};
-use super::sql_rows::SqlRows;
 use super::*;
-use crate::ports::SlotEntry;
-use crate::ports::testing::MapRows;
-use crate::storage::engine::row::INLINE_BYTES_MAX;
-use crate::types::{
-    Accepted, Ballot, DropRequest, Floor, Leaf, Register, ScanRequest, Slot, SlotFloor, Span, Token,
-};
+use crate::engine::row::INLINE_BYTES_MAX;
+use crate::testing::SqlRows;
 
 const HINT_BYTES_MAX: u64 = 3000;
 

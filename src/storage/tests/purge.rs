@@ -1,15 +1,16 @@
 //! Floors, seals and purging on disk.
 
-use super::rare::{eventually, wait};
-use super::register::ballot;
-use super::*;
-use crate::ports::PurgeStore;
-use crate::protocol::repair::purge::UNSETTLED_MAX;
-use crate::storage::index::tombstones::DROP_STEP;
-use crate::types::{
+use a3_ports::PurgeStore;
+use a3_protocol::repair::purge::UNSETTLED_MAX;
+use a3_types::{
     Accepted, Ballot, DropRequest, DropResult, Floor, IdempotencyHistory, OpId, SealResult, Slot,
     SlotSet, SlotSurvey,
 };
+
+use super::rare::{eventually, wait};
+use super::register::ballot;
+use super::*;
+use crate::index::tombstones::DROP_STEP;
 
 fn slot(text: &str) -> Slot {
     key(text).token(seed()).slot()

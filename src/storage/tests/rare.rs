@@ -1,9 +1,10 @@
 //! Everything but reads and writes of keys: hints, single values, totals, the log.
 
-use super::*;
-use crate::ports::{HintTotals, Refusal, StoreError};
-use crate::types::{Epoch, Features, InstanceId, Member, Slot, Token, Topology};
+use a3_ports::{HintTotals, Refusal, StoreError};
+use a3_types::{Epoch, Features, InstanceId, Member, Slot, Token, Topology};
 use futures_util::future::BoxFuture;
+
+use super::*;
 
 pub(super) fn wait<T>(future: BoxFuture<'static, Result<T, StoreError>>) -> T {
     tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future).unwrap()
@@ -51,7 +52,7 @@ fn hints_are_listed_merged_into_reads_and_deleted() {
     assert!(all.is_sorted_by_key(|h| (h.slot, h.key.clone())));
     let page = wait(store.hints(NodeNum(2), Some((all[0].slot, all[0].key.clone())), 10));
     assert_eq!(page, all[1..]);
-    let named = |h: &crate::ports::Hint, v| (h.target, h.slot, h.key.clone(), v);
+    let named = |h: &a3_ports::Hint, v| (h.target, h.slot, h.key.clone(), v);
     wait(
         store.forget_hints(vec![named(&all[0], version(1)), named(&all[1], all[1].record.version)]),
     );
@@ -119,7 +120,7 @@ fn totals_are_exact_after_a_restart_and_during_a_recount() {
     assert_eq!(after.bytes, before.bytes + added);
 }
 
-pub(in crate::storage) fn topology(epoch: u64) -> Arc<Topology> {
+pub(crate) fn topology(epoch: u64) -> Arc<Topology> {
     let member = Member {
         node: NodeNum(1),
         instance: InstanceId(Uuid::from_u128(9)),
@@ -147,8 +148,7 @@ fn saved_topology_and_clock_never_go_back() {
     let dir = tempfile::tempdir().unwrap();
     let mut durable = options(dir.path());
     durable.durability = SyncMode::Normal;
-    let store =
-        SqliteStore::open(durable, Arc::new(SystemClock), &SystemEntropy::default()).unwrap();
+    let store = SqliteStore::open(durable, Arc::new(SystemClock), &Distinct).unwrap();
     assert_eq!(wait(store.topology()), None);
     assert_eq!(wait(store.clock_reservation()), Hlc::ZERO);
     wait(store.save_proposal(topology(1)));
@@ -180,7 +180,7 @@ fn log_stays_below_its_limit_and_is_checkpointed_when_idle() {
     let dir = tempfile::tempdir().unwrap();
     let wal_bytes_max = 24 << 20;
     let small = Options { wal_bytes_max, ..options(dir.path()) };
-    let store = SqliteStore::open(small, Arc::new(SystemClock), &SystemEntropy::default()).unwrap();
+    let store = SqliteStore::open(small, Arc::new(SystemClock), &Distinct).unwrap();
     for round in 0..60 {
         ask_all(
             &*store,
@@ -203,7 +203,7 @@ fn log_stays_below_its_limit_and_is_checkpointed_when_idle() {
 fn open_transaction_of_another_reader_does_not_block_writes() {
     let dir = tempfile::tempdir().unwrap();
     let small = Options { wal_bytes_max: 4 << 20, ..options(dir.path()) };
-    let store = SqliteStore::open(small, Arc::new(SystemClock), &SystemEntropy::default()).unwrap();
+    let store = SqliteStore::open(small, Arc::new(SystemClock), &Distinct).unwrap();
     let conn = rusqlite::Connection::open(dir.path().join("a3.db")).unwrap();
     conn.execute_batch("BEGIN; SELECT 1 FROM records").unwrap();
     let fill = |from: u64| {

@@ -1,15 +1,16 @@
 //! Registers on disk: promises and accepted states survive a crash, and a damaged register is never
 //! treated as an empty one.
 
-use super::*;
-use crate::ports::Refusal;
-use crate::storage::engine::change_of;
-use crate::storage::metrics::STORE_DAMAGED;
-use crate::types::{
+use a3_ports::Refusal;
+use a3_types::{
     Accepted, Ballot, Floor, IdempotencyHistory, IdempotencyId, IdempotencyRecord,
     IdempotentResult, OpId, Promise,
 };
 use metrics_exporter_prometheus::PrometheusBuilder;
+
+use super::*;
+use crate::engine::change_of;
+use crate::metrics::STORE_DAMAGED;
 
 pub(super) fn ballot(hlc: u64) -> Ballot {
     Ballot { hlc: Hlc(hlc), writer: Writer(3) }
@@ -74,8 +75,7 @@ fn large_values(conn: &rusqlite::Connection) -> u32 {
 fn promises_and_accepted_states_survive_a_crash() {
     let dir = tempfile::tempdir().unwrap();
     let normal = Options { durability: SyncMode::Normal, ..options(dir.path()) };
-    let store =
-        SqliteStore::open(normal, Arc::new(SystemClock), &SystemEntropy::default()).unwrap();
+    let store = SqliteStore::open(normal, Arc::new(SystemClock), &Distinct).unwrap();
     let small = accepted(5, value("small", 5, "v"), 2);
     let large = accepted(5, value("large", 5, vec![5; 1 << 20]), 8);
     let none = accepted(5, None, 0);
@@ -418,7 +418,7 @@ fn stored_results_survive_a_restart_and_end_with_their_time() {
     assert_eq!((&results.matches[..], results.has_overflow), (&overflow[1..], true));
     assert_eq!(found(&mut engine, "other"), Default::default());
 
-    engine.results.set(crate::types::limits::STORED_RESULTS_MAX);
+    engine.results.set(a3_types::limits::STORED_RESULTS_MAX);
     assert!(found(&mut engine, "k").is_full);
     assert_eq!(expire(&mut engine, 5), MutationOutcome::Dropped(2));
     assert_eq!(found(&mut engine, "k"), Default::default());

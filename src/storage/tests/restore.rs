@@ -1,12 +1,13 @@
 //! Restores of backups: each makes a new instance, and changes no directory with data.
 
+use a3_ports::PurgeStore as _;
+use a3_protocol::access::{AccessEntries, ListedToken};
+use a3_types::{AccessId, Epoch, Floor, SlotSet};
+
 use super::backup::{Kept, backup_of, files, floor, slot, store};
 use super::rare::{eventually, wait};
 use super::register::ballot;
 use super::*;
-use crate::ports::PurgeStore as _;
-use crate::protocol::access::{AccessEntries, ListedToken};
-use crate::types::{AccessId, Epoch, Floor, SlotSet};
 
 #[test]
 fn restored_single_node_keeps_its_data_in_the_next_epoch() {
@@ -156,11 +157,7 @@ fn prepare(text: &str, hlc: u64) -> ReplicaRequest {
 fn restore_keeps_only_records_if_other_members_exist() {
     let dir = tempfile::tempdir().unwrap();
     let store = store(dir.path(), 3, 3);
-    wait(store.save_vote(crate::types::Vote {
-        epoch: Epoch(2),
-        promised: ballot(9),
-        accepted: None,
-    }));
+    wait(store.save_vote(a3_types::Vote { epoch: Epoch(2), promised: ballot(9), accepted: None }));
     let kept = Kept::new(&backup_of(&store));
     let restored = kept.restore().unwrap();
     assert!(restored.rebuilding && restored.members == 3);
@@ -206,13 +203,8 @@ fn restore_replaces_only_an_unfinished_restore() {
     assert!(matches!(locked.restore(), Err(RestoreError::Open(OpenError::Locked { .. }))));
     // After an unfinished restore no node starts, and the next restore starts over.
     std::fs::write(kept.options.data_dir.join("restoring"), "").unwrap();
-    let start = || {
-        SqliteStore::open(
-            options(&kept.options.data_dir),
-            Arc::new(SystemClock),
-            &SystemEntropy::default(),
-        )
-    };
+    let start =
+        || SqliteStore::open(options(&kept.options.data_dir), Arc::new(SystemClock), &Distinct);
     let refused = start().map(drop).unwrap_err().to_string();
     assert!(refused.contains("a3 restore"), "{refused}");
     kept.restore().unwrap();

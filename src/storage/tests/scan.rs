@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use a3_protocol::listing::tell_all;
+use a3_types::limits::{SCAN_BYTES_MAX, SCAN_ROWS_MAX};
+use a3_types::{RecordInfo, ScanPage, ScanRequest, Slot, SlotSet};
 use bytes::Bytes;
 
 use super::rare::wait;
 use super::*;
-use crate::protocol::listing::tell_all;
-use crate::types::limits::{SCAN_BYTES_MAX, SCAN_ROWS_MAX};
-use crate::types::{RecordInfo, ScanPage, ScanRequest, Slot, SlotSet};
 
 /// A request for all keys, from the beginning.
 pub(super) fn every_slot() -> ScanRequest {

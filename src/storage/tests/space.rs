@@ -2,11 +2,12 @@
 
 use std::os::unix::fs::MetadataExt as _;
 
+use a3_ports::Refusal;
+use a3_types::DiskFault;
+
 use super::damage::wait_for;
 use super::rare::eventually;
 use super::*;
-use crate::ports::Refusal;
-use crate::types::DiskFault;
 
 const VALUE_BYTES: usize = 100_000;
 const VALUES: usize = 400;

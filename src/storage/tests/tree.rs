@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use a3_ports::LeafContents;
+use a3_types::{HashSum, Leaf, LeafEntry, Slot, Span, Token};
 use proptest::prelude::*;
 
 use super::rare::{eventually, wait};
 use super::*;
-use crate::ports::LeafContents;
-use crate::storage::index::counters::SlotRecount;
-use crate::types::{HashSum, Leaf, LeafEntry, Slot, Span, Token};
+use crate::index::counters::SlotRecount;
 
 fn engine(dir: &Path, durability: SyncMode) -> Engine {
     Engine::open(&dir.join("a3.db"), NodeNum(1), durability, 1 << 30).unwrap()

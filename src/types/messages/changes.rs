@@ -4,9 +4,9 @@
 
 use bytes::Bytes;
 
-use crate::types::key::Key;
-use crate::types::record::Record;
-use crate::types::version::Version;
+use crate::key::Key;
+use crate::record::Record;
+use crate::version::Version;
 
 /// A stored version of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]

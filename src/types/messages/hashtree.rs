@@ -16,9 +16,9 @@ use std::fmt;
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-use crate::types::key::{Slot, Token};
-use crate::types::record::Record;
-use crate::types::version::Version;
+use crate::key::{Slot, Token};
+use crate::record::Record;
+use crate::version::Version;
 
 /// All tokens that begin with these hexadecimal digits, 0 to [`Span::DIGITS_MAX`] of them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -343,9 +343,10 @@ impl LeafEntry {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::types::{Hlc, Writer};
     use proptest::prelude::*;
+
+    use super::*;
+    use crate::{Hlc, Writer};
 
     #[test]
     fn parts_of_a_span_cover_it_exactly() {

@@ -1,12 +1,12 @@
 //! The requests and replies between nodes, as plain values.
 
-pub(super) mod changes;
-pub(super) mod features;
-pub(super) mod hashtree;
-pub(super) mod health;
-pub(super) mod peer;
-pub(super) mod proposal;
-pub(super) mod purge;
-pub(super) mod register;
-pub(super) mod replica;
-pub(super) mod scan;
+pub(crate) mod changes;
+pub(crate) mod features;
+pub(crate) mod hashtree;
+pub(crate) mod health;
+pub(crate) mod peer;
+pub(crate) mod proposal;
+pub(crate) mod purge;
+pub(crate) mod register;
+pub(crate) mod replica;
+pub(crate) mod scan;

@@ -10,14 +10,14 @@ use super::proposal::{Proposal, Verdict};
 use super::purge::{Floor, PurgeReply, PurgeStep};
 use super::register::{Register, ResultId, StoredResult};
 use super::scan::{ScanPage, ScanRequest};
-use crate::types::id::{Epoch, InstanceId, NodeNum};
-use crate::types::key::{Key, Slot, Token};
-use crate::types::messages::features::Features;
-use crate::types::messages::health::HealthReport;
-use crate::types::record::Record;
-use crate::types::topology::{Topology, Vote};
-use crate::types::trace::{Trace, TraceStep};
-use crate::types::version::{Ballot, Hlc};
+use crate::id::{Epoch, InstanceId, NodeNum};
+use crate::key::{Key, Slot, Token};
+use crate::messages::features::Features;
+use crate::messages::health::HealthReport;
+use crate::record::Record;
+use crate::topology::{Topology, Vote};
+use crate::trace::{Trace, TraceStep};
+use crate::version::{Ballot, Hlc};
 
 /// A rare request to another node, one call each.
 #[derive(Clone, Debug, PartialEq)]
@@ -58,7 +58,7 @@ pub enum PeerRequest {
     /// Requests the digests of the sixteen parts of each span. They are summed over the slots that
     /// both nodes share under this epoch, without `left_out`. All spans have the same number of
     /// digits, and there are at most
-    /// [`limits::CHUNK_HASH_SPANS_MAX`](crate::types::limits::CHUNK_HASH_SPANS_MAX).
+    /// [`limits::CHUNK_HASH_SPANS_MAX`](crate::limits::CHUNK_HASH_SPANS_MAX).
     GetChunkHash { epoch: Epoch, left_out: SlotSet, spans: Vec<Span> },
     /// Compares the sender's records in some leaves with the receiver's.
     FetchRange(LeafComparison),
@@ -137,7 +137,7 @@ pub enum Agreement {
 pub struct PairConvergence {
     /// The chunks in which they share slots.
     pub chunks: Vec<ChunkState>,
-    /// Keys that differ, in order, up to [`limits::NAMES_MAX`](crate::types::limits::NAMES_MAX).
+    /// Keys that differ, in order, up to [`limits::NAMES_MAX`](crate::limits::NAMES_MAX).
     pub keys: Vec<Key>,
     /// At least this many keys differ; 0 if only chunks were compared.
     pub differing: u64,
@@ -171,7 +171,7 @@ pub struct LeafComparison {
     /// In order, each once.
     pub leaves: Vec<Leaf>,
     /// In order of tokens. At most
-    /// [`limits::EXCHANGE_ENTRIES_MAX`](crate::types::limits::EXCHANGE_ENTRIES_MAX), or one leaf.
+    /// [`limits::EXCHANGE_ENTRIES_MAX`](crate::limits::EXCHANGE_ENTRIES_MAX), or one leaf.
     pub held: Vec<LeafEntry>,
     /// The reply names the keys that differ, and has no records.
     pub names_only: bool,

@@ -2,12 +2,12 @@
 
 use super::register::IdempotencyId;
 use super::replica::ReplyError;
-use crate::types::condition::Condition;
-use crate::types::id::{NodeNum, OpId};
-use crate::types::key::Key;
-use crate::types::record::Record;
-use crate::types::version::Version;
-use crate::types::write::Edit;
+use crate::condition::Condition;
+use crate::id::{NodeNum, OpId};
+use crate::key::Key;
+use crate::record::Record;
+use crate::version::Version;
+use crate::write::Edit;
 
 /// A write that the key's register decides.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

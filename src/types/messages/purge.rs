@@ -4,9 +4,9 @@
 //! another current epoch does nothing.
 
 use super::hashtree::SlotSet;
-use crate::types::id::{Epoch, NodeNum};
-use crate::types::key::{Key, Slot};
-use crate::types::version::{Ballot, Hlc, Version};
+use crate::id::{Epoch, NodeNum};
+use crate::key::{Key, Slot};
+use crate::version::{Ballot, Hlc, Version};
 
 /// The purge floor: the limit up to which a slot is purged. It rejects writes only if the key has
 /// no record.
@@ -194,7 +194,7 @@ pub enum PurgeReply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Writer;
+    use crate::Writer;
 
     #[test]
     fn merged_floor_has_the_greater_of_each_part() {

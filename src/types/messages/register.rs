@@ -7,11 +7,11 @@
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::purge::Floor;
-use crate::types::id::OpId;
-use crate::types::key::Key;
-use crate::types::limits::LAST_RESULTS;
-use crate::types::record::Record;
-use crate::types::version::{Ballot, Hlc, Version};
+use crate::id::OpId;
+use crate::key::Key;
+use crate::limits::LAST_RESULTS;
+use crate::record::Record;
+use crate::version::{Ballot, Hlc, Version};
 
 /// The register of a key on one replica. A key without one has the default: no promise above the
 /// slot's floor, and nothing accepted.

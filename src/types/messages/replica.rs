@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use super::purge::Floor;
 use super::register::{Accepted, IdempotencyRecord, Promise};
-use crate::types::id::{ClusterId, Epoch, NodeNum};
-use crate::types::key::Key;
-use crate::types::record::{CopyOrder, Record};
-use crate::types::topology::Topology;
-use crate::types::version::{Ballot, Hlc, Version};
+use crate::id::{ClusterId, Epoch, NodeNum};
+use crate::key::Key;
+use crate::record::{CopyOrder, Record};
+use crate::topology::Topology;
+use crate::version::{Ballot, Hlc, Version};
 
 /// The part of a record that a read returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

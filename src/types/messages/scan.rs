@@ -3,9 +3,9 @@
 use bytes::Bytes;
 
 use super::hashtree::SlotSet;
-use crate::types::key::Key;
-use crate::types::record::{Content, ContentType, CopyOrder, Record};
-use crate::types::version::{Hlc, Version};
+use crate::key::Key;
+use crate::record::{Content, ContentType, CopyOrder, Record};
+use crate::version::{Hlc, Version};
 
 /// A request for the keys of some slots, in order.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use a3::types::{Level, Version};
+use a3_types::{Level, Version};
 
 use super::{Verdict, none};
 use crate::history::{Contents, Held, Operation, Told};

@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use a3::node::kv::request::{Get, Outcome};
-use a3::types::{Key, Level, NodeNum, Version, majority};
+use a3_node::kv::request::{Get, Outcome};
+use a3_types::{Key, Level, NodeNum, Version, majority};
 use tokio::time::{Instant, sleep};
 
 use super::Verdict;

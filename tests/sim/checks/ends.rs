@@ -4,7 +4,7 @@
 //! For strict requests, `order` and `linear` check that an expired value does not return. Its
 //! tombstone has a version of its own, above that of the value.
 
-use a3::types::{Key, Version, majority};
+use a3_types::{Key, Version, majority};
 
 use super::Verdict;
 use super::events::Event;

@@ -8,8 +8,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use a3::node::kv::request::FailureKind;
-use a3::types::Version;
+use a3_node::kv::request::FailureKind;
+use a3_types::Version;
 use tokio::time::Instant;
 
 use super::Verdict;

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use a3::types::{Key, Version};
+use a3_types::{Key, Version};
 
 use super::Verdict;
 use super::events::Event;

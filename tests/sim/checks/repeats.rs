@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use a3::node::kv::request::FailureKind;
-use a3::types::{Key, Version};
+use a3_node::kv::request::FailureKind;
+use a3_types::{Key, Version};
 
 use super::Verdict;
 use crate::history::Operation;

@@ -1,9 +1,8 @@
 //! Disks that go back in time: they return to an earlier state, with its votes and promises.
 
-use a3::types::{Identity, InstanceId, Renewal, Slot};
+use a3_ports::Entropy as _;
+use a3_types::{Identity, InstanceId, Renewal, Slot};
 use tokio::time::{Duration, Instant};
-
-use a3::ports::Entropy as _;
 
 use super::{Content, Disk, MapRows, Rows, SqlRows};
 

@@ -1,7 +1,7 @@
 //! Queries of the checks, which read a disk without its node.
 
-use a3::ports::{ReadPart, ReplicaReply};
-use a3::types::{Epoch, HashSum, InstanceId, Key, Leaf, Slot, Version};
+use a3_ports::{ReadPart, ReplicaReply};
+use a3_types::{Epoch, HashSum, InstanceId, Key, Leaf, Slot, Version};
 
 use super::Disk;
 

@@ -8,12 +8,8 @@
 mod aging;
 mod backups;
 mod looks;
-#[path = "../../../src/ports/testing/mod.rs"]
-mod model;
 mod notes;
 mod purged;
-#[path = "../../../src/storage/tests/sql_rows.rs"]
-mod sql_rows;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -22,12 +18,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use a3::ports::{
+use a3_ports::{
     ChangeLog, Clock, Entropy, Refusal, ReplicaReply, ReplicaRequest, SlotEntry, Spawn, StoreError,
     Submission, Submissions,
 };
-use a3::storage::{Engine, SyncMode};
-use a3::types::{Floor, Identity, InstanceId, Key, NodeNum, Record, Slot, Token, Topology, Vitals};
+use a3_storage::{Engine, SyncMode};
+use a3_types::{Floor, Identity, InstanceId, Key, NodeNum, Record, Slot, Token, Topology, Vitals};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
@@ -37,10 +33,11 @@ use crate::history::Witness;
 use crate::machine::{Life, Seeded, SimClock, Trace};
 use crate::network::socket::Socket;
 
+use a3_ports::testing::{DiskAccess, DiskState, MapRows, ModelStore, Rows, StoreFuture};
+use a3_storage::testing::SqlRows;
 pub(crate) use aging::DiskCopy;
+
 use aging::{Ages, AgingRows};
-use model::{DiskAccess, DiskState, MapRows, ModelStore, Rows, StoreFuture};
-use sql_rows::SqlRows;
 
 /// The content of a disk.
 type Content = DiskState<dyn AgingRows>;
@@ -167,14 +164,12 @@ impl Disk {
 }
 
 /// The access of one life of a node to its disk.
-pub(crate) struct Writer {
+pub(crate) struct SimStore {
     disk: Arc<Disk>,
     life: Arc<Life>,
     queue: Queue,
     changes: Arc<ChangeLog>,
 }
-
-pub(crate) type SimStore = ModelStore<Arc<Writer>>;
 
 /// Work that waits for the writer.
 enum Job {
@@ -196,16 +191,20 @@ struct Queue {
 }
 
 impl SimStore {
-    pub(crate) fn open(disk: Arc<Disk>, clock: Arc<SimClock>, life: Arc<Life>) -> Arc<Self> {
+    pub(crate) fn open(
+        disk: Arc<Disk>,
+        clock: Arc<SimClock>,
+        life: Arc<Life>,
+    ) -> Arc<ModelStore<Self>> {
         let changes = Arc::new(ChangeLog::new(disk.start()));
-        let writer = Arc::new(Writer { disk, life, queue: Queue::default(), changes });
+        let writer = Arc::new(SimStore { disk, life, queue: Queue::default(), changes });
         writer.life.spawn(write_batches(writer.clone(), clock).boxed());
         writer.life.spawn(read_batches(writer.clone()).boxed());
-        Arc::new(Self(writer))
+        Arc::new(ModelStore(writer))
     }
 }
 
-impl DiskAccess for Arc<Writer> {
+impl DiskAccess for SimStore {
     type Rows = dyn AgingRows;
 
     fn disk(&self) -> &Mutex<Content> {
@@ -234,7 +233,7 @@ impl DiskAccess for Arc<Writer> {
 
     /// Applies a rare change. It is on disk when the future returns, unless the node dies first.
     fn change<T: Send + 'static>(
-        &self,
+        self: &Arc<Self>,
         change: impl FnOnce(&mut Content) -> T + Send + 'static,
     ) -> StoreFuture<T> {
         let (disk, life) = (self.disk.clone(), self.life.clone());
@@ -258,7 +257,7 @@ impl DiskAccess for Arc<Writer> {
     }
 
     fn change_in_order<T: Send + 'static>(
-        &self,
+        self: &Arc<Self>,
         change: impl FnOnce(&mut Content) -> T + Send + 'static,
     ) -> StoreFuture<T> {
         let (tell, told) = oneshot::channel();
@@ -302,8 +301,8 @@ impl DiskAccess for Arc<Writer> {
 }
 
 /// Runs the writer. Requests that arrive during a sync form the next batch.
-async fn write_batches(writer: Arc<Writer>, clock: Arc<SimClock>) {
-    let Writer { disk, life, queue, changes } = &*writer;
+async fn write_batches(writer: Arc<SimStore>, clock: Arc<SimClock>) {
+    let SimStore { disk, life, queue, changes } = &*writer;
     loop {
         let batch = std::mem::take(&mut *queue.writes.lock());
         if batch.is_empty() {
@@ -344,8 +343,8 @@ async fn write_batches(writer: Arc<Writer>, clock: Arc<SimClock>) {
     }
 }
 
-async fn read_batches(writer: Arc<Writer>) {
-    let Writer { disk, queue, .. } = &*writer;
+async fn read_batches(writer: Arc<SimStore>) {
+    let SimStore { disk, queue, .. } = &*writer;
     loop {
         let batch = std::mem::take(&mut *queue.reads.lock());
         if batch.is_empty() {

@@ -1,6 +1,6 @@
 //! Reports the effect of each request to the trace and the witness.
 
-use a3::ports::{ReplicaReply, ReplicaRequest};
+use a3_ports::{ReplicaReply, ReplicaRequest};
 
 use super::Disk;
 use crate::history::text_of;

@@ -3,7 +3,7 @@
 //! A row counts when a request stores it, or when a reply has it. So the rows of a backup or of an
 //! older disk may exist, until their node uses them.
 
-use a3::ports::{ReplicaReply, ReplicaRequest};
+use a3_ports::{ReplicaReply, ReplicaRequest};
 
 use super::Disk;
 

@@ -17,12 +17,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use a3::ports::{
+use a3_ports::{
     Deliveries, Delivery, Entropy, Header, Inbox, PeerError, PeerHandler, PeerReply, PeerRequest,
     ReplicaCall, ReplicaReply, ReplicaResult, ReplyTo, Spawn,
 };
-use a3::protocol::faults::{MessageFate, NetworkFaults};
-use a3::types::InstanceId;
+use a3_protocol::faults::{MessageFate, NetworkFaults};
+use a3_types::InstanceId;
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -30,7 +30,6 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::machine::{Life, Seeded, Trace};
 use crate::weather::Weather;
-
 use socket::Socket;
 
 /// The delay after which an old request arrives a second time, in milliseconds.

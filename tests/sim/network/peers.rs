@@ -5,11 +5,11 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3::ports::{
+use a3_ports::{
     Deliveries, Delivery, Destination, Header, PeerError, PeerReply, PeerRequest, Peers,
     ReplicaCall, ReplyTo, Spawn,
 };
-use a3::types::{InstanceId, NodeNum, PurgeStep};
+use a3_types::{InstanceId, NodeNum, PurgeStep};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;

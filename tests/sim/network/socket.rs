@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use a3::types::NodeNum;
+use a3_types::NodeNum;
 
 /// The network address of a machine. Its number is the node number, except for the second machine
 /// with one node number.

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use a3::ports::{Entropy, Spawn};
-use a3::types::{InstanceId, Key, Level};
+use a3_ports::{Entropy, Spawn};
+use a3_types::{InstanceId, Key, Level};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};

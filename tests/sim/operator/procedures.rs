@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use a3::node::topology::consensus::DOWN_FOR;
-use a3::node::topology::consensus::recover::RecoveryFailure;
-use a3::ports::{Entropy, PeerHandler};
-use a3::types::{InstanceId, NodeNum, Slot, majority};
+use a3_node::topology::consensus::DOWN_FOR;
+use a3_node::topology::consensus::recover::RecoveryFailure;
+use a3_ports::{Entropy, PeerHandler};
+use a3_types::{InstanceId, NodeNum, Slot, majority};
 use tokio::time::{Instant, sleep};
 
 use super::pause_clients;

@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use a3_types::text::counted;
+use a3_types::units::{about_bytes, show_duration};
 use bytes::Bytes;
 use clap::Args;
 use hyper::Method;
@@ -19,8 +21,6 @@ use crate::cli::output::terminal::progress;
 use crate::cli::output::{self, Output};
 use crate::rest::cluster::ClusterBody;
 use crate::rest::topology::{ChangeBody, ChangeMemberBody};
-use crate::types::text::counted;
-use crate::types::units::{about_bytes, show_duration};
 
 const PATH: &str = "/cluster/change";
 /// How often progress is requested.
@@ -228,9 +228,10 @@ fn render(change: &ChangeBody, ended: Option<&str>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use a3_types::NodeNum;
+
     use super::*;
     use crate::rest::NodeName;
-    use crate::types::NodeNum;
 
     #[test]
     fn change_output_shows_progress_and_delaying_members() {

@@ -12,6 +12,7 @@ mod request;
 
 use std::time::Duration;
 
+use a3_types::limits::{REPLICATION_FACTOR_MAX, WEIGHT_MAX};
 use clap::Args;
 use serde_json::Value;
 
@@ -20,7 +21,6 @@ use crate::cli::arguments::{NodeArg, duration, wait_for};
 use crate::cli::client::{Client, Host, HostArgs, block_on, read};
 use crate::cli::output::{self, Output, confirmed};
 use crate::rest::topology::PlanBody;
-use crate::types::limits::{REPLICATION_FACTOR_MAX, WEIGHT_MAX};
 pub(in crate::cli) use change::{Change, summary};
 pub(in crate::cli) use plan::Plan;
 pub(in crate::cli) use recover::Recover;

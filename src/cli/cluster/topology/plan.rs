@@ -1,5 +1,8 @@
 //! `a3 plan`: shows what a topology change would move, without starting it.
 
+use a3_types::limits::{REPLICATION_FACTOR_MAX, WEIGHT_MAX};
+use a3_types::text::counted;
+use a3_types::units::about_bytes;
 use clap::{Args, Subcommand};
 
 use super::planned;
@@ -9,9 +12,6 @@ use crate::cli::arguments::NodeArg;
 use crate::cli::client::{Client, HostArgs, block_on};
 use crate::cli::output::{self, Output};
 use crate::rest::topology::{PlanBody, PlanMemberBody};
-use crate::types::limits::{REPLICATION_FACTOR_MAX, WEIGHT_MAX};
-use crate::types::text::counted;
-use crate::types::units::about_bytes;
 
 /// Show what a topology change would move.
 ///
@@ -139,8 +139,9 @@ pub(super) fn render(plan: &PlanBody) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
+
+    use super::*;
 
     #[test]
     fn plan_output_shows_moves_and_warnings() {

@@ -1,6 +1,7 @@
 //! A requested topology change: the requests that plan and start it, and a check whether the
 //! cluster already has its result.
 
+use a3_types::NodeNum;
 use hyper::Method;
 use serde_json::{Value, json};
 
@@ -10,7 +11,6 @@ use crate::cli::client::{Client, Host, RestResponse};
 use crate::rest::NodeName;
 use crate::rest::cluster::{ClusterBody, MemberBody};
 use crate::rest::topology::ChangeBody;
-use crate::types::NodeNum;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum RequestedChange {

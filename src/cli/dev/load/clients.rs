@@ -4,6 +4,8 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_types::Version;
+use a3_types::units::show_duration;
 use bytes::Bytes;
 use hyper::Method;
 use hyper::header::{ETAG, HeaderMap, HeaderValue, IF_MATCH, IF_NONE_MATCH};
@@ -17,8 +19,6 @@ use crate::cli::CliError;
 use crate::cli::client::{Client, Host, RestResponse, key_path};
 use crate::rest::problem::ProblemBody;
 use crate::rest::records::ReceiptBody;
-use crate::types::Version;
-use crate::types::units::show_duration;
 
 /// How much longer than its node a client waits. It is short, so that a paused node soon shows in
 /// the figures.

@@ -11,10 +11,11 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use a3_types::Version;
+
 use super::report::{
     CounterReport, CountingOperation, CountingOperationKind, CountingWay, PerSecond,
 };
-use crate::types::Version;
 
 /// A read that has begun.
 #[derive(Clone, Copy, Debug)]
@@ -262,8 +263,9 @@ fn addition_in(value: &[u8]) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
+    use a3_types::{Hlc, Writer};
+
     use super::*;
-    use crate::types::{Hlc, Writer};
 
     fn version(number: u64) -> Version {
         Version::plain(Hlc(number), Writer(1))

@@ -10,12 +10,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::{Entropy as _, Spawn};
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::state::DevNodeRow;
 use crate::cli::client::Host;
-use crate::ports::{Entropy as _, Spawn};
 use crate::system::SystemEntropy;
 pub(super) use clients::LoadPace;
 use clients::SharedCounter;

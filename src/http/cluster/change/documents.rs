@@ -1,10 +1,11 @@
 //! Converts views of a topology change, planned or in progress, to documents.
 
+use a3_node::report::{ChangeView, MemberProgress, PlanView};
+use a3_types::TopologyChange;
+
 use super::estimate::ProgressEstimate;
-use crate::node::report::{ChangeView, MemberProgress, PlanView};
 use crate::rest::problem::FailedReplica;
 use crate::rest::topology::{ChangeBody, ChangeMemberBody, PlanBody, PlanMemberBody};
-use crate::types::TopologyChange;
 
 /// Returns `join`, `leave`, `weight`, `zone` or `replication-factor`.
 pub(in crate::http) fn kind(change: &TopologyChange) -> &'static str {

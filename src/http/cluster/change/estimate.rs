@@ -5,11 +5,10 @@
 
 use std::time::Duration;
 
+use a3_node::report::ChangeView;
+use a3_types::Epoch;
 use parking_lot::Mutex;
 use tokio::time::Instant;
-
-use crate::node::report::ChangeView;
-use crate::types::Epoch;
 
 /// The rate in slots per second, and the time that is left.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -34,7 +33,7 @@ impl ProgressEstimator {
     /// Returns the estimate for a change, and stores its first progress. `None` until more slots
     /// are done than at first.
     pub(super) fn estimate(&self, view: &ChangeView, now: Instant) -> Option<ProgressEstimate> {
-        let sum = |of: fn(&crate::node::report::MemberProgress) -> u64| {
+        let sum = |of: fn(&a3_node::report::MemberProgress) -> u64| {
             view.members.iter().map(of).sum::<u64>()
         };
         let (done, total) = (sum(|m| m.done), sum(|m| m.slots));
@@ -62,9 +61,10 @@ impl ProgressEstimator {
 
 #[cfg(test)]
 mod tests {
+    use a3_node::report::MemberProgress;
+    use a3_types::{NodeNum, TopologyChange};
+
     use super::*;
-    use crate::node::report::MemberProgress;
-    use crate::types::{NodeNum, TopologyChange};
 
     fn at(since: u64, done: u64, error: Option<&str>) -> ChangeView {
         let node = NodeNum(4);

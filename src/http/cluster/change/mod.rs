@@ -9,6 +9,9 @@ mod stop;
 
 use std::sync::Arc;
 
+use a3_node::kv::request::Outcome;
+use a3_node::topology::change::ChangeFailure;
+use a3_protocol::topology::change::{InvalidChange, TopologyRequest};
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State};
@@ -21,9 +24,6 @@ use utoipa_axum::routes;
 use crate::http::request::query::NoParameters;
 use crate::http::response::problem::{Code, Problem};
 use crate::http::{Api, ApiState};
-use crate::node::kv::request::Outcome;
-use crate::node::topology::change::ChangeFailure;
-use crate::protocol::topology::change::{InvalidChange, TopologyRequest};
 use crate::rest::topology::{ChangeBody, PlanBody};
 pub(super) use documents::kind;
 pub(in crate::http) use estimate::ProgressEstimator;
@@ -165,8 +165,9 @@ fn problem(failure: ChangeFailure) -> Problem {
 
 #[cfg(test)]
 mod tests {
+    use a3_types::NodeNum;
+
     use super::*;
-    use crate::types::NodeNum;
 
     #[test]
     fn each_change_failure_has_its_own_problem() {

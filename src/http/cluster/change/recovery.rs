@@ -3,6 +3,9 @@
 
 use std::sync::Arc;
 
+use a3_node::report::{FoundMember, RecoveryView};
+use a3_node::topology::consensus::recover::RecoveryFailure;
+use a3_protocol::topology::recovery::{Losses, MemberCondition};
 use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
@@ -13,9 +16,6 @@ use super::{request, request_schema};
 use crate::http::request::query::NoParameters;
 use crate::http::response::problem::{Code, Problem};
 use crate::http::{Api, ApiState};
-use crate::node::report::{FoundMember, RecoveryView};
-use crate::node::topology::consensus::recover::RecoveryFailure;
-use crate::protocol::topology::recovery::{Losses, MemberCondition};
 use crate::rest::topology::{RecoveredBody, RecoveryBody, RecoveryMemberBody, RecoverySlotsBody};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {

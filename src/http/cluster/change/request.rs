@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use a3_protocol::topology::change::TopologyRequest;
+use a3_types::limits::{MEMBERS_MAX, REPLICATION_FACTOR_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
+use a3_types::{Announcement, Epoch, Features, InstanceId, NodeNum};
 use serde_json::Value;
 use uuid::Uuid;
 
 use crate::http::request::json::JsonFields;
 use crate::http::response::problem::Problem;
-use crate::protocol::topology::change::TopologyRequest;
-use crate::types::limits::{MEMBERS_MAX, REPLICATION_FACTOR_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
-use crate::types::{Announcement, Epoch, Features, InstanceId, NodeNum};
 
 /// The largest integer that every JSON parser reads exactly.
 const JSON_INTEGER_MAX: f64 = 9_007_199_254_740_991.0;

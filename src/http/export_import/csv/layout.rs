@@ -5,12 +5,12 @@
 
 use std::borrow::Cow;
 
+use a3_types::text::counted;
 use csv_core::ReaderBuilder;
 
 use super::CELLS_MAX;
 use crate::http::export_import::key_columns::{KeyColumns, column_name};
 use crate::http::response::problem::{BadParameter, Problem};
-use crate::types::text::counted;
 
 /// The valid columns.
 const COLUMNS: [&str; 11] = [

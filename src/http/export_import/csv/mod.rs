@@ -19,12 +19,12 @@ use bytes::{Buf, Bytes};
 use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
 use serde_json::json;
 
+use a3_types::text::counted;
 pub(super) use layout::CsvLayout;
-use quotes::{Quotes, SpaceFilter};
 
 use super::line::{LineError, LineFields, NumberedLine};
 use super::ndjson::too_long;
-use crate::types::text::counted;
+use quotes::{Quotes, SpaceFilter};
 
 /// Maximum number of cells of a row. Spreadsheets add empty ones beside a table.
 const CELLS_MAX: usize = 1024;

@@ -1,5 +1,5 @@
 //! `POST /batch`: several gets, puts and deletes in one request. A batch is not a transaction: see
-//! [`crate::node::kv::batch`].
+//! [`a3_node::kv::batch`].
 //!
 //! An invalid operation has its error as its own result and does not affect the others. Only a body
 //! that is not a batch at all is rejected as a whole.
@@ -10,6 +10,8 @@ mod results;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_node::kv::batch::{BatchResult, NotExecuted, value_bytes};
+use a3_types::Level;
 use axum::extract::{Request, State};
 use axum::http::HeaderValue;
 use axum::http::header::CONTENT_TYPE;
@@ -25,9 +27,7 @@ use crate::http::response::problem::{Code, Problem};
 use crate::http::server::access::{RefusedInPart, TokenHolder};
 use crate::http::server::shares::Requester;
 use crate::http::{Api, ApiState};
-use crate::node::kv::batch::{BatchResult, NotExecuted, value_bytes};
 use crate::rest::records::BatchBody;
-use crate::types::Level;
 use operation::{BatchOperationBody, Defaults, ParsedOperation};
 
 /// Maximum number of operations in a batch.

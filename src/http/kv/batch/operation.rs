@@ -1,5 +1,8 @@
 //! Parses an operation of a batch from its JSON. The result lists every error in it.
 
+use a3_node::kv::batch::BatchOperation;
+use a3_node::kv::request::{Edit, Get, NewContent};
+use a3_types::{Key, Level, Version};
 use axum::http::header::{IF_MATCH, IF_NONE_MATCH};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method};
 use bytes::Bytes;
@@ -14,9 +17,6 @@ use crate::http::request::json::JsonFields;
 use crate::http::request::key::key;
 use crate::http::request::parameter::{BASE64, LEVEL, REGISTER_LEVEL, TTL, VALUE_TYPE};
 use crate::http::response::problem::{Code, Problem};
-use crate::node::kv::batch::BatchOperation;
-use crate::node::kv::request::{Edit, Get, NewContent};
-use crate::types::{Key, Level, Version};
 
 /// The defaults for operations without their own settings.
 #[derive(Debug)]
@@ -250,10 +250,11 @@ pub(super) enum OperationName {
 
 #[cfg(test)]
 mod tests {
+    use a3_node::kv::request::Write;
+    use serde_json::json;
+
     use super::*;
     use crate::http::options::Options;
-    use crate::node::kv::request::Write;
-    use serde_json::json;
 
     async fn of(value: Value, level: Option<Level>) -> Result<ParsedOperation, Problem> {
         let bodies = BodyBudget::new(&Options { value_bytes_max: 4, ..Options::default() });

@@ -1,5 +1,9 @@
 //! The results of a batch. They use the JSON documents of single requests.
 
+use a3_node::kv::batch::{BatchResult, NotExecuted};
+use a3_node::kv::request::{Outcome, ReadResult, Receipt};
+use a3_types::Version;
+use a3_types::text::counted;
 use axum::http::StatusCode;
 
 use super::operation::{ParsedOperation, Verb};
@@ -7,11 +11,7 @@ use crate::http::request::conditions::{ReadConditions, ReadDecision};
 use crate::http::response::failure::{FailedOperation, problem_of, unmet};
 use crate::http::response::no_value;
 use crate::http::response::problem::{Code, Problem};
-use crate::node::kv::batch::{BatchResult, NotExecuted};
-use crate::node::kv::request::{Outcome, ReadResult, Receipt};
 use crate::rest::records::{BatchBody, ReceiptBody, RecordBody, ResultBody};
-use crate::types::Version;
-use crate::types::text::counted;
 
 impl<'a> BatchBody<'a> {
     /// `node_results` has the results of the valid items, in their order.

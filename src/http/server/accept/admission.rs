@@ -6,12 +6,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::metrics::Gauge;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::http::server::guard::Traffic;
 use crate::http::server::shares::{Requester, Share, SharedLimit};
-use crate::metrics::Gauge;
 
 /// A connection that had a request more recently may be about to send the next one.
 const IDLE_MIN: Duration = Duration::from_secs(1);

@@ -14,6 +14,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use a3_ports::metrics::Counter;
 use axum::body::{Body, HttpBody};
 use axum::http::{Method, Request, Response};
 use bytes::Bytes;
@@ -25,7 +26,6 @@ use tokio::time::timeout;
 
 use super::ConnectionTasks;
 use crate::http::server::guard::{LINGER, LINGER_BYTES_MAX};
-use crate::metrics::Counter;
 
 /// The part of a response that a client must take within the write timeout, in bytes.
 const PIECE_BYTES_MAX: usize = 64 * 1024;

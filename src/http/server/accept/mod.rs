@@ -22,6 +22,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
+use a3_ports::metrics::{self, Counter};
 use axum::body::Body;
 use axum::http::header::{CONNECTION, CONTENT_TYPE, TRANSFER_ENCODING};
 use axum::http::{HeaderValue, Request, Response, Version};
@@ -42,7 +43,6 @@ use super::guard::{ConnectionDeadlines, GuardedStream, Traffic};
 use super::hosts::ConnectionAddresses;
 use super::middleware::{ConflictingLengths, HadToken, MissingTls, is_health};
 use crate::http::options::{HEADERS_BYTES_MAX, Options, URI_BYTES_MAX};
-use crate::metrics::{self, Counter};
 use crate::security::{RestTls, TlsStream, begins_with_tls};
 use admission::{Admission, ConnectionPermit};
 use http2::{GuardedRequest, StreamRules};

@@ -1,10 +1,10 @@
 //! Watches: an exchange to convert, and invalid messages.
 
+use a3_types::limits::{CHANGES_PAGE_MAX, CHANGES_WAIT_MS_MAX, KEY_BYTES_MAX};
+use a3_types::{ChangesPage, ChangesRequest, KeyChange, LogPosition, WatchFilter};
 use bytes::Bytes;
 
 use super::*;
-use crate::types::limits::{CHANGES_PAGE_MAX, CHANGES_WAIT_MS_MAX, KEY_BYTES_MAX};
-use crate::types::{ChangesPage, ChangesRequest, KeyChange, LogPosition, WatchFilter};
 
 fn position() -> impl Strategy<Value = LogPosition> {
     any::<(u64, u64)>().prop_map(|(boot, seq)| LogPosition { boot, seq })

@@ -10,6 +10,14 @@ pub(in crate::mesh) mod tree;
 
 use std::sync::Arc;
 
+use a3_ports::{
+    Header, PeerError, PeerReply, PeerRequest, ReadPart, RecordSummary, Refusal, ReplicaCall,
+    ReplicaReply, ReplicaRequest, ReplicaResult,
+};
+use a3_types::{
+    Ballot, ClusterId, Content, ContentType, Epoch, Features, Floor, Hlc, InstanceId, Key, Member,
+    NodeNum, Record, Slot, Span, Topology, Trace, Version, Writer,
+};
 use proptest::prelude::*;
 use prost::Message;
 use uuid::Uuid;
@@ -17,14 +25,6 @@ use uuid::Uuid;
 use super::proto::{self, request};
 use super::replica::{self, LastTopology};
 use super::{CallMessage, header, read_header, read_reply};
-use crate::ports::{
-    Header, PeerError, PeerReply, PeerRequest, ReadPart, RecordSummary, Refusal, ReplicaCall,
-    ReplicaReply, ReplicaRequest, ReplicaResult,
-};
-use crate::types::{
-    Ballot, ClusterId, Content, ContentType, Epoch, Features, Floor, Hlc, InstanceId, Key, Member,
-    NodeNum, Record, Slot, Span, Topology, Trace, Version, Writer,
-};
 
 pub(in crate::mesh) fn topology(members: u16) -> Topology {
     let member = |n: u16| Member {

@@ -1,13 +1,13 @@
 //! Messages about nodes and their cluster: exchanges to convert, and invalid messages.
 
+use a3_ports::{Announcement, InfoVersion, NodeInfo, NodeState};
+use a3_types::limits::{GOSSIP_PACKET_BYTES_MAX, WEIGHT_MAX};
+use a3_types::{
+    CatchUpStatus, DiskReport, Features, HealthReport, Hlc, PeerDistance, Sickness, Slot, Vote,
+};
 use bytes::Bytes;
 
 use super::*;
-use crate::ports::{Announcement, InfoVersion, NodeInfo, NodeState};
-use crate::types::limits::{GOSSIP_PACKET_BYTES_MAX, WEIGHT_MAX};
-use crate::types::{
-    CatchUpStatus, DiskReport, Features, HealthReport, Hlc, PeerDistance, Sickness, Slot, Vote,
-};
 
 fn announcement() -> impl Strategy<Value = Announcement> {
     let place = (node(), instance(), prop::option::of("[a-z]{0,64}"), 0..=WEIGHT_MAX);

@@ -1,12 +1,13 @@
 //! Proposals and verdicts: an exchange to convert, and invalid messages.
 
-use super::*;
-use crate::mesh::wire::proto::{condition, propose_reply};
-use crate::types::limits::{CONDITION_TAGS_MAX, MEMBERS_MAX, PROPOSAL_TIMEOUT_MS_MAX, TTL_MS_MAX};
-use crate::types::{
+use a3_types::limits::{CONDITION_TAGS_MAX, MEMBERS_MAX, PROPOSAL_TIMEOUT_MS_MAX, TTL_MS_MAX};
+use a3_types::{
     Condition, Edit, EntityTags, IdempotencyId, NewContent, OpId, Proposal, ReplyError, TraceStep,
     TraceStepKind, Ttl, Verdict,
 };
+
+use super::*;
+use crate::mesh::wire::proto::{condition, propose_reply};
 
 fn tags() -> impl Strategy<Value = Option<EntityTags>> {
     let listed = prop::collection::vec(version(), 0..4).prop_map(EntityTags::Of);
@@ -175,7 +176,8 @@ fn malformed_proposals_are_rejected() {
 
 #[test]
 fn malformed_verdicts_are_rejected() {
-    use propose_reply::{Applied, ConditionFailed, Shortfall, Verdict as Wire, shortfall::Failed};
+    use propose_reply::shortfall::Failed;
+    use propose_reply::{Applied, ConditionFailed, Shortfall, Verdict as Wire};
     let read = |verdict| proto::ProposeReply { verdict, ..Default::default() }.read();
     let shortfall = |acked: usize, failed: usize| Shortfall {
         required: 2,

@@ -1,10 +1,11 @@
 //! Purge steps: an exchange to convert, and invalid messages.
 
-use super::tree::slot_set;
-use super::*;
-use crate::types::{
+use a3_types::{
     DropRequest, DropResult, PurgeReply, PurgeStatus, PurgeStep, SealResult, SlotSurvey,
 };
+
+use super::tree::slot_set;
+use super::*;
 
 fn step() -> impl Strategy<Value = PurgeStep> {
     let hlc = || any::<u64>().prop_map(Hlc);

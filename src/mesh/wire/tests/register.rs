@@ -1,11 +1,12 @@
 //! Tests of the register's messages: states, promises, and invalid ones.
 
-use super::*;
-use crate::types::limits::REGISTER_RESULTS_MAX;
-use crate::types::{
+use a3_types::limits::REGISTER_RESULTS_MAX;
+use a3_types::{
     Accepted, FoundResults, IdempotencyHistory, IdempotencyId, IdempotencyRecord, IdempotentResult,
     OpId, Promise,
 };
+
+use super::*;
 
 pub(super) fn ballot() -> impl Strategy<Value = Ballot> {
     any::<(u64, u32)>().prop_map(|(hlc, writer)| Ballot { hlc: Hlc(hlc), writer: Writer(writer) })

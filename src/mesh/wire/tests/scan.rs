@@ -1,11 +1,11 @@
 //! Listings: an exchange to convert, and invalid messages.
 
+use a3_types::limits::{DELIMITER_BYTES_MAX, KEY_BYTES_MAX, SCAN_ROWS_MAX};
+use a3_types::{RecordInfo, ScanEntry, ScanPage, ScanRequest};
 use bytes::Bytes;
 
 use super::tree::slot_set;
 use super::*;
-use crate::types::limits::{DELIMITER_BYTES_MAX, KEY_BYTES_MAX, SCAN_ROWS_MAX};
-use crate::types::{RecordInfo, ScanEntry, ScanPage, ScanRequest};
 
 fn bytes(most: usize) -> impl Strategy<Value = Bytes> {
     prop::collection::vec(any::<u8>(), 0..most).prop_map(Bytes::from)

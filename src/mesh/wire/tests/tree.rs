@@ -1,13 +1,14 @@
 //! Repair: exchanges to convert, invalid messages, and the size of a round.
 
-use super::*;
-use crate::mesh::metrics::framed_bytes;
-use crate::mesh::wire::Malformed;
-use crate::types::limits::{CHUNK_HASH_SPANS_MAX, EXCHANGE_ENTRIES_MAX, NAMES_MAX};
-use crate::types::{
+use a3_types::limits::{CHUNK_HASH_SPANS_MAX, EXCHANGE_ENTRIES_MAX, NAMES_MAX};
+use a3_types::{
     Agreement, ChunkHashes, ChunkState, CompareDepth, Digest, Leaf, LeafComparison, LeafDifference,
     LeafEntry, LeafSet, PairConvergence, Register, ResultId, SlotSet, Token,
 };
+
+use super::*;
+use crate::mesh::metrics::framed_bytes;
+use crate::mesh::wire::Malformed;
 
 pub(in crate::mesh) fn spans() -> impl Strategy<Value = Vec<Span>> {
     let of = |digits: u8| {

@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use a3_ports::{Destination, PeerError, PeerReply, PeerRequest, ReadPart, ReplicaRequest, log};
+use a3_protocol::topology::ring::Placement;
+use a3_types::{Level, NodeNum, Proposal, ReplyError, Verdict};
 use tokio::time::{Instant, timeout};
 
 use super::{ConditionalWrites, steps};
-use crate::node::kv::request::Failure;
-use crate::node::trace;
-use crate::ports::{Destination, PeerError, PeerReply, PeerRequest, ReadPart, ReplicaRequest};
-use crate::protocol::topology::ring::Placement;
-use crate::types::{Level, NodeNum, Proposal, ReplyError, Verdict};
+use crate::kv::request::Failure;
+use crate::trace;
 
 /// Limit of the time that is reserved for the proposer's reply to arrive. The reserve is a tenth of
 /// the time until the client's deadline.
@@ -100,7 +100,7 @@ impl ConditionalWrites {
             }
             Err(error) if error.may_have_executed() => ForwardResult::Lost(error),
             Err(error) => {
-                tracing::debug!(%to, %error, "a replica rejected a proposal");
+                log::debug!(%to, %error, "a replica rejected a proposal");
                 ForwardResult::NotDone
             }
         }

@@ -1,7 +1,7 @@
 //! The metric handles of conditional writes, created once.
 
-use crate::metrics::{self, Counter};
-use crate::types::Verdict;
+use a3_ports::metrics::{self, Counter};
+use a3_types::Verdict;
 
 const VERDICT_NAMES: [&str; 7] = [
     "applied",

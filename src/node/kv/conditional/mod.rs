@@ -13,7 +13,7 @@
 //! - The result is the verdict of the fold. Every verdict except *unknown* is definite.
 
 mod forward;
-pub(in crate::node) mod metrics;
+pub(crate) mod metrics;
 mod propose;
 mod queue;
 mod read;
@@ -27,17 +27,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use a3_ports::{PeerError, PeerReply};
+use a3_protocol::topology::ring::Placement;
+use a3_types::{Level, OpId, Proposal, Refusal, ReplyError, Sickness, Verdict};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::coordinator::Coordinator;
 use super::request::{ConditionalPut, FailedCondition, Failure, FailureKind, Outcome, Receipt};
-use crate::node::parts::NodeParts;
-use crate::node::trace;
-use crate::ports::{PeerError, PeerReply};
-use crate::protocol::topology::ring::Placement;
-use crate::types::{Level, OpId, Proposal, Refusal, ReplyError, Sickness, Verdict};
-
+use crate::parts::NodeParts;
+use crate::trace;
 use metrics::Metrics;
 use queue::ProposalQueue;
 use unused_ballots::UnusedBallots;

@@ -4,24 +4,24 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::ReplicaReply;
+use a3_protocol::quorum::WriteFold;
+use a3_protocol::register::{ProposerFold, ProposerStep};
+use a3_protocol::topology::ring::{Placement, Ring};
+use a3_types::limits::{LAST_RESULTS, PROPOSALS_PER_BALLOT_MAX};
+use a3_types::{
+    Ballot, Condition, Features, Hlc, Key, Level, NodeNum, PeerError, Proposal, Record, ReplyError,
+    Verdict, Version,
+};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 use super::queue::{ProposalBatch, ProposalResult};
 use super::{ConditionalWrites, steps};
-use crate::node::kv::coordinator::Broadcast;
-use crate::node::kv::request::{Failure, FailureKind};
-use crate::node::report::debug_log;
-use crate::node::trace;
-use crate::ports::ReplicaReply;
-use crate::protocol::quorum::WriteFold;
-use crate::protocol::register::{ProposerFold, ProposerStep};
-use crate::protocol::topology::ring::{Placement, Ring};
-use crate::types::limits::{LAST_RESULTS, PROPOSALS_PER_BALLOT_MAX};
-use crate::types::{
-    Ballot, Condition, Features, Hlc, Key, Level, NodeNum, PeerError, Proposal, Record, ReplyError,
-    Verdict, Version,
-};
+use crate::kv::coordinator::Broadcast;
+use crate::kv::request::{Failure, FailureKind};
+use crate::report::debug_log;
+use crate::trace;
 
 /// Limit of the random pause before the second ballot. It doubles with each ballot.
 const PAUSE_FIRST: Duration = Duration::from_millis(4);

@@ -15,15 +15,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_protocol::register::ProposerFold;
+use a3_types::limits::MESH_MESSAGE_BYTES_MAX;
+use a3_types::{Key, Proposal, Record, Verdict};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::node::kv::request::Failure;
-use crate::node::trace::{self, TraceContext};
-use crate::protocol::register::ProposerFold;
-use crate::types::limits::MESH_MESSAGE_BYTES_MAX;
-use crate::types::{Key, Proposal, Record, Verdict};
+use crate::kv::request::Failure;
+use crate::trace::{self, TraceContext};
 
 /// Limit of operations in progress or waiting at one proposer, over all keys.
 const OPERATIONS_MAX: usize = 4096;
@@ -222,11 +222,11 @@ impl Drop for QueueTicket<'_> {
 
 #[cfg(test)]
 mod tests {
+    use a3_protocol::topology::ring::Placement;
+    use a3_types::{Condition, Edit, NewContent, NodeNum, OpId, Version};
     use futures_util::future::join_all;
 
     use super::*;
-    use crate::protocol::topology::ring::Placement;
-    use crate::types::{Condition, Edit, NewContent, NodeNum, OpId, Version};
 
     fn key() -> Key {
         Key::new("k").unwrap()

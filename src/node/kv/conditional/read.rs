@@ -8,11 +8,11 @@
 
 use std::sync::Arc;
 
+use a3_types::{Condition, Edit, Key, Level, NewContent, NodeNum, OpId, Proposal, Verdict};
 use tokio::time::Instant;
 
 use super::ConditionalWrites;
-use crate::node::kv::request::{Failure, FailureKind, Get, ReadResult};
-use crate::types::{Condition, Edit, Key, Level, NewContent, NodeNum, OpId, Proposal, Verdict};
+use crate::kv::request::{Failure, FailureKind, Get, ReadResult};
 
 impl ConditionalWrites {
     /// Reads a key at `linearizable`.
@@ -64,12 +64,7 @@ impl ConditionalWrites {
     /// Makes one home replica find the current record of a key. A value that the register may have
     /// chosen is accepted again and written. There is no result: the replicas show whether it
     /// succeeded.
-    pub(in crate::node) async fn settle(
-        self: &Arc<Self>,
-        at: NodeNum,
-        key: Key,
-        deadline: Instant,
-    ) {
+    pub(crate) async fn settle(self: &Arc<Self>, at: NodeNum, key: Key, deadline: Instant) {
         let proposal = self.question(key);
         if at == self.parts.me {
             let _ = self.propose(proposal, deadline).await;

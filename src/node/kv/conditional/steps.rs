@@ -1,12 +1,13 @@
 //! The proposer's decisions as steps of a trace: its rounds, its verdict, and the way of a
 //! forwarded proposal.
 
-use crate::node::kv::coordinator::Coordinator;
-use crate::node::trace::{self, Recorder};
-use crate::ports::{PeerError, PeerReply, ReplicaRequest};
-use crate::protocol::register::ProposerStep;
-use crate::protocol::topology::ring::Placement;
-use crate::types::{NodeNum, TraceStepKind, Verdict};
+use a3_ports::{PeerError, PeerReply, ReplicaRequest};
+use a3_protocol::register::ProposerStep;
+use a3_protocol::topology::ring::Placement;
+use a3_types::{NodeNum, TraceStepKind, Verdict};
+
+use crate::kv::coordinator::Coordinator;
+use crate::trace::{self, Recorder};
 
 /// Records the next step of the fold. `has_asked` says whether a round is open.
 pub(super) fn proposer(

@@ -2,6 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use a3_ports::testing::ModelStore;
+use a3_ports::{
+    Destination, PeerRequest, ReplicaCall, ReplicaReply, ReplicaRequest, ReplyTo, Spawn,
+};
+use a3_protocol::topology::ring::Ring;
+use a3_types::{
+    Ballot, Condition, Content, EntityTags, Epoch, Hlc, IdempotencyId, Key, NodeNum, Record,
+    Topology, Version, Writer,
+};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use metrics_exporter_prometheus::PrometheusBuilder;
@@ -9,18 +18,10 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::*;
-use crate::node::kv::request::{Edit, Get, NewContent, Put};
-use crate::node::testing::fakes::{FakeClock, FakeStore, TestPeers, topology};
-use crate::node::testing::parts::node_parts;
-use crate::node::testing::world::Tasks;
-use crate::ports::{
-    Destination, PeerRequest, ReplicaCall, ReplicaReply, ReplicaRequest, ReplyTo, Spawn,
-};
-use crate::protocol::topology::ring::Ring;
-use crate::types::{
-    Ballot, Condition, Content, EntityTags, Epoch, Hlc, IdempotencyId, Key, NodeNum, Record,
-    Topology, Version, Writer,
-};
+use crate::kv::request::{Edit, Get, NewContent, Put};
+use crate::testing::fakes::{FakeClock, FakeStore, TestPeers, topology};
+use crate::testing::parts::node_parts;
+use crate::testing::world::Tasks;
 
 const NOW_MS: u64 = 1_700_000_000_000;
 
@@ -37,7 +38,7 @@ enum Mode {
 
 struct Net {
     ring: Ring,
-    disks: BTreeMap<NodeNum, Arc<FakeStore>>,
+    disks: BTreeMap<NodeNum, Arc<ModelStore<FakeStore>>>,
     modes: Mutex<BTreeMap<NodeNum, Mode>>,
     proposers: Mutex<BTreeMap<NodeNum, Arc<ConditionalWrites>>>,
     forwarded: Mutex<Vec<NodeNum>>,

@@ -3,9 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use a3_types::{Ballot, Key};
 use parking_lot::Mutex;
-
-use crate::types::{Ballot, Key};
 
 /// Limit of the keys. Keys that many clients want are few.
 const KEYS_MAX: usize = 1024;

@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
+use a3_ports::{Peers, ReplicaCall, ReplicaRequest, ReplicaResult};
+use a3_protocol::quorum::{ReachabilityOf, WriteFold, WriteToSend};
+use a3_types::{Epoch, Key, NodeNum, Record, Trace};
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use super::in_flight::RequestTag;
 use super::steps;
-use crate::node::kv::reply_inbox::ReplyInbox;
-use crate::node::report::debug_log;
-use crate::ports::{Peers, ReplicaCall, ReplicaRequest, ReplicaResult};
-use crate::protocol::quorum::{ReachabilityOf, WriteFold, WriteToSend};
-use crate::types::{Epoch, Key, NodeNum, Record, Trace};
+use crate::kv::reply_inbox::ReplyInbox;
+use crate::report::debug_log;
 
 /// A write in progress: the fold that decides, and the data for the requests that it asks for.
 #[derive(Debug)]

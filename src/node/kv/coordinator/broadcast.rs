@@ -3,19 +3,18 @@
 
 use std::sync::Arc;
 
+use a3_ports::{ReplicaReply, ReplicaRequest, ReplicaResult};
+use a3_protocol::topology::ring::Placement;
+use a3_types::{Epoch, Level, NodeNum};
 use tokio::time::Instant;
-
-use crate::node::kv::reply_inbox::ReplyInbox;
-use crate::ports::{ReplicaReply, ReplicaRequest, ReplicaResult};
-use crate::protocol::topology::ring::Placement;
-use crate::types::{Epoch, Level, NodeNum};
 
 use super::Coordinator;
 use super::in_flight::{Arrival, RequestTag, RequestsInFlight};
+use crate::kv::reply_inbox::ReplyInbox;
 
 /// A broadcast in progress. Each one has its own inbox, so that a late reply to an earlier request
 /// is never taken for a reply to this one.
-pub(in crate::node) struct Broadcast<'a> {
+pub(crate) struct Broadcast<'a> {
     coordinator: &'a Coordinator,
     inbox: Arc<ReplyInbox>,
     flight: RequestsInFlight,
@@ -24,7 +23,7 @@ pub(in crate::node) struct Broadcast<'a> {
 
 impl Coordinator {
     /// Sends the request to each of these nodes.
-    pub(in crate::node) fn ask(
+    pub(crate) fn ask(
         &self,
         to: &[NodeNum],
         epoch: Epoch,
@@ -50,12 +49,7 @@ impl Coordinator {
 
 impl Broadcast<'_> {
     /// Records whether a reply counts towards a majority, if the request has a recorder.
-    pub(in crate::node) fn trace_count(
-        &self,
-        from: NodeNum,
-        reply: &ReplicaResult,
-        placement: &Placement,
-    ) {
+    pub(crate) fn trace_count(&self, from: NodeNum, reply: &ReplicaResult, placement: &Placement) {
         let Some(round) = self.inbox.round() else { return };
         let tag = RequestTag::Query { from }.pack();
         match reply {
@@ -73,7 +67,7 @@ impl Broadcast<'_> {
 
     /// Returns the next reply, or `None` at the deadline. Timeouts of nodes are reported to the
     /// peer health table.
-    pub(in crate::node) async fn next(&mut self) -> Option<(NodeNum, ReplicaResult)> {
+    pub(crate) async fn next(&mut self) -> Option<(NodeNum, ReplicaResult)> {
         loop {
             match self
                 .flight

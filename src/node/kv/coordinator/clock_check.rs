@@ -10,22 +10,22 @@
 
 use std::sync::Arc;
 
+use a3_ports::{ReadPart, ReplicaRequest};
+use a3_protocol::quorum::{Reachability, WriteFold, WriteState};
+use a3_protocol::topology::ring::{Placement, Ring};
+use a3_types::{Key, Level, NodeNum, ReplyError, Version};
 use tokio::time::Instant;
 
 use super::Coordinator;
-use crate::node::clock::WallClock;
-use crate::node::kv::request::{Failure, FailureKind};
-use crate::ports::{ReadPart, ReplicaRequest};
-use crate::protocol::quorum::{Reachability, WriteFold, WriteState};
-use crate::protocol::topology::ring::{Placement, Ring};
-use crate::types::{Key, Level, NodeNum, ReplyError, Version};
+use crate::clock::WallClock;
+use crate::kv::request::{Failure, FailureKind};
 
 impl Coordinator {
     /// Returns when a write of the key at this level may get a timestamp.
     ///
     /// # Errors
     /// This node's clock is wrong, or too few nodes replied. Nothing was written.
-    pub(in crate::node) async fn check_clock(
+    pub(crate) async fn check_clock(
         &self,
         ring: &Ring,
         key: &Key,

@@ -27,26 +27,25 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use tokio::sync::{Mutex, oneshot};
-use tokio::time::Instant;
-
-use crate::node::kv::reply_inbox::ReplyInbox;
-use crate::node::kv::request::{Failure, FailureKind, Get, Put, ReadResult};
-use crate::node::trace;
-use crate::ports::{Refusal, ReplicaReply};
-use crate::protocol::quorum::{
+use a3_ports::{Refusal, ReplicaReply};
+use a3_protocol::quorum::{
     ImportFold, ImportState, ImportTerms, ImportVerdict, WriteFold, WriteToSend,
 };
-use crate::protocol::topology::ring::Ring;
-use crate::types::{Content, Epoch, Hlc, Key, Level, Record};
+use a3_protocol::topology::ring::Ring;
+use a3_types::{Content, Epoch, Hlc, Key, Level, Record};
+use tokio::sync::{Mutex, oneshot};
+use tokio::time::Instant;
 
 use super::Coordinator;
 use super::active_write::write_request;
 use super::in_flight::{Arrival, RequestTag, RequestsInFlight};
+use crate::kv::reply_inbox::ReplyInbox;
+use crate::kv::request::{Failure, FailureKind, Get, Put, ReadResult};
+use crate::trace;
 
 /// The result of an attempt to import a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::node) enum ImportOutcome {
+pub(crate) enum ImportOutcome {
     Done(ImportVerdict),
     /// The replicas reject the record.
     Refused(Refusal),
@@ -56,7 +55,7 @@ pub(in crate::node) enum ImportOutcome {
 
 /// A record that is being imported, with the state that its attempts share.
 #[derive(Debug)]
-pub(in crate::node) struct ActiveImport {
+pub(crate) struct ActiveImport {
     key: Key,
     record: Record,
     /// When the record of the line was written. Versions order only the writes of one cluster, so a
@@ -77,7 +76,7 @@ pub(in crate::node) struct ActiveImport {
 impl ActiveImport {
     /// `written` is the time at which the line was written. `record` may be the expiry tombstone of
     /// its value.
-    pub(in crate::node) fn new(key: Key, record: Record, written: Hlc) -> Self {
+    pub(crate) fn new(key: Key, record: Record, written: Hlc) -> Self {
         Self {
             key,
             record,
@@ -102,7 +101,7 @@ impl Coordinator {
     ///
     /// # Errors
     /// As [`Self::put`] and [`Self::import_until_deadline`].
-    pub(in crate::node) async fn import_new(
+    pub(crate) async fn import_new(
         self: &Arc<Self>,
         put: Put,
         sent: &mut Option<Arc<Mutex<ActiveImport>>>,
@@ -122,7 +121,7 @@ impl Coordinator {
     ///
     /// # Errors
     /// As [`Self::import_until_deadline`].
-    pub(in crate::node) async fn import(
+    pub(crate) async fn import(
         self: &Arc<Self>,
         import: &Arc<Mutex<ActiveImport>>,
         deadline: Instant,

@@ -3,13 +3,13 @@
 
 use std::time::Duration;
 
+use a3_ports::ReplicaResult;
+use a3_types::{NodeNum, TraceStepKind};
 use smallvec::SmallVec;
 use tokio::time::{Instant, timeout_at};
 
-use crate::node::kv::reply_inbox::ReplyInbox;
-use crate::node::peers::health::PeerHealthTable;
-use crate::ports::ReplicaResult;
-use crate::types::{NodeNum, TraceStepKind};
+use crate::kv::reply_inbox::ReplyInbox;
+use crate::peers::health::PeerHealthTable;
 
 /// The kind and round of a request, packed into the tag that its reply has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,15 +10,14 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_protocol::quorum::Reachability;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
-use crate::node::parts::NodeParts;
-use crate::protocol::quorum::Reachability;
-
 use super::active_write::ActiveWrite;
 use super::in_flight::RequestTag;
+use crate::parts::NodeParts;
 
 /// Interval at which the writes are polled.
 const EVERY: Duration = Duration::from_millis(50);

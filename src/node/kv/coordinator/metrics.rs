@@ -3,16 +3,17 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::metrics::{self, Counter, Histogram};
-use crate::node::kv::request::Outcome;
-use crate::protocol::peers::latency;
-use crate::types::Level;
+use a3_ports::metrics::{self, Counter, Histogram};
+use a3_protocol::peers::latency;
+use a3_types::Level;
+
+use crate::kv::request::Outcome;
 
 metrics::table! {
-    pub(in crate::node) OPERATION_SECONDS: Histogram = "a3_operation_duration_seconds",
+    pub(crate) OPERATION_SECONDS: Histogram = "a3_operation_duration_seconds",
         "Duration of client operations on this coordinator, by operation and consistency level, in seconds. Listings have the operation `list`, at `quorum` only.",
         operation: &ClientOperation::NAMES, consistency: &Level::NAMES;
-    pub(in crate::node) OPERATION_FAILURES: Counter = "a3_operation_failures_total",
+    pub(crate) OPERATION_FAILURES: Counter = "a3_operation_failures_total",
         "Failed client operations on this coordinator, by operation and consistency level. Listings have the operation `list`, at `quorum` only.",
         operation: &ClientOperation::NAMES, consistency: &Level::NAMES;
     WRITE_FAILURES: Counter = "a3_write_failures_total",

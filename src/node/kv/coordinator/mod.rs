@@ -15,7 +15,7 @@ mod clock_check;
 mod import;
 mod in_flight;
 mod late_replies;
-pub(in crate::node) mod metrics;
+pub(crate) mod metrics;
 mod prior_versions;
 mod probe;
 mod read;
@@ -28,18 +28,18 @@ mod tests;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use a3_ports::{Refusal, ReplicaCall, ReplicaRequest, ReplyTo, log};
+use a3_protocol::quorum::Reachability;
+use a3_protocol::topology::ring::{Placement, Ring};
+use a3_types::{Epoch, Level, NodeNum, ReplyError, Topology};
 use tokio::time::{Instant, timeout_at};
 
-use crate::node::kv::request::{Failure, FailureKind, Outcome};
-use crate::node::parts::NodeParts;
-use crate::node::trace;
-use crate::ports::{Refusal, ReplicaCall, ReplicaRequest, ReplyTo};
-use crate::protocol::quorum::Reachability;
-use crate::protocol::topology::ring::{Placement, Ring};
-use crate::types::{Epoch, Level, NodeNum, ReplyError, Topology};
+use crate::kv::request::{Failure, FailureKind, Outcome};
+use crate::parts::NodeParts;
+use crate::trace;
 
-pub(in crate::node) use broadcast::Broadcast;
-pub(in crate::node) use import::{ActiveImport, ImportOutcome};
+pub(crate) use broadcast::Broadcast;
+pub(crate) use import::{ActiveImport, ImportOutcome};
 use late_replies::LateReplies;
 use metrics::Metrics;
 
@@ -70,7 +70,7 @@ impl Coordinator {
     }
 
     /// Counts a client's operation, and returns its start.
-    pub(in crate::node) fn begin(&self) -> Instant {
+    pub(crate) fn begin(&self) -> Instant {
         self.requests.fetch_add(1, Ordering::Relaxed);
         Instant::now()
     }
@@ -81,18 +81,18 @@ impl Coordinator {
     }
 
     /// Returns the number of client operations completed since the node's start, by the buckets of
-    /// [`crate::protocol::peers::latency`].
-    pub(in crate::node) fn took(&self) -> Vec<u64> {
+    /// [`a3_protocol::peers::latency`].
+    pub(crate) fn took(&self) -> Vec<u64> {
         self.metrics.latency_counts()
     }
 
-    pub(in crate::node) fn ring(&self, level: Level) -> Result<Arc<Ring>, Failure> {
+    pub(crate) fn ring(&self, level: Level) -> Result<Arc<Ring>, Failure> {
         self.parts.routing.ring().ok_or_else(|| Failure::before(FailureKind::NotReady, level))
     }
 
     /// Activates a newer topology that a replica reported, and returns its ring. The node may have
     /// to drop slots first. If the deadline passes meanwhile, that work continues later.
-    pub(in crate::node) async fn adopt(
+    pub(crate) async fn adopt(
         &self,
         topology: Arc<Topology>,
         level: Level,
@@ -101,7 +101,7 @@ impl Coordinator {
         match timeout_at(deadline, self.parts.adopt(topology)).await {
             Ok(Ok(())) => self.ring(level),
             Ok(Err(error)) => {
-                tracing::warn!(%error, "cannot adopt a newer topology");
+                log::warn!(%error, "cannot adopt a newer topology");
                 Err(Failure::before(FailureKind::NotReady, level))
             }
             Err(_) => Err(Failure::before(FailureKind::TimedOut, level)),
@@ -109,7 +109,7 @@ impl Coordinator {
     }
 
     /// Returns the reachability of nodes, for a fold.
-    pub(in crate::node) fn asking(&self) -> impl Fn(NodeNum) -> Reachability + '_ {
+    pub(crate) fn asking(&self) -> impl Fn(NodeNum) -> Reachability + '_ {
         |node| self.parts.reach.reachability(node)
     }
 
@@ -137,7 +137,7 @@ impl Failure {
     }
 
     /// Returns a failure of an operation that had sent nothing yet.
-    pub(in crate::node) fn before(kind: FailureKind, level: Level) -> Self {
+    pub(crate) fn before(kind: FailureKind, level: Level) -> Self {
         Self {
             kind,
             outcome: None,
@@ -151,7 +151,7 @@ impl Failure {
     }
 
     /// Returns the failure of a write that no replica can have stored.
-    pub(in crate::node) fn not_applied(self) -> Self {
+    pub(crate) fn not_applied(self) -> Self {
         Self { outcome: Some(Outcome::NotApplied), ..self }
     }
 

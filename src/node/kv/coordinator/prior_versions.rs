@@ -6,13 +6,13 @@
 
 use std::sync::Arc;
 
-use crate::node::kv::request::{Failure, FailureKind, Put};
-use crate::ports::{ReadPart, ReplicaReply, ReplicaRequest};
-use crate::protocol::quorum::{QuorumState, Replies, Reply};
-use crate::protocol::topology::ring::Ring;
-use crate::types::{Floor, RecordSummary, Topology, Version};
+use a3_ports::{ReadPart, ReplicaReply, ReplicaRequest};
+use a3_protocol::quorum::{QuorumState, Replies, Reply};
+use a3_protocol::topology::ring::Ring;
+use a3_types::{Floor, RecordSummary, Topology, Version};
 
 use super::Coordinator;
+use crate::kv::request::{Failure, FailureKind, Put};
 
 /// The state of a key before a write.
 #[derive(Clone, Copy, Debug, Default)]

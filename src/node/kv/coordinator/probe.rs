@@ -7,12 +7,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::{ReadPart, ReplicaRequest};
+use a3_types::{Key, NodeNum};
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep_until, timeout};
-
-use crate::ports::{ReadPart, ReplicaRequest};
-use crate::types::{Key, NodeNum};
 
 use super::Coordinator;
 
@@ -51,7 +50,7 @@ impl Coordinator {
     }
 
     /// Probes every peer once, so that the first requests of clients give far peers enough time.
-    pub(in crate::node) async fn measure_peers(&self) {
+    pub(crate) async fn measure_peers(&self) {
         let probes = self.other_members().into_iter().map(|node| self.probe(node));
         timeout(FIRST_WAIT, join_all(probes)).await.ok();
     }

@@ -8,20 +8,18 @@
 
 use std::sync::Arc;
 
+use a3_ports::{ReplicaReply, ReplicaRequest};
+use a3_protocol::quorum::{QuorumState, ReadFold, ReadToSend, WriteFold};
+use a3_protocol::topology::ring::Ring;
+use a3_types::{Epoch, Key, Level, Topology};
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
-use crate::node::kv::reply_inbox::ReplyInbox;
-use crate::node::kv::request::{Failure, FailureKind, Get, ReadResult};
-use crate::ports::{ReplicaReply, ReplicaRequest};
-use crate::protocol::quorum::{QuorumState, ReadFold, ReadToSend, WriteFold};
-use crate::protocol::topology::ring::Ring;
-use crate::types::{Epoch, Key, Level, Topology};
-
-use super::Coordinator;
 use super::in_flight::{Arrival, RequestTag, RequestsInFlight};
 use super::metrics::ClientOperation;
-use super::steps;
+use super::{Coordinator, steps};
+use crate::kv::reply_inbox::ReplyInbox;
+use crate::kv::request::{Failure, FailureKind, Get, ReadResult};
 
 /// A read in progress.
 struct ActiveRead {
@@ -51,7 +49,7 @@ impl Coordinator {
     }
 
     /// Records a client's read in the metrics.
-    pub(in crate::node) fn record_read(
+    pub(crate) fn record_read(
         &self,
         level: Level,
         began: Instant,
@@ -62,7 +60,7 @@ impl Coordinator {
 
     /// Like [`Self::get`], at any level. An expiry tombstone that it returns at `linearizable` must
     /// go through the register before a client may see it.
-    pub(in crate::node) async fn read(&self, get: Get) -> Result<ReadResult, Failure> {
+    pub(crate) async fn read(&self, get: Get) -> Result<ReadResult, Failure> {
         let mut ring = self.ring(get.level)?;
         loop {
             let placement = ring.placement(ring.token(&get.key).slot());

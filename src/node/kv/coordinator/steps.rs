@@ -3,25 +3,21 @@
 //!
 //! For a request without a recorder, each function returns at its first check.
 
-use super::Coordinator;
-use super::in_flight::RequestTag;
-use crate::node::kv::reply_inbox::ReplyInbox;
-use crate::node::trace::{self, Recorder};
-use crate::ports::{ReplicaReply, ReplicaResult};
-use crate::protocol::quorum::{
+use a3_ports::{ReplicaReply, ReplicaResult};
+use a3_protocol::quorum::{
     QuorumState, Reachability, ReadFold, ReadToSend, WriteFold, WriteState, WriteToSend,
 };
-use crate::protocol::topology::ring::Placement;
-use crate::types::{Level, NodeNum, Record, TraceStepKind};
+use a3_protocol::topology::ring::Placement;
+use a3_types::{Level, NodeNum, Record, TraceStepKind};
+
+use super::Coordinator;
+use super::in_flight::RequestTag;
+use crate::kv::reply_inbox::ReplyInbox;
+use crate::trace::{self, Recorder};
 
 impl Coordinator {
     /// Records the start of a round that needs a majority of home replicas, and asks these.
-    pub(in crate::node) fn trace_majority(
-        &self,
-        label: &str,
-        placement: &Placement,
-        to: &[NodeNum],
-    ) {
+    pub(crate) fn trace_majority(&self, label: &str, placement: &Placement, to: &[NodeNum]) {
         let Some(recorder) = trace::recorder() else { return };
         recorder.note(label, &requirement(placement, Level::Linearizable));
         self.trace_skipped(&recorder, placement, to, &[]);

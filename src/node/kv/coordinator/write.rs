@@ -3,26 +3,24 @@
 
 use std::sync::Arc;
 
+use a3_ports::ReplicaReply;
+use a3_protocol::quorum::{WriteFold, WriteState, WriteToSend};
+use a3_protocol::topology::consensus;
+use a3_protocol::topology::ring::Ring;
+use a3_types::limits::transfer_time;
+use a3_types::{Epoch, Hlc, Key, Level, NodeNum, Record, Topology, Version};
 use smallvec::SmallVec;
 use tokio::time::{Instant, timeout_at};
 
-use crate::node::kv::reply_inbox::ReplyInbox;
-use crate::node::kv::request::{Failure, FailureKind, NewContent, Outcome, Put, Receipt};
-use crate::node::report::debug_log;
-use crate::node::trace;
-use crate::ports::ReplicaReply;
-use crate::protocol::quorum::{WriteFold, WriteState, WriteToSend};
-use crate::protocol::topology::consensus;
-use crate::protocol::topology::ring::Ring;
-use crate::types::limits::transfer_time;
-use crate::types::{Epoch, Hlc, Key, Level, NodeNum, Record, Topology, Version};
-
-use super::Coordinator;
 use super::active_write::ActiveWrite;
 use super::in_flight::{Arrival, RequestsInFlight};
 use super::metrics::ClientOperation;
 use super::prior_versions::PriorVersions;
-use super::steps;
+use super::{Coordinator, steps};
+use crate::kv::reply_inbox::ReplyInbox;
+use crate::kv::request::{Failure, FailureKind, NewContent, Outcome, Put, Receipt};
+use crate::report::debug_log;
+use crate::trace;
 
 /// Why the wait for a write ended.
 enum WriteEnd {
@@ -56,7 +54,7 @@ impl Coordinator {
     }
 
     /// Records a client's write in the metrics.
-    pub(in crate::node) fn record_write(
+    pub(crate) fn record_write(
         &self,
         deletes: bool,
         level: Level,
@@ -171,7 +169,7 @@ impl Coordinator {
     ///
     /// # Errors
     /// No majority acknowledged the record in time. Some replicas may have it.
-    pub(in crate::node) async fn write_back(
+    pub(crate) async fn write_back(
         &self,
         fold: WriteFold,
         key: Key,
@@ -205,7 +203,7 @@ impl Coordinator {
 
     /// Returns a new version of this node with a timestamp above `above`. It may wait for the disk
     /// to reserve timestamps, at most until the deadline.
-    pub(in crate::node) async fn new_version(
+    pub(crate) async fn new_version(
         &self,
         ring: &Ring,
         above: Hlc,

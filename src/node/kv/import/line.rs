@@ -3,18 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::{Refusal, log};
+use a3_protocol::peers::middle_clock::MiddleTime;
+use a3_protocol::quorum::ImportVerdict;
+use a3_protocol::replica::too_far_ahead;
+use a3_types::{ClusterId, Content, Hlc, Level, Record, Ttl};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{ImportEntry, ImportLine, LineRefusal, LineResult, Options, PATIENCE};
-use crate::node::Node;
-use crate::node::kv::coordinator::{ActiveImport, ImportOutcome};
-use crate::node::kv::request::{Failure, NewContent, Put};
-use crate::ports::Refusal;
-use crate::protocol::peers::middle_clock::MiddleTime;
-use crate::protocol::quorum::ImportVerdict;
-use crate::protocol::replica::too_far_ahead;
-use crate::types::{ClusterId, Content, Hlc, Level, Record, Ttl};
+use crate::Node;
+use crate::kv::coordinator::{ActiveImport, ImportOutcome};
+use crate::kv::request::{Failure, NewContent, Put};
 
 /// Pause before the second attempt. It doubles with each further attempt.
 const PAUSE_FIRST: Duration = Duration::from_millis(50);
@@ -64,7 +64,7 @@ impl Node {
                     return Err(failure);
                 }
                 Err(failure) => {
-                    tracing::debug!(line = line.number, kind = %failure.kind, "retrying a line of an import")
+                    log::debug!(line = line.number, kind = %failure.kind, "retrying a line of an import")
                 }
             }
             sleep(pause).await;
@@ -220,8 +220,9 @@ fn new_content(
 
 #[cfg(test)]
 mod tests {
+    use a3_types::{Key, Version};
+
     use super::*;
-    use crate::types::{Key, Version};
 
     fn at(earlier_ms: u64) -> MiddleTime {
         MiddleTime { earlier: Hlc::from_ms(earlier_ms), later: Hlc::from_ms(100) }

@@ -20,13 +20,13 @@ mod tests;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use a3_ports::metrics::{self, Counter};
+use a3_types::{Content, Hlc, Key, Level, Version};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt};
 
 use super::request::{Failure, FailureKind, NewContent};
-use crate::metrics::{self, Counter};
-use crate::node::Node;
-use crate::types::{Content, Hlc, Key, Level, Version};
+use crate::Node;
 
 /// Number of keys with a line in progress.
 const KEYS_AT_ONCE: usize = 64;

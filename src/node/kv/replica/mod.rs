@@ -23,21 +23,21 @@ mod tests;
 
 use std::sync::Arc;
 
-use parking_lot::RwLock;
-
-use crate::metrics::{self, Counter};
-use crate::node::kv::epoch_wait::EpochWait;
-use crate::node::parts::NodeParts;
-use crate::node::report::debug_log;
-use crate::node::topology::consensus::TopologyConsensus;
-use crate::node::trace;
-use crate::ports::{
+use a3_ports::metrics::{self, Counter};
+use a3_ports::{
     Deliveries, Delivery, Refusal, ReplicaReply, ReplicaRequest, Submission, Submissions,
 };
-use crate::protocol::replica::too_far_ahead;
-use crate::protocol::topology::ring::Ring;
-use crate::types::limits::VALUE_BYTES_CEILING;
-use crate::types::{Content, Hlc, Key, NodeNum, Record, Token};
+use a3_protocol::replica::too_far_ahead;
+use a3_protocol::topology::ring::Ring;
+use a3_types::limits::VALUE_BYTES_CEILING;
+use a3_types::{Content, Hlc, Key, NodeNum, Record, Token};
+use parking_lot::RwLock;
+
+use crate::kv::epoch_wait::EpochWait;
+use crate::parts::NodeParts;
+use crate::report::debug_log;
+use crate::topology::consensus::TopologyConsensus;
+use crate::trace;
 
 metrics::table! {
     CLOCK_REFUSED: Counter = "a3_clock_stamps_refused_total",
@@ -72,7 +72,7 @@ impl Replica {
 
     /// Returns a guard that blocks [`Self::drain_older_epochs`]. Requests that were checked against
     /// the current topology must be queued before the guard is dropped.
-    pub(in crate::node) fn hold_epoch(&self) -> impl Drop + '_ {
+    pub(crate) fn hold_epoch(&self) -> impl Drop + '_ {
         self.under_way.read()
     }
 
@@ -84,10 +84,7 @@ impl Replica {
 
     /// Fetches newer topologies for the requests that wait for them, and then checks these requests
     /// again. Runs for the node's life.
-    pub(in crate::node) async fn keep_redelivering(
-        self: Arc<Self>,
-        succession: Arc<TopologyConsensus>,
-    ) {
+    pub(crate) async fn keep_redelivering(self: Arc<Self>, succession: Arc<TopologyConsensus>) {
         loop {
             let waiting = self.epoch_wait.next().await;
             let Some((newest, _)) = waiting.iter().max_by_key(|(_, delivery)| delivery.call.epoch)

@@ -2,14 +2,16 @@
 
 use std::time::Duration;
 
+use a3_ports::testing::ModelStore;
+use a3_ports::{ReadPart, ReplicaCall};
+use a3_types::{Epoch, PendingChange, TopologyChange, Version, Writer};
+
 use super::*;
-use crate::node::clock::NodeClock;
-use crate::node::kv::reply_inbox::ReplyInbox;
-use crate::node::testing::fakes::{FakeClock, FakePeers, FakeStore, topology};
-use crate::node::testing::parts::new_parts;
-use crate::node::topology::routing::Routing;
-use crate::ports::{ReadPart, ReplicaCall};
-use crate::types::{Epoch, PendingChange, TopologyChange, Version, Writer};
+use crate::clock::NodeClock;
+use crate::kv::reply_inbox::ReplyInbox;
+use crate::testing::fakes::{FakeClock, FakePeers, FakeStore, topology};
+use crate::testing::parts::new_parts;
+use crate::topology::routing::Routing;
 
 const ME: NodeNum = NodeNum(1);
 const FROM: NodeNum = NodeNum(2);
@@ -19,7 +21,7 @@ struct World {
     routing: Arc<Routing>,
     wall: Arc<FakeClock>,
     clock: Arc<NodeClock>,
-    store: Arc<FakeStore>,
+    store: Arc<ModelStore<FakeStore>>,
     replica: Arc<Replica>,
 }
 

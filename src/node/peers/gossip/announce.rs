@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use a3_ports::log;
+use a3_types::Member;
+
 use super::Gossip;
-use crate::node::report::Liveness;
-use crate::types::Member;
+use crate::report::Liveness;
 
 /// The time between two announcements in a small cluster.
 pub(super) const ANNOUNCE_EVERY: Duration = Duration::from_secs(5);
@@ -74,7 +76,7 @@ impl Gossip {
         let update =
             self.parts.store.update_identity(Box::new(|identity| identity.known_addresses = known));
         if let Err(error) = update.await {
-            tracing::warn!("cannot save the addresses of the members: {error}");
+            log::warn!("cannot save the addresses of the members: {error}");
             self.moved.store(true, Ordering::Relaxed);
         }
     }

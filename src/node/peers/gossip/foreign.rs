@@ -9,12 +9,12 @@
 
 use std::collections::BTreeSet;
 
+use a3_ports::{PeerError, PeerReply, PeerRequest, log};
+use a3_protocol::peers::gossip::State;
 use parking_lot::Mutex;
 
 use super::Gossip;
 use super::announce::ANNOUNCE_EVERY;
-use crate::ports::{PeerError, PeerReply, PeerRequest};
-use crate::protocol::peers::gossip::State;
 
 #[derive(Debug, Default)]
 pub(super) struct ForeignAddresses(Mutex<BTreeSet<String>>);
@@ -24,12 +24,12 @@ impl ForeignAddresses {
         match reply {
             Err(PeerError::ForeignCluster(cluster)) => {
                 if self.0.lock().insert(address.to_owned()) {
-                    tracing::warn!(address, %cluster, "the node at this address belongs to another cluster; check SEEDS");
+                    log::warn!(address, %cluster, "the node at this address belongs to another cluster; check SEEDS");
                 }
             }
             Err(PeerError::Untrusted(reason)) => {
                 if self.0.lock().insert(address.to_owned()) {
-                    tracing::warn!(
+                    log::warn!(
                         address,
                         "no trusted connection to the node at this address: {reason}"
                     );
@@ -62,7 +62,7 @@ impl Gossip {
             if let Ok(PeerReply::Topology { topology: Some(theirs) }) = reply
                 && let Err(error) = parts.adopt(theirs).await
             {
-                tracing::warn!(%error, "cannot adopt a newer topology");
+                log::warn!(%error, "cannot adopt a newer topology");
             }
         }));
     }

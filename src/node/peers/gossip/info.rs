@@ -5,12 +5,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use a3_ports::{InfoVersion, NodeInfo, PeerError, PeerReply, PeerRequest, log};
+use a3_types::NodeNum;
 use tokio::time::{Instant, sleep_until};
 
 use super::Gossip;
-use crate::node::report::Liveness;
-use crate::ports::{InfoVersion, NodeInfo, PeerError, PeerReply, PeerRequest};
-use crate::types::NodeNum;
+use crate::report::Liveness;
 
 /// The time between two comparisons of info versions with a random peer.
 const EXCHANGE_EVERY: Duration = Duration::from_secs(10);
@@ -198,9 +198,9 @@ impl Gossip {
                 infos.into_iter().for_each(|info| self.store_info(info));
                 self.queue_pull(digest.into_iter());
             }
-            Ok(_) => tracing::debug!(%node, "a member sent a reply of the wrong kind"),
+            Ok(_) => log::debug!(%node, "a member sent a reply of the wrong kind"),
             Err(PeerError::Unreachable | PeerError::TimedOut) => {}
-            Err(error) => tracing::debug!(%node, %error, "cannot get the information of a member"),
+            Err(error) => log::debug!(%node, %error, "cannot get the information of a member"),
         }
     }
 

@@ -1,4 +1,4 @@
-//! Membership by gossip: the driver of [`protocol::peers::gossip`](crate::protocol::peers::gossip).
+//! Membership by gossip: the driver of [`protocol::peers::gossip`](a3_protocol::peers::gossip).
 //!
 //! It passes packets and timers to the fold, and never stops announcing this node to its seeds and
 //! to one remembered address. It fetches the infos of other nodes. It reports the members'
@@ -22,19 +22,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use a3_ports::metrics::{self, Counter, DIRECTIONS, Gauge};
+use a3_ports::{InfoVersion, NodeInfo, PeerRequest, log};
+use a3_protocol::peers::gossip::{Effects, GossipId, Membership, State, Timer};
+use a3_types::limits::GOSSIP_PACKET_BYTES_MAX;
+use a3_types::{Identity, Member, NodeNum};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::metrics::{self, Counter, DIRECTIONS, Gauge};
-use crate::node::parts::NodeParts;
-use crate::node::report::{EventKind, Liveness};
-use crate::ports::{InfoVersion, NodeInfo, PeerRequest};
-use crate::protocol::peers::gossip::{Effects, GossipId, Membership, State, Timer};
-use crate::types::limits::GOSSIP_PACKET_BYTES_MAX;
-use crate::types::{Identity, Member, NodeNum};
+use crate::parts::NodeParts;
+use crate::report::{EventKind, Liveness};
 
 /// A member that gossip has not reported after this many intervals counts as down.
 const UNSEEN_INTERVALS: u32 = 10;
@@ -190,11 +190,11 @@ impl Gossip {
             self.queue_pull(effects.news.into_iter());
             if let Some(why) = effects.rejected {
                 self.rejected.increment(1);
-                tracing::debug!("rejected a gossip packet: {why}");
+                log::debug!("rejected a gossip packet: {why}");
             }
             if effects.renewed {
                 self.renewals.increment(1);
-                tracing::info!(
+                log::info!(
                     "{} was reported as down and announces that it is alive",
                     self.identity.node
                 );
@@ -297,7 +297,7 @@ impl Gossip {
         info: Option<Arc<NodeInfo>>,
     ) {
         let (node, address) = (id.node, &id.address);
-        let leaving = info.is_some_and(|info| info.state == crate::ports::NodeState::Draining);
+        let leaving = info.is_some_and(|info| info.state == a3_ports::NodeState::Draining);
         match now {
             Liveness::Alive if previous == Some(Liveness::Suspect) => {
                 tracing::debug!(target: "a3::events", %node, "member replies again");

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use a3_types::{Agreement, ChunkState, Epoch, NodeNum};
 use parking_lot::Mutex;
-
-use crate::types::{Agreement, ChunkState, Epoch, NodeNum};
 
 /// The state of each peer's chunks, in memory. A restart clears it. So does a new epoch, in which
 /// the peer may be another instance or share other slots.

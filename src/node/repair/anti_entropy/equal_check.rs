@@ -4,10 +4,11 @@
 //! flight. It also reports for each slot whether a record had to be copied. A record that one
 //! replica has purged counts as present there.
 
+use a3_types::{Hlc, NodeNum, SlotSet};
+
 use super::task::RoundTask;
 use super::{AntiEntropy, RoundError};
-use crate::node::report::operations::OperationProgress;
-use crate::types::{Hlc, NodeNum, SlotSet};
+use crate::report::operations::OperationProgress;
 
 impl AntiEntropy {
     /// Returns those of the shared slots in which nothing written up to that time differed. Leaves
@@ -15,7 +16,7 @@ impl AntiEntropy {
     ///
     /// # Errors
     /// See [`RoundError`]. Records that were copied until then stay.
-    pub(in crate::node) async fn exchange(
+    pub(crate) async fn exchange(
         &self,
         peer: NodeNum,
         slots: SlotSet,

@@ -4,7 +4,7 @@
 //! Every `ANTI_ENTROPY_INTERVAL`, with jitter, this node runs a *round* with each higher-numbered
 //! peer that shares slots with it, so each pair has one. It also runs a round with a peer shortly
 //! after that peer returns. A round descends the hash trees
-//! ([`crate::protocol::repair::hashtree`]), exchanges lists of the leaves that differ, and copies
+//! ([`a3_protocol::repair::hashtree`]), exchanges lists of the leaves that differ, and copies
 //! the records. It continues, batch by batch, until everything that differed at its start is
 //! settled, and pauses in between while clients are served (`throttle`).
 //!
@@ -32,21 +32,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use a3_ports::metrics::{self, Counter, DIRECTIONS, Gauge};
+use a3_ports::{PeerError, PeerReply, PeerRequest, StoreError};
+use a3_protocol::repair::hashtree;
+use a3_protocol::topology::ring::Ring;
+use a3_types::limits::{NAMES_BYTES_MAX, NAMES_MAX};
+use a3_types::text::counted;
+use a3_types::{CompareDepth, Epoch, Key, NodeNum, PairConvergence};
 use futures_util::stream::{self, StreamExt};
 use tokio::sync::{Mutex as TurnLock, Semaphore};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::metrics::{self, Counter, DIRECTIONS, Gauge};
-use crate::node::parts::NodeParts;
-use crate::node::report::operations::OperationProgress;
-use crate::node::report::{ConvergenceView, EventKind};
-use crate::ports::{PeerError, PeerReply, PeerRequest, StoreError};
-use crate::protocol::repair::hashtree;
-use crate::protocol::topology::ring::Ring;
-use crate::types::limits::{NAMES_BYTES_MAX, NAMES_MAX};
-use crate::types::text::counted;
-use crate::types::{CompareDepth, Epoch, Key, NodeNum, PairConvergence};
-
+use crate::parts::NodeParts;
+use crate::report::operations::OperationProgress;
+use crate::report::{ConvergenceView, EventKind};
 use agreement::AgreementHistory;
 use task::RoundTask;
 
@@ -168,7 +167,7 @@ impl AntiEntropy {
     }
 
     /// Returns the members that share a slot with this node, in order.
-    pub(in crate::node) fn partners(&self, ring: &Ring) -> Vec<NodeNum> {
+    pub(crate) fn partners(&self, ring: &Ring) -> Vec<NodeNum> {
         let others =
             ring.topology().members.iter().map(|m| m.node).filter(|node| *node != self.parts.me);
         others.filter(|node| !hashtree::shared(ring, self.parts.me, *node).is_empty()).collect()
@@ -179,7 +178,7 @@ impl AntiEntropy {
     ///
     /// # Errors
     /// See [`RoundError`]. Records that were copied until then stay.
-    pub(in crate::node) async fn repair(
+    pub(crate) async fn repair(
         &self,
         peer: NodeNum,
         chunks: &[u8],
@@ -231,7 +230,7 @@ impl AntiEntropy {
     ///
     /// # Errors
     /// See [`RoundError`].
-    pub(in crate::node) async fn compare(
+    pub(crate) async fn compare(
         &self,
         peer: NodeNum,
         depth: CompareDepth,
@@ -267,10 +266,7 @@ impl AntiEntropy {
     }
 
     /// Has each pair of members compare their copies now. `None` before there is a cluster.
-    pub(in crate::node) async fn convergence(
-        &self,
-        depth: CompareDepth,
-    ) -> Option<ConvergenceView> {
+    pub(crate) async fn convergence(&self, depth: CompareDepth) -> Option<ConvergenceView> {
         let ring = self.parts.routing.ring()?;
         let members: Vec<NodeNum> = ring.topology().members.iter().map(|m| m.node).collect();
         let scrubs = stream::iter(members).map(|node| self.scrub_of(node));

@@ -23,16 +23,16 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use a3_ports::{LeafContents, StoreError, log};
+use a3_protocol::repair::hashtree;
+use a3_protocol::topology::ring::Ring;
+use a3_types::{CompareDepth, Leaf, NodeNum, Slot, SlotSet, Span};
 use tokio::time::{Instant, sleep};
 
 use super::task::{NewestRecords, RoundTask};
 use super::{AntiEntropy, RoundError};
-use crate::node::report::EventKind;
-use crate::node::report::operations::OperationProgress;
-use crate::ports::{LeafContents, StoreError};
-use crate::protocol::repair::hashtree;
-use crate::protocol::topology::ring::Ring;
-use crate::types::{CompareDepth, Leaf, NodeNum, Slot, SlotSet, Span};
+use crate::report::EventKind;
+use crate::report::operations::OperationProgress;
 
 /// How often the node checks for slots that reject writes. The first check comes this long after
 /// the start, because bootstrap and handoff go first.
@@ -78,10 +78,10 @@ impl AntiEntropy {
             let slots = if is_due { SlotSet::ALL } else { self.parts.store.totals().rejecting };
             let ScrubResult { damaged: found, lost, unread } = self.scrub(slots).await;
             if let Some(error) = &unread {
-                tracing::warn!(%error, "the scrub could not read all slots, and tries again later");
+                log::warn!(%error, "the scrub could not read all slots, and tries again later");
             }
             if found > 0 {
-                tracing::warn!(
+                log::warn!(
                     damaged = found,
                     "the scrub found damaged rows; they are repaired from other copies"
                 );
@@ -121,7 +121,7 @@ impl AntiEntropy {
                     self.repair_leaves(&ring, slot, suspects).await
                 }
                 Err(error @ StoreError::Damaged(_)) => {
-                    tracing::error!(%slot, %error, "cannot read a slot");
+                    log::error!(%slot, %error, "cannot read a slot");
                     Leaf::IN_SLOT
                 }
                 Err(error) => {
@@ -171,15 +171,15 @@ impl AntiEntropy {
             && !newest.is_empty()
             && let Err(error) = self.parts.store.merge_slot(newest).await
         {
-            tracing::warn!(%slot, %error, "cannot replace damaged rows");
+            log::warn!(%slot, %error, "cannot replace damaged rows");
         }
         if all_replied && !suspects.rows.is_empty() {
             match self.parts.store.delete_damaged(slot, suspects.rows).await {
                 Ok(0) => {}
                 Ok(rows) => {
-                    tracing::warn!(%slot, rows, "deleted damaged rows that no other replica knows")
+                    log::warn!(%slot, rows, "deleted damaged rows that no other replica knows")
                 }
-                Err(error) => tracing::warn!(%slot, %error, "cannot delete damaged rows"),
+                Err(error) => log::warn!(%slot, %error, "cannot delete damaged rows"),
             }
         }
         self.parts.store.recount(slot);
@@ -205,7 +205,7 @@ impl AntiEntropy {
             match self.exchange_leaves(*peer, slot, leaves, newest).await {
                 Ok(()) => replied += 1,
                 Err(stop) => {
-                    tracing::warn!(%slot, %peer, %stop, "cannot fetch damaged rows from a peer")
+                    log::warn!(%slot, %peer, %stop, "cannot fetch damaged rows from a peer")
                 }
             }
         }
@@ -218,7 +218,7 @@ impl AntiEntropy {
     async fn set_aside_database(&self) {
         let Some(ring) = self.parts.routing.ring() else { return };
         if ring.topology().moving.is_some() {
-            tracing::warn!(
+            log::warn!(
                 "a register is damaged; the database stays in use until the topology change has ended, because moving slots are not compared"
             );
             return;
@@ -228,7 +228,7 @@ impl AntiEntropy {
             if !self.parts.reach.is_reachable(*peer)
                 || self.repair(*peer, &[], true, &OperationProgress::default()).await.is_err()
             {
-                tracing::warn!(%peer, "a register is damaged; the database stays in use until every other member is in sync with it");
+                log::warn!(%peer, "a register is damaged; the database stays in use until every other member is in sync with it");
                 return;
             }
         }

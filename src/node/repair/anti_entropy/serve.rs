@@ -3,23 +3,24 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::snapshot::HashTreeSnapshot;
-use super::{AntiEntropy, KeyBudget, RoundError};
-use crate::node::repair::expiry;
-use crate::ports::{PeerError, PeerReply};
-use crate::protocol::repair::hashtree::{self, SlotSums};
-use crate::protocol::topology::ring::Ring;
-use crate::types::{
+use a3_ports::{PeerError, PeerReply};
+use a3_protocol::repair::hashtree::{self, SlotSums};
+use a3_protocol::topology::ring::Ring;
+use a3_types::{
     ChunkHashes, CompareDepth, Epoch, Key, LeafComparison, LeafDifference, NodeNum, Slot, SlotSet,
     Span,
 };
+
+use super::snapshot::HashTreeSnapshot;
+use super::{AntiEntropy, KeyBudget, RoundError};
+use crate::repair::expiry;
 
 impl AntiEntropy {
     /// Returns the digests of these spans' parts, over the slots shared with that peer.
     ///
     /// # Errors
     /// `Refused` before there is a cluster.
-    pub(in crate::node) fn answer_chunk_hash(
+    pub(crate) fn answer_chunk_hash(
         &self,
         from: NodeNum,
         epoch: Epoch,
@@ -44,7 +45,7 @@ impl AntiEntropy {
     ///
     /// # Errors
     /// `Refused` before there is a cluster, or where the rows cannot be read.
-    pub(in crate::node) async fn answer_fetch_range(
+    pub(crate) async fn answer_fetch_range(
         &self,
         exchange: LeafComparison,
     ) -> Result<PeerReply, PeerError> {
@@ -53,7 +54,7 @@ impl AntiEntropy {
         if ours != epoch {
             return Ok(PeerReply::WrongEpoch { epoch: ours });
         }
-        let refused = |error: crate::ports::StoreError| PeerError::Refused(error.to_string());
+        let refused = |error: a3_ports::StoreError| PeerError::Refused(error.to_string());
         expiry::reap(&self.parts).await.map_err(refused)?;
         let holdings = self.parts.store.leaf_contents(slot, leaves).await.map_err(refused)?;
         let found = match up_to {
@@ -108,7 +109,7 @@ impl AntiEntropy {
     ///
     /// # Errors
     /// `Refused` with the reason why the comparison failed.
-    pub(in crate::node) async fn answer_converge(
+    pub(crate) async fn answer_converge(
         &self,
         with: NodeNum,
         depth: CompareDepth,

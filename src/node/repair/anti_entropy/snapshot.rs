@@ -1,8 +1,8 @@
 //! The hash sums of this node's store, as both sides of a comparison read them.
 
-use crate::ports::Store;
-use crate::protocol::repair::hashtree::SlotSums;
-use crate::types::{HashSum, Slot};
+use a3_ports::Store;
+use a3_protocol::repair::hashtree::SlotSums;
+use a3_types::{HashSum, Slot};
 
 /// The store's hashes as the fold reads them. Those of the slots are from its creation.
 pub(super) struct HashTreeSnapshot<'a> {

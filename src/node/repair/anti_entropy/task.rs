@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use a3_types::{CompareDepth, Hlc, Key, NodeNum, Record, SlotSet};
 use parking_lot::Mutex;
 
-use crate::node::report::operations::OperationProgress;
-use crate::types::{CompareDepth, Hlc, Key, NodeNum, Record, SlotSet};
+use crate::report::operations::OperationProgress;
 
 /// The settings of one round.
 pub(super) struct RoundTask<'a> {

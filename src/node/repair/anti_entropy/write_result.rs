@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use a3_ports::{PeerError, Refusal, ReplicaReply, ReplicaResult};
 use tokio::time::sleep;
 
 use super::RoundError;
-use crate::ports::{PeerError, Refusal, ReplicaReply, ReplicaResult};
 
 /// The first delay before an overloaded replica is retried. It doubles with each retry.
 const WAIT_FIRST: Duration = Duration::from_millis(50);

@@ -7,17 +7,17 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::Instant;
-
-use crate::node::kv::reply_inbox::ReplyInbox;
-use crate::node::parts::NodeParts;
-use crate::ports::{
+use a3_ports::{
     Hint, PeerError, Refusal, ReplicaCall, ReplicaReply, ReplicaRequest, ReplicaResult, StoreError,
 };
-use crate::protocol::repair::handoff::{HintRoute, route};
-use crate::protocol::topology::ring::{Ring, WriteSet};
-use crate::types::limits::KEY_BYTES_MAX;
-use crate::types::{Key, Level, NodeNum, Slot};
+use a3_protocol::repair::handoff::{HintRoute, route};
+use a3_protocol::topology::ring::{Ring, WriteSet};
+use a3_types::limits::KEY_BYTES_MAX;
+use a3_types::{Key, Level, NodeNum, Slot};
+use tokio::time::Instant;
+
+use crate::kv::reply_inbox::ReplyInbox;
+use crate::parts::NodeParts;
 
 /// How many pages are in flight: while one is stored at the target, the next is read here.
 const PAGES_UNDER_WAY: usize = 2;

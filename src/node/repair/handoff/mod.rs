@@ -22,20 +22,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::metrics::{self, AT_RUNTIME, Counter, Gauge};
+use a3_ports::{HintTotals, log};
+use a3_protocol::repair::handoff::{HandoffSchedule, HintRoute};
+use a3_protocol::topology::ring::Ring;
+use a3_types::text::counted;
+use a3_types::{Epoch, NodeNum};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
-use crate::metrics::{self, AT_RUNTIME, Counter, Gauge};
-use crate::node::parts::NodeParts;
-use crate::node::report::EventKind;
-use crate::ports::HintTotals;
-use crate::protocol::repair::handoff::{HandoffSchedule, HintRoute};
-use crate::protocol::topology::ring::Ring;
-use crate::types::text::counted;
-use crate::types::{Epoch, NodeNum};
-
+use crate::parts::NodeParts;
+use crate::report::EventKind;
 use delivery::{DeliveryResult, HintDelivery};
 
 /// How many hints are read and sent together.
@@ -162,7 +161,7 @@ impl Handoff {
     async fn deliver(&self, target: NodeNum, route: HintRoute, ring: Arc<Ring>) -> DeliveryResult {
         let mut delivery = HintDelivery::new(&self.parts, ring, target, route == HintRoute::Direct);
         if let Err(error) = delivery.pages(PAGE).await {
-            tracing::warn!(%target, %error, "cannot read or delete hints");
+            log::warn!(%target, %error, "cannot read or delete hints");
             delivery.result.stopped = true;
         }
         let result = delivery.result;
@@ -193,7 +192,7 @@ impl Handoff {
         match self.parts.store.drop_hints_before(before_ms).await {
             Ok(0) => {}
             Ok(dropped) => {
-                tracing::info!(
+                log::info!(
                     dropped,
                     "dropped hints that are older than the hint window; read repair and anti-entropy update the copies"
                 );
@@ -202,7 +201,7 @@ impl Handoff {
                     counted(dropped, "hint")
                 ));
             }
-            Err(error) => tracing::warn!(%error, "cannot drop old hints"),
+            Err(error) => log::warn!(%error, "cannot drop old hints"),
         }
     }
 

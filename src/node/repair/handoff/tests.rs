@@ -1,16 +1,18 @@
 //! Handoff in virtual time, to a target that accepts, rejects, hangs or is down.
 
-use super::delivery::{HintWriteResult, fate};
-use super::*;
-use crate::node::peers::health::PeerHealthTable;
-use crate::node::report::Liveness;
-use crate::node::testing::fakes::{FakeClock, FakePeers, FakeStore, topology};
-use crate::node::testing::parts::node_parts;
-use crate::node::topology::routing::Routing;
-use crate::ports::{Hint, PeerError, Refusal, ReplicaReply, ReplicaRequest};
-use crate::types::{
+use a3_ports::testing::ModelStore;
+use a3_ports::{Hint, PeerError, Refusal, ReplicaReply, ReplicaRequest};
+use a3_types::{
     Content, Hlc, Key, PendingChange, Record, Slot, Topology, TopologyChange, Version, Writer,
 };
+
+use super::delivery::{HintWriteResult, fate};
+use super::*;
+use crate::peers::health::PeerHealthTable;
+use crate::report::Liveness;
+use crate::testing::fakes::{FakeClock, FakePeers, FakeStore, topology};
+use crate::testing::parts::node_parts;
+use crate::topology::routing::Routing;
 
 const ME: NodeNum = NodeNum(1);
 const TARGET: NodeNum = NodeNum(2);
@@ -18,10 +20,10 @@ const WALL: u64 = 1_700_000_000_000;
 
 struct World {
     routing: Arc<Routing>,
-    store: Arc<FakeStore>,
+    store: Arc<ModelStore<FakeStore>>,
     peers: Arc<FakePeers>,
     /// The target's store.
-    theirs: Arc<FakeStore>,
+    theirs: Arc<ModelStore<FakeStore>>,
     reach: Arc<PeerHealthTable>,
 }
 
@@ -174,7 +176,7 @@ fn next(world: &World, change: impl FnOnce(&mut Topology)) {
 }
 
 /// Makes a peer accept everything, with a store of its own.
-fn takes_all(world: &World, node: u16) -> Arc<FakeStore> {
+fn takes_all(world: &World, node: u16) -> Arc<ModelStore<FakeStore>> {
     let disk = FakeStore::new();
     let theirs = Arc::clone(&disk);
     world.peers.set(NodeNum(node), move |call| Ok(theirs.apply(call.request)));

@@ -8,13 +8,13 @@
 
 use std::time::Duration;
 
+use a3_protocol::peers::timeline::Timeline;
+use a3_protocol::topology::ring::Ring;
+use a3_types::{Features, Hlc, PurgeReply, PurgeStep, SlotSet};
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::{ASK_DEADLINE, Purge};
-use crate::protocol::peers::timeline::Timeline;
-use crate::protocol::topology::ring::Ring;
-use crate::types::{Features, Hlc, PurgeReply, PurgeStep, SlotSet};
 
 /// The timestamps that every member has passed, by the milliseconds since `began`.
 #[derive(Debug)]

@@ -4,16 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::log;
+use a3_protocol::repair::purge::{self, PurgeAction};
+use a3_protocol::topology::ring::Ring;
+use a3_types::{
+    DropRequest, Floor, Hlc, Key, NodeNum, PurgeReply, PurgeStep, Slot, SlotSet, SlotSurvey,
+};
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use tokio::time::Instant;
 
 use super::{ASK_DEADLINE, Purge, UNREACHABLE};
-use crate::protocol::repair::purge::{self, PurgeAction};
-use crate::protocol::topology::ring::Ring;
-use crate::types::{
-    DropRequest, Floor, Hlc, Key, NodeNum, PurgeReply, PurgeStep, Slot, SlotSet, SlotSurvey,
-};
 
 /// How many slots one request contains, so that a replica can finish within [`ASK_DEADLINE`].
 const SLOTS_AT_ONCE: usize = 16;
@@ -404,7 +405,7 @@ impl Purge {
             let greatest = match store.greatest_tombstone(*slot, up_to).await {
                 Ok(greatest) => greatest,
                 Err(error) => {
-                    tracing::warn!(%slot, %error, "cannot read the tombstones of a slot");
+                    log::warn!(%slot, %error, "cannot read the tombstones of a slot");
                     waiting.insert(self.parts.me, "its tombstones cannot be read".to_owned());
                     continue;
                 }

@@ -23,23 +23,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::metrics::{self, Counter, Gauge};
+use a3_ports::{PeerError, PeerReply, PeerRequest};
+use a3_protocol::repair::purge::CompleteFloors;
+use a3_protocol::topology::ring::Ring;
+use a3_types::{DropRequest, Epoch, Features, NodeNum, PurgeReply, PurgeStatus, PurgeStep, Slot};
 use parking_lot::Mutex;
 use tokio::sync::Mutex as TurnLock;
 use tokio::time::{Instant, sleep_until};
 
 use super::anti_entropy::AntiEntropy;
-use crate::metrics::{self, Counter, Gauge};
-use crate::node::kv::conditional::ConditionalWrites;
-use crate::node::kv::replica::Replica;
-use crate::node::latest::Follower;
-use crate::node::parts::NodeParts;
-use crate::ports::{PeerError, PeerReply, PeerRequest};
-use crate::protocol::repair::purge::CompleteFloors;
-use crate::protocol::topology::ring::Ring;
-use crate::types::{
-    DropRequest, Epoch, Features, NodeNum, PurgeReply, PurgeStatus, PurgeStep, Slot,
-};
-
+use crate::kv::conditional::ConditionalWrites;
+use crate::kv::replica::Replica;
+use crate::latest::Follower;
+use crate::parts::NodeParts;
 use ages::PassedTimestamps;
 
 /// The limits of the interval between two attempts, which is an eighth of `GC_GRACE`.

@@ -4,24 +4,24 @@
 //! activated. So after a topology change, a replica's data includes all earlier steps (see
 //! `topology::transfer`).
 
-use futures_util::future::BoxFuture;
-
-use super::Purge;
-use crate::ports::{PeerError, PeerReply, StoreError};
-use crate::protocol::repair::missed_floors::has_missed;
-use crate::protocol::repair::purge;
-use crate::protocol::topology::ring::Ring;
-use crate::types::{
+use a3_ports::{PeerError, PeerReply, StoreError};
+use a3_protocol::repair::missed_floors::has_missed;
+use a3_protocol::repair::purge;
+use a3_protocol::topology::ring::Ring;
+use a3_types::{
     DropResult, Epoch, Floor, Hlc, NodeNum, PurgeReply, PurgeStep, SealResult, Slot, SlotSet,
     SlotSurvey,
 };
+use futures_util::future::BoxFuture;
+
+use super::Purge;
 
 impl Purge {
     /// Does one step.
     ///
     /// # Errors
     /// `Refused` with the reason why this node cannot do it. A drop may be partly done.
-    pub(in crate::node) async fn answer(
+    pub(crate) async fn answer(
         &self,
         from: NodeNum,
         epoch: Epoch,

@@ -1,6 +1,6 @@
 //! Detects that the node's disk went back in time, and gets the lost data from the other members.
 //!
-//! The driver of [`protocol::repair::rollback`](crate::protocol::repair::rollback). A starting node
+//! The driver of [`protocol::repair::rollback`](a3_protocol::repair::rollback). A starting node
 //! asks all members which mark they remember of it. If one remembers a higher mark than the disk
 //! has, the start stops: the node rejects all requests, and waits for the members that a renewal
 //! needs. Then it saves the renewal on disk and asks to be started again. The store carries out the
@@ -19,19 +19,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use a3_ports::{
+    Header, IdentityUpdate, NodeInfo, NodeState, PeerError, PeerReply, PeerRequest, StoreError, log,
+};
+use a3_protocol::repair::rollback::{Marks, MarksHeard, RolledBack, can_be_renewed, renewal};
+use a3_protocol::topology::ring::Ring;
+use a3_types::{Identity, InstanceId, NodeNum, Renewal, Topology};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
-use crate::node::parts::NodeParts;
-use crate::node::report::EventKind;
-use crate::ports::{
-    Header, IdentityUpdate, NodeInfo, NodeState, PeerError, PeerReply, PeerRequest, StoreError,
-};
-use crate::protocol::repair::rollback::{Marks, MarksHeard, RolledBack, can_be_renewed, renewal};
-use crate::protocol::topology::ring::Ring;
-use crate::types::{Identity, InstanceId, NodeNum, Renewal, Topology};
+use crate::parts::NodeParts;
+use crate::report::EventKind;
 
 /// Timeout of a request to the members.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -40,7 +40,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 /// Compares the marks that members remember with this node's disk.
 #[derive(Debug)]
-pub(in crate::node) struct Rollback {
+pub(crate) struct Rollback {
     parts: NodeParts,
     me: Identity,
     marks: Mutex<Marks>,
@@ -55,7 +55,7 @@ pub(in crate::node) struct Rollback {
 }
 
 impl Rollback {
-    pub(in crate::node) fn new(parts: &NodeParts) -> Arc<Self> {
+    pub(crate) fn new(parts: &NodeParts) -> Arc<Self> {
         let me = parts.store.identity();
         let found = me.unconfirmed_mark.unwrap_or_else(|| parts.store.mark());
         Arc::new(Self {
@@ -71,7 +71,7 @@ impl Rollback {
     }
 
     /// Returns this node's mark and the receiver's, for the header of a message to that instance.
-    pub(in crate::node) fn marks_for(&self, to: Option<InstanceId>) -> (Option<u64>, Option<u64>) {
+    pub(crate) fn marks_for(&self, to: Option<InstanceId>) -> (Option<u64>, Option<u64>) {
         let Some(to) = to else { return (None, None) };
         let marks = self.marks.lock();
         let may_send = self.confirmed.load(Ordering::Acquire) && marks.is_compared(to);
@@ -82,11 +82,7 @@ impl Rollback {
     ///
     /// # Errors
     /// The node has rolled back, and is about to start again.
-    pub(in crate::node) fn receive(
-        &self,
-        from: &Header,
-        to: Option<InstanceId>,
-    ) -> Result<(), PeerError> {
+    pub(crate) fn receive(&self, from: &Header, to: Option<InstanceId>) -> Result<(), PeerError> {
         if from.instance == self.me.instance {
             // Seeds may include this node.
             return Ok(());
@@ -119,7 +115,7 @@ impl Rollback {
             before.is_none()
         };
         if is_first {
-            tracing::error!("{}", self.waiting().unwrap_or_default());
+            log::error!("{}", self.waiting().unwrap_or_default());
             let text = format!(
                 "lost acknowledged data: its disk is older than what {} received from it",
                 found.member
@@ -130,7 +126,7 @@ impl Rollback {
 
     /// Returns the reason why the node rejects all requests, as text for people. `None` if it has
     /// not rolled back.
-    pub(in crate::node) fn waiting(&self) -> Option<String> {
+    pub(crate) fn waiting(&self) -> Option<String> {
         let (found, node) = (*self.rolled_back.lock(), self.me.node);
         match found {
             Some(found) => Some(format!(
@@ -156,7 +152,7 @@ impl Rollback {
     ///
     /// # Errors
     /// The topology cannot be read.
-    pub(in crate::node) async fn compare_disk(&self) -> Result<(), StoreError> {
+    pub(crate) async fn compare_disk(&self) -> Result<(), StoreError> {
         let mut topology = self.parts.store.topology().await?.map(Arc::new);
         let mut logged = false;
         loop {
@@ -180,7 +176,7 @@ impl Rollback {
                     std::future::pending::<()>().await;
                 }
                 (None, _) if !logged => {
-                    tracing::error!("{}", self.waiting().unwrap_or_default());
+                    log::error!("{}", self.waiting().unwrap_or_default());
                     logged = true;
                 }
                 _ => {}
@@ -202,7 +198,7 @@ impl Rollback {
     /// Updates the identity file, for the node's life. Once a member was compared, the next start
     /// compares with the mark on disk. If the node must start again, that start compares with the
     /// mark that showed the loss.
-    pub(in crate::node) async fn keep_identity(self: Arc<Self>) {
+    pub(crate) async fn keep_identity(self: Arc<Self>) {
         loop {
             self.compared.notified().await;
             let found = *self.rolled_back.lock();
@@ -222,7 +218,7 @@ impl Rollback {
             let saved = self.parts.store.update_identity(update).await;
             if let Err(error) = &saved {
                 // The next message tries again, or the next start finds the loss again.
-                tracing::warn!(%error, "cannot replace the identity file");
+                log::warn!(%error, "cannot replace the identity file");
             }
             if found.is_some() {
                 self.start_again.send_replace(true);
@@ -260,7 +256,7 @@ impl Rollback {
             failed => failed,
         };
         if let Err(error) = &saved {
-            tracing::warn!(%error, "cannot write the new identity to disk");
+            log::warn!(%error, "cannot write the new identity to disk");
         }
         saved.is_ok()
     }
@@ -309,7 +305,7 @@ impl Rollback {
     }
 
     /// Returns when the node must be started again to get back what its disk lost.
-    pub(in crate::node) async fn start_again(&self) {
+    pub(crate) async fn start_again(&self) {
         // The sender lives as long as `self`.
         let _ = self.start_again.subscribe().wait_for(|due| *due).await;
     }
@@ -317,15 +313,15 @@ impl Rollback {
 
 #[cfg(test)]
 mod tests {
+    use a3_ports::Spawn as _;
+    use a3_types::Hlc;
     use tokio::time::timeout;
     use uuid::Uuid;
 
     use super::*;
-    use crate::node::testing::fakes::{Disk, FakeClock, FakePeers, FakeStore, new_disk};
-    use crate::node::testing::parts::new_parts;
-    use crate::node::testing::world::Tasks;
-    use crate::ports::Spawn as _;
-    use crate::types::Hlc;
+    use crate::testing::fakes::{Disk, FakeClock, FakePeers, FakeStore, new_disk};
+    use crate::testing::parts::new_parts;
+    use crate::testing::world::Tasks;
 
     const LONG: Duration = Duration::from_secs(60);
 

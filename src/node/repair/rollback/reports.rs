@@ -9,13 +9,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use a3_ports::{PeerReply, PeerRequest};
+use a3_protocol::repair::missed_floors::is_settled_replica;
+use a3_types::{DiskReport, Features, Hlc, NodeNum, Slot, Topology};
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use super::{LOOK_EVERY, REPLY_TIMEOUT, Rollback};
-use crate::ports::{PeerReply, PeerRequest};
-use crate::protocol::repair::missed_floors::is_settled_replica;
-use crate::types::{DiskReport, Features, Hlc, NodeNum, Slot, Topology};
 
 impl Rollback {
     fn report(&self, topology: Option<&Topology>) -> DiskReport {
@@ -48,7 +48,7 @@ impl Rollback {
     }
 
     /// Takes the report of another node, and returns this node's.
-    pub(in crate::node) async fn answer_report(&self, report: &DiskReport) -> PeerReply {
+    pub(crate) async fn answer_report(&self, report: &DiskReport) -> PeerReply {
         let topology = match self.parts.routing.topology() {
             // Both nodes may be starting.
             None => self.parts.store.topology().await.ok().flatten().map(Arc::new),
@@ -69,7 +69,7 @@ impl Rollback {
     }
 
     /// Exchanges reports with each member once in each epoch, for the node's life.
-    pub(in crate::node) async fn keep_reporting(self: Arc<Self>) {
+    pub(crate) async fn keep_reporting(self: Arc<Self>) {
         let mut epoch = self.parts.routing.follow_epoch();
         loop {
             epoch.get();

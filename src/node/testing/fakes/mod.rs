@@ -6,13 +6,15 @@ mod store;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-pub(crate) use peers::{FakePeers, TestPeers};
+pub(crate) use a3_ports::testing::TestPeers;
+pub(crate) use peers::FakePeers;
 pub(crate) use store::{Disk, FakeStore, new_disk};
 
-use crate::node::report::event_log::EventLog;
-use crate::ports::Clock;
-pub(crate) use crate::protocol::topology::testing::{CLUSTER, topology};
-use crate::types::Key;
+use a3_ports::Clock;
+
+use crate::report::event_log::EventLog;
+pub(crate) use a3_protocol::topology::testing::{CLUSTER, topology};
+use a3_types::Key;
 
 /// A wall clock that stands still until the test sets it.
 #[derive(Debug)]

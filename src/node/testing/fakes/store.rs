@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use a3_ports::testing::{DiskAccess, DiskState, MapRows, ModelStore, Rows, StoreFuture};
+use a3_ports::{ChangeLog, Hint, ReplicaReply, ReplicaRequest, StoreError, Submissions};
+use a3_types::{Floor, Hlc, Identity, InstanceId, Key, NodeNum, Record, Slot, SlotFloor};
 use futures_util::FutureExt;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::time::sleep;
 use uuid::Uuid;
 
 use super::CLUSTER;
-use crate::ports::testing::{DiskAccess, DiskState, MapRows, ModelStore, Rows, StoreFuture};
-use crate::ports::{ChangeLog, Hint, ReplicaReply, ReplicaRequest, StoreError, Submissions};
-use crate::types::{Floor, Hlc, Identity, InstanceId, Key, NodeNum, Record, Slot, SlotFloor};
 
 /// The duration of a disk sync.
 const SYNC: Duration = Duration::from_millis(2);
@@ -26,10 +26,8 @@ pub(crate) fn new_disk(node: u16, instance: u128) -> Arc<Disk> {
     Arc::new(Mutex::new(DiskState::new(Identity { generation: 1, ..identity }, Box::default())))
 }
 
-pub(crate) type FakeStore = ModelStore<Arc<FakeAccess>>;
-
 /// The access of a node to its disk.
-pub(crate) struct FakeAccess {
+pub(crate) struct FakeStore {
     pub(crate) disk: Arc<Disk>,
     changes: Arc<ChangeLog>,
     failing: Mutex<Option<StoreError>>,
@@ -41,21 +39,21 @@ pub(crate) struct FakeAccess {
 
 impl FakeStore {
     /// Returns the store of node 1.
-    pub(crate) fn new() -> Arc<Self> {
+    pub(crate) fn new() -> Arc<ModelStore<Self>> {
         Self::of(NodeNum(1))
     }
 
     /// Returns the store of a member of [`CLUSTER`].
-    pub(crate) fn of(node: NodeNum) -> Arc<Self> {
+    pub(crate) fn of(node: NodeNum) -> Arc<ModelStore<Self>> {
         let disk = new_disk(node.0, node.0.into());
         disk.lock().identity.cluster = Some(CLUSTER);
         Self::on(&disk)
     }
 
-    pub(crate) fn on(disk: &Arc<Disk>) -> Arc<Self> {
+    pub(crate) fn on(disk: &Arc<Disk>) -> Arc<ModelStore<Self>> {
         let (changes, failing, writes, batches, time, is_set_aside) = Default::default();
         let disk = Arc::clone(disk);
-        Arc::new(Self(Arc::new(FakeAccess {
+        Arc::new(ModelStore(Arc::new(Self {
             disk,
             changes,
             failing,
@@ -65,9 +63,7 @@ impl FakeStore {
             is_set_aside,
         })))
     }
-}
 
-impl FakeAccess {
     /// Makes all rare requests fail with this error from now on.
     pub(crate) fn fail_with(&self, error: Option<StoreError>) {
         *self.failing.lock() = error;
@@ -135,7 +131,7 @@ impl FakeAccess {
     }
 }
 
-impl DiskAccess for Arc<FakeAccess> {
+impl DiskAccess for FakeStore {
     type Rows = MapRows;
 
     fn disk(&self) -> &Disk {
@@ -154,7 +150,7 @@ impl DiskAccess for Arc<FakeAccess> {
     }
 
     fn change<T: Send + 'static>(
-        &self,
+        self: &Arc<Self>,
         change: impl FnOnce(&mut DiskState) -> T + Send + 'static,
     ) -> StoreFuture<T> {
         let access = self.clone();

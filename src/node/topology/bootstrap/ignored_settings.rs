@@ -1,6 +1,6 @@
 //! Settings without effect: they counted at the bootstrap or join, and the topology now differs.
 
-use crate::types::{Announcement, Topology};
+use a3_types::{Announcement, Topology};
 
 /// The default of `WEIGHT`. It counts as unset.
 const WEIGHT_UNSET: u32 = 1;
@@ -38,10 +38,10 @@ pub(super) fn without_effect(me: &Announcement, topology: &Topology) -> Vec<Stri
 
 #[cfg(test)]
 mod tests {
+    use a3_types::{Features, NodeNum};
+
     use super::*;
-    use crate::node::testing::fakes::topology;
-    use crate::types::Features;
-    use crate::types::NodeNum;
+    use crate::testing::fakes::topology;
 
     #[test]
     fn settings_that_differ_from_the_topology_are_listed() {

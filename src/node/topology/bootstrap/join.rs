@@ -8,14 +8,14 @@
 
 use std::sync::Arc;
 
+use a3_ports::{PeerReply, PeerRequest, log};
+use a3_protocol::topology::bootstrap::{BootstrapConflict, JoinMode, may_serve};
+use a3_types::{ClusterId, Identity, Topology, majority};
 use futures_util::StreamExt as _;
 use tokio::time::Instant;
 
 use super::{Bootstrap, BootstrapError};
-use crate::node::topology::consensus::LIVES;
-use crate::ports::{PeerReply, PeerRequest};
-use crate::protocol::topology::bootstrap::{BootstrapConflict, JoinMode, may_serve};
-use crate::types::{ClusterId, Identity, Topology, majority};
+use crate::topology::consensus::LIVES;
 
 /// Timeout of the request for a place. The member needs several rounds of votes to decide it.
 const DECIDES_WITHIN: std::time::Duration = std::time::Duration::from_secs(10);
@@ -65,7 +65,7 @@ impl Bootstrap {
                 }
             };
             if why != logged {
-                tracing::info!("{} asks the members to accept it again: {why}", self.me.node);
+                log::info!("{} asks the members to accept it again: {why}", self.me.node);
                 logged.clone_from(&why);
             }
             self.state.lock().unaccepted = Some(why);
@@ -86,11 +86,11 @@ impl Bootstrap {
     ) -> Result<(), BootstrapError> {
         let cluster = topology.cluster_id;
         mode.check_granted(topology, &self.me)?;
-        tracing::warn!("{stop}; this node waits until the members may replace that instance");
+        log::warn!("{stop}; this node waits until the members may replace that instance");
         loop {
             match self.request_membership(cluster, mode).await? {
                 JoinReply::Lives(why) => {
-                    tracing::error!("{why}");
+                    log::error!("{why}");
                     return Err(stop.into());
                 }
                 JoinReply::NotYet(why) => {
@@ -129,7 +129,7 @@ impl Bootstrap {
                 "asks to join cluster {cluster}: as a member it serves clients while it transfers its slots; {why}"
             );
             if status != logged {
-                tracing::info!("{} {status}", self.me.node);
+                log::info!("{} {status}", self.me.node);
                 logged.clone_from(&status);
             }
             self.state.lock().join_status = Some(status);

@@ -7,13 +7,13 @@
 
 use std::sync::Arc;
 
+use a3_ports::{PeerError, PeerReply};
+use a3_protocol::topology::bootstrap::BootstrapConflict;
+use a3_types::{ClusterId, Topology};
 use futures_util::StreamExt as _;
 use tokio::time::Instant;
 
 use super::{Bootstrap, FOREIGN_FOR};
-use crate::ports::{PeerError, PeerReply};
-use crate::protocol::topology::bootstrap::BootstrapConflict;
-use crate::types::{ClusterId, Topology};
 
 /// The result of asking all seeds and known addresses once.
 enum SeedAnswers {

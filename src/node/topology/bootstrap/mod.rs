@@ -1,6 +1,6 @@
 //! The first start: from a data directory to an active topology.
 //!
-//! The driver of [`protocol::topology::bootstrap`](crate::protocol::topology::bootstrap). It
+//! The driver of [`protocol::topology::bootstrap`](a3_protocol::topology::bootstrap). It
 //! announces the node to its seeds and to every node that they name. When the fold is ready, it
 //! proposes a topology. It also answers others, even long after its own start: a late node gets the
 //! topology here.
@@ -23,15 +23,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::{Announcement, PeerError, PeerReply, PeerRequest, StoreError, log};
+use a3_protocol::topology::bootstrap::{self, BootstrapConflict, BootstrapFold, JoinMode};
+use a3_types::{ClusterId, Identity, NodeNum, Topology};
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use crate::node::parts::NodeParts;
-use crate::ports::{Announcement, PeerError, PeerReply, PeerRequest, StoreError};
-use crate::protocol::topology::bootstrap::{self, BootstrapConflict, BootstrapFold, JoinMode};
-use crate::types::{ClusterId, Identity, NodeNum, Topology};
+use crate::parts::NodeParts;
 
 /// Timeout of a request.
 const WITHIN: Duration = Duration::from_secs(1);
@@ -202,7 +202,7 @@ impl Bootstrap {
         }
         let topology =
             bootstrap::first_topology(std::slice::from_ref(&self.me), self.new_cluster());
-        tracing::info!(cluster = %topology.cluster_id, "{} bootstraps a cluster of its own: SEEDS name no other node", self.me.node);
+        log::info!(cluster = %topology.cluster_id, "{} bootstraps a cluster of its own: SEEDS name no other node", self.me.node);
         self.commit(Arc::new(topology)).await
     }
 
@@ -233,7 +233,7 @@ impl Bootstrap {
             }
             let waiting = self.waiting();
             if waiting != logged && !waiting.is_empty() {
-                tracing::info!("{} {waiting}", self.me.node);
+                log::info!("{} {waiting}", self.me.node);
                 logged = waiting;
             }
             self.pause().await;
@@ -377,10 +377,7 @@ impl Bootstrap {
     ///
     /// # Errors
     /// The reason why it does not.
-    pub(in crate::node) fn check_listed(
-        &self,
-        topology: &Topology,
-    ) -> Result<(), BootstrapConflict> {
+    pub(crate) fn check_listed(&self, topology: &Topology) -> Result<(), BootstrapConflict> {
         bootstrap::may_serve(&self.me, Some(topology.cluster_id), topology, "the topology")
     }
 
@@ -407,10 +404,10 @@ impl Bootstrap {
         }
         others().for_each(|m| self.parts.peers.set_peer(m.node, m.instance, &m.mesh_address));
         let members = bootstrap::list(topology.members.iter().map(|m| &m.node));
-        tracing::info!(cluster = %topology.cluster_id, epoch = %topology.epoch, "{} is a member of {members}", self.me.node);
+        log::info!(cluster = %topology.cluster_id, epoch = %topology.epoch, "{} is a member of {members}", self.me.node);
         ignored_settings::without_effect(&self.me, &topology)
             .iter()
-            .for_each(|line| tracing::warn!("{line}"));
+            .for_each(|line| log::warn!("{line}"));
         self.parts.routing.install(topology);
         Ok(())
     }

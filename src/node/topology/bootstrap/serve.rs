@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use a3_ports::{Announcement, Header, PeerError, PeerReply, PeerRequest};
+use a3_protocol::topology::bootstrap;
+use a3_types::Topology;
+
 use super::Bootstrap;
-use crate::ports::{Announcement, Header, PeerError, PeerReply, PeerRequest};
-use crate::protocol::topology::bootstrap;
-use crate::types::Topology;
 
 impl Bootstrap {
     /// Answers requests about the cluster and its bootstrap, also before there is a topology.

@@ -3,10 +3,11 @@
 //! The vote is valid only for the epoch whose instances were asked. A later instance is admitted
 //! only if it has the level (`TopologyConsensus::answer_replace`).
 
+use a3_ports::{PeerReply, PeerRequest, log};
+use a3_protocol::topology::consensus::with_features;
+use a3_types::{Features, Member, Topology};
+
 use super::{ChangeDriver, WITHIN};
-use crate::ports::{PeerReply, PeerRequest};
-use crate::protocol::topology::consensus::with_features;
-use crate::types::{Features, Member, Topology};
 
 impl ChangeDriver {
     pub(super) async fn raise_features(&self, topology: &Topology) {
@@ -19,7 +20,7 @@ impl ChangeDriver {
         let Some(next) = with_features(topology, features) else { return };
         let step = |now: &Topology| if now == topology { Ok(next.clone()) } else { Err(()) };
         if let Ok(Some(_)) = self.succession.decide(step).await {
-            tracing::info!(%features, "all members are upgraded, and use their new features");
+            log::info!(%features, "all members are upgraded, and use their new features");
         }
     }
 

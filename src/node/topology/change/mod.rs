@@ -22,19 +22,18 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::{PeerError, PeerReply, PeerRequest, log};
+use a3_protocol::topology::change::{self, InvalidChange, TopologyRequest};
+use a3_protocol::topology::ring::Ring;
+use a3_types::{CatchUpStatus, NodeNum, Topology};
 use futures_util::future::join_all;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::consensus::TopologyConsensus;
 use super::transfer::SlotTransfer;
-use crate::node::access::AccessTokens;
-use crate::node::parts::NodeParts;
-use crate::node::report::{ChangeView, Liveness};
-use crate::ports::{PeerError, PeerReply, PeerRequest};
-use crate::protocol::topology::change::{self, InvalidChange, TopologyRequest};
-use crate::protocol::topology::ring::Ring;
-use crate::types::{CatchUpStatus, NodeNum, Topology};
-
+use crate::access::AccessTokens;
+use crate::parts::NodeParts;
+use crate::report::{ChangeView, Liveness};
 use progress::NoReport;
 
 /// How often the driver checks whether a change can complete.
@@ -69,7 +68,7 @@ pub struct ChangeDriver {
 }
 
 impl ChangeDriver {
-    pub(in crate::node) fn new(
+    pub(crate) fn new(
         parts: &NodeParts,
         succession: &Arc<TopologyConsensus>,
         rebuild: &Arc<SlotTransfer>,
@@ -99,7 +98,7 @@ impl ChangeDriver {
                 let same = |topology: &Topology| topology.epoch == ring.epoch();
                 let step = |now: &Topology| change::complete(now).filter(|_| same(now)).ok_or(());
                 if let Ok(Some(topology)) = self.succession.decide(step).await {
-                    tracing::info!(epoch = %topology.epoch, ?since, "the topology change has ended");
+                    log::info!(epoch = %topology.epoch, ?since, "the topology change has ended");
                 }
             }
         }
@@ -175,7 +174,7 @@ impl ChangeDriver {
     }
 
     /// Returns the pending change and each member's progress, within about two seconds.
-    pub(in crate::node) async fn view(&self) -> Option<ChangeView> {
+    pub(crate) async fn view(&self) -> Option<ChangeView> {
         let ring = self.changing_ring()?;
         let reports = self.ask_all(&ring).await;
         let dead = |node| self.is_dead(&ring, node);
@@ -186,7 +185,7 @@ impl ChangeDriver {
     ///
     /// # Errors
     /// The reason why it did not start. [`ChangeFailure::Undecided`]: it may have started.
-    pub(in crate::node) async fn begin(
+    pub(crate) async fn begin(
         &self,
         request: TopologyRequest,
     ) -> Result<ChangeView, ChangeFailure> {
@@ -220,7 +219,7 @@ impl ChangeDriver {
     ///
     /// # Errors
     /// The reason why it was not aborted. [`ChangeFailure::Undecided`]: it may have been.
-    pub(in crate::node) async fn abort(&self) -> Result<ChangeView, ChangeFailure> {
+    pub(crate) async fn abort(&self) -> Result<ChangeView, ChangeFailure> {
         let ring = self.changing_ring().ok_or(ChangeFailure::None)?;
         if ring.topology().is_recovery() {
             return Err(InvalidChange::Recovery.into());

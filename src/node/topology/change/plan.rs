@@ -4,13 +4,14 @@
 //! slots that move. Only the bytes are an estimate. For its own slots the node knows the number of
 //! records; for the others it uses the totals that members report through gossip.
 
+use a3_ports::StoreTotals;
+use a3_protocol::topology::change::{InvalidChange, TopologyRequest};
+use a3_protocol::topology::slot_moves::SlotMoves;
+use a3_protocol::topology::spread::Spread;
+use a3_types::{NodeNum, Slot, Topology};
+
 use super::{ChangeDriver, ChangeFailure};
-use crate::node::report::PlanView;
-use crate::ports::StoreTotals;
-use crate::protocol::topology::change::{InvalidChange, TopologyRequest};
-use crate::protocol::topology::slot_moves::SlotMoves;
-use crate::protocol::topology::spread::Spread;
-use crate::types::{NodeNum, Slot, Topology};
+use crate::report::PlanView;
 
 impl ChangeDriver {
     /// Returns what the change would move. Starts nothing.
@@ -82,7 +83,7 @@ fn usual_bytes(topology: &Topology, bytes_of: impl Fn(NodeNum) -> Option<u64>) -
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::testing::fakes::topology;
+    use crate::testing::fakes::topology;
 
     #[test]
     fn slot_size_is_mean_over_members_that_reported() {

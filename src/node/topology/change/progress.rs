@@ -1,8 +1,9 @@
 //! The progress of a topology change, from the reports of its members.
 
-use crate::node::report::{ChangeView, MemberProgress};
-use crate::types::text::counted;
-use crate::types::{CatchUpStatus, NodeNum, Topology};
+use a3_types::text::counted;
+use a3_types::{CatchUpStatus, NodeNum, Topology};
+
+use crate::report::{ChangeView, MemberProgress};
 
 /// A member's report of its progress, or the reason why there is none.
 type CatchUpReport = Result<CatchUpStatus, NoReport>;
@@ -89,9 +90,10 @@ pub(super) fn view(
 
 #[cfg(test)]
 mod tests {
+    use a3_protocol::topology::change::{TopologyRequest, begin};
+
     use super::*;
-    use crate::node::testing::fakes::topology;
-    use crate::protocol::topology::change::{TopologyRequest, begin};
+    use crate::testing::fakes::topology;
 
     fn status(slots: u64, done: u64, caught_up: bool, hints: u64) -> CatchUpReport {
         Ok(CatchUpStatus { slots, done, caught_up, hints, ..CatchUpStatus::default() })

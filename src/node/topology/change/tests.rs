@@ -4,23 +4,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use a3_ports::testing::ModelStore;
+use a3_ports::{Destination, NodeInfo, Spawn};
+use a3_types::{
+    Accepted, Ballot, Content, Epoch, Features, Hlc, IdempotencyHistory, InfoVersion, Key,
+    NodeState, OpId, Record, Register, Version, Writer,
+};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::*;
-use crate::node::kv::replica::Replica;
-use crate::node::peers::directory::MemberDirectory;
-use crate::node::testing::fakes::{FakeClock, FakeStore, TestPeers, topology};
-use crate::node::testing::parts::node_parts;
-use crate::node::testing::world::Tasks;
-use crate::node::topology::routing::Routing;
-use crate::ports::{Destination, NodeInfo, Spawn};
-use crate::types::{
-    Accepted, Ballot, Content, Epoch, Features, Hlc, IdempotencyHistory, InfoVersion, Key,
-    NodeState, OpId, Record, Register, Version, Writer,
-};
+use crate::kv::replica::Replica;
+use crate::peers::directory::MemberDirectory;
+use crate::testing::fakes::{FakeClock, FakeStore, TestPeers, topology};
+use crate::testing::parts::node_parts;
+use crate::testing::world::Tasks;
+use crate::topology::routing::Routing;
 
 const NOW_MS: u64 = 1_700_000_000_000;
 const ONE: NodeNum = NodeNum(1);
@@ -104,7 +105,7 @@ impl Wire {
 }
 
 struct Driver {
-    store: Arc<FakeStore>,
+    store: Arc<ModelStore<FakeStore>>,
     routing: Arc<Routing>,
     directory: Arc<MemberDirectory>,
     succession: Arc<TopologyConsensus>,
@@ -138,7 +139,7 @@ fn driver(me: NodeNum, topology: &Arc<Topology>, wire: &Arc<Wire>, tasks: &Arc<T
     tasks.spawn(Arc::clone(&parts.clock).keep_reserved(store.clone()).boxed());
     let succession = TopologyConsensus::new(&parts);
     let rebuild = SlotTransfer::new(&parts, &Replica::new(&parts), &succession);
-    let access = AccessTokens::new(&parts, crate::protocol::access::AccessList::default());
+    let access = AccessTokens::new(&parts, a3_protocol::access::AccessList::default());
     let changer = ChangeDriver::new(&parts, &succession, &rebuild, &access);
     let NodeParts { routing, directory, .. } = parts;
     tasks.spawn(Arc::clone(&succession).run().boxed());

@@ -1,6 +1,6 @@
 //! Voting on the next topology, and publishing it.
 //!
-//! The driver of [`protocol::topology::consensus`](crate::protocol::topology::consensus). Any
+//! The driver of [`protocol::topology::consensus`](a3_protocol::topology::consensus). Any
 //! member may propose: for a new instance that wants to join or replace a member, and for each step
 //! of a topology change (`node::topology::change`). The proposer sends a decided topology to all
 //! members. A member that missed it sees the higher epoch in gossip and fetches the topology.
@@ -22,16 +22,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::{PeerError, PeerReply, PeerRequest, log};
+use a3_protocol::topology::consensus;
+use a3_protocol::topology::ring::Ring;
+use a3_types::{Ballot, Epoch, InstanceId, Member, NodeNum, Topology};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use crate::node::parts::NodeParts;
-use crate::node::report::{EventKind, Liveness};
-use crate::ports::{PeerError, PeerReply, PeerRequest};
-use crate::protocol::topology::consensus;
-use crate::protocol::topology::ring::Ring;
-use crate::types::{Ballot, Epoch, InstanceId, Member, NodeNum, Topology};
+use crate::parts::NodeParts;
+use crate::report::{EventKind, Liveness};
 
 /// How long a member must be down before it counts as dead, if nothing else proves it.
 pub const DOWN_FOR: Duration = Duration::from_secs(60);
@@ -125,7 +125,7 @@ impl TopologyConsensus {
         }
         for node in consensus::replaced_members(before.topology(), now.topology()) {
             if let Some(m) = now.topology().member(node).filter(|m| m.node != self.parts.me) {
-                tracing::info!(epoch = %now.epoch(), instance = %m.instance, "{node} has a new instance");
+                log::info!(epoch = %now.epoch(), instance = %m.instance, "{node} has a new instance");
                 let text =
                     format!("has a new instance since epoch {}: {}", now.epoch(), m.instance);
                 self.parts.journal.note(node, EventKind::Topology, text);
@@ -209,7 +209,7 @@ impl TopologyConsensus {
     }
 
     /// Fetches and adopts the topology of a member with a higher epoch.
-    pub(in crate::node) async fn fetch_from(&self, node: NodeNum) {
+    pub(crate) async fn fetch_from(&self, node: NodeNum) {
         if let Ok(PeerReply::Topology { topology: Some(topology) }) =
             self.ask(node, PeerRequest::Topology).await
         {
@@ -218,9 +218,9 @@ impl TopologyConsensus {
     }
 
     /// Saves and activates a decided topology. If that fails, it is fetched again later.
-    pub(in crate::node) async fn adopt(&self, topology: Arc<Topology>) {
+    pub(crate) async fn adopt(&self, topology: Arc<Topology>) {
         if let Err(error) = self.parts.adopt(topology).await {
-            tracing::warn!(%error, "cannot adopt a newer topology");
+            log::warn!(%error, "cannot adopt a newer topology");
         }
     }
 

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::{Announcement, PeerError, PeerReply, PeerRequest};
+use a3_protocol::topology::change::{self, TopologyRequest};
+use a3_protocol::topology::consensus::{VoteRound, replaced, with_loss};
+use a3_types::{Ballot, Epoch, Hlc, InstanceId, Member, NodeNum, Slot, Topology};
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use super::{DOWN_FOR, LIVES, TopologyConsensus};
-use crate::ports::{Announcement, PeerError, PeerReply, PeerRequest};
-use crate::protocol::topology::change::{self, TopologyRequest};
-use crate::protocol::topology::consensus::{VoteRound, replaced, with_loss};
-use crate::types::{Ballot, Epoch, Hlc, InstanceId, Member, NodeNum, Slot, Topology};
 
 /// How many ballots one step gets before the proposer gives up.
 const BALLOTS_MAX: usize = 5;
@@ -77,7 +77,7 @@ impl TopologyConsensus {
 
     /// Records in the topology that this node has lost the slots of which it had the only copy.
     /// Returns whether that is done, or not needed.
-    pub(in crate::node) async fn record_only_copies_as_lost(&self) -> bool {
+    pub(crate) async fn record_only_copies_as_lost(&self) -> bool {
         let step = |now: &Topology| {
             let is_only = |slot: &Slot| {
                 now.previous_replicas(*slot).unwrap_or(now.home_replicas(*slot)) == [self.parts.me]
@@ -115,7 +115,7 @@ impl TopologyConsensus {
     ///
     /// # Errors
     /// The reason why no such step follows the current topology.
-    pub(in crate::node) async fn decide<E>(
+    pub(crate) async fn decide<E>(
         &self,
         step: impl Fn(&Topology) -> Result<Topology, E>,
     ) -> Result<Option<Arc<Topology>>, E> {

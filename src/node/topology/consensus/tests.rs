@@ -1,18 +1,19 @@
 //! Tests of voting, and of the instances that may replace a member.
 
+use a3_ports::testing::ModelStore;
+use a3_ports::{Announcement, StoreError};
+use a3_protocol::topology::change::{self, TopologyRequest};
+use a3_types::{Features, Hlc, Writer};
 use uuid::Uuid;
 
 use super::*;
-use crate::node::testing::fakes::{FakeClock, FakePeers, FakeStore, new_disk, topology};
-use crate::node::testing::parts::node_parts;
-use crate::ports::{Announcement, StoreError};
-use crate::protocol::topology::change::{self, TopologyRequest};
-use crate::types::{Features, Hlc, Writer};
+use crate::testing::fakes::{FakeClock, FakePeers, FakeStore, new_disk, topology};
+use crate::testing::parts::node_parts;
 
 const NOW_MS: u64 = 1_700_000_000_000;
 
 /// Returns member 1 of three, which cannot reach the others.
-fn member(store: &Arc<FakeStore>) -> Arc<TopologyConsensus> {
+fn member(store: &Arc<ModelStore<FakeStore>>) -> Arc<TopologyConsensus> {
     let (peers, wall) = (FakePeers::new(), FakeClock::at(NOW_MS));
     TopologyConsensus::new(&node_parts(peers, store, &wall, &Arc::default(), topology(1, 3, 3)))
 }

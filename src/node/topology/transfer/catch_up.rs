@@ -22,14 +22,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::{StoreError, log};
+use a3_protocol::topology::ring::Ring;
+use a3_protocol::topology::slot_sources::SlotSources;
+use a3_types::{NodeNum, Slot, SlotSet};
 use tokio::time::sleep;
 
 use super::SlotTransfer;
 use super::pending::PendingSlot;
-use crate::ports::StoreError;
-use crate::protocol::topology::ring::Ring;
-use crate::protocol::topology::slot_sources::SlotSources;
-use crate::types::{NodeNum, Slot, SlotSet};
 
 /// How often the node checks whether all members have activated an epoch.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -43,7 +43,7 @@ impl SlotTransfer {
             if let Some(ring) = self.parts.routing.ring()
                 && let Err(error) = self.transfer_or_drop(&ring).await
             {
-                tracing::warn!(%error, "cannot transfer or drop slots; trying again");
+                log::warn!(%error, "cannot transfer or drop slots; trying again");
                 sleep(LOOK_EVERY).await;
                 continue;
             }
@@ -76,7 +76,7 @@ impl SlotTransfer {
             mine.map(|slot| PendingSlot::new(slot, sources(slot))).collect();
         let slots = pending.len();
         if slots > 0 {
-            tracing::info!(slots, epoch = %ring.epoch(), "{me} transfers the slots that a topology change gives it");
+            log::info!(slots, epoch = %ring.epoch(), "{me} transfers the slots that a topology change gives it");
         }
         let fetched = self.fetch(ring, pending).await;
         // Also after an aborted change, which leaves slots that are never transferred.
@@ -99,7 +99,7 @@ impl SlotTransfer {
         }
         let gone = self.parts.routing.drop_slots(&*self.parts.store, ring.epoch(), others).await?;
         if gone > 0 {
-            tracing::info!(gone, epoch = %ring.epoch(), "{} dropped records and registers of slots that have moved to other members", self.parts.me);
+            log::info!(gone, epoch = %ring.epoch(), "{} dropped records and registers of slots that have moved to other members", self.parts.me);
         }
         Ok(())
     }

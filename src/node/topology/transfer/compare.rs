@@ -4,15 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use a3_ports::{PeerError, PeerReply, PeerRequest, StoreError, log};
+use a3_protocol::topology::ring::Ring;
+use a3_types::{Digest, Epoch, Floor, HashSum, Key, Leaf, LeafSet, NodeNum, Slot, SlotSet, Token};
 use tokio::time::{Instant, sleep};
 
 use super::existing_rows::ExistingRows;
 use super::{FetchError, SlotTransfer, WITHIN, refused};
-use crate::ports::{PeerError, PeerReply, PeerRequest, StoreError};
-use crate::protocol::topology::ring::Ring;
-use crate::types::{
-    Digest, Epoch, Floor, HashSum, Key, Leaf, LeafSet, NodeNum, Slot, SlotSet, Token,
-};
 
 /// How long the transfer waits for the slot's hashes, which are computed once after the start.
 const SUMMED_WITHIN: Duration = Duration::from_secs(60);
@@ -163,7 +161,7 @@ impl SlotTransfer {
         }
         self.meters.dropped.increment(gone);
         if gone > 0 {
-            tracing::debug!(%slot, gone, "dropped keys whose version no source has");
+            log::debug!(%slot, gone, "dropped keys whose version no source has");
         }
         Ok(())
     }

@@ -48,8 +48,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::ports::SlotEntry;
-use crate::types::{Digest, Floor, LeafSet, NodeNum, Token};
+use a3_ports::SlotEntry;
+use a3_types::{Digest, Floor, LeafSet, NodeNum, Token};
 
 /// The rows of a slot that existed before its transfer, and what the sources reported about them.
 pub(super) struct ExistingRows {

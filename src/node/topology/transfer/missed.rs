@@ -1,5 +1,5 @@
 //! Transfers the slots in which this replica has missed a purge floor
-//! ([`missed_floors`](crate::protocol::repair::missed_floors)).
+//! ([`missed_floors`](a3_protocol::repair::missed_floors)).
 //!
 //! One source is enough: the replica that reported the floor has all records that it covers. The
 //! floor is stored last, so after a crash the slot still counts as missed.
@@ -8,15 +8,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::{PeerError, log};
+use a3_protocol::topology::ring::Ring;
+use a3_types::text::counted;
+use a3_types::{Floor, NodeNum, Slot, SlotSet};
 use tokio::time::sleep;
 
 use super::existing_rows::ExistingRows;
 use super::{FetchError, PAUSE_MS, SlotTransfer};
-use crate::node::report::EventKind;
-use crate::ports::PeerError;
-use crate::protocol::topology::ring::Ring;
-use crate::types::text::counted;
-use crate::types::{Floor, NodeNum, Slot, SlotSet};
+use crate::report::EventKind;
 
 type SourceOfEach = Vec<(Slot, NodeNum)>;
 
@@ -31,7 +31,7 @@ impl SlotTransfer {
                     self.missed_round(&ring, sources).await;
                     sleep(Duration::from_millis(PAUSE_MS)).await;
                 }
-                tracing::info!("{} serves all its slots again", self.parts.me);
+                log::info!("{} serves all its slots again", self.parts.me);
             }
             tokio::select! {
                 biased;
@@ -52,7 +52,7 @@ impl SlotTransfer {
         let slots: SlotSet = sources.iter().map(|(slot, _)| *slot).collect();
         let (me, slots) = (self.parts.me, counted(slots.count(), "slot"));
         let text = format!("has missed a purge, and transfers {slots} from the other replicas");
-        tracing::warn!("{me} {text}");
+        log::warn!("{me} {text}");
         self.parts.journal.note(me, EventKind::Damage, text);
     }
 

@@ -44,20 +44,20 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::metrics::{self, Counter, DIRECTIONS, Gauge};
+use a3_ports::{PeerError, PeerReply, PeerRequest, SlotEntry, StoreError, log};
+use a3_protocol::repair::missed_floors::has_missed;
+use a3_protocol::topology::recovery;
+use a3_protocol::topology::ring::Ring;
+use a3_protocol::topology::slot_sources::SlotSources;
+use a3_types::{Epoch, Floor, Key, NodeNum, Record, Slot, Token};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::consensus::TopologyConsensus;
-use crate::metrics::{self, Counter, DIRECTIONS, Gauge};
-use crate::node::kv::replica::Replica;
-use crate::node::parts::NodeParts;
-use crate::node::repair::throttle::BackgroundThrottle;
-use crate::ports::{PeerError, PeerReply, PeerRequest, SlotEntry, StoreError};
-use crate::protocol::repair::missed_floors::has_missed;
-use crate::protocol::topology::recovery;
-use crate::protocol::topology::ring::Ring;
-use crate::protocol::topology::slot_sources::SlotSources;
-use crate::types::{Epoch, Floor, Key, NodeNum, Record, Slot, Token};
+use crate::kv::replica::Replica;
+use crate::parts::NodeParts;
+use crate::repair::throttle::BackgroundThrottle;
 use existing_rows::ExistingRows;
 use pending::{FetchStep, PendingSlot, TransferStatus};
 
@@ -148,7 +148,7 @@ impl SlotTransfer {
         if !self.parts.routing.is_rebuilding() {
             return Ok(());
         }
-        tracing::info!("{} transfers its slots from the other members", self.parts.me);
+        log::info!("{} transfers its slots from the other members", self.parts.me);
         let began = self.parts.routing.epoch();
         while !recovery::is_between(began, self.parts.routing.epoch())
             && !self.succession.record_only_copies_as_lost().await
@@ -162,7 +162,7 @@ impl SlotTransfer {
         self.parts.store.update_identity(Box::new(|identity| identity.rebuilding = false)).await?;
         self.parts.routing.set_rebuilding(false);
         self.meters.slots.set(0.0);
-        tracing::info!("{} has all its slots", self.parts.me);
+        log::info!("{} has all its slots", self.parts.me);
         Ok(())
     }
 
@@ -205,7 +205,7 @@ impl SlotTransfer {
             if now >= warn_at {
                 warn_at = now + WARN_EVERY;
                 let stuck = stuck.unwrap_or_default();
-                tracing::warn!(slots = left.len(), %stuck, "slots to be fetched wait for sources (docs/operations.md)");
+                log::warn!(slots = left.len(), %stuck, "slots to be fetched wait for sources (docs/operations.md)");
             }
             let pause = PAUSE_MS + self.parts.entropy.below(PAUSE_JITTER_MS);
             sleep(Duration::from_millis(pause)).await;
@@ -256,7 +256,7 @@ impl SlotTransfer {
                     .store
                     .leaf_sums(slot)
                     .map_or(0, |sums| sums.iter().map(|sum| sum.records).sum());
-                tracing::error!(%slot, keys, "no other member has a copy of this slot: only the keys that this node already had are left");
+                log::error!(%slot, keys, "no other member has a copy of this slot: only the keys that this node already had are left");
             }
             return Ok(true);
         }
@@ -332,7 +332,7 @@ impl SlotTransfer {
                 }
                 Err(FetchError::Peer(error)) => error.to_string(),
             };
-            tracing::debug!(%slot, %source, %why, "cannot transfer a slot from a source");
+            log::debug!(%slot, %source, %why, "cannot transfer a slot from a source");
             failed.insert(source);
             pending.failures = pending.failures.saturating_add(1);
             pending.waits_for = Some((source, why));

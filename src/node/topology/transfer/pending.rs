@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use a3_protocol::topology::slot_sources::SlotSources;
+use a3_types::{CatchUpStatus, Epoch, Floor, NodeNum, Slot};
+
 use super::existing_rows::ExistingRows;
-use crate::protocol::topology::slot_sources::SlotSources;
-use crate::types::{CatchUpStatus, Epoch, Floor, NodeNum, Slot};
 
 /// The progress of the whole transfer.
 #[derive(Debug, Default)]

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use a3_ports::{PeerError, PeerReply};
+use a3_protocol::topology::ring::Ring;
+use a3_types::limits::RESULTS_PAGE_MAX;
+use a3_types::{CatchUpStatus, Epoch, Key, LeafSet, ResultId, Slot, StoredResult};
+
 use super::{SlotTransfer, refused};
-use crate::ports::{PeerError, PeerReply};
-use crate::protocol::topology::ring::Ring;
-use crate::types::limits::RESULTS_PAGE_MAX;
-use crate::types::{CatchUpStatus, Epoch, Key, LeafSet, ResultId, Slot, StoredResult};
 
 impl SlotTransfer {
     /// Reports this member's progress in the pending change.

@@ -16,14 +16,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use a3_types::limits::{ADDRESS_BYTES_MAX, MEMBERS_MAX};
+use a3_types::{InfoVersion, InstanceId, NodeNum};
 use bytes::{Buf, BufMut};
 use foca::{Codec, Header, Member, Message, State};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
 use super::id::GossipId;
-use crate::types::limits::{ADDRESS_BYTES_MAX, MEMBERS_MAX};
-use crate::types::{InfoVersion, InstanceId, NodeNum};
 
 const FORMAT: u8 = 1;
 const TURN_UNDEAD: u8 = 10;

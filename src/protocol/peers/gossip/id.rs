@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
+use a3_types::{InstanceId, NodeNum};
 use uuid::Uuid;
-
-use crate::types::{InstanceId, NodeNum};
 
 /// The identity of a member in gossip. It is small, because every packet has several of them.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -44,9 +44,10 @@ use rand::{RngCore, SeedableRng};
 pub use foca::State;
 pub use id::GossipId;
 
+use a3_types::limits::GOSSIP_PACKET_BYTES_MAX;
+use a3_types::{InfoVersion, InstanceId};
+
 use self::codec::GossipCodec;
-use crate::types::limits::GOSSIP_PACKET_BYTES_MAX;
-use crate::types::{InfoVersion, InstanceId};
 
 /// Number of members that get a gossip packet at once. As many are asked for an indirect ping.
 const FANOUT: NonZeroUsize = NonZeroUsize::new(3).unwrap();

@@ -1,11 +1,11 @@
 //! Tests of the membership without a driver: its packets, and the rules that it adds to `foca`.
 
-use super::*;
+use a3_types::NodeNum;
 use foca::Identity;
 use proptest::prelude::*;
 use uuid::Uuid;
 
-use crate::types::NodeNum;
+use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -50,16 +50,16 @@ mod tests;
 
 use std::sync::Arc;
 
+use a3_types::{
+    Hlc, Level, NodeNum, Record, RecordSummary, Refusal, ReplicaReply, ReplicaResult, ReplyError,
+    Version,
+};
 use smallvec::SmallVec;
 
 use super::hints::{WriteHint, WriteHints};
 use super::replies::{QuorumState, Replies, Reply};
 use super::{Reachability, ReachabilityOf, WriteToSend};
-use crate::protocol::topology::ring::{Placement, WriteSet};
-use crate::types::{
-    Hlc, Level, NodeNum, Record, RecordSummary, Refusal, ReplicaReply, ReplicaResult, ReplyError,
-    Version,
-};
+use crate::topology::ring::{Placement, WriteSet};
 
 /// The maximum age of a record for which hints are left, in milliseconds. An import retries a
 /// record for about as long. The seal of a purge is much older

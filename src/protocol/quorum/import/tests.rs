@@ -1,11 +1,11 @@
 //! Tests of the import fold.
 
+use a3_types::{Floor, PeerError, Record, Refusal, ReplicaReply, ReplicaResult};
 use proptest::prelude::*;
 
 use super::{HINTED_AGE_MS_MAX, ImportFold, ImportState, ImportTerms, ImportVerdict};
-use crate::protocol::quorum::WriteToSend;
-use crate::protocol::quorum::testing::*;
-use crate::types::{Floor, PeerError, Record, Refusal, ReplicaReply, ReplicaResult};
+use crate::quorum::WriteToSend;
+use crate::quorum::testing::*;
 
 /// The terms of a recent record, for which hints may be left.
 const LATELY: ImportTerms = ImportTerms { hints: true, planted: false };
@@ -15,7 +15,7 @@ fn old() -> Record {
 }
 
 fn same() -> ReplicaResult {
-    let by = crate::types::RecordSummary::of(&old(), crate::types::Hlc::ZERO);
+    let by = a3_types::RecordSummary::of(&old(), a3_types::Hlc::ZERO);
     Ok(ReplicaReply::Superseded { by })
 }
 
@@ -113,8 +113,7 @@ fn replies_determine_the_import_verdict() {
 
 #[test]
 fn import_reports_other_content_of_the_same_version() {
-    let seen =
-        crate::types::RecordSummary::of(&record(version(5, 1), Some("w")), crate::types::Hlc::ZERO);
+    let seen = a3_types::RecordSummary::of(&record(version(5, 1), Some("w")), a3_types::Hlc::ZERO);
     // The other content stays, or the record replaced it.
     for other in [Ok(ReplicaReply::Superseded { by: seen }), stored(Some(seen))] {
         assert_eq!(of(&[other.clone(), other.clone()]), ImportState::Differs);
@@ -137,15 +136,13 @@ fn import_reports_other_content_of_the_same_version() {
     // that version is not.
     let tombstone = record(version(5, 1), None);
     let later =
-        Record::seal(&key(), tombstone.version, crate::types::Hlc(99), tombstone.content.clone());
+        Record::seal(&key(), tombstone.version, a3_types::Hlc(99), tombstone.content.clone());
     let of_tombstone = |by: &Record| {
         let mut fold = ImportFold::new(placement(&[&[1]], &[]), &tombstone, LATELY);
         fold.start(&all_up);
         fold.on_write(
             n(1),
-            &Ok(ReplicaReply::Superseded {
-                by: crate::types::RecordSummary::of(by, later.written),
-            }),
+            &Ok(ReplicaReply::Superseded { by: a3_types::RecordSummary::of(by, later.written) }),
             &all_up,
         );
         fold.state()
@@ -181,7 +178,7 @@ fn old_record_needs_a_majority_of_its_home_replicas() {
     fold.start(&away);
     assert!(fold.on_write(n(1), &fresh(), &away).is_empty());
     assert_eq!(fold.state(), ImportState::Failed);
-    let written = crate::types::Hlc::from_ms(500);
+    let written = a3_types::Hlc::from_ms(500);
     assert!(ImportTerms::at(written, 500 + HINTED_AGE_MS_MAX, false).hints);
     assert!(!ImportTerms::at(written, 501 + HINTED_AGE_MS_MAX, false).hints);
 }

@@ -19,16 +19,16 @@ mod tests;
 
 use std::sync::Arc;
 
-use smallvec::SmallVec;
-
-use crate::protocol::peers::picture::HealthPicture;
-use crate::protocol::quorum::replies::{QuorumState, Replies, Reply};
-use crate::protocol::quorum::{Reachability, ReachabilityOf};
-use crate::protocol::topology::ring::Placement;
-use crate::types::{
+use a3_types::{
     CopyOrder, Hlc, Level, NodeNum, PeerError, ReadPart, Record, RecordSummary, Refusal,
     ReplicaReply, ReplicaResult, ReplyError, Version,
 };
+use smallvec::SmallVec;
+
+use crate::peers::picture::HealthPicture;
+use crate::quorum::replies::{QuorumState, Replies, Reply};
+use crate::quorum::{Reachability, ReachabilityOf};
+use crate::topology::ring::Placement;
 
 /// A read request that the driver must send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,12 +1,13 @@
 //! Tests of the read fold, one for each rule.
 
-use crate::protocol::peers::picture::HealthPicture;
-use crate::protocol::quorum::testing::*;
-use crate::protocol::quorum::{QuorumState, Reachability, ReadFold, ReadToSend};
-use crate::types::{
+use a3_types::{
     Floor, Hlc, Level, NodeNum, PeerError, ReadPart, Refusal, ReplicaReply, ReplicaResult,
     ReplyError, Version,
 };
+
+use crate::peers::picture::HealthPicture;
+use crate::quorum::testing::*;
+use crate::quorum::{QuorumState, Reachability, ReadFold, ReadToSend};
 
 fn fold(homes: &[u16], fallbacks: &[u16], level: Level) -> ReadFold {
     ReadFold::new(placement(&[homes], fallbacks), level, Hlc::ZERO, false)

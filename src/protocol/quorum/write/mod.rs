@@ -16,16 +16,16 @@ mod tests;
 
 use std::sync::Arc;
 
+use a3_types::{
+    Hlc, Level, NodeNum, PeerError, Record, RecordSummary, ReplicaReply, ReplicaResult, ReplyError,
+    Version,
+};
 use smallvec::SmallVec;
 
 use super::hints::{WriteHint, WriteHints};
 use super::replies::{QuorumState, Replies, Reply};
-use crate::protocol::quorum::{Reachability, ReachabilityOf};
-use crate::protocol::topology::ring::{Placement, WriteSet};
-use crate::types::{
-    Hlc, Level, NodeNum, PeerError, Record, RecordSummary, ReplicaReply, ReplicaResult, ReplyError,
-    Version,
-};
+use crate::quorum::{Reachability, ReachabilityOf};
+use crate::topology::ring::{Placement, WriteSet};
 
 /// A request that the driver must send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeSet;
 
+use a3_types::{Hlc, Level, NodeNum, PeerError, Refusal, ReplicaReply, ReplicaResult};
 use proptest::prelude::*;
 
-use crate::protocol::quorum::testing::*;
-use crate::protocol::quorum::{Reachability, WriteFold, WriteState, WriteToSend};
-use crate::types::{Hlc, Level, NodeNum, PeerError, Refusal, ReplicaReply, ReplicaResult};
+use crate::quorum::testing::*;
+use crate::quorum::{Reachability, WriteFold, WriteState, WriteToSend};
 
 fn write(to: u16) -> WriteToSend {
     WriteToSend::Write { to: n(to) }
@@ -154,7 +154,7 @@ fn replica_that_already_has_the_write_counts_as_an_ack() {
     let mut fold = fold(&[1, 2], &[], Level::Quorum);
     fold.start(&all_up);
     fold.on_write(n(1), &dominated(version(10, 1)), &all_up);
-    let built_on_it = crate::types::Version { rmw: 2, ..version(10, 1) };
+    let built_on_it = a3_types::Version { rmw: 2, ..version(10, 1) };
     fold.on_write(n(2), &dominated(built_on_it), &all_up);
     assert_eq!(fold.state(), WriteState::Met);
     assert!(fold.is_new());
@@ -162,7 +162,7 @@ fn replica_that_already_has_the_write_counts_as_an_ack() {
 
 #[test]
 fn write_below_the_floor_is_restamped_once_and_then_fails() {
-    let floor = crate::types::Floor { version: version(40, 3), ..Default::default() };
+    let floor = a3_types::Floor { version: version(40, 3), ..Default::default() };
     let below: ReplicaResult = Ok(ReplicaReply::BelowFloor { floor });
     let mut fold = fold(&[1], &[], Level::Quorum);
     fold.start(&all_up);

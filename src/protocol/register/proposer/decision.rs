@@ -3,14 +3,15 @@
 //! Each write gets a version of its own, and each condition is judged on the write before it. Only
 //! the last record is stored.
 
-use super::ProposerFold;
-use crate::protocol::peers::middle_clock::MiddleTime;
-use crate::protocol::register::promised_state::PromisedState;
-use crate::protocol::register::results::NextResults;
-use crate::types::{
+use a3_types::{
     Hlc, IdempotencyHistory, IdempotencyId, IdempotencyRecord, IdempotentResult, Proposal, Record,
     ReplyError, Verdict, Version,
 };
+
+use super::ProposerFold;
+use crate::peers::middle_clock::MiddleTime;
+use crate::register::promised_state::PromisedState;
+use crate::register::results::NextResults;
 
 /// The effect of all operations. It counts only if it is chosen.
 pub(super) struct Decision {

@@ -1,8 +1,9 @@
 //! Looks for the earlier accepts of this fold in the replies to a ballot.
 
+use a3_types::{Ballot, OpId, Verdict, Version};
+
 use super::ProposerFold;
-use crate::protocol::register::promised_state::PromisedState;
-use crate::types::{Ballot, OpId, Verdict, Version};
+use crate::register::promised_state::PromisedState;
 
 /// A state for which this fold sent an accept.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

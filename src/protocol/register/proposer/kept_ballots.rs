@@ -2,10 +2,11 @@
 //! ballot together with an accept. A ballot without an accept stays unused, too. A prepare with
 //! such a ballot changes nothing on the replicas, and thus does not wait for their disks.
 
+use a3_types::Ballot;
+
 use super::{ProposerFold, ProposerStep};
-use crate::protocol::quorum::ReachabilityOf;
-use crate::protocol::register::promised_state::PromisedState;
-use crate::types::Ballot;
+use crate::quorum::ReachabilityOf;
+use crate::register::promised_state::PromisedState;
 
 impl ProposerFold {
     /// Returns a ballot that replicas may have promised and that no accept has used. The proposer's

@@ -31,18 +31,17 @@ mod tests;
 
 use std::sync::Arc;
 
-use smallvec::SmallVec;
-use uuid::Uuid;
-
-use crate::protocol::peers::middle_clock::MiddleTime;
-use crate::protocol::quorum::{QuorumState, ReachabilityOf, Replies, Reply};
-use crate::protocol::register::promised_state::PromisedState;
-use crate::protocol::topology::ring::Placement;
-use crate::types::{
+use a3_types::{
     Accepted, Ballot, Hlc, Key, Level, NodeNum, OpId, Promise, Proposal, Record, ReplicaReply,
     ReplicaRequest, ReplicaResult, ReplyError, Verdict, Version,
 };
+use smallvec::SmallVec;
+use uuid::Uuid;
 
+use crate::peers::middle_clock::MiddleTime;
+use crate::quorum::{QuorumState, ReachabilityOf, Replies, Reply};
+use crate::register::promised_state::PromisedState;
+use crate::topology::ring::Placement;
 use decision::Decision;
 use earlier_attempts::SentAccept;
 

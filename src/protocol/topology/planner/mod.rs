@@ -30,9 +30,8 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use a3_types::{Member, NodeNum, Slot};
 use xxhash_rust::xxh3::xxh3_64;
-
-use crate::types::{Member, NodeNum, Slot};
 
 /// Returns the home replicas of every slot; the first is asked first. As much of the `current` ring
 /// stays as possible. Without members all slots are empty. If no member has weight, all members

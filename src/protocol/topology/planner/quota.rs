@@ -5,7 +5,7 @@
 //! the other members by weight. Rounding changes the share of a member, and of a zone as a whole,
 //! by less than one slot. It rounds up members that own more already.
 
-use crate::types::Slot;
+use a3_types::Slot;
 
 /// Returns the quotas of the members, by index. Their sum is the number of all copies, and none
 /// exceeds the number of slots. `owned` is the number of slots that each member owns now.

@@ -4,13 +4,13 @@ mod model;
 
 use std::sync::Arc;
 
+use a3_types::{
+    ChangeKind, Hlc, InstanceId, Key, PendingChange, Topology, TopologyChange, Version, Writer,
+};
 use uuid::Uuid;
 
 use super::*;
-use crate::protocol::topology::testing::topology;
-use crate::types::{
-    ChangeKind, Hlc, InstanceId, Key, PendingChange, Topology, TopologyChange, Version, Writer,
-};
+use crate::topology::testing::topology;
 
 fn ring(epoch: u64, members: u16, rf: u8) -> Arc<Ring> {
     Arc::new(Ring::new(topology(epoch, members, rf)))

@@ -27,27 +27,26 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
+use a3_ports::{Entropy, log, metrics};
+use a3_types::{Identity, InstanceId, NodeNum};
 use parking_lot::Mutex;
 use rustix::fs::Mode;
 use serde::{Deserialize, Serialize};
 
-use crate::metrics;
-use crate::ports::Entropy;
-use crate::storage::files::sync_directory;
-use crate::storage::{OpenError, backup, room};
-use crate::types::{Identity, InstanceId, NodeNum};
+use crate::files::sync_directory;
+use crate::{OpenError, backup, room};
 
 metrics::table! {
-    pub(in crate::storage) STORE_SET_ASIDE: Counter = "a3_store_set_aside_total",
+    pub(crate) STORE_SET_ASIDE: Counter = "a3_store_set_aside_total",
         "Lost or damaged databases that were set aside at this start. The node then starts as a new instance.";
 }
 
-pub(in crate::storage) const DATABASE: &str = "a3.db";
+pub(crate) const DATABASE: &str = "a3.db";
 const IDENTITY: &str = "identity";
 const WAL: &str = "a3.db-wal";
 const SHM: &str = "a3.db-shm";
 /// Exists while a backup is being restored into the directory.
-pub(in crate::storage) const RESTORING: &str = "restoring";
+pub(crate) const RESTORING: &str = "restoring";
 /// A backup in progress. The next start deletes one that a crash left.
 const BACKUP: &str = "backup.tmp";
 
@@ -99,7 +98,7 @@ pub fn identity_of(dir: &Path) -> Result<Option<Identity>, OpenError> {
 
 /// A directory that this process has locked. Dropping it releases the lock.
 #[derive(Debug)]
-pub(in crate::storage) struct DataDir {
+pub(crate) struct DataDir {
     path: PathBuf,
     marks: Mutex<ShutdownMarks>,
     _lock: File,
@@ -108,7 +107,7 @@ pub(in crate::storage) struct DataDir {
 impl DataDir {
     /// Creates the directory if it is missing, and locks it. From then on, all files that this
     /// process creates (some by SQLite) are private to its user, since they contain values.
-    pub(in crate::storage) fn open(path: &Path) -> Result<Self, OpenError> {
+    pub(crate) fn open(path: &Path) -> Result<Self, OpenError> {
         let failed = |source| OpenError::Io { path: path.to_owned(), source };
         rustix::process::umask(Mode::RWXG | Mode::RWXO);
         fs::create_dir_all(path).map_err(failed)?;
@@ -139,15 +138,15 @@ impl DataDir {
         Ok(Self { path: path.to_owned(), marks: Mutex::default(), _lock: lock })
     }
 
-    pub(in crate::storage) fn database(&self) -> PathBuf {
+    pub(crate) fn database(&self) -> PathBuf {
         self.path.join(DATABASE)
     }
 
-    pub(in crate::storage) fn wal(&self) -> PathBuf {
+    pub(crate) fn wal(&self) -> PathBuf {
         self.path.join(WAL)
     }
 
-    pub(in crate::storage) fn backup(&self) -> PathBuf {
+    pub(crate) fn backup(&self) -> PathBuf {
         self.path.join(BACKUP)
     }
 
@@ -260,7 +259,7 @@ impl DataDir {
         } else {
             Identity { generation: 1, ..fresh(old.node, entropy) }
         };
-        tracing::error!(
+        log::error!(
             database = %self.database().display(), kept = %new_name, damage,
             was = %old.instance, instance = %identity.instance,
             "the database cannot be used and was moved aside; {} continues as a new instance", old.node
@@ -287,7 +286,7 @@ impl DataDir {
 
     /// Notes on disk that the database takes no more writes. Unless the log was fully
     /// `checkpointed`, it still belongs to the database.
-    pub(in crate::storage) fn closed(
+    pub(crate) fn closed(
         &self,
         identity: &Identity,
         checkpointed: bool,
@@ -302,7 +301,7 @@ impl DataDir {
     }
 
     /// Replaces the identity on disk. After an error, the old one is still there.
-    pub(in crate::storage) fn save(&self, identity: &Identity) -> io::Result<()> {
+    pub(crate) fn save(&self, identity: &Identity) -> io::Result<()> {
         let contents = IdentityFile { identity: identity.clone(), marks: self.marks() };
         let mut text = serde_json::to_vec_pretty(&contents)?;
         text.push(b'\n');
@@ -343,7 +342,7 @@ fn restrict_permissions(dir: &Path) {
             }
         });
         if let Err(error) = closed {
-            tracing::warn!(file = %path.display(), %error, "cannot restrict the permissions of this file: other users of this machine may be able to read it");
+            log::warn!(file = %path.display(), %error, "cannot restrict the permissions of this file: other users of this machine may be able to read it");
         }
     }
 }

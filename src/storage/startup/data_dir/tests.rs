@@ -1,9 +1,10 @@
 //! The start of a directory in each state that a process, or the loss of a file, may leave.
 
-use super::*;
-use crate::system::SystemEntropy;
-use crate::types::ClusterId;
+use a3_types::ClusterId;
 use uuid::Uuid;
+
+use super::*;
+use crate::tests::system::Distinct;
 
 #[test]
 fn second_open_is_rejected_with_path_and_process_id() {
@@ -35,31 +36,25 @@ fn emptied_log_is_damage_only_if_it_had_bytes() {
     let held = DataDir::open(dir.path()).unwrap();
     let killed = member(&held);
     File::create(held.wal()).unwrap();
-    let new = held.start(NodeNum(3), 0, &SystemEntropy::default()).unwrap();
+    let new = held.start(NodeNum(3), 0, &Distinct).unwrap();
     assert_ne!(new.instance, killed.instance, "the log had bytes");
     let stopped = member(&held);
     held.closed(&stopped, true, None).unwrap();
-    assert_eq!(
-        held.start(NodeNum(3), 0, &SystemEntropy::default()).unwrap().instance,
-        stopped.instance
-    );
+    assert_eq!(held.start(NodeNum(3), 0, &Distinct).unwrap().instance, stopped.instance);
     // The first release does not record whether the log had bytes. An idle node's log had none.
     let idle = member(&held);
     *held.marks.lock() =
         ShutdownMarks { running: true, schema: Some(2), ..ShutdownMarks::default() };
     held.save(&idle).unwrap();
     File::create(held.wal()).unwrap();
-    assert_eq!(
-        held.start(NodeNum(3), 0, &SystemEntropy::default()).unwrap().instance,
-        idle.instance
-    );
+    assert_eq!(held.start(NodeNum(3), 0, &Distinct).unwrap().instance, idle.instance);
 }
 
 #[test]
 fn identity_survives_restarts_and_counts_them() {
     let dir = tempfile::tempdir().unwrap();
     let held = DataDir::open(dir.path()).unwrap();
-    let entropy = SystemEntropy::default();
+    let entropy = Distinct;
     let mut first = held.start(NodeNum(3), 0, &entropy).unwrap();
     fs::write(held.database(), "rows").unwrap();
     assert_eq!((first.node, first.cluster, first.generation), (NodeNum(3), None, 1));
@@ -73,7 +68,7 @@ fn identity_survives_restarts_and_counts_them() {
 fn start_fails_with_another_node_number_or_without_identity() {
     let dir = tempfile::tempdir().unwrap();
     let held = DataDir::open(dir.path()).unwrap();
-    let entropy = SystemEntropy::default();
+    let entropy = Distinct;
     let identity = held.start(NodeNum(3), 0, &entropy).unwrap();
     fs::write(held.database(), "rows").unwrap();
     assert!(matches!(
@@ -89,7 +84,7 @@ fn start_fails_with_another_node_number_or_without_identity() {
 fn instance_never_starts_without_its_database() {
     let dir = tempfile::tempdir().unwrap();
     let held = DataDir::open(dir.path()).unwrap();
-    let entropy = SystemEntropy::default();
+    let entropy = Distinct;
     let first = held.start(NodeNum(3), 0, &entropy).unwrap();
     // It may have accepted a proposal: other members must see another instance.
     let second = held.start(NodeNum(3), 0, &entropy).unwrap();
@@ -113,7 +108,7 @@ fn instance_never_starts_without_its_database() {
 
 /// A member of a larger cluster, whose database is open.
 fn member(held: &DataDir) -> Identity {
-    let identity = held.start(NodeNum(3), 0, &SystemEntropy::default()).unwrap();
+    let identity = held.start(NodeNum(3), 0, &Distinct).unwrap();
     let known_addresses = vec!["127.0.0.1:1".to_owned()];
     let member =
         Identity { cluster: Some(ClusterId(Uuid::from_u128(7))), known_addresses, ..identity };
@@ -156,7 +151,7 @@ fn incomplete_database_is_set_aside_for_a_new_instance() {
         let held = DataDir::open(dir.path()).unwrap();
         let member = member(&held);
         fs::remove_file(dir.path().join(lost)).unwrap();
-        let new = held.start(NodeNum(3), 5, &SystemEntropy::default()).unwrap();
+        let new = held.start(NodeNum(3), 5, &Distinct).unwrap();
         assert_ne!(new.instance, member.instance);
         assert_eq!(
             (new.succeeds.as_slice(), new.rebuilding, new.generation),
@@ -168,7 +163,7 @@ fn incomplete_database_is_set_aside_for_a_new_instance() {
         names.retain(|name| name != "lock" && name != "identity");
         assert_eq!(names, kept, "{lost} was lost");
         // The new instance died before it had a database. The next one knows of both.
-        let newer = held.start(NodeNum(3), 6, &SystemEntropy::default()).unwrap();
+        let newer = held.start(NodeNum(3), 6, &Distinct).unwrap();
         assert_eq!(newer.succeeds, [member.instance, new.instance]);
     }
 }
@@ -180,14 +175,11 @@ fn missing_log_is_no_damage_after_a_clean_stop() {
     let member = member(&held);
     held.closed(&member, true, None).unwrap();
     fs::remove_file(held.wal()).unwrap();
-    assert_eq!(
-        held.start(NodeNum(3), 0, &SystemEntropy::default()).unwrap().instance,
-        member.instance
-    );
+    assert_eq!(held.start(NodeNum(3), 0, &Distinct).unwrap().instance, member.instance);
     fs::write(held.wal(), "log").unwrap();
     held.closed(&member, false, None).unwrap();
     fs::remove_file(held.wal()).unwrap();
-    let new = held.start(NodeNum(3), 0, &SystemEntropy::default()).unwrap();
+    let new = held.start(NodeNum(3), 0, &Distinct).unwrap();
     assert_ne!(new.instance, member.instance, "a log without a checkpoint belongs to the database");
 }
 
@@ -197,7 +189,7 @@ fn database_found_damaged_is_set_aside_at_the_next_start() {
     let held = DataDir::open(dir.path()).unwrap();
     let member = member(&held);
     held.closed(&member, true, Some("page 7".into())).unwrap();
-    let new = held.start(NodeNum(3), 9, &SystemEntropy::default()).unwrap();
+    let new = held.start(NodeNum(3), 9, &Distinct).unwrap();
     assert_ne!(new.instance, member.instance);
     assert_eq!(held.marks(), ShutdownMarks::default());
     assert_eq!(fs::read_to_string(dir.path().join("a3.db.damaged-9")).unwrap(), "rows");

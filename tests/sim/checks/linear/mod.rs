@@ -38,7 +38,7 @@ mod tests;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use a3::types::{Key, Level, Version};
+use a3_types::{Key, Level, Version};
 
 use super::Verdict;
 use super::events::Event;

@@ -1,7 +1,8 @@
 //! Small histories, and whether some order explains them.
 
+use a3_types::{Hlc, Writer};
+
 use super::*;
-use a3::types::{Hlc, Writer};
 
 fn v(hlc: u64, rmw: u32) -> Version {
     Version { hlc: Hlc(hlc), writer: Writer(1), rmw }

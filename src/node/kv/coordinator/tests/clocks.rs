@@ -2,10 +2,11 @@
 
 use std::sync::atomic::AtomicU64;
 
+use a3_types::{Condition, EntityTags};
+
 use super::*;
-use crate::node::kv::conditional::ConditionalWrites;
-use crate::node::kv::request::{ConditionalPut, Edit};
-use crate::types::{Condition, EntityTags};
+use crate::kv::conditional::ConditionalWrites;
+use crate::kv::request::{ConditionalPut, Edit};
 
 const HOUR_MS: u64 = 3_600_000;
 

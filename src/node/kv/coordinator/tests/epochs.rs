@@ -1,7 +1,8 @@
 //! Requests that reach replicas with a newer topology.
 
+use a3_types::{PendingChange, Slot, TopologyChange};
+
 use super::*;
-use crate::types::{PendingChange, Slot, TopologyChange};
 
 type Newer = dyn Fn(NodeNum, &ReplicaCall) -> Option<Arc<Topology>> + Send + Sync;
 

@@ -1,11 +1,12 @@
 //! Imports of records with their versions, over floors that differ between replicas, and with
 //! repeated attempts.
 
+use a3_ports::PurgeStore as _;
+use a3_protocol::quorum::ImportVerdict;
+use a3_types::{Ballot, Floor, Slot};
+
 use super::*;
-use crate::node::kv::coordinator::{ActiveImport, ImportOutcome};
-use crate::ports::PurgeStore as _;
-use crate::protocol::quorum::ImportVerdict;
-use crate::types::{Ballot, Floor, Slot};
+use crate::kv::coordinator::{ActiveImport, ImportOutcome};
 
 const OLDER: ImportOutcome = ImportOutcome::Done(ImportVerdict::Older { take_back: false });
 const STORED: ImportOutcome = ImportOutcome::Done(ImportVerdict::Stored);

@@ -8,19 +8,20 @@ mod traces;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use a3_ports::testing::ModelStore;
+use a3_ports::{PeerError, Peers, ReplicaReply, Spawn};
+use a3_types::{Content, Hlc, Key, Record, Version, Writer};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 
 use super::*;
-use crate::node::clock::NodeClock;
-use crate::node::kv::request::{Get, NewContent, Outcome, Put, Ttl};
-use crate::node::peers::health::PeerHealthTable;
-use crate::node::testing::fakes::{FakeClock, FakeStore, TestPeers, journal, topology};
-use crate::node::testing::parts::node_parts;
-use crate::node::testing::world::Tasks;
-use crate::ports::{PeerError, Peers, ReplicaReply, Spawn};
-use crate::types::{Content, Hlc, Key, Record, Version, Writer};
+use crate::clock::NodeClock;
+use crate::kv::request::{Get, NewContent, Outcome, Put, Ttl};
+use crate::peers::health::PeerHealthTable;
+use crate::testing::fakes::{FakeClock, FakeStore, TestPeers, journal, topology};
+use crate::testing::parts::node_parts;
+use crate::testing::world::Tasks;
 
 const NOW_MS: u64 = 1_700_000_000_000;
 
@@ -37,7 +38,7 @@ enum Mode {
 /// Fake replicas with a disk each, and how each of them treats requests.
 struct Net {
     ring: Ring,
-    disks: BTreeMap<NodeNum, Arc<FakeStore>>,
+    disks: BTreeMap<NodeNum, Arc<ModelStore<FakeStore>>>,
     modes: Mutex<BTreeMap<NodeNum, Mode>>,
     /// Replicas that delay writes.
     slow: Mutex<std::collections::BTreeSet<NodeNum>>,
@@ -155,7 +156,7 @@ impl World {
         key: &Key,
         value: &'static str,
         level: Level,
-    ) -> Result<crate::node::kv::request::Receipt, Failure> {
+    ) -> Result<crate::kv::request::Receipt, Failure> {
         let content = NewContent::value(value);
         let deadline = Instant::now() + Duration::from_secs(1);
         self.coordinator.put(Put { key: key.clone(), content, level, deadline }).await

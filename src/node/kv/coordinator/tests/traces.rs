@@ -1,7 +1,7 @@
 //! The steps that a coordinator records.
 
 use super::*;
-use crate::node::trace::{Recorder, Recording};
+use crate::trace::{Recorder, Recording};
 
 async fn recorded<T>(work: impl Future<Output = T>) -> (T, Recording) {
     let recorder = Recorder::new(NodeNum(1));
@@ -11,7 +11,7 @@ async fn recorded<T>(work: impl Future<Output = T>) -> (T, Recording) {
 
 /// Returns each step as a line.
 fn lines(recording: &Recording) -> Vec<String> {
-    let line = |step: crate::types::TraceStep| {
+    let line = |step: a3_types::TraceStep| {
         let peer = step.peer.map_or(String::new(), |peer| format!(" {peer}"));
         format!("{}{peer} {}: {}", step.kind.as_str(), step.label, step.detail).trim().to_owned()
     };

@@ -1,9 +1,10 @@
 //! Gossip spreads only the epoch of a new topology. Members with an older epoch fetch the topology.
 
+use a3_ports::Spawn;
+use a3_types::Features;
+
 use super::*;
-use crate::node::topology::consensus::TopologyConsensus;
-use crate::ports::Spawn;
-use crate::types::Features;
+use crate::topology::consensus::TopologyConsensus;
 
 /// Starts a node with its own topology, which follows the epochs of the others.
 fn start(world: &World, node: u16, topology: &Arc<Topology>) -> Node {

@@ -2,19 +2,19 @@
 
 mod epochs;
 
+use a3_ports::{Announcement, Header, NodeState, PeerError, PeerReply};
+use a3_protocol::topology::bootstrap::first_topology;
+use a3_types::{ClusterId, Epoch, Features, InstanceId, Topology};
 use futures_util::future::BoxFuture;
 use tokio::time::sleep;
+use uuid::Uuid;
 
 use super::*;
-use crate::node::Options;
-use crate::node::testing::fakes::{Disk, FakeClock, FakeStore, new_disk};
-use crate::node::testing::parts::{new_parts, options};
-use crate::node::testing::world::{Host, Network, NetworkPeers, Seeded, Tasks};
-use crate::node::topology::routing::Routing;
-use crate::ports::{Announcement, Header, NodeState, PeerError, PeerReply};
-use crate::protocol::topology::bootstrap::first_topology;
-use crate::types::{ClusterId, Epoch, Features, InstanceId, Topology};
-use uuid::Uuid;
+use crate::Options;
+use crate::testing::fakes::{Disk, FakeClock, FakeStore, new_disk};
+use crate::testing::parts::{new_parts, options};
+use crate::testing::world::{Host, Network, NetworkPeers, Seeded, Tasks};
+use crate::topology::routing::Routing;
 
 struct Node {
     address: String,

@@ -3,14 +3,14 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use a3_ports::{PeerError, ReplicaCall, ReplicaRequest};
+use a3_types::{Key, Leaf, NodeNum, Record, Slot};
 use tokio::time::Instant;
 
 use super::Round;
-use crate::node::kv::reply_inbox::ReplyInbox;
-use crate::node::repair::anti_entropy::RoundError;
-use crate::node::repair::anti_entropy::write_result::{RepairWriteResult, RetryBackoff, fate};
-use crate::ports::{PeerError, ReplicaCall, ReplicaRequest};
-use crate::types::{Key, Leaf, NodeNum, Record, Slot};
+use crate::kv::reply_inbox::ReplyInbox;
+use crate::repair::anti_entropy::RoundError;
+use crate::repair::anti_entropy::write_result::{RepairWriteResult, RetryBackoff, fate};
 
 /// How long the writes of one window may take.
 const WRITE_DEADLINE: Duration = Duration::from_secs(10);

@@ -6,24 +6,22 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::time::Instant;
-
-use crate::node::repair::anti_entropy::snapshot::HashTreeSnapshot;
-use crate::node::repair::anti_entropy::task::RoundTask;
-use crate::node::repair::anti_entropy::write_result::{RetryBackoff, wrong_kind};
-use crate::node::repair::anti_entropy::{AntiEntropy, RoundError};
-use crate::node::repair::expiry;
-use crate::node::repair::throttle::BackgroundThrottle;
-use crate::ports::{PeerError, PeerReply, PeerRequest};
-use crate::protocol::repair::hashtree::{self, IN_FLIGHT_MS, SlotSums};
-use crate::protocol::topology::ring::Ring;
-use crate::types::limits::{
-    CHUNK_HASH_SPANS_MAX, EXCHANGE_ENTRIES_MAX, NAMES_BYTES_MAX, NAMES_MAX,
-};
-use crate::types::{
+use a3_ports::{PeerError, PeerReply, PeerRequest};
+use a3_protocol::repair::hashtree::{self, IN_FLIGHT_MS, SlotSums};
+use a3_protocol::topology::ring::Ring;
+use a3_types::limits::{CHUNK_HASH_SPANS_MAX, EXCHANGE_ENTRIES_MAX, NAMES_BYTES_MAX, NAMES_MAX};
+use a3_types::{
     Agreement, ChunkState, CompareDepth, Key, Leaf, LeafComparison, LeafDifference, LeafEntry,
     PairConvergence, Slot, SlotSet, Span, Token,
 };
+use tokio::time::Instant;
+
+use crate::repair::anti_entropy::snapshot::HashTreeSnapshot;
+use crate::repair::anti_entropy::task::RoundTask;
+use crate::repair::anti_entropy::write_result::{RetryBackoff, wrong_kind};
+use crate::repair::anti_entropy::{AntiEntropy, RoundError};
+use crate::repair::expiry;
+use crate::repair::throttle::BackgroundThrottle;
 
 /// Timeout of a request to the peer. Listing a slot of ten million keys takes a tenth of a second.
 const ASK_DEADLINE: Duration = Duration::from_secs(20);

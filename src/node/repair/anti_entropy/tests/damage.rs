@@ -1,7 +1,8 @@
 //! Damaged rows, and the scrub that finds and repairs them.
 
+use a3_types::{Ballot, Floor};
+
 use super::*;
-use crate::types::{Ballot, Floor};
 
 #[tokio::test(start_paused = true)]
 async fn damaged_row_that_rejects_writes_is_replaced_at_once() {

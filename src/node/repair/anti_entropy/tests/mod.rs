@@ -8,25 +8,26 @@ use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use a3_ports::testing::ModelStore;
+use a3_ports::{Destination, PurgeStore as _, Refusal, ReplicaCall, ReplicaReply, ReplyTo};
+use a3_protocol::topology::ring::Ring;
+use a3_types::{Agreement, Content, Floor, Hlc, Key, Record, Slot, Version, Writer};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
 use super::*;
-use crate::node::report::Liveness;
-use crate::node::testing::fakes::{FakeClock, FakeStore, TestPeers, key, topology};
-use crate::node::testing::parts::node_parts;
-use crate::node::topology::routing::Routing;
-use crate::ports::{Destination, PurgeStore as _, Refusal, ReplicaCall, ReplicaReply, ReplyTo};
-use crate::protocol::topology::ring::Ring;
-use crate::types::{Agreement, Content, Floor, Hlc, Key, Record, Slot, Version, Writer};
+use crate::report::Liveness;
+use crate::testing::fakes::{FakeClock, FakeStore, TestPeers, key, topology};
+use crate::testing::parts::node_parts;
+use crate::topology::routing::Routing;
 
 const NOW_MS: u64 = 1_700_000_000_000;
 
 /// Connects the two nodes without delay, and counts the calls.
 #[derive(Default)]
 struct Wire {
-    stores: BTreeMap<NodeNum, Arc<FakeStore>>,
+    stores: BTreeMap<NodeNum, Arc<ModelStore<FakeStore>>>,
     drivers: OnceLock<BTreeMap<NodeNum, Arc<AntiEntropy>>>,
     ring: OnceLock<Arc<Ring>>,
     requests: Mutex<Vec<&'static str>>,
@@ -153,7 +154,7 @@ impl Two {
             hlc,
             Content::value(value.to_owned().into_bytes()),
         );
-        self.wire.stores[&node].apply(crate::ports::ReplicaRequest::Write { key, record });
+        self.wire.stores[&node].apply(a3_ports::ReplicaRequest::Write { key, record });
     }
 
     fn record(&self, node: NodeNum, name: &str) -> Option<Record> {
@@ -363,8 +364,7 @@ async fn rebuilding_node_is_not_compared() {
         two.drivers[&ONE].repair(OTHER, &[], true, &OperationProgress::default()).await,
         Err(RoundError::Rebuilding)
     );
-    let reply =
-        two.drivers[&OTHER].answer_chunk_hash(ONE, Epoch(1), crate::types::SlotSet::NONE, &[]);
+    let reply = two.drivers[&OTHER].answer_chunk_hash(ONE, Epoch(1), a3_types::SlotSet::NONE, &[]);
     assert!(matches!(reply, Err(PeerError::Refused(_))), "{reply:?}");
     two.routing.set_rebuilding(false);
     assert_eq!(two.round().await, (1, 0));

@@ -1,7 +1,8 @@
 //! Comparisons while slots move to other members.
 
+use a3_types::{PendingChange, TopologyChange};
+
 use super::*;
-use crate::types::{PendingChange, TopologyChange};
 
 impl Two {
     /// Activates the next epoch, in which the slots of these keys move from the first node to both.
@@ -86,7 +87,6 @@ async fn scrub_repairs_moving_slots_but_defers_setting_aside() {
 #[tokio::test(start_paused = true)]
 async fn comparison_is_rejected_for_another_epoch() {
     let two = two();
-    let reply =
-        two.drivers[&OTHER].answer_chunk_hash(ONE, Epoch(7), crate::types::SlotSet::NONE, &[]);
+    let reply = two.drivers[&OTHER].answer_chunk_hash(ONE, Epoch(7), a3_types::SlotSet::NONE, &[]);
     assert_eq!(reply, Ok(PeerReply::WrongEpoch { epoch: Epoch(1) }));
 }

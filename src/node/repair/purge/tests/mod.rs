@@ -5,25 +5,26 @@ mod rules;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
 
+use a3_ports::testing::ModelStore;
+use a3_ports::{
+    Destination, Hint, Refusal, ReplicaCall, ReplicaReply, ReplicaRequest, ReplyTo, Spawn, Store,
+};
+use a3_protocol::topology::ring::Ring;
+use a3_types::{
+    Content, Hlc, Key, PendingChange, Record, SlotFloor, Topology, TopologyChange, Version, Writer,
+};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::time::sleep;
 
 use super::*;
-use crate::node::Options;
-use crate::node::clock::NodeClock;
-use crate::node::kv::coordinator::Coordinator;
-use crate::node::report::Liveness;
-use crate::node::testing::fakes::{FakeClock, FakeStore, TestPeers, key, topology};
-use crate::node::testing::parts::{node_parts, options};
-use crate::node::testing::world::Tasks;
-use crate::ports::{
-    Destination, Hint, Refusal, ReplicaCall, ReplicaReply, ReplicaRequest, ReplyTo, Spawn, Store,
-};
-use crate::protocol::topology::ring::Ring;
-use crate::types::{
-    Content, Hlc, Key, PendingChange, Record, SlotFloor, Topology, TopologyChange, Version, Writer,
-};
+use crate::Options;
+use crate::clock::NodeClock;
+use crate::kv::coordinator::Coordinator;
+use crate::report::Liveness;
+use crate::testing::fakes::{FakeClock, FakeStore, TestPeers, key, topology};
+use crate::testing::parts::{node_parts, options};
+use crate::testing::world::Tasks;
 
 const NOW_MS: u64 = 1_700_000_000_000;
 const HOUR_MS: u64 = 3_600_000;
@@ -38,7 +39,7 @@ type Event = Box<dyn FnOnce() + Send>;
 /// Connects the drivers, and can fail.
 #[derive(Default)]
 struct Wire {
-    stores: BTreeMap<NodeNum, Arc<FakeStore>>,
+    stores: BTreeMap<NodeNum, Arc<ModelStore<FakeStore>>>,
     drivers: OnceLock<BTreeMap<NodeNum, Arc<Purge>>>,
     ring: OnceLock<Arc<Ring>>,
     down: Mutex<BTreeSet<NodeNum>>,
@@ -371,7 +372,7 @@ async fn undelivered_hint_blocks_the_floor_of_its_slot_only() {
     three.wire.stores[&TWO].put_hint(hint.clone());
     three.pass_grace_period().await;
     assert_eq!(three.attempt_after(0).await, waits(TWO, "it has undelivered hints"));
-    assert_eq!(three.kept().map(|kept| kept.floor), [crate::types::Floor::default(); 3]);
+    assert_eq!(three.kept().map(|kept| kept.floor), [a3_types::Floor::default(); 3]);
     assert!(
         three.wire.stores[&ONE].kept(three.slot("other")).floor.written.ms() >= NOW_MS,
         "the other slot is not blocked"

@@ -1,11 +1,10 @@
 //! Each test shows a loss, or a deleted value that comes back, without one rule of
 //! `protocol::repair::purge`.
 
+use a3_types::{Accepted, Ballot, Condition, EntityTags, IdempotencyHistory, IdempotencyId, OpId};
+
 use super::*;
-use crate::node::kv::request::{ConditionalPut, Edit, Failure, FailureKind, NewContent, Receipt};
-use crate::types::{
-    Accepted, Ballot, Condition, EntityTags, IdempotencyHistory, IdempotencyId, OpId,
-};
+use crate::kv::request::{ConditionalPut, Edit, Failure, FailureKind, NewContent, Receipt};
 
 /// How far in the past a seal lies.
 const SEAL_AGE_MS: u64 = 120_000 + 2_000;

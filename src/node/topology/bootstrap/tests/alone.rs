@@ -1,7 +1,8 @@
 //! Nodes whose only seed is the node itself.
 
+use a3_types::Features;
+
 use super::*;
-use crate::types::Features;
 
 #[tokio::test(start_paused = true)]
 async fn node_that_is_its_only_seed_bootstraps_a_cluster_of_one() {

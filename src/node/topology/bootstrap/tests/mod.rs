@@ -3,11 +3,12 @@
 mod alone;
 mod world;
 
+use a3_ports::Entropy;
+use a3_types::{Epoch, Identity, NodeNum};
+
 use super::*;
-use crate::node::testing::fakes::{Disk, new_disk};
-use crate::node::testing::world::Seeded;
-use crate::ports::Entropy;
-use crate::types::{Epoch, Identity, NodeNum};
+use crate::testing::fakes::{Disk, new_disk};
+use crate::testing::world::Seeded;
 use world::{FOUNDED_MS, Life, World, at, disks, one_cluster, until};
 
 #[tokio::test(start_paused = true)]

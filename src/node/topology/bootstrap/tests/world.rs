@@ -2,18 +2,18 @@
 
 use std::collections::BTreeSet;
 
+use a3_ports::Header;
+use a3_types::{Identity, NodeNum};
 use futures_util::future::BoxFuture;
 use tokio::task::JoinHandle;
 
 use super::super::*;
-use crate::node::Options;
-use crate::node::testing::fakes::{Disk, FakeClock, FakeStore, new_disk};
-use crate::node::testing::parts::{new_parts, options};
-use crate::node::testing::world::{Host, Network, NetworkPeers, Seeded};
-use crate::node::topology::consensus::LIVES;
-use crate::node::topology::routing::Routing;
-use crate::ports::Header;
-use crate::types::{Identity, NodeNum};
+use crate::Options;
+use crate::testing::fakes::{Disk, FakeClock, FakeStore, new_disk};
+use crate::testing::parts::{new_parts, options};
+use crate::testing::world::{Host, Network, NetworkPeers, Seeded};
+use crate::topology::consensus::LIVES;
+use crate::topology::routing::Routing;
 
 /// The time of each node's clock.
 pub(super) const FOUNDED_MS: u64 = 1_700_000_000_000;

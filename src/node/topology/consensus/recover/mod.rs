@@ -12,15 +12,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use a3_ports::{PeerError, PeerReply, PeerRequest, StoreError, log};
+use a3_protocol::topology::bootstrap;
+use a3_protocol::topology::recovery::{self, Conditions, MemberCondition};
+use a3_protocol::topology::ring::Ring;
+use a3_types::{Epoch, InstanceId, Member, NodeNum, Topology};
 use futures_util::future::join_all;
 
 use super::{DOWN_FOR, TopologyConsensus};
-use crate::node::report::{EventKind, FoundMember, Liveness, RecoveryView};
-use crate::ports::{PeerError, PeerReply, PeerRequest, StoreError};
-use crate::protocol::topology::bootstrap;
-use crate::protocol::topology::recovery::{self, Conditions, MemberCondition};
-use crate::protocol::topology::ring::Ring;
-use crate::types::{Epoch, InstanceId, Member, NodeNum, Topology};
+use crate::report::{EventKind, FoundMember, Liveness, RecoveryView};
 
 /// Why the cluster was not recovered. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -145,7 +145,7 @@ impl TopologyConsensus {
     ///
     /// # Errors
     /// The reason why nothing was changed.
-    pub(in crate::node) async fn recover(
+    pub(crate) async fn recover(
         &self,
         epoch: Epoch,
         given_up: &BTreeSet<InstanceId>,
@@ -187,7 +187,7 @@ impl TopologyConsensus {
         {
             return Err(RecoveryFailure::Epoch(self.parts.routing.epoch()));
         }
-        tracing::warn!(epoch = %next.epoch, given_up = %names, "{} recovered the cluster, as a client requested", self.parts.me);
+        log::warn!(epoch = %next.epoch, given_up = %names, "{} recovered the cluster, as a client requested", self.parts.me);
         let text = format!("recovered the cluster: epoch {} continues without {names}", next.epoch);
         self.parts.journal.note(self.parts.me, EventKind::Topology, text);
         self.publish(next.members.iter().map(|m| m.node)).await;
@@ -196,7 +196,7 @@ impl TopologyConsensus {
 
     /// Returns what a recovery would do now. `None` before there is a topology. Asks all members,
     /// which takes up to two seconds.
-    pub(in crate::node) async fn recovery(&self) -> Option<RecoveryView> {
+    pub(crate) async fn recovery(&self) -> Option<RecoveryView> {
         let ring = self.parts.routing.ring()?;
         let topology = ring.topology();
         let members = self.find_members(&ring).await;

@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
+use a3_ports::{Header, PeerHandler as _, Spawn};
+use a3_protocol::topology::bootstrap::BootstrapConflict;
+use a3_types::Identity;
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
 use super::*;
-use crate::node::testing::fakes::{Disk, FakeClock, FakeStore, new_disk, topology};
-use crate::node::testing::parts::options;
-use crate::node::testing::world::{Host, Network, NetworkPeers, Seeded, Tasks};
-use crate::node::topology::bootstrap::BootstrapError;
-use crate::node::{Node, Options, Ports};
-use crate::ports::{Header, PeerHandler as _, Spawn};
-use crate::protocol::topology::bootstrap::BootstrapConflict;
-use crate::types::Identity;
+use crate::testing::fakes::{Disk, FakeClock, FakeStore, new_disk, topology};
+use crate::testing::parts::options;
+use crate::testing::world::{Host, Network, NetworkPeers, Seeded, Tasks};
+use crate::topology::bootstrap::BootstrapError;
+use crate::{Node, Options, Ports};
 
 const NOW_MS: u64 = 1_700_000_000_000;
 
@@ -249,8 +249,7 @@ async fn live_members_are_fenced_when_recovery_removes_them() {
     cut(&network, &[1]);
     let next = lives[0].recover().await;
     // The members that were given up are a majority, so they can change the topology.
-    let zone =
-        crate::protocol::topology::change::TopologyRequest::Zone(NodeNum(2), Some("b".into()));
+    let zone = a3_protocol::topology::change::TopologyRequest::Zone(NodeNum(2), Some("b".into()));
     lives[1].node.begin_change(zone).await.unwrap();
     network.cut_requests(|_, _, _| false);
     for life in &lives[1..] {

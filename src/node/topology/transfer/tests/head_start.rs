@@ -1,8 +1,10 @@
 //! Incremental rebuilds from the rows of a backup, with real nodes as sources.
 
+use a3_ports::testing::ModelStore;
+use a3_protocol::topology::change::{TopologyRequest, begin};
+use a3_types::{Accepted, IdempotencyHistory, Leaf, OpId};
+
 use super::*;
-use crate::protocol::topology::change::{TopologyRequest, begin};
-use crate::types::{Accepted, IdempotencyHistory, Leaf, OpId};
 
 /// Peers that are real nodes.
 #[derive(Default)]
@@ -62,7 +64,7 @@ impl TestPeers for Others {
 /// Node 1 with the rows of a backup, and the other nodes, which have newer rows.
 struct Three {
     others: Arc<Others>,
-    stores: Vec<Arc<FakeStore>>,
+    stores: Vec<Arc<ModelStore<FakeStore>>>,
     rebuild: Arc<SlotTransfer>,
     routing: Arc<Routing>,
 }

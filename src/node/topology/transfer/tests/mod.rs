@@ -4,17 +4,18 @@ mod head_start;
 
 use std::collections::BTreeMap;
 
+use a3_ports::testing::ModelStore;
+use a3_ports::{Destination, Peers, ReplicaReply, ReplicaRequest};
+use a3_protocol::topology::recovery::MemberCondition;
+use a3_types::{Ballot, Content, Hlc, InstanceId, LeafSet, Register, Version, Writer};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
 use super::*;
-use crate::node::testing::fakes::{FakeClock, FakeStore, TestPeers, key, topology};
-use crate::node::testing::parts::node_parts;
-use crate::node::topology::routing::Routing;
-use crate::ports::{Destination, Peers, ReplicaReply, ReplicaRequest};
-use crate::protocol::topology::recovery::MemberCondition;
-use crate::types::{Ballot, Content, Hlc, InstanceId, LeafSet, Register, Version, Writer};
+use crate::testing::fakes::{FakeClock, FakeStore, TestPeers, key, topology};
+use crate::testing::parts::node_parts;
+use crate::topology::routing::Routing;
 
 const NOW_MS: u64 = 1_700_000_000_000;
 
@@ -73,7 +74,7 @@ impl TestPeers for Sources {
 
 struct World {
     sources: Arc<Sources>,
-    store: Arc<FakeStore>,
+    store: Arc<ModelStore<FakeStore>>,
     routing: Arc<Routing>,
     rebuild: Arc<SlotTransfer>,
 }
@@ -90,7 +91,7 @@ fn world() -> World {
 /// Returns the driver of a member that owns all slots, as all members do.
 fn node(
     members: u16,
-    store: &Arc<FakeStore>,
+    store: &Arc<ModelStore<FakeStore>>,
     peers: Arc<dyn Peers>,
 ) -> (Arc<SlotTransfer>, Arc<Routing>) {
     let (wall, topology) = (FakeClock::at(NOW_MS), topology(1, members, members as u8));

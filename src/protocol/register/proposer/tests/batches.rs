@@ -1,7 +1,8 @@
 //! Several operations in one ballot, and results that are kept by time.
 
+use a3_types::limits::{LAST_RESULTS, REGISTER_RESULTS_MAX, STORED_RESULTS_MAX};
+
 use super::*;
-use crate::types::limits::{LAST_RESULTS, REGISTER_RESULTS_MAX, STORED_RESULTS_MAX};
 
 const KEPT_MS: u64 = 1_000;
 

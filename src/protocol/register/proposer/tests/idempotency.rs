@@ -1,7 +1,8 @@
 //! Requests with an `Idempotency-Key`, and their repeats.
 
+use a3_types::{Content, IdempotentResult, Record};
+
 use super::*;
-use crate::types::{Content, IdempotentResult, Record};
 
 #[test]
 fn idempotency_key_returns_its_result_only_to_repeats() {

@@ -4,13 +4,14 @@
 mod batches;
 mod idempotency;
 
-use super::{ProposerFold, ProposerStep};
-use crate::protocol::quorum::Reachability;
-use crate::protocol::register::testing::*;
-use crate::types::{
+use a3_types::{
     Condition, Edit, Floor, Hlc, IdempotencyId, NewContent, NodeNum, Proposal, Verdict, Version,
     Writer,
 };
+
+use super::{ProposerFold, ProposerStep};
+use crate::quorum::Reachability;
+use crate::register::testing::*;
 
 fn proposal(op: u8, condition: Condition) -> Proposal {
     Proposal {

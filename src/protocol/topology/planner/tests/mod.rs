@@ -2,10 +2,11 @@
 
 mod growth;
 
-use super::*;
-use crate::types::{ClusterId, Epoch, Features, InstanceId, Topology, Writer};
+use a3_types::{ClusterId, Epoch, Features, InstanceId, Topology, Writer};
 use proptest::prelude::*;
 use uuid::Uuid;
+
+use super::*;
 
 fn member(node: u16, zone: Option<&str>, weight: u32) -> Member {
     Member {

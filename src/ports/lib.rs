@@ -13,11 +13,13 @@
 
 mod backup;
 mod change_log;
+pub mod log;
+pub mod metrics;
 mod peers;
 mod reply;
 mod store;
-#[cfg(test)]
-pub(crate) mod testing;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 
 use futures_util::future::BoxFuture;
 use uuid::Uuid;
@@ -31,7 +33,7 @@ pub use store::{
     StoreError, StoreFuture, StoreTotals, Submission, Submissions,
 };
 
-pub use crate::types::{
+pub use a3_types::{
     Announcement, InfoVersion, NodeInfo, NodeState, PeerError, PeerReply, PeerRequest, ReadPart,
     RecordSummary, Refusal, ReplicaReply, ReplicaRequest, ReplicaResult, SlotEntry,
 };

@@ -47,7 +47,8 @@ pub const BUCKETS: [(&str, &[f64]); 2] = [
 ///
 /// `METRICS` has all of them. The layer's `METRIC_TABLES` must list it. Otherwise the compiler
 /// warns that `METRICS` is never used, and it does so for a metric that is never recorded.
-macro_rules! table {
+#[macro_export]
+macro_rules! metric_table {
     (@metric $kind:ident, $name:literal, $help:literal $(, $label:ident: $values:expr)*) => {
         $crate::metrics::Metric {
             name: $name,
@@ -64,7 +65,7 @@ macro_rules! table {
             &[$($crate::metrics::table!(@metric $kind, $name, $help $(, $label: $values)*)),*];
     };
 }
-pub(crate) use table;
+pub use metric_table as table;
 
 fn labels(pairs: &[(&'static str, &str)]) -> Vec<Label> {
     pairs.iter().map(|(name, value)| Label::new(*name, (*value).to_owned())).collect()

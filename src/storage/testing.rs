@@ -1,21 +1,23 @@
 //! The rows of a disk in the real engine. The simulator uses them, too.
 
-use super::Rows;
-use crate::ports::{
+use a3_ports::{
     Hint, HintTotals, LeafContents, ReadPart, RecordPage, ReplicaReply, ReplicaRequest, SlotEntry,
 };
-use crate::storage::{BatchTime, Engine, Mutation, MutationOutcome, change_of};
-use crate::types::{
+use a3_types::{
     DropRequest, DropResult, Floor, HashSum, Hlc, Key, Leaf, NodeNum, Record, ResultId, ScanPage,
     ScanRequest, SealResult, Slot, SlotFloor, SlotSet, SlotSurvey, StoredResult, Token, TokenSeed,
     Version,
 };
 
-pub(crate) struct SqlRows(pub(crate) Engine);
+use crate::{BatchTime, Engine, Mutation, MutationOutcome, change_of};
+use a3_ports::testing::Rows;
+
+#[derive(Debug)]
+pub struct SqlRows(pub Engine);
 
 impl SqlRows {
     /// Applies these changes as one transaction.
-    pub(crate) fn change(&mut self, wall_ms: u64, changes: &[Mutation]) -> Vec<MutationOutcome> {
+    pub fn change(&mut self, wall_ms: u64, changes: &[Mutation]) -> Vec<MutationOutcome> {
         self.0.apply(BatchTime { hlc: Hlc::ZERO, wall_ms }, changes).expect("the disk works")
     }
 

@@ -41,6 +41,8 @@ mod room;
 mod startup;
 mod status;
 mod store;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 mod threads;
 mod wal;
 mod writer;
@@ -48,7 +50,7 @@ mod writer;
 #[cfg(test)]
 mod tests;
 
-use crate::metrics::Metric;
+use a3_ports::metrics::Metric;
 pub use backup::{ExportError, RestoreError, RestoreOptions, Restored, export, restore};
 pub use engine::batch_error::BatchError;
 pub use engine::{BatchTime, Engine, Mutation, MutationOutcome, change_of};

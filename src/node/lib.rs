@@ -33,16 +33,15 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use a3_ports::metrics::Metric;
+use a3_ports::{
+    Deliveries, Header, NodeState, PeerError, PeerHandler, PeerReply, PeerRequest, StoreError,
+};
+use a3_protocol::topology::bootstrap::JoinMode;
+use a3_types::{ClusterId, Identity, InstanceId, Level, NodeNum, Topology};
 use futures_util::future::{BoxFuture, join};
 use tokio::time::Instant;
 use tracing::Instrument as _;
-
-use crate::metrics::Metric;
-use crate::ports::{
-    Deliveries, Header, NodeState, PeerError, PeerHandler, PeerReply, PeerRequest, StoreError,
-};
-use crate::protocol::topology::bootstrap::JoinMode;
-use crate::types::{ClusterId, Identity, InstanceId, Level, NodeNum, Topology};
 
 use access::AccessTokens;
 use kv::conditional::ConditionalWrites;

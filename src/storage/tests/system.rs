@@ -1,0 +1,26 @@
+//! The wall clock and the randomness of these tests.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use a3_ports::{Clock, Entropy};
+use xxhash_rust::xxh3::xxh3_64;
+
+pub(crate) struct SystemClock;
+
+impl Clock for SystemClock {
+    #[expect(clippy::disallowed_methods, reason = "the store runs on real threads")]
+    fn wall_ms(&self) -> u64 {
+        SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64
+    }
+}
+
+/// Returns no number twice in a process.
+pub(crate) struct Distinct;
+
+impl Entropy for Distinct {
+    fn u64(&self) -> u64 {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        xxh3_64(&NEXT.fetch_add(1, Ordering::Relaxed).to_le_bytes())
+    }
+}
