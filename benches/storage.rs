@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use a3::system::{SystemClock, SystemEntropy};
 use a3_ports::{
-    Entropy, Inbox, ReadPart, ReplicaReply, ReplicaRequest, ReplicaResult, ReplyTo, Store,
-    Submission,
+    Entropy, Inbox, ReadPart, RecordStore, ReplicaReply, ReplicaRequest, ReplicaResult, ReplyTo,
+    Store, Submission,
 };
 use a3_storage::{Options, SqliteStore, SyncMode};
 use a3_types::{

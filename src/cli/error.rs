@@ -253,7 +253,7 @@ fn word_to_explain(problem: &ProblemBody) -> Option<&'static str> {
 /// Returns what to do about a token, or what still works if nodes are down.
 fn advice(problem: &ProblemBody) -> String {
     if problem.code == "needs-token" {
-        return format!("\n  {}", super::credentials::advice());
+        return format!("\n  {}", super::client::credentials::advice());
     }
     let replied = problem.acked.iter().flatten();
     // Replicas are not asked if too many others are down. One of them would reply.

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::CliError;
 use super::arguments::{duration, shown};
-use super::client::{self, Client, HostArgs, block_on, fetch};
+use super::client::{Client, HostArgs, block_on, fetch};
 use super::output::{self, Output, time};
 use crate::rest::tokens::{NewTokenBody, RevocationBody, TokenBody, TokensBody};
 use crate::security::TokenSigner;
@@ -89,7 +89,7 @@ impl CreateToken {
         let wanted = json!({ "name": name, "read": read, "write": write, "metrics": metrics, "admin": admin, "ttl": ttl });
         let rest = Client::new();
         let sent = rest.send_json(Method::POST, &asked.host, "/tokens", Some(wanted));
-        let created: NewTokenBody = client::read(&block_on(sent)?.json()?)?;
+        let created: NewTokenBody = output::read(&block_on(sent)?.json()?)?;
         output::line(&created.token)
     }
 }
@@ -135,7 +135,7 @@ impl RevokeToken {
             let id = id_of(token.trim(), &known)?;
             let path = format!("/tokens/{}", percent_encode(id.as_bytes(), NON_ALPHANUMERIC));
             let sent = rest.send_json(Method::DELETE, &asked.host, &path, None).await?;
-            client::read::<RevocationBody>(&sent.json()?)
+            output::read::<RevocationBody>(&sent.json()?)
         })?;
         let RevocationBody { id, informed, missing } = revocation;
         let informed: Vec<String> = informed.iter().map(ToString::to_string).collect();

@@ -16,9 +16,9 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use super::problem::{Code, Problem};
 use super::request::query::NoParameters;
 use super::response::date;
-use super::response::problem::{Code, Problem};
 use super::{Api, ApiState};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {

@@ -25,9 +25,9 @@ use tower_http::compression::CompressionLayer;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::ApiState;
+use super::problem::{Code, Problem};
 use super::request::accept::prefers;
 use super::request::query::NoParameters;
-use super::response::problem::{Code, Problem};
 
 /// The page may load its own files and send requests to its own node. Trusted types keep its
 /// scripts from turning text into markup.

@@ -15,8 +15,8 @@ use axum::{Json, Router, routing};
 use serde_json::Value;
 
 use super::options::{DevPanel, DevPanelError};
+use super::problem::{Code, Problem};
 use super::request::query::NoParameters;
-use super::response::problem::{Code, Problem};
 use super::server::hosts::is_on_loopback;
 use super::server::sites::is_allowed;
 use super::{Api, ApiState};

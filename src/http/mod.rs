@@ -21,6 +21,7 @@ mod kv;
 mod openapi;
 mod options;
 mod probes;
+pub(in crate::http) mod problem;
 mod request;
 mod response;
 mod server;
@@ -45,7 +46,7 @@ use utoipa_axum::router::OpenApiRouter;
 
 pub use openapi::openapi_json;
 pub use options::{DevPanel, DevPanelError, Options};
-pub use response::problem::{About, problem_kinds};
+pub use problem::{About, problem_kinds};
 pub use server::accept::serve;
 
 use a3_node::Node;
@@ -54,10 +55,10 @@ use a3_ports::metrics::Metric;
 
 use crate::security::TokenSigner;
 use request::body::BodyBudget;
+use request::shares::SharedLimit;
 use server::accept::Handler;
 use server::access::AccessCheck;
 use server::middleware::{Middleware, handle};
-use server::shares::SharedLimit;
 
 /// The tables of all files of this layer that record metrics.
 pub const METRIC_TABLES: &[&[Metric]] = &[

@@ -6,19 +6,19 @@ use axum::http::Uri;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use axum::response::{Html, IntoResponse};
 use bytes::Bytes;
-use utoipa::ToSchema;
 use utoipa::openapi::path::{Operation, ParameterIn};
 use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityRequirement, SecurityScheme};
+use utoipa::openapi::tag::TagBuilder;
 use utoipa::openapi::{
     ContentBuilder, Header, InfoBuilder, LicenseBuilder, Object, OpenApi, OpenApiBuilder, Ref,
     RefOr, Required, Response, ResponseBuilder, ServerBuilder, Type,
 };
-use utoipa::{PartialSchema, openapi::tag::TagBuilder};
+use utoipa::{PartialSchema, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use super::problem::{Code, Problem};
 use super::request::query::NoParameters;
-use super::response::problem::{Code, Problem};
 use super::{ApiState, routes as all_routes};
 use crate::rest::NodeName;
 use crate::rest::problem::{BadParameter, CheckBody, FailedReplica, ProblemBody};
@@ -336,8 +336,9 @@ fn header(help: &str) -> Header {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::Value;
+
+    use super::*;
 
     fn api() -> Value {
         serde_json::from_str(&openapi_json()).unwrap()

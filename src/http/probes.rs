@@ -12,9 +12,9 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use super::problem::{Code, Problem};
 use super::request::parameter::FLAG;
 use super::request::query::{NoParameters, parameters};
-use super::response::problem::{Code, Problem};
 use super::{Api, ApiState, console};
 use crate::rest::NodeName;
 use crate::rest::problem::{CheckBody, ReadyBody};

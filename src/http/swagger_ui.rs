@@ -11,7 +11,7 @@ use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 
 use super::ApiState;
-use super::response::problem::{Code, Problem};
+use super::problem::{Code, Problem};
 
 /// The content security policy of Swagger UI. Unlike the console's, it allows inline styles and the
 /// icons in the style sheet. Swagger UI turns the description into markup, which trusted types

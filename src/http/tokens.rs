@@ -14,11 +14,11 @@ use serde_json::Value;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use super::problem::{Code, Problem};
 use super::request::json::JsonFields;
 use super::request::parameter::TTL;
 use super::request::query::NoParameters;
-use super::response::problem::{Code, Problem};
-use super::server::access::TokenHolder;
+use super::request::sender::TokenHolder;
 use super::server::audit::TokenChange;
 use super::{Api, ApiState};
 use crate::rest::tokens::{MissingMemberBody, NewTokenBody, RevocationBody, TokenBody, TokensBody};

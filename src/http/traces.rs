@@ -23,13 +23,12 @@ use parking_lot::Mutex;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use super::problem::{Code, Problem};
 use super::request::key::{key_of_path, percent_decoded};
 use super::request::parameter::{FLAG, PREFIX};
 use super::request::query::{NoParameters, parameters};
+use super::request::sender::{ConnectionAddresses, TokenHolder};
 use super::response::A3_STRICT;
-use super::response::problem::{Code, Problem};
-use super::server::access::TokenHolder;
-use super::server::hosts::ConnectionAddresses;
 use super::{Api, ApiState};
 use crate::rest::traces::{TraceBody, TraceStepBody, TracesBody};
 use crate::rest::{key_texts, names};

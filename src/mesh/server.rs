@@ -15,23 +15,13 @@ use super::Options;
 use super::accept::{CertifiedInstance, connections};
 use super::endpoint::{MESSAGE_BYTES_CEILING, STREAMS_MAX};
 use super::metrics::Metrics;
+use super::stream::link::{LANE, LINK, lane_name};
 use super::stream::link_registry::{LinkRegistry, StreamGuard};
 use super::stream::pending::Lane;
 use super::stream::replies::{ServedStream, StreamState};
 use super::stream::reply_queues::Bounds;
 use super::wire::proto::mesh_server::{Mesh, MeshServer};
 use super::wire::{self, CallMessage, Malformed, proto, status};
-
-/// The metadata of a stream: the name of its link, and its lane.
-pub(super) const LINK: &str = "a3-link";
-pub(super) const LANE: &str = "a3-lane";
-
-pub(super) fn lane_name(lane: Lane) -> &'static str {
-    match lane {
-        Lane::Small => "small",
-        Lane::Large => "large",
-    }
-}
 
 /// Serves the mesh until `shutdown`, then waits at most `options.drain_timeout` for unfinished
 /// requests. Dropping the future stops the server, too.

@@ -12,7 +12,6 @@
 pub mod access;
 pub mod clock;
 pub mod kv;
-pub mod latest;
 pub mod listing;
 mod options;
 pub mod parts;
@@ -20,6 +19,7 @@ pub mod peers;
 pub mod repair;
 pub mod report;
 mod service;
+pub mod shared;
 pub mod topology;
 pub mod trace;
 pub mod watch;
@@ -54,9 +54,9 @@ pub use parts::Ports;
 use peers::gossip::Gossip;
 use repair::anti_entropy::AntiEntropy;
 use repair::handoff::Handoff;
+use repair::operations::Operations;
 use repair::purge::Purge;
 use repair::rollback::Rollback;
-use report::operations::Operations;
 use report::self_report::SelfReport;
 use topology::bootstrap::{Bootstrap, BootstrapError};
 use topology::change::ChangeDriver;
@@ -127,7 +127,8 @@ impl Node {
         let replica = Replica::new(&parts);
         let anti_entropy = AntiEntropy::new(&parts);
         let succession = TopologyConsensus::new(&parts);
-        let rebuild = SlotTransfer::new(&parts, &replica, &succession);
+        let drained = Arc::clone(&replica);
+        let rebuild = SlotTransfer::new(&parts, &succession, move || drained.drain_older_epochs());
         let report = Arc::clone(&own);
         let access = AccessTokens::new(&parts, access);
         let node = Arc::new(Self {
@@ -163,7 +164,8 @@ impl Node {
         spawn.spawn(Box::pin(Arc::clone(&self.rollback).keep_reporting()));
         self.anti_entropy.start();
         spawn.spawn(Box::pin(Arc::clone(&self.purge).run()));
-        spawn.spawn(Box::pin(repair::expiry::run(self.parts.clone(), Arc::clone(&self.own))));
+        let report = Arc::clone(&self.own);
+        spawn.spawn(Box::pin(repair::expiry::run(self.parts.clone(), move || report.has_joined())));
         spawn.spawn(Box::pin(Arc::clone(&self.succession).run()));
         spawn.spawn(Box::pin(Arc::clone(&self.own).sample_rates()));
         let succession = Arc::clone(&self.succession);

@@ -2,7 +2,6 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use a3_ports::{
@@ -14,11 +13,12 @@ use tokio::time::Instant;
 
 use super::clock::NodeClock;
 use super::options::Options;
-use super::peers::directory::MemberDirectory;
-use super::peers::health::PeerHealthTable;
-use super::repair::missed_slots::MissedSlots;
-use super::report::event_log::EventLog;
-use super::topology::routing::Routing;
+use super::shared::directory::MemberDirectory;
+use super::shared::event_log::EventLog;
+use super::shared::health::PeerHealthTable;
+use super::shared::missed_slots::MissedSlots;
+use super::shared::routing::Routing;
+use super::shared::throttle::ClientRequestCount;
 
 /// The ports through which a node reaches its peers, its disk, the clock, random numbers and tasks.
 pub struct Ports {
@@ -119,20 +119,5 @@ impl NodeParts {
 impl fmt::Debug for NodeParts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("NodeParts").field("me", &self.me).finish_non_exhaustive()
-    }
-}
-
-/// The number of client requests that this replica served since its start, whichever node
-/// coordinated them. While it grows, repair slows down.
-#[derive(Debug, Default)]
-pub struct ClientRequestCount(AtomicU64);
-
-impl ClientRequestCount {
-    pub(crate) fn add(&self, requests: u64) {
-        self.0.fetch_add(requests, Ordering::Relaxed);
-    }
-
-    pub(crate) fn total(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
     }
 }

@@ -17,9 +17,9 @@ use super::kv::request::{
 #[cfg(doc)]
 use super::listing::Lister;
 use super::listing::{KeyPage, ListRequest, ListingFailure};
-use super::report::{ChangeView, PlanView, RecoveryView};
 use super::topology::change::ChangeFailure;
 use super::topology::consensus::recover::RecoveryFailure;
+use super::topology::views::{ChangeView, PlanView, RecoveryView};
 #[cfg(doc)]
 use super::watch::Watches;
 use a3_ports::{Backup, BackupError};

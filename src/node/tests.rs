@@ -3,8 +3,8 @@
 use a3_ports::{Delivery, ReadPart, Refusal, ReplicaCall, ReplicaReply, ReplicaRequest, Spawn};
 use a3_types::{CompareDepth, Epoch, Hlc, Key, LeafSet, Slot};
 
-use super::kv::reply_inbox::ReplyInbox;
 use super::kv::request::{FailureKind, NewContent, Outcome, Put};
+use super::shared::reply_inbox::ReplyInbox;
 use super::testing::fakes::{FakeClock, FakePeers, FakeStore, new_disk, topology};
 use super::testing::parts::options;
 use super::testing::world::{Seeded, Tasks};

@@ -28,10 +28,18 @@ pub use backup::{Backup, BackupError};
 pub use change_log::{CHANGES_MAX, ChangeLog};
 pub use peers::{Deliveries, Delivery, Destination, Header, PeerHandler, Peers, ReplicaCall};
 pub use reply::{Inbox, ReplyTo};
-pub use store::{
-    Hint, HintTotals, IdentityUpdate, LeafContents, PurgeStore, RecordPage, SlotPage, Store,
-    StoreError, StoreFuture, StoreTotals, Submission, Submissions,
-};
+pub use store::hashtree::HashTreeStore;
+pub use store::hashtree::{LeafContents, RecordPage};
+pub use store::hints::HintStore;
+pub use store::hints::{Hint, HintTotals};
+pub use store::node_state::IdentityUpdate;
+pub use store::node_state::NodeStateStore;
+pub use store::purge::PurgeStore;
+pub use store::records::RecordStore;
+pub use store::records::{StoreTotals, Submission, Submissions};
+pub use store::transfer::SlotPage;
+pub use store::transfer::TransferStore;
+pub use store::{Store, StoreError, StoreFuture};
 
 pub use a3_types::{
     Announcement, InfoVersion, NodeInfo, NodeState, PeerError, PeerReply, PeerRequest, ReadPart,

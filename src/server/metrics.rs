@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use a3_node::Node;
-use a3_ports::Store as _;
+use a3_ports::RecordStore;
 use a3_ports::metrics::{self, Gauge, Metric};
 use a3_storage::SqliteStore;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};

@@ -17,6 +17,7 @@
 //! the store at once. If the store stops writing, the process exits with a failure; all
 //! acknowledged writes are on disk.
 
+use a3_ports::{NodeStateStore, RecordStore};
 mod alone;
 mod faults;
 mod metrics;
@@ -31,7 +32,7 @@ use std::time::Duration;
 
 use a3_node::topology::bootstrap::BootstrapError;
 use a3_node::{Node, Ports};
-use a3_ports::{Entropy, PeerHandler, Spawn, Store, StoreError};
+use a3_ports::{Entropy, PeerHandler, Spawn, StoreError};
 use a3_storage::{OpenError, SqliteStore};
 use a3_types::limits::RESULTS_KEPT_MS;
 use a3_types::{Features, InstanceId};

@@ -17,17 +17,16 @@ use a3_ports::log;
 use parking_lot::{Condvar, Mutex};
 use rusqlite::{Connection, ErrorCode};
 
-use super::engine::Engine;
-use super::engine::batch_error::{BatchError, is_damage};
-use super::files::lacks_quota;
+use super::database::batch_error::{BatchError, is_damage};
+use super::database::connection;
+use super::database::files::lacks_quota;
+use super::database::migrations::KNOWN;
+use super::database::wal::{CheckpointMode, WalStatus, checkpoint};
 use super::free_pages::Reclaim;
 use super::index::counters::Counters;
 use super::room::{Disk, DiskUsage};
-use super::startup::connection;
-use super::startup::migrations::KNOWN;
 use super::status::StoreStatus;
 use super::threads;
-use super::wal::{CheckpointMode, WalStatus, checkpoint};
 
 /// Bytes of the log that one step copies. Many, so that a page that changes often is copied once.
 const STEP_BYTES: u64 = 16 * 1024 * 1024;
@@ -91,9 +90,9 @@ impl Checkpointer {
 
     /// Called after a commit. Wakes the checkpointer if a step is due, and waits for
     /// it at the limit.
-    pub(crate) fn wrote(&self, engine: &Engine) {
+    pub(crate) fn wrote(&self, conn: &Connection) {
         self.status.wrote();
-        let Ok((_, log)) = checkpoint(&engine.conn, &CheckpointMode::Noop) else { return };
+        let Ok((_, log)) = checkpoint(conn, &CheckpointMode::Noop) else { return };
         let mut signal = self.signal.lock();
         let limit = self.disk.log_limit();
         let at_limit = log.bytes() >= limit && !signal.pinned;

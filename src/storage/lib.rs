@@ -29,8 +29,8 @@
 
 mod backup;
 mod checkpoint;
+mod database;
 mod engine;
-mod files;
 mod free_pages;
 mod index;
 mod metrics;
@@ -41,10 +41,10 @@ mod room;
 mod startup;
 mod status;
 mod store;
+mod tables;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 mod threads;
-mod wal;
 mod writer;
 
 #[cfg(test)]
@@ -52,12 +52,13 @@ mod tests;
 
 use a3_ports::metrics::Metric;
 pub use backup::{ExportError, RestoreError, RestoreOptions, Restored, export, restore};
-pub use engine::batch_error::BatchError;
+pub use database::batch_error::BatchError;
+pub use database::connection::SyncMode;
+pub use database::files::sync_directory;
+pub use database::open_error::OpenError;
 pub use engine::{BatchTime, Engine, Mutation, MutationOutcome, change_of};
-pub use files::sync_directory;
-pub use startup::connection::SyncMode;
+pub use startup::Options;
 pub use startup::data_dir::identity_of;
-pub use startup::{OpenError, Options};
 pub use store::SqliteStore;
 
 /// The tables of all files of this layer that record metrics.

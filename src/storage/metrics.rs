@@ -3,8 +3,8 @@
 use std::fmt::Display;
 use std::sync::{Arc, OnceLock};
 
-use a3_ports::log;
 use a3_ports::metrics::{self, Counter, Gauge, Histogram};
+use a3_ports::{StoreError, log};
 use a3_types::{Key, Slot, Version};
 use rusqlite::ErrorCode;
 
@@ -79,4 +79,10 @@ impl Metrics {
         self.conflicts.increment(1);
         log::error!(%slot, %key, %version, "two records of one version differ; was a file restored?");
     }
+}
+
+/// Returns a failed read as damage, which does not stop the store. Remembers a damaged page.
+pub(crate) fn damaged(metrics: &Metrics, error: rusqlite::Error) -> StoreError {
+    metrics.record_damage(&error);
+    StoreError::Damaged(error.to_string())
 }

@@ -23,11 +23,11 @@ use rusqlite::Connection;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::task::TaskTracker;
 
-use super::engine::batch_error::is_damage;
-use super::metrics::Metrics;
-use super::reader::damaged;
-use super::startup::connection::{self, Role};
-use super::startup::migrations::MigrationError;
+use super::database::batch_error::is_damage;
+use super::database::connection::{self, Role};
+use super::database::migrations::MigrationError;
+use super::metrics::{Metrics, damaged};
+use super::query::chunks::ChunkedScan;
 use super::status::StoreStatus;
 
 /// Queues reads for the pool.
@@ -209,16 +209,4 @@ fn reject(read: PooledRead, error: PoolError, status: &StoreStatus) {
     };
     (read.run)(Err(error), &status.metrics);
     status.stop_if_damaged(&status.metrics);
-}
-
-/// A scan of many rows, in chunks. Each chunk has a short snapshot of its own.
-pub(crate) trait ChunkedScan: Sized {
-    /// Reads the next chunk. Returns `false` after the last one.
-    fn read_chunk(&mut self, conn: &Connection, metrics: &Metrics) -> rusqlite::Result<bool>;
-
-    /// Runs the whole scan at once, for an engine without threads.
-    fn whole(mut self, conn: &Connection, metrics: &Metrics) -> Result<Self, StoreError> {
-        while self.read_chunk(conn, metrics).map_err(|error| damaged(metrics, error))? {}
-        Ok(self)
-    }
 }

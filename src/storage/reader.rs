@@ -22,17 +22,16 @@ use rusqlite::{CachedStatement, Connection};
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
-use super::engine::floors::FloorTable;
-use super::engine::row::{self, AFTER_RECORD, LoadedHint, LoadedRow};
 use super::index::counters::Counters;
-use super::metrics::Metrics;
-use super::query::slot_walk;
+use super::metrics::{Metrics, damaged};
+use super::query::chunks::{PAGE_BYTES_MAX, PageBuilder};
 use super::status::StoreStatus;
+use super::tables::floors::FloorTable;
+use super::tables::row::{self, AFTER_RECORD, LoadedHint, LoadedRow, key_of};
+use super::tables::slot_walk;
 
 /// Limit of point reads in one snapshot. It is small, so that all readers share a burst.
 const DRAIN_MAX: usize = 128;
-/// A page ends at this many bytes of keys and contents.
-const PAGE_BYTES_MAX: usize = 1024 * 1024;
 
 /// Limit of the large values that were read and are still in memory, in bytes. The size of a value
 /// is unknown before the read, so no earlier limit can count it.
@@ -305,37 +304,4 @@ pub(crate) fn scan_hints(
         }
     }
     Ok((page.items, damaged_hints))
-}
-
-pub(crate) fn key_of(row: &rusqlite::Row<'_>, column: usize) -> Option<Key> {
-    let bytes = row.get_ref(column).ok()?.as_blob().ok()?;
-    Key::new(bytes.to_vec()).ok()
-}
-
-/// Returns a failed read as damage, which does not stop the store. Remembers a damaged page.
-pub(crate) fn damaged(metrics: &Metrics, error: rusqlite::Error) -> StoreError {
-    metrics.record_damage(&error);
-    StoreError::Damaged(error.to_string())
-}
-
-/// Collects the items of one page, up to its limits.
-pub(crate) struct PageBuilder<T> {
-    pub(crate) items: Vec<T>,
-    bytes: usize,
-    limit: usize,
-}
-
-impl<T> PageBuilder<T> {
-    pub(crate) fn new(limit: usize) -> Self {
-        Self { items: Vec::new(), bytes: 0, limit }
-    }
-
-    pub(crate) fn full(&self) -> bool {
-        self.items.len() >= self.limit || self.bytes >= PAGE_BYTES_MAX
-    }
-
-    pub(crate) fn add(&mut self, item: T, bytes: u64) {
-        self.items.push(item);
-        self.bytes += bytes as usize;
-    }
 }

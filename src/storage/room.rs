@@ -16,10 +16,10 @@ use a3_types::{DiskFault, Hlc};
 use rusqlite::Connection;
 use tokio::time::Instant;
 
+use super::database::connection::PAGE_BYTES;
+use super::database::wal::{CheckpointMode, checkpoint};
 use super::engine::Mutation;
-use super::startup::connection::PAGE_BYTES;
 use super::status::StoreStatus;
-use super::wal::{CheckpointMode, checkpoint};
 
 const MIB: u64 = 1024 * 1024;
 /// The reserve is this part of the disk, within the limits that follow.

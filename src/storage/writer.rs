@@ -23,10 +23,10 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::checkpoint::Checkpointer;
-use super::engine::batch_error::BatchError;
+use super::database::batch_error::BatchError;
+use super::database::connection;
 use super::engine::{Engine, Mutation, MutationOutcome};
 use super::room::Allowance;
-use super::startup::connection;
 use super::status::StoreStatus;
 
 /// Limit of mutations in one transaction. It limits how long the next ones wait.
@@ -319,7 +319,7 @@ impl WriterThread {
                 for (receiver, outcome) in receivers.zip(outcomes) {
                     receiver.send(outcome);
                 }
-                self.checkpointer.wrote(&self.engine);
+                self.checkpointer.wrote(&self.engine.conn);
                 self.status.stop_if_damaged(&self.engine.metrics);
             }
             Err(BatchError::Full) => {

@@ -6,6 +6,7 @@
 mod access;
 mod backup;
 mod condition;
+mod features;
 mod id;
 mod identity;
 mod key;
@@ -23,6 +24,7 @@ mod write;
 pub use access::{AccessId, AccessToken, Grants};
 pub use backup::{BackupAbout, BackupRows};
 pub use condition::{Condition, EntityTags};
+pub use features::Features;
 pub use id::{ClusterId, Epoch, InstanceId, NodeNum, OpId, Writer};
 pub use identity::{Identity, Renewal};
 pub use key::{Key, KeyError, Slot, Token, TokenSeed};
@@ -30,7 +32,6 @@ pub use level::{Level, LevelParseError, majority};
 pub use messages::changes::{
     ChangeKind, ChangesPage, ChangesRequest, KeyChange, LogPosition, WatchFilter,
 };
-pub use messages::features::Features;
 pub use messages::hashtree::{Digest, HashSum, Leaf, LeafEntry, LeafSet, SlotSet, Span};
 pub use messages::health::{DiskFault, HealthReport, PeerDistance, Sickness, Vitals};
 pub use messages::peer::{

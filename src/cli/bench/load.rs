@@ -21,7 +21,7 @@ use tower::Service as _;
 use super::report::BenchTally;
 use super::requests::{Shape, Template};
 use super::wire::{self, Etag, Response};
-use crate::cli::connector::Connector;
+use crate::cli::client::connector::Connector;
 use crate::system::SystemEntropy;
 
 /// A connection with or without TLS.

@@ -17,10 +17,10 @@ use a3_types::text::counted;
 use clap::{Args, ValueEnum};
 use tokio::time::Instant;
 
-use super::client::{Client, Host};
+use super::CliError;
+use super::client::{Client, Host, credentials};
 use super::data::prefix::{DeletedKeys, PrefixDeletion};
 use super::output::{self, Output};
-use super::{CliError, credentials};
 use load::{Phase, Workload};
 use report::{BenchTally, Report};
 use requests::{Dialect, Shape};

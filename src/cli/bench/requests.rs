@@ -6,8 +6,8 @@ use base64::prelude::BASE64_STANDARD;
 use rand::RngCore;
 
 use super::super::client::key_path;
-use super::super::host::split_path;
 use super::wire::{ETAG_BYTES_MAX, Etag};
+use crate::cli::client::host::split_path;
 
 /// The number of decimal digits after a key's prefix. It is fixed, so that every request has the
 /// same length.
@@ -217,10 +217,11 @@ fn digits(mut number: u64) -> [u8; DIGITS] {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use rand::SeedableRng as _;
     use rand::rngs::SmallRng;
     use serde_json::Value;
+
+    use super::*;
 
     fn shape(dialect: Dialect, consistency: Option<&str>, value_bytes: usize) -> Shape {
         // The prefix contains text that resembles the digits, and a byte that is escaped.

@@ -10,8 +10,8 @@ use tokio::net::lookup_host;
 
 use super::{Client, LIVE_TIMEOUT};
 use crate::cli::CliError;
-use crate::cli::dev::addresses as dev;
-use crate::cli::host::{DEFAULT_ADDRESS, Host, dev_node, split_path};
+use crate::cli::client::dev_nodes as dev;
+use crate::cli::client::host::{DEFAULT_ADDRESS, Host, dev_node, split_path};
 
 /// How long one of several nodes may take to report that it is ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(1);

@@ -7,6 +7,10 @@
 //!   client therefore also requests `/livez`, which every working node returns at once.
 
 mod choice;
+pub(in crate::cli) mod connector;
+pub(in crate::cli) mod credentials;
+pub(in crate::cli) mod dev_nodes;
+pub(in crate::cli) mod host;
 
 use std::future::Future;
 use std::io;
@@ -27,11 +31,12 @@ use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
 use super::arguments::KeyArg;
-use super::connector::Connector;
-pub(super) use super::host::{Host, HostArgs};
-use super::{CliError, credentials};
+use super::client::connector::Connector;
+pub(super) use super::client::host::{Host, HostArgs};
 use a3_types::Level;
 use a3_types::units::show_duration;
+
+use super::CliError;
 
 /// Timeout of a response. It exceeds the longest `?timeout=`, so that the node reports a timeout
 /// first.
@@ -270,12 +275,6 @@ pub(super) async fn fetch<T: DeserializeOwned>(
     serde_json::from_slice(&response.body).map_err(|e| {
         CliError::Failed(format!("{host}{path}: unexpected response ({e}); is this an a3 node?"))
     })
-}
-
-/// Converts JSON to a document.
-pub(super) fn read<T: DeserializeOwned>(json: &Value) -> Result<T, CliError> {
-    T::deserialize(json)
-        .map_err(|e| CliError::Failed(format!("unexpected response ({e}); is this an a3 node?")))
 }
 
 /// Applies a timeout to a request, or that of `--timeout`. Also fails as soon as the node hangs.

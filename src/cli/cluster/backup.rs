@@ -28,7 +28,7 @@ use tokio::time::timeout;
 
 use crate::cli::CliError;
 use crate::cli::client::{Host, HostArgs, block_on, empty_body, innermost, open, piece_within};
-use crate::cli::data::lines::TransferProgressLine;
+use crate::cli::output::transfer::TransferProgressLine;
 use crate::cli::output::{self, Output};
 
 /// How long a node may copy and verify before its response begins.

@@ -9,8 +9,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::cli::CliError;
 use crate::cli::arguments::{NodeArg, duration};
-use crate::cli::client::{Client, Host, HostArgs, block_on, read, within};
-use crate::cli::output::{self, Output};
+use crate::cli::client::{Client, Host, HostArgs, block_on, within};
+use crate::cli::output::{self, Output, read};
 use crate::rest::cluster::{HealthBody, OkToStopBody};
 
 /// The pause between two checks.

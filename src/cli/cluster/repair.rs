@@ -10,9 +10,9 @@ use serde_json::{Value, json};
 
 use crate::cli::CliError;
 use crate::cli::arguments::{duration, wait_for};
-use crate::cli::client::{Client, Host, HostArgs, RestResponse, block_on, read};
+use crate::cli::client::{Client, Host, HostArgs, RestResponse, block_on};
 use crate::cli::output::terminal::progress;
-use crate::cli::output::{self, Output};
+use crate::cli::output::{self, Output, read};
 use crate::rest::repair::{OperationBody, RepairBody};
 
 /// How often progress is requested.

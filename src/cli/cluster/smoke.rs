@@ -10,8 +10,8 @@ use hyper::header::{HeaderMap, HeaderValue, IF_NONE_MATCH};
 use serde::Serialize;
 
 use crate::cli::CliError;
-use crate::cli::client::{Client, Host, HostArgs, RestResponse, block_on, fetch, key_path, read};
-use crate::cli::output::{self, Output};
+use crate::cli::client::{Client, Host, HostArgs, RestResponse, block_on, fetch, key_path};
+use crate::cli::output::{self, Output, read};
 use crate::rest::NodeName;
 use crate::rest::cluster::ClusterBody;
 use crate::rest::records::ReceiptBody;

@@ -21,10 +21,11 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::Serialize;
 use serde_json::json;
 
-use super::lines::{LineFormat, TransferProgressLine};
+use super::lines::LineFormat;
 use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, key};
 use crate::cli::client::{HostArgs, RESPONSE_TIMEOUT, block_on, download, piece_within};
+use crate::cli::output::transfer::TransferProgressLine;
 use crate::cli::output::{self, Output};
 use crate::rest::records::{ErrorLine, ExportEndBody, ExportEndLine};
 

@@ -27,12 +27,11 @@ use serde_json::Value;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::{Instant, interval};
 
-use super::lines::{LineFormat, TransferProgressLine};
+use super::lines::LineFormat;
 use crate::cli::CliError;
-use crate::cli::client::{
-    Host, HostArgs, RESPONSE_TIMEOUT, RequestBody, block_on, open, read, within,
-};
-use crate::cli::output::{self, Output};
+use crate::cli::client::{Host, HostArgs, RESPONSE_TIMEOUT, RequestBody, block_on, open, within};
+use crate::cli::output::transfer::TransferProgressLine;
+use crate::cli::output::{self, Output, read};
 use crate::rest::problem::{ImportBody, LinePreview, LineProblem, ProblemBody};
 
 /// Bytes of the file that are read at a time.

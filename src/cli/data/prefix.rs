@@ -7,7 +7,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::cli::CliError;
-use crate::cli::client::{Client, Host, fetch, read, timeout_parameter};
+use crate::cli::client::{Client, Host, fetch, timeout_parameter};
+use crate::cli::output::read;
 use crate::rest::problem::ProblemBody;
 use crate::rest::records::{ItemBody, PageBody};
 use crate::rest::{key_bytes, key_texts};

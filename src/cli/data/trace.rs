@@ -11,8 +11,8 @@ use tokio::time::{Instant, sleep};
 
 use super::diagram::diagram;
 use crate::cli::CliError;
-use crate::cli::client::{Client, Host, RestResponse, block_on, fetch, read};
-use crate::cli::output;
+use crate::cli::client::{Client, Host, RestResponse, block_on, fetch};
+use crate::cli::output::{self, read};
 
 /// How long to wait for the steps that follow the response.
 const COMPLETE_TIMEOUT: Duration = Duration::from_secs(10);

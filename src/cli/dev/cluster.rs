@@ -14,10 +14,12 @@ use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
 
 use super::super::{CliError, output};
-use super::control::is_found;
 use super::plan::{DevClusterPlan, DevNodePlan, SavedDevNode, quoted};
 use super::process::{DevProcess, exit_text, failed, has_left, is_a3};
-use super::state::{DevNodeRow, LEFT, PAUSED, RUNNING, STOPPED, STOPPING, no_such_node};
+use crate::cli::dev_control::socket::is_found;
+use crate::cli::dev_control::state::{
+    DevNodeRow, LEFT, PAUSED, RUNNING, STOPPED, STOPPING, no_such_node,
+};
 use crate::system::StopSignals;
 
 /// How long all nodes together may take to become ready.

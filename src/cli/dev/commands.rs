@@ -18,13 +18,13 @@ use super::super::cluster::health::ready;
 use super::super::output::terminal::fits;
 use super::super::output::{self, Output, line};
 use super::cluster::{POLL_INTERVAL, READY, STOP};
-use super::control::{ask, find};
 use super::load::table::render;
 use super::process::failed;
-use super::request::ControlRequest;
 use super::settle::Settled;
-use super::state::{DevNodeRow, DevState, PAUSED};
-use crate::cli::credentials::use_dev_cluster;
+use crate::cli::client::credentials::use_dev_cluster;
+use crate::cli::dev_control::request::ControlRequest;
+use crate::cli::dev_control::socket::{ask, find};
+use crate::cli::dev_control::state::{DevNodeRow, DevState, PAUSED};
 
 /// How long a command waits for the nodes to notice each other. It succeeds without that.
 const NOTICED: Duration = Duration::from_secs(20);

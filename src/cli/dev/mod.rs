@@ -2,19 +2,15 @@
 //! killing one is a realistic test. Meanwhile `a3 dev add` and similar commands can change the
 //! cluster from another terminal.
 
-pub(super) mod addresses;
 mod cluster;
 mod commands;
-pub(super) mod control;
 mod load;
 mod plan;
 mod process;
-pub(super) mod request;
 mod running;
 mod secure;
 pub(super) mod session;
 mod settle;
-pub(super) mod state;
 mod steps;
 mod welcome;
 
@@ -33,12 +29,12 @@ use tokio::time::{Instant, sleep};
 use super::client::{self, Client, fetch};
 use super::cluster::health::ready;
 use super::cluster::ring;
+use super::dev_control::socket::{self, Control};
 use super::{CliError, output};
 use crate::rest::cluster::ClusterBody;
 use crate::system::StopSignals;
 use cluster::{DevCluster, POLL_INTERVAL, READY};
 use commands::DevCommand;
-use control::Control;
 use load::LoadPace;
 use plan::{DevClusterPlan, DevNodePlan};
 use process::failed;
@@ -105,7 +101,7 @@ impl Dev {
         let dir = match &self.dir {
             Some(dir) => std::path::absolute(dir)
                 .map_err(|e| CliError::Usage(format!("{}: {e}", dir.display())))?,
-            None => self.for_parent.clone().unwrap_or_else(control::new_dir),
+            None => self.for_parent.clone().unwrap_or_else(socket::new_dir),
         };
         let rf = self.rf.unwrap_or(if self.load { COPIES_WITH_LOAD } else { COPIES });
         let plan = DevClusterPlan::new(self.nodes, rf, self.base_port, self.mesh_base_port, &dir)?;
@@ -237,7 +233,7 @@ async fn serve_control(running: &Mutex<RunningCluster>, control: &Control) -> Re
         let (request, stream) =
             next.map_err(|e| CliError::Failed(format!("cannot receive requests: {e}")))?;
         let reply = running.lock().handle(request);
-        control::send_reply(stream, &reply).await;
+        socket::send_reply(stream, &reply).await;
     }
 }
 

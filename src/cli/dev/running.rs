@@ -14,15 +14,15 @@ use serde::Serialize;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use super::super::learn::lesson::built_in;
 use super::super::reference::glossary;
 use super::super::{CliError, output};
 use super::cluster::DevCluster;
-use super::control::ControlReply;
 use super::load::{CountingLoad, LoadPace};
-use super::request::ControlRequest;
-use super::state::{DevState, PAUSED};
 use super::steps::ConsoleSteps;
+use crate::cli::dev_control::request::ControlRequest;
+use crate::cli::dev_control::socket::ControlReply;
+use crate::cli::dev_control::state::{DevState, PAUSED};
+use crate::cli::lessons::lesson::built_in;
 use crate::system::Tasks;
 
 /// Maximum delay of a slow node. It is far above the timeout of a request.

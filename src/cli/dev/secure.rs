@@ -8,7 +8,7 @@ use a3_types::AccessToken;
 use super::plan::quoted;
 use crate::cli::CliError;
 use crate::cli::ca::{create, write_private};
-use crate::cli::credentials::{self, DEV_CA_FILE};
+use crate::cli::client::credentials::{self, DEV_CA_FILE};
 
 /// The files with which clients reach a secured cluster.
 #[derive(Debug)]

@@ -8,10 +8,10 @@ use tokio::time::sleep;
 
 use super::super::CliError;
 use super::cluster::POLL_INTERVAL;
-use super::control::{ask, find, named_dir, new_dir};
 use super::process::exit_text;
-use super::request::ControlRequest;
-use crate::cli::credentials::use_dev_cluster;
+use crate::cli::client::credentials::use_dev_cluster;
+use crate::cli::dev_control::request::ControlRequest;
+use crate::cli::dev_control::socket::{ask, find, named_dir, new_dir};
 
 pub(in crate::cli) struct DevSession {
     /// The directory of the cluster.

@@ -12,9 +12,9 @@ use super::super::CliError;
 use super::super::client::{Client, Host, fetch, within};
 use super::super::cluster::health::ready;
 use super::cluster::POLL_INTERVAL;
-use super::control::ask;
-use super::request::ControlRequest;
-use super::state::{DevNodeRow, DevState, STOPPING};
+use crate::cli::dev_control::request::ControlRequest;
+use crate::cli::dev_control::socket::ask;
+use crate::cli::dev_control::state::{DevNodeRow, DevState, STOPPING};
 use crate::rest::cluster::ClusterBody;
 
 /// The timeout of one check of one node.

@@ -3,10 +3,10 @@
 use std::path::Path;
 
 use super::cluster::DevCluster;
-use super::control::{DIR_VARIABLE, is_found};
 use super::plan::{DevNodePlan, quoted};
 use super::process::is_a3;
 use super::secure::DevSecurity;
+use crate::cli::dev_control::socket::{DIR_VARIABLE, is_found};
 use crate::cli::output::terminal::fitted;
 
 /// The address that commands use without `--host`.

@@ -6,10 +6,6 @@
 
 mod check;
 mod dialog;
-pub(super) mod lesson;
-pub(super) mod runner;
-mod setup;
-mod shell;
 
 #[cfg(test)]
 mod tests;
@@ -24,12 +20,12 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::client::block_on;
 use super::dev::session::DevSession;
+use super::lessons::lesson::{self, Lesson, built_in};
+use super::lessons::runner::LessonRunner;
 use super::reference::markup::Screen;
 use super::{CliError, output};
 use crate::system::StopSignals;
 use dialog::{Dialog, LearnerProgress, TypedCommand};
-use lesson::{Lesson, built_in};
-use runner::LessonRunner;
 
 /// The maximum size of the file of a lesson, in bytes.
 const FILE_BYTES_MAX: usize = 256 << 10;

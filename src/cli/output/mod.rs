@@ -2,19 +2,20 @@
 //! questions on a terminal.
 
 pub(super) mod terminal;
+pub(in crate::cli) mod transfer;
 
 use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::{Args, ValueEnum};
 use comfy_table::{ColumnConstraint, ContentArrangement, Table, Width, presets};
+use http_body_util::BodyExt as _;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use textwrap::core::display_width;
 
 use super::CliError;
-use super::client::read;
 use terminal::{TerminalSize, fits, fitted};
 
 /// A table breaks only words that are longer than this, such as a list of addresses.
@@ -202,6 +203,12 @@ pub(super) fn rendered(table: &Table) -> String {
         .map(|line| line.strip_prefix(' ').unwrap_or(line).trim_end())
         .collect::<Vec<_>>()
         .join("\n")
+}
+
+/// Converts JSON to a document.
+pub(in crate::cli) fn read<T: DeserializeOwned>(json: &Value) -> Result<T, CliError> {
+    T::deserialize(json)
+        .map_err(|e| CliError::Failed(format!("unexpected response ({e}); is this an a3 node?")))
 }
 
 #[cfg(test)]

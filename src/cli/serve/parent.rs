@@ -16,9 +16,9 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::net::unix::pipe;
 
 use crate::cli::CliError;
-use crate::cli::dev::control::{REPLY_BYTES_MAX, ask_for};
-use crate::cli::dev::request::ControlRequest;
-use crate::cli::dev::state::DevState;
+use crate::cli::dev_control::request::ControlRequest;
+use crate::cli::dev_control::socket::{REPLY_BYTES_MAX, ask_for};
+use crate::cli::dev_control::state::DevState;
 use crate::http::{DevPanel, DevPanelError};
 use crate::server::{DevHooks, InjectedFaults};
 

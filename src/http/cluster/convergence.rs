@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use a3_node::repair::anti_entropy::agreement::ConvergenceView;
+use a3_node::report::RepairRequest;
 use a3_node::report::repair::RepairRefused;
-use a3_node::report::{ConvergenceView, RepairRequest};
 use a3_types::{Agreement, ChunkState, CompareDepth, Key, NodeNum, PairConvergence, Span};
 use axum::Json;
 use axum::body::Body;
@@ -15,10 +16,10 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::no_cluster;
+use crate::http::problem::{Code, Problem};
 use crate::http::request::json::JsonFields;
 use crate::http::request::parameter::FLAG;
 use crate::http::request::query::{NoParameters, parameters};
-use crate::http::response::problem::{Code, Problem};
 use crate::http::{Api, ApiState};
 use crate::rest::repair::{
     ChunkBody, ConvergenceBody, KeyBody, OperationBody, PairBody, RepairBody, ScrubBody,

@@ -7,7 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_node::{Node, report};
+use a3_node::Node;
+use a3_node::shared::event_log;
 use a3_types::Identity;
 use axum::Json;
 use axum::extract::State;
@@ -22,11 +23,11 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use crate::http::problem::{Code, Problem};
 use crate::http::request::accept::prefers;
 use crate::http::request::query::NoParameters;
+use crate::http::request::shares::{Requester, Share};
 use crate::http::response::event_stream::event_stream;
-use crate::http::response::problem::{Code, Problem};
-use crate::http::server::shares::{Requester, Share};
 use crate::http::{Api, ApiState, DevPanel};
 use crate::rest::cluster::{
     ClusterBody, EventBody, EventsBody, HealthBody, LiveEvent, SnapshotBody, state_name,
@@ -153,8 +154,8 @@ impl LiveStream {
     }
 }
 
-impl From<report::Event> for EventBody {
-    fn from(event: report::Event) -> Self {
+impl From<event_log::Event> for EventBody {
+    fn from(event: event_log::Event) -> Self {
         Self {
             number: event.number,
             at_ms: event.at_ms,

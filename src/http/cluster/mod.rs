@@ -19,11 +19,11 @@ use tokio::time::Instant;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use super::problem::{Code, Problem};
 use super::request::key::{KEY, key};
 use super::request::parameter::FLAG;
 use super::request::query::{NoParameters, parameters};
-use super::response::problem::{Code, Problem};
-use super::server::access::TokenHolder;
+use super::request::sender::TokenHolder;
 use super::{Api, ApiState};
 use crate::rest::cluster::{ClusterBody, HealthBody, HintsBody, PlacementBody, RingBody};
 use crate::rest::records::CopyBody;

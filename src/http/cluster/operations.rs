@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_node::report::{OperationState, OperationView};
+use a3_node::repair::operations::{OperationState, OperationView};
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::response::Response;
@@ -15,9 +15,9 @@ use utoipa_axum::routes;
 use uuid::Uuid;
 
 use crate::http::openapi::OperationId;
+use crate::http::problem::{Code, Problem};
 use crate::http::request::query::NoParameters;
 use crate::http::response::event_stream::event_stream;
-use crate::http::response::problem::{Code, Problem};
 use crate::http::{Api, ApiState};
 use crate::rest::repair::{OperationBody, OperationEvent, OperationsBody};
 

@@ -10,8 +10,8 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::no_cluster;
+use crate::http::problem::Problem;
 use crate::http::request::query::NoParameters;
-use crate::http::response::problem::Problem;
 use crate::http::{Api, ApiState};
 use crate::rest::cluster::{MemberTombstonesBody, TombstonesBody, WaitingBody};
 

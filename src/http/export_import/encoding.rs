@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::http::response::problem::{Code, Problem};
+use crate::http::problem::{Code, Problem};
 
 /// The number of bytes that show the encoding.
 const START_BYTES: usize = 4;

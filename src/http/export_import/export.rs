@@ -18,11 +18,11 @@ use super::{CSV, FORMAT, NDJSON, TransferFormat};
 use crate::http::Api;
 use crate::http::kv::list_documents::write_line;
 use crate::http::kv::list_stream::{PageTimeouts, PageWriter, check_running, stream_pages};
+use crate::http::problem::{Code, Problem};
 use crate::http::request::accept::prefers;
 use crate::http::request::parameter::PREFIX;
 use crate::http::request::query::parameters;
-use crate::http::response::problem::{Code, Problem};
-use crate::http::server::shares::Requester;
+use crate::http::request::shares::Requester;
 use crate::rest::records::{ErrorLine, ExportEndBody, ExportEndLine, ExportLineBody, RecordLine};
 
 /// A failed page is retried for a while, because a restarting member is usually back by then.

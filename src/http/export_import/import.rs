@@ -31,13 +31,13 @@ use super::line::{LineError, LineFields, ParsedLine};
 use super::recognition::BodyRecords;
 use super::result::ImportTally;
 use super::{FORMAT, LINE_BYTES_MAX, TransferFormat, line_bytes_max};
+use crate::http::problem::{Code, Problem};
 use crate::http::request::body::BodyBudget;
 use crate::http::request::parameter::FLAG;
 use crate::http::request::query::parameters;
+use crate::http::request::sender::TokenHolder;
+use crate::http::request::shares::{Requester, Share};
 use crate::http::response::failure::{FailedOperation, problem_of};
-use crate::http::response::problem::{Code, Problem};
-use crate::http::server::access::TokenHolder;
-use crate::http::server::shares::{Requester, Share};
 use crate::http::{Api, ApiState};
 use crate::rest::problem::ImportBody;
 

@@ -220,7 +220,7 @@ impl JsonValues {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::response::problem::Code;
+    use crate::http::problem::Code;
 
     type ParsedRecords = Vec<(u64, Result<Option<String>, Code>)>;
 

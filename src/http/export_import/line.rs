@@ -8,9 +8,9 @@ use serde::de::{Error as _, IgnoredAny};
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
+use crate::http::problem::Code;
 use crate::http::request::body::BodyBudget;
 use crate::http::request::parameter::{BASE64, ParameterKind, TTL, VALUE_TYPE};
-use crate::http::response::problem::Code;
 
 /// The prefix of a content type in base64. A CSV export has it where a spreadsheet might run the
 /// text.

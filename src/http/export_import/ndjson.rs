@@ -6,7 +6,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use super::json_record::parse_line;
 use super::key_columns::KeyColumns;
 use super::line::{LineError, NumberedLine};
-use crate::http::response::problem::Code;
+use crate::http::problem::Code;
 
 /// The lines of a body.
 #[derive(Debug)]

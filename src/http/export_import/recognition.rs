@@ -11,7 +11,7 @@ use super::json_values::JsonValues;
 use super::key_columns::{KeyColumns, ROW_BYTES_MAX, SeenKeys};
 use super::line::NumberedLine;
 use super::ndjson::NdjsonLines;
-use crate::http::response::problem::{Code, Problem};
+use crate::http::problem::{Code, Problem};
 
 /// Maximum length of the start that is searched.
 const START_BYTES_MAX: usize = 64 * 1024;

@@ -5,7 +5,7 @@ use a3_types::{Content, Key, NewContent};
 use bytes::Bytes;
 
 use super::line::LineError;
-use crate::http::response::problem::Code;
+use crate::http::problem::Code;
 use crate::rest::problem::{ImportBody, LinePreview, LineProblem};
 
 /// Maximum number of rejected lines that are listed.

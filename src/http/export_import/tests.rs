@@ -17,8 +17,8 @@ use super::writer::{HEADER, csv_row};
 use super::*;
 use crate::http::kv::list_documents::write_line;
 use crate::http::options::Options;
+use crate::http::problem::Code;
 use crate::http::request::body::BodyBudget;
-use crate::http::response::problem::Code;
 use crate::rest::records::{ExportEndBody, ExportEndLine, RecordLine};
 
 const VALUE_BYTES_MAX: usize = 3000;

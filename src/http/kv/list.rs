@@ -22,12 +22,12 @@ use utoipa_axum::routes;
 
 use super::list_documents::{lines_of, problem_of, write_line};
 use super::list_stream::{PageTimeouts, PageWriter, stream_pages};
+use crate::http::problem::Problem;
 use crate::http::request::accept::prefers;
 use crate::http::request::cursor::{self, CursorKind};
 use crate::http::request::parameter::{FLAG, PREFIX, ParameterKind, TIMEOUT, custom, text};
 use crate::http::request::query::parameters;
-use crate::http::response::problem::Problem;
-use crate::http::server::shares::Requester;
+use crate::http::request::shares::Requester;
 use crate::http::{Api, ApiState};
 use crate::rest::records::{ListingEndBody, ListingEndLine, ListingLineBody, PageBody};
 

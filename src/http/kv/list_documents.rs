@@ -10,7 +10,7 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use serde::Serialize;
 
-use crate::http::response::problem::{Code, Problem};
+use crate::http::problem::{Code, Problem};
 use crate::rest::key_texts;
 use crate::rest::records::{CommonPrefixBody, ItemBody, ListingEndBody, PageBody};
 

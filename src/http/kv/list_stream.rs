@@ -21,9 +21,9 @@ use tokio::time::{Instant, sleep};
 
 use super::list_documents::{problem_of, write_line};
 use crate::http::ApiState;
-use crate::http::response::problem::{Code, Problem};
+use crate::http::problem::{Code, Problem};
+use crate::http::request::shares::{Requester, Share};
 use crate::http::server::middleware::RequestName;
-use crate::http::server::shares::{Requester, Share};
 use crate::rest::records::ErrorLine;
 
 /// Maximum number of concurrent streams. More requests get a 503.

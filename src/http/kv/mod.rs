@@ -30,6 +30,7 @@ use tokio::time::{Instant, sleep};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use super::problem::{Code, Problem};
 use super::request::body::check_unencoded;
 use super::request::conditions::{ReadConditions, WriteConditions};
 use super::request::key::{KeyInPath, key_of_path};
@@ -39,11 +40,10 @@ use super::request::parameter::{
 use super::request::query::parameters;
 use super::response::documents::ValueBytes;
 use super::response::failure::{FailedOperation, problem_of};
-use super::response::problem::{Code, Problem};
 use super::server::access::LongPolled;
 use super::traces::TRACE_HELP;
 use super::{Api, ApiState, response};
-use crate::http::server::shares::Requester;
+use crate::http::request::shares::Requester;
 use crate::rest::records::{ReceiptBody, RecordBody};
 use turns::LARGE_WAIT;
 use watch::WatchPermit;

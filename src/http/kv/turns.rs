@@ -17,9 +17,9 @@ use bytes::Bytes;
 use tokio::time::{Instant, timeout};
 
 use crate::http::options::Options;
+use crate::http::problem::{Code, Problem};
 use crate::http::request::parameter::TIMEOUT_MAX;
-use crate::http::response::problem::{Code, Problem};
-use crate::http::server::shares::{Requester, Share, SharedLimit};
+use crate::http::request::shares::{Requester, Share, SharedLimit};
 
 /// Maximum number of operations that run at a time, without large writes. Batches have as many
 /// of their own.

@@ -31,13 +31,13 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::list_documents::names_of;
+use crate::http::problem::{Code, Problem};
 use crate::http::request::cursor::{self, CursorKind};
 use crate::http::request::parameter::{PREFIX, ParameterKind, TIMEOUT, custom};
 use crate::http::request::query::parameters;
+use crate::http::request::shares::{Requester, Share};
 use crate::http::response::event_stream::event_stream;
-use crate::http::response::problem::{Code, Problem};
 use crate::http::server::middleware::RequestName;
-use crate::http::server::shares::{Requester, Share};
 use crate::http::{Api, ApiState};
 use crate::rest::key_texts;
 use crate::rest::records::KeyChangeBody;

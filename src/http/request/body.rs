@@ -21,8 +21,8 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{Instant, timeout_at};
 
 use crate::http::options::Options;
-use crate::http::response::problem::{Code, Problem};
-use crate::http::server::shares::{Requester, Share, SharedLimit};
+use crate::http::problem::{Code, Problem};
+use crate::http::request::shares::{Requester, Share, SharedLimit};
 
 /// The slowest upload: each of these bytes gives a body one more second.
 const BYTES_PER_SECOND_MIN: u32 = 16 * 1024;

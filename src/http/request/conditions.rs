@@ -22,7 +22,7 @@ use utoipa::openapi::path::{Parameter, ParameterIn};
 
 use super::etag::{tags, tags_schema};
 use super::parameter::{describe, pattern, text};
-use crate::http::response::problem::{Code, Problem};
+use crate::http::problem::{Code, Problem};
 
 static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 static PREFER: HeaderName = HeaderName::from_static("prefer");

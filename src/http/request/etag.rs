@@ -9,7 +9,7 @@ use bytes::Bytes;
 use utoipa::openapi::ObjectBuilder;
 
 use super::parameter::custom;
-use crate::http::response::problem::{Code, Problem};
+use crate::http::problem::{Code, Problem};
 
 /// A version as two header values: quoted for `ETag`, plain for `A3-Version`. They share their
 /// bytes.

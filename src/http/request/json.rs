@@ -4,7 +4,7 @@
 use serde_json::{Map, Value};
 
 use super::parameter::ParameterKind;
-use crate::http::response::problem::{BadParameter, Code, Problem};
+use crate::http::problem::{BadParameter, Code, Problem};
 
 /// Maximum number of values in a body. A full batch has about 12,000. In memory, a value takes up
 /// to a hundred times its length.

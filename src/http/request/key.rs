@@ -12,7 +12,7 @@ use utoipa::IntoParams;
 use utoipa::openapi::path::{Parameter, ParameterIn};
 
 use super::parameter::{ParameterKind, describe, text, with_example};
-use crate::http::response::problem::{Code, Problem};
+use crate::http::problem::{Code, Problem};
 
 const PREFIX: &str = "/kv/";
 

@@ -9,3 +9,5 @@ pub(super) mod json;
 pub(super) mod key;
 pub(super) mod parameter;
 pub(super) mod query;
+pub(in crate::http) mod sender;
+pub(in crate::http) mod shares;

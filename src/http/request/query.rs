@@ -8,7 +8,7 @@ use axum::http::request::Parts;
 
 use super::key::percent_decoded;
 use super::parameter::ParameterKind;
-use crate::http::response::problem::{BadParameter, Problem};
+use crate::http::problem::{BadParameter, Problem};
 
 /// Defines the query parameters of paths. A row has the name, the type, the kind and the
 /// description of a parameter. The macro makes a struct of the rows, which reads them and describes

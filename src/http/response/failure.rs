@@ -3,7 +3,7 @@
 use a3_node::kv::request::{Failure, FailureKind, Outcome};
 use a3_types::{Level, NodeNum, PeerError, ReplyError, Version};
 
-use super::problem::{Code, Problem};
+use crate::http::problem::{Code, Problem};
 
 /// The way out if one of two copies is down, and the request needs a majority of them.
 const THREE_COPIES: &str = "Conditions, linearizable requests and requests with an Idempotency-Key \

@@ -4,7 +4,6 @@ pub(super) mod date;
 pub(super) mod documents;
 pub(super) mod event_stream;
 pub(super) mod failure;
-pub(super) mod problem;
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -19,11 +18,11 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 
+use super::problem::{Code, Problem};
 use super::request::conditions::{ReadConditions, ReadDecision, prefers_representation};
 use super::request::etag::VersionHeaders;
 use crate::rest::records::{ReceiptBody, RecordBody};
 use failure::{FailedOperation, problem_of, unmet};
-use problem::{Code, Problem};
 
 static A3_VERSION: HeaderName = HeaderName::from_static("a3-version");
 pub(super) static A3_STRICT: HeaderName = HeaderName::from_static("a3-strict");

@@ -13,11 +13,10 @@ use std::task::{Context, Poll, ready};
 
 use a3_node::Node;
 use a3_ports::metrics::{self, Counter};
-use a3_protocol::access::TokenRejection;
-use a3_types::{AccessToken, Grants, Key};
+use a3_types::{AccessToken, Grants};
 use axum::body::{Body, HttpBody};
 use axum::http::header::AUTHORIZATION;
-use axum::http::{Extensions, HeaderMap, Method, Request};
+use axum::http::{HeaderMap, Method, Request};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
@@ -27,10 +26,11 @@ use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 
 use super::sites::is_safe;
+use crate::http::problem::{Code, Problem};
 use crate::http::request::key::key_bytes;
 use crate::http::request::parameter::PREFIX;
 use crate::http::request::query::parameters;
-use crate::http::response::problem::{Code, Problem};
+use crate::http::request::sender::{TokenHolder, not_allowed};
 use crate::security::TokenSigner;
 
 /// Maximum number of tokens whose signature is remembered.
@@ -266,22 +266,6 @@ fn needs_token(detail: impl Into<String>) -> Problem {
     Problem::new(Code::NeedsToken, detail)
 }
 
-fn not_allowed(token: &AccessToken) -> Problem {
-    let Grants { read, write, metrics, .. } = &token.grants;
-    let listed = |what: &str, prefixes: &[String]| {
-        let quoted: Vec<String> = prefixes.iter().map(|prefix| format!("{prefix:?}")).collect();
-        (!quoted.is_empty()).then(|| format!("{what} keys that begin with {}", quoted.join(" or ")))
-    };
-    let granted = [listed("write", write), listed("read", read)];
-    let metrics = metrics.then(|| "read the metrics".to_owned());
-    let granted: Vec<String> = granted.into_iter().chain([metrics]).flatten().collect();
-    let name = &token.name;
-    Problem::new(
-        Code::NotAllowed,
-        format!("the access token {name} may {}", granted.join(", and ")),
-    )
-}
-
 /// Marks the response to a batch of which an operation was refused.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::http) struct RefusedInPart;
@@ -289,37 +273,6 @@ pub(in crate::http) struct RefusedInPart;
 /// Marks the response to a long poll. Its duration says nothing about the node.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::http) struct LongPolled;
-
-/// The client that sent a request. Handlers that learn keys from a body ask it for permission.
-#[derive(Clone, Debug)]
-pub(in crate::http) struct TokenHolder(pub(in crate::http) Arc<AccessToken>);
-
-impl TokenHolder {
-    /// Returns the client of a request. `None` if the request needs no token.
-    pub(in crate::http) fn of(extensions: &Extensions) -> Option<Self> {
-        extensions.get().cloned()
-    }
-
-    /// Returns the problem of this client, whose token the node does not accept.
-    pub(in crate::http) fn rejected(&self, why: TokenRejection) -> Problem {
-        let name = &self.0.name;
-        match why {
-            TokenRejection::ListIncomplete => {
-                Problem::new(Code::NotReady, format!("the access token {name} {why}"))
-            }
-            _ => Problem::invalid_token(format!("the access token {name} is not valid: it {why}")),
-        }
-    }
-
-    /// # Errors
-    /// The problem of a client that may not write this key, or not read it.
-    pub(in crate::http) fn check(&self, key: &Key, writes: bool) -> Result<(), Problem> {
-        let Self(token) = self;
-        let (grants, key) = (&token.grants, key.as_bytes());
-        let is_granted = if writes { grants.may_write(key) } else { grants.may_read(key) };
-        if is_granted { Ok(()) } else { Err(not_allowed(token)) }
-    }
-}
 
 #[cfg(test)]
 mod tests {

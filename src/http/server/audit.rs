@@ -17,10 +17,10 @@ use tokio::time::Instant;
 use tracing::level_filters::LevelFilter;
 use tracing::{debug, info};
 
-use super::access::{RefusedInPart, TokenHolder, prefix_of};
-use super::hosts::ConnectionAddresses;
+use super::access::{RefusedInPart, prefix_of};
 use super::sites::is_safe;
 use crate::http::options::URI_BYTES_MAX;
+use crate::http::request::sender::{ConnectionAddresses, TokenHolder};
 use crate::security::TokenSigner;
 
 const TARGET: &str = "a3::audit";

@@ -9,20 +9,14 @@ use std::net::{IpAddr, SocketAddr};
 use axum::http::header::HOST;
 use axum::http::{HeaderValue, Request, Version};
 
-use crate::http::response::problem::{Code, Problem};
+use crate::http::problem::{Code, Problem};
+use crate::http::request::sender::ConnectionAddresses;
 
 /// Domains that public DNS never resolves: RFC 6761, 6762 and 8375, and `.internal`, which ICANN
 /// reserved in 2024.
 const PRIVATE_DOMAINS: &[&str] = &["localhost", "local", "internal", "test", "home.arpa"];
 /// The port if `Host` has none.
 const DEFAULT_PORT: u16 = 80;
-
-/// The two ends of the connection on which a request arrived.
-#[derive(Clone, Copy, Debug)]
-pub(in crate::http) struct ConnectionAddresses {
-    pub(super) local: SocketAddr,
-    pub(in crate::http) client: IpAddr,
-}
 
 impl ConnectionAddresses {
     pub(super) fn of<B>(request: &Request<B>) -> Option<Self> {

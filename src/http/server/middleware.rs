@@ -25,14 +25,15 @@ use tracing::Instrument;
 
 use super::access::{AccessCheck, LongPolled};
 use super::audit::AuditLog;
-use super::hosts::{ConnectionAddresses, Hosts, authority_of, check_host};
+use super::hosts::{Hosts, authority_of, check_host};
 use super::metrics::Metrics;
 use super::prefix::ProxyPrefix;
 use super::request_ids::{RequestIds, X_REQUEST_ID};
-use super::shares::{Requester, Share, SharedLimit};
 use super::sites::{allow_origin, is_allowed, is_safe, listed_origin};
 use crate::http::options::{HEADERS_BYTES_MAX, Options, URI_BYTES_MAX};
-use crate::http::response::problem::{Code, Problem};
+use crate::http::problem::{Code, Problem};
+use crate::http::request::sender::ConnectionAddresses;
+use crate::http::request::shares::{Requester, Share, SharedLimit};
 use crate::http::traces::{RecentTraces, record_response};
 
 static TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");

@@ -9,5 +9,4 @@ pub(super) mod metrics;
 pub(super) mod middleware;
 mod prefix;
 mod request_ids;
-pub(super) mod shares;
 pub(super) mod sites;

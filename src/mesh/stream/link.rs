@@ -22,7 +22,6 @@ use super::pending::Lane;
 use crate::mesh::context::MeshContext;
 use crate::mesh::endpoint;
 use crate::mesh::progress::Progress;
-use crate::mesh::server::{LANE, LINK, lane_name};
 use crate::mesh::wire::replica::{self, LastTopology};
 use crate::mesh::wire::{proto, status};
 
@@ -228,6 +227,18 @@ fn link_error(status: &Status) -> PeerError {
     match status::error(status) {
         error @ (PeerError::WrongRecipient | PeerError::ForeignCluster(_)) => error,
         _ => PeerError::Unreachable,
+    }
+}
+
+pub(in crate::mesh) const LANE: &str = "a3-lane";
+
+/// The metadata of a stream: the name of its link, and its lane.
+pub(in crate::mesh) const LINK: &str = "a3-link";
+
+pub(in crate::mesh) fn lane_name(lane: Lane) -> &'static str {
+    match lane {
+        Lane::Small => "small",
+        Lane::Large => "large",
     }
 }
 

@@ -40,7 +40,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use super::topology::routing::Routing;
+use super::shared::routing::Routing;
 
 /// How long a node waits for another member's clock before it relies on its own.
 pub(crate) const COMPARE_WAIT: Duration = Duration::from_secs(2);

@@ -1,7 +1,7 @@
 //! Tests of the clock with restarts, idle times and wrong wall clocks.
 
 use a3_ports::testing::ModelStore;
-use a3_ports::{Store, StoreError};
+use a3_ports::{NodeStateStore, Store, StoreError};
 use tokio::task::JoinHandle;
 
 use super::issuing::{CHECK_EVERY, RESERVE_MS};

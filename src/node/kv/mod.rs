@@ -6,5 +6,4 @@ pub mod coordinator;
 mod epoch_wait;
 pub mod import;
 pub mod replica;
-pub mod reply_inbox;
 pub mod request;

@@ -12,7 +12,7 @@ use a3_types::{Member, NodeNum, Sickness};
 use tokio::time::{Instant, sleep};
 
 use crate::parts::NodeParts;
-use crate::report::EventKind;
+use crate::shared::event_log::EventKind;
 
 const EVERY: Duration = Duration::from_millis(250);
 /// A node that others can reach gets a call in each interval of gossip. This many may be lost.

@@ -7,7 +7,7 @@
 use a3_ports::{Deliveries, Header, PeerError, PeerRequest, Refusal, ReplicaReply};
 use a3_types::{InstanceId, NodeNum};
 
-use crate::topology::routing::Routing;
+use crate::shared::routing::Routing;
 
 /// Refuses the requests of a stranger, and removes them from the batch.
 pub(crate) fn refuse_deliveries(

@@ -8,7 +8,6 @@
 //! A member that receives no replies from other members writes no expiry tombstones: its own clock
 //! may be wrong, and a tombstone cannot be undone.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::{StoreError, log, metrics};
@@ -16,7 +15,6 @@ use a3_types::Hlc;
 use tokio::time::{Instant, sleep};
 
 use crate::parts::NodeParts;
-use crate::report::self_report::SelfReport;
 
 /// The interval between two runs, in milliseconds.
 const LOOK_EVERY_MS: u64 = 1_000;
@@ -29,7 +27,7 @@ metrics::table! {
 }
 
 /// Expires values every second. Runs for the node's life.
-pub(crate) async fn run(parts: NodeParts, own: Arc<SelfReport>) {
+pub(crate) async fn run(parts: NodeParts, has_joined: impl Fn() -> bool) {
     let mut failing = false;
     loop {
         sleep(Duration::from_millis(
@@ -37,7 +35,7 @@ pub(crate) async fn run(parts: NodeParts, own: Arc<SelfReport>) {
         ))
         .await;
         // Before the node has joined, its clock was not compared with others.
-        if !own.has_joined() {
+        if !has_joined() {
             continue;
         }
         let reaped = reap(&parts).await.and(expire_results(&parts).await);

@@ -3,7 +3,6 @@
 pub mod anti_entropy;
 pub(crate) mod expiry;
 pub mod handoff;
-pub mod missed_slots;
+pub mod operations;
 pub mod purge;
 pub(crate) mod rollback;
-pub(crate) mod throttle;

@@ -10,9 +10,11 @@ use a3_types::{Hlc, Key, Member, NodeNum, Sickness, Slot};
 
 use crate::Node;
 use crate::report::{
-    Check, ClusterHealth, ClusterView, Event, EventKind, HealthView, HintsView, Liveness,
-    MemberView, PlacementView, Readiness, RingView,
+    Check, ClusterHealth, ClusterView, HealthView, HintsView, MemberView, PlacementView, Readiness,
+    RingView,
 };
+use crate::shared::directory::Liveness;
+use crate::shared::event_log::{Event, EventKind};
 
 /// The name of the check that the wall clock is right.
 const CLOCK: &str = "clock";

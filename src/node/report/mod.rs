@@ -1,9 +1,6 @@
 //! Views of a node and its cluster for people: plain values, collected from memory.
 
 mod cluster;
-pub(crate) mod debug_log;
-pub mod event_log;
-pub mod operations;
 pub mod repair;
 pub mod self_report;
 pub mod stop;
@@ -12,31 +9,12 @@ use std::sync::Arc;
 
 use a3_ports::{HintTotals, NodeInfo};
 use a3_protocol::peers::picture::HealthPicture;
-use a3_protocol::topology::recovery::{Losses, MemberCondition};
-use a3_protocol::topology::slot_moves::SlotMoves;
 use a3_protocol::topology::spread::Spread;
 use a3_types::{
-    ClusterId, Epoch, Features, InstanceId, Key, Member, NodeNum, PairConvergence, Sickness, Slot,
-    Token, Topology, TopologyChange,
+    ClusterId, Epoch, Features, InstanceId, Key, NodeNum, Sickness, Slot, Token, Topology,
 };
 
-/// The state of a member, as gossip reports it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Liveness {
-    Alive,
-    Suspect,
-    Down,
-}
-
-impl Liveness {
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Liveness::Alive => "alive",
-            Liveness::Suspect => "suspect",
-            Liveness::Down => "down",
-        }
-    }
-}
+use super::shared::directory::Liveness;
 
 /// One member as this node sees it.
 #[derive(Clone, Debug)]
@@ -139,47 +117,6 @@ pub struct HintsView {
     pub targets: Vec<(NodeNum, HintTotals)>,
 }
 
-/// The subject of an event.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum EventKind {
-    /// A member joined, left, moved, hung or answered again.
-    Membership,
-    /// Another topology was activated.
-    Topology,
-    /// Copies were compared and repaired, or could not be.
-    Repair,
-    /// Hints were delivered or dropped.
-    Hints,
-    /// Data on a disk is damaged.
-    Damage,
-}
-
-impl EventKind {
-    pub fn as_str(self) -> &'static str {
-        match self {
-            EventKind::Membership => "membership",
-            EventKind::Topology => "topology",
-            EventKind::Repair => "repair",
-            EventKind::Hints => "hints",
-            EventKind::Damage => "damage",
-        }
-    }
-}
-
-/// An event in the cluster, as the reporting node saw it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Event {
-    /// Numbered from 1 since the start of the reporting node.
-    pub number: u64,
-    /// The wall clock of the reporting node.
-    pub at_ms: u64,
-    /// The node that the event is about.
-    pub node: NodeNum,
-    pub kind: EventKind,
-    /// Continues after the name of `node`: "is down".
-    pub text: String,
-}
-
 /// The ring, slot by slot.
 #[derive(Clone, Debug)]
 pub struct RingView {
@@ -193,89 +130,6 @@ impl RingView {
     }
 }
 
-/// The effect of a topology change that has not started.
-#[derive(Clone, Debug)]
-pub struct PlanView {
-    pub asked: NodeNum,
-    /// The current epoch, to which the change would apply.
-    pub epoch: Epoch,
-    pub change: TopologyChange,
-    /// The replication factor before and after.
-    pub rf: (u8, u8),
-    pub transfer: SlotMoves,
-    /// The distribution of the copies after the change.
-    pub spread: Spread,
-    /// The estimated transfer of each member, in bytes, in the order of `transfer.parts`.
-    pub bytes: Vec<u64>,
-}
-
-/// The pending topology change.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ChangeView {
-    /// The epoch in which it started, which identifies the change.
-    pub since: Epoch,
-    /// The current epoch.
-    pub epoch: Epoch,
-    pub change: TopologyChange,
-    /// The change, as text for people.
-    pub text: String,
-    /// The number of slots that move.
-    pub slots: u64,
-    /// The progress of the members that take part. Empty right after the start or the abort.
-    pub members: Vec<MemberProgress>,
-    /// The members that the change waits for, and why.
-    pub waiting_for: Vec<(NodeNum, String)>,
-}
-
-/// The effect of a recovery now, and whether it is possible.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RecoveryView {
-    /// The node that was asked.
-    pub asked: NodeNum,
-    pub epoch: Epoch,
-    /// Why it is not possible now. `None` if it is.
-    pub refused: Option<String>,
-    pub members: Vec<FoundMember>,
-    pub losses: Losses,
-}
-
-/// A member's state, as the asked node found it just now.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FoundMember {
-    pub member: Member,
-    /// `None` if it is not known yet.
-    pub condition: Option<MemberCondition>,
-    /// Why the state is unknown, or the member is not whole.
-    pub reason: Option<String>,
-}
-
-/// The progress of one member in a topology change.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MemberProgress {
-    pub node: NodeNum,
-    /// The slots to catch up on, and those that are complete.
-    pub slots: u64,
-    pub done: u64,
-    /// Transferred so far: keys, and the bytes of keys and contents.
-    pub keys: u64,
-    pub bytes: u64,
-    /// Why the member did not report its progress.
-    pub error: Option<String>,
-}
-
-/// Whether the copies on each pair of members are in sync.
-#[derive(Clone, Debug)]
-pub struct ConvergenceView {
-    pub asked: NodeNum,
-    /// Pairs that share slots, ordered by number. `Err`: why neither of the two could compare.
-    pub pairs: Vec<(NodeNum, NodeNum, Result<PairConvergence, String>)>,
-    /// Slots that are moving to other members, and are not compared meanwhile.
-    pub moving: usize,
-    /// When each member last completed a scrub, in Unix milliseconds. `None`: not since its start,
-    /// or the member did not answer.
-    pub scrubs: Vec<(NodeNum, Option<u64>)>,
-}
-
 /// The settings of a repair.
 #[derive(Clone, Debug, Default)]
 pub struct RepairRequest {
@@ -283,44 +137,6 @@ pub struct RepairRequest {
     pub dry_run: bool,
     /// The chunks to repair, 0 to 15. Empty: all.
     pub chunks: Vec<u8>,
-}
-
-/// The state of a long-running operation.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum OperationState {
-    Running,
-    Done,
-    Failed(String),
-    Aborted,
-}
-
-/// A long-running operation of this node. Kept in memory only: a restart forgets it. Anti-entropy
-/// continues a repair that was interrupted.
-#[derive(Clone, Debug, PartialEq)]
-pub struct OperationView {
-    pub id: uuid::Uuid,
-    /// The kind of operation: `repair`.
-    pub kind: &'static str,
-    pub state: OperationState,
-    pub started_ms: u64,
-    /// Unix milliseconds. `None` while the operation runs.
-    pub ended_ms: Option<u64>,
-    pub dry_run: bool,
-    /// Leaves compared so far, and in total. The total is an estimate while some peers were not
-    /// compared yet.
-    pub done: u64,
-    pub total: Option<u64>,
-    /// Records that differ, records sent to peers, and records received from them.
-    pub differing: u64,
-    pub sent: u64,
-    pub received: u64,
-    /// Bytes of those records and of the compared lists, in both directions. In a dry run, the
-    /// records are an estimate.
-    pub bytes: u64,
-    /// Leaves compared per second since the start.
-    pub per_second: f64,
-    /// The remaining time at that rate, in milliseconds. `None` if unknown.
-    pub eta_ms: Option<u64>,
 }
 
 /// The tombstones of the cluster.

@@ -8,13 +8,12 @@ use a3_types::{CompareDepth, NodeNum};
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::operations::OperationProgress;
-use super::{
-    ConvergenceView, EventKind, MemberTombstones, OperationState, OperationView, RepairRequest,
-    TombstonesView,
-};
+use super::{MemberTombstones, RepairRequest, TombstonesView};
 use crate::Node;
+use crate::repair::anti_entropy::agreement::ConvergenceView;
 use crate::repair::anti_entropy::{AntiEntropy, RoundError};
+use crate::repair::operations::{OperationProgress, OperationState, OperationView};
+use crate::shared::event_log::EventKind;
 
 /// How many repairs may run at once. Further ones would only wait, and are rejected.
 pub const REPAIRS_MAX: usize = 4;

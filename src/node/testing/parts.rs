@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::testing::ModelStore;
-use a3_ports::{Peers, Store};
+use a3_ports::{NodeStateStore, Peers};
 use a3_types::{Features, Hlc, Topology};
 
 use super::fakes::{FakeClock, FakeStore};

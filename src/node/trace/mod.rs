@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use tracing::{Instrument as _, Span};
 
+pub(crate) mod debug_log;
 #[cfg(feature = "otlp")]
 mod otlp;
 mod recorder;

@@ -4,7 +4,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use a3_ports::testing::ModelStore;
-use a3_ports::{CHANGES_MAX, ReplicaRequest, Store as _};
+use a3_ports::{CHANGES_MAX, RecordStore, ReplicaRequest};
 use a3_types::limits::CHANGES_PAGE_MAX;
 use a3_types::{
     ChangeKind, Content, Epoch, Hlc, LogPosition, PendingChange, Record, TopologyChange, Version,

@@ -13,8 +13,9 @@ use futures_util::FutureExt;
 
 use super::{DiskAccess, DiskState, Rows, StoreFuture};
 use crate::{
-    ChangeLog, Hint, HintTotals, IdentityUpdate, LeafContents, PurgeStore, RecordPage, SlotEntry,
-    SlotPage, Store, StoreError, StoreTotals, Submissions,
+    ChangeLog, HashTreeStore, Hint, HintStore, HintTotals, IdentityUpdate, LeafContents,
+    NodeStateStore, PurgeStore, RecordPage, RecordStore, SlotEntry, SlotPage, StoreError,
+    StoreTotals, Submissions, TransferStore,
 };
 
 #[derive(Debug)]
@@ -46,7 +47,7 @@ impl<A: DiskAccess> ModelStore<A> {
     }
 }
 
-impl<A: DiskAccess> Store for ModelStore<A> {
+impl<A: DiskAccess> RecordStore for ModelStore<A> {
     fn submit(&self, batch: Submissions) {
         self.0.submit(batch);
     }
@@ -55,10 +56,56 @@ impl<A: DiskAccess> Store for ModelStore<A> {
         self.0.set_time(now);
     }
 
-    fn mark(&self) -> u64 {
-        self.disk().lock().mark
+    fn totals(&self) -> StoreTotals {
+        self.disk().lock().rows.totals()
     }
 
+    fn vitals(&self) -> Vitals {
+        self.0.vitals()
+    }
+
+    fn scan(&self, scan: ScanRequest) -> StoreFuture<ScanPage> {
+        self.read_rows(|rows, seed| rows.scan(seed, &scan))
+    }
+
+    fn changes(&self) -> Arc<ChangeLog> {
+        Arc::clone(self.change_log())
+    }
+
+    fn expire_results(&self, now: Hlc, _: usize) -> StoreFuture<u64> {
+        if !self.disk().lock().rows.any_result_due(now) {
+            return std::future::ready(Ok(0)).boxed();
+        }
+        self.change(move |disk| disk.rows.expire_results(now))
+    }
+
+    fn expire_due(&self, now: Hlc, limit: usize) -> StoreFuture<Vec<(Key, Record)>> {
+        let due_seed =
+            |disk: &DiskState<A::Rows>| disk.seed().filter(|seed| disk.rows.any_due(*seed, now));
+        let Some(seed) = due_seed(&self.disk().lock()) else { return self.reply(Vec::new()) };
+        let access = self.0.clone();
+        self.change(move |disk| {
+            let expired = disk.rows.end_due(seed, now, limit);
+            access
+                .change_log()
+                .add(expired.iter().map(|(key, tombstone)| KeyChange::of(key, tombstone)));
+            for (key, tombstone) in &expired {
+                access.stored(key, tombstone);
+                access.trace(format_args!(
+                    "stores {key:?} {:?}, as its time is up",
+                    tombstone.version
+                ));
+            }
+            expired
+        })
+    }
+
+    fn failed(&self) -> futures_util::future::BoxFuture<'static, StoreError> {
+        std::future::pending().boxed()
+    }
+}
+
+impl<A: DiskAccess> HintStore for ModelStore<A> {
     fn hints(
         &self,
         target: NodeNum,
@@ -79,23 +126,9 @@ impl<A: DiskAccess> Store for ModelStore<A> {
     fn hint_totals(&self) -> Vec<(NodeNum, HintTotals)> {
         self.disk().lock().rows.hint_totals()
     }
+}
 
-    fn totals(&self) -> StoreTotals {
-        self.disk().lock().rows.totals()
-    }
-
-    fn vitals(&self) -> Vitals {
-        self.0.vitals()
-    }
-
-    fn scan(&self, scan: ScanRequest) -> StoreFuture<ScanPage> {
-        self.read_rows(|rows, seed| rows.scan(seed, &scan))
-    }
-
-    fn changes(&self) -> Arc<ChangeLog> {
-        Arc::clone(self.change_log())
-    }
-
+impl<A: DiskAccess> HashTreeStore for ModelStore<A> {
     fn slot_sums(&self) -> Vec<Option<HashSum>> {
         let disk = self.disk().lock();
         disk.seed().map_or_else(
@@ -129,6 +162,81 @@ impl<A: DiskAccess> Store for ModelStore<A> {
 
     fn records(&self, keys: Vec<(Slot, Key)>) -> StoreFuture<RecordPage> {
         self.read(|disk| disk.rows.records(&keys))
+    }
+}
+
+impl<A: DiskAccess> TransferStore for ModelStore<A> {
+    fn slot_page(&self, slot: Slot, after: Option<Key>) -> StoreFuture<SlotPage> {
+        assert!(after.is_none(), "a slot is one page");
+        self.read(|disk| {
+            let entries = disk.seed().map(|seed| disk.rows.slot(seed, slot)).unwrap_or_default();
+            SlotPage { entries, floor: disk.rows.kept(slot).floor, next: None }
+        })
+    }
+
+    fn merge_slot(&self, entries: Vec<(Token, SlotEntry)>) -> StoreFuture<()> {
+        let access = self.0.clone();
+        self.change(move |disk| {
+            for (_, (key, record, register)) in &entries {
+                record.iter().for_each(|record| access.stored(key, record));
+                access.change_log().add(record.iter().map(|record| KeyChange::of(key, record)));
+                let version = record.as_ref().map(|r| r.version);
+                access.trace(format_args!("absorbs {key:?}: {version:?}, {register:?}"));
+            }
+            disk.rows.absorb(&entries);
+        })
+    }
+
+    fn results(
+        &self,
+        slot: Slot,
+        after: Option<ResultId>,
+        limit: usize,
+    ) -> StoreFuture<Vec<StoredResult>> {
+        self.read(|disk| disk.rows.results(slot, after, limit))
+    }
+
+    fn merge_results(&self, slot: Slot, results: Vec<StoredResult>) -> StoreFuture<()> {
+        self.change(move |disk| disk.rows.merge_results(slot, results))
+    }
+
+    fn drop_covered(&self, floor: Floor, keys: Vec<(Token, Key)>) -> StoreFuture<u64> {
+        let access = self.0.clone();
+        self.change(move |disk| {
+            access.trace(format_args!("drops what {floor:?} covers of {keys:?}"));
+            disk.rows.drop_covered(&floor, &keys)
+        })
+    }
+
+    fn drop_slots(&self, slots: SlotSet) -> StoreFuture<u64> {
+        let access = self.0.clone();
+        async move {
+            let (slots, mut all): (Vec<Slot>, u64) = (slots.iter().collect(), 0);
+            // A crash may fall between the halves.
+            for half in slots.chunks(slots.len().div_ceil(2).max(1)) {
+                let (half, tracer) = (half.to_vec(), access.clone());
+                let drop_half = move |disk: &mut DiskState<A::Rows>| {
+                    let Some(seed) = disk.seed() else { return 0 };
+                    let drop_slot = |slot| {
+                        let dropped = disk.rows.drop_slot(seed, slot);
+                        if dropped > 0 {
+                            tracer.trace(format_args!("drops {dropped} of slot {slot}"));
+                        }
+                        dropped
+                    };
+                    half.into_iter().map(drop_slot).sum::<u64>()
+                };
+                all += access.change_in_order(drop_half).await?;
+            }
+            Ok(all)
+        }
+        .boxed()
+    }
+}
+
+impl<A: DiskAccess> NodeStateStore for ModelStore<A> {
+    fn mark(&self) -> u64 {
+        self.disk().lock().mark
     }
 
     fn identity(&self) -> Identity {
@@ -179,80 +287,6 @@ impl<A: DiskAccess> Store for ModelStore<A> {
         })
     }
 
-    fn slot_page(&self, slot: Slot, after: Option<Key>) -> StoreFuture<SlotPage> {
-        assert!(after.is_none(), "a slot is one page");
-        self.read(|disk| {
-            let entries = disk.seed().map(|seed| disk.rows.slot(seed, slot)).unwrap_or_default();
-            SlotPage { entries, floor: disk.rows.kept(slot).floor, next: None }
-        })
-    }
-
-    fn merge_slot(&self, entries: Vec<(Token, SlotEntry)>) -> StoreFuture<()> {
-        let access = self.0.clone();
-        self.change(move |disk| {
-            for (_, (key, record, register)) in &entries {
-                record.iter().for_each(|record| access.stored(key, record));
-                access.change_log().add(record.iter().map(|record| KeyChange::of(key, record)));
-                let version = record.as_ref().map(|r| r.version);
-                access.trace(format_args!("absorbs {key:?}: {version:?}, {register:?}"));
-            }
-            disk.rows.absorb(&entries);
-        })
-    }
-
-    fn results(
-        &self,
-        slot: Slot,
-        after: Option<ResultId>,
-        limit: usize,
-    ) -> StoreFuture<Vec<StoredResult>> {
-        self.read(|disk| disk.rows.results(slot, after, limit))
-    }
-
-    fn merge_results(&self, slot: Slot, results: Vec<StoredResult>) -> StoreFuture<()> {
-        self.change(move |disk| disk.rows.merge_results(slot, results))
-    }
-
-    fn expire_results(&self, now: Hlc, _: usize) -> StoreFuture<u64> {
-        if !self.disk().lock().rows.any_result_due(now) {
-            return std::future::ready(Ok(0)).boxed();
-        }
-        self.change(move |disk| disk.rows.expire_results(now))
-    }
-
-    fn drop_covered(&self, floor: Floor, keys: Vec<(Token, Key)>) -> StoreFuture<u64> {
-        let access = self.0.clone();
-        self.change(move |disk| {
-            access.trace(format_args!("drops what {floor:?} covers of {keys:?}"));
-            disk.rows.drop_covered(&floor, &keys)
-        })
-    }
-
-    fn drop_slots(&self, slots: SlotSet) -> StoreFuture<u64> {
-        let access = self.0.clone();
-        async move {
-            let (slots, mut all): (Vec<Slot>, u64) = (slots.iter().collect(), 0);
-            // A crash may fall between the halves.
-            for half in slots.chunks(slots.len().div_ceil(2).max(1)) {
-                let (half, tracer) = (half.to_vec(), access.clone());
-                let drop_half = move |disk: &mut DiskState<A::Rows>| {
-                    let Some(seed) = disk.seed() else { return 0 };
-                    let drop_slot = |slot| {
-                        let dropped = disk.rows.drop_slot(seed, slot);
-                        if dropped > 0 {
-                            tracer.trace(format_args!("drops {dropped} of slot {slot}"));
-                        }
-                        dropped
-                    };
-                    half.into_iter().map(drop_slot).sum::<u64>()
-                };
-                all += access.change_in_order(drop_half).await?;
-            }
-            Ok(all)
-        }
-        .boxed()
-    }
-
     fn clock_reservation(&self) -> StoreFuture<Hlc> {
         self.read(|disk| disk.reserved)
     }
@@ -263,31 +297,6 @@ impl<A: DiskAccess> Store for ModelStore<A> {
 
     fn release_clock(&self, last: Hlc) -> StoreFuture<()> {
         self.change(move |disk| disk.reserved = last)
-    }
-
-    fn expire_due(&self, now: Hlc, limit: usize) -> StoreFuture<Vec<(Key, Record)>> {
-        let due_seed =
-            |disk: &DiskState<A::Rows>| disk.seed().filter(|seed| disk.rows.any_due(*seed, now));
-        let Some(seed) = due_seed(&self.disk().lock()) else { return self.reply(Vec::new()) };
-        let access = self.0.clone();
-        self.change(move |disk| {
-            let expired = disk.rows.end_due(seed, now, limit);
-            access
-                .change_log()
-                .add(expired.iter().map(|(key, tombstone)| KeyChange::of(key, tombstone)));
-            for (key, tombstone) in &expired {
-                access.stored(key, tombstone);
-                access.trace(format_args!(
-                    "stores {key:?} {:?}, as its time is up",
-                    tombstone.version
-                ));
-            }
-            expired
-        })
-    }
-
-    fn failed(&self) -> futures_util::future::BoxFuture<'static, StoreError> {
-        std::future::pending().boxed()
     }
 }
 

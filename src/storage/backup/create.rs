@@ -14,7 +14,7 @@
 //! Caveat: one snapshot is held while pages are copied, and without a copy until they are sent. So
 //! the log exceeds its limit by what is written meanwhile, as during a page check.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Read, Seek as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -36,15 +36,16 @@ use tokio::time::Instant;
 use super::in_place::SnapshotPages;
 use super::verify::{self, InvalidBackup};
 use crate::checkpoint::Checkpointer;
-use crate::engine::batch_error::is_damage;
-use crate::engine::singletons;
-use crate::files::lacks_quota;
+use crate::database::batch_error::is_damage;
+use crate::database::connection::{self, Role};
+use crate::database::files::lacks_quota;
+use crate::database::migrations::KNOWN;
 use crate::pool::ReadPool;
 use crate::room;
-use crate::startup::connection::{self, Role};
-use crate::startup::migrations::KNOWN;
+use crate::startup::data_dir::sweep;
 use crate::startup::page_check;
 use crate::status::StoreStatus;
+use crate::tables::singletons;
 use crate::threads::{pause, thread};
 
 /// Bytes that a copy leaves above the watermark, since clients' writes need them more.
@@ -430,20 +431,6 @@ fn send_chunks(permit: BackupPermit, contents: Contents, mut bytes: u64, chunks:
     drop(file);
     drop(permit);
     let _ = chunks.blocking_send(last);
-}
-
-/// Deletes a copy, and the journal that SQLite may have left beside it.
-pub(crate) fn sweep(copy: &Path) {
-    let mut journal = copy.as_os_str().to_owned();
-    journal.push("-journal");
-    for path in [copy, Path::new(&journal)] {
-        match fs::remove_file(path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                log::warn!(%error, path = %path.display(), "cannot delete the remains of a backup");
-            }
-            _ => {}
-        }
-    }
 }
 
 fn failed(error: impl std::fmt::Display) -> BackupError {

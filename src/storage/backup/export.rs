@@ -31,7 +31,8 @@ use serde::Serialize;
 
 use super::described;
 use super::verify::{self, InvalidBackup};
-use crate::startup::migrations::KNOWN;
+use crate::database::batch_error::is_unsound;
+use crate::database::migrations::KNOWN;
 use crate::startup::page_check;
 
 /// Why an export stopped.
@@ -102,7 +103,7 @@ impl From<InvalidBackup> for ExportAbort {
 pub fn export(file: &Path, out: &mut dyn Write) -> Result<BackupAbout, ExportError> {
     let unsound = |reason: String| ExportError::Unsound { path: file.to_owned(), reason };
     let sqlite = |error: rusqlite::Error| match error.to_string() {
-        reason if page_check::is_unsound(&error) => unsound(reason),
+        reason if is_unsound(&error) => unsound(reason),
         reason => ExportError::Sqlite { path: file.to_owned(), reason },
     };
     let export_error = |abort| match abort {

@@ -19,9 +19,8 @@ mod in_place;
 pub(crate) mod restore;
 mod verify;
 
-pub(crate) use create::{BackupSource, Backups, sweep};
+pub(crate) use create::{BackupSource, Backups};
 pub use export::{ExportError, export};
-pub(crate) use restore::{Kept, delete_promises};
 pub use restore::{RestoreError, RestoreOptions, Restored, restore};
 
 use std::fs::File;
@@ -32,7 +31,7 @@ use a3_types::BackupAbout;
 use rusqlite::{Connection, OptionalExtension, params};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::startup::connection::PAGE_BYTES;
+use crate::database::connection::PAGE_BYTES;
 use verify::InvalidBackup;
 
 const CREATE: &str = "CREATE TABLE backup (about TEXT NOT NULL, checksum INTEGER NOT NULL) STRICT";

@@ -52,12 +52,14 @@ use rusqlite::{Connection, OpenFlags, params};
 use super::described;
 use super::verify::{self, InvalidBackup};
 use crate::OpenError;
-use crate::engine::singletons;
-use crate::files::sync_directory;
-use crate::index::expiry;
+use crate::database::batch_error::is_unsound;
+use crate::database::files::sync_directory;
+use crate::database::migrations::{self, KNOWN, MigrationError};
+use crate::engine::expiry;
 use crate::startup::data_dir::{DATABASE, DataDir, RESTORING};
-use crate::startup::migrations::{self, KNOWN, MigrationError};
 use crate::startup::page_check;
+use crate::startup::renewal::{Kept, delete_promises};
+use crate::tables::singletons;
 
 /// An only member draws its writer number from this many above all assigned ones. They suffice for
 /// a few hundred restores in a row, and versions stay short.
@@ -225,7 +227,7 @@ fn check_empty(dir: &Path) -> Result<(), RestoreError> {
     Ok(())
 }
 
-fn clear(dir: &Path) -> io::Result<()> {
+pub(crate) fn clear(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         if is_ours(&entry.file_name().to_string_lossy()) {
@@ -246,7 +248,7 @@ fn check(options: &RestoreOptions, database: &Path) -> Result<VerifiedCopy, Rest
     let path = || options.file.clone();
     let unsound = |reason: String| RestoreError::Unsound { path: path(), reason };
     let sqlite = |error: rusqlite::Error| match error.to_string() {
-        reason if page_check::is_unsound(&error) => unsound(reason),
+        reason if is_unsound(&error) => unsound(reason),
         reason => RestoreError::Sqlite { path: database.to_owned(), reason },
     };
     let wrong = |wrong| match wrong {
@@ -382,40 +384,6 @@ fn drawn(next: Writer, entropy: &dyn Entropy) -> Writer {
     // The greatest number is never assigned, and the next member needs one more.
     let range = (u32::MAX - 1).saturating_sub(next.0).min(WRITERS);
     Writer(next.0 + entropy.below(range.into()) as u32)
-}
-
-/// The data that [`delete_promises`] keeps, besides records, tokens and the clock reservation.
-pub(crate) struct Kept<'a> {
-    pub(crate) hints: bool,
-    /// Slots that no other node has. Their registers and purge floors are kept.
-    pub(crate) only_copies: &'a [Slot],
-    pub(crate) topology: Option<&'a Topology>,
-}
-
-/// Deletes all that only the old instance could vouch for.
-pub(crate) fn delete_promises(conn: &Connection, kept: &Kept<'_>) -> rusqlite::Result<()> {
-    conn.pragma_update(None, "synchronous", "FULL")?;
-    let transaction = conn.unchecked_transaction()?;
-    let clear = |table: &str, kept: &str| {
-        transaction.execute_batch(&format!(
-            "DELETE FROM large_values WHERE id IN (SELECT large FROM {table} WHERE slot NOT IN ({kept})); \
-             DELETE FROM {table} WHERE slot NOT IN ({kept});"
-        ))
-    };
-    if !kept.hints {
-        clear("hints", "")?;
-    }
-    let only_copies: Vec<String> = kept.only_copies.iter().map(|slot| slot.0.to_string()).collect();
-    let only_copies = only_copies.join(",");
-    clear("registers", &only_copies)?;
-    transaction.execute_batch(&format!(
-        "DELETE FROM floors WHERE slot NOT IN ({only_copies}); DELETE FROM sums;"
-    ))?;
-    singletons::forget_instance(&transaction)?;
-    if let Some(topology) = kept.topology {
-        singletons::save_topology(&transaction, topology)?;
-    }
-    transaction.commit()
 }
 
 /// Rebuilds the lists of expiry times and tombstones from the records, in one transaction. Nothing

@@ -3,8 +3,8 @@
 use a3_types::{BackupRows, Key, Record, Slot, TokenSeed};
 use rusqlite::Connection;
 
-use crate::engine::register;
-use crate::engine::row::{self, AFTER_RECORD, LoadedRow};
+use crate::tables::register;
+use crate::tables::row::{self, AFTER_RECORD, LoadedRow};
 
 /// Why a copy is not a valid backup.
 #[derive(Debug)]

@@ -11,8 +11,9 @@ use a3_ports::{Refusal, ReplicaReply};
 use a3_protocol::register as rules;
 use a3_types::{Accepted, Ballot, Key, Promise, Register, ResultId, Slot};
 
-use super::register::{self, RegisterHead, RegisterReadError};
-use super::{Batch, MutationOutcome, results, row};
+use super::{Batch, MutationOutcome};
+use crate::tables::register::{self, RegisterHead, RegisterReadError};
+use crate::tables::{results, row};
 
 impl Batch<'_> {
     /// Promises the ballot, and returns the accepted state and the record. Changes nothing if the

@@ -22,57 +22,21 @@
 //! Caveat: the large value of a damaged row stays. Its entry in the list of expiry
 //! times stays until it is due.
 
-use std::collections::VecDeque;
-use std::sync::Arc;
-
-use a3_ports::StoreFuture;
-use a3_types::{HashSum, Key, Leaf, Slot, SlotSet, TokenSeed};
+use a3_types::{HashSum, Key, Leaf, Slot, TokenSeed};
 use futures_util::FutureExt;
-use futures_util::future::join_all;
-use rusqlite::{Connection, params};
+use rusqlite::{Connection, OptionalExtension, params};
 
-use super::register::{self, RegisterHead};
-use super::{Batch, Mutation, MutationOutcome, row};
+use super::{Batch, MutationOutcome};
 use crate::index::hashtree::HashTreeChange;
-use crate::index::slot_count::{RowSize, SlotCount};
-use crate::query::slot_walk::{self, RowPlacement, SlotWalk};
-use crate::writer::{WriteQueue, change_through};
+use crate::tables::register::{self, RegisterHead};
+use crate::tables::row::{self, LoadedRow};
+use crate::tables::slot_count::{RowSize, SlotCount};
+use crate::tables::slot_walk::{self, RowPlacement, SlotWalk};
 
-/// Limit of slots that are dropped at a time.
-const SLOTS_AT_ONCE: usize = 16;
 /// Limit of records, and of registers, dropped in one step.
 pub(crate) const ROWS_MAX: usize = 256;
 /// Limit of their contents, in bytes. A single row may be larger.
 const BYTES_MAX: u64 = 4 * 1024 * 1024;
-
-/// Drops these slots, step by step. Returns the number of dropped records and registers. Without a
-/// cluster there is nothing to drop.
-pub(crate) fn drop_slots(
-    writes: Arc<WriteQueue>,
-    seed: Option<TokenSeed>,
-    slots: SlotSet,
-) -> StoreFuture<u64> {
-    async move {
-        let (mut all, Some(seed)) = (0, seed) else { return Ok(0) };
-        let mut remaining: VecDeque<Slot> = slots.iter().collect();
-        while !remaining.is_empty() {
-            // Most slots have few rows, or none: several share a transaction.
-            let batch: Vec<Slot> = remaining.drain(..remaining.len().min(SLOTS_AT_ONCE)).collect();
-            let steps = batch
-                .iter()
-                .map(|slot| change_through(&writes, Mutation::DropSlot { seed, slot: *slot }));
-            for (slot, step) in batch.iter().zip(join_all(steps).await) {
-                let MutationOutcome::DroppedPart(gone, more) = step? else { continue };
-                all += gone;
-                if more {
-                    remaining.push_front(*slot);
-                }
-            }
-        }
-        Ok(all)
-    }
-    .boxed()
-}
 
 impl Batch<'_> {
     /// Drops a part of the slot's records and registers.
@@ -211,5 +175,46 @@ fn drop_register(
             let delete = "DELETE FROM registers WHERE slot = ?1 AND key = ?2";
             conn.prepare_cached(delete)?.execute(params![slot.0, name]).map(drop)
         }
+    }
+}
+
+impl Batch<'_> {
+    /// Deletes those of these rows that are still damaged. Their share of the hash sums is unknown,
+    /// so the slot is recounted.
+    pub(crate) fn discard(
+        &mut self,
+        seed: TokenSeed,
+        slot: Slot,
+        rows: &[(i64, Vec<u8>)],
+    ) -> rusqlite::Result<u64> {
+        let conn = &self.engine.conn;
+        let mut removed = 0;
+        for (stored_slot, name) in rows {
+            let at = params![stored_slot, name];
+            let weight = conn.prepare_cached(row::SELECT_RECORD)?.query_row(at, |row| {
+                let placed = i64::from(seed.token(name).slot().0) == *stored_slot;
+                let key = Key::new(name.clone()).ok().filter(|_| placed);
+                let loaded = key.map(|key| LoadedRow::of(row, &key)).transpose()?;
+                if loaded.is_some_and(|loaded| loaded.stored.is_some()) {
+                    Ok(None)
+                } else {
+                    row::weight(row, name).map(Some)
+                }
+            });
+            let Some(Some(weight)) = weight.optional()? else { continue };
+            conn.prepare_cached("DELETE FROM records WHERE slot = ?1 AND key = ?2")?.execute(at)?;
+            let mut count = SlotCount::default();
+            count.add(weight, -1);
+            let in_slot = u8::try_from(*stored_slot).map_or(slot, Slot);
+            let leaf = Leaf((in_slot.index() * Leaf::IN_SLOT) as u16);
+            self.counter_changes.rows.push(HashTreeChange {
+                leaf,
+                count,
+                sum: HashSum::default(),
+                doubtful: true,
+            });
+            removed += 1;
+        }
+        Ok(removed)
     }
 }

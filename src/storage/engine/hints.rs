@@ -11,8 +11,8 @@ use a3_types::{Key, KeyChange, NodeNum, Record, Slot, Version};
 use rusqlite::params;
 
 use super::Batch;
-use super::row::{self, LoadedHint, RecordColumns};
 use crate::index::counters::HintCounters;
+use crate::tables::row::{self, LoadedHint, RecordColumns};
 
 impl Batch<'_> {
     pub(super) fn hint(

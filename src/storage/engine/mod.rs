@@ -10,20 +10,14 @@
 //!   what it could not write, so a later sync that succeeds proves nothing.
 
 mod ballots;
-pub(crate) mod batch_error;
 pub(crate) mod drop_slots;
-pub(crate) mod floors;
+pub(crate) mod expiry;
 mod hints;
 mod mutation;
 mod purge;
-pub(crate) mod register;
-pub(crate) mod results;
-pub(crate) mod row;
-pub(crate) mod singletons;
+mod results;
 pub(crate) mod slot_transfer;
-#[cfg(any(test, feature = "testing"))]
-mod test_engine;
-pub(crate) mod tokens;
+mod tombstones;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,17 +29,19 @@ use a3_protocol::replica::{self, WriteRule};
 use a3_types::{Floor, Key, KeyChange, NodeNum, Record, Slot, SlotFloor, Token};
 use rusqlite::{CachedStatement, Connection, params};
 
-use super::files::lacks_quota;
+use super::database::batch_error::{BatchError, is_damage};
+use super::database::connection::{self, Role, SyncMode};
+use super::database::files::lacks_quota;
+use super::database::migrations::MigrationError;
 use super::index::counters::{CounterChanges, Counters, HintCounters};
 use super::index::hashtree::HashTreeChange;
 use super::index::saved_counters;
 use super::metrics::Metrics;
-use super::startup::connection::{self, Role, SyncMode};
-use super::startup::migrations::MigrationError;
-use batch_error::{BatchError, is_damage};
-use floors::FloorTable;
+use super::tables::floors::FloorTable;
+use super::tables::row::{self, LoadedRow, RecordColumns};
+use super::tables::{singletons, tokens};
+use crate::OpenError;
 pub use mutation::{BatchTime, Mutation, MutationOutcome, change_of};
-use row::{LoadedRow, RecordColumns};
 
 /// The connection that writes, and the state in memory that follows its commits.
 pub struct Engine {
@@ -71,21 +67,21 @@ impl Engine {
         node: NodeNum,
         durability: SyncMode,
         hint_bytes_max: u64,
-    ) -> Result<Self, super::OpenError> {
-        let sqlite = |e: rusqlite::Error| super::OpenError::sqlite(path, &e);
+    ) -> Result<Self, OpenError> {
+        let sqlite = |e: rusqlite::Error| OpenError::sqlite(path, &e);
         let failed = |e: MigrationError| match e {
             MigrationError::Newer { found } => {
-                super::OpenError::NewerSchema { path: path.to_owned(), found }
+                OpenError::NewerSchema { path: path.to_owned(), found }
             }
             MigrationError::Sqlite(e) => sqlite(e),
         };
         let conn = connection::open(path, Role::Writer(durability)).map_err(failed)?;
         let hints = HintCounters::load(&conn).map_err(sqlite)?;
-        let floors = FloorTable::load(&conn).map_err(|e| super::OpenError::damaged(path, &e))?;
+        let floors = FloorTable::load(&conn).map_err(|e| OpenError::damaged(path, &e))?;
         let book = Arc::new(Counters::new(hints));
         saved_counters::restore(&conn, &book, durability).map_err(sqlite)?;
         Ok(Self {
-            results: Cell::new(results::count(&conn).map_err(sqlite)? as u64),
+            results: Cell::new(crate::tables::results::count(&conn).map_err(sqlite)? as u64),
             conn,
             book,
             floors,

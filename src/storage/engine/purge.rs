@@ -5,23 +5,15 @@
 //!   `protocol::repair::purge`. That transaction checks again what a scan found.
 //! - Damaged rows stay: a damaged tombstone or register does not show whether it may be dropped.
 
-use a3_ports::{PurgeStore, Store, StoreError, StoreFuture};
+use a3_ports::PurgeStore;
 use a3_protocol::repair::purge;
-use a3_types::{
-    DropRequest, DropResult, Floor, Hlc, Key, SealResult, Slot, SlotFloor, SlotSet, SlotSurvey,
-    TokenSeed, Version,
-};
+use a3_types::{DropRequest, DropResult, Floor, Hlc, Key, Slot, SlotFloor, TokenSeed};
 use futures_util::FutureExt;
 
-use super::row::{self, LoadedRow};
-use super::{Batch, Engine, Mutation, MutationOutcome, floors, register};
-use crate::index::tombstones::{
-    GreatestTombstoneScan, HintedSlotsScan, PurgeCandidate, PurgeCandidateScan, SurveyScan,
-    UnsettledScan,
-};
-use crate::pool::ChunkedScan as _;
-use crate::store::{SqliteStore, seed_of};
-use crate::writer::{change_through, done};
+use super::Batch;
+use crate::query::tombstones::PurgeCandidate;
+use crate::tables::row::{self, LoadedRow};
+use crate::tables::{floors, register};
 
 impl Batch<'_> {
     /// Returns the slot's floor and seal, including what this batch raised.
@@ -126,146 +118,5 @@ impl Batch<'_> {
             dropped.registers += 1;
         }
         Ok(dropped)
-    }
-}
-
-impl PurgeStore for SqliteStore {
-    fn floor(&self, slot: Slot) -> SlotFloor {
-        self.floors.get(slot)
-    }
-
-    fn survey(&self, slots: SlotSet) -> StoreFuture<Vec<SlotSurvey>> {
-        let (pool, floors, book) = (self.pool.clone(), self.floors.clone(), self.book.clone());
-        async move {
-            let mut all = Vec::new();
-            for slot in slots.iter() {
-                let survey = SurveyScan::new(slot, floors.get(slot).floor, book.tombstones(slot));
-                all.push(pool.run_in_chunks(survey).await?.found);
-            }
-            Ok(all)
-        }
-        .boxed()
-    }
-
-    fn greatest_tombstone(&self, slot: Slot, up_to: Hlc) -> StoreFuture<Version> {
-        let pool = self.pool.clone();
-        let scan = GreatestTombstoneScan::new(slot, up_to);
-        async move { Ok(pool.run_in_chunks(scan).await?.found) }.boxed()
-    }
-
-    fn slots_with_hints(&self, up_to: Hlc) -> StoreFuture<SlotSet> {
-        // Hints that were acknowledged are in the counters by now.
-        if self.book.hint_targets().is_empty() {
-            return std::future::ready(Ok(SlotSet::NONE)).boxed();
-        }
-        let pool = self.pool.clone();
-        async move { Ok(pool.run_in_chunks(HintedSlotsScan::new(up_to)).await?.found) }.boxed()
-    }
-
-    fn seal(&self, slots: SlotSet, up_to: Hlc) -> StoreFuture<Vec<SealResult>> {
-        let seal = SlotFloor { sealed: up_to, ..SlotFloor::default() };
-        let sealed = self.change(Mutation::Raise(slots.iter().map(|slot| (slot, seal)).collect()));
-        let (pool, floors) = (self.pool.clone(), self.floors.clone());
-        async move {
-            sealed.await?;
-            let mut all = Vec::new();
-            for slot in slots.iter() {
-                let scan = UnsettledScan::new(slot, floors.get(slot));
-                all.push(pool.run_in_chunks(scan).await?.found);
-            }
-            Ok(all)
-        }
-        .boxed()
-    }
-
-    fn raise_floors(&self, floors: Vec<(Slot, Floor)>) -> StoreFuture<()> {
-        let raised = |(slot, floor)| (slot, SlotFloor { floor, ..SlotFloor::default() });
-        done(self.change(Mutation::Raise(floors.into_iter().map(raised).collect())))
-    }
-
-    fn drop_tombstones(&self, drops: Vec<DropRequest>, now: Hlc) -> StoreFuture<DropResult> {
-        let (pool, writes) = (self.pool.clone(), self.writes.clone());
-        let seed = seed_of(&Store::identity(self));
-        async move {
-            let (mut dropped, Some(seed)) = (DropResult::default(), seed) else {
-                return Ok(DropResult::default());
-            };
-            for drop in drops {
-                let mut scan = PurgeCandidateScan::new(drop);
-                loop {
-                    let more;
-                    (scan, more) = pool.next_chunk(scan).await?;
-                    let keys = std::mem::take(&mut scan.found);
-                    if !keys.is_empty() {
-                        match change_through(&writes, Mutation::Purge { seed, drop, now, keys })
-                            .await?
-                        {
-                            MutationOutcome::Purged(step_result) => dropped += step_result,
-                            _ => break,
-                        }
-                    }
-                    if !more {
-                        break;
-                    }
-                }
-            }
-            Ok(dropped)
-        }
-        .boxed()
-    }
-}
-
-/// The reads of [`PurgeStore`] without a pool, for tests and simulations.
-impl Engine {
-    /// Returns the tombstones and registers of a slot, in numbers.
-    ///
-    /// # Errors
-    /// [`StoreError::Damaged`] if they cannot be read.
-    pub fn survey(&self, slot: Slot) -> Result<SlotSurvey, StoreError> {
-        let survey = SurveyScan::new(slot, self.floors.get(slot).floor, None);
-        Ok(survey.whole(&self.conn, &self.metrics)?.found)
-    }
-
-    /// Returns the greatest version among a slot's tombstones that were written up to this time.
-    ///
-    /// # Errors
-    /// As for [`Self::survey`].
-    pub fn greatest_tombstone(&self, slot: Slot, up_to: Hlc) -> Result<Version, StoreError> {
-        Ok(GreatestTombstoneScan::new(slot, up_to).whole(&self.conn, &self.metrics)?.found)
-    }
-
-    /// Returns the slots with hints that were written up to this time.
-    ///
-    /// # Errors
-    /// As for [`Self::survey`].
-    pub fn hinted(&self, up_to: Hlc) -> Result<SlotSet, StoreError> {
-        Ok(HintedSlotsScan::new(up_to).whole(&self.conn, &self.metrics)?.found)
-    }
-
-    /// Returns the registers of a slot that a seal leaves unsettled.
-    ///
-    /// # Errors
-    /// As for [`Self::survey`].
-    pub fn unsettled(&self, slot: Slot) -> Result<SealResult, StoreError> {
-        Ok(UnsettledScan::new(slot, self.floors.get(slot)).whole(&self.conn, &self.metrics)?.found)
-    }
-
-    /// Returns the mutation that drops what this request allows.
-    ///
-    /// # Errors
-    /// As for [`Self::survey`].
-    pub fn purging(
-        &self,
-        seed: TokenSeed,
-        drop: DropRequest,
-        now: Hlc,
-    ) -> Result<Mutation, StoreError> {
-        let keys = PurgeCandidateScan::new(drop).whole(&self.conn, &self.metrics)?.found;
-        Ok(Mutation::Purge { seed, drop, now, keys })
-    }
-
-    /// Returns a slot's floor and seal.
-    pub fn kept(&self, slot: Slot) -> SlotFloor {
-        self.floors.get(slot)
     }
 }

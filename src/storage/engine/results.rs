@@ -1,57 +1,13 @@
-//! The table of results, and the bytes of one result. `protocol::register::results` has the rules.
-//!
-//! A result is little-endian: the hashes of key and request (16 bytes each), the answer (1) and the
-//! version (8, 4, 4). If the answer has the bit [`HAS_TIME`], the time follows (8).
-//!
-//! A damaged row rejects the prepares that ask for it, until its time has passed. A slot transfer
-//! leaves it out, as the slot is worth more than one result.
+//! The results of requests within a transaction.
 
-use a3_types::{
-    Hlc, IdempotencyId, IdempotencyRecord, IdempotentResult, ResultId, Slot, StoredResult, Version,
-    Writer,
-};
-use bytes::{Buf, BufMut};
-use rusqlite::{Connection, OptionalExtension as _, Row, params};
-use xxhash_rust::xxh3::Xxh3Default;
+use a3_types::{Hlc, Slot, StoredResult};
+use rusqlite::params;
 
 use super::Batch;
-
-const HAS_TIME: u8 = 0x80;
-
-const SELECT: &str = "SELECT id, result, checksum FROM results WHERE slot = ?1 AND id = ?2";
-const PAGE: &str =
-    "SELECT id, result, checksum FROM results WHERE slot = ?1 AND id > ?2 ORDER BY id";
-const INSERT: &str = "INSERT INTO results VALUES (?1, ?2, ?3, ?4, ?5) ON CONFLICT DO NOTHING";
-/// The same `Idempotency-Key` may run again after its time. The later result then counts.
-const UPDATE: &str = "UPDATE results SET until_ms = ?3, result = ?4, checksum = ?5 \
-     WHERE slot = ?1 AND id = ?2 AND until_ms < ?3";
-const ANY_DUE: &str = "SELECT EXISTS (SELECT 1 FROM results WHERE until_ms <= ?1)";
-const DELETE_DUE: &str = "DELETE FROM results WHERE (slot, id) IN \
-     (SELECT slot, id FROM results WHERE until_ms <= ?1 ORDER BY until_ms LIMIT ?2)";
-
-pub(super) fn count(conn: &Connection) -> rusqlite::Result<i64> {
-    conn.query_row("SELECT count(*) FROM results", [], |row| row.get(0))
-}
-
-pub(crate) fn any_due(conn: &Connection, now: Hlc) -> rusqlite::Result<bool> {
-    conn.prepare_cached(ANY_DUE)?.query_row([now.ms() as i64], |row| row.get(0))
-}
-
-/// Returns at most `limit` intact results of a slot, in order.
-pub(crate) fn page(
-    conn: &Connection,
-    slot: Slot,
-    after: Option<ResultId>,
-    limit: usize,
-) -> rusqlite::Result<Vec<StoredResult>> {
-    let after = after.map_or_else(Vec::new, |id| id.0.to_be_bytes().to_vec());
-    let mut select = conn.prepare_cached(PAGE)?;
-    let rows = select.query_map(params![slot.0, after], |row| Ok(intact(slot, row)))?;
-    rows.filter_map(Result::transpose).take(limit).collect()
-}
+use crate::tables::results::{DELETE_DUE, INSERT, UPDATE, checksum, encode};
 
 impl Batch<'_> {
-    pub(super) fn store_results(
+    pub(crate) fn store_results(
         &mut self,
         slot: Slot,
         results: &[StoredResult],
@@ -71,77 +27,10 @@ impl Batch<'_> {
     }
 
     /// Returns the number of deleted results.
-    pub(super) fn expire_results(&mut self, now: Hlc, limit: usize) -> rusqlite::Result<u64> {
+    pub(crate) fn expire_results(&mut self, now: Hlc, limit: usize) -> rusqlite::Result<u64> {
         let mut delete = self.engine.conn.prepare_cached(DELETE_DUE)?;
         let deleted = delete.execute([now.ms() as i64, limit as i64])? as u64;
         self.results = self.results.saturating_sub(deleted);
         Ok(deleted)
     }
-}
-
-/// Returns the row with this id, which is `None` inside if it is damaged.
-pub(super) fn find(
-    conn: &Connection,
-    slot: Slot,
-    id: ResultId,
-) -> rusqlite::Result<Option<Option<StoredResult>>> {
-    let mut select = conn.prepare_cached(SELECT)?;
-    select.query_row(params![slot.0, id.0.to_be_bytes()], |row| Ok(intact(slot, row))).optional()
-}
-
-/// Returns `None` if the row is damaged.
-fn intact(slot: Slot, row: &Row<'_>) -> Option<StoredResult> {
-    let (id, mut bytes) = (row.get(0).ok()?, row.get_ref(1).ok()?.as_blob().ok()?);
-    if row.get::<_, i64>(2).ok()? != checksum(slot, &id, bytes) {
-        return None;
-    }
-    Some((ResultId(u128::from_be_bytes(id)), decode(&mut bytes)?))
-}
-
-fn checksum(slot: Slot, id: &[u8; 16], result: &[u8]) -> i64 {
-    let mut hash = Xxh3Default::new();
-    for part in [&[slot.0][..], id, result] {
-        hash.update(part);
-    }
-    hash.digest() as i64
-}
-
-pub(super) fn encode(result: &IdempotencyRecord, bytes: &mut Vec<u8>) {
-    let IdempotencyRecord { request, answer, version, until_ms } = *result;
-    let answer = match answer {
-        IdempotentResult::Created => 1,
-        IdempotentResult::Replaced => 2,
-        IdempotentResult::ConditionFailed => 3,
-    };
-    bytes.put_u128_le(request.key);
-    bytes.put_u128_le(request.request);
-    bytes.put_u8(if until_ms > 0 { answer | HAS_TIME } else { answer });
-    bytes.put_u64_le(version.hlc.0);
-    bytes.put_u32_le(version.writer.0);
-    bytes.put_u32_le(version.rmw);
-    if until_ms > 0 {
-        bytes.put_u64_le(until_ms);
-    }
-}
-
-/// Takes one result from the bytes. Returns `None` for bytes that [`encode`] never makes.
-pub(super) fn decode(bytes: &mut &[u8]) -> Option<IdempotencyRecord> {
-    let request = IdempotencyId {
-        key: bytes.try_get_u128_le().ok()?,
-        request: bytes.try_get_u128_le().ok()?,
-    };
-    let kind = bytes.try_get_u8().ok()?;
-    let answer = match kind & !HAS_TIME {
-        1 => IdempotentResult::Created,
-        2 => IdempotentResult::Replaced,
-        3 => IdempotentResult::ConditionFailed,
-        _ => return None,
-    };
-    let version = Version {
-        hlc: Hlc(bytes.try_get_u64_le().ok()?),
-        writer: Writer(bytes.try_get_u32_le().ok()?),
-        rmw: bytes.try_get_u32_le().ok()?,
-    };
-    let until_ms = if kind & HAS_TIME == 0 { 0 } else { bytes.try_get_u64_le().ok()? };
-    Some(IdempotencyRecord { request, answer, version, until_ms })
 }

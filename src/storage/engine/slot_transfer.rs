@@ -12,12 +12,12 @@ use a3_ports::{SlotEntry, SlotPage, StoreError};
 use a3_types::{Floor, Key, Record, Slot, Token, TokenSeed};
 use rusqlite::{Connection, params};
 
-use super::floors::FloorTable;
-use super::row::{self, LoadedRow};
-use super::{Batch, MutationOutcome, register};
-use crate::metrics::Metrics;
-use crate::query::slot_walk::{self, RowPlacement, SlotWalk};
-use crate::reader::damaged;
+use super::{Batch, MutationOutcome};
+use crate::metrics::{Metrics, damaged};
+use crate::tables::floors::FloorTable;
+use crate::tables::register;
+use crate::tables::row::{self, LoadedRow};
+use crate::tables::slot_walk::{self, RowPlacement, SlotWalk};
 
 /// Limits of a page: its keys, and about how many bytes of keys and contents.
 const KEYS_MAX: usize = 1024;

@@ -20,8 +20,8 @@ use rusqlite::Connection;
 use smallvec::SmallVec;
 
 use super::hashtree::{HashTree, HashTreeChange};
-use super::slot_count::SlotCount;
-use crate::engine::row;
+use crate::tables::row;
+use crate::tables::slot_count::SlotCount;
 
 /// The changes that a transaction makes to the counters once it is committed.
 #[derive(Debug, Default)]

@@ -5,8 +5,8 @@
 
 use a3_types::{HashSum, Key, Leaf, Record, Slot, Token};
 
-use super::slot_count::{RowSize, SlotCount};
-use crate::engine::row::LoadedRow;
+use crate::tables::row::LoadedRow;
+use crate::tables::slot_count::{RowSize, SlotCount};
 
 /// The change to the tree when a row is replaced or deleted.
 #[derive(Clone, Copy, Debug)]

@@ -1,9 +1,6 @@
 //! Data derived from the records: counters, hash tree, tombstones, expiry times.
 
 pub(crate) mod counters;
-pub(crate) mod expiry;
 pub(crate) mod hashtree;
 pub(crate) mod recount;
 pub(crate) mod saved_counters;
-pub(crate) mod slot_count;
-pub(crate) mod tombstones;

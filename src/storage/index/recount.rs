@@ -14,9 +14,9 @@ use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Row, params};
 
 use super::counters::{Counters, SlotRecount};
-use super::slot_count::SlotCount;
-use crate::engine::row::{self, COLUMN_LARGE, LoadedRow};
-use crate::query::slot_walk;
+use crate::tables::row::{self, COLUMN_LARGE, LoadedRow};
+use crate::tables::slot_count::SlotCount;
+use crate::tables::slot_walk;
 
 /// How long to wait before a slot is read again after an error.
 const RETRY_AFTER: Duration = Duration::from_secs(60);

@@ -17,10 +17,10 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::counters::Counters;
 use super::hashtree;
-use super::slot_count::SlotCount;
-use crate::engine::batch_error::is_damage;
-use crate::engine::singletons;
-use crate::startup::connection::{self, SyncMode};
+use crate::database::batch_error::is_damage;
+use crate::database::connection::{self, SyncMode};
+use crate::tables::singletons;
+use crate::tables::slot_count::SlotCount;
 
 /// One slot of the saved copy.
 struct SavedSlot {

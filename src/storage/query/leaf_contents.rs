@@ -10,13 +10,12 @@ use a3_types::{Key, Leaf, Slot, TokenSeed};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Row, params};
 
-use super::slot_walk::{self, RowPlacement, SlotWalk};
-use crate::engine::register;
-use crate::engine::row::{self, COLUMN_LARGE, LoadedRow};
 use crate::index::counters::Counters;
-use crate::metrics::Metrics;
-use crate::pool::ChunkedScan;
-use crate::reader::{PageBuilder, damaged};
+use crate::metrics::{Metrics, damaged};
+use crate::query::chunks::{ChunkedScan, PageBuilder};
+use crate::tables::register;
+use crate::tables::row::{self, COLUMN_LARGE, LoadedRow};
+use crate::tables::slot_walk::{self, RowPlacement, SlotWalk};
 
 /// Limit of rows in one chunk: one or two milliseconds of a connection's time.
 const ROWS_MAX: usize = 2048;

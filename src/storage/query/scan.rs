@@ -22,10 +22,9 @@ use a3_types::{Key, NodeNum, RecordInfo, ScanPage, ScanRequest, Slot, SlotSet, T
 use bytes::Bytes;
 use rusqlite::{Connection, params};
 
-use super::slot_walk::{self, RowPlacement, SlotWalk};
-use crate::engine::row::{self, AFTER_RECORD, LoadedRow, RowInfo, load};
-use crate::metrics::Metrics;
-use crate::reader::{damaged, key_of};
+use crate::metrics::{Metrics, damaged};
+use crate::tables::row::{self, AFTER_RECORD, LoadedRow, RowInfo, key_of, load};
+use crate::tables::slot_walk::{self, RowPlacement, SlotWalk};
 
 /// Limit of rows in a chunk.
 const CHUNK_MAX: usize = 64;

@@ -12,7 +12,7 @@ CREATE TABLE results (
 
 CREATE INDEX results_by_time ON results (until_ms);
 
--- The list of access tokens (src/storage/engine/tokens.rs).
+-- The list of access tokens (src/storage/tables/tokens.rs).
 CREATE TABLE tokens (
     id       TEXT    NOT NULL PRIMARY KEY,
     body     BLOB    NOT NULL,          -- JSON: a list with this one entry

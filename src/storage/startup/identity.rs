@@ -9,7 +9,7 @@ use a3_types::Identity;
 use parking_lot::Mutex;
 
 use super::data_dir::DataDir;
-use crate::files::is_out_of_room;
+use crate::database::files::is_out_of_room;
 use crate::status::StoreStatus;
 
 /// Applies the update and saves the identity. Runs on the writer thread, so that each

@@ -1,10 +1,8 @@
 //! From a data directory to a database that can be trusted: the existing one, or an
 //! empty one in its place.
 
-pub(crate) mod connection;
 pub(crate) mod data_dir;
 pub(crate) mod identity;
-pub(crate) mod migrations;
 pub(crate) mod page_check;
 pub(crate) mod renewal;
 
@@ -14,14 +12,16 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use a3_ports::Entropy;
-use a3_types::{ClusterId, Identity, NodeNum, Renewal};
+use a3_types::{Identity, NodeNum, Renewal};
 use rustix::fs::{FlockOperation, fcntl_lock};
 
-use super::engine::{Engine, singletons};
-use super::files::{is_out_of_room, sync_directory};
-use connection::SyncMode;
+use super::database::connection::SyncMode;
+use super::database::files::{is_out_of_room, sync_directory};
+use super::database::migrations::KNOWN;
+use super::database::open_error::OpenError;
+use super::engine::Engine;
+use super::tables::singletons;
 use data_dir::DataDir;
-use migrations::KNOWN;
 
 /// The log is rewritten in parts of this many bytes.
 const REWRITE_BYTES: usize = 1024 * 1024;
@@ -39,53 +39,6 @@ pub struct Options {
     /// Limit of the write-ahead log, in bytes. The log exceeds it by up to one batch. It also grows
     /// while a backup copies pages, or while a person's `sqlite3` holds a snapshot.
     pub wal_bytes_max: u64,
-}
-
-/// Why a store could not be opened. The directory is unchanged, except possibly
-/// after `Io` and `Sqlite`.
-#[derive(Debug, thiserror::Error)]
-pub enum OpenError {
-    #[error("{}: another process ({holder}) uses this data directory; stop it, or choose another DATA_DIR", path.display())]
-    Locked {
-        path: PathBuf,
-        /// The process id that the other process wrote into the lock file.
-        holder: String,
-    },
-    #[error("{}: this data directory belongs to {found}, but this node is {wanted}; check NODE_NUM and DATA_DIR", path.display())]
-    OtherNode { path: PathBuf, found: NodeNum, wanted: NodeNum },
-    #[error("{}: a newer program wrote this file (schema {found}, this program supports schemas up to {known}); use the newer program", path.display(), known = migrations::KNOWN)]
-    NewerSchema { path: PathBuf, found: u32 },
-    #[error("{}: the identity of this data directory cannot be used: {reason}", path.display())]
-    Identity { path: PathBuf, reason: String },
-    #[error(
-        "{}: the database is missing, this data directory belongs to cluster {cluster}, and no \
-         other member has its records; put the database back, or leave the node down", path.display()
-    )]
-    DatabaseLost { path: PathBuf, cluster: ClusterId },
-    #[error(
-        "{}: the database is damaged ({reason}), and no other member has its records; put an \
-         intact copy in its place, or move the whole directory aside to start anew", path.display()
-    )]
-    Damaged { path: PathBuf, reason: String },
-    #[error("{}: {reason}", path.display())]
-    Sqlite { path: PathBuf, reason: String },
-    #[error("{} cannot be used: {source}", path.display())]
-    Io { path: PathBuf, source: io::Error },
-}
-
-impl OpenError {
-    pub(crate) fn damaged(path: &Path, error: &a3_ports::StoreError) -> Self {
-        OpenError::Damaged { path: path.to_owned(), reason: error.to_string() }
-    }
-
-    pub(crate) fn sqlite(path: &Path, error: &rusqlite::Error) -> Self {
-        let (path, reason) = (path.to_owned(), error.to_string());
-        if page_check::is_unsound(error) {
-            OpenError::Damaged { path, reason }
-        } else {
-            OpenError::Sqlite { path, reason }
-        }
-    }
 }
 
 /// Opens the database, and sets a damaged one aside. Notes on disk that the directory is in

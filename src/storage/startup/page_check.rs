@@ -17,11 +17,11 @@ use std::path::Path;
 use a3_ports::log;
 use rusqlite::{Connection, ErrorCode};
 
-use super::migrations;
-use crate::engine::batch_error::is_damage;
-use crate::engine::floors::FloorTable;
-use crate::engine::{singletons, tokens};
+use crate::database::batch_error::{is_damage, is_unsound};
+use crate::database::migrations;
 use crate::status::StoreStatus;
+use crate::tables::floors::FloorTable;
+use crate::tables::{singletons, tokens};
 
 /// Files up to this many bytes are checked at every start, which takes little time.
 const ALWAYS_BYTES: u64 = 64 * 1024 * 1024;
@@ -126,12 +126,6 @@ pub(crate) fn run(conn: &Connection, status: &StoreStatus) {
         Err(error) if error.sqlite_error_code() == Some(ErrorCode::OperationInterrupted) => {}
         Err(error) => log::warn!(%error, "cannot check the pages of the database"),
     }
-}
-
-/// Whether the error of one of this program's statements means that the database is damaged.
-pub(crate) fn is_unsound(error: &rusqlite::Error) -> bool {
-    // `SQLITE_ERROR`: the schema lacks a name that the statement uses.
-    is_damage(error) || error.sqlite_error_code() == Some(ErrorCode::Unknown)
 }
 
 #[cfg(test)]

@@ -6,13 +6,12 @@
 use std::path::Path;
 
 use a3_ports::{Entropy, log};
-use a3_types::{Identity, InstanceId, Renewal, Slot};
+use a3_types::{Identity, InstanceId, Renewal, Slot, Topology};
 use rusqlite::Connection;
 
-use super::connection;
 use crate::OpenError;
-use crate::backup::{Kept, delete_promises};
-use crate::engine::singletons;
+use crate::database::connection;
+use crate::tables::singletons;
 
 /// Deletes the node's promises, except for slots that no other node has. Hints stay: one may be the
 /// only copy of an acknowledged write, and an old hint does no harm when it is delivered. The
@@ -63,4 +62,38 @@ pub(super) fn renewed(identity: Identity, entropy: &dyn Entropy) -> Identity {
             new
         }
     }
+}
+
+/// The data that [`delete_promises`] keeps, besides records, tokens and the clock reservation.
+pub(crate) struct Kept<'a> {
+    pub(crate) hints: bool,
+    /// Slots that no other node has. Their registers and purge floors are kept.
+    pub(crate) only_copies: &'a [Slot],
+    pub(crate) topology: Option<&'a Topology>,
+}
+
+/// Deletes all that only the old instance could vouch for.
+pub(crate) fn delete_promises(conn: &Connection, kept: &Kept<'_>) -> rusqlite::Result<()> {
+    conn.pragma_update(None, "synchronous", "FULL")?;
+    let transaction = conn.unchecked_transaction()?;
+    let clear = |table: &str, kept: &str| {
+        transaction.execute_batch(&format!(
+            "DELETE FROM large_values WHERE id IN (SELECT large FROM {table} WHERE slot NOT IN ({kept})); \
+             DELETE FROM {table} WHERE slot NOT IN ({kept});"
+        ))
+    };
+    if !kept.hints {
+        clear("hints", "")?;
+    }
+    let only_copies: Vec<String> = kept.only_copies.iter().map(|slot| slot.0.to_string()).collect();
+    let only_copies = only_copies.join(",");
+    clear("registers", &only_copies)?;
+    transaction.execute_batch(&format!(
+        "DELETE FROM floors WHERE slot NOT IN ({only_copies}); DELETE FROM sums;"
+    ))?;
+    singletons::forget_instance(&transaction)?;
+    if let Some(topology) = kept.topology {
+        singletons::save_topology(&transaction, topology)?;
+    }
+    transaction.commit()
 }

@@ -1,6 +1,12 @@
-//! The [`SqliteStore`]: opens and closes the database and its threads.
+//! The [`SqliteStore`]: opens and closes the database and its threads. The files beside this one
+//! implement its ports: each request goes to the queue of the thread that serves it.
 
-mod port;
+mod hashtree;
+mod hints;
+mod node_state;
+mod purge;
+mod records;
+mod transfer;
 
 use std::fs::File;
 use std::io;
@@ -14,18 +20,20 @@ use rusqlite::{Connection, InterruptHandle};
 
 use super::backup::Backups;
 use super::checkpoint::Checkpointer;
-use super::engine::floors::FloorTable;
-use super::engine::{Engine, Mutation, MutationOutcome, singletons};
+use super::database::connection::{self, Role};
+use super::database::migrations::MigrationError;
+use super::database::open_error::OpenError;
+use super::engine::{Engine, Mutation, MutationOutcome};
 use super::index::counters::Counters;
 use super::index::recount;
 use super::pool::{PoolThread, ReadPool};
 use super::reader::{ReadQueue, ReaderThread};
 use super::room::Disk;
-use super::startup::connection::{self, Role};
 use super::startup::data_dir::DataDir;
-use super::startup::migrations::MigrationError;
-use super::startup::{self, OpenError, Options, page_check};
+use super::startup::{self, Options, page_check};
 use super::status::StoreStatus;
+use super::tables::floors::FloorTable;
+use super::tables::singletons;
 use super::threads::{join, thread};
 use super::writer::{WriteQueue, WriterThread, change_through};
 

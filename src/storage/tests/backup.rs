@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use a3_ports::{Backup, BackupError, PurgeStore};
+use a3_ports::{Backup, BackupError, NodeStateStore, PurgeStore, RecordStore};
 use a3_types::{
     Accepted, Announcement, Ballot, Epoch, Features, Floor, IdempotencyHistory, InstanceId, OpId,
     Topology,
@@ -85,7 +85,7 @@ pub(super) fn bytes_of(backup: Backup) -> Vec<u8> {
 }
 
 pub(super) fn backup_of(store: &SqliteStore) -> Vec<u8> {
-    bytes_of(wait_for(Store::backup(store)).unwrap())
+    bytes_of(wait_for(RecordStore::backup(store)).unwrap())
 }
 
 pub(super) struct Kept {
@@ -151,7 +151,7 @@ fn backup_during_writes_is_a_consistent_snapshot() {
         });
         eventually("some writes are stored", || value_of(ask(&*store, read("left"))).is_some());
         let taken: Vec<_> =
-            (0..3).map(|_| wait_for(Store::backup(&*store)).map(bytes_of)).collect();
+            (0..3).map(|_| wait_for(RecordStore::backup(&*store)).map(bytes_of)).collect();
         stop.store(true, std::sync::atomic::Ordering::Relaxed);
         taken.into_iter().map(Result::unwrap).collect::<Vec<_>>()
     });
@@ -221,20 +221,20 @@ fn only_one_backup_runs_and_an_abandoned_one_is_cancelled() {
     for n in 0..40 {
         ask(&*store, write(&format!("filler {n}"), 5, vec![9; 60_000]));
     }
-    let first = wait_for(Store::backup(&*store)).unwrap();
+    let first = wait_for(RecordStore::backup(&*store)).unwrap();
     assert_eq!(
-        wait_for(Store::backup(&*store)).unwrap_err(),
+        wait_for(RecordStore::backup(&*store)).unwrap_err(),
         BackupError::Busy,
         "another backup is being sent"
     );
     drop(first);
-    let again = || match wait_for(Store::backup(&*store)) {
+    let again = || match wait_for(RecordStore::backup(&*store)) {
         Ok(backup) => Some(backup),
         Err(BackupError::Busy) => None,
         Err(other) => panic!("{other}"),
     };
     eventually("another backup can start", || again().is_some());
-    drop(Store::backup(&*store));
+    drop(RecordStore::backup(&*store));
     eventually("a backup can start after an abandoned one", || again().is_some());
     // The store closes while a backup is sent.
     let mut sent = None;
@@ -243,7 +243,7 @@ fn only_one_backup_runs_and_an_abandoned_one_is_cancelled() {
         sent.is_some()
     });
     store.close();
-    assert!(matches!(wait_for(Store::backup(&*store)), Err(BackupError::NotReady(_))));
+    assert!(matches!(wait_for(RecordStore::backup(&*store)), Err(BackupError::NotReady(_))));
     assert_eq!(bytes_of(sent.unwrap()).len() % 4096, 0, "a started backup is complete");
 }
 
@@ -261,7 +261,7 @@ fn damaged_store_refuses_a_backup_and_deletes_old_parts() {
     left.iter().for_each(|path| std::fs::write(path, "half of one").unwrap());
     let store = open(dir.path());
     assert!(left.iter().all(|path| !path.exists()), "the start deletes old parts");
-    let refused = wait_for(Store::backup(&*store)).unwrap_err();
+    let refused = wait_for(RecordStore::backup(&*store)).unwrap_err();
     assert!(matches!(&refused, BackupError::Damaged(what) if what.contains("k77")), "{refused}");
     assert!(left.iter().all(|path| !path.exists()));
 }
@@ -325,7 +325,7 @@ fn next_backup_can_start_with_the_last_byte_of_the_previous_one() {
     let dir = tempfile::tempdir().unwrap();
     let store = store(dir.path(), 1, 1);
     for _ in 0..10 {
-        let mut backup = wait_for(Store::backup(&*store)).unwrap();
+        let mut backup = wait_for(RecordStore::backup(&*store)).unwrap();
         // An HTTP client counts the bytes, and does not wait for the end of the channel.
         while backup.bytes > 0 {
             backup.bytes -= backup.chunks.blocking_recv().unwrap().unwrap().len() as u64;

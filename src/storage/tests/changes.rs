@@ -1,6 +1,6 @@
 //! The change log has everything that was stored, in that order, and nothing else.
 
-use a3_ports::ChangeLog;
+use a3_ports::{ChangeLog, RecordStore};
 use a3_types::{ChangeKind, KeyChange, LogPosition};
 
 use super::*;

@@ -1,7 +1,7 @@
 //! A member's database that was truncated, changed or lost is set aside. The node
 //! never serves what it lost.
 
-use a3_ports::Refusal;
+use a3_ports::{NodeStateStore, RecordStore, Refusal, TransferStore};
 use a3_types::Identity;
 use metrics_exporter_prometheus::PrometheusBuilder;
 

@@ -1,6 +1,6 @@
 //! Dropping whole slots: nothing of them remains, and nothing else changes.
 
-use a3_ports::PurgeStore;
+use a3_ports::{HashTreeStore, HintStore, PurgeStore, RecordStore, TransferStore};
 use a3_types::{Ballot, Floor, HashSum, Slot, SlotSet};
 
 use super::rare::{eventually, wait};

@@ -1,12 +1,12 @@
 //! The store's errors when the directory, the disk or a row is not as it should be.
 
-use a3_ports::{PeerError, Refusal, StoreError};
+use a3_ports::{NodeStateStore, PeerError, Refusal, StoreError};
 use a3_types::{Identity, Token};
 use futures_util::FutureExt;
 
 use super::*;
 use crate::checkpoint::Checkpointer;
-use crate::startup::migrations;
+use crate::database::migrations;
 use crate::status::StoreStatus;
 use crate::writer::{MutationJob, MutationReplyTo, WriteQueue, WriterThread};
 

@@ -8,7 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Seek, SeekFrom, Write as _};
 
-use a3_ports::{LeafContents, Refusal, StoreError};
+use a3_ports::{
+    HashTreeStore, HintStore, LeafContents, NodeStateStore, RecordStore, Refusal, StoreError,
+    TransferStore,
+};
 use a3_types::{
     Accepted, Ballot, HashSum, IdempotencyHistory, InstanceId, Leaf, OpId, RecordInfo, Slot,
     SlotSet, Span,

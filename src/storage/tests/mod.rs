@@ -1,5 +1,6 @@
 //! Tests of the store through its port, on a real directory.
 
+use a3_ports::{NodeStateStore, RecordStore};
 mod backup;
 mod changes;
 mod damage;

@@ -12,7 +12,7 @@ use proptest::prelude::*;
 
 use super::register::{accepted, ballot};
 use super::*;
-use crate::engine::row::INLINE_BYTES_MAX;
+use crate::tables::row::INLINE_BYTES_MAX;
 use crate::testing::SqlRows;
 
 const HINT_BYTES_MAX: u64 = 3000;

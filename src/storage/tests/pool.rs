@@ -1,5 +1,7 @@
 //! The pool: concurrent reads, failures and closing.
 
+use a3_ports::RecordStore;
+
 use super::rare::{eventually, wait};
 use super::scan::every_slot;
 use super::*;

@@ -1,6 +1,6 @@
 //! Floors, seals and purging on disk.
 
-use a3_ports::PurgeStore;
+use a3_ports::{PurgeStore, RecordStore, TransferStore};
 use a3_protocol::repair::purge::UNSETTLED_MAX;
 use a3_types::{
     Accepted, Ballot, DropRequest, DropResult, Floor, IdempotencyHistory, OpId, SealResult, Slot,
@@ -10,7 +10,7 @@ use a3_types::{
 use super::rare::{eventually, wait};
 use super::register::ballot;
 use super::*;
-use crate::index::tombstones::DROP_STEP;
+use crate::query::tombstones::DROP_STEP;
 
 fn slot(text: &str) -> Slot {
     key(text).token(seed()).slot()

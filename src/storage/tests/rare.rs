@@ -1,6 +1,6 @@
 //! Everything but reads and writes of keys: hints, single values, totals, the log.
 
-use a3_ports::{HintTotals, Refusal, StoreError};
+use a3_ports::{HintStore, HintTotals, NodeStateStore, RecordStore, Refusal, StoreError};
 use a3_types::{Epoch, Features, InstanceId, Member, Slot, Token, Topology};
 use futures_util::future::BoxFuture;
 

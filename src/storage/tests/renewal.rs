@@ -1,11 +1,12 @@
 //! The marks of a disk that went back in time, and its renewal at the next start.
 
+use a3_ports::{HintStore, NodeStateStore};
 use a3_types::{Ballot, Renewal, Slot};
 
 use super::damage::wait_for;
 use super::rare::topology;
 use super::*;
-use crate::startup::connection::{self, Role};
+use crate::database::connection::{self, Role};
 use crate::startup::renewal::forget_promises;
 
 #[test]

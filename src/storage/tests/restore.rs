@@ -1,6 +1,6 @@
 //! Restores of backups: each makes a new instance, and changes no directory with data.
 
-use a3_ports::PurgeStore as _;
+use a3_ports::{HintStore, NodeStateStore, PurgeStore as _, RecordStore};
 use a3_protocol::access::{AccessEntries, ListedToken};
 use a3_types::{AccessId, Epoch, Floor, SlotSet};
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use a3_ports::RecordStore;
 use a3_protocol::listing::tell_all;
 use a3_types::limits::{SCAN_BYTES_MAX, SCAN_ROWS_MAX};
 use a3_types::{RecordInfo, ScanPage, ScanRequest, Slot, SlotSet};

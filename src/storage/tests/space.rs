@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::MetadataExt as _;
 
-use a3_ports::Refusal;
+use a3_ports::{RecordStore, Refusal};
 use a3_types::DiskFault;
 
 use super::damage::wait_for;
@@ -90,7 +90,7 @@ fn full_disk_takes_deletes_and_gives_a_backup() {
     remove(&store, 6, |number| *number != 7);
     assert!(store.vitals().is_full && !has(&store, 0));
 
-    let taken = wait_for(Store::backup(&*store)).unwrap();
+    let taken = wait_for(RecordStore::backup(&*store)).unwrap();
     let about = taken.about.clone();
     // The backup has the state of its start.
     remove(&store, 7, |_| true);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use a3_ports::LeafContents;
+use a3_ports::{HashTreeStore, LeafContents};
 use a3_types::{HashSum, Leaf, LeafEntry, Slot, Span, Token};
 use proptest::prelude::*;
 

@@ -1,7 +1,6 @@
 //! The requests and replies between nodes, as plain values.
 
 pub(crate) mod changes;
-pub(crate) mod features;
 pub(crate) mod hashtree;
 pub(crate) mod health;
 pub(crate) mod peer;

@@ -16,9 +16,9 @@ use serde_json::{Value, json};
 use super::request::RequestedChange;
 use crate::cli::CliError;
 use crate::cli::arguments::{duration, wait_for};
-use crate::cli::client::{Client, Host, HostArgs, block_on, fetch, read, within};
+use crate::cli::client::{Client, Host, HostArgs, block_on, fetch, within};
 use crate::cli::output::terminal::progress;
-use crate::cli::output::{self, Output};
+use crate::cli::output::{self, Output, read};
 use crate::rest::cluster::ClusterBody;
 use crate::rest::topology::{ChangeBody, ChangeMemberBody};
 

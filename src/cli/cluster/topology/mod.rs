@@ -18,8 +18,8 @@ use serde_json::Value;
 
 use crate::cli::CliError;
 use crate::cli::arguments::{NodeArg, duration, wait_for};
-use crate::cli::client::{Client, Host, HostArgs, block_on, read};
-use crate::cli::output::{self, Output, confirmed};
+use crate::cli::client::{Client, Host, HostArgs, block_on};
+use crate::cli::output::{self, Output, confirmed, read};
 use crate::rest::topology::PlanBody;
 pub(in crate::cli) use change::{Change, summary};
 pub(in crate::cli) use plan::Plan;

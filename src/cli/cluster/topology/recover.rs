@@ -11,8 +11,8 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::cli::CliError;
-use crate::cli::client::{Client, Host, HostArgs, block_on, read};
-use crate::cli::output::{self, Output, confirmed};
+use crate::cli::client::{Client, Host, HostArgs, block_on};
+use crate::cli::output::{self, Output, confirmed, read};
 use crate::rest::topology::{RecoveredBody, RecoveryBody, RecoveryMemberBody};
 
 const PATH: &str = "/cluster/recovery";

@@ -14,9 +14,9 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::judge::{CounterJudge, WriteEnding};
-use super::report::CountingWay;
 use crate::cli::CliError;
 use crate::cli::client::{Client, Host, RestResponse, key_path};
+use crate::cli::dev_control::load_report::CountingWay;
 use crate::rest::problem::ProblemBody;
 use crate::rest::records::ReceiptBody;
 

@@ -13,7 +13,7 @@ use std::ops::Range;
 
 use a3_types::Version;
 
-use super::report::{
+use crate::cli::dev_control::load_report::{
     CounterReport, CountingOperation, CountingOperationKind, CountingWay, PerSecond,
 };
 

@@ -3,7 +3,6 @@
 
 mod clients;
 mod judge;
-pub(super) mod report;
 pub(super) mod table;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -14,12 +13,12 @@ use a3_ports::{Entropy as _, Spawn};
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::state::DevNodeRow;
 use crate::cli::client::Host;
+use crate::cli::dev_control::load_report::{CountingWay, FaultMark, LoadReport};
+use crate::cli::dev_control::state::DevNodeRow;
 use crate::system::SystemEntropy;
 pub(super) use clients::LoadPace;
 use clients::SharedCounter;
-use report::{CountingWay, FaultMark, LoadReport};
 
 /// The load stops by itself after this time, because it remembers every addition.
 const DURATION_MAX: Duration = Duration::from_secs(2 * 3600);

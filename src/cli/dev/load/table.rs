@@ -1,6 +1,8 @@
 //! The figures of the load for people.
 
-use super::report::{CounterReport, CountingOperation, CountingWay, LoadReport};
+use crate::cli::dev_control::load_report::{
+    CounterReport, CountingOperation, CountingWay, LoadReport,
+};
 use crate::cli::output;
 
 /// Formats the table, and with `has_cases` the last case behind each number.

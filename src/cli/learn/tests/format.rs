@@ -4,7 +4,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
-use crate::cli::learn::lesson::{
+use crate::cli::lessons::lesson::{
     Lesson, LessonCommand, LessonQuestion, LessonStep, OutputCheck, parse,
 };
 use crate::cli::reference::markup::Screen;

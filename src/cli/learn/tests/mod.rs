@@ -6,8 +6,8 @@ mod words;
 use clap::Parser;
 
 use super::dialog::chosen_option;
-use super::lesson::{PAGES, contains_words, parse};
 use super::*;
+use crate::cli::lessons::lesson::{PAGES, contains_words, parse};
 
 #[derive(Parser)]
 struct Line {

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use crate::cli::error::{WORD_OF_UNKNOWN_OUTCOME, WORDS_OF_PROBLEMS};
-use crate::cli::learn::lesson::built_in;
+use crate::cli::lessons::lesson::built_in;
 use crate::cli::reference::explain::problem;
 use crate::cli::reference::glossary::{find, words};
 use crate::cli::reference::markup::{Markup, marked, parts};

@@ -1,6 +1,6 @@
 //! Converts views of a topology change, planned or in progress, to documents.
 
-use a3_node::report::{ChangeView, MemberProgress, PlanView};
+use a3_node::topology::views::{ChangeView, MemberProgress, PlanView};
 use a3_types::TopologyChange;
 
 use super::estimate::ProgressEstimate;

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use a3_node::report::ChangeView;
+use a3_node::topology::views::ChangeView;
 use a3_types::Epoch;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -33,7 +33,7 @@ impl ProgressEstimator {
     /// Returns the estimate for a change, and stores its first progress. `None` until more slots
     /// are done than at first.
     pub(super) fn estimate(&self, view: &ChangeView, now: Instant) -> Option<ProgressEstimate> {
-        let sum = |of: fn(&a3_node::report::MemberProgress) -> u64| {
+        let sum = |of: fn(&a3_node::topology::views::MemberProgress) -> u64| {
             view.members.iter().map(of).sum::<u64>()
         };
         let (done, total) = (sum(|m| m.done), sum(|m| m.slots));
@@ -61,7 +61,7 @@ impl ProgressEstimator {
 
 #[cfg(test)]
 mod tests {
-    use a3_node::report::MemberProgress;
+    use a3_node::topology::views::MemberProgress;
     use a3_types::{NodeNum, TopologyChange};
 
     use super::*;

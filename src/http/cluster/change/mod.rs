@@ -21,8 +21,8 @@ use tokio::time::Instant;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use crate::http::problem::{Code, Problem};
 use crate::http::request::query::NoParameters;
-use crate::http::response::problem::{Code, Problem};
 use crate::http::{Api, ApiState};
 use crate::rest::topology::{ChangeBody, PlanBody};
 pub(super) use documents::kind;

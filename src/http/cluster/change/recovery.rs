@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use a3_node::report::{FoundMember, RecoveryView};
 use a3_node::topology::consensus::recover::RecoveryFailure;
+use a3_node::topology::views::{FoundMember, RecoveryView};
 use a3_protocol::topology::recovery::{Losses, MemberCondition};
 use axum::Json;
 use axum::body::Body;
@@ -13,8 +13,8 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::{request, request_schema};
+use crate::http::problem::{Code, Problem};
 use crate::http::request::query::NoParameters;
-use crate::http::response::problem::{Code, Problem};
 use crate::http::{Api, ApiState};
 use crate::rest::topology::{RecoveredBody, RecoveryBody, RecoveryMemberBody, RecoverySlotsBody};
 

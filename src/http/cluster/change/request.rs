@@ -8,8 +8,8 @@ use a3_types::{Announcement, Epoch, Features, InstanceId, NodeNum};
 use serde_json::Value;
 use uuid::Uuid;
 
+use crate::http::problem::Problem;
 use crate::http::request::json::JsonFields;
-use crate::http::response::problem::Problem;
 
 /// The largest integer that every JSON parser reads exactly.
 const JSON_INTEGER_MAX: f64 = 9_007_199_254_740_991.0;
@@ -155,7 +155,7 @@ impl JsonFields {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::response::problem::Code;
+    use crate::http::problem::Code;
 
     fn faults(read: Result<TopologyRequest, Problem>) -> Vec<String> {
         let body: Value = serde_json::from_slice(&read.unwrap_err().body("r")).unwrap();

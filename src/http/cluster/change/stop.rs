@@ -13,9 +13,9 @@ use utoipa_axum::routes;
 use super::request_schema::NodeText;
 use super::{no_member, request};
 use crate::http::cluster::no_cluster;
+use crate::http::problem::{Code, Problem};
 use crate::http::request::parameter::TIMEOUT;
 use crate::http::request::query::parameters;
-use crate::http::response::problem::{Code, Problem};
 use crate::http::{Api, ApiState};
 use crate::rest::cluster::OkToStopBody;
 

@@ -10,7 +10,7 @@ use csv_core::ReaderBuilder;
 
 use super::CELLS_MAX;
 use crate::http::export_import::key_columns::{KeyColumns, column_name};
-use crate::http::response::problem::{BadParameter, Problem};
+use crate::http::problem::{BadParameter, Problem};
 
 /// The valid columns.
 const COLUMNS: [&str; 11] = [
@@ -223,7 +223,7 @@ fn quoted(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::response::problem::Code;
+    use crate::http::problem::Code;
 
     fn layout(start: &str) -> CsvLayout {
         CsvLayout::of_start(start.as_bytes(), true, None).unwrap().unwrap()

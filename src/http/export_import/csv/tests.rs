@@ -1,7 +1,7 @@
 //! Tests of the CSV parser.
 
 use super::*;
-use crate::http::response::problem::Code;
+use crate::http::problem::Code;
 
 type ParsedRows = Vec<(u64, Result<[Option<String>; 3], String>)>;
 

@@ -20,12 +20,13 @@ use serde_json::Value;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use crate::http::problem::{Code, Problem};
 use crate::http::request::json::JsonFields;
 use crate::http::request::parameter::{LEVEL, TIMEOUT, TIMEOUT_MAX};
 use crate::http::request::query::parameters;
-use crate::http::response::problem::{Code, Problem};
-use crate::http::server::access::{RefusedInPart, TokenHolder};
-use crate::http::server::shares::Requester;
+use crate::http::request::sender::TokenHolder;
+use crate::http::request::shares::Requester;
+use crate::http::server::access::RefusedInPart;
 use crate::http::{Api, ApiState};
 use crate::rest::records::BatchBody;
 use operation::{BatchOperationBody, Defaults, ParsedOperation};

@@ -11,12 +11,12 @@ use tokio::time::Instant;
 use utoipa::openapi::Schema;
 
 use crate::http::kv;
+use crate::http::problem::{Code, Problem};
 use crate::http::request::body::BodyBudget;
 use crate::http::request::conditions::{ReadConditions, WriteConditions, idempotency_schema};
 use crate::http::request::json::JsonFields;
 use crate::http::request::key::key;
 use crate::http::request::parameter::{BASE64, LEVEL, REGISTER_LEVEL, TTL, VALUE_TYPE};
-use crate::http::response::problem::{Code, Problem};
 
 /// The defaults for operations without their own settings.
 #[derive(Debug)]

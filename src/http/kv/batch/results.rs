@@ -7,10 +7,10 @@ use a3_types::text::counted;
 use axum::http::StatusCode;
 
 use super::operation::{ParsedOperation, Verb};
+use crate::http::problem::{Code, Problem};
 use crate::http::request::conditions::{ReadConditions, ReadDecision};
 use crate::http::response::failure::{FailedOperation, problem_of, unmet};
 use crate::http::response::no_value;
-use crate::http::response::problem::{Code, Problem};
 use crate::rest::records::{BatchBody, ReceiptBody, RecordBody, ResultBody};
 
 impl<'a> BatchBody<'a> {

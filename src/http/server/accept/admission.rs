@@ -10,8 +10,8 @@ use a3_ports::metrics::Gauge;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
+use crate::http::request::shares::{Requester, Share, SharedLimit};
 use crate::http::server::guard::Traffic;
-use crate::http::server::shares::{Requester, Share, SharedLimit};
 
 /// A connection that had a request more recently may be about to send the next one.
 const IDLE_MIN: Duration = Duration::from_secs(1);

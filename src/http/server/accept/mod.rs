@@ -40,9 +40,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::guard::{ConnectionDeadlines, GuardedStream, Traffic};
-use super::hosts::ConnectionAddresses;
 use super::middleware::{ConflictingLengths, HadToken, MissingTls, is_health};
 use crate::http::options::{HEADERS_BYTES_MAX, Options, URI_BYTES_MAX};
+use crate::http::request::sender::ConnectionAddresses;
 use crate::security::{RestTls, TlsStream, begins_with_tls};
 use admission::{Admission, ConnectionPermit};
 use http2::{GuardedRequest, StreamRules};

@@ -20,8 +20,7 @@ use super::queue::{ProposalBatch, ProposalResult};
 use super::{ConditionalWrites, steps};
 use crate::kv::coordinator::Broadcast;
 use crate::kv::request::{Failure, FailureKind};
-use crate::report::debug_log;
-use crate::trace;
+use crate::trace::{self, debug_log};
 
 /// Limit of the random pause before the second ballot. It doubles with each ballot.
 const PAUSE_FIRST: Duration = Duration::from_millis(4);

@@ -10,8 +10,8 @@ use tokio::time::Instant;
 
 use super::in_flight::RequestTag;
 use super::steps;
-use crate::kv::reply_inbox::ReplyInbox;
-use crate::report::debug_log;
+use crate::shared::reply_inbox::ReplyInbox;
+use crate::trace::debug_log;
 
 /// A write in progress: the fold that decides, and the data for the requests that it asks for.
 #[derive(Debug)]

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::Coordinator;
 use super::in_flight::{Arrival, RequestTag, RequestsInFlight};
-use crate::kv::reply_inbox::ReplyInbox;
+use crate::shared::reply_inbox::ReplyInbox;
 
 /// A broadcast in progress. Each one has its own inbox, so that a late reply to an earlier request
 /// is never taken for a reply to this one.

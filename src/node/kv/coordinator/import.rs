@@ -39,8 +39,8 @@ use tokio::time::Instant;
 use super::Coordinator;
 use super::active_write::write_request;
 use super::in_flight::{Arrival, RequestTag, RequestsInFlight};
-use crate::kv::reply_inbox::ReplyInbox;
 use crate::kv::request::{Failure, FailureKind, Get, Put, ReadResult};
+use crate::shared::reply_inbox::ReplyInbox;
 use crate::trace;
 
 /// The result of an attempt to import a record.

@@ -8,8 +8,8 @@ use a3_types::{NodeNum, TraceStepKind};
 use smallvec::SmallVec;
 use tokio::time::{Instant, timeout_at};
 
-use crate::kv::reply_inbox::ReplyInbox;
-use crate::peers::health::PeerHealthTable;
+use crate::shared::health::PeerHealthTable;
+use crate::shared::reply_inbox::ReplyInbox;
 
 /// The kind and round of a request, packed into the tag that its reply has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

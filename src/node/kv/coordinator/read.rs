@@ -18,8 +18,8 @@ use tokio::time::Instant;
 use super::in_flight::{Arrival, RequestTag, RequestsInFlight};
 use super::metrics::ClientOperation;
 use super::{Coordinator, steps};
-use crate::kv::reply_inbox::ReplyInbox;
 use crate::kv::request::{Failure, FailureKind, Get, ReadResult};
+use crate::shared::reply_inbox::ReplyInbox;
 
 /// A read in progress.
 struct ActiveRead {

@@ -12,7 +12,7 @@ use a3_types::{Level, NodeNum, Record, TraceStepKind};
 
 use super::Coordinator;
 use super::in_flight::RequestTag;
-use crate::kv::reply_inbox::ReplyInbox;
+use crate::shared::reply_inbox::ReplyInbox;
 use crate::trace::{self, Recorder};
 
 impl Coordinator {

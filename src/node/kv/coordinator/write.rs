@@ -17,10 +17,9 @@ use super::in_flight::{Arrival, RequestsInFlight};
 use super::metrics::ClientOperation;
 use super::prior_versions::PriorVersions;
 use super::{Coordinator, steps};
-use crate::kv::reply_inbox::ReplyInbox;
 use crate::kv::request::{Failure, FailureKind, NewContent, Outcome, Put, Receipt};
-use crate::report::debug_log;
-use crate::trace;
+use crate::shared::reply_inbox::ReplyInbox;
+use crate::trace::{self, debug_log};
 
 /// Why the wait for a write ended.
 enum WriteEnd {

@@ -35,9 +35,8 @@ use parking_lot::RwLock;
 
 use crate::kv::epoch_wait::EpochWait;
 use crate::parts::NodeParts;
-use crate::report::debug_log;
 use crate::topology::consensus::TopologyConsensus;
-use crate::trace;
+use crate::trace::{self, debug_log};
 
 metrics::table! {
     CLOCK_REFUSED: Counter = "a3_clock_stamps_refused_total",

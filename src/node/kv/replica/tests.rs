@@ -8,10 +8,10 @@ use a3_types::{Epoch, PendingChange, TopologyChange, Version, Writer};
 
 use super::*;
 use crate::clock::NodeClock;
-use crate::kv::reply_inbox::ReplyInbox;
+use crate::shared::reply_inbox::ReplyInbox;
+use crate::shared::routing::Routing;
 use crate::testing::fakes::{FakeClock, FakePeers, FakeStore, topology};
 use crate::testing::parts::new_parts;
-use crate::topology::routing::Routing;
 
 const ME: NodeNum = NodeNum(1);
 const FROM: NodeNum = NodeNum(2);

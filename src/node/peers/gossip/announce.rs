@@ -8,7 +8,7 @@ use a3_ports::log;
 use a3_types::Member;
 
 use super::Gossip;
-use crate::report::Liveness;
+use crate::shared::directory::Liveness;
 
 /// The time between two announcements in a small cluster.
 pub(super) const ANNOUNCE_EVERY: Duration = Duration::from_secs(5);

@@ -10,7 +10,7 @@ use a3_types::NodeNum;
 use tokio::time::{Instant, sleep_until};
 
 use super::Gossip;
-use crate::report::Liveness;
+use crate::shared::directory::Liveness;
 
 /// The time between two comparisons of info versions with a random peer.
 const EXCHANGE_EVERY: Duration = Duration::from_secs(10);

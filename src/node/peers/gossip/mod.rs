@@ -34,7 +34,8 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::parts::NodeParts;
-use crate::report::{EventKind, Liveness};
+use crate::shared::directory::Liveness;
+use crate::shared::event_log::EventKind;
 
 /// A member that gossip has not reported after this many intervals counts as down.
 const UNSEEN_INTERVALS: u32 = 10;

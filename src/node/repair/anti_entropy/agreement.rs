@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use a3_types::{Agreement, ChunkState, Epoch, NodeNum};
+use a3_types::{Agreement, ChunkState, Epoch, NodeNum, PairConvergence};
 use parking_lot::Mutex;
 
 /// The state of each peer's chunks, in memory. A restart clears it. So does a new epoch, in which
@@ -49,6 +49,19 @@ impl AgreementHistory {
             equal_up_to_ms: noted.equal_up_to_ms,
         }
     }
+}
+
+/// Whether the copies on each pair of members are in sync.
+#[derive(Clone, Debug)]
+pub struct ConvergenceView {
+    pub asked: NodeNum,
+    /// Pairs that share slots, ordered by number. `Err`: why neither of the two could compare.
+    pub pairs: Vec<(NodeNum, NodeNum, Result<PairConvergence, String>)>,
+    /// Slots that are moving to other members, and are not compared meanwhile.
+    pub moving: usize,
+    /// When each member last completed a scrub, in Unix milliseconds. `None`: not since its start,
+    /// or the member did not answer.
+    pub scrubs: Vec<(NodeNum, Option<u64>)>,
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use a3_types::{Hlc, NodeNum, SlotSet};
 
 use super::task::RoundTask;
 use super::{AntiEntropy, RoundError};
-use crate::report::operations::OperationProgress;
+use crate::repair::operations::OperationProgress;
 
 impl AntiEntropy {
     /// Returns those of the shared slots in which nothing written up to that time differed. Leaves

@@ -16,7 +16,7 @@
 //! - Moving slots are left out. Their new replicas catch up by a slot transfer, and rounds compare
 //!   the slots again after the topology change.
 
-mod agreement;
+pub mod agreement;
 mod equal_check;
 mod round;
 mod scrub;
@@ -44,8 +44,9 @@ use tokio::sync::{Mutex as TurnLock, Semaphore};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::parts::NodeParts;
-use crate::report::operations::OperationProgress;
-use crate::report::{ConvergenceView, EventKind};
+use crate::repair::anti_entropy::agreement::ConvergenceView;
+use crate::repair::operations::OperationProgress;
+use crate::shared::event_log::EventKind;
 use agreement::AgreementHistory;
 use task::RoundTask;
 

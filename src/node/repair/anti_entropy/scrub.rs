@@ -31,8 +31,8 @@ use tokio::time::{Instant, sleep};
 
 use super::task::{NewestRecords, RoundTask};
 use super::{AntiEntropy, RoundError};
-use crate::report::EventKind;
-use crate::report::operations::OperationProgress;
+use crate::repair::operations::OperationProgress;
+use crate::shared::event_log::EventKind;
 
 /// How often the node checks for slots that reject writes. The first check comes this long after
 /// the start, because bootstrap and handoff go first.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use a3_types::{CompareDepth, Hlc, Key, NodeNum, Record, SlotSet};
 use parking_lot::Mutex;
 
-use crate::report::operations::OperationProgress;
+use crate::repair::operations::OperationProgress;
 
 /// The settings of one round.
 pub(super) struct RoundTask<'a> {

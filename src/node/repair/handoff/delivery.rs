@@ -16,8 +16,8 @@ use a3_types::limits::KEY_BYTES_MAX;
 use a3_types::{Key, Level, NodeNum, Slot};
 use tokio::time::Instant;
 
-use crate::kv::reply_inbox::ReplyInbox;
 use crate::parts::NodeParts;
+use crate::shared::reply_inbox::ReplyInbox;
 
 /// How many pages are in flight: while one is stored at the target, the next is read here.
 const PAGES_UNDER_WAY: usize = 2;

@@ -34,7 +34,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 use crate::parts::NodeParts;
-use crate::report::EventKind;
+use crate::shared::event_log::EventKind;
 use delivery::{DeliveryResult, HintDelivery};
 
 /// How many hints are read and sent together.

@@ -8,11 +8,11 @@ use a3_types::{
 
 use super::delivery::{HintWriteResult, fate};
 use super::*;
-use crate::peers::health::PeerHealthTable;
-use crate::report::Liveness;
+use crate::shared::directory::Liveness;
+use crate::shared::health::PeerHealthTable;
+use crate::shared::routing::Routing;
 use crate::testing::fakes::{FakeClock, FakePeers, FakeStore, topology};
 use crate::testing::parts::node_parts;
-use crate::topology::routing::Routing;
 
 const ME: NodeNum = NodeNum(1);
 const TARGET: NodeNum = NodeNum(2);

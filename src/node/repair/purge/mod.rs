@@ -35,8 +35,8 @@ use tokio::time::{Instant, sleep_until};
 use super::anti_entropy::AntiEntropy;
 use crate::kv::conditional::ConditionalWrites;
 use crate::kv::replica::Replica;
-use crate::latest::Follower;
 use crate::parts::NodeParts;
+use crate::shared::latest::Follower;
 use ages::PassedTimestamps;
 
 /// The limits of the interval between two attempts, which is an eighth of `GC_GRACE`.

@@ -31,7 +31,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
 use crate::parts::NodeParts;
-use crate::report::EventKind;
+use crate::shared::event_log::EventKind;
 
 /// Timeout of a request to the members.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);

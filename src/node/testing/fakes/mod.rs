@@ -12,7 +12,7 @@ pub(crate) use store::{Disk, FakeStore, new_disk};
 
 use a3_ports::Clock;
 
-use crate::report::event_log::EventLog;
+use crate::shared::event_log::EventLog;
 pub(crate) use a3_protocol::topology::testing::{CLUSTER, topology};
 use a3_types::Key;
 

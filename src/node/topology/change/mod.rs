@@ -33,7 +33,8 @@ use super::consensus::TopologyConsensus;
 use super::transfer::SlotTransfer;
 use crate::access::AccessTokens;
 use crate::parts::NodeParts;
-use crate::report::{ChangeView, Liveness};
+use crate::shared::directory::Liveness;
+use crate::topology::views::ChangeView;
 use progress::NoReport;
 
 /// How often the driver checks whether a change can complete.

@@ -11,7 +11,7 @@ use a3_protocol::topology::spread::Spread;
 use a3_types::{NodeNum, Slot, Topology};
 
 use super::{ChangeDriver, ChangeFailure};
-use crate::report::PlanView;
+use crate::topology::views::PlanView;
 
 impl ChangeDriver {
     /// Returns what the change would move. Starts nothing.

@@ -3,7 +3,7 @@
 use a3_types::text::counted;
 use a3_types::{CatchUpStatus, NodeNum, Topology};
 
-use crate::report::{ChangeView, MemberProgress};
+use crate::topology::views::{ChangeView, MemberProgress};
 
 /// A member's report of its progress, or the reason why there is none.
 type CatchUpReport = Result<CatchUpStatus, NoReport>;

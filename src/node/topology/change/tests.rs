@@ -16,12 +16,11 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::*;
-use crate::kv::replica::Replica;
-use crate::peers::directory::MemberDirectory;
+use crate::shared::directory::MemberDirectory;
+use crate::shared::routing::Routing;
 use crate::testing::fakes::{FakeClock, FakeStore, TestPeers, topology};
 use crate::testing::parts::node_parts;
 use crate::testing::world::Tasks;
-use crate::topology::routing::Routing;
 
 const NOW_MS: u64 = 1_700_000_000_000;
 const ONE: NodeNum = NodeNum(1);
@@ -138,7 +137,7 @@ fn driver(me: NodeNum, topology: &Arc<Topology>, wire: &Arc<Wire>, tasks: &Arc<T
     let parts = node_parts(peers, &store, &wall, tasks, Arc::clone(topology));
     tasks.spawn(Arc::clone(&parts.clock).keep_reserved(store.clone()).boxed());
     let succession = TopologyConsensus::new(&parts);
-    let rebuild = SlotTransfer::new(&parts, &Replica::new(&parts), &succession);
+    let rebuild = SlotTransfer::new(&parts, &succession, || ());
     let access = AccessTokens::new(&parts, a3_protocol::access::AccessList::default());
     let changer = ChangeDriver::new(&parts, &succession, &rebuild, &access);
     let NodeParts { routing, directory, .. } = parts;

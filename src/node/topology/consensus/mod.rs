@@ -31,7 +31,8 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::parts::NodeParts;
-use crate::report::{EventKind, Liveness};
+use crate::shared::directory::Liveness;
+use crate::shared::event_log::EventKind;
 
 /// How long a member must be down before it counts as dead, if nothing else proves it.
 pub const DOWN_FOR: Duration = Duration::from_secs(60);

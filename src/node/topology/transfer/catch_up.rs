@@ -36,7 +36,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 impl SlotTransfer {
     /// Catches up and drops slots at each new epoch, for the node's life, once it serves.
-    pub async fn follow_topology(self: Arc<Self>) {
+    pub(crate) async fn follow_topology(self: Arc<Self>) {
         let mut epoch = self.parts.routing.follow_epoch();
         loop {
             epoch.get();

@@ -170,7 +170,7 @@ impl SlotTransfer {
     ///
     /// # Errors
     /// As for [`Self::answer`].
-    pub async fn answer_compare(
+    pub(crate) async fn answer_compare(
         &self,
         epoch: Epoch,
         slot: Slot,

@@ -16,13 +16,13 @@ use tokio::time::sleep;
 
 use super::existing_rows::ExistingRows;
 use super::{FetchError, PAUSE_MS, SlotTransfer};
-use crate::report::EventKind;
+use crate::shared::event_log::EventKind;
 
 type SourceOfEach = Vec<(Slot, NodeNum)>;
 
 impl SlotTransfer {
     /// Transfers missed slots for the node's life, once it serves.
-    pub async fn follow_floors(self: Arc<Self>) {
+    pub(crate) async fn follow_floors(self: Arc<Self>) {
         let mut epoch = self.parts.routing.follow_epoch();
         loop {
             if let Some((_, sources)) = self.missed_sources() {

@@ -41,6 +41,7 @@ mod serve;
 mod tests;
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -55,9 +56,8 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::consensus::TopologyConsensus;
-use crate::kv::replica::Replica;
 use crate::parts::NodeParts;
-use crate::repair::throttle::BackgroundThrottle;
+use crate::shared::throttle::BackgroundThrottle;
 use existing_rows::ExistingRows;
 use pending::{FetchStep, PendingSlot, TransferStatus};
 
@@ -82,10 +82,10 @@ metrics::table! {
 }
 
 /// Transfers slots from other members, and serves them to others.
-#[derive(Debug)]
-pub struct SlotTransfer {
+pub(crate) struct SlotTransfer {
     parts: NodeParts,
-    replica: Arc<Replica>,
+    /// Waits until the replica has submitted all requests of older epochs.
+    drain_older_epochs: Box<dyn Fn() + Send + Sync>,
     succession: Arc<TopologyConsensus>,
     fetching: Mutex<TransferStatus>,
     meters: Metrics,
@@ -116,15 +116,21 @@ enum FetchError {
     Store(StoreError),
 }
 
+impl fmt::Debug for SlotTransfer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SlotTransfer").field("fetching", &self.fetching).finish_non_exhaustive()
+    }
+}
+
 impl SlotTransfer {
-    pub fn new(
+    pub(crate) fn new(
         parts: &NodeParts,
-        replica: &Arc<Replica>,
         succession: &Arc<TopologyConsensus>,
+        drain_older_epochs: impl Fn() + Send + Sync + 'static,
     ) -> Arc<Self> {
         Arc::new(Self {
             parts: parts.clone(),
-            replica: Arc::clone(replica),
+            drain_older_epochs: Box::new(drain_older_epochs),
             succession: Arc::clone(succession),
             fetching: Mutex::default(),
             meters: Metrics::new(),
@@ -132,7 +138,7 @@ impl SlotTransfer {
     }
 
     /// Returns what the rebuild waits for, as text for people. `None` if there is no rebuild.
-    pub fn waiting(&self) -> Option<String> {
+    pub(crate) fn waiting(&self) -> Option<String> {
         self.parts.routing.is_rebuilding().then(|| {
             let TransferStatus { slots, done, stuck, .. } = &*self.fetching.lock();
             let stuck = stuck.as_ref().map_or_else(String::new, |stuck| format!("; {stuck}"));
@@ -144,7 +150,7 @@ impl SlotTransfer {
     ///
     /// # Errors
     /// The store failed. The transferred rows stay, and the next start continues.
-    pub async fn run(&self) -> Result<(), StoreError> {
+    pub(crate) async fn run(&self) -> Result<(), StoreError> {
         if !self.parts.routing.is_rebuilding() {
             return Ok(());
         }

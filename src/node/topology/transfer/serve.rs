@@ -14,7 +14,7 @@ impl SlotTransfer {
     ///
     /// # Errors
     /// `Refused` if this member has no topology or is being rebuilt.
-    pub async fn answer_catch_up(&self, epoch: Epoch) -> Result<PeerReply, PeerError> {
+    pub(crate) async fn answer_catch_up(&self, epoch: Epoch) -> Result<PeerReply, PeerError> {
         let ring = self.parts.routing.ring().ok_or_else(|| refused("it has no topology".into()))?;
         if ring.epoch() != epoch {
             return Ok(PeerReply::WrongEpoch { epoch: ring.epoch() });
@@ -34,7 +34,7 @@ impl SlotTransfer {
     ///
     /// # Errors
     /// `Refused` if this node may lack writes that it acknowledged. Nothing was sent.
-    pub async fn answer(
+    pub(crate) async fn answer(
         &self,
         epoch: Epoch,
         slot: Slot,
@@ -66,7 +66,7 @@ impl SlotTransfer {
     ///
     /// # Errors
     /// As [`Self::answer`].
-    pub async fn answer_results(
+    pub(crate) async fn answer_results(
         &self,
         epoch: Epoch,
         slot: Slot,
@@ -112,7 +112,7 @@ impl SlotTransfer {
     /// Waits until every request that was accepted under an older epoch is on disk. They are queued
     /// already, and the store commits them before the topology that is saved here.
     pub(super) async fn let_in_is_on_disk(&self, ring: &Ring) -> Result<(), PeerError> {
-        self.replica.drain_older_epochs();
+        (self.drain_older_epochs)();
         let topology = Arc::clone(ring.topology());
         self.parts.store.save_topology(topology).await.map_err(|e| refused(e.to_string()))
     }

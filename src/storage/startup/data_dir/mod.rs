@@ -29,12 +29,13 @@ use std::path::{Path, PathBuf};
 
 use a3_ports::{Entropy, log, metrics};
 use a3_types::{Identity, InstanceId, NodeNum};
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 use rustix::fs::Mode;
 use serde::{Deserialize, Serialize};
 
-use crate::files::sync_directory;
-use crate::{OpenError, backup, room};
+use crate::database::files::sync_directory;
+use crate::{OpenError, room};
 
 metrics::table! {
     pub(crate) STORE_SET_ASIDE: Counter = "a3_store_set_aside_total",
@@ -169,7 +170,7 @@ impl DataDir {
             let reason = "a restore into this directory did not finish; run a3 restore again, or empty the directory";
             return Err(OpenError::Identity { path, reason: reason.to_owned() });
         }
-        backup::sweep(&self.backup());
+        sweep(&self.backup());
         let has_database = has_bytes(&self.database()).map_err(failed)?;
         let IdentityFile { mut identity, marks } = match fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes)
@@ -349,6 +350,20 @@ fn restrict_permissions(dir: &Path) {
 
 fn fresh(node: NodeNum, entropy: &dyn Entropy) -> Identity {
     Identity::fresh(node, InstanceId(entropy.uuid()))
+}
+
+/// Deletes a copy, and the journal that SQLite may have left beside it.
+pub(crate) fn sweep(copy: &Path) {
+    let mut journal = copy.as_os_str().to_owned();
+    journal.push("-journal");
+    for path in [copy, Path::new(&journal)] {
+        match fs::remove_file(path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                log::warn!(%error, path = %path.display(), "cannot delete the remains of a backup");
+            }
+            _ => {}
+        }
+    }
 }
 
 #[cfg(test)]

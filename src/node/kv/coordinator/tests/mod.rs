@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use super::*;
 use crate::clock::NodeClock;
 use crate::kv::request::{Get, NewContent, Outcome, Put, Ttl};
-use crate::peers::health::PeerHealthTable;
+use crate::shared::health::PeerHealthTable;
 use crate::testing::fakes::{FakeClock, FakeStore, TestPeers, journal, topology};
 use crate::testing::parts::node_parts;
 use crate::testing::world::Tasks;

@@ -11,10 +11,10 @@ use uuid::Uuid;
 
 use super::*;
 use crate::Options;
+use crate::shared::routing::Routing;
 use crate::testing::fakes::{Disk, FakeClock, FakeStore, new_disk};
 use crate::testing::parts::{new_parts, options};
 use crate::testing::world::{Host, Network, NetworkPeers, Seeded, Tasks};
-use crate::topology::routing::Routing;
 
 struct Node {
     address: String,

@@ -8,9 +8,9 @@ use a3_types::{Key, Leaf, NodeNum, Record, Slot};
 use tokio::time::Instant;
 
 use super::Round;
-use crate::kv::reply_inbox::ReplyInbox;
 use crate::repair::anti_entropy::RoundError;
 use crate::repair::anti_entropy::write_result::{RepairWriteResult, RetryBackoff, fate};
+use crate::shared::reply_inbox::ReplyInbox;
 
 /// How long the writes of one window may take.
 const WRITE_DEADLINE: Duration = Duration::from_secs(10);

@@ -21,7 +21,7 @@ use crate::repair::anti_entropy::task::RoundTask;
 use crate::repair::anti_entropy::write_result::{RetryBackoff, wrong_kind};
 use crate::repair::anti_entropy::{AntiEntropy, RoundError};
 use crate::repair::expiry;
-use crate::repair::throttle::BackgroundThrottle;
+use crate::shared::throttle::BackgroundThrottle;
 
 /// Timeout of a request to the peer. Listing a slot of ten million keys takes a tenth of a second.
 const ASK_DEADLINE: Duration = Duration::from_secs(20);

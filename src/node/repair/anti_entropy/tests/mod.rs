@@ -17,10 +17,10 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
 use super::*;
-use crate::report::Liveness;
+use crate::shared::directory::Liveness;
+use crate::shared::routing::Routing;
 use crate::testing::fakes::{FakeClock, FakeStore, TestPeers, key, topology};
 use crate::testing::parts::node_parts;
-use crate::topology::routing::Routing;
 
 const NOW_MS: u64 = 1_700_000_000_000;
 

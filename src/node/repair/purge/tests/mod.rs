@@ -1,5 +1,6 @@
 //! Several drivers over stores in memory, connected without a network. Node 1 raises all floors.
 
+use a3_ports::{HintStore, RecordStore};
 mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,7 +8,7 @@ use std::sync::OnceLock;
 
 use a3_ports::testing::ModelStore;
 use a3_ports::{
-    Destination, Hint, Refusal, ReplicaCall, ReplicaReply, ReplicaRequest, ReplyTo, Spawn, Store,
+    Destination, Hint, Refusal, ReplicaCall, ReplicaReply, ReplicaRequest, ReplyTo, Spawn,
 };
 use a3_protocol::topology::ring::Ring;
 use a3_types::{
@@ -21,7 +22,7 @@ use super::*;
 use crate::Options;
 use crate::clock::NodeClock;
 use crate::kv::coordinator::Coordinator;
-use crate::report::Liveness;
+use crate::shared::directory::Liveness;
 use crate::testing::fakes::{FakeClock, FakeStore, TestPeers, key, topology};
 use crate::testing::parts::{node_parts, options};
 use crate::testing::world::Tasks;

@@ -1,6 +1,7 @@
 //! Each test shows a loss, or a deleted value that comes back, without one rule of
 //! `protocol::repair::purge`.
 
+use a3_ports::HintStore;
 use a3_types::{Accepted, Ballot, Condition, EntityTags, IdempotencyHistory, IdempotencyId, OpId};
 
 use super::*;

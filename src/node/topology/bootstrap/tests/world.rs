@@ -9,11 +9,11 @@ use tokio::task::JoinHandle;
 
 use super::super::*;
 use crate::Options;
+use crate::shared::routing::Routing;
 use crate::testing::fakes::{Disk, FakeClock, FakeStore, new_disk};
 use crate::testing::parts::{new_parts, options};
 use crate::testing::world::{Host, Network, NetworkPeers, Seeded};
 use crate::topology::consensus::LIVES;
-use crate::topology::routing::Routing;
 
 /// The time of each node's clock.
 pub(super) const FOUNDED_MS: u64 = 1_700_000_000_000;

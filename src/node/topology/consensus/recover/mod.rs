@@ -20,7 +20,9 @@ use a3_types::{Epoch, InstanceId, Member, NodeNum, Topology};
 use futures_util::future::join_all;
 
 use super::{DOWN_FOR, TopologyConsensus};
-use crate::report::{EventKind, FoundMember, Liveness, RecoveryView};
+use crate::shared::directory::Liveness;
+use crate::shared::event_log::EventKind;
+use crate::topology::views::{FoundMember, RecoveryView};
 
 /// Why the cluster was not recovered. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

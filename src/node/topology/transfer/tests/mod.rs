@@ -13,9 +13,10 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
 use super::*;
+use crate::Replica;
+use crate::shared::routing::Routing;
 use crate::testing::fakes::{FakeClock, FakeStore, TestPeers, key, topology};
 use crate::testing::parts::node_parts;
-use crate::topology::routing::Routing;
 
 const NOW_MS: u64 = 1_700_000_000_000;
 
@@ -97,7 +98,7 @@ fn node(
     let (wall, topology) = (FakeClock::at(NOW_MS), topology(1, members, members as u8));
     let parts = node_parts(peers, store, &wall, &Arc::default(), topology);
     let (replica, succession) = (Replica::new(&parts), TopologyConsensus::new(&parts));
-    (SlotTransfer::new(&parts, &replica, &succession), parts.routing)
+    (SlotTransfer::new(&parts, &succession, move || replica.drain_older_epochs()), parts.routing)
 }
 
 fn page(entries: Vec<SlotEntry>) -> Result<PeerReply, PeerError> {

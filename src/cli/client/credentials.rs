@@ -1,0 +1,135 @@
+//! The access token that commands send: the one in `A3_TOKEN`, or one that `CLUSTER_CA` signs.
+//!
+//! The file of the CA permits everything anyway. So a command on the machine of a node needs only
+//! the setting of the node. With this setting, a command always uses TLS. Otherwise another program
+//! could listen on the port of a stopped node, and get a token.
+
+use std::path::{Path, PathBuf};
+use std::sync::{LazyLock, OnceLock};
+
+use a3_ports::{Clock as _, Entropy as _};
+use a3_types::{AccessId, AccessToken};
+use hyper::Uri;
+use hyper::header::HeaderValue;
+
+use super::host::HTTPS;
+use crate::cli::CliError;
+use crate::config::is_loopback;
+use crate::security::ClusterCa;
+use crate::system::{SystemClock, SystemEntropy};
+
+/// The CA in the directory of a secured development cluster. The cluster stays secured as long as
+/// it has this file.
+pub(in crate::cli) const DEV_CA_FILE: &str = "cluster.pem";
+/// The CA of the development cluster that this process uses, if it uses one.
+static DEV_CA: OnceLock<Option<PathBuf>> = OnceLock::new();
+
+/// Makes this process use the CA of the development cluster in this directory, or none if the
+/// cluster is open. `CLUSTER_CA` and `A3_TOKEN` then have no effect.
+pub(in crate::cli) fn use_dev_cluster(dir: &Path) {
+    let file = Some(dir.join(DEV_CA_FILE)).filter(|file| file.exists());
+    // Only the first call counts. A process uses one cluster.
+    let _ = DEV_CA.set(file);
+}
+
+/// Returns the URL of an address, without a path.
+///
+/// # Errors
+/// The file in `CLUSTER_CA` is unusable.
+pub(in crate::cli) fn url(address: &str) -> Result<String, CliError> {
+    Ok(match cluster_ca()? {
+        _ if address.starts_with(HTTPS) => address.to_owned(),
+        Some(_) => format!("{HTTPS}{address}"),
+        None => format!("http://{address}"),
+    })
+}
+
+/// Returns the value of `Authorization` for a request to this URL. `None` if there is no token, or
+/// if strangers could read it on its way.
+///
+/// # Errors
+/// The file in `CLUSTER_CA` is unusable, or `A3_TOKEN` is no token.
+pub(in crate::cli) fn authorization(url: &str) -> Result<Option<HeaderValue>, CliError> {
+    if !url.starts_with(HTTPS) && !is_on_this_machine(url) {
+        return Ok(None);
+    }
+    let Some(token) = token()? else { return Ok(None) };
+    let header = HeaderValue::try_from(format!("Bearer {token}"));
+    let mut header = header
+        .map_err(|_| CliError::Configuration("A3_TOKEN is not a valid access token".to_owned()))?;
+    header.set_sensitive(true);
+    Ok(Some(header))
+}
+
+fn is_on_this_machine(url: &str) -> bool {
+    let uri = url.parse::<Uri>().ok();
+    let host = uri.as_ref().and_then(Uri::host).unwrap_or_default();
+    is_loopback(host.trim_matches(['[', ']']))
+}
+
+/// Returns the CA in `CLUSTER_CA`.
+///
+/// # Errors
+/// The file is unusable.
+pub(in crate::cli) fn cluster_ca() -> Result<Option<&'static ClusterCa>, CliError> {
+    static CA: LazyLock<Result<Option<ClusterCa>, String>> = LazyLock::new(|| {
+        let given = || variable("CLUSTER_CA").map(PathBuf::from);
+        let Some(file) = DEV_CA.get().cloned().unwrap_or_else(given) else { return Ok(None) };
+        let ca = ClusterCa::load(&file);
+        ca.map(Some).map_err(|error| format!("CLUSTER_CA is {}, but {error}", file.display()))
+    });
+    CA.as_ref().map(Option::as_ref).map_err(|error| CliError::Configuration(error.clone()))
+}
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|text| !text.is_empty())
+}
+
+/// Returns the token that commands send.
+///
+/// # Errors
+/// The file in `CLUSTER_CA` is unusable.
+fn token() -> Result<Option<&'static str>, CliError> {
+    static TOKEN: OnceLock<Option<String>> = OnceLock::new();
+    let signed = cluster_ca()?.map(|ca| || ca.tokens().sign(&own_token()));
+    let token = TOKEN.get_or_init(|| {
+        given_token().map(|token| token.trim().to_owned()).or_else(|| signed.map(|sign| sign()))
+    });
+    Ok(token.as_deref())
+}
+
+fn given_token() -> Option<String> {
+    variable("A3_TOKEN").filter(|_| DEV_CA.get().is_none())
+}
+
+pub(in crate::cli) fn own_token() -> AccessToken {
+    let id = AccessId::of(SystemEntropy::default().uuid());
+    AccessToken::of_command(id, SystemClock.wall_ms() / 1000)
+}
+
+/// Returns why a node may have rejected this command for its token, and what to do.
+pub(in crate::cli) fn advice() -> &'static str {
+    match (given_token(), cluster_ca()) {
+        (Some(_), Ok(Some(_))) => "the token is from A3_TOKEN; unset it to use CLUSTER_CA",
+        (Some(_), _) => "the token is from A3_TOKEN; ask an administrator for a new one",
+        (None, Ok(Some(_))) => {
+            "the token was signed with CLUSTER_CA; check that file and the clock"
+        }
+        (None, _) => "set CLUSTER_CA to the file of the cluster's CA, or A3_TOKEN to a token",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn token_is_sent_only_where_nobody_can_read_it() {
+        for address in ["localhost:8001", "127.0.0.1:8001", "[::1]:8001"] {
+            assert!(is_on_this_machine(&format!("http://{address}")), "{address}");
+        }
+        for address in ["10.0.0.1:8001", "localhost.example.com:8001", "n1:8001", "[fd00::1]:1"] {
+            assert!(!is_on_this_machine(&format!("http://{address}")), "{address}");
+        }
+    }
+}

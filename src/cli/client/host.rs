@@ -1,0 +1,274 @@
+//! `--host` and `--timeout`: the nodes that a command may ask, and how long it waits for them.
+
+use std::fmt;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use a3_types::limits::MEMBERS_MAX;
+use clap::{ArgMatches, Args, Command, FromArgMatches};
+use hyper::Uri;
+use parking_lot::Mutex;
+
+use crate::cli::arguments::{NodeArg, duration};
+
+/// The beginning of an address with TLS.
+pub(in crate::cli) const HTTPS: &str = "https://";
+/// The address of a command without `--host`.
+pub(in crate::cli) const DEFAULT_ADDRESS: &str = "127.0.0.1:8001";
+/// Completes the error for text that is no address.
+const FORMS: &str = "must be host:port, a URL, a port such as 8002, or a node such as n2";
+
+/// The nodes that a command sends its requests to: one address, or several that are tried in turn.
+///
+/// Clones share the address in use.
+#[derive(Clone, Debug)]
+pub(in crate::cli) struct Host {
+    /// Each address as `host:port` or `https://host:port`, or the name of a node of `a3 dev`. The
+    /// path at which a proxy serves the node may follow the port.
+    addresses: Vec<String>,
+    /// Whether the user named no node. If the default address belongs to `a3 dev`, its other nodes
+    /// may then be asked.
+    is_default: bool,
+    in_use: Arc<Mutex<Option<String>>>,
+    timeout: Option<Duration>,
+}
+
+impl Host {
+    /// Returns the host with this address, `host:port`.
+    pub(in crate::cli) fn of(address: String) -> Self {
+        Self { addresses: vec![address], is_default: false, in_use: Arc::default(), timeout: None }
+    }
+
+    pub(in crate::cli) fn is_default(&self) -> bool {
+        self.is_default
+    }
+
+    /// Returns the host for a question about one node, which no other node of `a3 dev` can answer.
+    pub(in crate::cli) fn without_other_dev_nodes(self) -> Self {
+        Self { is_default: false, ..self }
+    }
+
+    /// Whether the address in use has a path. The members' own addresses are then likely to be
+    /// unreachable from here.
+    pub(in crate::cli) fn is_proxy(&self) -> bool {
+        self.in_use().is_some_and(|address| !split_path(&address).1.is_empty())
+    }
+
+    /// Returns the host at the address of another member. It uses TLS if this one does.
+    ///
+    /// # Errors
+    /// The address is invalid.
+    pub(in crate::cli) fn beside(&self, address: &str) -> Result<Self, String> {
+        let has_tls = self.addresses.iter().any(|address| address.starts_with(HTTPS));
+        format!("{}{address}", if has_tls { HTTPS } else { "" }).parse()
+    }
+
+    pub(in crate::cli) fn addresses(&self) -> &[String] {
+        &self.addresses
+    }
+
+    /// Returns the address that the requests go to, once it has been chosen.
+    pub(in crate::cli) fn in_use(&self) -> Option<String> {
+        self.in_use.lock().clone()
+    }
+
+    /// Sets the address for the next requests. With `None`, the next request chooses one.
+    pub(in crate::cli) fn set_in_use(&self, address: Option<String>) {
+        *self.in_use.lock() = address;
+    }
+
+    /// Returns the time of `--timeout`.
+    pub(in crate::cli) fn timeout(&self) -> Option<Duration> {
+        self.timeout
+    }
+}
+
+impl Default for Host {
+    fn default() -> Self {
+        Self { is_default: true, ..Self::of(DEFAULT_ADDRESS.to_owned()) }
+    }
+}
+
+impl PartialEq for Host {
+    fn eq(&self, other: &Self) -> bool {
+        self.addresses == other.addresses
+    }
+}
+
+impl fmt::Display for Host {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.in_use().unwrap_or_else(|| self.addresses.join(",")))
+    }
+}
+
+impl FromStr for Host {
+    type Err = String;
+
+    /// Parses a list of addresses with commas between them.
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let given = text.split(',').map(str::trim).filter(|address| !address.is_empty());
+        let addresses: Vec<String> = given.map(address).collect::<Result<_, _>>()?;
+        if addresses.is_empty() {
+            return Err(FORMS.into());
+        }
+        Ok(Self { addresses, is_default: false, in_use: Arc::default(), timeout: None })
+    }
+}
+
+/// Parses `http://host:port/path` or `https://host:port/path`. The scheme, the port and the path
+/// are optional. A number is a node of `a3 dev` if it can be one, otherwise a port of this machine.
+fn address(text: &str) -> Result<String, String> {
+    if dev_node(text).is_some() {
+        return Ok(text.to_owned());
+    }
+    if let Ok(node @ 1..=MEMBERS_MAX) = text.parse() {
+        return Ok(format!("n{node}"));
+    }
+    let (scheme, rest, usual_port) = match text.strip_prefix(HTTPS) {
+        Some(rest) => (HTTPS, rest, "443"),
+        None => ("", text.strip_prefix("http://").unwrap_or(text), "80"),
+    };
+    if rest.contains("://") {
+        return Err("only http:// and https:// are supported".into());
+    }
+    if rest.contains(['?', '#']) {
+        return Err("the URL must not have a query or a fragment".into());
+    }
+    let uri: Uri = format!("http://{rest}").parse().map_err(|_| FORMS.to_owned())?;
+    let authority = uri.authority().filter(|found| !found.as_str().contains('@')).ok_or(FORMS)?;
+    let name = authority.host();
+    let (name, port) = match authority.as_str()[name.len()..].strip_prefix(':') {
+        Some(port) if name.is_empty() => ("127.0.0.1", port),
+        Some(port) => (name, port),
+        // The system would read the number as an IP address.
+        None if name.bytes().all(|byte| byte.is_ascii_digit()) => ("127.0.0.1", name),
+        None => (name, usual_port),
+    };
+    let Ok(port @ 1..=u16::MAX) = port.parse() else {
+        return Err("the port must be a number from 1 to 65535".into());
+    };
+    Ok(format!("{scheme}{name}:{port}{}", uri.path().trim_end_matches('/')))
+}
+
+/// Splits an address or a URL before its path, which may be empty.
+pub(in crate::cli) fn split_path(address: &str) -> (&str, &str) {
+    let start = address.find("://").map_or(0, |at| at + "://".len());
+    address.split_at(address[start..].find('/').map_or(address.len(), |at| start + at))
+}
+
+/// Returns the number of a node if the address is a name such as `n2`.
+pub(in crate::cli) fn dev_node(address: &str) -> Option<u16> {
+    let node = address.strip_prefix('n').and_then(|_| address.parse::<NodeArg>().ok())?;
+    Some(node.0)
+}
+
+/// The node that a command queries.
+#[derive(Clone, Debug)]
+pub(in crate::cli) struct HostArgs {
+    pub(in crate::cli) host: Host,
+}
+
+/// The options behind [`HostArgs`].
+#[derive(Debug, Args)]
+struct HostOptions {
+    /// Node to query: host:port, a URL, a port of this machine, or a node of `a3 dev` such as n2.
+    /// Of several, the first one that is ready is used [default: 127.0.0.1:8001, or another node of
+    /// the `a3 dev` that has this address].
+    #[arg(long, global = true, env = "A3_HOST", value_name = "HOST,...")]
+    host: Option<Host>,
+    /// Timeout of each request, such as 500ms [default: the node's REQUEST_TIMEOUT]. A node that
+    /// does not respond at all is given up a second later.
+    #[arg(long, global = true, value_name = "TIME", value_parser = duration)]
+    timeout: Option<Duration>,
+}
+
+impl From<HostOptions> for HostArgs {
+    fn from(options: HostOptions) -> Self {
+        Self { host: Host { timeout: options.timeout, ..options.host.unwrap_or_default() } }
+    }
+}
+
+impl Args for HostArgs {
+    fn augment_args(command: Command) -> Command {
+        HostOptions::augment_args(command)
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        HostOptions::augment_args_for_update(command)
+    }
+}
+
+impl FromArgMatches for HostArgs {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        HostOptions::from_arg_matches(matches).map(Self::from)
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        asked: HostArgs,
+    }
+
+    #[test]
+    fn host_parses_with_and_without_scheme() {
+        let host = |text: &str| text.parse::<Host>().map(|h| h.to_string());
+        assert_eq!(host("http://127.0.0.1:8001/"), Ok("127.0.0.1:8001".into()));
+        assert_eq!(host("n1:8001"), Ok("n1:8001".into()));
+        assert_eq!(host("[::1]:8001"), Ok("[::1]:8001".into()));
+        assert_eq!(host("kv"), Ok("kv:80".into()));
+        assert_eq!(host("n2"), Ok("n2".into()), "a node of `a3 dev`");
+        assert_eq!(host("https://n1:8001/"), Ok("https://n1:8001".into()));
+        assert_eq!(host("https://kv"), Ok("https://kv:443".into()));
+        let beside = |text: &str| text.parse::<Host>().unwrap().beside("n2:1").unwrap().to_string();
+        assert_eq!([beside("n1:1"), beside("https://n1:1")], ["n2:1", "https://n2:1"]);
+        assert_eq!(host("n1:1, http://b:2,"), Ok("n1:1,b:2".into()));
+        for bad in ["", ",", "ftp://n1", "a b:1", "u@n1:1", "a:1,/", "a:x", "a:65536", "a/b?c"] {
+            assert!(host(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn number_is_a_node_or_a_port() {
+        assert_eq!([address("2"), address("256")], [Ok("n2".into()), Ok("n256".into())]);
+        for port in ["8002", ":8002", "http://8002/"] {
+            assert_eq!(address(port), Ok("127.0.0.1:8002".into()), "{port}");
+        }
+        assert_eq!(address(":80"), Ok("127.0.0.1:80".into()));
+        assert!(address("0").is_err() && address("80020").is_err());
+    }
+
+    #[test]
+    fn path_of_a_proxy_follows_the_port() {
+        for (text, parts) in [
+            ("http://proxy/a3/", ("proxy:80", "/a3")),
+            ("https://[::1]/stores/a%203", ("https://[::1]:443", "/stores/a%203")),
+            ("https://proxy:1//", ("https://proxy:1", "")),
+        ] {
+            assert_eq!(split_path(&address(text).unwrap()), parts);
+        }
+    }
+
+    #[test]
+    fn host_has_the_timeout_and_shows_the_address_in_use() {
+        let line = Line::parse_from(["a3", "--host", "a:1,b:2", "--timeout", "5s"]);
+        let host = line.asked.host;
+        assert_eq!(host.timeout(), Some(Duration::from_secs(5)));
+        assert_eq!((host.to_string(), host.addresses().len()), ("a:1,b:2".into(), 2));
+        host.clone().set_in_use(Some("b:2".into()));
+        assert_eq!(host.to_string(), "b:2");
+        assert!(Line::try_parse_from(["a3", "--timeout", "5"]).is_err());
+    }
+}

@@ -1,0 +1,132 @@
+//! The requests that a running `a3 dev` takes, from commands and from the console.
+//!
+//! Invariant: no request contains a command line, because a page may send each of them.
+
+use std::time::Duration;
+
+use a3_protocol::faults::FaultName;
+use a3_types::units::show_duration;
+use a3_types::{DiskFault, NodeNum};
+use serde::{Deserialize, Serialize};
+
+/// A request. Its reply is the state after it, unless its description names another one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "do", rename_all = "kebab-case", deny_unknown_fields)]
+pub(in crate::cli) enum ControlRequest {
+    /// Changes nothing.
+    Ls,
+    /// Adds a node and starts it.
+    Add { zone: Option<String>, weight: Option<u32> },
+    /// Starts a stopped node, or resumes a paused one.
+    Start { node: u16 },
+    /// Sends SIGTERM.
+    Stop { node: u16 },
+    /// Sends SIGKILL.
+    Kill { node: u16 },
+    /// Sends SIGSTOP.
+    Pause { node: u16 },
+    /// Cuts the links of a node to some others, or to all.
+    Cut {
+        node: u16,
+        #[serde(default)]
+        from: Vec<u16>,
+    },
+    /// Delays each message to or from a node.
+    Slow { node: u16, ms: u64 },
+    /// Sets the clock of a node ahead, or back.
+    Clock { node: u16, ms: i64 },
+    /// Gives the disk of a node a fault, or ends it.
+    Disk { node: u16, fault: Option<DiskFault> },
+    /// Ends all faults, those of one node, or the cuts between this node and some others.
+    Heal {
+        node: Option<u16>,
+        #[serde(default)]
+        from: Vec<u16>,
+    },
+    /// Starts the clients from zero, or stops them.
+    Load { on: bool, interval_ms: Option<u64>, timeout_ms: Option<u64> },
+    /// Returns the built-in lessons.
+    Lessons,
+    /// Returns the glossary.
+    Words,
+    /// Starts a step of a built-in lesson. Lessons count from 1, and steps from 0.
+    Step { lesson: usize, step: usize },
+    /// Starts to change the cluster into the one that lessons need.
+    Setup,
+    /// Returns the last step that was started, with its result once it has ended.
+    StepResult,
+}
+
+impl ControlRequest {
+    /// Returns the words of the command, if this is a fault or changes the nodes.
+    pub(in crate::cli) fn words(&self) -> Option<String> {
+        let links = |word: &str, node: &u16, from: &[u16]| {
+            let others: Vec<String> = from.iter().map(|other| format!("n{other}")).collect();
+            format!("{word} n{node} {}", others.join(",")).trim_end().to_owned()
+        };
+        Some(match self {
+            Self::Add { .. } => "add".into(),
+            Self::Start { node } => format!("start n{node}"),
+            Self::Stop { node } => format!("stop n{node}"),
+            Self::Kill { node } => format!("kill n{node}"),
+            Self::Pause { node } => format!("pause n{node}"),
+            Self::Cut { node, from } => links("cut", node, from),
+            Self::Slow { node, ms } => FaultName::Slow(NodeNum(*node), *ms).to_string(),
+            Self::Clock { node, ms } => FaultName::Clock(NodeNum(*node), *ms).to_string(),
+            Self::Disk { node, fault: Some(fault) } => {
+                FaultName::Disk(NodeNum(*node), *fault).to_string()
+            }
+            Self::Disk { node, fault: None } => format!("heal n{node}"),
+            Self::Heal { node: None, .. } => "heal".into(),
+            Self::Heal { node: Some(node), from } => links("heal", node, from),
+            _ => return None,
+        })
+    }
+
+    /// Describes what is true once the request has its effect.
+    pub(in crate::cli) fn effect(&self) -> String {
+        let time = |ms: u64| show_duration(Duration::from_millis(ms));
+        let names = |nodes: &[u16]| {
+            nodes.iter().map(|node| format!("n{node}")).collect::<Vec<_>>().join(" and ")
+        };
+        match self {
+            Self::Ls | Self::Lessons | Self::Words | Self::StepResult => String::new(),
+            Self::Step { lesson, step } => {
+                format!("running step {} of lesson {lesson}", step.saturating_add(1))
+            }
+            Self::Setup => "changing the cluster for the lessons".into(),
+            Self::Add { .. } => "a node was added".into(),
+            Self::Start { node } => format!("n{node} is running"),
+            Self::Stop { node } => format!("n{node} has stopped"),
+            Self::Kill { node } => format!("n{node} was killed"),
+            Self::Pause { node } => format!("n{node} is paused"),
+            Self::Cut { node, from } if from.is_empty() => {
+                format!("n{node} is cut off from all other nodes")
+            }
+            Self::Cut { node, from } => format!("n{node} is cut off from {}", names(from)),
+            Self::Slow { node, ms: 0 } => format!("n{node} is no longer slow"),
+            Self::Slow { node, ms } => {
+                format!("messages to and from n{node} take {} longer", time(*ms))
+            }
+            Self::Clock { node, ms: 0 } => format!("the clock of n{node} is right"),
+            Self::Clock { node, ms } => {
+                let side = if *ms < 0 { "behind" } else { "ahead" };
+                format!("the clock of n{node} is {} {side}", time(ms.unsigned_abs()))
+            }
+            Self::Disk { node, fault } => match fault {
+                Some(DiskFault::Full) => format!("the disk of n{node} is full"),
+                Some(DiskFault::Frozen) => format!("the disk of n{node} finishes no more writes"),
+                None => format!("the disk of n{node} works again"),
+            },
+            Self::Load { on: true, .. } => "the clients have started, and count from zero".into(),
+            Self::Load { on: false, .. } => "the clients have stopped".into(),
+            Self::Heal { node: None, .. } => "all faults are healed".into(),
+            Self::Heal { node: Some(node), from } if from.is_empty() => {
+                format!("the faults of n{node} are healed")
+            }
+            Self::Heal { node: Some(node), from } => {
+                format!("n{node} can reach {} again", names(from))
+            }
+        }
+    }
+}

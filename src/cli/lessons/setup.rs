@@ -1,0 +1,120 @@
+//! The cluster that lessons need, and the changes that turn another cluster into it.
+
+use a3_types::NodeNum;
+
+use crate::rest::NodeName;
+use crate::rest::cluster::RingBody;
+
+/// Lessons begin with the nodes up to this number. Each of them has a copy of every key.
+pub(in crate::cli) const NODES: u16 = 3;
+pub(in crate::cli) const NEEDS: &str = "the nodes n1, n2 and n3, and three copies of each key";
+
+/// A change that a cluster needs before a lesson.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::cli) enum SetupChange {
+    Add(NodeNum),
+    /// Changes from this number of copies to three.
+    Copies(u8),
+    Remove(NodeName),
+}
+
+impl SetupChange {
+    /// Returns what follows "this cluster" in a sentence that says why the change is needed.
+    pub(in crate::cli) fn reason(&self) -> String {
+        match self {
+            Self::Add(node) => format!("has no {node}"),
+            Self::Copies(1) => "keeps one copy".to_owned(),
+            Self::Copies(2) => "keeps two copies".to_owned(),
+            Self::Copies(copies) => format!("keeps {copies} copies"),
+            Self::Remove(node) => format!("also has {node}"),
+        }
+    }
+
+    /// Returns what follows "Enter" in a prompt.
+    pub(in crate::cli) fn action(&self) -> String {
+        match self {
+            Self::Add(node) => format!("adds {node}"),
+            Self::Copies(_) => "changes it to three copies".to_owned(),
+            Self::Remove(node) => format!("removes {node}"),
+        }
+    }
+
+    pub(in crate::cli) fn command(&self) -> String {
+        match self {
+            Self::Add(_) => "a3 dev add".to_owned(),
+            Self::Copies(_) => format!("a3 replication-factor {NODES} --yes --wait"),
+            Self::Remove(node) => format!("a3 leave {node} --yes --wait"),
+        }
+    }
+}
+
+/// Describes several changes as a list for a sentence.
+pub(in crate::cli) fn listed(changes: &[SetupChange], part: fn(&SetupChange) -> String) -> String {
+    match &changes.iter().map(part).collect::<Vec<_>>()[..] {
+        [others @ .., last] if !others.is_empty() => format!("{} and {last}", others.join(", ")),
+        parts => parts.concat(),
+    }
+}
+
+/// Returns the changes that a cluster needs, in their order. `last_node` is the highest number that
+/// `a3 dev` has given to a node.
+///
+/// # Errors
+/// Why no change can help, and what to do instead.
+pub(in crate::cli) fn changes(ring: &RingBody, last_node: u16) -> Result<Vec<SetupChange>, String> {
+    if ring.moving.is_some() {
+        return Err("the cluster is still changing. To wait for that, run: a3 change --wait".into());
+    }
+    let members = || ring.members.iter().map(|member| member.node.clone());
+    let wanted = || (1..=NODES).map(NodeNum);
+    let mut changes = Vec::new();
+    for node in wanted().filter(|node| members().all(|member| member != (*node).into())) {
+        if node.0 <= last_node {
+            return Err(has_left(node.0));
+        }
+        changes.push(SetupChange::Add(node));
+    }
+    // The copies come before the removals, as no member can leave while each one must have a copy.
+    if u16::from(ring.rf) != NODES {
+        changes.push(SetupChange::Copies(ring.rf));
+    }
+    let extra = members().filter(|member| wanted().all(|node| *member != node.into()));
+    changes.extend(extra.map(SetupChange::Remove));
+    Ok(changes)
+}
+
+/// Returns the advice for a cluster without one of the first nodes. `a3 dev` reuses no number.
+pub(in crate::cli) fn has_left(node: u16) -> String {
+    format!("this cluster has no n{node}. Stop it with Ctrl-C, and a3 learn starts a new one")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn actions(rf: u8, nodes: &[&str], last_node: u16) -> Result<String, String> {
+        let members: Vec<_> = nodes.iter().map(|node| json!({ "node": node })).collect();
+        let ring = serde_json::from_value(json!({ "rf": rf, "members": members })).unwrap();
+        changes(&ring, last_node).map(|changes| listed(&changes, SetupChange::action))
+    }
+
+    #[test]
+    fn nodes_are_added_before_the_copies_change_and_removed_after() {
+        assert_eq!(actions(3, &["n1", "n2", "n3"], 4).unwrap(), "");
+        assert_eq!(
+            actions(2, &["n1"], 1).unwrap(),
+            "adds n2, adds n3 and changes it to three copies"
+        );
+        assert_eq!(
+            actions(4, &["n1", "n2", "n3", "n5"], 5).unwrap(),
+            "changes it to three copies and removes n5"
+        );
+    }
+
+    #[test]
+    fn node_that_has_left_cannot_be_added_again() {
+        assert!(actions(3, &["n1", "n3", "n4"], 4).unwrap_err().contains("has no n2"));
+    }
+}

@@ -1,0 +1,10 @@
+//! The state that all drivers share: routing, health, events. It uses no driver.
+
+pub mod directory;
+pub mod event_log;
+pub mod health;
+pub mod latest;
+pub mod missed_slots;
+pub mod reply_inbox;
+pub mod routing;
+pub(crate) mod throttle;

@@ -1,0 +1,66 @@
+//! The interface between a node and its disk.
+
+pub(crate) mod hashtree;
+pub(crate) mod hints;
+pub(crate) mod node_state;
+pub(crate) mod purge;
+pub(crate) mod records;
+pub(crate) mod transfer;
+
+use a3_types::TopologyError;
+use futures_util::future::BoxFuture;
+
+use hashtree::HashTreeStore;
+use hints::HintStore;
+use node_state::NodeStateStore;
+use purge::PurgeStore;
+use records::RecordStore;
+use transfer::TransferStore;
+
+/// Why a rare request to the store failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum StoreError {
+    /// Nothing changed. In rare cases a crash still applies the change: readers see it after the
+    /// restart.
+    #[error("the disk is full")]
+    DiskFull,
+    /// A write or sync failed, and the store accepts no more writes. Acknowledged changes are on
+    /// disk; the state of others is unknown.
+    #[error("the store has stopped writing: {0}")]
+    Failed(String),
+    /// The data that was read is damaged. Nothing was written.
+    #[error("damaged: {0}")]
+    Damaged(String),
+    /// A read got no connection, for example at the limit of open files. A later read may succeed.
+    #[error("cannot open a connection to the database: {0}")]
+    NoConnection(String),
+    /// Nothing was written. A later write may succeed.
+    #[error("another program has locked the database")]
+    Busy,
+    /// The store is closing. Nothing was written.
+    #[error("the store is closing")]
+    Closing,
+    /// A [`TopologyError`], as text.
+    #[error("the stored topology cannot be used: {0}")]
+    Topology(String),
+}
+
+impl From<TopologyError> for StoreError {
+    fn from(error: TopologyError) -> Self {
+        StoreError::Topology(error.to_string())
+    }
+}
+
+/// The result of a rare request to the store.
+pub type StoreFuture<T> = BoxFuture<'static, Result<T, StoreError>>;
+
+/// This node's disk. The replica's rules are in `protocol`; a store only loads, applies and saves.
+pub trait Store:
+    RecordStore + HintStore + HashTreeStore + PurgeStore + TransferStore + NodeStateStore
+{
+}
+
+impl<S> Store for S where
+    S: RecordStore + HintStore + HashTreeStore + PurgeStore + TransferStore + NodeStateStore
+{
+}

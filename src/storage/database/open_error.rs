@@ -1,0 +1,56 @@
+//! Why a database cannot be opened.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use a3_types::{ClusterId, NodeNum};
+
+use super::migrations;
+use crate::database::batch_error::is_unsound;
+
+/// Why a store could not be opened. The directory is unchanged, except possibly
+/// after `Io` and `Sqlite`.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    #[error("{}: another process ({holder}) uses this data directory; stop it, or choose another DATA_DIR", path.display())]
+    Locked {
+        path: PathBuf,
+        /// The process id that the other process wrote into the lock file.
+        holder: String,
+    },
+    #[error("{}: this data directory belongs to {found}, but this node is {wanted}; check NODE_NUM and DATA_DIR", path.display())]
+    OtherNode { path: PathBuf, found: NodeNum, wanted: NodeNum },
+    #[error("{}: a newer program wrote this file (schema {found}, this program supports schemas up to {known}); use the newer program", path.display(), known = migrations::KNOWN)]
+    NewerSchema { path: PathBuf, found: u32 },
+    #[error("{}: the identity of this data directory cannot be used: {reason}", path.display())]
+    Identity { path: PathBuf, reason: String },
+    #[error(
+        "{}: the database is missing, this data directory belongs to cluster {cluster}, and no \
+         other member has its records; put the database back, or leave the node down", path.display()
+    )]
+    DatabaseLost { path: PathBuf, cluster: ClusterId },
+    #[error(
+        "{}: the database is damaged ({reason}), and no other member has its records; put an \
+         intact copy in its place, or move the whole directory aside to start anew", path.display()
+    )]
+    Damaged { path: PathBuf, reason: String },
+    #[error("{}: {reason}", path.display())]
+    Sqlite { path: PathBuf, reason: String },
+    #[error("{} cannot be used: {source}", path.display())]
+    Io { path: PathBuf, source: io::Error },
+}
+
+impl OpenError {
+    pub(crate) fn damaged(path: &Path, error: &a3_ports::StoreError) -> Self {
+        OpenError::Damaged { path: path.to_owned(), reason: error.to_string() }
+    }
+
+    pub(crate) fn sqlite(path: &Path, error: &rusqlite::Error) -> Self {
+        let (path, reason) = (path.to_owned(), error.to_string());
+        if is_unsound(error) {
+            OpenError::Damaged { path, reason }
+        } else {
+            OpenError::Sqlite { path, reason }
+        }
+    }
+}

@@ -1,0 +1,50 @@
+//! The state of SQLite's write-ahead log, and the statements that copy it into the database.
+
+use rusqlite::Connection;
+
+use super::connection::PAGE_BYTES;
+
+/// Bytes of a frame in the log: its header and one page.
+const FRAME_BYTES: u64 = PAGE_BYTES + 24;
+
+/// The length of the log, and how much of it is in the database.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct WalStatus {
+    frames: u64,
+    checkpointed: u64,
+}
+
+impl WalStatus {
+    pub(crate) fn bytes(self) -> u64 {
+        self.frames * FRAME_BYTES
+    }
+
+    pub(crate) fn waiting_bytes(self) -> u64 {
+        self.frames.saturating_sub(self.checkpointed) * FRAME_BYTES
+    }
+}
+
+pub(crate) enum CheckpointMode {
+    /// Copies nothing: returns the state of the log.
+    Noop,
+    /// Copies as much as possible without waiting for readers or writers.
+    Passive,
+    /// Copies everything and waits for readers. The next write then restarts the log.
+    Restart,
+}
+
+pub(crate) fn checkpoint(
+    conn: &Connection,
+    mode: &CheckpointMode,
+) -> rusqlite::Result<(bool, WalStatus)> {
+    let sql = match mode {
+        CheckpointMode::Noop => "PRAGMA wal_checkpoint(NOOP)",
+        CheckpointMode::Passive => "PRAGMA wal_checkpoint(PASSIVE)",
+        CheckpointMode::Restart => "PRAGMA wal_checkpoint(RESTART)",
+    };
+    conn.prepare_cached(sql)?.query_row([], |row| {
+        // -1 if there is no log.
+        let frames = |column| row.get::<_, i64>(column).map(|n| n.max(0) as u64);
+        Ok((row.get::<_, i64>(0)? != 0, WalStatus { frames: frames(1)?, checkpointed: frames(2)? }))
+    })
+}

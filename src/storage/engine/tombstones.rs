@@ -1,0 +1,45 @@
+//! The list of tombstones within a transaction. `query::tombstones` has its invariants.
+
+use a3_types::{Hlc, Key, Record, Slot, Token};
+use rusqlite::params;
+
+use super::Batch;
+
+const PUT: &str = "REPLACE INTO tombstones VALUES (?1, ?2, ?3)";
+
+const DELETE: &str = "DELETE FROM tombstones WHERE slot = ?1 AND written = ?2 AND key = ?3";
+
+impl Batch<'_> {
+    /// Updates the list when `new` replaces `old`. Either may be missing.
+    pub(crate) fn update_tombstones(
+        &self,
+        token: Token,
+        key: &Key,
+        old: Option<&Record>,
+        new: Option<&Record>,
+    ) -> rusqlite::Result<()> {
+        let [old, new] = [old, new]
+            .map(|record| record.filter(|record| record.is_tombstone()).map(|r| r.written));
+        if old == new {
+            return Ok(());
+        }
+        if let Some(written) = old {
+            self.delete_tombstone_entry(token.slot(), written, key.as_bytes())?;
+        }
+        if let Some(written) = new {
+            let mut put = self.engine.conn.prepare_cached(PUT)?;
+            put.execute(params![token.slot().0, written.0 as i64, key.as_bytes()])?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn delete_tombstone_entry(
+        &self,
+        slot: Slot,
+        written: Hlc,
+        name: &[u8],
+    ) -> rusqlite::Result<()> {
+        let entry = params![slot.0, written.0 as i64, name];
+        self.engine.conn.prepare_cached(DELETE)?.execute(entry).map(drop)
+    }
+}

@@ -1,0 +1,43 @@
+//! Long reads in parts, each with a short snapshot.
+
+use a3_ports::StoreError;
+use rusqlite::Connection;
+
+use crate::metrics::{Metrics, damaged};
+
+/// A scan of many rows, in chunks. Each chunk has a short snapshot of its own.
+pub(crate) trait ChunkedScan: Sized {
+    /// Reads the next chunk. Returns `false` after the last one.
+    fn read_chunk(&mut self, conn: &Connection, metrics: &Metrics) -> rusqlite::Result<bool>;
+
+    /// Runs the whole scan at once, for an engine without threads.
+    fn whole(mut self, conn: &Connection, metrics: &Metrics) -> Result<Self, StoreError> {
+        while self.read_chunk(conn, metrics).map_err(|error| damaged(metrics, error))? {}
+        Ok(self)
+    }
+}
+
+/// A page ends at this many bytes of keys and contents.
+pub(crate) const PAGE_BYTES_MAX: usize = 1024 * 1024;
+
+/// Collects the items of one page, up to its limits.
+pub(crate) struct PageBuilder<T> {
+    pub(crate) items: Vec<T>,
+    bytes: usize,
+    limit: usize,
+}
+
+impl<T> PageBuilder<T> {
+    pub(crate) fn new(limit: usize) -> Self {
+        Self { items: Vec::new(), bytes: 0, limit }
+    }
+
+    pub(crate) fn full(&self) -> bool {
+        self.items.len() >= self.limit || self.bytes >= PAGE_BYTES_MAX
+    }
+
+    pub(crate) fn add(&mut self, item: T, bytes: u64) {
+        self.items.push(item);
+        self.bytes += bytes as usize;
+    }
+}

@@ -1,0 +1,49 @@
+//! Implements the port [`HashTreeStore`].
+
+use a3_ports::{HashTreeStore, LeafContents, RecordPage, StoreFuture};
+use a3_types::{HashSum, Key, Leaf, Slot};
+use futures_util::FutureExt;
+
+use super::{SqliteStore, seed_of};
+use crate::engine::Mutation;
+use crate::query::leaf_contents::{self, LeafScan};
+use crate::writer::dropped;
+
+impl HashTreeStore for SqliteStore {
+    fn slot_sums(&self) -> Vec<Option<HashSum>> {
+        self.book.slot_sums()
+    }
+
+    fn leaf_sums(&self, slot: Slot) -> Option<Vec<HashSum>> {
+        self.book.leaf_sums(slot)
+    }
+
+    fn recount(&self, slot: Slot) {
+        self.book.mark_uncertain(slot);
+    }
+
+    fn leaf_contents(&self, slot: Slot, leaves: Vec<Leaf>) -> StoreFuture<LeafContents> {
+        let Some(seed) = seed_of(&self.identity.lock()) else {
+            // Without a cluster there are no records.
+            return std::future::ready(Ok(LeafContents::default())).boxed();
+        };
+        let (pool, book) = (self.pool.clone(), self.book.clone());
+        let scan = LeafScan::new(seed, slot, &leaves);
+        async move { Ok(pool.run_in_chunks(scan).await?.finish(&book)) }.boxed()
+    }
+
+    fn delete_damaged(&self, slot: Slot, rows: Vec<(i64, Vec<u8>)>) -> StoreFuture<u64> {
+        let Some(seed) = seed_of(&self.identity.lock()) else {
+            return std::future::ready(Ok(0)).boxed();
+        };
+        dropped(self.change(Mutation::Discard { seed, slot, rows }))
+    }
+
+    fn set_aside(&self, damage: &str) {
+        self.status.stop_for_damage(damage);
+    }
+
+    fn records(&self, keys: Vec<(Slot, Key)>) -> StoreFuture<RecordPage> {
+        self.pool.read(move |conn, metrics| leaf_contents::records(conn, metrics, &keys))
+    }
+}

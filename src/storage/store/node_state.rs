@@ -1,0 +1,82 @@
+//! Implements the port [`NodeStateStore`].
+
+use std::sync::Arc;
+
+use a3_ports::{IdentityUpdate, NodeStateStore, StoreError, StoreFuture};
+use a3_protocol::access::{AccessList, ListedToken};
+use a3_types::{AccessId, Hlc, Identity, Topology, Vote};
+use futures_util::FutureExt;
+use tokio::sync::oneshot;
+
+use super::SqliteStore;
+use crate::engine::Mutation;
+use crate::startup::identity;
+use crate::tables::{singletons, tokens};
+use crate::writer::done;
+
+impl NodeStateStore for SqliteStore {
+    fn mark(&self) -> u64 {
+        self.status.mark()
+    }
+
+    fn identity(&self) -> Identity {
+        self.identity.lock().clone()
+    }
+
+    fn update_identity(&self, update: IdentityUpdate) -> StoreFuture<()> {
+        let Some(dir) = self.threads.lock().as_ref().map(|threads| threads.dir.clone()) else {
+            return std::future::ready(Err(StoreError::Closing)).boxed();
+        };
+        let (caller, result) = oneshot::channel();
+        let (current, status) = (self.identity.clone(), self.status.clone());
+        self.writes.push_task(Box::new(move || {
+            // The caller may have stopped waiting.
+            let _ = caller.send(identity::update(&dir, &current, &status, update));
+        }));
+        result.map(|result| result.unwrap_or(Err(StoreError::Closing))).boxed()
+    }
+
+    fn topology(&self) -> StoreFuture<Option<Topology>> {
+        self.pool.read(|conn, _| singletons::topology(conn))
+    }
+
+    fn save_topology(&self, topology: Arc<Topology>) -> StoreFuture<()> {
+        done(self.change(Mutation::Topology(topology)))
+    }
+
+    fn proposal(&self) -> StoreFuture<Option<Topology>> {
+        self.pool.read(|conn, _| singletons::proposal(conn))
+    }
+
+    fn save_proposal(&self, topology: Arc<Topology>) -> StoreFuture<()> {
+        done(self.change(Mutation::Proposal(topology)))
+    }
+
+    fn vote(&self) -> StoreFuture<Option<Vote>> {
+        self.pool.read(|conn, _| singletons::vote(conn))
+    }
+
+    fn save_vote(&self, vote: Vote) -> StoreFuture<()> {
+        done(self.change(Mutation::Vote(Box::new(vote))))
+    }
+
+    fn access_list(&self) -> StoreFuture<AccessList> {
+        self.pool.read(|conn, _| tokens::load(conn))
+    }
+
+    fn save_tokens(&self, changes: Vec<(AccessId, Option<ListedToken>)>) -> StoreFuture<()> {
+        done(self.change(Mutation::Tokens(changes)))
+    }
+
+    fn clock_reservation(&self) -> StoreFuture<Hlc> {
+        self.pool.read(|conn, _| singletons::clock_reservation(conn))
+    }
+
+    fn reserve_clock(&self, until: Hlc) -> StoreFuture<()> {
+        done(self.change(Mutation::ReserveClock(until)))
+    }
+
+    fn release_clock(&self, last: Hlc) -> StoreFuture<()> {
+        done(self.change(Mutation::ReleaseClock(last)))
+    }
+}

@@ -1,0 +1,155 @@
+//! Implements the port [`RecordStore`].
+
+use std::sync::Arc;
+
+use a3_ports::{
+    Backup, BackupError, ChangeLog, NodeStateStore, RecordStore, ReplicaReply, StoreError,
+    StoreFuture, StoreTotals, Submission, Submissions,
+};
+use a3_types::{Hlc, Key, Record, ScanPage, ScanRequest, Vitals};
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use smallvec::SmallVec;
+
+use super::{SqliteStore, seed_of};
+use crate::backup::BackupSource;
+use crate::database::files;
+use crate::engine::expiry::any_due;
+use crate::engine::{Mutation, MutationOutcome, change_of};
+use crate::metrics::damaged;
+use crate::pool::ReadPool;
+use crate::query::scan;
+use crate::reader::PointRead;
+use crate::tables::results;
+use crate::writer::{MutationJob, MutationReplyTo, WriteQueue, change_through, dropped};
+
+/// Limit of queued mutations, and of queued reads. More are rejected as `Overloaded`.
+const WAITING_MAX: usize = 65_536;
+
+/// Writes the tombstones that are due. Usually there are none, which a read finds
+/// out without the writer.
+fn write_due_tombstones(
+    pool: &ReadPool,
+    writes: Arc<WriteQueue>,
+    now: Hlc,
+    limit: usize,
+) -> StoreFuture<Vec<(Key, Record)>> {
+    let due = pool.read(move |conn, metrics| any_due(conn, metrics, now));
+    async move {
+        if !due.await? {
+            return Ok(Vec::new());
+        }
+        match change_through(&writes, Mutation::EndDue { now, limit }).await? {
+            MutationOutcome::Ended(tombstones) => Ok(tombstones),
+            _ => Ok(Vec::new()),
+        }
+    }
+    .boxed()
+}
+
+impl RecordStore for SqliteStore {
+    fn submit(&self, batch: Submissions) {
+        let (mut jobs, mut reads) =
+            (SmallVec::<[MutationJob; 1]>::new(), SmallVec::<[PointRead; 1]>::new());
+        for Submission { token, request, reply_to, behind } in batch {
+            match change_of(token, request) {
+                Ok(change) => jobs.push(MutationJob {
+                    change,
+                    answer: MutationReplyTo::Replica(reply_to),
+                    behind,
+                }),
+                Err((key, part, hints)) => {
+                    reads.push(PointRead { slot: token.slot(), key, part, hints, reply_to })
+                }
+            }
+        }
+        if !reads.is_empty() {
+            for (read, refusal) in self.reads.push(reads.into_iter(), WAITING_MAX) {
+                read.reply_to.send(Ok(ReplicaReply::Refused(refusal)));
+            }
+        }
+        if !jobs.is_empty() {
+            self.writes.push(jobs.into_iter(), WAITING_MAX);
+        }
+    }
+
+    fn set_time(&self, now: Hlc) {
+        self.status.set_time(now);
+    }
+
+    fn totals(&self) -> StoreTotals {
+        self.book.totals(self.status.writable())
+    }
+
+    fn vitals(&self) -> Vitals {
+        Vitals {
+            is_full: self.status.is_full(),
+            has_full_hints: self.book.has_full_hints(),
+            has_few_descriptors: files::has_few_descriptors(),
+            commit_delay: self.status.commit_delay(),
+        }
+    }
+
+    fn scan(&self, scan: ScanRequest) -> StoreFuture<ScanPage> {
+        let (book, identity) = (self.book.clone(), self.identity.clone());
+        self.pool.read(move |conn, metrics| {
+            scan::page(conn, metrics, seed_of(&identity.lock()), &book.hint_targets(), &scan)
+        })
+    }
+
+    fn changes(&self) -> Arc<ChangeLog> {
+        Arc::clone(&self.changes)
+    }
+
+    fn expire_results(&self, now: Hlc, limit: usize) -> StoreFuture<u64> {
+        // Usually none is due, which a read finds out without the writer.
+        let is_due = self.pool.read(move |conn, metrics| {
+            results::any_due(conn, now).map_err(|error| damaged(metrics, error))
+        });
+        let writes = self.writes.clone();
+        async move {
+            match is_due.await? {
+                true => {
+                    dropped(change_through(&writes, Mutation::ExpireResults { now, limit })).await
+                }
+                false => Ok(0),
+            }
+        }
+        .boxed()
+    }
+
+    fn expire_due(&self, now: Hlc, limit: usize) -> StoreFuture<Vec<(Key, Record)>> {
+        write_due_tombstones(&self.pool, self.writes.clone(), now, limit)
+    }
+
+    fn backup(&self) -> BoxFuture<'static, Result<Backup, BackupError>> {
+        let threads = self.threads.lock();
+        let Some((dir, file)) = threads.as_ref().map(|threads| (&threads.dir, &threads.file))
+        else {
+            return std::future::ready(Err(BackupError::NotReady("the store is closing".into())))
+                .boxed();
+        };
+        let source = BackupSource {
+            pool: self.pool.clone(),
+            checkpointer: self.checkpointer.clone(),
+            file: Arc::clone(file),
+            copy: dir.backup(),
+            identity: NodeStateStore::identity(self),
+        };
+        self.backups.take(source, &self.status)
+    }
+
+    fn failed(&self) -> BoxFuture<'static, StoreError> {
+        let mut failure = self.status.subscribe();
+        async move {
+            let seen =
+                failure.wait_for(Option::is_some).await.ok().and_then(|failure| failure.clone());
+            match seen {
+                Some(error) => error,
+                // The store was dropped without a failure.
+                None => std::future::pending().await,
+            }
+        }
+        .boxed()
+    }
+}

@@ -1,0 +1,103 @@
+//! The purge floor and the seal of each slot: on disk with a checksum, and in memory
+//! for every request.
+//!
+//! Invariants:
+//! - The floors in memory are on disk, too. A batch sees the floors that it raises; everything else
+//!   sees them after the commit.
+//! - A floor or seal never decreases while this node is a home replica of the slot.
+//! - A damaged row counts as damage of the whole database: without its floor, a
+//!   deleted key could come back.
+
+use std::sync::Arc;
+
+use a3_ports::StoreError;
+use a3_types::{Ballot, Floor, Hlc, Slot, SlotFloor, Version, Writer};
+use parking_lot::RwLock;
+use rusqlite::{Connection, Row, params};
+use xxhash_rust::xxh3::xxh3_64;
+
+const SELECT: &str = "SELECT slot, written, hlc, writer, rmw, ballot_hlc, ballot_writer, sealed, checksum FROM floors ORDER BY slot";
+const PUT: &str = "REPLACE INTO floors VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9)";
+
+/// The floors of all slots, shared by the store's threads.
+pub(crate) struct FloorTable(RwLock<Box<[SlotFloor]>>);
+
+impl FloorTable {
+    /// Reads all floors.
+    ///
+    /// # Errors
+    /// [`StoreError::Damaged`] if a floor is damaged or cannot be read.
+    pub(crate) fn load(conn: &Connection) -> Result<Arc<Self>, StoreError> {
+        let mut floors = vec![SlotFloor::default(); Slot::COUNT];
+        let damaged = |e: rusqlite::Error| StoreError::Damaged(format!("the floors: {e}"));
+        let mut select = conn.prepare(SELECT).map_err(damaged)?;
+        let mut rows = select.query([]).map_err(damaged)?;
+        while let Some(row) = rows.next().map_err(damaged)? {
+            let (slot, floor) =
+                read(row).ok_or_else(|| StoreError::Damaged("a slot's floor".into()))?;
+            floors[slot.index()] = floor;
+        }
+        Ok(Arc::new(Self(RwLock::new(floors.into()))))
+    }
+
+    pub(crate) fn get(&self, slot: Slot) -> SlotFloor {
+        self.0.read()[slot.index()]
+    }
+
+    /// Updates the floors in memory after their commit.
+    pub(crate) fn set(&self, raised: impl Iterator<Item = (Slot, SlotFloor)>) {
+        let mut floors = self.0.write();
+        raised.for_each(|(slot, floor)| floors[slot.index()] = floor);
+    }
+}
+
+/// Writes a slot's floor and seal over the previous ones.
+pub(crate) fn put(conn: &Connection, slot: Slot, kept: &SlotFloor) -> rusqlite::Result<()> {
+    let SlotFloor { floor: Floor { written, version, ballot }, sealed } = kept;
+    conn.prepare_cached(PUT)?.execute(params![
+        slot.0,
+        written.0 as i64,
+        version.hlc.0 as i64,
+        version.writer.0,
+        version.rmw,
+        ballot.hlc.0 as i64,
+        ballot.writer.0,
+        sealed.0 as i64,
+        checksum(slot, kept) as i64,
+    ])?;
+    Ok(())
+}
+
+pub(crate) fn delete(conn: &Connection, slot: Slot) -> rusqlite::Result<()> {
+    conn.prepare_cached("DELETE FROM floors WHERE slot = ?1")?.execute([slot.0]).map(drop)
+}
+
+/// Returns `None` if the row is damaged.
+fn read(row: &Row<'_>) -> Option<(Slot, SlotFloor)> {
+    let hlc = |column| row.get::<_, i64>(column).map(|n| Hlc(n as u64)).ok();
+    let int = |column| row.get::<_, u32>(column).ok();
+    let version = Version { hlc: hlc(2)?, writer: Writer(int(3)?), rmw: int(4)? };
+    let ballot = Ballot { hlc: hlc(5)?, writer: Writer(int(6)?) };
+    let kept = SlotFloor { floor: Floor { written: hlc(1)?, version, ballot }, sealed: hlc(7)? };
+    let slot = Slot(row.get(0).ok()?);
+    (row.get::<_, i64>(8).ok()? as u64 == checksum(slot, &kept)).then_some((slot, kept))
+}
+
+fn checksum(slot: Slot, kept: &SlotFloor) -> u64 {
+    let SlotFloor { floor: Floor { written, version, ballot }, sealed } = kept;
+    let parts = [
+        u64::from(slot.0),
+        written.0,
+        version.hlc.0,
+        version.writer.0.into(),
+        version.rmw.into(),
+        ballot.hlc.0,
+        ballot.writer.0.into(),
+        sealed.0,
+    ];
+    let mut bytes = [0; 64];
+    for (place, part) in bytes.chunks_exact_mut(8).zip(parts) {
+        place.copy_from_slice(&part.to_le_bytes());
+    }
+    xxh3_64(&bytes)
+}
