@@ -99,8 +99,13 @@ async fn client(peers: Arc<MeshPeers>, stop: Arc<AtomicBool>, done: Arc<AtomicU6
     let waiter = Arc::new(Waiter::default());
     while !stop.load(Ordering::Relaxed) {
         let request = ReplicaRequest::Write { key: key.clone(), record: record.clone() };
-        let call =
-            ReplicaCall { epoch: Epoch(1), request, deadline: None, behind: false, trace: None };
+        let call = ReplicaCall {
+            epoch: Epoch(1),
+            request,
+            deadline: None,
+            is_background: false,
+            trace: None,
+        };
         peers.send(NodeNum(2), call, ReplyTo::new(waiter.clone(), 0));
         waiter.came.notified().await;
         waiter.answer.lock().take().unwrap().unwrap();

@@ -336,7 +336,7 @@ fn under_way(
             token,
             request,
             reply_to: ReplyTo::new(tray.clone(), tag),
-            behind: false
+            is_background: false
         }]);
     };
     let started = Instant::now();

@@ -88,15 +88,15 @@ pub struct Node {
     coordinator: Arc<Coordinator>,
     conditional: Arc<ConditionalWrites>,
     replica: Arc<Replica>,
-    succession: Arc<TopologyConsensus>,
-    rebuild: Arc<SlotTransfer>,
+    consensus: Arc<TopologyConsensus>,
+    transfer: Arc<SlotTransfer>,
     rollback: Arc<Rollback>,
-    changer: Arc<ChangeDriver>,
+    change_driver: Arc<ChangeDriver>,
     lister: Lister,
     watches: Arc<Watches>,
-    founding: Arc<Bootstrap>,
+    bootstrap: Arc<Bootstrap>,
     gossip: Arc<Gossip>,
-    own: Arc<SelfReport>,
+    self_report: Arc<SelfReport>,
     anti_entropy: Arc<AntiEntropy>,
     purge: Arc<Purge>,
     operations: Arc<Operations>,
@@ -123,29 +123,29 @@ impl Node {
         let parts = NodeParts::new(options, ports, reserved);
         let coordinator = Coordinator::new(&parts);
         let conditional = ConditionalWrites::new(&parts, &coordinator);
-        let own = SelfReport::new(&parts, &coordinator);
+        let self_report = SelfReport::new(&parts, &coordinator);
         let replica = Replica::new(&parts);
         let anti_entropy = AntiEntropy::new(&parts);
-        let succession = TopologyConsensus::new(&parts);
+        let consensus = TopologyConsensus::new(&parts);
         let drained = Arc::clone(&replica);
-        let rebuild = SlotTransfer::new(&parts, &succession, move || drained.drain_older_epochs());
-        let report = Arc::clone(&own);
+        let transfer = SlotTransfer::new(&parts, &consensus, move || drained.drain_older_epochs());
+        let report = Arc::clone(&self_report);
         let access = AccessTokens::new(&parts, access);
         let node = Arc::new(Self {
             identity: parts.store.identity(),
-            lister: Lister::new(&parts, &coordinator, &succession),
-            watches: Watches::new(&parts, &succession),
+            lister: Lister::new(&parts, &coordinator, &consensus),
+            watches: Watches::new(&parts, &consensus),
             rollback: Rollback::new(&parts),
-            changer: ChangeDriver::new(&parts, &succession, &rebuild, &access),
-            founding: Bootstrap::new(&parts),
+            change_driver: ChangeDriver::new(&parts, &consensus, &transfer, &access),
+            bootstrap: Bootstrap::new(&parts),
             gossip: Gossip::new(&parts, Box::new(move |timestamp| report.info(timestamp))),
             purge: Purge::new(&parts, &replica, &conditional, &anti_entropy),
             coordinator,
             conditional,
             replica,
-            succession,
-            rebuild,
-            own,
+            consensus,
+            transfer,
+            self_report,
             anti_entropy,
             operations: Arc::default(),
             access,
@@ -164,13 +164,13 @@ impl Node {
         spawn.spawn(Box::pin(Arc::clone(&self.rollback).keep_reporting()));
         self.anti_entropy.start();
         spawn.spawn(Box::pin(Arc::clone(&self.purge).run()));
-        let report = Arc::clone(&self.own);
+        let report = Arc::clone(&self.self_report);
         spawn.spawn(Box::pin(repair::expiry::run(self.parts.clone(), move || report.has_joined())));
-        spawn.spawn(Box::pin(Arc::clone(&self.succession).run()));
-        spawn.spawn(Box::pin(Arc::clone(&self.own).sample_rates()));
-        let succession = Arc::clone(&self.succession);
-        spawn.spawn(Box::pin(Arc::clone(&self.replica).keep_redelivering(succession)));
-        spawn.spawn(Box::pin(Arc::clone(&self.changer).run()));
+        spawn.spawn(Box::pin(Arc::clone(&self.consensus).run()));
+        spawn.spawn(Box::pin(Arc::clone(&self.self_report).sample_rates()));
+        let consensus = Arc::clone(&self.consensus);
+        spawn.spawn(Box::pin(Arc::clone(&self.replica).keep_redelivering(consensus)));
+        spawn.spawn(Box::pin(Arc::clone(&self.change_driver).run()));
         spawn.spawn(Box::pin(peers::monitor::run(self.parts.clone())));
         self.coordinator.start();
         self.watches.start();
@@ -194,7 +194,7 @@ impl Node {
             self.access.mark_new_instance().await?;
         }
         self.rollback.compare_disk().await?;
-        self.founding.run(mode).await?;
+        self.bootstrap.run(mode).await?;
         self.gossip.start();
         // The node must know that its clock is wrong before it gives any write a timestamp.
         join(self.parts.clock.compare(), self.coordinator.measure_peers()).await;
@@ -205,10 +205,10 @@ impl Node {
             // Tokens may have been revoked while this node was down.
             self.access.start().await;
         }
-        self.rebuild.run().await?;
-        self.parts.spawn.spawn(Box::pin(Arc::clone(&self.rebuild).follow_topology()));
-        self.parts.spawn.spawn(Box::pin(Arc::clone(&self.rebuild).follow_floors()));
-        self.own.set_state(NodeState::Serving);
+        self.transfer.run().await?;
+        self.parts.spawn.spawn(Box::pin(Arc::clone(&self.transfer).follow_topology()));
+        self.parts.spawn.spawn(Box::pin(Arc::clone(&self.transfer).follow_floors()));
+        self.self_report.set_state(NodeState::Serving);
         self.note("serves clients");
         self.gossip.refresh();
         Ok(())
@@ -217,7 +217,7 @@ impl Node {
     /// Announces that the node stops: it is no longer ready, and gossip informs the other members.
     pub async fn announce_leave(&self) {
         self.note("is stopping: it takes no new requests");
-        self.own.set_state(NodeState::Draining);
+        self.self_report.set_state(NodeState::Draining);
         self.conditional.retire();
         self.gossip.leave().await;
     }
@@ -237,7 +237,7 @@ impl Node {
         let mut epoch = self.parts.routing.follow_epoch();
         loop {
             if let Some(topology) = self.parts.routing.topology()
-                && let Err(stop) = self.founding.check_listed(&topology)
+                && let Err(stop) = self.bootstrap.check_listed(&topology)
             {
                 return stop.into();
             }
@@ -334,7 +334,7 @@ impl PeerHandler for Node {
         Box::pin(async move {
             peers::strangers::check_request(&self.parts.routing, &from, &request)?;
             if from.node != self.parts.me {
-                self.parts.reach.on_call();
+                self.parts.health.on_call();
             }
             match request {
                 PeerRequest::Gossip(packet) => {
@@ -363,17 +363,17 @@ impl PeerHandler for Node {
                     self.anti_entropy.answer_converge(with, look).await
                 }
                 PeerRequest::CompareSlot { epoch, slot, digests } => {
-                    self.rebuild.answer_compare(epoch, slot, &digests).await
+                    self.transfer.answer_compare(epoch, slot, &digests).await
                 }
                 PeerRequest::FetchSlot { epoch, slot, leaves, after } => {
-                    self.rebuild.answer(epoch, slot, leaves, after).await
+                    self.transfer.answer(epoch, slot, leaves, after).await
                 }
                 PeerRequest::FetchResults { epoch, slot, after } => {
-                    self.rebuild.answer_results(epoch, slot, after).await
+                    self.transfer.answer_results(epoch, slot, after).await
                 }
                 request @ PeerRequest::Access { .. } => self.access.answer(from, request).await,
                 PeerRequest::DiskReport(report) => Ok(self.rollback.answer_report(&report).await),
-                PeerRequest::CatchUp { epoch } => self.rebuild.answer_catch_up(epoch).await,
+                PeerRequest::CatchUp { epoch } => self.transfer.answer_catch_up(epoch).await,
                 PeerRequest::Scan { epoch, scan } => {
                     self.lister.answer(from.node, epoch, scan).await
                 }
@@ -384,7 +384,7 @@ impl PeerHandler for Node {
                     self.purge.answer(from.node, epoch, step).await
                 }
                 PeerRequest::Vote { epoch, ballot, proposal } => {
-                    self.succession.answer_vote(epoch, ballot, proposal).await
+                    self.consensus.answer_vote(epoch, ballot, proposal).await
                 }
                 PeerRequest::Replace { epoch, newcomer, succeeds } => {
                     if (from.node, from.instance) != newcomer.node_instance() {
@@ -392,13 +392,13 @@ impl PeerHandler for Node {
                         return Err(PeerError::Protocol(why.into()));
                     }
                     self.check_joined(Level::Linearizable).map_err(refused)?;
-                    self.succession.answer_replace(epoch, newcomer, succeeds).await
+                    self.consensus.answer_replace(epoch, newcomer, succeeds).await
                 }
                 PeerRequest::Founded { topology } if self.is_same_cluster(&topology) => {
-                    self.succession.adopt(topology).await;
+                    self.consensus.adopt(topology).await;
                     Ok(PeerReply::Done)
                 }
-                request => self.founding.answer(from, request).await,
+                request => self.bootstrap.answer(from, request).await,
             }
         })
     }

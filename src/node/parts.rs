@@ -47,9 +47,9 @@ pub struct NodeParts {
     pub routing: Arc<Routing>,
     pub missed: Arc<MissedSlots>,
     pub clock: Arc<NodeClock>,
-    pub reach: Arc<PeerHealthTable>,
+    pub health: Arc<PeerHealthTable>,
     pub directory: Arc<MemberDirectory>,
-    pub journal: Arc<EventLog>,
+    pub events: Arc<EventLog>,
     pub served: Arc<ClientRequestCount>,
 }
 
@@ -58,11 +58,11 @@ impl NodeParts {
     pub fn new(options: Options, ports: Ports, reserved: Hlc) -> Self {
         let Ports { peers, store, clock: wall, entropy, spawn } = ports;
         let (me, routing) = (store.identity().node, Arc::<Routing>::default());
-        let journal = EventLog::new(Arc::clone(&wall));
+        let events = EventLog::new(Arc::clone(&wall));
         Self {
             me,
             clock: NodeClock::among(Arc::clone(&routing), wall, options.clock_skew_max, reserved),
-            reach: PeerHealthTable::new(Arc::clone(&peers), me, Arc::clone(&journal)),
+            health: PeerHealthTable::new(Arc::clone(&peers), me, Arc::clone(&events)),
             options: Arc::new(options),
             peers,
             store,
@@ -71,7 +71,7 @@ impl NodeParts {
             routing,
             missed: Arc::default(),
             directory: Arc::default(),
-            journal,
+            events,
             served: Arc::default(),
         }
     }

@@ -120,9 +120,9 @@ impl Node {
     /// # Errors
     /// See [`BackupError`]. A failed backup leaves no file.
     pub async fn backup(&self) -> Result<Backup, BackupError> {
-        if !self.own.has_joined() {
+        if !self.self_report.has_joined() {
             let why =
-                self.rebuild.waiting().unwrap_or_else(|| "has not joined its cluster yet".into());
+                self.transfer.waiting().unwrap_or_else(|| "has not joined its cluster yet".into());
             return Err(BackupError::NotReady(format!("the node {why}")));
         }
         self.parts.store.backup().await
@@ -133,7 +133,7 @@ impl Node {
     /// # Errors
     /// The change is not possible now.
     pub fn plan(&self, request: &TopologyRequest) -> Result<PlanView, ChangeFailure> {
-        self.changer.plan(request)
+        self.change_driver.plan(request)
     }
 
     /// Starts a topology change, which then continues by itself.
@@ -144,10 +144,10 @@ impl Node {
         &self,
         request: TopologyRequest,
     ) -> Result<ChangeView, ChangeFailure> {
-        if !self.own.has_joined() {
+        if !self.self_report.has_joined() {
             return Err(ChangeFailure::NotReady);
         }
-        self.changer.begin(request).await
+        self.change_driver.begin(request).await
     }
 
     /// Aborts the pending change: the slots return to their previous home replicas.
@@ -155,21 +155,21 @@ impl Node {
     /// # Errors
     /// The reason why it was not aborted. [`ChangeFailure::Undecided`]: it may have been.
     pub async fn abort_change(&self) -> Result<ChangeView, ChangeFailure> {
-        if !self.own.has_joined() {
+        if !self.self_report.has_joined() {
             return Err(ChangeFailure::NotReady);
         }
-        self.changer.abort().await
+        self.change_driver.abort().await
     }
 
     /// Returns the pending topology change and its progress, within about two seconds.
     pub async fn change(&self) -> Option<ChangeView> {
-        self.changer.view().await
+        self.change_driver.view().await
     }
 
     /// Returns what a recovery would do now. `None` before there is a topology. Asks all members,
     /// which takes up to two seconds.
     pub async fn recovery(&self) -> Option<RecoveryView> {
-        self.succession.recovery().await
+        self.consensus.recovery().await
     }
 
     /// Removes these instances, which are permanently lost, so that the remaining members continue.
@@ -182,14 +182,14 @@ impl Node {
         epoch: Epoch,
         given_up: &BTreeSet<InstanceId>,
     ) -> Result<Arc<Topology>, RecoveryFailure> {
-        self.succession.recover(epoch, given_up).await
+        self.consensus.recover(epoch, given_up).await
     }
 
     /// Rejects a write before the node's clock was compared with the other members' clocks.
     pub(crate) fn check_joined(&self, level: Level) -> Result<(), Failure> {
-        if self.own.has_joined() {
+        if self.self_report.has_joined() {
             return Ok(());
         }
-        Err(Failure::before(FailureKind::NotReady, level).not_applied())
+        Err(Failure::unsent(FailureKind::NotReady, level).not_applied())
     }
 }

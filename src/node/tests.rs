@@ -119,8 +119,13 @@ async fn only_instances_of_the_topology_get_records() {
         let from = Header { node: NodeNum(number), instance, ..node.header(None) };
         let replies = ReplyInbox::new();
         let request = read.clone();
-        let call =
-            ReplicaCall { epoch: Epoch(1), request, deadline: None, behind: false, trace: None };
+        let call = ReplicaCall {
+            epoch: Epoch(1),
+            request,
+            deadline: None,
+            is_background: false,
+            trace: None,
+        };
         let batch = Deliveries::from_iter([Delivery { call, reply_to: replies.reply_to(0) }]);
         node.deliver(from.node, Some(instance), batch);
         let (_, reply) = replies.try_next().unwrap();

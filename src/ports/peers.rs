@@ -36,7 +36,7 @@ pub struct ReplicaCall {
     /// When the caller stops waiting. Absent on the receiving side, which does not know it.
     pub deadline: Option<Instant>,
     /// Whether this is background work, which no client waits for. Client requests go first.
-    pub behind: bool,
+    pub is_background: bool,
     /// The trace of the client's request, for log lines.
     pub trace: Option<Arc<Trace>>,
 }

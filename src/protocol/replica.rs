@@ -11,7 +11,7 @@ pub enum WriteRule {
     /// Store the record.
     Store,
     /// The row has the same version or a newer one. Nothing changes.
-    Dominated,
+    Superseded,
     /// There is no row, and the record may have been purged. Nothing changes.
     BelowFloor,
     /// The row has the same version with another content. This must not happen, but copies must
@@ -27,7 +27,7 @@ pub fn write(stored: Option<&Record>, floor: &Floor, record: &Record) -> WriteRu
         None => WriteRule::Store,
         Some(row) if record.version > row.version => WriteRule::Store,
         Some(row) if record.version < row.version || record.checksum == row.checksum => {
-            WriteRule::Dominated
+            WriteRule::Superseded
         }
         Some(row) => WriteRule::Conflict { replace: record.supersedes(row) },
     }

@@ -302,7 +302,7 @@ mod tests {
                 epoch: Epoch(1),
                 request: ReplicaRequest::Read { key, part: ReadPart::Record, hints: false },
                 deadline: Some(Instant::now() + SECOND),
-                behind: false,
+                is_background: false,
                 trace: None,
             };
             self.peers.send(PEER, call, ReplyTo::new(Arc::new(Replies(inbox)), 0));

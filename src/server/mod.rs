@@ -154,8 +154,8 @@ pub async fn serve(config: Config, dev: Option<DevHooks>) -> Result<Ended, Serve
 
     let stop_http = CancellationToken::new();
     let stop_mesh = CancellationToken::new();
-    if let Some(own) = &files.own {
-        spawn.spawn(Box::pin(security::keep_reloading(Arc::clone(own))));
+    if let Some(certificate) = &files.certificate {
+        spawn.spawn(Box::pin(security::keep_reloading(Arc::clone(certificate))));
     }
     let http_options = http::Options { dev, ..http_options(&config, open_files_max(), files) };
     let render = metrics::render(recorder.clone(), node.clone());
@@ -366,7 +366,7 @@ fn mesh_options(
 fn http_options(
     config: &Config,
     files_max: u64,
-    SecurityFiles { ca, own }: SecurityFiles,
+    SecurityFiles { ca, certificate }: SecurityFiles,
 ) -> http::Options {
     let usual = http::Options::default();
     let connections_max =
@@ -381,7 +381,7 @@ fn http_options(
         hosts: http_hosts(config),
         own_names,
         tokens: ca.as_ref().map(|ca| ca.tokens().clone()),
-        tls: ca.map(|ca| Arc::new(RestTls::new(ca, &names, own, Arc::new(SystemClock)))),
+        tls: ca.map(|ca| Arc::new(RestTls::new(ca, &names, certificate, Arc::new(SystemClock)))),
         allows_plain: config.http_insecure,
         ..usual
     }

@@ -26,7 +26,7 @@ metrics::table! {
 #[derive(Debug, Default)]
 pub(super) struct SecurityFiles {
     pub(super) ca: Option<ClusterCa>,
-    pub(super) own: Option<Arc<OwnCertificate>>,
+    pub(super) certificate: Option<Arc<OwnCertificate>>,
 }
 
 impl SecurityFiles {
@@ -34,10 +34,15 @@ impl SecurityFiles {
     /// Returns the problems of all files, one on each line.
     pub(super) fn load(config: &Config) -> Result<Self, String> {
         let ca = config.cluster_ca.as_deref().map(load_ca).transpose();
-        let own = config.tls_cert.as_deref().zip(config.tls_key.as_deref());
-        let own = own.map(|(certificate, key)| OwnCertificate::load(certificate, key)).transpose();
-        match (ca.map_err(|error| ca_problem(config, &error)), own.map_err(|e| e.to_string())) {
-            (Ok(ca), Ok(own)) => Ok(Self { ca, own: own.map(Arc::new) }),
+        let certificate = config.tls_cert.as_deref().zip(config.tls_key.as_deref());
+        let certificate = certificate
+            .map(|(certificate, key)| OwnCertificate::load(certificate, key))
+            .transpose();
+        match (
+            ca.map_err(|error| ca_problem(config, &error)),
+            certificate.map_err(|e| e.to_string()),
+        ) {
+            (Ok(ca), Ok(certificate)) => Ok(Self { ca, certificate: certificate.map(Arc::new) }),
             (Err(problem), Ok(_)) | (Ok(_), Err(problem)) => Err(problem),
             (Err(one), Err(other)) => Err(format!("{one}\n{other}")),
         }
@@ -62,11 +67,11 @@ fn load_ca(path: &Path) -> Result<ClusterCa, CaError> {
 }
 
 /// Takes over a renewed certificate. Logs each problem once. Runs for the node's life.
-pub(super) async fn keep_reloading(own: Arc<OwnCertificate>) {
+pub(super) async fn keep_reloading(certificate: Arc<OwnCertificate>) {
     let expiry = metrics::gauge(CERTIFICATE_EXPIRY, &[]);
     let mut logged = None;
     loop {
-        let reloaded = own.reload(SystemClock.wall_ms()).map_err(|error| error.to_string());
+        let reloaded = certificate.reload(SystemClock.wall_ms()).map_err(|error| error.to_string());
         match &reloaded {
             Ok(true) => tracing::info!("new connections get the new certificate in TLS_CERT"),
             Err(problem) if logged.as_ref() != Some(problem) => {
@@ -75,7 +80,7 @@ pub(super) async fn keep_reloading(own: Arc<OwnCertificate>) {
             _ => {}
         }
         logged = reloaded.err();
-        expiry.set(own.expires() as f64);
+        expiry.set(certificate.expires() as f64);
         tokio::time::sleep(RELOAD_INTERVAL).await;
     }
 }

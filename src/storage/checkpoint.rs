@@ -62,12 +62,12 @@ pub(crate) struct Checkpointer {
     wake: Condvar,
     restarted: Condvar,
     status: Arc<StoreStatus>,
-    book: Arc<Counters>,
+    counters: Arc<Counters>,
     pub(crate) disk: Disk,
 }
 
 impl Checkpointer {
-    pub(crate) fn new(status: Arc<StoreStatus>, book: Arc<Counters>, disk: Disk) -> Self {
+    pub(crate) fn new(status: Arc<StoreStatus>, counters: Arc<Counters>, disk: Disk) -> Self {
         let signal = CheckpointSignal {
             due: false,
             wrote: false,
@@ -81,7 +81,7 @@ impl Checkpointer {
             wake: Condvar::new(),
             restarted: Condvar::new(),
             status,
-            book,
+            counters,
             disk,
         };
         checkpointer.publish_sizes();
@@ -192,7 +192,7 @@ impl Checkpointer {
         if log.waiting_bytes() > 0 && self.signal.lock().pinned {
             return None;
         }
-        let _gate = self.book.gate();
+        let _gate = self.counters.gate();
         let (is_blocked, log) = self.attempt(conn, &CheckpointMode::Restart)?;
         if is_blocked {
             // Otherwise each further attempt would make commits wait for the same reader.
@@ -278,7 +278,7 @@ impl Checkpointer {
 
     fn publish_sizes(&self) {
         let DiskUsage { length, allocated, log, .. } = self.disk.files();
-        self.book.measured(length.min(allocated), log);
+        self.counters.measured(length.min(allocated), log);
     }
 }
 

@@ -144,7 +144,7 @@ impl ReadQueue {
 pub(crate) struct ReaderThread {
     pub(crate) conn: Connection,
     pub(crate) queue: Arc<ReadQueue>,
-    pub(crate) book: Arc<Counters>,
+    pub(crate) counters: Arc<Counters>,
     pub(crate) floors: Arc<FloorTable>,
     pub(crate) status: Arc<StoreStatus>,
     pub(crate) identity: Arc<Mutex<Identity>>,
@@ -171,7 +171,7 @@ impl ReaderThread {
         let now = self.status.hlc();
         // Looked up after the batch was taken: hints acknowledged before it are in
         // the counters by now.
-        let targets = self.book.hint_targets();
+        let targets = self.counters.hint_targets();
         let seed = self.identity.lock().cluster.map(TokenSeed::of);
         let source = ReadSource { conn: &self.conn, metrics: &self.status.metrics, seed };
         // The first statement in the transaction opens the snapshot. Without a transaction, each

@@ -59,7 +59,7 @@ pub(crate) struct MutationJob {
     pub(crate) change: Mutation,
     pub(crate) answer: MutationReplyTo,
     /// Whether the mutation has low priority, as those of repair do.
-    pub(crate) behind: bool,
+    pub(crate) is_background: bool,
 }
 
 /// Work for the writer thread that does not change the database.
@@ -157,15 +157,15 @@ pub(crate) fn change_through(
     change: Mutation,
 ) -> StoreFuture<MutationOutcome> {
     let (caller, result) = oneshot::channel();
-    let job = MutationJob { change, answer: MutationReplyTo::Caller(caller), behind: false };
+    let job = MutationJob { change, answer: MutationReplyTo::Caller(caller), is_background: false };
     writes.push([job].into_iter(), usize::MAX);
     result.map(|result| result.unwrap_or(Err(StoreError::Closing))).boxed()
 }
 
 impl WriteBacklog {
     fn add(&mut self, job: MutationJob) {
-        self.bytes[usize::from(job.behind)] += job.change.content_bytes();
-        if job.behind {
+        self.bytes[usize::from(job.is_background)] += job.change.content_bytes();
+        if job.is_background {
             self.low_priority.push_back(job);
             return;
         }
@@ -282,7 +282,8 @@ impl WriterThread {
         let now = self.status.hlc();
         for _ in 0..jobs.len() {
             let Some(job) = jobs.pop_front() else { break };
-            let is_background = job.behind || matches!(job.change, Mutation::Absorb(_));
+            let is_background =
+                job.is_background || matches!(job.change, Mutation::MergeEntries(_));
             if allowance.admits(&job.change, is_background, now) {
                 jobs.push_back(job);
             } else {
@@ -384,7 +385,7 @@ mod tests {
 
     fn job(
         bytes: usize,
-        behind: bool,
+        is_background: bool,
     ) -> (MutationJob, oneshot::Receiver<Result<MutationOutcome, StoreError>>) {
         let (caller, answer) = oneshot::channel();
         let key = Key::new("k").unwrap();
@@ -398,7 +399,7 @@ mod tests {
             MutationJob {
                 change: Mutation::Write { token: Token(0), key, record },
                 answer: MutationReplyTo::Caller(caller),
-                behind,
+                is_background,
             },
             answer,
         )
@@ -422,15 +423,16 @@ mod tests {
     #[test]
     fn low_priority_writes_use_small_batches_while_others_write() {
         let queue = WriteQueue::default();
-        let push = |behind, count| queue.push((0..count).map(|_| job(1, behind).0), usize::MAX);
+        let push =
+            |is_background, count| queue.push((0..count).map(|_| job(1, is_background).0), usize::MAX);
         let take = |mut others_wrote| {
             let jobs = queue.take(&mut others_wrote).unwrap().1;
-            let behind = jobs.iter().filter(|job| job.behind).count();
+            let is_background = jobs.iter().filter(|job| job.is_background).count();
             assert!(
-                jobs.iter().skip(behind).all(|job| !job.behind),
+                jobs.iter().skip(is_background).all(|job| !job.is_background),
                 "low-priority jobs come first"
             );
-            (jobs.len() - behind, behind)
+            (jobs.len() - is_background, is_background)
         };
         // In the future, so that even on a slow machine it is never too long ago.
         let a_moment_ago = Some(Instant::now() + Duration::from_secs(3600));

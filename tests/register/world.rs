@@ -46,7 +46,7 @@ impl Cell {
                 ReplicaReply::Version { seen: self.seen(), floor }
             }
             ReplicaRequest::Write { record, .. } => match (self.writes(record), self.seen()) {
-                (WriteRule::Dominated, Some(by)) => ReplicaReply::Superseded { by },
+                (WriteRule::Superseded, Some(by)) => ReplicaReply::Superseded { by },
                 (_, replaced) => {
                     self.row = Some(record.clone());
                     ReplicaReply::Stored { replaced }
@@ -113,7 +113,7 @@ impl Cell {
     /// Whether the message would change nothing.
     fn ignores(&self, request: &ReplicaRequest) -> bool {
         match request {
-            ReplicaRequest::Write { record, .. } => self.writes(record) == WriteRule::Dominated,
+            ReplicaRequest::Write { record, .. } => self.writes(record) == WriteRule::Superseded,
             ReplicaRequest::Accept { accepted, .. } => {
                 let same = self.register.accepted.as_ref() == Some(&**accepted);
                 same || self.outbids(request)

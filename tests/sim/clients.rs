@@ -125,7 +125,7 @@ impl Client {
         let seen = match told {
             Told::Wrote(receipt) => Some(receipt.version),
             Told::Found { version, .. } => version,
-            Told::Failed(failure) => failure.met.and_then(|met| met.version),
+            Told::Failed(failure) => failure.failed_condition.and_then(|met| met.version),
             Told::Imported | Told::Died | Told::Stuck => None,
         };
         if let Some(version) = seen {

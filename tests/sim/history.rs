@@ -255,7 +255,7 @@ impl Operation {
     /// Returns what made the precondition fail: a live version, or the absence of a value.
     pub(crate) fn met(&self) -> Option<Option<Version>> {
         let failure = self.failure().filter(|f| f.kind == FailureKind::ConditionFailed)?;
-        Some(failure.met.as_ref().and_then(|met| met.version))
+        Some(failure.failed_condition.as_ref().and_then(|met| met.version))
     }
 
     /// Whether the result says that this request wrote nothing. Another attempt of the same request

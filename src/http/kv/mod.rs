@@ -288,7 +288,12 @@ pub(super) async fn touch(State(api): Api, request: Request) -> Result<Response,
     match write(&api, &parts, &key, (params.consistency, params.timeout), &conditions, edit).await?
     {
         Ok(receipt) => Ok(response::receipt(StatusCode::OK, &key, &receipt, "touched")),
-        Err(failure) if failure.met.as_ref().is_some_and(|met| met.version.is_none()) => {
+        Err(failure)
+            if failure
+                .failed_condition
+                .as_ref()
+                .is_some_and(|failed_condition| failed_condition.version.is_none()) =>
+        {
             Err(response::no_value(&key, None))
         }
         Err(failure) => Ok(response::refusal(&parts.headers, failure, api.node.present_ms())),

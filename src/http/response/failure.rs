@@ -29,8 +29,13 @@ pub(in crate::http) fn problem_of(operation: FailedOperation, failure: Failure) 
         // The register's decision is final. The number of replicas that confirmed it is of no use
         // to a client.
         FailureKind::ConditionFailed => {
-            return unmet(failure.met.and_then(|met| met.version).as_ref())
-                .with_outcome(decided(failure.outcome));
+            return unmet(
+                failure
+                    .failed_condition
+                    .and_then(|failed_condition| failed_condition.version)
+                    .as_ref(),
+            )
+            .with_outcome(decided(failure.outcome));
         }
         FailureKind::Conflict => return refused(Code::Conflict, &failure),
         FailureKind::KeyReused => return refused(Code::KeyReused, &failure),
@@ -132,7 +137,7 @@ mod tests {
             placement: None,
             acked: vec![NodeNum(1)],
             failed: vec![(NodeNum(2), ReplyError::Peer(PeerError::Unreachable))],
-            met: None,
+            failed_condition: None,
         };
         serde_json::from_slice(&problem_of(operation, failure).body("r")).unwrap()
     }
@@ -196,7 +201,7 @@ mod tests {
                 .into_iter()
                 .map(|(node, why)| (node, ReplyError::from_text(why)))
                 .collect(),
-            met: None,
+            failed_condition: None,
         })
     }
 

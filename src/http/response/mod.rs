@@ -113,10 +113,10 @@ pub(super) fn found(
 /// also has the current value instead of a problem if the client prefers this and the value is
 /// known.
 pub(super) fn refusal(request_headers: &HeaderMap, failure: Failure, now_ms: u64) -> Response {
-    let met = failure.met.clone();
+    let failed_condition = failure.failed_condition.clone();
     let problem = problem_of(FailedOperation::Write, failure);
-    let Some(met) = met else { return problem.into_response() };
-    let FailedCondition { version, record } = *met;
+    let Some(failed_condition) = failed_condition else { return problem.into_response() };
+    let FailedCondition { version, record } = *failed_condition;
     let mut response = match record.filter(|_| prefers_representation(request_headers)) {
         Some(record) => {
             let mut response = problem.attach_to(value(&record));
@@ -257,7 +257,7 @@ mod tests {
             placement: None,
             acked: vec![NodeNum(1), NodeNum(2)],
             failed: Vec::new(),
-            met: Some(Box::new(FailedCondition { version, record })),
+            failed_condition: Some(Box::new(FailedCondition { version, record })),
         }
     }
 
@@ -331,7 +331,8 @@ mod tests {
 
     #[tokio::test]
     async fn other_failures_return_no_version_or_value() {
-        let failure = Failure { kind: FailureKind::Conflict, met: None, ..failed(None, None) };
+        let failure =
+            Failure { kind: FailureKind::Conflict, failed_condition: None, ..failed(None, None) };
         let (status, headers, body) = sent(refusal(&preferring(true), failure, NOW_MS)).await;
         assert_eq!((status.as_u16(), headers.get(ETAG)), (409, None));
         assert!(body.starts_with(br#"{"type":"/problems/conflict""#));

@@ -32,7 +32,7 @@ fn get(id: u64, key: &'static [u8]) -> proto::Request {
         epoch: 1,
         key: key.into(),
         request: Some(read),
-        behind: false,
+        is_background: false,
         trace: None,
         results_of: Vec::new(),
     }

@@ -50,7 +50,7 @@ pub(in crate::mesh) fn request(id: u64, call: ReplicaCall) -> proto::Request {
         epoch,
         key,
         request: Some(request),
-        behind: call.behind,
+        is_background: call.is_background,
         trace,
         results_of,
     }
@@ -97,7 +97,13 @@ pub(in crate::mesh) fn read_request(request: proto::Request) -> Result<ReplicaCa
         }
     };
     let (epoch, trace) = (read("epoch", request.epoch)?, read_trace(request.trace));
-    Ok(ReplicaCall { epoch, request: inner, deadline: None, behind: request.behind, trace })
+    Ok(ReplicaCall {
+        epoch,
+        request: inner,
+        deadline: None,
+        is_background: request.is_background,
+        trace,
+    })
 }
 
 pub(super) fn trace(trace: &Trace) -> proto::Trace {
@@ -116,7 +122,7 @@ oneof!(reply::Reply = ReplicaResult {
     Record(proto::ReadReply { record, floor }) = Ok(ReplicaReply::Record { record, floor }),
     Version(proto::VersionReply { seen, floor }) = Ok(ReplicaReply::Version { seen, floor }),
     Stored(proto::Stored { replaced }) = Ok(ReplicaReply::Stored { replaced }),
-    Dominated(by) = Ok(ReplicaReply::Superseded { by }),
+    Superseded(by) = Ok(ReplicaReply::Superseded { by }),
     BelowFloor(floor) = Ok(ReplicaReply::BelowFloor { floor }),
     Hinted(proto::Hinted {}) = Ok(ReplicaReply::Hinted),
     WrongEpoch(topology) = Ok(ReplicaReply::WrongEpoch { topology }),

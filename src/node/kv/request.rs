@@ -124,7 +124,7 @@ pub enum FailureKind {
     /// The disks of replicas are full.
     #[error("the replicas' disks are full")]
     DiskFull,
-    /// The condition of a conditional write is false; [`Failure::met`] has the state of the key.
+    /// The condition of a conditional write is false; [`Failure::failed_condition`] has the state of the key.
     #[error("the condition is false")]
     ConditionFailed,
     /// Other conditional writes were first until the deadline: they preempted this one, or it
@@ -167,7 +167,7 @@ pub struct Failure {
     pub acked: Vec<NodeNum>,
     pub failed: Vec<(NodeNum, ReplyError)>,
     /// For [`FailureKind::ConditionFailed`] only.
-    pub met: Option<Box<FailedCondition>>,
+    pub failed_condition: Option<Box<FailedCondition>>,
 }
 
 /// The state of the key for which a condition was false.

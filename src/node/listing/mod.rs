@@ -55,7 +55,7 @@ pub struct ListingFailure {
 pub struct Lister {
     parts: NodeParts,
     coordinator: Arc<Coordinator>,
-    succession: Arc<TopologyConsensus>,
+    consensus: Arc<TopologyConsensus>,
     permits: Semaphore,
     metrics: Metrics,
 }
@@ -104,12 +104,12 @@ impl Lister {
     pub(crate) fn new(
         parts: &NodeParts,
         coordinator: &Arc<Coordinator>,
-        succession: &Arc<TopologyConsensus>,
+        consensus: &Arc<TopologyConsensus>,
     ) -> Self {
         Self {
             parts: parts.clone(),
             coordinator: Arc::clone(coordinator),
-            succession: Arc::clone(succession),
+            consensus: Arc::clone(consensus),
             permits: Semaphore::new(PAGES_AT_ONCE),
             metrics: Metrics::new(),
         }
@@ -145,11 +145,11 @@ impl Lister {
         let mut epoch = ring.epoch();
         let mut fold = ListingFold::new(
             request,
-            self.parts.reach.picture(),
+            self.parts.health.picture(),
             ring,
             self.parts.clock.middle().earlier,
         );
-        let asking = |node| self.parts.reach.reachability(node);
+        let asking = |node| self.parts.health.reachability(node);
         let mut flight = ScansInFlight::default();
         let mut to_send = fold.start(&asking);
         loop {
@@ -169,7 +169,7 @@ impl Lister {
                 ScanArrival::Answer((_, node, Ok(PeerReply::WrongEpoch { epoch: theirs })))
                     if theirs > epoch =>
                 {
-                    self.succession.fetch_from(node).await;
+                    self.consensus.fetch_from(node).await;
                     let ring = self.parts.routing.ring().filter(|ring| ring.epoch() > epoch);
                     let ring = ring.ok_or_else(|| failed(&fold, FailureKind::NotReady))?;
                     epoch = ring.epoch();
@@ -198,7 +198,7 @@ impl Lister {
         deadline: Instant,
     ) {
         for ScanToSend { number, to, scan } in to_send {
-            let timeout = self.parts.reach.timeout(to).max(TIMEOUT_MIN);
+            let timeout = self.parts.health.timeout(to).max(TIMEOUT_MIN);
             flight.until.insert(number, Instant::now() + timeout);
             let reply = self.parts.peers.call(
                 Destination::Member(to),

@@ -44,29 +44,29 @@ pub(crate) async fn run(parts: NodeParts) {
         let members = topology.as_ref().map_or(&[][..], |topology| &topology.members);
         let measures = measure(&parts, members);
         let others = || members.iter().map(|member| member.node).filter(|node| *node != parts.me);
-        let reachable: Vec<NodeNum> = others().filter(|n| parts.reach.is_reachable(*n)).collect();
+        let reachable: Vec<NodeNum> = others().filter(|n| parts.health.is_reachable(*n)).collect();
         let reported = |node: &NodeNum| Some((*node, parts.directory.info(*node)?.health.clone()));
         let mut reports: BTreeMap<_, _> = reachable.iter().filter_map(reported).collect();
         reports.insert(parts.me, diagnosis.report(&measures, started.elapsed()));
         let picture = HealthPicture::of(parts.me, reports);
-        report_changes(&parts, &parts.reach.picture(), &picture);
+        report_changes(&parts, &parts.health.picture(), &picture);
         for (sickness, gauge) in &own {
             gauge.set(f64::from(picture.has(parts.me, *sickness)));
         }
         for node in others() {
             let gauge = |metric| metrics::gauge(metric, &[("peer", &node.to_string())]);
             let gauges = of_peers.entry(node).or_insert_with(|| [ROUND_TRIP, PEER_SLOW].map(gauge));
-            gauges[0].set(f64::from(parts.reach.round_trip(node).ms().unwrap_or(0)) / 1000.0);
+            gauges[0].set(f64::from(parts.health.round_trip(node).ms().unwrap_or(0)) / 1000.0);
             gauges[1].set(f64::from(picture.has(node, Sickness::Slow)));
         }
-        parts.reach.set_picture(picture, &reachable);
+        parts.health.set_picture(picture, &reachable);
     }
 }
 
 fn measure(parts: &NodeParts, members: &[Member]) -> Measures {
     let own_zone = members.iter().find(|member| member.node == parts.me).map(|me| &me.zone);
     let measured = |member: &Member| {
-        let (node, trip) = (member.node, parts.reach.round_trip(member.node));
+        let (node, trip) = (member.node, parts.health.round_trip(member.node));
         let is_in_other_zone = Some(&member.zone) != own_zone;
         Some(PeerMeasure { node, ms: trip.ms()?, best_ms: trip.best_ms(), is_in_other_zone })
     };
@@ -76,7 +76,7 @@ fn measure(parts: &NodeParts, members: &[Member]) -> Measures {
     Measures {
         vitals: parts.store.vitals(),
         peers: members.iter().filter_map(measured).collect(),
-        gets_no_calls: gossips && parts.reach.since_last_call() > silence_max,
+        gets_no_calls: gossips && parts.health.since_last_call() > silence_max,
     }
 }
 
@@ -84,13 +84,13 @@ fn report_changes(parts: &NodeParts, before: &HealthPicture, now: &HealthPicture
     for (node, sickness) in now.sick().iter().filter(|(node, s)| !before.has(*node, *s)) {
         let cause = sickness.describe(*node);
         log::warn!("{cause}: {}", sickness.advice(*node));
-        parts.journal.note(*node, EventKind::Membership, format!("is sick: {cause}"));
+        parts.events.note(*node, EventKind::Membership, format!("is sick: {cause}"));
     }
     for (node, sickness) in before.sick().iter().filter(|(node, s)| !now.has(*node, *s)) {
-        if parts.reach.is_reachable(*node) {
+        if parts.health.is_reachable(*node) {
             log::info!(%node, cause = sickness.as_str(), "a member has recovered");
             let text = format!("has recovered ({})", sickness.as_str());
-            parts.journal.note(*node, EventKind::Membership, text);
+            parts.events.note(*node, EventKind::Membership, text);
         }
     }
 }

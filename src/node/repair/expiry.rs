@@ -83,6 +83,8 @@ pub(super) async fn reap(parts: &NodeParts) -> Result<(), StoreError> {
 mod tests {
     use a3_types::{Content, Key, NodeNum, Record, ReplicaRequest, Version, Writer};
 
+    use std::sync::Arc;
+
     use super::*;
     use crate::testing::fakes::{FakeClock, FakePeers, FakeStore, topology};
     use crate::testing::parts::new_parts;

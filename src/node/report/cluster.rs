@@ -40,7 +40,7 @@ impl Node {
         let gossiped = self.parts.directory.info(node);
         // The last published info of this node may be seconds old.
         let info = if node == self.identity.node {
-            gossiped.map(|i| Arc::new(self.own.info(i.stamp)))
+            gossiped.map(|i| Arc::new(self.self_report.info(i.stamp)))
         } else {
             gossiped
         };
@@ -66,9 +66,9 @@ impl Node {
             node,
             instance: member.instance,
             liveness: self.liveness(node),
-            reachable: self.parts.reach.is_reachable(node),
-            round_trip_ms: self.parts.reach.round_trip(node).ms(),
-            sicknesses: self.parts.reach.picture().sicknesses(node).collect(),
+            reachable: self.parts.health.is_reachable(node),
+            round_trip_ms: self.parts.health.round_trip(node).ms(),
+            sicknesses: self.parts.health.picture().sicknesses(node).collect(),
             slots,
             mesh_address: info
                 .as_ref()
@@ -84,7 +84,7 @@ impl Node {
     }
 
     fn liveness(&self, node: NodeNum) -> Liveness {
-        if node == self.identity.node { Liveness::Alive } else { self.parts.reach.liveness(node) }
+        if node == self.identity.node { Liveness::Alive } else { self.parts.health.liveness(node) }
     }
 
     /// Returns whether the cluster can serve requests, judged by the members that this node can
@@ -93,7 +93,7 @@ impl Node {
         let ring = self.parts.routing.ring()?;
         let members = &ring.topology().members;
         let reachable: Vec<NodeNum> =
-            members.iter().map(|m| m.node).filter(|n| self.parts.reach.is_reachable(*n)).collect();
+            members.iter().map(|m| m.node).filter(|n| self.parts.health.is_reachable(*n)).collect();
         let of = |slot: Slot| ring.placement(slot).health(|n| reachable.contains(&n));
         let (mut full, mut quorum, mut lost) = (0, 0, 0);
         for slot in Slot::all() {
@@ -104,7 +104,7 @@ impl Node {
                 SlotHealth::Lost => lost += 1,
             }
         }
-        let picture = self.parts.reach.picture();
+        let picture = self.parts.health.picture();
         let of_reachable = |ability: fn(NodeNum, &HealthPicture) -> Ability| {
             let (reachable, picture) = (&reachable, &picture);
             move |node| {
@@ -170,7 +170,7 @@ impl Node {
             key: key.clone(),
             token,
             slot: token.slot(),
-            reachable: listed.copied().filter(|n| self.parts.reach.is_reachable(*n)).collect(),
+            reachable: listed.copied().filter(|n| self.parts.health.is_reachable(*n)).collect(),
             fallbacks: placement.fallbacks.clone(),
             home_replicas,
         })
@@ -183,12 +183,12 @@ impl Node {
 
     /// Returns this node's events after that number, oldest first. 0: all that are still kept.
     pub fn events(&self, after: u64) -> Vec<Event> {
-        self.parts.journal.after(after)
+        self.parts.events.after(after)
     }
 
     /// Logs an event about this node.
     pub(crate) fn note(&self, text: &str) {
-        self.parts.journal.note(self.identity.node, EventKind::Membership, text);
+        self.parts.events.note(self.identity.node, EventKind::Membership, text);
     }
 
     /// Returns this node's wall clock, in Unix milliseconds.
@@ -208,12 +208,12 @@ impl Node {
 
     /// Returns the state of this node.
     pub fn state(&self) -> NodeState {
-        self.own.state()
+        self.self_report.state()
     }
 
     /// Whether the node has started to stop, for whatever reason.
     pub fn is_stopping(&self) -> bool {
-        self.own.is_stopping()
+        self.self_report.is_stopping()
     }
 
     /// Fetches new infos from the members, because a person views them now.
@@ -223,13 +223,13 @@ impl Node {
 
     /// Returns whether the node serves clients, and what it waits for.
     pub fn readiness(&self) -> Readiness {
-        let state = self.own.state();
+        let state = self.self_report.state();
         let totals = self.parts.store.totals();
         let has_topology = self.parts.routing.ring().is_some();
-        let joined = has_topology && self.own.has_joined();
+        let joined = has_topology && self.self_report.has_joined();
         let check = |name, ok, detail: String| Check { name, ok, detail };
         let mut checks = vec![
-            match (totals.writable, self.parts.reach.is_frozen()) {
+            match (totals.writable, self.parts.health.is_frozen()) {
                 (true, false) => check("storage", true, "accepts writes".into()),
                 (true, true) => {
                     check("storage", false, Sickness::DiskFrozen.describe(self.parts.me))
@@ -241,11 +241,11 @@ impl Node {
                 joined,
                 match (has_topology, joined) {
                     (_, true) => format!("epoch {}", self.parts.routing.epoch()),
-                    (true, false) => self.rebuild.waiting().unwrap_or_else(|| {
+                    (true, false) => self.transfer.waiting().unwrap_or_else(|| {
                         "compares its clock with the clocks of the other members".into()
                     }),
                     (false, false) => {
-                        self.rollback.waiting().unwrap_or_else(|| self.founding.waiting())
+                        self.rollback.waiting().unwrap_or_else(|| self.bootstrap.waiting())
                     }
                 },
             ),

@@ -50,18 +50,18 @@ impl Node {
         let (clock, operations) = (Arc::clone(&self.parts.clock), Arc::clone(&self.operations));
         let id = self.parts.entropy.uuid();
         let (view, progress) = operations.begin(id, "repair", request.dry_run, clock.wall_ms());
-        let (driver, reach) = (Arc::clone(&self.anti_entropy), Arc::clone(&self.parts.reach));
-        let (journal, me) = (Arc::clone(&self.parts.journal), self.identity.node);
+        let (driver, health) = (Arc::clone(&self.anti_entropy), Arc::clone(&self.parts.health));
+        let (events, me) = (Arc::clone(&self.parts.events), self.identity.node);
         let what = if request.dry_run { "dry run of a repair" } else { "repair" };
-        journal.note(me, EventKind::Repair, format!("started a {what} for a client: {}", view.id));
+        events.note(me, EventKind::Repair, format!("started a {what} for a client: {}", view.id));
         self.parts.spawn.spawn(Box::pin(async move {
             let deadline = Instant::now() + RETURN_WAIT;
             for peer in &peers {
                 // An aborted repair ends at its first round.
-                progress.unless_aborted(reach.wait_until_reachable(*peer, deadline)).await;
+                progress.unless_aborted(health.wait_until_reachable(*peer, deadline)).await;
             }
             let state = run(&driver, &peers, &request, &progress).await;
-            journal.note(
+            events.note(
                 me,
                 EventKind::Repair,
                 format!("ended the {what} {id}: {}", outcome_text(&state)),

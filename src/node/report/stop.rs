@@ -75,7 +75,7 @@ impl Node {
 
     async fn present_info(&self, node: NodeNum) -> Option<NodeInfo> {
         if node == self.parts.me {
-            return Some(self.own.info(self.parts.directory.info(node)?.stamp));
+            return Some(self.self_report.info(self.parts.directory.info(node)?.stamp));
         }
         let request = PeerRequest::NodeInfo { digest: self.parts.directory.digest() };
         match self.parts.ask(node, request, ANSWER_WITHIN).await.ok()? {

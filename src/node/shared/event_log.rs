@@ -136,38 +136,38 @@ mod tests {
 
     #[test]
     fn log_keeps_and_numbers_the_last_thousand_events() {
-        let journal = EventLog::new(FakeClock::at(0));
+        let events = EventLog::new(FakeClock::at(0));
         for n in 1..=1_200 {
-            journal.note(N1, EventKind::Repair, format!("did {n}"));
+            events.note(N1, EventKind::Repair, format!("did {n}"));
         }
-        let all = journal.after(0);
+        let all = events.after(0);
         assert_eq!((all.len(), all[0].number, all[999].number), (EVENTS_MAX, 201, 1_200));
         assert_eq!(all[0].text, "did 201");
         assert_eq!(
-            journal.after(1_198).iter().map(|e| e.number).collect::<Vec<_>>(),
+            events.after(1_198).iter().map(|e| e.number).collect::<Vec<_>>(),
             [1_199, 1_200]
         );
-        assert!(journal.after(1_200).is_empty() && journal.after(u64::MAX).is_empty());
+        assert!(events.after(1_200).is_empty() && events.after(u64::MAX).is_empty());
     }
 
     #[test]
     fn repeated_event_is_logged_once_until_the_state_changes() {
         let wall = FakeClock::at(0);
-        let journal = EventLog::new(wall.clone());
-        let count = || journal.after(0).len();
+        let events = EventLog::new(wall.clone());
+        let count = || events.after(0).len();
         for _ in 0..3 {
-            journal.note(N2, EventKind::Membership, "is down");
+            events.note(N2, EventKind::Membership, "is down");
         }
         assert_eq!(count(), 1);
-        journal.note(N1, EventKind::Membership, "is down");
-        journal.note(N2, EventKind::Repair, "is down");
+        events.note(N1, EventKind::Membership, "is down");
+        events.note(N2, EventKind::Repair, "is down");
         assert_eq!(count(), 3, "another node or kind makes a new event");
-        journal.note(N2, EventKind::Membership, "answers again");
-        journal.note(N2, EventKind::Membership, "is down");
+        events.note(N2, EventKind::Membership, "answers again");
+        events.note(N2, EventKind::Membership, "is down");
         assert_eq!(count(), 5);
         wall.set(REPEAT_AFTER_MS);
-        journal.note(N2, EventKind::Membership, "is down");
-        assert_eq!(journal.after(5).last().map(|e| e.at_ms), Some(REPEAT_AFTER_MS));
+        events.note(N2, EventKind::Membership, "is down");
+        assert_eq!(events.after(5).last().map(|e| e.at_ms), Some(REPEAT_AFTER_MS));
     }
 
     #[test]

@@ -31,7 +31,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 pub struct PeerHealthTable {
     me: NodeNum,
     peers: Arc<dyn Peers>,
-    journal: Arc<EventLog>,
+    events: Arc<EventLog>,
     started: Instant,
     known: Mutex<BTreeMap<NodeNum, PeerEntry>>,
     returned: Latest<BTreeMap<NodeNum, u64>>,
@@ -46,18 +46,18 @@ pub struct PeerHealthTable {
 
 #[derive(Default)]
 struct PeerEntry {
-    reach: PeerHealth,
+    health: PeerHealth,
     /// `None` until gossip reports the peer.
     liveness: Option<Liveness>,
 }
 
 impl PeerHealthTable {
-    pub fn new(peers: Arc<dyn Peers>, me: NodeNum, journal: Arc<EventLog>) -> Arc<Self> {
+    pub fn new(peers: Arc<dyn Peers>, me: NodeNum, events: Arc<EventLog>) -> Arc<Self> {
         let (started, returned) = (Instant::now(), Latest::default());
         Arc::new(Self {
             me,
             peers,
-            journal,
+            events,
             started,
             known: Mutex::default(),
             returned,
@@ -81,7 +81,7 @@ impl PeerHealthTable {
 
     fn look<T>(&self, node: NodeNum, at: impl FnOnce(&PeerHealth) -> T) -> T {
         match self.known.lock().get(&node) {
-            Some(entry) => at(&entry.reach),
+            Some(entry) => at(&entry.health),
             None => at(&PeerHealth::default()),
         }
     }
@@ -124,7 +124,7 @@ impl PeerHealthTable {
     /// Replaces the picture. `peers` are the other members that are reachable.
     pub(crate) fn set_picture(&self, picture: HealthPicture, peers: &[NodeNum]) {
         for (node, entry) in self.known.lock().iter_mut() {
-            entry.reach.set_slow(picture.has(*node, Sickness::Slow));
+            entry.health.set_slow(picture.has(*node, Sickness::Slow));
         }
         if let Some(least) = peers.iter().map(|node| self.timeout(*node)).min() {
             self.least_timeout_us.store(least.as_micros() as u64, Ordering::Relaxed);
@@ -159,7 +159,7 @@ impl PeerHealthTable {
 
     /// Notes a reply, even a late one or a refusal.
     pub fn answered(&self, node: NodeNum, took: Duration) {
-        self.note(node, |reach| reach.on_reply(took.as_micros() as u64));
+        self.note(node, |health| health.on_reply(took.as_micros() as u64));
     }
 
     /// Notes a reply whose latency was not measured.
@@ -170,10 +170,10 @@ impl PeerHealthTable {
     /// Updates the health of a node. Includes this node: its timeout follows the p99 of its own
     /// disk, although it is always reachable.
     fn note(&self, node: NodeNum, update: impl FnOnce(&mut PeerHealth) -> bool) {
-        let has_returned = update(&mut self.known.lock().entry(node).or_default().reach);
+        let has_returned = update(&mut self.known.lock().entry(node).or_default().health);
         if has_returned {
             tracing::info!(target: LOG_TARGET, %node, "a member replies to requests again");
-            self.journal.note(node, EventKind::Membership, "replies to requests again");
+            self.events.note(node, EventKind::Membership, "replies to requests again");
             self.note_return(node);
         }
     }
@@ -184,9 +184,9 @@ impl PeerHealthTable {
             return;
         }
         let now_us = self.now_us();
-        if self.known.lock().entry(node).or_default().reach.on_timeout(now_us) {
+        if self.known.lock().entry(node).or_default().health.on_timeout(now_us) {
             tracing::warn!(target: LOG_TARGET, %node, "a member does not reply to requests: fallbacks take its place");
-            self.journal.note(
+            self.events.note(
                 node,
                 EventKind::Membership,
                 "does not reply to requests: fallbacks take its place",
@@ -202,7 +202,7 @@ impl PeerHealthTable {
         let mut known = self.known.lock();
         let entry = known.entry(node).or_default();
         entry.liveness = Some(liveness);
-        let has_returned = entry.reach.set_down(is_down);
+        let has_returned = entry.health.set_down(is_down);
         drop(known);
         if has_returned {
             self.note_return(node);
@@ -243,7 +243,7 @@ mod tests {
     use futures_util::FutureExt as _;
 
     use super::*;
-    use crate::testing::fakes::{FakePeers, journal};
+    use crate::testing::fakes::{FakePeers, events};
 
     const ME: NodeNum = NodeNum(1);
     const OTHER: NodeNum = NodeNum(2);
@@ -251,47 +251,47 @@ mod tests {
     fn world() -> (Arc<FakePeers>, Arc<PeerHealthTable>) {
         let peers = FakePeers::new();
         peers.set(OTHER, |_| Err(PeerError::TimedOut));
-        (Arc::clone(&peers), PeerHealthTable::new(peers, ME, journal()))
+        (Arc::clone(&peers), PeerHealthTable::new(peers, ME, events()))
     }
 
     #[tokio::test(start_paused = true)]
     async fn peer_is_unreachable_when_disconnected_down_or_timing_out() {
-        let (peers, reach) = world();
-        let mut returns = reach.returns();
+        let (peers, health) = world();
+        let mut returns = health.returns();
         assert_eq!(
-            (reach.reachability(OTHER), reach.liveness(OTHER)),
+            (health.reachability(OTHER), health.liveness(OTHER)),
             (Reachability::Reachable, Liveness::Suspect)
         );
         peers.remove(OTHER);
         assert_eq!(
-            (reach.reachability(OTHER), reach.is_reachable(OTHER)),
+            (health.reachability(OTHER), health.is_reachable(OTHER)),
             (Reachability::Disconnected, false)
         );
         peers.set(OTHER, |_| Err(PeerError::TimedOut));
 
-        reach.gossip(OTHER, Liveness::Down);
+        health.gossip(OTHER, Liveness::Down);
         assert_eq!(
-            (reach.reachability(OTHER), reach.is_reachable(OTHER)),
+            (health.reachability(OTHER), health.is_reachable(OTHER)),
             (Reachability::LastResort, false)
         );
         assert!(returns.changed().now_or_never().is_none());
-        reach.gossip(OTHER, Liveness::Alive);
+        health.gossip(OTHER, Liveness::Alive);
         assert!(returns.changed().now_or_never().is_some());
 
         for _ in 0..3 {
-            assert_eq!(reach.reachability(OTHER), Reachability::Reachable);
-            sleep(reach.timeout(OTHER)).await;
-            reach.on_timeout(OTHER);
+            assert_eq!(health.reachability(OTHER), Reachability::Reachable);
+            sleep(health.timeout(OTHER)).await;
+            health.on_timeout(OTHER);
         }
-        assert_eq!(reach.reachability(OTHER), Reachability::LastResort);
-        reach.answered(OTHER, Duration::from_millis(1));
-        assert_eq!(reach.reachability(OTHER), Reachability::Reachable);
+        assert_eq!(health.reachability(OTHER), Reachability::LastResort);
+        health.answered(OTHER, Duration::from_millis(1));
+        assert_eq!(health.reachability(OTHER), Reachability::Reachable);
         assert!(returns.changed().now_or_never().is_some());
     }
 
     #[tokio::test(start_paused = true)]
     async fn wait_ends_when_the_node_returns_or_at_the_deadline() {
-        let (peers, reach) = world();
+        let (peers, health) = world();
         peers.remove(OTHER);
         let started = Instant::now();
         let deadline = started + Duration::from_secs(5);
@@ -299,34 +299,34 @@ mod tests {
             sleep(Duration::from_secs(1)).await;
             peers.set(OTHER, |_| Err(PeerError::TimedOut));
         };
-        tokio::join!(reach.wait_until_reachable(OTHER, deadline), returning);
-        assert!(reach.is_reachable(OTHER) && started.elapsed() < Duration::from_secs(2));
+        tokio::join!(health.wait_until_reachable(OTHER, deadline), returning);
+        assert!(health.is_reachable(OTHER) && started.elapsed() < Duration::from_secs(2));
         peers.remove(OTHER);
-        reach.wait_until_reachable(OTHER, deadline).await;
+        health.wait_until_reachable(OTHER, deadline).await;
         assert!(Instant::now() >= deadline);
     }
 
     #[tokio::test(start_paused = true)]
     async fn own_node_is_always_reachable() {
-        let (_, reach) = world();
+        let (_, health) = world();
         for _ in 0..5 {
-            reach.on_timeout(ME);
+            health.on_timeout(ME);
             sleep(Duration::from_secs(1)).await;
         }
-        reach.gossip(ME, Liveness::Down);
+        health.gossip(ME, Liveness::Down);
         assert_eq!(
-            (reach.reachability(ME), reach.liveness(ME)),
+            (health.reachability(ME), health.liveness(ME)),
             (Reachability::Reachable, Liveness::Alive)
         );
-        assert!(reach.is_reachable(ME));
+        assert!(health.is_reachable(ME));
     }
 
     #[tokio::test(start_paused = true)]
     async fn own_timeout_grows_with_a_slow_disk() {
-        let (_, reach) = world();
+        let (_, health) = world();
         for _ in 0..1_000 {
-            reach.answered(ME, Duration::from_millis(100));
+            health.answered(ME, Duration::from_millis(100));
         }
-        assert!(reach.timeout(ME) >= Duration::from_millis(300));
+        assert!(health.timeout(ME) >= Duration::from_millis(300));
     }
 }

@@ -82,7 +82,7 @@ metrics::table! {
 #[derive(Debug)]
 pub struct Watches {
     parts: NodeParts,
-    succession: Arc<TopologyConsensus>,
+    consensus: Arc<TopologyConsensus>,
     log: Arc<ChangeLog>,
     notifier: Arc<ChangeNotifier>,
     answering: Semaphore,
@@ -109,10 +109,10 @@ pub struct ActiveWatch {
 type ChangesAnswer = (NodeNum, u64, Result<PeerReply, PeerError>);
 
 impl Watches {
-    pub(crate) fn new(parts: &NodeParts, succession: &Arc<TopologyConsensus>) -> Arc<Self> {
+    pub(crate) fn new(parts: &NodeParts, consensus: &Arc<TopologyConsensus>) -> Arc<Self> {
         Arc::new(Self {
             parts: parts.clone(),
-            succession: Arc::clone(succession),
+            consensus: Arc::clone(consensus),
             log: parts.store.changes(),
             notifier: Arc::default(),
             answering: Semaphore::new(ANSWERING_MAX),
@@ -256,7 +256,7 @@ impl ActiveWatch {
                 watches.parts.peers.call(Destination::Member(node), request, deadline).await
             };
             if let Ok(PeerReply::WrongEpoch { .. }) = reply {
-                watches.succession.fetch_from(node).await;
+                watches.consensus.fetch_from(node).await;
             }
             (node, asked_ms, reply)
         }));

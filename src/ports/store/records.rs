@@ -17,8 +17,8 @@ pub struct Submission {
     pub token: Token,
     pub request: ReplicaRequest,
     pub reply_to: ReplyTo,
-    /// As [`crate::ReplicaCall::behind`]. It matters only for writes, because reads are quick.
-    pub behind: bool,
+    /// As [`crate::ReplicaCall::is_background`]. It matters only for writes, because reads are quick.
+    pub is_background: bool,
 }
 
 pub type Submissions = SmallVec<[Submission; 1]>;

@@ -78,7 +78,7 @@ impl MapRows {
         let seen = stored.map(|r| RecordSummary::of(r, Hlc::ZERO));
         match (replica::write(stored, &floor, record), seen) {
             (WriteRule::BelowFloor, _) => ReplicaReply::BelowFloor { floor },
-            (WriteRule::Dominated | WriteRule::Conflict { replace: false }, Some(by)) => {
+            (WriteRule::Superseded | WriteRule::Conflict { replace: false }, Some(by)) => {
                 ReplicaReply::Superseded { by }
             }
             (_, replaced) => {
@@ -252,7 +252,7 @@ impl Rows for MapRows {
         of_slot.into_iter().map(entry).collect()
     }
 
-    fn absorb(&mut self, entries: &[(Token, SlotEntry)]) {
+    fn merge_entries(&mut self, entries: &[(Token, SlotEntry)]) {
         for (token, (key, record, register)) in entries {
             if let Some(record) = record {
                 self.write(token.slot(), key, record, None);
@@ -292,7 +292,7 @@ impl Rows for MapRows {
         self.records.values().any(|record| record.is_expired(now))
     }
 
-    fn end_due(&mut self, seed: TokenSeed, now: Hlc, limit: usize) -> Vec<(Key, Record)> {
+    fn expire_due(&mut self, seed: TokenSeed, now: Hlc, limit: usize) -> Vec<(Key, Record)> {
         let due = self.records.iter().filter(|(_, record)| record.is_expired(now));
         // The engine sorts tokens as signed numbers.
         let mut due: Vec<(Option<u64>, i64, Key)> = due

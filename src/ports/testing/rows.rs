@@ -44,7 +44,7 @@ pub trait Rows: Send {
     fn slot(&self, seed: TokenSeed, slot: Slot) -> Vec<SlotEntry>;
 
     /// Merges records and registers of another replica.
-    fn absorb(&mut self, entries: &[(Token, SlotEntry)]);
+    fn merge_entries(&mut self, entries: &[(Token, SlotEntry)]);
 
     /// Drops the records of these keys that the floor covers, and returns their number.
     fn drop_covered(&mut self, floor: &Floor, keys: &[(Token, Key)]) -> u64;
@@ -84,7 +84,7 @@ pub trait Rows: Send {
     fn any_due(&self, seed: TokenSeed, now: Hlc) -> bool;
 
     /// Replaces expired values with their expiry tombstones.
-    fn end_due(&mut self, seed: TokenSeed, now: Hlc, limit: usize) -> Vec<(Key, Record)>;
+    fn expire_due(&mut self, seed: TokenSeed, now: Hlc, limit: usize) -> Vec<(Key, Record)>;
 
     /// Returns the records of these keys that fit into one reply, and how many keys were read.
     fn records(&self, keys: &[(Slot, Key)]) -> RecordPage;

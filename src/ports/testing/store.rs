@@ -85,7 +85,7 @@ impl<A: DiskAccess> RecordStore for ModelStore<A> {
         let Some(seed) = due_seed(&self.disk().lock()) else { return self.reply(Vec::new()) };
         let access = self.0.clone();
         self.change(move |disk| {
-            let expired = disk.rows.end_due(seed, now, limit);
+            let expired = disk.rows.expire_due(seed, now, limit);
             access
                 .change_log()
                 .add(expired.iter().map(|(key, tombstone)| KeyChange::of(key, tombstone)));
@@ -183,7 +183,7 @@ impl<A: DiskAccess> TransferStore for ModelStore<A> {
                 let version = record.as_ref().map(|r| r.version);
                 access.trace(format_args!("absorbs {key:?}: {version:?}, {register:?}"));
             }
-            disk.rows.absorb(&entries);
+            disk.rows.merge_entries(&entries);
         })
     }
 

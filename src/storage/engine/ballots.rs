@@ -90,7 +90,7 @@ impl Batch<'_> {
             row::load(&mut self.select, slot, key)?,
             "checksum of the record under a register",
         )
-        .inspect_err(|_| self.engine.book.rejected(slot))?;
+        .inspect_err(|_| self.engine.counters.rejected(slot))?;
         let find = |name| match results::find(conn, slot, ResultId::of(key, name))? {
             Some(None) => Err(RegisterReadError::Damaged("checksum of a stored result")),
             found => Ok(found.flatten().map(|(_, result)| result)),

@@ -35,7 +35,7 @@ impl Batch<'_> {
         match replica::hint(kept, record.version, counted, bytes, room) {
             HintRule::Full => {
                 let kept_bytes = self.hint_counters().bytes();
-                self.engine.book.reject_hint(kept_bytes);
+                self.engine.counters.reject_hint(kept_bytes);
                 return Ok(ReplicaReply::Refused(Refusal::HintsFull));
             }
             HintRule::Kept => return Ok(ReplicaReply::Hinted),
@@ -127,8 +127,8 @@ impl Batch<'_> {
 
     /// Returns the totals as this transaction leaves them.
     fn hint_counters(&mut self) -> &mut HintCounters {
-        let book = &self.engine.book;
-        self.counter_changes.hints.get_or_insert_with(|| book.hints())
+        let counters = &self.engine.counters;
+        self.counter_changes.hints.get_or_insert_with(|| counters.hints())
     }
 
     fn subtract_hint(&mut self, target: NodeNum, hint: &LoadedHint) {

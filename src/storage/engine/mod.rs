@@ -46,7 +46,7 @@ pub use mutation::{BatchTime, Mutation, MutationOutcome, change_of};
 /// The connection that writes, and the state in memory that follows its commits.
 pub struct Engine {
     pub(crate) conn: Connection,
-    pub(crate) book: Arc<Counters>,
+    pub(crate) counters: Arc<Counters>,
     pub(crate) floors: Arc<FloorTable>,
     changes: Arc<ChangeLog>,
     node: NodeNum,
@@ -78,12 +78,12 @@ impl Engine {
         let conn = connection::open(path, Role::Writer(durability)).map_err(failed)?;
         let hints = HintCounters::load(&conn).map_err(sqlite)?;
         let floors = FloorTable::load(&conn).map_err(|e| OpenError::damaged(path, &e))?;
-        let book = Arc::new(Counters::new(hints));
-        saved_counters::restore(&conn, &book, durability).map_err(sqlite)?;
+        let counters = Arc::new(Counters::new(hints));
+        saved_counters::restore(&conn, &counters, durability).map_err(sqlite)?;
         Ok(Self {
             results: Cell::new(crate::tables::results::count(&conn).map_err(sqlite)? as u64),
             conn,
-            book,
+            counters,
             floors,
             changes: Arc::default(),
             node,
@@ -148,7 +148,7 @@ impl Engine {
     /// # Errors
     /// If they could not be written. The next start then counts the slots.
     pub fn save_sums(self) -> Result<(), BatchError> {
-        saved_counters::save(&self.conn, &self.book).map_err(|e| BatchError::of(&e))
+        saved_counters::save(&self.conn, &self.counters).map_err(|e| BatchError::of(&e))
     }
 
     fn attempt(
@@ -158,7 +158,7 @@ impl Engine {
         damaged: &[usize],
     ) -> Result<Vec<MutationOutcome>, BatchAbort> {
         // Recounts and checkpoints hold the gate to run between two commits.
-        let _gate = self.book.gate();
+        let _gate = self.counters.gate();
         let mut batch = Batch::begin(self, now)?;
         let mut outcomes = Vec::with_capacity(changes.len());
         for (index, change) in changes.iter().enumerate() {
@@ -300,7 +300,7 @@ impl<'e> Batch<'e> {
             Mutation::Mark(mark) => singletons::save_mark(conn, *mark).map(done),
             Mutation::ReserveClock(until) => singletons::reserve_clock(conn, *until).map(done),
             Mutation::ReleaseClock(last) => singletons::release_clock(conn, *last).map(done),
-            Mutation::Absorb(entries) => self.absorb(entries),
+            Mutation::MergeEntries(entries) => self.merge_entries(entries),
             Mutation::DropCovered { floor, keys } => self.drop_covered(floor, keys).map(Dropped),
             Mutation::DropSlot { seed, slot } => self.drop_slot(*seed, *slot),
             Mutation::Raise(floors) => self.raise(floors).map(done),
@@ -308,7 +308,7 @@ impl<'e> Batch<'e> {
                 self.purge(*seed, drop, *now, keys).map(Purged)
             }
             Mutation::Discard { seed, slot, rows } => self.discard(*seed, *slot, rows).map(Dropped),
-            Mutation::EndDue { now, limit } => self.expire_due(*now, *limit),
+            Mutation::ExpireDue { now, limit } => self.expire_due(*now, *limit),
         }
     }
 
@@ -339,7 +339,7 @@ impl<'e> Batch<'e> {
             (Some(loaded), None) => {
                 self.metrics.damaged(slot, key, &"checksum");
                 if floor.is_some() && !replica::may_replace_damaged(loaded.raw_version, record) {
-                    self.engine.book.rejected(slot);
+                    self.engine.counters.rejected(slot);
                     return Ok(ReplicaReply::Refused(Refusal::Damaged));
                 }
                 WriteRule::Store
@@ -411,7 +411,7 @@ impl<'e> Batch<'e> {
     fn commit(mut self) -> Result<(), rusqlite::Error> {
         self.update_oldest_hints()?;
         self.engine.conn.prepare_cached("COMMIT")?.execute([])?;
-        self.engine.book.apply(self.counter_changes);
+        self.engine.counters.apply(self.counter_changes);
         self.engine.floors.set(self.raised.into_iter());
         self.engine.results.set(self.results);
         self.engine.changes.add(self.changes);

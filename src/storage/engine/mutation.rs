@@ -65,12 +65,12 @@ pub enum Mutation {
     Mark(u64),
     ReleaseClock(Hlc),
     /// Replaces at most `limit` expired values with their tombstones.
-    EndDue {
+    ExpireDue {
         now: Hlc,
         limit: usize,
     },
     /// Merges the records and registers that another replica has of these keys.
-    Absorb(Vec<(Token, SlotEntry)>),
+    MergeEntries(Vec<(Token, SlotEntry)>),
     /// Deletes the records of these keys that the floor covers.
     DropCovered {
         floor: Floor,
@@ -109,7 +109,7 @@ impl Mutation {
             Mutation::Accept { accepted, .. } => {
                 accepted.record.as_ref().map_or(0, Record::content_bytes)
             }
-            Mutation::Absorb(entries) => entries
+            Mutation::MergeEntries(entries) => entries
                 .iter()
                 .flat_map(|(_, (_, record, _))| record)
                 .map(Record::content_bytes)
@@ -120,7 +120,7 @@ impl Mutation {
 
     /// Whether it may add rows for keys, even without a value.
     pub(crate) fn adds_rows(&self) -> bool {
-        use Mutation::{Absorb, Accept, EndDue, Hint, Prepare, Remember, Write};
+        use Mutation::{Accept, ExpireDue, Hint, MergeEntries, Prepare, Remember, Write};
         matches!(
             self,
             Write { .. }
@@ -128,8 +128,8 @@ impl Mutation {
                 | Prepare { .. }
                 | Accept { .. }
                 | Remember { .. }
-                | EndDue { .. }
-                | Absorb(_)
+                | ExpireDue { .. }
+                | MergeEntries(_)
         )
     }
 
@@ -139,7 +139,7 @@ impl Mutation {
         match self {
             Mutation::Write { record, .. } | Mutation::Hint { record, .. } => written(record),
             Mutation::Accept { accepted, .. } => accepted.record.as_ref().and_then(written),
-            Mutation::Absorb(entries) => {
+            Mutation::MergeEntries(entries) => {
                 entries.iter().flat_map(|(_, (_, record, _))| record).find_map(written)
             }
             _ => None,
@@ -160,14 +160,14 @@ impl Mutation {
             | Mutation::ReserveClock(_)
             | Mutation::ReleaseClock(_)
             | Mutation::Mark(_)
-            | Mutation::Absorb(_)
+            | Mutation::MergeEntries(_)
             | Mutation::Raise(_)
             | Mutation::DropSlot { .. } => true,
             Mutation::Write { .. }
             | Mutation::Hint { .. }
             | Mutation::ForgetHints(_)
             | Mutation::DropHints { .. }
-            | Mutation::EndDue { .. }
+            | Mutation::ExpireDue { .. }
             | Mutation::ExpireResults { .. }
             | Mutation::Purge { .. }
             | Mutation::DropCovered { .. }
@@ -186,10 +186,10 @@ pub enum MutationOutcome {
     /// For `DropSlot`: the number of deleted records and registers, and whether there may be more.
     DroppedPart(u64, bool),
     Purged(DropResult),
-    /// For `EndDue`: the keys with their tombstones.
+    /// For `ExpireDue`: the keys with their tombstones.
     Ended(Vec<(Key, Record)>),
     Done,
-    /// The database is damaged where the mutation belongs. `Absorb` still merged the intact keys.
+    /// The database is damaged where the mutation belongs. `MergeEntries` still merged the intact keys.
     Damaged,
 }
 

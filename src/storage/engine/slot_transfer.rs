@@ -128,7 +128,7 @@ fn complete(
 
 impl Batch<'_> {
     /// Merges all entries. Returns `Damaged` if a register here is damaged.
-    pub(super) fn absorb(
+    pub(super) fn merge_entries(
         &mut self,
         entries: &[(Token, SlotEntry)],
     ) -> rusqlite::Result<MutationOutcome> {

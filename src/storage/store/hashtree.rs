@@ -11,15 +11,15 @@ use crate::writer::dropped;
 
 impl HashTreeStore for SqliteStore {
     fn slot_sums(&self) -> Vec<Option<HashSum>> {
-        self.book.slot_sums()
+        self.counters.slot_sums()
     }
 
     fn leaf_sums(&self, slot: Slot) -> Option<Vec<HashSum>> {
-        self.book.leaf_sums(slot)
+        self.counters.leaf_sums(slot)
     }
 
     fn recount(&self, slot: Slot) {
-        self.book.mark_uncertain(slot);
+        self.counters.mark_uncertain(slot);
     }
 
     fn leaf_contents(&self, slot: Slot, leaves: Vec<Leaf>) -> StoreFuture<LeafContents> {
@@ -27,9 +27,9 @@ impl HashTreeStore for SqliteStore {
             // Without a cluster there are no records.
             return std::future::ready(Ok(LeafContents::default())).boxed();
         };
-        let (pool, book) = (self.pool.clone(), self.book.clone());
+        let (pool, counters) = (self.pool.clone(), self.counters.clone());
         let scan = LeafScan::new(seed, slot, &leaves);
-        async move { Ok(pool.run_in_chunks(scan).await?.finish(&book)) }.boxed()
+        async move { Ok(pool.run_in_chunks(scan).await?.finish(&counters)) }.boxed()
     }
 
     fn delete_damaged(&self, slot: Slot, rows: Vec<(i64, Vec<u8>)>) -> StoreFuture<u64> {

@@ -63,6 +63,6 @@ impl HintStore for SqliteStore {
     }
 
     fn hint_totals(&self) -> Vec<(NodeNum, HintTotals)> {
-        self.book.hints().targets.into_iter().collect()
+        self.counters.hints().targets.into_iter().collect()
     }
 }

@@ -53,7 +53,7 @@ pub struct SqliteStore {
     reads: Arc<ReadQueue>,
     pub(crate) pool: Arc<ReadPool>,
     status: Arc<StoreStatus>,
-    pub(crate) book: Arc<Counters>,
+    pub(crate) counters: Arc<Counters>,
     pub(crate) floors: Arc<FloorTable>,
     changes: Arc<ChangeLog>,
     identity: Arc<Mutex<Identity>>,
@@ -110,12 +110,12 @@ impl SqliteStore {
         let mark = singletons::mark(&engine.conn).map_err(|e| OpenError::damaged(&database, &e))?;
         let status = Arc::new(StoreStatus::new(clock, mark));
         status.set_replaceable(identity.has_peers());
-        let (book, floors) = (engine.book.clone(), engine.floors());
+        let (counters, floors) = (engine.counters.clone(), engine.floors());
         let changes = Arc::new(ChangeLog::new(entropy.u64()));
         engine.set_change_log(&changes);
         let disk = Disk::new(database.clone(), dir.wal(), options.wal_bytes_max);
         disk.measure(&engine.conn, &status);
-        let checkpointer = Checkpointer::new(status.clone(), book.clone(), disk);
+        let checkpointer = Checkpointer::new(status.clone(), counters.clone(), disk);
         let io_error = |source| OpenError::Io { path: database.clone(), source };
         let (pool, pool_thread) =
             ReadPool::new(database.clone(), readers(), status.clone()).map_err(io_error)?;
@@ -124,7 +124,7 @@ impl SqliteStore {
             reads: Arc::default(),
             pool: Arc::new(pool),
             status,
-            book,
+            counters,
             floors,
             changes,
             identity: Arc::new(Mutex::new(identity)),
@@ -147,21 +147,22 @@ impl SqliteStore {
         let status = &self.status;
         let mut readers = Vec::new();
         for conn in conns.readers {
-            let (queue, book, floors) = (self.reads.clone(), self.book.clone(), engine.floors());
+            let (queue, counters, floors) =
+                (self.reads.clone(), self.counters.clone(), engine.floors());
             let (status, identity) = (self.status.clone(), self.identity.clone());
-            let reader = ReaderThread { conn, queue, book, floors, status, identity };
+            let reader = ReaderThread { conn, queue, counters, floors, status, identity };
             readers.push(thread("a3-reader", &self.status, move || reader.run())?);
         }
         let pool = thread("a3-pool", status, move || pool.run())?;
-        let (book, identity, counter_conn) =
-            (self.book.clone(), self.identity.clone(), conns.counter);
+        let (counters, identity, counter_conn) =
+            (self.counters.clone(), self.identity.clone(), conns.counter);
         let counter_status = status.clone();
         let counter = thread("a3-counter", status, move || {
             let failed = |error: &rusqlite::Error| {
                 counter_status.metrics.record_damage(error);
                 counter_status.stop_if_damaged(&counter_status.metrics);
             };
-            recount::run(&counter_conn, &book, || seed_of(&identity.lock()), failed);
+            recount::run(&counter_conn, &counters, || seed_of(&identity.lock()), failed);
         })?;
         let walk = |conn: Connection| {
             let (interrupt, shared) = (conn.get_interrupt_handle(), status.clone());
@@ -210,7 +211,7 @@ impl SqliteStore {
         }
         self.pool.close();
         join(threads.pool);
-        self.book.stop_recounts();
+        self.counters.stop_recounts();
         join(threads.counter);
         if let Some((interrupt, walker)) = threads.walker {
             interrupt.interrupt();

@@ -19,11 +19,13 @@ impl PurgeStore for SqliteStore {
     }
 
     fn survey(&self, slots: SlotSet) -> StoreFuture<Vec<SlotSurvey>> {
-        let (pool, floors, book) = (self.pool.clone(), self.floors.clone(), self.book.clone());
+        let (pool, floors, counters) =
+            (self.pool.clone(), self.floors.clone(), self.counters.clone());
         async move {
             let mut all = Vec::new();
             for slot in slots.iter() {
-                let survey = SurveyScan::new(slot, floors.get(slot).floor, book.tombstones(slot));
+                let survey =
+                    SurveyScan::new(slot, floors.get(slot).floor, counters.tombstones(slot));
                 all.push(pool.run_in_chunks(survey).await?.found);
             }
             Ok(all)
@@ -39,7 +41,7 @@ impl PurgeStore for SqliteStore {
 
     fn slots_with_hints(&self, up_to: Hlc) -> StoreFuture<SlotSet> {
         // Hints that were acknowledged are in the counters by now.
-        if self.book.hint_targets().is_empty() {
+        if self.counters.hint_targets().is_empty() {
             return std::future::ready(Ok(SlotSet::NONE)).boxed();
         }
         let pool = self.pool.clone();

@@ -39,7 +39,7 @@ fn write_due_tombstones(
         if !due.await? {
             return Ok(Vec::new());
         }
-        match change_through(&writes, Mutation::EndDue { now, limit }).await? {
+        match change_through(&writes, Mutation::ExpireDue { now, limit }).await? {
             MutationOutcome::Ended(tombstones) => Ok(tombstones),
             _ => Ok(Vec::new()),
         }
@@ -51,12 +51,12 @@ impl RecordStore for SqliteStore {
     fn submit(&self, batch: Submissions) {
         let (mut jobs, mut reads) =
             (SmallVec::<[MutationJob; 1]>::new(), SmallVec::<[PointRead; 1]>::new());
-        for Submission { token, request, reply_to, behind } in batch {
+        for Submission { token, request, reply_to, is_background } in batch {
             match change_of(token, request) {
                 Ok(change) => jobs.push(MutationJob {
                     change,
                     answer: MutationReplyTo::Replica(reply_to),
-                    behind,
+                    is_background,
                 }),
                 Err((key, part, hints)) => {
                     reads.push(PointRead { slot: token.slot(), key, part, hints, reply_to })
@@ -78,22 +78,22 @@ impl RecordStore for SqliteStore {
     }
 
     fn totals(&self) -> StoreTotals {
-        self.book.totals(self.status.writable())
+        self.counters.totals(self.status.writable())
     }
 
     fn vitals(&self) -> Vitals {
         Vitals {
             is_full: self.status.is_full(),
-            has_full_hints: self.book.has_full_hints(),
+            has_full_hints: self.counters.has_full_hints(),
             has_few_descriptors: files::has_few_descriptors(),
             commit_delay: self.status.commit_delay(),
         }
     }
 
     fn scan(&self, scan: ScanRequest) -> StoreFuture<ScanPage> {
-        let (book, identity) = (self.book.clone(), self.identity.clone());
+        let (counters, identity) = (self.counters.clone(), self.identity.clone());
         self.pool.read(move |conn, metrics| {
-            scan::page(conn, metrics, seed_of(&identity.lock()), &book.hint_targets(), &scan)
+            scan::page(conn, metrics, seed_of(&identity.lock()), &counters.hint_targets(), &scan)
         })
     }
 

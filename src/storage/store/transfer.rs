@@ -55,7 +55,7 @@ impl TransferStore for SqliteStore {
     }
 
     fn merge_slot(&self, entries: Vec<(Token, SlotEntry)>) -> StoreFuture<()> {
-        done(self.change(Mutation::Absorb(entries)))
+        done(self.change(Mutation::MergeEntries(entries)))
     }
 
     fn results(

@@ -32,7 +32,7 @@ impl Engine {
         part: ReadPart,
         hints: bool,
     ) -> ReplicaReply {
-        let targets = if hints { self.book.hint_targets() } else { Default::default() };
+        let targets = if hints { self.counters.hint_targets() } else { Default::default() };
         let source = ReadSource { conn: &self.conn, metrics: &self.metrics, seed: None };
         reader::reply_to_read(&source, &self.floors, now, (slot, key), part, &targets)
     }
@@ -50,7 +50,7 @@ impl Engine {
         reader::scan_hints(&self.conn, &self.metrics, target, after, limit).map(|(hints, _)| hints)
     }
 
-    /// Whether a value has expired, so that `Mutation::EndDue` would write its tombstone.
+    /// Whether a value has expired, so that `Mutation::ExpireDue` would write its tombstone.
     ///
     /// # Errors
     /// [`StoreError::Damaged`] if that cannot be read.
@@ -81,37 +81,39 @@ impl Engine {
 
     /// Returns the hint totals of each target, in order. Reads memory only.
     pub fn hint_totals(&self) -> Vec<(NodeNum, HintTotals)> {
-        self.book.hints().targets.into_iter().collect()
+        self.counters.hints().targets.into_iter().collect()
     }
 
     /// Recounts the slots whose sums are unknown. After opening, these are all slots that no
     /// clean stop saved; later, those where a damaged row was overwritten. A slot that
     /// cannot be read stays unknown.
-    pub fn sum_due(&self, seed: TokenSeed) {
-        recount::run_due(&self.conn, &self.book, Some(seed));
+    pub fn recount_due(&self, seed: TokenSeed) {
+        recount::run_due(&self.conn, &self.counters, Some(seed));
     }
 
     /// Returns the hash sum of each slot, in order; `None` if it is unknown. Reads memory only.
     pub fn slot_sums(&self) -> Vec<Option<HashSum>> {
-        self.book.slot_sums()
+        self.counters.slot_sums()
     }
 
     /// Returns the hash sums of a slot's leaves, in order. Reads memory only.
     pub fn leaf_sums(&self, slot: Slot) -> Option<Vec<HashSum>> {
-        self.book.leaf_sums(slot)
+        self.counters.leaf_sums(slot)
     }
 
     /// Returns the contents of these leaves of one slot, each row verified.
     ///
     /// # Errors
     /// [`StoreError::Damaged`] if the slot cannot be read.
-    pub fn holdings(
+    pub fn leaf_contents(
         &self,
         seed: TokenSeed,
         slot: Slot,
         leaves: &[Leaf],
     ) -> Result<LeafContents, StoreError> {
-        Ok(LeafScan::new(seed, slot, leaves).whole(&self.conn, &self.metrics)?.finish(&self.book))
+        Ok(LeafScan::new(seed, slot, leaves)
+            .whole(&self.conn, &self.metrics)?
+            .finish(&self.counters))
     }
 
     /// Returns a page of a slot's records and registers.
@@ -141,7 +143,7 @@ impl Engine {
     /// # Errors
     /// [`StoreError::Damaged`] if the keys cannot be read.
     pub fn scan(&self, seed: TokenSeed, scan: &ScanRequest) -> Result<ScanPage, StoreError> {
-        scan::page(&self.conn, &self.metrics, Some(seed), &self.book.hint_targets(), scan)
+        scan::page(&self.conn, &self.metrics, Some(seed), &self.counters.hint_targets(), scan)
     }
 }
 
@@ -184,7 +186,7 @@ impl Engine {
     ///
     /// # Errors
     /// As for [`Self::survey`].
-    pub fn purging(
+    pub fn purge_mutation(
         &self,
         seed: TokenSeed,
         drop: DropRequest,

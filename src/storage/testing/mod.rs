@@ -66,17 +66,17 @@ impl Rows for SqlRows {
     }
 
     fn leaf_sums(&self, seed: TokenSeed, slot: Slot) -> Option<Vec<HashSum>> {
-        self.0.sum_due(seed);
+        self.0.recount_due(seed);
         self.0.leaf_sums(slot)
     }
 
     fn slot_sums(&self, seed: TokenSeed) -> Vec<Option<HashSum>> {
-        self.0.sum_due(seed);
+        self.0.recount_due(seed);
         self.0.slot_sums()
     }
 
     fn leaf_contents(&self, seed: TokenSeed, slot: Slot, leaves: &[Leaf]) -> LeafContents {
-        self.0.holdings(seed, slot, leaves).expect("the disk is not damaged")
+        self.0.leaf_contents(seed, slot, leaves).expect("the disk is not damaged")
     }
 
     fn slot(&self, seed: TokenSeed, slot: Slot) -> Vec<SlotEntry> {
@@ -85,8 +85,8 @@ impl Rows for SqlRows {
         page.entries
     }
 
-    fn absorb(&mut self, entries: &[(Token, SlotEntry)]) {
-        self.change(0, &[Mutation::Absorb(entries.to_vec())]);
+    fn merge_entries(&mut self, entries: &[(Token, SlotEntry)]) {
+        self.change(0, &[Mutation::MergeEntries(entries.to_vec())]);
     }
 
     fn drop_covered(&mut self, floor: &Floor, keys: &[(Token, Key)]) -> u64 {
@@ -112,8 +112,8 @@ impl Rows for SqlRows {
         self.0.any_due(now).expect("the disk is not damaged")
     }
 
-    fn end_due(&mut self, _: TokenSeed, now: Hlc, limit: usize) -> Vec<(Key, Record)> {
-        match self.change(0, &[Mutation::EndDue { now, limit }]).as_slice() {
+    fn expire_due(&mut self, _: TokenSeed, now: Hlc, limit: usize) -> Vec<(Key, Record)> {
+        match self.change(0, &[Mutation::ExpireDue { now, limit }]).as_slice() {
             [MutationOutcome::Ended(ended)] => ended.clone(),
             other => panic!("no list, but {other:?}"),
         }
@@ -168,7 +168,7 @@ impl Rows for SqlRows {
     }
 
     fn purge(&mut self, seed: TokenSeed, drop: &DropRequest, now: Hlc) -> DropResult {
-        let change = self.0.purging(seed, *drop, now).expect("the disk is not damaged");
+        let change = self.0.purge_mutation(seed, *drop, now).expect("the disk is not damaged");
         match self.change(0, &[change]).as_slice() {
             [MutationOutcome::Purged(dropped)] => *dropped,
             other => panic!("no count, but {other:?}"),

@@ -202,7 +202,7 @@ fn full_disk_rejects_whole_batches_until_space_is_free() {
         engine.conn.query_row("SELECT count(*) FROM records", [], |r| r.get::<_, i64>(0))
     };
     assert_eq!(rows(&engine).unwrap() as u64, stored);
-    assert_eq!(engine.book.totals(true).keys, stored, "rolled back writes are not counted");
+    assert_eq!(engine.counters.totals(true).keys, stored, "rolled back writes are not counted");
     engine.conn.pragma_update_and_check(None, "max_page_count", 128, |_| Ok(())).unwrap();
     assert!(fill(&mut engine, stored).0 > stored, "writes succeed again");
 }
@@ -249,7 +249,7 @@ fn store_accepts_no_writes_after_a_failed_commit() {
     let (database, wal) = (dir.path().join("a3.db"), dir.path().join("a3.db-wal"));
     let checkpointer = Arc::new(Checkpointer::new(
         status.clone(),
-        engine.book.clone(),
+        engine.counters.clone(),
         room::Disk::new(database, wal, 1 << 28),
     ));
     let queue = Arc::new(WriteQueue::default());
@@ -264,7 +264,7 @@ fn store_accepts_no_writes_after_a_failed_commit() {
         let job = MutationJob {
             change,
             answer: MutationReplyTo::Replica(ReplyTo::new(tray.clone(), tag)),
-            behind: false,
+            is_background: false,
         };
         queue.push([job].into_iter(), 10);
     };
@@ -288,7 +288,7 @@ fn store_accepts_no_writes_after_a_failed_commit() {
     let (caller, result) = tokio::sync::oneshot::channel();
     let change = Mutation::ReserveClock(Hlc(5));
     queue.push(
-        [MutationJob { change, answer: MutationReplyTo::Caller(caller), behind: false }]
+        [MutationJob { change, answer: MutationReplyTo::Caller(caller), is_background: false }]
             .into_iter(),
         10,
     );

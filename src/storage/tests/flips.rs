@@ -167,7 +167,7 @@ impl Node {
         self.check()
     }
 
-    fn holdings(&self, slot: Slot) -> Result<LeafContents, Stopped> {
+    fn leaf_contents(&self, slot: Slot) -> Result<LeafContents, Stopped> {
         match wait_for(self.store.leaf_contents(slot, Span::of_slot(slot).leaves().collect())) {
             Ok(held) => Ok(held),
             Err(error) => {
@@ -199,7 +199,7 @@ impl Node {
 
     /// Writes the records that differ from the peer's. This side has nothing that the peer lacks.
     fn exchange(&mut self, slot: Slot, truth: &[(Key, Record)]) -> Result<(), Stopped> {
-        let held = self.holdings(slot)?;
+        let held = self.leaf_contents(slot)?;
         let ours: BTreeSet<&Key> = held.intact.iter().map(|(_, key)| key).collect();
         assert_eq!(ours.len(), held.intact.len(), "a duplicate key");
         let theirs: Vec<_> =
@@ -215,7 +215,7 @@ impl Node {
     /// Does what `node/repair/anti_entropy/scrub.rs` does.
     fn scrub(&mut self, truth: &[(Key, Record)]) -> Result<(), Stopped> {
         for slot in Slot::all() {
-            let held = self.holdings(slot)?;
+            let held = self.leaf_contents(slot)?;
             let sums = self.store.leaf_sums(slot).unwrap_or_default();
             let found = |leaf: Leaf| held.leaves.get(&leaf).copied().unwrap_or_default();
             let off = Span::of_slot(slot).leaves().zip(sums).any(|(leaf, sum)| sum != found(leaf));
@@ -257,7 +257,7 @@ impl Node {
         assert_eq!(self.damaged, 0, "still refused");
         let theirs = sums_of(truth);
         for (slot, sum) in Slot::all().zip(self.sums()?) {
-            let held = self.holdings(slot)?;
+            let held = self.leaf_contents(slot)?;
             assert_eq!(
                 (&held.leaves, &held.damaged, &held.strays),
                 (&theirs[slot.index()], &vec![], &vec![]),

@@ -131,7 +131,12 @@ fn ask_all(store: &dyn Store, requests: Vec<ReplicaRequest>) -> Vec<ReplicaResul
     let many = requests.len();
     let batch = requests.into_iter().zip(0..).map(|(request, tag)| {
         let token = request.key().token(seed());
-        Submission { token, request, reply_to: ReplyTo::new(tray.clone(), tag), behind: false }
+        Submission {
+            token,
+            request,
+            reply_to: ReplyTo::new(tray.clone(), tag),
+            is_background: false,
+        }
     });
     store.submit(batch.collect::<SmallVec<_>>());
     drop(tray);

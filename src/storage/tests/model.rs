@@ -143,7 +143,7 @@ fn any_floor() -> impl Strategy<Value = Floor> {
 
 fn any_change() -> impl Strategy<Value = Change> {
     let rare = prop_oneof![
-        2 => prop::collection::vec(any_entry(), 1..4).prop_map(Mutation::Absorb),
+        2 => prop::collection::vec(any_entry(), 1..4).prop_map(Mutation::MergeEntries),
         2 => (2u16..4, any_key(), any_version()).prop_map(|(target, key, version)| {
             Mutation::ForgetHints(vec![(NodeNum(target), slot_of(&key), key, version)])
         }),
@@ -158,7 +158,7 @@ fn any_change() -> impl Strategy<Value = Change> {
         }),
         1 => any_slot().prop_map(|slot| Mutation::DropSlot { seed: seed(), slot }),
         1 => (0u64..8).prop_map(|ms| Mutation::ExpireResults { now: Hlc::from_ms(ms), limit: 100 }),
-        2 => (0u64..8).prop_map(|ms| Mutation::EndDue { now: Hlc::from_ms(ms), limit: 2 }),
+        2 => (0u64..8).prop_map(|ms| Mutation::ExpireDue { now: Hlc::from_ms(ms), limit: 2 }),
     ];
     prop_oneof![3 => any_request(), 1 => rare.prop_map(Change::Rare)]
 }
@@ -183,8 +183,8 @@ fn expected(map: &mut MapRows, wall_ms: u64, change: &Change) -> MutationOutcome
                 map.forget_hints(delivered);
                 MutationOutcome::Done
             }
-            Mutation::Absorb(entries) => {
-                map.absorb(&entries);
+            Mutation::MergeEntries(entries) => {
+                map.merge_entries(&entries);
                 MutationOutcome::Done
             }
             Mutation::Raise(floors) => {
@@ -200,8 +200,8 @@ fn expected(map: &mut MapRows, wall_ms: u64, change: &Change) -> MutationOutcome
             Mutation::DropSlot { seed, slot } => {
                 MutationOutcome::DroppedPart(map.drop_slot(seed, slot), false)
             }
-            Mutation::EndDue { now, limit } => {
-                MutationOutcome::Ended(map.end_due(seed(), now, limit))
+            Mutation::ExpireDue { now, limit } => {
+                MutationOutcome::Ended(map.expire_due(seed(), now, limit))
             }
             Mutation::ExpireResults { now, .. } => {
                 MutationOutcome::Dropped(map.expire_results(now))
@@ -228,13 +228,14 @@ fn everything(rows: &dyn Rows) -> impl PartialEq + std::fmt::Debug + use<> {
     let slots: BTreeSet<Slot> = keys.iter().map(|(slot, _)| *slot).collect();
     let of_slot = |slot: Slot| {
         let leaves: Vec<Leaf> = Span::of_slot(slot).leaves().collect();
-        let purging = (rows.kept(slot), rows.survey(seed(), slot), rows.unsettled(seed(), slot));
+        let purge_mutation =
+            (rows.kept(slot), rows.survey(seed(), slot), rows.unsettled(seed(), slot));
         let tombstones = rows.greatest_tombstone(seed(), slot, Hlc(2));
         let contents = rows.leaf_contents(seed(), slot, &leaves[1..]);
         let results = rows.results(slot, None, 100);
         let later = rows.results(slot, results.first().map(|(id, _)| *id), 1);
         let entries = (rows.slot(seed(), slot), results, later);
-        (rows.leaf_sums(seed(), slot), contents, entries, purging, tombstones)
+        (rows.leaf_sums(seed(), slot), contents, entries, purge_mutation, tombstones)
     };
     let of_slots = slots.into_iter().map(of_slot).collect::<Vec<_>>();
     let scan = |delimiter: &'static str| ScanRequest {

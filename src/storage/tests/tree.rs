@@ -47,7 +47,7 @@ fn check(engine: &Engine, records: &BTreeMap<Key, Record>) {
             .map(|(key, record)| (LeafEntry::of(key.token(seed()), record), key.clone()));
         let mut intact: Vec<_> = of_slot.filter(|(entry, _)| entry.token.slot() == slot).collect();
         intact.sort();
-        let mut held = engine.holdings(seed(), slot, &leaves_of(slot)).unwrap();
+        let mut held = engine.leaf_contents(seed(), slot, &leaves_of(slot)).unwrap();
         let found = leaves_of(slot)
             .iter()
             .map(|leaf| held.leaves.remove(leaf).unwrap_or_default())
@@ -55,7 +55,7 @@ fn check(engine: &Engine, records: &BTreeMap<Key, Record>) {
         assert_eq!(found, leaves[first..first + Leaf::IN_SLOT]);
         assert_eq!(held, LeafContents { intact, ..LeafContents::default() });
     }
-    let totals = engine.book.totals(true);
+    let totals = engine.counters.totals(true);
     let tombstones = records.values().filter(|record| record.is_tombstone()).count() as u64;
     assert_eq!((totals.keys, totals.tombstones), (records.len() as u64 - tombstones, tombstones));
     assert!(totals.counted);
@@ -105,7 +105,7 @@ proptest! {
                     }
                 },
                 Step::Sum => {
-                    engine.sum_due(seed());
+                    engine.recount_due(seed());
                     check(&engine, &records);
                 }
                 Step::CleanStop => {
@@ -118,7 +118,7 @@ proptest! {
                 }
             }
         }
-        engine.sum_due(seed());
+        engine.recount_due(seed());
         check(&engine, &records);
     }
 }
@@ -134,7 +134,7 @@ fn filled(dir: &Path) -> (Engine, BTreeMap<Key, Record>) {
             (key, record)
         })
         .collect();
-    engine.sum_due(seed());
+    engine.recount_due(seed());
     (engine, records)
 }
 
@@ -154,7 +154,7 @@ fn saved_sums_are_used_once_and_only_if_complete() {
     drop(engine);
     let engine = open();
     assert_eq!(known(&engine), 0, "the stop was not clean");
-    engine.sum_due(seed());
+    engine.recount_due(seed());
     check(&engine, &records);
     engine.save_sums().unwrap();
     let conn = rusqlite::Connection::open(dir.path().join("a3.db")).unwrap();
@@ -167,7 +167,7 @@ fn saved_sums_are_used_once_and_only_if_complete() {
         assert_eq!(conn.execute(damage, []).unwrap(), 1, "{damage}");
         let engine = open();
         assert_eq!(known(&engine), 0, "{damage}");
-        engine.sum_due(seed());
+        engine.recount_due(seed());
         check(&engine, &records);
         engine.save_sums().unwrap();
     }
@@ -187,7 +187,7 @@ fn overwriting_a_damaged_row_recounts_its_slot() {
             .execute(&format!("UPDATE records SET {damage} WHERE key = 'k3' OR key = x'6b33'"), []);
         assert_eq!(rows.unwrap(), 1);
         assert_eq!(engine.slot_sums(), sums, "damage on disk changes no sum");
-        let held = engine.holdings(seed(), slot, &leaves_of(slot)).unwrap();
+        let held = engine.leaf_contents(seed(), slot, &leaves_of(slot)).unwrap();
         assert_eq!(held.damaged, std::slice::from_ref(&damaged_key), "{damage}");
         assert!(held.intact.iter().all(|(_, key)| *key != damaged_key));
         let (found, looked_up) =
@@ -202,7 +202,7 @@ fn overwriting_a_damaged_row_recounts_its_slot() {
             (None, None),
             "the sums are uncertain"
         );
-        engine.sum_due(seed());
+        engine.recount_due(seed());
         check(&engine, &records);
     }
 }
@@ -213,9 +213,9 @@ fn slot_stays_uncertain_if_damage_appears_during_a_recount() {
     let (mut engine, mut records) = filled(dir.path());
     let damaged_key = key("k3");
     let slot = damaged_key.token(seed()).slot();
-    engine.book.mark_uncertain(slot);
-    assert_eq!(engine.book.take_due(), Some(slot));
-    let booked = engine.book.booked(slot);
+    engine.counters.mark_uncertain(slot);
+    assert_eq!(engine.counters.take_due(), Some(slot));
+    let booked = engine.counters.booked(slot);
     // The recount reads the intact row. Then the row is damaged and overwritten.
     let mut leaves = vec![HashSum::default(); Leaf::IN_SLOT];
     leaves[Leaf::of(damaged_key.token(seed())).within_slot()] =
@@ -225,9 +225,9 @@ fn slot_stays_uncertain_if_damage_appears_during_a_recount() {
     put(&mut engine, &damaged_key, &newer);
     records.insert(damaged_key, newer);
     let found = SlotRecount { count: Default::default(), leaves: Some(leaves) };
-    engine.book.apply_recount(slot, &found, &booked);
+    engine.counters.apply_recount(slot, &found, &booked);
     assert_eq!(engine.leaf_sums(slot), None);
-    engine.sum_due(seed());
+    engine.recount_due(seed());
     check(&engine, &records);
 }
 
@@ -248,20 +248,20 @@ fn slot_with_a_damaged_key_is_recounted_after_a_listing() {
     bytes[at + 1] ^= 0x40;
     std::fs::write(&file, bytes).unwrap();
     engine = tree::engine(dir.path(), SyncMode::Full);
-    engine.sum_due(seed());
+    engine.recount_due(seed());
     records.remove(&lost);
     // The recount left the row out. A tree that was only updated by writes would still have it,
     // until the slot is listed.
-    engine.book.restore(slot, Default::default(), &{
+    engine.counters.restore(slot, Default::default(), &{
         let mut stale = vec![HashSum::default(); Leaf::IN_SLOT];
         stale[7] = HashSum { hash: 1, records: 1 };
         stale
     });
-    let held = engine.holdings(seed(), slot, &leaves_of(slot)).unwrap();
+    let held = engine.leaf_contents(seed(), slot, &leaves_of(slot)).unwrap();
     assert!(held.damaged.is_empty(), "the original key is unknown");
     assert_eq!(held.strays, [(slot.0.into(), b"k\x73".to_vec())]);
     assert_eq!(engine.leaf_sums(slot), None, "the slot needs a recount");
-    engine.sum_due(seed());
+    engine.recount_due(seed());
     let left: Vec<_> = records.iter().filter(|(key, _)| key.token(seed()).slot() == slot).collect();
     let sum: HashSum = left.iter().map(|(key, record)| sum_of(key, record)).sum();
     assert_eq!(engine.slot_sums()[slot.index()], Some(sum));

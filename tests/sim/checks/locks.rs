@@ -93,7 +93,7 @@ fn finds(attempt: &Attempt, version: Version) -> Option<bool> {
         Told::Found { version: Some(found), .. } if *found == version => Some(true),
         Told::Found { version: Some(found), .. } if *found == version.expiry() => Some(false),
         Told::Failed(failure) if failure.kind == FailureKind::ConditionFailed => {
-            let met = failure.met.as_ref().and_then(|met| met.version);
+            let met = failure.failed_condition.as_ref().and_then(|met| met.version);
             (met == Some(version)).then_some(true)
         }
         _ => None,

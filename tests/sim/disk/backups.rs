@@ -28,7 +28,7 @@ impl Disk {
                     self.at,
                     backup.len()
                 ));
-                content.rows.absorb(backup);
+                content.rows.merge_entries(backup);
             }
         }
     }

@@ -77,8 +77,11 @@ impl<'a> ResultBody<'a> {
             (Err(NotExecuted::Failed(failure)), verb) => {
                 let operation =
                     if verb.writes() { FailedOperation::Write } else { FailedOperation::Read };
-                let met = failure.met.as_ref().and_then(|met| met.version);
-                Self::refused(problem_of(operation, failure.clone()), met)
+                let failed_condition = failure
+                    .failed_condition
+                    .as_ref()
+                    .and_then(|failed_condition| failed_condition.version);
+                Self::refused(problem_of(operation, failure.clone()), failed_condition)
             }
         }
     }

@@ -125,10 +125,12 @@ pub(in crate::mesh) fn call() -> impl Strategy<Value = ReplicaCall> {
             ReplicaRequest::Accept { key, accepted: Box::new(accepted), next }
         }),
     ];
-    (any::<u64>(), request, any::<bool>(), trace()).prop_map(|(epoch, request, behind, trace)| {
-        let epoch = Epoch(epoch);
-        ReplicaCall { epoch, request, deadline: None, behind, trace }
-    })
+    (any::<u64>(), request, any::<bool>(), trace()).prop_map(
+        |(epoch, request, is_background, trace)| {
+            let epoch = Epoch(epoch);
+            ReplicaCall { epoch, request, deadline: None, is_background, trace }
+        },
+    )
 }
 
 fn floor() -> impl Strategy<Value = Floor> {
@@ -293,7 +295,7 @@ fn malformed_requests_are_rejected() {
     let write = |record: Option<proto::Record>, key: &'static [u8]| proto::Request {
         id: 1,
         epoch: 1,
-        behind: false,
+        is_background: false,
         key: key.into(),
         request: Some(request::Request::Write(proto::Write { record })),
         trace: None,

@@ -141,7 +141,7 @@ fn malformed_states_are_rejected() {
     let accept = |state| proto::Request {
         id: 1,
         epoch: 1,
-        behind: false,
+        is_background: false,
         key: "k".into(),
         request: Some(request::Request::Accept(Box::new(state))),
         trace: None,

@@ -56,8 +56,8 @@ impl ConditionalWrites {
     /// Returns the live home replicas that should propose instead of this node, in order.
     fn before_this_node(&self, replicas: &[NodeNum]) -> Vec<NodeNum> {
         let mut live = replicas.to_vec();
-        live.retain(|node| self.parts.reach.is_reachable(*node));
-        self.parts.reach.picture().order_for_proposals(&mut live, replicas.len());
+        live.retain(|node| self.parts.health.is_reachable(*node));
+        self.parts.health.picture().order_for_proposals(&mut live, replicas.len());
         match live.iter().position(|node| *node == self.parts.me) {
             Some(_) if self.retired.load(Ordering::Relaxed) => {
                 live.retain(|node| *node != self.parts.me)
@@ -86,7 +86,7 @@ impl ConditionalWrites {
             wants_steps: recorded.is_some(),
         };
         let mut call = self.parts.peers.call(Destination::Member(to), request, deadline);
-        let reply = match timeout(self.parts.reach.timeout(to), &mut call).await {
+        let reply = match timeout(self.parts.health.timeout(to), &mut call).await {
             Ok(reply) => reply,
             Err(_) => self.await_late(to, proposal, deadline, call).await,
         };

@@ -113,7 +113,7 @@ impl ConditionalWrites {
         if self.retired.load(Ordering::Relaxed) {
             return Err(PeerError::Refused("the node is stopping".into()));
         }
-        if self.parts.reach.is_frozen() {
+        if self.parts.health.is_frozen() {
             return Err(PeerError::Refused(Sickness::DiskFrozen.describe(self.parts.me)));
         }
         let verdict = self.propose(proposal, Instant::now() + timeout).await;
@@ -125,10 +125,10 @@ impl ConditionalWrites {
 
 /// Converts a verdict into the client's result.
 fn receipt_of(verdict: Verdict, placement: Arc<Placement>) -> Result<Receipt, Failure> {
-    let failure = |kind| Err(Failure::before(kind, Level::Linearizable).not_applied());
-    let met = |met| {
-        let failed = Failure::before(FailureKind::ConditionFailed, Level::Linearizable);
-        Err(Failure { met: Some(Box::new(met)), ..failed }.not_applied())
+    let failure = |kind| Err(Failure::unsent(kind, Level::Linearizable).not_applied());
+    let failed_condition = |failed_condition| {
+        let failed = Failure::unsent(FailureKind::ConditionFailed, Level::Linearizable);
+        Err(Failure { failed_condition: Some(Box::new(failed_condition)), ..failed }.not_applied())
     };
     let level = Level::Linearizable;
     match verdict {
@@ -144,9 +144,14 @@ fn receipt_of(verdict: Verdict, placement: Arc<Placement>) -> Result<Receipt, Fa
         }),
         Verdict::ConditionFailed { current } => {
             let current = current.filter(|record| !record.is_tombstone());
-            met(FailedCondition { version: current.as_ref().map(|r| r.version), record: current })
+            failed_condition(FailedCondition {
+                version: current.as_ref().map(|r| r.version),
+                record: current,
+            })
         }
-        Verdict::FailedBefore { version } => met(FailedCondition { version, record: None }),
+        Verdict::FailedBefore { version } => {
+            failed_condition(FailedCondition { version, record: None })
+        }
         Verdict::KeyReused => failure(FailureKind::KeyReused),
         Verdict::Conflict => failure(FailureKind::Conflict),
         Verdict::Exhausted => failure(FailureKind::Exhausted),
@@ -156,7 +161,7 @@ fn receipt_of(verdict: Verdict, placement: Arc<Placement>) -> Result<Receipt, Fa
             let mut reasons = reasons.filter(|why| **why != ReplyError::NoReply).peekable();
             let disks_full = reasons.peek().is_some() && reasons.all(|why| *why == full);
             let kind = if disks_full { FailureKind::DiskFull } else { FailureKind::Unavailable };
-            let (placement, before) = (Some(placement), Failure::before(kind, level));
+            let (placement, before) = (Some(placement), Failure::unsent(kind, level));
             Err(Failure { required, placement, acked, failed, ..before }.not_applied())
         }
         Verdict::Unknown { required, acked, failed } => {
@@ -167,7 +172,7 @@ fn receipt_of(verdict: Verdict, placement: Arc<Placement>) -> Result<Receipt, Fa
                 placement: Some(placement),
                 acked,
                 failed,
-                ..Failure::before(FailureKind::TimedOut, level)
+                ..Failure::unsent(FailureKind::TimedOut, level)
             })
         }
     }

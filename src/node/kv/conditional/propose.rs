@@ -211,7 +211,7 @@ impl ConditionalWrites {
     async fn new_ballot(&self, batch: &ActiveBatch<'_>, above: Hlc) -> Result<Ballot, Failure> {
         let stamp = self.coordinator.new_version(&batch.ring, above, batch.deadline).await;
         let stamp =
-            stamp.map_err(|kind| Failure::before(kind, Level::Linearizable).not_applied())?;
+            stamp.map_err(|kind| Failure::unsent(kind, Level::Linearizable).not_applied())?;
         Ok(Ballot { hlc: stamp.hlc, writer: stamp.writer })
     }
 

@@ -37,7 +37,7 @@ impl ConditionalWrites {
             .await
             .map_err(|f| Failure { outcome: None, ..f })?;
         let failed = |kind, required, acked, failed| {
-            let (placement, before) = (Some(placement), Failure::before(kind, Level::Linearizable));
+            let (placement, before) = (Some(placement), Failure::unsent(kind, Level::Linearizable));
             Err(Failure { required, placement, acked, failed, ..before })
         };
         match verdict {

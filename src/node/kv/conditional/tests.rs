@@ -223,7 +223,7 @@ async fn conditions_give_the_same_result_on_every_node() {
         (again.kind, again.outcome),
         (FailureKind::ConditionFailed, Some(Outcome::NotApplied))
     );
-    assert_eq!(again.met.unwrap().version, Some(first.version));
+    assert_eq!(again.failed_condition.unwrap().version, Some(first.version));
     let second = world.put(3, is(first.version), "c").await.unwrap();
     assert_eq!((second.version.rmw, second.created), (4, false));
     assert_eq!(

@@ -33,7 +33,8 @@ impl ActiveWrite {
             write_request(ask, self.key.clone(), self.record.clone(), self.round);
         let reply_to = self.inbox.reply_to_request(tag.pack(), to, &request);
         let trace = self.trace.clone();
-        let call = ReplicaCall { epoch: self.epoch, request, deadline, behind: false, trace };
+        let call =
+            ReplicaCall { epoch: self.epoch, request, deadline, is_background: false, trace };
         peers.send(to, call, reply_to);
     }
 

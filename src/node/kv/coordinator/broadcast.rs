@@ -38,7 +38,7 @@ impl Coordinator {
         };
         let now = Instant::now();
         for node in to {
-            broadcast.flight.sent(*node, now, self.parts.reach.timeout(*node));
+            broadcast.flight.sent(*node, now, self.parts.health.timeout(*node));
             let tag = RequestTag::Query { from: *node }.pack();
             let reply_to = broadcast.inbox.reply_to_request(tag, *node, request);
             self.send(*node, epoch, deadline, request.clone(), reply_to);
@@ -71,7 +71,7 @@ impl Broadcast<'_> {
         loop {
             match self
                 .flight
-                .arrival(&self.inbox, self.deadline, &self.coordinator.parts.reach)
+                .arrival(&self.inbox, self.deadline, &self.coordinator.parts.health)
                 .await
             {
                 Arrival::Answer(tag, reply) => return Some((tag.from(), reply)),

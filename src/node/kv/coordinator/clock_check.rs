@@ -49,11 +49,12 @@ impl Coordinator {
         deadline: Instant,
     ) -> Result<(), Failure> {
         let (clock, placement) = (&self.parts.clock, ring.placement(ring.token(key).slot()));
-        let skewed = |by_ms| Err(Failure::before(FailureKind::ClockSkew { by_ms }, level));
+        let skewed = |by_ms| Err(Failure::unsent(FailureKind::ClockSkew { by_ms }, level));
         let is_too_far =
             |by_ms: &i64| u64::try_from(*by_ms).is_ok_and(|ms| ms > clock.skew_max_ms());
         let members = || ring.topology().members.iter().map(|member| member.node);
-        let is_connected = |node| self.parts.reach.reachability(node) != Reachability::Disconnected;
+        let is_connected =
+            |node| self.parts.health.reachability(node) != Reachability::Disconnected;
         let (mut round, mut replied) = (None, vec![self.parts.me]);
         let mut pending: Vec<NodeNum> = members()
             .filter(|node| *node != self.parts.me && is_connected(*node))
@@ -112,7 +113,7 @@ impl Coordinator {
     ) -> Option<Vec<(NodeNum, ReplyError)>> {
         let mut fold = WriteFold::plain(Arc::clone(placement), level, Version::default());
         fold.start(&|node| match takes_part(node) {
-            true => self.parts.reach.reachability(node),
+            true => self.parts.health.reachability(node),
             false => Reachability::Disconnected,
         });
         (fold.state() == WriteState::Failed).then(|| fold.failed())

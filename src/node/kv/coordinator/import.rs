@@ -138,7 +138,7 @@ impl Coordinator {
         // The task ended without a result, so the node is stopping.
         receiver
             .await
-            .unwrap_or_else(|_| Err(Failure::before(FailureKind::NotReady, Level::Quorum)))
+            .unwrap_or_else(|_| Err(Failure::unsent(FailureKind::NotReady, Level::Quorum)))
     }
 
     /// Makes one attempt to import the record, and replaces copies that must not remain.
@@ -255,7 +255,7 @@ impl Coordinator {
             terms.hints &= self.parts.clock.hybrid_ahead_ms().is_none();
             let mut fold = ImportFold::new(Arc::clone(placement), &import.record, terms);
             let (inbox, mut flight) = (ReplyInbox::new(), RequestsInFlight::default());
-            let reachability = |n| self.parts.reach.reachability(n);
+            let reachability = |n| self.parts.health.reachability(n);
             let mut asks = fold.start(&self.asking());
             let newer = loop {
                 self.send_import(import, &inbox, &mut flight, (ring.epoch(), deadline), &asks);
@@ -270,7 +270,7 @@ impl Coordinator {
                     }
                     ImportState::Failed => return Err(failure(&fold, FailureKind::Unavailable)),
                 }
-                asks = match flight.arrival(&inbox, deadline, &self.parts.reach).await {
+                asks = match flight.arrival(&inbox, deadline, &self.parts.health).await {
                     Arrival::Answer(_, Ok(ReplicaReply::WrongEpoch { topology })) => {
                         break topology;
                     }
@@ -301,7 +301,7 @@ impl Coordinator {
             if let RequestTag::Hint { .. } = tag {
                 self.metrics.fallback_requests.increment(1);
             }
-            flight.sent(to, now, self.parts.reach.timeout(to));
+            flight.sent(to, now, self.parts.health.timeout(to));
             self.send(to, epoch, deadline, request, inbox.reply_to(tag.pack()));
         }
     }

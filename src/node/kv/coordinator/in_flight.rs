@@ -108,7 +108,7 @@ impl RequestsInFlight {
         &mut self,
         inbox: &ReplyInbox,
         deadline: Instant,
-        reach: &PeerHealthTable,
+        health: &PeerHealthTable,
     ) -> Arrival {
         let arrived = match inbox.try_next() {
             Some(arrived) => Some(arrived),
@@ -124,7 +124,7 @@ impl RequestsInFlight {
                 if let Some(took) = self.answered(tag.from(), now)
                     && reply.is_ok()
                 {
-                    reach.answered(tag.from(), took);
+                    health.answered(tag.from(), took);
                 }
                 Arrival::Answer(tag, reply)
             }
@@ -136,7 +136,7 @@ impl RequestsInFlight {
             }
             None => {
                 let silent = self.silent(now);
-                silent.iter().for_each(|n| reach.on_timeout(*n));
+                silent.iter().for_each(|n| health.on_timeout(*n));
                 if let Some(round) = inbox.round() {
                     for node in &silent {
                         round.recorder().add(TraceStepKind::Silence, *node, "slow", "no reply yet");

@@ -138,14 +138,14 @@ impl LateReplies {
         while let Some((tag, reply)) = writing.inbox.try_next() {
             let tag = RequestTag::unpack(tag);
             if reply.is_ok() {
-                self.parts.reach.on_untimed_reply(tag.from());
+                self.parts.health.on_untimed_reply(tag.from());
             }
             writing.on_answer(tag, &reply, &|_| Reachability::Disconnected);
         }
     }
 
     fn finish(&self, writing: &ActiveWrite) {
-        let reachability = |n| self.parts.reach.reachability(n);
+        let reachability = |n| self.parts.health.reachability(n);
         for ask in writing.fold.uncounted_hints(self.parts.me, &reachability) {
             // The client's deadline has usually passed, so the mesh's own timeout applies.
             writing.send(&*self.parts.peers, ask, None);

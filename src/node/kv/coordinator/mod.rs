@@ -47,7 +47,7 @@ use metrics::Metrics;
 #[derive(Debug)]
 pub struct Coordinator {
     parts: NodeParts,
-    stragglers: Arc<LateReplies>,
+    late_replies: Arc<LateReplies>,
     metrics: Metrics,
     requests: AtomicU64,
 }
@@ -56,7 +56,7 @@ impl Coordinator {
     pub fn new(parts: &NodeParts) -> Arc<Self> {
         Arc::new(Self {
             parts: parts.clone(),
-            stragglers: Arc::new(LateReplies::new(parts)),
+            late_replies: Arc::new(LateReplies::new(parts)),
             metrics: Metrics::new(),
             requests: AtomicU64::new(0),
         })
@@ -65,7 +65,7 @@ impl Coordinator {
     /// Starts the background tasks: late replies and probes of peers.
     pub fn start(self: &Arc<Self>) {
         let spawn = &self.parts.spawn;
-        spawn.spawn(Box::pin(Arc::clone(&self.stragglers).run()));
+        spawn.spawn(Box::pin(Arc::clone(&self.late_replies).run()));
         spawn.spawn(Box::pin(Arc::clone(self).probe_peers()));
     }
 
@@ -87,7 +87,7 @@ impl Coordinator {
     }
 
     pub(crate) fn ring(&self, level: Level) -> Result<Arc<Ring>, Failure> {
-        self.parts.routing.ring().ok_or_else(|| Failure::before(FailureKind::NotReady, level))
+        self.parts.routing.ring().ok_or_else(|| Failure::unsent(FailureKind::NotReady, level))
     }
 
     /// Activates a newer topology that a replica reported, and returns its ring. The node may have
@@ -102,15 +102,15 @@ impl Coordinator {
             Ok(Ok(())) => self.ring(level),
             Ok(Err(error)) => {
                 log::warn!(%error, "cannot adopt a newer topology");
-                Err(Failure::before(FailureKind::NotReady, level))
+                Err(Failure::unsent(FailureKind::NotReady, level))
             }
-            Err(_) => Err(Failure::before(FailureKind::TimedOut, level)),
+            Err(_) => Err(Failure::unsent(FailureKind::TimedOut, level)),
         }
     }
 
     /// Returns the reachability of nodes, for a fold.
     pub(crate) fn asking(&self) -> impl Fn(NodeNum) -> Reachability + '_ {
-        |node| self.parts.reach.reachability(node)
+        |node| self.parts.health.reachability(node)
     }
 
     fn send(
@@ -124,7 +124,7 @@ impl Coordinator {
         let (deadline, trace) = (Some(deadline), trace::current());
         self.parts.peers.send(
             to,
-            ReplicaCall { epoch, request, deadline, behind: false, trace },
+            ReplicaCall { epoch, request, deadline, is_background: false, trace },
             reply_to,
         );
     }
@@ -137,7 +137,7 @@ impl Failure {
     }
 
     /// Returns a failure of an operation that had sent nothing yet.
-    pub(crate) fn before(kind: FailureKind, level: Level) -> Self {
+    pub(crate) fn unsent(kind: FailureKind, level: Level) -> Self {
         Self {
             kind,
             outcome: None,
@@ -146,7 +146,7 @@ impl Failure {
             placement: None,
             acked: Vec::new(),
             failed: Vec::new(),
-            met: None,
+            failed_condition: None,
         }
     }
 
@@ -164,6 +164,6 @@ impl Failure {
         failed: Vec<(NodeNum, ReplyError)>,
     ) -> Self {
         let (required, placement) = (placement.needed(level), Some(Arc::new(placement.clone())));
-        Self { required, placement, acked, failed, ..Self::before(kind, level) }
+        Self { required, placement, acked, failed, ..Self::unsent(kind, level) }
     }
 }

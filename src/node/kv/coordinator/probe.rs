@@ -29,9 +29,9 @@ impl Coordinator {
             let turn = peers.get(tick / 2 % peers.len().max(1)).filter(|_| tick % 2 == 0);
             for node in &peers {
                 if !self.parts.peers.is_connected(*node) {
-                    self.parts.reach.on_probe(*node, None);
+                    self.parts.health.on_probe(*node, None);
                 } else if Some(node) == turn
-                    || self.parts.reach.is_in_doubt(*node)
+                    || self.parts.health.is_in_doubt(*node)
                     || unheard.contains(node)
                 {
                     probes.push(self.probe(*node));
@@ -68,6 +68,6 @@ impl Coordinator {
         let (sent, epoch) = (Instant::now(), self.parts.routing.epoch());
         let reply = self.ask(&[node], epoch, &request, sent + TIMEOUT).next().await;
         let has_replied = matches!(reply, Some((_, Ok(_))));
-        self.parts.reach.on_probe(node, has_replied.then(|| sent.elapsed()));
+        self.parts.health.on_probe(node, has_replied.then(|| sent.elapsed()));
     }
 }

@@ -76,7 +76,7 @@ impl Coordinator {
                 deadline: get.deadline,
                 inbox: ReplyInbox::of_request(),
             };
-            let asks = reading.fold.start(&self.parts.reach.picture(), &self.asking());
+            let asks = reading.fold.start(&self.parts.health.picture(), &self.asking());
             match self.drive_read(&mut reading, asks).await {
                 // This process was suspended. Only new replies can show the current time.
                 ReadEnd::State(QuorumState::Met) if self.lacks_time(&reading) => {}
@@ -111,14 +111,14 @@ impl Coordinator {
         self.trace_read(&reading.inbox, &reading.fold, &asks);
         let mut flight = RequestsInFlight::default();
         self.send_reads(reading, &mut flight, asks);
-        let reachability = |n| self.parts.reach.reachability(n);
+        let reachability = |n| self.parts.health.reachability(n);
         loop {
             match reading.fold.state() {
                 QuorumState::Waiting => {}
                 state => return ReadEnd::State(state),
             }
             let asks =
-                match flight.arrival(&reading.inbox, reading.deadline, &self.parts.reach).await {
+                match flight.arrival(&reading.inbox, reading.deadline, &self.parts.health).await {
                     Arrival::Answer(_, Ok(ReplicaReply::WrongEpoch { topology })) => {
                         return ReadEnd::Stale(topology);
                     }
@@ -152,8 +152,8 @@ impl Coordinator {
                 self.metrics.fallback_requests.increment(1);
             }
             let timeout = match reading.fold.has_spare_replica() {
-                true => self.parts.reach.timeout_with_spare(to),
-                false => self.parts.reach.timeout(to),
+                true => self.parts.health.timeout_with_spare(to),
+                false => self.parts.health.timeout(to),
             };
             flight.sent(to, now, timeout);
             let request = ReplicaRequest::Read { key: reading.key.clone(), part, hints };

@@ -53,7 +53,7 @@ impl Coordinator {
         skipped.retain(|node| !to.contains(node));
         skipped.sort_unstable();
         for node in skipped {
-            let why = match self.parts.reach.reachability(node) {
+            let why = match self.parts.health.reachability(node) {
                 _ if have.contains(&node) => "has this version: counts",
                 Reachability::Disconnected => "unreachable",
                 Reachability::LastResort | Reachability::Slow => "has not replied recently",

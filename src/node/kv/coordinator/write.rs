@@ -73,7 +73,7 @@ impl Coordinator {
     }
 
     async fn write(&self, put: Put, sent: &mut Option<Record>) -> Result<Receipt, Failure> {
-        let not_applied = |kind| Failure::before(kind, put.level).not_applied();
+        let not_applied = |kind| Failure::unsent(kind, put.level).not_applied();
         let mut ring = self.ring(put.level).map_err(Failure::not_applied)?;
         self.check_clock(&ring, &put.key, put.level, put.deadline).await?;
         let mut before = PriorVersions::default();
@@ -84,7 +84,7 @@ impl Coordinator {
         let version =
             self.new_version(&ring, before.newest.hlc, put.deadline).await.map_err(not_applied)?;
         let placement = ring.placement(ring.token(&put.key).slot());
-        let mut writing = self.stragglers.track(ActiveWrite {
+        let mut writing = self.late_replies.track(ActiveWrite {
             fold: match put.level {
                 Level::Linearizable => {
                     WriteFold::ordered(Arc::clone(placement), version, before.live)
@@ -186,7 +186,7 @@ impl Coordinator {
             round: 0,
             trace: trace::current(),
         };
-        let mut writing = self.stragglers.track(writing);
+        let mut writing = self.late_replies.track(writing);
         let asks = writing.fold.start(&self.asking());
         match self.drive(&mut writing, asks).await {
             WriteEnd::State(WriteState::Met) => Ok(writing.fold.acked().collect()),
@@ -211,7 +211,7 @@ impl Coordinator {
         let writer = ring.topology().member(self.parts.me).ok_or(FailureKind::NotReady)?.writer;
         let hlc = match self.parts.clock.issue(above) {
             Some(hlc) => hlc,
-            None if self.parts.reach.is_frozen() => return Err(FailureKind::NotReady),
+            None if self.parts.health.is_frozen() => return Err(FailureKind::NotReady),
             None => {
                 let reserved = timeout_at(deadline, self.parts.clock.issue_reserved(above)).await;
                 reserved.map_err(|_| FailureKind::TimedOut)?.ok_or(FailureKind::NotReady)?
@@ -224,14 +224,14 @@ impl Coordinator {
         self.trace_write(&writing.inbox, &writing.fold, &asks);
         let mut flight = RequestsInFlight::default();
         self.send_write(writing, &mut flight, asks);
-        let reachability = |n| self.parts.reach.reachability(n);
+        let reachability = |n| self.parts.health.reachability(n);
         loop {
             match writing.fold.state() {
                 WriteState::Waiting => {}
                 state => return WriteEnd::State(state),
             }
             let asks =
-                match flight.arrival(&writing.inbox, writing.deadline, &self.parts.reach).await {
+                match flight.arrival(&writing.inbox, writing.deadline, &self.parts.health).await {
                     Arrival::Answer(_, Ok(ReplicaReply::WrongEpoch { topology })) => {
                         return WriteEnd::Stale(topology);
                     }
@@ -261,7 +261,7 @@ impl Coordinator {
                     (to, Some(target))
                 }
             };
-            flight.sent(to, now, self.parts.reach.timeout(to) + for_size);
+            flight.sent(to, now, self.parts.health.timeout(to) + for_size);
             debug_log::sent(to, target, &writing.key, writing.fold.version());
             writing.send(&*self.parts.peers, ask, Some(writing.deadline));
         }
@@ -269,7 +269,7 @@ impl Coordinator {
 
     fn fail_write(&self, writing: &mut ActiveWrite, timed_out: bool) -> Failure {
         // A reply that has already arrived may make the outcome definite.
-        self.stragglers.drain(writing);
+        self.late_replies.drain(writing);
         let kind = match (timed_out, writing.fold.disks_full()) {
             (_, true) => FailureKind::DiskFull,
             (true, false) => FailureKind::TimedOut,

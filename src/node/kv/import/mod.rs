@@ -145,7 +145,7 @@ impl Node {
         // A node that is stopping starts no further line.
         let lines = lines.map(|line| match line {
             Ok(line) if self.is_stopping() => {
-                let failure = Failure::before(FailureKind::NotReady, Level::Quorum);
+                let failure = Failure::unsent(FailureKind::NotReady, Level::Quorum);
                 Err(ImportError::Line { number: line.number, failure })
             }
             line => line.map_err(ImportError::Source),

@@ -17,7 +17,7 @@ fn line(number: u64, key: &str, bytes: usize) -> ImportLine {
 }
 
 fn failure() -> Failure {
-    Failure::before(FailureKind::Unavailable, Level::Quorum)
+    Failure::unsent(FailureKind::Unavailable, Level::Quorum)
 }
 
 /// The lines that were started, and how many were in progress at most.

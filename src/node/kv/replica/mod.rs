@@ -83,7 +83,7 @@ impl Replica {
 
     /// Fetches newer topologies for the requests that wait for them, and then checks these requests
     /// again. Runs for the node's life.
-    pub(crate) async fn keep_redelivering(self: Arc<Self>, succession: Arc<TopologyConsensus>) {
+    pub(crate) async fn keep_redelivering(self: Arc<Self>, consensus: Arc<TopologyConsensus>) {
         loop {
             let waiting = self.epoch_wait.next().await;
             let Some((newest, _)) = waiting.iter().max_by_key(|(_, delivery)| delivery.call.epoch)
@@ -92,7 +92,7 @@ impl Replica {
             };
             // Requests that arrive during the fetch wait for the next one, as they may need an even
             // newer topology.
-            succession.fetch_from(*newest).await;
+            consensus.fetch_from(*newest).await;
             let mut waiting = waiting.into_iter().peekable();
             while let Some((from, first)) = waiting.next() {
                 let same = |(next, _): &(NodeNum, Delivery)| *next == from;
@@ -111,7 +111,7 @@ impl Replica {
         };
         let is_member = ring.topology().member(from).is_some();
         let now = self.parts.clock.read();
-        let door = RequestCheck { replica: self, ring: &ring, from, latest_ms: now.latest.ms() };
+        let check = RequestCheck { replica: self, ring: &ring, from, latest_ms: now.latest.ms() };
         let mut passed = Submissions::with_capacity(batch.len());
         let mut newest = Hlc::ZERO;
         let log = trace::wanted();
@@ -124,7 +124,7 @@ impl Replica {
             }
             let far_behind = call.epoch.0 > ring.epoch().0 + 1;
             let checked = if is_member && !far_behind {
-                door.check(&call.request)
+                check.check(&call.request)
             } else {
                 Err(Refusal::NotMember)
             };
@@ -139,7 +139,7 @@ impl Replica {
                         token,
                         request: call.request,
                         reply_to,
-                        behind: call.behind,
+                        is_background: call.is_background,
                     });
                 }
                 Err(refusal @ Refusal::NotMember) if call.epoch > ring.epoch() && !late => {
@@ -155,7 +155,9 @@ impl Replica {
         if passed.is_empty() {
             return;
         }
-        self.parts.served.add(passed.iter().filter(|submission| !submission.behind).count() as u64);
+        self.parts
+            .served
+            .add(passed.iter().filter(|submission| !submission.is_background).count() as u64);
         self.parts.clock.observe(newest);
         self.parts.store.set_time(now.middle.earlier);
         self.parts.store.submit(passed);
@@ -210,7 +212,7 @@ impl RequestCheck<'_> {
         if self.replica.parts.missed_slots(self.ring.topology()).contains(token.slot()) {
             return Err(Refusal::NotReady);
         }
-        if request.is_write() && self.replica.parts.reach.is_frozen() {
+        if request.is_write() && self.replica.parts.health.is_frozen() {
             // The coordinator then goes on without this node, instead of waiting for it.
             return Err(Refusal::NotWriting);
         }

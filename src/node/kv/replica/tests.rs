@@ -57,7 +57,7 @@ impl World {
                 epoch: Epoch(epoch),
                 request,
                 deadline: None,
-                behind: false,
+                is_background: false,
                 trace: None,
             },
             reply_to: answers.reply_to(tag),
@@ -150,7 +150,7 @@ async fn request_with_a_newer_epoch_waits_for_its_topology() {
         epoch: Epoch(epoch),
         request: write(&elsewhere, WALL, b"a"),
         deadline: None,
-        behind: false,
+        is_background: false,
         trace: None,
     };
     let deliver = |from, epoch, late: bool| {

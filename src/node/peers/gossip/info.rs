@@ -39,7 +39,7 @@ impl Gossip {
 
     /// Publishes the info if it changed. Small changes of counters wait for `counters_every`.
     fn update_own(&self, counters_every: Duration) {
-        let mut own = self.own.lock();
+        let mut own = self.published.lock();
         let mut stamp = InfoVersion {
             node: self.identity.node,
             instance: self.identity.instance,

@@ -75,7 +75,7 @@ pub struct Gossip {
     identity: Identity,
     own_info: OwnInfo,
     machine: Mutex<Machine>,
-    own: Mutex<info::PublishedInfo>,
+    published: Mutex<info::PublishedInfo>,
     /// Whether a member's address changed since they were saved.
     moved: AtomicBool,
     /// Nodes to ask for infos: for one at least this new, or for any.
@@ -117,7 +117,7 @@ impl Gossip {
                 left: false,
                 unseen: BTreeMap::new(),
             }),
-            own: Mutex::default(),
+            published: Mutex::default(),
             moved: AtomicBool::new(false),
             wanted: Mutex::default(),
             rescheduled: Notify::new(),
@@ -261,11 +261,11 @@ impl Gossip {
         }
         let previous = before.as_ref().filter(|e| e.mesh_address.is_some()).map(|e| e.liveness);
         if previous != Some(liveness) {
-            self.parts.reach.gossip(id.node, liveness);
+            self.parts.health.gossip(id.node, liveness);
             self.report_liveness(id, previous, liveness, before.and_then(|e| e.info));
         } else if moved {
             tracing::debug!(target: "a3::events", node = %id.node, address = %id.address, "member moved");
-            self.parts.journal.note(
+            self.parts.events.note(
                 id.node,
                 EventKind::Membership,
                 format!("moved to {}", id.address),
@@ -319,7 +319,7 @@ impl Gossip {
             Liveness::Down if leaving => "has stopped".to_owned(),
             Liveness::Down => "is down".to_owned(),
         };
-        self.parts.journal.note(node, EventKind::Membership, text);
+        self.parts.events.note(node, EventKind::Membership, text);
     }
 
     fn count_members(&self) {
@@ -408,9 +408,9 @@ impl Gossip {
         unseen.retain(|node, since| {
             let is_waiting = since.elapsed() < limit;
             if !is_waiting {
-                self.parts.reach.gossip(*node, Liveness::Down);
+                self.parts.health.gossip(*node, Liveness::Down);
                 tracing::debug!(target: "a3::events", %node, "member never seen");
-                self.parts.journal.note(
+                self.parts.events.note(
                     *node,
                     EventKind::Membership,
                     "was not seen since this node started: it counts as down",

@@ -91,7 +91,7 @@ pub struct AntiEntropy {
     /// When the last scrub ended, in Unix milliseconds, or 0.
     scrubbed_ms: AtomicU64,
     history: AgreementHistory,
-    meters: Metrics,
+    metrics: Metrics,
     /// The number of served client requests when a peer's list was last answered.
     served_before: AtomicU64,
 }
@@ -104,7 +104,7 @@ impl AntiEntropy {
             comparisons: Semaphore::new(COMPARISONS_AT_ONCE),
             scrubbed_ms: AtomicU64::new(0),
             history: AgreementHistory::default(),
-            meters: Metrics::new(),
+            metrics: Metrics::new(),
             served_before: AtomicU64::new(0),
         })
     }
@@ -118,7 +118,7 @@ impl AntiEntropy {
     }
 
     async fn keep_comparing(&self) {
-        let mut returns = self.parts.reach.returns();
+        let mut returns = self.parts.health.returns();
         let mut seen = returns.get();
         let interval = self.parts.options.anti_entropy_interval;
         let mut next = Instant::now() + self.parts.jittered(interval);
@@ -156,7 +156,7 @@ impl AntiEntropy {
         if self.parts.routing.is_rebuilding() {
             return Err(RoundError::Rebuilding);
         }
-        if !self.parts.reach.is_reachable(peer) {
+        if !self.parts.health.is_reachable(peer) {
             return Err(PeerError::Unreachable.into());
         }
         Ok(())
@@ -193,7 +193,7 @@ impl AntiEntropy {
             .await
             .unwrap_or(Err(RoundError::Aborted));
         let (sent, received) = (progress.moved().0 - sent, progress.moved().1 - received);
-        self.meters.ended(&result, sent + received, self.parts.clock.wall_ms());
+        self.metrics.ended(&result, sent + received, self.parts.clock.wall_ms());
         match result {
             Ok(_) if sent + received == 0 => {
                 tracing::debug!(target: "a3::events", "anti-entropy with {peer}: in sync");
@@ -218,7 +218,7 @@ impl AntiEntropy {
     }
 
     fn note(&self, text: String) {
-        self.parts.journal.note(self.parts.me, EventKind::Repair, text);
+        self.parts.events.note(self.parts.me, EventKind::Repair, text);
     }
 
     async fn run_exclusive(&self, task: &RoundTask<'_>) -> Result<PairConvergence, RoundError> {
@@ -313,7 +313,7 @@ impl AntiEntropy {
         if node == self.parts.me {
             return self.compare_with_timeout(with, depth).await.map_err(|stop| stop.to_string());
         }
-        if !self.parts.reach.is_reachable(node) {
+        if !self.parts.health.is_reachable(node) {
             return Err(PeerError::Unreachable.to_string());
         }
         let request = PeerRequest::Converge { with, look: depth };

@@ -88,7 +88,7 @@ impl AntiEntropy {
                 let text = format!(
                     "found damaged rows in {found} of the hash tree's leaves; they are repaired from other copies"
                 );
-                self.parts.journal.note(self.parts.me, EventKind::Damage, text);
+                self.parts.events.note(self.parts.me, EventKind::Damage, text);
             }
             if !is_due {
                 continue;
@@ -100,7 +100,7 @@ impl AntiEntropy {
             if unread.is_none() {
                 let now_ms = self.parts.clock.wall_ms();
                 self.scrubbed_ms.store(now_ms, Ordering::Relaxed);
-                self.meters.scrubbed.set(now_ms as f64 / 1000.0);
+                self.metrics.scrubbed.set(now_ms as f64 / 1000.0);
             }
         }
     }
@@ -201,7 +201,7 @@ impl AntiEntropy {
         let others: Vec<NodeNum> =
             homes.iter().copied().filter(|node| *node != self.parts.me).collect();
         let mut replied = 0;
-        for peer in others.iter().filter(|node| self.parts.reach.is_reachable(**node)) {
+        for peer in others.iter().filter(|node| self.parts.health.is_reachable(**node)) {
             match self.exchange_leaves(*peer, slot, leaves, newest).await {
                 Ok(()) => replied += 1,
                 Err(stop) => {
@@ -225,7 +225,7 @@ impl AntiEntropy {
         }
         let partners = self.partners(&ring);
         for peer in &partners {
-            if !self.parts.reach.is_reachable(*peer)
+            if !self.parts.health.is_reachable(*peer)
                 || self.repair(*peer, &[], true, &OperationProgress::default()).await.is_err()
             {
                 log::warn!(%peer, "a register is damaged; the database stays in use until every other member is in sync with it");
@@ -234,7 +234,7 @@ impl AntiEntropy {
         }
         if !partners.is_empty() && self.parts.routing.epoch() == ring.epoch() {
             let text = "sets its database aside, because a register is damaged: it continues as a new instance";
-            self.parts.journal.note(self.parts.me, EventKind::Damage, text);
+            self.parts.events.note(self.parts.me, EventKind::Damage, text);
             self.parts.store.set_aside("the promise of a register is lost");
         }
     }

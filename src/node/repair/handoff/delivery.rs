@@ -138,7 +138,7 @@ impl<'a> HintDelivery<'a> {
 
     fn can_reach(&self, node: NodeNum) -> bool {
         let reachable =
-            if node == self.target { self.direct } else { self.parts.reach.is_reachable(node) };
+            if node == self.target { self.direct } else { self.parts.health.is_reachable(node) };
         reachable && !self.rejecting.contains(&node)
     }
 
@@ -164,7 +164,7 @@ impl<'a> HintDelivery<'a> {
                     epoch: self.ring.epoch(),
                     request,
                     deadline,
-                    behind: true,
+                    is_background: true,
                     trace: None,
                 };
                 self.parts.peers.send(

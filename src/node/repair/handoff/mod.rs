@@ -61,7 +61,7 @@ metrics::table! {
 pub struct Handoff {
     parts: NodeParts,
     started: Instant,
-    meters: Mutex<Metrics>,
+    metrics: Mutex<Metrics>,
     delivered: Counter,
 }
 
@@ -79,7 +79,7 @@ impl Handoff {
         Arc::new(Self {
             parts: parts.clone(),
             started: Instant::now(),
-            meters: Mutex::new(Metrics::default()),
+            metrics: Mutex::new(Metrics::default()),
             delivered: metrics::counter(HINTS_DELIVERED, &[]),
         })
     }
@@ -88,7 +88,7 @@ impl Handoff {
     pub async fn run(self: Arc<Self>) {
         let mut schedule = HandoffSchedule::default();
         let (mut running, mut swept) = (RunningDeliveries::new(), LastSweeps::default());
-        let mut returns = self.parts.reach.returns();
+        let mut returns = self.parts.health.returns();
         let mut next_drop = Instant::now() + DROP_EVERY;
         loop {
             self.start_due(&mut schedule, &mut running, &mut swept);
@@ -123,7 +123,7 @@ impl Handoff {
         swept: &mut LastSweeps,
     ) {
         let totals = self.parts.store.hint_totals();
-        self.meters.lock().show(&totals, self.parts.clock.wall_ms());
+        self.metrics.lock().show(&totals, self.parts.clock.wall_ms());
         let Some(ring) = self.parts.routing.ring() else { return };
         let now = Instant::now();
         swept.targets.retain(|_, at| now < *at + REROUTE_EVERY);
@@ -135,7 +135,7 @@ impl Handoff {
         let mut due = Vec::new();
         for (target, _) in totals.into_iter().filter(|(_, t)| t.count > 0) {
             let is_member = ring.topology().member(target).is_some();
-            let direct = is_member && self.parts.reach.is_reachable(target);
+            let direct = is_member && self.parts.health.is_reachable(target);
             let route = match direct {
                 true => HintRoute::Direct,
                 false if leaving || !is_member || !swept.targets.contains_key(&target) => {
@@ -206,7 +206,7 @@ impl Handoff {
     }
 
     fn note(&self, text: String) {
-        self.parts.journal.note(self.parts.me, EventKind::Hints, text);
+        self.parts.events.note(self.parts.me, EventKind::Hints, text);
     }
 
     fn now_ms(&self) -> u64 {

@@ -24,7 +24,7 @@ struct World {
     peers: Arc<FakePeers>,
     /// The target's store.
     theirs: Arc<ModelStore<FakeStore>>,
-    reach: Arc<PeerHealthTable>,
+    health: Arc<PeerHealthTable>,
 }
 
 impl World {
@@ -35,8 +35,8 @@ impl World {
         let parts = node_parts(peers.clone(), &store, &wall, &Arc::default(), three);
         #[expect(clippy::disallowed_methods, reason = "a test is its own node")]
         tokio::spawn(Handoff::new(&parts).run());
-        let NodeParts { routing, reach, .. } = parts;
-        let world = Self { routing, store, peers, theirs, reach };
+        let NodeParts { routing, health, .. } = parts;
+        let world = Self { routing, store, peers, theirs, health };
         world.target_takes_all();
         world
     }
@@ -86,11 +86,11 @@ async fn hints_are_delivered_once_and_deleted() {
 #[tokio::test(start_paused = true)]
 async fn hints_for_a_down_target_wait_until_it_returns() {
     let world = World::start();
-    world.reach.gossip(TARGET, Liveness::Down);
+    world.health.gossip(TARGET, Liveness::Down);
     world.keep(10);
     tokio::time::sleep(Duration::from_millis(100_200)).await;
     assert_eq!(world.peers.sent(), 0);
-    world.reach.gossip(TARGET, Liveness::Alive);
+    world.health.gossip(TARGET, Liveness::Alive);
     assert!(world.left(0).await <= Duration::from_millis(5));
 }
 
@@ -98,15 +98,15 @@ async fn hints_for_a_down_target_wait_until_it_returns() {
 async fn target_that_times_out_gets_its_hints_when_it_replies_again() {
     let world = World::start();
     for _ in 0..3 {
-        world.reach.on_timeout(TARGET);
-        tokio::time::sleep(world.reach.timeout(TARGET)).await;
+        world.health.on_timeout(TARGET);
+        tokio::time::sleep(world.health.timeout(TARGET)).await;
     }
     world.peers.set(TARGET, |_| Err(PeerError::TimedOut));
     world.keep(300);
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert_eq!(world.peers.sent(), 0);
     world.target_takes_all();
-    world.reach.answered(TARGET, Duration::from_millis(1));
+    world.health.answered(TARGET, Duration::from_millis(1));
     assert!(world.left(0).await <= Duration::from_millis(100));
 }
 
@@ -157,7 +157,7 @@ async fn newer_hint_stored_during_delivery_is_delivered_too() {
 #[tokio::test(start_paused = true)]
 async fn only_uncounted_hints_are_dropped_after_the_hint_window() {
     let world = World::start();
-    world.reach.gossip(TARGET, Liveness::Down);
+    world.health.gossip(TARGET, Liveness::Down);
     let old = WALL - 3 * 3_600_000 - 1;
     world.store.put_hint(Hint { kept_at_ms: old, ..hint("a", 1) });
     world.store.put_hint(Hint { kept_at_ms: old, counted: true, ..hint("b", 1) });
@@ -245,8 +245,8 @@ async fn only_hints_of_moved_slots_are_rerouted_while_target_is_down() {
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert_eq!(world.store.hint_count(), 100);
     world.target_takes_all();
-    world.reach.gossip(TARGET, Liveness::Down);
-    world.reach.gossip(TARGET, Liveness::Alive);
+    world.health.gossip(TARGET, Liveness::Down);
+    world.health.gossip(TARGET, Liveness::Alive);
     assert!(
         world.left(0).await <= Duration::from_millis(5),
         "hints are sent as soon as the target returns"

@@ -48,7 +48,7 @@ impl Purge {
         let ahead_ms = clock.last().ms().saturating_sub(clock.middle().earlier.ms());
         if Duration::from_millis(ahead_ms) <= self.look_every()
             || topology.features < Features::PURGE_WHILE_AHEAD
-            || !topology.members.iter().all(|member| self.parts.reach.is_reachable(member.node))
+            || !topology.members.iter().all(|member| self.parts.health.is_reachable(member.node))
         {
             return;
         }

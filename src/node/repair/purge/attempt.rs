@@ -54,7 +54,7 @@ impl Purge {
 
     /// Whether these members block all floors: every member must confirm that it has no hints.
     fn blocks_all(&self, waiting: &BlockingMembers) -> bool {
-        waiting.keys().any(|node| *node != self.parts.me && !self.parts.reach.is_reachable(*node))
+        waiting.keys().any(|node| *node != self.parts.me && !self.parts.health.is_reachable(*node))
     }
 
     /// Returns the time up to which to seal, and the time at which the grace period starts.
@@ -171,7 +171,7 @@ impl Purge {
                 .iter()
                 .map(|m| m.node)
                 .filter(|node| *node != self.parts.me);
-            let unreachable = members.filter(|node| !self.parts.reach.is_reachable(*node));
+            let unreachable = members.filter(|node| !self.parts.health.is_reachable(*node));
             waiting.extend(unreachable.map(|node| (node, UNREACHABLE.to_owned())));
             waiting.extend(failed);
         }
@@ -199,7 +199,7 @@ impl Purge {
         self.status.lock().oldest_ms = oldest_ms;
         let age_ms =
             if oldest.is_some() { self.parts.clock.wall_ms().saturating_sub(oldest_ms) } else { 0 };
-        self.meters.oldest.set(age_ms as f64 / 1000.0);
+        self.metrics.oldest.set(age_ms as f64 / 1000.0);
     }
 
     /// Raises these floors on every home replica. Returns the ones that all replicas confirmed.
@@ -419,7 +419,7 @@ impl Purge {
         }
         let wall_ms = self.parts.clock.wall_ms();
         self.status.lock().raised_ms = wall_ms;
-        self.meters.raised.set(wall_ms as f64 / 1000.0);
+        self.metrics.raised.set(wall_ms as f64 / 1000.0);
         let mut pending_drops = self.pending_drops.lock();
         if pending_drops.0 != ring.epoch() {
             *pending_drops = (ring.epoch(), BTreeMap::new());

@@ -66,7 +66,7 @@ pub struct Purge {
     /// The tombstones that some replicas may not have dropped yet, and the epoch of the floors.
     pending_drops: Mutex<(Epoch, BTreeMap<Slot, DropRequest>)>,
     status: Mutex<PurgeStatus>,
-    meters: Metrics,
+    metrics: Metrics,
 }
 
 impl Purge {
@@ -86,7 +86,7 @@ impl Purge {
             passed: Mutex::new(PassedTimestamps::new()),
             pending_drops: Mutex::default(),
             status: Mutex::default(),
-            meters: Metrics::new(),
+            metrics: Metrics::new(),
         })
     }
 
@@ -102,7 +102,7 @@ impl Purge {
 
     /// Makes an attempt at each interval. Runs for the node's life.
     pub async fn run(self: Arc<Self>) {
-        let mut returns = self.parts.reach.returns();
+        let mut returns = self.parts.health.returns();
         loop {
             let next = Instant::now() + self.parts.jittered(self.look_every());
             tokio::select! {
@@ -124,7 +124,7 @@ impl Purge {
             if status
                 .waiting_for
                 .iter()
-                .any(|(node, why)| why == UNREACHABLE && self.parts.reach.is_reachable(*node))
+                .any(|(node, why)| why == UNREACHABLE && self.parts.health.is_reachable(*node))
             {
                 return;
             }
@@ -145,7 +145,7 @@ impl Purge {
         for (node, why) in &waiting_for {
             tracing::debug!(target: "a3::events", "tombstones wait for {node}: {why}");
         }
-        self.meters.waiting.set(waiting_for.len() as f64);
+        self.metrics.waiting.set(waiting_for.len() as f64);
         self.status.lock().waiting_for = waiting_for.into_iter().collect();
     }
 
@@ -173,7 +173,7 @@ impl Purge {
         status.tombstones = self.parts.store.totals().tombstones;
         status
             .waiting_for
-            .retain(|(node, why)| why != UNREACHABLE || !self.parts.reach.is_reachable(*node));
+            .retain(|(node, why)| why != UNREACHABLE || !self.parts.health.is_reachable(*node));
         status
     }
 
@@ -212,7 +212,7 @@ impl Purge {
     ) -> Result<PurgeReply, String> {
         let reply = if node == self.parts.me {
             self.answer(self.parts.me, epoch, step).await
-        } else if !self.parts.reach.is_reachable(node) {
+        } else if !self.parts.health.is_reachable(node) {
             return Err(UNREACHABLE.to_owned());
         } else {
             self.parts.ask(node, PeerRequest::Purge { epoch, step }, timeout).await

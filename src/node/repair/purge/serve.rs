@@ -84,8 +84,8 @@ impl Purge {
             }
             QueuedStep::Drop(dropped) => {
                 let dropped = dropped.await.map_err(refused)?;
-                self.meters.purged.increment(dropped.tombstones);
-                self.meters.registers.increment(dropped.registers);
+                self.metrics.purged.increment(dropped.tombstones);
+                self.metrics.registers.increment(dropped.registers);
                 self.status.lock().purged += dropped.tombstones;
                 PurgeReply::Dropped(dropped)
             }

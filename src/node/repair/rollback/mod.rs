@@ -120,7 +120,7 @@ impl Rollback {
                 "lost acknowledged data: its disk is older than what {} received from it",
                 found.member
             );
-            self.parts.journal.note(self.me.node, EventKind::Damage, text);
+            self.parts.events.note(self.me.node, EventKind::Damage, text);
         }
     }
 

@@ -90,7 +90,7 @@ impl Rollback {
         let mut left: BTreeSet<NodeNum> = topology.members.iter().map(|m| m.node).collect();
         left.remove(&self.me.node);
         while !left.is_empty() {
-            let reachable = left.iter().filter(|node| self.parts.reach.is_reachable(**node));
+            let reachable = left.iter().filter(|node| self.parts.health.is_reachable(**node));
             let done = join_all(reachable.map(|node| self.report_to(&topology, *node))).await;
             left.retain(|node| !done.contains(&Some(*node)));
             sleep(LOOK_EVERY).await;

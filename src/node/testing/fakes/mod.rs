@@ -41,7 +41,7 @@ impl Clock for FakeClock {
 }
 
 /// Returns an event log with a clock at 0.
-pub(crate) fn journal() -> Arc<EventLog> {
+pub(crate) fn events() -> Arc<EventLog> {
     EventLog::new(FakeClock::at(0))
 }
 

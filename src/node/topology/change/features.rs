@@ -19,7 +19,7 @@ impl ChangeDriver {
         }
         let Some(next) = with_features(topology, features) else { return };
         let step = |now: &Topology| if now == topology { Ok(next.clone()) } else { Err(()) };
-        if let Ok(Some(_)) = self.succession.decide(step).await {
+        if let Ok(Some(_)) = self.consensus.decide(step).await {
             log::info!(%features, "all members are upgraded, and use their new features");
         }
     }

@@ -63,22 +63,22 @@ pub enum ChangeFailure {
 #[derive(Debug)]
 pub struct ChangeDriver {
     parts: NodeParts,
-    succession: Arc<TopologyConsensus>,
-    rebuild: Arc<SlotTransfer>,
+    consensus: Arc<TopologyConsensus>,
+    transfer: Arc<SlotTransfer>,
     access: Arc<AccessTokens>,
 }
 
 impl ChangeDriver {
     pub(crate) fn new(
         parts: &NodeParts,
-        succession: &Arc<TopologyConsensus>,
-        rebuild: &Arc<SlotTransfer>,
+        consensus: &Arc<TopologyConsensus>,
+        transfer: &Arc<SlotTransfer>,
         access: &Arc<AccessTokens>,
     ) -> Arc<Self> {
         Arc::new(Self {
             parts: parts.clone(),
-            succession: Arc::clone(succession),
-            rebuild: Arc::clone(rebuild),
+            consensus: Arc::clone(consensus),
+            transfer: Arc::clone(transfer),
             access: Arc::clone(access),
         })
     }
@@ -98,7 +98,7 @@ impl ChangeDriver {
                 let since = ring.topology().moving.as_ref().map(|moving| moving.since);
                 let same = |topology: &Topology| topology.epoch == ring.epoch();
                 let step = |now: &Topology| change::complete(now).filter(|_| same(now)).ok_or(());
-                if let Ok(Some(topology)) = self.succession.decide(step).await {
+                if let Ok(Some(topology)) = self.consensus.decide(step).await {
                     log::info!(epoch = %topology.epoch, ?since, "the topology change has ended");
                 }
             }
@@ -127,14 +127,14 @@ impl ChangeDriver {
     }
 
     fn is_dead(&self, ring: &Ring, node: NodeNum) -> bool {
-        self.succession.is_long_down(ring.topology(), node)
+        self.consensus.is_long_down(ring.topology(), node)
     }
 
     /// Asks each member that takes part for its progress.
     async fn ask_all(&self, ring: &Ring) -> Vec<(NodeNum, Result<CatchUpStatus, NoReport>)> {
         let requests = progress::takes_part(ring.topology()).into_iter().map(|node| async move {
             let reply = if node == self.parts.me {
-                self.rebuild.answer_catch_up(ring.epoch()).await
+                self.transfer.answer_catch_up(ring.epoch()).await
             } else {
                 let request = PeerRequest::CatchUp { epoch: ring.epoch() };
                 self.parts.ask(node, request, WITHIN).await
@@ -153,11 +153,11 @@ impl ChangeDriver {
         match reply {
             Ok(PeerReply::CaughtUp(status)) => Ok(status),
             Ok(PeerReply::WrongEpoch { epoch }) if epoch < self.parts.routing.epoch() => {
-                self.succession.publish(std::iter::once(node)).await;
+                self.consensus.publish(std::iter::once(node)).await;
                 no_report(format!("it still uses epoch {epoch}"))
             }
             Ok(PeerReply::WrongEpoch { epoch }) => {
-                self.succession.fetch_from(node).await;
+                self.consensus.fetch_from(node).await;
                 no_report(format!("it already uses epoch {epoch}"))
             }
             Ok(_) => no_report("it sent a reply of the wrong kind".to_owned()),
@@ -190,7 +190,7 @@ impl ChangeDriver {
         &self,
         request: TopologyRequest,
     ) -> Result<ChangeView, ChangeFailure> {
-        let decided = self.succession.decide(|topology| self.next(topology, &request)).await?;
+        let decided = self.consensus.decide(|topology| self.next(topology, &request)).await?;
         let topology = decided.ok_or(ChangeFailure::Undecided)?;
         progress::view(&topology, Vec::new(), |_| false).ok_or(ChangeFailure::None)
     }
@@ -230,7 +230,7 @@ impl ChangeDriver {
             |topology: &Topology| topology.moving.as_ref().map(|moving| moving.since) == since;
         let step =
             |now: &Topology| change::abort(now).filter(|_| is_same(now)).ok_or(ChangeFailure::None);
-        self.succession.decide(step).await?.ok_or(ChangeFailure::Undecided)?;
+        self.consensus.decide(step).await?.ok_or(ChangeFailure::Undecided)?;
         progress::view(ring.topology(), Vec::new(), |_| false).ok_or(ChangeFailure::None)
     }
 }

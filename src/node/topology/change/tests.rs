@@ -62,24 +62,24 @@ impl TestPeers for End {
             {
                 wire.deaf.lock().insert(from);
             }
-            let Driver { succession, rebuild, routing, .. } = &wire.drivers.get().unwrap()[&to];
+            let Driver { consensus, transfer, routing, .. } = &wire.drivers.get().unwrap()[&to];
             let answer = match request {
                 PeerRequest::Topology => Ok(PeerReply::Topology {
                     topology: routing.ring().map(|ring| Arc::clone(ring.topology())),
                 }),
                 PeerRequest::Founded { topology } => {
-                    succession.adopt(topology).await;
+                    consensus.adopt(topology).await;
                     Ok(PeerReply::Done)
                 }
                 PeerRequest::Vote { epoch, ballot, proposal } => {
-                    succession.answer_vote(epoch, ballot, proposal).await
+                    consensus.answer_vote(epoch, ballot, proposal).await
                 }
-                PeerRequest::CatchUp { epoch } => rebuild.answer_catch_up(epoch).await,
+                PeerRequest::CatchUp { epoch } => transfer.answer_catch_up(epoch).await,
                 PeerRequest::FetchSlot { epoch, slot, leaves, after } => {
-                    rebuild.answer(epoch, slot, leaves, after).await
+                    transfer.answer(epoch, slot, leaves, after).await
                 }
                 PeerRequest::CompareSlot { epoch, slot, digests } => {
-                    rebuild.answer_compare(epoch, slot, &digests).await
+                    transfer.answer_compare(epoch, slot, &digests).await
                 }
                 _ => Err(PeerError::Unreachable),
             };
@@ -107,9 +107,9 @@ struct Driver {
     store: Arc<ModelStore<FakeStore>>,
     routing: Arc<Routing>,
     directory: Arc<MemberDirectory>,
-    succession: Arc<TopologyConsensus>,
-    rebuild: Arc<SlotTransfer>,
-    changer: Arc<ChangeDriver>,
+    consensus: Arc<TopologyConsensus>,
+    transfer: Arc<SlotTransfer>,
+    change_driver: Arc<ChangeDriver>,
 }
 
 struct Cluster {
@@ -136,15 +136,15 @@ fn driver(me: NodeNum, topology: &Arc<Topology>, wire: &Arc<Wire>, tasks: &Arc<T
         (FakeStore::of(me), Arc::new(End(me, Arc::clone(wire))), FakeClock::at(NOW_MS));
     let parts = node_parts(peers, &store, &wall, tasks, Arc::clone(topology));
     tasks.spawn(Arc::clone(&parts.clock).keep_reserved(store.clone()).boxed());
-    let succession = TopologyConsensus::new(&parts);
-    let rebuild = SlotTransfer::new(&parts, &succession, || ());
+    let consensus = TopologyConsensus::new(&parts);
+    let transfer = SlotTransfer::new(&parts, &consensus, || ());
     let access = AccessTokens::new(&parts, a3_protocol::access::AccessList::default());
-    let changer = ChangeDriver::new(&parts, &succession, &rebuild, &access);
+    let change_driver = ChangeDriver::new(&parts, &consensus, &transfer, &access);
     let NodeParts { routing, directory, .. } = parts;
-    tasks.spawn(Arc::clone(&succession).run().boxed());
-    tasks.spawn(Arc::clone(&rebuild).follow_topology().boxed());
-    tasks.spawn(Arc::clone(&changer).run().boxed());
-    Driver { store, routing, directory, succession, rebuild, changer }
+    tasks.spawn(Arc::clone(&consensus).run().boxed());
+    tasks.spawn(Arc::clone(&transfer).follow_topology().boxed());
+    tasks.spawn(Arc::clone(&change_driver).run().boxed());
+    Driver { store, routing, directory, consensus, transfer, change_driver }
 }
 
 impl Cluster {
@@ -211,7 +211,7 @@ async fn down_member_is_removed_without_data_loss_with_two_copies() {
     cluster.kill(THREE);
     let leaves = |topology: &Topology| change::begin_without(topology, THREE);
     let begun =
-        cluster.at(ONE).succession.decide(leaves).await.unwrap().expect("two of three decide");
+        cluster.at(ONE).consensus.decide(leaves).await.unwrap().expect("two of three decide");
     assert_eq!((begun.epoch, begun.leaving_member()), (Epoch(2), Some(THREE)));
     sleep(Duration::from_secs(50)).await;
     assert_eq!(
@@ -219,7 +219,7 @@ async fn down_member_is_removed_without_data_loss_with_two_copies() {
         [Epoch(2); 2],
         "n3 may return with writes that no other member has"
     );
-    let view = cluster.at(ONE).changer.view().await.unwrap();
+    let view = cluster.at(ONE).change_driver.view().await.unwrap();
     let waits = |node: NodeNum| {
         view.waiting_for.iter().find(|(waiting, _)| *waiting == node).unwrap().1.as_str()
     };
@@ -229,7 +229,7 @@ async fn down_member_is_removed_without_data_loss_with_two_copies() {
         [ONE, TWO].map(|node| cluster.epoch(node)),
         [Epoch(3); 2],
         "{:?}",
-        cluster.at(ONE).changer.view().await
+        cluster.at(ONE).change_driver.view().await
     );
     let after = cluster.at(TWO).routing.ring().unwrap();
     assert!(after.topology().member(THREE).is_none() && after.topology().moving.is_none());
@@ -269,7 +269,7 @@ async fn newer_topology_is_fetched_from_a_live_member() {
     let cluster = cluster(3, 2);
     cluster.kill(ONE);
     let next = Topology { epoch: Epoch(2), ..(*topology(1, 3, 2)).clone() };
-    cluster.at(TWO).succession.adopt(Arc::new(next)).await;
+    cluster.at(TWO).consensus.adopt(Arc::new(next)).await;
     for node in [ONE, TWO] {
         assert!(cluster.at(THREE).directory.learn(info(node, Epoch(2))));
     }
@@ -283,11 +283,11 @@ async fn outdated_voter_receives_current_topology_and_votes() {
     let cluster = cluster(3, 2);
     cluster.kill(TWO);
     let next = Topology { epoch: Epoch(2), ..(*topology(1, 3, 2)).clone() };
-    cluster.at(ONE).succession.adopt(Arc::new(next)).await;
+    cluster.at(ONE).consensus.adopt(Arc::new(next)).await;
     assert_eq!(cluster.epoch(THREE), Epoch(1));
     let weighs = |topology: &Topology| change::begin(topology, &TopologyRequest::Weight(ONE, 2));
     let begun =
-        cluster.at(ONE).succession.decide(weighs).await.unwrap().expect("two of three decide");
+        cluster.at(ONE).consensus.decide(weighs).await.unwrap().expect("two of three decide");
     assert_eq!((begun.epoch, cluster.epoch(THREE)), (Epoch(3), Epoch(3)));
 }
 
@@ -297,13 +297,13 @@ async fn aborted_change_is_not_restarted_by_its_first_proposer() {
     let cluster = cluster(3, 2);
     cluster.wire.deafens.store(true, Ordering::Relaxed);
     let leaves = |topology: &Topology| change::begin(topology, &TopologyRequest::Leave(THREE));
-    let first = cluster.at(ONE).succession.decide(leaves);
+    let first = cluster.at(ONE).consensus.decide(leaves);
     let others = async {
         while cluster.wire.deaf.lock().is_empty() {
             sleep(Duration::from_millis(10)).await;
         }
         cluster.wire.deafens.store(false, Ordering::Relaxed);
-        let two = &cluster.at(TWO).succession;
+        let two = &cluster.at(TWO).consensus;
         let begun = two.decide(leaves).await.unwrap().expect("two of three decide");
         let aborted = two
             .decide(|topology| change::abort(topology).ok_or(InvalidChange::Nothing))
@@ -315,7 +315,7 @@ async fn aborted_change_is_not_restarted_by_its_first_proposer() {
             (Epoch(2), Some(THREE), Epoch(3))
         );
         cluster.wire.deaf.lock().clear();
-        cluster.at(ONE).succession.adopt(aborted).await;
+        cluster.at(ONE).consensus.adopt(aborted).await;
     };
     let (result, ()) = tokio::join!(first, others);
     assert_eq!(result, Ok(None), "the change may have been decided and then aborted");

@@ -110,7 +110,7 @@ impl TopologyConsensus {
     }
 
     fn note_members(&self, before: &Ring, now: &Ring) {
-        self.parts.journal.note(
+        self.parts.events.note(
             self.parts.me,
             EventKind::Topology,
             format!("uses epoch {}", now.epoch()),
@@ -118,7 +118,7 @@ impl TopologyConsensus {
         let new =
             |m: &&Member| before.topology().member(m.node).is_none() && m.node != self.parts.me;
         for m in now.topology().members.iter().filter(new) {
-            self.parts.journal.note(
+            self.parts.events.note(
                 m.node,
                 EventKind::Topology,
                 format!("is a member since epoch {}", now.epoch()),
@@ -129,7 +129,7 @@ impl TopologyConsensus {
                 log::info!(epoch = %now.epoch(), instance = %m.instance, "{node} has a new instance");
                 let text =
                     format!("has a new instance since epoch {}: {}", now.epoch(), m.instance);
-                self.parts.journal.note(node, EventKind::Topology, text);
+                self.parts.events.note(node, EventKind::Topology, text);
             }
         }
     }

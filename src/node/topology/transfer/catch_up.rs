@@ -64,7 +64,7 @@ impl SlotTransfer {
     pub(super) fn dead_leaving_member(&self, ring: &Ring) -> Option<NodeNum> {
         ring.topology()
             .leaving_member()
-            .filter(|leaver| self.succession.is_long_down(ring.topology(), *leaver))
+            .filter(|leaver| self.consensus.is_long_down(ring.topology(), *leaver))
     }
 
     async fn catch_up(&self, ring: &Ring) -> Result<(), StoreError> {
@@ -80,8 +80,8 @@ impl SlotTransfer {
         }
         let fetched = self.fetch(ring, pending).await;
         // Also after an aborted change, which leaves slots that are never transferred.
-        self.meters.slots.set(0.0);
-        self.fetching.lock().caught_up = fetched?;
+        self.metrics.slots.set(0.0);
+        self.status.lock().caught_up = fetched?;
         Ok(())
     }
 
@@ -91,7 +91,7 @@ impl SlotTransfer {
         if others.is_empty() {
             return Ok(());
         }
-        while !self.succession.is_active_everywhere(ring) {
+        while !self.consensus.is_active_everywhere(ring) {
             sleep(LOOK_EVERY).await;
             if self.parts.routing.epoch() != ring.epoch() {
                 return Ok(());

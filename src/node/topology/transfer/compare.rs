@@ -159,7 +159,7 @@ impl SlotTransfer {
         for keys in keys.chunks(DROP_STEP) {
             gone += self.parts.store.drop_covered(existing.floor, keys.to_vec()).await?;
         }
-        self.meters.dropped.increment(gone);
+        self.metrics.dropped.increment(gone);
         if gone > 0 {
             log::debug!(%slot, gone, "dropped keys whose version no source has");
         }

@@ -53,7 +53,7 @@ impl SlotTransfer {
         let (me, slots) = (self.parts.me, counted(slots.count(), "slot"));
         let text = format!("has missed a purge, and transfers {slots} from the other replicas");
         log::warn!("{me} {text}");
-        self.parts.journal.note(me, EventKind::Damage, text);
+        self.parts.events.note(me, EventKind::Damage, text);
     }
 
     /// Tries each source of each missed slot once.

@@ -86,9 +86,9 @@ pub(crate) struct SlotTransfer {
     parts: NodeParts,
     /// Waits until the replica has submitted all requests of older epochs.
     drain_older_epochs: Box<dyn Fn() + Send + Sync>,
-    succession: Arc<TopologyConsensus>,
-    fetching: Mutex<TransferStatus>,
-    meters: Metrics,
+    consensus: Arc<TopologyConsensus>,
+    status: Mutex<TransferStatus>,
+    metrics: Metrics,
 }
 
 #[derive(Debug)]
@@ -118,29 +118,29 @@ enum FetchError {
 
 impl fmt::Debug for SlotTransfer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SlotTransfer").field("fetching", &self.fetching).finish_non_exhaustive()
+        f.debug_struct("SlotTransfer").field("fetching", &self.status).finish_non_exhaustive()
     }
 }
 
 impl SlotTransfer {
     pub(crate) fn new(
         parts: &NodeParts,
-        succession: &Arc<TopologyConsensus>,
+        consensus: &Arc<TopologyConsensus>,
         drain_older_epochs: impl Fn() + Send + Sync + 'static,
     ) -> Arc<Self> {
         Arc::new(Self {
             parts: parts.clone(),
             drain_older_epochs: Box::new(drain_older_epochs),
-            succession: Arc::clone(succession),
-            fetching: Mutex::default(),
-            meters: Metrics::new(),
+            consensus: Arc::clone(consensus),
+            status: Mutex::default(),
+            metrics: Metrics::new(),
         })
     }
 
     /// Returns what the rebuild waits for, as text for people. `None` if there is no rebuild.
     pub(crate) fn waiting(&self) -> Option<String> {
         self.parts.routing.is_rebuilding().then(|| {
-            let TransferStatus { slots, done, stuck, .. } = &*self.fetching.lock();
+            let TransferStatus { slots, done, stuck, .. } = &*self.status.lock();
             let stuck = stuck.as_ref().map_or_else(String::new, |stuck| format!("; {stuck}"));
             format!("is a new instance and transfers its slots from the other members: {done} of {slots} are complete{stuck}")
         })
@@ -157,7 +157,7 @@ impl SlotTransfer {
         log::info!("{} transfers its slots from the other members", self.parts.me);
         let began = self.parts.routing.epoch();
         while !recovery::is_between(began, self.parts.routing.epoch())
-            && !self.succession.record_only_copies_as_lost().await
+            && !self.consensus.record_only_copies_as_lost().await
         {
             sleep(Duration::from_millis(PAUSE_MS)).await;
         }
@@ -167,7 +167,7 @@ impl SlotTransfer {
         self.parts.store.changes().forget();
         self.parts.store.update_identity(Box::new(|identity| identity.rebuilding = false)).await?;
         self.parts.routing.set_rebuilding(false);
-        self.meters.slots.set(0.0);
+        self.metrics.slots.set(0.0);
         log::info!("{} has all its slots", self.parts.me);
         Ok(())
     }
@@ -191,7 +191,7 @@ impl SlotTransfer {
 
     /// Transfers each of these slots once. Returns `false` if the epoch changed meanwhile.
     async fn fetch(&self, ring: &Ring, mut left: Vec<PendingSlot>) -> Result<bool, StoreError> {
-        *self.fetching.lock() = TransferStatus::begin(ring.epoch(), left.len());
+        *self.status.lock() = TransferStatus::begin(ring.epoch(), left.len());
         let mut warn_at = Instant::now() + WARN_AFTER;
         loop {
             let before = left.len();
@@ -200,7 +200,7 @@ impl SlotTransfer {
                 None => return Ok(false),
             };
             let stuck = left.iter().find_map(PendingSlot::stuck);
-            self.fetching.lock().stuck.clone_from(&stuck);
+            self.status.lock().stuck.clone_from(&stuck);
             if left.is_empty() {
                 return Ok(self.parts.routing.epoch() == ring.epoch());
             }
@@ -231,9 +231,9 @@ impl SlotTransfer {
         slots.sort_by_key(|pending| pending.failures);
         let mut left = Vec::new();
         for mut pending in slots {
-            self.meters.slots.set(self.fetching.lock().left() as f64);
+            self.metrics.slots.set(self.status.lock().left() as f64);
             if self.fetch_slot(ring, &mut pending, &mut failed).await? {
-                self.fetching.lock().done += 1;
+                self.status.lock().done += 1;
             } else {
                 left.push(pending);
             }
@@ -329,11 +329,11 @@ impl SlotTransfer {
                 }
                 Err(FetchError::Store(error)) => return Err(error),
                 Err(FetchError::Epoch(theirs)) if theirs > ring.epoch() => {
-                    self.succession.fetch_from(source).await;
+                    self.consensus.fetch_from(source).await;
                     format!("it uses epoch {theirs}")
                 }
                 Err(FetchError::Epoch(theirs)) => {
-                    self.succession.publish(std::iter::once(source)).await;
+                    self.consensus.publish(std::iter::once(source)).await;
                     format!("it uses epoch {theirs}")
                 }
                 Err(FetchError::Peer(error)) => error.to_string(),
@@ -350,13 +350,13 @@ impl SlotTransfer {
     }
 
     fn count(&self, fetched: &[(Token, SlotEntry)]) {
-        self.meters.received.increment(fetched.len() as u64);
+        self.metrics.received.increment(fetched.len() as u64);
         let bytes = |(_, (key, record, _)): &(Token, SlotEntry)| {
             key.as_bytes().len() + record.as_ref().map_or(0, Record::content_bytes)
         };
-        let mut fetching = self.fetching.lock();
-        fetching.keys += fetched.len() as u64;
-        fetching.bytes += fetched.iter().map(bytes).sum::<usize>() as u64;
+        let mut status = self.status.lock();
+        status.keys += fetched.len() as u64;
+        status.bytes += fetched.iter().map(bytes).sum::<usize>() as u64;
     }
 
     /// Fetches the rows of a slot from one source, and then stores its floor.

@@ -27,7 +27,7 @@ impl SlotTransfer {
             self.let_in_is_on_disk(&ring).await?;
         }
         let hints = self.parts.store.hint_totals().iter().map(|(_, totals)| totals.count).sum();
-        Ok(PeerReply::CaughtUp(CatchUpStatus { hints, ..self.fetching.lock().told(epoch) }))
+        Ok(PeerReply::CaughtUp(CatchUpStatus { hints, ..self.status.lock().told(epoch) }))
     }
 
     /// Returns a page of a slot: its registers, and the records of the given leaves.
@@ -57,7 +57,7 @@ impl SlotTransfer {
             }
             entries.retain(|(_, record, register)| record.is_some() || register.is_some());
         }
-        self.meters.sent.increment(entries.len() as u64);
+        self.metrics.sent.increment(entries.len() as u64);
         let has_results = page.next.is_none() && !self.results(slot, None, 1).await?.is_empty();
         Ok(PeerReply::SlotPage { entries, floor: page.floor, next: page.next, has_results })
     }

@@ -19,7 +19,7 @@ use super::*;
 use crate::clock::NodeClock;
 use crate::kv::request::{Get, NewContent, Outcome, Put, Ttl};
 use crate::shared::health::PeerHealthTable;
-use crate::testing::fakes::{FakeClock, FakeStore, TestPeers, journal, topology};
+use crate::testing::fakes::{FakeClock, FakeStore, TestPeers, events, topology};
 use crate::testing::parts::node_parts;
 use crate::testing::world::Tasks;
 
@@ -130,14 +130,14 @@ fn world(nodes: u16, rf: u8) -> World {
     let node_clock = NodeClock::new(clock.clone(), Duration::from_secs(300), reserved);
     tasks.spawn(Arc::clone(&node_clock).keep_reserved(store).boxed());
     let coordinator = Coordinator::new(&NodeParts { clock: node_clock, ..parts });
-    tasks.spawn(Arc::clone(&coordinator.stragglers).run().boxed());
+    tasks.spawn(Arc::clone(&coordinator.late_replies).run().boxed());
     World { net, coordinator, clock }
 }
 
 /// Returns a coordinator with other peers.
 fn with_peers(parts: &NodeParts, peers: Arc<dyn Peers>) -> Arc<Coordinator> {
-    let reach = PeerHealthTable::new(Arc::clone(&peers), NodeNum(1), journal());
-    Coordinator::new(&NodeParts { peers, reach, ..parts.clone() })
+    let health = PeerHealthTable::new(Arc::clone(&peers), NodeNum(1), events());
+    Coordinator::new(&NodeParts { peers, health, ..parts.clone() })
 }
 
 impl World {
@@ -363,15 +363,15 @@ async fn probe_finds_a_recovered_peer_without_client_requests() {
     for _ in 0..3 {
         w.put(&w.key(1), "v", Level::All).await.unwrap_err();
     }
-    assert!(!w.coordinator.parts.reach.is_reachable(NodeNum(3)));
+    assert!(!w.coordinator.parts.health.is_reachable(NodeNum(3)));
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert!(
-        !w.coordinator.parts.reach.is_reachable(NodeNum(3)),
+        !w.coordinator.parts.health.is_reachable(NodeNum(3)),
         "a probe without a reply proves nothing"
     );
     w.net.set(3, Mode::Up);
     tokio::time::sleep(Duration::from_secs(3)).await;
-    assert!(w.coordinator.parts.reach.is_reachable(NodeNum(3)));
+    assert!(w.coordinator.parts.health.is_reachable(NodeNum(3)));
 }
 
 #[tokio::test(start_paused = true)]

@@ -11,8 +11,8 @@ fn start(world: &World, node: u16, topology: &Arc<Topology>) -> Node {
     let routing = Arc::new(Routing::default());
     routing.install(topology.clone());
     let node = world.start_at(&routing, &world.disks[usize::from(node) - 1], &at(node));
-    let succession = TopologyConsensus::new(&node.gossip.parts);
-    node.tasks.spawn(Box::pin(succession.run()));
+    let consensus = TopologyConsensus::new(&node.gossip.parts);
+    node.tasks.spawn(Box::pin(consensus.run()));
     node
 }
 

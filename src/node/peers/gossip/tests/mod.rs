@@ -339,7 +339,7 @@ async fn unlisted_instance_is_ignored_and_silent_member_is_down() {
         assert_eq!(node.holds(3), Liveness::Down);
         assert!(!node.peers.introduced.lock().contains_key(&NodeNum(3)));
         assert!(node.gossip.parts.directory.info(NodeNum(3)).is_none());
-        assert_eq!(node.gossip.parts.reach.liveness(NodeNum(3)), Liveness::Down);
+        assert_eq!(node.gossip.parts.health.liveness(NodeNum(3)), Liveness::Down);
     }
     // The instance counts once a topology lists it.
     let mut next = (*world.topology).clone();
@@ -408,7 +408,7 @@ async fn recent_counters_are_fetched_on_demand_and_events_logged() {
     drop(nodes.pop());
     within(Duration::from_secs(10), "a crash", || all_hold(&nodes, &[3], Liveness::Down)).await;
     let noted =
-        nodes[0].gossip.parts.journal.after(0).into_iter().filter(|event| event.node == NodeNum(3));
+        nodes[0].gossip.parts.events.after(0).into_iter().filter(|event| event.node == NodeNum(3));
     let texts: Vec<String> = noted.map(|event| event.text).collect();
     assert_eq!(
         texts,

@@ -34,7 +34,7 @@ impl Round<'_> {
         }
         let taken = self.write(self.this.parts.me, slot, records).await?;
         self.task.progress.received(taken);
-        self.this.meters.received.increment(taken);
+        self.this.metrics.received.increment(taken);
         Ok(taken)
     }
 
@@ -51,7 +51,7 @@ impl Round<'_> {
             keys.drain(..looked_up.clamp(1, keys.len()));
             let given = self.write(self.task.peer, slot, records).await?;
             self.task.progress.sent(given);
-            self.this.meters.sent.increment(given);
+            self.this.metrics.sent.increment(given);
         }
         Ok(())
     }
@@ -89,7 +89,8 @@ impl Round<'_> {
                 let (key, record) = window[*index].clone();
                 self.task.progress.carried((key.as_bytes().len() + record.content_bytes()) as u64);
                 let (epoch, request) = (self.ring.epoch(), ReplicaRequest::Write { key, record });
-                let call = ReplicaCall { epoch, request, deadline, behind: true, trace: None };
+                let call =
+                    ReplicaCall { epoch, request, deadline, is_background: true, trace: None };
                 self.this.parts.peers.send(to, call, replies.reply_to(*index as u64));
             }
             let (mut retry, mut below) = (Vec::new(), Vec::new());

@@ -63,7 +63,7 @@ impl Two {
 
     fn cut(&self, cut: bool) {
         let liveness = if cut { Liveness::Down } else { Liveness::Alive };
-        self.drivers[&ONE].parts.reach.gossip(OTHER, liveness);
+        self.drivers[&ONE].parts.health.gossip(OTHER, liveness);
     }
 }
 

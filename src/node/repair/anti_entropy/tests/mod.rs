@@ -427,9 +427,9 @@ async fn round_starts_soon_after_a_peer_returns() {
     tokio::spawn(async move { driver.keep_comparing().await });
     sleep(Duration::from_secs(120)).await;
     assert!(two.record(ONE, "k").is_none(), "n1 would run the round");
-    let reach = &two.drivers[&OTHER].parts.reach;
-    reach.gossip(ONE, Liveness::Down);
-    reach.gossip(ONE, Liveness::Alive);
+    let health = &two.drivers[&OTHER].parts.health;
+    health.gossip(ONE, Liveness::Down);
+    health.gossip(ONE, Liveness::Alive);
     sleep(AFTER_RETURN[1]).await;
     assert!(two.record(ONE, "k").is_some());
 }

@@ -423,9 +423,9 @@ async fn floor_is_raised_soon_after_a_member_returns() {
     let tasks = Tasks::default();
     tasks.spawn(Arc::clone(driver).run().boxed());
     sleep(Duration::from_secs(1)).await;
-    driver.parts.reach.gossip(THREE, Liveness::Down);
+    driver.parts.health.gossip(THREE, Liveness::Down);
     three.cut(&[]);
-    driver.parts.reach.gossip(THREE, Liveness::Alive);
+    driver.parts.health.gossip(THREE, Liveness::Alive);
     sleep(AFTER_RETURN / 2).await;
     assert_eq!(three.kept()[0].floor.written, Hlc::ZERO, "handoff runs first");
     sleep(AFTER_RETURN).await;

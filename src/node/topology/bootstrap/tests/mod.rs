@@ -40,11 +40,11 @@ async fn node_waits_for_late_seeds_and_lists_them() {
     let late: Vec<Life> = disks[1..].iter().map(|d| world.start(d)).collect();
     sleep(Duration::from_secs(20)).await;
     assert!(late.iter().all(|l| l.cluster().is_none()));
-    let text = late[0].founding.waiting();
+    let text = late[0].bootstrap.waiting();
     assert_eq!(text, "waits for 2 more of 3 nodes, found n2; 10.0.0.1:50050 unreachable");
     let seed = world.start(&disks[0]);
     one_cluster(&[&seed, &late[0], &late[1]]).await;
-    assert_eq!(seed.founding.waiting(), "");
+    assert_eq!(seed.bootstrap.waiting(), "");
 }
 
 #[tokio::test(start_paused = true)]
@@ -73,9 +73,9 @@ async fn node_with_seeds_never_bootstraps_alone() {
     sleep(Duration::from_secs(60)).await;
     assert!(life.cluster().is_none());
     assert!(
-        life.founding.waiting().starts_with("waits for a seed that has a cluster"),
+        life.bootstrap.waiting().starts_with("waits for a seed that has a cluster"),
         "{}",
-        life.founding.waiting()
+        life.bootstrap.waiting()
     );
 }
 
@@ -110,7 +110,7 @@ async fn bootstrap_resumes_when_proposer_crashes_around_commit() {
         assert!(lives.iter().all(|l| l.cluster().is_none()), "only the proposer may commit");
         assert!(
             lives[0]
-                .founding
+                .bootstrap
                 .waiting()
                 .contains("waits for n1 to complete the bootstrap of the cluster with n1, n2, n3")
         );
@@ -166,9 +166,9 @@ async fn node_stops_when_another_live_instance_has_its_number() {
     assert!(text.contains("10.0.0.2:50050") && text.contains("10.0.0.22:50050"), "{text}");
     assert!(one.cluster().is_none());
     assert!(
-        one.founding.waiting().contains("two nodes started as n2"),
+        one.bootstrap.waiting().contains("two nodes started as n2"),
         "{}",
-        one.founding.waiting()
+        one.bootstrap.waiting()
     );
 
     // A wiped node is a new instance again, but this time the old one is not alive.
@@ -205,7 +205,7 @@ async fn nodes_do_not_bootstrap_when_they_exceed_cluster_size() {
     let lives: Vec<Life> = disks(1..=4).iter().map(|d| world.start(d)).collect();
     sleep(Duration::from_secs(30)).await;
     assert!(lives.iter().all(|l| l.cluster().is_none()));
-    let text = lives[0].founding.waiting();
+    let text = lives[0].bootstrap.waiting();
     assert!(text.contains("CLUSTER_SIZE is 3, but there are n1, n2, n3, n4"), "{text}");
 }
 
@@ -241,7 +241,7 @@ async fn running_cluster_rejects_instances_that_are_not_members() {
     // A fourth node asks to join.
     let fourth = world.start(&new_disk(4, 4));
     sleep(Duration::from_secs(30)).await;
-    let waits = fourth.founding.waiting();
+    let waits = fourth.bootstrap.waiting();
     assert!(
         waits.starts_with("asks to join cluster") && fourth.routing.ring().is_none(),
         "{waits}"
@@ -324,9 +324,9 @@ async fn promise_prevents_bootstrap_by_another_proposer() {
     sleep(Duration::from_secs(30)).await;
     assert!(wiped.cluster().is_none() && lives.iter().all(|l| l.cluster().is_none()));
     assert!(
-        wiped.founding.waiting().contains("has already accepted a proposal of n1"),
+        wiped.bootstrap.waiting().contains("has already accepted a proposal of n1"),
         "{}",
-        wiped.founding.waiting()
+        wiped.bootstrap.waiting()
     );
     // None of them bootstraps a cluster alone, either.
     let alone = World { seeds: Vec::new(), ..World::new(0, 1) };
@@ -352,13 +352,13 @@ async fn join_needs_a_free_number_and_replace_a_taken_one() {
     );
     assert!(error.to_string().ends_with("a3 replace n3"), "{error}");
     let fourth = world.start(&new_disk(4, 4));
-    until("it asks", || fourth.founding.waiting().starts_with("asks to join cluster")).await;
+    until("it asks", || fourth.bootstrap.waiting().starts_with("asks to join cluster")).await;
     fourth.crash();
 
     world.place = JoinMode::Replace;
     world.network.cut_requests(|_, _, r| matches!(r, PeerRequest::Replace { .. }));
     let third = world.start(&new_disk(3, 33));
-    let waits = || third.founding.waiting();
+    let waits = || third.bootstrap.waiting();
     until("it waits for its place", || {
         waits().starts_with("waits for the place of another instance of n3")
     })

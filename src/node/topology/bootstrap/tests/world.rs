@@ -19,7 +19,7 @@ use crate::topology::consensus::LIVES;
 pub(super) const FOUNDED_MS: u64 = 1_700_000_000_000;
 
 struct Plugged {
-    founding: Arc<Bootstrap>,
+    bootstrap: Arc<Bootstrap>,
     disk: Arc<Disk>,
 }
 
@@ -33,14 +33,14 @@ impl Host for Plugged {
         from: Header,
         request: PeerRequest,
     ) -> BoxFuture<'static, Result<PeerReply, PeerError>> {
-        let founding = self.founding.clone();
+        let bootstrap = self.bootstrap.clone();
         Box::pin(async move {
             match request {
                 // Members that can reach n1 reply like this.
                 PeerRequest::Replace { newcomer, .. } if newcomer.node == NodeNum(1) => {
                     Err(PeerError::Refused(format!("n1 {LIVES} 1 at {}", at(1))))
                 }
-                request => founding.answer(from, request).await,
+                request => bootstrap.answer(from, request).await,
             }
         })
     }
@@ -50,7 +50,7 @@ impl Host for Plugged {
 pub(super) struct Life {
     pub(super) address: String,
     pub(super) network: Arc<Network>,
-    pub(super) founding: Arc<Bootstrap>,
+    pub(super) bootstrap: Arc<Bootstrap>,
     pub(super) routing: Arc<Routing>,
     pub(super) run: JoinHandle<Result<(), BootstrapError>>,
 }
@@ -113,15 +113,15 @@ impl World {
             entropy: Seeded::new(instance),
             ..new_parts(peers, &FakeStore::on(disk), &clock, &Arc::default())
         };
-        let (founding, routing) = (Bootstrap::new(&parts), parts.routing);
+        let (bootstrap, routing) = (Bootstrap::new(&parts), parts.routing);
         self.network
-            .plug(address, Arc::new(Plugged { founding: founding.clone(), disk: disk.clone() }));
+            .plug(address, Arc::new(Plugged { bootstrap: bootstrap.clone(), disk: disk.clone() }));
         let run = {
-            let founding = founding.clone();
+            let bootstrap = bootstrap.clone();
             let place = self.place;
-            spawn(async move { founding.run(place).await })
+            spawn(async move { bootstrap.run(place).await })
         };
-        Life { address: address.to_owned(), network: self.network.clone(), founding, routing, run }
+        Life { address: address.to_owned(), network: self.network.clone(), bootstrap, routing, run }
     }
 }
 

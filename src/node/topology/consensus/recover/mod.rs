@@ -191,7 +191,7 @@ impl TopologyConsensus {
         }
         log::warn!(epoch = %next.epoch, given_up = %names, "{} recovered the cluster, as a client requested", self.parts.me);
         let text = format!("recovered the cluster: epoch {} continues without {names}", next.epoch);
-        self.parts.journal.note(self.parts.me, EventKind::Topology, text);
+        self.parts.events.note(self.parts.me, EventKind::Topology, text);
         self.publish(next.members.iter().map(|m| m.node)).await;
         Ok(next)
     }

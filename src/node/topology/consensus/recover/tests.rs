@@ -209,7 +209,10 @@ async fn recovery_completes_rebuild_that_waits_for_a_lost_member() {
     .await;
     for life in &lives {
         let topology = life.topology();
-        assert!(life.node.own.has_joined() && topology.ring.iter().all(|homes| homes.len() == 2));
+        assert!(
+            life.node.self_report.has_joined()
+                && topology.ring.iter().all(|homes| homes.len() == 2)
+        );
     }
 }
 
@@ -245,7 +248,7 @@ async fn recovery_is_rejected_with_wrong_epoch_or_members() {
 async fn live_members_are_fenced_when_recovery_removes_them() {
     let (network, disks) = (Network::new(3), disks(3, 3));
     let mut lives = start(&network, &disks).await;
-    until("all serve", || lives.iter().all(|life| life.node.own.has_joined())).await;
+    until("all serve", || lives.iter().all(|life| life.node.self_report.has_joined())).await;
     cut(&network, &[1]);
     let next = lives[0].recover().await;
     // The members that were given up are a majority, so they can change the topology.
@@ -263,11 +266,12 @@ async fn live_members_are_fenced_when_recovery_removes_them() {
     drop(lives.split_off(1));
     let restarted = Life::start(&network, &disks[1]).await;
     until("it learns that it is no member", || {
-        restarted.node.parts.routing.epoch() >= next.epoch || !restarted.node.own.has_joined()
+        restarted.node.parts.routing.epoch() >= next.epoch
+            || !restarted.node.self_report.has_joined()
     })
     .await;
     assert!(
-        !restarted.node.own.has_joined() && lives[0].members() == [1],
+        !restarted.node.self_report.has_joined() && lives[0].members() == [1],
         "n2 stays removed after its restart"
     );
 }
@@ -276,7 +280,7 @@ async fn live_members_are_fenced_when_recovery_removes_them() {
 async fn later_recovery_wins_when_both_sides_of_partition_recover() {
     let (network, disks) = (Network::new(4), disks(2, 2));
     let lives = start(&network, &disks).await;
-    until("all serve", || lives.iter().all(|life| life.node.own.has_joined())).await;
+    until("all serve", || lives.iter().all(|life| life.node.self_report.has_joined())).await;
     cut(&network, &[1]);
     let first = lives[0].recover().await;
     lives[1].clock.advance(1);

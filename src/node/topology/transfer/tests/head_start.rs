@@ -65,7 +65,7 @@ impl TestPeers for Others {
 struct Three {
     others: Arc<Others>,
     stores: Vec<Arc<ModelStore<FakeStore>>>,
-    rebuild: Arc<SlotTransfer>,
+    transfer: Arc<SlotTransfer>,
     routing: Arc<Routing>,
 }
 
@@ -77,10 +77,10 @@ fn of(nodes: u16) -> Three {
     let others = Arc::new(Others::default());
     let stores: Vec<_> = (1..=nodes).map(|n| FakeStore::of(NodeNum(n))).collect();
     let node = |n: u16| node(nodes, &stores[usize::from(n) - 1], others.clone());
-    let (rebuild, routing) = node(1);
+    let (transfer, routing) = node(1);
     routing.set_rebuilding(true);
     *others.nodes.lock() = (2..=nodes).map(|n| (NodeNum(n), node(n).0)).collect();
-    Three { others, stores, rebuild, routing }
+    Three { others, stores, transfer, routing }
 }
 
 fn version(hlc: u64) -> Version {
@@ -105,7 +105,7 @@ impl Three {
     }
 
     async fn rebuilt(&self) {
-        tokio::time::timeout(Duration::from_secs(600), self.rebuild.run()).await.unwrap().unwrap();
+        tokio::time::timeout(Duration::from_secs(600), self.transfer.run()).await.unwrap().unwrap();
     }
 
     fn held(&self, key: &Key) -> Option<u64> {
@@ -230,7 +230,7 @@ async fn rebuild_waits_when_only_one_of_two_sources_replies() {
     three.stores[2].raise_floor(floor(9));
     three.put(2, &purged, &record(&purged, 6, None));
     three.others.silent.lock().insert(NodeNum(3));
-    let running = three.rebuild.run();
+    let running = three.transfer.run();
     tokio::pin!(running);
     assert!(tokio::time::timeout(Duration::from_secs(60), &mut running).await.is_err());
     assert!(three.routing.is_rebuilding());
@@ -279,14 +279,14 @@ async fn member_keeps_its_previous_rows_while_it_catches_up() {
         three.stores[node].raise_floor(floor(9));
     }
     three.others.without_pages.lock().insert(NodeNum(3));
-    let running = Arc::clone(&three.rebuild).follow_topology();
+    let running = Arc::clone(&three.transfer).follow_topology();
     tokio::pin!(running);
     assert!(tokio::time::timeout(Duration::from_secs(10), &mut running).await.is_err());
     assert_eq!(three.held(&mine), Some(5));
     three.others.without_pages.lock().clear();
     assert!(tokio::time::timeout(Duration::from_secs(10), &mut running).await.is_err());
     assert_eq!(three.held(&mine), Some(8));
-    assert!(three.rebuild.fetching.lock().caught_up);
+    assert!(three.transfer.status.lock().caught_up);
 }
 
 /// Read repair stored the key here before the transfer. The sources' floor is above their rows, and
@@ -319,9 +319,9 @@ async fn row_that_sources_have_is_never_missing_during_catch_up() {
     *three.others.look.lock() = Some(Box::new(move || {
         assert!(store.record(&held).is_some(), "the record is missing during the transfer")
     }));
-    let running = Arc::clone(&three.rebuild).follow_topology();
+    let running = Arc::clone(&three.transfer).follow_topology();
     tokio::pin!(running);
     assert!(tokio::time::timeout(Duration::from_secs(60), &mut running).await.is_err());
-    assert!(three.rebuild.fetching.lock().caught_up);
+    assert!(three.transfer.status.lock().caught_up);
     assert_eq!([&old, &purged, &new].map(|key| three.held(key)), [Some(5), None, Some(20)]);
 }

@@ -77,16 +77,16 @@ struct World {
     sources: Arc<Sources>,
     store: Arc<ModelStore<FakeStore>>,
     routing: Arc<Routing>,
-    rebuild: Arc<SlotTransfer>,
+    transfer: Arc<SlotTransfer>,
 }
 
 /// Returns node 1, a new instance, of three nodes with three copies.
 fn world() -> World {
     let (sources, store) = (Arc::new(Sources::default()), FakeStore::new());
     store.disk.lock().identity.rebuilding = true;
-    let (rebuild, routing) = node(3, &store, sources.clone());
+    let (transfer, routing) = node(3, &store, sources.clone());
     routing.set_rebuilding(true);
-    World { sources, store, routing, rebuild }
+    World { sources, store, routing, transfer }
 }
 
 /// Returns the driver of a member that owns all slots, as all members do.
@@ -97,8 +97,8 @@ fn node(
 ) -> (Arc<SlotTransfer>, Arc<Routing>) {
     let (wall, topology) = (FakeClock::at(NOW_MS), topology(1, members, members as u8));
     let parts = node_parts(peers, store, &wall, &Arc::default(), topology);
-    let (replica, succession) = (Replica::new(&parts), TopologyConsensus::new(&parts));
-    (SlotTransfer::new(&parts, &succession, move || replica.drain_older_epochs()), parts.routing)
+    let (replica, consensus) = (Replica::new(&parts), TopologyConsensus::new(&parts));
+    (SlotTransfer::new(&parts, &consensus, move || replica.drain_older_epochs()), parts.routing)
 }
 
 fn page(entries: Vec<SlotEntry>) -> Result<PeerReply, PeerError> {
@@ -112,14 +112,14 @@ async fn rebuild_completes_after_majority_sends_every_slot() {
     world.sources.set(3, |_, slot| {
         if slot == Slot(200) { Err(PeerError::Unreachable) } else { page(Vec::new()) }
     });
-    let running = world.rebuild.run();
+    let running = world.transfer.run();
     tokio::pin!(running);
     assert!(
         tokio::time::timeout(Duration::from_secs(60), &mut running).await.is_err(),
         "one of two is no majority"
     );
     assert!(world.routing.is_rebuilding() && world.store.disk.lock().identity.rebuilding);
-    let waiting = world.rebuild.waiting().unwrap();
+    let waiting = world.transfer.waiting().unwrap();
     assert!(
         waiting.contains("255 of 256 are complete; slot c8 waits for n3 (unreachable)"),
         "{waiting}"
@@ -128,7 +128,7 @@ async fn rebuild_completes_after_majority_sends_every_slot() {
     world.sources.set(3, |_, _| page(Vec::new()));
     running.await.unwrap();
     assert!(!world.routing.is_rebuilding() && !world.store.disk.lock().identity.rebuilding);
-    assert_eq!(world.rebuild.waiting(), None);
+    assert_eq!(world.transfer.waiting(), None);
 }
 
 /// n1 and n2 wait for each other until a person recovers the cluster.
@@ -144,14 +144,14 @@ async fn recovery_completes_the_running_rebuild_but_no_later_one() {
         )
     });
     let next = recovery::recovered(world.routing.ring().unwrap().topology(), &found.into(), NOW_MS);
-    let running = world.rebuild.run();
+    let running = world.transfer.run();
     tokio::pin!(running);
     assert!(tokio::time::timeout(Duration::from_secs(60), &mut running).await.is_err());
     world.routing.install(Arc::new(next));
     tokio::time::timeout(Duration::from_secs(60), running).await.unwrap().unwrap();
     assert!(!world.routing.is_rebuilding() && !world.store.disk.lock().identity.rebuilding);
     world.routing.set_rebuilding(true);
-    let later = tokio::time::timeout(Duration::from_secs(60), world.rebuild.run()).await;
+    let later = tokio::time::timeout(Duration::from_secs(60), world.transfer.run()).await;
     assert!(later.is_err(), "the disk may have rolled back since the recovery");
 }
 
@@ -170,10 +170,10 @@ async fn slots_with_sources_are_transferred_while_others_wait() {
     assert!(shared > 20);
     world.sources.set(2, |_, _| Err(PeerError::Refused("it is being rebuilt itself".into())));
     world.sources.set(3, |_, _| page(Vec::new()));
-    let running = world.rebuild.run();
+    let running = world.transfer.run();
     tokio::pin!(running);
     assert!(tokio::time::timeout(Duration::from_secs(60), &mut running).await.is_err());
-    let waiting = world.rebuild.waiting().unwrap();
+    let waiting = world.transfer.waiting().unwrap();
     assert!(waiting.contains(&format!("{} of 256 are complete", 256 - shared)), "{waiting}");
     assert!(waiting.contains("waits for n2 (refused: it is being rebuilt itself)"), "{waiting}");
     assert!(
@@ -182,7 +182,7 @@ async fn slots_with_sources_are_transferred_while_others_wait() {
     );
     world.sources.set(2, |_, _| page(Vec::new()));
     running.await.unwrap();
-    assert_eq!(world.rebuild.waiting(), None);
+    assert_eq!(world.transfer.waiting(), None);
 }
 
 #[tokio::test(start_paused = true)]
@@ -200,7 +200,7 @@ async fn page_is_rejected_when_damaged_or_from_another_slot() {
         world.sources.set(3, move |_, _| {
             page(vec![(key.clone(), record.clone(), Some(Register { promised, accepted: None }))])
         });
-        assert!(tokio::time::timeout(Duration::from_secs(5), world.rebuild.run()).await.is_err());
+        assert!(tokio::time::timeout(Duration::from_secs(5), world.transfer.run()).await.is_err());
         assert!(world.store.disk.lock().identity.rebuilding);
     }
 }
@@ -208,13 +208,16 @@ async fn page_is_rejected_when_damaged_or_from_another_slot() {
 #[tokio::test(start_paused = true)]
 async fn slot_is_not_served_while_rebuilding_or_for_another_epoch() {
     let world = world();
-    let refused = world.rebuild.answer(Epoch(1), Slot(3), LeafSet::ALL, None).await;
+    let refused = world.transfer.answer(Epoch(1), Slot(3), LeafSet::ALL, None).await;
     assert!(matches!(refused, Err(PeerError::Refused(_))), "{refused:?}");
     world.routing.set_rebuilding(false);
-    let reply = world.rebuild.answer(Epoch(2), Slot(3), LeafSet::ALL, None).await;
+    let reply = world.transfer.answer(Epoch(2), Slot(3), LeafSet::ALL, None).await;
     assert_eq!(reply, Ok(PeerReply::WrongEpoch { epoch: Epoch(1) }));
     assert!(world.store.disk.lock().topology.is_none());
-    assert_eq!(world.rebuild.answer(Epoch(1), Slot(3), LeafSet::ALL, None).await, page(Vec::new()));
+    assert_eq!(
+        world.transfer.answer(Epoch(1), Slot(3), LeafSet::ALL, None).await,
+        page(Vec::new())
+    );
     assert!(
         world.store.disk.lock().topology.is_some(),
         "writes accepted earlier are on disk before the reply"
@@ -234,7 +237,7 @@ async fn rebuilt_node_rejects_values_purged_at_its_sources() {
             PeerReply::SlotPage { entries: Vec::new(), floor, next: None, has_results: false };
         world.sources.set(node, move |_, _| Ok(page.clone()));
     }
-    world.rebuild.run().await.unwrap();
+    world.transfer.run().await.unwrap();
     let (key, greatest) = (Key::new("k").unwrap(), floor(9, 5).merge(&floor(7, 8)));
     let ask = |request| world.store.apply(request);
     let record = Record::seal(&key, version(8), Hlc(9), Content::value("old"));
@@ -262,7 +265,7 @@ async fn replaced_instance_requests_no_slots_and_yields() {
     let mut replaced = (*topology(2, 3, 3)).clone();
     replaced.members[0].instance = InstanceId(uuid::Uuid::from_u128(99));
     world.routing.adopt(&*world.store, &*world.sources, Arc::new(replaced)).await.unwrap();
-    let run = world.rebuild.run();
+    let run = world.transfer.run();
     tokio::pin!(run);
     assert!(futures_util::poll!(&mut run).is_pending());
     assert_eq!((world.sources.requests(2), world.sources.requests(3)), (0, 0));
