@@ -3,6 +3,8 @@
 //! The lessons run in a drawn order. `LEARN_SEED=N cargo test --test learn` repeats an order.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
+mod waiting;
+
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
@@ -17,25 +19,7 @@ use rand::seq::SliceRandom as _;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-/// The number of ports of one cluster: one half for REST, the other for the mesh.
-const PORTS: u16 = 16;
-
-/// Held while ports are tested, and while a process starts. Until it runs its program, a new
-/// process has the sockets of all threads, so a tested port would stay in use.
-static SOCKETS: Mutex<()> = Mutex::new(());
-
-/// Returns the first of [`PORTS`] free ports. They are below those of other tests and of scripts.
-fn free_ports() -> u16 {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let start = 5_100 + (std::process::id() % 40) as u16 * PORTS * 4;
-    let candidates = std::iter::repeat_with(|| start + NEXT.fetch_add(PORTS, Ordering::Relaxed));
-    candidates.take(100).find(|port| are_free(*port)).unwrap()
-}
-
-fn are_free(first: u16) -> bool {
-    let _alone = SOCKETS.lock();
-    (first..first + PORTS).all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok())
-}
+use crate::waiting::{PORTS, are_free, free_ports};
 
 /// A run of `a3 learn`, with a cluster and a temporary directory of its own.
 struct Learner {
@@ -57,7 +41,6 @@ impl Learner {
         command.arg("learn").args(arguments).arg(format!("--base-port={port}"));
         command.arg(format!("--mesh-base-port={}", port + PORTS / 2));
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let _alone = SOCKETS.lock();
         Self { child: command.spawn().unwrap(), port, home }
     }
 

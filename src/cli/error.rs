@@ -11,6 +11,7 @@ use serde_json::json;
 
 use crate::config::ConfigError;
 use crate::rest::problem::ProblemBody;
+use crate::rest::states::WriteOutcome;
 
 /// The reason why a command failed. The variant decides the exit code, and the text is for people.
 #[derive(Debug, PartialEq, thiserror::Error)]
@@ -213,12 +214,12 @@ fn readable(status: u16, problem: &ProblemBody) -> String {
         // Other details are whole messages, and the title would only repeat them.
         _ => lines.clone_from(detail),
     }
-    lines.push_str(match problem.outcome.as_deref() {
-        Some("applied") => {
+    lines.push_str(match problem.outcome {
+        Some(WriteOutcome::Applied) => {
             "\n  outcome: applied (the write is stored, but on fewer replicas than requested)"
         }
-        Some("not_applied") => "\n  outcome: not_applied (nothing was written)",
-        Some("unknown") => UNKNOWN,
+        Some(WriteOutcome::NotApplied) => "\n  outcome: not_applied (nothing was written)",
+        Some(WriteOutcome::Unknown) => UNKNOWN,
         _ => "",
     });
     if let Some(required) = problem.required {
@@ -244,7 +245,7 @@ fn readable(status: u16, problem: &ProblemBody) -> String {
 
 /// Returns the word that `a3 explain` should be asked for, if that helps with this problem.
 fn word_to_explain(problem: &ProblemBody) -> Option<&'static str> {
-    if problem.outcome.as_deref() == Some("unknown") {
+    if problem.outcome == Some(WriteOutcome::Unknown) {
         return Some(WORD_OF_UNKNOWN_OUTCOME);
     }
     WORDS_OF_PROBLEMS.iter().find(|(code, _)| *code == problem.code).map(|(_, word)| *word)

@@ -126,6 +126,7 @@ enum Command {
     Config(serve::config::Config),
     Openapi(reference::openapi::Openapi),
     Completions(reference::completions::Completions),
+    Manual(reference::manual::Manual),
 }
 
 impl Cli {
@@ -176,6 +177,7 @@ impl Cli {
             Command::Config(command) => command.run(),
             Command::Openapi(command) => command.run(),
             Command::Completions(command) => command.run(),
+            Command::Manual(command) => command.run(),
         };
         done.map(|()| ExitCode::SUCCESS)
     }

@@ -257,7 +257,7 @@ impl Problem {
     }
 
     pub(in crate::http) fn with_outcome(mut self, outcome: Outcome) -> Self {
-        self.0.body.outcome = Some(outcome.as_str().to_owned());
+        self.0.body.outcome = Some(outcome.as_str().into());
         self
     }
 
@@ -336,7 +336,7 @@ impl Problem {
 
     /// Sets the outcome of a write, unless it is already set.
     pub(in crate::http) fn or_outcome(mut self, outcome: Outcome) -> Self {
-        self.0.body.outcome.get_or_insert_with(|| outcome.as_str().to_owned());
+        self.0.body.outcome.get_or_insert_with(|| outcome.as_str().into());
         self
     }
 
@@ -452,8 +452,8 @@ mod tests {
         let known = Problem::new(Code::TimedOut, "")
             .with_outcome(Outcome::Applied)
             .or_outcome(Outcome::NotApplied);
-        assert_eq!(known.0.body.outcome.as_deref(), Some("applied"));
+        assert_eq!(known.0.body.outcome, Some("applied".into()));
         let unknown = Problem::new(Code::BadKey, "").or_outcome(Outcome::NotApplied);
-        assert_eq!(unknown.0.body.outcome.as_deref(), Some("not_applied"));
+        assert_eq!(unknown.0.body.outcome, Some("not_applied".into()));
     }
 }

@@ -25,6 +25,8 @@ pub mod trace;
 pub mod watch;
 
 #[cfg(test)]
+mod scenarios;
+#[cfg(test)]
 mod testing;
 #[cfg(test)]
 mod tests;

@@ -6,6 +6,7 @@ use super::NodeName;
 use super::problem::CheckBody;
 use super::records::CopyBody;
 use super::repair::OperationBody;
+use super::states::{GossipState, HealthStatus, OwnState};
 
 documents! {
 
@@ -36,8 +37,8 @@ struct MemberBody {
     #[schema(format = "uuid")]
     instance: String,
     /// The state of the member according to gossip: `alive`, `suspect` or `down`.
-    #[schema(example = "alive")]
-    liveness: String,
+    #[schema(example = "alive", value_type = String)]
+    liveness: GossipState,
     /// Whether the node that you asked would send requests to the member now.
     reachable: bool,
     /// The round trip from the node that you asked, in milliseconds. Null for that node itself, and
@@ -60,7 +61,8 @@ struct MemberBody {
     /// The number of hints for this member on all nodes that reported theirs.
     hints_owed: u64,
     /// `starting`, `serving`, `draining` or `failed`.
-    state: Option<String>,
+    #[schema(value_type = Option<String>)]
+    state: Option<OwnState>,
     /// The version of a3 that the member runs.
     program: Option<String>,
     /// The epoch of the topology that the member uses.
@@ -93,8 +95,8 @@ struct HealthBody {
     /// `healthy`: every home replica of every slot is reachable, and no member is sick.
     /// `degraded`: every slot can be read and written at quorum, counting fallbacks.
     /// `unavailable`: some slot cannot.
-    #[schema(example = "healthy")]
-    status: String,
+    #[schema(example = "healthy", value_type = String)]
+    status: HealthStatus,
     /// The number of slots whose home replicas are all reachable.
     slots_full: usize,
     /// The number of slots with a majority of their home replicas reachable, including those with
@@ -329,7 +331,8 @@ struct SnapshotBody {
     /// The node that created the snapshot.
     node: NodeName,
     /// `starting`, `serving`, `draining` or `failed`.
-    state: String,
+    #[schema(value_type = String)]
+    state: OwnState,
     /// The wall clock of this node, in milliseconds since 1970.
     at_ms: u64,
     /// Whether the node serves clients. `checks` has each condition for this.
@@ -355,7 +358,7 @@ impl MemberBody {
             bytes: *bytes,
         };
         Self {
-            state: Some(state_name(info.state).to_owned()),
+            state: Some(info.state.into()),
             program: Some(info.program.clone()),
             epoch: Some(info.epoch.0),
             keys: Some(info.keys),
@@ -368,11 +371,13 @@ impl MemberBody {
     }
 }
 
-pub fn state_name(state: NodeState) -> &'static str {
-    match state {
-        NodeState::Starting => "starting",
-        NodeState::Serving => "serving",
-        NodeState::Draining => "draining",
-        NodeState::Failed => "failed",
+impl From<NodeState> for OwnState {
+    fn from(state: NodeState) -> Self {
+        match state {
+            NodeState::Starting => Self::Starting,
+            NodeState::Serving => Self::Serving,
+            NodeState::Draining => Self::Draining,
+            NodeState::Failed => Self::Failed,
+        }
     }
 }

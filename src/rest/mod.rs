@@ -34,6 +34,7 @@ pub mod cluster;
 pub mod problem;
 pub mod records;
 pub mod repair;
+pub mod states;
 pub mod tokens;
 pub mod topology;
 pub mod traces;

@@ -1,6 +1,7 @@
 //! Requests without success, the readiness of a node, and the result of an import.
 
 use super::NodeName;
+use super::states::WriteOutcome;
 
 documents! {
 
@@ -27,8 +28,8 @@ struct ProblemBody {
     request_id: Option<String>,
     /// The outcome of a failed write: `applied` (a majority has it), `not_applied` or `unknown`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(nullable = false, example = "not_applied")]
-    outcome: Option<String>,
+    #[schema(nullable = false, example = "not_applied", value_type = Option<String>)]
+    outcome: Option<WriteOutcome>,
     /// The number of replies that the level needs. If the slot moves, it is the larger number of
     /// the two sets of replicas.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::NodeName;
+use super::states::{CopyStatus, OperationStatus};
 
 documents! {
 
@@ -14,8 +15,8 @@ struct ConvergenceBody {
     node: NodeName,
     /// `differs` if any pair differs, `equal` if all pairs are equal and no slot moves, else
     /// `unknown`.
-    #[schema(example = "equal")]
-    status: String,
+    #[schema(example = "equal", value_type = String)]
+    status: CopyStatus,
     /// The number of slots that a topology change moves. They are compared after the change.
     #[schema(minimum = 0, maximum = 256)]
     moving_slots: usize,
@@ -42,8 +43,8 @@ struct PairBody {
     #[schema(min_items = 2, max_items = 2)]
     nodes: Vec<NodeName>,
     /// `differs` if any chunk differs, `equal` if all chunks are equal, else `unknown`.
-    #[schema(example = "equal")]
-    status: String,
+    #[schema(example = "equal", value_type = String)]
+    status: CopyStatus,
     /// The reason why neither member could report the status.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     reason: Option<String>,
@@ -65,8 +66,8 @@ struct ChunkBody {
     chunk: u8,
     /// `equal`, `differs` or `unknown`. It is `unknown` if a part of the chunk is being counted
     /// again or was never compared.
-    #[schema(example = "equal")]
-    status: String,
+    #[schema(example = "equal", value_type = String)]
+    status: CopyStatus,
     /// The time since which the chunk has this status, in milliseconds since 1970.
     since_ms: u64,
     /// The copies are equal in all that was written until this time, in milliseconds since 1970.
@@ -102,8 +103,8 @@ struct OperationBody {
     #[schema(example = "repair")]
     kind: String,
     /// `running`, `done`, `failed` or `aborted`.
-    #[schema(example = "running")]
-    state: String,
+    #[schema(example = "running", value_type = String)]
+    state: OperationStatus,
     /// The reason why the operation failed.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     reason: Option<String>,

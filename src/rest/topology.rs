@@ -2,6 +2,7 @@
 
 use super::NodeName;
 use super::problem::FailedReplica;
+use super::states::FoundState;
 
 documents! {
 
@@ -134,8 +135,8 @@ struct RecoveryMemberBody {
     mesh_address: String,
     /// `whole`: it replies and has its slots. `rebuilding`: it replies and lacks some slots.
     /// `lost`: it has not replied for a minute. `unclear`: ask again in a minute.
-    #[schema(example = "lost")]
-    state: String,
+    #[schema(example = "lost", value_type = String)]
+    state: FoundState,
     /// The reason for the state. Null if the member is whole.
     reason: Option<String>,
 }

@@ -56,7 +56,7 @@ pub use database::batch_error::BatchError;
 pub use database::connection::SyncMode;
 pub use database::files::sync_directory;
 pub use database::open_error::OpenError;
-pub use engine::{BatchTime, Engine, Mutation, MutationOutcome, change_of};
+pub use engine::{BatchTime, Engine, Mutation, MutationOutcome, mutation_of};
 pub use startup::Options;
 pub use startup::data_dir::identity_of;
 pub use store::SqliteStore;

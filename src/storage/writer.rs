@@ -423,8 +423,9 @@ mod tests {
     #[test]
     fn low_priority_writes_use_small_batches_while_others_write() {
         let queue = WriteQueue::default();
-        let push =
-            |is_background, count| queue.push((0..count).map(|_| job(1, is_background).0), usize::MAX);
+        let push = |is_background, count| {
+            queue.push((0..count).map(|_| job(1, is_background).0), usize::MAX)
+        };
         let take = |mut others_wrote| {
             let jobs = queue.take(&mut others_wrote).unwrap().1;
             let is_background = jobs.iter().filter(|job| job.is_background).count();

@@ -3,7 +3,8 @@
 use serde_json::{Value, json};
 
 use crate::client::{Answer, Client, names};
-use crate::harness::{Cluster, Setup, eventually};
+use crate::harness::{Cluster, Setup};
+use crate::waiting::eventually;
 
 async fn plan(node: &Client, change: Value) -> Answer {
     node.post("/cluster/plan", change.to_string()).await

@@ -5,7 +5,8 @@ use a3_ports::Clock as _;
 use serde_json::json;
 
 use crate::export_import::{counts, imported, line};
-use crate::harness::{Cluster, eventually};
+use crate::harness::Cluster;
+use crate::waiting::eventually;
 
 /// Returns a line of an export whose version is that far ahead of the time.
 pub(crate) fn line_ahead(key: &str, value: &str, ahead_ms: u64) -> String {

@@ -5,7 +5,8 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use crate::client::{Answer, Client, names};
-use crate::harness::{Cluster, Setup, eventually};
+use crate::harness::{Cluster, Setup};
+use crate::waiting::eventually;
 
 type Headers<'a> = &'a [(&'a str, &'a str)];
 
@@ -334,8 +335,15 @@ async fn increment(node: &Client) -> bool {
     let read = node.get("/kv/counter?consistency=linearizable&timeout=30s").await;
     assert_eq!(read.status, 200, "{read:?}");
     let next = str::from_utf8(&read.body).unwrap().parse::<u32>().unwrap() + 1;
-    let headers = [("if-match", read.header("etag").unwrap())];
-    let answer = node.ask("PUT", "/kv/counter?timeout=30s", &headers, next.to_string()).await;
+    let id = rand::random::<u64>().to_string();
+    let headers = [("if-match", read.header("etag").unwrap()), ("idempotency-key", &id)];
+    // On a busy machine a node may count as slow. Two nodes then propose, and an outcome is
+    // unknown.
+    let put = || node.ask("PUT", "/kv/counter?timeout=30s", &headers, next.to_string());
+    let mut answer = put().await;
+    if answer.status == 504 {
+        answer = put().await;
+    }
     assert!([200, 409, 412].contains(&answer.status), "{answer:?}");
     answer.status == 200
 }

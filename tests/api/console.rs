@@ -8,7 +8,8 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
 use crate::client::Answer;
-use crate::harness::{Cluster, eventually};
+use crate::harness::Cluster;
+use crate::waiting::eventually;
 
 const BROWSER: (&str, &str) =
     ("accept", "text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8");

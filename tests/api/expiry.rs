@@ -5,7 +5,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
 use crate::client::{Answer, Client};
-use crate::harness::{Cluster, Setup, eventually};
+use crate::harness::{Cluster, Setup};
+use crate::waiting::eventually;
 
 const LEVELS: [&str; 4] = ["one", "quorum", "all", "linearizable"];
 

@@ -18,23 +18,10 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::client::{Answer, Client};
+use crate::waiting::eventually;
 
-/// A timeout that is longer than any state takes, even on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
 /// The contents of `/metrics` in these tests.
 pub(crate) const METRICS: &str = "# TYPE a3_test counter\na3_test 1\n";
-
-/// Calls `attempt` until it returns a result.
-pub(crate) async fn eventually<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
-    let until = Instant::now() + PATIENCE;
-    loop {
-        if let Some(answer) = attempt().await {
-            return answer;
-        }
-        assert!(Instant::now() < until, "{what}: not in time");
-        sleep(Duration::from_millis(20)).await;
-    }
-}
 
 /// The settings of a test's nodes.
 #[derive(Clone, Debug)]

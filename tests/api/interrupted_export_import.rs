@@ -7,7 +7,8 @@ use tokio::net::TcpStream;
 
 use crate::client::Answer;
 use crate::export_import::{counts, line};
-use crate::harness::{Cluster, Setup, eventually};
+use crate::harness::{Cluster, Setup};
+use crate::waiting::eventually;
 
 #[tokio::test]
 async fn stopping_node_ends_a_running_import() {

@@ -4,7 +4,8 @@ use http_body_util::BodyExt as _;
 use serde_json::{Value, json};
 
 use crate::client::{Answer, Client, encoded};
-use crate::harness::{Cluster, Setup, eventually};
+use crate::harness::{Cluster, Setup};
+use crate::waiting::eventually;
 
 fn keys(page: &Value) -> Vec<&str> {
     page["items"].as_array().unwrap().iter().map(|item| item["key"].as_str().unwrap()).collect()

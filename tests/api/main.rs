@@ -39,4 +39,6 @@ mod tombstones;
 mod traces;
 mod values;
 mod views;
+#[path = "../waiting/mod.rs"]
+mod waiting;
 mod watch;

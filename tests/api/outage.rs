@@ -4,7 +4,8 @@
 use serde_json::{Value, json};
 
 use crate::client::{Client, names};
-use crate::harness::{Cluster, eventually};
+use crate::harness::Cluster;
+use crate::waiting::eventually;
 
 fn number(name: &str) -> u16 {
     name.trim_start_matches('n').parse().unwrap()

@@ -3,7 +3,8 @@
 use serde_json::{Value, json};
 
 use crate::client::{Answer, names};
-use crate::harness::{Cluster, eventually};
+use crate::harness::Cluster;
+use crate::waiting::eventually;
 
 const UNKNOWN: &str = "/operations/00000000-0000-0000-0000-000000000000";
 

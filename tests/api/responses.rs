@@ -3,7 +3,8 @@
 use serde_json::{Value, json};
 
 use crate::client::{Client, names};
-use crate::harness::{Cluster, eventually};
+use crate::harness::Cluster;
+use crate::waiting::eventually;
 
 #[tokio::test]
 async fn key_is_created_replaced_deleted_and_created_again() {

@@ -12,7 +12,8 @@ use serde_json::{Value, json};
 
 use crate::client::{Answer, Client, encoded};
 use crate::clocks::line_ahead;
-use crate::harness::{Cluster, Setup, eventually};
+use crate::harness::{Cluster, Setup};
+use crate::waiting::eventually;
 use crate::watch::Stream;
 
 /// The operations that need no token.

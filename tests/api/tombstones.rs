@@ -2,7 +2,8 @@
 
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, eventually};
+use crate::harness::Cluster;
+use crate::waiting::eventually;
 
 fn counts(report: &Value) -> Vec<&Value> {
     report["members"].as_array().unwrap().iter().map(|member| &member["tombstones"]).collect()

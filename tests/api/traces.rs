@@ -3,7 +3,8 @@
 use serde_json::Value;
 
 use crate::client::{Answer, Client, names};
-use crate::harness::{Cluster, eventually};
+use crate::harness::Cluster;
+use crate::waiting::eventually;
 
 /// Waits until the trace of a response is complete.
 async fn trace_of(node: &Client, answer: &Answer) -> Value {

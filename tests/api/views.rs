@@ -3,7 +3,8 @@
 use serde_json::{Value, json};
 
 use crate::client::names;
-use crate::harness::{Cluster, METRICS, eventually};
+use crate::harness::{Cluster, METRICS};
+use crate::waiting::eventually;
 
 #[tokio::test]
 async fn every_node_returns_the_same_cluster_view() {

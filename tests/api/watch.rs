@@ -9,7 +9,8 @@ use serde_json::Value;
 use tokio::time::{Instant, timeout};
 
 use crate::client::{Answer, Client, encoded};
-use crate::harness::{Cluster, Setup, eventually};
+use crate::harness::{Cluster, Setup};
+use crate::waiting::eventually;
 
 /// A stream of changes, and the text that was read and not yet parsed.
 pub(crate) struct Stream {

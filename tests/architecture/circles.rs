@@ -1,5 +1,6 @@
-//! Finds files that use each other in a circle. To read one of them, you need all of them. A
-//! folder's `mod.rs` uses what lies below it, and may be used there: a folder reads as a whole.
+//! Finds files and folders that use each other in a circle. To read one of them, you need all of
+//! them. A folder's `mod.rs` uses what lies below it, and may be used there: a folder reads as a
+//! whole.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -10,12 +11,33 @@ type Uses<'a> = BTreeMap<Vec<&'a str>, BTreeSet<Vec<&'a str>>>;
 
 /// Returns a message for each circle of files.
 pub(crate) fn circles(sources: &[(String, String)]) -> Vec<String> {
-    let codes: Vec<_> = sources.iter().map(|(path, text)| (path.as_str(), code_of(text))).collect();
+    messages(&uses_of(&codes_of(sources)), "files")
+}
+
+/// Returns a message for each circle among the folders and files of one folder.
+pub(crate) fn folder_circles(sources: &[(String, String)]) -> Vec<String> {
+    let codes = codes_of(sources);
+    let files = uses_of(&codes);
+    let mut folders: Uses<'_> = files.keys().map(|file| (file.clone(), BTreeSet::new())).collect();
+    for (file, used) in files.iter().flat_map(|(file, all)| all.iter().map(move |u| (file, u))) {
+        if let Some(fork) = file.iter().zip(used).position(|(a, b)| a != b) {
+            folders.entry(used[..=fork].to_vec()).or_default();
+            folders.entry(file[..=fork].to_vec()).or_default().insert(used[..=fork].to_vec());
+        }
+    }
+    messages(&folders, "folders")
+}
+
+fn codes_of(sources: &[(String, String)]) -> Vec<(&str, String)> {
+    sources.iter().map(|(path, text)| (path.as_str(), code_of(text))).collect()
+}
+
+fn uses_of<'a>(codes: &'a [(&'a str, String)]) -> Uses<'a> {
     let mut uses = Uses::new();
-    for (path, _) in &codes {
+    for (path, _) in codes {
         uses.insert(module_of(path), BTreeSet::new());
     }
-    for (path, code) in &codes {
+    for (path, code) in codes {
         let tokens = tokens(code);
         let product = without_reexports(&tokens[..product_length(path, &tokens)]);
         let module = module_of(path);
@@ -23,11 +45,15 @@ pub(crate) fn circles(sources: &[(String, String)]) -> Vec<String> {
         let used = used.filter(|used| !module.starts_with(used)).collect();
         uses.insert(module, used);
     }
+    uses
+}
+
+fn messages(uses: &Uses<'_>, what: &str) -> Vec<String> {
     // Each circle is found from each of its modules.
-    let found: BTreeSet<_> = uses.keys().filter_map(|module| circle(module, &uses)).collect();
+    let found: BTreeSet<_> = uses.keys().filter_map(|module| circle(module, uses)).collect();
     found
         .iter()
-        .map(|circle| format!("these files use each other: {}", circle.join(", ")))
+        .map(|circle| format!("these {what} use each other: {}", circle.join(", ")))
         .collect()
 }
 
@@ -103,4 +129,16 @@ fn circles_are_found_and_what_only_looks_like_one_is_not() {
         ),
     ];
     assert_eq!(found(&passed_on), Vec::<String>::new());
+}
+
+#[test]
+fn folders_use_each_other_through_different_files() {
+    let files = [
+        ("src/a/b.rs", "use crate::c::d::D;"),
+        ("src/a/e.rs", ""),
+        ("src/c/d.rs", "use crate::a::e::E;"),
+    ];
+    let files = files.map(|(path, code)| (path.to_owned(), code.to_owned()));
+    assert_eq!(circles(&files), Vec::<String>::new());
+    assert_eq!(folder_circles(&files), ["these folders use each other: a, c"]);
 }

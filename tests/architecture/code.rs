@@ -93,7 +93,7 @@ pub(crate) fn tokens(code: &str) -> Vec<&str> {
     all
 }
 
-/// Returns the module of a file, as names from the crate's root.
+/// Returns the module of a file, as names from `src/`.
 pub(crate) fn module_of(path: &str) -> Vec<&str> {
     let below = path.trim_start_matches("src/").trim_end_matches(".rs");
     let mut names: Vec<_> = below.split('/').collect();
@@ -101,10 +101,11 @@ pub(crate) fn module_of(path: &str) -> Vec<&str> {
     names
 }
 
-/// Returns all paths in the code of a module, from the crate's root. It resolves `crate`, `self`,
+/// Returns all paths in the code of a module, from `src/`. It resolves `crate`, `self`,
 /// `super` and groups such as `{a::b, c}`. Any other path could begin with a child of the module,
 /// so it is returned as one: `std::fs` in `storage` is `storage::std::fs`.
 pub(crate) fn paths<'a>(module: &[&'a str], tokens: &[&'a str]) -> Vec<Vec<&'a str>> {
+    let is_in_crate = module.first().is_some_and(|name| crate::CRATES.contains(name));
     let mut all = Vec::new();
     let mut at = 0;
     while at + 1 < tokens.len() {
@@ -116,7 +117,7 @@ pub(crate) fn paths<'a>(module: &[&'a str], tokens: &[&'a str]) -> Vec<Vec<&'a s
         }
         let mut start = module.to_vec();
         match tokens[at] {
-            "crate" => start.clear(),
+            "crate" => start.truncate(usize::from(is_in_crate)),
             "self" => {}
             "super" => {
                 start.pop();
@@ -161,7 +162,10 @@ fn follow<'a>(
 /// Returns the number of tokens before the tests: up to `#[cfg(test)] mod ... {`, or zero in a test
 /// file.
 pub(crate) fn product_length(path: &str, tokens: &[&str]) -> usize {
-    if path.split('/').any(|part| matches!(part, "tests" | "tests.rs" | "testing" | "testing.rs")) {
+    if path
+        .split('/')
+        .any(|part| matches!(part, "tests" | "tests.rs" | "testing" | "testing.rs" | "scenarios"))
+    {
         return 0;
     }
     let opening = ["#", "[", "cfg", "(", "test", ")", "]", "mod"];

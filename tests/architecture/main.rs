@@ -11,47 +11,31 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-use circles::circles;
+use circles::{circles, folder_circles};
 use code::{code_of, module_of, paths, product_length, tokens};
 
-/// Each layer, and the layers that it may use. `types <- protocol <- ports <- { storage | mesh |
-/// node <- http } <- server <- main, cli`. Storage, mesh and node meet only in the server.
+/// The folders of `src/` that are crates. Their manifests say what they may use.
+const CRATES: &[&str] = &["types", "protocol", "ports", "node", "storage"];
+
+/// Each module of the root crate, and the other ones that it may use.
 const LAYERS: &[(&str, &[&str])] = &[
-    ("types", &[]),
-    ("protocol", &["types"]),
-    ("ports", &["types", "protocol"]),
-    ("metrics", &[]),
-    ("rest", &["types"]),
-    ("system", &["types", "ports"]),
-    ("security", &["types", "ports"]),
-    ("storage", &["types", "protocol", "ports", "metrics"]),
-    ("mesh", &["types", "protocol", "ports", "metrics", "security"]),
-    ("node", &["types", "protocol", "ports", "metrics"]),
-    ("http", &["types", "protocol", "ports", "metrics", "rest", "security", "node"]),
-    ("config", &["types", "protocol", "ports", "metrics", "storage", "mesh", "node", "http"]),
-    (
-        "server",
-        &[
-            "types", "protocol", "ports", "metrics", "security", "system", "storage", "mesh",
-            "node", "http", "config",
-        ],
-    ),
-    (
-        "cli",
-        &[
-            "types", "protocol", "ports", "metrics", "rest", "security", "system", "storage",
-            "mesh", "node", "http", "config", "server",
-        ],
-    ),
+    ("rest", &[]),
+    ("system", &[]),
+    ("security", &[]),
+    ("mesh", &["security"]),
+    ("http", &["rest", "security"]),
+    ("config", &["mesh", "http"]),
+    ("server", &["security", "system", "mesh", "http", "config"]),
+    ("cli", &["rest", "security", "system", "mesh", "http", "config", "server"]),
 ];
 
 /// The layers that do real I/O.
-const ADAPTERS: &[&str] = &["storage", "mesh", "http"];
+const ADAPTERS: &[&str] = &["mesh", "http"];
 
-/// Crates that only some layers may use.
+/// Crates that only some modules of the root crate may use.
 const OWNED: &[(&str, &[&str])] = &[
-    ("rusqlite", &["storage"]),
-    ("deadpool_sqlite", &["storage"]),
+    ("a3_storage", &["config", "server", "cli"]),
+    ("a3_node", &["http", "config", "server", "cli"]),
     ("tonic", &["mesh"]),
     ("tonic_prost", &["mesh"]),
     ("prost", &["mesh"]),
@@ -59,7 +43,6 @@ const OWNED: &[(&str, &[&str])] = &[
     ("utoipa", &["rest", "http"]),
     ("utoipa_axum", &["http"]),
     ("utoipa_swagger_ui", &["http"]),
-    ("foca", &["protocol"]),
     ("rustls", &["security"]),
     ("tokio_rustls", &["security"]),
     ("rcgen", &["security"]),
@@ -67,15 +50,14 @@ const OWNED: &[(&str, &[&str])] = &[
     ("pem", &["security"]),
     ("hyper_rustls", &["cli"]),
     ("clap", &["config", "cli", "main"]),
-    ("opentelemetry", &["node", "cli"]),
+    ("opentelemetry", &["cli"]),
     ("opentelemetry_sdk", &["cli"]),
     ("opentelemetry_otlp", &["cli"]),
-    ("tracing_opentelemetry", &["node", "cli"]),
+    ("tracing_opentelemetry", &["cli"]),
 ];
 
 /// Names that some layers must not use, each with the reason.
 const BANNED: &[(&[&str], &[&str], &str)] = &[
-    (&["types", "protocol"], &["tokio", "futures_util"], "it is pure and synchronous"),
     (
         &["types", "protocol", "ports", "node"],
         &["std::fs", "std::net", "std::thread"],
@@ -96,10 +78,6 @@ const COLUMNS_MAX: usize = 100;
 const FOLDER_MODULES_MAX: usize = 16;
 /// Type names that several modules may define: `mesh::Options` reads well.
 const COMMON_NAMES: &[&str] = &["Options", "Metrics"];
-
-/// Files over the limit, each with its maximum number of lines. Lower these numbers, and never
-/// raise them.
-const LONG_FILES: &[(&str, usize)] = &[];
 
 /// Returns the layer of a file: the first name below `src/`.
 fn layer_of(path: &str) -> &str {
@@ -127,7 +105,7 @@ fn violations(path: &str, text: &str) -> Vec<String> {
     let mut found = Vec::new();
 
     let allowed = LAYERS.iter().find(|(name, _)| *name == layer).map(|(_, allowed)| *allowed);
-    if allowed.is_none() && !matches!(layer, "lib" | "main") {
+    if allowed.is_none() && !CRATES.contains(&layer) && !matches!(layer, "lib" | "main") {
         found.push(format!(
             "{path}: `{layer}` is no layer of the house; give it its place in LAYERS"
         ));
@@ -150,7 +128,7 @@ fn violations(path: &str, text: &str) -> Vec<String> {
             }
         }
     }
-    for (owned, owners) in OWNED {
+    for (owned, owners) in OWNED.iter().filter(|_| allowed.is_some()) {
         if !owners.contains(&layer)
             && tokens.windows(2).any(|w| w == [*owned, "::"])
             && mentions(&tokens, owned)
@@ -164,6 +142,12 @@ fn violations(path: &str, text: &str) -> Vec<String> {
             found.push(format!("{path}: {layer} does without {name}: {reason}"));
         }
     }
+    let is_plain_line = |w: &[&str]| {
+        w[0] == "tracing" && matches!(w[2], "debug" | "info" | "warn" | "error") && w[5] != "target"
+    };
+    if CRATES.contains(&layer) && tokens.windows(6).any(is_plain_line) {
+        found.push(format!("{path}: log with `a3_ports::log`, which keeps the targets"));
+    }
     if layer == "node" {
         let unbiased = |w: &&[&str]| w[0] == "select" && w[1] == "!" && w[3] != "biased";
         let count = tokens.windows(4).filter(unbiased).count();
@@ -174,24 +158,12 @@ fn violations(path: &str, text: &str) -> Vec<String> {
     if !text.starts_with("//!") {
         found.push(format!("{path}: a module opens with //! and says what it is for"));
     }
-    found.extend(too_long(path, text.lines().count(), LONG_FILES));
+    found.extend(too_long(path, text.lines().count()));
     found
 }
 
-fn too_long(path: &str, lines: usize, long_files: &[(&str, usize)]) -> Option<String> {
-    let listed = long_files.iter().find(|(name, _)| *name == path).map(|(_, lines)| *lines);
-    match listed {
-        None if lines > FILE_LINES_MAX => {
-            Some(format!("{path}: {lines} lines, {FILE_LINES_MAX} allowed: split it"))
-        }
-        Some(most) if lines > most => {
-            Some(format!("{path}: {lines} lines, it had {most}: it may only shrink"))
-        }
-        Some(_) if lines <= FILE_LINES_MAX => {
-            Some(format!("{path}: short enough now: take it out of LONG_FILES"))
-        }
-        _ => None,
-    }
+fn too_long(path: &str, lines: usize) -> Option<String> {
+    (lines > FILE_LINES_MAX).then(|| format!("{path}: {lines} lines, {FILE_LINES_MAX} allowed"))
 }
 
 /// Returns a message for each line that should be wrapped.
@@ -211,7 +183,9 @@ fn crowded(paths: &[&str]) -> Vec<String> {
     for path in paths.iter().map(|path| path.trim_end_matches("/mod.rs").trim_end_matches(".rs")) {
         let mut below = path;
         while let Some((folder, module)) = below.rsplit_once('/') {
-            if !matches!(module, "tests" | "testing") {
+            if !matches!(module, "tests" | "testing" | "scenarios" | "lib")
+                && !CRATES.contains(&module)
+            {
                 modules.entry(folder).or_default().insert(module);
             }
             below = folder;
@@ -244,17 +218,18 @@ fn types_of(path: &str, text: &str) -> Vec<String> {
     names.filter(|name| name != "$" && !COMMON_NAMES.contains(&name.as_str())).collect()
 }
 
-/// Returns a message for each type name that several modules define.
+/// Returns a message for each type name that several modules of a crate define.
 fn ambiguous(sources: &[(String, String)]) -> Vec<String> {
-    let mut places: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    let mut places: BTreeMap<_, Vec<&str>> = BTreeMap::new();
     for (path, text) in sources {
+        let of_crate = CRATES.iter().find(|name| **name == layer_of(path));
         types_of(path, text)
             .into_iter()
-            .for_each(|name| places.entry(name).or_default().push(path));
+            .for_each(|name| places.entry((of_crate, name)).or_default().push(path));
     }
     let several = places.into_iter().filter(|(_, places)| places.len() > 1);
     several
-        .map(|(name, places)| {
+        .map(|((_, name), places)| {
             format!("`{name}` means something else in each of {}", places.join(", "))
         })
         .collect()
@@ -308,14 +283,12 @@ fn sources_follow_the_architecture_rules() {
     found.extend(crowded(&all.iter().map(|(path, _)| path.as_str()).collect::<Vec<_>>()));
     found.extend(ambiguous(&all));
     found.extend(circles(&all));
+    found.extend(folder_circles(&all));
     let tests = [sources(root, "tests"), sources(root, "benches")].concat();
     for (path, text) in &tests {
-        found.extend(too_long(path, text.lines().count(), LONG_FILES));
+        found.extend(too_long(path, text.lines().count()));
     }
     found.extend(all.iter().chain(&tests).flat_map(|(path, text)| too_wide(path, text)));
-    for (path, _) in LONG_FILES.iter().filter(|(path, _)| !root.join(path).exists()) {
-        found.push(format!("{path}: is gone: take it out of LONG_FILES"));
-    }
     assert!(found.is_empty(), "{} rules broken:\n{}", found.len(), found.join("\n"));
 }
 
@@ -338,26 +311,18 @@ fn only_the_server_names_the_ports_that_inject_faults() {
 #[test]
 fn every_rule_reports_its_violations() {
     let bad = [
-        ("src/node/a.rs", "use crate::storage::Engine;", "node must not look at storage"),
-        (
-            "src/protocol/a.rs",
-            "use crate::{types::Key, node::{clock, reach}};",
-            "protocol must not look at node",
-        ),
-        ("src/mesh/a.rs", "fn f() { crate :: node::run() }", "mesh must not look at node"),
-        ("src/types/a.rs", "use super::super::ports::Clock;", "types must not look at ports"),
-        ("src/ports/metrics.rs", "use super::mesh::Client;", "metrics must not look at mesh"),
+        ("src/mesh/a.rs", "fn f() { crate :: http::run() }", "mesh must not look at http"),
+        ("src/rest/a.rs", "use super::super::{mesh::{a, b}};", "rest must not look at mesh"),
         (
             "src/mesh/a.rs",
             "use crate::system::Tasks;\n#[cfg(test)]\nmod tests {}",
             "mesh must not look at system",
         ),
-        ("src/node/tests.rs", "use crate::system::Tasks;", "node must not look at system"),
         ("src/cellar/a.rs", "fn f() {}", "`cellar` is no layer"),
-        ("src/node/a.rs", "use rusqlite::Connection;", "rusqlite is used in storage only"),
+        ("src/mesh/a.rs", "use a3_node::Node;", "a3_node is used in http"),
         ("src/http/a.rs", "fn f(s: tonic::Status) {}", "tonic is used in mesh only"),
         ("src/server.rs", "use axum::Router;", "axum is used in http only"),
-        ("src/protocol/a.rs", "use tokio::time::sleep;", "protocol does without tokio"),
+        ("src/node/a.rs", "fn f() { tracing::warn!(%e); }", "log with `a3_ports::log`"),
         ("src/node/a.rs", "use std::collections::HashMap;", "node does without HashMap"),
         ("src/node/a.rs", "fn f() { std::fs::read(p); }", "node does without std::fs"),
         ("src/node/a.rs", "async fn f() { tokio::select! { _ = a => {} } }", "without `biased;`"),
@@ -369,10 +334,6 @@ fn every_rule_reports_its_violations() {
     }
     assert_eq!(violations("src/node/a.rs", "fn f() {}\n").len(), 1, "no //!");
     assert_eq!(violations("src/node/a.rs", &"//! long\n".repeat(501)).len(), 1);
-    let long_files = [("src/ports.rs", 600)];
-    assert!(too_long("src/ports.rs", 601, &long_files).is_some_and(|f| f.contains("only shrink")));
-    assert!(too_long("src/ports.rs", 100, &long_files).is_some_and(|f| f.contains("take it out")));
-    assert!(too_long("src/ports.rs", 600, &long_files).is_none());
     let wide = "x".repeat(COLUMNS_MAX);
     assert_eq!(too_wide("a.rs", &format!("//! A.\n{wide}y\n")), ["a.rs:2: over 100 columns"]);
     assert_eq!(too_wide("a.rs", &format!("// {wide}\n{wide}\nf(\"{wide}\")\n")).len(), 1);

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{a3, code_and_output, run};
+use crate::waiting::free_ports;
 
 /// The process of `a3 dev`. Its nodes end with it, even if it is killed.
 pub(super) struct Dev(Child);
@@ -57,18 +58,6 @@ impl Drop for Dev {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
-}
-
-/// Returns the first of sixteen free ports. They are below those of other tests and of scripts, and
-/// below the range that the system uses for outgoing connections.
-pub(super) fn free_ports() -> u16 {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let start = 10_000 + (std::process::id() % 400) as u16 * 16;
-    // Binding would be a race: a process that another thread starts keeps the socket for a moment.
-    let free = |port: &u16| {
-        (*port..port + 16).all(|port| TcpStream::connect(("127.0.0.1", port)).is_err())
-    };
-    std::iter::repeat_with(|| start + NEXT.fetch_add(16, Ordering::Relaxed)).find(free).unwrap()
 }
 
 /// Returns the output of `a3 dev ls`: the number, process id and state of each node.

@@ -12,8 +12,9 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::time::Instant;
 
-use super::dev::{Dev, free_ports};
+use super::dev::Dev;
 use super::{a3, code_and_output};
+use crate::waiting::{eventually_ok, free_ports};
 
 /// How long a condition may take on an overloaded machine.
 const DEADLINE: Duration = Duration::from_secs(120);
@@ -55,7 +56,7 @@ impl Cluster {
 
     /// Repeats a command until it succeeds. A node that stands still makes it fail at times.
     fn until(&self, line: &str) -> String {
-        eventually(line, || match self.run(line) {
+        eventually_ok(line, || match self.run(line) {
             (0, stdout, _) => Ok(stdout),
             (_, _, stderr) => Err(stderr),
         })
@@ -73,7 +74,7 @@ impl Cluster {
     }
 
     fn wait_for_figures(&self, what: &str, is_true: impl Fn(&[Value; 4]) -> bool) {
-        eventually(what, || match is_true(&self.ways()) {
+        eventually_ok(what, || match is_true(&self.ways()) {
             true => Ok(()),
             false => Err(self.must("dev load --cases")),
         });
@@ -112,7 +113,7 @@ impl Cluster {
             plain.iter().all(|way| number(&way["lost"]) > 0 && has_case(way))
         });
         self.must("dev load off");
-        eventually("the counter has each acknowledged addition, and no refused one", || {
+        eventually_ok("the counter has each acknowledged addition, and no refused one", || {
             let [.., way] = self.ways();
             let key = way["key"].as_str().unwrap();
             let value = self.until(&format!("get {key} --host n1 --consistency linearizable"));
@@ -127,18 +128,6 @@ impl Cluster {
 
 fn number(value: &Value) -> u64 {
     value.as_u64().unwrap()
-}
-
-#[expect(clippy::disallowed_methods, reason = "these tests have no runtime")]
-fn eventually<T>(what: &str, mut attempt: impl FnMut() -> Result<T, String>) -> T {
-    let deadline = Instant::now() + DEADLINE;
-    loop {
-        match attempt() {
-            Ok(found) => return found,
-            Err(why) => assert!(Instant::now() < deadline, "{what}: {why}"),
-        }
-        std::thread::sleep(Duration::from_millis(300));
-    }
 }
 
 /// Sends a request to a node, and returns the connection.
@@ -180,7 +169,7 @@ fn each_fault_shows_and_ends() {
     assert_eq!(cluster.must("dev cut 3"), "n3 is cut off from all other nodes");
     cluster.until("put color green --host n1");
     assert_eq!(cluster.until("get color --host n3 --consistency one"), "blue");
-    eventually("n3 refuses", || match cluster.run("put color red --host n3") {
+    eventually_ok("n3 refuses", || match cluster.run("put color red --host n3") {
         (69, _, stderr) if stderr.contains("nothing was written") => Ok(()),
         (69, _, stderr) => Err(stderr),
         other => panic!("{other:?}"),
@@ -238,7 +227,7 @@ fn console_reaches_a3_dev_only_from_its_own_page_and_with_known_words() {
         ("", r#"{"do":"slow","node":1,"ms":5,"line":"true"}"#, 400, "bad-request"),
         ("", r#"{"do":"add","zone":""}"#, 400, "bad-request"),
         ("", r#"{"do":"kill","node":7}"#, 400, "bad-request"),
-        ("", r#"{"do":"step","lesson":11,"step":0}"#, 400, "bad-request"),
+        ("", r#"{"do":"step","lesson":99,"step":0}"#, 400, "bad-request"),
         ("", r#"{"do":"step","lesson":1,"step":0,"line":"true"}"#, 400, "bad-request"),
         ("", &long, 413, "body-too-large"),
     ] {
@@ -248,7 +237,7 @@ fn console_reaches_a3_dev_only_from_its_own_page_and_with_known_words() {
     assert_eq!(snapshot(port).unwrap()["dev"]["faults"]["slow_ms"], json!([]));
     let (status, state) = post(port, "Origin: http://localhost\r\n", slow);
     assert_eq!((status, &state["faults"]["slow_ms"]), (200, &json!([[1, 5]])), "{state}");
-    eventually("the snapshot has the fault", || {
+    eventually_ok("the snapshot has the fault", || {
         let now = snapshot(port)?;
         (now["dev"]["faults"] == state["faults"]).then_some(()).ok_or(now.to_string())
     });
@@ -261,7 +250,7 @@ fn console_lists_lessons_and_gets_the_result_of_a_step_at_another_node() {
     assert!(post(port, "", r#"{"do":"words"}"#).1[0]["word"].is_string());
     let (status, state) = post(port, "", r#"{"do":"step","lesson":1,"step":0}"#);
     assert_eq!((status, &state["step"]["running"]), (200, &json!(true)), "{state}");
-    let report = eventually("the step ends", || {
+    let report = eventually_ok("the step ends", || {
         let (_, report) = post(port + 1, "", r#"{"do":"step-result"}"#);
         if report["running"] == false { Ok(report) } else { Err(report.to_string()) }
     });
@@ -293,7 +282,7 @@ fn node_that_a3_dev_did_not_start_has_nothing_of_it() {
     command.args(["--grpc-port", &(port + 1).to_string()]);
     command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
     let mut node = command.spawn().unwrap();
-    let snapshot = eventually("the node listens", || snapshot(port));
+    let snapshot = eventually_ok("the node listens", || snapshot(port));
     assert_eq!((&snapshot["node"], snapshot.get("dev")), (&json!("n1"), None));
     let (status, problem) = post(port, "", r#"{"do":"ls"}"#);
     assert_eq!((status, &problem["code"]), (404, &json!("no-such-page")));

@@ -4,8 +4,8 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
 
-use super::dev::free_ports;
 use super::terminal::Terminal;
+use crate::waiting::free_ports;
 
 /// The columns of the banner at which a line to try and its explanation begin.
 const BANNER_COLUMNS: std::ops::Range<usize> = 13..49;

@@ -1,8 +1,9 @@
 //! The first commands of a new user: the examples of the help, and commands from other stores.
 
-use super::dev::{Dev, free_ports};
+use super::dev::Dev;
 use super::membership::Actor;
 use super::{a3, code_and_output, run};
+use crate::waiting::free_ports;
 
 /// A running `a3 dev` with one node.
 struct Terminal {

@@ -6,15 +6,19 @@ mod backup;
 mod load;
 mod nodes;
 mod security;
+#[path = "../waiting/mod.rs"]
+mod waiting;
 
 use std::time::Duration;
 
-use load::Load;
-use nodes::{Cluster, Node, eventually};
 use rustix::process::Signal;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
+
+use crate::waiting::eventually;
+use load::Load;
+use nodes::{Cluster, Node};
 
 #[tokio::test]
 async fn killed_node_receives_missed_writes_after_its_restart() {

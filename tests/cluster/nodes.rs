@@ -21,20 +21,8 @@ use tempfile::TempDir;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, timeout};
 
-/// A timeout that is longer than any state takes, even on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(30);
-
-/// Calls `attempt` until it returns a result.
-pub(crate) async fn eventually<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
-    let until = Instant::now() + PATIENCE;
-    loop {
-        if let Some(answer) = attempt().await {
-            return answer;
-        }
-        assert!(Instant::now() < until, "{what}: not in time");
-        sleep(Duration::from_millis(20)).await;
-    }
-}
+use crate::eventually;
+use crate::waiting::{PATIENCE, free_ports};
 
 /// The response of a node. Status 0 means that there was none.
 #[derive(Debug)]
@@ -70,7 +58,8 @@ pub(crate) struct Node {
 impl Node {
     /// Returns a node that is not yet started.
     pub(crate) fn new(number: u16, dir: PathBuf, settings: &[(&'static str, String)]) -> Self {
-        let [http, mesh] = free_ports();
+        let http = free_ports();
+        let mesh = http + 1;
         let own = [
             ("NODE_NUM", number.to_string()),
             ("HTTP_PORT", http.to_string()),
@@ -195,21 +184,6 @@ impl Node {
         })
         .await;
     }
-}
-
-/// Returns two free ports. Nothing else gets them: other tests use lower ports, and scripts and
-/// outgoing connections higher ones.
-fn free_ports() -> [u16; 2] {
-    static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
-    [(); 2].map(|()| {
-        loop {
-            let port = rand::random_range(17_000..22_000);
-            if TcpListener::bind(("127.0.0.1", port)).is_ok() && GIVEN.lock().unwrap().insert(port)
-            {
-                return port;
-            }
-        }
-    })
 }
 
 /// Nodes that bootstrap a cluster together.

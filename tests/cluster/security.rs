@@ -17,7 +17,8 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use crate::load::Load;
-use crate::nodes::{Cluster, Node, eventually};
+use crate::nodes::{Cluster, Node};
+use crate::waiting::eventually;
 
 fn a3(arguments: &[&str], environment: &[(&str, &str)]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_a3"));

@@ -4,6 +4,10 @@
 //! The generator shares its cores with the servers, so it must cost little. It therefore builds no
 //! header map, copies nothing and skips bodies.
 
+use httparse::{EMPTY_HEADER, Status, parse_chunk_size};
+
+/// Maximum number of header fields.
+const FIELDS_MAX: usize = 32;
 /// Maximum size of a response head, in bytes. The servers under test never exceed it.
 const HEAD_BYTES_MAX: usize = 16 * 1024;
 /// Maximum size of a body, in bytes.
@@ -52,10 +56,12 @@ pub(super) struct Garbled;
 /// # Errors
 /// [`Garbled`] if it is not HTTP/1.1, exceeds a limit, or ends only with the connection.
 pub(super) fn parse(buffer: &[u8]) -> Result<Option<Response>, Garbled> {
-    let Some(head_length) = find(buffer, b"\r\n\r\n").map(|at| at + 4) else {
+    let mut fields = [EMPTY_HEADER; FIELDS_MAX];
+    let mut head = httparse::Response::new(&mut fields);
+    let Status::Complete(head_length) = head.parse(buffer).map_err(|_| Garbled)? else {
         return if buffer.len() > HEAD_BYTES_MAX { Err(Garbled) } else { Ok(None) };
     };
-    let head = ResponseHead::parse(&buffer[..head_length])?;
+    let head = ResponseHead::of(&head)?;
     if (100..200).contains(&head.status) {
         // An interim response, which the final one follows.
         let rest = parse(&buffer[head_length..])?;
@@ -84,19 +90,13 @@ struct ResponseHead {
 }
 
 impl ResponseHead {
-    /// `head` ends with its empty line.
-    fn parse(head: &[u8]) -> Result<Self, Garbled> {
-        let mut lines =
-            head.split(|b| *b == b'\n').map(|line| line.strip_suffix(b"\r").unwrap_or(line));
-        let status_line =
-            lines.next().and_then(|line| line.strip_prefix(b"HTTP/1.1 ")).ok_or(Garbled)?;
-        let status = number(status_line.get(..3).ok_or(Garbled)?, 10).ok_or(Garbled)? as u16;
+    fn of(head: &httparse::Response<'_, '_>) -> Result<Self, Garbled> {
+        let status = head.code.filter(|_| head.version == Some(1)).ok_or(Garbled)?;
         let (mut length, mut is_chunked, mut close, mut etag) = (None, false, false, None);
-        for line in lines {
-            let Some(colon) = line.iter().position(|b| *b == b':') else { continue };
-            let (name, value) = (&line[..colon], line[colon + 1..].trim_ascii());
+        for field in head.headers.iter() {
+            let (name, value) = (field.name.as_bytes(), field.value);
             if name.eq_ignore_ascii_case(b"content-length") {
-                length = Some(number(value, 10).ok_or(Garbled)?);
+                length = Some(number(value).ok_or(Garbled)?);
             } else if name.eq_ignore_ascii_case(b"transfer-encoding") {
                 is_chunked = value.eq_ignore_ascii_case(b"chunked");
             } else if name.eq_ignore_ascii_case(b"connection") {
@@ -119,11 +119,13 @@ impl ResponseHead {
 fn chunked(body: &[u8]) -> Result<Option<usize>, Garbled> {
     let mut at = 0;
     loop {
-        let Some(line) = find(&body[at..], b"\r\n") else { return Ok(None) };
-        let size_line = &body[at..at + line];
-        let size = size_line.split(|b| *b == b';').next().unwrap_or_default().trim_ascii();
-        let size = number(size, 16).filter(|size| *size <= BODY_BYTES_MAX).ok_or(Garbled)?;
-        at += line + 2;
+        let Status::Complete((line, size)) = parse_chunk_size(&body[at..]).map_err(|_| Garbled)?
+        else {
+            return Ok(None);
+        };
+        let size =
+            usize::try_from(size).ok().filter(|size| *size <= BODY_BYTES_MAX).ok_or(Garbled)?;
+        at += line;
         if size == 0 {
             break;
         }
@@ -145,10 +147,8 @@ fn chunked(body: &[u8]) -> Result<Option<usize>, Garbled> {
 
 /// Parses digits without a sign. Returns `None` for anything else, and for a number that is too
 /// large.
-fn number(text: &[u8], radix: u32) -> Option<usize> {
-    let digits = !text.is_empty() && text.iter().all(u8::is_ascii_hexdigit);
-    let text = std::str::from_utf8(text).ok().filter(|_| digits)?;
-    usize::from_str_radix(text, radix).ok()
+fn number(text: &[u8]) -> Option<usize> {
+    str::from_utf8(text).ok().filter(|text| !text.starts_with('+'))?.parse().ok()
 }
 
 fn find(haystack: &[u8], needle: &[u8]) -> Option<usize> {

@@ -8,6 +8,7 @@ use crate::cli::client::{Client, HostArgs, block_on, fetch};
 use crate::cli::output::{self, Output};
 use crate::rest::key_bytes;
 use crate::rest::repair::{ConvergenceBody, KeyBody, PairBody};
+use crate::rest::states::CopyStatus;
 
 /// Show whether the copies on each pair of nodes are in sync.
 #[derive(Debug, Args)]
@@ -46,12 +47,13 @@ fn render(report: &ConvergenceBody) -> String {
     let mut table =
         output::table(&["NODES", "STATUS", "EQUAL CHUNKS", "DIFFERING KEYS", "EQUAL UP TO"]);
     for pair in &report.pairs {
-        let equal = pair.chunks.iter().filter(|chunk| chunk.status == "equal").count();
+        let equal = pair.chunks.iter().filter(|chunk| chunk.status == CopyStatus::Equal).count();
         table.add_row([
             pair.nodes.join(", "),
-            pair.reason
-                .as_ref()
-                .map_or_else(|| pair.status.clone(), |reason| format!("{}: {reason}", pair.status)),
+            pair.reason.as_ref().map_or_else(
+                || pair.status.to_string(),
+                |reason| format!("{}: {reason}", pair.status),
+            ),
             format!("{equal} of {}", pair.chunks.len()),
             pair.differing.map_or_else(|| "-".into(), |count| count.to_string()),
             equal_up_to(pair),

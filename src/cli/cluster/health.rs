@@ -12,6 +12,7 @@ use crate::cli::arguments::{NodeArg, duration};
 use crate::cli::client::{Client, Host, HostArgs, block_on, within};
 use crate::cli::output::{self, Output, read};
 use crate::rest::cluster::{HealthBody, OkToStopBody};
+use crate::rest::states::HealthStatus;
 
 /// The pause between two checks.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -77,7 +78,7 @@ impl Health {
             may_stop(&read(&value)?)
         } else {
             let facts: HealthBody = read(&value)?;
-            if facts.status == "unavailable" {
+            if facts.status == HealthStatus::Unavailable {
                 return Err(CliError::Unavailable(summary(&facts, &[])));
             }
             summary(&facts, &[])
@@ -112,7 +113,7 @@ pub(super) fn summary(health: &HealthBody, dead_zones: &[&str]) -> String {
         1 => "; 1 hint to deliver".to_owned(),
         hints => format!("; {hints} hints to deliver"),
     };
-    if health.members_down.is_empty() && status == "healthy" {
+    if health.members_down.is_empty() && *status == HealthStatus::Healthy {
         return format!("healthy: every key has all its replicas{hints}");
     }
     let down = match &health.members_down[..] {

@@ -14,6 +14,7 @@ use crate::cli::client::{Client, Host, HostArgs, RestResponse, block_on};
 use crate::cli::output::terminal::progress;
 use crate::cli::output::{self, Output, read};
 use crate::rest::repair::{OperationBody, RepairBody};
+use crate::rest::states::OperationStatus;
 
 /// How often progress is requested.
 const PROGRESS: Duration = Duration::from_secs(1);
@@ -59,12 +60,12 @@ impl Repair {
             } else {
                 output::line(&summary(&operation))
             }?;
-            match operation.state.as_str() {
-                "failed" => Err(CliError::Failed(format!(
+            match operation.state {
+                OperationStatus::Failed => Err(CliError::Failed(format!(
                     "the repair failed: {}",
                     operation.reason.unwrap_or_default()
                 ))),
-                "aborted" => Err(CliError::Failed("the repair was aborted".into())),
+                OperationStatus::Aborted => Err(CliError::Failed("the repair was aborted".into())),
                 _ => Ok(()),
             }
         })
@@ -76,7 +77,7 @@ async fn wait(client: &Client, host: &Host, response: &RestResponse) -> Result<V
     let mut document = response.json()?;
     loop {
         let operation: OperationBody = read(&document)?;
-        if operation.state != "running" {
+        if operation.state != OperationStatus::Running {
             progress("");
             return Ok(document);
         }
@@ -117,7 +118,7 @@ fn summary(operation: &OperationBody) -> String {
         line.push_str(&format!(", {sent} sent, {received} received"));
     }
     line.push_str(&format!(", {} moved", about_bytes(*bytes)));
-    if state == "running" {
+    if *state == OperationStatus::Running {
         line.push_str(&format!(", {:.0} leaves a second", operation.per_second));
         line.push_str(&time_left(operation));
     }

@@ -21,6 +21,7 @@ use crate::cli::client::{Client, Host, HostArgs, block_on, fetch, within};
 use crate::cli::output::{self, Output};
 use crate::rest::cluster::{ClusterBody, HealthBody, MemberBody, TombstonesBody};
 use crate::rest::repair::{ConvergenceBody, OperationsBody};
+use crate::rest::states::{CopyStatus, GossipState, OperationStatus, OwnState};
 use crate::rest::topology::ChangeBody;
 
 /// Timeout of each response. The node itself may have to query the others, for copies and
@@ -165,7 +166,7 @@ fn copies(report: &StatusReport) -> String {
     let mut differing: Vec<String> = convergence
         .pairs
         .iter()
-        .filter(|pair| pair.status != "equal")
+        .filter(|pair| pair.status != CopyStatus::Equal)
         .map(|pair| format!("{} {}", pair.nodes.join("-"), pair.status))
         .collect();
     if differing.len() > PAIRS_SHOWN {
@@ -197,8 +198,11 @@ fn running(report: &StatusReport) -> String {
         .change
         .as_ref()
         .map_or_else(String::new, |change| format!("\n{}", topology::summary(change)));
-    let operations =
-        report.operations.iter().flat_map(|o| &o.operations).filter(|o| o.state == "running");
+    let operations = report
+        .operations
+        .iter()
+        .flat_map(|o| &o.operations)
+        .filter(|o| o.state == OperationStatus::Running);
     let done = |total: Option<u64>| total.map_or_else(String::new, |total| format!(" of {total}"));
     let operations =
         operations.map(|o| format!("\n{} in progress: {}{} done", o.kind, o.done, done(o.total)));
@@ -225,8 +229,8 @@ fn damaged(report: &StatusReport) -> String {
 fn failures(report: &StatusReport) -> Vec<String> {
     let of = |(member, facts): (&MemberBody, &NodeReport)| {
         let id = &member.id;
-        match (member.liveness.as_str(), member.state.as_deref(), facts.ready) {
-            ("down", ..) => Some(format!("{id} is down")),
+        match (&member.liveness, &member.state, facts.ready) {
+            (GossipState::Down, ..) => Some(format!("{id} is down")),
             (_, _, Some(false)) => {
                 Some(format!("{id} is not ready: {}", facts.waits_for.join(", ")))
             }
@@ -234,10 +238,11 @@ fn failures(report: &StatusReport) -> Vec<String> {
             _ if !member.reachable => {
                 Some(format!("{id} is unreachable from {}", report.cluster.node))
             }
-            (_, Some("serving"), _) => None,
-            (_, state, _) => {
-                Some(format!("{id} is not ready: {}", state.unwrap_or("its state is unknown")))
-            }
+            (_, Some(OwnState::Serving), _) => None,
+            (_, state, _) => Some(format!(
+                "{id} is not ready: {}",
+                state.as_ref().map_or("its state is unknown", OwnState::as_str)
+            )),
         }
     };
     let dead_zones = zones::dead(&report.cluster.members);
@@ -280,7 +285,7 @@ fn about(cluster: &ClusterBody, is_wide: bool) -> String {
 /// Formats the members with the columns that fit any terminal.
 fn members(members: &[MemberBody], facts: &[NodeReport]) -> String {
     let row = |(m, f): (&MemberBody, &NodeReport)| {
-        let not_ready = f.ready == Some(false) && m.state.as_deref() == Some("serving");
+        let not_ready = f.ready == Some(false) && m.state == Some(OwnState::Serving);
         let state = if not_ready { format!("{}, not ready", state(m)) } else { state(m) };
         vec![m.id.to_string(), state, keys(m, f), size(m, f), m.http_address.clone()]
     };
@@ -367,13 +372,15 @@ fn skew(seconds: f64) -> String {
 
 /// Formats what gossip reports of a member, and the member's own state unless it is serving.
 fn state(member: &MemberBody) -> String {
-    let mut state = member.liveness.clone();
-    if let Some(own) =
-        member.state.as_deref().filter(|own| *own != "serving" && member.liveness == "alive")
+    let mut state = member.liveness.to_string();
+    if let Some(own) = member
+        .state
+        .as_ref()
+        .filter(|own| **own != OwnState::Serving && member.liveness == GossipState::Alive)
     {
         state = format!("{state}, {own}");
     }
-    if !member.reachable && member.liveness == "alive" {
+    if !member.reachable && member.liveness == GossipState::Alive {
         state.push_str(", unreachable");
     }
     for cause in &member.sick {

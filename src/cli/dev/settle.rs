@@ -16,6 +16,7 @@ use crate::cli::dev_control::request::ControlRequest;
 use crate::cli::dev_control::socket::ask;
 use crate::cli::dev_control::state::{DevNodeRow, DevState, STOPPING};
 use crate::rest::cluster::ClusterBody;
+use crate::rest::states::GossipState;
 
 /// The timeout of one check of one node.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -98,7 +99,7 @@ impl Settled {
             ),
             Self::Connected => (
                 // A suspicion may stay if the node that raised it has died.
-                member(about).await?.is_none_or(|m| m.reachable && m.liveness != "down"),
+                member(about).await?.is_none_or(|m| m.reachable && m.liveness != GossipState::Down),
                 format!("it cannot reach n{about}"),
             ),
             Self::Missing(node) => (

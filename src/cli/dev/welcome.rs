@@ -63,7 +63,7 @@ fn suggestions(first: &DevNodePlan, last: &DevNodePlan, security: Option<&DevSec
     let fault = if first == last { "kill" } else { "cut" };
     let rows = [
         ("See it", format!("{page}/"), "the console"),
-        ("Learn it", "a3 learn".into(), "eleven lessons, three minutes each"),
+        ("Learn it", "a3 learn".into(), "11 lessons, three minutes each"),
         ("Use it", format!("a3 put color blue --trace{host}"), ""),
         ("", format!("{curl}://{}/kv/color", last.http()), ""),
         ("Break it", format!("a3 dev {fault} {}", last.number), ""),

@@ -15,6 +15,7 @@ use super::shell::{LessonShell, ShellResult};
 use crate::cli::CliError;
 use crate::cli::dev_control::state::DevNodeRow;
 use crate::rest::cluster::{HealthBody, RingBody};
+use crate::rest::states::HealthStatus;
 
 /// How long a `~` check waits. It covers two periodic rounds of anti-entropy.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
@@ -98,7 +99,8 @@ impl LessonRunner {
             )));
         }
         self.is_disturbed = false;
-        let is_settled = |now: &HealthBody| now.status == "healthy" && now.hints_pending == 0;
+        let is_settled =
+            |now: &HealthBody| now.status == HealthStatus::Healthy && now.hints_pending == 0;
         for node in 1..=NODES {
             // A lesson also holds on an unsettled cluster. Its output is only less clear there.
             self.poll(&format!("a3 health --host n{node}"), SETTLE_TIMEOUT, is_settled).await?;

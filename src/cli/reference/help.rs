@@ -16,10 +16,10 @@ const GROUPS: &[(&str, &[&str])] = &[
         &["join", "leave", "replace", "weight", "zone", "replication-factor", "plan", "change"],
     ),
     ("Back up and repair", &["backup", "restore", "repair", "recover"]),
-    ("Tools", &["smoke", "bench", "openapi", "completions"]),
+    ("Tools", &["smoke", "bench", "openapi", "completions", "manual"]),
 ];
 
-const END: &str = "\
+pub(super) const END: &str = "\
 To begin, run `a3 dev`, and in another terminal `a3 put color blue`.
 `a3 help COMMAND` shows the options of a command.
 
@@ -57,5 +57,23 @@ mod tests {
         known.sort_unstable();
         listed.sort_unstable();
         assert_eq!(listed, known);
+    }
+
+    #[test]
+    fn commands_page_lists_the_groups() {
+        const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/commands.md");
+        const LIST: &str = "## All commands\n";
+        let (program, page) = (Cli::command(), std::fs::read_to_string(PATH).unwrap());
+        let mut wanted = page.split(LIST).next().unwrap().to_owned() + LIST;
+        for (heading, names) in GROUPS {
+            wanted += &format!("\n| {} | |\n|---|---|\n", heading.to_lowercase());
+            for command in names.iter().filter_map(|name| program.find_subcommand(name)) {
+                wanted += &format!("| `a3 {command}` | {} |\n", command.get_about().unwrap());
+            }
+        }
+        if std::env::var_os("A3_WRITE_DOCS").is_some() {
+            return std::fs::write(PATH, wanted).unwrap();
+        }
+        assert!(page == wanted, "run `A3_WRITE_DOCS=1 cargo test --lib commands_page`");
     }
 }

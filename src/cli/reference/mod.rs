@@ -5,5 +5,6 @@ pub(super) mod explain;
 pub(super) mod glossary;
 pub(super) mod habits;
 pub(super) mod help;
+pub(super) mod manual;
 pub(super) mod markup;
 pub(super) mod openapi;

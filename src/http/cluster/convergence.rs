@@ -24,6 +24,7 @@ use crate::http::{Api, ApiState};
 use crate::rest::repair::{
     ChunkBody, ConvergenceBody, KeyBody, OperationBody, PairBody, RepairBody, ScrubBody,
 };
+use crate::rest::states::CopyStatus;
 use crate::rest::{key_texts, names};
 
 pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
@@ -127,8 +128,8 @@ impl ConvergenceBody {
             .scrubs
             .into_iter()
             .map(|(node, ended_ms)| ScrubBody { node: node.into(), ended_ms });
-        let moving = (view.moving > 0).then_some(UNKNOWN);
-        let status = overall(pairs.iter().map(|pair| pair.status.as_str()).chain(moving));
+        let moving = (view.moving > 0).then_some(CopyStatus::Unknown);
+        let status = overall(pairs.iter().map(|pair| pair.status.clone()).chain(moving));
         Self {
             node: view.asked.into(),
             status,
@@ -147,14 +148,14 @@ impl PairBody {
             Err(reason) => {
                 return Self {
                     nodes,
-                    status: UNKNOWN.to_owned(),
+                    status: CopyStatus::Unknown,
                     reason: Some(reason),
                     ..Self::default()
                 };
             }
         };
         let with_keys = depth > CompareDepth::Chunks;
-        let by_keys = (with_keys && pair.differing > 0).then_some(DIFFERS);
+        let by_keys = (with_keys && pair.differing > 0).then_some(CopyStatus::Differs);
         let by_chunks = pair.chunks.iter().map(|chunk| agreement(chunk.agreement));
         Self {
             nodes,
@@ -171,30 +172,26 @@ impl From<ChunkState> for ChunkBody {
     fn from(state: ChunkState) -> Self {
         Self {
             chunk: state.chunk,
-            status: agreement(state.agreement).to_owned(),
+            status: agreement(state.agreement),
             since_ms: state.since_ms,
             equal_up_to_ms: (state.equal_up_to_ms > 0).then_some(state.equal_up_to_ms),
         }
     }
 }
 
-const EQUAL: &str = "equal";
-const DIFFERS: &str = "differs";
-const UNKNOWN: &str = "unknown";
-
-fn agreement(agreement: Agreement) -> &'static str {
+fn agreement(agreement: Agreement) -> CopyStatus {
     match agreement {
-        Agreement::Equal => EQUAL,
-        Agreement::Differs => DIFFERS,
-        Agreement::Unknown => UNKNOWN,
+        Agreement::Equal => CopyStatus::Equal,
+        Agreement::Differs => CopyStatus::Differs,
+        Agreement::Unknown => CopyStatus::Unknown,
     }
 }
 
 /// Returns the status of several parts together: `differs` if any part differs, otherwise `unknown`
 /// if any is unknown.
-fn overall<'a>(parts: impl Iterator<Item = &'a str> + Clone) -> String {
-    let any = |expected| parts.clone().any(|status| status == expected).then_some(expected);
-    any(DIFFERS).or_else(|| any(UNKNOWN)).unwrap_or(EQUAL).to_owned()
+fn overall(parts: impl Iterator<Item = CopyStatus> + Clone) -> CopyStatus {
+    let has = |expected: &CopyStatus| parts.clone().any(|status| status == *expected);
+    [CopyStatus::Differs, CopyStatus::Unknown].into_iter().find(has).unwrap_or(CopyStatus::Equal)
 }
 
 #[cfg(test)]

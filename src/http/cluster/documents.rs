@@ -11,6 +11,7 @@ use crate::rest::cluster::{
     ClusterBody, HealthBody, HintTargetBody, HintsBody, MemberBody, MovingBody, PlacementBody,
     RingBody, ShareBody, SicknessBody, SlotBody,
 };
+use crate::rest::states::HealthStatus;
 use crate::rest::{key_texts, names};
 
 impl From<ClusterView> for ClusterBody {
@@ -32,7 +33,7 @@ impl From<MemberView> for MemberBody {
         let member = Self {
             id: view.node.into(),
             instance: view.instance.to_string(),
-            liveness: view.liveness.as_str().to_owned(),
+            liveness: view.liveness.as_str().into(),
             reachable: view.reachable,
             round_trip_ms: view.round_trip_ms,
             sick: view.sicknesses.iter().map(|sickness| sickness.as_str().to_owned()).collect(),
@@ -54,9 +55,9 @@ impl From<MemberView> for MemberBody {
 impl From<HealthView> for HealthBody {
     fn from(view: HealthView) -> Self {
         let status = match view.health {
-            ClusterHealth::Healthy => "healthy",
-            ClusterHealth::Degraded => "degraded",
-            ClusterHealth::Unavailable => "unavailable",
+            ClusterHealth::Healthy => HealthStatus::Healthy,
+            ClusterHealth::Degraded => HealthStatus::Degraded,
+            ClusterHealth::Unavailable => HealthStatus::Unavailable,
         };
         let sickness = |&(node, sickness): &(NodeNum, Sickness)| SicknessBody {
             node: node.into(),
@@ -75,7 +76,7 @@ impl From<HealthView> for HealthBody {
             sick: view.picture.sick().iter().map(sickness).collect(),
             slots_without_writes: view.slots_without_writes,
             slots_without_conditions: view.slots_without_conditions,
-            status: status.to_owned(),
+            status,
             slots_full: view.slots_full,
             slots_at_quorum: view.slots_at_quorum,
             slots_unavailable: view.slots_unavailable,

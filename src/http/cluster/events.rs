@@ -30,7 +30,7 @@ use crate::http::request::shares::{Requester, Share};
 use crate::http::response::event_stream::event_stream;
 use crate::http::{Api, ApiState, DevPanel};
 use crate::rest::cluster::{
-    ClusterBody, EventBody, EventsBody, HealthBody, LiveEvent, SnapshotBody, state_name,
+    ClusterBody, EventBody, EventsBody, HealthBody, LiveEvent, SnapshotBody,
 };
 use crate::rest::problem::CheckBody;
 use crate::rest::repair::OperationBody;
@@ -171,7 +171,7 @@ impl SnapshotBody {
         let readiness = node.readiness();
         Self {
             node: node.identity().node.into(),
-            state: state_name(node.state()).to_owned(),
+            state: node.state().into(),
             at_ms: node.wall_ms(),
             ready: readiness.ready,
             checks: readiness.checks.into_iter().map(CheckBody::from).collect(),

@@ -20,6 +20,7 @@ use crate::http::request::query::NoParameters;
 use crate::http::response::event_stream::event_stream;
 use crate::http::{Api, ApiState};
 use crate::rest::repair::{OperationBody, OperationEvent, OperationsBody};
+use crate::rest::states::OperationStatus;
 
 /// The interval between two progress events.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -117,15 +118,15 @@ fn no_operation() -> Problem {
 impl From<OperationView> for OperationBody {
     fn from(view: OperationView) -> Self {
         let (state, reason) = match view.state {
-            OperationState::Running => ("running", None),
-            OperationState::Done => ("done", None),
-            OperationState::Failed(reason) => ("failed", Some(reason)),
-            OperationState::Aborted => ("aborted", None),
+            OperationState::Running => (OperationStatus::Running, None),
+            OperationState::Done => (OperationStatus::Done, None),
+            OperationState::Failed(reason) => (OperationStatus::Failed, Some(reason)),
+            OperationState::Aborted => (OperationStatus::Aborted, None),
         };
         Self {
             id: view.id.to_string(),
             kind: view.kind.to_owned(),
-            state: state.to_owned(),
+            state,
             reason,
             started_ms: view.started_ms,
             ended_ms: view.ended_ms,

@@ -7,3 +7,4 @@ mod epoch_wait;
 pub mod import;
 pub mod replica;
 pub mod request;
+mod tools;

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use a3_ports::RecordSummary;
+use a3_ports::{RecordSummary, Refusal};
 use a3_protocol::topology::ring::Placement;
 use a3_types::{Condition, IdempotencyId, Key, Level, NodeNum, Record, ReplyError, Version};
 pub use a3_types::{Edit, NewContent, Ttl};
@@ -124,7 +124,8 @@ pub enum FailureKind {
     /// The disks of replicas are full.
     #[error("the replicas' disks are full")]
     DiskFull,
-    /// The condition of a conditional write is false; [`Failure::failed_condition`] has the state of the key.
+    /// The condition of a conditional write is false; [`Failure::failed_condition`] has the state
+    /// of the key.
     #[error("the condition is false")]
     ConditionFailed,
     /// Other conditional writes were first until the deadline: they preempted this one, or it
@@ -178,4 +179,42 @@ pub struct FailedCondition {
     /// The live record. Also `None` if the result is that of an earlier request with the same
     /// `Idempotency-Key`.
     pub record: Option<Record>,
+}
+
+impl Failure {
+    /// Whether a replica has rejected the operation because it has too much in progress.
+    pub fn is_crowded(&self) -> bool {
+        self.failed.iter().any(|(_, error)| *error == ReplyError::Refused(Refusal::Overloaded))
+    }
+
+    /// Returns a failure of an operation that had sent nothing yet.
+    pub(crate) fn unsent(kind: FailureKind, level: Level) -> Self {
+        Self {
+            kind,
+            outcome: None,
+            level,
+            required: 0,
+            placement: None,
+            acked: Vec::new(),
+            failed: Vec::new(),
+            failed_condition: None,
+        }
+    }
+
+    /// Returns the failure of a write that no replica can have stored.
+    pub(crate) fn not_applied(self) -> Self {
+        Self { outcome: Some(Outcome::NotApplied), ..self }
+    }
+
+    /// Returns the failure of an operation with too few replies.
+    pub(crate) fn with_replies(
+        kind: FailureKind,
+        level: Level,
+        placement: &Placement,
+        acked: Vec<NodeNum>,
+        failed: Vec<(NodeNum, ReplyError)>,
+    ) -> Self {
+        let (required, placement) = (placement.needed(level), Some(Arc::new(placement.clone())));
+        Self { required, placement, acked, failed, ..Self::unsent(kind, level) }
+    }
 }

@@ -1,5 +1,6 @@
 //! The state that all drivers share: routing, health, events. It uses no driver.
 
+pub(crate) mod backoff;
 pub mod directory;
 pub mod event_log;
 pub mod health;

@@ -8,6 +8,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{ActiveWatch, WatchGone, Watches};
 use crate::kv::request::{Failure, ReadResult};
+use crate::shared::backoff::Backoff;
 
 /// Pause before a watch that could not start is tried again.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -15,8 +16,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const STOP_CHECK_EVERY: Duration = Duration::from_secs(1);
 /// Pause before a read that did not find the reported change yet is repeated. It doubles with each
 /// such read.
-const REREAD_MIN: Duration = Duration::from_millis(10);
-const REREAD_MAX: Duration = Duration::from_secs(1);
+const REREADS: Backoff = Backoff { first: Duration::from_millis(10), max: Duration::from_secs(1) };
 
 impl Watches {
     /// Reads until the result is new, `until` has passed or `stops` returns true. Then returns the
@@ -38,18 +38,18 @@ impl Watches {
         R: Future<Output = Result<ReadResult, Failure>>,
     {
         let mut watching: Option<ActiveWatch> = None;
-        let (mut reported, mut pause) = (None, REREAD_MIN);
+        let (mut reported, mut pauses) = (None, 0);
         loop {
             let found = read().await?;
             if is_new(&found) || stops() || Instant::now() >= until {
                 return Ok(found);
             }
             if found.record.map(|record| record.version) < reported {
-                sleep_until(until.min(Instant::now() + pause)).await;
-                pause = (2 * pause).min(REREAD_MAX);
+                sleep_until(until.min(Instant::now() + REREADS.after(pauses))).await;
+                pauses += 1;
                 continue;
             }
-            pause = REREAD_MIN;
+            pauses = 0;
             match &mut watching {
                 Some(watch) => match next_version(watch, until, &stops).await {
                     Ok(version) => reported = reported.max(version),

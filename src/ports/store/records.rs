@@ -17,7 +17,8 @@ pub struct Submission {
     pub token: Token,
     pub request: ReplicaRequest,
     pub reply_to: ReplyTo,
-    /// As [`crate::ReplicaCall::is_background`]. It matters only for writes, because reads are quick.
+    /// As [`crate::ReplicaCall::is_background`]. It matters only for writes, because reads are
+    /// quick.
     pub is_background: bool,
 }
 

@@ -41,7 +41,7 @@ use super::tables::floors::FloorTable;
 use super::tables::row::{self, LoadedRow, RecordColumns};
 use super::tables::{singletons, tokens};
 use crate::OpenError;
-pub use mutation::{BatchTime, Mutation, MutationOutcome, change_of};
+pub use mutation::{BatchTime, Mutation, MutationOutcome, mutation_of};
 
 /// The connection that writes, and the state in memory that follows its commits.
 pub struct Engine {

@@ -189,7 +189,8 @@ pub enum MutationOutcome {
     /// For `ExpireDue`: the keys with their tombstones.
     Ended(Vec<(Key, Record)>),
     Done,
-    /// The database is damaged where the mutation belongs. `MergeEntries` still merged the intact keys.
+    /// The database is damaged where the mutation belongs. `MergeEntries` still merged the intact
+    /// keys.
     Damaged,
 }
 
@@ -202,25 +203,25 @@ pub struct BatchTime {
     pub wall_ms: u64,
 }
 
-/// Returns the mutation for a request, or the parts of a read as `Err`.
-pub fn change_of(token: Token, request: ReplicaRequest) -> Result<Mutation, (Key, ReadPart, bool)> {
+/// Returns the mutation for a request. A read has none.
+pub fn mutation_of(token: Token, request: ReplicaRequest) -> Option<Mutation> {
     let slot = token.slot();
     match request {
-        ReplicaRequest::Write { key, record } => Ok(Mutation::Write { token, key, record }),
+        ReplicaRequest::Write { key, record } => Some(Mutation::Write { token, key, record }),
         ReplicaRequest::Hint { target, key, record, counted } => {
-            Ok(Mutation::Hint { target, slot, key, record, counted })
+            Some(Mutation::Hint { target, slot, key, record, counted })
         }
         ReplicaRequest::Prepare { key, ballot, results_of } => {
-            Ok(Mutation::Prepare { slot, key, ballot, results_of })
+            Some(Mutation::Prepare { slot, key, ballot, results_of })
         }
         ReplicaRequest::Remember { key, results } => {
             let stored =
                 |result: IdempotencyRecord| (ResultId::of(&key, result.request.key), result);
-            Ok(Mutation::Remember { slot, results: results.into_iter().map(stored).collect() })
+            Some(Mutation::Remember { slot, results: results.into_iter().map(stored).collect() })
         }
         ReplicaRequest::Accept { key, accepted, next } => {
-            Ok(Mutation::Accept { slot, key, accepted, next })
+            Some(Mutation::Accept { slot, key, accepted, next })
         }
-        ReplicaRequest::Read { key, part, hints } => Err((key, part, hints)),
+        ReplicaRequest::Read { .. } => None,
     }
 }

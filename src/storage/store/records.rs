@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use a3_ports::{
-    Backup, BackupError, ChangeLog, NodeStateStore, RecordStore, ReplicaReply, StoreError,
-    StoreFuture, StoreTotals, Submission, Submissions,
+    Backup, BackupError, ChangeLog, NodeStateStore, RecordStore, ReplicaReply, ReplicaRequest,
+    StoreError, StoreFuture, StoreTotals, Submission, Submissions,
 };
 use a3_types::{Hlc, Key, Record, ScanPage, ScanRequest, Vitals};
 use futures_util::FutureExt;
@@ -15,7 +15,7 @@ use super::{SqliteStore, seed_of};
 use crate::backup::BackupSource;
 use crate::database::files;
 use crate::engine::expiry::any_due;
-use crate::engine::{Mutation, MutationOutcome, change_of};
+use crate::engine::{Mutation, MutationOutcome, mutation_of};
 use crate::metrics::damaged;
 use crate::pool::ReadPool;
 use crate::query::scan;
@@ -52,15 +52,11 @@ impl RecordStore for SqliteStore {
         let (mut jobs, mut reads) =
             (SmallVec::<[MutationJob; 1]>::new(), SmallVec::<[PointRead; 1]>::new());
         for Submission { token, request, reply_to, is_background } in batch {
-            match change_of(token, request) {
-                Ok(change) => jobs.push(MutationJob {
-                    change,
-                    answer: MutationReplyTo::Replica(reply_to),
-                    is_background,
-                }),
-                Err((key, part, hints)) => {
-                    reads.push(PointRead { slot: token.slot(), key, part, hints, reply_to })
-                }
+            if let ReplicaRequest::Read { key, part, hints } = request {
+                reads.push(PointRead { slot: token.slot(), key, part, hints, reply_to });
+            } else if let Some(change) = mutation_of(token, request) {
+                let answer = MutationReplyTo::Replica(reply_to);
+                jobs.push(MutationJob { change, answer, is_background });
             }
         }
         if !reads.is_empty() {

@@ -11,7 +11,7 @@ use a3_types::{
     Version,
 };
 
-use crate::{BatchTime, Engine, Mutation, MutationOutcome, change_of};
+use crate::{BatchTime, Engine, Mutation, MutationOutcome, mutation_of};
 use a3_ports::testing::Rows;
 
 #[derive(Debug)]
@@ -35,9 +35,9 @@ impl SqlRows {
 impl Rows for SqlRows {
     fn apply(&mut self, wall_ms: u64, batch: &[(Token, ReplicaRequest)]) -> Vec<ReplicaReply> {
         let change =
-            |(token, request): &(Token, ReplicaRequest)| change_of(*token, request.clone());
+            |(token, request): &(Token, ReplicaRequest)| mutation_of(*token, request.clone());
         let changes: Vec<Mutation> =
-            batch.iter().map(change).collect::<Result<_, _>>().expect("only writes");
+            batch.iter().map(change).collect::<Option<_>>().expect("only writes");
         let reply = |outcome| match outcome {
             MutationOutcome::Reply(reply) => reply,
             other => panic!("no reply, but {other:?}"),

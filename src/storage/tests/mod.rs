@@ -6,7 +6,6 @@ mod changes;
 mod damage;
 mod dropping;
 mod failures;
-mod flips;
 mod model;
 mod pool;
 mod purge;

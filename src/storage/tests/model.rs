@@ -301,7 +301,7 @@ proptest! {
                     let expected: Vec<_> =
                         changes.iter().map(|change| expected(&mut map, wall_ms, change)).collect();
                     let mutation = |change| match change {
-                        Change::Request(token, request) => change_of(token, request).unwrap(),
+                        Change::Request(token, request) => mutation_of(token, request).unwrap(),
                         Change::Rare(mutation) => mutation,
                     };
                     let mutations: Vec<_> = changes.into_iter().map(mutation).collect();

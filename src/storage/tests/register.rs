@@ -9,7 +9,7 @@ use a3_types::{
 use metrics_exporter_prometheus::PrometheusBuilder;
 
 use super::*;
-use crate::engine::change_of;
+use crate::engine::mutation_of;
 use crate::metrics::STORE_DAMAGED;
 
 pub(super) fn ballot(hlc: u64) -> Ballot {
@@ -62,7 +62,7 @@ fn apply(engine: &mut Engine, requests: Vec<ReplicaRequest>) -> Vec<MutationOutc
 fn changes(requests: Vec<ReplicaRequest>) -> Vec<Mutation> {
     let change = |request: ReplicaRequest| {
         let token = request.key().token(seed());
-        change_of(token, request).unwrap()
+        mutation_of(token, request).unwrap()
     };
     requests.into_iter().map(change).collect()
 }

@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 use crate::cli::CliError;
 use crate::cli::client::{Client, Host, HostArgs, block_on};
 use crate::cli::output::{self, Output, confirmed, read};
+use crate::rest::states::FoundState;
 use crate::rest::topology::{RecoveredBody, RecoveryBody, RecoveryMemberBody};
 
 const PATH: &str = "/cluster/recovery";
@@ -50,7 +51,7 @@ impl Recover {
             if let Some(why) = &recovery.refused {
                 return Err(CliError::Failed(format!("nothing was changed: {why}")));
             }
-            let lost = names(&recovery, "lost");
+            let lost = names(&recovery, FoundState::Lost);
             if !self.yes {
                 let question = if lost.is_empty() {
                     "recover?".to_owned()
@@ -67,8 +68,9 @@ impl Recover {
                     return Err(CliError::Failed("nothing was changed".into()));
                 }
             }
-            let instances: Vec<&str> =
-                in_state(&recovery, "lost").map(|member| member.instance.as_str()).collect();
+            let instances: Vec<&str> = in_state(&recovery, FoundState::Lost)
+                .map(|member| member.instance.as_str())
+                .collect();
             let request = json!({ "epoch": recovery.epoch, "lost": instances });
             let response =
                 client.send_json(Method::POST, host, PATH, Some(request)).await?.json()?;
@@ -87,7 +89,7 @@ async fn fetch_recovery(client: &Client, host: &Host) -> Result<RecoveryBody, Cl
     let (deadline, mut waits_for) = (Instant::now() + WAIT_MAX, String::new());
     loop {
         let recovery: RecoveryBody = read(&client.get(host, PATH).await?.success()?.json()?)?;
-        let unclear = names(&recovery, "unclear");
+        let unclear = names(&recovery, FoundState::Unclear);
         if unclear.is_empty() || Instant::now() >= deadline {
             return Ok(recovery);
         }
@@ -101,14 +103,14 @@ async fn fetch_recovery(client: &Client, host: &Host) -> Result<RecoveryBody, Cl
     }
 }
 
-fn in_state<'a>(
-    recovery: &'a RecoveryBody,
-    state: &'a str,
-) -> impl Iterator<Item = &'a RecoveryMemberBody> {
+fn in_state(
+    recovery: &RecoveryBody,
+    state: FoundState,
+) -> impl Iterator<Item = &RecoveryMemberBody> {
     recovery.members.iter().filter(move |member| member.state == state)
 }
 
-fn names(recovery: &RecoveryBody, state: &str) -> String {
+fn names(recovery: &RecoveryBody, state: FoundState) -> String {
     in_state(recovery, state).map(|member| member.node.to_string()).collect::<Vec<_>>().join(", ")
 }
 
@@ -116,7 +118,13 @@ fn names(recovery: &RecoveryBody, state: &str) -> String {
 fn render(recovery: &RecoveryBody) -> String {
     let row = |member: &RecoveryMemberBody| {
         let RecoveryMemberBody { node, state, mesh_address, instance, reason, .. } = member.clone();
-        vec![node.to_string(), state, mesh_address, instance, reason.unwrap_or_else(|| "-".into())]
+        vec![
+            node.to_string(),
+            state.to_string(),
+            mesh_address,
+            instance,
+            reason.unwrap_or_else(|| "-".into()),
+        ]
     };
     let rows: Vec<_> = recovery.members.iter().map(row).collect();
     let table = output::rows(&["NODE", "STATE", "ADDRESS", "INSTANCE", "REASON"], &rows);
@@ -145,7 +153,7 @@ fn render(recovery: &RecoveryBody) -> String {
         "Any slot may miss writes with consistency=one, and writes made while a remaining member was down or cut off."
             .to_owned(),
     );
-    let lost = names(recovery, "lost");
+    let lost = names(recovery, FoundState::Lost);
     if !lost.is_empty() {
         risks.push(format!(
             "{lost}: given up permanently. An instance that still runs stops, and its writes since the cut are lost."

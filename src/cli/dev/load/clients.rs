@@ -19,6 +19,7 @@ use crate::cli::client::{Client, Host, RestResponse, key_path};
 use crate::cli::dev_control::load_report::CountingWay;
 use crate::rest::problem::ProblemBody;
 use crate::rest::records::ReceiptBody;
+use crate::rest::states::WriteOutcome;
 
 /// How much longer than its node a client waits. It is short, so that a paused node soon shows in
 /// the figures.
@@ -134,7 +135,7 @@ fn ending(written: Result<RestResponse, CliError>) -> WriteEnding {
         200..300 => version()
             .map_or_else(|| WriteEnding::Unknown("no receipt".into()), WriteEnding::Acknowledged),
         412 => WriteEnding::ConditionFalse,
-        _ if problem(&response).outcome.as_deref() == Some("not_applied") => {
+        _ if problem(&response).outcome == Some(WriteOutcome::NotApplied) => {
             WriteEnding::NotApplied(title(&response))
         }
         _ => WriteEnding::Unknown(title(&response)),

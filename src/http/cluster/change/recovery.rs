@@ -16,6 +16,7 @@ use super::{request, request_schema};
 use crate::http::problem::{Code, Problem};
 use crate::http::request::query::NoParameters;
 use crate::http::{Api, ApiState};
+use crate::rest::states::FoundState;
 use crate::rest::topology::{RecoveredBody, RecoveryBody, RecoveryMemberBody, RecoverySlotsBody};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
@@ -69,14 +70,14 @@ impl From<FoundMember> for RecoveryMemberBody {
     fn from(found: FoundMember) -> Self {
         let FoundMember { member, condition, reason } = found;
         let state = match condition {
-            Some(MemberCondition::Whole) => "whole",
-            Some(MemberCondition::Rebuilding) => "rebuilding",
-            Some(MemberCondition::Lost) => "lost",
-            None => "unclear",
+            Some(MemberCondition::Whole) => FoundState::Whole,
+            Some(MemberCondition::Rebuilding) => FoundState::Rebuilding,
+            Some(MemberCondition::Lost) => FoundState::Lost,
+            None => FoundState::Unclear,
         };
         let (node, instance, mesh_address) =
             (member.node.into(), member.instance.to_string(), member.mesh_address);
-        Self { node, instance, mesh_address, state: state.to_owned(), reason }
+        Self { node, instance, mesh_address, state, reason }
     }
 }
 

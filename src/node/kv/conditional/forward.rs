@@ -33,7 +33,7 @@ impl ConditionalWrites {
         proposal: Proposal,
         deadline: Instant,
     ) -> Result<(Verdict, Arc<Placement>), Failure> {
-        let ring = self.coordinator.ring(Level::Linearizable).map_err(Failure::not_applied)?;
+        let ring = self.parts.ring_for(Level::Linearizable).map_err(Failure::not_applied)?;
         let placement = Arc::clone(ring.placement(ring.token(&proposal.key).slot()));
         let replicas = placement.home_replicas();
         for to in self.before_this_node(&replicas) {
@@ -117,7 +117,7 @@ impl ConditionalWrites {
     ) -> Result<PeerReply, PeerError> {
         let probe = async {
             trace::note("probe", "the proposer takes long, and a read shows whether it hangs");
-            if let Ok(ring) = self.coordinator.ring(Level::Linearizable) {
+            if let Ok(ring) = self.parts.ring_for(Level::Linearizable) {
                 let (key, part) = (proposal.key.clone(), ReadPart::Version);
                 let request = ReplicaRequest::Read { key, part, hints: false };
                 self.coordinator.ask(&[to], ring.epoch(), &request, deadline).next().await;

@@ -20,12 +20,12 @@ use super::queue::{ProposalBatch, ProposalResult};
 use super::{ConditionalWrites, steps};
 use crate::kv::coordinator::Broadcast;
 use crate::kv::request::{Failure, FailureKind};
+use crate::shared::backoff::Backoff;
 use crate::trace::{self, debug_log};
 
 /// Limit of the random pause before the second ballot. It doubles with each ballot.
-const PAUSE_FIRST: Duration = Duration::from_millis(4);
-/// Limit of every pause.
-const PAUSE_MAX: Duration = Duration::from_millis(200);
+const PAUSES: Backoff =
+    Backoff { first: Duration::from_millis(4), max: Duration::from_millis(200) };
 
 /// A batch in progress.
 struct ActiveBatch<'a> {
@@ -51,7 +51,7 @@ impl ConditionalWrites {
         deadline: Instant,
     ) -> ProposalResult {
         let level = Level::Linearizable;
-        let ring = self.coordinator.ring(level).map_err(Failure::not_applied)?;
+        let ring = self.parts.ring_for(level).map_err(Failure::not_applied)?;
         match self.coordinator.check_clock(&ring, &proposal.key, level, deadline).await {
             Ok(()) => {}
             Err(failure @ Failure { kind: FailureKind::ClockSkew { .. }, .. }) => {
@@ -209,7 +209,7 @@ impl ConditionalWrites {
     }
 
     async fn new_ballot(&self, batch: &ActiveBatch<'_>, above: Hlc) -> Result<Ballot, Failure> {
-        let stamp = self.coordinator.new_version(&batch.ring, above, batch.deadline).await;
+        let stamp = self.parts.new_version(&batch.ring, above, batch.deadline).await;
         let stamp =
             stamp.map_err(|kind| Failure::unsent(kind, Level::Linearizable).not_applied())?;
         Ok(Ballot { hlc: stamp.hlc, writer: stamp.writer })
@@ -229,7 +229,7 @@ impl ConditionalWrites {
             Some((_, Ok(ReplicaReply::WrongEpoch { topology }))) => {
                 // The operation starts again with a prepare, at the replicas of the newer topology.
                 let deadline = batch.deadline;
-                let ring = self.coordinator.adopt(topology, Level::Linearizable, deadline).await?;
+                let ring = self.parts.adopt_for(topology, Level::Linearizable, deadline).await?;
                 batch.placement = Arc::clone(ring.placement(ring.token(batch.key).slot()));
                 batch.ring = ring;
                 batch.fold.lock().move_to(Arc::clone(&batch.placement));
@@ -273,14 +273,10 @@ impl ConditionalWrites {
     /// ballot.
     async fn pause(&self, batch: &mut ActiveBatch<'_>) -> bool {
         batch.round = None;
-        let doublings = batch.fold.lock().ballots().saturating_sub(1).min(16);
+        let pauses = batch.fold.lock().ballots().saturating_sub(1);
         // That a kept ballot is outdated does not mean that another proposer is active now.
         let is_outdated = batch.kept.take().is_some() && !batch.fold.lock().may_have_written_any();
-        let longest = if is_outdated {
-            Duration::ZERO
-        } else {
-            PAUSE_FIRST.saturating_mul(1 << doublings).min(PAUSE_MAX)
-        };
+        let longest = if is_outdated { Duration::ZERO } else { PAUSES.after(pauses) };
         let pause = Duration::from_micros(self.parts.entropy.below(longest.as_micros() as u64));
         let until = Instant::now() + pause;
         sleep_until(until.min(batch.deadline)).await;

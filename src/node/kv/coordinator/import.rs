@@ -151,7 +151,7 @@ impl Coordinator {
         import: &mut ActiveImport,
         deadline: Instant,
     ) -> Result<ImportOutcome, Failure> {
-        let ring = self.ring(Level::Quorum)?;
+        let ring = self.parts.ring_for(Level::Quorum)?;
         self.check_clock(&ring, &import.key, Level::Quorum, deadline).await?;
         if import.replacement.is_none() {
             let imported = match self.find_existing(import, deadline).await? {
@@ -282,7 +282,7 @@ impl Coordinator {
                     Arrival::Deadline => return Err(failure(&fold, FailureKind::TimedOut)),
                 };
             };
-            ring = self.adopt(newer, Level::Quorum, deadline).await?;
+            ring = self.parts.adopt_for(newer, Level::Quorum, deadline).await?;
         }
     }
 

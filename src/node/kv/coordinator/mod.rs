@@ -28,13 +28,11 @@ mod tests;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use a3_ports::{Refusal, ReplicaCall, ReplicaRequest, ReplyTo, log};
+use a3_ports::{ReplicaCall, ReplicaRequest, ReplyTo};
 use a3_protocol::quorum::Reachability;
-use a3_protocol::topology::ring::{Placement, Ring};
-use a3_types::{Epoch, Level, NodeNum, ReplyError, Topology};
-use tokio::time::{Instant, timeout_at};
+use a3_types::{Epoch, NodeNum};
+use tokio::time::Instant;
 
-use crate::kv::request::{Failure, FailureKind, Outcome};
 use crate::parts::NodeParts;
 use crate::trace;
 
@@ -86,28 +84,6 @@ impl Coordinator {
         self.metrics.latency_counts()
     }
 
-    pub(crate) fn ring(&self, level: Level) -> Result<Arc<Ring>, Failure> {
-        self.parts.routing.ring().ok_or_else(|| Failure::unsent(FailureKind::NotReady, level))
-    }
-
-    /// Activates a newer topology that a replica reported, and returns its ring. The node may have
-    /// to drop slots first. If the deadline passes meanwhile, that work continues later.
-    pub(crate) async fn adopt(
-        &self,
-        topology: Arc<Topology>,
-        level: Level,
-        deadline: Instant,
-    ) -> Result<Arc<Ring>, Failure> {
-        match timeout_at(deadline, self.parts.adopt(topology)).await {
-            Ok(Ok(())) => self.ring(level),
-            Ok(Err(error)) => {
-                log::warn!(%error, "cannot adopt a newer topology");
-                Err(Failure::unsent(FailureKind::NotReady, level))
-            }
-            Err(_) => Err(Failure::unsent(FailureKind::TimedOut, level)),
-        }
-    }
-
     /// Returns the reachability of nodes, for a fold.
     pub(crate) fn asking(&self) -> impl Fn(NodeNum) -> Reachability + '_ {
         |node| self.parts.health.reachability(node)
@@ -127,43 +103,5 @@ impl Coordinator {
             ReplicaCall { epoch, request, deadline, is_background: false, trace },
             reply_to,
         );
-    }
-}
-
-impl Failure {
-    /// Whether a replica has rejected the operation because it has too much in progress.
-    pub fn is_crowded(&self) -> bool {
-        self.failed.iter().any(|(_, error)| *error == ReplyError::Refused(Refusal::Overloaded))
-    }
-
-    /// Returns a failure of an operation that had sent nothing yet.
-    pub(crate) fn unsent(kind: FailureKind, level: Level) -> Self {
-        Self {
-            kind,
-            outcome: None,
-            level,
-            required: 0,
-            placement: None,
-            acked: Vec::new(),
-            failed: Vec::new(),
-            failed_condition: None,
-        }
-    }
-
-    /// Returns the failure of a write that no replica can have stored.
-    pub(crate) fn not_applied(self) -> Self {
-        Self { outcome: Some(Outcome::NotApplied), ..self }
-    }
-
-    /// Returns the failure of an operation with too few replies.
-    fn with_replies(
-        kind: FailureKind,
-        level: Level,
-        placement: &Placement,
-        acked: Vec<NodeNum>,
-        failed: Vec<(NodeNum, ReplyError)>,
-    ) -> Self {
-        let (required, placement) = (placement.needed(level), Some(Arc::new(placement.clone())));
-        Self { required, placement, acked, failed, ..Self::unsent(kind, level) }
     }
 }

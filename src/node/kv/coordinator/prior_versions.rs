@@ -47,7 +47,8 @@ impl Coordinator {
                 PriorReadEnd::Found(before) => return Ok((ring, before)),
                 PriorReadEnd::Stale(topology) => {
                     ring = self
-                        .adopt(topology, put.level, put.deadline)
+                        .parts
+                        .adopt_for(topology, put.level, put.deadline)
                         .await
                         .map_err(Failure::not_applied)?
                 }

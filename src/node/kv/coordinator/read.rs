@@ -61,7 +61,7 @@ impl Coordinator {
     /// Like [`Self::get`], at any level. An expiry tombstone that it returns at `linearizable` must
     /// go through the register before a client may see it.
     pub(crate) async fn read(&self, get: Get) -> Result<ReadResult, Failure> {
-        let mut ring = self.ring(get.level)?;
+        let mut ring = self.parts.ring_for(get.level)?;
         loop {
             let placement = ring.placement(ring.token(&get.key).slot());
             let mut reading = ActiveRead {
@@ -82,12 +82,12 @@ impl Coordinator {
                 ReadEnd::State(QuorumState::Met) if self.lacks_time(&reading) => {}
                 ReadEnd::State(QuorumState::Met) => match self.found(reading, &ring).await {
                     Err(_) if self.parts.routing.epoch() > ring.epoch() => {
-                        ring = self.ring(get.level)?
+                        ring = self.parts.ring_for(get.level)?
                     }
                     found => return found,
                 },
                 ReadEnd::Stale(topology) => {
-                    ring = self.adopt(topology, get.level, get.deadline).await?
+                    ring = self.parts.adopt_for(topology, get.level, get.deadline).await?
                 }
                 ReadEnd::State(_) => return Err(read_failure(&reading, FailureKind::Unavailable)),
                 ReadEnd::TimedOut => return Err(read_failure(&reading, FailureKind::TimedOut)),

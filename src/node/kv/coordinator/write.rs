@@ -74,15 +74,18 @@ impl Coordinator {
 
     async fn write(&self, put: Put, sent: &mut Option<Record>) -> Result<Receipt, Failure> {
         let not_applied = |kind| Failure::unsent(kind, put.level).not_applied();
-        let mut ring = self.ring(put.level).map_err(Failure::not_applied)?;
+        let mut ring = self.parts.ring_for(put.level).map_err(Failure::not_applied)?;
         self.check_clock(&ring, &put.key, put.level, put.deadline).await?;
         let mut before = PriorVersions::default();
         if put.level == Level::Linearizable {
             // Boxed, so that the futures of other writes need no memory for it.
             (ring, before) = Box::pin(self.read_prior_versions(ring, &put)).await?;
         }
-        let version =
-            self.new_version(&ring, before.newest.hlc, put.deadline).await.map_err(not_applied)?;
+        let version = self
+            .parts
+            .new_version(&ring, before.newest.hlc, put.deadline)
+            .await
+            .map_err(not_applied)?;
         let placement = ring.placement(ring.token(&put.key).slot());
         let mut writing = self.late_replies.track(ActiveWrite {
             fold: match put.level {
@@ -129,7 +132,8 @@ impl Coordinator {
                 WriteEnd::Stale(topology) => {
                     let older = ring;
                     ring = self
-                        .adopt(topology, level, writing.deadline)
+                        .parts
+                        .adopt_for(topology, level, writing.deadline)
                         .await
                         .map_err(|f| self.failure(writing, f.kind))?;
                     end = self.write_again(writing, &older, &ring).await;
@@ -137,7 +141,7 @@ impl Coordinator {
                 WriteEnd::State(WriteState::Restamp { above }) => {
                     self.metrics.restamps.increment(1);
                     steps::restamp(&writing.inbox);
-                    let stamped = self.new_version(&ring, above, writing.deadline).await;
+                    let stamped = self.parts.new_version(&ring, above, writing.deadline).await;
                     let version = stamped.map_err(|kind| self.failure(writing, kind))?;
                     writing.record = writing.record.with_version(&writing.key, version);
                     writing.round += 1;
@@ -194,30 +198,10 @@ impl Coordinator {
             WriteEnd::State(_) => Err(self.failure(&writing, FailureKind::Unavailable)),
             WriteEnd::Stale(topology) => {
                 // The caller starts again under the newer topology.
-                self.adopt(topology, writing.fold.level(), deadline).await?;
+                self.parts.adopt_for(topology, writing.fold.level(), deadline).await?;
                 Err(self.failure(&writing, FailureKind::Unavailable))
             }
         }
-    }
-
-    /// Returns a new version of this node with a timestamp above `above`. It may wait for the disk
-    /// to reserve timestamps, at most until the deadline.
-    pub(crate) async fn new_version(
-        &self,
-        ring: &Ring,
-        above: Hlc,
-        deadline: Instant,
-    ) -> Result<Version, FailureKind> {
-        let writer = ring.topology().member(self.parts.me).ok_or(FailureKind::NotReady)?.writer;
-        let hlc = match self.parts.clock.issue(above) {
-            Some(hlc) => hlc,
-            None if self.parts.health.is_frozen() => return Err(FailureKind::NotReady),
-            None => {
-                let reserved = timeout_at(deadline, self.parts.clock.issue_reserved(above)).await;
-                reserved.map_err(|_| FailureKind::TimedOut)?.ok_or(FailureKind::NotReady)?
-            }
-        };
-        Ok(Version::plain(hlc, writer))
     }
 
     async fn drive(&self, writing: &mut ActiveWrite, asks: SmallVec<[WriteToSend; 4]>) -> WriteEnd {

@@ -15,10 +15,10 @@ use super::{ImportEntry, ImportLine, LineRefusal, LineResult, Options, PATIENCE}
 use crate::Node;
 use crate::kv::coordinator::{ActiveImport, ImportOutcome};
 use crate::kv::request::{Failure, NewContent, Put};
+use crate::shared::backoff::Backoff;
 
 /// Pause before the second attempt. It doubles with each further attempt.
-const PAUSE_FIRST: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const PAUSES: Backoff = Backoff { first: Duration::from_millis(50), max: Duration::from_secs(1) };
 
 /// How long after its bootstrap a cluster counts as new, in seconds.
 const NEW_S: u64 = 24 * 60 * 60;
@@ -51,8 +51,9 @@ impl Node {
             Err(result) => return Ok(result),
         };
         let until = Instant::now() + PATIENCE;
-        let mut pause = PAUSE_FIRST;
+        let mut attempts = 0;
         loop {
+            let pause = PAUSES.after(attempts);
             // Checked for each attempt, as a wrong wall clock may have been noticed since.
             if let Some(refusal) = self.needs_admin(line, options) {
                 return Ok(LineResult::Refused(refusal));
@@ -68,7 +69,7 @@ impl Node {
                 }
             }
             sleep(pause).await;
-            pause = (pause * 2).min(PAUSE_MAX);
+            attempts += 1;
         }
     }
 

@@ -6,9 +6,10 @@ use a3_ports::{PeerError, Refusal, ReplicaReply, ReplicaResult};
 use tokio::time::sleep;
 
 use super::RoundError;
+use crate::shared::backoff::Backoff;
 
 /// The first delay before an overloaded replica is retried. It doubles with each retry.
-const WAIT_FIRST: Duration = Duration::from_millis(50);
+const WAITS: Backoff = Backoff { first: Duration::from_millis(50), max: Duration::MAX };
 /// How often an overloaded replica is retried. All waits together take about 13 seconds.
 const WAITS_MAX: u32 = 8;
 
@@ -25,7 +26,7 @@ impl RetryBackoff {
         if self.0 == WAITS_MAX {
             return Err(PeerError::Overloaded.into());
         }
-        sleep(WAIT_FIRST * (1 << self.0)).await;
+        sleep(WAITS.after(self.0)).await;
         self.0 += 1;
         Ok(())
     }

@@ -226,7 +226,8 @@ impl ProposerFold {
                     other => Reply::failed(&other),
                 };
                 replies.on_reply(from, accepted);
-                (replies.state(), replies.needs_slow_replica())
+                // An accept that is given up may leave its outcome unknown.
+                (replies.state(), false)
             }
             ProposerPhase::Idle | ProposerPhase::Write { .. } => return ProposerStep::Wait,
         };

@@ -6,7 +6,7 @@ use a3_types::{Condition, EntityTags};
 
 use super::*;
 use crate::kv::conditional::ConditionalWrites;
-use crate::kv::request::{ConditionalPut, Edit};
+use crate::kv::request::{ConditionalPut, Edit, FailureKind};
 
 const HOUR_MS: u64 = 3_600_000;
 

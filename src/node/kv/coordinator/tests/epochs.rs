@@ -3,6 +3,7 @@
 use a3_types::{PendingChange, Slot, TopologyChange};
 
 use super::*;
+use crate::kv::request::FailureKind;
 
 type Newer = dyn Fn(NodeNum, &ReplicaCall) -> Option<Arc<Topology>> + Send + Sync;
 

@@ -7,6 +7,7 @@ use a3_types::{Ballot, Floor, Slot};
 
 use super::*;
 use crate::kv::coordinator::{ActiveImport, ImportOutcome};
+use crate::kv::request::{Failure, FailureKind};
 
 const OLDER: ImportOutcome = ImportOutcome::Done(ImportVerdict::Older { take_back: false });
 const STORED: ImportOutcome = ImportOutcome::Done(ImportVerdict::Stored);

@@ -15,9 +15,12 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 
+use a3_protocol::topology::ring::Ring;
+use a3_types::{Level, Topology};
+
 use super::*;
 use crate::clock::NodeClock;
-use crate::kv::request::{Get, NewContent, Outcome, Put, Ttl};
+use crate::kv::request::{Failure, FailureKind, Get, NewContent, Outcome, Put, Ttl};
 use crate::shared::health::PeerHealthTable;
 use crate::testing::fakes::{FakeClock, FakeStore, TestPeers, events, topology};
 use crate::testing::parts::node_parts;
@@ -261,26 +264,6 @@ async fn silent_replica_delays_only_the_first_three_writes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn restamped_write_supersedes_a_version_ahead_of_the_clock() {
-    let w = world(3, 2);
-    let key = w.key(2);
-    w.plant(2, &key, ahead(60_000), "earlier");
-    w.plant(3, &key, ahead(60_000), "earlier");
-    let receipt = w.put(&key, "later", Level::Quorum).await.unwrap();
-    assert!(receipt.strict && receipt.version > ahead(60_000));
-    assert_eq!(w.get(&key, Level::One).await.unwrap().unwrap(), "later");
-}
-
-#[tokio::test(start_paused = true)]
-async fn read_repairs_other_replicas_before_it_returns() {
-    let w = world(3, 2);
-    let key = w.key(2);
-    w.plant(3, &key, ahead(0), "newer");
-    assert_eq!(w.get(&key, Level::Quorum).await.unwrap().unwrap(), "newer");
-    assert_eq!(w.on(2, &key), w.on(3, &key));
-}
-
-#[tokio::test(start_paused = true)]
 async fn quorum_read_stores_an_expiry_and_read_at_one_does_not() {
     let w = world(3, 2);
     let key = w.key(2);
@@ -420,16 +403,6 @@ async fn write_that_reaches_no_replica_leaves_no_hint() {
     w.net.set(1, Mode::Up);
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(w.net.disks[&NodeNum(1)].hint_count(), 0);
-}
-
-#[tokio::test(start_paused = true)]
-async fn write_without_a_quorum_in_time_has_an_unknown_outcome() {
-    let w = world(2, 2);
-    let key = w.key(1);
-    w.net.set(2, Mode::Silent);
-    let failure = w.put(&key, "v", Level::Quorum).await.unwrap_err();
-    assert_eq!((failure.kind, failure.outcome), (FailureKind::TimedOut, Some(Outcome::Unknown)));
-    assert_eq!(failure.acked, [NodeNum(1)]);
 }
 
 #[tokio::test(start_paused = true)]

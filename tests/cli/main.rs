@@ -1,22 +1,16 @@
 //! The command line as a process: its exit codes, stdout and stderr.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-#[path = "cli/dev.rs"]
 mod dev;
-#[path = "cli/export_import.rs"]
 mod export_import;
-#[path = "cli/faults.rs"]
 mod faults;
-#[path = "cli/first_hour.rs"]
 mod first_hour;
-#[path = "cli/habits.rs"]
 mod habits;
-#[path = "cli/membership.rs"]
 mod membership;
-#[path = "cli/several_nodes.rs"]
 mod several_nodes;
-#[path = "cli/terminal.rs"]
 mod terminal;
+#[path = "../waiting/mod.rs"]
+mod waiting;
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};

@@ -1,6 +1,8 @@
 //! A member's database that was truncated, changed or lost is set aside. The node
 //! never serves what it lost.
 
+mod flips;
+
 use a3_ports::{NodeStateStore, RecordStore, Refusal, TransferStore};
 use a3_types::Identity;
 use metrics_exporter_prometheus::PrometheusBuilder;

@@ -18,10 +18,10 @@ use a3_types::{
 };
 use futures_util::FutureExt;
 
-use super::damage::{value, wait_for};
-use super::rare::{eventually, topology, wait};
-use super::scan::every_slot;
-use super::*;
+use super::{value, wait_for};
+use crate::tests::rare::{eventually, topology, wait};
+use crate::tests::scan::every_slot;
+use crate::tests::*;
 
 const KEYS: usize = 300;
 const FLIPS: usize = 40;

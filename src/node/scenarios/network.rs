@@ -1,0 +1,263 @@
+//! The nodes of a scenario, and a network that notes each message about its key.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use a3_ports::testing::{ModelStore, TestPeers};
+use a3_ports::{
+    Clock, Deliveries, Delivery, Destination, PeerError, PeerHandler, PeerReply, PeerRequest,
+    PurgeStore, ReplicaCall, ReplicaReply, ReplicaRequest, ReplyTo, Spawn,
+};
+use a3_protocol::topology::ring::Ring;
+use a3_types::{Ballot, Content, Floor, Key, NodeNum, Record, Slot, Version};
+use futures_util::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+use crate::shared::reply_inbox::ReplyInbox;
+use crate::testing::fakes::{FakeStore, topology};
+use crate::testing::parts::options;
+use crate::testing::world::{Seeded, Tasks};
+use crate::{Node, Options, Ports};
+
+/// The time of a message between two nodes.
+const TRAVEL: Duration = Duration::from_millis(1);
+
+struct WallClock {
+    began: Instant,
+    ahead: Mutex<Duration>,
+}
+
+impl Clock for WallClock {
+    fn wall_ms(&self) -> u64 {
+        1_700_000_000_000 + (self.began.elapsed() + *self.ahead.lock()).as_millis() as u64
+    }
+}
+
+type Machine = (Arc<Node>, Arc<ModelStore<FakeStore>>, Arc<WallClock>);
+
+#[derive(Default)]
+struct State {
+    cut_off: Option<NodeNum>,
+    deaf: Option<NodeNum>,
+    notes: Vec<String>,
+    versions: Vec<Version>,
+    ballots: Vec<Ballot>,
+}
+
+pub(super) struct Cluster {
+    /// A key whose home replicas are n1, n2 and so on.
+    pub(super) key: Key,
+    slot: Slot,
+    machines: Mutex<BTreeMap<NodeNum, Machine>>,
+    state: Mutex<State>,
+    tasks: Arc<Tasks>,
+}
+
+/// Returns the number of an item among those that have appeared.
+fn number<T: PartialEq>(known: &mut Vec<T>, item: T) -> usize {
+    1 + known.iter().position(|other| *other == item).unwrap_or_else(|| {
+        known.push(item);
+        known.len() - 1
+    })
+}
+
+impl Cluster {
+    pub(super) async fn start(nodes: u16, copies: u8) -> Arc<Self> {
+        let topology = topology(1, nodes, copies);
+        let ring = Ring::new(Arc::clone(&topology));
+        let mut keys = (0..).map(|n| Key::new(format!("key{n}")).unwrap());
+        let key = keys.find(|key| u16::from(ring.token(key).slot().0) % nodes == 0).unwrap();
+        let (slot, (machines, state, tasks)) = (ring.token(&key).slot(), Default::default());
+        let cluster = Arc::new(Self { key, slot, machines, state, tasks });
+        let began = Instant::now();
+        for member in &topology.members {
+            let store = FakeStore::of(member.node);
+            store.disk.lock().topology = Some(Arc::clone(&topology));
+            let clock = Arc::new(WallClock { began, ahead: Mutex::default() });
+            let ports = Ports {
+                peers: Arc::new(Link { cluster: Arc::clone(&cluster), me: member.node }),
+                store: store.clone(),
+                clock: clock.clone(),
+                entropy: Seeded::new(member.node.0.into()),
+                spawn: cluster.tasks.clone(),
+            };
+            let options = Options {
+                mesh_address: member.mesh_address.clone(),
+                gc_grace: Duration::from_secs(60),
+                ..options()
+            };
+            let node = Node::start(options, ports).await.unwrap();
+            cluster.machines.lock().insert(member.node, (node, store, clock));
+        }
+        let all: Vec<_> = (1..=nodes).map(|n| cluster.node(NodeNum(n))).collect();
+        for joined in join_all(all.iter().map(|node| node.join_cluster())).await {
+            joined.unwrap();
+        }
+        sleep(Duration::from_secs(3)).await;
+        cluster
+    }
+
+    pub(super) fn node(&self, node: NodeNum) -> Arc<Node> {
+        Arc::clone(&self.machines.lock()[&node].0)
+    }
+
+    pub(super) fn cut_off(&self, node: Option<NodeNum>) {
+        let mut state = self.state.lock();
+        (state.cut_off, state.deaf) = (node, None);
+    }
+
+    pub(super) fn lose_replies_to(&self, node: NodeNum) {
+        self.state.lock().deaf = Some(node);
+    }
+
+    pub(super) fn advance_clock(&self, node: NodeNum, by: Duration) {
+        *self.machines.lock()[&node].2.ahead.lock() += by;
+    }
+
+    pub(super) fn show_disks(&self) {
+        for (node, (_, store, _)) in self.machines.lock().iter() {
+            let hint = if store.hint_count() > 0 { ", and a hint" } else { "" };
+            let is_purged = store.floor(self.slot).floor != Floor::default();
+            let floor = if is_purged { ", and a purge floor" } else { "" };
+            let record = self.record(store.record(&self.key).as_ref());
+            self.note(format!("{node} has {record}{hint}{floor}"));
+        }
+    }
+
+    pub(super) fn note(&self, note: String) {
+        self.state.lock().notes.push(note);
+    }
+
+    pub(super) fn take_notes(&self) -> Vec<String> {
+        std::mem::take(&mut self.state.lock().notes)
+    }
+
+    pub(super) fn version(&self, version: Version) -> String {
+        format!("v{}", number(&mut self.state.lock().versions, version))
+    }
+
+    fn ballot(&self, ballot: Ballot) -> String {
+        format!("ballot {}", number(&mut self.state.lock().ballots, ballot))
+    }
+
+    pub(super) fn record(&self, record: Option<&Record>) -> String {
+        match record.map(|record| (&record.content, self.version(record.version))) {
+            None => "nothing".into(),
+            Some((Content::Tombstone, version)) => format!("a tombstone ({version})"),
+            Some((Content::Value { bytes, .. }, version)) => {
+                format!("{} ({version})", String::from_utf8_lossy(bytes))
+            }
+        }
+    }
+
+    fn request(&self, request: &ReplicaRequest) -> String {
+        match request {
+            ReplicaRequest::Read { .. } => "read".into(),
+            ReplicaRequest::Write { record, .. } => format!("write {}", self.record(Some(record))),
+            ReplicaRequest::Hint { target, record, .. } => {
+                format!("keep {} for {target}", self.record(Some(record)))
+            }
+            ReplicaRequest::Prepare { ballot, .. } => format!("prepare {}", self.ballot(*ballot)),
+            ReplicaRequest::Accept { accepted, .. } => {
+                let record = self.record(accepted.record.as_ref());
+                format!("accept {record} under {}", self.ballot(accepted.ballot))
+            }
+            ReplicaRequest::Remember { .. } => "remember results".into(),
+        }
+    }
+
+    fn reply(&self, reply: &ReplicaReply) -> String {
+        match reply {
+            ReplicaReply::Record { record, .. } => format!("has {}", self.record(record.as_ref())),
+            ReplicaReply::Version { seen: None, .. } => "has nothing".into(),
+            ReplicaReply::Version { seen: Some(seen), .. } => {
+                format!("has {}", self.version(seen.version))
+            }
+            ReplicaReply::Stored { .. } => "stored".into(),
+            ReplicaReply::Superseded { by } => format!("keeps {}", self.version(by.version)),
+            ReplicaReply::Promised(promise) => {
+                format!("promised; has {}", self.record(promise.record.as_ref()))
+            }
+            ReplicaReply::Preempted { promised } => {
+                format!("no: has promised {}", self.ballot(*promised))
+            }
+            other => format!("{other:?}").to_lowercase(),
+        }
+    }
+}
+
+#[derive(Clone)]
+struct Link {
+    cluster: Arc<Cluster>,
+    me: NodeNum,
+}
+
+impl Link {
+    async fn carry(self, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
+        let Self { cluster, me } = self;
+        let (request, is_shown) = (call.request.clone(), *call.request.key() == cluster.key);
+        let (travel, replies) = (TRAVEL * u32::from(to != me), ReplyInbox::new());
+        sleep(travel).await;
+        let instance = (to != me).then(|| cluster.node(me).identity().instance);
+        let batch = Deliveries::from_iter([Delivery { call, reply_to: replies.reply_to(0) }]);
+        cluster.node(to).deliver(me, instance, batch);
+        let (_, reply) = replies.next().await;
+        let is_lost = to != me && cluster.state.lock().deaf == Some(me);
+        if is_shown {
+            let (request, reply) = (cluster.request(&request), reply.as_ref().unwrap());
+            let lost = if is_lost { " (this reply is lost)" } else { "" };
+            cluster.note(format!("{me} to {to}: {request} -> {}{lost}", cluster.reply(reply)));
+        }
+        sleep(if is_lost { Duration::from_secs(2) } else { travel }).await;
+        reply_to.send(if is_lost { Err(PeerError::TimedOut) } else { reply });
+    }
+
+    async fn ask(self, to: NodeNum, request: PeerRequest) -> Result<PeerReply, PeerError> {
+        let asked = Instant::now();
+        sleep(TRAVEL).await;
+        if !self.is_connected(to) {
+            return Err(PeerError::Unreachable);
+        }
+        if let PeerRequest::Propose { .. } = request {
+            self.cluster.note(format!("{} to {to}: propose this for me", self.me));
+        }
+        let (sender, receiver) = (self.cluster.node(self.me), self.cluster.node(to));
+        let (from, to) = (Some(sender.identity().instance), Some(receiver.identity().instance));
+        receiver.admit(&sender.header(to), to)?;
+        let reply = Arc::clone(&receiver).handle(sender.header(to), request).await;
+        sleep(TRAVEL).await;
+        sender.admit(&receiver.header(from), from)?;
+        sender.hear_clock(&receiver.header(from), asked);
+        reply
+    }
+}
+
+impl TestPeers for Link {
+    fn send(&self, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
+        match self.is_connected(to) {
+            true => self.cluster.tasks.spawn(Box::pin(self.clone().carry(to, call, reply_to))),
+            false => reply_to.send(Err(PeerError::Unreachable)),
+        }
+    }
+
+    fn call(
+        &self,
+        to: Destination,
+        request: PeerRequest,
+        _: Instant,
+    ) -> BoxFuture<'static, Result<PeerReply, PeerError>> {
+        let to = match to {
+            Destination::Member(node) => node,
+            // The port of n1 is 50051.
+            Destination::Address(address) => super::node(&address[address.len() - 1..]),
+        };
+        Box::pin(self.clone().ask(to, request))
+    }
+
+    fn is_connected(&self, to: NodeNum) -> bool {
+        let cut_off = self.cluster.state.lock().cut_off;
+        to == self.me || cut_off.is_none_or(|node| node != to && node != self.me)
+    }
+}
