@@ -1,5 +1,5 @@
 //! One load generator for a3.store, etcd and Valkey, which asks each by its own protocol.
-//! `scripts/bench-vs-etcd` starts the stores and runs it.
+//! `benches/run vs-etcd` starts the stores and runs it.
 //!
 //! Each client has one request in progress. All clients share one thread, and the generator shares
 //! the processors with the stores, so each protocol uses the cheapest library that speaks it. The

@@ -1,5 +1,5 @@
 //! Clusters of real processes, whose nodes are killed, restarted and misconfigured.
-//! `scripts/check-faults` tests the same at greater length.
+//! `tests/system/run faults` tests the same at greater length.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 mod backup;

@@ -321,6 +321,6 @@ fn every_seed_holds() {
         .err()
         .unwrap_or_else(|| "it held when it was run once more: it does not replay".into());
     let last = transcript(&trace, &why);
-    let replay = format!("SIM_SEEDS={seed}..{} cargo test --test sim every_seed_holds", seed + 1);
+    let replay = format!("SIM_SEEDS={seed}..{} cargo test -p a3-sim every_seed_holds", seed + 1);
     panic!("{last}\n\nseed {seed}: {why}\n\nreplay it: {replay}");
 }

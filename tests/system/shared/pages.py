@@ -1,6 +1,6 @@
 """The examples of a page: its commands, and what it shows as their output.
 
-scripts/pages.py docs/operations.md "docker build" prints the command that begins like this, as it stands on the page.
+tests/system/shared/pages.py docs/operations.md "docker build" prints the command that begins like this, as it stands on the page.
 """
 
 import pathlib

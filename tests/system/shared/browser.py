@@ -1,4 +1,4 @@
-"""A headless Chromium for the scripts beside this file: installed, driven by Playwright, and watched.
+"""A headless Chromium for the checks: installed, driven by Playwright, and watched.
 
 Debian's chromium and Playwright (PyPI). Whatever a page asks of another host, and every error on its console, is noted.
 """

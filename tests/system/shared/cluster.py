@@ -1,4 +1,4 @@
-"""Nodes for the scripts beside this file: build, start, ask, stop. Python's standard library alone.
+"""Nodes for the checks: build, start, ask, stop. Python's standard library alone.
 
 Everything a script starts it ends again, by process id: on success, on failure and on Ctrl-C. Nodes listen on loopback
 only, on ports that no other script has, and keep their data and logs in a temporary directory.
@@ -23,7 +23,7 @@ import tempfile
 import time
 import urllib.parse
 
-ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+ROOT = os.path.abspath(os.path.join(__file__, "..", "..", "..", ".."))
 # The folder for everything that the scripts install or write: virtual environments, npm packages,
 # screenshots, tables.
 WORK = os.path.join(ROOT, "target", "scripts")

@@ -1,4 +1,4 @@
-"""The simulator's program, for `seeds` and `plants`: how it is built and run, and which part of a
+"""The simulator's program, for `run-seeds` and `run-plants`: how it is built and run, and which part of a
 long run a commit gets.
 """
 
@@ -7,13 +7,13 @@ import os
 import pathlib
 import subprocess
 
-ROOT = pathlib.Path(__file__).resolve().parent.parent
+ROOT = pathlib.Path(__file__).resolve().parents[2]
 
 
 def build(tree: pathlib.Path = ROOT, *options: str | os.PathLike[str],
           profile: str = "quick") -> str | None:
     """Builds the simulator of a source tree and returns its path; `None` if it does not compile."""
-    command = ["cargo", "test", "--profile", profile, "--locked", "--test", "sim", "--no-run",
+    command = ["cargo", "test", "--profile", profile, "--locked", "--package", "a3-sim", "--no-run",
                "--message-format=json", *options]
     built = subprocess.run(command, check=False, cwd=tree, stdout=subprocess.PIPE, text=True)
     for line in built.stdout.splitlines():

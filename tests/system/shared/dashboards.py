@@ -122,7 +122,7 @@ def lint_texts() -> None:
 
 # --- Grafana's types -------------------------------------------------------------------------------------------------
 
-HEAD = """// Made by scripts/check-dashboards: each dashboard assigned to Grafana's own types.
+HEAD = """// Made by tests/system/run dashboards: each dashboard assigned to Grafana's own types.
 import type * as grafana from '@grafana/schema';
 %s
 // JSON has the values of Grafana's enumerations and not their names.
