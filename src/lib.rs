@@ -1,84 +1,54 @@
-//! a3.store: a distributed key-value store in one binary. This page is the map of the crate.
+//! a3.store: a distributed key-value store in one binary. This page is the map of its code.
 //!
 //! ```text
-//!   main, cli            the command line
+//!   main, cli            the command line                                          this crate
 //!      |
 //!   server               starts all parts and connects them
 //!      |
-//!   +--+---------+-----------+
-//!   storage     mesh        http        SQLite | gRPC between nodes | REST for clients
-//!   |            |           |
-//!   |            |          node        drivers: they send requests and wait
-//!   +-----+------+-----------+
-//!         ports                         interfaces between a node and disk, peers, clock and tasks
-//!           |
-//!        protocol                       decisions: pure and synchronous, no clock, no randomness
-//!           |
-//!         types                         plain values that every layer shares
+//!   +--+------+-------+
+//!   |        mesh    http     gRPC between nodes | REST for clients
+//! - | - - - - | - - - | - - - - - - - - - - - - - - - - - - - - - - - - - - - - - - - - - - - -
+//!   storage   |      node     SQLite | drivers: they send requests and wait        a crate each
+//!   +-----+---+-------+
+//!       ports                 interfaces between a node and disk, peers, clock and tasks
+//!         |
+//!      protocol               decisions: pure and synchronous, no clock, no randomness
+//!         |
+//!       types                 plain values that every layer shares
 //! ```
 //!
-//! A layer may use any layer below it, and nothing else. `storage`, `mesh` and `node` never use
-//! each other and meet only in `server`. `tests/architecture/` fails when code breaks this rule.
-//!
-//! Five modules stand beside the layers. [`config`] has the table of all settings, which `server`
-//! passes on as `Options`. [`metrics`] has what all metrics share: the file that records a metric
-//! also describes it, in a `metrics::table`. [`rest`] has the JSON documents that `http` writes and
-//! `cli` reads. [`system`] has the real clock, randomness and tasks. [`security`] has the CA of the
-//! cluster and the certificates of its nodes.
+//! Each is a folder of `src/`, and may use what is below it. `storage`, `mesh` and `node` meet only
+//! in `server`. Four modules stand beside the layers. [`config`] has the table of all settings.
+//! [`rest`] has the JSON documents that `http` writes and `cli` reads. [`system`] has the real
+//! clock, randomness and tasks. [`security`] has the CA of the cluster and its certificates.
 //!
 //! # Reading order
 //!
-//! 1. [`types`]: a key, its token, a version, a record, a topology.
-//! 2. [`ports`]: the few interfaces that all other code is written against.
-//! 3. [`protocol::replica`] and [`protocol::quorum`]: how a replica handles a write, and when a
-//!    write has succeeded.
-//! 4. [`node::kv::coordinator`]: the driver that sends a client's request to its replicas.
-//! 5. [`protocol::register`] and [`node::kv::conditional`]: how exactly one of many conditional
-//!    writes wins.
-//! 6. [`storage`] and [`mesh`]: how a batch becomes one transaction, and how requests share a
-//!    message. `storage::engine::row` has the columns of a record, and `storage/schema` the
-//!    migrations, which `storage::startup::migrations` lists. `mesh::wire` converts values to the
-//!    messages in `proto/`.
-//! 7. [`protocol::topology::ring`], [`protocol::topology::planner`],
-//!    [`protocol::topology::bootstrap`] and [`protocol::peers::gossip`]: which nodes are members,
-//!    and which slots they own.
-//! 8. [`protocol::listing`] and [`node::listing`]: all keys of the cluster in order.
-//! 9. [`http`], [`config`], [`cli`] and [`server`]: REST, settings, commands and the start of a
+//! 1. [`a3_types`], then [`a3_protocol`]: the whole store, without a line of I/O.
+//! 2. [`a3_ports`], then [`a3_node`]: how the decisions become messages. The scripts in
+//!    `node/scenarios/` show these messages.
+//! 3. [`a3_storage`] and [`mesh`]: how a batch becomes one transaction, and how requests share a
+//!    message.
+//! 4. [`http`], [`config`], [`cli`] and [`server`]: REST, settings, commands and the start of a
 //!    node.
-//! 10. For learners: [`protocol::faults`] and `server::faults` have the faults of `a3 dev`, and
-//!     `cli::learn` runs the lessons of `docs/learn/`.
 //!
-//! A client's PUT passes these modules:
+//! `docs/architecture.md` follows four requests through the files, and `docs/words.md` is the
+//! glossary. A *fold* is code that decides, without I/O. A *driver* sends requests and waits.
 //!
-//! 1. `http::kv` reads the request, and `node::kv::coordinator` finds the replicas of the key.
-//! 2. `protocol::quorum` decides which requests to send, and `ports::Peers` sends them through
-//!    `mesh`.
-//! 3. On each replica, `node::kv::replica` checks the request, and `storage` stores the record.
-//! 4. The replies return the same way. When enough have arrived, `http::kv` sends the response.
+//! # Where a change goes
 //!
-//! # Glossary
-//!
-//! - *node*: a process. *Member*: a node in the topology. *Peer*: the other end of a call.
-//! - *token*: the 64-bit hash of a key. *Slot*: one of 256 equal parts of the keyspace.
-//! - *home replica*: a node that owns a slot. *Ring*: the table from slots to home replicas.
-//! - *fallback*: a node that takes a write for a home replica that is down.
-//! - *preference list*: the home replicas of a slot, then the fallbacks, in order.
-//! - *coordinator*: the node that received the client's request.
-//! - *hint*: the write that a fallback stores for a home replica. *Handoff*: delivering hints.
-//! - *read repair*: writing the newest copy back during a read.
-//! - *topology*: the members and the ring, numbered by *epoch*.
-//! - *write set*: replicas of which a write needs a quorum. A slot that moves has two write sets.
-//! - *version*: the timestamp, writer number and count of conditional writes of a record.
-//! - *register*: the consensus object of one key. *Ballot*: the number of one Paxos attempt.
-//! - *record*: the value of a key, with its version and times ([`types::Record`]). Each new
-//!   property of a record begins there.
-//! - *tombstone*: the record of a deletion. *Purge floor*: the limit up to which a slot is purged.
-//! - *level*: the consistency level of a request ([`types::Level`]). `http::request::parameter`
-//!   reads it, and the coordinator and `protocol::quorum` act on it.
-//! - *info*: the report of a node about itself, which the others fetch ([`types::NodeInfo`]).
-//!   `rest::cluster` shows it to clients. `a3 status` also reads the metrics of each node.
-//! - *trace*: the steps of one request, which `node::trace` records and `http::traces` returns.
-//! - *fold*: code that decides, without I/O. *Driver*: code that sends requests and waits.
+//! - **A query parameter:** the `parameters!` of its handler, such as `http/kv/mod.rs`. Its kind of
+//!   value is in `http/request/parameter.rs`.
+//! - **A consistency level:** `types/level.rs`, the folds in `protocol/quorum/`, and their drivers
+//!   in `node/kv/coordinator/`.
+//! - **A column of a record:** `types/record.rs`, `storage/tables/row.rs`, a migration in
+//!   `storage/schema/` (listed in `storage/database/migrations.rs`), and `mesh/wire/record.rs` with
+//!   `proto/`.
+//! - **A call between nodes:** `PeerRequest` in `types/messages/peer.rs`, `proto/`, `mesh/wire/`,
+//!   `mesh/calls.rs` and `mesh/server.rs`, and `handle` in `node/lib.rs`. If all members must know
+//!   it, also `types/features.rs`.
+//! - **A check with real processes:** `tests/cluster/`, or `tests/system/faults/` if it needs root
+//!   or other programs.
 
 pub mod cli;
 pub mod config;

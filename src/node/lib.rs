@@ -4,6 +4,9 @@
 //! [`Node`] connects the drivers. Clients use it through `service` and the views of `report`. Peers
 //! use it through [`PeerHandler`].
 //!
+//! Begin with the scripts in `scenarios/`, then [`kv::coordinator`] and [`kv::conditional`].
+//! [`parts`] and [`shared`] have what all drivers use.
+//!
 //! Invariants, so that a simulation can be replayed from its seed:
 //! - A node starts its tasks through [`Spawn`], and they end with the node.
 //! - This layer never iterates over a hash map, never blocks a thread and reads time only from its

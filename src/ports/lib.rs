@@ -10,6 +10,8 @@
 //! - **Persist before you reply**: a [`ReplicaReply`] that acknowledges a change leaves the store
 //!   only after the change is on disk. `DURABILITY` defines what that means.
 //! - All changes of one request are one transaction.
+//!
+//! Begin with [`Peers`] and [`RecordStore`].
 
 mod backup;
 mod change_log;

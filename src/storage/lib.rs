@@ -10,6 +10,8 @@
 //!                              walker thread: checks the pages of a large database after its start
 //! ```
 //!
+//! Begin with `tables::row`, then `engine` and `writer`. `store` implements the ports.
+//!
 //! Invariants:
 //! - A write is on disk before it is acknowledged (`DURABILITY` defines what "on disk" means).
 //! - Each record is verified by its checksum when it is read. A damaged record is never served.

@@ -2,6 +2,8 @@
 //!
 //! Constructors enforce the invariants. A [`Key`] is never empty or too long, and a [`Record`]
 //! carries a checksum of all its parts.
+//!
+//! Begin with [`Key`], its [`Token`] and [`Slot`], then [`Version`], [`Record`] and [`Topology`].
 
 mod access;
 mod backup;

@@ -6,6 +6,7 @@
 
 mod circles;
 mod code;
+mod pages;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -252,17 +253,20 @@ fn missing_in_map(lib: &str) -> Vec<String> {
         .collect()
 }
 
-/// Returns every `.rs` file below `dir` in order, as its path from the repository's root and its
-/// text.
 fn sources(root: &Path, dir: &str) -> Vec<(String, String)> {
+    files(root, dir, ".rs")
+}
+
+/// Returns the files below `dir` in order, as their path from the repository's root and their text.
+fn files(root: &Path, dir: &str, ending: &str) -> Vec<(String, String)> {
     let mut entries: Vec<_> = fs::read_dir(root.join(dir)).unwrap().map(|e| e.unwrap()).collect();
     entries.sort_by_key(|e| e.file_name());
     let mut all = Vec::new();
     for entry in entries {
         let path = format!("{dir}/{}", entry.file_name().to_string_lossy());
         if entry.file_type().unwrap().is_dir() {
-            all.extend(sources(root, &path));
-        } else if path.ends_with(".rs") {
+            all.extend(files(root, &path, ending));
+        } else if path.ends_with(ending) {
             let text = fs::read_to_string(root.join(&path)).unwrap();
             all.push((path, text));
         }

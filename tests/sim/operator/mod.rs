@@ -1,4 +1,4 @@
-//! Worlds with an operator, in which the procedures of `docs/operations.md` meet purges and
+//! Worlds with an operator, in which the procedures of `docs/operations/` meet purges and
 //! imports.
 //!
 //! Each round has three steps. The disks are copied. A storm follows, and then keys are deleted and

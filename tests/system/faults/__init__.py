@@ -1,4 +1,4 @@
-"""The cases of check-faults: functions whose first line of documentation says what they show."""
+"""The cases of the check `faults`: functions whose first line of documentation says what they show."""
 
 from . import (
     aging, ahead, backup, clocks, counting, crashes, deleted, disks, elastic, ends, healing, identity, limits, listing,

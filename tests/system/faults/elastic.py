@@ -1,4 +1,4 @@
-"""Members that come, go and are replaced, and copies that become fewer and more, while clients go on (docs/operations.md)."""
+"""Members that come, go and are replaced, and copies that become fewer and more, while clients go on (docs/operations/)."""
 
 import json
 import shutil

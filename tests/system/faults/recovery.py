@@ -1,4 +1,4 @@
-"""Clusters that lost their majority, and go on with the members that are left (docs/operations.md)."""
+"""Clusters that lost their majority, and go on with the members that are left (docs/operations/)."""
 
 import argparse
 import json

@@ -1,6 +1,6 @@
 """The examples of a page: its commands, and what it shows as their output.
 
-tests/system/shared/pages.py docs/operations.md "docker build" prints the command that begins like this, as it stands on the page.
+tests/system/shared/pages.py docs/operations/install.md "docker build" prints the command that begins like this, as it stands on the page.
 """
 
 import pathlib
@@ -14,6 +14,8 @@ from cluster import ROOT, Failed
 
 # A block of commands, or one command in an HTML comment, which readers do not see.
 BLOCK = re.compile(r"^```(?P<language>\w*)\n(?P<text>.*?)^```$|^<!-- \$ (?P<hidden>.*?) -->$", re.DOTALL | re.MULTILINE)
+# With this line, a page is one section.
+ONE_SHELL = "<!-- The examples of this page are typed into one shell. -->"
 # The parts of a shown output that may differ in another run, and the forms of their values.
 GAP = r",?\.\.\.,?"
 VARIABLE = {
@@ -52,7 +54,7 @@ def sections(page: pathlib.Path) -> dict[str, list[Example]]:
     text = page.read_text()
     found: dict[str, list[Example]] = {}
     for block in BLOCK.finditer(text):
-        headings = re.findall(r"^## (.+)", text[: block.start()], re.MULTILINE) or [text.splitlines()[0].removeprefix("# ")]
+        headings = re.findall(r"^## (.+)", "" if ONE_SHELL in text else text[: block.start()], re.MULTILINE) or [text.splitlines()[0].removeprefix("# ")]
         line = text.count("\n", 0, block.start()) + 1
         examples = found.setdefault(headings[-1], [])
         if block["hidden"]:
