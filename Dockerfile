@@ -10,7 +10,15 @@ ENV CARGO_TERM_COLOR=never
 # The dependencies alone first, so that a change of the project's own code does not build them again.
 COPY .cargo .cargo
 COPY Cargo.toml Cargo.lock ./
-RUN mkdir src benches && touch src/lib.rs benches/mesh.rs benches/storage.rs benches/stores.rs \
+COPY src/types/Cargo.toml src/types/
+COPY src/protocol/Cargo.toml src/protocol/
+COPY src/ports/Cargo.toml src/ports/
+COPY src/node/Cargo.toml src/node/
+COPY src/storage/Cargo.toml src/storage/
+COPY tests/sim/Cargo.toml tests/sim/
+RUN mkdir benches && touch benches/mesh.rs benches/storage.rs benches/stores.rs tests/sim/main.rs \
+    && for test in api architecture cli cluster learn register; do touch tests/$test.rs; done \
+    && for crate in src src/*/; do touch $crate/lib.rs; done \
     && echo 'fn main() {}' | tee build.rs > src/main.rs && cargo build --release --locked && rm -r src
 COPY build.rs ./
 COPY console console

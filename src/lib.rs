@@ -46,7 +46,7 @@
 //!   `proto/`.
 //! - **A call between nodes:** `PeerRequest` in `types/messages/peer.rs`, `proto/`, `mesh/wire/`,
 //!   `mesh/calls.rs` and `mesh/server.rs`, and `handle` in `node/lib.rs`. If all members must know
-//!   it, also `types/features.rs`.
+//!   it, also `types/topology/features.rs`.
 //! - **A check with real processes:** `tests/cluster/`, or `tests/system/faults/` if it needs root
 //!   or other programs.
 

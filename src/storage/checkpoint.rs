@@ -22,7 +22,7 @@ use super::database::connection;
 use super::database::files::lacks_quota;
 use super::database::migrations::KNOWN;
 use super::database::wal::{CheckpointMode, WalStatus, checkpoint};
-use super::free_pages::Reclaim;
+use super::room::free_pages::Reclaim;
 use super::index::counters::Counters;
 use super::room::{Disk, DiskUsage};
 use super::status::StoreStatus;

@@ -33,7 +33,6 @@ mod backup;
 mod checkpoint;
 mod database;
 mod engine;
-mod free_pages;
 mod index;
 mod metrics;
 mod pool;

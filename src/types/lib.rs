@@ -8,7 +8,6 @@
 mod access;
 mod backup;
 mod condition;
-mod features;
 mod id;
 mod identity;
 mod key;
@@ -26,7 +25,7 @@ mod write;
 pub use access::{AccessId, AccessToken, Grants};
 pub use backup::{BackupAbout, BackupRows};
 pub use condition::{Condition, EntityTags};
-pub use features::Features;
+pub use topology::features::Features;
 pub use id::{ClusterId, Epoch, InstanceId, NodeNum, OpId, Writer};
 pub use identity::{Identity, Renewal};
 pub use key::{Key, KeyError, Slot, Token, TokenSeed};

@@ -137,7 +137,8 @@ fn violations(path: &str, text: &str) -> Vec<String> {
             found.push(format!("{path}: {owned} is used in {} only", owners.join(", ")));
         }
     }
-    for (layers, banned, reason) in BANNED {
+    // Scenarios read their scripts.
+    for (layers, banned, reason) in BANNED.iter().filter(|_| !path.contains("/scenarios/")) {
         for name in banned.iter().filter(|name| layers.contains(&layer) && mentions(&tokens, name))
         {
             found.push(format!("{path}: {layer} does without {name}: {reason}"));

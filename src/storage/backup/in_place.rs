@@ -11,7 +11,7 @@ use std::sync::Arc;
 use rusqlite::Connection;
 
 use crate::database::connection::PAGE_BYTES;
-use crate::free_pages::FreePages;
+use crate::room::free_pages::FreePages;
 
 /// The bytes of the header that say whether a database has a write-ahead log, and their value
 /// without one. A reader then needs no files beside the backup.

@@ -10,7 +10,7 @@ use super::proposal::{Proposal, Verdict};
 use super::purge::{Floor, PurgeReply, PurgeStep};
 use super::register::{Register, ResultId, StoredResult};
 use super::scan::{ScanPage, ScanRequest};
-use crate::features::Features;
+use crate::topology::features::Features;
 use crate::id::{Epoch, InstanceId, NodeNum};
 use crate::key::{Key, Slot, Token};
 use crate::messages::health::HealthReport;

@@ -9,18 +9,18 @@
 //!   members or more, it has exactly `rf`.
 //! - During a topology change, the previous home replicas are also distinct members.
 
+pub(crate) mod features;
+
 use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-use super::features::Features;
+use super::topology::features::Features;
 use super::id::{ClusterId, Epoch, InstanceId, NodeNum, Writer};
 use super::key::Slot;
-use super::limits::{
-    ADDRESS_BYTES_MAX, MEMBERS_MAX, REPLICATION_FACTOR_MAX, WEIGHT_MAX, ZONE_BYTES_MAX,
-};
+use super::limits::{ADDRESS_BYTES_MAX, MEMBERS_MAX, REPLICATION_FACTOR_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
 use super::version::{Ballot, Hlc, Version};
 
 /// A node as the topology lists it.

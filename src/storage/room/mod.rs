@@ -6,6 +6,8 @@
 //! - The file system does not report a quota. Only a failed write shows it, and it has no reserve.
 //! - Other programs may take the reserve. The spare file then leaves room for a start.
 
+pub(crate) mod free_pages;
+
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
