@@ -25,7 +25,6 @@ mod write;
 pub use access::{AccessId, AccessToken, Grants};
 pub use backup::{BackupAbout, BackupRows};
 pub use condition::{Condition, EntityTags};
-pub use topology::features::Features;
 pub use id::{ClusterId, Epoch, InstanceId, NodeNum, OpId, Writer};
 pub use identity::{Identity, Renewal};
 pub use key::{Key, KeyError, Slot, Token, TokenSeed};
@@ -55,6 +54,7 @@ pub use messages::replica::{
 };
 pub use messages::scan::{RecordInfo, ScanEntry, ScanPage, ScanRequest};
 pub use record::{Content, ContentType, ContentTypeError, CopyOrder, Record};
+pub use topology::features::Features;
 pub use topology::{
     DataLoss, Member, PendingChange, Topology, TopologyChange, TopologyError, Vote,
 };

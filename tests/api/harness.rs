@@ -14,7 +14,6 @@ use a3_storage::{SqliteStore, SyncMode};
 use a3_types::{Features, NodeNum};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
-use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::client::{Answer, Client};

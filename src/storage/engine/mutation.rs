@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use a3_ports::{ReadPart, ReplicaReply, ReplicaRequest, SlotEntry};
+use a3_ports::{ReplicaReply, ReplicaRequest, SlotEntry};
 use a3_protocol::access::ListedToken;
 use a3_types::{
     Accepted, AccessId, Ballot, DropRequest, DropResult, Floor, Hlc, IdempotencyRecord, Key,

@@ -19,8 +19,8 @@ use std::time::Duration;
 use a3_ports::log;
 use tokio::time::Instant;
 
-use crate::database::connection::PAGE_BYTES;
 use super::DiskUsage;
+use crate::database::connection::PAGE_BYTES;
 
 /// A pass begins if free pages take this part of the file, and at least the bytes that follow.
 const UNUSED_PART: u64 = 16;

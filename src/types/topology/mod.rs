@@ -17,10 +17,12 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-use super::topology::features::Features;
 use super::id::{ClusterId, Epoch, InstanceId, NodeNum, Writer};
 use super::key::Slot;
-use super::limits::{ADDRESS_BYTES_MAX, MEMBERS_MAX, REPLICATION_FACTOR_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
+use super::limits::{
+    ADDRESS_BYTES_MAX, MEMBERS_MAX, REPLICATION_FACTOR_MAX, WEIGHT_MAX, ZONE_BYTES_MAX,
+};
+use super::topology::features::Features;
 use super::version::{Ballot, Hlc, Version};
 
 /// A node as the topology lists it.

@@ -98,8 +98,7 @@ fn copies_tombstones_and_operations_take_one_line_each() {
     report.change = read(Some(
         &json!({"text": "n4 joins", "since": 2, "slots": 128, "done": 60, "total": 128}),
     ));
-    let change =
-        "\nn4 joins: in progress since epoch 2, moving 128 slots, 60 of 128 transferred";
+    let change = "\nn4 joins: in progress since epoch 2, moving 128 slots, 60 of 128 transferred";
     assert_eq!(running(&report), format!("{change}\nrepair in progress: 3 of 16 done"));
 }
 

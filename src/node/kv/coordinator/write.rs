@@ -8,9 +8,9 @@ use a3_protocol::quorum::{WriteFold, WriteState, WriteToSend};
 use a3_protocol::topology::consensus;
 use a3_protocol::topology::ring::Ring;
 use a3_types::limits::transfer_time;
-use a3_types::{Epoch, Hlc, Key, Level, NodeNum, Record, Topology, Version};
+use a3_types::{Epoch, Key, Level, NodeNum, Record, Topology};
 use smallvec::SmallVec;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use super::active_write::ActiveWrite;
 use super::in_flight::{Arrival, RequestsInFlight};
