@@ -162,7 +162,8 @@ pub(in crate::http) fn pattern(pattern: &str) -> ObjectBuilder {
     text().pattern(Some(pattern))
 }
 
-/// Returns the schema of texts with a format of our own. `tests/system/run api` generates such texts.
+/// Returns the schema of texts with a format of our own. `tests/system/run api` generates such
+/// texts.
 pub(in crate::http) fn custom(format: &str, pattern: &str) -> ObjectBuilder {
     text().pattern(Some(pattern)).format(Some(SchemaFormat::Custom(format.into())))
 }

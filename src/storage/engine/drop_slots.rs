@@ -23,7 +23,6 @@
 //! times stays until it is due.
 
 use a3_types::{HashSum, Key, Leaf, Slot, TokenSeed};
-use futures_util::FutureExt;
 use rusqlite::{Connection, OptionalExtension, params};
 
 use super::{Batch, MutationOutcome};

@@ -11,7 +11,6 @@
 
 use a3_ports::StoreError;
 use a3_types::{Hlc, Key, Record, Token};
-use futures_util::FutureExt;
 use rusqlite::{Connection, params};
 
 use crate::engine::{Batch, MutationOutcome};

@@ -5,10 +5,8 @@
 //!   `protocol::repair::purge`. That transaction checks again what a scan found.
 //! - Damaged rows stay: a damaged tombstone or register does not show whether it may be dropped.
 
-use a3_ports::PurgeStore;
 use a3_protocol::repair::purge;
 use a3_types::{DropRequest, DropResult, Floor, Hlc, Key, Slot, SlotFloor, TokenSeed};
-use futures_util::FutureExt;
 
 use super::Batch;
 use crate::query::tombstones::PurgeCandidate;

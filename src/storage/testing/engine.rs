@@ -8,7 +8,6 @@ use a3_types::{
     DropRequest, HashSum, Hlc, Key, Leaf, NodeNum, ResultId, ScanPage, ScanRequest, SealResult,
     Slot, SlotFloor, SlotSet, SlotSurvey, StoredResult, TokenSeed, Version,
 };
-use futures_util::FutureExt;
 
 use crate::engine::{Engine, Mutation, expiry, slot_transfer};
 use crate::index::recount;

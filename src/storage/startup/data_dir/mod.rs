@@ -29,7 +29,6 @@ use std::path::{Path, PathBuf};
 
 use a3_ports::{Entropy, log, metrics};
 use a3_types::{Identity, InstanceId, NodeNum};
-use futures_util::FutureExt;
 use parking_lot::Mutex;
 use rustix::fs::Mode;
 use serde::{Deserialize, Serialize};
