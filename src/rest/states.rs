@@ -51,9 +51,9 @@ macro_rules! states {
 states! {
     /// Whether all keys can be read and written.
     HealthStatus { Healthy = "healthy", Degraded = "degraded", Unavailable = "unavailable" }
-    /// What gossip reports of a member.
+    /// The state of a member according to gossip.
     GossipState { Alive = "alive", Suspect = "suspect", Down = "down" }
-    /// What a node reports of itself.
+    /// The state of a node according to itself.
     OwnState {
         Starting = "starting", Serving = "serving", Draining = "draining", Failed = "failed"
     }
@@ -62,7 +62,7 @@ states! {
     CopyStatus { Equal = "equal", Differs = "differs", Unknown = "unknown" }
     /// Whether a failed write took effect.
     WriteOutcome { Applied = "applied", NotApplied = "not_applied", Unknown = "unknown" }
-    /// What a recovery has found of a member.
+    /// The state of a member according to a recovery.
     FoundState { Whole = "whole", Rebuilding = "rebuilding", Lost = "lost", Unclear = "unclear" }
 }
 

@@ -8,7 +8,7 @@ use regex::Regex;
 use crate::files;
 
 const LINES_MAX: usize = 400;
-/// They are lists, which nobody reads from top to bottom.
+/// These pages are lists to look things up in.
 const LONG_PAGES: &[&str] = &["docs/words.md", "CHANGELOG.md"];
 
 /// Returns the names by which links address the headings of a page.

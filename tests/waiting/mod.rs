@@ -1,4 +1,4 @@
-//! What the tests of the program share: waiting for a state, and free ports.
+//! Waiting for a state, and free ports, for all tests of the program.
 #![allow(dead_code, reason = "each test uses a part")]
 
 use std::net::TcpStream;

@@ -1,4 +1,4 @@
-//! Who has sent a request: the addresses of its connection, and its access token.
+//! The sender of a request: the addresses of its connection, and its access token.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;

@@ -1,5 +1,4 @@
-//! What plain and conditional operations both need from their node, with the failures that a
-//! client gets.
+//! The ring and new versions, for plain and conditional operations. Failures are those of a client.
 
 use std::sync::Arc;
 

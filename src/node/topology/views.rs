@@ -1,4 +1,4 @@
-//! Topology changes and recoveries for people: what they would do, and how far they are.
+//! Topology changes and recoveries for people: their effects and their progress.
 
 use a3_protocol::topology::recovery::{Losses, MemberCondition};
 use a3_protocol::topology::slot_moves::SlotMoves;

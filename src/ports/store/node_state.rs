@@ -1,4 +1,4 @@
-//! What a node knows about itself and its cluster.
+//! The state of a node: its identity, topology, votes, tokens and clock.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use super::StoreFuture;
 /// A change of the identity.
 pub type IdentityUpdate = Box<dyn FnOnce(&mut Identity) + Send>;
 
-/// What a node knows about itself and its cluster.
+/// The state of a node: its identity, topology, votes, tokens and clock.
 pub trait NodeStateStore: Send + Sync {
     /// Returns the disk's mark from memory, never too high: see `protocol::repair::rollback`.
     fn mark(&self) -> u64;

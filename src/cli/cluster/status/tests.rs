@@ -1,4 +1,4 @@
-//! What `a3 status` prints, and when it fails.
+//! The output and the exit code of `a3 status`.
 
 use super::*;
 
