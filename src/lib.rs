@@ -38,17 +38,18 @@
 //! # Where a change goes
 //!
 //! - **A query parameter:** the `parameters!` of its handler, such as `http/kv/mod.rs`. Its kind of
-//!   value is in `http/request/parameter.rs`.
-//! - **A consistency level:** `types/level.rs`, the folds in `protocol/quorum/`, and their drivers
-//!   in `node/kv/coordinator/`.
+//!   value is in `http/request/parameter.rs`. Then `a3 openapi > openapi/openapi.json`.
+//! - **A consistency level:** `types/level.rs`, the folds in `protocol/quorum/`, their drivers in
+//!   `node/kv/coordinator/`, and `node/service.rs`. `http/request/parameter.rs` and
+//!   `console/keys.js` list the levels.
 //! - **A column of a record:** `types/record.rs`, `storage/tables/row.rs`, a migration in
 //!   `storage/schema/` (listed in `storage/database/migrations.rs`), and `mesh/wire/record.rs` with
-//!   `proto/`.
+//!   `proto/`. Exports have it in `http/export_import/` and `storage/backup/export.rs`.
 //! - **A call between nodes:** `PeerRequest` in `types/messages/peer.rs`, `proto/`, `mesh/wire/`,
-//!   `mesh/calls.rs` and `mesh/server.rs`, and `handle` in `node/lib.rs`. If all members must know
-//!   it, also `types/topology/features.rs`.
-//! - **A check with real processes:** `tests/cluster/`, or `tests/system/faults/` if it needs root
-//!   or other programs.
+//!   `mesh/calls.rs`, `mesh/server.rs`, and `handle` in `node/lib.rs`. The compiler names the other
+//!   places. If all members must know the call, also `types/topology/features.rs`.
+//! - **A check with real processes:** `tests/cluster/`, or `tests/system/` if it needs root or
+//!   other programs.
 
 pub mod cli;
 pub mod config;
