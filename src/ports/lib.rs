@@ -1,8 +1,8 @@
 //! The interfaces between a node and the outside: disk, peers, clock, tasks.
 //!
 //! In production these are SQLite, gRPC, the system clock and tokio. Tests use a simulated disk and
-//! network. On the hot path, [`Peers::send`] and [`Store::submit`] only queue, and batches form
-//! behind them. Rare requests are futures.
+//! network. On the hot path, [`Peers::send`] and [`RecordStore::submit`] only queue, and batches
+//! form behind them. Rare requests are futures.
 //!
 //! Invariants:
 //! - Each request gets exactly one reply: a [`ReplyTo`] that is dropped unused sends
@@ -30,17 +30,12 @@ pub use backup::{Backup, BackupError};
 pub use change_log::{CHANGES_MAX, ChangeLog};
 pub use peers::{Deliveries, Delivery, Destination, Header, PeerHandler, Peers, ReplicaCall};
 pub use reply::{Inbox, ReplyTo};
-pub use store::hashtree::HashTreeStore;
-pub use store::hashtree::{LeafContents, RecordPage};
-pub use store::hints::HintStore;
-pub use store::hints::{Hint, HintTotals};
-pub use store::node_state::IdentityUpdate;
-pub use store::node_state::NodeStateStore;
+pub use store::hashtree::{HashTreeStore, LeafContents, RecordPage};
+pub use store::hints::{Hint, HintStore, HintTotals};
+pub use store::node_state::{IdentityUpdate, NodeStateStore};
 pub use store::purge::PurgeStore;
-pub use store::records::RecordStore;
-pub use store::records::{StoreTotals, Submission, Submissions};
-pub use store::transfer::SlotPage;
-pub use store::transfer::TransferStore;
+pub use store::records::{RecordStore, StoreTotals, Submission, Submissions};
+pub use store::transfer::{SlotPage, TransferStore};
 pub use store::{Store, StoreError, StoreFuture};
 
 pub use a3_types::{

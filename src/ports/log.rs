@@ -1,6 +1,6 @@
 //! The macros of `tracing`, for the crates below the program.
 //!
-//! The target of a line is `a3_node::clock`, where `tracing` would take `a3_node::clock`. Users
+//! The target of a line is `a3::node::clock`, where `tracing` would take `a3_node::clock`. Users
 //! select lines by it with `LOG_FILTER`, so it must not depend on how the code is cut into crates.
 
 /// Turns the path of a module, `a3_node::clock`, into its target. `N` is one more than its length.

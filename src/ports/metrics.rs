@@ -71,17 +71,14 @@ fn labels(pairs: &[(&'static str, &str)]) -> Vec<Label> {
     pairs.iter().map(|(name, value)| Label::new(*name, (*value).to_owned())).collect()
 }
 
-/// Returns the handle of a counter.
 pub fn counter(metric: Metric, pairs: &[(&'static str, &str)]) -> Counter {
     ::metrics::counter!(metric.name, labels(pairs))
 }
 
-/// Returns the handle of a gauge.
 pub fn gauge(metric: Metric, pairs: &[(&'static str, &str)]) -> Gauge {
     ::metrics::gauge!(metric.name, labels(pairs))
 }
 
-/// Returns the handle of a histogram.
 pub fn histogram(metric: Metric, pairs: &[(&'static str, &str)]) -> Histogram {
     ::metrics::histogram!(metric.name, labels(pairs))
 }

@@ -21,7 +21,7 @@ pub struct Header {
     pub instance: InstanceId,
     pub hlc: Hlc,
     pub wall_ms: u64,
-    /// The mark of the sender's disk: see `protocol::repair::rollback`.
+    /// The mark of the sender's disk: see `a3_protocol::repair::rollback`.
     pub mark: Option<u64>,
     /// The highest mark that the sender received from the receiver.
     pub known_mark: Option<u64>,

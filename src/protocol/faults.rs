@@ -154,7 +154,6 @@ impl FaultSet {
         self.clock_ms.iter().find(|(wrong, _)| *wrong == node).map_or(0, |(_, ms)| *ms)
     }
 
-    /// Returns the name of each fault.
     pub fn names(&self) -> Vec<FaultName<NodeNum>> {
         let slow = self.slow_ms.iter().map(|(node, ms)| FaultName::Slow(*node, *ms));
         let clocks = self.clock_ms.iter().map(|(node, ms)| FaultName::Clock(*node, *ms));

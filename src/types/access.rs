@@ -58,7 +58,6 @@ pub struct AccessToken {
     pub grants: Grants,
 }
 
-/// The permissions of a token.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Grants {
     /// Everything, including changes of the cluster.

@@ -20,7 +20,6 @@ pub struct BackupAbout {
     pub rows: BackupRows,
 }
 
-/// Number of rows in a backup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupRows {
     /// Values and tombstones.

@@ -34,7 +34,6 @@ pub struct Condition {
 }
 
 impl Condition {
-    /// Whether there are no preconditions.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }

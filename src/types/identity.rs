@@ -33,7 +33,7 @@ pub struct Identity {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_tokens: bool,
     /// The disk's mark at a start after which no member has compared it yet: see
-    /// `protocol::repair::rollback`.
+    /// `a3_protocol::repair::rollback`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unconfirmed_mark: Option<u64>,
     /// An earlier start found a loss. The node serves only once a member has compared that mark.

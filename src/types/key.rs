@@ -114,7 +114,6 @@ impl fmt::Debug for Token {
 pub struct Slot(pub u8);
 
 impl Slot {
-    /// Number of slots.
     pub const COUNT: usize = 256;
 
     /// Returns all slots, in order.

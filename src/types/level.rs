@@ -65,7 +65,6 @@ impl fmt::Display for Level {
     }
 }
 
-/// The text is not a consistency level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("must be one, quorum, all or linearizable")]
 pub struct LevelParseError;

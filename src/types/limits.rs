@@ -1,5 +1,5 @@
 //! All limits that are not settings, with their units. Settings (value size, hint bytes, timeouts)
-//! are in `config`, and reach a module through its `Options`.
+//! are in `a3::config`, and reach a module through its `Options`.
 
 use std::time::Duration;
 

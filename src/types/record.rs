@@ -54,7 +54,6 @@ impl fmt::Debug for ContentType {
     }
 }
 
-/// The content of a record: a value or a tombstone.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Content {
     Value {
@@ -132,12 +131,10 @@ impl Record {
         !self.is_tombstone() && !self.is_expired(now)
     }
 
-    /// Returns the expiry time: see [`Content::expires_at_ms`].
     pub fn expires_at_ms(&self) -> Option<u64> {
         self.content.expires_at_ms()
     }
 
-    /// Whether the value has expired.
     pub fn is_expired(&self, now: Hlc) -> bool {
         self.expires_at_ms().is_some_and(|at| at <= now.ms())
     }

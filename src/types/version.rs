@@ -9,7 +9,7 @@
 //! - Versions order by `hlc`, then `writer`, then `rmw`. Two different contents of a key never
 //!   share a version.
 //!
-//! Caveat: this clock is only arithmetic. `node` reserves timestamps on disk, so that none is
+//! Caveat: this clock is only arithmetic. `a3_node` reserves timestamps on disk, so that none is
 //! issued twice after a restart.
 
 use std::fmt;
@@ -88,7 +88,6 @@ pub struct Version {
 }
 
 impl Version {
-    /// Returns the version of a plain write.
     pub fn plain(hlc: Hlc, writer: Writer) -> Self {
         Self { hlc, writer, rmw: 0 }
     }
@@ -113,7 +112,6 @@ impl Version {
         Self { rmw: self.rmw | 1, ..*self }
     }
 
-    /// Whether this is the version of an expiry tombstone.
     pub fn is_expiry(&self) -> bool {
         self.rmw & 1 == 1
     }
@@ -149,7 +147,6 @@ impl fmt::Debug for Version {
     }
 }
 
-/// The text is not a version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "a version looks like 018f3c5a1b2c0000-1-0: clock, writer and conditional count in hexadecimal"

@@ -20,11 +20,6 @@ impl Ttl {
     pub fn ms(self) -> u64 {
         self.0
     }
-
-    /// Returns the expiry time of a value that is written at `now`, in wall milliseconds.
-    fn expires_at_ms(self, now: Hlc) -> u64 {
-        now.ms() + self.0
-    }
 }
 
 /// The content of a write, as the client sent it.
@@ -72,7 +67,7 @@ impl NewContent {
             NewContent::Value { bytes, content_type, ttl } => Content::Value {
                 bytes,
                 content_type,
-                expires_at_ms: ttl.map(|ttl| ttl.expires_at_ms(now())),
+                expires_at_ms: ttl.map(|ttl| now().ms() + ttl.ms()),
             },
             NewContent::Tombstone => Content::Tombstone,
         }
@@ -101,7 +96,6 @@ impl Edit {
         }
     }
 
-    /// Whether the key must have a value.
     pub fn requires_value(&self) -> bool {
         matches!(self, Edit::Touch { .. })
     }

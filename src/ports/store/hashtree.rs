@@ -44,7 +44,6 @@ impl LeafContents {
 /// The records that were found, and the number of keys that were looked up.
 pub type RecordPage = (Vec<(Key, Record)>, usize);
 
-/// The store's part in anti-entropy: the hash tree, and the rows behind it.
 pub trait HashTreeStore: Send + Sync {
     /// Returns each slot's sum from memory, of all acknowledged writes; `None` during a recount.
     fn slot_sums(&self) -> Vec<Option<HashSum>>;

@@ -4,7 +4,6 @@ use a3_types::{Key, NodeNum, Record, Slot, Version};
 
 use super::StoreFuture;
 
-/// A hint on this node.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Hint {
     pub target: NodeNum,
@@ -27,7 +26,6 @@ pub struct HintTotals {
     pub dropped: u64,
 }
 
-/// The hints that this node keeps for others.
 pub trait HintStore: Send + Sync {
     /// Returns a node's hints in (slot, key) order after `after`: at most `limit`, and about 1 MiB.
     fn hints(

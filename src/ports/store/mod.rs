@@ -54,7 +54,8 @@ impl From<TopologyError> for StoreError {
 /// The result of a rare request to the store.
 pub type StoreFuture<T> = BoxFuture<'static, Result<T, StoreError>>;
 
-/// This node's disk. The replica's rules are in `protocol`; a store only loads, applies and saves.
+/// This node's disk. The replica's rules are in `a3_protocol`; a store only loads, applies and
+/// saves.
 pub trait Store:
     RecordStore + HintStore + HashTreeStore + PurgeStore + TransferStore + NodeStateStore
 {

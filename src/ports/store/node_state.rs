@@ -7,12 +7,10 @@ use a3_types::{AccessId, Hlc, Identity, Topology, Vote};
 
 use super::StoreFuture;
 
-/// A change of the identity.
 pub type IdentityUpdate = Box<dyn FnOnce(&mut Identity) + Send>;
 
-/// The state of a node: its identity, topology, votes, tokens and clock.
 pub trait NodeStateStore: Send + Sync {
-    /// Returns the disk's mark from memory, never too high: see `protocol::repair::rollback`.
+    /// Returns the disk's mark from memory, never too high: see `a3_protocol::repair::rollback`.
     fn mark(&self) -> u64;
 
     /// Returns the identity of this node, from memory.
@@ -40,7 +38,6 @@ pub trait NodeStateStore: Send + Sync {
     /// Replaces the vote. Always on disk before the reply, whatever `DURABILITY` is.
     fn save_vote(&self, vote: Vote) -> StoreFuture<()>;
 
-    /// Returns the saved list of access tokens.
     fn access_list(&self) -> StoreFuture<AccessList>;
 
     /// Replaces or deletes entries of that list. Always on disk before the reply.

@@ -6,7 +6,7 @@ use a3_types::{
 
 use super::StoreFuture;
 
-/// The store's part in the purge of tombstones. `protocol::repair::purge` has the steps.
+/// The store's part in the purge of tombstones. `a3_protocol::repair::purge` has the steps.
 pub trait PurgeStore: Send + Sync {
     /// Returns the floor and the seal of a slot, as they are on disk.
     fn floor(&self, slot: Slot) -> SlotFloor;

@@ -42,7 +42,6 @@ pub struct StoreTotals {
     pub rejecting: SlotSet,
 }
 
-/// The records of this node.
 pub trait RecordStore: Send + Sync {
     /// Queues requests. Each reply follows once the changes are on disk. Reads see every change
     /// that was acknowledged before they were submitted.
@@ -62,7 +61,6 @@ pub trait RecordStore: Send + Sync {
     /// and bytes. It marks damaged rows, and names the slot if a row's key is unknown.
     fn scan(&self, scan: ScanRequest) -> StoreFuture<ScanPage>;
 
-    /// Returns the log of recent changes.
     fn changes(&self) -> Arc<ChangeLog>;
 
     /// Deletes at most `limit` stored results whose time has passed. Returns their number.

@@ -4,7 +4,6 @@ use a3_types::{Floor, Key, ResultId, Slot, SlotEntry, SlotSet, StoredResult, Tok
 
 use super::StoreFuture;
 
-/// A page of the contents of one slot.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct SlotPage {
     /// In key order.
@@ -14,7 +13,6 @@ pub struct SlotPage {
     pub next: Option<Key>,
 }
 
-/// The store's part in the transfer of slots.
 pub trait TransferStore: Send + Sync {
     /// Returns a page of a slot in key order after `after`, about 1 MiB. The pages have everything
     /// acknowledged before the first one was requested.

@@ -1,4 +1,4 @@
-//! Rows in ordered maps, under the rules of `protocol`.
+//! Rows in ordered maps, under the rules of `a3_protocol`.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};

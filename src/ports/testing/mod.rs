@@ -1,4 +1,4 @@
-//! The store of all tests: a model of a node's disk under the rules of `protocol`.
+//! The store of all tests: a model of a node's disk under the rules of `a3_protocol`.
 //!
 //! [`Rows`] is what the disk has, [`DiskState`] adds what it has once, and [`ModelStore`] is the
 //! `Store` over it. A test gives the store its [`DiskAccess`]: delays, failures and crashes.
@@ -28,7 +28,6 @@ use a3_types::{
 
 use crate::{ChangeLog, ReplicaReply, ReplicaRequest, SlotEntry, Submissions};
 
-/// The content of a disk.
 #[expect(missing_debug_implementations, reason = "`dyn Rows` has none")]
 pub struct DiskState<R: ?Sized = MapRows> {
     pub identity: Identity,

@@ -1,6 +1,6 @@
 //! The records, registers and hints of a disk. There are two implementations: `MapRows`, ordered
-//! maps under the rules of `protocol`, and `SqlRows`, the real engine. A property test of `storage`
-//! compares them.
+//! maps under the rules of `a3_protocol`, and `SqlRows`, the real engine. A property test of
+//! `a3_storage` compares them.
 
 use a3_types::{
     DropRequest, DropResult, Floor, HashSum, Hlc, Key, Leaf, NodeNum, Record, ResultId, ScanPage,

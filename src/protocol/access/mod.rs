@@ -36,7 +36,6 @@ pub enum TokenRejection {
     ListIncomplete,
 }
 
-/// One token in the list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedToken {
     /// `None` if release 0.2.0 revoked an id that its list did not have.
@@ -101,7 +100,6 @@ impl AccessEntries {
     }
 }
 
-/// The list of a cluster's access tokens.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AccessList {
     entries: AccessEntries,

@@ -26,7 +26,6 @@ use crate::peers::picture::HealthPicture;
 use crate::quorum::ReachabilityOf;
 use crate::topology::ring::Ring;
 
-/// The request for a page.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListRequest {
     pub prefix: Bytes,
@@ -50,7 +49,6 @@ pub struct ScanToSend {
     pub scan: ScanRequest,
 }
 
-/// The state of a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ListingState {
     Waiting,
@@ -62,7 +60,6 @@ pub enum ListingState {
     Failed,
 }
 
-/// A key on the page.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListedKey {
     pub key: Key,
@@ -70,7 +67,6 @@ pub struct ListedKey {
     pub outline: Option<RecordInfo>,
 }
 
-/// A page of a listing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyPage {
     pub items: Vec<ListedKey>,
@@ -129,7 +125,6 @@ impl ListingFold {
         }
     }
 
-    /// Starts the listing.
     pub fn start(&mut self, reachability: ReachabilityOf<'_>) -> Vec<ScanToSend> {
         let Some(at) = self.at.clone() else { return Vec::new() };
         self.sources.begin(&self.ring, &at, reachability);

@@ -24,7 +24,7 @@ pub fn behind(key: &Key) -> Bytes {
 }
 
 /// Returns the first position after all keys with this prefix; `None` if there is none.
-pub fn prefix_end(prefix: &[u8]) -> Option<Bytes> {
+pub(crate) fn prefix_end(prefix: &[u8]) -> Option<Bytes> {
     let last = prefix.iter().rposition(|byte| *byte != 0xff)?;
     let mut end = prefix[..=last].to_vec();
     // This byte is not 0xff, because `rposition` has skipped those.

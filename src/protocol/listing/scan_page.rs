@@ -22,7 +22,6 @@ pub enum ScanStep {
     Stop,
 }
 
-/// The builder of the reply to a scan.
 #[derive(Debug)]
 pub struct ScanPageBuilder<'a> {
     scan: &'a ScanRequest,

@@ -98,14 +98,12 @@ struct CountedNodes {
     failed: Nodes,
 }
 
-/// All sources of a listing.
 #[derive(Debug)]
 pub(super) struct ScanSources {
     picture: Arc<HealthPicture>,
     all: Vec<ScanSource>,
     slots: Vec<CountedNodes>,
     missing: SlotSet,
-    /// Whether a fallback is counted.
     used_fallback: bool,
     failed: BTreeMap<NodeNum, String>,
 }

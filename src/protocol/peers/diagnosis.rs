@@ -16,7 +16,6 @@ const COMMIT_STUCK: Duration = Duration::from_secs(2);
 /// Shorter round trips are left out of the report.
 const NEAR_MS: u32 = 10;
 
-/// The measurements of one peer.
 #[derive(Clone, Copy, Debug)]
 pub struct PeerMeasure {
     pub node: NodeNum,

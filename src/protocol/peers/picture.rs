@@ -55,7 +55,6 @@ impl HealthPicture {
         self.sick.contains(&(node, sickness))
     }
 
-    /// Returns the report of this node.
     pub fn own_report(&self) -> HealthReport {
         self.reports.get(&self.me).cloned().unwrap_or_default()
     }
@@ -82,7 +81,7 @@ impl HealthPicture {
     }
 
     /// Orders replicas for a read: this node, then the nearest. Those that lag come last.
-    pub fn order_for_reads(&self, nodes: &mut [NodeNum]) {
+    pub(crate) fn order_for_reads(&self, nodes: &mut [NodeNum]) {
         if let Some(at) = nodes.iter().position(|node| *node == self.me) {
             nodes[..=at].rotate_right(1);
         }

@@ -12,7 +12,6 @@ pub(super) struct WriteHint {
     pub(super) kept: bool,
 }
 
-/// The hints of one write.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct WriteHints {
     pub(super) sent: SmallVec<[WriteHint; 2]>,

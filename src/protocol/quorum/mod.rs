@@ -1,6 +1,6 @@
 //! Reads, writes and imports: the replies that each needs, and the result.
 //!
-//! The drivers in `node/kv/coordinator` pass each event to a fold: a reply (`on_answer`,
+//! The drivers in `a3_node::kv::coordinator` pass each event to a fold: a reply (`on_answer`,
 //! `on_write`, `on_hint`), a peer's timeout (`on_silence`) or the deadline. The fold returns the
 //! requests to send next. It uses no clock and no randomness. It counts replies for each write set
 //! ([`Replies`]), and a slot that moves has two of them.
@@ -23,7 +23,6 @@ pub use write::{WriteFold, WriteState, WriteToSend};
 pub use crate::peers::health::Reachability;
 use a3_types::NodeNum;
 
-/// A function that returns the reachability of a node.
 pub type ReachabilityOf<'a> = &'a dyn Fn(NodeNum) -> Reachability;
 
 #[cfg(test)]

@@ -11,7 +11,6 @@ use smallvec::SmallVec;
 use super::{Reachability, ReachabilityOf};
 use crate::topology::ring::{Placement, WriteSet};
 
-/// The reply of one replica.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Reply<T> {
     /// The request was sent, and there is no reply yet.
@@ -128,7 +127,6 @@ impl<T> Replies<T> {
         }
     }
 
-    /// Keeps only these replies.
     pub(super) fn retain(&mut self, keeps: impl Fn(NodeNum, &Reply<T>) -> bool) {
         self.all.retain(|(node, reply)| keeps(*node, reply));
     }
@@ -157,7 +155,7 @@ impl<T> Replies<T> {
     }
 
     /// Whether no majority is left without the replicas that are slow.
-    pub fn needs_slow_replica(&self) -> bool {
+    pub(crate) fn needs_slow_replica(&self) -> bool {
         !self.meets(Level::Quorum, |reply| matches!(reply, Reply::Given(_) | Reply::Silent))
     }
 
@@ -183,7 +181,7 @@ impl<T> Replies<T> {
     }
 
     /// Returns the replies of nodes that owned the slot before the current topology change.
-    pub fn given_before_change(&self) -> impl Iterator<Item = (NodeNum, &T)> {
+    pub(crate) fn given_before_change(&self) -> impl Iterator<Item = (NodeNum, &T)> {
         self.given().filter(|(n, _)| self.placement.kept(*n))
     }
 

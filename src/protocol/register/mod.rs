@@ -1,9 +1,9 @@
 //! The consensus register of a key: one of many conditional writes wins.
 //!
 //! Plain writes are ordered by timestamps alone and need no consensus (`quorum`). A conditional
-//! write must know what it replaces, so proposers agree on it. [`acceptor`] has the rules by which
-//! a replica promises and accepts. [`proposer`] is the fold of the operations that wait for a key,
-//! from prepare and accept to the write that makes them visible. [`results`] lets a client repeat
+//! write must know what it replaces, so proposers agree on it. `acceptor` has the rules by which
+//! a replica promises and accepts. `proposer` is the fold of the operations that wait for a key,
+//! from prepare and accept to the write that makes them visible. `results` lets a client repeat
 //! a request.
 //!
 //! The version connects both kinds of writes. A conditional write takes the next even count *on top

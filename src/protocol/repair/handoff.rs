@@ -24,7 +24,6 @@ use crate::topology::ring::Ring;
 /// The route that a hint can take now.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HintRoute {
-    /// No route.
     #[default]
     Blocked,
     /// To the home replicas instead, until a majority of every write set has the record.

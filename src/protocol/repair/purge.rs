@@ -41,7 +41,7 @@ use crate::topology::ring::Ring;
 
 /// The minimum age of a seal, in milliseconds, without the allowance for clock skew. It is longer
 /// than any request may take.
-pub const SEAL_AGE_MS: u64 = 120_000;
+const SEAL_AGE_MS: u64 = 120_000;
 /// Number of keys of one slot that one seal returns.
 pub const UNSETTLED_MAX: usize = 256;
 

@@ -29,7 +29,7 @@ use super::planner;
 
 /// A node that was silent for this long does not take part. Every node announces itself at least
 /// every three seconds.
-pub const HEARD_FOR: Duration = Duration::from_secs(5);
+const HEARD_FOR: Duration = Duration::from_secs(5);
 /// From this many other nodes on, most replies have no list of them.
 const MANY_NODES: usize = 8;
 
@@ -304,18 +304,8 @@ pub fn list<'a>(nodes: impl IntoIterator<Item = &'a NodeNum>) -> String {
 
 /// Returns epoch 1 of a new cluster: these members in order, with writer numbers from 1.
 pub fn first_topology(founders: &[Announcement], cluster_id: ClusterId) -> Topology {
-    let mut members: Vec<Member> = founders
-        .iter()
-        .map(|a| Member {
-            node: a.node,
-            instance: a.instance,
-            writer: Writer::default(),
-            zone: a.zone.clone(),
-            weight: a.weight,
-            mesh_address: a.mesh_address.clone(),
-            http_address: a.http_address.clone(),
-        })
-        .collect();
+    let mut members: Vec<Member> =
+        founders.iter().map(|a| a.to_member(Writer::default())).collect();
     members.sort_by_key(|m| m.node);
     let mut next_writer = Writer(1);
     for member in &mut members {

@@ -16,16 +16,13 @@ use a3_types::{
 use crate::topology::planner;
 use crate::topology::slot_sources::one_may_be_missing;
 
-/// A requested topology change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TopologyRequest {
     /// Adds a node that is not a member.
     Join(Announcement),
     /// Moves a member's slots to other members, then removes the member. The member may be dead.
     Leave(NodeNum),
-    /// Changes a member's weight.
     Weight(NodeNum, u32),
-    /// Changes a member's zone.
     Zone(NodeNum, Option<String>),
     /// Changes the number of copies of each key.
     ReplicationFactor(u8),
@@ -76,9 +73,9 @@ pub fn begin(topology: &Topology, request: &TopologyRequest) -> Result<Topology,
     let leaver = next.leaving_member();
     let stay: Vec<Member> =
         next.members.iter().filter(|m| Some(m.node) != leaver).cloned().collect();
-    let keep = stay.iter().filter(|m| m.weight > 0).count();
+    let keep = next.slot_owners().count();
     // A cluster that was bootstrapped with fewer members than copies may grow.
-    let had = topology.members.iter().filter(|m| m.weight > 0).count();
+    let had = topology.slot_owners().count();
     if keep < usize::from(next.rf) && (keep < had || next.rf > topology.rf) {
         return Err(InvalidChange::TooFew { rf: next.rf, left: keep });
     }
@@ -169,15 +166,7 @@ fn join(next: &mut Topology, newcomer: &Announcement) -> Result<TopologyChange, 
     }
     let writer = next.next_writer;
     next.next_writer = Writer(writer.0.checked_add(1).ok_or(InvalidChange::Exhausted)?);
-    next.members.push(Member {
-        node: newcomer.node,
-        instance: newcomer.instance,
-        writer,
-        zone: newcomer.zone.clone(),
-        weight: newcomer.weight,
-        mesh_address: newcomer.mesh_address.clone(),
-        http_address: newcomer.http_address.clone(),
-    });
+    next.members.push(newcomer.to_member(writer));
     next.members.sort_by_key(|m| m.node);
     Ok(TopologyChange::Join { node: newcomer.node })
 }
@@ -230,7 +219,6 @@ fn requested_change(proposal: &Topology) -> Option<TopologyRequest> {
     })
 }
 
-/// Returns the announcement of a member.
 pub(super) fn announced(member: &Member, rf: u8) -> Announcement {
     Announcement {
         node: member.node,

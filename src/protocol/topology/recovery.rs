@@ -2,7 +2,7 @@
 //!
 //! No node can know that a member is permanently lost; a person decides it. One of the remaining
 //! members therefore takes this step alone, without a vote. The next topology lists only the
-//! members that reply. Each slot stays on its remaining replicas ([`sources`]), and is copied from
+//! members that reply. Each slot stays on its remaining replicas (`sources`), and is copied from
 //! them until it has all its copies again.
 //!
 //! Invariants:
@@ -42,7 +42,6 @@ pub enum MemberCondition {
     Lost,
 }
 
-/// The state of each member.
 pub type Conditions = BTreeMap<NodeNum, MemberCondition>;
 
 /// How many of the 256 slots lost copies, and what this means for their writes.

@@ -61,7 +61,7 @@ impl Placement {
     }
 
     /// As [`Self::meets`], with this many fallbacks in place of home replicas of a write set.
-    pub fn meets_with(
+    pub(crate) fn meets_with(
         &self,
         level: Level,
         counts: impl Fn(NodeNum) -> bool,
@@ -74,7 +74,7 @@ impl Placement {
     /// Whether these nodes know all keys of the slot: a majority of every write set, with fallbacks
     /// in place of home replicas. One home replica of each set is required, because a fallback
     /// cannot prove that a key is absent.
-    pub fn can_read(&self, counts: impl Fn(NodeNum) -> bool) -> bool {
+    pub(crate) fn can_read(&self, counts: impl Fn(NodeNum) -> bool) -> bool {
         let fallbacks = |_: &WriteSet| self.fallbacks.iter().filter(|node| counts(**node)).count();
         self.meets(Level::One, &counts) && self.meets_with(Level::Quorum, &counts, fallbacks)
     }

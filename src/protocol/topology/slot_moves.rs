@@ -1,7 +1,7 @@
 //! The slots that a topology change moves, by member, and the fewest copies that must move.
 //!
 //! A slot moves if its home replicas change. A copy moves for each new home replica. Only a node
-//! can estimate the cost in bytes (`node::topology::change::plan`).
+//! can estimate the cost in bytes (`a3_node::topology::change::plan`).
 //!
 //! Caveat: [`SlotMoves::ideal`] is a lower bound. No ring with the same shares and an equal spread
 //! over zones moves fewer copies, but there may be no ring that moves so few.
@@ -74,11 +74,7 @@ impl SlotMoves {
 /// Returns the number of copies that cannot stay where they are. Either their member may not own
 /// slots after the change, or its zone would have too many copies of the slot.
 fn by_slots(before: &Topology, after: &Topology) -> usize {
-    let eligible: Vec<&Member> = after
-        .members
-        .iter()
-        .filter(|m| m.weight > 0 && Some(m.node) != after.leaving_member())
-        .collect();
+    let eligible: Vec<&Member> = after.slot_owners().collect();
     let zone = |m: &Member| m.zone.clone().ok_or(m.node);
     let mut sizes = BTreeMap::new();
     eligible.iter().for_each(|m| *sizes.entry(zone(m)).or_insert(0usize) += 1);

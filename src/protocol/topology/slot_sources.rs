@@ -50,7 +50,7 @@ impl SourceQuorum {
 
 /// Whether a dead member may leave slots with that many copies: at least one other replica must
 /// have each write.
-pub fn one_may_be_missing(copies: usize) -> bool {
+pub(crate) fn one_may_be_missing(copies: usize) -> bool {
     copies > 1
 }
 

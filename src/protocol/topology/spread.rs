@@ -26,7 +26,6 @@ pub struct MemberShare {
     pub by_weight: usize,
 }
 
-/// How the copies are spread.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Spread {
     /// One entry for each member, in the order of the members.
@@ -57,7 +56,7 @@ impl Spread {
     pub fn of(topology: &Topology) -> Self {
         let shares = shares(topology);
         let even = shares.iter().all(|share| share.slots.abs_diff(share.by_weight) <= 1);
-        let eligible = slot_owners(topology);
+        let eligible: Vec<&Member> = topology.slot_owners().collect();
         let kept = topology.ring.iter().map(Vec::len).max().unwrap_or(0);
         let zones: BTreeSet<ZoneKey<'_>> = eligible.iter().map(|m| ZoneKey::of(m)).collect();
         let narrow =
@@ -86,15 +85,6 @@ impl Spread {
         }
         Self { shares, even, narrow, warnings }
     }
-}
-
-/// Returns the members that may own slots.
-fn slot_owners(topology: &Topology) -> Vec<&Member> {
-    topology
-        .members
-        .iter()
-        .filter(|m| m.weight > 0 && Some(m.node) != topology.leaving_member())
-        .collect()
 }
 
 fn shares(topology: &Topology) -> Vec<MemberShare> {

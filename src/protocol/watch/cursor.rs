@@ -20,7 +20,6 @@ pub struct Cursor {
     pub places: Vec<(NodeNum, LogPosition)>,
 }
 
-/// The error for bytes that are no cursor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the bytes are not a cursor of a watch")]
 pub struct CursorError;

@@ -37,8 +37,8 @@
 //! still has the previous write sets.
 //!
 //! Invariants:
-//! - The versions of one key are reported in ascending order while [`ReportedVersions`] has the
-//!   key. It has the last [`reported::KEYS_MAX`] reported keys at most. An older change, from a
+//! - The versions of one key are reported in ascending order while `ReportedVersions` has the
+//!   key. It has the last `reported::KEYS_MAX` reported keys at most. An older change, from a
 //!   member that was unreachable, may be reported again.
 //! - A cursor has positions only of members that cover, and all changes before them were reported.
 //!
@@ -77,7 +77,6 @@ pub enum WatchGone {
     /// Other members or instances own the watched slots.
     #[error("the topology changed from epoch {from} to {to} since the cursor")]
     Epoch { from: Epoch, to: Epoch },
-    /// The cursor belongs to another cluster.
     #[error("the cursor belongs to another cluster")]
     Foreign,
 }
@@ -115,7 +114,6 @@ pub struct WatchFold {
     reported: ReportedVersions,
     /// The watch resumed from a cursor.
     has_cursor: bool,
-    /// The watch is active.
     active: bool,
 }
 

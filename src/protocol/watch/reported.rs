@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use a3_types::{Key, KeyChange, Version};
 
-/// The maximum number of keys.
 pub(super) const KEYS_MAX: usize = 8_192;
 /// The maximum memory for all keys, in bytes.
 const BYTES_MAX: usize = 1024 * 1024;

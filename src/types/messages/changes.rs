@@ -16,7 +16,6 @@ pub struct KeyChange {
     pub kind: ChangeKind,
 }
 
-/// The kind of a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChangeKind {
     Put {

@@ -32,7 +32,6 @@ impl Span {
     pub const ALL: Span = Span { digits: 0, bits: 0 };
     /// Number of digits of a leaf.
     pub const DIGITS_MAX: u8 = 4;
-    /// Number of parts of a span.
     pub const PARTS: usize = 16;
 
     /// Returns the span of these digits. `None` if there are too many, or if `bits` has more.
@@ -102,9 +101,7 @@ impl fmt::Debug for Span {
 pub struct Leaf(pub u16);
 
 impl Leaf {
-    /// Number of leaves in a slot.
     pub const IN_SLOT: usize = 256;
-    /// Number of all leaves.
     pub const COUNT: usize = Slot::COUNT * Self::IN_SLOT;
 
     pub fn of(token: Token) -> Self {
@@ -115,7 +112,6 @@ impl Leaf {
         Slot((self.0 >> 8) as u8)
     }
 
-    /// Returns the position among the leaves of the slot.
     pub fn within_slot(self) -> usize {
         usize::from(self.0 as u8)
     }
@@ -138,7 +134,6 @@ impl HashSum {
     /// Size of an encoded sum.
     pub const BYTES: usize = 24;
 
-    /// Returns the sum of one record.
     pub fn of(token: Token, version: &Version, checksum: u64) -> Self {
         // The checksum covers the key and all fields of the record.
         let mut bytes = [0u8; 32];
@@ -150,13 +145,11 @@ impl HashSum {
         Self { hash: xxh3_128(&bytes), records: 1 }
     }
 
-    /// Adds the records of another set.
     pub fn add(&mut self, other: HashSum) {
         self.hash = self.hash.wrapping_add(other.hash);
         self.records = self.records.wrapping_add(other.records);
     }
 
-    /// Removes the records of another set.
     pub fn remove(&mut self, other: HashSum) {
         self.hash = self.hash.wrapping_sub(other.hash);
         self.records = self.records.wrapping_sub(other.records);
@@ -190,7 +183,6 @@ impl std::iter::Sum for HashSum {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Digest(pub u64);
 
-/// A set of slots.
 #[derive(Default, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct SlotSet([u64; 4]);
 
@@ -206,7 +198,6 @@ impl SlotSet {
         self.0[slot.index() / 64] &= !(1 << (slot.index() % 64));
     }
 
-    /// Returns the number of slots.
     pub fn count(&self) -> usize {
         self.0.iter().map(|word| word.count_ones() as usize).sum()
     }
@@ -240,13 +231,7 @@ impl SlotSet {
     }
 
     pub fn from_bytes(bytes: [u8; 32]) -> Self {
-        let mut set = Self::NONE;
-        for slot in Slot::all() {
-            if bytes[slot.index() / 8] & 1 << (slot.index() % 8) != 0 {
-                set.insert(slot);
-            }
-        }
-        set
+        Slot::all().filter(|slot| bytes[slot.index() / 8] & 1 << (slot.index() % 8) != 0).collect()
     }
 }
 
@@ -276,13 +261,11 @@ impl LeafSet {
         self.0.contains(Slot(Leaf::of(token).0 as u8))
     }
 
-    /// Returns the leaves that are in both sets.
     #[must_use]
     pub fn and(&self, other: &LeafSet) -> LeafSet {
         Self(SlotSet(std::array::from_fn(|word| self.0.0[word] & other.0.0[word])))
     }
 
-    /// Returns the leaves that are in either set.
     #[must_use]
     pub fn or(&self, other: &LeafSet) -> LeafSet {
         Self(SlotSet(std::array::from_fn(|word| self.0.0[word] | other.0.0[word])))

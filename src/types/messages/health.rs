@@ -1,4 +1,4 @@
-//! A node's measurements of itself and of its peers. `protocol::peers::picture` judges it.
+//! A node's measurements of itself and of its peers. `a3_protocol::peers::picture` judges it.
 
 use std::time::Duration;
 

@@ -10,12 +10,12 @@ use super::proposal::{Proposal, Verdict};
 use super::purge::{Floor, PurgeReply, PurgeStep};
 use super::register::{Register, ResultId, StoredResult};
 use super::scan::{ScanPage, ScanRequest};
-use crate::id::{Epoch, InstanceId, NodeNum};
+use crate::id::{Epoch, InstanceId, NodeNum, Writer};
 use crate::key::{Key, Slot, Token};
 use crate::messages::health::HealthReport;
 use crate::record::Record;
 use crate::topology::features::Features;
-use crate::topology::{Topology, Vote};
+use crate::topology::{Member, Topology, Vote};
 use crate::trace::{Trace, TraceStep};
 use crate::version::{Ballot, Hlc};
 
@@ -228,7 +228,6 @@ pub enum PeerReply {
     },
     /// To `FetchResults`. An empty page is the last one.
     Results(Vec<StoredResult>),
-    /// To `CatchUp`.
     CaughtUp(CatchUpStatus),
     /// To `Access`: the merged list, or empty if it has the requested digest.
     Access {
@@ -241,17 +240,12 @@ pub enum PeerReply {
     WrongEpoch {
         epoch: Epoch,
     },
-    /// To `DiskReport`.
     DiskReport(DiskReport),
-    /// To `Purge`.
     Purge(PurgeReply),
-    /// To `Scan`.
     Scanned(ScanPage),
-    /// To `Changes`.
     Changed(ChangesPage),
 }
 
-/// A key with its record and its register.
 pub type SlotEntry = (Key, Option<Record>, Option<Register>);
 
 /// The reply to [`PeerRequest::GetChunkHash`].
@@ -296,9 +290,20 @@ pub struct Announcement {
 }
 
 impl Announcement {
-    /// Returns the node's number and its instance.
     pub fn node_instance(&self) -> (NodeNum, InstanceId) {
         (self.node, self.instance)
+    }
+
+    pub fn to_member(&self, writer: Writer) -> Member {
+        Member {
+            node: self.node,
+            instance: self.instance,
+            writer,
+            zone: self.zone.clone(),
+            weight: self.weight,
+            mesh_address: self.mesh_address.clone(),
+            http_address: self.http_address.clone(),
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! The messages of the purge: home replicas of a slot agree on the tombstones to delete.
 //!
-//! The rules are in `protocol::repair::purge`. Every message names its epoch, and a replica with
+//! The rules are in `a3_protocol::repair::purge`. Every message names its epoch, and a replica with
 //! another current epoch does nothing.
 
 use super::hashtree::SlotSet;
@@ -138,7 +138,6 @@ impl SealResult {
     }
 }
 
-/// The number of dropped tombstones and registers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DropResult {
     pub tombstones: u64,

@@ -2,7 +2,7 @@
 //!
 //! Sources: Rystsov, "CASPaxos: Replicated State Machines without logs" (2018) for the register;
 //! Burke et al., "Gryff" (NSDI 2020) for its order with plain writes by carstamps. The rules are in
-//! `protocol::register`.
+//! `a3_protocol::register`.
 
 use xxhash_rust::xxh3::Xxh3Default;
 
@@ -120,7 +120,7 @@ pub enum IdempotentResult {
 }
 
 /// The results in the state of a register, oldest first. Every accept carries them.
-/// `protocol::register::results` has the rules.
+/// `a3_protocol::register::results` has the rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct IdempotencyHistory(Vec<IdempotencyRecord>);
 

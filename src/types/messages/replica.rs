@@ -109,7 +109,6 @@ impl RecordSummary {
     }
 }
 
-/// A replica's reply.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ReplicaReply {
     /// To a read of [`ReadPart::Record`].
@@ -259,5 +258,4 @@ impl ReplyError {
     }
 }
 
-/// The result of a request to a replica.
 pub type ReplicaResult = Result<ReplicaReply, PeerError>;

@@ -112,7 +112,7 @@ impl fmt::Display for TopologyChange {
 }
 
 /// A member's vote on the epoch after its own: its promise, and the topology that it accepted
-/// (`protocol::topology::consensus`).
+/// (`a3_protocol::topology::consensus`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vote {
     /// The epoch to be decided.
@@ -175,7 +175,7 @@ impl Topology {
         })
     }
 
-    /// Whether the pending change is a recovery (`protocol::topology::recovery`).
+    /// Whether the pending change is a recovery (`a3_protocol::topology::recovery`).
     pub fn is_recovery(&self) -> bool {
         self.moving
             .as_ref()
@@ -214,6 +214,12 @@ impl Topology {
     pub fn voters(&self) -> impl Iterator<Item = &Member> {
         let joiner = self.joining_member();
         self.members.iter().filter(move |m| Some(m.node) != joiner)
+    }
+
+    /// Returns the members that may own slots: those with weight, except a leaving one.
+    pub fn slot_owners(&self) -> impl Iterator<Item = &Member> {
+        let leaver = self.leaving_member();
+        self.members.iter().filter(move |m| m.weight > 0 && Some(m.node) != leaver)
     }
 
     /// Returns the version above which the conditional writes of a slot continue.
@@ -292,8 +298,7 @@ impl Topology {
         if self.data_losses.len() > Slot::COUNT {
             return unsound("more losses than slots".into());
         }
-        let keeps = |m: &&Member| m.weight > 0 && Some(m.node) != self.leaving_member();
-        let copies = rf.min(self.members.iter().filter(keeps).count().max(1));
+        let copies = rf.min(self.slot_owners().count().max(1));
         self.check_ring(&self.ring, copies..=copies)?;
         if let Some(moving) = &self.moving {
             if moving.since > self.epoch

@@ -36,7 +36,8 @@
 //! - A purge never drops a *value*. If a floor rejects it, the rule for purged records applies.
 //! - A purge could drop an old *tombstone* that reached some replicas after they were compared. If
 //!   the others did not have it yet, the deleted value would return. So an imported tombstone gets
-//!   the time of the import (`node/kv/coordinator/import`) and stays for a whole grace period.
+//!   the time of the import (`a3_node::kv::coordinator::import`) and stays for a whole grace
+//!   period.
 //!
 //! Caveats:
 //! - A home replica that times out while a floor is raised may later reject a record that the
@@ -63,10 +64,9 @@ use crate::topology::ring::{Placement, WriteSet};
 
 /// The maximum age of a record for which hints are left, in milliseconds. An import retries a
 /// record for about as long. The seal of a purge is much older
-/// (`protocol::repair::purge::seal_age_ms`).
+/// ([`crate::repair::purge::seal_age_ms`]).
 pub(super) const HINTED_AGE_MS_MAX: u64 = 10_000;
 
-/// The decision about an imported record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ImportVerdict {
     /// A majority has the record and did not have it before.
@@ -95,7 +95,6 @@ impl ImportTerms {
     }
 }
 
-/// The state of an import.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ImportState {
     Waiting,

@@ -36,7 +36,6 @@ pub enum WriteToSend {
     Hint { to: NodeNum, target: NodeNum, counted: bool },
 }
 
-/// The state of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteState {
     /// The level needs more replies, and they may still arrive.
@@ -145,7 +144,6 @@ impl WriteFold {
         &self.homes.placement
     }
 
-    /// Returns the home replicas.
     pub fn replicas(&self) -> Vec<NodeNum> {
         self.placement().home_replicas().to_vec()
     }

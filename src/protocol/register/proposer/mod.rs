@@ -152,7 +152,6 @@ impl ProposerFold {
         self.base_after_loss = base;
     }
 
-    /// Returns the number of ballots.
     pub fn ballots(&self) -> u32 {
         self.ballots
     }
@@ -168,7 +167,6 @@ impl ProposerFold {
         self.placement.needed(Level::Linearizable)
     }
 
-    /// Returns the home replicas.
     pub fn replicas(&self) -> Vec<NodeNum> {
         self.placement.home_replicas().to_vec()
     }

@@ -12,7 +12,6 @@ use std::collections::VecDeque;
 
 use super::Layout;
 
-/// One step of a path.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PathStep {
     /// This slot needs one more copy.
