@@ -110,7 +110,6 @@ impl FromStr for NodeArg {
     }
 }
 
-/// Parses a duration.
 pub(super) fn duration(text: &str) -> Result<Duration, String> {
     parse_duration(text)
         .ok_or_else(|| "must be a duration with a unit, such as 500ms, 30s or 1h30m".into())

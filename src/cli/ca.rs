@@ -38,8 +38,7 @@ impl Ca {
         let file = match self.command {
             CaCommand::New { file } => file,
             CaCommand::Cert { file } => {
-                let ca = ClusterCa::load(&file);
-                let ca = ca.map_err(|e| CliError::Failed(format!("{}: {e}", file.display())))?;
+                let ca = ClusterCa::load(&file).map_err(|e| CliError::of_file(&file, e))?;
                 return write(ca.certificates_pem().as_bytes());
             }
         };

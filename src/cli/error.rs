@@ -3,7 +3,9 @@
 //! With `-o json`, an error is a line of JSON. It goes to stderr like every error, because stdout
 //! may already have the result, such as the report of `a3 status`.
 
+use std::fmt::Display;
 use std::io::Write as _;
+use std::path::Path;
 use std::process::ExitCode;
 
 use a3_types::Slot;
@@ -88,6 +90,10 @@ pub(super) const WORDS_OF_PROBLEMS: &[(&str, &str)] = &[
 pub(super) const WORD_OF_UNKNOWN_OUTCOME: &str = "outcome";
 
 impl CliError {
+    pub(super) fn of_file(path: &Path, error: impl Display) -> Self {
+        CliError::Failed(format!("{}: {error}", path.display()))
+    }
+
     fn code(&self) -> u8 {
         match self {
             CliError::Failed(_) => 1,

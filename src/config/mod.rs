@@ -15,7 +15,7 @@ mod nearest;
 mod raw;
 mod reader;
 pub mod table;
-pub(crate) mod validate;
+mod validate;
 
 #[cfg(test)]
 mod doc;
@@ -23,7 +23,6 @@ mod doc;
 mod tests;
 
 pub use fields::{Config, Durability, LogFormat};
-pub use nearest::nearest;
 pub use raw::{ConfigSources, Origin, RawConfig, StatedSetting};
 use table::Setting;
 pub use validate::{is_loopback, validate};

@@ -4,7 +4,7 @@ use super::table::TABLE;
 
 /// Returns the setting whose name is nearest to `name`, in any letter case. A short name may differ
 /// by one typo, a long one by three. An exact name returns itself.
-pub fn nearest(name: &str) -> Option<&'static str> {
+pub(super) fn nearest(name: &str) -> Option<&'static str> {
     let name = name.to_ascii_uppercase().replace('-', "_");
     let (distance, best) =
         TABLE.iter().map(|s| (strsim::osa_distance(&name, s.name), s.name)).min()?;

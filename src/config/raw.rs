@@ -74,7 +74,6 @@ impl RawConfig {
         Ok(Self { stated, warnings })
     }
 
-    /// Returns the entry of a setting.
     pub fn get(&self, setting: &Setting) -> Option<&StatedSetting> {
         self.stated.iter().find(|s| s.setting.name == setting.name)
     }

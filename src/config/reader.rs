@@ -162,7 +162,7 @@ fn is_host(text: &str) -> bool {
     text.parse::<IpAddr>().is_ok() || (!text.is_empty() && name(text))
 }
 
-/// Splits a text at its commas. Returns `None` if `fine` rejects a part.
+/// Splits a text at its commas. Returns `None` if `is_valid` rejects a part.
 fn list_of(text: &str, is_valid: impl Fn(&str) -> bool) -> Option<SettingValue> {
     let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
     parts

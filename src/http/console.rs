@@ -34,7 +34,6 @@ use super::request::query::NoParameters;
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
 
-/// One file of the console.
 #[derive(Debug)]
 struct Asset {
     name: &'static str,

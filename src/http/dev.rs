@@ -56,5 +56,5 @@ fn panel(api: &ApiState, request: &Request) -> Result<Arc<dyn DevPanel>, Problem
     if !is_allowed(request, &[]) {
         return Err(Problem::new(Code::CrossSite, "only the node's own pages may use /dev"));
     }
-    api.dev.clone().ok_or_else(|| Problem::new(Code::NoSuchPage, Code::NoSuchPage.about().help))
+    api.dev.clone().ok_or_else(|| Problem::of(Code::NoSuchPage))
 }

@@ -21,7 +21,7 @@ mod kv;
 mod openapi;
 mod options;
 mod probes;
-pub(in crate::http) mod problem;
+mod problem;
 mod request;
 mod response;
 mod server;
@@ -78,7 +78,6 @@ struct ApiState {
     turns: kv::turns::Turns,
     request_timeout: Duration,
     render_metrics: RenderMetrics,
-    /// The limit of event streams.
     streams: Arc<SharedLimit>,
     /// The limit of streams of keys, including exports.
     listings: Arc<SharedLimit>,
@@ -88,7 +87,6 @@ struct ApiState {
     /// Signs access tokens. `None` if clients need none.
     tokens: Option<TokenSigner>,
     traces: Arc<traces::RecentTraces>,
-    /// Estimates the progress of a topology change.
     change_progress: cluster::change::ProgressEstimator,
     /// `None` unless `a3 dev` started this node.
     dev: Option<Arc<dyn DevPanel>>,

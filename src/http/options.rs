@@ -16,7 +16,6 @@ pub(super) const URI_BYTES_MAX: usize = 8 * 1024;
 /// Maximum size of the header section, in bytes: names, values and separators.
 pub(super) const HEADERS_BYTES_MAX: usize = 16 * 1024;
 
-/// The options of the REST interface.
 #[derive(Debug, Clone)]
 pub struct Options {
     /// Maximum length of a value, in bytes.

@@ -228,6 +228,11 @@ impl Problem {
         Self(Box::new(Inner { code, body, rendered: false, challenge }))
     }
 
+    /// Returns a problem whose detail is the help text of its code.
+    pub(in crate::http) fn of(code: Code) -> Self {
+        Self::new(code, code.about().help)
+    }
+
     /// Returns the problem of a request with a token that is not valid.
     pub(in crate::http) fn invalid_token(detail: impl Into<String>) -> Self {
         let mut problem = Self::new(Code::NeedsToken, detail);

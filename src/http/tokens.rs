@@ -106,7 +106,7 @@ fn signer(api: &ApiState) -> Result<&TokenSigner, Problem> {
 }
 
 fn no_ca() -> Problem {
-    Problem::new(Code::NoClusterCa, Code::NoClusterCa.about().help)
+    Problem::of(Code::NoClusterCa)
 }
 
 fn problem(error: &AccessError) -> Problem {

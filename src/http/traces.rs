@@ -6,17 +6,16 @@
 //! - Clients choose the ids. So a trace replaces only one of the same client.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use a3_node::Node;
 use a3_node::trace::{RecordedSteps, Recorder, Recording};
 use a3_types::limits::TRACES_MAX;
-use a3_types::{AccessId, Key, NodeNum, TraceStep};
+use a3_types::{Key, NodeNum, TraceStep};
 use axum::Json;
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
-use axum::http::{Extensions, HeaderValue, Method, Uri};
+use axum::http::{HeaderValue, Method, Uri};
 use axum::response::Response;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -27,7 +26,8 @@ use super::problem::{Code, Problem};
 use super::request::key::{key_of_path, percent_decoded};
 use super::request::parameter::{FLAG, PREFIX};
 use super::request::query::{NoParameters, parameters};
-use super::request::sender::{ConnectionAddresses, TokenHolder};
+use super::request::sender::TokenHolder;
+use super::request::shares::{Requester, RequesterName};
 use super::response::A3_STRICT;
 use super::{Api, ApiState};
 use crate::rest::traces::{TraceBody, TraceStepBody, TracesBody};
@@ -57,26 +57,10 @@ pub(super) struct RecentTraces {
     requests: Mutex<VecDeque<Arc<TracedRequest>>>,
 }
 
-/// The sender of a request: its token, or else its address.
-#[derive(Debug, PartialEq, Eq)]
-enum Sender {
-    Token(AccessId),
-    Address(Option<IpAddr>),
-}
-
-impl Sender {
-    fn of(holder: Option<&TokenHolder>, extensions: &Extensions) -> Self {
-        match holder {
-            Some(TokenHolder(token)) => Self::Token(token.id.clone()),
-            None => Self::Address(extensions.get::<ConnectionAddresses>().map(|ends| ends.client)),
-        }
-    }
-}
-
 #[derive(Debug)]
 struct TracedRequest {
     id: String,
-    sender: Sender,
+    sender: RequesterName,
     node: NodeNum,
     method: Method,
     key: Key,
@@ -90,12 +74,7 @@ impl RecentTraces {
     }
 
     /// Starts the trace of a request that asks for one.
-    pub(super) fn begin(
-        &self,
-        request: &Request,
-        id: &HeaderValue,
-        holder: Option<&TokenHolder>,
-    ) -> Option<Arc<Recorder>> {
+    pub(super) fn begin(&self, request: &Request, id: &HeaderValue) -> Option<Arc<Recorder>> {
         // Most queries end here without being parsed. A name may be percent-encoded.
         let query = request.uri().query().filter(|q| q.contains("trace") || q.contains('%'))?;
         let method = request.method().clone();
@@ -109,7 +88,7 @@ impl RecentTraces {
         let (id, node) = (id.to_str().ok()?.to_owned(), self.node.identity().node);
         let recorder = Recorder::new(node);
         let (started_ms, recording) = (self.node.wall_ms(), recorder.recording());
-        let sender = Sender::of(holder, request.extensions());
+        let sender = Requester::of(request.extensions()).name();
         let mut requests = self.requests.lock();
         requests.retain(|older| older.id != id || older.sender != sender);
         requests.truncate(TRACES_MAX - 1);
@@ -171,13 +150,12 @@ async fn trace(
     let id = request.uri.path().strip_prefix("/traces/").unwrap_or_default();
     let id = percent_decoded(id.as_bytes()).unwrap_or_default();
     let holder = TokenHolder::of(&request.extensions);
-    let sender = Sender::of(holder.as_ref(), &request.extensions);
+    let sender = Requester::of(&request.extensions).name();
     let check = |key| holder.as_ref().map_or(Ok(()), |holder| holder.check(key, false));
     let named = api.traces.matching(|traced| *traced.id.as_bytes() == *id);
     // The client's own trace comes first, and then the newest that it may read.
     let traced = named.iter().min_by_key(|one| (one.sender != sender, check(&one.key).is_err()));
-    let traced =
-        traced.ok_or_else(|| Problem::new(Code::NoSuchTrace, Code::NoSuchTrace.about().help))?;
+    let traced = traced.ok_or_else(|| Problem::of(Code::NoSuchTrace))?;
     check(&traced.key)?;
     Ok(Json(traced.document()))
 }

@@ -19,7 +19,6 @@ use super::context::MeshContext;
 use super::wire::{self, CallMessage, proto, status};
 use super::{endpoint, message_size};
 
-/// Makes the calls.
 pub(super) struct UnaryCalls {
     shared: Arc<MeshContext>,
     control: Channels,
@@ -31,8 +30,7 @@ pub(super) struct UnaryCalls {
 
 impl UnaryCalls {
     pub(super) fn new(shared: Arc<MeshContext>) -> Self {
-        let channels = Channels::default;
-        let [control, proposals, repair, listings, watches] = std::array::from_fn(|_| channels());
+        let [control, proposals, repair, listings, watches] = <[Channels; 5]>::default();
         Self { shared, control, proposals, repair, listings, watches }
     }
 

@@ -27,11 +27,6 @@ impl MeshContext {
         self.handler.get()?.upgrade()
     }
 
-    /// Waits until the node is bound.
-    pub(super) async fn wait_until_bound(&self) {
-        self.handler.wait().await;
-    }
-
     /// Checks the header of a reply and observes its hybrid clock. Rejects a reply from another
     /// cluster, for another recipient, or from another instance than `expected`.
     pub(super) fn admit(

@@ -30,7 +30,6 @@
 //! - No request waits for a batch to fill. A message takes all queued requests as soon as the
 //!   stream is ready.
 //! - The requests and replies that a peer can make this node keep are limited ([`Options`]).
-//!
 //! - With TLS, only members can connect, and a member speaks for its own instance alone.
 //!
 //! Caveats: without TLS, every program that reaches the port is trusted. Replies are matched to
@@ -59,8 +58,6 @@ use std::time::Duration;
 pub use client::MeshPeers;
 pub use resolver::Resolver;
 pub use server::serve;
-pub use stream::batcher::Batcher;
-pub use stream::pending::{Lane, OverdueRequests, PendingRequest, PendingRequests};
 
 use a3_ports::metrics::Metric;
 use a3_types::limits::MEMBERS_MAX;

@@ -53,7 +53,6 @@ const TABLES: [&[&[Metric]]; 5] = [
     a3_storage::METRIC_TABLES,
 ];
 
-/// Returns all metrics.
 pub(super) fn all() -> impl Iterator<Item = Metric> {
     TABLES.into_iter().flatten().copied().flatten().copied()
 }

@@ -22,7 +22,6 @@ metrics::table! {
         "Time at which the certificate from `TLS_CERT` expires, in seconds since 1970; 0 without one.";
 }
 
-/// The content of the files.
 #[derive(Debug, Default)]
 pub(super) struct SecurityFiles {
     pub(super) ca: Option<ClusterCa>,

@@ -52,7 +52,6 @@ pub(super) enum Workload {
     CasHot,
 }
 
-/// A single request.
 #[derive(Clone, Copy, Debug)]
 enum BenchRequest {
     Get,
@@ -61,7 +60,6 @@ enum BenchRequest {
     PutIf(Option<Etag>),
 }
 
-/// A phase of a run.
 #[derive(Debug)]
 pub(super) struct Phase {
     pub(super) work: Workload,

@@ -17,7 +17,6 @@ use super::credentials::cluster_ca;
 use crate::mesh::Resolver;
 use crate::security::{CLUSTER_NAME, provider};
 
-/// Timeout of connecting.
 const CONNECT: Duration = Duration::from_secs(3);
 /// The idle time before TCP keepalive probes a connection, and the maximum number of probes. A
 /// command thus waits for a long response only while the node is still there.

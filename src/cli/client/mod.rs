@@ -16,6 +16,8 @@ use std::future::Future;
 use std::io;
 use std::time::Duration;
 
+use a3_types::Level;
+use a3_types::units::show_duration;
 use bytes::Bytes;
 use clap::Args;
 use http_body_util::combinators::UnsyncBoxBody;
@@ -30,13 +32,10 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
-use super::arguments::KeyArg;
-use super::client::connector::Connector;
-pub(super) use super::client::host::{Host, HostArgs};
-use a3_types::Level;
-use a3_types::units::show_duration;
-
 use super::CliError;
+use super::arguments::KeyArg;
+use connector::Connector;
+pub(super) use host::{Host, HostArgs};
 
 /// Timeout of a response. It exceeds the longest `?timeout=`, so that the node reports a timeout
 /// first.
@@ -84,7 +83,6 @@ impl KeyRequestArgs {
         matches!(self.consistency, Some(Level::Linearizable | Level::All))
     }
 
-    /// Returns the headers of the request.
     pub(super) fn headers(&self) -> HeaderMap {
         self.if_match.iter().map(|value| (IF_MATCH, value.clone())).collect()
     }

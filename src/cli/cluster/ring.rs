@@ -36,7 +36,6 @@ pub(in crate::cli) fn copies(rf: u8, members: usize) -> String {
     }
 }
 
-/// Formats the ring for people.
 fn render(ring: &RingBody) -> String {
     let homes = ring.members.iter().filter(|member| member.slots > 0).count();
     let mut parts = vec![format!("epoch {}, {}", ring.epoch, copies(ring.rf, homes))];

@@ -34,7 +34,6 @@ pub(super) fn diagram(trace: &TraceBody) -> String {
     lines.iter().map(printable).collect::<Vec<_>>().join("\n")
 }
 
-/// The lanes of a diagram.
 struct Lanes<'a> {
     nodes: &'a [NodeName],
     /// The columns from one lane to the next.

@@ -235,7 +235,7 @@ impl ExportDestination {
         let Some(path) = path.filter(|path| *path != Path::new("-")) else {
             return Ok(ExportDestination::Stdout);
         };
-        let failed = |e| CliError::Failed(format!("{}: {e}", path.display()));
+        let failed = |e| CliError::of_file(path, e);
         match fs::metadata(path) {
             Ok(metadata) if metadata.is_dir() => {
                 Err(CliError::Failed(format!("{}: is a directory", path.display())))
@@ -276,7 +276,7 @@ impl ExportDestination {
             file.set_permissions(Permissions::from_mode(existing.unwrap_or(0o600)))?;
             Ok(file)
         });
-        let file = created.map_err(|e| CliError::Failed(format!("{}: {e}", part.display())))?;
+        let file = created.map_err(|e| CliError::of_file(&part, e))?;
         Ok(ExportWriter::File { file, part, path })
     }
 }
@@ -294,12 +294,8 @@ impl ExportWriter {
             (Err(e), ExportWriter::Stdout) => {
                 Err(CliError::Failed(format!("cannot write to stdout: {e}")))
             }
-            (Err(e), ExportWriter::Straight { path, .. }) => {
-                Err(CliError::Failed(format!("{}: {e}", path.display())))
-            }
-            (Err(e), ExportWriter::File { part, .. }) => {
-                Err(CliError::Failed(format!("{}: {e}", part.display())))
-            }
+            (Err(e), ExportWriter::Straight { path, .. }) => Err(CliError::of_file(path, e)),
+            (Err(e), ExportWriter::File { part, .. }) => Err(CliError::of_file(part, e)),
         }
     }
 
@@ -315,7 +311,7 @@ impl ExportWriter {
             ExportWriter::Straight { .. } => Ok(()),
             ExportWriter::File { file, part, path } => {
                 let named = file.sync_all().and_then(|()| fs::rename(&*part, &*path));
-                named.map_err(|e| CliError::Failed(format!("{}: {e}", path.display())))
+                named.map_err(|e| CliError::of_file(path, e))
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The line formats and the progress line of `a3 export`, `a3 import` and `a3 backup`.
+//! The line formats of `a3 export` and `a3 import`.
 
 use std::path::Path;
 

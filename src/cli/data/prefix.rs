@@ -23,7 +23,6 @@ pub(in crate::cli) struct PrefixDeletion<'a> {
     pub(in crate::cli) parameters: Vec<String>,
 }
 
-/// The result of a deletion.
 #[derive(Debug, Default, PartialEq)]
 pub(in crate::cli) struct DeletedKeys {
     pub(in crate::cli) deleted: u64,

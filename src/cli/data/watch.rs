@@ -67,7 +67,6 @@ struct WatchLine<'a> {
     cursor: Option<&'a str>,
 }
 
-/// The progress of a watch.
 struct WatchProgress {
     cursor: Option<String>,
     left: u64,

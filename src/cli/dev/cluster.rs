@@ -5,7 +5,7 @@
 //! Nodes have their own process groups. Ctrl-C in the terminal thus reaches only this process,
 //! which stops the nodes in order.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitStatus;
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
 
 use super::super::{CliError, output};
-use super::plan::{DevClusterPlan, DevNodePlan, SavedDevNode, quoted};
+use super::plan::{DevClusterPlan, DevNodePlan, SavedDevNode, quoted_path};
 use super::process::{DevProcess, exit_text, failed, has_left, is_a3};
 use crate::cli::dev_control::socket::is_found;
 use crate::cli::dev_control::state::{
@@ -189,10 +189,11 @@ impl DevCluster {
 
     /// Returns a command for this cluster, to paste into a shell.
     pub(super) fn command_line(&self, command: &str) -> String {
-        let word = |path: &Path| quoted(&path.to_string_lossy());
         let dir = &self.plan.dir;
-        let which = if is_found(dir) { String::new() } else { format!(" --dir {}", word(dir)) };
-        let program = if is_a3(&self.program) { "a3".to_owned() } else { word(&self.program) };
+        let which =
+            if is_found(dir) { String::new() } else { format!(" --dir {}", quoted_path(dir)) };
+        let program =
+            if is_a3(&self.program) { "a3".to_owned() } else { quoted_path(&self.program) };
         format!("{program} dev {command}{which}")
     }
 

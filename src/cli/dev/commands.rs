@@ -411,7 +411,6 @@ async fn wait_ready(dir: &Path, started: &DevNodeRow) -> Result<(), CliError> {
     }
 }
 
-/// Waits until a node has stopped.
 async fn wait_stopped(dir: &Path, node: u16) -> Result<DevNodeRow, CliError> {
     let deadline = Instant::now() + STOP;
     loop {

@@ -241,7 +241,7 @@ async fn serve_control(running: &Mutex<RunningCluster>, control: &Control) -> Re
 /// exist.
 fn create(dir: &Path, named: bool) -> Result<(), CliError> {
     let created = std::fs::DirBuilder::new().mode(0o700).recursive(named).create(dir);
-    created.map_err(|e| CliError::Failed(format!("{}: {e}", dir.display())))
+    created.map_err(|e| CliError::of_file(dir, e))
 }
 
 /// Removes a temporary directory, unless a node that was started by hand still uses it.
@@ -254,7 +254,6 @@ fn clear(cluster: &DevCluster, dir: &Path) -> Result<(), CliError> {
             dir.display()
         ));
     }
-    std::fs::remove_dir_all(dir)
-        .map_err(|e| CliError::Failed(format!("{}: {e}", dir.display())))?;
+    std::fs::remove_dir_all(dir).map_err(|e| CliError::of_file(dir, e))?;
     output::line(&format!("stopped; removed {}", dir.display()))
 }

@@ -204,10 +204,9 @@ impl DevClusterPlan {
         let text = match std::fs::read(&path) {
             Ok(text) => text,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(e) => return Err(CliError::Failed(format!("{}: {e}", path.display()))),
+            Err(e) => return Err(CliError::of_file(&path, e)),
         };
-        serde_json::from_slice(&text)
-            .map_err(|e| CliError::Failed(format!("{}: {e}", path.display())))
+        serde_json::from_slice(&text).map_err(|e| CliError::of_file(&path, e))
     }
 
     /// Returns the number of nodes, with those that were added earlier.
@@ -224,9 +223,12 @@ impl DevClusterPlan {
     pub(super) fn save(&self, nodes: &[&SavedDevNode]) -> Result<(), CliError> {
         let path = self.dir.join(SAVED_NODES);
         let text = serde_json::to_vec_pretty(nodes).map_err(|e| CliError::Failed(e.to_string()))?;
-        std::fs::write(&path, text)
-            .map_err(|e| CliError::Failed(format!("{}: {e}", path.display())))
+        std::fs::write(&path, text).map_err(|e| CliError::of_file(&path, e))
     }
+}
+
+pub(super) fn quoted_path(path: &Path) -> String {
+    quoted(&path.to_string_lossy())
 }
 
 /// Quotes a word for a shell.

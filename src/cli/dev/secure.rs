@@ -5,7 +5,7 @@ use std::{fs, io};
 
 use a3_types::AccessToken;
 
-use super::plan::quoted;
+use super::plan::quoted_path;
 use crate::cli::CliError;
 use crate::cli::ca::{create, write_private};
 use crate::cli::client::credentials::{self, DEV_CA_FILE};
@@ -54,7 +54,7 @@ impl DevSecurity {
 
     /// Returns the beginning of a command line.
     pub(super) fn curl(&self) -> String {
-        format!("curl -K {}", quoted(&self.curl.to_string_lossy()))
+        format!("curl -K {}", quoted_path(&self.curl))
     }
 }
 

@@ -18,7 +18,7 @@ use super::super::client::{Client, Host, fetch, within};
 use crate::cli::dev_control::request::ControlRequest;
 use crate::cli::dev_control::socket::ask;
 use crate::cli::dev_control::state::{SetupProgress, StepProgress};
-use crate::cli::lessons::lesson::built_in;
+use crate::cli::lessons::lesson::built_in_step;
 use crate::cli::lessons::runner::{LessonRunner, StepResult};
 
 /// How long a node may take to return its traces.
@@ -91,10 +91,7 @@ impl ConsoleSteps {
         step: usize,
         spawn: &dyn Spawn,
     ) -> Result<(), CliError> {
-        let found = built_in().iter().find(|found| found.number == Some(lesson));
-        let found = found.and_then(|found| found.steps.get(step)).ok_or_else(|| {
-            CliError::NotFound(format!("there is no step {step} in lesson {lesson}"))
-        })?;
+        let found = built_in_step(lesson, step)?;
         let is_traced = found.commands.iter().any(|command| command.line.contains("--trace"));
         let mut runner = self.idle_runner()?;
         let run = self.progress().map_or(0, |before| before.run) + 1;

@@ -3,14 +3,12 @@
 use std::path::Path;
 
 use super::cluster::DevCluster;
-use super::plan::{DevNodePlan, quoted};
+use super::plan::{DevNodePlan, quoted, quoted_path};
 use super::process::is_a3;
 use super::secure::DevSecurity;
+use crate::cli::client::host::DEFAULT_ADDRESS;
 use crate::cli::dev_control::socket::{DIR_VARIABLE, is_found};
 use crate::cli::output::terminal::fitted;
-
-/// The address that commands use without `--host`.
-const DEFAULT_HOST: &str = "127.0.0.1:8001";
 
 /// The directory of a cluster.
 pub(super) struct DevPlace<'a> {
@@ -25,10 +23,10 @@ pub(super) fn welcome(cluster: &DevCluster, place: &DevPlace<'_>) -> String {
     let nodes: Vec<&DevNodePlan> = cluster.nodes().map(|(node, _)| node).collect();
     let mut setup = Vec::new();
     if !is_a3(&cluster.program) {
-        setup.push(format!("alias a3={}", quoted(&word(&cluster.program))));
+        setup.push(format!("alias a3={}", quoted(&quoted_path(&cluster.program))));
     }
     if !is_found(place.dir) {
-        setup.push(format!("export {DIR_VARIABLE}={}", word(place.dir)));
+        setup.push(format!("export {DIR_VARIABLE}={}", quoted_path(place.dir)));
     }
     let mut parts = vec![match &setup[..] {
         [] => "Try these in another terminal:".to_owned(),
@@ -40,7 +38,8 @@ pub(super) fn welcome(cluster: &DevCluster, place: &DevPlace<'_>) -> String {
     let prose = |text: String| fitted(&text, std::io::stdout());
     if let Some(files) = &place.security {
         parts.push(prose(format!("The token for the console is in {}", files.token.display())));
-        parts.push(format!("To use a3 without --host:\n  export CLUSTER_CA={}", word(&files.ca)));
+        let ca = quoted_path(&files.ca);
+        parts.push(format!("To use a3 without --host:\n  export CLUSTER_CA={ca}"));
     }
     for node in cluster.stopped() {
         let start = cluster.command_line(&format!("start {}", node.number));
@@ -54,7 +53,7 @@ pub(super) fn welcome(cluster: &DevCluster, place: &DevPlace<'_>) -> String {
 /// Returns the table of things to try.
 fn suggestions(first: &DevNodePlan, last: &DevNodePlan, security: Option<&DevSecurity>) -> String {
     let page = format!("http://{}", first.http());
-    let is_default = security.is_none() && first.http().to_string() == DEFAULT_HOST;
+    let is_default = security.is_none() && first.http().to_string() == DEFAULT_ADDRESS;
     let host = if is_default { String::new() } else { format!(" --host {}", first.name) };
     // With its options, the command is too long for one line.
     let secured = |files: &DevSecurity| format!("{} \\\n{:15}https", files.curl(), "");
@@ -75,8 +74,4 @@ fn suggestions(first: &DevNodePlan, last: &DevNodePlan, security: Option<&DevSec
         format!("  {title:10} {what:35} {about}").trim_end().to_owned()
     };
     rows.map(line).join("\n")
-}
-
-fn word(path: &Path) -> String {
-    quoted(&path.to_string_lossy())
 }

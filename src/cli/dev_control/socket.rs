@@ -44,7 +44,6 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of waiting connections.
 const BACKLOG: u32 = 16;
 
-/// The reply to a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(in crate::cli) enum ControlReply {
@@ -106,7 +105,7 @@ impl Control {
     /// # Errors
     /// If this fails, or another `a3 dev` already listens there.
     pub(in crate::cli) async fn listen(dir: &Path) -> Result<Self, CliError> {
-        let cannot = |e| CliError::Failed(format!("{}: {e}", dir.join(SOCKET).display()));
+        let cannot = |e| CliError::of_file(&dir.join(SOCKET), e);
         let socket = Socket::of(dir).map_err(cannot)?;
         if socket.is_listening().await {
             return Err(CliError::Failed(format!(
@@ -123,19 +122,15 @@ impl Control {
     pub(in crate::cli) async fn next(&self) -> io::Result<(ControlRequest, UnixStream)> {
         loop {
             let (mut stream, _) = self.listener.accept().await?;
-            match timeout(TIMEOUT, read_line(&mut stream, REQUEST_BYTES_MAX)).await {
+            let why = match timeout(TIMEOUT, read_line(&mut stream, REQUEST_BYTES_MAX)).await {
                 Ok(Ok(line)) => match serde_json::from_slice(&line) {
                     Ok(request) => return Ok((request, stream)),
-                    Err(e) => {
-                        send_reply(stream, &ControlReply::Refused(format!("not a request: {e}")))
-                            .await
-                    }
+                    Err(e) => e.to_string(),
                 },
-                Ok(Err(e)) => {
-                    send_reply(stream, &ControlReply::Refused(format!("not a request: {e}"))).await
-                }
-                Err(_) => {}
-            }
+                Ok(Err(e)) => e.to_string(),
+                Err(_) => continue,
+            };
+            send_reply(stream, &ControlReply::Refused(format!("not a request: {why}"))).await;
         }
     }
 }
@@ -213,8 +208,7 @@ pub(in crate::cli) async fn find() -> Result<PathBuf, CliError> {
         return Ok(dir);
     }
     let temporary = std::env::temp_dir();
-    let listed = std::fs::read_dir(&temporary)
-        .map_err(|e| CliError::Failed(format!("{}: {e}", temporary.display())))?;
+    let listed = std::fs::read_dir(&temporary).map_err(|e| CliError::of_file(&temporary, e))?;
     let named =
         listed.flatten().filter(|entry| entry.file_name().to_string_lossy().starts_with(PREFIX));
     let mut running = Vec::new();

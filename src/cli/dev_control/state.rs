@@ -64,7 +64,6 @@ pub(in crate::cli) fn no_such_node(node: u16) -> CliError {
     CliError::NotFound(format!("there is no node n{node}; a3 dev ls lists the nodes"))
 }
 
-/// The state of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::cli) struct DevNodeRow {
     pub(in crate::cli) node: u16,

@@ -10,7 +10,6 @@ use crate::cli::{CliError, output};
 /// How often a lesson begins at most. It begins again only if the cluster failed to respond.
 const ATTEMPTS_MAX: u32 = 3;
 
-/// A check that failed.
 struct FailedCheck {
     /// The commands of the lesson up to the failed one, with their output.
     transcript: String,

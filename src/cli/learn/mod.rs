@@ -1,8 +1,7 @@
 //! `a3 learn`: lessons that run on a real cluster. The learner guesses each result first.
 //!
-//! [`lesson`] reads the Markdown files, and [`runner`] runs their commands through [`shell`].
-//! [`dialog`] does that with a learner, and [`check`] without one. [`setup`] describes the cluster
-//! that they need.
+//! [`super::lessons`] reads the Markdown files, and runs their commands. [`dialog`] does that with
+//! a learner, and [`check`] without one.
 
 mod check;
 mod dialog;
@@ -205,7 +204,6 @@ fn numbered(number: usize) -> Result<ChosenLesson, CliError> {
     Ok(ChosenLesson { lesson: lesson.clone(), source: number.to_string() })
 }
 
-/// Reads the file of a lesson.
 fn read(path: &Path) -> Result<ChosenLesson, CliError> {
     let (source, mut bytes) = (path.display().to_string(), Vec::new());
     let file = File::open(path).map(|file| file.take(FILE_BYTES_MAX as u64 + 1));

@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
-use super::lesson::{LessonCommand, LessonStep, built_in, contains_words};
+use super::lesson::{LessonCommand, LessonStep, built_in_step, contains_words};
 use super::setup::{self, NEEDS, NODES, SetupChange, listed};
 use super::shell::{LessonShell, ShellResult};
 use crate::cli::CliError;
@@ -74,10 +74,7 @@ impl LessonRunner {
         lesson: usize,
         step: usize,
     ) -> Result<StepResult, CliError> {
-        let found = built_in().iter().find(|found| found.number == Some(lesson));
-        let found = found.and_then(|found| found.steps.get(step)).ok_or_else(|| {
-            CliError::NotFound(format!("there is no step {step} in lesson {lesson}"))
-        })?;
+        let found = built_in_step(lesson, step)?;
         if step == 0 {
             self.begin_lesson().await?;
         }

@@ -38,7 +38,6 @@ exit "$1""#;
 /// The variables before the first line. The path is for programs that start `a3`, such as `xargs`.
 const FIRST_VARIABLES: &str = r#"PATH="${A3_PROGRAM%/*}:$PATH""#;
 
-/// The result of a line.
 #[derive(Debug)]
 pub(in crate::cli) struct ShellResult {
     /// Both stdout and stderr.

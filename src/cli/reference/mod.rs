@@ -1,4 +1,4 @@
-//! Commands that print reference texts. They need no node.
+//! Help, and the commands that print reference texts. They need no node.
 
 pub(super) mod completions;
 pub(super) mod explain;

@@ -1,4 +1,4 @@
-//! `a3 serve`: runs one node.
+//! `a3 serve`: runs one node. The other commands that take its settings are here, too.
 
 pub(super) mod config;
 pub(super) mod join;

@@ -37,9 +37,7 @@ impl SettingFlags {
         let config = validate(&raw)?;
         Ok((raw, config))
     }
-}
 
-impl SettingFlags {
     /// Sets a setting as if its flag was given.
     ///
     /// # Errors

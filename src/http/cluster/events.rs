@@ -91,7 +91,7 @@ fn start_id(identity: &Identity) -> String {
     format!("{:08x}-{}", identity.instance.0.as_fields().0, identity.generation)
 }
 
-/// Returns the number in an event's id (`life.number`), or `None` if the id is from another run.
+/// Returns the number in an event's id (`start.number`), or `None` if the id is from another run.
 fn event_number(id: &str, start_id: &str) -> Option<u64> {
     let (start, number) = id.split_once('.')?;
     if start == start_id { number.parse().ok() } else { None }

@@ -112,7 +112,7 @@ fn parse_id(id: &str) -> Option<Uuid> {
 }
 
 fn no_operation() -> Problem {
-    Problem::new(Code::NoSuchOperation, Code::NoSuchOperation.about().help)
+    Problem::of(Code::NoSuchOperation)
 }
 
 impl From<OperationView> for OperationBody {

@@ -73,7 +73,6 @@ pub(super) async fn export(
     stream_pages(&api, &client, request, TIMEOUTS, content_type, writer).await
 }
 
-/// Parses the request.
 fn export_request(
     uri: &Uri,
     headers: &HeaderMap,

@@ -1,7 +1,7 @@
 //! `POST /import`: imports any number of lines.
 //!
 //! Invariants:
-//! - Only an incomplete line and the lines that are being written (`node::kv::import`) are in
+//! - Only an incomplete line and the lines that are being written (`a3_node::kv::import`) are in
 //!   memory. A faster client has to wait. This memory counts towards the limit for request bodies
 //!   while the import runs. It counts for more from the first line that exceeds the current limit
 //!   for values. With `key_column`, there are also the hashes of the first million keys.
@@ -203,8 +203,8 @@ struct ImportSource<'a> {
     /// Whether the lines are written as new versions.
     restamp: bool,
     api: &'a ApiState,
-    /// `None` if clients need no token.
     client: Requester,
+    /// `None` if clients need no token.
     holder: Option<TokenHolder>,
     /// Whether the client is an administrator. Without tokens, every client is.
     is_admin: bool,
@@ -288,7 +288,7 @@ impl ImportSource<'_> {
             })
         {
             let key = Some(String::from_utf8_lossy(key.as_bytes()).into_owned());
-            return Err(LineError { code: problem.code(), detail: problem.detail().into(), key });
+            return Err(LineError { key, ..LineError::from(problem) });
         }
         Ok(line)
     }

@@ -10,7 +10,6 @@ use super::key_columns::KeyColumns;
 use super::line::{LineError, NumberedLine};
 use super::ndjson::too_long;
 
-/// The records of a body.
 #[derive(Debug)]
 pub(super) struct JsonValues {
     /// Whether the records are in an array within an object. Everything outside of it is skipped.
@@ -66,7 +65,6 @@ struct JsonPosition {
     depth: usize,
 }
 
-/// The part that a byte plays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ByteRole {
     Between,

@@ -2,14 +2,15 @@
 
 use a3_node::kv::import::ImportEntry;
 use a3_types::limits::{TTL_MS_MAX, VALUE_BYTES_CEILING};
-use a3_types::{Content, Hlc, Key, KeyError, NewContent, Record, Version};
+use a3_types::{Content, Hlc, Key, NewContent, Record, Version};
 use bytes::Bytes;
 use serde::de::{Error as _, IgnoredAny};
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
-use crate::http::problem::Code;
+use crate::http::problem::{Code, Problem};
 use crate::http::request::body::BodyBudget;
+use crate::http::request::key;
 use crate::http::request::parameter::{BASE64, ParameterKind, TTL, VALUE_TYPE};
 
 /// The prefix of a content type in base64. A CSV export has it where a spreadsheet might run the
@@ -90,6 +91,12 @@ pub(super) struct LineError {
 impl LineError {
     pub(super) fn bad(detail: impl Into<String>) -> Self {
         Self { code: Code::BadLine, detail: detail.into(), key: None }
+    }
+}
+
+impl From<Problem> for LineError {
+    fn from(problem: Problem) -> Self {
+        Self { code: problem.code(), detail: problem.detail().to_owned(), key: None }
     }
 }
 
@@ -176,14 +183,8 @@ impl LineFields {
         if stored && bytes.len() <= VALUE_BYTES_CEILING {
             return Ok(Some(bytes));
         }
-        match bodies.check_value(&bytes) {
-            Ok(()) => Ok(Some(bytes)),
-            Err(problem) => Err(LineError {
-                code: Code::ValueTooLarge,
-                detail: problem.detail().to_owned(),
-                key: None,
-            }),
-        }
+        bodies.check_value(&bytes)?;
+        Ok(Some(bytes))
     }
 
     fn content_type(&self) -> Result<Option<a3_types::ContentType>, LineError> {
@@ -291,13 +292,7 @@ fn key_of(text: Option<&str>, encoded: Option<&str>) -> Result<Key, LineError> {
         (Some(text), None) => Bytes::copy_from_slice(text.as_bytes()),
         (None, None) => return Err(LineError::bad("key: missing; send key or key_base64")),
     };
-    Key::new(bytes).map_err(|error| {
-        let code = match error {
-            KeyError::Empty => Code::BadKey,
-            KeyError::TooLong(_) => Code::KeyTooLong,
-        };
-        LineError { code, detail: error.to_string(), key: None }
-    })
+    Ok(key::key(bytes)?)
 }
 
 fn hlc_of(text: &str) -> Option<Hlc> {

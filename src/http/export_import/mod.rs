@@ -41,14 +41,13 @@ const NDJSON: &str = "application/x-ndjson";
 const CSV: &str = "text/csv";
 /// Maximum size of a line without its value, in bytes: the key twice, and everything else, even if
 /// it is escaped. It also covers the bytes by which a value as text may exceed its base64
-/// (`types::text`).
+/// (`a3_types::text`).
 const LINE_REST_BYTES: usize = 16 * 1024;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     OpenApiRouter::new().routes(routes!(export::export)).routes(routes!(import::import))
 }
 
-/// The format of the lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum TransferFormat {
     Ndjson,

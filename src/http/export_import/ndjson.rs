@@ -8,7 +8,6 @@ use super::key_columns::KeyColumns;
 use super::line::{LineError, NumberedLine};
 use crate::http::problem::Code;
 
-/// The lines of a body.
 #[derive(Debug)]
 pub(super) struct NdjsonLines {
     buffer: BytesMut,

@@ -179,7 +179,7 @@ fn invalid_lines_are_rejected_with_a_reason() {
     }
 }
 
-/// Backups write values by the same rule (`types::text`).
+/// Backups write values by the same rule (`a3_types::text`).
 #[test]
 fn large_values_of_escaped_characters_round_trip() {
     let bodies = BodyBudget::new(&Options::default());

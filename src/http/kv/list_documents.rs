@@ -61,7 +61,6 @@ impl<'a> PageBody<'a> {
     }
 }
 
-/// Returns the names of slots.
 pub(super) fn names_of(slots: SlotSet) -> Vec<String> {
     slots.iter().map(|slot| slot.to_string()).collect()
 }

@@ -58,7 +58,6 @@ pub(in crate::http) struct PageTimeouts {
     pub(in crate::http) retry: Duration,
 }
 
-/// The remaining pages of a stream.
 struct RemainingPages<W> {
     node: Arc<Node>,
     request: ListRequest,

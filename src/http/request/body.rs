@@ -219,7 +219,7 @@ pub(in crate::http) fn check_unencoded(headers: &HeaderMap) -> Result<(), Proble
     if encodings.all(|encoding| encoding.is_empty() || encoding.eq_ignore_ascii_case(b"identity")) {
         return Ok(());
     }
-    Err(Problem::new(Code::UnsupportedEncoding, Code::UnsupportedEncoding.about().help))
+    Err(Problem::of(Code::UnsupportedEncoding))
 }
 
 fn broken(error: &(dyn Error + 'static)) -> Problem {

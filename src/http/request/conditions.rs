@@ -1,6 +1,6 @@
 //! Parses preconditions (RFC 9110, section 13) and `Idempotency-Key` from headers.
 //!
-//! For writes, the key's register evaluates a `types::Condition`. For reads,
+//! For writes, the key's register evaluates a [`Condition`]. For reads,
 //! [`ReadConditions::evaluate`] does. An invalid condition is rejected and never ignored, because
 //! ignoring it could lose another client's write. The RFC demands two exceptions: an invalid date
 //! has no effect, and `If-Modified-Since` applies to reads alone.
@@ -167,7 +167,6 @@ pub(in crate::http) enum ReadDecision {
     Failed,
 }
 
-/// The conditions of a read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::http) struct ReadConditions {
     must: Condition,
@@ -219,9 +218,7 @@ impl ReadConditions {
             ReadDecision::Send
         }
     }
-}
 
-impl ReadConditions {
     /// Whether this result ends a long poll:
     /// - A value does, unless the client already has it.
     /// - A missing value does only if the request has `If-None-Match`. A deletion is reported once,

@@ -16,7 +16,6 @@ pub(in crate::http) enum CursorKind {
     Watch = 1,
 }
 
-/// Length of the checksum.
 const SUM_BYTES: usize = 4;
 
 pub(in crate::http) fn encoded(kind: CursorKind, position: &[u8]) -> String {

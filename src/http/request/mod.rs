@@ -1,4 +1,4 @@
-//! Reads keys, queries, headers and bodies.
+//! The parts of a request: its key, query, headers, body and sender, and the limits that it uses.
 
 pub(super) mod accept;
 pub(super) mod body;
@@ -9,5 +9,5 @@ pub(super) mod json;
 pub(super) mod key;
 pub(super) mod parameter;
 pub(super) mod query;
-pub(in crate::http) mod sender;
-pub(in crate::http) mod shares;
+pub(super) mod sender;
+pub(super) mod shares;

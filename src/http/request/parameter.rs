@@ -95,7 +95,6 @@ pub(in crate::http) const TIMEOUT: ParameterKind<Duration> = ParameterKind::new(
     || pattern("^(([5-9][0-9]|[1-9][0-9]{2,3}|[1-5][0-9]{4}|60000)ms|([1-9]|[1-5][0-9]|60)s|1m)$"),
 );
 
-/// A time to live.
 pub(in crate::http) const TTL: ParameterKind<Ttl> = ParameterKind::new(
     "a duration from 1ms to 9999d, such as 60s, 15m, 12h or 30d",
     |text| {

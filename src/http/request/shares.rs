@@ -35,7 +35,7 @@ pub(in crate::http) struct Requester {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum RequesterName {
+pub(in crate::http) enum RequesterName {
     Token(AccessId),
     Address(Option<IpAddr>),
 }
@@ -50,7 +50,7 @@ impl Requester {
         Self { holder: None, address: Some(address) }
     }
 
-    fn name(&self) -> RequesterName {
+    pub(in crate::http) fn name(&self) -> RequesterName {
         match &self.holder {
             Some(TokenHolder(token)) => RequesterName::Token(token.id.clone()),
             None => RequesterName::Address(self.address),

@@ -10,7 +10,6 @@ const THREE_COPIES: &str = "Conditions, linearizable requests and requests with 
     need three copies on three nodes to survive a dead node. When all nodes are up again, run: \
     a3 replication-factor 3";
 
-/// The operation that failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::http) enum FailedOperation {
     Read,

@@ -170,7 +170,7 @@ impl AccessCheck {
                 self.without_token.increment(1);
                 return Ok(());
             }
-            None => return Err(needs_token(Code::NeedsToken.about().help)),
+            None => return Err(Problem::of(Code::NeedsToken)),
         };
         let holder = holder.insert(TokenHolder(token));
         self.node.access().check(&holder.0).map_err(|why| holder.rejected(why))?;

@@ -64,7 +64,6 @@ impl RequestName {
     }
 }
 
-/// The state of the middleware.
 #[derive(Debug)]
 pub(in crate::http) struct Middleware {
     ids: RequestIds,
@@ -116,22 +115,22 @@ impl Middleware {
     ) -> Result<Option<Share>, Problem> {
         let Some(client) = client? else { return Ok(None) };
         let place = self.requests.take(&client, 1, started + self.wait_max).await;
-        place.map(Some).ok_or_else(|| Problem::new(Code::Overloaded, Code::Overloaded.about().help))
+        place.map(Some).ok_or_else(|| Problem::of(Code::Overloaded))
     }
 
     /// Decides whether a request may continue, by its head.
     fn admit(&self, request: &Request) -> Result<(), Problem> {
         let headers = request.headers();
         if request.uri().path_and_query().is_some_and(|p| p.as_str().len() > URI_BYTES_MAX) {
-            return Err(Problem::new(Code::UriTooLong, Code::UriTooLong.about().help));
+            return Err(Problem::of(Code::UriTooLong));
         }
         let bytes: usize =
             headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum();
         if bytes > HEADERS_BYTES_MAX {
-            return Err(Problem::new(Code::HeadersTooLarge, Code::HeadersTooLarge.about().help));
+            return Err(Problem::of(Code::HeadersTooLarge));
         }
         if request.extensions().get::<MissingTls>().is_some() && !is_health(request.uri().path()) {
-            return Err(Problem::new(Code::NeedsHttps, Code::NeedsHttps.about().help));
+            return Err(Problem::of(Code::NeedsHttps));
         }
         if request.extensions().get::<ConflictingLengths>().is_some() {
             return Err(Problem::new(
@@ -150,7 +149,7 @@ impl Middleware {
             return Err(Problem::new(Code::UnknownHost, detail));
         }
         if !is_allowed(request, &self.origins) {
-            return Err(Problem::new(Code::CrossSite, Code::CrossSite.about().help));
+            return Err(Problem::of(Code::CrossSite));
         }
         Ok(())
     }
@@ -236,7 +235,7 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
     let mut response = match middleware.place_of(admitted.map(|()| client), started).await {
         Ok(_place) => {
             let traces = middleware.traces.as_ref();
-            let recorder = traces.and_then(|all| all.begin(&request, &id, holder.as_ref()));
+            let recorder = traces.and_then(|all| all.begin(&request, &id));
             let response =
                 AssertUnwindSafe(trace::recorded(trace, recorder.clone(), handler(request)))
                     .catch_unwind()
@@ -288,7 +287,7 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
 
 /// The outcome of a write is unknown after a panic.
 fn panicked(method: &Method) -> Response {
-    let problem = Problem::new(Code::Internal, Code::Internal.about().help);
+    let problem = Problem::of(Code::Internal);
     if is_safe(method) { problem } else { problem.with_outcome(Outcome::Unknown) }.into_response()
 }
 

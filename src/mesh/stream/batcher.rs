@@ -2,7 +2,7 @@
 //!
 //! Batches form by themselves: everything that was queued while the last message was sent travels
 //! in the next one. No item waits for a batch to fill, and a single item travels alone. The batcher
-//! is synchronous and does no I/O, so simulations run the same code.
+//! is synchronous and does no I/O.
 
 use std::collections::VecDeque;
 use std::collections::vec_deque::Drain;
@@ -11,7 +11,7 @@ use a3_types::limits::MESH_MESSAGE_BYTES_MAX;
 
 /// A first-in, first-out queue of items with their sizes in bytes.
 #[derive(Debug)]
-pub struct Batcher<T> {
+pub(super) struct Batcher<T> {
     queue: VecDeque<(usize, T)>,
     bytes: usize,
 }
@@ -24,23 +24,23 @@ impl<T> Default for Batcher<T> {
 
 impl<T> Batcher<T> {
     /// Queues an item that adds up to `bytes` to a message.
-    pub fn push(&mut self, bytes: usize, item: T) {
+    pub(super) fn push(&mut self, bytes: usize, item: T) {
         self.bytes += bytes;
         self.queue.push_back((bytes, item));
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.queue.is_empty()
     }
 
     /// Returns the size of all queued items.
-    pub fn bytes(&self) -> usize {
+    pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Takes the next message: as many items as fit into [`MESH_MESSAGE_BYTES_MAX`], or a single
     /// larger one. Empty if nothing is queued.
-    pub fn message(&mut self) -> Drain<'_, (usize, T)> {
+    pub(super) fn message(&mut self) -> Drain<'_, (usize, T)> {
         let (mut items, mut bytes) = (0, 0);
         for (size, _) in &self.queue {
             if items > 0 && bytes + size > MESH_MESSAGE_BYTES_MAX {
@@ -54,7 +54,7 @@ impl<T> Batcher<T> {
     }
 
     /// Removes and returns the picked items. The others keep their order.
-    pub fn remove(&mut self, mut picked: impl FnMut(&T) -> bool) -> Vec<(usize, T)> {
+    pub(super) fn remove(&mut self, mut picked: impl FnMut(&T) -> bool) -> Vec<(usize, T)> {
         if !self.queue.iter().any(|(_, item)| picked(item)) {
             return Vec::new();
         }

@@ -27,7 +27,7 @@ use crate::mesh::wire::{proto, status};
 
 /// Maintains a link to the peer until the node is dropped.
 pub(in crate::mesh) async fn maintain(peer: Arc<Peer>, shared: Arc<MeshContext>) {
-    shared.wait_until_bound().await;
+    shared.handler.wait().await;
     let mut failures = 0u32;
     // The handler is gone once the node has been dropped.
     while shared.handler().is_some() {
@@ -230,10 +230,9 @@ fn link_error(status: &Status) -> PeerError {
     }
 }
 
-pub(in crate::mesh) const LANE: &str = "a3-lane";
-
 /// The metadata of a stream: the name of its link, and its lane.
 pub(in crate::mesh) const LINK: &str = "a3-link";
+pub(in crate::mesh) const LANE: &str = "a3-lane";
 
 pub(in crate::mesh) fn lane_name(lane: Lane) -> &'static str {
     match lane {

@@ -40,7 +40,6 @@ pub(super) struct Attempt {
     pub(super) target: PeerAddress,
 }
 
-/// The state of the connection to a peer.
 #[derive(Clone, Debug, PartialEq)]
 enum ConnectionState {
     /// The first attempt to reach the current address is not over. Requests queue.

@@ -26,17 +26,17 @@ const BYTES_PER_SECOND_MIN: usize = 64 * 1024;
 
 /// One of the two streams of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lane {
+pub(in crate::mesh) enum Lane {
     Small,
     /// For values over [`SMALL_VALUE_BYTES_MAX`], so that they do not delay small messages.
     Large,
 }
 
 impl Lane {
-    pub const BOTH: [Lane; 2] = [Lane::Small, Lane::Large];
+    pub(in crate::mesh) const BOTH: [Lane; 2] = [Lane::Small, Lane::Large];
 
     /// Returns the lane for records with this much content.
-    pub fn of(content_bytes: usize) -> Self {
+    pub(in crate::mesh) fn of(content_bytes: usize) -> Self {
         if content_bytes > SMALL_VALUE_BYTES_MAX { Lane::Large } else { Lane::Small }
     }
 
@@ -54,7 +54,7 @@ impl Lane {
 
 /// A request that waits for its reply.
 #[derive(Debug)]
-pub struct PendingRequest {
+pub(in crate::mesh) struct PendingRequest {
     pub reply_to: ReplyTo,
     pub queued_at: Instant,
     deadline: Instant,
@@ -64,7 +64,7 @@ pub struct PendingRequest {
 
 /// Requests whose deadline has passed.
 #[derive(Debug, Default)]
-pub struct OverdueRequests {
+pub(in crate::mesh) struct OverdueRequests {
     /// These may have been executed.
     pub sent: Vec<ReplyTo>,
     /// These were never sent.
@@ -73,7 +73,7 @@ pub struct OverdueRequests {
 
 /// All pending requests to one peer.
 #[derive(Debug)]
-pub struct PendingRequests {
+pub(in crate::mesh) struct PendingRequests {
     queues: [Batcher<(ReplicaCall, PendingRequest)>; 2],
     /// Queued and sent bytes, by lane.
     bytes: [usize; 2],
@@ -85,7 +85,7 @@ pub struct PendingRequests {
 impl PendingRequests {
     /// `bytes_max` is the limit of each lane. `request_timeout` applies to calls without a
     /// deadline.
-    pub fn new(bytes_max: usize, request_timeout: Duration) -> Self {
+    pub(in crate::mesh) fn new(bytes_max: usize, request_timeout: Duration) -> Self {
         Self {
             queues: Default::default(),
             bytes: [0; 2],
@@ -99,7 +99,7 @@ impl PendingRequests {
     ///
     /// # Errors
     /// Returns `reply_to` if the lane is full. Nothing was queued.
-    pub fn push(
+    pub(in crate::mesh) fn push(
         &mut self,
         call: ReplicaCall,
         reply_to: ReplyTo,
@@ -128,13 +128,13 @@ impl PendingRequests {
     }
 
     /// Whether the lane has a message to send.
-    pub fn has_queued(&self, lane: Lane) -> bool {
+    pub(in crate::mesh) fn has_queued(&self, lane: Lane) -> bool {
         !self.queues[lane.index()].is_empty()
     }
 
     /// Takes the next message of a lane. `make` converts each request from its id and call. Empty
     /// if nothing is queued. The requests count as sent from then on.
-    pub fn message<T>(
+    pub(in crate::mesh) fn message<T>(
         &mut self,
         lane: Lane,
         mut make: impl FnMut(u64, ReplicaCall) -> T,
@@ -148,14 +148,14 @@ impl PendingRequests {
     }
 
     /// Returns the request of a reply, or `None` if it is not pending any more.
-    pub fn answered(&mut self, id: u64) -> Option<PendingRequest> {
+    pub(in crate::mesh) fn answered(&mut self, id: u64) -> Option<PendingRequest> {
         let request = self.sent.remove(id)?;
         self.bytes[request.lane.index()] -= request.bytes;
         Some(request)
     }
 
     /// Removes and returns all requests whose deadline has passed.
-    pub fn overdue(&mut self, now: Instant) -> OverdueRequests {
+    pub(in crate::mesh) fn overdue(&mut self, now: Instant) -> OverdueRequests {
         let mut overdue = OverdueRequests::default();
         for lane in Lane::BOTH {
             for (_, (_, request)) in self.queues[lane.index()].remove(|(_, w)| w.deadline <= now) {
@@ -171,7 +171,7 @@ impl PendingRequests {
     }
 
     /// Removes and returns all sent requests, because the link is lost.
-    pub fn take_sent(&mut self) -> Vec<ReplyTo> {
+    pub(in crate::mesh) fn take_sent(&mut self) -> Vec<ReplyTo> {
         let mut out = Vec::new();
         for request in self.sent.take(|_| true) {
             self.bytes[request.lane.index()] -= request.bytes;
@@ -181,7 +181,7 @@ impl PendingRequests {
     }
 
     /// Removes and returns all queued requests, because there is no link.
-    pub fn take_queued(&mut self) -> Vec<ReplyTo> {
+    pub(in crate::mesh) fn take_queued(&mut self) -> Vec<ReplyTo> {
         let mut out = Vec::new();
         for lane in Lane::BOTH {
             for (_, (_, request)) in self.queues[lane.index()].remove(|_| true) {

@@ -38,7 +38,6 @@ pub(in crate::mesh) struct ServedStream {
     pub(in crate::mesh) state: StreamState,
 }
 
-/// The state of a stream.
 #[derive(Default)]
 pub(in crate::mesh) struct StreamState {
     /// The calling instance. `None` until a message is admitted.

@@ -13,7 +13,6 @@ use super::peer::IdleYield;
 use super::pending::Lane;
 use crate::mesh::message_size::{self, MessageSize};
 
-/// The replies of one link that wait for their streams.
 #[derive(Debug)]
 pub(super) struct ReplyQueues {
     state: Mutex<ReplyQueuesState>,

@@ -60,7 +60,7 @@ struct StatusReport {
 }
 
 impl StatusReport {
-    /// Returns a line for each member for which `tell` returns a text.
+    /// Returns a line for each member for which `text` returns a text.
     fn of_each(&self, text: impl Fn(&NodeReport) -> Option<String>) -> Vec<String> {
         let members = self.cluster.members.iter().zip(&self.facts);
         members

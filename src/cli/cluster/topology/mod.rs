@@ -14,11 +14,10 @@ use std::time::Duration;
 
 use a3_types::limits::{REPLICATION_FACTOR_MAX, WEIGHT_MAX};
 use clap::Args;
-use serde_json::Value;
 
 use crate::cli::CliError;
 use crate::cli::arguments::{NodeArg, duration, wait_for};
-use crate::cli::client::{Client, Host, HostArgs, block_on};
+use crate::cli::client::{Client, HostArgs, block_on};
 use crate::cli::output::{self, Output, confirmed, read};
 use crate::rest::topology::PlanBody;
 pub(in crate::cli) use change::{Change, summary};
@@ -127,7 +126,7 @@ impl StartChangeArgs {
     fn run(self, wanted: &RequestedChange) -> Result<(), CliError> {
         block_on(async {
             let (client, host) = (Client::new(), &self.asked.host);
-            let planned = planned(&client, host, wanted).await?;
+            let planned = wanted.plan(&client, host).await?;
             if !self.output.is_json() {
                 // The plan goes to stderr, because only the started change is the result.
                 output::note(&format!("{}\n", plan::render(&read(&planned)?)));
@@ -145,15 +144,6 @@ impl StartChangeArgs {
             change::show(&result, self.output)
         })
     }
-}
-
-/// Fetches the plan of a change.
-async fn planned(
-    client: &Client,
-    host: &Host,
-    wanted: &RequestedChange,
-) -> Result<Value, CliError> {
-    wanted.plan(client, host).await?.json()
 }
 
 /// Asks the user to confirm. Without a terminal, starting the command counts as confirmation.

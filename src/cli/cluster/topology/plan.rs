@@ -5,7 +5,6 @@ use a3_types::text::counted;
 use a3_types::units::about_bytes;
 use clap::{Args, Subcommand};
 
-use super::planned;
 use super::request::RequestedChange;
 use crate::cli::CliError;
 use crate::cli::arguments::NodeArg;
@@ -84,11 +83,10 @@ impl Plan {
             PlanCommand::Zone { node, zone, .. } => RequestedChange::Zone { node, zone },
             PlanCommand::Rf { copies } => RequestedChange::ReplicationFactor { rf: copies },
         };
-        self.output.show(&block_on(planned(&Client::new(), &self.asked.host, &wanted))?, render)
+        self.output.show(&block_on(wanted.plan(&Client::new(), &self.asked.host))?, render)
     }
 }
 
-/// Formats a plan for people.
 pub(super) fn render(plan: &PlanBody) -> String {
     let PlanBody {
         text, epoch, rf_before, rf, slots, copies, copies_ideal, bytes_estimate, ..

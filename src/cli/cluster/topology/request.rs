@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::cli::CliError;
 use crate::cli::arguments::NodeArg;
-use crate::cli::client::{Client, Host, RestResponse};
+use crate::cli::client::{Client, Host};
 use crate::rest::NodeName;
 use crate::rest::cluster::{ClusterBody, MemberBody};
 use crate::rest::topology::ChangeBody;
@@ -64,12 +64,8 @@ impl RequestedChange {
         })
     }
 
-    pub(super) async fn plan(
-        &self,
-        client: &Client,
-        host: &Host,
-    ) -> Result<RestResponse, CliError> {
-        client.send_json(Method::POST, host, "/cluster/plan", Some(self.plan_body())).await
+    pub(super) async fn plan(&self, client: &Client, host: &Host) -> Result<Value, CliError> {
+        client.send_json(Method::POST, host, "/cluster/plan", Some(self.plan_body())).await?.json()
     }
 
     /// Starts the change and returns its state.

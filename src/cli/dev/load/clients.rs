@@ -25,7 +25,6 @@ use crate::rest::states::WriteOutcome;
 /// the figures.
 const GRACE: Duration = Duration::from_millis(300);
 
-/// The pace of the clients.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::cli::dev) struct LoadPace {
     /// The time between two additions of a client.

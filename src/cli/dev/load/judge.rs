@@ -17,7 +17,6 @@ use crate::cli::dev_control::load_report::{
     CounterReport, CountingOperation, CountingOperationKind, CountingWay, PerSecond,
 };
 
-/// A read that has begun.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BegunRead {
     node: u16,

@@ -8,6 +8,7 @@ use std::sync::LazyLock;
 
 use serde::Serialize;
 
+use crate::cli::CliError;
 pub(in crate::cli) use parser::parse;
 
 /// The pages of the built-in lessons, in their order.
@@ -30,6 +31,16 @@ pub(in crate::cli) fn built_in() -> &'static [Lesson] {
     static LESSONS: LazyLock<Vec<Lesson>> =
         LazyLock::new(|| PAGES.into_iter().flat_map(parse).collect());
     &LESSONS
+}
+
+/// Returns a step of a built-in lesson. Lessons count from 1, and steps from 0.
+pub(in crate::cli) fn built_in_step(
+    lesson: usize,
+    step: usize,
+) -> Result<&'static LessonStep, CliError> {
+    let found = built_in().iter().find(|found| found.number == Some(lesson));
+    let missing = || CliError::NotFound(format!("there is no step {step} in lesson {lesson}"));
+    found.and_then(|found| found.steps.get(step)).ok_or_else(missing)
 }
 
 /// A lesson. Its texts are paragraphs with the marks of [`crate::cli::reference::markup`].

@@ -33,7 +33,6 @@ const OPTIONAL: [&str; 4] = ["content_type", "expires_at_ms", "ttl", "deleted"];
 /// Initial size of the buffer for a row's cells, in bytes.
 const ROW_BYTES: usize = 4096;
 
-/// The rows of a body.
 pub(super) struct CsvRows {
     reader: Reader,
     input: Bytes,
@@ -46,7 +45,6 @@ pub(super) struct CsvRows {
     row: CsvRow,
     /// The line ends that were read, including those in cells.
     line_ends: u64,
-    /// The last byte that was read.
     last_byte: Option<u8>,
     /// The position of the reader.
     quotes: Quotes,

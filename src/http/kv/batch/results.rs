@@ -61,9 +61,7 @@ impl<'a> ResultBody<'a> {
                 Problem::new(Code::Internal, "the operation has the result of a get"),
                 None,
             ),
-            (Err(NotExecuted::Full), _) => {
-                Self::refused(Problem::new(Code::BatchFull, Code::BatchFull.about().help), None)
-            }
+            (Err(NotExecuted::Full), _) => Self::refused(Problem::of(Code::BatchFull), None),
             (Err(NotExecuted::Late), verb) => {
                 let problem = Problem::new(
                     Code::TimedOut,

@@ -42,7 +42,6 @@ pub(super) const LINGER_BYTES_MAX: usize = 4 * 1024 * 1024;
 const HEAD_BYTES_MAX: usize = URI_BYTES_MAX + HEADERS_BYTES_MAX;
 const HEAD_BYTES_KEPT: usize = 1024;
 
-/// The timeouts of a connection.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ConnectionDeadlines {
     pub(super) header: Duration,
@@ -141,7 +140,6 @@ impl Drop for UnderWay {
     }
 }
 
-/// The input that the stream waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ExpectedInput {
     /// The first head, or the rest of one.
