@@ -1,5 +1,5 @@
-//! The drivers: async code that sends requests and waits for replies. The folds in `protocol`
-//! decide.
+//! The drivers: async code that sends requests and waits for replies. The folds in
+//! [`a3_protocol`] decide.
 //!
 //! [`Node`] connects the drivers. Clients use it through `service` and the views of `report`. Peers
 //! use it through [`PeerHandler`].
@@ -8,7 +8,7 @@
 //! [`parts`] and [`shared`] have what all drivers use.
 //!
 //! Invariants, so that a simulation can be replayed from its seed:
-//! - A node starts its tasks through [`Spawn`], and they end with the node.
+//! - A node starts its tasks through [`Spawn`](a3_ports::Spawn), and they end with the node.
 //! - This layer never iterates over a hash map, never blocks a thread and reads time only from its
 //!   ports and tokio.
 
@@ -263,7 +263,6 @@ impl Node {
             .is_some_and(|ring| ring.topology().cluster_id == topology.cluster_id)
     }
 
-    /// Returns the list of access tokens.
     pub fn access(&self) -> &AccessTokens {
         &self.access
     }

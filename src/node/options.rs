@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use a3_types::Features;
 
-/// The options of a node.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Mesh addresses (`host:port`) of any members. Without seeds the node bootstraps a cluster

@@ -43,6 +43,7 @@ const REWRITE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// How often a backup tries to complete a checkpoint. Each attempt may wait for readers.
 const SNAPSHOT_ATTEMPTS: usize = 50;
 
+#[derive(Default)]
 struct CheckpointSignal {
     due: bool,
     wrote: bool,
@@ -68,16 +69,8 @@ pub(crate) struct Checkpointer {
 
 impl Checkpointer {
     pub(crate) fn new(status: Arc<StoreStatus>, counters: Arc<Counters>, disk: Disk) -> Self {
-        let signal = CheckpointSignal {
-            due: false,
-            wrote: false,
-            left_bytes: 0,
-            restarts: 0,
-            pinned: false,
-            closing: false,
-        };
         let checkpointer = Self {
-            signal: Mutex::new(signal),
+            signal: Mutex::default(),
             wake: Condvar::new(),
             restarted: Condvar::new(),
             status,

@@ -21,11 +21,11 @@
 //!   rejects values, and keeps a reserve for all else (`room`).
 //! - Only one process uses the directory.
 //! - A database that is damaged outside of its rows is set aside if other members have its records.
-//!   The directory then belongs to a new instance (`data_dir`, `page_check`).
+//!   The directory then belongs to a new instance (`startup`).
 //!
 //! Caveats:
 //! - The pages have no checksums. Damage outside of rows shows as `SQLITE_CORRUPT`, as rows out of
-//!   order, or as an unreadable row (`slot_walk`). Copies on other nodes repair it.
+//!   order, or as an unreadable row (`tables::slot_walk`). Copies on other nodes repair it.
 //! - SQLite reads mapped pages without a system call. If the disk fails under such a page, a signal
 //!   kills the process, and the read returns no error.
 

@@ -36,7 +36,6 @@ pub(crate) struct ReadPool {
     queue: Mutex<Option<mpsc::UnboundedSender<PooledRead>>>,
 }
 
-/// The state of the pool's thread.
 pub(crate) struct PoolThread {
     pool: Pool,
     queue: mpsc::UnboundedReceiver<PooledRead>,

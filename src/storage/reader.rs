@@ -6,7 +6,7 @@
 //! - A snapshot lasts for one batch, and batches are limited. So a snapshot does not delay
 //!   checkpoints for long.
 //! - A row with a wrong checksum is never served. A key is not reported as absent if a damaged row
-//!   beside its place may be its own (see `slot_walk`). Both reads are rejected as damaged.
+//!   beside its place may be its own (`tables::slot_walk`). Both reads are rejected as damaged.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -40,7 +40,6 @@ const VALUE_BYTES_HELD_MAX: usize = 192 * 1024 * 1024;
 /// crowd of them would keep all other reads waiting.
 const DRAIN_TIME: Duration = Duration::from_millis(100);
 
-/// A read of one key.
 pub(crate) struct PointRead {
     pub(crate) slot: Slot,
     pub(crate) key: Key,
@@ -140,7 +139,6 @@ impl ReadQueue {
     }
 }
 
-/// The state of a reader thread.
 pub(crate) struct ReaderThread {
     pub(crate) conn: Connection,
     pub(crate) queue: Arc<ReadQueue>,
@@ -150,7 +148,6 @@ pub(crate) struct ReaderThread {
     pub(crate) identity: Arc<Mutex<Identity>>,
 }
 
-/// The connection, the metrics and the seed that a read uses.
 pub(crate) struct ReadSource<'a> {
     pub(crate) conn: &'a Connection,
     pub(crate) metrics: &'a Metrics,

@@ -242,7 +242,6 @@ impl MutationReplyTo {
     }
 }
 
-/// The state of the writer thread.
 pub(crate) struct WriterThread {
     pub(crate) engine: Engine,
     pub(crate) queue: Arc<WriteQueue>,

@@ -70,7 +70,6 @@ struct AccessState {
     complete_for: Option<ClusterId>,
 }
 
-/// The list of access tokens at this node.
 pub struct AccessTokens {
     parts: NodeParts,
     state: Mutex<AccessState>,
@@ -224,7 +223,6 @@ impl AccessTokens {
         }
     }
 
-    /// Saves all entries that have changed.
     async fn save(&self) -> Result<(), StoreError> {
         let _saving = self.saving.lock().await;
         let changes: Vec<_> = {

@@ -154,7 +154,6 @@ impl NodeClock {
         self.wall.wall_ms()
     }
 
-    /// Returns `CLOCK_SKEW_MAX` in milliseconds.
     pub fn skew_max_ms(&self) -> u64 {
         self.skew_max_ms
     }

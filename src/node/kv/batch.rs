@@ -25,7 +25,6 @@ pub const KEYS_AT_ONCE: usize = 64;
 /// at most this and [`KEYS_AT_ONCE`] more values in memory.
 const VALUE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// One operation of a batch.
 #[derive(Clone, Debug)]
 pub enum BatchOperation {
     Get(Get),
@@ -123,7 +122,6 @@ fn by_key(operations: Vec<BatchOperation>) -> Vec<Vec<(usize, BatchOperation)>> 
     groups
 }
 
-/// Returns the bytes of the value that a read has found.
 pub fn value_bytes(found: &ReadResult) -> usize {
     match found.record.as_ref().map(|record| &record.content) {
         Some(Content::Value { bytes, .. }) => bytes.len(),

@@ -15,7 +15,6 @@ use tokio::sync::Notify;
 /// Number of requests that may wait; further ones are rejected.
 const WAITING_MAX: usize = 4096;
 
-/// The queue of requests that wait for a newer topology.
 #[derive(Debug, Default)]
 pub(super) struct EpochWait {
     waiting: Mutex<Vec<(NodeNum, Delivery)>>,

@@ -19,7 +19,6 @@ pub struct Get {
     pub every_copy: bool,
 }
 
-/// The result of a read.
 #[derive(Clone, Debug)]
 pub struct ReadResult {
     /// The newest record among the counted replies. It may be a tombstone, also the expiry
@@ -105,13 +104,10 @@ impl Outcome {
     }
 }
 
-/// Why an operation failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FailureKind {
-    /// Too few replicas are reachable.
     #[error("not enough replicas can be reached")]
     Unavailable,
-    /// Too few replicas replied before the deadline.
     #[error("not enough replicas answered in time")]
     TimedOut,
     /// This node's clock is wrong, so the node coordinates no writes.
@@ -121,7 +117,6 @@ pub enum FailureKind {
     /// could not reserve timestamps on disk.
     #[error("the node is not ready")]
     NotReady,
-    /// The disks of replicas are full.
     #[error("the replicas' disks are full")]
     DiskFull,
     /// The condition of a conditional write is false; [`Failure::failed_condition`] has the state
@@ -134,7 +129,6 @@ pub enum FailureKind {
         "other conditional writes of this key kept winning until the timeout; read the key and try again"
     )]
     Conflict,
-    /// Another request already used the `Idempotency-Key`.
     #[error("the Idempotency-Key was used for another request on this key")]
     KeyReused,
     /// The counter of conditional writes since the last plain write has reached its limit.

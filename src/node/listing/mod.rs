@@ -6,7 +6,7 @@
 //! Invariants:
 //! - A page has only keys that the fold has settled. At the deadline the settled keys are the page,
 //!   even if it is short.
-//! - At most [`PAGES_AT_ONCE`] pages are built at a time; further requests wait.
+//! - At most `PAGES_AT_ONCE` pages are built at a time; further requests wait.
 
 mod metrics;
 mod serve;
@@ -50,7 +50,6 @@ pub struct ListingFailure {
     pub failed: Vec<(NodeNum, String)>,
 }
 
-/// The driver of listings, with the parts of the node that it uses.
 #[derive(Debug)]
 pub struct Lister {
     parts: NodeParts,
@@ -63,7 +62,6 @@ pub struct Lister {
 /// The number of a scan, the node that was asked, and its reply.
 type ScanAnswer = (usize, NodeNum, Result<PeerReply, PeerError>);
 
-/// The open scans of a page.
 #[derive(Default)]
 struct ScansInFlight {
     scans: FuturesUnordered<BoxFuture<'static, ScanAnswer>>,

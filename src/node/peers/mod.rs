@@ -1,4 +1,4 @@
-//! This node's knowledge of the other members.
+//! The other members: gossip, the monitor of their health, and the check for former members.
 
 pub mod gossip;
 pub mod monitor;

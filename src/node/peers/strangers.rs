@@ -1,4 +1,4 @@
-//! Keeps records from instances that are no members, such as one that has left or was replaced.
+//! Rejects reads and writes of *strangers*: instances that the topology does not list.
 //!
 //! The check is for requests of the current epoch, and for those without one. A request of another
 //! epoch gets the reply that its driver has for that case. From this reply, a former member learns

@@ -1,4 +1,4 @@
-//! Background repair: handoff, anti-entropy and the purge of tombstones.
+//! Background work: handoff, anti-entropy, expiry, the purge, and the check for disk rollbacks.
 
 pub mod anti_entropy;
 pub(crate) mod expiry;

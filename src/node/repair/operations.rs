@@ -1,6 +1,6 @@
 //! Long-running operations, which people start, follow and abort.
 //!
-//! The last [`REMEMBERED_MAX`] of them are kept, in memory only.
+//! The last `REMEMBERED_MAX` of them are kept, in memory only.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -43,7 +43,6 @@ impl OperationProgress {
         self.compared.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns the number of peers that were compared.
     pub(crate) fn compared(&self) -> u64 {
         self.compared.load(Ordering::Relaxed)
     }
@@ -56,7 +55,6 @@ impl OperationProgress {
         (compared > 0).then(|| total * peers.max(compared) / compared)
     }
 
-    /// Adds settled leaves.
     pub(crate) fn settled(&self, leaves: u64) {
         self.done.fetch_add(leaves, Ordering::Relaxed);
     }
@@ -210,7 +208,6 @@ impl Operations {
     }
 }
 
-/// The state of a long-running operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OperationState {
     Running,

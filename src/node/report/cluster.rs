@@ -13,7 +13,6 @@ use crate::report::{
     Check, ClusterHealth, ClusterView, HealthView, HintsView, MemberView, PlacementView, Readiness,
     RingView,
 };
-use crate::shared::directory::Liveness;
 use crate::shared::event_log::{Event, EventKind};
 
 /// The name of the check that the wall clock is right.
@@ -65,7 +64,7 @@ impl Node {
         MemberView {
             node,
             instance: member.instance,
-            liveness: self.liveness(node),
+            liveness: self.parts.health.liveness(node),
             reachable: self.parts.health.is_reachable(node),
             round_trip_ms: self.parts.health.round_trip(node).ms(),
             sicknesses: self.parts.health.picture().sicknesses(node).collect(),
@@ -81,10 +80,6 @@ impl Node {
             info: info.as_deref().cloned(),
             hints_owed: elsewhere + here,
         }
-    }
-
-    fn liveness(&self, node: NodeNum) -> Liveness {
-        if node == self.identity.node { Liveness::Alive } else { self.parts.health.liveness(node) }
     }
 
     /// Returns whether the cluster can serve requests, judged by the members that this node can
@@ -176,7 +171,6 @@ impl Node {
         })
     }
 
-    /// Returns the hints on this node.
     pub fn hints(&self) -> HintsView {
         HintsView { asked: self.identity.node, targets: self.parts.store.hint_totals() }
     }
@@ -206,7 +200,6 @@ impl Node {
         self.parts.clock.timestamp_at(second)
     }
 
-    /// Returns the state of this node.
     pub fn state(&self) -> NodeState {
         self.self_report.state()
     }

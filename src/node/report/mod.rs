@@ -130,7 +130,6 @@ impl RingView {
     }
 }
 
-/// The settings of a repair.
 #[derive(Clone, Debug, Default)]
 pub struct RepairRequest {
     /// Only count the differences.
@@ -139,7 +138,6 @@ pub struct RepairRequest {
     pub chunks: Vec<u8>,
 }
 
-/// The tombstones of the cluster.
 #[derive(Clone, Debug)]
 pub struct TombstonesView {
     pub asked: NodeNum,

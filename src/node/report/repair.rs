@@ -129,7 +129,6 @@ impl Node {
     }
 }
 
-/// Returns the result as text for people.
 fn outcome_text(state: &OperationState) -> &str {
     match state {
         OperationState::Running => "running",

@@ -75,17 +75,12 @@ impl SelfReport {
         second.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             second.tick().await;
-            self.update_rates();
+            let requests = self.coordinator.requests();
+            let before = self.requests_before.swap(requests, Ordering::Relaxed);
+            self.requests_per_second.store(requests - before, Ordering::Relaxed);
+            let mut latency = self.latency.lock();
+            latency.p99_us = latency.window.update(self.coordinator.took());
         }
-    }
-
-    /// Updates the request rate and the latency.
-    fn update_rates(&self) {
-        let requests = self.coordinator.requests();
-        let before = self.requests_before.swap(requests, Ordering::Relaxed);
-        self.requests_per_second.store(requests - before, Ordering::Relaxed);
-        let mut latency = self.latency.lock();
-        latency.p99_us = latency.window.update(self.coordinator.took());
     }
 
     /// Returns the info for peers, with that version.

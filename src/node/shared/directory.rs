@@ -10,7 +10,6 @@ use a3_ports::{InfoVersion, NodeInfo};
 use a3_types::{InstanceId, NodeNum};
 use parking_lot::RwLock;
 
-/// The directory's entry for one member.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MemberEntry {
     pub instance: InstanceId,
@@ -46,7 +45,7 @@ impl MemberDirectory {
         self.0.read().get(&node).map_or(Liveness::Down, |e| e.liveness)
     }
 
-    /// Returns how many members other than `but` have that liveness.
+    /// Returns how many members other than `except` have that liveness.
     pub fn count(&self, except: NodeNum, liveness: Liveness) -> usize {
         self.0.read().iter().filter(|(node, e)| **node != except && e.liveness == liveness).count()
     }

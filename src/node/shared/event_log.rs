@@ -2,10 +2,10 @@
 //! are for people only; no decision depends on them.
 //!
 //! Invariants:
-//! - The log keeps the last [`EVENTS_MAX`] events, each with at most [`TEXT_BYTES_MAX`] bytes of
+//! - The log keeps the last [`EVENTS_MAX`] events, each with at most `TEXT_BYTES_MAX` bytes of
 //!   text. A restart clears it.
 //! - Events are numbered from 1 without gaps, so a reader can resume after any of them.
-//! - An event that repeats the node's last one of its kind within [`REPEAT_AFTER_MS`] is not added.
+//! - An event that repeats the node's last one of its kind within `REPEAT_AFTER_MS` is not added.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -70,10 +70,7 @@ impl EventLog {
 /// Cuts the text to [`TEXT_BYTES_MAX`] bytes, between characters.
 fn cut(mut text: String) -> String {
     if text.len() > TEXT_BYTES_MAX {
-        let ends = text.char_indices().map(|(at, _)| at);
-        text.truncate(
-            ends.take_while(|at| *at <= TEXT_BYTES_MAX - '…'.len_utf8()).last().unwrap_or(0),
-        );
+        text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX - '…'.len_utf8()));
         text.push('…');
     }
     text

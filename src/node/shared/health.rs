@@ -9,14 +9,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use a3_ports::Peers;
-use a3_protocol::peers::health::PeerHealth;
+use a3_protocol::peers::health::{PeerHealth, Reachability};
 use parking_lot::{Mutex, RwLock};
 use tokio::time::{Instant, sleep};
 
 use crate::shared::directory::Liveness;
 use crate::shared::event_log::{EventKind, EventLog};
 use crate::shared::latest::{Follower, Latest};
-pub use a3_protocol::peers::health::Reachability;
 use a3_protocol::peers::picture::HealthPicture;
 use a3_protocol::peers::round_trip::RoundTrip;
 use a3_types::{NodeNum, Sickness};

@@ -1,8 +1,8 @@
 //! The slots that this replica must not serve, because it has missed a purge floor
 //! ([`missed_floors`](a3_protocol::repair::missed_floors)).
 //!
-//! `rollback` collects the floors of the other members, and `topology::transfer` fetches the slots.
-//! The list is in memory only. After a restart, the same floors show the same slots again.
+//! `repair::rollback` collects the floors of the other members, and `topology::transfer` fetches
+//! the slots. The list is in memory only. After a restart, the same floors show the same slots.
 
 use a3_ports::Store;
 use a3_protocol::repair::missed_floors::{Missed, ReportedFloors};

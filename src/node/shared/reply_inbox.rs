@@ -18,7 +18,6 @@ use smallvec::SmallVec;
 
 use crate::trace::{self, RoundRecorder};
 
-/// The reply inbox of one operation.
 #[derive(Default)]
 pub struct ReplyInbox {
     state: Mutex<InboxState>,

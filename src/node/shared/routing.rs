@@ -21,7 +21,6 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::shared::latest::{Follower, Latest};
 
-/// The newest topology that this node has.
 #[derive(Debug)]
 struct NewestTopology {
     ring: Arc<Ring>,
@@ -30,28 +29,16 @@ struct NewestTopology {
 }
 
 /// The current ring. Its epoch only increases.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Routing {
     newest: RwLock<Option<NewestTopology>>,
-    /// Whether this node still has to transfer its slots: see `transfer`.
+    /// Whether this node still has to transfer its slots: see `topology::transfer`.
     rebuilding: AtomicBool,
     epoch: Latest<Epoch>,
     /// Held while a topology is adopted, so that the adoption drops no rows written under it.
     adopting: tokio::sync::Mutex<()>,
     /// Held from reading the current topology until the addresses of its members are set.
     introducing: Mutex<()>,
-}
-
-impl Default for Routing {
-    fn default() -> Self {
-        Self {
-            newest: RwLock::new(None),
-            rebuilding: AtomicBool::new(false),
-            epoch: Latest::default(),
-            adopting: tokio::sync::Mutex::default(),
-            introducing: Mutex::default(),
-        }
-    }
 }
 
 impl Routing {

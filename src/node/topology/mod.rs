@@ -1,4 +1,4 @@
-//! The current topology, and everything that changes it.
+//! The drivers that create and change the topology. `shared::routing` has the current one.
 
 pub mod bootstrap;
 pub mod change;

@@ -12,7 +12,6 @@ use a3_types::{NodeNum, TraceStep, TraceStepKind};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The recorded steps of a request.
 #[derive(Clone, Debug, Default)]
 pub struct RecordedSteps {
     pub steps: Vec<TraceStep>,

@@ -90,7 +90,6 @@ pub struct Watches {
     gone: Counter,
 }
 
-/// An active watch.
 pub struct ActiveWatch {
     watches: Arc<Watches>,
     watched: WatchFilter,

@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! - The copy's name is deleted before its first byte is sent, so nothing remains if this process
-//!   or the client dies. The next start deletes a copy that a crash left (`data_dir`).
+//!   or the client dies. The next start deletes a copy that a crash left (`startup::data_dir`).
 //! - A backup is aborted if its client is gone, or if the store closes.
 //! - A copy never takes the last room for values.
 //! - Only one backup runs at a time, until its last chunk was read.
@@ -59,7 +59,6 @@ const CHUNKS_MAX: usize = 8;
 /// How often a backup looks whether its client has taken a chunk, or the store closes.
 const SEND_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The backups of one store.
 #[derive(Default)]
 pub(crate) struct Backups {
     busy: AtomicBool,

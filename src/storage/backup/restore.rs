@@ -8,8 +8,8 @@
 //! - the topology: the other members know it, and decide whether this instance may
 //!   replace the old one
 //! - votes, proposals, registers, floors and seals: no promise of a replaced instance counts, and
-//!   the sources of the rebuild have what it helped to decide (docs/decisions/0007). A value
-//!   accepted long ago could bring back a key that was purged since.
+//!   the sources of the rebuild have what it helped to decide. A value accepted long ago could
+//!   bring back a key that was purged since.
 //! - hints: they were delivered since, or are lost as with any lost disk. As a fallback, this node
 //!   would return old ones to readers.
 //!
@@ -78,7 +78,6 @@ pub struct RestoreOptions {
     pub now_ms: u64,
 }
 
-/// The result of a restore.
 #[derive(Clone, Debug)]
 pub struct Restored {
     pub about: BackupAbout,
@@ -181,10 +180,9 @@ fn change_owner(dir: &Path) -> Result<(), RestoreError> {
         Ok((meta.uid(), meta.gid()))
     };
     let owner = owner_of(dir)?;
-    let entries =
-        fs::read_dir(dir).map_err(|source| RestoreError::Io { path: dir.to_owned(), source })?;
-    for entry in entries {
-        let entry = entry.map_err(|source| RestoreError::Io { path: dir.to_owned(), source })?;
+    let failed = |source| RestoreError::Io { path: dir.to_owned(), source };
+    for entry in fs::read_dir(dir).map_err(failed)? {
+        let entry = entry.map_err(failed)?;
         let name = entry.file_name();
         let (path, name) = (entry.path(), name.to_string_lossy());
         if !is_ours(&name) && name != "lock" {

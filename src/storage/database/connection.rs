@@ -46,7 +46,6 @@ const BUSY: Duration = Duration::from_secs(5);
 /// How long a checkpoint waits for readers. Writes wait for the checkpoint meanwhile.
 const CHECKPOINT_BUSY: Duration = Duration::from_millis(100);
 
-/// Opens the database for a role.
 pub(crate) fn open(path: &Path, role: Role) -> Result<Connection, MigrationError> {
     let access = match role {
         Role::Writer(_) => OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE,

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use a3_types::{ClusterId, NodeNum};
 
-use super::migrations;
+use super::migrations::{self, MigrationError};
 use crate::database::batch_error::is_unsound;
 
 /// Why a store could not be opened. The directory is unchanged, except possibly
@@ -43,6 +43,13 @@ pub enum OpenError {
 impl OpenError {
     pub(crate) fn damaged(path: &Path, error: &a3_ports::StoreError) -> Self {
         OpenError::Damaged { path: path.to_owned(), reason: error.to_string() }
+    }
+
+    pub(crate) fn migration(path: &Path, error: MigrationError) -> Self {
+        match error {
+            MigrationError::Newer { found } => Self::NewerSchema { path: path.to_owned(), found },
+            MigrationError::Sqlite(error) => Self::sqlite(path, &error),
+        }
     }
 
     pub(crate) fn sqlite(path: &Path, error: &rusqlite::Error) -> Self {

@@ -204,14 +204,7 @@ impl Batch<'_> {
             conn.prepare_cached("DELETE FROM records WHERE slot = ?1 AND key = ?2")?.execute(at)?;
             let mut count = SlotCount::default();
             count.add(weight, -1);
-            let in_slot = u8::try_from(*stored_slot).map_or(slot, Slot);
-            let leaf = Leaf((in_slot.index() * Leaf::IN_SLOT) as u16);
-            self.counter_changes.rows.push(HashTreeChange {
-                leaf,
-                count,
-                sum: HashSum::default(),
-                doubtful: true,
-            });
+            self.mark_uncertain(u8::try_from(*stored_slot).map_or(slot, Slot), count);
             removed += 1;
         }
         Ok(removed)

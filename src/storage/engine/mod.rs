@@ -1,5 +1,5 @@
-//! One write transaction: its effect on each table. The engine applies a batch of mutations in one
-//! transaction. It is synchronous: production runs it in the writer thread, tests call it directly.
+//! The engine applies a batch of mutations in one transaction. It is synchronous: production runs
+//! it in the writer thread, and tests call it directly.
 //!
 //! Invariants:
 //! - A batch is applied whole or not at all. Its outcomes may be reported only after
@@ -32,7 +32,6 @@ use rusqlite::{CachedStatement, Connection, params};
 use super::database::batch_error::{BatchError, is_damage};
 use super::database::connection::{self, Role, SyncMode};
 use super::database::files::lacks_quota;
-use super::database::migrations::MigrationError;
 use super::index::counters::{CounterChanges, Counters, HintCounters};
 use super::index::hashtree::HashTreeChange;
 use super::index::saved_counters;
@@ -69,12 +68,7 @@ impl Engine {
         hint_bytes_max: u64,
     ) -> Result<Self, OpenError> {
         let sqlite = |e: rusqlite::Error| OpenError::sqlite(path, &e);
-        let failed = |e: MigrationError| match e {
-            MigrationError::Newer { found } => {
-                OpenError::NewerSchema { path: path.to_owned(), found }
-            }
-            MigrationError::Sqlite(e) => sqlite(e),
-        };
+        let failed = |e| OpenError::migration(path, e);
         let conn = connection::open(path, Role::Writer(durability)).map_err(failed)?;
         let hints = HintCounters::load(&conn).map_err(sqlite)?;
         let floors = FloorTable::load(&conn).map_err(|e| OpenError::damaged(path, &e))?;
@@ -96,10 +90,6 @@ impl Engine {
     /// Reports all further changes to this log.
     pub(crate) fn set_change_log(&mut self, changes: &Arc<ChangeLog>) {
         self.changes = Arc::clone(changes);
-    }
-
-    pub(crate) fn floors(&self) -> Arc<FloorTable> {
-        self.floors.clone()
     }
 
     /// Applies a batch in order, in one transaction. Returns one outcome per mutation.

@@ -37,7 +37,6 @@ pub enum Mutation {
         accepted: Box<Accepted>,
         next: Ballot,
     },
-    /// Adds results to the table of results.
     Remember {
         slot: Slot,
         results: Vec<StoredResult>,

@@ -1,4 +1,4 @@
-//! Purging on disk: surveys, seals and floors, and dropping tombstones with their registers.
+//! The purge within a transaction: raises seals and floors, and drops tombstones and registers.
 //!
 //! Invariants:
 //! - A key is dropped in one transaction, together with its register, and only by the rules of

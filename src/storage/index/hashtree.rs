@@ -96,7 +96,6 @@ fn leaves_of(slot: Slot) -> impl Iterator<Item = Leaf> {
     (first..first + Leaf::IN_SLOT).map(|leaf| Leaf(leaf as u16))
 }
 
-/// Encodes the leaves of a slot.
 pub(super) fn encode(leaves: &[HashSum]) -> Vec<u8> {
     leaves.iter().flat_map(HashSum::to_bytes).collect()
 }

@@ -1,4 +1,4 @@
-//! Data derived from the records: counters, hash tree, tombstones, expiry times.
+//! The counters and the hash tree, which are derived from the records and kept in memory.
 
 pub(crate) mod counters;
 pub(crate) mod hashtree;

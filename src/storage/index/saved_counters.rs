@@ -22,7 +22,6 @@ use crate::database::connection::{self, SyncMode};
 use crate::tables::singletons;
 use crate::tables::slot_count::SlotCount;
 
-/// One slot of the saved copy.
 struct SavedSlot {
     slot: Slot,
     count: SlotCount,

@@ -1,20 +1,13 @@
 //! Long reads in parts, each with a short snapshot.
 
-use a3_ports::StoreError;
 use rusqlite::Connection;
 
-use crate::metrics::{Metrics, damaged};
+use crate::metrics::Metrics;
 
 /// A scan of many rows, in chunks. Each chunk has a short snapshot of its own.
-pub(crate) trait ChunkedScan: Sized {
+pub(crate) trait ChunkedScan {
     /// Reads the next chunk. Returns `false` after the last one.
     fn read_chunk(&mut self, conn: &Connection, metrics: &Metrics) -> rusqlite::Result<bool>;
-
-    /// Runs the whole scan at once, for an engine without threads.
-    fn whole(mut self, conn: &Connection, metrics: &Metrics) -> Result<Self, StoreError> {
-        while self.read_chunk(conn, metrics).map_err(|error| damaged(metrics, error))? {}
-        Ok(self)
-    }
 }
 
 /// A page ends at this many bytes of keys and contents.

@@ -26,7 +26,6 @@ use data_dir::DataDir;
 /// The log is rewritten in parts of this many bytes.
 const REWRITE_BYTES: usize = 1024 * 1024;
 
-/// The settings of a store.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Created if it is missing. Only one process at a time can use it.

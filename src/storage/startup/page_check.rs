@@ -7,7 +7,7 @@
 //!
 //! Caveats:
 //! - Rows are verified whenever they are read, and not here. A row with a damaged *key* is found
-//!   here only if it is out of order; for the others, see `slot_walk`.
+//!   here only if it is out of order; for the others, see `tables::slot_walk`.
 //! - A log is used up to its first invalid frame, as after a power cut.
 
 use std::fs::File;

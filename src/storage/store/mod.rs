@@ -21,7 +21,6 @@ use rusqlite::{Connection, InterruptHandle};
 use super::backup::Backups;
 use super::checkpoint::Checkpointer;
 use super::database::connection::{self, Role};
-use super::database::migrations::MigrationError;
 use super::database::open_error::OpenError;
 use super::engine::{Engine, Mutation, MutationOutcome};
 use super::index::counters::Counters;
@@ -71,7 +70,7 @@ struct Threads {
     walker: Option<(InterruptHandle, JoinHandle<()>)>,
     /// Returns the last connection, and whether the database has everything that is in the log.
     checkpointer: JoinHandle<(Connection, bool)>,
-    /// The database. It is closed after the last connection: see `free_pages`.
+    /// The database. It is closed after the last connection: see `room::free_pages`.
     file: Arc<File>,
     /// Unlocked last.
     dir: Arc<DataDir>,
@@ -81,9 +80,6 @@ impl SqliteStore {
     /// Opens the directory, creates missing files and starts the store's threads.
     /// Increments the identity's generation. Blocks for a few syncs. The metrics recorder
     /// must be installed before.
-    ///
-    /// # Errors
-    /// See [`OpenError`].
     pub fn open(
         options: Options,
         clock: Arc<dyn Clock>,
@@ -93,14 +89,8 @@ impl SqliteStore {
         let database = dir.database();
         let (identity, mut engine, pages_checked) =
             startup::open(&dir, &options, clock.wall_ms(), entropy)?;
-        let connect = |role| {
-            connection::open(&database, role).map_err(|e| match e {
-                MigrationError::Newer { found } => {
-                    OpenError::NewerSchema { path: database.clone(), found }
-                }
-                MigrationError::Sqlite(e) => OpenError::sqlite(&database, &e),
-            })
-        };
+        let failed = |e| OpenError::migration(&database, e);
+        let connect = |role| connection::open(&database, role).map_err(failed);
         let conns = Connections {
             readers: (0..readers()).map(|_| connect(Role::Reader)).collect::<Result<_, _>>()?,
             counter: connect(Role::Counter)?,
@@ -110,7 +100,7 @@ impl SqliteStore {
         let mark = singletons::mark(&engine.conn).map_err(|e| OpenError::damaged(&database, &e))?;
         let status = Arc::new(StoreStatus::new(clock, mark));
         status.set_replaceable(identity.has_peers());
-        let (counters, floors) = (engine.counters.clone(), engine.floors());
+        let (counters, floors) = (engine.counters.clone(), engine.floors.clone());
         let changes = Arc::new(ChangeLog::new(entropy.u64()));
         engine.set_change_log(&changes);
         let disk = Disk::new(database.clone(), dir.wal(), options.wal_bytes_max);
@@ -148,7 +138,7 @@ impl SqliteStore {
         let mut readers = Vec::new();
         for conn in conns.readers {
             let (queue, counters, floors) =
-                (self.reads.clone(), self.counters.clone(), engine.floors());
+                (self.reads.clone(), self.counters.clone(), engine.floors.clone());
             let (status, identity) = (self.status.clone(), self.identity.clone());
             let reader = ReaderThread { conn, queue, counters, floors, status, identity };
             readers.push(thread("a3-reader", &self.status, move || reader.run())?);

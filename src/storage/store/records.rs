@@ -17,35 +17,13 @@ use crate::database::files;
 use crate::engine::expiry::any_due;
 use crate::engine::{Mutation, MutationOutcome, mutation_of};
 use crate::metrics::damaged;
-use crate::pool::ReadPool;
 use crate::query::scan;
 use crate::reader::PointRead;
 use crate::tables::results;
-use crate::writer::{MutationJob, MutationReplyTo, WriteQueue, change_through, dropped};
+use crate::writer::{MutationJob, MutationReplyTo, change_through, dropped};
 
 /// Limit of queued mutations, and of queued reads. More are rejected as `Overloaded`.
 const WAITING_MAX: usize = 65_536;
-
-/// Writes the tombstones that are due. Usually there are none, which a read finds
-/// out without the writer.
-fn write_due_tombstones(
-    pool: &ReadPool,
-    writes: Arc<WriteQueue>,
-    now: Hlc,
-    limit: usize,
-) -> StoreFuture<Vec<(Key, Record)>> {
-    let due = pool.read(move |conn, metrics| any_due(conn, metrics, now));
-    async move {
-        if !due.await? {
-            return Ok(Vec::new());
-        }
-        match change_through(&writes, Mutation::ExpireDue { now, limit }).await? {
-            MutationOutcome::Ended(tombstones) => Ok(tombstones),
-            _ => Ok(Vec::new()),
-        }
-    }
-    .boxed()
-}
 
 impl RecordStore for SqliteStore {
     fn submit(&self, batch: Submissions) {
@@ -115,7 +93,19 @@ impl RecordStore for SqliteStore {
     }
 
     fn expire_due(&self, now: Hlc, limit: usize) -> StoreFuture<Vec<(Key, Record)>> {
-        write_due_tombstones(&self.pool, self.writes.clone(), now, limit)
+        // Usually none is due, which a read finds out without the writer.
+        let is_due = self.pool.read(move |conn, metrics| any_due(conn, metrics, now));
+        let writes = self.writes.clone();
+        async move {
+            if !is_due.await? {
+                return Ok(Vec::new());
+            }
+            match change_through(&writes, Mutation::ExpireDue { now, limit }).await? {
+                MutationOutcome::Ended(tombstones) => Ok(tombstones),
+                _ => Ok(Vec::new()),
+            }
+        }
+        .boxed()
     }
 
     fn backup(&self) -> BoxFuture<'static, Result<Backup, BackupError>> {

@@ -125,7 +125,6 @@ pub(crate) const PUT_RECORD: &str = put_record!("records", "slot, key", "?1, ?2"
 pub(crate) const PUT_HINT: &str =
     put_record!("hints", "target, slot, key, counted, kept_at_ms", "?1, ?2, ?3, ?4, ?5");
 
-/// A row as it was read.
 pub(crate) struct LoadedRow {
     pub(crate) weight: RowSize,
     /// The version in the columns, even of a damaged row.

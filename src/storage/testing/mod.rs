@@ -11,8 +11,16 @@ use a3_types::{
     Version,
 };
 
-use crate::{BatchTime, Engine, Mutation, MutationOutcome, mutation_of};
+use crate::engine::{expiry, slot_transfer};
+use crate::query::scan;
+use crate::query::tombstones::{
+    GreatestTombstoneScan, HintedSlotsScan, PurgeCandidateScan, SurveyScan, UnsettledScan,
+};
+use crate::tables::results;
+use crate::{BatchTime, Engine, Mutation, MutationOutcome, mutation_of, reader};
 use a3_ports::testing::Rows;
+
+const INTACT: &str = "the disk is not damaged";
 
 #[derive(Debug)]
 pub struct SqlRows(pub Engine);
@@ -50,7 +58,7 @@ impl Rows for SqlRows {
     }
 
     fn hints(&self, target: NodeNum, after: Option<&(Slot, Key)>, limit: usize) -> Vec<Hint> {
-        self.0.hints(target, after, limit).expect("the disk is not damaged")
+        reader::scan_hints(&self.0.conn, &self.0.metrics, target, after, limit).expect(INTACT).0
     }
 
     fn forget_hints(&mut self, delivered: Vec<(NodeNum, Slot, Key, Version)>) {
@@ -62,7 +70,7 @@ impl Rows for SqlRows {
     }
 
     fn hint_totals(&self) -> Vec<(NodeNum, HintTotals)> {
-        self.0.hint_totals().into_iter().filter(|(_, totals)| totals.count > 0).collect()
+        self.0.counters.hints().targets.into_iter().filter(|(_, totals)| totals.count > 0).collect()
     }
 
     fn leaf_sums(&self, seed: TokenSeed, slot: Slot) -> Option<Vec<HashSum>> {
@@ -76,11 +84,13 @@ impl Rows for SqlRows {
     }
 
     fn leaf_contents(&self, seed: TokenSeed, slot: Slot, leaves: &[Leaf]) -> LeafContents {
-        self.0.leaf_contents(seed, slot, leaves).expect("the disk is not damaged")
+        self.0.leaf_contents(seed, slot, leaves).expect(INTACT)
     }
 
     fn slot(&self, seed: TokenSeed, slot: Slot) -> Vec<SlotEntry> {
-        let page = self.0.slot_page(seed, slot, None).expect("the disk is not damaged");
+        let Engine { conn, metrics, floors, .. } = &self.0;
+        let page =
+            slot_transfer::page(conn, metrics, Some(seed), floors, slot, None).expect(INTACT);
         assert!(page.next.is_none(), "few keys are one page");
         page.entries
     }
@@ -109,7 +119,7 @@ impl Rows for SqlRows {
     }
 
     fn any_due(&self, _: TokenSeed, now: Hlc) -> bool {
-        self.0.any_due(now).expect("the disk is not damaged")
+        expiry::any_due(&self.0.conn, &self.0.metrics, now).expect(INTACT)
     }
 
     fn expire_due(&mut self, _: TokenSeed, now: Hlc, limit: usize) -> Vec<(Key, Record)> {
@@ -120,15 +130,16 @@ impl Rows for SqlRows {
     }
 
     fn scan(&self, seed: TokenSeed, scan: &ScanRequest) -> ScanPage {
-        self.0.scan(seed, scan).expect("the disk is not damaged")
+        let Engine { conn, metrics, counters, .. } = &self.0;
+        scan::page(conn, metrics, Some(seed), &counters.hint_targets(), scan).expect(INTACT)
     }
 
     fn records(&self, keys: &[(Slot, Key)]) -> RecordPage {
-        self.0.records(keys).expect("the disk is not damaged")
+        self.0.records(keys).expect(INTACT)
     }
 
     fn results(&self, slot: Slot, after: Option<ResultId>, limit: usize) -> Vec<StoredResult> {
-        self.0.results(slot, after, limit).expect("the disk is not damaged")
+        results::page(&self.0.conn, slot, after, limit).expect(INTACT)
     }
 
     fn merge_results(&mut self, slot: Slot, results: Vec<StoredResult>) {
@@ -136,7 +147,7 @@ impl Rows for SqlRows {
     }
 
     fn any_result_due(&self, now: Hlc) -> bool {
-        self.0.any_result_due(now).expect("the disk is not damaged")
+        results::any_due(&self.0.conn, now).expect(INTACT)
     }
 
     fn expire_results(&mut self, now: Hlc) -> u64 {
@@ -144,7 +155,7 @@ impl Rows for SqlRows {
     }
 
     fn kept(&self, slot: Slot) -> SlotFloor {
-        self.0.kept(slot)
+        self.0.floors.get(slot)
     }
 
     fn raise(&mut self, floors: &[(Slot, SlotFloor)]) {
@@ -152,24 +163,24 @@ impl Rows for SqlRows {
     }
 
     fn survey(&self, _: TokenSeed, slot: Slot) -> SlotSurvey {
-        self.0.survey(slot).expect("the disk is not damaged")
+        self.0.whole(SurveyScan::new(slot, self.kept(slot).floor, None)).expect(INTACT).found
     }
 
     fn greatest_tombstone(&self, _: TokenSeed, slot: Slot, up_to: Hlc) -> Version {
-        self.0.greatest_tombstone(slot, up_to).expect("the disk is not damaged")
+        self.0.whole(GreatestTombstoneScan::new(slot, up_to)).expect(INTACT).found
     }
 
     fn hinted(&self, up_to: Hlc) -> SlotSet {
-        self.0.hinted(up_to).expect("the disk is not damaged")
+        self.0.whole(HintedSlotsScan::new(up_to)).expect(INTACT).found
     }
 
     fn unsettled(&self, _: TokenSeed, slot: Slot) -> SealResult {
-        self.0.unsettled(slot).expect("the disk is not damaged")
+        self.0.whole(UnsettledScan::new(slot, self.kept(slot))).expect(INTACT).found
     }
 
     fn purge(&mut self, seed: TokenSeed, drop: &DropRequest, now: Hlc) -> DropResult {
-        let change = self.0.purge_mutation(seed, *drop, now).expect("the disk is not damaged");
-        match self.change(0, &[change]).as_slice() {
+        let keys = self.0.whole(PurgeCandidateScan::new(*drop)).expect(INTACT).found;
+        match self.change(0, &[Mutation::Purge { seed, drop: *drop, now, keys }]).as_slice() {
             [MutationOutcome::Purged(dropped)] => *dropped,
             other => panic!("no count, but {other:?}"),
         }

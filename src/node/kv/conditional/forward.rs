@@ -17,7 +17,6 @@ use crate::trace;
 /// the time until the client's deadline.
 const REPLY_MARGIN_MAX: Duration = Duration::from_millis(100);
 
-/// The result of a forwarded proposal.
 pub(super) enum ForwardResult {
     Verdict(Verdict),
     /// The proposal did not arrive or was rejected. Another node may propose it.
@@ -76,7 +75,8 @@ impl ConditionalWrites {
     ) -> ForwardResult {
         self.metrics.forwarded.increment(1);
         let left = deadline.saturating_duration_since(Instant::now());
-        let timeout_ms = u64::try_from((left - reply_margin(left)).as_millis()).unwrap_or(u64::MAX);
+        let margin = (left / 10).min(REPLY_MARGIN_MAX);
+        let timeout_ms = u64::try_from((left - margin).as_millis()).unwrap_or(u64::MAX);
         let recorded =
             trace::recorder().map(|recorder| (steps::forwarded(&recorder, to), recorder));
         let request = PeerRequest::Propose {
@@ -130,10 +130,4 @@ impl ConditionalWrites {
         }
         call.await
     }
-}
-
-/// Returns how long before the client's deadline the proposer must stop, so that its verdict still
-/// arrives.
-fn reply_margin(left: Duration) -> Duration {
-    (left / 10).min(REPLY_MARGIN_MAX)
 }

@@ -45,7 +45,6 @@ use unused_ballots::UnusedBallots;
 /// memory.
 const PROPOSALS_MAX: usize = 512;
 
-/// The driver of conditional writes, with the parts of the node that it uses.
 #[derive(Debug)]
 pub struct ConditionalWrites {
     parts: NodeParts,
@@ -123,7 +122,6 @@ impl ConditionalWrites {
     }
 }
 
-/// Converts a verdict into the client's result.
 fn receipt_of(verdict: Verdict, placement: Arc<Placement>) -> Result<Receipt, Failure> {
     let failure = |kind| Err(Failure::unsent(kind, Level::Linearizable).not_applied());
     let failed_condition = |failed_condition| {

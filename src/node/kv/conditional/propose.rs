@@ -27,7 +27,6 @@ use crate::trace::{self, debug_log};
 const PAUSES: Backoff =
     Backoff { first: Duration::from_millis(4), max: Duration::from_millis(200) };
 
-/// A batch in progress.
 struct ActiveBatch<'a> {
     key: &'a Key,
     fold: &'a Mutex<ProposerFold>,

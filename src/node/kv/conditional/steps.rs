@@ -34,7 +34,6 @@ pub(super) fn proposer(
     }
 }
 
-/// Records the verdict of a conditional write.
 pub(super) fn verdict(verdict: &Verdict) {
     let Some(recorder) = trace::recorder() else { return };
     let detail = match verdict {

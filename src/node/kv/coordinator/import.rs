@@ -43,7 +43,6 @@ use crate::kv::request::{Failure, FailureKind, Get, Put, ReadResult};
 use crate::shared::reply_inbox::ReplyInbox;
 use crate::trace;
 
-/// The result of an attempt to import a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ImportOutcome {
     Done(ImportVerdict),

@@ -1,6 +1,6 @@
 //! The coordinator: sends a client's read or write to its replicas and reports what happened.
 //!
-//! `read` and `write` drive the folds of `protocol/quorum`. They send what the fold requests, wait
+//! `read` and `write` drive the folds of `protocol::quorum`. They send what the fold requests, wait
 //! for replies, and report timeouts to it. A write continues after its client got the result, until
 //! every replica replied or the deadline passed (`late_replies`).
 //!
@@ -41,7 +41,6 @@ pub(crate) use import::{ActiveImport, ImportOutcome};
 use late_replies::LateReplies;
 use metrics::Metrics;
 
-/// The coordinator of a node, with the parts of the node that it uses.
 #[derive(Debug)]
 pub struct Coordinator {
     parts: NodeParts,

@@ -21,7 +21,6 @@ use super::{Coordinator, steps};
 use crate::kv::request::{Failure, FailureKind, Get, ReadResult};
 use crate::shared::reply_inbox::ReplyInbox;
 
-/// A read in progress.
 struct ActiveRead {
     fold: ReadFold,
     key: Key,

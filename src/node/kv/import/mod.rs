@@ -4,9 +4,9 @@
 //! This module schedules the lines and retries them.
 //!
 //! Invariants:
-//! - Lines with the same key are written in their order, other lines concurrently, [`KEYS_AT_ONCE`]
+//! - Lines with the same key are written in their order, other lines concurrently, `KEYS_AT_ONCE`
 //!   keys at a time.
-//! - At most [`LINES_HELD_MAX`] lines and about [`BYTES_HELD_MAX`] bytes of values are in memory,
+//! - At most `LINES_HELD_MAX` lines and about [`BYTES_HELD_MAX`] bytes of values are in memory,
 //!   or one larger line.
 //! - If a line cannot be written within [`PATIENCE`], the import fails. Lines in progress are
 //!   completed and counted.
@@ -20,7 +20,7 @@ mod tests;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use a3_ports::metrics::{self, Counter};
+use a3_ports::metrics;
 use a3_types::{Content, Hlc, Key, Level, Version};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt};
@@ -38,7 +38,6 @@ pub const BYTES_HELD_MAX: usize = 4 * 1024 * 1024;
 /// How long a line is retried while too few replicas are reachable.
 pub const PATIENCE: Duration = Duration::from_secs(10);
 
-/// One line of an import.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImportLine {
     /// The line's number in the file, from 1.
@@ -66,7 +65,6 @@ impl ImportLine {
     }
 }
 
-/// The options of an import.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
     /// Whether every line is written as a new record.
@@ -77,10 +75,8 @@ pub struct Options {
     pub attempt: Duration,
 }
 
-/// The result of a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LineResult {
-    /// The record was written.
     Stored,
     /// The key already had this version.
     Unchanged,
@@ -141,7 +137,8 @@ impl Node {
         options: Options,
         mut on_result: impl FnMut(ImportLine, LineResult),
     ) -> Result<(), ImportError<E>> {
-        let metrics = Metrics::new();
+        let [stored, unchanged, older, expired, refused] =
+            RESULT_NAMES.map(|result| metrics::counter(IMPORT_LINES, &[("result", result)]));
         // A node that is stopping starts no further line.
         let lines = lines.map(|line| match line {
             Ok(line) if self.is_stopping() => {
@@ -156,8 +153,15 @@ impl Node {
                 (line, result)
             })
         };
-        let counted = |line, result| {
-            metrics.count(result);
+        let counted = |line, result: LineResult| {
+            let counter = match result {
+                LineResult::Stored => &stored,
+                LineResult::Unchanged => &unchanged,
+                LineResult::Older => &older,
+                LineResult::Expired => &expired,
+                LineResult::Refused(_) => &refused,
+            };
+            counter.increment(1);
             on_result(line, result);
         };
         drive(lines, work, counted).await
@@ -261,40 +265,10 @@ impl<'a, W: Fn(ImportLine) -> BoxFuture<'a, FinishedLine>> LinesInFlight<'a, W> 
     }
 }
 
+const RESULT_NAMES: [&str; 5] = ["stored", "unchanged", "older", "expired", "refused"];
+
 metrics::table! {
     IMPORT_LINES: Counter = "a3_import_lines_total",
         "Import lines processed by this node, by result. Malformed lines are not counted.",
-        result: &["stored", "unchanged", "older", "expired", "refused"];
-}
-
-struct Metrics {
-    stored: Counter,
-    unchanged: Counter,
-    older: Counter,
-    expired: Counter,
-    refused: Counter,
-}
-
-impl Metrics {
-    fn new() -> Self {
-        let counter = |result| metrics::counter(IMPORT_LINES, &[("result", result)]);
-        Self {
-            stored: counter("stored"),
-            unchanged: counter("unchanged"),
-            older: counter("older"),
-            expired: counter("expired"),
-            refused: counter("refused"),
-        }
-    }
-
-    fn count(&self, result: LineResult) {
-        let counter = match result {
-            LineResult::Stored => &self.stored,
-            LineResult::Unchanged => &self.unchanged,
-            LineResult::Older => &self.older,
-            LineResult::Expired => &self.expired,
-            LineResult::Refused(_) => &self.refused,
-        };
-        counter.increment(1);
-    }
+        result: &RESULT_NAMES;
 }

@@ -2,7 +2,7 @@
 //!
 //! It passes packets and timers to the fold, and never stops announcing this node to its seeds and
 //! to one remembered address. It fetches the infos of other nodes. It reports the members'
-//! addresses to the mesh, their liveness to the coordinator, and both to the [`MemberDirectory`].
+//! addresses to the mesh, their liveness to the coordinator, and both to `shared::directory`.
 //!
 //! Invariants:
 //! - Only instances that the topology lists are reported. Others may gossip, but do not count.
@@ -69,7 +69,6 @@ struct Machine {
     unseen: BTreeMap<NodeNum, Instant>,
 }
 
-/// This node's gossip.
 pub struct Gossip {
     parts: NodeParts,
     identity: Identity,
@@ -142,7 +141,6 @@ impl Gossip {
         self.parts.spawn.spawn(Box::pin(async move { gossip.run_infos().await }));
     }
 
-    /// Handles a packet from a peer.
     pub fn handle(&self, packet: &Bytes) {
         self.received.increment(1);
         if packet.len() > GOSSIP_PACKET_BYTES_MAX {

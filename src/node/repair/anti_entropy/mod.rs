@@ -6,7 +6,7 @@
 //! after that peer returns. A round descends the hash trees
 //! ([`a3_protocol::repair::hashtree`]), exchanges lists of the leaves that differ, and copies
 //! the records. It continues, batch by batch, until everything that differed at its start is
-//! settled, and pauses in between while clients are served (`throttle`).
+//! settled, and pauses in between while clients are served (`shared::throttle`).
 //!
 //! Invariants:
 //! - One round at a time changes data. Rounds that only compare ([`CompareDepth`]) may run beside
@@ -109,7 +109,6 @@ impl AntiEntropy {
         })
     }
 
-    /// Starts the background tasks.
     pub fn start(self: &Arc<Self>) {
         let spawn = &self.parts.spawn;
         let (rounds, scrub) = (Arc::clone(self), Arc::clone(self));
@@ -228,9 +227,6 @@ impl AntiEntropy {
     }
 
     /// Compares this node with that peer. For itself, returns only the time of the last scrub.
-    ///
-    /// # Errors
-    /// See [`RoundError`].
     pub(crate) async fn compare(
         &self,
         peer: NodeNum,
@@ -255,7 +251,6 @@ impl AntiEntropy {
         progress.unless_aborted(comparison).await.unwrap_or(Err(RoundError::Aborted))
     }
 
-    /// Compares like [`Self::compare`], with a timeout.
     async fn compare_with_timeout(
         &self,
         peer: NodeNum,
@@ -325,7 +320,6 @@ impl AntiEntropy {
     }
 }
 
-/// Returns how long a comparison may take.
 fn timeout_of(depth: CompareDepth) -> Duration {
     if depth == CompareDepth::Chunks { COMPARE_TIMEOUT } else { COMPARE_KEYS_TIMEOUT }
 }

@@ -55,7 +55,6 @@ struct DamagedRows {
     lost: bool,
 }
 
-/// The result of a scrub.
 #[derive(Debug, Default)]
 struct ScrubResult {
     /// The number of damaged leaves.

@@ -7,7 +7,6 @@ use parking_lot::Mutex;
 
 use crate::repair::operations::OperationProgress;
 
-/// The settings of one round.
 pub(super) struct RoundTask<'a> {
     pub(super) peer: NodeNum,
     pub(super) depth: CompareDepth,

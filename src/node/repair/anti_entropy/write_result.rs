@@ -32,7 +32,6 @@ impl RetryBackoff {
     }
 }
 
-/// The result of a repair write.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RepairWriteResult {
     Stored,

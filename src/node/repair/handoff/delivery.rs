@@ -24,7 +24,6 @@ const PAGES_UNDER_WAY: usize = 2;
 /// Timeout of one page.
 const DEADLINE: Duration = Duration::from_secs(5);
 
-/// The result of a delivery.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct DeliveryResult {
     /// Hints delivered to the target.
@@ -64,7 +63,6 @@ pub(super) struct HintDelivery<'a> {
     pub(super) result: DeliveryResult,
 }
 
-/// A page of hints that was sent.
 struct SentPage {
     hints: Vec<SentHint>,
     requests: usize,
@@ -237,7 +235,6 @@ impl<'a> HintDelivery<'a> {
     }
 }
 
-/// The result of sending one hint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HintWriteResult {
     /// The replica has the record or a newer one, or has purged it.

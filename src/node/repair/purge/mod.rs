@@ -180,26 +180,17 @@ impl Purge {
     /// Returns the status of every member, or the reason why it is missing.
     pub async fn statuses(&self) -> Option<Vec<(NodeNum, Result<PurgeStatus, String>)>> {
         let ring = self.parts.routing.ring()?;
-        let mut all = Vec::new();
         let members = ring.topology().members.iter().map(|m| m.node);
         let requests = members.map(|node| async move {
-            (
-                node,
-                self.ask(node, self.parts.routing.epoch(), PurgeStep::Status, STATUS_DEADLINE)
-                    .await,
-            )
+            let epoch = self.parts.routing.epoch();
+            let status = match self.ask(node, epoch, PurgeStep::Status, STATUS_DEADLINE).await {
+                Ok(PurgeReply::Status(status)) => Ok(status),
+                Ok(_) => Err("it sent a reply of the wrong kind".to_owned()),
+                Err(why) => Err(why),
+            };
+            (node, status)
         });
-        for (node, reply) in futures_util::future::join_all(requests).await {
-            all.push((
-                node,
-                match reply {
-                    Ok(PurgeReply::Status(status)) => Ok(status),
-                    Ok(_) => Err("it sent a reply of the wrong kind".to_owned()),
-                    Err(why) => Err(why),
-                },
-            ));
-        }
-        Some(all)
+        Some(futures_util::future::join_all(requests).await)
     }
 
     /// Sends a step to a replica, which may be this node.

@@ -91,9 +91,7 @@ impl Purge {
             }
         })
     }
-}
 
-impl Purge {
     /// Checks that the step comes from the node that raises these floors, and that no time in it is
     /// in this node's future. Floors and seals are never lowered, and reject everything below them.
     fn check(&self, from: NodeNum, ring: &Ring, step: &PurgeStep) -> Result<(), &'static str> {
@@ -137,7 +135,6 @@ impl Purge {
 
 type PurgeStepResult<T> = BoxFuture<'static, Result<T, StoreError>>;
 
-/// A step that is queued in the store.
 enum QueuedStep {
     Survey(PurgeStepResult<Vec<SlotSurvey>>),
     Seal(PurgeStepResult<Vec<SealResult>>),

@@ -166,7 +166,7 @@ impl Bootstrap {
     /// Asks one member after the other, until one has decided.
     ///
     /// # Errors
-    /// The newest topology of the members does not allow `place`.
+    /// The newest topology of the members does not allow `mode`.
     async fn request_membership(
         &self,
         cluster: ClusterId,

@@ -40,28 +40,14 @@ impl Bootstrap {
         let started = Instant::now();
         loop {
             match self.ask_members(topology).await {
+                SeedAnswers::Foreign(..) if started.elapsed() < FOREIGN_FOR => {}
                 SeedAnswers::Foreign(theirs, there) => {
-                    self.tolerate_foreign_seeds(mine, theirs, there, started)?
+                    return Err(BootstrapConflict::Foreign { mine, theirs, there });
                 }
                 SeedAnswers::Ours(newer) => return Ok(newer),
                 SeedAnswers::Nobody => return Ok(None),
             }
             self.pause().await;
-        }
-    }
-
-    /// Accepts seeds of another cluster until [`FOREIGN_FOR`] has passed.
-    fn tolerate_foreign_seeds(
-        &self,
-        mine: ClusterId,
-        theirs: ClusterId,
-        there: String,
-        since: Instant,
-    ) -> Result<(), BootstrapConflict> {
-        if since.elapsed() < FOREIGN_FOR {
-            Ok(())
-        } else {
-            Err(BootstrapConflict::Foreign { mine, theirs, there })
         }
     }
 

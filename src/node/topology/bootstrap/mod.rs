@@ -57,7 +57,6 @@ pub enum BootstrapError {
     Store(#[from] StoreError),
 }
 
-/// The state of the bootstrap.
 #[derive(Debug)]
 struct BootstrapState {
     gathering: BootstrapFold,
@@ -140,7 +139,7 @@ impl Bootstrap {
         }
     }
 
-    /// Returns once a topology is active. `place`: how the node may join if it is no member.
+    /// Returns once a topology is active. `mode`: how the node may join if it is no member.
     ///
     /// # Errors
     /// The start needs a person's decision, or the store failed.

@@ -1,8 +1,8 @@
 //! Topology changes: starting one, driving it to its end, and reporting its progress.
 //!
 //! Each member does its own part of a change: it catches up on the slots that it gains
-//! (`transfer::catch_up`), and a leaving member delivers its hints (`handoff`). This driver only
-//! completes the change. The lowest-numbered member that is alive asks the others for their
+//! (`transfer::catch_up`), and a leaving member delivers its hints (`repair::handoff`). This driver
+//! only completes the change. The lowest-numbered member that is alive asks the others for their
 //! progress. When all are done, it proposes the topology without the previous write sets. If that
 //! member crashes, the next one asks again. Two members at once would propose the same.
 //!

@@ -2,7 +2,7 @@
 //!
 //! The driver of [`protocol::topology::consensus`](a3_protocol::topology::consensus). Any
 //! member may propose: for a new instance that wants to join or replace a member, and for each step
-//! of a topology change (`node::topology::change`). The proposer sends a decided topology to all
+//! of a topology change (`topology::change`). The proposer sends a decided topology to all
 //! members. A member that missed it sees the higher epoch in gossip and fetches the topology.
 //!
 //! Invariants:
@@ -248,8 +248,6 @@ impl TopologyConsensus {
             });
         join_all(requests).await.into_iter().filter(|stored| *stored).count()
     }
-
-    // -------------------------------------------------------------------------------------- voting
 
     /// Votes on the epoch after the current one.
     ///

@@ -10,7 +10,7 @@ use a3_types::{Digest, Epoch, Floor, HashSum, Key, Leaf, LeafSet, NodeNum, Slot,
 use tokio::time::{Instant, sleep};
 
 use super::existing_rows::ExistingRows;
-use super::{FetchError, SlotTransfer, WITHIN, refused};
+use super::{FetchError, SlotTransfer, WITHIN, protocol, refused};
 
 /// How long the transfer waits for the slot's hashes, which are computed once after the start.
 const SUMMED_WITHIN: Duration = Duration::from_secs(60);
@@ -108,9 +108,7 @@ impl SlotTransfer {
                 Ok(differing)
             }
             PeerReply::WrongEpoch { epoch } => Err(FetchError::Epoch(epoch)),
-            _ => Err(FetchError::Peer(PeerError::Protocol(
-                "the reply is not a comparison of a slot".into(),
-            ))),
+            _ => Err(protocol("the reply is not a comparison of a slot")),
         }
     }
 

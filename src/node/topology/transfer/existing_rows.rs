@@ -108,20 +108,11 @@ impl ExistingRows {
         }
     }
 
-    /// Notes that a source has sent all its pages.
-    pub(super) fn mark_received(&mut self) {
-        self.has_some = true;
-    }
-
     /// Returns the leaves that the source has to send: those that differ there, and those in which
     /// rows were dropped that it may have.
     pub(super) fn leaves_to_fetch(&self, source: NodeNum) -> LeafSet {
         let dropped = self.dropped.map_or(LeafSet::NONE, |(leaves, _)| leaves);
         self.differing.get(&source).map_or(LeafSet::ALL, |differing| differing.or(&dropped))
-    }
-
-    pub(super) fn floor(&self) -> Floor {
-        self.floor
     }
 
     pub(super) fn raise_floor(&mut self, floor: &Floor) {

@@ -21,7 +21,7 @@
 //!   (`protocol::topology::recovery`), and the member catches up on the rest. A rebuild that starts
 //!   later under the same epoch is not ended, because it may follow a loss of data.
 //! - Rows that are already here (from a backup or an interrupted rebuild) only save bytes: see
-//!   [`existing_rows`].
+//!   `existing_rows`.
 //!
 //! Caveats:
 //! - With one copy of each key there is no source. The slots then have the rows of a backup, or
@@ -294,7 +294,7 @@ impl SlotTransfer {
                 // slot is transferred again under that floor, whichever sources are asked then.
                 // Most rows are already here.
                 FetchStep::Fetch => {
-                    pending.floor = existing.floor();
+                    pending.floor = existing.floor;
                     self.take_floor(ring, slot, pending.floor, &existing).await?;
                     return Ok(false);
                 }
@@ -444,7 +444,7 @@ impl SlotTransfer {
             }
         }
         existing.raise_floor(&floors);
-        existing.mark_received();
+        existing.has_some = true;
         Ok(floors)
     }
 

@@ -71,7 +71,6 @@ pub(super) struct ShutdownMarks {
     pub(super) damage: Option<String>,
 }
 
-/// The contents of the identity file.
 #[derive(Serialize, Deserialize)]
 struct IdentityFile {
     #[serde(flatten)]

@@ -30,7 +30,6 @@ const STALE_AFTER: Duration = Duration::from_secs(2);
 /// How many leaves of a slot are listed together at first. See [`Round::width`].
 const WIDTH_FIRST: usize = 32;
 
-/// A running round.
 struct Round<'a> {
     this: &'a AntiEntropy,
     task: &'a RoundTask<'a>,
