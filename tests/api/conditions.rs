@@ -1,6 +1,8 @@
 //! Conditional writes, `Idempotency-Key` and linearizable requests: one client succeeds, and the
 //! others get a precise error.
 
+use std::sync::atomic::{AtomicU32, Ordering};
+
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
@@ -335,7 +337,8 @@ async fn increment(node: &Client) -> bool {
     let read = node.get("/kv/counter?consistency=linearizable&timeout=30s").await;
     assert_eq!(read.status, 200, "{read:?}");
     let next = str::from_utf8(&read.body).unwrap().parse::<u32>().unwrap() + 1;
-    let id = rand::random::<u64>().to_string();
+    static SENT: AtomicU32 = AtomicU32::new(0);
+    let id = SENT.fetch_add(1, Ordering::Relaxed).to_string();
     let headers = [("if-match", read.header("etag").unwrap()), ("idempotency-key", &id)];
     // On a busy machine a node may count as slow. Two nodes then propose, and an outcome is
     // unknown.

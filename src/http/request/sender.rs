@@ -6,7 +6,6 @@ use std::sync::Arc;
 use a3_protocol::access::TokenRejection;
 use a3_types::{AccessToken, Grants, Key};
 use axum::http::Extensions;
-use futures_util::StreamExt as _;
 
 use crate::http::problem::{Code, Problem};
 

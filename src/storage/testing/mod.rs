@@ -1,4 +1,5 @@
 //! The rows of a disk in the real engine. The simulator uses them, too.
+#![allow(clippy::expect_used, clippy::panic, reason = "only tests use this")]
 
 pub(crate) mod engine;
 
