@@ -201,6 +201,7 @@ fn problems_of(operation: &str) -> Vec<(u16, &'static str)> {
         "leaveCluster" => &[NO_MEMBER, UNFIT, UNDECIDED],
         "changeMember" => &[NO_MEMBER, BODY_TIMEOUT, UNFIT, TOO_LARGE, UNDECIDED],
         "changeReplicationFactor" => &[BODY_TIMEOUT, UNFIT, TOO_LARGE, UNDECIDED],
+        "checkOkToStop" => &[NO_MEMBER],
         "getChange" => &[NO_CHANGE],
         "abortChange" => &[NO_CHANGE, UNFIT, UNDECIDED],
         "recoverCluster" => &[BODY_TIMEOUT, UNFIT, TOO_LARGE],

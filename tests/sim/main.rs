@@ -61,7 +61,7 @@ const STORM: Range<u64> = 2..7;
 const RIVALS_STORM: Range<u64> = 6..10;
 /// As `STORM`, in worlds where a disk goes back in time: its node starts three times until it
 /// serves again.
-const AGING_STORM: Range<u64> = 8..14;
+const AGING_STORM: Range<u64> = 14..24;
 /// As `STORM`, in worlds whose topology changes: a change takes a second or more.
 const CHANGING_STORM: Range<u64> = 6..14;
 /// As `STORM`, in worlds where a live member is replaced: the replacement takes a minute.
@@ -229,12 +229,14 @@ fn only() -> fn(u64) -> bool {
         Ok("aging") => |seed| aging::is_in(&World::new(seed, false)),
         Ok("availability") => |seed| availability::is_in(&World::new(seed, false)),
         Ok("crowds") => |seed| World::new(seed, false).has_crowd(),
+        Ok("purges") => |seed| World::new(seed, false).grace.is_some(),
+        Ok("rivals") => |seed| faults::are_rivals(&World::new(seed, false)),
         Ok("sickness") => sickness::is_in,
         Ok("imports") => imports::is_in,
         Ok("operator") => operator::is_in,
         Ok("tokens") => tokens::is_in,
         Ok(other) => panic!(
-            "SIM_ONLY={other} is none of aging, availability, changes, clocks, crowds, imports, operator, sickness, succession and tokens"
+            "SIM_ONLY={other} is none of aging, availability, changes, clocks, crowds, imports, operator, purges, rivals, sickness, succession and tokens"
         ),
         Err(_) => |_| true,
     }

@@ -2,6 +2,7 @@
 
 import argparse
 import time
+from email.utils import parsedate_to_datetime
 from concurrent.futures import ThreadPoolExecutor
 
 from cluster import Cluster, Node, check, say, wait_until
@@ -25,9 +26,15 @@ def start(cluster: Cluster, offsets: list[int]) -> list[Skewed]:
     return clocks
 
 
+def has_right_time(node: Node) -> bool:
+    date = parsedate_to_datetime(node.ask("GET", "/livez").headers["date"])
+    return bool(abs(date.timestamp() - time.time()) < 5)
+
+
 def takes_writes(nodes: list[Node], what: str) -> None:
     """Every node does, within five seconds of the correction."""
-    time.sleep(1.2)  # libfaketime reads the new time once a second, and gives no sign when it does.
+    # libfaketime reads the new time after up to two seconds.
+    wait_until("the clocks are right", lambda: all(map(has_right_time, nodes)), 10)
     begin = time.monotonic()
     for node in nodes:
         wait_until(f"{node.name} takes writes: {what}", lambda node=node: node.put("written", b"x").ok, 5, every=0.1)
