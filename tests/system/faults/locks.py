@@ -2,8 +2,8 @@
 
 import argparse
 import time
-from email.utils import parsedate_to_datetime
 from concurrent.futures import ThreadPoolExecutor
+from email.utils import parsedate_to_datetime
 
 from cluster import Cluster, Node, check, say, wait_until
 
@@ -26,18 +26,16 @@ def start(cluster: Cluster, offsets: list[int]) -> list[Skewed]:
     return clocks
 
 
-def has_right_time(node: Node) -> bool:
-    date = parsedate_to_datetime(node.ask("GET", "/livez").headers["date"])
-    return bool(abs(date.timestamp() - time.time()) < 5)
+def writes_at_the_right_time(node: Node) -> bool:
+    date = node.put("written", b"x").ok and node.get("written").headers.get("last-modified")
+    return bool(date and abs(parsedate_to_datetime(date).timestamp() - time.time()) < 5)
 
 
 def takes_writes(nodes: list[Node], what: str) -> None:
-    """Every node does, within five seconds of the correction."""
-    # libfaketime reads the new time after up to two seconds.
-    wait_until("the clocks are right", lambda: all(map(has_right_time, nodes)), 10)
+    """Every node does, within five seconds of the correction. libfaketime needs up to two more."""
     begin = time.monotonic()
     for node in nodes:
-        wait_until(f"{node.name} takes writes: {what}", lambda node=node: node.put("written", b"x").ok, 5, every=0.1)
+        wait_until(f"{node.name} takes writes: {what}", lambda node=node: writes_at_the_right_time(node), 7, every=0.1)
     say(f"  ok  {what}: every node takes writes after {time.monotonic() - begin:.1f} s")
 
 
