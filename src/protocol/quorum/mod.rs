@@ -56,7 +56,7 @@ pub(super) mod testing {
         Arc::new(Placement { write_sets, fallbacks: nodes(fallbacks) })
     }
 
-    pub(super) fn all_up(_: NodeNum) -> Reachability {
+    pub(crate) fn all_up(_: NodeNum) -> Reachability {
         Reachability::Reachable
     }
 

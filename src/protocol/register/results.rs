@@ -105,3 +105,37 @@ impl<'s, 'a> NextResults<'s, 'a> {
         self.state.promises.iter().map(|(_, promise)| *promise)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use a3_types::{Ballot, Floor, IdempotencyId, NodeNum, OpId, Version};
+
+    use super::*;
+    use crate::quorum::testing::{all_up, placement};
+    use crate::quorum::{Replies, Reply};
+
+    #[test]
+    fn result_leaves_only_if_the_whole_majority_has_stored_it() {
+        let result = |key| IdempotencyRecord {
+            request: IdempotencyId { key, request: key },
+            answer: IdempotentResult::Replaced,
+            version: Version::default(),
+            until_ms: 1000,
+        };
+        let recent = IdempotencyHistory::new((0..=LAST_RESULTS as u128).map(result).collect());
+        let op = OpId(uuid::Uuid::nil());
+        let accepted = Some(Accepted { ballot: Ballot::default(), op, record: None, recent });
+        let kept = |has_stored: [bool; 2]| {
+            let mut replies = Replies::new(placement(&[&[1, 2, 3]], &[]));
+            replies.start(&all_up);
+            for (has_overflow, node) in has_stored.into_iter().zip(1..) {
+                let results = FoundResults { has_overflow, ..FoundResults::default() };
+                let (accepted, floor) = (accepted.clone(), Floor::default());
+                let promise = Promise { accepted, record: None, floor, results };
+                replies.on_reply(NodeNum(node), Reply::Given(Box::new(promise)));
+            }
+            NextResults::new(&PromisedState::of(&replies), Hlc::ZERO).finish().entries().len()
+        };
+        assert_eq!([[true, false], [true, true]].map(kept), [LAST_RESULTS + 1, LAST_RESULTS]);
+    }
+}
