@@ -264,6 +264,14 @@ async fn silent_replica_delays_only_the_first_three_writes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn linearizable_write_supersedes_a_version_ahead_of_the_clock() {
+    let w = world(3, 2);
+    let key = w.key(2);
+    w.plant(3, &key, ahead(60_000), "earlier");
+    assert!(w.put(&key, "later", Level::Linearizable).await.unwrap().version > ahead(60_000));
+}
+
+#[tokio::test(start_paused = true)]
 async fn quorum_read_stores_an_expiry_and_read_at_one_does_not() {
     let w = world(3, 2);
     let key = w.key(2);
