@@ -123,7 +123,7 @@ export interface DevNode { node: number; pid: number | null; state: string; http
 export interface Load { running: boolean; seconds: number; first_second: number; marks: { second: number; text: string }[]; ways: Way[] }
 
 export interface Way {
-  way: "one" | "quorum" | "linearizable" | "conditional";
+  way: "one" | "quorum" | "linearizable" | "conditional" | "add";
   counter: number;
   acknowledged: number;
   refused: number;

@@ -13,7 +13,7 @@ import { inline, term } from "./words.js";
 const SECONDS = 60;
 /** A node counts as refusing for this many milliseconds after its last refusal. */
 const RECENT_MS = 1_800;
-const WAYS = { one: "*one*", quorum: "*quorum*", linearizable: "*linearizable*", conditional: "quorum with a *condition*" };
+const WAYS = { one: "*one*", quorum: "*quorum*", linearizable: "*linearizable*", conditional: "quorum with a *condition*", add: "add" };
 const CASES = {
   refused: ["refusal", "The node returned an error, or did not respond in time."],
   old: ["old answer", "The read began after the write was acknowledged, and still returned an older value."],
@@ -38,7 +38,7 @@ export function create() {
     replace(parts.case);
     order({ do: "load", on: !now.dev.load?.running });
   });
-  const about = el("p", { class: "quiet" }, "A client at each node reads a counter, adds one and writes it back, five times a second, in four ways.");
+  const about = el("p", { class: "quiet" }, "A client at each node reads a counter, adds one and writes it back, five times a second, in four ways. In the fifth, the store adds.");
   const all = panel("Clients at work", parts.all, parts.toggle);
   parts.toggle.before(about);
   return all;

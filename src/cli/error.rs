@@ -188,6 +188,7 @@ impl CliError {
         match status {
             404 if is_one_of(NOT_FOUND) => CliError::NotFound(text),
             409 if is_one_of(RETRYABLE) => CliError::Unavailable(text),
+            409 if problem.code == "out-of-range" => CliError::ConditionFailed(text),
             412 => CliError::ConditionFailed(text),
             429 | 503 | 504 => CliError::Unavailable(text),
             _ => CliError::Failed(text),

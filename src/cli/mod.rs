@@ -91,6 +91,9 @@ enum Command {
     #[command(aliases = ["set"])]
     Put(data::put::Put),
     Get(data::get::Get),
+    #[command(aliases = ["incr", "incrby"])]
+    Add(data::update::Add),
+    Merge(data::update::Merge),
     #[command(aliases = ["expire"])]
     Touch(data::touch::Touch),
     #[command(aliases = ["del", "rm"])]
@@ -148,6 +151,8 @@ impl Cli {
             Command::Token(command) => command.run(),
             Command::Put(command) => command.run(),
             Command::Get(command) => command.run(),
+            Command::Add(command) => command.run(),
+            Command::Merge(command) => command.run(),
             Command::Touch(command) => command.run(),
             Command::Delete(command) => command.run(),
             Command::Ls(command) => command.run(),

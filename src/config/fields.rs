@@ -5,10 +5,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use a3_protocol::topology::bootstrap::JoinMode;
-use a3_types::NodeNum;
+use a3_types::{NodeNum, Ttl};
 
 use super::reader::{SettingReader, narrow};
 use super::table;
+use crate::http::PrefixRules;
 
 /// The guarantee for acknowledged writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,6 +69,8 @@ pub struct Config {
     pub hint_bytes_max: u64,
     /// At most [`VALUE_BYTES_CEILING`](a3_types::limits::VALUE_BYTES_CEILING).
     pub value_bytes_max: usize,
+    pub value_limits: PrefixRules<usize>,
+    pub default_ttls: PrefixRules<Option<Ttl>>,
     pub clock_skew_max: Duration,
     pub request_timeout: Duration,
     /// Empty if CORS is off.
@@ -86,6 +89,13 @@ pub struct Config {
 }
 
 impl Config {
+    /// Returns a hash of the rules by prefix, which does not depend on their order or their units.
+    pub fn prefix_rules_hash(&self) -> u64 {
+        let ttls = self.default_ttls.0.iter().map(|(prefix, ttl)| (prefix, ttl.map(Ttl::ms)));
+        let rules = serde_json::json!([ttls.collect::<Vec<_>>(), self.value_limits.0]);
+        xxhash_rust::xxh3::xxh3_64(rules.to_string().as_bytes())
+    }
+
     /// Returns the address on which REST listens.
     pub fn http_listen(&self) -> SocketAddr {
         SocketAddr::new(self.http_bind, self.http_port)
@@ -146,6 +156,8 @@ impl SettingReader<'_> {
             anti_entropy_interval: self.duration(&table::ANTI_ENTROPY_INTERVAL),
             hint_bytes_max: self.number(&table::HINT_BYTES_MAX),
             value_bytes_max: narrow(self.number(&table::VALUE_BYTES_MAX)),
+            value_limits: self.sizes(&table::PREFIX_BYTES_MAX),
+            default_ttls: self.ttls(&table::DEFAULT_TTL),
             clock_skew_max: self.duration(&table::CLOCK_SKEW_MAX),
             request_timeout: self.duration(&table::REQUEST_TIMEOUT),
             cors_origins: self.list(&table::CORS_ORIGINS),

@@ -59,7 +59,11 @@ fn text_of(value: &DeValue<'_>, kind: SettingKind) -> Option<String> {
         DeValue::Array(items)
             if matches!(
                 kind,
-                SettingKind::Addresses | SettingKind::Origins | SettingKind::Hosts
+                SettingKind::Addresses
+                    | SettingKind::Origins
+                    | SettingKind::Hosts
+                    | SettingKind::TtlRules
+                    | SettingKind::SizeRules
             ) =>
         {
             let texts: Option<Vec<&str>> =

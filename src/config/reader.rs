@@ -3,12 +3,17 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use a3_types::limits::ADDRESS_BYTES_MAX;
+use a3_types::Ttl;
+use a3_types::limits::{ADDRESS_BYTES_MAX, VALUE_BYTES_CEILING};
 use a3_types::units::{parse_bytes, parse_duration};
 use tracing_subscriber::EnvFilter;
 
 use super::raw::{Origin, RawConfig, StatedSetting};
 use super::table::{self, Setting, SettingKind};
+use crate::http::PrefixRules;
+
+/// Most rules by prefix in one setting. Each write looks at all of them.
+const RULES_MAX: usize = 64;
 
 /// A setting's value after its own check.
 pub(super) enum SettingValue {
@@ -18,6 +23,8 @@ pub(super) enum SettingValue {
     Ip(IpAddr),
     Text(String),
     List(Vec<String>),
+    Ttls(PrefixRules<Option<Ttl>>),
+    Sizes(PrefixRules<usize>),
 }
 
 /// Reads settings and collects their problems. After a problem, its methods return a placeholder.
@@ -87,6 +94,22 @@ impl SettingReader<'_> {
         if let Some(SettingValue::List(list)) = self.value(setting) { list } else { Vec::new() }
     }
 
+    pub(super) fn ttls(&mut self, setting: &'static Setting) -> PrefixRules<Option<Ttl>> {
+        if let Some(SettingValue::Ttls(rules)) = self.value(setting) {
+            rules
+        } else {
+            PrefixRules::default()
+        }
+    }
+
+    pub(super) fn sizes(&mut self, setting: &'static Setting) -> PrefixRules<usize> {
+        if let Some(SettingValue::Sizes(rules)) = self.value(setting) {
+            rules
+        } else {
+            PrefixRules::default()
+        }
+    }
+
     /// Returns `None` for a derived default, and after a problem.
     pub(super) fn value(&mut self, setting: &'static Setting) -> Option<SettingValue> {
         let StatedSetting { text, origin, .. } = self.raw.get(setting)?;
@@ -135,6 +158,8 @@ fn parse(kind: SettingKind, text: &str) -> Option<SettingValue> {
         SettingKind::Hosts => list_of(text, is_host),
         SettingKind::Addresses => list_of(text, is_address),
         SettingKind::Origins => list_of(text, is_origin),
+        SettingKind::TtlRules => rules_of(text, ttl_rule).map(SettingValue::Ttls),
+        SettingKind::SizeRules => rules_of(text, size_rule).map(SettingValue::Sizes),
         SettingKind::LogFilter => {
             EnvFilter::builder().parse(text).ok().map(|_| SettingValue::Text(text.to_owned()))
         }
@@ -144,6 +169,28 @@ fn parse(kind: SettingKind, text: &str) -> Option<SettingValue> {
             valid.then(|| SettingValue::Text(trimmed.to_owned()))
         }
     }
+}
+
+/// Parses `prefix=rule` pairs. A prefix may contain `=`, and may be empty.
+fn rules_of<T>(text: &str, read: fn(&str) -> Option<T>) -> Option<PrefixRules<T>> {
+    let pairs = || text.split(',').map(str::trim).filter(|pair| !pair.is_empty());
+    let rule = |pair: &str| {
+        let (prefix, rule) = pair.rsplit_once('=')?;
+        Some((prefix.trim().to_owned(), read(rule.trim())?))
+    };
+    let rules: PrefixRules<T> = pairs().map(rule).collect::<Option<_>>()?;
+    (rules.0.len() == pairs().count() && rules.0.len() <= RULES_MAX).then_some(rules)
+}
+
+fn ttl_rule(text: &str) -> Option<Option<Ttl>> {
+    if text == "none" {
+        return Some(None);
+    }
+    Ttl::from_ms(parse_duration(text)?.as_millis().try_into().ok()?).map(Some)
+}
+
+fn size_rule(text: &str) -> Option<usize> {
+    within(parse_bytes(text), 1, VALUE_BYTES_CEILING as u64).map(narrow)
 }
 
 fn within<T: PartialOrd>(value: Option<T>, min: T, max: T) -> Option<T> {

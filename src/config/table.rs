@@ -41,6 +41,10 @@ pub enum SettingKind {
     /// Web origins as a browser sends them (`https://app.example`), separated by commas (in the
     /// file also a list). May be empty.
     Origins,
+    /// `prefix=duration` or `prefix=none`, separated by commas (in the file also a list).
+    TtlRules,
+    /// `prefix=size`, separated by commas (in the file also a list).
+    SizeRules,
     Path,
     /// Levels and `target=level` pairs, in the syntax of `tracing_subscriber`'s `EnvFilter`.
     LogFilter,
@@ -78,6 +82,12 @@ impl SettingKind {
             SettingKind::Addresses => "host:port addresses, separated by commas",
             SettingKind::Origins => {
                 "origins such as https://host or http://host:port, separated by commas"
+            }
+            SettingKind::TtlRules => {
+                "up to 64 rules such as cache/=7d or cache/keep/=none, separated by commas, each prefix once"
+            }
+            SettingKind::SizeRules => {
+                "up to 64 rules such as cache/=16MiB, separated by commas, each prefix once and at most 64MiB"
             }
             SettingKind::Path => "a path",
             SettingKind::LogFilter => "level or target=level, separated by commas",
@@ -190,6 +200,10 @@ settings! {
         SettingDefault::Text("1GiB"), "Maximum total size of the hints on this node.";
     VALUE_BYTES_MAX: SettingKind::Bytes { min: 1, max: VALUE_BYTES_CEILING as u64 },
         SettingDefault::Text("1MiB"), "Maximum size of a value from a client. Longer values that are already stored stay, and are still repaired.";
+    PREFIX_BYTES_MAX: SettingKind::SizeRules, SettingDefault::Text(""),
+        "Maximum size of a value by the prefix of its key, instead of VALUE_BYTES_MAX, such as cache/=64MiB. The longest prefix counts.";
+    DEFAULT_TTL: SettingKind::TtlRules, SettingDefault::Text(""),
+        "Time to live of values that are written without one, by the prefix of their key, such as cache/=7d,sessions/=30m. The longest prefix counts.";
     CLOCK_SKEW_MAX: SettingKind::Duration { min_ms: SECOND, max_ms: DAY },
         SettingDefault::Text("5min"), "Maximum clock skew. A node whose clock differs more from the others accepts no writes.";
     REQUEST_TIMEOUT: SettingKind::Duration { min_ms: 50, max_ms: MINUTE },

@@ -34,10 +34,23 @@ fn refusal(sources: &ConfigSources) -> String {
     load(sources).expect_err("these settings are invalid").to_string()
 }
 
+#[test]
+fn rules_by_prefix_are_checked_and_compared_by_their_meaning() {
+    let hash = |text| load(&flags(&[("DEFAULT_TTL", text)])).unwrap().prefix_rules_hash();
+    assert_eq!(hash("a/=1h,b=c/=none"), hash(" b=c/=none, a/=60m"));
+    assert_ne!(hash("a/=1h"), hash("a/=2h"));
+    for text in ["7d", "a/=7", "a/=0s", "a/=1h,a/=2h"] {
+        assert!(refusal(&flags(&[("DEFAULT_TTL", text)])).contains("such as cache/=7d"), "{text}");
+    }
+    assert!(refusal(&flags(&[("PREFIX_BYTES_MAX", "a/=65MiB")])).contains("at most 64MiB"));
+}
+
 /// Returns a text that the setting accepts and that is not its default.
 fn other_than_default(setting: &Setting) -> &'static str {
     match setting.kind {
         SettingKind::Number { .. } => "7",
+        SettingKind::TtlRules => "a/=7d,a/b=none",
+        SettingKind::SizeRules => "a/=7MiB",
         SettingKind::Switch => "true",
         SettingKind::Choice(words) => words.last().expect("a choice has words"),
         SettingKind::Duration { .. } => "7s",

@@ -37,7 +37,7 @@ use axum::Router;
 use axum::body::HttpBody;
 use axum::extract::{Request, State};
 use axum::http::header::CONTENT_LENGTH;
-use axum::http::{HeaderValue, Method, StatusCode};
+use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use tower::ServiceExt;
 use tower_http::compression::CompressionLayer;
@@ -45,7 +45,7 @@ use tower_http::cors::{AllowHeaders, AllowMethods, AllowOrigin, CorsLayer, Expos
 use utoipa_axum::router::OpenApiRouter;
 
 pub use openapi::openapi_json;
-pub use options::{DevPanel, DevPanelError, Options};
+pub use options::{DevPanel, DevPanelError, Options, PrefixRules};
 pub use problem::{About, problem_kinds};
 pub use server::accept::serve;
 
@@ -75,6 +75,7 @@ pub type RenderMetrics = Arc<dyn Fn() -> String + Send + Sync>;
 struct ApiState {
     node: Arc<Node>,
     bodies: BodyBudget,
+    default_ttls: PrefixRules<Option<a3_types::Ttl>>,
     turns: kv::turns::Turns,
     request_timeout: Duration,
     render_metrics: RenderMetrics,
@@ -107,25 +108,31 @@ impl fmt::Debug for ApiState {
 /// same handler, but it allocates memory several times for each request.
 #[derive(Clone, Debug)]
 pub struct Service {
-    /// `None` if pages of other origins may use the API. The router then adds headers for them.
-    direct: Option<(Arc<Middleware>, Arc<ApiState>)>,
+    middleware: Arc<Middleware>,
+    api: Arc<ApiState>,
+    /// Whether pages of other origins may use the API. The router adds the headers for them.
+    has_cors: bool,
     router: Router,
 }
 
 impl Handler for Service {
     async fn handle(&self, request: Request) -> Response {
-        if let Some((middleware, api)) = &self.direct
-            && request.uri().path().starts_with("/kv/")
-        {
-            let api = State(Arc::clone(api));
-            if request.method() == Method::GET {
-                let get = async |request| kv::get(api, request).await.into_response();
-                return with_length(Box::pin(handle(middleware, request, get)).await);
-            }
-            if request.method() == Method::PUT {
-                let put = async |request| kv::put(api, request).await.into_response();
-                return with_length(Box::pin(handle(middleware, request, put)).await);
-            }
+        /// Runs a handler inside the middleware.
+        macro_rules! directly {
+            ($handler:path) => {{
+                let api = State(Arc::clone(&self.api));
+                let handler = async |request| $handler(api, request).await.into_response();
+                return with_length(Box::pin(handle(&self.middleware, request, handler)).await);
+            }};
+        }
+        let path = request.uri().path();
+        match (request.method().as_str(), path.starts_with("/kv/")) {
+            ("GET", true) if !self.has_cors => directly!(kv::get),
+            ("PUT", true) if !self.has_cors => directly!(kv::put),
+            // The router knows only the methods of RFC 9110.
+            ("PROPFIND", true) => directly!(kv::webdav::propfind),
+            ("LOCK" | "UNLOCK", _) if path.starts_with("/tfstate/") => directly!(kv::tfstate::lock),
+            _ => {}
         }
         let method = request.method().clone();
         let Ok(mut response) = self.router.clone().oneshot(request).await;
@@ -161,6 +168,7 @@ pub fn service(
     let api = Arc::new(ApiState {
         node,
         bodies: BodyBudget::new(options),
+        default_ttls: options.default_ttls.clone(),
         turns: kv::turns::Turns::new(options),
         request_timeout: options.request_timeout,
         render_metrics,
@@ -180,12 +188,13 @@ pub fn service(
         router = router.merge(dev::routes()).merge(console::dev_routes());
     }
     let router = router.with_state(api.clone());
-    let (router, direct) = match cors(&options.cors_origins) {
-        Some(cors) => (router.layer(cors), None),
-        None => (router, Some((Arc::clone(&middleware), api))),
+    let (router, has_cors) = match cors(&options.cors_origins) {
+        Some(cors) => (router.layer(cors), true),
+        None => (router, false),
     };
-    let layer = axum::middleware::from_fn_with_state(middleware, server::middleware::layer);
-    Service { direct, router: router.layer(layer) }
+    let layer =
+        axum::middleware::from_fn_with_state(Arc::clone(&middleware), server::middleware::layer);
+    Service { middleware, api, has_cors, router: router.layer(layer) }
 }
 
 /// Returns all routes with their descriptions. Values are returned as they were stored, so they are
@@ -210,6 +219,7 @@ fn routes() -> OpenApiRouter<Arc<ApiState>> {
     // bytes.
     OpenApiRouter::with_openapi(openapi::base())
         .merge(kv::routes())
+        .merge(kv::tfstate::routes())
         .merge(kv::watch::routes())
         .merge(backup::routes())
         .merge(described)

@@ -85,6 +85,7 @@ pub(super) fn base() -> OpenApi {
         .tags(Some([
             tag("kv", "Read, write, list and watch keys."),
             tag("moving", "Export and import all keys."),
+            tag("tfstate", "Keep the state of Terraform and OpenTofu."),
             tag("cluster", "Read the state of the cluster, and change its topology."),
             tag("operations", "Repair copies, and follow the progress."),
             tag("tokens", "Create and revoke the access tokens of clients."),
@@ -152,12 +153,18 @@ const WRITE_UNMET: (u16, &str) = (412, UNMET_HELP);
 const UNMET_HELP: &str = "The condition is false, and nothing was written. The body is a problem, or the current value with `Prefer: return=representation`.";
 const CONFLICT: (u16, &str) = (409, CONFLICT_HELP);
 const CONFLICT_HELP: &str = "Nothing was written. `conflict`: other conditional writes of the key always came first, so send it again. `condition-count-exhausted`: PUT the key once without a condition.";
+const UPDATE_UNFIT: (u16, &str) = (
+    409,
+    "Nothing was written. `out-of-range`: the sum would be beyond a bound. `not-a-number`, `not-json`: the current value does not fit. `conflict`: other writes of the key always came first, so send it again.",
+);
+const BAD_RANGE: (u16, &str) = (416, "The range is malformed, or is not in the value.");
+const LOCK_LOST: (u16, &str) = (409, "`lock-lost`: the run with this ID does not hold the lock.");
+const LOCKED: (u16, &str) = (423, "Another run holds the lock. The body is its JSON.");
 const KEY_REUSED: (u16, &str) =
     (422, "The Idempotency-Key belongs to another request. Nothing was written.");
 const DISK_FULL: (u16, &str) = (507, "The disks of the replicas are full.");
 const NO_ROOM: (u16, &str) = (507, "The disk of the node has no room for a copy of the database.");
-const TOO_LARGE: (u16, &str) =
-    (413, "The value is longer than VALUE_BYTES_MAX. `detail` has the limit.");
+const TOO_LARGE: (u16, &str) = (413, "The value is too long. `detail` has the limit.");
 const BATCH_TOO_LARGE: (u16, &str) =
     (413, "The batch is longer than 16 MiB. No operation was started.");
 const BODY_TIMEOUT: (u16, &str) = (408, "The body did not arrive before the timeout.");
@@ -169,7 +176,13 @@ const ENCODED: (u16, &str) = (415, "The body has a Content-Encoding, which is no
 
 fn problems_of(operation: &str) -> Vec<(u16, &'static str)> {
     let own: &[(u16, &str)] = match operation {
-        "getValue" | "headValue" => &[NO_VALUE, READ_UNMET, TIMED_OUT],
+        "getValue" => &[NO_VALUE, READ_UNMET, BAD_RANGE, TIMED_OUT],
+        "headValue" => &[NO_VALUE, READ_UNMET, TIMED_OUT],
+        "getState" => &[NO_VALUE, TIMED_OUT],
+        "storeState" => {
+            &[BODY_TIMEOUT, LOCK_LOST, TOO_LARGE, ENCODED, LOCKED, TIMED_OUT, DISK_FULL]
+        }
+        "deleteState" => &[LOCK_LOST, LOCKED, TIMED_OUT, DISK_FULL],
         "putValue" => &[
             BODY_TIMEOUT,
             CONFLICT,
@@ -183,9 +196,10 @@ fn problems_of(operation: &str) -> Vec<(u16, &'static str)> {
         "touchValue" => &[
             NO_VALUE,
             BODY_TIMEOUT,
-            CONFLICT,
+            UPDATE_UNFIT,
             WRITE_UNMET,
             TOO_LARGE,
+            ENCODED,
             KEY_REUSED,
             TIMED_OUT,
             DISK_FULL,
@@ -221,9 +235,8 @@ fn problems_of(operation: &str) -> Vec<(u16, &'static str)> {
 pub fn openapi_json() -> String {
     let mut api = all_routes().into_openapi();
     // For clients, the router's wildcard is a plain parameter.
-    if let Some(item) = api.paths.paths.remove("/kv/{*key}") {
-        api.paths.paths.insert("/kv/{key}".to_owned(), item);
-    }
+    let paths = std::mem::take(&mut api.paths.paths).into_iter();
+    api.paths.paths = paths.map(|(path, item)| (path.replace("{*", "{"), item)).collect();
     let components = api.components.get_or_insert_default();
     let problem_parts = [
         ("Problem", ProblemBody::schema()),
@@ -293,6 +306,11 @@ fn describe_parts(operation: &mut Operation, bodies: bool) {
                 &mut response,
                 matches!(id.as_str(), "putValue" | "touchValue" | "deleteValue"),
             );
+        }
+        if status == LOCKED.0 {
+            let holder = ContentBuilder::new().schema(Some(Object::new())).build();
+            response.content =
+                [("application/json".to_owned(), RefOr::T(holder))].into_iter().collect();
         }
         operation.responses.responses.insert(status.to_string(), RefOr::T(response));
     }

@@ -1,9 +1,11 @@
 //! The options of the REST interface, and its fixed limits.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_types::{Key, Ttl};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde_json::Value;
@@ -11,6 +13,8 @@ use serde_json::value::RawValue;
 
 use crate::security::{RestTls, TokenSigner};
 
+/// The default of `VALUE_BYTES_MAX`.
+pub(super) const USUAL_VALUE_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum length of path and query together, in bytes.
 pub(super) const URI_BYTES_MAX: usize = 8 * 1024;
 /// Maximum size of the header section, in bytes: names, values and separators.
@@ -20,6 +24,10 @@ pub(super) const HEADERS_BYTES_MAX: usize = 16 * 1024;
 pub struct Options {
     /// Maximum length of a value, in bytes.
     pub value_bytes_max: usize,
+    /// Other maximum lengths, for the keys with a prefix.
+    pub value_limits: PrefixRules<usize>,
+    /// The time to live of new values whose request names none.
+    pub default_ttls: PrefixRules<Option<Ttl>>,
     /// Maximum length of a batch, in bytes.
     pub batch_bytes_max: usize,
     /// The timeout of an operation, unless the request has its own (`?timeout=`).
@@ -69,7 +77,9 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Self {
         Self {
-            value_bytes_max: 1024 * 1024,
+            value_bytes_max: USUAL_VALUE_BYTES_MAX,
+            value_limits: PrefixRules::default(),
+            default_ttls: PrefixRules::default(),
             batch_bytes_max: 16 * 1024 * 1024,
             request_timeout: Duration::from_secs(1),
             header_timeout: Duration::from_secs(5),
@@ -89,6 +99,31 @@ impl Default for Options {
             grace: Duration::from_secs(5),
             dev: None,
         }
+    }
+}
+
+impl Options {
+    /// Returns the length of the longest value that some key may have.
+    pub(super) fn largest_value_bytes(&self) -> usize {
+        self.value_limits.0.values().copied().fold(self.value_bytes_max, usize::max)
+    }
+}
+
+/// Rules for the keys that begin with a prefix. The longest prefix of a key counts.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PrefixRules<T>(pub BTreeMap<String, T>);
+
+impl<T: Copy> PrefixRules<T> {
+    pub(super) fn of(&self, key: &Key) -> Option<T> {
+        // Longer prefixes of a key come after shorter ones.
+        let rule = self.0.iter().rfind(|(prefix, _)| key.as_bytes().starts_with(prefix.as_bytes()));
+        rule.map(|(_, rule)| *rule)
+    }
+}
+
+impl<T> FromIterator<(String, T)> for PrefixRules<T> {
+    fn from_iter<I: IntoIterator<Item = (String, T)>>(rules: I) -> Self {
+        Self(rules.into_iter().collect())
     }
 }
 

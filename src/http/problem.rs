@@ -83,6 +83,8 @@ codes! {
         "The member `parameters` lists each invalid or unknown member of the body. Nothing was started.";
     BadLine = "bad-line", BAD_REQUEST, false, "Invalid line in an import",
         "This line of the import is not a valid record. The detail has the reason. Correct the line and import it again. The other lines are not affected. An import as a whole has this problem if every line was refused.";
+    WrongDigest = "wrong-digest", BAD_REQUEST, false, "The body does not match its digest",
+        "Content-Digest, Repr-Digest or Content-MD5 is not the digest of the body that arrived. Nothing was written.";
     CrossSite = "cross-site", FORBIDDEN, false, "Cross-site request refused",
         "Pages of other origins may not write, open streams or send expensive requests. List the origin in CORS_ORIGINS, or send the request without a browser. The node's own pages cannot load a stored value as a script or a style.";
     NoSuchKey = "no-such-key", NOT_FOUND, false, "Key not found",
@@ -108,7 +110,15 @@ codes! {
     VersionConflict = "version-conflict", CONFLICT, false, "This version has a different value",
         "The key has the same version with another value, and keeps it. This happens if two clusters continue from one export, or if an exported line was edited. To write the line as a newer version, import it with restamp=true, or remove its version and written.";
     Exhausted = "condition-count-exhausted", CONFLICT, false, "The key cannot take another conditional write",
-        "A version counts the conditional writes since the last plain write, and the count of this key has reached its limit. PUT the key once without a condition and without an Idempotency-Key.";
+        "The key was imported with a version that has no next one. PUT the key once without a condition and without an Idempotency-Key.";
+    OutOfRange = "out-of-range", CONFLICT, false, "The sum is out of range",
+        "The sum would be below min, above max, or beyond 64 bits. Nothing was written. If the counter expires, A3-Expires-At says when.";
+    NotANumber = "not-a-number", CONFLICT, false, "The value is not a number",
+        "An addition needs a key without a value, or with a whole number of at most 64 bits as decimal text. Nothing was written.";
+    NotJson = "not-json", CONFLICT, false, "The value is not JSON",
+        "A merge needs a key without a value, or with JSON. Nothing was written.";
+    LockLost = "lock-lost", CONFLICT, false, "The run does not hold the lock of the state",
+        "The lock with this ID was broken or released. Another run may have changed the state since. Plan again.";
     ChangeUnderWay = "change-under-way", CONFLICT, true, "Another topology change is in progress",
         "Only one topology change can be in progress. GET /cluster/change reports its progress, and DELETE /cluster/change aborts it. Nothing was started.";
     ChangeUnfit = "change-unfit", CONFLICT, false, "This topology change is not possible",
@@ -118,7 +128,7 @@ codes! {
     PreconditionFailed = "precondition-failed", PRECONDITION_FAILED, false, "The condition is false",
         "The condition in If-Match, If-None-Match or If-Unmodified-Since is false. Nothing was written. ETag has the current version, and is absent if the key has no value. With Prefer: return=representation a write returns the current value instead of this problem.";
     ValueTooLarge = "value-too-large", PAYLOAD_TOO_LARGE, false, "The value is too large",
-        "The value is longer than VALUE_BYTES_MAX on this node. The detail has the limit. Nothing was written.";
+        "The value is longer than VALUE_BYTES_MAX, or than the limit of its prefix or of a merge. The detail has the limit. Nothing was written.";
     BodyTooLarge = "body-too-large", PAYLOAD_TOO_LARGE, false, "The request body is too large",
         "The body is longer than this path accepts. The detail has the limit. Nothing was started.";
     LineTooLong = "line-too-long", PAYLOAD_TOO_LARGE, false, "A line of an import is too long",
@@ -131,8 +141,12 @@ codes! {
         "The path and the query have at most 8192 bytes together.";
     UnsupportedEncoding = "unsupported-encoding", UNSUPPORTED_MEDIA_TYPE, false, "Content-Encoding is not supported",
         "The node stores the Content-Type of a value, but not its Content-Encoding. Send the bytes without this header.";
+    BadRange = "bad-range", RANGE_NOT_SATISFIABLE, false, "The range is not in the value",
+        "The header Range is malformed, has too many ranges, or begins after the end of the value. Content-Range has the length of the value.";
+    StateLocked = "state-locked", LOCKED, true, "Another run has locked the state",
+        "Instead of this problem, the body has the JSON of the run that holds the lock. Wait for it. If it has died, use force-unlock.";
     NeedsToken = "needs-token", UNAUTHORIZED, false, "This node requires an access token",
-        "This node requires an access token, because it has a CLUSTER_CA. Send it in the header `Authorization: Bearer ...`; a token in the URL does not count. `a3 token create` returns a new one, if CLUSTER_CA names the file of the cluster.";
+        "This node requires an access token, because it has a CLUSTER_CA. Send it in the header `Authorization: Bearer ...`, or as the password of Basic; a token in the URL does not count. `a3 token create` returns a new one, if CLUSTER_CA names the file of the cluster.";
     NotAllowed = "not-allowed", FORBIDDEN, false, "The access token does not permit this",
         "The detail has the permissions of the token. Create a token with more permissions with `a3 token create`.";
     TooManyTokens = "too-many-tokens", CONFLICT, false, "The cluster has too many access tokens",
@@ -159,6 +173,8 @@ codes! {
         "Requests would fail without this member, or another member has not caught up yet. The detail has the reasons. With one copy of each key, or with two members, no member can stop without failures.";
     NotReady = "not-ready", SERVICE_UNAVAILABLE, true, "The node is not ready",
         "The node has not joined a cluster yet, does not know yet which access tokens are revoked, or is stopping. /readyz?verbose lists what it waits for.";
+    NotUpgraded = "not-upgraded", SERVICE_UNAVAILABLE, true, "Not all members are upgraded",
+        "Some member runs a version that does not know this request. Nothing was written. It works some seconds after the last member was upgraded.";
     ClockSkew = "clock-skew", SERVICE_UNAVAILABLE, true, "This node's clock is off",
         "The clock of this node differs too much from those of its peers, so it coordinates no writes. Send the request to another node, and correct the clock.";
     BackupRunning = "backup-running", SERVICE_UNAVAILABLE, true, "Another backup is in progress",
@@ -206,6 +222,7 @@ struct Inner {
     rendered: bool,
     /// The value of `WWW-Authenticate` (RFC 6750, section 3).
     challenge: Option<&'static str>,
+    offers_basic: bool,
 }
 
 impl Problem {
@@ -225,7 +242,7 @@ impl Problem {
             Code::NotAllowed => Some(r#"Bearer error="insufficient_scope""#),
             _ => None,
         };
-        Self(Box::new(Inner { code, body, rendered: false, challenge }))
+        Self(Box::new(Inner { code, body, rendered: false, challenge, offers_basic: false }))
     }
 
     /// Returns a problem whose detail is the help text of its code.
@@ -238,6 +255,12 @@ impl Problem {
         let mut problem = Self::new(Code::NeedsToken, detail);
         problem.0.challenge = Some(r#"Bearer error="invalid_token""#);
         problem
+    }
+
+    /// Asks for Basic credentials, too. Some programs send them only then.
+    pub(in crate::http) fn offer_basic(mut self) -> Self {
+        self.0.offers_basic = self.0.code == Code::NeedsToken;
+        self
     }
 
     pub(in crate::http) fn bad_parameters(parameters: Vec<BadParameter>) -> Self {
@@ -371,6 +394,9 @@ impl Problem {
         }
         if let Some(challenge) = self.0.challenge {
             headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static(challenge));
+        }
+        if self.0.offers_basic {
+            headers.append(WWW_AUTHENTICATE, HeaderValue::from_static(r#"Basic realm="a3.store""#));
         }
         if self.0.code == Code::UnsupportedEncoding {
             // Shows that the encoding is wrong, and not the type (RFC 9110, section 15.5.16).

@@ -11,7 +11,7 @@
 use std::sync::Arc;
 
 use a3_ports::{PeerError, PeerReply, PeerRequest};
-use a3_types::InstanceId;
+use a3_types::{Edit, InstanceId};
 use tokio::time::{Instant, timeout_at};
 
 use super::channels::{Channels, PooledChannel};
@@ -88,6 +88,11 @@ impl UnaryCalls {
             PeerRequest::Replace { .. } => send!(replace(ReplaceRequest)),
             PeerRequest::Vote { .. } => send!(vote(VoteRequest)),
             PeerRequest::Access { .. } => send!(access(AccessRequest)),
+            PeerRequest::Propose { proposal, .. }
+                if matches!(proposal.edit, Edit::Update { .. }) =>
+            {
+                send!(propose_update(ProposeRequest))
+            }
             PeerRequest::Propose { .. } => send!(propose(ProposeRequest)),
             PeerRequest::GetChunkHash { .. } => {
                 send!(get_chunk_hash(ChunkHashRequest), repair_sent, repair_received)

@@ -25,11 +25,11 @@ const REPLY_BYTES: usize = 160;
 /// Size of a register's state without the record's content and the idempotency records.
 const STATE_BYTES: usize = 128;
 /// Size of one idempotency record.
-const REMEMBERED_BYTES: usize = 84;
+const REMEMBERED_BYTES: usize = 96;
 /// Size of a trace without its texts.
 const TRACE_BYTES: usize = 12;
 /// Size of a proposal without its key, content and entity tags.
-const PROPOSAL_BYTES: usize = 256;
+const PROPOSAL_BYTES: usize = 296;
 /// Size of one version in a list.
 const VERSION_BYTES: usize = 24;
 /// Size of a comparison without its lists. A key is at most a quarter of it.

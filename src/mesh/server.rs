@@ -162,6 +162,7 @@ service! {
     report_disk(DiskReportRequest) -> DiskReportReply;
     announce(AnnounceRequest) -> AnnounceReply;
     propose(ProposeRequest) -> ProposeReply;
+    propose_update(ProposeRequest) -> ProposeReply;
     replace(ReplaceRequest) -> ReplaceReply;
     vote(VoteRequest) -> VoteReply;
     access(AccessRequest) -> AccessReply;

@@ -37,4 +37,6 @@ pub struct Options {
     pub results_kept: Duration,
     /// The features that this node offers to its cluster.
     pub features: Features,
+    /// A hash of this node's rules by prefix. Members report it, so that differences show.
+    pub prefix_rules: u64,
 }

@@ -78,6 +78,9 @@ struct MemberBody {
     latency_p99_ms: Option<f64>,
     /// The hints that the member stores for others.
     hints_kept: Option<Vec<HintsKeptBody>>,
+    /// A hash of the member's DEFAULT_TTL and PREFIX_BYTES_MAX. All members should have the same.
+    #[serde(default)]
+    prefix_rules: Option<String>,
 }
 
 /// The hints that a node stores for another node.
@@ -361,6 +364,7 @@ impl MemberBody {
             state: Some(info.state.into()),
             program: Some(info.program.clone()),
             epoch: Some(info.epoch.0),
+            prefix_rules: info.prefix_rules.map(|hash| format!("{hash:016x}")),
             keys: Some(info.keys),
             bytes: Some(info.bytes),
             requests_per_second: Some(info.requests_per_second),

@@ -10,10 +10,25 @@ use a3_types::{Content, Key, Record};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
 use super::problem::ProblemBody;
 use super::{NodeName, key_texts};
+
+/// The content type of a JSON merge patch (RFC 7396).
+pub const MERGE_PATCH: &str = "application/merge-patch+json";
+
+/// JSON that is passed on as text, so that its numbers stay exact.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct JsonText(pub Box<RawValue>);
+
+impl PartialEq for JsonText {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.get() == other.0.get()
+    }
+}
 
 documents! {
 
@@ -22,7 +37,7 @@ documents! {
 struct ReceiptBody {
     /// Always true. A failed write returns a problem.
     ok: bool,
-    /// `stored`, `touched` or `deleted`.
+    /// `stored`, `added`, `merged`, `touched` or `deleted`.
     #[schema(example = "stored")]
     message: String,
     /// The key as text. Bytes that are not UTF-8 show as U+FFFD.
@@ -49,6 +64,10 @@ struct ReceiptBody {
     /// repeated result of an `Idempotency-Key`.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     expires_at_ms: Option<u64>,
+    /// The sum of an addition, or the result of a merge. That of a merge is absent if it is longer
+    /// than 64 KiB, and in the repeated result of an `Idempotency-Key`.
+    #[serde(skip_serializing_if = "Option::is_none")] #[schema(value_type = Option<serde_json::Value>)]
+    value: Option<JsonText>,
 }
 
 /// The copy of a key on one node.
@@ -350,7 +369,7 @@ pub struct ResultBody<'a> {
     /// has the current version.
     #[schema(minimum = 200, maximum = 599)]
     pub status: u16,
-    /// The receipt of a successful put or delete.
+    /// The receipt of a successful write.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub receipt: Option<ReceiptBody>,

@@ -349,6 +349,7 @@ fn node_options(config: &Config) -> a3_node::Options {
         gc_grace: config.gc_grace,
         results_kept: Duration::from_millis(RESULTS_KEPT_MS),
         features: Features::SUPPORTED,
+        prefix_rules: config.prefix_rules_hash(),
     }
 }
 
@@ -376,6 +377,8 @@ fn http_options(
     http::Options {
         connections_max,
         value_bytes_max: config.value_bytes_max,
+        value_limits: config.value_limits.clone(),
+        default_ttls: config.default_ttls.clone(),
         request_timeout: config.request_timeout,
         cors_origins: config.cors_origins.clone(),
         hosts: http_hosts(config),

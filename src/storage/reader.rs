@@ -5,8 +5,9 @@
 //!   acknowledged before the read was submitted. No read joins an open snapshot.
 //! - A snapshot lasts for one batch, and batches are limited. So a snapshot does not delay
 //!   checkpoints for long.
-//! - A row with a wrong checksum is never served. A key is not reported as absent if a damaged row
-//!   beside its place may be its own (`tables::slot_walk`). Both reads are rejected as damaged.
+//! - A row with a wrong checksum is never served. It may only confirm an intact copy. A key is not
+//!   reported as absent if a damaged row beside its place may be its own (`tables::slot_walk`).
+//!   Both reads are rejected as damaged.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -208,6 +209,12 @@ pub(crate) fn reply_to_read(
     part: ReadPart,
     targets: &[NodeNum],
 ) -> ReplicaReply {
+    if let ReadPart::Confirmation(checksum) = part
+        && let Some(seen) = row::summary_if_large(source.conn, slot, key, now)
+        && seen.checksum == checksum
+    {
+        return ReplicaReply::Version { seen: Some(seen), floor: floors.get(slot).floor };
+    }
     let record = match newest(source, slot, key, targets) {
         Ok(record) => record,
         Err(damage) => {
@@ -219,7 +226,7 @@ pub(crate) fn reply_to_read(
     let floor = floors.get(slot).floor;
     match part {
         ReadPart::Record => ReplicaReply::Record { record, floor },
-        ReadPart::Version => {
+        ReadPart::Version | ReadPart::Confirmation(_) => {
             ReplicaReply::Version { seen: record.map(|r| RecordSummary::of(&r, now)), floor }
         }
     }

@@ -60,4 +60,6 @@ pub use topology::{
 };
 pub use trace::{Trace, TraceStep, TraceStepKind};
 pub use version::{Ballot, Hlc, HybridClock, Version, VersionParseError};
+pub use write::merge::{MergePatch, MergePatchError};
+pub use write::update::{Addition, Update, UpdateError, read_counter};
 pub use write::{Edit, NewContent, Ttl};

@@ -16,6 +16,10 @@ pub const CONTENT_TYPE_BYTES_MAX: usize = 255;
 pub const TTL_MS_MAX: u64 = 999_999_999_999;
 /// Upper limit of the setting `VALUE_BYTES_MAX`, in bytes. Its default is 1 MiB.
 pub const VALUE_BYTES_CEILING: usize = 64 * 1024 * 1024;
+/// Longest value that a merge patch changes or makes, in bytes. One ballot parses it many times.
+pub const MERGE_BYTES_MAX: usize = 1024 * 1024;
+/// Most levels of objects and lists in a merge patch.
+pub const PATCH_DEPTH_MAX: usize = 64;
 /// Most members of a topology.
 pub const MEMBERS_MAX: usize = 256;
 /// Most copies of a key.
@@ -119,6 +123,7 @@ mod tests {
             format!("1 to {}; 1 to {DELIMITER_BYTES_MAX} bytes |", thousands(LISTING_ITEMS_MAX)),
             format!("| {}, or {} MiB of names |", thousands(NAMES_MAX), NAMES_BYTES_MAX >> 20),
             format!("| {TRACES_MAX}; {TRACE_STEPS_MAX} | the oldest trace"),
+            format!("{} MiB before and after; {PATCH_DEPTH_MAX} levels", MERGE_BYTES_MAX >> 20),
             format!("| members | {MEMBERS_MAX} |"),
             format!("| copies of a key | 1 to {REPLICATION_FACTOR_MAX} |"),
             format!("| weight of a member | 0 to {} |", thousands(WEIGHT_MAX as usize)),

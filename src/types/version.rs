@@ -99,11 +99,16 @@ impl Version {
         Self::plain(Hlc::ZERO, Writer(cluster.founded_s()))
     }
 
-    /// Returns the version of a conditional write on top of this one: the next even count. `None`
-    /// if the counts are used up.
+    /// Returns the version of a conditional write on top of this one: the next even count.
+    ///
+    /// After the last count, the counts begin again with the next writer. That passes only the
+    /// plain write of that writer with the same timestamp, which is two billion writes old by then.
+    /// `None` after the last writer, which only an import can bring.
     pub fn conditional(&self) -> Option<Version> {
-        let rmw = (self.rmw | 1).checked_add(1)?;
-        Some(Self { rmw, ..*self })
+        match (self.rmw | 1).checked_add(1) {
+            Some(rmw) => Some(Self { rmw, ..*self }),
+            None => Some(Self { writer: Writer(self.writer.0.checked_add(1)?), rmw: 2, ..*self }),
+        }
     }
 
     /// Returns the version of the expiry tombstone that replaces this one. It is above this
@@ -204,7 +209,15 @@ mod tests {
     fn conditional_write_takes_the_next_even_count() {
         let next = |rmw| Version { rmw, ..Version::default() }.conditional().map(|v| v.rmw);
         assert_eq!([next(0), next(1), next(2)], [Some(2), Some(2), Some(4)]);
-        assert_eq!([next(u32::MAX - 1), next(u32::MAX)], [None, None]);
+    }
+
+    #[test]
+    fn count_carries_into_the_writer() {
+        let v = |writer, rmw| Version { hlc: Hlc(5), writer: Writer(writer), rmw };
+        for last in [u32::MAX - 1, u32::MAX] {
+            assert_eq!(v(1, last).conditional(), Some(v(2, 2)));
+            assert_eq!(v(u32::MAX, last).conditional(), None);
+        }
     }
 
     #[test]

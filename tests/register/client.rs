@@ -11,12 +11,13 @@ use a3_protocol::quorum::{
 use a3_protocol::register::{ProposerFold, ProposerStep};
 use a3_protocol::topology::ring::Placement;
 use a3_types::{
-    Ballot, Condition, Content, Edit, EntityTags, Hlc, IdempotencyId, Key, Level, NewContent,
-    NodeNum, OpId, Proposal, Record, ReplicaRequest, ReplicaResult, Verdict, Version, Writer,
+    Addition, Ballot, Condition, Content, Edit, EntityTags, Hlc, IdempotencyId, Key, Level,
+    NewContent, NodeNum, OpId, Proposal, Record, ReplicaRequest, ReplicaResult, Update,
+    UpdateError, Verdict, Version, Writer, read_counter,
 };
 use uuid::Uuid;
 
-use crate::spec::{Asks, Conditional, Op, Said};
+use crate::spec::{Asks, Change, Conditional, Op, Said};
 
 /// No value expires in these tests.
 const NOW: Hlc = Hlc(1);
@@ -82,15 +83,20 @@ pub(crate) fn key() -> Key {
 }
 
 pub(crate) fn record(version: Version, value: Option<u8>) -> Record {
-    let content = value.map_or(Content::Tombstone, |v| Content::value(vec![v]));
+    let content = value.map_or(Content::Tombstone, |v| Content::value(v.to_string()));
     Record::seal(&key(), version, version.hlc, content)
 }
 
 pub(crate) fn value_of(record: Option<&Record>) -> Option<u8> {
     match &record?.content {
-        Content::Value { bytes, .. } => bytes.first().copied(),
+        Content::Value { bytes, .. } => Some(number(bytes)),
         Content::Tombstone => None,
     }
+}
+
+/// Values are decimal text, so that additions work on them.
+fn number(text: &[u8]) -> u8 {
+    read_counter(text).unwrap().try_into().unwrap()
 }
 
 /// Returns a new timestamp, which no client has used.
@@ -155,9 +161,9 @@ impl Client {
     /// requires that there is none.
     pub(crate) fn op(&self, planned: Op) -> Op {
         match planned {
-            Op::Propose(Conditional { asks: Asks::Is(_), value, key: None }) => {
+            Op::Propose(Conditional { asks: Asks::Is(_), change, key: None }) => {
                 let asks = self.seen.map_or(Asks::Absent, |(seen, _)| Asks::Is(seen));
-                Op::Propose(Conditional { asks, value, key: None })
+                Op::Propose(Conditional { asks, change, key: None })
             }
             other => other,
         }
@@ -188,7 +194,7 @@ impl Client {
         self.prepare(clock)
     }
 
-    fn proposal(&self, Conditional { asks, value, key: idempotency }: Conditional) -> Proposal {
+    fn proposal(&self, Conditional { asks, change, key: idempotency }: Conditional) -> Proposal {
         let any = Some(EntityTags::Any);
         let condition = match (asks, self.seen) {
             (Asks::Absent, _) => Condition { if_none_match: any, ..Condition::default() },
@@ -199,7 +205,14 @@ impl Client {
             }
             (Asks::Nothing, _) => Condition::default(),
         };
-        let edit = Edit::Write(value.map_or(NewContent::Tombstone, |v| NewContent::value(vec![v])));
+        let edit = match change {
+            Change::Set(value) => Edit::Write(NewContent::value(value.to_string())),
+            Change::Delete => Edit::Write(NewContent::Tombstone),
+            Change::AddUpTo(max) => {
+                let addition = Addition { max: max.into(), ..Addition::of(1) };
+                Edit::Update { update: Update::Add(addition), ttl: None }
+            }
+        };
         let op = OpId(Uuid::from_u128(u128::from(self.me) << 32 | self.begun as u128));
         let idempotency = idempotency.map(|k| IdempotencyId { key: k.into(), request: k.into() });
         Proposal { key: key(), condition, edit, op, idempotency }
@@ -415,11 +428,16 @@ impl Client {
     /// Returns `None` if the result is unknown.
     fn said(&mut self, verdict: Verdict) -> Option<Said> {
         Some(match verdict {
-            Verdict::Applied { version, created, .. } => {
+            Verdict::Applied { version, created, value, .. } => {
                 self.applied = self.applied.max(Some(version));
                 self.created = created.then_some(version).or(self.created);
-                Said::Applied { created }
+                let added = value.map(|sum| Said::Added { created, sum: number(&sum) });
+                added.unwrap_or(Said::Applied { created })
             }
+            Verdict::Unfit { error: UpdateError::OutOfRange { counter }, .. } => {
+                Said::OutOfRange(counter.try_into().unwrap())
+            }
+            Verdict::Unfit { error, .. } => panic!("{error}"),
             Verdict::ConditionFailed { current } => {
                 self.note(current.as_ref());
                 Said::Failed(value_of(current.as_ref()))

@@ -6,15 +6,19 @@
 
 use stateright::{Checker, Model};
 
-use crate::spec::{Asks, Conditional, Op};
+use crate::spec::{Asks, Change, Conditional, Op};
 use crate::world::World;
 
 fn write_if(asks: Asks, value: u8) -> Conditional {
-    Conditional { asks, value: Some(value), key: None }
+    Conditional { asks, change: Change::Set(value), key: None }
 }
 
 fn propose(asks: Asks, value: u8) -> Op {
     Op::Propose(write_if(asks, value))
+}
+
+fn add_up_to(max: u8) -> Conditional {
+    Conditional { asks: Asks::Nothing, change: Change::AddUpTo(max), key: None }
 }
 
 /// Searches all states. Each client has its operations, and a number of ballots for each of them.
@@ -73,6 +77,26 @@ fn request_repeated_at_another_node_is_applied_once() {
 fn creates_that_share_a_ballot_have_one_winner_with_a_third() {
     let both = Op::Both(write_if(Asks::Absent, 1), write_if(Asks::Absent, 2));
     search(None, vec![(vec![both], 2), (vec![propose(Asks::Absent, 3)], 1)]);
+}
+
+/// Two additions share a ballot, and a third one may come before or after them.
+#[test]
+fn additions_that_share_a_ballot_have_sums_of_their_own_beside_a_third() {
+    let add = add_up_to(9);
+    search(None, vec![(vec![Op::Both(add, add)], 2), (vec![Op::Propose(add)], 1)]);
+}
+
+#[test]
+fn addition_repeated_at_another_node_has_one_sum() {
+    let keyed = Op::Propose(Conditional { key: Some(1), ..add_up_to(9) });
+    search(Some(5), vec![(vec![keyed], 2), (vec![keyed], 1)]);
+}
+
+/// The second addition of the ballot is out of range only if another one is chosen.
+#[test]
+fn one_of_three_additions_reaches_the_bound() {
+    let add = add_up_to(6);
+    search(Some(5), vec![(vec![Op::Both(add, add)], 2), (vec![Op::Propose(add)], 1)]);
 }
 
 /// 3.6 million steps. Finds: "condition failed" although an accept of the same operation may still

@@ -25,10 +25,17 @@ pub(crate) enum Op {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Conditional {
     pub(crate) asks: Asks,
-    /// `None` deletes the key.
-    pub(crate) value: Option<u8>,
+    pub(crate) change: Change,
     /// The `Idempotency-Key`.
     pub(crate) key: Option<u8>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Change {
+    Set(u8),
+    Delete,
+    /// Adds 1, unless the sum would be above this bound.
+    AddUpTo(u8),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -38,6 +45,12 @@ pub(crate) enum Said {
     Applied {
         created: bool,
     },
+    Added {
+        created: bool,
+        sum: u8,
+    },
+    /// 409, with the counter.
+    OutOfRange(u8),
     /// 412, with the current value.
     Failed(Option<u8>),
     /// 412, repeated for an `Idempotency-Key`.
@@ -54,7 +67,7 @@ pub(crate) struct Spec {
 }
 
 impl Spec {
-    fn propose(&mut self, asks: Asks, value: Option<u8>) -> Said {
+    fn propose(&mut self, asks: Asks, change: Change) -> Said {
         let holds = match asks {
             Asks::Nothing => true,
             Asks::Absent => self.value.is_none(),
@@ -64,9 +77,15 @@ impl Spec {
         if !holds {
             return Said::Failed(self.value);
         }
-        let created = self.value.is_none();
+        let (created, counter) = (self.value.is_none(), self.value.unwrap_or(0));
+        let (value, said) = match change {
+            Change::Set(value) => (Some(value), Said::Applied { created }),
+            Change::Delete => (None, Said::Applied { created }),
+            Change::AddUpTo(max) if counter >= max => return Said::OutOfRange(counter),
+            Change::AddUpTo(_) => (Some(counter + 1), Said::Added { created, sum: counter + 1 }),
+        };
         self.value = value;
-        Said::Applied { created }
+        said
     }
 }
 
@@ -82,7 +101,7 @@ impl SequentialSpec for Spec {
                 Said::Written
             }
             Op::Both(..) => panic!("the history has them as two operations"),
-            Op::Propose(Conditional { asks, value, key }) => {
+            Op::Propose(Conditional { asks, change, key }) => {
                 let before = self.answered.iter().find(|(k, _)| Some(*k) == key);
                 if let Some((_, said)) = before {
                     return if matches!(said, Said::Failed(_)) {
@@ -91,7 +110,7 @@ impl SequentialSpec for Spec {
                         *said
                     };
                 }
-                let said = self.propose(asks, value);
+                let said = self.propose(asks, change);
                 self.answered.extend(key.map(|key| (key, said)));
                 said
             }

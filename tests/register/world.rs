@@ -42,9 +42,9 @@ impl Cell {
             ReplicaRequest::Read { part: ReadPart::Record, .. } => {
                 ReplicaReply::Record { record: self.row.clone(), floor }
             }
-            ReplicaRequest::Read { part: ReadPart::Version, .. } => {
-                ReplicaReply::Version { seen: self.seen(), floor }
-            }
+            ReplicaRequest::Read {
+                part: ReadPart::Version | ReadPart::Confirmation(_), ..
+            } => ReplicaReply::Version { seen: self.seen(), floor },
             ReplicaRequest::Write { record, .. } => match (self.writes(record), self.seen()) {
                 (WriteRule::Superseded, Some(by)) => ReplicaReply::Superseded { by },
                 (_, replaced) => {

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use a3_node::Node;
-use a3_node::kv::request::{ConditionalPut, Edit, Get, NewContent, Put};
+use a3_node::kv::request::{ConditionalPut, Edit, Get, NewContent, Put, ReadPurpose};
 use a3_ports::{Entropy, Spawn};
 use a3_types::{IdempotencyId, Key, Level, Ttl, Version};
 use futures_util::FutureExt;
@@ -20,9 +20,9 @@ use crate::history::{Ask, HOUR_MS, Operation, Request, Terms, Told, Wish};
 use crate::machine::Seeded;
 use crate::world::World;
 
-const TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(1);
 /// A live node replies at its deadline. This margin is longer than one of its steps.
-const SLACK: Duration = Duration::from_millis(500);
+pub(crate) const SLACK: Duration = Duration::from_millis(500);
 /// The maximum number of operations per key. The linearizability check takes too long for longer
 /// histories.
 const OPERATIONS_MAX: usize = 300;
@@ -300,7 +300,7 @@ async fn perform(node: Arc<Node>, request: Request) -> Told {
     let Request { key, level, ask, terms } = request.clone();
     let edit = match ask {
         Ask::Get => {
-            let found = node.get(Get { key, level, deadline, every_copy: false }).await;
+            let found = node.get(Get { key, level, deadline, purpose: ReadPurpose::Value }).await;
             return found.map_or_else(Told::Failed, |found| Told::found(&found));
         }
         Ask::Put(text) => Edit::Write(NewContent::value(text)),
@@ -313,7 +313,7 @@ async fn perform(node: Arc<Node>, request: Request) -> Told {
         Ask::Delete => Edit::Write(NewContent::Tombstone),
     };
     let written = match (terms, edit) {
-        (None, Edit::Touch { .. }) => unreachable!("a touch has terms"),
+        (None, Edit::Touch { .. } | Edit::Update { .. }) => unreachable!("it has terms"),
         (None, Edit::Write(content)) => node.put(Put { key, content, level, deadline }).await,
         (Some(Terms { wish, idempotency }), edit) => {
             let parts = request.to_string();

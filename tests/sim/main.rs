@@ -17,6 +17,7 @@ mod changes;
 mod checks;
 mod clients;
 mod clocks;
+mod counters;
 mod disk;
 mod faults;
 mod healing;
@@ -87,6 +88,13 @@ const MET: &[&str] = &[
     "linearizable write: clock skew",
     "plain write: written, not strict",
     "plain read: read, not strict",
+    "counters: added",
+    "counters: merged",
+    "counters: out of range",
+    "counters: too large",
+    "counters: not upgraded",
+    "counters: a repeat got the same answer",
+    "counters: additions shared a ballot",
     "tokens: revoked",
     "tokens: a revocation failed",
     "tokens: a node waited for the list",
@@ -188,11 +196,15 @@ async fn live(world: &Arc<World>) -> Result<(), String> {
         world.life.spawn(watch::client(world.clone()).boxed());
     }
     let tokens = tokens::live(world, until);
+    let counters = counters::live(world, until);
     sleep_until(until).await;
     // Requests in flight end, and nodes start again.
     sleep(Duration::from_secs(2)).await;
     let corrected = Instant::now();
     judge(world).await?;
+    if let Some(counters) = counters {
+        checks::counters::all(world, &counters).await?;
+    }
     if sickness::is_in(world.seed) {
         sickness::costs_no_more_than_death(world, corrected).await?;
         judge(world).await?;
@@ -228,6 +240,7 @@ fn only() -> fn(u64) -> bool {
         Ok("succession") => |seed| World::new(seed, false).predecessor.is_some(),
         Ok("aging") => |seed| aging::is_in(&World::new(seed, false)),
         Ok("availability") => |seed| availability::is_in(&World::new(seed, false)),
+        Ok("counters") => |seed| counters::is_in(&World::new(seed, false)),
         Ok("crowds") => |seed| World::new(seed, false).has_crowd(),
         Ok("purges") => |seed| World::new(seed, false).grace.is_some(),
         Ok("rivals") => |seed| faults::are_rivals(&World::new(seed, false)),
@@ -236,7 +249,7 @@ fn only() -> fn(u64) -> bool {
         Ok("operator") => operator::is_in,
         Ok("tokens") => tokens::is_in,
         Ok(other) => panic!(
-            "SIM_ONLY={other} is none of aging, availability, changes, clocks, crowds, imports, operator, purges, rivals, sickness, succession and tokens"
+            "SIM_ONLY={other} is none of aging, availability, changes, clocks, counters, crowds, imports, operator, purges, rivals, sickness, succession and tokens"
         ),
         Err(_) => |_| true,
     }

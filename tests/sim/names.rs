@@ -54,14 +54,19 @@ impl World {
         self.names.0.lock().entry(request.key.clone()).or_default().push((Instant::now(), request));
     }
 
-    /// Returns the requests of a key whose results must still be kept, by any clock.
-    pub(crate) fn repeatable(&self, key: &Key) -> Vec<Request> {
+    /// Whether the result of a request from that time must still be kept, by any clock.
+    pub(crate) fn is_result_kept(&self, made: Instant) -> bool {
         let extremes = self.places.iter().map(|place| place.clock.extremes_ms());
         let (least, most) = extremes.fold((0, 0), |all, one| (all.0.min(one.0), all.1.max(one.1)));
         let doubt = Duration::from_millis(most.abs_diff(least)) + MARGIN;
+        made.elapsed() + doubt < self.results_kept()
+    }
+
+    /// Returns the requests of a key whose results must still be kept.
+    pub(crate) fn repeatable(&self, key: &Key) -> Vec<Request> {
         let names = self.names.0.lock();
         let fresh = names.get(key).into_iter().flatten();
-        let fresh = fresh.filter(|(made, _)| made.elapsed() + doubt < self.results_kept());
+        let fresh = fresh.filter(|(made, _)| self.is_result_kept(*made));
         fresh.map(|(_, request)| request.clone()).collect()
     }
 

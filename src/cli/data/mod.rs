@@ -11,5 +11,6 @@ pub(super) mod prefix;
 pub(super) mod put;
 pub(super) mod touch;
 mod trace;
+pub(super) mod update;
 pub(super) mod watch;
 mod write;

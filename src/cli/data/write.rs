@@ -1,5 +1,9 @@
 //! The options and the receipt of all commands that write one key.
 
+use std::ffi::OsString;
+use std::io::Read as _;
+use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+
 use bytes::Bytes;
 use clap::Args;
 use hyper::Method;
@@ -7,7 +11,7 @@ use hyper::header::{HeaderMap, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH}
 
 use super::trace::TraceArgs;
 use crate::cli::CliError;
-use crate::cli::arguments::KeyArg;
+use crate::cli::arguments::{KeyArg, duration};
 use crate::cli::client::{Client, KeyRequestArgs, block_on};
 use crate::cli::output::{self, Output};
 use crate::rest::records::ReceiptBody;
@@ -28,7 +32,7 @@ pub(super) struct WriteArgs {
 }
 
 impl WriteArgs {
-    /// Sends a write and prints its receipt: all of it as JSON, or a summary in one line.
+    /// Sends a write and prints its receipt: all of it as JSON, else its value or a summary.
     pub(super) fn send(
         self,
         method: Method,
@@ -41,12 +45,18 @@ impl WriteArgs {
         let name = HeaderName::from_static("idempotency-key");
         headers.extend(self.idempotency_key.map(|key| (name.clone(), key)));
         let is_strict = self.request.is_strict()
+            || method == Method::PATCH
             || [IF_MATCH, IF_NONE_MATCH, name].iter().any(|name| headers.contains_key(name));
         let path = self.request.path(key, self.trace.parameters(parameter));
         let host = &self.request.asked.host;
         let response = block_on(Client::new().send(method, host, &path, headers, value));
         let response = response.map_err(CliError::of_write)?;
         let trace = self.trace.of(host, &response);
+        // From the text, so that its numbers are exact.
+        let value = serde_json::from_slice(&response.body).ok().and_then(|r: ReceiptBody| r.value);
+        if value.is_some() && trace.is_none() && self.output.is_json() {
+            return output::line(&String::from_utf8_lossy(&response.body));
+        }
         let receipt = response
             .success()
             .map_err(|e| if is_strict { e.of_strict_request() } else { e })
@@ -55,7 +65,11 @@ impl WriteArgs {
         if let Some(trace) = trace.as_ref().filter(|_| self.output.is_json()) {
             return trace.print_json(receipt);
         }
-        let result = receipt.and_then(|receipt| self.output.show(&receipt, summary));
+        let result = receipt.and_then(|receipt| {
+            self.output.show(&receipt, |receipt| {
+                value.map_or_else(|| summary(receipt), |value| value.0.get().to_owned())
+            })
+        });
         if let Some(trace) = trace {
             let diagram = trace.diagram();
             // An error follows the diagram.
@@ -67,6 +81,36 @@ impl WriteArgs {
         }
         result
     }
+}
+
+/// Parses a duration or one of these words, and returns it as the parameter `ttl`.
+pub(super) fn ttl_parameter(
+    words: &'static [&str],
+) -> impl Fn(&str) -> Result<String, String> + Clone + Send + Sync + 'static {
+    move |text| match words.contains(&text) {
+        true => Ok(format!("ttl={text}")),
+        false => duration(text).map(|ttl| format!("ttl={}ms", ttl.as_millis())),
+    }
+}
+
+/// Returns the bytes of an argument: itself, a file for `@FILE`, or stdin for `-`.
+pub(super) fn read_value(value: OsString) -> Result<Bytes, CliError> {
+    let bytes = value.as_bytes();
+    if bytes == b"-" {
+        let mut all = Vec::new();
+        std::io::stdin()
+            .lock()
+            .read_to_end(&mut all)
+            .map_err(|e| CliError::Failed(format!("cannot read stdin: {e}")))?;
+        return Ok(all.into());
+    }
+    if let Some(path) = bytes.strip_prefix(b"@") {
+        let path = std::path::Path::new(std::ffi::OsStr::from_bytes(path));
+        let content =
+            std::fs::read(path).map_err(|e| CliError::Usage(format!("{}: {e}", path.display())))?;
+        return Ok(content.into());
+    }
+    Ok(value.into_vec().into())
 }
 
 fn summary(ReceiptBody { message, version, acked, hinted, .. }: &ReceiptBody) -> String {

@@ -138,7 +138,7 @@ pub(super) enum DevCommand {
         #[command(flatten)]
         asked: DevClusterArgs,
     },
-    /// Show the figures of clients that count in four ways, or switch them on or off.
+    /// Show the figures of clients that count in five ways, or switch them on or off.
     Load {
         switch: Option<LoadSwitch>,
         /// Show the last refusal, old answer and lost addition of each way.

@@ -31,11 +31,13 @@ pub(in crate::cli) enum CountingWay {
     Linearizable,
     /// Reads at quorum, and writes only if the counter still has the version that was read.
     Conditional,
+    /// Reads nothing, and lets the store add.
+    Add,
 }
 
 impl CountingWay {
-    pub(in crate::cli) const ALL: [Self; 4] =
-        [Self::One, Self::Quorum, Self::Linearizable, Self::Conditional];
+    pub(in crate::cli) const ALL: [Self; 5] =
+        [Self::One, Self::Quorum, Self::Linearizable, Self::Conditional, Self::Add];
 
     pub(in crate::cli) fn name(self) -> &'static str {
         match self {
@@ -43,6 +45,7 @@ impl CountingWay {
             Self::Quorum => "quorum",
             Self::Linearizable => "linearizable",
             Self::Conditional => "conditional",
+            Self::Add => "add",
         }
     }
 }

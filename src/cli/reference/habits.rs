@@ -16,7 +16,8 @@ const LEADING_OPTIONS: [&str; 5] = ["--host", "--timeout", "--consistency", "--o
 const ADVICE: &[(&[&str], &str)] = &[
     (&["setex"], "to store a value that expires: a3 put KEY VALUE --ttl 60s"),
     (&["setnx", "create", "lock"], "to store a value only once: a3 put KEY VALUE --if-absent"),
-    (&["add", "insert", "update", "write"], "to store a value: a3 put KEY VALUE"),
+    (&["decr", "decrby"], "to subtract from a counter: a3 add KEY -1"),
+    (&["insert", "update", "write"], "to store a value: a3 put KEY VALUE"),
     (&["cat", "read", "mget"], "to read a value: a3 get KEY"),
     (&["exists"], "a3 get KEY exits with code 3 if the key has no value"),
     (&["ttl"], "to see when a value expires: a3 ls KEY --long"),

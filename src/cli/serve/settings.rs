@@ -113,6 +113,8 @@ fn value_name(kind: SettingKind) -> &'static str {
         SettingKind::Hosts => "NAME,...",
         SettingKind::Addresses => "HOST:PORT,...",
         SettingKind::Origins => "ORIGIN,...",
+        SettingKind::TtlRules => "PREFIX=TIME,...",
+        SettingKind::SizeRules => "PREFIX=SIZE,...",
         SettingKind::Path => "DIR",
         SettingKind::LogFilter => "FILTER",
         SettingKind::Text { .. } => "TEXT",

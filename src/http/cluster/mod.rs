@@ -9,7 +9,7 @@ pub(super) mod tombstones;
 
 use std::sync::Arc;
 
-use a3_node::kv::request::Get;
+use a3_node::kv::request::{Get, ReadPurpose};
 use a3_types::{Key, Level};
 use axum::Json;
 use axum::extract::State;
@@ -102,7 +102,7 @@ async fn placement(State(api): Api, request: Parts) -> Result<Json<PlacementBody
 /// Returns the copies on the home replicas that reply. A read at `one` repairs nothing.
 async fn copies(api: &ApiState, key: Key) -> Vec<CopyBody> {
     let deadline = Instant::now() + api.request_timeout;
-    let get = Get { key, level: Level::One, deadline, every_copy: true };
+    let get = Get { key, level: Level::One, deadline, purpose: ReadPurpose::Copies };
     let Ok(found) = api.node.get(get).await else { return Vec::new() };
     let of_homes = found.copies.iter().filter(|(node, _)| found.replicas.contains(node));
     of_homes.map(CopyBody::from).collect()

@@ -109,7 +109,7 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
     let permit = api.imports.try_take(&client, 1);
     let _permit =
         permit.ok_or_else(|| Problem::new(Code::Overloaded, "too many imports are running"))?;
-    let usual_bytes = line_bytes_max(api.bodies.value_bytes_max());
+    let usual_bytes = line_bytes_max(api.bodies.largest_value_bytes());
     let _memory = api.bodies.reserve(&client, 2 * usual_bytes + BYTES_HELD_MAX)?;
 
     let dry_run = params.dry_run.unwrap_or_default();
@@ -282,7 +282,7 @@ impl ImportSource<'_> {
                 ImportEntry::Exact { content: Content::Value { bytes, .. }, .. }
                     if !self.is_admin =>
                 {
-                    self.api.bodies.check_value(bytes)
+                    self.api.bodies.check_value(key, bytes)
                 }
                 _ => Ok(()),
             })

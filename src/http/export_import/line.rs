@@ -122,7 +122,7 @@ impl LineFields {
             let kind = read("content_type", &BASE64, encoded)?;
             self.content_type = Some(String::from_utf8_lossy(&kind).into_owned());
         }
-        let entry = self.entry(bodies).and_then(|entry| {
+        let entry = self.entry(&key, bodies).and_then(|entry| {
             let is_intact =
                 restamp || checksum.is_none_or(|checksum| has_checksum(&key, &entry, &checksum));
             if is_intact { Ok(entry) } else { Err(LineError::bad(CHANGED_ROW)) }
@@ -148,7 +148,7 @@ impl LineFields {
         }
     }
 
-    fn entry(mut self, bodies: &BodyBudget) -> Result<ImportEntry, LineError> {
+    fn entry(mut self, key: &Key, bodies: &BodyBudget) -> Result<ImportEntry, LineError> {
         if self.damaged {
             return Err(LineError::bad(
                 "damaged: this record was damaged when it was exported, so the line has no value",
@@ -156,7 +156,7 @@ impl LineFields {
         }
         let version = self.version.as_deref().map(str::parse::<Version>).transpose();
         let version = version.map_err(|error| LineError::bad(format!("version: {error}")))?;
-        let value = self.value(bodies, version.is_some())?;
+        let value = self.value(key, bodies, version.is_some())?;
         match version {
             Some(version) => self.exact(version, value),
             None => self.new_write(value),
@@ -165,7 +165,12 @@ impl LineFields {
 
     /// Returns the value, or `None` for a deletion. `VALUE_BYTES_MAX` does not apply to a value
     /// that was `stored` before.
-    fn value(&mut self, bodies: &BodyBudget, stored: bool) -> Result<Option<Bytes>, LineError> {
+    fn value(
+        &mut self,
+        key: &Key,
+        bodies: &BodyBudget,
+        stored: bool,
+    ) -> Result<Option<Bytes>, LineError> {
         let bytes: Bytes = match (self.value.take(), self.value_base64.take()) {
             (Some(_), Some(_)) => {
                 return Err(LineError::bad("value_base64: must not be combined with value"));
@@ -183,7 +188,7 @@ impl LineFields {
         if stored && bytes.len() <= VALUE_BYTES_CEILING {
             return Ok(Some(bytes));
         }
-        bodies.check_value(&bytes)?;
+        bodies.check_value(key, &bytes)?;
         Ok(Some(bytes))
     }
 

@@ -189,7 +189,7 @@ fn large_values_of_escaped_characters_round_trip() {
         let mut line = Vec::new();
         let item = ListedKey { key: key.clone(), outline: Some(RecordInfo::of(&record, true)) };
         write_line(&RecordLine::from(&item), &mut line);
-        let mut lines = NdjsonLines::new(line_bytes_max(bodies.value_bytes_max()));
+        let mut lines = NdjsonLines::new(line_bytes_max(bodies.largest_value_bytes()));
         lines.push(&Bytes::from(line));
         assert_eq!(
             exact_record(lines.next(true).unwrap().1.unwrap().parse(false, &bodies).unwrap()),

@@ -1,41 +1,47 @@
 //! `/kv/{key}`: PUT, GET, HEAD, PATCH, DELETE.
 //!
 //! The key's register decides a write with a condition or an `Idempotency-Key`, and one that
-//! changes only the expiry time ([`Write::Conditional`]). Any other write goes directly to the
+//! builds on the current value ([`Write::Conditional`]). Any other write goes directly to the
 //! replicas ([`Write::Plain`]).
 
 pub(super) mod batch;
 pub(super) mod list;
 pub(super) mod list_documents;
 pub(super) mod list_stream;
+mod patch;
+pub(super) mod tfstate;
 pub(super) mod turns;
 pub(super) mod watch;
+pub(super) mod webdav;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use a3_node::kv::request::{
-    ConditionalPut, Edit, Failure, Get, NewContent, Put, ReadResult, Receipt, Write,
+    ConditionalPut, Edit, Failure, Get, NewContent, Put, ReadPurpose, ReadResult, Receipt, Write,
 };
 use a3_types::limits::SMALL_VALUE_BYTES_MAX;
-use a3_types::{ContentType, Key, Level, Record, Ttl};
+use a3_types::{ContentType, Key, Level, Record, Ttl, Update};
 use axum::body::HttpBody as _;
 use axum::extract::{Request, State};
-use axum::http::header::{CONTENT_RANGE, CONTENT_TYPE};
+use axum::http::header::{CONTENT_RANGE, CONTENT_TYPE, RANGE};
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use axum::routing;
+use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use super::options::PrefixRules;
 use super::problem::{Code, Problem};
 use super::request::body::check_unencoded;
 use super::request::conditions::{ReadConditions, WriteConditions};
+use super::request::digest::check_digests;
 use super::request::key::{KeyInPath, key_of_path};
 use super::request::parameter::{
-    FLAG, LEVEL, NEW_TTL, ParameterKind, REGISTER_LEVEL, TIMEOUT, TTL, VALUE_TYPE, words,
+    FLAG, LEVEL, PUT_TTL, ParameterKind, PutTtl, REGISTER_LEVEL, TIMEOUT, VALUE_TYPE, words,
 };
 use super::request::query::parameters;
 use super::response::documents::ValueBytes;
@@ -53,8 +59,8 @@ pub(super) const LONG_POLLS_MAX: usize = 512;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     // For the router, the empty key is a separate path. The handlers reject it.
-    let empty = routing::get(get).put(put).patch(touch).delete(delete);
-    OpenApiRouter::new().routes(routes!(get, head, put, touch, delete)).route("/kv/", empty)
+    let empty = routing::get(get).put(put).patch(patch::patch).delete(delete);
+    OpenApiRouter::new().routes(routes!(get, head, put, patch::patch, delete)).route("/kv/", empty)
 }
 
 const TIMEOUT_HELP: &str = "The timeout of the operation, from 50ms to 60s. The default is the node's REQUEST_TIMEOUT, and longer for large values.";
@@ -75,15 +81,7 @@ parameters! {
     PutParameters {
         consistency: Level = LEVEL, WRITE_LEVEL_HELP;
         timeout: Duration = TIMEOUT, TIMEOUT_HELP;
-        ttl: Ttl = TTL, "The time to live of the value, counted from now by the clocks of most members: 1ms to 9999d, such as 60s, 15m, 12h or 30d. An expired value reads as absent at every node and level. Without `ttl` the value does not expire, whatever the key had before.";
-        trace: bool = FLAG, TRACE_HELP;
-    }
-
-    #[expect(dead_code, reason = "the middleware reads `trace`")]
-    PatchParameters {
-        ttl: Option<Ttl> = NEW_TTL, "The time to live of the value from now on, as for PUT. `none` removes the expiry time.";
-        consistency: Level = REGISTER_LEVEL, WRITE_LEVEL_HELP;
-        timeout: Duration = TIMEOUT, TIMEOUT_HELP;
+        ttl: PutTtl = PUT_TTL, "The time to live of the value, counted from now by the clocks of most members: 1ms to 9999d, such as 60s, 15m, 12h or 30d. An expired value reads as absent at every node and level. With `none` the value does not expire, whatever the key had before. That is the default, unless the setting DEFAULT_TTL has a rule for the key. `keep` keeps the expiry time of the current value, and makes the write linearizable.";
         trace: bool = FLAG, TRACE_HELP;
     }
 
@@ -97,6 +95,22 @@ parameters! {
 
 /// The pause before a read is repeated that replicas have rejected twice for their memory.
 const CROWDED_PAUSE: Duration = Duration::from_millis(100);
+
+/// A read ignores parameters that resemble none of these. The last ones belong to other requests,
+/// so their client has probably forgotten the method, or the path.
+const OUR_PARAMETERS: &[&str] = &[
+    "consistency",
+    "timeout",
+    "view",
+    "wait",
+    "trace",
+    "ttl",
+    "add",
+    "min",
+    "max",
+    "prefix",
+    "level",
+];
 
 const VIEW: ParameterKind<()> =
     ParameterKind::new("record", |text| (text == b"record").then_some(()), || words(["record"]));
@@ -117,21 +131,38 @@ const VIEW: ParameterKind<()> =
                 ("Last-Modified" = String, description = "The time when the value was written."),
                 ("A3-Expires-At" = String, description = "The expiry time (RFC 3339). Absent if the value does not expire."))),
         (status = 304, description = "The value has not changed: its version is in If-None-Match, or it was not written since If-Modified-Since.", headers(("ETag" = String, description = "The version in quotes."))),
+        (status = 206, description = "The part of the value that Range asks for.", content((ValueBytes = "application/octet-stream"), (ValueBytes = "*/*")),
+            headers(("Content-Range" = String, description = "The first and the last byte, and the length of the value."))),
     ),
 )]
 pub(super) async fn get(State(api): Api, request: Request) -> Result<Response, Problem> {
     let (parts, _) = request.into_parts();
-    let key = key_of_path(parts.uri.path())?;
-    let (params, query) = GetParameters::read(parts.uri.query());
+    let (params, mut query) = GetParameters::read(parts.uri.query());
+    query.ignore_unlike(OUR_PARAMETERS);
     query.finish()?;
+    read_value(&api, &parts, params).await
+}
+
+async fn read_value(
+    api: &ApiState,
+    parts: &Parts,
+    params: GetParameters,
+) -> Result<Response, Problem> {
+    let key = key_of_path(parts.uri.path())?;
     let mut conditions = ReadConditions::of(&parts.headers)?;
     conditions.translate_dates(|second| api.node.timestamp_at(second));
     let (level, record_view) = (params.consistency.unwrap_or_default(), params.view.is_some());
     let client = Requester::of(&parts.extensions);
-    let get = |deadline| Get { key: key.clone(), level, deadline, every_copy: record_view };
+    let is_head = parts.method == Method::HEAD;
+    let purpose = match record_view {
+        true => ReadPurpose::Copies,
+        false if is_head || parts.headers.contains_key(RANGE) => ReadPurpose::Part,
+        false => ReadPurpose::Value,
+    };
+    let get = |deadline| Get { key: key.clone(), level, deadline, purpose };
     let failed = |failure| problem_of(FailedOperation::Read, failure);
     let read = async || {
-        let turn = api.turns.read(&client, params.timeout).await?;
+        let turn = api.turns.read(&client, &key, params.timeout).await?;
         Ok::<_, Problem>(api.node.get(get(turn.deadline)).await)
     };
     let mut found = match params.wait {
@@ -141,7 +172,7 @@ pub(super) async fn get(State(api): Api, request: Request) -> Result<Response, P
             let permit = permit
                 .ok_or_else(|| Problem::new(Code::Overloaded, "too many long polls are open"))?;
             let (_permit, now) = (WatchPermit::new("long_poll", permit), Instant::now());
-            let timeout = params.timeout.unwrap_or(api.turns.timeout());
+            let timeout = params.timeout.unwrap_or(api.turns.timeout(Some(&key)));
             let is_change = |found: &ReadResult| conditions.is_change(found);
             // Boxed, so that the futures of other reads need no memory for it.
             let changed = api.node.get_new(get(now + timeout), timeout, is_change, now + wait);
@@ -152,11 +183,11 @@ pub(super) async fn get(State(api): Api, request: Request) -> Result<Response, P
     // A read waits for room without its value, which would need that memory.
     loop {
         let bytes = match &found {
-            Ok(found) if room.is_none() && parts.method != Method::HEAD => {
+            Ok(found) if room.is_none() && !is_head => {
                 Some(found.record.as_ref().map_or(0, Record::content_bytes))
                     .filter(|bytes| !api.turns.has_room_for(&client, *bytes))
             }
-            Err(failure) if failure.is_crowded() => Some(api.bodies.value_bytes_max()),
+            Err(failure) if failure.is_crowded() => Some(api.bodies.largest_value_bytes()),
             _ => None,
         };
         let Some(bytes) = bytes else { break };
@@ -174,6 +205,10 @@ pub(super) async fn get(State(api): Api, request: Request) -> Result<Response, P
     let found = found.map_err(failed)?;
     let mut response =
         response::found(&key, &found, &conditions, record_view, api.node.present_ms());
+    let is_ranged = purpose == ReadPurpose::Part && !is_head && response.status() == StatusCode::OK;
+    if let Some(record) = found.record.as_ref().filter(|_| is_ranged) {
+        response = response::ranged(response, record, &parts.headers);
+    }
     if response.body().size_hint().lower() > SMALL_VALUE_BYTES_MAX as u64 {
         response = api.turns.counted_response(&client, response).await;
     }
@@ -181,6 +216,27 @@ pub(super) async fn get(State(api): Api, request: Request) -> Result<Response, P
         response.extensions_mut().insert(LongPolled);
     }
     Ok(response)
+}
+
+/// Reads a key for a request that does not return its value. It waits for replicas that are short
+/// of memory.
+async fn look_up(
+    api: &ApiState,
+    client: &Requester,
+    key: &Key,
+    level: Level,
+    timeout: Option<Duration>,
+) -> Result<ReadResult, Problem> {
+    let turn = api.turns.read(client, key, timeout).await?;
+    let get = Get { key: key.clone(), level, deadline: turn.deadline, purpose: ReadPurpose::Part };
+    loop {
+        match Box::pin(api.node.get(get.clone())).await {
+            Err(failure) if failure.is_crowded() && Instant::now() < turn.deadline => {
+                sleep(CROWDED_PAUSE).await;
+            }
+            found => return found.map_err(|failure| problem_of(FailedOperation::Read, failure)),
+        }
+    }
 }
 
 /// Read the headers of a value
@@ -237,67 +293,25 @@ pub(super) async fn put(State(api): Api, request: Request) -> Result<Response, P
     let key = key_of_path(parts.uri.path())?;
     let conditions = WriteConditions::of(&parts.headers)?;
     let (params, mut query) = PutParameters::read(parts.uri.query());
-    if !conditions.is_empty() {
+    if !conditions.is_empty() || params.ttl == Some(PutTtl::Keep) {
         query.take("consistency", &REGISTER_LEVEL);
     }
     query.finish()?;
     let content_type = stored_content_type(&parts)?;
-    let buffered = api.bodies.read_value(&Requester::of(&parts.extensions), body).await?;
-    let edit = Edit::Write(NewContent::Value {
-        bytes: buffered.bytes.clone(),
-        content_type,
-        ttl: params.ttl,
-    });
-    match write(&api, &parts, &key, (params.consistency, params.timeout), &conditions, edit).await?
-    {
-        Ok(receipt) => {
-            let status = if receipt.created { StatusCode::CREATED } else { StatusCode::OK };
-            Ok(response::receipt(status, &key, &receipt, "stored"))
-        }
-        Err(failure) => Ok(response::refusal(&parts.headers, failure, api.node.present_ms())),
-    }
+    let buffered = api.bodies.read_value(&Requester::of(&parts.extensions), &key, body).await?;
+    check_digests(&parts.headers, &buffered.bytes).await?;
+    let (edit, has_ttl) = put_edit(buffered.bytes.clone(), content_type, params.ttl);
+    let write = WriteRequest { key, conditions, method: &parts.method, edit, has_ttl };
+    write.respond(&api, &parts, params.consistency, params.timeout).await
 }
 
-/// Change the expiry time of a value
-///
-/// Changes the expiry time without sending the value. The value gets a new version. If the key has
-/// no value, the response is 404. The request is a conditional write, so it is linearizable. It
-/// accepts the conditions and the `Idempotency-Key` of a PUT.
-#[utoipa::path(
-    patch, path = "/kv/{*key}", operation_id = "touchValue", tag = "kv",
-    params(KeyInPath, PatchParameters, WriteConditions),
-    responses(
-        (status = 200, description = "The expiry time was changed or removed.", body = ReceiptBody,
-            headers(("ETag" = String, description = "The version in quotes."), ("A3-Version" = String, description = "The version."),
-                ("A3-Expires-At" = String, description = "The expiry time (RFC 3339). Absent if the value does not expire."))),
-    ),
-)]
-pub(super) async fn touch(State(api): Api, request: Request) -> Result<Response, Problem> {
-    let (parts, body) = request.into_parts();
-    let key = key_of_path(parts.uri.path())?;
-    let conditions = WriteConditions::of(&parts.headers)?;
-    let (params, query) = PatchParameters::read(parts.uri.query());
-    query.finish()?;
-    if !api.bodies.read(body).await?.bytes.is_empty() {
-        return Err(Problem::new(
-            Code::BadRequest,
-            "a PATCH changes only the expiry time and must have no body; use PUT to replace the value",
-        ));
-    }
-    let edit = Edit::Touch { ttl: params.ttl.flatten() };
-    match write(&api, &parts, &key, (params.consistency, params.timeout), &conditions, edit).await?
-    {
-        Ok(receipt) => Ok(response::receipt(StatusCode::OK, &key, &receipt, "touched")),
-        Err(failure)
-            if failure
-                .failed_condition
-                .as_ref()
-                .is_some_and(|failed_condition| failed_condition.version.is_none()) =>
-        {
-            Err(response::no_value(&key, None))
-        }
-        Err(failure) => Ok(response::refusal(&parts.headers, failure, api.node.present_ms())),
-    }
+/// Returns the edit of a PUT, and whether it names the time to live of a new value.
+fn put_edit(bytes: Bytes, content_type: Option<ContentType>, ttl: Option<PutTtl>) -> (Edit, bool) {
+    let edit = match ttl.unwrap_or(PutTtl::New(None)) {
+        PutTtl::New(ttl) => Edit::Write(NewContent::Value { bytes, content_type, ttl }),
+        PutTtl::Keep => Edit::Update { update: Update::Replace { bytes, content_type }, ttl: None },
+    };
+    (edit, matches!(ttl, Some(PutTtl::New(_))))
 }
 
 /// Delete a value
@@ -323,51 +337,106 @@ pub(super) async fn delete(State(api): Api, request: Request) -> Result<Response
     }
     query.finish()?;
     let edit = Edit::Write(NewContent::Tombstone);
-    match write(&api, &parts, &key, (params.consistency, params.timeout), &conditions, edit).await?
-    {
-        Ok(receipt) => Ok(response::receipt(StatusCode::OK, &key, &receipt, "deleted")),
-        Err(failure) => Ok(response::refusal(&parts.headers, failure, api.node.present_ms())),
+    let write = WriteRequest { key, conditions, method: &parts.method, edit, has_ttl: false };
+    write.respond(&api, &parts, params.consistency, params.timeout).await
+}
+
+/// A write as its client sent it, alone or in a batch.
+struct WriteRequest<'a> {
+    key: Key,
+    conditions: WriteConditions<'a>,
+    method: &'a Method,
+    edit: Edit,
+    /// Whether the request names a time to live, or `none`.
+    has_ttl: bool,
+}
+
+impl WriteRequest<'_> {
+    /// Waits for the turn of the write, and runs it.
+    async fn respond(
+        self,
+        api: &ApiState,
+        parts: &Parts,
+        level: Option<Level>,
+        timeout: Option<Duration>,
+    ) -> Result<Response, Problem> {
+        let (key, kind, level) =
+            (self.key.clone(), WriteKind::of(&self.edit), level.unwrap_or_default());
+        let client = Requester::of(&parts.extensions);
+        let turn = api.turns.write(&client, (&key, self.edit.size(), level), timeout).await?;
+        let write = self.into_write(&api.default_ttls, level, turn.deadline);
+        match turn.run(api.node.write(write)).await {
+            Ok(receipt) => {
+                Ok(response::receipt(kind.status(&receipt), &key, &receipt, kind.message()))
+            }
+            Err(failure) if kind.lacks_value(&failure) => Err(response::no_value(&key, None)),
+            Err(failure) => Ok(response::refusal(&parts.headers, failure, api.node.present_ms())),
+        }
+    }
+
+    /// Returns a write for the key's register if the request requires it. Otherwise it is a write
+    /// for the replicas.
+    fn into_write(
+        self,
+        default_ttls: &PrefixRules<Option<Ttl>>,
+        level: Level,
+        deadline: Instant,
+    ) -> Write {
+        let Self { key, conditions, method, edit, has_ttl } = self;
+        // Without the rule, so that a repeat is the same request at a node with other rules.
+        let idempotency = conditions.idempotency(method, &edit);
+        let default_ttl = default_ttls.of(&key).flatten().filter(|_| !has_ttl);
+        match edit.or_ttl(default_ttl) {
+            Edit::Write(content) if conditions.is_empty() => {
+                Write::Plain(Put { key, content, level, deadline })
+            }
+            edit => {
+                let condition = conditions.condition;
+                Write::Conditional(ConditionalPut { key, condition, edit, idempotency, deadline })
+            }
+        }
     }
 }
 
-/// Waits for the turn of a write, and runs it.
-async fn write(
-    api: &ApiState,
-    parts: &Parts,
-    key: &Key,
-    (level, timeout): (Option<Level>, Option<Duration>),
-    conditions: &WriteConditions<'_>,
-    edit: Edit,
-) -> Result<Result<Receipt, Failure>, Problem> {
-    let bytes = match &edit {
-        Edit::Write(NewContent::Value { bytes, .. }) => bytes.len(),
-        _ => 0,
-    };
-    let level = level.unwrap_or_default();
-    let turn = api.turns.write(&Requester::of(&parts.extensions), (bytes, level), timeout).await?;
-    let write = write_of(key, (level, turn.deadline), conditions, &parts.method, edit);
-    Ok(turn.run(api.node.write(write)).await)
+/// What a write does. It decides the form of the response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum WriteKind {
+    Put,
+    Delete,
+    Touch,
+    Add,
+    Merge,
 }
 
-/// Returns a write for the key's register if the request requires it. Otherwise it is a write for
-/// the replicas.
-pub(super) fn write_of(
-    key: &Key,
-    (level, deadline): (Level, Instant),
-    conditions: &WriteConditions<'_>,
-    method: &Method,
-    edit: Edit,
-) -> Write {
-    let key = key.clone();
-    match edit {
-        Edit::Write(content) if conditions.is_empty() => {
-            Write::Plain(Put { key, content, level, deadline })
+impl WriteKind {
+    fn of(edit: &Edit) -> Self {
+        match edit {
+            Edit::Write(NewContent::Tombstone) => Self::Delete,
+            Edit::Write(_) | Edit::Update { update: Update::Replace { .. }, .. } => Self::Put,
+            Edit::Touch { .. } => Self::Touch,
+            Edit::Update { update: Update::Add(_), .. } => Self::Add,
+            Edit::Update { update: Update::Merge { .. }, .. } => Self::Merge,
         }
-        edit => {
-            let idempotency = conditions.idempotency(method, &edit);
-            let condition = conditions.condition.clone();
-            Write::Conditional(ConditionalPut { key, condition, edit, idempotency, deadline })
+    }
+
+    fn message(self) -> &'static str {
+        match self {
+            Self::Put => "stored",
+            Self::Delete => "deleted",
+            Self::Touch => "touched",
+            Self::Add => "added",
+            Self::Merge => "merged",
         }
+    }
+
+    fn status(self, receipt: &Receipt) -> StatusCode {
+        if receipt.created && self != Self::Delete { StatusCode::CREATED } else { StatusCode::OK }
+    }
+
+    /// Whether a touch has failed because the key has no value.
+    fn lacks_value(self, failure: &Failure) -> bool {
+        self == Self::Touch
+            && failure.failed_condition.as_ref().is_some_and(|f| f.version.is_none())
     }
 }
 

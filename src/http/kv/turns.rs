@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_node::kv::batch::KEYS_AT_ONCE;
-use a3_types::Level;
 use a3_types::limits::{SMALL_VALUE_BYTES_MAX, transfer_time};
+use a3_types::{Key, Level};
 use axum::body::Body;
 use axum::response::Response;
 use bytes::Bytes;
 use tokio::time::{Instant, timeout};
 
-use crate::http::options::Options;
+use crate::http::options::{Options, PrefixRules, USUAL_VALUE_BYTES_MAX};
 use crate::http::problem::{Code, Problem};
 use crate::http::request::parameter::TIMEOUT_MAX;
 use crate::http::request::shares::{Requester, Share, SharedLimit};
@@ -39,9 +39,9 @@ pub(in crate::http) struct Turns {
     batched: Arc<SharedLimit>,
     write_bytes: Arc<SharedLimit>,
     response_bytes: Arc<SharedLimit>,
-    /// The default timeout. It grows with the largest value, as any operation may read one, or wait
-    /// for one.
-    timeout: Duration,
+    request_timeout: Duration,
+    value_bytes_max: usize,
+    value_limits: PrefixRules<usize>,
 }
 
 /// The turn of an operation, which lasts until this is dropped.
@@ -68,43 +68,46 @@ impl Turn {
 
 impl Turns {
     pub(in crate::http) fn new(options: &Options) -> Self {
-        let unusual_bytes =
-            options.value_bytes_max.saturating_sub(Options::default().value_bytes_max);
         Self {
             operations: SharedLimit::new(OPERATIONS_MAX),
             batched: SharedLimit::new(OPERATIONS_MAX),
             write_bytes: SharedLimit::new(WRITE_BYTES_MAX),
             response_bytes: SharedLimit::new(RESPONSE_BYTES_MAX),
-            timeout: options.request_timeout + transfer_time(unusual_bytes),
+            request_timeout: options.request_timeout,
+            value_bytes_max: options.value_bytes_max,
+            value_limits: options.value_limits.clone(),
         }
     }
 
-    pub(super) fn timeout(&self) -> Duration {
-        self.timeout
+    /// Returns the default timeout. It grows with the largest value that the key may have.
+    pub(super) fn timeout(&self, key: Option<&Key>) -> Duration {
+        let bytes = key.and_then(|key| self.value_limits.of(key)).unwrap_or(self.value_bytes_max);
+        self.request_timeout + transfer_time(bytes.saturating_sub(USUAL_VALUE_BYTES_MAX))
     }
 
     /// Waits for the turn of a read. `timeout` is that of the request, and includes the wait.
     pub(super) async fn read(
         &self,
         client: &Requester,
+        key: &Key,
         timeout: Option<Duration>,
     ) -> Result<Turn, Problem> {
-        self.small(client, timeout, self.timeout).await
+        self.small(client, timeout, self.timeout(Some(key))).await
     }
 
     /// Waits for the turn of a write of this many bytes.
     pub(super) async fn write(
         &self,
         client: &Requester,
-        (bytes, level): (usize, Level),
+        (key, bytes, level): (&Key, usize, Level),
         timeout: Option<Duration>,
     ) -> Result<Turn, Problem> {
         if bytes <= SMALL_VALUE_BYTES_MAX {
-            return self.small(client, timeout, self.default_for(self.timeout)).await;
+            return self.small(client, timeout, self.default_for(self.timeout(Some(key)))).await;
         }
         let until = Instant::now() + timeout.unwrap_or(LARGE_WAIT);
         let share = self.write_bytes.take(client, bytes, until).await.ok_or_else(no_turn)?;
-        let default = self.default_for(self.timeout);
+        let default = self.default_for(self.timeout(Some(key)));
         let deadline = timeout.map_or_else(|| Instant::now() + default, |_| until);
         // At this level, one silent member keeps every write waiting.
         let time = if level == Level::All { default / 4 } else { default };
@@ -123,7 +126,7 @@ impl Turns {
         let mut large = None;
         if bytes > SMALL_VALUE_BYTES_MAX {
             let share = self.write_bytes.take(client, bytes, until).await.ok_or_else(no_turn)?;
-            large = Some((share, self.default_for(self.timeout)));
+            large = Some((share, self.default_for(self.timeout(None))));
         }
         // Estimated, because a parsed batch needs more memory while it waits.
         let at_once = (bytes / OPERATION_BYTES_MIN).clamp(1, KEYS_AT_ONCE);

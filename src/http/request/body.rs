@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_protocol::access::TokenRejection;
+use a3_types::Key;
 use a3_types::limits::SMALL_VALUE_BYTES_MAX;
 use axum::body::{Body, HttpBody};
 use axum::http::header::CONTENT_ENCODING;
@@ -20,17 +21,22 @@ use http_body_util::BodyExt;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{Instant, timeout_at};
 
-use crate::http::options::Options;
+use crate::http::options::{Options, PrefixRules};
 use crate::http::problem::{Code, Problem};
 use crate::http::request::shares::{Requester, Share, SharedLimit};
 
 /// The slowest upload: each of these bytes gives a body one more second.
 const BYTES_PER_SECOND_MIN: u32 = 16 * 1024;
 
+/// The limit of a Terraform state without a rule by prefix, unless `VALUE_BYTES_MAX` is higher.
+const STATE_BYTES_MAX: usize = 32 * 1024 * 1024;
+
 /// The request bodies in memory, and their limits.
 #[derive(Debug)]
 pub(in crate::http) struct BodyBudget {
     value_bytes_max: usize,
+    value_limits: PrefixRules<usize>,
+    largest_value_bytes: usize,
     batch_bytes_max: usize,
     timeout: Duration,
     memory: Arc<SharedLimit>,
@@ -50,6 +56,8 @@ impl BodyBudget {
     pub(in crate::http) fn new(options: &Options) -> Self {
         Self {
             value_bytes_max: options.value_bytes_max,
+            value_limits: options.value_limits.clone(),
+            largest_value_bytes: options.largest_value_bytes(),
             batch_bytes_max: options.batch_bytes_max,
             timeout: options.body_timeout,
             memory: SharedLimit::new(options.body_bytes_held_max),
@@ -62,7 +70,8 @@ impl BodyBudget {
     /// # Errors
     /// The same as [`Self::read_value`].
     pub(in crate::http) async fn read(&self, body: Body) -> Result<BufferedBody, Problem> {
-        self.read_value(&Requester::default(), body).await
+        let too_large = |max| value_too_large(max, BY_NODE);
+        self.read_within(&Requester::default(), self.value_bytes_max, too_large, body).await
     }
 
     /// Reads a whole body that is a value. If the announced length is too large, nothing is read.
@@ -72,9 +81,21 @@ impl BodyBudget {
     pub(in crate::http) async fn read_value(
         &self,
         client: &Requester,
+        key: &Key,
         body: Body,
     ) -> Result<BufferedBody, Problem> {
-        self.read_within(client, self.value_bytes_max, |_| self.value_too_large(), body).await
+        self.read_within(client, self.limit_of(key), |_| self.too_large_for(key), body).await
+    }
+
+    /// Like [`Self::read_value`], for a state of Terraform.
+    pub(in crate::http) async fn read_state(
+        &self,
+        client: &Requester,
+        key: &Key,
+        body: Body,
+    ) -> Result<BufferedBody, Problem> {
+        let max = self.value_limits.of(key).unwrap_or(self.value_bytes_max.max(STATE_BYTES_MAX));
+        self.read_within(client, max, |max| value_too_large(max, BY_PREFIX), body).await
     }
 
     /// Reads a whole body that is a batch.
@@ -128,14 +149,19 @@ impl BodyBudget {
         }
     }
 
-    pub(in crate::http) fn value_bytes_max(&self) -> usize {
-        self.value_bytes_max
+    /// Returns the length of the longest value that some key may have.
+    pub(in crate::http) fn largest_value_bytes(&self) -> usize {
+        self.largest_value_bytes
+    }
+
+    pub(in crate::http) fn limit_of(&self, key: &Key) -> usize {
+        self.value_limits.of(key).unwrap_or(self.value_bytes_max)
     }
 
     /// # Errors
     /// If a new value is too long.
-    pub(in crate::http) fn check_value(&self, value: &[u8]) -> Result<(), Problem> {
-        if value.len() > self.value_bytes_max { Err(self.value_too_large()) } else { Ok(()) }
+    pub(in crate::http) fn check_value(&self, key: &Key, value: &[u8]) -> Result<(), Problem> {
+        if value.len() > self.limit_of(key) { Err(self.too_large_for(key)) } else { Ok(()) }
     }
 
     async fn read_within(
@@ -198,15 +224,17 @@ impl BodyBudget {
         Ok(())
     }
 
-    fn value_too_large(&self) -> Problem {
-        Problem::new(
-            Code::ValueTooLarge,
-            format!(
-                "a value can be at most {} bytes long on this node (VALUE_BYTES_MAX)",
-                self.value_bytes_max
-            ),
-        )
+    fn too_large_for(&self, key: &Key) -> Problem {
+        let setting = self.value_limits.of(key).map_or(BY_NODE, |_| BY_PREFIX);
+        value_too_large(self.limit_of(key), setting)
     }
+}
+
+const BY_NODE: &str = "on this node (VALUE_BYTES_MAX)";
+const BY_PREFIX: &str = "under this key (PREFIX_BYTES_MAX)";
+
+fn value_too_large(max: usize, setting: &str) -> Problem {
+    Problem::new(Code::ValueTooLarge, format!("a value can be at most {max} bytes long {setting}"))
 }
 
 /// Checks that a body is sent as it is. Several encodings may be listed, also on several lines.

@@ -13,7 +13,7 @@ use std::time::UNIX_EPOCH;
 
 use a3_node::kv::request::{Edit, NewContent, ReadResult, Ttl};
 use a3_types::limits::IDEMPOTENCY_KEY_BYTES_MAX;
-use a3_types::{Condition, EntityTags, Hlc, IdempotencyId, Record};
+use a3_types::{Addition, Condition, EntityTags, Hlc, IdempotencyId, Record, Update};
 use axum::http::header::{IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method};
 use utoipa::IntoParams;
@@ -55,9 +55,9 @@ const UNMODIFIED_HELP: &str = "An HTTP date. If the value was written after that
 headers! {
     WriteConditions<'_> {
         "If-Match": tags_schema(), "The ETags that the value may have, or `*` for any value. If the condition is false, the request returns 412 and nothing is written. Weak ETags (`W/`) count as strong ones.";
-        "If-None-Match": tags_schema(), "`*` if the key must have no value, so that only one of several clients creates it, or the ETags that the value must not have. If the condition is false, the request returns 412 and nothing is written. For a PATCH, `*` is always false.";
+        "If-None-Match": tags_schema(), "`*` if the key must have no value, so that only one of several clients creates it, or the ETags that the value must not have. If the condition is false, the request returns 412 and nothing is written. For a PATCH with `ttl` alone, `*` is always false.";
         "If-Unmodified-Since": text(), UNMODIFIED_HELP;
-        "Idempotency-Key": idempotency_schema(), "A unique name for this request. If you repeat the request with the same name, at any node, it is applied once and returns its first result. Each key remembers its last eight results. Another request with the same name returns 422.";
+        "Idempotency-Key": idempotency_schema(), "A unique name for this request. If you repeat the request with the same name, at any node, it is applied once and returns its first result. Results are kept for ten minutes. Another request with the same name returns 422.";
         "Prefer": text(), "`return=representation`: a 412 returns the current value instead of a problem, with the header `Preference-Applied`. A repeated 412 of an Idempotency-Key always returns a problem.";
     }
 }
@@ -89,20 +89,29 @@ impl<'a> WriteConditions<'a> {
         let (if_match, if_none_match) =
             (tags_text(if_match.as_ref()), tags_text(if_none_match.as_ref()));
         let since = if_unmodified_since.map_or_else(String::new, |seconds| seconds.to_string());
-        let (content_type, body, ttl) = match edit {
+        let numbers;
+        let (kind, content_type, body, ttl) = match edit {
             Edit::Write(NewContent::Value { bytes, content_type, ttl }) => {
-                (content_type.as_ref().map_or("", |c| c.as_str()), &bytes[..], *ttl)
+                (method.as_str(), content_type, &bytes[..], *ttl)
             }
-            Edit::Write(NewContent::Tombstone) => ("", &[][..], None),
-            Edit::Touch { ttl } => ("", &[][..], *ttl),
+            Edit::Write(NewContent::Tombstone) => (method.as_str(), &None, &[][..], None),
+            Edit::Touch { ttl } => (method.as_str(), &None, &[][..], *ttl),
+            Edit::Update { update, ttl } => match update {
+                Update::Replace { bytes, content_type } => ("keep", content_type, &bytes[..], *ttl),
+                Update::Merge { patch, .. } => ("merge", &None, &patch.bytes()[..], *ttl),
+                Update::Add(Addition { amount, min, max }) => {
+                    numbers = [amount, min, max].map(|number| number.to_le_bytes());
+                    ("add", &None, numbers.as_flattened(), *ttl)
+                }
+            },
         };
+        let content_type = content_type.as_ref().map_or("", |c| c.as_str());
         let ttl = ttl.map(Ttl::ms).unwrap_or_default().to_le_bytes();
-        let text =
-            [method.as_str(), &if_match, &if_none_match, &since, content_type].map(str::as_bytes);
-        let [method, if_match, if_none_match, since, content_type] = text;
+        let text = [kind, &if_match, &if_none_match, &since, content_type].map(str::as_bytes);
+        let [kind, if_match, if_none_match, since, content_type] = text;
         Some(IdempotencyId::of(
             key,
-            &[method, if_match, if_none_match, since, content_type, body, &ttl],
+            &[kind, if_match, if_none_match, since, content_type, body, &ttl],
         ))
     }
 }
@@ -180,6 +189,8 @@ headers! {
     ReadConditions {
         "If-Match": tags_schema(), "The ETags that the value may have, or `*` for any value. If the value has none of them, the request returns 412. Weak ETags (`W/`) count as strong ones.";
         "If-None-Match": tags_schema(), "The ETags that the client already has. If the value has one of them, the request returns 304.";
+        "Range": text(), "One range of bytes: `bytes=0-99`, `bytes=100-` or `bytes=-100`. The response is 206 with that part of the value. Ignored by HEAD.";
+        "If-Range": text(), "An ETag. If the value has another one, Range is ignored.";
         "If-Modified-Since": text(), "An HTTP date. If the value was not written after that second, the request returns 304. Ignored beside If-None-Match, and if the date is invalid.";
         "If-Unmodified-Since": text(), UNMODIFIED_HELP;
     }

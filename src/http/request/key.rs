@@ -14,7 +14,10 @@ use utoipa::openapi::path::{Parameter, ParameterIn};
 use super::parameter::{ParameterKind, describe, text, with_example};
 use crate::http::problem::{Code, Problem};
 
-const PREFIX: &str = "/kv/";
+/// Returns what follows `/kv/` or `/tfstate/` in a path.
+pub(in crate::http) fn raw_key(path: &str) -> Option<&str> {
+    path.strip_prefix("/kv/").or_else(|| path.strip_prefix("/tfstate/"))
+}
 
 /// The bytes of a key. [`key`] checks them, because an invalid key has problems of its own.
 pub(in crate::http) const KEY: ParameterKind<Bytes> = ParameterKind::new(
@@ -45,7 +48,7 @@ pub(in crate::http) fn key_of_path(path: &str) -> Result<Key, Problem> {
 /// # Errors
 /// A problem of the kind `bad-key`.
 pub(in crate::http) fn key_bytes(path: &str) -> Result<Cow<'_, [u8]>, Problem> {
-    let Some(raw) = path.strip_prefix(PREFIX) else {
+    let Some(raw) = raw_key(path) else {
         return Err(Problem::new(Code::BadKey, "the path does not begin with /kv/"));
     };
     if raw.is_empty() {

@@ -10,7 +10,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
-use utoipa::openapi::{ObjectBuilder, RefOr, Required, Schema, SchemaFormat, Type};
+use utoipa::openapi::{KnownFormat, ObjectBuilder, RefOr, Required, Schema, SchemaFormat, Type};
 
 /// Limits of `?timeout=`.
 const TIMEOUT_MIN: Duration = Duration::from_millis(50);
@@ -74,7 +74,7 @@ pub(in crate::http) const LEVEL: ParameterKind<Level> = ParameterKind::new(
 
 /// The level of a write that the key's register decides.
 pub(in crate::http) const REGISTER_LEVEL: ParameterKind<Level> = ParameterKind::new(
-    "quorum or linearizable; a conditional write, a write with an Idempotency-Key and a PATCH are always linearizable",
+    "quorum or linearizable; a conditional write, a write with an Idempotency-Key or ttl=keep, and a PATCH are always linearizable",
     |text| (LEVEL.parse)(text).filter(|level| level.suits_register()),
     || words(["quorum", "linearizable"]),
 );
@@ -110,10 +110,37 @@ pub(in crate::http) const NEW_TTL: ParameterKind<Option<Ttl>> = ParameterKind::n
     |text| if text == b"none" { Some(None) } else { (TTL.parse)(text).map(Some) },
     || {
         let ttl = "^([1-9]([0-9]{0,11}ms|[0-9]{0,8}s|[0-9]{0,6}m|[0-9]{0,4}h|[0-9]{0,3}d)|none)$";
-        with_example(pattern(ttl), "1h")
+        pattern(ttl)
     },
-)
-.required();
+);
+
+/// What a PUT says about the expiry time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::http) enum PutTtl {
+    New(Option<Ttl>),
+    Keep,
+}
+
+pub(in crate::http) const PUT_TTL: ParameterKind<PutTtl> = ParameterKind::new(
+    "a duration from 1ms to 9999d, such as 60s, 15m, 12h or 30d, or none, or keep",
+    |text| {
+        if text == b"keep" { Some(PutTtl::Keep) } else { (NEW_TTL.parse)(text).map(PutTtl::New) }
+    },
+    || {
+        pattern(
+            "^([1-9]([0-9]{0,11}ms|[0-9]{0,8}s|[0-9]{0,6}m|[0-9]{0,4}h|[0-9]{0,3}d)|none|keep)$",
+        )
+    },
+);
+
+pub(in crate::http) const INTEGER: ParameterKind<i64> = ParameterKind::new(
+    "a whole number from -9223372036854775808 to 9223372036854775807",
+    |text| std::str::from_utf8(text).ok()?.parse().ok(),
+    || {
+        let int64 = SchemaFormat::KnownFormat(KnownFormat::Int64);
+        ObjectBuilder::new().schema_type(Type::Integer).format(Some(int64))
+    },
+);
 
 /// The content type of a value. Types that clients send by default are `None`, like no type.
 pub(in crate::http) const VALUE_TYPE: ParameterKind<Option<ContentType>> = ParameterKind::new(

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
+use percent_encoding::percent_decode_str;
 
 use super::key::percent_decoded;
 use super::parameter::ParameterKind;
@@ -96,6 +97,23 @@ impl<'a> Query<'a> {
             return None;
         };
         kind.read(text).map_err(|reason| self.fault(name, reason)).ok()
+    }
+
+    /// Whether the parameter is given, also with an invalid value.
+    pub(in crate::http) fn has(&self, name: &str) -> bool {
+        self.parameters.iter().any(|(given, _)| *given == name)
+    }
+
+    /// Accepts unknown parameters, such as `v=2` against caches, unless they resemble one of these.
+    pub(in crate::http) fn ignore_unlike(&mut self, ours: &[&str]) {
+        let resembles = |name: &str, our: &str| {
+            let typos = if our.len() > 3 { our.len() / 4 } else { 0 };
+            strsim::osa_distance(name, our) <= typos || our.len() > 7 && name.contains(our)
+        };
+        self.bad.retain(|bad| {
+            let name = percent_decode_str(&bad.name).decode_utf8_lossy().to_ascii_lowercase();
+            ours.iter().any(|our| resembles(&name, our))
+        });
     }
 
     pub(in crate::http) fn fault(&mut self, name: &str, reason: impl Into<String>) {

@@ -33,6 +33,7 @@ impl ReceiptBody {
                 .collect(),
             strict: receipt.strict,
             expires_at_ms: receipt.expires_at_ms,
+            value: receipt.value.as_ref().and_then(|json| serde_json::from_slice(json).ok()),
         }
     }
 }
@@ -80,6 +81,7 @@ mod tests {
             strict: false,
             created: true,
             expires_at_ms: None,
+            value: None,
         }
     }
 

@@ -1,7 +1,7 @@
 //! Converts failures of the node to problems. The conversion is exhaustive.
 
 use a3_node::kv::request::{Failure, FailureKind, Outcome};
-use a3_types::{Level, NodeNum, PeerError, ReplyError, Version};
+use a3_types::{Level, NodeNum, PeerError, ReplyError, UpdateError, Version};
 
 use crate::http::problem::{Code, Problem};
 
@@ -37,6 +37,16 @@ pub(in crate::http) fn problem_of(operation: FailedOperation, failure: Failure) 
             .with_outcome(decided(failure.outcome));
         }
         FailureKind::Conflict => return refused(Code::Conflict, &failure),
+        FailureKind::Unfit { error, .. } => {
+            let code = match error {
+                UpdateError::OutOfRange { .. } => Code::OutOfRange,
+                UpdateError::NotANumber => Code::NotANumber,
+                UpdateError::NotJson => Code::NotJson,
+                UpdateError::TooLarge { .. } => Code::ValueTooLarge,
+            };
+            return refused(code, &failure);
+        }
+        FailureKind::NotUpgraded => return refused(Code::NotUpgraded, &failure),
         FailureKind::KeyReused => return refused(Code::KeyReused, &failure),
         FailureKind::Exhausted => return refused(Code::Exhausted, &failure),
     };

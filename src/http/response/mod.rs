@@ -7,12 +7,12 @@ pub(super) mod failure;
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use a3_node::kv::request::{FailedCondition, Failure, Outcome, ReadResult, Receipt};
+use a3_node::kv::request::{FailedCondition, Failure, FailureKind, Outcome, ReadResult, Receipt};
 use a3_types::{Content, Key, Record, Version};
 use axum::body::Body;
 use axum::http::header::{
-    CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, LAST_MODIFIED, LOCATION,
-    RETRY_AFTER, X_CONTENT_TYPE_OPTIONS,
+    ACCEPT_RANGES, CACHE_CONTROL, CONTENT_RANGE, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG,
+    LAST_MODIFIED, LOCATION, RETRY_AFTER, X_CONTENT_TYPE_OPTIONS,
 };
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
@@ -21,6 +21,7 @@ use bytes::Bytes;
 use super::problem::{Code, Problem};
 use super::request::conditions::{ReadConditions, ReadDecision, prefers_representation};
 use super::request::etag::VersionHeaders;
+use super::request::range::requested_part;
 use crate::rest::records::{ReceiptBody, RecordBody};
 use failure::{FailedOperation, problem_of, unmet};
 
@@ -31,7 +32,9 @@ static A3_EXPIRES_AT: HeaderName = HeaderName::from_static("a3-expires-at");
 static PREFERENCE_APPLIED: HeaderName = HeaderName::from_static("preference-applied");
 
 /// The response headers that a page of an allowed origin may read.
-pub(super) static EXPOSED_HEADERS: [HeaderName; 10] = [
+pub(super) static EXPOSED_HEADERS: [HeaderName; 12] = [
+    ACCEPT_RANGES,
+    CONTENT_RANGE,
     ETAG,
     LOCATION,
     RETRY_AFTER,
@@ -49,6 +52,8 @@ const HTTP_DATE_MS_MAX: u64 = 253_402_300_799_000;
 
 /// A stored page runs no script, belongs to no origin, and cannot be shown in a frame.
 const VALUE_POLICY: &str = "sandbox; frame-ancestors 'none'";
+/// The page that Chromium makes for a video loads it again, and needs its origin for that.
+const MEDIA_POLICY: &str = "sandbox allow-same-origin; frame-ancestors 'none'";
 
 /// Returns the response to a successful write.
 pub(super) fn receipt(
@@ -97,7 +102,7 @@ pub(super) fn found(
                 .unwrap_or_default();
             with_type(body.into(), HeaderValue::from_static("application/json"))
         }
-        _ => value(record),
+        _ => with_ranges(value(record)),
     };
     let headers = response.headers_mut();
     headers.reserve(8);
@@ -109,13 +114,53 @@ pub(super) fn found(
     response
 }
 
+fn with_ranges(mut response: Response) -> Response {
+    response.headers_mut().insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+    response
+}
+
+/// Cuts the response with a record's whole value to the range that the request asks for.
+pub(super) fn ranged(mut response: Response, record: &Record, request: &HeaderMap) -> Response {
+    let (Content::Value { bytes, .. }, Some(etag)) =
+        (&record.content, response.headers().get(ETAG))
+    else {
+        return response;
+    };
+    let range = match requested_part(request, etag, bytes.len()) {
+        Ok(None) => return response,
+        Ok(Some(part)) => {
+            let range = format!("{}-{}", part.start, part.end - 1);
+            // A slice would keep the whole value in memory until the client has read it.
+            let is_most = part.len() > bytes.len() / 2;
+            let part =
+                if is_most { bytes.slice(part) } else { Bytes::copy_from_slice(&bytes[part]) };
+            *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+            *response.body_mut() = part.into();
+            range
+        }
+        Err(problem) => {
+            response = problem.into_response();
+            "*".to_owned()
+        }
+    };
+    let range = HeaderValue::try_from(format!("bytes {range}/{}", bytes.len()));
+    response.headers_mut().extend(range.map(|range| (CONTENT_RANGE, range)));
+    response
+}
+
 /// Returns the response to a failed write. If a condition is false, it has the current version. It
 /// also has the current value instead of a problem if the client prefers this and the value is
 /// known.
 pub(super) fn refusal(request_headers: &HeaderMap, failure: Failure, now_ms: u64) -> Response {
     let failed_condition = failure.failed_condition.clone();
-    let problem = problem_of(FailedOperation::Write, failure);
-    let Some(failed_condition) = failed_condition else { return problem.into_response() };
+    let (kind, problem) = (failure.kind, problem_of(FailedOperation::Write, failure));
+    let Some(failed_condition) = failed_condition else {
+        let mut response = problem.into_response();
+        if let FailureKind::Unfit { expires_at_ms, .. } = kind {
+            insert_expiry(response.headers_mut(), expires_at_ms);
+        }
+        return response;
+    };
     let FailedCondition { version, record } = *failed_condition;
     let mut response = match record.filter(|_| prefers_representation(request_headers)) {
         Some(record) => {
@@ -186,11 +231,18 @@ fn value(record: &Record) -> Response {
     let kind = content_type
         .and_then(|c| HeaderValue::from_maybe_shared(c.bytes().clone()).ok())
         .unwrap_or(octets);
+    let policy = if is_media(kind.as_bytes()) { MEDIA_POLICY } else { VALUE_POLICY };
     let mut response = with_type(bytes.into(), kind);
     let headers = response.headers_mut();
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(VALUE_POLICY));
+    headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(policy));
     response
+}
+
+/// Browsers show a type with `+xml` as a page, and take the last type of a list.
+fn is_media(kind: &[u8]) -> bool {
+    (kind.starts_with(b"video/") || kind.starts_with(b"audio/"))
+        && !kind.iter().any(|byte| b"+,".contains(byte))
 }
 
 fn with_type(body: Body, kind: HeaderValue) -> Response {
@@ -208,12 +260,14 @@ fn insert_version(headers: &mut HeaderMap, version: &Version) {
 /// Adds the time of the write, or the present if the clock of the writing node was ahead. HTTP
 /// allows no time in the future.
 fn insert_last_modified(headers: &mut HeaderMap, record: &Record, now_ms: u64) {
-    let written_ms = record.written.ms().min(now_ms).min(HTTP_DATE_MS_MAX);
-    let written = UNIX_EPOCH + Duration::from_millis(written_ms);
-    if let Ok(date) = HeaderValue::from_maybe_shared(Bytes::from(httpdate::fmt_http_date(written)))
-    {
+    let date = http_date(record.written.ms().min(now_ms));
+    if let Ok(date) = HeaderValue::from_maybe_shared(Bytes::from(date)) {
         headers.insert(LAST_MODIFIED, date);
     }
+}
+
+pub(super) fn http_date(ms: u64) -> String {
+    httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_millis(ms.min(HTTP_DATE_MS_MAX)))
 }
 
 /// Adds the expiry time, if there is one.
@@ -231,7 +285,7 @@ fn flag(value: bool) -> HeaderValue {
 
 #[cfg(test)]
 mod tests {
-    use a3_node::kv::request::{FailureKind, Outcome};
+    use a3_node::kv::request::Outcome;
     use a3_types::{ContentType, Hlc, Level, NodeNum, Writer};
     use axum::http::header::RETRY_AFTER;
     use http_body_util::BodyExt as _;
@@ -368,6 +422,12 @@ mod tests {
             read("if-none-match", "*", &of(Some(record()), false), false).await,
             (404, false)
         );
+    }
+
+    #[test]
+    fn only_video_and_audio_keep_their_origin() {
+        let kinds = ["video/mp4", "audio/ogg", "video/a+xml", "video/mp4, text/html", "text/html"];
+        assert_eq!(kinds.map(|kind| is_media(kind.as_bytes())), [true, true, false, false, false]);
     }
 
     #[test]

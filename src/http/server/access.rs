@@ -15,8 +15,7 @@ use a3_node::Node;
 use a3_ports::metrics::{self, Counter};
 use a3_types::{AccessToken, Grants};
 use axum::body::{Body, HttpBody};
-use axum::http::header::AUTHORIZATION;
-use axum::http::{HeaderMap, Method, Request};
+use axum::http::{Method, Request};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
@@ -25,9 +24,10 @@ use hyper::body::{Frame, SizeHint};
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 
-use super::sites::is_safe;
+use super::credentials::token_of;
+use super::sites::{is_browser, is_safe};
 use crate::http::problem::{Code, Problem};
-use crate::http::request::key::key_bytes;
+use crate::http::request::key::{key_bytes, raw_key};
 use crate::http::request::parameter::PREFIX;
 use crate::http::request::query::parameters;
 use crate::http::request::sender::{TokenHolder, not_allowed};
@@ -73,7 +73,7 @@ impl<'a> Needed<'a> {
         if *method == Method::OPTIONS {
             return Self::Nothing;
         }
-        if path.starts_with("/kv/") {
+        if raw_key(path).is_some() {
             return match key_bytes(path) {
                 Ok(key) if is_read => Self::Read(key),
                 Ok(key) => Self::Write(key),
@@ -154,13 +154,24 @@ impl AccessCheck {
         request: &mut Request<Body>,
         holder: &mut Option<TokenHolder>,
     ) -> Result<(), Problem> {
+        self.check_token(request, holder).map_err(|problem| {
+            let is_tool = raw_key(request.uri().path()).is_some() && !is_browser(request.headers());
+            if is_tool { problem.offer_basic() } else { problem }
+        })
+    }
+
+    fn check_token(
+        &self,
+        request: &mut Request<Body>,
+        holder: &mut Option<TokenHolder>,
+    ) -> Result<(), Problem> {
         let uri = request.uri();
         let needed = Needed::of(request.method(), uri.path(), uri.query());
         if needed == Needed::Nothing {
             return Ok(());
         }
-        let token = match token_of(request.headers())? {
-            Some(text) => self.verify(text).ok_or_else(|| {
+        let token = match token_of(request)? {
+            Some(text) => self.verify(&text).ok_or_else(|| {
                 Problem::invalid_token(
                     "the access token was not issued by this cluster, or is incomplete",
                 )
@@ -246,26 +257,6 @@ impl HttpBody for CheckedBody {
     }
 }
 
-/// Returns the token in the headers of a request.
-fn token_of(headers: &HeaderMap) -> Result<Option<&str>, Problem> {
-    let mut given = headers.get_all(AUTHORIZATION).iter();
-    let (Some(header), None) = (given.next(), given.next()) else {
-        return match headers.contains_key(AUTHORIZATION) {
-            true => Err(needs_token("the header Authorization is given more than once")),
-            false => Ok(None),
-        };
-    };
-    let bearer = header.to_str().ok().and_then(|text| text.split_once(' '));
-    match bearer {
-        Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => Ok(Some(token.trim())),
-        _ => Err(needs_token("the header Authorization must be `Bearer` and an access token")),
-    }
-}
-
-fn needs_token(detail: impl Into<String>) -> Problem {
-    Problem::new(Code::NeedsToken, detail)
-}
-
 /// Marks the response to a batch of which an operation was refused.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::http) struct RefusedInPart;
@@ -309,23 +300,6 @@ mod tests {
             [("GET", "/new"), ("POST", "/cluster"), ("DELETE", "/hints"), ("GET", "/tokens")]
         {
             assert_eq!(needed(method, path), Needed::Admin, "{method} {path}");
-        }
-    }
-
-    #[test]
-    fn header_has_exactly_one_token() {
-        let of = |values: &[&'static str]| {
-            let mut headers = HeaderMap::new();
-            for value in values {
-                headers.append(AUTHORIZATION, http::HeaderValue::from_static(value));
-            }
-            token_of(&headers).map(|token| token.map(str::to_owned)).map_err(|p| p.code())
-        };
-        assert_eq!(of(&[]), Ok(None));
-        assert_eq!(of(&["Bearer a.b.c"]), Ok(Some("a.b.c".into())));
-        assert_eq!(of(&["bearer a.b.c"]), Ok(Some("a.b.c".into())));
-        for bad in [&["Basic YTpi"][..], &["a.b.c"], &["Bearer a", "Bearer a"], &[""]] {
-            assert_eq!(of(bad), Err(Code::NeedsToken), "{bad:?}");
         }
     }
 }

@@ -3,6 +3,7 @@
 pub(super) mod accept;
 pub(super) mod access;
 pub(super) mod audit;
+mod credentials;
 mod guard;
 pub(super) mod hosts;
 pub(super) mod metrics;

@@ -7,12 +7,13 @@
 //! machine.
 
 use axum::http::header::{
-    ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_EXPOSE_HEADERS, ORIGIN, VARY,
+    ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_EXPOSE_HEADERS, ORIGIN, REFERER, USER_AGENT, VARY,
 };
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request};
 use percent_encoding::percent_decode_str;
 
 use super::hosts::authority_of;
+use crate::http::request::key::raw_key;
 use crate::http::response::EXPOSED_HEADERS;
 
 static SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
@@ -32,6 +33,23 @@ const CODE: &[&[u8]] = &[
 
 pub(super) fn is_safe(method: &Method) -> bool {
     matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS | Method::TRACE)
+        || method == "PROPFIND"
+}
+
+pub(super) fn is_browser(headers: &HeaderMap) -> bool {
+    let agent = headers.get(USER_AGENT).map_or(&[][..], HeaderValue::as_bytes);
+    headers.contains_key(&SEC_FETCH_SITE)
+        || headers.contains_key(ORIGIN)
+        || agent.starts_with(b"Mozilla/")
+}
+
+/// Whether a browser sent the request for a page of another origin, as far as it says.
+pub(super) fn is_from_other_site<B>(request: &Request<B>) -> bool {
+    let headers = request.headers();
+    match (headers.get(&SEC_FETCH_SITE), headers.get(ORIGIN).or(headers.get(REFERER))) {
+        (Some(site), _) => !matches!(site.as_bytes(), b"same-origin" | b"none"),
+        (None, page) => page.is_some_and(|page| !is_own_origin(page, authority_of(request))),
+    }
 }
 
 /// Whether a page may send this request. `allowed` has the origins of CORS_ORIGINS.
@@ -43,12 +61,8 @@ pub(in crate::http) fn is_allowed<B>(request: &Request<B>, allowed: &[HeaderValu
         return true;
     }
     let dest = headers.get(&SEC_FETCH_DEST).map(HeaderValue::as_bytes);
-    let is_value = request.uri().path().strip_prefix("/kv/").is_some_and(|key| !key.is_empty());
-    let is_own = match (site, origin) {
-        (Some(site), _) => matches!(site, b"same-origin" | b"none"),
-        (None, origin) => origin.is_some_and(|origin| is_own_origin(origin, authority_of(request))),
-    };
-    if is_own {
+    let is_value = raw_key(request.uri().path()).is_some_and(|key| !key.is_empty());
+    if !is_from_other_site(request) {
         // The console's policy allows scripts and styles of this origin, and stored values have
         // this origin, too.
         return !(is_value && dest.is_some_and(|dest| CODE.contains(&dest)));
@@ -85,6 +99,8 @@ pub(super) fn allow_origin(origin: &HeaderValue, headers: &mut HeaderMap) {
 fn is_own_origin(origin: &HeaderValue, authority: Option<&str>) -> bool {
     let origin = origin.as_bytes();
     let host = origin.strip_prefix(b"http://").or_else(|| origin.strip_prefix(b"https://"));
+    // A referrer has a path, too.
+    let host = host.and_then(|host| host.split(|byte| *byte == b'/').next());
     host.zip(authority).is_some_and(|(host, own)| host.eq_ignore_ascii_case(own.as_bytes()))
 }
 

@@ -49,7 +49,8 @@ message!(proto::Info {
     requests_per_second,
     p99_us,
     features,
-    health
+    health,
+    prefix_rules
 } = NodeInfo);
 message!(proto::health::Distance { node, ms, is_slow } = PeerDistance);
 

@@ -3,11 +3,11 @@
 use a3_ports::{PeerReply, PeerRequest};
 use a3_types::limits::{CONDITION_TAGS_MAX, MEMBERS_MAX, PROPOSAL_TIMEOUT_MS_MAX};
 use a3_types::{
-    Condition, Content, Edit, EntityTags, NewContent, NodeNum, Proposal, ReplyError, TraceStep,
-    TraceStepKind, Ttl, Verdict,
+    Addition, Condition, Content, Edit, EntityTags, IdempotentResult, MergePatch, NewContent,
+    NodeNum, Proposal, ReplyError, TraceStep, TraceStepKind, Ttl, Update, UpdateError, Verdict,
 };
 
-use super::proto::{self, condition, propose_reply};
+use super::proto::{self, condition, propose_reply, propose_request};
 use super::value::{
     CallMessage, WireValue, calls, convert, message, oneof, other_call, read, values,
 };
@@ -23,11 +23,12 @@ impl CallMessage for proto::ProposeRequest {
             return Err(other_call(&request));
         };
         let Proposal { key, condition, edit, op, idempotency } = *proposal;
-        let (content, ttl) = match edit {
-            Edit::Touch { ttl } => (None, ttl),
+        let (content, update, ttl) = match edit {
+            Edit::Touch { ttl } => (None, None, ttl),
+            Edit::Update { update, ttl } => (None, Some(update), ttl),
             Edit::Write(content) => {
                 let (content, ttl) = content.into_parts();
-                (Some(content), ttl)
+                (Some(content), None, ttl)
             }
         };
         Ok(Self {
@@ -41,6 +42,7 @@ impl CallMessage for proto::ProposeRequest {
             ttl_ms: ttl.map_or(0, Ttl::ms),
             trace: trace.as_deref().map(replica::trace),
             wants_steps,
+            update: update.into_wire(),
         })
     }
 
@@ -52,7 +54,11 @@ impl CallMessage for proto::ProposeRequest {
         let proposal = Proposal {
             key: read("key", self.key)?,
             condition: condition.unwrap_or_default(),
-            edit: read_edit(read("content", self.content)?, self.ttl_ms)?,
+            edit: read_edit(
+                read("content", self.content)?,
+                read("update", self.update)?,
+                self.ttl_ms,
+            )?,
             op: read("op", self.op)?,
             idempotency: read("idempotency", self.idempotency)?,
         };
@@ -62,13 +68,18 @@ impl CallMessage for proto::ProposeRequest {
     }
 }
 
-fn read_edit(content: Option<Content>, ttl_ms: u64) -> Result<Edit, Malformed> {
+fn read_edit(
+    content: Option<Content>,
+    update: Option<Update>,
+    ttl_ms: u64,
+) -> Result<Edit, Malformed> {
     let ttl = match ttl_ms {
         0 => None,
         ms => Some(Ttl::from_ms(ms).ok_or("the time to live is too long")?),
     };
     Ok(match content {
-        None => Edit::Touch { ttl },
+        None => update.map_or(Edit::Touch { ttl }, |update| Edit::Update { update, ttl }),
+        Some(_) if update.is_some() => return Err("the proposal has two edits".into()),
         Some(Content::Value { expires_at_ms: Some(_), .. }) => {
             return Err("the proposal has an expiry time instead of a time to live".into());
         }
@@ -77,6 +88,39 @@ fn read_edit(content: Option<Content>, ttl_ms: u64) -> Result<Edit, Malformed> {
         }
         Some(content) => Edit::Write(NewContent::of(content, ttl)),
     })
+}
+
+message!(propose_request::Addition { amount, min, max } = Addition);
+
+impl WireValue<propose_request::Update> for Update {
+    fn into_wire(self) -> propose_request::Update {
+        match self {
+            Update::Replace { bytes, content_type } => propose_request::Update::Replace(
+                Content::Value { bytes, content_type, expires_at_ms: None }.into_wire(),
+            ),
+            Update::Add(addition) => propose_request::Update::Add(addition.into_wire()),
+            Update::Merge { patch, bytes_max } => {
+                let (patch, bytes_max) = (patch.bytes().clone(), bytes_max.into_wire());
+                propose_request::Update::Merge(propose_request::Merge { patch, bytes_max })
+            }
+        }
+    }
+
+    fn from_wire(wire: propose_request::Update) -> Result<Self, Malformed> {
+        Ok(match wire {
+            propose_request::Update::Replace(content) => match read("replace", content)? {
+                Content::Value { bytes, content_type, .. } => {
+                    Update::Replace { bytes, content_type }
+                }
+                Content::Tombstone => return Err("a tombstone is no update".into()),
+            },
+            propose_request::Update::Add(addition) => Update::Add(read("add", addition)?),
+            propose_request::Update::Merge(merge) => Update::Merge {
+                patch: MergePatch::new(merge.patch).map_err(|error| error.to_string())?,
+                bytes_max: read("bytes_max", merge.bytes_max)?,
+            },
+        })
+    }
 }
 
 impl WireValue<proto::Condition> for Condition {
@@ -122,8 +166,9 @@ impl WireValue<condition::Tags> for EntityTags {
 // ---------------------------------------------------------------------------------------- verdicts
 
 oneof!(propose_reply::Verdict = Verdict {
-    Applied(propose_reply::Applied { version, created, acked, expires_at_ms }) =
-        Applied { version, created, acked, expires_at_ms },
+    Applied(propose_reply::Applied { version, created, acked, expires_at_ms, value }) =
+        Applied { version, created, acked, expires_at_ms, value },
+    Unfit(propose_reply::Unfit { error, expires_at_ms }) = Unfit { error, expires_at_ms },
     ConditionFailed(propose_reply::ConditionFailed { current }) = ConditionFailed { current },
     FailedBefore(propose_reply::FailedBefore { version }) = FailedBefore { version },
     // The numbers are those of the enum `Plain`.
@@ -135,6 +180,22 @@ oneof!(propose_reply::Verdict = Verdict {
     Unknown(propose_reply::Shortfall { required, acked, failed }) =
         Unknown { required, acked, failed },
 } else "the verdict is of an unknown kind");
+
+impl WireValue<Option<propose_reply::UpdateError>> for UpdateError {
+    fn into_wire(self) -> Option<propose_reply::UpdateError> {
+        let (answer, number) = IdempotentResult::Unfit(self).into_wire();
+        Some(propose_reply::UpdateError { answer, number })
+    }
+
+    fn from_wire(wire: Option<propose_reply::UpdateError>) -> Result<Self, Malformed> {
+        let wire = wire.unwrap_or_default();
+        match read("answer", (wire.answer, wire.number))? {
+            IdempotentResult::Unfit(error) => Ok(error),
+            _ => Err("the answer is no error".into()),
+        }
+    }
+}
+
 impl WireValue<String> for ReplyError {
     fn into_wire(self) -> String {
         self.to_string()

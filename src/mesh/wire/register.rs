@@ -11,8 +11,7 @@ use a3_types::{
 };
 
 use super::value::{
-    CallMessage, WireValue, calls, enumeration, message, other_call, read, replica_replies,
-    required,
+    CallMessage, WireValue, calls, message, other_call, read, replica_replies, required,
 };
 use super::{Malformed, proto};
 
@@ -20,10 +19,6 @@ message!(proto::Accepted {
     ballot, op, record, recent if recent.len() <= REGISTER_RESULTS_MAX, ..Default::default()
 } = Accepted);
 message!(proto::Idempotency { key, request } = IdempotencyId);
-message!(proto::Remembered { key, request, answer, version, until_ms } =
-    IdempotencyRecord:
-    IdempotencyRecord { request: IdempotencyId { key, request }, answer, version, until_ms });
-enumeration!(proto::remembered::Answer { Created, Replaced, ConditionFailed } = IdempotentResult);
 required!(proto::Remembered = IdempotencyRecord);
 message!(proto::FoundResults {
     matches if matches.len() <= PROPOSALS_PER_BALLOT_MAX, has_overflow, is_full
@@ -34,6 +29,45 @@ message!(proto::ResultsReply {
 } = Vec<StoredResult>: results);
 calls! { ResultsRequest { epoch, slot, after } = PeerRequest::FetchResults { epoch, slot, after }; }
 replica_replies! { ResultsReply = Results; }
+
+impl WireValue<proto::Remembered> for IdempotencyRecord {
+    fn into_wire(self) -> proto::Remembered {
+        let (answer, number) = self.answer.into_wire();
+        proto::Remembered {
+            key: self.request.key.into_wire(),
+            request: self.request.request.into_wire(),
+            answer,
+            version: self.version.into_wire(),
+            until_ms: self.until_ms,
+            number,
+        }
+    }
+
+    fn from_wire(wire: proto::Remembered) -> Result<Self, Malformed> {
+        Ok(Self {
+            request: IdempotencyId {
+                key: read("key", wire.key)?,
+                request: read("request", wire.request)?,
+            },
+            answer: read("answer", (wire.answer, wire.number))?,
+            version: read("version", wire.version)?,
+            until_ms: wire.until_ms,
+        })
+    }
+}
+
+/// The fields `answer` and `number`.
+impl WireValue<(i32, i64)> for IdempotentResult {
+    fn into_wire(self) -> (i32, i64) {
+        let (kind, number) = self.into_parts();
+        (kind.into(), number)
+    }
+
+    fn from_wire((kind, number): (i32, i64)) -> Result<Self, Malformed> {
+        let result = kind.try_into().ok().and_then(|kind| Self::from_parts(kind, number));
+        result.ok_or_else(|| "the value is unknown".into())
+    }
+}
 
 impl WireValue<Vec<proto::Remembered>> for IdempotencyHistory {
     fn into_wire(self) -> Vec<proto::Remembered> {

@@ -22,7 +22,10 @@ pub(in crate::mesh) fn request(id: u64, call: ReplicaCall) -> proto::Request {
     let mut results_of = Vec::new();
     let (key, request) = match call.request {
         ReplicaRequest::Read { key, part, hints } => {
-            (key, Request::Read(proto::Read { version_only: part == ReadPart::Version, hints }))
+            let version_only = part != ReadPart::Record;
+            let known_checksum =
+                if let ReadPart::Confirmation(sum) = part { Some(sum) } else { None };
+            (key, Request::Read(proto::Read { version_only, hints, known_checksum }))
         }
         ReplicaRequest::Write { key, record } => {
             (key, Request::Write(proto::Write { record: record.into_wire() }))
@@ -61,8 +64,9 @@ pub(in crate::mesh) fn read_request(request: proto::Request) -> Result<ReplicaCa
     use request::Request;
     let key = read("key", request.key)?;
     let inner = match request.request.ok_or("the request is of an unknown kind")? {
-        Request::Read(proto::Read { version_only, hints }) => {
-            let part = if version_only { ReadPart::Version } else { ReadPart::Record };
+        Request::Read(proto::Read { version_only, hints, known_checksum }) => {
+            let version = known_checksum.map_or(ReadPart::Version, ReadPart::Confirmation);
+            let part = if version_only { version } else { ReadPart::Record };
             ReplicaRequest::Read { key, part, hints }
         }
         Request::Write(write) => {

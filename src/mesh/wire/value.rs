@@ -242,6 +242,7 @@ values! {
     bool = bool: identity, Ok;
     u32 = u32: identity, Ok;
     u64 = u64: identity, Ok;
+    i64 = i64: identity, Ok;
     String = String: identity, Ok;
     Bytes = Bytes: identity, Ok;
     u32 = u8: u32::from, narrow;

@@ -5,8 +5,11 @@ use std::sync::Arc;
 
 use a3_ports::{RecordSummary, Refusal};
 use a3_protocol::topology::ring::Placement;
-use a3_types::{Condition, IdempotencyId, Key, Level, NodeNum, Record, ReplyError, Version};
+use a3_types::{
+    Condition, IdempotencyId, Key, Level, NodeNum, Record, ReplyError, UpdateError, Version,
+};
 pub use a3_types::{Edit, NewContent, Ttl};
+use bytes::Bytes;
 use tokio::time::Instant;
 
 /// A client's read.
@@ -15,8 +18,16 @@ pub struct Get {
     pub key: Key,
     pub level: Level,
     pub deadline: Instant,
-    /// Whether every home replica is asked for its version, to show the copies side by side.
-    pub every_copy: bool,
+    pub purpose: ReadPurpose,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReadPurpose {
+    Value,
+    /// Every home replica is asked for its version, to show the copies side by side.
+    Copies,
+    /// The client takes a part of the value, and will probably ask for others soon.
+    Part,
 }
 
 #[derive(Clone, Debug)]
@@ -82,6 +93,8 @@ pub struct Receipt {
     /// When the written value expires, in wall-clock milliseconds. `None` if it does not expire, or
     /// if the result is that of an earlier request with the same `Idempotency-Key`.
     pub expires_at_ms: Option<u64>,
+    /// The value that an addition or a merge has made: see [`Edit::value_to_report`].
+    pub value: Option<Bytes>,
 }
 
 /// Whether a failed write was applied.
@@ -131,7 +144,14 @@ pub enum FailureKind {
     Conflict,
     #[error("the Idempotency-Key was used for another request on this key")]
     KeyReused,
-    /// The counter of conditional writes since the last plain write has reached its limit.
+    /// The update does not fit the current value, which expires at that time.
+    #[error("{error}")]
+    Unfit { error: UpdateError, expires_at_ms: Option<u64> },
+    #[error(
+        "additions, merges and ttl=keep need all members to be upgraded; a3 status -o wide lists their versions"
+    )]
+    NotUpgraded,
+    /// There is no version above that of the key.
     #[error(
         "the key had too many conditional writes since its last plain one; PUT it once without a condition"
     )]
@@ -142,7 +162,10 @@ impl FailureKind {
     /// Whether the operation was executed and this is its result, so that the cluster itself has
     /// not failed.
     pub fn is_answer(self) -> bool {
-        matches!(self, FailureKind::ConditionFailed | FailureKind::KeyReused)
+        matches!(
+            self,
+            FailureKind::ConditionFailed | FailureKind::Unfit { .. } | FailureKind::KeyReused
+        )
     }
 }
 

@@ -25,7 +25,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
 use super::kv::coordinator::Coordinator;
-use super::kv::request::{FailureKind, Get};
+use super::kv::request::{FailureKind, Get, ReadPurpose};
 use super::topology::consensus::TopologyConsensus;
 use crate::parts::NodeParts;
 pub use a3_protocol::listing::{KeyPage, ListRequest, ListedKey};
@@ -209,7 +209,7 @@ impl Lister {
 
     /// Reads a key with a damaged copy. The read repairs that copy.
     async fn read(&self, key: Key, deadline: Instant) -> Result<Option<RecordInfo>, ()> {
-        let get = Get { key, level: Level::Quorum, deadline, every_copy: false };
+        let get = Get { key, level: Level::Quorum, deadline, purpose: ReadPurpose::Value };
         let found = self.coordinator.read(get).await.map_err(|_| ())?;
         Ok(found.record.map(|record| RecordInfo::of(&record, true)))
     }

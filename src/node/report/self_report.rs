@@ -103,6 +103,7 @@ impl SelfReport {
             requests_per_second: self.requests_per_second.load(Ordering::Relaxed),
             p99_us: self.latency.lock().p99_us,
             health: self.parts.health.picture().own_report(),
+            prefix_rules: Some(self.parts.options.prefix_rules),
         }
     }
 }

@@ -14,7 +14,7 @@ use a3_types::units::parse_duration;
 use a3_types::{Condition, Edit, EntityTags, Level, NewContent, NodeNum};
 use tokio::time::{Instant, sleep};
 
-use crate::kv::request::{ConditionalPut, Failure, Get, Put, Write};
+use crate::kv::request::{ConditionalPut, Failure, Get, Put, ReadPurpose, Write};
 use network::Cluster;
 
 /// How long a command waits for the messages that follow its response.
@@ -63,7 +63,7 @@ async fn run_command(cluster: &Arc<Cluster>, words: &[&str]) {
             write(cluster, at, Write::Conditional(put)).await;
         }
         ["get", "at", at] => {
-            let get = Get { key, level, deadline, every_copy: false };
+            let get = Get { key, level, deadline, purpose: ReadPurpose::Value };
             let found = cluster.node(node(at)).get(get).await;
             let response = found.map_or_else(|f| failed(&f), |f| cluster.record(f.record.as_ref()));
             cluster.note(format!("{at} responds: {response}"));

@@ -114,7 +114,9 @@ impl RoundRecorder {
 fn request_texts(request: &ReplicaRequest, is_repeated: bool) -> (String, String) {
     let (label, detail) = match request {
         ReplicaRequest::Read { hints: true, .. } => ("get hints", "it is a fallback"),
-        ReplicaRequest::Read { part: ReadPart::Version, .. } => ("get version", ""),
+        ReplicaRequest::Read { part: ReadPart::Version | ReadPart::Confirmation(_), .. } => {
+            ("get version", "")
+        }
         ReplicaRequest::Read { .. } if is_repeated => ("get value", "its version is the newest"),
         ReplicaRequest::Read { .. } => ("get value", ""),
         ReplicaRequest::Write { record, .. } if record.is_tombstone() => ("tombstone", ""),

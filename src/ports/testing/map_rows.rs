@@ -163,7 +163,7 @@ impl Rows for MapRows {
         let floor = self.kept(slot).floor;
         match part {
             ReadPart::Record => ReplicaReply::Record { record: newest.cloned(), floor },
-            ReadPart::Version => ReplicaReply::Version {
+            ReadPart::Version | ReadPart::Confirmation(_) => ReplicaReply::Version {
                 seen: newest.map(|r| RecordSummary::of(r, Hlc::ZERO)),
                 floor,
             },

@@ -232,6 +232,9 @@ pub(super) fn only(step: ProposerStep) -> Verdict {
 
 fn describe_verdict(verdict: &Verdict) -> String {
     match verdict {
+        Verdict::Applied { version, value: Some(value), .. } => {
+            format!("made {} as {}", String::from_utf8_lossy(value), version.rmw)
+        }
         Verdict::Applied { version, created, .. } => {
             format!("applied {} created {created}", version.rmw)
         }
@@ -244,6 +247,7 @@ fn describe_verdict(verdict: &Verdict) -> String {
         }
         Verdict::KeyReused => "key reused".into(),
         Verdict::Conflict => "conflict".into(),
+        Verdict::Unfit { error, .. } => error.to_string(),
         Verdict::Exhausted => "exhausted".into(),
         Verdict::Unavailable { .. } => "unavailable".into(),
         Verdict::Unknown { .. } => "unknown".into(),

@@ -360,7 +360,7 @@ fn decode(mut bytes: &[u8]) -> Option<(OpId, IdempotencyHistory)> {
 
 #[cfg(test)]
 mod tests {
-    use a3_types::{IdempotencyId, IdempotencyRecord, IdempotentResult, Version};
+    use a3_types::{IdempotencyId, IdempotencyRecord, IdempotentResult, UpdateError, Version};
     use proptest::prelude::*;
 
     use super::*;
@@ -370,10 +370,16 @@ mod tests {
             IdempotentResult::Created,
             IdempotentResult::Replaced,
             IdempotentResult::ConditionFailed,
+            IdempotentResult::Added { created: true, sum: 0 },
+            IdempotentResult::Added { created: false, sum: seed as i64 },
+            IdempotentResult::Unfit(UpdateError::OutOfRange { counter: seed as i64 }),
+            IdempotentResult::Unfit(UpdateError::NotANumber),
+            IdempotentResult::Unfit(UpdateError::NotJson),
+            IdempotentResult::Unfit(UpdateError::TooLarge { bytes_max: seed as u32 as usize }),
         ];
         IdempotencyRecord {
             request: IdempotencyId { key: seed, request: seed.rotate_left(64) },
-            answer: answers[(seed % 3) as usize],
+            answer: answers[(seed % answers.len() as u128) as usize],
             version: Version {
                 hlc: Hlc(seed as u64),
                 writer: Writer(seed as u32),
@@ -391,7 +397,9 @@ mod tests {
         ) {
             let recent = IdempotencyHistory::new(seeds.into_iter().map(remembered).collect());
             let bytes = encode(OpId(Uuid::from_u128(op)), &recent);
-            let lengths = recent.entries().iter().map(|r| if r.until_ms == 0 { 49 } else { 57 });
+            let lengths = recent.entries().iter().map(|r| {
+                49 + 8 * (usize::from(r.until_ms > 0) + usize::from(r.answer.into_parts().1 != 0))
+            });
             let mut ends = vec![16];
             lengths.for_each(|length| ends.push(ends[ends.len() - 1] + length));
             prop_assert_eq!(decode(&bytes), Some((OpId(Uuid::from_u128(op)), recent)));

@@ -1,7 +1,8 @@
 //! The table of results, and the bytes of one result. `protocol::register::results` has the rules.
 //!
 //! A result is little-endian: the hashes of key and request (16 bytes each), the answer (1) and the
-//! version (8, 4, 4). If the answer has the bit [`HAS_TIME`], the time follows (8).
+//! version (8, 4, 4). If the answer has the bit [`HAS_TIME`], the time follows (8). With the bit
+//! [`HAS_NUMBER`], the number of the answer comes last (8).
 //!
 //! A damaged row rejects the prepares that ask for it, until its time has passed. A slot transfer
 //! leaves it out, as the slot is worth more than one result.
@@ -15,6 +16,7 @@ use rusqlite::{Connection, OptionalExtension as _, Row, params};
 use xxhash_rust::xxh3::Xxh3Default;
 
 const HAS_TIME: u8 = 0x80;
+const HAS_NUMBER: u8 = 0x40;
 
 const SELECT: &str = "SELECT id, result, checksum FROM results WHERE slot = ?1 AND id = ?2";
 const PAGE: &str =
@@ -78,19 +80,19 @@ pub(crate) fn checksum(slot: Slot, id: &[u8; 16], result: &[u8]) -> i64 {
 
 pub(crate) fn encode(result: &IdempotencyRecord, bytes: &mut Vec<u8>) {
     let IdempotencyRecord { request, answer, version, until_ms } = *result;
-    let answer = match answer {
-        IdempotentResult::Created => 1,
-        IdempotentResult::Replaced => 2,
-        IdempotentResult::ConditionFailed => 3,
-    };
+    let (kind, number) = answer.into_parts();
     bytes.put_u128_le(request.key);
     bytes.put_u128_le(request.request);
-    bytes.put_u8(if until_ms > 0 { answer | HAS_TIME } else { answer });
+    let bit = |bit: u8, is_set: bool| if is_set { bit } else { 0 };
+    bytes.put_u8(kind | bit(HAS_TIME, until_ms > 0) | bit(HAS_NUMBER, number != 0));
     bytes.put_u64_le(version.hlc.0);
     bytes.put_u32_le(version.writer.0);
     bytes.put_u32_le(version.rmw);
     if until_ms > 0 {
         bytes.put_u64_le(until_ms);
+    }
+    if number != 0 {
+        bytes.put_i64_le(number);
     }
 }
 
@@ -101,17 +103,13 @@ pub(crate) fn decode(bytes: &mut &[u8]) -> Option<IdempotencyRecord> {
         request: bytes.try_get_u128_le().ok()?,
     };
     let kind = bytes.try_get_u8().ok()?;
-    let answer = match kind & !HAS_TIME {
-        1 => IdempotentResult::Created,
-        2 => IdempotentResult::Replaced,
-        3 => IdempotentResult::ConditionFailed,
-        _ => return None,
-    };
     let version = Version {
         hlc: Hlc(bytes.try_get_u64_le().ok()?),
         writer: Writer(bytes.try_get_u32_le().ok()?),
         rmw: bytes.try_get_u32_le().ok()?,
     };
     let until_ms = if kind & HAS_TIME == 0 { 0 } else { bytes.try_get_u64_le().ok()? };
+    let number = if kind & HAS_NUMBER == 0 { 0 } else { bytes.try_get_i64_le().ok()? };
+    let answer = IdempotentResult::from_parts(kind & !(HAS_TIME | HAS_NUMBER), number)?;
     Some(IdempotencyRecord { request, answer, version, until_ms })
 }

@@ -7,7 +7,8 @@
 //!   in the same way.
 
 use a3_types::{
-    Content, ContentType, Hlc, Key, NodeNum, Record, RecordInfo, Slot, Version, Writer,
+    Content, ContentType, Hlc, Key, NodeNum, Record, RecordInfo, RecordSummary, Slot, Version,
+    Writer,
 };
 use rusqlite::types::ValueRef;
 use rusqlite::{
@@ -48,6 +49,7 @@ macro_rules! select_outlines {
 pub(crate) const SELECT_RECORD: &str = select_records!(
     " FROM records r LEFT JOIN large_values l ON l.id = r.large WHERE r.slot = ?1 AND r.key = ?2"
 );
+const SELECT_OUTLINE: &str = select_outlines!(" FROM records r WHERE r.slot = ?1 AND r.key = ?2");
 /// Rows after a place, across slots, without large values. A row is complete if
 /// [`COLUMN_LARGE`] is NULL.
 pub(crate) const WALK_OUTLINES: &str = select_outlines!(
@@ -265,6 +267,21 @@ pub(crate) fn large_bytes(conn: &Connection, slot: Slot, key: &Key) -> usize {
             select.query_row(params![slot.0, key.as_bytes()], |row| row.get::<_, u32>(0))
         })
         .map_or(0, |bytes| bytes as usize)
+}
+
+/// Returns the summary of a record with a large value, without reading that. It is not verified.
+pub(crate) fn summary_if_large(
+    conn: &Connection,
+    slot: Slot,
+    key: &Key,
+    now: Hlc,
+) -> Option<RecordSummary> {
+    let mut select = conn.prepare_cached(SELECT_OUTLINE).ok()?;
+    let info = select.query_row(params![slot.0, key.as_bytes()], |row| read_info(row, key));
+    let Ok(RowInfo::Part(info)) = info else { return None };
+    let RecordInfo { version, written, tombstone, checksum, expires_at_ms, .. } = info;
+    let live = expires_at_ms.is_none_or(|at| at > now.ms());
+    Some(RecordSummary { version, written, live, tombstone, checksum })
 }
 
 /// A hint, with the columns that only hints have.

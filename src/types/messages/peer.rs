@@ -372,6 +372,8 @@ pub struct NodeInfo {
     pub p99_us: Option<u64>,
     /// Older programs report nothing, and drop this when they pass an info on.
     pub health: HealthReport,
+    /// A hash of the rules by prefix. Older programs have none, and drop this, too.
+    pub prefix_rules: Option<u64>,
 }
 
 impl NodeInfo {
@@ -390,6 +392,7 @@ impl NodeInfo {
             state,
             program,
             features: _,
+            prefix_rules: _,
             epoch,
             keys,
             hints: _,

@@ -1,5 +1,7 @@
 //! A conditional write on its way to its proposer, and the verdict on its way back.
 
+use bytes::Bytes;
+
 use super::register::IdempotencyId;
 use super::replica::ReplyError;
 use crate::condition::Condition;
@@ -8,6 +10,7 @@ use crate::key::Key;
 use crate::record::Record;
 use crate::version::Version;
 use crate::write::Edit;
+use crate::write::update::UpdateError;
 
 /// A write that the key's register decides.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -21,6 +24,15 @@ pub struct Proposal {
     pub idempotency: Option<IdempotencyId>,
 }
 
+impl Proposal {
+    /// Whether the condition is true for this live record, and the edit has the value that it
+    /// needs.
+    pub fn applies_to(&self, live: Option<&Record>) -> bool {
+        let needs_value = matches!(self.edit, Edit::Touch { .. });
+        self.condition.is_met_by(live) && (live.is_some() || !needs_value)
+    }
+}
+
 /// The result of a proposal.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Verdict {
@@ -31,6 +43,8 @@ pub enum Verdict {
         created: bool,
         /// When the written value expires, in wall milliseconds. Absent for a repeated operation.
         expires_at_ms: Option<u64>,
+        /// See [`Edit::value_to_report`]. Of a repeated operation, only a sum is known.
+        value: Option<Bytes>,
         /// Home replicas that have the write on disk.
         acked: Vec<NodeNum>,
     },
@@ -40,11 +54,14 @@ pub enum Verdict {
     /// The first request with this `Idempotency-Key` did not meet its condition. `version` is the
     /// one that it found, or `None` if there was no record. Nothing was written.
     FailedBefore { version: Option<Version> },
+    /// The update does not fit the current value. Nothing was written, and nothing will be.
+    /// `expires_at_ms` is that of the current value, and absent for a repeated operation.
+    Unfit { error: UpdateError, expires_at_ms: Option<u64> },
     /// The `Idempotency-Key` belongs to another request. Nothing was written.
     KeyReused,
     /// Other proposals preempted this one until its timeout. Nothing was or will be written.
     Conflict,
-    /// The key has used up its conditional writes since the last plain one. Nothing was written.
+    /// There is no version above that of the key. Nothing was written.
     Exhausted,
     /// No majority of home replicas could be reached. Nothing was written.
     Unavailable { required: usize, acked: Vec<NodeNum>, failed: Vec<(NodeNum, ReplyError)> },

@@ -12,6 +12,7 @@ use crate::key::Key;
 use crate::limits::LAST_RESULTS;
 use crate::record::Record;
 use crate::version::{Ballot, Hlc, Version};
+use crate::write::update::UpdateError;
 
 /// The register of a key on one replica. A key without one has the default: no promise above the
 /// slot's floor, and nothing accepted.
@@ -117,6 +118,40 @@ pub enum IdempotentResult {
     Created,
     Replaced,
     ConditionFailed,
+    Added { created: bool, sum: i64 },
+    Unfit(UpdateError),
+}
+
+impl IdempotentResult {
+    /// Returns the kind of the result and its number, as disks and messages have them.
+    pub fn into_parts(self) -> (u8, i64) {
+        match self {
+            Self::Created => (1, 0),
+            Self::Replaced => (2, 0),
+            Self::ConditionFailed => (3, 0),
+            Self::Added { created: true, sum } => (4, sum),
+            Self::Added { created: false, sum } => (5, sum),
+            Self::Unfit(UpdateError::OutOfRange { counter }) => (6, counter),
+            Self::Unfit(UpdateError::NotANumber) => (7, 0),
+            Self::Unfit(UpdateError::NotJson) => (8, 0),
+            Self::Unfit(UpdateError::TooLarge { bytes_max }) => (9, bytes_max as i64),
+        }
+    }
+
+    /// The inverse of [`Self::into_parts`].
+    pub fn from_parts(kind: u8, number: i64) -> Option<Self> {
+        Some(match (kind, number) {
+            (1, 0) => Self::Created,
+            (2, 0) => Self::Replaced,
+            (3, 0) => Self::ConditionFailed,
+            (4 | 5, sum) => Self::Added { created: kind == 4, sum },
+            (6, counter) => Self::Unfit(UpdateError::OutOfRange { counter }),
+            (7, 0) => Self::Unfit(UpdateError::NotANumber),
+            (8, 0) => Self::Unfit(UpdateError::NotJson),
+            (9, bytes) => Self::Unfit(UpdateError::TooLarge { bytes_max: bytes.try_into().ok()? }),
+            _ => return None,
+        })
+    }
 }
 
 /// The results in the state of a register, oldest first. Every accept carries them.
@@ -149,6 +184,15 @@ impl IdempotencyHistory {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_kind_of_result_has_its_own_parts() {
+        let all = (0..=u8::MAX).flat_map(|kind| [(kind, 0), (kind, 7)]);
+        let results = all.filter_map(|(kind, number)| {
+            Some((IdempotentResult::from_parts(kind, number)?.into_parts(), (kind, number)))
+        });
+        assert_eq!(results.inspect(|(again, parts)| assert_eq!(again, parts)).count(), 13);
+    }
 
     #[test]
     fn idempotency_id_depends_on_the_key_and_each_part() {

@@ -17,6 +17,9 @@ pub enum ReadPart {
     Record,
     /// Only its version, and whether it is live, for comparing copies.
     Version,
+    /// Like `Version`, from a node that has the record with this checksum. If that is the stored
+    /// one, the replica need not read and verify its value.
+    Confirmation(u64),
 }
 
 /// A coordinator's request to one replica about one key. Requests travel in batches.

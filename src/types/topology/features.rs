@@ -27,6 +27,8 @@ impl Features {
     /// Tombstones are purged while the hybrid clock is ahead. Older nodes import tombstones with
     /// the time of their wall clocks, which such a purge floor covers.
     pub const PURGE_WHILE_AHEAD: Self = Self(1);
+    /// Proposals may be updates, and results may have numbers.
+    pub const UPDATES: Self = Self(1);
     /// The level of this program.
     pub const SUPPORTED: Self = Self::RESULTS_BY_TIME;
 

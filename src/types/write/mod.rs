@@ -1,11 +1,16 @@
-//! The write of a client: a value with or without a time to live, a tombstone, or a new expiry time
-//! for the current value. A time to live counts from the moment of the write, by the middle clock.
+//! The write of a client: a value with or without a time to live, a tombstone, a new expiry time
+//! for the current value, or an update of it. A time to live counts from the moment of the write,
+//! by the middle clock.
+
+pub(crate) mod merge;
+pub(crate) mod update;
 
 use bytes::Bytes;
 
-use super::limits::TTL_MS_MAX;
+use super::limits::{SMALL_VALUE_BYTES_MAX, TTL_MS_MAX};
 use super::record::{Content, ContentType, Record};
 use super::version::Hlc;
+use update::{Update, UpdateError};
 
 /// The time to live of a value, from its write on: 1 to [`TTL_MS_MAX`] milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -81,23 +86,50 @@ pub enum Edit {
     Write(NewContent),
     /// Keeps the value, with a new time to live or without one.
     Touch { ttl: Option<Ttl> },
+    /// `ttl` counts only if the update creates the key.
+    Update { update: Update, ttl: Option<Ttl> },
 }
 
 impl Edit {
-    /// Returns the new content, given the live record if there is one. `None` if the edit requires
-    /// a value and there is none.
-    pub fn apply(&self, live: Option<&Record>, now: Hlc) -> Option<Content> {
-        match (self, live.map(|record| &record.content)) {
-            (Edit::Write(content), _) => Some(content.clone().written_at(|| now)),
-            (Edit::Touch { ttl }, Some(value @ Content::Value { .. })) => {
-                Some(NewContent::of(value.clone(), *ttl).written_at(|| now))
+    /// Returns the new content, given the live record if there is one.
+    ///
+    /// # Errors
+    /// If an update does not fit that record.
+    pub fn apply(&self, live: Option<&Record>, now: Hlc) -> Result<Content, UpdateError> {
+        let current = live.map_or(&Content::Tombstone, |record| &record.content);
+        let content = match (self, current) {
+            (Edit::Write(content), _) => content.clone(),
+            (Edit::Touch { ttl }, current) => NewContent::of(current.clone(), *ttl),
+            (Edit::Update { update, ttl }, Content::Tombstone) => {
+                let (bytes, content_type) = update.apply(None)?;
+                NewContent::Value { bytes, content_type, ttl: *ttl }
             }
-            (Edit::Touch { .. }, _) => None,
-        }
+            (
+                Edit::Update { update, .. },
+                Content::Value { bytes, content_type, expires_at_ms },
+            ) => {
+                let (bytes, content_type) = update.apply(Some((bytes, content_type)))?;
+                return Ok(Content::Value { bytes, content_type, expires_at_ms: *expires_at_ms });
+            }
+        };
+        Ok(content.written_at(|| now))
     }
 
-    pub fn requires_value(&self) -> bool {
-        matches!(self, Edit::Touch { .. })
+    /// Returns the new value for the receipt of an addition or a merge, whose client does not know
+    /// it. A large one is left out, as many writes may wait for their receipts at once.
+    pub fn value_to_report(&self, written: &Content) -> Option<Bytes> {
+        let is_computed =
+            matches!(self, Edit::Update { update: Update::Add(_) | Update::Merge { .. }, .. });
+        let Content::Value { bytes, .. } = written else { return None };
+        (is_computed && bytes.len() <= SMALL_VALUE_BYTES_MAX).then(|| bytes.clone())
+    }
+
+    /// Gives a new value this time to live, unless it has one.
+    pub fn or_ttl(mut self, default: Option<Ttl>) -> Self {
+        if let Edit::Write(NewContent::Value { ttl, .. }) | Edit::Update { ttl, .. } = &mut self {
+            *ttl = ttl.or(default);
+        }
+        self
     }
 
     /// Returns the bytes of value and content type in this edit.
@@ -106,6 +138,7 @@ impl Edit {
             Edit::Write(NewContent::Value { bytes, content_type, .. }) => {
                 bytes.len() + content_type.as_ref().map_or(0, |c| c.bytes().len())
             }
+            Edit::Update { update, .. } => update.size(),
             Edit::Write(NewContent::Tombstone) | Edit::Touch { .. } => 0,
         }
     }
@@ -118,7 +151,7 @@ impl Edit {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Key, Version, Writer};
+    use crate::{Addition, Key, Version, Writer};
 
     #[test]
     fn ttl_has_limits_and_counts_from_the_write() {
@@ -134,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn touch_keeps_value_and_type_and_needs_a_live_value() {
+    fn touch_keeps_value_and_type() {
         let content_type = Some(ContentType::new("text/plain").unwrap());
         let old = Content::Value {
             bytes: "v".into(),
@@ -146,14 +179,34 @@ mod tests {
         let touched = |ttl, live: Option<Content>| {
             Edit::Touch { ttl: Ttl::from_ms(ttl) }
                 .apply(live.map(record).as_ref(), Hlc::from_ms(10))
+                .unwrap()
         };
         let with = |expires_at_ms| Content::Value {
             bytes: "v".into(),
             content_type: content_type.clone(),
             expires_at_ms,
         };
-        assert_eq!(touched(90, Some(old.clone())), Some(with(Some(100))));
-        assert_eq!(touched(0, Some(old)), Some(with(None)));
-        assert_eq!((touched(90, None), touched(90, Some(Content::Tombstone))), (None, None));
+        assert_eq!(touched(90, Some(old.clone())), with(Some(100)));
+        assert_eq!(touched(0, Some(old)), with(None));
+        assert_eq!(touched(90, None), Content::Tombstone);
+    }
+
+    #[test]
+    fn update_keeps_expiry_time_and_type_unless_it_creates_the_key() {
+        let value = |bytes: &'static str, content_type: &'static str, expires_at_ms| {
+            let content_type = ContentType::new(content_type).ok();
+            Content::Value { bytes: bytes.into(), content_type, expires_at_ms }
+        };
+        let edit = Edit::Update { update: Update::Add(Addition::of(2)), ttl: Ttl::from_ms(90) };
+        let add_to = |live: Option<Content>| {
+            let record = |content| {
+                Record::seal(&Key::new("k").unwrap(), Version::default(), Hlc(1), content)
+            };
+            edit.apply(live.map(record).as_ref(), Hlc::from_ms(10)).unwrap()
+        };
+        assert_eq!(add_to(None), value("2", "text/plain", Some(100)));
+        for end in [None, Some(50)] {
+            assert_eq!(add_to(Some(value("5", "a/b", end))), value("7", "a/b", end));
+        }
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use a3_node::kv::request::{Get, Outcome};
+use a3_node::kv::request::{Get, Outcome, ReadPurpose};
 use a3_types::{Key, Level, NodeNum, Version, majority};
 use tokio::time::{Instant, sleep};
 
@@ -116,7 +116,10 @@ async fn read_every_copy(
     for _ in 0..TRIES {
         let deadline = Instant::now() + Duration::from_secs(1);
         world.trace.note(format_args!("the last read of {key:?}, at {level}"));
-        match node.get(Get { key: key.clone(), level, deadline, every_copy: true }).await {
+        match node
+            .get(Get { key: key.clone(), level, deadline, purpose: ReadPurpose::Copies })
+            .await
+        {
             Ok(found) if found.copies.len() >= copies => {
                 let buried = world.witness.buried(key).map(|(version, _)| version);
                 return Ok(found.record.map(|r| r.version).or(buried));

@@ -11,12 +11,14 @@
 //! - [`repeats`]: a request with an `Idempotency-Key` runs once, and returns the same result each
 //!   time.
 //! - [`linear`]: the history of each key is linearizable.
+//! - [`counters`]: additions and merges take effect once, in order, and within their bounds.
 //! - [`listing`]: listings contain every key that existed.
 //! - [`watch`]: watches report every write.
 //!
 //! Reads at `one` are not checked, because they guarantee nothing.
 
 mod contents;
+pub(crate) mod counters;
 mod disks;
 mod ends;
 mod events;

@@ -4,6 +4,7 @@
 //! uptime, clock and disk. If a member cannot be queried from here, the report of the first node is
 //! used.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use a3_types::text::counted;
@@ -141,10 +142,11 @@ fn render(report: &StatusReport, is_wide: bool) -> String {
     let summary = summary(health, &zones::dead(&cluster.members));
     let about = [about(cluster, is_wide), summary, copies(report), tombstones(report)].join("\n");
     let mut text = format!(
-        "{about}{}{}{}\n\n{}",
+        "{about}{}{}{}{}\n\n{}",
         zones::line(&cluster.members),
         running(report),
         damaged(report),
+        differing_rules(&cluster.members),
         members(&cluster.members, facts)
     );
     let waits = |f: &NodeReport| (f.ready == Some(false)).then(|| f.waits_for.join("; "));
@@ -223,6 +225,20 @@ fn damaged(report: &StatusReport) -> String {
             format!("\n{} found {} since it started", m.id, counted(rows, "damaged row"))
         })
         .collect()
+}
+
+/// Formats a warning if the members have different rules by prefix.
+fn differing_rules(members: &[MemberBody]) -> String {
+    let mut groups: BTreeMap<&String, Vec<String>> = BTreeMap::new();
+    for (member, rules) in members.iter().filter_map(|m| Some((m, m.prefix_rules.as_ref()?))) {
+        groups.entry(rules).or_default().push(member.id.to_string());
+    }
+    let mut groups: Vec<String> = groups.into_values().map(|names| names.join(", ")).collect();
+    groups.sort();
+    match groups.len() {
+        0 | 1 => String::new(),
+        _ => format!("\nwarning: DEFAULT_TTL or PREFIX_BYTES_MAX differ: {}", groups.join(" / ")),
+    }
 }
 
 /// Returns the reasons for exit code 69.

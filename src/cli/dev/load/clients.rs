@@ -1,4 +1,5 @@
-//! The clients of the load. Each reads a counter at its node, adds one, and writes it back.
+//! The clients of the load. Each reads a counter at its node, adds one, and writes it back. In
+//! the last way, the store adds.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -72,9 +73,13 @@ pub(super) struct SharedCounter {
 
 impl SharedCounter {
     pub(super) fn new(way: CountingWay, key: String, began: Instant, pace: LoadPace) -> Self {
-        let level = if way == CountingWay::Conditional { CountingWay::Quorum } else { way };
+        let parameter = match way {
+            CountingWay::Add => "add=1".to_owned(),
+            CountingWay::Conditional => "consistency=quorum".to_owned(),
+            level => format!("consistency={}", level.name()),
+        };
         let (path, ms) = (key_path(key.as_bytes()), pace.timeout.as_millis());
-        let path = format!("{path}?consistency={}&timeout={ms}ms", level.name());
+        let path = format!("{path}?{parameter}&timeout={ms}ms");
         Self { way, path, began, pace, judge: Mutex::new(CounterJudge::new(way, key)) }
     }
 
@@ -96,6 +101,11 @@ impl SharedCounter {
             timeout(self.pace.timeout + GRACE, sent).await.unwrap_or_else(|_| Err(late()))
         };
         let read = self.judge.lock().begin_read(node, self.now_ms());
+        if self.way == CountingWay::Add {
+            let added = send(Method::PATCH, HeaderMap::new(), Bytes::new()).await;
+            let sum = added.as_ref().ok().and_then(|added| added.json().ok()?["value"].as_u64());
+            return self.judge.lock().on_added(read, ending(added), sum, self.now_ms());
+        }
         let found = match send(Method::GET, HeaderMap::new(), Bytes::new()).await {
             Ok(found) if found.status == 200 || problem(&found).code == "no-such-key" => found,
             failed => {

@@ -8,7 +8,7 @@
 //!   with an unknown outcome is never lost. If it was applied, it hides no loss either.
 //! - An answer is **old** if its version is below one that was acknowledged before the read began.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use a3_types::Version;
@@ -69,6 +69,8 @@ pub(super) struct CounterJudge {
     /// The newest version that was read or acknowledged, and its addition.
     newest: Option<(Version, Option<usize>)>,
     newest_acknowledged: Option<(Version, usize)>,
+    /// The sums that the store has returned.
+    sums: BTreeSet<u64>,
     seconds: Vec<SecondTotals>,
 }
 
@@ -80,6 +82,7 @@ impl CounterJudge {
             additions: Vec::new(),
             newest: None,
             newest_acknowledged: None,
+            sums: BTreeSet::new(),
             seconds: Vec::new(),
         }
     }
@@ -123,14 +126,24 @@ impl CounterJudge {
     }
 
     pub(super) fn on_refused_read(&mut self, read: BegunRead, why: &str, now_ms: u64) {
+        self.on_refused(read, (CountingOperationKind::Read, "read"), why, now_ms);
+    }
+
+    fn on_refused(
+        &mut self,
+        read: BegunRead,
+        (kind, verb): (CountingOperationKind, &str),
+        why: &str,
+        now_ms: u64,
+    ) {
         self.on_refusal(CountingOperation {
             node: read.node,
-            kind: CountingOperationKind::Read,
+            kind,
             value: None,
             version: None,
             begin_ms: read.begin_ms,
             end_ms: now_ms,
-            text: format!("n{} cannot read: {why}", read.node),
+            text: format!("n{} cannot {verb}: {why}", read.node),
         });
     }
 
@@ -164,6 +177,24 @@ impl CounterJudge {
         self.on_refusal(write);
     }
 
+    /// Takes the end of a request that lets the store add. Its addition is lost if another one got
+    /// the same sum.
+    pub(super) fn on_added(
+        &mut self,
+        begun: BegunRead,
+        ending: WriteEnding,
+        sum: Option<u64>,
+        now_ms: u64,
+    ) {
+        if let WriteEnding::NotApplied(why) | WriteEnding::Unknown(why) = &ending {
+            self.totals.unknown += u64::from(matches!(ending, WriteEnding::Unknown(_)));
+            return self.on_refused(begun, (CountingOperationKind::Write, "add"), why, now_ms);
+        }
+        self.sums.extend(sum);
+        self.totals.acknowledged += 1;
+        self.second(now_ms).answered += 1;
+    }
+
     fn on_refusal(&mut self, operation: CountingOperation) {
         self.totals.refused += 1;
         *self.refused_at.entry(operation.node).or_default() += 1;
@@ -187,13 +218,13 @@ impl CounterJudge {
         // The addition that writes the count n is now at the index n - 1.
         path.reverse();
         let kept = path.iter().filter(|number| self.additions[**number].acknowledged.is_some());
-        let lost = self.totals.acknowledged - kept.count() as u64;
+        let lost = self.totals.acknowledged - (kept.count() + self.sums.len()) as u64;
         let each = |figure: fn(&SecondTotals) -> u32| -> Vec<u32> {
             let totals = seconds.clone().map(|second| self.seconds.get(second as usize));
             totals.map(|totals| totals.map_or(0, figure)).collect()
         };
         CounterReport {
-            counter: path.len() as u64,
+            counter: self.sums.last().copied().unwrap_or(path.len() as u64),
             lost,
             last_lost: if lost == 0 { Vec::new() } else { self.last_lost(&path) },
             refused_at: self.refused_at.iter().map(|(node, count)| (*node, *count)).collect(),
@@ -268,6 +299,17 @@ mod tests {
 
     fn version(number: u64) -> Version {
         Version::plain(Hlc(number), Writer(1))
+    }
+
+    #[test]
+    fn addition_of_the_store_is_lost_if_another_one_has_its_sum() {
+        let mut judge = CounterJudge::new(CountingWay::Add, "k".into());
+        for sum in [1, 3, 3] {
+            let ending = WriteEnding::Acknowledged(version(sum));
+            judge.on_added(judge.begin_read(1, 0), ending, Some(sum), 0);
+        }
+        let report = judge.report(0..1);
+        assert_eq!((report.counter, report.acknowledged, report.lost), (3, 3, 1));
     }
 
     /// A judge with a clock that advances 100 ms with each event.

@@ -1,4 +1,4 @@
-//! `a3 dev load`: clients that count in four ways side by side. A fault thus shows in their
+//! `a3 dev load`: clients that count in five ways side by side. A fault thus shows in their
 //! figures, and each promise of a consistency level becomes a zero.
 
 mod clients;

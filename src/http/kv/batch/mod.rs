@@ -1,4 +1,4 @@
-//! `POST /batch`: several gets, puts and deletes in one request. A batch is not a transaction: see
+//! `POST /batch`: several reads and writes in one request. A batch is not a transaction: see
 //! [`a3_node::kv::batch`].
 //!
 //! An invalid operation has its error as its own result and does not affect the others. Only a body
@@ -7,6 +7,7 @@
 mod operation;
 mod results;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use axum::http::HeaderValue;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::Response;
 use serde_json::Value;
+use serde_json::value::RawValue;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -49,10 +51,11 @@ parameters! {
 
 /// Run several operations
 ///
-/// Runs gets, puts and deletes from one request. **A batch is not atomic**: some operations may
-/// fail, and other clients may see some of the writes before the others. Operations on one key run
-/// in the order of `ops`, others in any order. They share messages between nodes and disk syncs. A
-/// batch has up to 1,000 operations and 16 MiB, and returns up to 16 MiB of values.
+/// Runs gets, puts, deletes, adds, merges and touches from one request. **A batch is not atomic**:
+/// some operations may fail, and other clients may see some of the writes before the others.
+/// Operations on one key run in the order of `ops`, others in any order. They share messages
+/// between nodes and disk syncs. A batch has up to 1,000 operations and 16 MiB, and returns up to
+/// 16 MiB of values.
 ///
 /// A valid batch returns 200. `results` has one result for each operation, in the order of `ops`:
 /// its status, and the receipt, record or problem that a single request would have returned. A
@@ -74,7 +77,12 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
     let turn =
         api.turns.batch(&sender, buffered.bytes.len(), params.timeout, usual_timeout).await?;
     let (values, deadline) = (operations(&buffered.bytes)?, turn.deadline);
-    let defaults = Defaults { level: params.consistency, deadline, bodies: &api.bodies };
+    let defaults = Defaults {
+        level: params.consistency,
+        deadline,
+        bodies: &api.bodies,
+        ttls: &api.default_ttls,
+    };
     let client = TokenHolder::of(&parts.extensions);
     let permitted = |operation: Result<ParsedOperation, Problem>| {
         let operation = operation?;
@@ -122,7 +130,25 @@ fn operations(body: &[u8]) -> Result<Vec<Value>, Problem> {
             Value::Array(list) if list.len() <= OPERATIONS_MAX => Some(list),
             _ => None,
         });
-    fields.finish(operations)
+    let mut operations = fields.finish(operations)?;
+    keep_patches_exact(&mut operations, body);
+    Ok(operations)
+}
+
+/// Replaces each patch that is an object with its text in the body. A `Value` has rounded numbers.
+fn keep_patches_exact(operations: &mut [Value], body: &[u8]) {
+    type Members<'a> = BTreeMap<String, &'a RawValue>;
+    let has_patch =
+        |operation: &Value| operation["op"] == "merge" && operation["value"].is_object();
+    if !operations.iter().any(has_patch) {
+        return;
+    }
+    let member = |object, name| serde_json::from_slice::<Members<'_>>(object).ok()?.remove(name);
+    let texts = member(body, "ops").and_then(|list| serde_json::from_str(list.get()).ok());
+    let texts: Vec<&RawValue> = texts.unwrap_or_default();
+    for (operation, text) in operations.iter_mut().zip(texts).filter(|(op, _)| has_patch(op)) {
+        operation["value"] = member(text.get().as_bytes(), "value").map(RawValue::get).into();
+    }
 }
 
 fn json(body: &BatchBody<'_>) -> Response {

@@ -1,22 +1,27 @@
 //! Parses an operation of a batch from its JSON. The result lists every error in it.
 
 use a3_node::kv::batch::BatchOperation;
-use a3_node::kv::request::{Edit, Get, NewContent};
-use a3_types::{Key, Level, Version};
+use a3_node::kv::request::{Edit, Get, NewContent, ReadPurpose};
+use a3_types::{Addition, Key, Level, Ttl, Update, Version};
 use axum::http::header::{IF_MATCH, IF_NONE_MATCH};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method};
 use bytes::Bytes;
 use serde_json::Value;
 use tokio::time::Instant;
-use utoipa::openapi::Schema;
+use utoipa::openapi::schema::SchemaType;
+use utoipa::openapi::{ObjectBuilder, Schema, Type};
 
-use crate::http::kv;
+use crate::http::kv::patch::{addition_of, merge_of};
+use crate::http::kv::{WriteKind, WriteRequest, put_edit};
+use crate::http::options::PrefixRules;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::body::BodyBudget;
 use crate::http::request::conditions::{ReadConditions, WriteConditions, idempotency_schema};
 use crate::http::request::json::JsonFields;
 use crate::http::request::key::key;
-use crate::http::request::parameter::{BASE64, LEVEL, REGISTER_LEVEL, TTL, VALUE_TYPE};
+use crate::http::request::parameter::{
+    BASE64, LEVEL, NEW_TTL, PUT_TTL, PutTtl, REGISTER_LEVEL, VALUE_TYPE,
+};
 
 /// The defaults for operations without their own settings.
 #[derive(Debug)]
@@ -24,6 +29,7 @@ pub(super) struct Defaults<'a> {
     pub(super) level: Option<Level>,
     pub(super) deadline: Instant,
     pub(super) bodies: &'a BodyBudget,
+    pub(super) ttls: &'a PrefixRules<Option<Ttl>>,
 }
 
 /// A valid operation.
@@ -38,8 +44,7 @@ pub(super) struct ParsedOperation {
 #[derive(Debug)]
 pub(super) enum Verb {
     Get(Box<ReadConditions>),
-    Put,
-    Delete,
+    Write(WriteKind),
 }
 
 impl Verb {
@@ -62,8 +67,11 @@ impl ParsedOperation {
             Some("get") => get(members, defaults),
             Some("put") => put(members, defaults),
             Some("delete") => delete(members, defaults),
+            Some("add") => add(members, defaults),
+            Some("merge") => merge(members, defaults),
+            Some("touch") => touch(members, defaults),
             _ => {
-                members.fault("op", "must be get, put or delete");
+                members.fault("op", "must be get, put, delete, add, merge or touch");
                 Err(members.problem())
             }
         }
@@ -76,7 +84,8 @@ fn get(mut members: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperati
     let headers = members.conditions();
     let key = members.finish(key)??;
     let conditions = ReadConditions::of(&headers)?;
-    let get = Get { key: key.clone(), level, deadline: defaults.deadline, every_copy: false };
+    let get =
+        Get { key: key.clone(), level, deadline: defaults.deadline, purpose: ReadPurpose::Value };
     Ok(ParsedOperation {
         key,
         verb: Verb::Get(Box::new(conditions)),
@@ -86,33 +95,66 @@ fn get(mut members: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperati
 
 fn put(mut members: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperation, Problem> {
     let key = members.key();
-    let bytes = members.bytes("value", "value_base64");
-    let content_type = members.parameter("content_type", &VALUE_TYPE);
-    let ttl = members.parameter("ttl", &TTL);
-    let write = write(members, key, &Method::PUT, defaults, move |bodies| {
-        let bytes = bytes.unwrap_or_default();
-        bodies.check_value(&bytes)?;
-        Ok(NewContent::Value { bytes, content_type: content_type.flatten(), ttl })
-    });
-    write.map(|(key, operation)| ParsedOperation { key, verb: Verb::Put, operation })
+    let bytes = members.bytes("value", "value_base64").unwrap_or_default();
+    let content_type = members.parameter("content_type", &VALUE_TYPE).flatten();
+    let ttl = members.parameter("ttl", &PUT_TTL);
+    write(members, key, (&Method::PUT, ttl == Some(PutTtl::Keep)), defaults, |key| {
+        defaults.bodies.check_value(key, &bytes)?;
+        Ok(put_edit(bytes, content_type, ttl))
+    })
 }
 
 fn delete(mut members: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperation, Problem> {
-    let key = members.key();
-    let write = write(members, key, &Method::DELETE, defaults, |_| Ok(NewContent::Tombstone));
-    write.map(|(key, operation)| ParsedOperation { key, verb: Verb::Delete, operation })
+    let (key, edit) = (members.key(), Edit::Write(NewContent::Tombstone));
+    write(members, key, (&Method::DELETE, false), defaults, |_| Ok((edit, false)))
 }
 
-/// Parses what puts and deletes have in common.
+fn touch(mut members: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperation, Problem> {
+    let (key, ttl) = (members.key(), members.parameter("ttl", &NEW_TTL));
+    if ttl.is_none() {
+        members.fault("ttl", "missing");
+    }
+    let edit = Edit::Touch { ttl: ttl.flatten() };
+    write(members, key, (&Method::PATCH, true), defaults, |_| Ok((edit, true)))
+}
+
+fn add(mut members: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperation, Problem> {
+    let key = members.key();
+    let [amount, min, max] = ["add", "min", "max"].map(|name| members.integer(name));
+    let addition = addition_of(amount.or(Some(1)), min, max);
+    let addition = addition.map_err(|(name, why)| members.fault(name, why)).ok().flatten();
+    update(members, key, defaults, |_| Ok(Update::Add(addition.unwrap_or(Addition::of(0)))))
+}
+
+fn merge(mut members: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperation, Problem> {
+    let key = members.key();
+    let patch = members.bytes("value", "value_base64").unwrap_or_default();
+    update(members, key, defaults, |key| merge_of(patch, key, defaults.bodies))
+}
+
+fn update(
+    mut members: JsonFields,
+    key: Option<Result<Key, Problem>>,
+    defaults: &Defaults<'_>,
+    update: impl FnOnce(&Key) -> Result<Update, Problem>,
+) -> Result<ParsedOperation, Problem> {
+    let ttl = members.parameter("ttl", &NEW_TTL);
+    write(members, key, (&Method::PATCH, true), defaults, |key| {
+        Ok((Edit::Update { update: update(key)?, ttl: ttl.flatten() }, ttl.is_some()))
+    })
+}
+
+/// Parses what all writes have in common. `edit` is called if all members are valid, and also
+/// returns whether they name a time to live.
 fn write(
     mut members: JsonFields,
     key: Option<Result<Key, Problem>>,
-    method: &Method,
+    (method, reads_value): (&Method, bool),
     defaults: &Defaults<'_>,
-    content: impl FnOnce(&BodyBudget) -> Result<NewContent, Problem>,
-) -> Result<(Key, BatchOperation), Problem> {
+    edit: impl FnOnce(&Key) -> Result<(Edit, bool), Problem>,
+) -> Result<ParsedOperation, Problem> {
     let headers = members.write_conditions();
-    let uses_register = !headers.is_empty();
+    let uses_register = reads_value || !headers.is_empty();
     let requested =
         members.parameter("consistency", if uses_register { &REGISTER_LEVEL } else { &LEVEL });
     let key = members.finish(key)??;
@@ -120,9 +162,11 @@ fn write(
     // A level `one` or `all` for the whole batch applies only to operations that support it.
     let default = defaults.level.filter(|level| !uses_register || level.suits_register());
     let level = requested.or(default).unwrap_or_default();
-    let edit = Edit::Write(content(defaults.bodies)?);
-    let write = kv::write_of(&key, (level, defaults.deadline), &conditions, method, edit);
-    Ok((key, BatchOperation::Write(write)))
+    let (edit, has_ttl) = edit(&key)?;
+    let verb = Verb::Write(WriteKind::of(&edit));
+    let request = WriteRequest { key: key.clone(), conditions, method, edit, has_ttl };
+    let write = request.into_write(defaults.ttls, level, defaults.deadline);
+    Ok(ParsedOperation { key, verb, operation: BatchOperation::Write(write) })
 }
 
 impl JsonFields {
@@ -142,6 +186,12 @@ impl JsonFields {
                 None
             }
         }
+    }
+
+    fn integer(&mut self, name: &'static str) -> Option<i64> {
+        let read =
+            |value: Value| if value.is_null() { Some(None) } else { value.as_i64().map(Some) };
+        self.take(name, Some(None), "a whole number of at most 64 bits", read).flatten()
     }
 
     fn key(&mut self) -> Option<Result<Key, Problem>> {
@@ -199,9 +249,17 @@ pub(super) struct BatchOperationBody {
     /// The key in base64, for keys that are not UTF-8.
     #[schema(nullable = false)]
     key_base64: Option<String>,
-    /// The value of a put as text. A put requires exactly one of `value` and `value_base64`.
-    #[schema(nullable = false, example = "anas")]
+    #[schema(schema_with = value_member, required = false)]
     value: Option<String>,
+    /// The number that an add adds. The default is 1.
+    #[schema(nullable = false)]
+    add: Option<i64>,
+    /// The lowest sum of an add.
+    #[schema(nullable = false)]
+    min: Option<i64>,
+    /// The highest sum of an add.
+    #[schema(nullable = false)]
+    max: Option<i64>,
     /// The value of a put in base64.
     #[schema(nullable = false)]
     value_base64: Option<String>,
@@ -225,7 +283,15 @@ pub(super) struct BatchOperationBody {
 // The macro cannot add a description to a schema that is not its own.
 
 fn ttl_member() -> Schema {
-    TTL.described("The time to live of the value of a put, like `?ttl=` of a PUT.")
+    PUT_TTL.described(
+        "Like `?ttl=` of a PUT or a PATCH. A touch requires it. Only a put accepts `keep`.",
+    )
+}
+
+fn value_member() -> Schema {
+    let help = "The value of a put as text. A put requires exactly one of `value` and `value_base64`. For a merge it is the patch, as an object or as text.";
+    let kinds = SchemaType::from_iter([Type::String, Type::Object]);
+    ObjectBuilder::new().schema_type(kinds).description(Some(help)).into()
 }
 
 fn level_member() -> Schema {
@@ -234,7 +300,7 @@ fn level_member() -> Schema {
 
 fn idempotency_member() -> Schema {
     idempotency_schema()
-        .description(Some("Like the header `Idempotency-Key`, for a put or delete."))
+        .description(Some("Like the header `Idempotency-Key`, for any write."))
         .into()
 }
 
@@ -246,6 +312,9 @@ pub(super) enum OperationName {
     Get,
     Put,
     Delete,
+    Add,
+    Merge,
+    Touch,
 }
 
 #[cfg(test)]
@@ -258,7 +327,15 @@ mod tests {
 
     async fn of(value: Value, level: Option<Level>) -> Result<ParsedOperation, Problem> {
         let bodies = BodyBudget::new(&Options { value_bytes_max: 4, ..Options::default() });
-        ParsedOperation::of(value, &Defaults { level, deadline: Instant::now(), bodies: &bodies })
+        ParsedOperation::of(
+            value,
+            &Defaults {
+                level,
+                deadline: Instant::now(),
+                bodies: &bodies,
+                ttls: &PrefixRules::default(),
+            },
+        )
     }
 
     async fn faults(value: Value) -> Vec<String> {

@@ -1,7 +1,7 @@
 //! The results of a batch. They use the JSON documents of single requests.
 
 use a3_node::kv::batch::{BatchResult, NotExecuted};
-use a3_node::kv::request::{Outcome, ReadResult, Receipt};
+use a3_node::kv::request::{Outcome, ReadResult};
 use a3_types::Version;
 use a3_types::text::counted;
 use axum::http::StatusCode;
@@ -48,19 +48,17 @@ impl<'a> ResultBody<'a> {
             (Ok(BatchResult::Found(found)), Verb::Get(conditions)) => {
                 Self::found(item, found, conditions)
             }
-            (Ok(BatchResult::Wrote(receipt)), Verb::Put) if receipt.created => {
-                Self::wrote(item, receipt, StatusCode::CREATED, "stored")
-            }
-            (Ok(BatchResult::Wrote(receipt)), Verb::Put) => {
-                Self::wrote(item, receipt, StatusCode::OK, "stored")
-            }
-            (Ok(BatchResult::Wrote(receipt)), _) => {
-                Self::wrote(item, receipt, StatusCode::OK, "deleted")
-            }
-            (Ok(BatchResult::Found(_)), _) => Self::refused(
-                Problem::new(Code::Internal, "the operation has the result of a get"),
+            (Ok(BatchResult::Wrote(receipt)), Verb::Write(kind)) => Self {
+                receipt: Some(ReceiptBody::of(&item.key, receipt, kind.message())),
+                ..Self::with(kind.status(receipt), None)
+            },
+            (Ok(_), _) => Self::refused(
+                Problem::new(Code::Internal, "the operation has the result of another kind"),
                 None,
             ),
+            (Err(NotExecuted::Failed(failure)), Verb::Write(kind)) if kind.lacks_value(failure) => {
+                Self::refused(no_value(&item.key, None).with_outcome(Outcome::NotApplied), None)
+            }
             (Err(NotExecuted::Full), _) => Self::refused(Problem::of(Code::BatchFull), None),
             (Err(NotExecuted::Late), verb) => {
                 let problem = Problem::new(
@@ -107,18 +105,6 @@ impl<'a> ResultBody<'a> {
                 record: RecordBody::of(&item.key, record, found),
                 ..Self::with(StatusCode::OK, None)
             },
-        }
-    }
-
-    fn wrote(
-        item: &'a ParsedOperation,
-        receipt: &'a Receipt,
-        status: StatusCode,
-        message: &'static str,
-    ) -> Self {
-        Self {
-            receipt: Some(ReceiptBody::of(&item.key, receipt, message)),
-            ..Self::with(status, None)
         }
     }
 

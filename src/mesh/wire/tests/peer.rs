@@ -61,6 +61,7 @@ fn node_info() -> impl Strategy<Value = NodeInfo> {
             p99_us,
             health,
         )| NodeInfo {
+            prefix_rules: Some(7),
             stamp,
             mesh_address: place.mesh_address,
             http_address: place.http_address,

@@ -2,8 +2,8 @@
 
 use a3_types::limits::{CONDITION_TAGS_MAX, MEMBERS_MAX, PROPOSAL_TIMEOUT_MS_MAX, TTL_MS_MAX};
 use a3_types::{
-    Condition, Edit, EntityTags, IdempotencyId, NewContent, OpId, Proposal, ReplyError, TraceStep,
-    TraceStepKind, Ttl, Verdict,
+    Addition, Condition, Edit, EntityTags, IdempotencyId, MergePatch, NewContent, OpId, Proposal,
+    ReplyError, TraceStep, TraceStepKind, Ttl, Update, UpdateError, Verdict,
 };
 
 use super::*;
@@ -24,7 +24,14 @@ fn edit() -> impl Strategy<Value = Edit> {
             Content::Tombstone => NewContent::Tombstone,
         })
     });
-    prop_oneof![3 => write, 1 => ttl().prop_map(|ttl| Edit::Touch { ttl })]
+    let patch = MergePatch::new(r#"{"a":null}"#.into()).unwrap();
+    let update = prop_oneof![
+        any::<[i64; 3]>().prop_map(|[amount, min, max]| Update::Add(Addition { amount, min, max })),
+        Just(Update::Merge { patch, bytes_max: 9 }),
+        Just(Update::Replace { bytes: "".into(), content_type: None }),
+    ];
+    let update = (update, ttl()).prop_map(|(update, ttl)| Edit::Update { update, ttl });
+    prop_oneof![3 => write, 1 => ttl().prop_map(|ttl| Edit::Touch { ttl }), 2 => update]
 }
 
 pub(in crate::mesh) fn proposal() -> impl Strategy<Value = Proposal> {
@@ -67,9 +74,14 @@ fn verdict() -> impl Strategy<Value = Verdict> {
                 version,
                 created,
                 expires_at_ms,
+                value: created.then(|| "1".into()),
                 acked
             }
         ),
+        any::<(i64, Option<u64>)>().prop_map(|(counter, expires_at_ms)| Verdict::Unfit {
+            error: UpdateError::OutOfRange { counter },
+            expires_at_ms
+        }),
         prop::option::of(record()).prop_map(|current| Verdict::ConditionFailed { current }),
         prop::option::of(version()).prop_map(|version| Verdict::FailedBefore { version }),
         prop::sample::select(vec![Verdict::KeyReused, Verdict::Conflict, Verdict::Exhausted]),
@@ -109,6 +121,7 @@ pub(super) fn exchange() -> impl Strategy<Value = (PeerRequest, PeerReply)> {
 
 fn sound() -> proto::ProposeRequest {
     proto::ProposeRequest {
+        update: None,
         header: None,
         key: "k".into(),
         condition: None,

@@ -3,7 +3,7 @@
 use a3_types::limits::REGISTER_RESULTS_MAX;
 use a3_types::{
     Accepted, FoundResults, IdempotencyHistory, IdempotencyId, IdempotencyRecord, IdempotentResult,
-    OpId, Promise,
+    OpId, Promise, UpdateError,
 };
 
 use super::*;
@@ -13,11 +13,19 @@ pub(super) fn ballot() -> impl Strategy<Value = Ballot> {
 }
 
 pub(super) fn remembered() -> impl Strategy<Value = IdempotencyRecord> {
-    let answer = prop::sample::select(vec![
-        IdempotentResult::Created,
-        IdempotentResult::Replaced,
-        IdempotentResult::ConditionFailed,
-    ]);
+    let answer = prop_oneof![Just(0), any::<i64>()].prop_flat_map(|number| {
+        prop::sample::select(vec![
+            IdempotentResult::Created,
+            IdempotentResult::Replaced,
+            IdempotentResult::ConditionFailed,
+            IdempotentResult::Added { created: true, sum: number },
+            IdempotentResult::Added { created: false, sum: number },
+            IdempotentResult::Unfit(UpdateError::OutOfRange { counter: number }),
+            IdempotentResult::Unfit(UpdateError::NotANumber),
+            IdempotentResult::Unfit(UpdateError::NotJson),
+            IdempotentResult::Unfit(UpdateError::TooLarge { bytes_max: number as u32 as usize }),
+        ])
+    });
     (any::<(u128, u128, u64)>(), answer, version()).prop_map(
         |((key, request, until_ms), answer, version)| IdempotencyRecord {
             request: IdempotencyId { key, request },
@@ -97,6 +105,7 @@ fn promise_sends_record_once_if_accepted_equals_stored() {
 
 fn sound() -> proto::Accepted {
     let recent = proto::Remembered {
+        number: 0,
         key: vec![1; 16].into(),
         request: vec![2; 16].into(),
         answer: proto::remembered::Answer::Replaced.into(),

@@ -32,7 +32,7 @@ impl ConditionalWrites {
         proposal: Proposal,
         deadline: Instant,
     ) -> Result<(Verdict, Arc<Placement>), Failure> {
-        let ring = self.parts.ring_for(Level::Linearizable).map_err(Failure::not_applied)?;
+        let ring = self.ring_for(&proposal)?;
         let placement = Arc::clone(ring.placement(ring.token(&proposal.key).slot()));
         let replicas = placement.home_replicas();
         for to in self.before_this_node(&replicas) {

@@ -3,7 +3,7 @@
 use a3_ports::metrics::{self, Counter};
 use a3_types::Verdict;
 
-const VERDICT_NAMES: [&str; 7] = [
+const VERDICT_NAMES: [&str; 8] = [
     "applied",
     "condition_failed",
     "key_reused",
@@ -11,6 +11,7 @@ const VERDICT_NAMES: [&str; 7] = [
     "exhausted",
     "unavailable",
     "unknown",
+    "unfit",
 ];
 
 metrics::table! {
@@ -48,6 +49,7 @@ impl Metrics {
             Verdict::Exhausted => 4,
             Verdict::Unavailable { .. } => 5,
             Verdict::Unknown { .. } => 6,
+            Verdict::Unfit { .. } => 7,
         };
         self.verdicts[index].increment(1);
     }

@@ -28,8 +28,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use a3_ports::{PeerError, PeerReply};
-use a3_protocol::topology::ring::Placement;
-use a3_types::{Level, OpId, Proposal, Refusal, ReplyError, Sickness, Verdict};
+use a3_protocol::topology::ring::{Placement, Ring};
+use a3_types::{Edit, Features, Level, OpId, Proposal, Refusal, ReplyError, Sickness, Verdict};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -80,9 +80,7 @@ impl ConditionalWrites {
     /// Writes if the condition is true, and once for each `Idempotency-Key`.
     ///
     /// # Errors
-    /// [`FailureKind::ConditionFailed`], [`FailureKind::Conflict`], [`FailureKind::KeyReused`],
-    /// [`FailureKind::Exhausted`] and [`FailureKind::Unavailable`] are definite: nothing was
-    /// written. The outcome of [`FailureKind::TimedOut`] is unknown.
+    /// The outcome of [`FailureKind::TimedOut`] is unknown. After all others, nothing was written.
     pub async fn put(self: &Arc<Self>, put: ConditionalPut) -> Result<Receipt, Failure> {
         let (deletes, began) = (put.edit.deletes(), self.coordinator.begin());
         let result = Box::pin(self.submit(put)).await;
@@ -98,6 +96,19 @@ impl ConditionalWrites {
         self.metrics.verdict(&verdict);
         steps::verdict(&verdict);
         receipt_of(verdict, placement)
+    }
+
+    /// Returns the ring, if its members understand the proposal. Older ones would misread an
+    /// update.
+    fn ring_for(&self, proposal: &Proposal) -> Result<Arc<Ring>, Failure> {
+        let ring = self.parts.ring_for(Level::Linearizable).map_err(Failure::not_applied)?;
+        let is_update = matches!(proposal.edit, Edit::Update { .. });
+        if is_update && ring.topology().features < Features::UPDATES {
+            return Err(
+                Failure::unsent(FailureKind::NotUpgraded, Level::Linearizable).not_applied()
+            );
+        }
+        Ok(ring)
     }
 
     /// Proposes an operation that another node forwarded.
@@ -130,7 +141,7 @@ fn receipt_of(verdict: Verdict, placement: Arc<Placement>) -> Result<Receipt, Fa
     };
     let level = Level::Linearizable;
     match verdict {
-        Verdict::Applied { version, created, expires_at_ms, acked } => Ok(Receipt {
+        Verdict::Applied { version, created, expires_at_ms, value, acked } => Ok(Receipt {
             version,
             level,
             replicas: placement.home_replicas().to_vec(),
@@ -139,6 +150,7 @@ fn receipt_of(verdict: Verdict, placement: Arc<Placement>) -> Result<Receipt, Fa
             strict: true,
             created,
             expires_at_ms,
+            value,
         }),
         Verdict::ConditionFailed { current } => {
             let current = current.filter(|record| !record.is_tombstone());
@@ -149,6 +161,9 @@ fn receipt_of(verdict: Verdict, placement: Arc<Placement>) -> Result<Receipt, Fa
         }
         Verdict::FailedBefore { version } => {
             failed_condition(FailedCondition { version, record: None })
+        }
+        Verdict::Unfit { error, expires_at_ms } => {
+            failure(FailureKind::Unfit { error, expires_at_ms })
         }
         Verdict::KeyReused => failure(FailureKind::KeyReused),
         Verdict::Conflict => failure(FailureKind::Conflict),

@@ -50,7 +50,7 @@ impl ConditionalWrites {
         deadline: Instant,
     ) -> ProposalResult {
         let level = Level::Linearizable;
-        let ring = self.parts.ring_for(level).map_err(Failure::not_applied)?;
+        let ring = self.ring_for(&proposal)?;
         match self.coordinator.check_clock(&ring, &proposal.key, level, deadline).await {
             Ok(()) => {}
             Err(failure @ Failure { kind: FailureKind::ClockSkew { .. }, .. }) => {
@@ -87,7 +87,7 @@ impl ConditionalWrites {
     fn rejection(&self, proposal: &Proposal, found: Option<Option<Record>>) -> Option<Verdict> {
         let current = found?;
         let is_rejected = proposal.idempotency.is_none()
-            && !condition_holds(proposal, current.as_ref())
+            && !proposal.applies_to(current.as_ref().filter(|record| !record.is_tombstone()))
             && !current.as_ref().is_some_and(|r| r.is_expired(self.parts.clock.middle().earlier));
         is_rejected.then_some(Verdict::ConditionFailed { current })
     }
@@ -137,8 +137,12 @@ impl ConditionalWrites {
     /// Returns the result of each operation of a batch.
     async fn decide<'a>(&'a self, mut batch: ActiveBatch<'a>) -> Vec<ProposalResult> {
         let decided = self.run_ballots(&mut batch).await;
-        let is_definite =
-            |v: &Verdict| matches!(v, Verdict::Applied { .. } | Verdict::ConditionFailed { .. });
+        let is_definite = |v: &Verdict| {
+            matches!(
+                v,
+                Verdict::Applied { .. } | Verdict::ConditionFailed { .. } | Verdict::Unfit { .. }
+            )
+        };
         let is_chosen = decided.as_ref().is_ok_and(|verdicts| verdicts.iter().any(is_definite));
         let current = batch.fold.lock().current().filter(|_| is_chosen).cloned();
         self.queue.publish(batch.key, current);
@@ -281,12 +285,6 @@ impl ConditionalWrites {
         sleep_until(until.min(batch.deadline)).await;
         until < batch.deadline
     }
-}
-
-/// Whether the proposal would write something if this were the current record.
-fn condition_holds(proposal: &Proposal, current: Option<&Record>) -> bool {
-    let live = current.filter(|record| !record.is_tombstone());
-    proposal.condition.is_met_by(live) && (live.is_some() || !proposal.edit.requires_value())
 }
 
 /// Checks the records in a promise. This node may send them on in accepts and writes, and its own

@@ -43,6 +43,7 @@ pub(super) fn verdict(verdict: &Verdict) {
         }
         Verdict::ConditionFailed { .. } => "the condition is false: the key has no value".into(),
         Verdict::FailedBefore { .. } => "the condition was false for this Idempotency-Key".into(),
+        Verdict::Unfit { error, .. } => error.to_string(),
         Verdict::KeyReused => "the Idempotency-Key belongs to another request".into(),
         Verdict::Conflict => "other conditional writes kept winning until the timeout".into(),
         Verdict::Exhausted => "the key cannot take another conditional write".into(),

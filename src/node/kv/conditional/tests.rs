@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::*;
-use crate::kv::request::{Edit, Get, NewContent, Put};
+use crate::kv::request::{Edit, Get, NewContent, Put, ReadPurpose};
 use crate::testing::fakes::{FakeClock, FakeStore, TestPeers, topology};
 use crate::testing::parts::node_parts;
 use crate::testing::world::Tasks;
@@ -162,7 +162,12 @@ impl World {
 
     fn get(&self) -> Get {
         let deadline = Instant::now() + Duration::from_secs(1);
-        Get { key: self.key.clone(), level: Level::Linearizable, deadline, every_copy: false }
+        Get {
+            key: self.key.clone(),
+            level: Level::Linearizable,
+            deadline,
+            purpose: ReadPurpose::Value,
+        }
     }
 }
 
@@ -204,8 +209,12 @@ impl World {
 
     async fn read(&self, at: usize) -> Option<String> {
         let deadline = Instant::now() + Duration::from_secs(1);
-        let get =
-            Get { key: self.key.clone(), level: Level::Linearizable, deadline, every_copy: false };
+        let get = Get {
+            key: self.key.clone(),
+            level: Level::Linearizable,
+            deadline,
+            purpose: ReadPurpose::Value,
+        };
         let found = self.nodes[at - 1].1.get(get).await.unwrap();
         let Content::Value { bytes, .. } = found.record?.content else { return None };
         Some(String::from_utf8(bytes.to_vec()).unwrap())

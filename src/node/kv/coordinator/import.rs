@@ -39,7 +39,7 @@ use tokio::time::Instant;
 use super::Coordinator;
 use super::active_write::write_request;
 use super::in_flight::{Arrival, RequestTag, RequestsInFlight};
-use crate::kv::request::{Failure, FailureKind, Get, Put, ReadResult};
+use crate::kv::request::{Failure, FailureKind, Get, Put, ReadPurpose, ReadResult};
 use crate::shared::reply_inbox::ReplyInbox;
 use crate::trace;
 
@@ -195,8 +195,12 @@ impl Coordinator {
         import: &mut ActiveImport,
         deadline: Instant,
     ) -> Result<Option<ImportOutcome>, Failure> {
-        let get =
-            Get { key: import.key.clone(), level: Level::Quorum, deadline, every_copy: false };
+        let get = Get {
+            key: import.key.clone(),
+            level: Level::Quorum,
+            deadline,
+            purpose: ReadPurpose::Value,
+        };
         let ReadResult { record: existing, purged_up_to, .. } = self.read(get).await?;
         let found = |verdict| Ok(Some(ImportOutcome::Done(verdict)));
         if let Some(existing) = &existing {

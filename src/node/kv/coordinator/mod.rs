@@ -19,6 +19,7 @@ pub(crate) mod metrics;
 mod prior_versions;
 mod probe;
 mod read;
+mod recent_values;
 mod steps;
 mod write;
 
@@ -40,12 +41,14 @@ pub(crate) use broadcast::Broadcast;
 pub(crate) use import::{ActiveImport, ImportOutcome};
 use late_replies::LateReplies;
 use metrics::Metrics;
+use recent_values::RecentValues;
 
 #[derive(Debug)]
 pub struct Coordinator {
     parts: NodeParts,
     late_replies: Arc<LateReplies>,
     metrics: Metrics,
+    recent_values: RecentValues,
     requests: AtomicU64,
 }
 
@@ -55,6 +58,7 @@ impl Coordinator {
             parts: parts.clone(),
             late_replies: Arc::new(LateReplies::new(parts)),
             metrics: Metrics::new(),
+            recent_values: RecentValues::default(),
             requests: AtomicU64::new(0),
         })
     }

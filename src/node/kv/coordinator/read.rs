@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::in_flight::{Arrival, RequestTag, RequestsInFlight};
 use super::metrics::ClientOperation;
 use super::{Coordinator, steps};
-use crate::kv::request::{Failure, FailureKind, Get, ReadResult};
+use crate::kv::request::{Failure, FailureKind, Get, ReadPurpose, ReadResult};
 use crate::shared::reply_inbox::ReplyInbox;
 
 struct ActiveRead {
@@ -61,6 +61,7 @@ impl Coordinator {
     /// go through the register before a client may see it.
     pub(crate) async fn read(&self, get: Get) -> Result<ReadResult, Failure> {
         let mut ring = self.parts.ring_for(get.level)?;
+        let is_part = get.purpose == ReadPurpose::Part;
         loop {
             let placement = ring.placement(ring.token(&get.key).slot());
             let mut reading = ActiveRead {
@@ -68,8 +69,9 @@ impl Coordinator {
                     Arc::clone(placement),
                     get.level,
                     self.parts.clock.middle().earlier,
-                    get.every_copy,
-                ),
+                    get.purpose == ReadPurpose::Copies,
+                )
+                .knowing(is_part.then(|| self.recent_values.find(&get.key)).flatten()),
                 key: get.key.clone(),
                 epoch: ring.epoch(),
                 deadline: get.deadline,
@@ -82,6 +84,14 @@ impl Coordinator {
                 ReadEnd::State(QuorumState::Met) => match self.found(reading, &ring).await {
                     Err(_) if self.parts.routing.epoch() > ring.epoch() => {
                         ring = self.parts.ring_for(get.level)?
+                    }
+                    Ok(found) if is_part => {
+                        self.recent_values.keep(
+                            &get.key,
+                            found.record.as_ref(),
+                            &*self.parts.spawn,
+                        );
+                        return Ok(found);
                     }
                     found => return found,
                 },

@@ -281,6 +281,7 @@ fn receipt(writing: &ActiveWrite, level: Level) -> Receipt {
     let fold = &writing.fold;
     let acked: Vec<NodeNum> = fold.acked().collect();
     Receipt {
+        value: None,
         version: fold.version(),
         level,
         replicas: fold.replicas(),

@@ -245,6 +245,7 @@ async fn down_member_is_removed_without_data_loss_with_two_copies() {
 fn info(me: NodeNum, epoch: Epoch) -> NodeInfo {
     let member = topology(1, 3, 2).member(me).unwrap().clone();
     NodeInfo {
+        prefix_rules: Some(7),
         stamp: InfoVersion { node: me, instance: member.instance, generation: 1, info: 1 },
         mesh_address: member.mesh_address,
         http_address: member.http_address,

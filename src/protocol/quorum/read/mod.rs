@@ -53,6 +53,8 @@ pub struct ReadFold {
     unreachable: SmallVec<[NodeNum; 4]>,
     /// The newest full record of all replies.
     record: Option<Record>,
+    /// A record from an earlier read. It counts only if a replica confirms it.
+    known: Option<Box<Record>>,
     /// The node that was asked a second time, for the record of its newer version.
     fetching: Option<NodeNum>,
     /// Every home replica is asked, because the client wants to see all copies.
@@ -70,10 +72,16 @@ impl ReadFold {
             candidates: SmallVec::new(),
             unreachable: SmallVec::new(),
             record: None,
+            known: None,
             fetching: None,
             every_copy,
             purged_up_to: Version::default(),
         }
+    }
+
+    /// Lets the replicas confirm this record, instead of sending it again.
+    pub fn knowing(self, record: Option<Record>) -> Self {
+        Self { known: record.map(Box::new), ..self }
     }
 
     pub fn level(&self) -> Level {
@@ -128,14 +136,15 @@ impl ReadFold {
         let seen = match result {
             Ok(ReplicaReply::Record { record, .. }) => {
                 let seen = record.as_ref().map(|r| RecordSummary::of(r, self.now));
-                if let Some(record) = record
-                    && self.record.as_ref().is_none_or(|r| record.supersedes(r))
-                {
-                    self.record = Some(record);
-                }
+                self.keep_if_newest(record);
                 Reply::Given(seen)
             }
-            Ok(ReplicaReply::Version { seen, .. }) => Reply::Given(seen),
+            Ok(ReplicaReply::Version { seen, .. }) => {
+                let order = seen.as_ref().map(RecordSummary::order);
+                let confirmed = self.known.as_deref().filter(|known| Some(known.order()) == order);
+                self.keep_if_newest(confirmed.cloned());
+                Reply::Given(seen)
+            }
             other => Reply::failed(&other),
         };
         let no_hint = self.level == Level::One
@@ -253,6 +262,12 @@ impl ReadFold {
 
     // ----------------------------------------------------------------------------------- internals
 
+    fn keep_if_newest(&mut self, record: Option<Record>) {
+        if record.as_ref().map(Record::order) > self.record.as_ref().map(Record::order) {
+            self.record = record;
+        }
+    }
+
     /// Whether the replies have a result: a record, or its absence in a home replica of every write
     /// set.
     fn has_result(&self) -> bool {
@@ -319,7 +334,11 @@ impl ReadFold {
         while self.needs_more_replies() {
             let Some((to, is_home)) = self.next(reachability) else { break };
             let is_first = self.replies.iter().next().is_none();
-            let part = if is_first || !is_home { ReadPart::Record } else { ReadPart::Version };
+            let part = match &self.known {
+                Some(known) if is_home => ReadPart::Confirmation(known.checksum),
+                _ if is_first || !is_home => ReadPart::Record,
+                _ => ReadPart::Version,
+            };
             self.replies.set(to, Reply::Silent);
             requests.push(ReadToSend { to, part, hints: !is_home });
         }

@@ -333,3 +333,47 @@ fn failure_lists_unasked_and_unreachable_replicas() {
         [(n(1), ReplyError::NotAsked), (n(2), ReplyError::Peer(PeerError::Unreachable))]
     );
 }
+
+/// Starts a read at nodes 1 and 2 that knows a record of this version.
+fn knowing(known: Version) -> ReadFold {
+    let known = record(known, Some("v"));
+    let confirm = |to| ReadToSend { part: ReadPart::Confirmation(known.checksum), ..part(to) };
+    let mut fold = fold(&[1, 2, 3], &[], Level::Quorum).knowing(Some(known.clone()));
+    assert_eq!(fold.start(&HealthPicture::new(n(1)), &all_up).as_slice(), [confirm(1), confirm(2)]);
+    fold
+}
+
+#[test]
+fn confirmed_record_is_returned_without_a_fetch() {
+    let known = version(5, 1);
+    for (other, needs_repair) in [(Some(known), false), (Some(version(4, 1)), true), (None, true)] {
+        let mut fold = knowing(known);
+        assert!(fold.on_answer(n(2), version_reply(Some(known)), &all_up).is_empty());
+        assert!(fold.on_answer(n(1), version_reply(other), &all_up).is_empty());
+        assert_eq!((fold.state(), fold.needs_repair()), (QuorumState::Met, needs_repair));
+        assert_eq!(fold.into_record(), Some(record(known, Some("v"))));
+    }
+}
+
+#[test]
+fn known_record_that_no_replica_has_is_never_returned() {
+    for stored in [None, Some(version(4, 1)), Some(version(6, 1))] {
+        let mut fold = knowing(version(5, 1));
+        let asks = [1, 2].map(|from| fold.on_answer(n(from), version_reply(stored), &all_up));
+        for ask in asks.into_iter().flatten() {
+            assert_eq!(ask.part, ReadPart::Record);
+            fold.on_answer(ask.to, record_reply(stored), &all_up);
+        }
+        assert_eq!(fold.state(), QuorumState::Met);
+        assert_eq!(fold.into_record().map(|r| r.version), stored);
+    }
+}
+
+#[test]
+fn confirmed_record_gives_way_to_a_newer_one() {
+    let (mut fold, newer) = (knowing(version(5, 1)), Some(version(6, 1)));
+    fold.on_answer(n(1), version_reply(Some(version(5, 1))), &all_up);
+    assert_eq!(fold.on_answer(n(2), version_reply(newer), &all_up).as_slice(), [whole(2)]);
+    fold.on_answer(n(2), record_reply(newer), &all_up);
+    assert_eq!(fold.into_record().map(|r| r.version), newer);
+}

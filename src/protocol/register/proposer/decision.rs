@@ -4,8 +4,8 @@
 //! the last record is stored.
 
 use a3_types::{
-    Hlc, IdempotencyHistory, IdempotencyId, IdempotencyRecord, IdempotentResult, Proposal, Record,
-    ReplyError, Verdict, Version,
+    Edit, Hlc, IdempotencyHistory, IdempotencyRecord, IdempotentResult, Proposal, Record,
+    ReplyError, Update, Verdict, Version, read_counter,
 };
 
 use super::ProposerFold;
@@ -43,8 +43,7 @@ impl ProposerFold {
                 None => {}
             }
             let verdict = self.apply(proposal, &mut current, state, ttl_from);
-            if let Some(result) = request.and_then(|request| result_of(request, &verdict, until_ms))
-            {
+            if let Some(result) = result_of(proposal, &verdict, until_ms) {
                 results.add(result);
                 room -= 1;
             }
@@ -64,9 +63,15 @@ impl ProposerFold {
         ttl_from: Hlc,
     ) -> Verdict {
         let live = current.as_ref().filter(|record| !record.is_tombstone());
-        let content = proposal.edit.apply(live, ttl_from);
-        let Some(content) = content.filter(|_| proposal.condition.is_met_by(live)) else {
+        if !proposal.applies_to(live) {
             return Verdict::ConditionFailed { current: current.clone() };
+        }
+        let content = match proposal.edit.apply(live, ttl_from) {
+            Ok(content) => content,
+            Err(error) => {
+                let expires_at_ms = live.and_then(Record::expires_at_ms);
+                return Verdict::Unfit { error, expires_at_ms };
+            }
         };
         let previous =
             current.as_ref().map_or(state.floor_version.max(self.base_version), |r| r.version);
@@ -76,8 +81,9 @@ impl ProposerFold {
         let written = current.as_ref().map_or(self.written, |r| r.written.max(self.written));
         let written = written.max(version.hlc);
         let (created, expires_at_ms) = (live.is_none(), content.expires_at_ms());
+        let value = proposal.edit.value_to_report(&content);
         *current = Some(Record::seal(&self.key, version, written, content));
-        Verdict::Applied { version, created, expires_at_ms, acked: Vec::new() }
+        Verdict::Applied { version, created, expires_at_ms, value, acked: Vec::new() }
     }
 
     fn without_room(&self, state: &PromisedState<'_>) -> Verdict {
@@ -91,18 +97,20 @@ impl ProposerFold {
 }
 
 /// Returns the result that repeats of this request will get.
-fn result_of(
-    request: IdempotencyId,
-    verdict: &Verdict,
-    until_ms: u64,
-) -> Option<IdempotencyRecord> {
+fn result_of(proposal: &Proposal, verdict: &Verdict, until_ms: u64) -> Option<IdempotencyRecord> {
+    let request = proposal.idempotency?;
+    let adds = matches!(proposal.edit, Edit::Update { update: Update::Add(_), .. });
     let (answer, version) = match verdict {
+        Verdict::Applied { version, created, value: Some(sum), .. } if adds => {
+            (IdempotentResult::Added { created: *created, sum: read_counter(sum)? }, *version)
+        }
         Verdict::Applied { version, created: true, .. } => (IdempotentResult::Created, *version),
         Verdict::Applied { version, .. } => (IdempotentResult::Replaced, *version),
         Verdict::ConditionFailed { current } => {
             let live = current.as_ref().filter(|record| !record.is_tombstone());
             (IdempotentResult::ConditionFailed, live.map_or_else(Version::default, |r| r.version))
         }
+        Verdict::Unfit { error, .. } => (IdempotentResult::Unfit(*error), Version::default()),
         _ => return None,
     };
     Some(IdempotencyRecord { request, answer, version, until_ms })
@@ -110,11 +118,18 @@ fn result_of(
 
 fn repeated(first: &IdempotencyRecord) -> Verdict {
     let version = first.version;
-    let applied =
-        |created| Verdict::Applied { version, created, expires_at_ms: None, acked: Vec::new() };
+    let applied = |created, value| Verdict::Applied {
+        version,
+        created,
+        expires_at_ms: None,
+        value,
+        acked: Vec::new(),
+    };
     match first.answer {
-        IdempotentResult::Created => applied(true),
-        IdempotentResult::Replaced => applied(false),
+        IdempotentResult::Created => applied(true, None),
+        IdempotentResult::Replaced => applied(false, None),
+        IdempotentResult::Added { created, sum } => applied(created, Some(sum.to_string().into())),
+        IdempotentResult::Unfit(error) => Verdict::Unfit { error, expires_at_ms: None },
         IdempotentResult::ConditionFailed => {
             Verdict::FailedBefore { version: Some(version).filter(|v| *v != Version::default()) }
         }

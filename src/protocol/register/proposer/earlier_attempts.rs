@@ -22,7 +22,9 @@ impl ProposerFold {
         let has_key = self.proposals[index].idempotency.is_some();
         let decides = |sent: &&SentAccept| match sent.verdicts[index] {
             Verdict::Applied { .. } => true,
-            Verdict::ConditionFailed { .. } | Verdict::FailedBefore { .. } => has_key,
+            Verdict::ConditionFailed { .. }
+            | Verdict::FailedBefore { .. }
+            | Verdict::Unfit { .. } => has_key,
             _ => false,
         };
         self.sent.iter().find(decides).map(|sent| sent.ballot)

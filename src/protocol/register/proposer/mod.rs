@@ -16,10 +16,10 @@
 //!   the *first* accept. The verdict is then [`Verdict::Unknown`], unless an `Idempotency-Key`
 //!   shows what happened. The last accept is no safe limit: a state built on the first one may be
 //!   unseen then, and reappear later.
-//! - `ConditionFailed` needs a base that stays. A majority has it in its rows, or accepts it again
-//!   under this ballot and then stores it. An operation that has sent an accept needs the latter,
-//!   which also ends that accept. An expired value needs the latter, because rows may have its
-//!   tombstone before a majority accepts it.
+//! - `ConditionFailed` and `Unfit` need a base that stays. A majority has it in its rows, or
+//!   accepts it again under this ballot and then stores it. An operation that has sent an accept
+//!   needs the latter, which also ends that accept. An expired value needs the latter, because rows
+//!   may have its tombstone before a majority accepts it.
 //! - Before the first accept, every verdict except success means that nothing was written.
 
 mod decision;

@@ -20,7 +20,7 @@ use a3_types::{Level, Topology};
 
 use super::*;
 use crate::clock::NodeClock;
-use crate::kv::request::{Failure, FailureKind, Get, NewContent, Outcome, Put, Ttl};
+use crate::kv::request::{Failure, FailureKind, Get, NewContent, Outcome, Put, ReadPurpose, Ttl};
 use crate::shared::health::PeerHealthTable;
 use crate::testing::fakes::{FakeClock, FakeStore, TestPeers, events, topology};
 use crate::testing::parts::node_parts;
@@ -169,7 +169,7 @@ impl World {
         let deadline = Instant::now() + Duration::from_secs(1);
         let found = self
             .coordinator
-            .get(Get { key: key.clone(), level, deadline, every_copy: false })
+            .get(Get { key: key.clone(), level, deadline, purpose: ReadPurpose::Value })
             .await?;
         Ok(found.record.and_then(|r| {
             if let Content::Value { bytes, .. } = r.content { Some(bytes) } else { None }
@@ -284,7 +284,7 @@ async fn quorum_read_stores_an_expiry_and_read_at_one_does_not() {
         let deadline = Instant::now() + Duration::from_secs(1);
         let found = w
             .coordinator
-            .get(Get { key: key.clone(), level, deadline, every_copy: false })
+            .get(Get { key: key.clone(), level, deadline, purpose: ReadPurpose::Value })
             .await
             .unwrap();
         (found.live, found.record.map(|r| r.version))

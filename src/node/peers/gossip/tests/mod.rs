@@ -137,6 +137,7 @@ impl World {
             Box::new(move |stamp| {
                 let (state, keys) = *state.lock();
                 NodeInfo {
+                    prefix_rules: Some(7),
                     stamp,
                     mesh_address: mesh_address.clone(),
                     http_address: "h:1".into(),

@@ -1,6 +1,7 @@
 //! Several operations in one ballot, and results that are kept by time.
 
 use a3_types::limits::{LAST_RESULTS, REGISTER_RESULTS_MAX, STORED_RESULTS_MAX};
+use a3_types::{Addition, MergePatch, Update};
 
 use super::*;
 
@@ -155,4 +156,81 @@ fn refusals_are_forgotten_first_beside_older_nodes() {
     }
     assert_eq!(history.create(1, EVERYWHERE), "applied 2 created true");
     assert_eq!(history.create(99, EVERYWHERE), "failed before of Some(2)");
+}
+
+// ----------------------------------------------------------------------------------------- updates
+
+const FULL: &str = "the counter is 2, and the sum would be out of range";
+
+fn updating(update: Update, proposal: Proposal) -> Proposal {
+    Proposal { edit: Edit::Update { update, ttl: None }, ..proposal }
+}
+
+/// Returns an addition with an `Idempotency-Key`, whose sum may be 2 at most.
+fn add(name: u128, amount: i64) -> Proposal {
+    let addition = Addition { max: 2, ..Addition::of(amount) };
+    updating(Update::Add(addition), named(name, Condition::default()))
+}
+
+/// Runs one ballot that every replica hears.
+fn decide(replicas: &mut Replicas, ballot: u64, all: &[Proposal]) -> String {
+    outcome(&replicas.run(&mut batch(all.to_vec(), Some(KEPT_MS)), b(ballot), EVERYWHERE))
+}
+
+#[test]
+fn each_addition_of_a_ballot_builds_on_the_one_before() {
+    let all = [add(1, 1), add(2, 1), add(1, 1), add(3, 1), add(4, -5)];
+    assert_eq!(
+        decide(&mut Replicas::new(3), 10, &all),
+        format!("made 1 as 2; made 2 as 4; made 1 as 2; {FULL}; made -3 as 6")
+    );
+}
+
+#[test]
+fn repeated_addition_returns_its_first_sum() {
+    let mut replicas = Replicas::new(3);
+    assert_eq!(decide(&mut replicas, 10, &[add(1, 1), add(2, -1)]), "made 1 as 2; made 0 as 4");
+    assert_eq!(decide(&mut replicas, 20, &[add(3, 2)]), "made 2 as 6");
+    assert_eq!(decide(&mut replicas, 30, &[add(2, -1), add(1, 1)]), "made 0 as 4; made 1 as 2");
+    assert_eq!(replicas.rows()[0].map(|version| version.rmw), Some(6));
+}
+
+#[test]
+fn unfit_update_stays_unfit_when_it_would_fit() {
+    let mut replicas = Replicas::new(3);
+    decide(&mut replicas, 10, &[add(1, 2)]);
+    assert_eq!(decide(&mut replicas, 20, &[add(2, 1)]), FULL);
+    assert_eq!(decide(&mut replicas, 30, &[add(3, -2), add(2, 1)]), format!("made 0 as 4; {FULL}"));
+}
+
+#[test]
+fn unfit_update_is_unknown_while_its_result_may_be_chosen() {
+    let mut replicas = Replicas::new(3);
+    decide(&mut replicas, 10, &[add(1, 2)]);
+    let mut mine = batch([add(2, 1), Proposal { idempotency: None, ..add(3, 1) }], Some(KEPT_MS));
+    replicas.run(&mut mine, b(20), [ALL, &[1], &[]]);
+    assert_eq!([mine.may_have_written(0), mine.may_have_written(1)], [true, false]);
+}
+
+#[test]
+fn addition_with_a_lost_accept_gets_the_sum_of_the_chosen_state() {
+    for (promising, mine_then) in [([1, 2], "made 1 as 2"), ([2, 3], "made 2 as 4")] {
+        let (mut replicas, mut mine) = (Replicas::new(3), batch([add(1, 1)], Some(KEPT_MS)));
+        replicas.run(&mut mine, b(10), [ALL, &[1], &[]]);
+        replicas.run(&mut batch([add(2, 1)], Some(KEPT_MS)), b(20), [&promising, ALL, ALL]);
+        assert_eq!(outcome(&replicas.run(&mut mine, b(30), EVERYWHERE)), mine_then);
+    }
+}
+
+#[test]
+fn repeated_merge_returns_its_version_without_the_value() {
+    let merge = |name, patch: &'static str| {
+        let patch = MergePatch::new(patch.into()).unwrap();
+        updating(Update::Merge { patch, bytes_max: 99 }, named(name, Condition::default()))
+    };
+    let all = [merge(1, r#"{"a":1}"#), merge(2, r#"{"b":2}"#), merge(1, r#"{"a":1}"#)];
+    assert_eq!(
+        decide(&mut Replicas::new(3), 10, &all),
+        r#"made {"a":1} as 2; made {"a":1,"b":2} as 4; applied 2 created true"#
+    );
 }

@@ -99,6 +99,7 @@ fn floor_hides_older_states_and_raises_new_versions() {
         version: v(8, 6),
         created: true,
         expires_at_ms: None,
+        value: None,
         acked: nodes(ALL),
     };
     assert_eq!(only(step), verdict);
@@ -162,12 +163,13 @@ fn write_time_is_never_before_that_of_the_base() {
 }
 
 #[test]
-fn operation_fails_when_the_conditional_counts_are_exhausted() {
-    let mut replicas = Replicas::holding([Some(v(5, u32::MAX - 1)); 3]);
-    assert_eq!(
-        replicas.run(&mut fold(1, replace()), b(10), EVERYWHERE),
-        ProposerStep::Done(vec![Verdict::Exhausted])
-    );
+fn last_count_carries_into_the_writer_until_there_is_none() {
+    let last = |writer| Version { writer: Writer(writer), ..v(5, u32::MAX - 1) };
+    let mut replicas = Replicas::holding([Some(last(1)); 3]);
+    replicas.run(&mut fold(1, replace()), b(10), EVERYWHERE);
+    assert_eq!(replicas.rows(), [Some(Version { writer: Writer(2), ..v(5, 2) }); 3]);
+    let mut replicas = Replicas::holding([Some(last(u32::MAX)); 3]);
+    assert_eq!(only(replicas.run(&mut fold(1, replace()), b(10), EVERYWHERE)), Verdict::Exhausted);
 }
 
 #[test]

@@ -1,0 +1,88 @@
+//! `a3 add` and `a3 merge`: the store changes the value.
+
+use std::ffi::OsString;
+
+use bytes::Bytes;
+use clap::Args;
+use hyper::Method;
+use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
+
+use super::write::{WriteArgs, read_value, ttl_parameter};
+use crate::cli::CliError;
+use crate::cli::arguments::{KeyArg, key};
+use crate::rest::records::MERGE_PATCH;
+
+const ADD_EXAMPLES: &str = "Examples:
+  a3 add visits
+  a3 add seats -1 --min 0               # never below 0
+  a3 add calls/ada --max 100 --ttl 60s  # at most 100 in a minute";
+
+const MERGE_EXAMPLES: &str = r#"Examples:
+  a3 merge flags '{"dark": true, "old": null}'  # null removes a member
+  a3 merge flags @patch.json"#;
+
+const TTL_HELP: &str =
+    "Time until the value expires, such as 60s or 30d, or `none`. Only if this creates the key";
+
+/// Add to a counter, and print the sum.
+///
+/// A counter is a whole number as text. A key without a value counts as 0.
+#[derive(Debug, Args)]
+#[command(after_help = ADD_EXAMPLES)]
+pub(in crate::cli) struct Add {
+    /// Key, 1 to 1024 bytes.
+    #[arg(value_parser = key())]
+    key: KeyArg,
+    /// Number to add. It may be negative. To store a value, use a3 put.
+    #[arg(value_name = "N", default_value_t = 1, allow_negative_numbers = true)]
+    amount: i64,
+    /// If the sum would be lower, add nothing and exit with code 4.
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    min: Option<i64>,
+    /// If the sum would be higher, add nothing and exit with code 4.
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    max: Option<i64>,
+    #[arg(long, value_name = "DURATION", value_parser = ttl_parameter(&["none"]), help = TTL_HELP)]
+    ttl: Option<String>,
+    #[command(flatten)]
+    write: WriteArgs,
+}
+
+impl Add {
+    pub(in crate::cli) fn run(self) -> Result<(), CliError> {
+        let numbers = [("add", Some(self.amount)), ("min", self.min), ("max", self.max)];
+        let given = numbers.into_iter().filter_map(|(name, n)| Some(format!("{name}={}", n?)));
+        let query = given.chain(self.ttl).collect::<Vec<_>>().join("&");
+        self.write.send(Method::PATCH, &self.key, Some(query), HeaderMap::new(), Bytes::new())
+    }
+}
+
+/// Change members of a JSON value, and print the result.
+///
+/// The argument is a merge patch (RFC 7396). A key without a value counts as {}.
+#[derive(Debug, Args)]
+#[command(after_help = MERGE_EXAMPLES)]
+pub(in crate::cli) struct Merge {
+    /// Key, 1 to 1024 bytes.
+    #[arg(value_parser = key())]
+    key: KeyArg,
+    /// Patch, @FILE for the content of a file, or - for stdin.
+    #[arg(value_name = "JSON", default_value = "-")]
+    patch: OsString,
+    #[arg(long, value_name = "DURATION", value_parser = ttl_parameter(&["none"]), help = TTL_HELP)]
+    ttl: Option<String>,
+    #[command(flatten)]
+    write: WriteArgs,
+}
+
+impl Merge {
+    pub(in crate::cli) fn run(self) -> Result<(), CliError> {
+        let patch = read_value(self.patch)?;
+        if patch.is_empty() {
+            // The node would take the request for a new expiry time.
+            return Err(CliError::Usage("the patch is empty".into()));
+        }
+        let headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static(MERGE_PATCH))]);
+        self.write.send(Method::PATCH, &self.key, self.ttl, headers, patch)
+    }
+}

@@ -1,0 +1,82 @@
+//! Verifies the digests that a client sends with a body: `Content-Digest` and `Repr-Digest` (RFC
+//! 9530), and `Content-MD5`. Unknown algorithms are ignored, as the RFC allows.
+
+use std::collections::BTreeMap;
+
+use axum::http::{HeaderMap, HeaderName};
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use md5::{Digest as _, Md5};
+use ring::digest::{Context, SHA256, SHA512};
+
+use crate::http::problem::{Code, Problem};
+
+static DIGEST_LISTS: [HeaderName; 2] =
+    [HeaderName::from_static("content-digest"), HeaderName::from_static("repr-digest")];
+static CONTENT_MD5: HeaderName = HeaderName::from_static("content-md5");
+
+/// Other requests get a turn after this many bytes.
+const STEP_BYTES: usize = 256 * 1024;
+
+/// # Errors
+/// A problem of the kind `wrong-digest`.
+pub(in crate::http) async fn check_digests(
+    headers: &HeaderMap,
+    body: &[u8],
+) -> Result<(), Problem> {
+    // Each algorithm runs once, however often it is named.
+    let mut known: BTreeMap<Vec<u8>, Option<Vec<u8>>> = BTreeMap::new();
+    for (algorithm, claimed) in claims(headers) {
+        let algorithm = algorithm.to_ascii_lowercase();
+        if !known.contains_key(&algorithm) {
+            known.insert(algorithm.clone(), Box::pin(digest(&algorithm, body)).await);
+        }
+        let Some(Some(actual)) = known.get(&algorithm) else { continue };
+        let actual = BASE64_STANDARD.encode(actual);
+        // The padding is optional (RFC 8941, section 4.2.7).
+        if ![actual.as_bytes(), actual.trim_end_matches('=').as_bytes()].contains(&claimed) {
+            let name = algorithm.escape_ascii();
+            let detail = format!(
+                "the {name} of the body is {actual} in base64, and the header has another; \
+                 Content-Digest has the form {name}=:base64:"
+            );
+            return Err(Problem::new(Code::WrongDigest, detail));
+        }
+    }
+    Ok(())
+}
+
+/// Returns each algorithm with its digest in base64.
+fn claims(headers: &HeaderMap) -> Vec<(&[u8], &[u8])> {
+    let lines = DIGEST_LISTS.iter().flat_map(|name| headers.get_all(name));
+    let listed = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b',')).map(|member| {
+        let mut parts = member.split(|byte| *byte == b':');
+        let algorithm = parts.next().and_then(|name| name.split(|byte| *byte == b'=').next());
+        (algorithm.unwrap_or_default().trim_ascii(), parts.next().unwrap_or_default())
+    });
+    let md5 = headers.get_all(&CONTENT_MD5).into_iter().map(|line| (&b"md5"[..], line.as_bytes()));
+    listed.chain(md5).collect()
+}
+
+/// Returns `None` for an unknown algorithm.
+async fn digest(algorithm: &[u8], body: &[u8]) -> Option<Vec<u8>> {
+    let mut sha = match algorithm {
+        b"sha-256" => Context::new(&SHA256),
+        b"sha-512" => Context::new(&SHA512),
+        b"md5" => {
+            let mut md5 = Md5::new();
+            in_steps(body, |step| md5.update(step)).await;
+            return Some(md5.finalize().to_vec());
+        }
+        _ => return None,
+    };
+    in_steps(body, |step| sha.update(step)).await;
+    Some(sha.finish().as_ref().to_vec())
+}
+
+async fn in_steps(body: &[u8], mut update: impl FnMut(&[u8])) {
+    for step in body.chunks(STEP_BYTES) {
+        update(step);
+        tokio::task::yield_now().await;
+    }
+}

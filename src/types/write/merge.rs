@@ -1,0 +1,281 @@
+//! JSON merge patch (RFC 7396).
+//!
+//! What a patch does not name is copied as text, in one pass over the value. So numbers of any size
+//! stay exact, and members keep their order. Libraries for merge patches would first convert the
+//! value to `serde_json::Value`, which does neither.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use bytes::Bytes;
+use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde_json::value::RawValue;
+
+use crate::limits::PATCH_DEPTH_MAX;
+
+/// A valid merge patch.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct MergePatch(Bytes);
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum MergePatchError {
+    #[error("the patch is not JSON: {0}")]
+    NotJson(String),
+    #[error("the patch is nested more than {PATCH_DEPTH_MAX} levels deep")]
+    TooDeep,
+}
+
+impl MergePatch {
+    /// # Errors
+    /// If the bytes are not JSON, or are nested too deeply.
+    pub fn new(bytes: Bytes) -> Result<Self, MergePatchError> {
+        if is_too_deep(&bytes) {
+            return Err(MergePatchError::TooDeep);
+        }
+        let parsed = serde_json::from_slice(&bytes).and_then(Patch::parse);
+        parsed.map_err(|error| MergePatchError::NotJson(error.to_string()))?;
+        Ok(Self(bytes))
+    }
+
+    pub fn bytes(&self) -> &Bytes {
+        &self.0
+    }
+
+    /// Returns the patched value, or `None` if the value is not JSON.
+    pub(super) fn apply(&self, value: &[u8]) -> Option<Vec<u8>> {
+        let value: &RawValue = serde_json::from_slice(value).ok()?;
+        let mut output = Vec::with_capacity(value.get().len() + self.0.len());
+        match serde_json::from_slice(&self.0).and_then(Patch::parse).ok()? {
+            Patch::Members(members) => {
+                Merger { members: &members, output: &mut output }.deserialize(value).ok()?;
+            }
+            patch => patch.write(&mut output),
+        }
+        Some(output)
+    }
+}
+
+fn is_too_deep(json: &[u8]) -> bool {
+    let (mut depth, mut in_text, mut bytes) = (0usize, false, json.iter());
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'"' => in_text = !in_text,
+            b'\\' if in_text => drop(bytes.next()),
+            b'{' | b'[' if !in_text => depth += 1,
+            b'}' | b']' if !in_text => depth = depth.saturating_sub(1),
+            _ => {}
+        }
+        if depth > PATCH_DEPTH_MAX {
+            return true;
+        }
+    }
+    false
+}
+
+type Members<'a> = BTreeMap<String, Patch<'a>>;
+
+enum Patch<'a> {
+    Members(Members<'a>),
+    /// Anything but an object. In a member, `null` removes that member.
+    Whole(&'a RawValue),
+}
+
+impl<'a> Patch<'a> {
+    fn parse(json: &'a RawValue) -> serde_json::Result<Self> {
+        if !json.get().starts_with('{') {
+            return Ok(Patch::Whole(json));
+        }
+        let members: BTreeMap<String, &RawValue> = serde_json::from_str(json.get())?;
+        let parsed = members.into_iter().map(|(name, json)| Ok((name, Self::parse(json)?)));
+        parsed.collect::<Result<_, _>>().map(Patch::Members)
+    }
+
+    fn removes(&self) -> bool {
+        matches!(self, Patch::Whole(json) if json.get() == "null")
+    }
+
+    /// Writes the result for a value that has no members.
+    fn write(&self, output: &mut Vec<u8>) {
+        match self {
+            Patch::Whole(json) => output.extend_from_slice(json.get().as_bytes()),
+            Patch::Members(members) => Merger { members, output }.replace(),
+        }
+    }
+}
+
+/// Reads a value, and writes it with these changes of its members.
+struct Merger<'m, 'a> {
+    members: &'m Members<'a>,
+    output: &'m mut Vec<u8>,
+}
+
+impl Merger<'_, '_> {
+    fn begin_member(&mut self, name: &str) {
+        if self.output.last() != Some(&b'{') {
+            self.output.push(b',');
+        }
+        // Writing a string to memory cannot fail.
+        let _ = serde_json::to_writer(&mut *self.output, name);
+        self.output.push(b':');
+    }
+
+    /// Adds the members that the value does not have, and ends the object.
+    fn finish(mut self, found: &BTreeSet<String>) {
+        for (name, patch) in self.members {
+            if !patch.removes() && !found.contains(name) {
+                self.begin_member(name);
+                patch.write(self.output);
+            }
+        }
+        self.output.push(b'}');
+    }
+
+    /// Replaces a value that is not an object.
+    fn replace(self) {
+        self.output.push(b'{');
+        self.finish(&BTreeSet::new());
+    }
+}
+
+impl<'de> DeserializeSeed<'de> for Merger<'_, '_> {
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(self, value: D) -> Result<(), D::Error> {
+        value.deserialize_any(self)
+    }
+}
+
+macro_rules! replace_scalars {
+    ($($visit:ident($($type:ty)?)),*) => {$(
+        fn $visit<E>(self $(, _: $type)?) -> Result<(), E> {
+            self.replace();
+            Ok(())
+        }
+    )*};
+}
+
+impl<'de> Visitor<'de> for Merger<'_, '_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("JSON")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut object: A) -> Result<(), A::Error> {
+        let mut found = BTreeSet::new();
+        self.output.push(b'{');
+        while let Some(name) = object.next_key::<String>()? {
+            let Some(patch) = self.members.get(&name) else {
+                self.begin_member(&name);
+                self.output.extend_from_slice(object.next_value::<&RawValue>()?.get().as_bytes());
+                continue;
+            };
+            // A repeated name would repeat the patch, and so multiply its size.
+            if patch.removes() || !found.insert(name.clone()) {
+                object.next_value::<IgnoredAny>()?;
+                continue;
+            }
+            self.begin_member(&name);
+            if let Patch::Members(members) = patch {
+                object.next_value_seed(Merger { members, output: self.output })?;
+            } else {
+                object.next_value::<IgnoredAny>()?;
+                patch.write(self.output);
+            }
+        }
+        self.finish(&found);
+        Ok(())
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, list: A) -> Result<(), A::Error> {
+        self.replace();
+        IgnoredAny.visit_seq(list).map(drop)
+    }
+
+    replace_scalars!(
+        visit_unit(),
+        visit_bool(bool),
+        visit_i64(i64),
+        visit_u64(u64),
+        visit_f64(f64),
+        visit_str(&str)
+    );
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use serde_json::Value;
+
+    use super::*;
+
+    fn merged(value: &str, patch: &str) -> Option<String> {
+        let patch = MergePatch::new(patch.to_owned().into()).unwrap();
+        patch.apply(value.as_bytes()).map(|bytes| String::from_utf8(bytes).unwrap())
+    }
+
+    #[test]
+    fn numbers_and_the_order_of_members_stay() {
+        let value = r#"{"z":123456789012345678901234567890, "y":{"b":1.10,"a":1}, "x":1e999}"#;
+        assert_eq!(
+            merged(value, r#" {"y":{"a":null,"c":0.1000000000000000000001}}"#).unwrap(),
+            r#"{"z":123456789012345678901234567890,"y":{"b":1.10,"c":0.1000000000000000000001},"x":1e999}"#
+        );
+    }
+
+    #[test]
+    fn value_must_be_json_and_may_have_any_depth() {
+        for value in ["", "{", "{} x", "nul", "{'a':1}"] {
+            assert_eq!((merged(value, "{}"), merged(value, "1")), (None, None), "{value}");
+        }
+        let deep = "[".repeat(100_000) + &"]".repeat(100_000);
+        let value = format!(r#"{{"a":{deep},"b":{deep}}}"#);
+        assert_eq!(merged(&value, r#"{"a":{}}"#), Some(format!(r#"{{"a":{{}},"b":{deep}}}"#)));
+    }
+
+    #[test]
+    fn patch_must_be_json_of_limited_depth() {
+        let new = |text: String| MergePatch::new(text.into()).map(drop);
+        let nested = |depth| r#"{"[\"{":"#.repeat(depth) + "1" + &"}".repeat(depth);
+        assert_eq!(new(nested(PATCH_DEPTH_MAX)), Ok(()));
+        assert_eq!(new(nested(PATCH_DEPTH_MAX + 1)), Err(MergePatchError::TooDeep));
+        assert_eq!(new("[".repeat(1_000_000)), Err(MergePatchError::TooDeep));
+        assert!(matches!(new("{".into()), Err(MergePatchError::NotJson(_))));
+    }
+
+    /// The algorithm of RFC 7396, section 2.
+    fn by_the_rfc(value: Value, patch: Value) -> Value {
+        let Value::Object(patch) = patch else { return patch };
+        let mut object =
+            if let Value::Object(object) = value { object } else { Default::default() };
+        for (name, patch) in patch {
+            let old = object.remove(&name).unwrap_or_default();
+            object.extend((!patch.is_null()).then(|| (name, by_the_rfc(old, patch))));
+        }
+        object.into()
+    }
+
+    fn json() -> impl Strategy<Value = Value> {
+        let scalar = prop_oneof![
+            Just(Value::Null),
+            any::<bool>().prop_map(Value::from),
+            (-2i64..2).prop_map(Value::from),
+            "[{\"é]?".prop_map(Value::from),
+        ];
+        scalar.prop_recursive(4, 24, 4, |inner| {
+            let object = prop::collection::btree_map("[ab\"é]?", inner.clone(), 0..4);
+            prop_oneof![
+                1 => prop::collection::vec(inner, 0..3).prop_map(Value::from),
+                4 => object.prop_map(|members| members.into_iter().collect()),
+            ]
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn result_is_that_of_the_rfc(value in json(), patch in json()) {
+            let result = merged(&format!("{value:#}"), &format!("{patch:#}")).unwrap();
+            prop_assert_eq!(result.parse::<Value>().unwrap(), by_the_rfc(value, patch));
+        }
+    }
+}

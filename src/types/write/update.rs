@@ -1,0 +1,138 @@
+//! Updates: the store makes the next value of a key from its current one.
+//!
+//! An update keeps the expiry time, and an addition or a merge keeps the content type, too.
+
+use bytes::Bytes;
+
+use super::merge::MergePatch;
+use crate::record::ContentType;
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Update {
+    Replace {
+        bytes: Bytes,
+        content_type: Option<ContentType>,
+    },
+    Add(Addition),
+    /// `bytes_max` limits the value before and after the merge.
+    Merge {
+        patch: MergePatch,
+        bytes_max: usize,
+    },
+}
+
+/// A change of a counter, which is a signed 64-bit number as decimal text. An absent key is 0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Addition {
+    pub amount: i64,
+    /// The bounds of the sum. Both are included.
+    pub min: i64,
+    pub max: i64,
+}
+
+/// Why an update does not fit the current value. Nothing was written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
+pub enum UpdateError {
+    #[error("the counter is {counter}, and the sum would be out of range")]
+    OutOfRange { counter: i64 },
+    #[error("the value is not a whole number of at most 64 bits")]
+    NotANumber,
+    #[error("the value is not JSON")]
+    NotJson,
+    #[error("a merge allows values of at most {bytes_max} bytes for this key")]
+    TooLarge { bytes_max: usize },
+}
+
+impl Addition {
+    /// Returns an addition without bounds of its own.
+    pub fn of(amount: i64) -> Self {
+        Self { amount, min: i64::MIN, max: i64::MAX }
+    }
+
+    fn apply(self, current: Option<&[u8]>) -> Result<i64, UpdateError> {
+        let counter = current.map_or(Some(0), read_counter).ok_or(UpdateError::NotANumber)?;
+        let sum = counter.checked_add(self.amount);
+        sum.filter(|sum| (self.min..=self.max).contains(sum))
+            .ok_or(UpdateError::OutOfRange { counter })
+    }
+}
+
+/// Returns the number in a value. It may have white space around it, as `echo` writes it.
+pub fn read_counter(value: &[u8]) -> Option<i64> {
+    std::str::from_utf8(value.trim_ascii()).ok()?.parse().ok()
+}
+
+impl Update {
+    /// Returns the next value with its content type.
+    pub(super) fn apply(
+        &self,
+        current: Option<(&Bytes, &Option<ContentType>)>,
+    ) -> Result<(Bytes, Option<ContentType>), UpdateError> {
+        let value = current.map(|(bytes, _)| &bytes[..]);
+        let type_or = |new: &'static str| {
+            current.map_or_else(|| ContentType::new(new).ok(), |(_, kept)| kept.clone())
+        };
+        Ok(match self {
+            Update::Replace { bytes, content_type } => (bytes.clone(), content_type.clone()),
+            Update::Add(addition) => {
+                (addition.apply(value)?.to_string().into(), type_or("text/plain"))
+            }
+            Update::Merge { patch, bytes_max } => {
+                let fits = |bytes: &[u8]| match bytes.len() <= *bytes_max {
+                    true => Ok(()),
+                    false => Err(UpdateError::TooLarge { bytes_max: *bytes_max }),
+                };
+                let value = value.unwrap_or(b"{}");
+                fits(value)?;
+                let merged = patch.apply(value).ok_or(UpdateError::NotJson)?;
+                fits(&merged)?;
+                (merged.into(), type_or("application/json"))
+            }
+        })
+    }
+
+    /// Returns the bytes that the client sent.
+    pub(super) fn size(&self) -> usize {
+        match self {
+            Update::Replace { bytes, content_type } => {
+                bytes.len() + content_type.as_ref().map_or(0, |c| c.bytes().len())
+            }
+            Update::Add(_) => 0,
+            Update::Merge { patch, .. } => patch.bytes().len(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sum_must_be_within_its_bounds_and_64_bits() {
+        let add = |value: &str, amount, min, max| {
+            Addition { amount, min, max }.apply(Some(value.as_bytes()))
+        };
+        let beyond = |counter| Err(UpdateError::OutOfRange { counter });
+        assert_eq!(Addition::of(-3).apply(None), Ok(-3));
+        assert_eq!([add("9\n", 1, 0, 10), add("10", 1, 0, 10)], [Ok(10), beyond(10)]);
+        assert_eq!([add("1", -1, 0, 10), add("0", -1, 0, 10)], [Ok(0), beyond(0)]);
+        assert_eq!(add("9223372036854775807", 1, i64::MIN, i64::MAX), beyond(i64::MAX));
+        for value in ["", "1.0", "1e3", "x", "1 2", "9223372036854775808"] {
+            assert_eq!(add(value, 1, 0, 10), Err(UpdateError::NotANumber), "{value}");
+        }
+    }
+
+    #[test]
+    fn merge_has_a_limit_before_and_after() {
+        let merge = |value: &'static str, patch: &'static str| {
+            let patch = MergePatch::new(patch.into()).unwrap();
+            let merged = Update::Merge { patch, bytes_max: 8 }.apply(Some((&value.into(), &None)));
+            merged.map(|(bytes, _)| bytes)
+        };
+        let too_large = Err(UpdateError::TooLarge { bytes_max: 8 });
+        assert_eq!(merge("{}", r#"{"a":12}"#), Ok(r#"{"a":12}"#.into()));
+        assert_eq!(merge("{}", r#"{"a":123}"#), too_large);
+        assert_eq!(merge(r#"{"a":123}"#, r#"{"a":null}"#), too_large);
+        assert_eq!(merge("{", "{}"), Err(UpdateError::NotJson));
+    }
+}
