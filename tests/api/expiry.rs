@@ -148,7 +148,7 @@ async fn touch_with_an_idempotency_key_is_applied_once() {
 async fn invalid_ttl_is_rejected() {
     let cluster = Cluster::single().await;
     let node = cluster.at(1);
-    for ttl in ["0s", "1", "", "-1s", "10000d", "none"] {
+    for ttl in ["0s", "1", "", "-1s", "10000d", "never"] {
         let refused =
             node.put(&format!("/kv/k?ttl={ttl}"), "v").await.problem(400, "bad-parameters");
         assert_eq!(refused["parameters"][0]["name"], "ttl", "{ttl}");

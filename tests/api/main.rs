@@ -3,6 +3,8 @@
 //! Reading order:
 //! - `values`, `responses`: keys and values, then statuses, versions and receipts
 //! - `conditions`, `expiry`, `errors`: conditional writes, values that expire, errors
+//! - `updates`: counters, merges, and writes that keep the expiry time
+//! - `tools`, `tfstate`: the HTTP that other tools expect, and the state of Terraform
 //! - `outage`: a home replica fails and returns
 //! - `batch`, `listing`, `watch`: several operations, lists and changes
 //! - `export_import`, `import_formats`, `interrupted_export_import`: export and import
@@ -34,9 +36,12 @@ mod proxies;
 mod repair;
 mod responses;
 mod revocations;
+mod tfstate;
 mod tokens;
 mod tombstones;
+mod tools;
 mod traces;
+mod updates;
 mod values;
 mod views;
 #[path = "../waiting/mod.rs"]

@@ -112,7 +112,7 @@ async fn refusal_names_its_cause_to_pages_of_other_origins() {
     let bearer = |token| format!("Bearer {}", signer.sign(&token));
     let (invalid, other) = (r#"Bearer error="invalid_token""#, ClusterId(uuid::Uuid::max()));
     for (header, status, challenge, cause) in [
-        ("Basic YTpi".to_owned(), 401, "Bearer", "must be `Bearer`"),
+        ("Digest YTpi".to_owned(), 401, "Bearer", "must be `Bearer`"),
         ("Bearer a.b.c".to_owned(), 401, invalid, "not issued by this cluster"),
         (bearer(AccessToken { expires: Some(1), ..token("a", admin()) }), 401, invalid, "expired"),
         (

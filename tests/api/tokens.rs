@@ -155,6 +155,7 @@ async fn weak_token_gets_only_what_it_permits() {
         let status = metrics.status(&method, &path).await;
         assert_eq!(status == 403, id != "getMetrics", "{id} with a token for metrics: {status}");
         let names_keys = path.starts_with("/kv/")
+            || path.starts_with("/tfstate/")
             || ["/kv", "/watch", "/export", "/traces"].contains(&path.as_str());
         let is_refused = names_keys || id == "getMetrics" || administrators.contains(&id.as_str());
         let status = other.status(&method, &path).await;

@@ -125,6 +125,7 @@ async fn api_description_is_served_without_external_files() {
             Some("getValue" | "getOperation" | "getOperationEvents" | "getChange" | "getTrace") => {
                 404
             }
+            Some("getState") => 404,
             Some(_) if path.contains("{node}") => 404,
             Some("getPlacement") => 400,
             Some(_) => 200,

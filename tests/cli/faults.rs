@@ -62,18 +62,19 @@ impl Cluster {
         })
     }
 
-    /// Returns the figures of the four ways, after it has checked their promises.
-    fn ways(&self) -> [Value; 4] {
+    /// Returns the figures of the five ways, after it has checked their promises.
+    fn ways(&self) -> [Value; 5] {
         let mut report: Value = serde_json::from_str(&self.must("dev load -o json")).unwrap();
-        let ways: [Value; 4] = serde_json::from_value(report["ways"].take()).unwrap();
-        let [_, quorum, linearizable, conditional] = &ways;
+        let ways: [Value; 5] = serde_json::from_value(report["ways"].take()).unwrap();
+        let [_, quorum, linearizable, conditional, add] = &ways;
         let zeros =
             [&quorum["old"], &linearizable["old"], &conditional["old"], &conditional["lost"]];
-        assert!(zeros.iter().all(|zero| **zero == 0), "{}", self.must("dev load --cases"));
+        let are_zero = zeros.iter().all(|zero| **zero == 0) && add["lost"] == 0;
+        assert!(are_zero, "{}", self.must("dev load --cases"));
         ways
     }
 
-    fn wait_for_figures(&self, what: &str, is_true: impl Fn(&[Value; 4]) -> bool) {
+    fn wait_for_figures(&self, what: &str, is_true: impl Fn(&[Value; 5]) -> bool) {
         eventually_ok(what, || match is_true(&self.ways()) {
             true => Ok(()),
             false => Err(self.must("dev load --cases")),
@@ -108,21 +109,23 @@ impl Cluster {
 
     /// Checks that additions without a condition were lost, and the judge against the store.
     fn finish_load(&self) {
-        self.wait_for_figures("additions are lost", |[plain @ .., _]| {
+        self.wait_for_figures("additions are lost", |[plain @ .., _, _]| {
             let has_case = |way: &Value| way["last_lost"].as_array().unwrap().len() == 4;
             plain.iter().all(|way| number(&way["lost"]) > 0 && has_case(way))
         });
         self.must("dev load off");
-        eventually_ok("the counter has each acknowledged addition, and no refused one", || {
-            let [.., way] = self.ways();
-            let key = way["key"].as_str().unwrap();
-            let value = self.until(&format!("get {key} --host n1 --consistency linearizable"));
-            let count: u64 = value.split(' ').next().unwrap().parse().unwrap();
-            let acknowledged = number(&way["acknowledged"]);
-            assert!(count >= acknowledged, "{value}: {way}");
-            // The last writes may still be in progress.
-            (count <= acknowledged + number(&way["unknown"])).then_some(()).ok_or(value)
-        });
+        for index in [3, 4] {
+            eventually_ok("the counter has each acknowledged addition, and no refused one", || {
+                let way = &self.ways()[index];
+                let key = way["key"].as_str().unwrap();
+                let value = self.until(&format!("get {key} --host n1 --consistency linearizable"));
+                let count: u64 = value.split(' ').next().unwrap().parse().unwrap();
+                let acknowledged = number(&way["acknowledged"]);
+                assert!(count >= acknowledged, "{value}: {way}");
+                // The last writes may still be in progress.
+                (count <= acknowledged + number(&way["unknown"])).then_some(()).ok_or(value)
+            });
+        }
     }
 }
 

@@ -46,7 +46,8 @@ fn examples_of_the_data_commands_work() {
     for (file, text) in [("logo.png", "PNG"), ("users.csv", "id,name\n7,Ada\n")] {
         std::fs::write(terminal.dir.path().join(file), text).unwrap();
     }
-    for command in ["put", "get", "ls", "touch", "export", "delete", "import", "watch"] {
+    terminal.must("a3 put seats 10");
+    for command in ["put", "get", "ls", "touch", "add", "export", "delete", "import", "watch"] {
         let help = run(&[command, "--help"]).1;
         let (_, examples) = help.split_once("\nExamples:\n").expect(command);
         for example in examples.lines().filter_map(|line| line.split('#').next()) {
@@ -56,6 +57,22 @@ fn examples_of_the_data_commands_work() {
         }
     }
     assert_eq!(terminal.must("a3 get 7"), r#"{"id":"7","name":"Ada"}"#);
+}
+
+#[test]
+fn add_and_merge_change_the_value() {
+    let terminal = Terminal::start();
+    assert_eq!(terminal.must("a3 add n --ttl 1h"), "1\n");
+    assert_eq!(terminal.must("a3 add n -3 --min -2"), "-2\n");
+    for beyond in ["a3 add n -1 --min -2", "a3 add n 5 --max 2"] {
+        let (code, stdout, stderr) = terminal.run(beyond);
+        assert_eq!((code, stdout.as_str()), (4, ""), "{beyond}: {stderr}");
+    }
+    assert!(terminal.must("a3 put n 7 --ttl keep -o json").contains("expires_at_ms"));
+    terminal.must(r#"a3 merge flags {"a":1,"b":2}"#);
+    terminal.must(r#"a3 merge flags {"a":null}"#);
+    assert_eq!(terminal.must("a3 get flags"), r#"{"b":2}"#);
+    assert_ne!(terminal.run("a3 add flags").0, 0);
 }
 
 #[test]

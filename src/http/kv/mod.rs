@@ -398,7 +398,7 @@ impl WriteRequest<'_> {
     }
 }
 
-/// What a write does. It decides the form of the response.
+/// The kind of a write. It decides the form of the response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WriteKind {
     Put,

@@ -114,7 +114,7 @@ pub(in crate::http) const NEW_TTL: ParameterKind<Option<Ttl>> = ParameterKind::n
     },
 );
 
-/// What a PUT says about the expiry time.
+/// The parameter `ttl` of a PUT.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::http) enum PutTtl {
     New(Option<Ttl>),

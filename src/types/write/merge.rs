@@ -1,6 +1,6 @@
 //! JSON merge patch (RFC 7396).
 //!
-//! What a patch does not name is copied as text, in one pass over the value. So numbers of any size
+//! Unchanged members are copied as text, in a single pass over the value. So numbers of any size
 //! stay exact, and members keep their order. Libraries for merge patches would first convert the
 //! value to `serde_json::Value`, which does neither.
 

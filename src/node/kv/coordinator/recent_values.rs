@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 /// Limit of all values, in bytes: one of the largest, and some others.
 const BYTES_MAX: usize = VALUE_BYTES_CEILING / 2 * 3;
-/// A value that nobody has read for this time leaves, at the latest after twice this time.
+/// A value leaves when it was not read for this time, or for up to twice as long.
 const IDLE_MAX: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Default)]
