@@ -30,11 +30,19 @@ function adapted(api, isSecured) {
     if (responses[200]?.content?.["application/json"]) delete responses[200].content["text/event-stream"];
     if (!requestBody) continue;
     const [first] = Object.values(requestBody.content);
-    const { format, example } = api.components.schemas[first.schema.$ref.split("/").pop()];
+    const { format, example } = api.components.schemas[first.schema.$ref?.split("/").pop()] ?? {};
     // For bytes Swagger UI offers only a file, and sends nothing if none is chosen.
     if (format === "binary") requestBody.content = { "text/plain": { schema: { type: "string", example } }, ...requestBody.content };
   }
+  asCounter(api.paths["/kv/{key}"].patch);
   return api;
+}
+
+/** Fills the form of PATCH with an addition. A merge patch is the second type of its body. @param {any} patch */
+function asCounter({ parameters, requestBody }) {
+  for (const [name, example] of [["key", "visits"], ["add", 1]]) parameters.find(one => one.name === name).example = example;
+  requestBody.content["application/merge-patch+json"].example = { dark: true };
+  requestBody.content = { "text/plain": { example: "" }, ...requestBody.content };
 }
 
 /** @param {any} a @param {any} b */

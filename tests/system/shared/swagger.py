@@ -101,5 +101,7 @@ def judge(name: str, status: int, shown: str) -> None:
     if name in ("batch", "importRecords"):
         result = json.JSONDecoder().raw_decode(shown[shown.index("{"):])[0]
         check(result.get("ok") or result.get("stored") == 2, f"{name} stores its example")
+    if name == "touchValue":
+        check('"value": 1' in shown, "PATCH adds to a counter")
     if name == "exportRecords":
         check('"key":"name"' in shown, "the export is shown")
