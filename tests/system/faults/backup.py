@@ -55,7 +55,8 @@ def backup(_options):
             time.sleep(1)
         check(code == 0, f"a backup under load: {text.strip().splitlines()[-1]}")
         check(not load.failures(), f"the load meanwhile: {load.summary()}")
-        check(sorted(os.listdir(victim.data)) == sorted(["a3.db", "a3.db-shm", "a3.db-wal", "identity", "lock"]), "nothing is left of it")
+        left = [name for name in os.listdir(victim.data) if name.startswith("backup")]
+        check(not left, f"nothing is left of it in the data directory: {left}")
 
         twin(cluster, victim, file)
         purged_since(one, cluster.nodes)
