@@ -52,7 +52,8 @@ def answered(answer):
 def outbid(answer):
     """Whether another proposer was the reason, and no node that failed."""
     told = answer.json() if answer.status == 504 else {}
-    return (told.get("outcome"), told.get("acked"), told.get("failed")) == ("unknown", [], [])
+    failed = [replica for replica in told.get("failed", []) if replica["reason"] != "no reply yet"]
+    return (told.get("outcome"), told.get("acked"), failed) == ("unknown", [], [])
 
 
 def fate(kind, tried):
