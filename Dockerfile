@@ -37,9 +37,10 @@ VOLUME /var/lib/a3
 # Node N listens on 8000+N (REST) and 50050+N (mesh).
 EXPOSE 8001 50051
 # `a3 health` waits for 3 s, and then prints the reason. Connections to 0.0.0.0 arrive at loopback.
-HEALTHCHECK --interval=5s --timeout=10s --start-period=30s --retries=3 \
+HEALTHCHECK --interval=5s --timeout=10s --start-period=60s --retries=3 \
     CMD host=${HTTP_BIND_ADDR:-${BIND_ADDR:-0.0.0.0}}; case $host in *:*) host="[$host]" ;; esac; \
-    a3 health --ready --host "http://$host:${HTTP_PORT:-$((8000 + ${NODE_NUM:-1}))}"
+    case $NODE_NUM in '' | *[!0-9]*) node=1 ;; *) node=$NODE_NUM ;; esac; \
+    a3 health --ready --host "http://$host:${HTTP_PORT:-$((8000 + node))}"
 # A published port does not reach loopback. If BIND_ADDR is set, it applies to REST, too. Flags and a settings file may name
 # an address, so the default applies only without them.
 ENTRYPOINT ["/bin/sh", "-c", "[ \"$*\" != serve ] || export HTTP_BIND_ADDR=${HTTP_BIND_ADDR:-${BIND_ADDR:-0.0.0.0}}; exec a3 \"$@\"", "a3"]

@@ -111,6 +111,10 @@ impl CliError {
         self.code() == 69
     }
 
+    pub(super) fn is_not_found(&self) -> bool {
+        self.code() == 3
+    }
+
     /// Prints the error to stderr, and returns the exit code.
     pub(super) fn report(&self, as_json: bool) -> ExitCode {
         let text = match self {

@@ -51,9 +51,12 @@ pub struct Config {
     pub tls_key: Option<PathBuf>,
     /// Each is `host:port`. Empty for a node that bootstraps a cluster of its own.
     pub seeds: Vec<String>,
-    /// How this node joins the cluster if it is not a member yet. The command decides this, not a
-    /// setting.
+    /// How this node joins the cluster if it is not a member yet. The command or the host name
+    /// decides this.
     pub place: JoinMode,
+    /// Whether a node that has left stays idle, and joins again at its next start.
+    pub rejoin: bool,
+    pub drain_time: Duration,
     /// 1 to [`REPLICATION_FACTOR_MAX`](a3_types::limits::REPLICATION_FACTOR_MAX).
     pub replication_factor: u8,
     /// 1 to [`MEMBERS_MAX`](a3_types::limits::MEMBERS_MAX).
@@ -121,15 +124,19 @@ impl SettingReader<'_> {
     /// Reads all settings. Rules between settings are checked afterwards.
     pub(super) fn config(&mut self) -> Config {
         let seeds = self.list(&table::SEEDS);
-        let node = self.node(&seeds);
+        let of_host = self.node_of_host();
+        let node = of_host.unwrap_or_else(|| self.node(&seeds));
+        // Nodes with hosts of their own share one service, which has one port.
+        let port_number = if of_host.is_some() { 1 } else { node };
+        let cluster_size = narrow(self.number(&table::CLUSTER_SIZE));
         let bind = self.ip(&table::BIND_ADDR).unwrap_or(Ipv4Addr::LOCALHOST.into());
         let advertise = self.text(&table::ADVERTISE_ADDR).unwrap_or_else(|| bind.to_string());
         // This setting has no effect except a warning, but an invalid value is still rejected.
         self.value(&table::GOSSIP_PORT);
         Config {
             node: NodeNum(node),
-            http_port: self.port(&table::HTTP_PORT, 8000, node),
-            grpc_port: self.port(&table::GRPC_PORT, 50_050, node),
+            http_port: self.port(&table::HTTP_PORT, 8000, port_number),
+            grpc_port: self.port(&table::GRPC_PORT, 50_050, port_number),
             bind,
             http_bind: self.ip(&table::HTTP_BIND_ADDR).unwrap_or(bind),
             advertise,
@@ -139,9 +146,15 @@ impl SettingReader<'_> {
             tls_cert: self.text(&table::TLS_CERT).map(PathBuf::from),
             tls_key: self.text(&table::TLS_KEY).map(PathBuf::from),
             seeds,
-            place: JoinMode::Any,
+            place: match of_host {
+                // Otherwise new hosts could bootstrap a second cluster while the first are down.
+                Some(node) if node > cluster_size => JoinMode::Later,
+                _ => JoinMode::Any,
+            },
+            rejoin: self.switch(&table::REJOIN),
+            drain_time: self.duration(&table::DRAIN_TIME),
             replication_factor: narrow(self.number(&table::REPLICATION_FACTOR)),
-            cluster_size: narrow(self.number(&table::CLUSTER_SIZE)),
+            cluster_size,
             data_dir: self
                 .text(&table::DATA_DIR)
                 .map_or_else(|| format!("data/node{node}").into(), PathBuf::from),

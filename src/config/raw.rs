@@ -17,6 +17,8 @@ pub struct ConfigSources {
     pub environment: Vec<(String, String)>,
     /// The path and the content of the settings file, if one is given.
     pub file: Option<(PathBuf, String)>,
+    /// The name of this machine.
+    pub host_name: String,
 }
 
 /// The source of a value.
@@ -56,6 +58,7 @@ pub struct StatedSetting {
 pub struct RawConfig {
     pub stated: Vec<StatedSetting>,
     pub warnings: Vec<String>,
+    pub host_name: String,
 }
 
 impl RawConfig {
@@ -71,7 +74,7 @@ impl RawConfig {
         };
         let stated = TABLE.iter().map(|setting| state(setting, sources, &entries)).collect();
         let warnings = sources.environment.iter().filter_map(|(name, _)| near_miss(name)).collect();
-        Ok(Self { stated, warnings })
+        Ok(Self { stated, warnings, host_name: sources.host_name.clone() })
     }
 
     pub fn get(&self, setting: &Setting) -> Option<&StatedSetting> {

@@ -35,6 +35,24 @@ pub(super) struct SettingReader<'a> {
 }
 
 impl SettingReader<'_> {
+    /// Returns the node number if it is to come from the host name: `a3-0` is node 1.
+    pub(super) fn node_of_host(&mut self) -> Option<u16> {
+        let text = self.raw.get(&table::NODE_NUM)?.text.as_deref()?;
+        if !text.trim().eq_ignore_ascii_case("hostname") {
+            return None;
+        }
+        let name = &self.raw.host_name;
+        let ordinal = name.split('.').next().and_then(|host| host.rsplit_once('-'));
+        let node = ordinal.and_then(|(_, ordinal)| ordinal.parse::<u16>().ok()?.checked_add(1));
+        node.or_else(|| {
+            self.problems.push(format!(
+                "NODE_NUM is hostname, but {name:?} does not end in a number as \"a3-0\" does: use a \
+                 StatefulSet, or give each node its own number"
+            ));
+            Some(1)
+        })
+    }
+
     /// Returns the node number. With SEEDS there is no default: two nodes with the default would
     /// claim the same number.
     pub(super) fn node(&mut self, seeds: &[String]) -> u16 {
@@ -44,7 +62,8 @@ impl SettingReader<'_> {
             _ => {
                 if self.raw.get(&table::NODE_NUM).is_some_and(|s| s.text.is_none()) {
                     self.problems.push(
-                        "NODE_NUM must be set if SEEDS is set: each node needs its own number"
+                        "NODE_NUM must be set if SEEDS is set: each node needs its own number. \
+                         In a StatefulSet, set NODE_NUM=hostname"
                             .into(),
                     );
                 }

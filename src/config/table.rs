@@ -158,7 +158,7 @@ macro_rules! settings {
 
 settings! {
     NODE_NUM: SettingKind::Number { min: 1, max: 65_535 },
-        SettingDefault::Derived("1 (required with SEEDS)"), "Number of this node in the cluster. The default ports and data directory depend on it.";
+        SettingDefault::Derived("1 (required with SEEDS)"), "Number of this node in the cluster. The default ports and data directory depend on it. With the word hostname, the host a3-0 has the number 1, a3-1 has 2, and all have the default ports of node 1.";
     HTTP_PORT: PORT, SettingDefault::Derived("8000 + NODE_NUM"), "TCP port of the REST interface.";
     GRPC_PORT: PORT, SettingDefault::Derived("50050 + NODE_NUM"), "TCP port of the mesh between the nodes, and of gossip.";
     GOSSIP_PORT: PORT, SettingDefault::Derived("none"), "Not used: gossip runs on GRPC_PORT. If set, the node logs a warning.";
@@ -177,11 +177,15 @@ settings! {
         "File with a certificate for HTTPS and its chain, in PEM. Clients that call one of its names get it instead of a certificate of CLUSTER_CA. The node reads it again when it changes.";
     TLS_KEY: SettingKind::Path, SettingDefault::Derived("none"), "File with the private key of TLS_CERT, in PEM.";
     SEEDS: SettingKind::Addresses, SettingDefault::Text(""),
-        "Mesh addresses of nodes in the cluster, as host:port, separated by commas.";
+        "Mesh addresses of nodes in the cluster, as host:port, separated by commas. A name stands for all its addresses.";
     REPLICATION_FACTOR: SettingKind::Number { min: 1, max: REPLICATION_FACTOR_MAX as u64 },
         SettingDefault::Text("2"), "Copies of each key in a new cluster. Later, a3 replication-factor changes it.";
     CLUSTER_SIZE: SettingKind::Number { min: 1, max: MEMBERS_MAX as u64 },
         SettingDefault::Text("1"), "Number of nodes that bootstrap the cluster together.";
+    REJOIN: SettingKind::Switch, SettingDefault::Text("false"),
+        "Whether a node that has left its cluster stays idle instead of exiting, and joins as a new node at its next start. For orchestrators that restart every process.";
+    DRAIN_TIME: SettingKind::Duration { min_ms: 0, max_ms: MINUTE }, SettingDefault::Text("0s"),
+        "How long the node still serves but is not ready, before it stops or leaves. Load balancers turn to other nodes meanwhile.";
     DATA_DIR: SettingKind::Path, SettingDefault::Derived("data/node{NODE_NUM}"),
         "Directory of the database and of the node's identity.";
     DEBUG_LOG: SettingKind::Switch, SettingDefault::Text("false"),

@@ -4,6 +4,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use a3_protocol::topology::bootstrap::JoinMode;
+
 use super::table::{Setting, SettingDefault, SettingKind, TABLE};
 use super::*;
 
@@ -45,6 +47,26 @@ fn rules_by_prefix_are_checked_and_compared_by_their_meaning() {
     assert!(refusal(&flags(&[("PREFIX_BYTES_MAX", "a/=65MiB")])).contains("at most 64MiB"));
 }
 
+#[test]
+fn host_name_gives_the_number_and_only_the_first_hosts_bootstrap() {
+    let on = |host: &str| ConfigSources {
+        host_name: host.to_owned(),
+        ..environment(&[("NODE_NUM", "hostname"), ("SEEDS", "a3:50051"), ("CLUSTER_SIZE", "3")])
+    };
+    for (host, node, place) in [
+        ("a3-0", 1, JoinMode::Any),
+        ("my-7-a3-2.a3.shop-1.svc", 3, JoinMode::Any),
+        ("a3-3", 4, JoinMode::Later),
+    ] {
+        let config = load(&on(host)).unwrap();
+        assert_eq!((config.node.0, config.place, config.http_port), (node, place, 8001), "{host}");
+    }
+    for host in ["a3", "a3-7d9f8-x2x4z", "a3-", "a3-65535", ""] {
+        assert!(refusal(&on(host)).contains("does not end in a number"), "{host}");
+    }
+    assert!(refusal(&environment(&[("REJOIN", "true")])).contains("REJOIN needs SEEDS"));
+}
+
 /// Returns a text that the setting accepts and that is not its default.
 fn other_than_default(setting: &Setting) -> &'static str {
     match setting.kind {
@@ -73,6 +95,7 @@ fn every_setting_works_from_flag_environment_and_file() {
         let beside: &[(&str, &str)] = match setting.name {
             // This number equals the default, so only the seeds differ.
             "SEEDS" => &[("NODE_NUM", "1")],
+            "REJOIN" => &[("NODE_NUM", "1"), ("SEEDS", "a.example:1")],
             "TLS_CERT" => &[("TLS_KEY", "key.pem"), ("CLUSTER_CA", "cluster.pem")],
             "TLS_KEY" => &[("TLS_CERT", "tls.pem"), ("CLUSTER_CA", "cluster.pem")],
             _ => &[],

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use a3_protocol::repair::purge::seal_age_ms;
+use a3_protocol::topology::bootstrap::JoinMode;
 use a3_types::limits::ADDRESS_BYTES_MAX;
 use a3_types::units::show_duration;
 
@@ -39,6 +40,10 @@ fn check_together(config: &Config, problems: &mut Vec<String>) {
         problems.push(format!(
             "ADVERTISE_ADDR is too long: with the port, at most {ADDRESS_BYTES_MAX} bytes fit"
         ));
+    }
+    if config.seeds.is_empty() && (config.rejoin || config.place == JoinMode::Later) {
+        let setting = if config.rejoin { "REJOIN" } else { "NODE_NUM=hostname" };
+        problems.push(format!("{setting} needs SEEDS, or the node would start a second cluster"));
     }
     match (&config.tls_cert, &config.tls_key, &config.cluster_ca) {
         (Some(_), None, _) | (None, Some(_), _) => {

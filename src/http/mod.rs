@@ -36,8 +36,8 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::HttpBody;
 use axum::extract::{Request, State};
-use axum::http::header::CONTENT_LENGTH;
-use axum::http::{HeaderValue, StatusCode};
+use axum::http::header::{CONNECTION, CONTENT_LENGTH};
+use axum::http::{HeaderValue, StatusCode, Version};
 use axum::response::{IntoResponse, Response};
 use tower::ServiceExt;
 use tower_http::compression::CompressionLayer;
@@ -117,6 +117,18 @@ pub struct Service {
 
 impl Handler for Service {
     async fn handle(&self, request: Request) -> Response {
+        let is_http_1 = request.version() <= Version::HTTP_11;
+        let mut response = self.route(request).await;
+        if is_http_1 && self.api.node.is_draining() {
+            // A load balancer chooses another node only for a new connection.
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        response
+    }
+}
+
+impl Service {
+    async fn route(&self, request: Request) -> Response {
         /// Runs a handler inside the middleware.
         macro_rules! directly {
             ($handler:path) => {{

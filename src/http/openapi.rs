@@ -207,7 +207,7 @@ fn problems_of(operation: &str) -> Vec<(u16, &'static str)> {
         "deleteValue" => &[CONFLICT, WRITE_UNMET, KEY_REUSED, TIMED_OUT, DISK_FULL],
         "batch" => &[BODY_TIMEOUT, BATCH_TOO_LARGE],
         "importRecords" => &[STALLED, ENCODED, TIMED_OUT, DISK_FULL],
-        "createToken" => &[BODY_TIMEOUT, TOO_LARGE, NO_CA],
+        "createToken" | "restoreTokens" => &[BODY_TIMEOUT, TOO_LARGE, NO_CA],
         "revokeToken" => &[NO_TOKEN, NO_CA],
         "createBackup" => &[NO_ROOM],
         "repair" => &[BODY_TIMEOUT, TOO_LARGE],
@@ -276,6 +276,7 @@ const BEARER: &str = "bearer";
 const NEED_BODIES: &[&str] = &[
     "batch",
     "createToken",
+    "restoreTokens",
     "planChange",
     "changeMember",
     "changeReplicationFactor",

@@ -136,8 +136,8 @@ parameters! {
 /// Check the readiness
 ///
 /// Returns 200 if the node serves clients. Its storage is then open, it has a cluster, its clock is
-/// not known to be wrong, and it is not stopping. Otherwise it returns 503. With `verbose` the
-/// response lists each condition.
+/// not known to be wrong, and it is not stopping. After a start, the living members must also have
+/// reached it. Otherwise it returns 503. With `verbose` the response lists each condition.
 #[utoipa::path(get, path = "/readyz", operation_id = "getReadiness", tag = "observe",
     params(ReadinessParameters),
     responses((status = 200, description = "Ready.", body = ReadyBody)))]

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use a3_node::access::{AccessError, Informed};
 use a3_node::kv::request::Outcome;
-use a3_protocol::access::ListedToken;
+use a3_protocol::access::{AccessEntries, ListedToken};
 use a3_types::limits::ACCESS_PREFIXES_MAX;
-use a3_types::{AccessId, AccessToken, Grants, Ttl};
+use a3_types::{AccessId, AccessToken, ClusterId, Grants, Ttl};
 use axum::extract::{Path, Request, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
@@ -21,11 +21,13 @@ use super::request::query::NoParameters;
 use super::request::sender::TokenHolder;
 use super::server::audit::TokenChange;
 use super::{Api, ApiState};
-use crate::rest::tokens::{MissingMemberBody, NewTokenBody, RevocationBody, TokenBody, TokensBody};
+use crate::rest::tokens::{
+    MissingMemberBody, NewTokenBody, RESTORED_MAX, RevocationBody, TokenBody, TokensBody,
+};
 use crate::security::TokenSigner;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
-    OpenApiRouter::new().routes(routes!(list, create)).routes(routes!(revoke))
+    OpenApiRouter::new().routes(routes!(list, create, restore)).routes(routes!(revoke))
 }
 
 /// Create an access token
@@ -46,10 +48,7 @@ async fn create(
     let access = api.node.access();
     let token = access.new_token(name, grants, ttl);
     token.check().map_err(|reason| Problem::new(Code::BadBody, reason))?;
-    let token = access.add(token, &creator.0).await.map_err(|error| match error {
-        AccessError::Creator(why) => creator.rejected(why),
-        error => problem(&error),
-    })?;
+    let token = access.add(token, &creator.0).await.map_err(|e| problem_for(&creator, e))?;
     let body = NewTokenBody { id: token.id.0.clone(), token: signer.sign(&token) };
     Ok((StatusCode::CREATED, Extension(TokenChange::Created(token.into())), Json(body)))
 }
@@ -61,10 +60,35 @@ async fn create(
 #[utoipa::path(get, path = "/tokens", operation_id = "listTokens", tag = "tokens",
     responses((status = 200, description = "The tokens.", body = TokensBody)))]
 async fn list(State(api): Api, _: NoParameters) -> Json<TokensBody> {
-    let tokens = api.node.access().list().0.into_iter();
+    let tokens = api.node.access().list_of_all().await.0.into_iter();
     // Release 0.2.0 lists any text as revoked, even a name.
     let tokens = tokens.filter(|(id, one)| one.token.is_some() || AccessId::parse(&id.0).is_some());
     Json(TokensBody { tokens: tokens.map(|(id, token)| token_body(id, token)).collect() })
+}
+
+/// Restore access tokens
+///
+/// Adds up to 100 tokens from the list of another cluster with the same CA, as `a3 restore` does.
+/// This cluster then accepts those that are not revoked. A token that it has revoked stays revoked.
+#[utoipa::path(patch, path = "/tokens", operation_id = "restoreTokens", tag = "tokens",
+    request_body(content = TokensBody, description = "A part of the response to `GET /tokens`."),
+    responses((status = 204, description = "A majority of the members has stored the tokens.")))]
+async fn restore(
+    State(api): Api,
+    _: NoParameters,
+    request: Request,
+) -> Result<StatusCode, Problem> {
+    let creator = TokenHolder::of(request.extensions());
+    let mut fields = JsonFields::of_body(&api.bodies.read(request.into_body()).await?.bytes)?;
+    let cluster = api.node.identity().cluster;
+    let entries = fields.take("tokens", None, "up to 100 tokens from GET /tokens", |value| {
+        let tokens: Vec<TokenBody> = serde_json::from_value(value).ok()?;
+        let fits = tokens.len() <= RESTORED_MAX;
+        fits.then(|| tokens.into_iter().map(|body| listed_token(body, cluster)).collect())?
+    });
+    let (entries, creator) = (AccessEntries(fields.finish(entries)?), creator.ok_or_else(no_ca)?);
+    api.node.access().restore(entries, &creator.0).await.map_err(|e| problem_for(&creator, e))?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 /// Revoke an access token
@@ -109,6 +133,13 @@ fn no_ca() -> Problem {
     Problem::of(Code::NoClusterCa)
 }
 
+fn problem_for(creator: &TokenHolder, error: AccessError) -> Problem {
+    match error {
+        AccessError::Creator(why) => creator.rejected(why),
+        error => problem(&error),
+    }
+}
+
 fn problem(error: &AccessError) -> Problem {
     let problem = |code| Problem::new(code, error.to_string());
     let unavailable = |informed: &Informed, required| {
@@ -137,6 +168,23 @@ fn token_body(AccessId(id): AccessId, ListedToken { token, revoked }: ListedToke
     let (created_ms, expires_ms) = (Some(ms(created)), expires.map(ms));
     let created_by = creator.map(|AccessId(id)| id);
     TokenBody { id, name, read, write, metrics, admin, created_ms, created_by, expires_ms, revoked }
+}
+
+/// Reads what [`token_body`] wrote, as a token of this cluster. `None` if it is invalid.
+fn listed_token(body: TokenBody, cluster: Option<ClusterId>) -> Option<(AccessId, ListedToken)> {
+    let TokenBody { read, write, metrics, admin, revoked, .. } = body;
+    let token = AccessToken {
+        id: AccessId::parse(&body.id)?,
+        name: body.name,
+        created: body.created_ms? / 1000,
+        expires: body.expires_ms.map(|ms| ms / 1000),
+        cluster,
+        creator: body.created_by.as_deref().and_then(AccessId::parse),
+        // A revoked token has lost its permissions, and loses this one in the list, too.
+        grants: Grants { admin, metrics: metrics || revoked, read, write },
+    };
+    token.check().ok()?;
+    Some((token.id.clone(), ListedToken { token: Some(token), revoked }))
 }
 
 /// The access token to create. It needs at least one permission.

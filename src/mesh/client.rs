@@ -19,6 +19,7 @@ use super::Options;
 use super::calls::UnaryCalls;
 use super::context::MeshContext;
 use super::metrics::Metrics;
+use super::resolver::Resolver;
 use super::stream::link;
 use super::stream::peer::{Peer, PeerAddress};
 use super::stream::pending::PendingRequests;
@@ -153,6 +154,10 @@ impl Peers for MeshPeers {
     /// unknown node.
     fn is_connected(&self, to: NodeNum) -> bool {
         to == self.shared.me || self.peer(to).is_some_and(|peer| peer.is_connected())
+    }
+
+    fn addresses_of(&self, seed: &str) -> Vec<String> {
+        Resolver::shared().addresses_of(seed)
     }
 }
 

@@ -1,14 +1,14 @@
 //! Looks up the addresses of names. A look-up has a time of its own: it goes on when its caller has
 //! stopped waiting, and the last addresses are used meanwhile.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use hyper_util::client::legacy::connect::dns::Name;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -19,6 +19,8 @@ use tower::Service;
 const FRESH_WAIT: Duration = Duration::from_millis(200);
 /// How long it waits for the first look-up of a name.
 const FIRST_WAIT: Duration = Duration::from_secs(30);
+/// How long a start waits for the names of its seeds.
+const SEEDS_WAIT: Duration = Duration::from_secs(2);
 /// The log reports a look-up that takes this long.
 const SLOW: Duration = Duration::from_secs(1);
 /// Most names that are remembered. At this number, all are forgotten.
@@ -57,6 +59,26 @@ impl Resolver {
         SHARED.clone()
     }
 
+    /// Returns the addresses of `host:port` by the last look-up, and starts the next one. A name of
+    /// one machine stays as it is, because people know it better. It has at most one address of
+    /// each IP version.
+    pub(super) fn addresses_of(&self, address: &str) -> Vec<String> {
+        let Some((name, port)) = name_and_port(address) else { return vec![address.to_owned()] };
+        let found: BTreeSet<IpAddr> =
+            self.start(name).borrow().addresses.iter().map(SocketAddr::ip).collect();
+        let ipv4 = found.iter().filter(|ip| ip.is_ipv4()).count();
+        if ipv4.max(found.len() - ipv4) < 2 {
+            return vec![address.to_owned()];
+        }
+        found.into_iter().map(|ip| SocketAddr::new(ip, port).to_string()).collect()
+    }
+
+    /// Looks up the names of seeds, so that the first round of a node has all their addresses.
+    pub async fn look_up_seeds(&self, seeds: &[String]) {
+        let names = seeds.iter().filter_map(|seed| name_and_port(seed));
+        timeout(SEEDS_WAIT, join_all(names.map(|(name, _)| self.resolve(name)))).await.ok();
+    }
+
     async fn resolve(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
         let mut known = self.start(name);
         let wait = if known.borrow().addresses.is_empty() { FIRST_WAIT } else { FRESH_WAIT };
@@ -93,6 +115,12 @@ impl Resolver {
     }
 }
 
+/// Splits `host:port`, unless the host is an IP address.
+fn name_and_port(address: &str) -> Option<(&str, u16)> {
+    let (name, port) = address.rsplit_once(':')?;
+    address.parse::<SocketAddr>().is_err().then_some((name, port.parse().ok()?))
+}
+
 impl KnownName {
     fn finish(&mut self, name: &str, found: io::Result<Vec<SocketAddr>>, took: Duration) {
         let trouble = match found {
@@ -127,6 +155,20 @@ impl Service<Name> for Resolver {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn name_of_several_machines_stands_for_each_of_them() {
+        let look_up = Arc::new(|name: &str| {
+            let found = if name == "all" { ["10.0.0.2", "10.0.0.1"] } else { ["10.0.0.1", "::1"] };
+            Ok(found.map(|ip| SocketAddr::new(ip.parse().unwrap(), 0)).to_vec())
+        });
+        let resolver = Resolver { names: Arc::default(), look_up };
+        resolver.look_up_seeds(&["all:7".into(), "one:7".into()]).await;
+        assert_eq!(resolver.addresses_of("all:7"), ["10.0.0.1:7", "10.0.0.2:7"]);
+        for seed in ["one:7", "10.0.0.9:7", "[::1]:7"] {
+            assert_eq!(resolver.addresses_of(seed), [seed]);
+        }
+    }
 
     #[tokio::test]
     async fn look_up_outlasts_its_caller_and_the_last_address_is_used_meanwhile() {

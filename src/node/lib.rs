@@ -56,6 +56,7 @@ use listing::Lister;
 pub use options::Options;
 use parts::NodeParts;
 pub use parts::Ports;
+use peers::callers::Callers;
 use peers::gossip::Gossip;
 use repair::anti_entropy::AntiEntropy;
 use repair::handoff::Handoff;
@@ -106,6 +107,7 @@ pub struct Node {
     purge: Arc<Purge>,
     operations: Arc<Operations>,
     access: Arc<AccessTokens>,
+    callers: Callers,
     /// The cluster's id, cached because every message needs it. It never changes once it is set.
     cluster: OnceLock<ClusterId>,
 }
@@ -154,6 +156,7 @@ impl Node {
             anti_entropy,
             operations: Arc::default(),
             access,
+            callers: Callers::default(),
             cluster: OnceLock::new(),
             parts,
         });
@@ -219,6 +222,16 @@ impl Node {
         Ok(())
     }
 
+    /// Reports the node as not ready, and serves for the drain time. Load balancers turn to other
+    /// nodes meanwhile.
+    pub async fn drain(&self) {
+        let time = self.parts.options.drain_time;
+        if !time.is_zero() && self.self_report.has_joined() {
+            self.self_report.start_drain();
+            tokio::time::sleep(time).await;
+        }
+    }
+
     /// Announces that the node stops: it is no longer ready, and gossip informs the other members.
     pub async fn announce_leave(&self) {
         self.note("is stopping: it takes no new requests");
@@ -261,6 +274,13 @@ impl Node {
             .routing
             .ring()
             .is_some_and(|ring| ring.topology().cluster_id == topology.cluster_id)
+    }
+
+    fn answer_gossip(&self, from: &Header, packet: &bytes::Bytes) -> PeerReply {
+        if let Some(sender) = self.gossip.handle(packet) {
+            self.bootstrap.called_by(from, &sender);
+        }
+        PeerReply::Done
     }
 
     pub fn access(&self) -> &AccessTokens {
@@ -325,6 +345,7 @@ impl PeerHandler for Node {
 
     fn deliver(&self, from: NodeNum, instance: Option<InstanceId>, mut batch: Deliveries) {
         if let Some(instance) = instance {
+            self.callers.note(from);
             peers::strangers::refuse_deliveries(&self.parts.routing, from, instance, &mut batch);
         }
         self.replica.deliver(from, batch);
@@ -341,10 +362,7 @@ impl PeerHandler for Node {
                 self.parts.health.on_call();
             }
             match request {
-                PeerRequest::Gossip(packet) => {
-                    self.gossip.handle(&packet);
-                    Ok(PeerReply::Done)
-                }
+                PeerRequest::Gossip(packet) => Ok(self.answer_gossip(&from, &packet)),
                 PeerRequest::NodeInfo { digest } => {
                     Ok(self.gossip.answer_node_info(from.node, &digest))
                 }

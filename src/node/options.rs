@@ -35,6 +35,8 @@ pub struct Options {
     pub gc_grace: Duration,
     /// The result of a request with an `Idempotency-Key` is kept at least this long.
     pub results_kept: Duration,
+    /// How long the node serves without being ready, before it stops or leaves.
+    pub drain_time: Duration,
     /// The features that this node offers to its cluster.
     pub features: Features,
     /// A hash of this node's rules by prefix. Members report it, so that differences show.

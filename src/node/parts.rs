@@ -81,6 +81,11 @@ impl NodeParts {
         self.missed.slots(topology, &*self.store)
     }
 
+    /// Returns all addresses that the seeds stand for now.
+    pub fn seed_addresses(&self) -> Vec<String> {
+        self.options.seeds.iter().flat_map(|seed| self.peers.addresses_of(seed)).collect()
+    }
+
     /// Returns the interval, plus or minus a fifth at random.
     pub fn jittered(&self, interval: Duration) -> Duration {
         let random_ms = self.entropy.below(interval.as_millis() as u64 * 2 / 5);

@@ -15,11 +15,15 @@ const WALL: u64 = 1_700_000_000_000;
 
 /// Node 1 of three. It has its topology and receives no messages.
 async fn node(tasks: &Arc<Tasks>) -> Arc<Node> {
+    node_among(tasks, FakePeers::new(), Duration::ZERO).await
+}
+
+async fn node_among(tasks: &Arc<Tasks>, peers: Arc<FakePeers>, drain_time: Duration) -> Arc<Node> {
     let disk = new_disk(1, 1);
     disk.lock().topology = Some(topology(1, 3, 2));
-    let options = Options { cluster_size: 3, ..options() };
+    let options = Options { cluster_size: 3, drain_time, ..options() };
     let ports = Ports {
-        peers: FakePeers::new(),
+        peers,
         store: FakeStore::on(&disk),
         clock: FakeClock::at(WALL),
         entropy: Seeded::new(1),
@@ -95,6 +99,32 @@ async fn node_stays_ready_until_most_clocks_contradict_its_own() {
     };
     assert_eq!(hear(2), (true, false), "the check reports that the node rejects writes");
     assert_eq!(hear(3), (false, false));
+    tasks.crash();
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_is_ready_once_the_living_members_have_connected() {
+    let (tasks, peers) = (Arc::new(Tasks::default()), FakePeers::new());
+    let node = node_among(&tasks, Arc::clone(&peers), Duration::ZERO).await;
+    node.join_cluster().await.unwrap();
+    let replies = |_| Ok(ReplicaReply::Refused(Refusal::NotMember));
+    peers.set(NodeNum(2), replies);
+    assert!(!node.readiness().ready);
+    node.deliver(NodeNum(2), Some(InstanceId(uuid::Uuid::from_u128(2))), Deliveries::new());
+    assert!(node.readiness().ready, "n3 is dead");
+    peers.set(NodeNum(3), replies);
+    assert!(node.readiness().ready, "it stays ready");
+    tasks.crash();
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_is_not_ready_for_its_drain_time_before_it_stops() {
+    let (tasks, time) = (Arc::new(Tasks::default()), Duration::from_secs(5));
+    let node = node_among(&tasks, FakePeers::new(), time).await;
+    node.join_cluster().await.unwrap();
+    assert!(node.readiness().ready);
+    assert!(tokio::time::timeout(time / 2, node.drain()).await.is_err());
+    assert!(!node.readiness().ready && node.is_draining() && !node.is_stopping());
     tasks.crash();
 }
 

@@ -78,6 +78,12 @@ pub trait Peers: Send + Sync {
 
     /// Whether there is a connection, as far as is known. True for a peer that was never tried.
     fn is_connected(&self, to: NodeNum) -> bool;
+
+    /// Returns the addresses that a seed stands for: all of its name by the last look-up, or the
+    /// seed itself. Each call starts a new look-up.
+    fn addresses_of(&self, seed: &str) -> Vec<String> {
+        vec![seed.to_owned()]
+    }
 }
 
 /// The node as its peers see it: the counterpart of [`Peers`].
@@ -97,7 +103,7 @@ pub trait PeerHandler: Send + Sync {
     fn hear_clock(&self, from: &Header, asked: Instant);
 
     /// Queues the requests of one message. `instance` is that of the sender, or `None` if this node
-    /// sent them itself.
+    /// sent them itself. The greeting of a new connection has no requests.
     fn deliver(&self, from: NodeNum, instance: Option<InstanceId>, batch: Deliveries);
 
     /// Handles one rare request.

@@ -101,6 +101,12 @@ struct ExportEndBody {
     damaged: u64,
     /// False if a fallback was counted. The export may then miss writes.
     strict: bool,
+    /// With `partial=true`, the slots that had no majority at some time. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    unreachable_slots: Vec<String>,
+    /// With `part=true`, the `cursor` of the next part. Absent in the last part.
+    #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
+    next: Option<String>,
 }
 
 }

@@ -2,6 +2,9 @@
 
 use super::NodeName;
 
+/// The most tokens that one request restores.
+pub const RESTORED_MAX: usize = 100;
+
 documents! {
 
 /// The access tokens of the cluster.

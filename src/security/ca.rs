@@ -3,6 +3,9 @@
 //! The file may consist of the files of several CAs. All of them are trusted, and the first one
 //! signs. That is how a running cluster changes its CA: first every node trusts the new one, then
 //! the new one signs, then the old one goes.
+//!
+//! A key alone in the form `EC PRIVATE KEY` is a whole CA, too, since the certificate follows from
+//! the key. Helm can create such a key, but not that certificate.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -30,6 +33,12 @@ const NAME: &str = "a3 cluster CA";
 
 /// All clients support this kind. The default of `rcgen` takes ten times as long to sign with.
 const KEY_KIND: &SignatureAlgorithm = &PKCS_ECDSA_P256_SHA256;
+/// The label of a key by RFC 5915.
+const BARE_KEY: &str = "EC PRIVATE KEY";
+/// Turns the 121 bytes of such a key for P-256 into PKCS #8 (RFC 5208): the length, the version, the
+/// algorithm with its curve, and the length of the key.
+const PKCS8_HEAD: &[u8] = b"\x30\x81\x93\x02\x01\x00\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\
+    \x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07\x04\x79";
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// The reason why a file is no usable CA.
@@ -104,8 +113,7 @@ impl ClusterCa {
     /// The system has no randomness.
     pub fn create() -> Result<String, CaError> {
         let key = KeyPair::generate_for(KEY_KIND).map_err(CaError::damaged)?;
-        let certificate = parameters(&key).self_signed(&key).map_err(CaError::damaged)?;
-        Ok(certificate.pem() + &key.serialize_pem())
+        file_of(&key)
     }
 
     /// Loads the file of a CA.
@@ -117,6 +125,7 @@ impl ClusterCa {
     }
 
     fn read(pem: &[u8]) -> Result<Self, CaError> {
+        let pem = &*with_certificates(pem)?;
         let certificates = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>();
         let certificates = certificates.map_err(CaError::damaged)?;
         let first = certificates.first().ok_or(CaError::NoCertificate)?;
@@ -207,6 +216,29 @@ impl ClusterCa {
     }
 }
 
+fn file_of(key: &KeyPair) -> Result<String, CaError> {
+    let certificate = parameters(key).self_signed(key).map_err(CaError::damaged)?;
+    Ok(certificate.pem() + &key.serialize_pem())
+}
+
+/// Replaces each bare key in a file with the whole file of its CA.
+fn with_certificates(file: &[u8]) -> Result<Vec<u8>, CaError> {
+    let parts = pem::parse_many(file).unwrap_or_default();
+    let count = |tag: &str| parts.iter().filter(|part| part.tag() == tag).count();
+    // With a certificate of its own, such a key belongs to another authority.
+    if count(BARE_KEY) == 0 || count("CERTIFICATE") > count("PRIVATE KEY") {
+        return Ok(file.to_vec());
+    }
+    let whole = |part: &Pem| match part.tag() {
+        BARE_KEY => {
+            let key = KeyPair::try_from([PKCS8_HEAD, part.contents()].concat());
+            file_of(&key.map_err(|_| CaError::Foreign)?)
+        }
+        _ => Ok(pem::encode(part)),
+    };
+    parts.iter().map(whole).collect::<Result<String, _>>().map(String::into_bytes)
+}
+
 fn roots_of(certificates: &[CertificateDer<'static>]) -> Result<RootCertStore, CaError> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates {
@@ -241,6 +273,22 @@ mod tests {
         let file = ClusterCa::create().unwrap();
         let (one, two) = (ClusterCa::read(file.as_bytes()), ClusterCa::read(file.as_bytes()));
         assert_eq!(one.unwrap().id(), two.unwrap().id());
+    }
+
+    #[test]
+    fn bare_key_is_a_whole_ca_unless_it_has_a_foreign_certificate() {
+        // `ring` leaves out the curve, which Helm and OpenSSL write between the two keys.
+        let key = KeyPair::generate_for(KEY_KIND).unwrap();
+        let inner = &key.serialized_der()[29..];
+        let curve = b"\xa0\x0a\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07";
+        let der = [b"\x30\x77", &inner[2..39], curve, &inner[39..]].concat();
+        let bare = pem::encode(&Pem::new(BARE_KEY, der));
+        let read = |text: &str| ClusterCa::read(text.as_bytes());
+        assert_eq!(read(&bare).unwrap().id(), id_of(&key));
+        let both = read(&(ClusterCa::create().unwrap() + &bare)).unwrap();
+        assert!(both.certificates.len() == 2 && both.id() != id_of(&key));
+        let foreign = rcgen::generate_simple_self_signed(["ca.example".to_owned()]).unwrap();
+        assert!(matches!(read(&(bare + &foreign.cert.pem())), Err(CaError::Foreign)));
     }
 
     #[test]

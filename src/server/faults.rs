@@ -201,6 +201,10 @@ impl Peers for FaultyPeers {
     fn is_connected(&self, to: NodeNum) -> bool {
         self.real.is_connected(to) && !self.faults.is_disconnected(to)
     }
+
+    fn addresses_of(&self, seed: &str) -> Vec<String> {
+        self.real.addresses_of(seed)
+    }
 }
 
 /// The way of a reply back over a link that may have a fault by then.

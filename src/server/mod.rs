@@ -8,14 +8,14 @@
 //! 4. The cluster: the node bootstraps it, joins it or finds it again.
 //!
 //! The stop:
-//! 1. The node is not ready any more, and informs the other members (at most 1 s).
+//! 1. The node is not ready any more. After `DRAIN_TIME`, it informs the others (at most 1 s).
 //! 2. REST finishes its requests and closes its connections (at most 5.6 s), then the mesh (at most
 //!    2 s).
 //! 3. The tasks end. The store finishes its writes, saves its hash sums and closes.
 //!
-//! A stop takes less than 10 s, whatever clients do. A second stop request cuts everything except
-//! the store at once. If the store stops writing, the process exits with a failure; all
-//! acknowledged writes are on disk.
+//! After the drain time, a stop takes less than 10 s, whatever clients do. A second stop request
+//! cuts everything except the store at once. If the store stops writing, the process exits with a
+//! failure; all acknowledged writes are on disk.
 
 use a3_ports::{NodeStateStore, RecordStore};
 mod alone;
@@ -23,6 +23,7 @@ mod faults;
 mod metrics;
 #[cfg(test)]
 mod metrics_page;
+mod rejoin;
 mod security;
 
 use std::io;
@@ -86,8 +87,8 @@ pub enum ServeError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
     Stopped,
-    /// The disk returned to an older state. A new process fetches the lost data from the other
-    /// members.
+    /// A new process is to fetch data from the members: the disk returned to an older state, or a
+    /// former member joins again.
     StartAgain,
 }
 
@@ -135,6 +136,7 @@ pub async fn serve(config: Config, dev: Option<DevHooks>) -> Result<Ended, Serve
     faults.iter().for_each(|faults| faults.set_store(&store));
     let http_listener = listen("REST", config.http_listen()).await?;
     let mesh_listener = listen("mesh", config.mesh_listen()).await?;
+    mesh::Resolver::shared().look_up_seeds(&config.seeds).await;
 
     let tasks = Tasks::default();
     let spawn: Arc<dyn Spawn> = Arc::new(tasks.clone());
@@ -172,7 +174,7 @@ pub async fn serve(config: Config, dev: Option<DevHooks>) -> Result<Ended, Serve
     let life = async {
         let life = async {
             ended = run_until_stopped(&config, &node, &store, &asked).await;
-            notify_manager_of_end(&ended);
+            notify_manager_of_end(&config, &ended);
             // The stop needs the disk.
             store.set_fault(None);
             node.announce_leave().await;
@@ -193,6 +195,7 @@ pub async fn serve(config: Config, dev: Option<DevHooks>) -> Result<Ended, Serve
         tracing::warn!(%error, "the last timestamp of the clock was not saved");
     }
     store.close();
+    let ended = rejoin::follow(ended, &config, &node, &asked.to_stop).await;
     tracing::info!(node = %me, "stopped");
     // A stop request overrides a restart that is about to happen.
     served.and(ended).map(|ended| if asked.to_stop.is_cancelled() { Ended::Stopped } else { ended })
@@ -275,13 +278,15 @@ async fn run_until_stopped(
         }
     }
     tracing::info!(node = %config.node, "stopping");
+    node.drain().await;
     Ok(Ended::Stopped)
 }
 
-fn notify_manager_of_end(ended: &Result<Ended, ServeError>) {
+fn notify_manager_of_end(config: &Config, ended: &Result<Ended, ServeError>) {
     notify_manager(match ended {
         // No `STOPPING=1` here: a service manager would kill the process that replaces this one.
         Ok(Ended::StartAgain) => "STATUS=restarts to fetch the lost data from the other members",
+        _ if rejoin::applies(config, ended) => "STATUS=has left its cluster",
         _ => "STOPPING=1\nSTATUS=finishes the requests in progress",
     });
 }
@@ -348,6 +353,7 @@ fn node_options(config: &Config) -> a3_node::Options {
         needs_tokens: config.cluster_ca.is_some(),
         gc_grace: config.gc_grace,
         results_kept: Duration::from_millis(RESULTS_KEPT_MS),
+        drain_time: config.drain_time,
         features: Features::SUPPORTED,
         prefix_rules: config.prefix_rules_hash(),
     }

@@ -59,7 +59,7 @@ pub use database::files::sync_directory;
 pub use database::open_error::OpenError;
 pub use engine::{BatchTime, Engine, Mutation, MutationOutcome, mutation_of};
 pub use startup::Options;
-pub use startup::data_dir::identity_of;
+pub use startup::data_dir::{forget_cluster, identity_of};
 pub use store::SqliteStore;
 
 /// The tables of all files of this layer that record metrics.

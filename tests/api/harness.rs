@@ -246,6 +246,7 @@ fn node_options(place: &Place, setup: &Setup) -> a3_node::Options {
         gc_grace: Duration::from_secs(86_400),
         features: Features::SUPPORTED,
         results_kept: Duration::from_secs(600),
+        drain_time: Duration::ZERO,
         prefix_rules: 0,
     }
 }

@@ -217,6 +217,7 @@ impl World {
             gc_grace: self.grace.unwrap_or(Duration::from_secs(86_400)),
             features: self.features(),
             results_kept: self.results_kept(),
+            drain_time: Duration::ZERO,
             prefix_rules: 0,
         };
         let ports = Ports {

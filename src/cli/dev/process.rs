@@ -36,6 +36,7 @@ const NOT_INHERITED: &[&str] = &[
     "GOSSIP_PORT",
     "ZONE",
     "SEEDS",
+    "REJOIN",
     "CLUSTER_SIZE",
 ];
 

@@ -26,7 +26,10 @@ const ADVICE: &[(&[&str], &str)] = &[
     (&["flushall", "flushdb"], "to delete all keys: a3 delete --prefix ''"),
     (&["scan", "find"], "to list keys: a3 ls PREFIX"),
     (&["subscribe", "monitor"], "to follow changes: a3 watch PREFIX"),
-    (&["dump", "save", "snapshot"], "to save all keys: a3 export FILE; one node: a3 backup"),
+    (
+        &["dump", "save", "snapshot"],
+        "to save all keys: a3 backup --cluster FOLDER, or a3 export FILE",
+    ),
     (&["load", "mset"], "to store the records of a file: a3 import FILE"),
     (&["info", "cluster", "member", "members", "nodes"], "to see the cluster: a3 status"),
     (&["start", "run", "up", "server"], "to run a test cluster: a3 dev; one node: a3 serve"),

@@ -1,4 +1,5 @@
 //! `a3 restore`: creates a data directory from a backup, for a node that is not running.
+//! `cluster::backup` restores a folder.
 
 use std::path::PathBuf;
 
@@ -10,19 +11,30 @@ use serde_json::json;
 
 use super::settings::SettingFlags;
 use crate::cli::CliError;
+use crate::cli::client::{HostArgs, block_on};
+use crate::cli::cluster::backup;
 use crate::cli::output::{self, Output};
 use crate::system::{SystemClock, SystemEntropy};
 
-/// Create a data directory from a backup.
+/// Restore a cluster from a folder, or one node from a file.
 ///
-/// Takes the same settings as `a3 serve`. The data directory must be empty. Then start the node
-/// with `a3 serve`. It is a new instance, which replaces the old one in the cluster.
+/// A folder is from `a3 backup --cluster`. Its last complete backup is written to a running cluster
+/// of any size, with versions, expiry times and access tokens. Newer values stay. The same command
+/// continues an interrupted restore.
 ///
-/// If root runs this command, the files get the owner of the directory.
+/// A file becomes the data directory of a node, which must be empty. The command then takes the
+/// settings of `a3 serve`. The node is a new instance, which replaces the old one in the cluster.
+/// If root runs the command, the files get the owner of the directory.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Restore {
-    /// The backup file
+    /// The backup of a node, that of a cluster, or a folder with several of a cluster
+    #[arg(value_name = "BACKUP")]
     file: PathBuf,
+    /// Restore only the keys of a cluster. Its access tokens then stay invalid.
+    #[arg(long)]
+    without_tokens: bool,
+    #[command(flatten)]
+    asked: HostArgs,
     #[command(flatten)]
     output: Output,
     #[command(flatten)]
@@ -31,6 +43,10 @@ pub(in crate::cli) struct Restore {
 
 impl Restore {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
+        if self.file.is_dir() {
+            let (with_tokens, host) = (!self.without_tokens, &self.asked.host);
+            return block_on(backup::restore::run(&self.file, with_tokens, host, self.output));
+        }
         let (_, config) = self.settings.load()?;
         let options = RestoreOptions {
             file: self.file,

@@ -33,7 +33,8 @@ impl SettingFlags {
         let lossy = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
         let environment =
             std::env::vars_os().map(|(name, text)| (lossy(name), lossy(text))).collect();
-        let raw = RawConfig::gather(&ConfigSources { flags: self.flags, environment, file })?;
+        let (flags, host_name) = (self.flags, crate::system::machine_name());
+        let raw = RawConfig::gather(&ConfigSources { flags, environment, file, host_name })?;
         let config = validate(&raw)?;
         Ok((raw, config))
     }

@@ -7,6 +7,7 @@ use std::io;
 use std::time::Duration;
 
 use a3_node::listing::{KeyPage, ListRequest};
+use a3_types::SlotSet;
 use a3_types::limits::LISTING_ITEMS_MAX;
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
@@ -16,11 +17,12 @@ use bytes::Bytes;
 use super::writer::{HEADER, csv_row};
 use super::{CSV, FORMAT, NDJSON, TransferFormat};
 use crate::http::Api;
-use crate::http::kv::list_documents::write_line;
+use crate::http::kv::list::{CURSOR, encoded};
+use crate::http::kv::list_documents::{names_of, write_line};
 use crate::http::kv::list_stream::{PageTimeouts, PageWriter, check_running, stream_pages};
 use crate::http::problem::{Code, Problem};
 use crate::http::request::accept::prefers;
-use crate::http::request::parameter::PREFIX;
+use crate::http::request::parameter::{FLAG, PREFIX};
 use crate::http::request::query::parameters;
 use crate::http::request::shares::Requester;
 use crate::rest::records::{ErrorLine, ExportEndBody, ExportEndLine, ExportLineBody, RecordLine};
@@ -29,10 +31,17 @@ use crate::rest::records::{ErrorLine, ExportEndBody, ExportEndLine, ExportLineBo
 const TIMEOUTS: PageTimeouts =
     PageTimeouts { page: Duration::from_secs(10), retry: Duration::from_secs(10) };
 
+/// A part ends with the page that reaches one of these limits.
+const PART_KEYS: u64 = 50_000;
+const PART_BYTES: usize = 64 * 1024 * 1024;
+
 parameters! {
     ExportParameters {
         prefix: Bytes = PREFIX, "The bytes that the exported keys begin with, percent-encoded.";
         format: TransferFormat = FORMAT, "`ndjson` (default), `jsonl` (the same) or `csv`. `Accept: text/csv` selects `csv`, too.";
+        part: bool = FLAG, "Ends the export after about 50,000 keys or 64 MiB. `next` in the last line then continues it. Not for CSV.";
+        cursor: Bytes = CURSOR, "The `next` of the previous part. It works at every node.";
+        partial: bool = FLAG, "If slots have no majority, exports the other slots and names these in `unreachable_slots`. Not for CSV.";
     }
 }
 
@@ -62,32 +71,40 @@ pub(super) async fn export(
     headers: HeaderMap,
     uri: Uri,
 ) -> Result<Response, Problem> {
-    let (request, format) = export_request(&uri, &headers)?;
+    let (request, format, is_part) = export_request(&uri, &headers)?;
     check_running(&api.node)?;
     let (content_type, header) = match format {
         TransferFormat::Ndjson => (NDJSON, &b""[..]),
         TransferFormat::Csv => ("text/csv; charset=utf-8; header=present", HEADER),
     };
-    let end = ExportEndBody { keys: 0, damaged: 0, strict: true };
-    let writer = RecordWriter { format, header, end };
+    let end = ExportEndBody { strict: true, ..ExportEndBody::default() };
+    let writer = RecordWriter { format, header, end, is_part, bytes: 0, missing: SlotSet::NONE };
     stream_pages(&api, &client, request, TIMEOUTS, content_type, writer).await
 }
 
+/// Returns the listing, the format, and whether only one part is wanted.
 fn export_request(
     uri: &Uri,
     headers: &HeaderMap,
-) -> Result<(ListRequest, TransferFormat), Problem> {
-    let (params, query) = ExportParameters::read(uri.query());
-    query.finish()?;
+) -> Result<(ListRequest, TransferFormat, bool), Problem> {
+    let (params, mut query) = ExportParameters::read(uri.query());
     let accepted = if prefers(headers, CSV, NDJSON) && !prefers(headers, NDJSON, CSV) {
         TransferFormat::Csv
     } else {
         TransferFormat::Ndjson
     };
+    let format = params.format.unwrap_or(accepted);
+    let [is_part, partial] = [params.part, params.partial].map(Option::unwrap_or_default);
+    for (name, is_set) in [("part", is_part), ("partial", partial)] {
+        if is_set && format == TransferFormat::Csv {
+            query.fault(name, "must not be set for CSV, which has no last line");
+        }
+    }
+    query.finish()?;
     let (prefix, limit) = (params.prefix.unwrap_or_default(), LISTING_ITEMS_MAX);
-    let (delimiter, from) = (Bytes::new(), Bytes::new());
-    let request = ListRequest { prefix, delimiter, from, limit, values: true, partial: false };
-    Ok((request, params.format.unwrap_or(accepted)))
+    let (delimiter, from) = (Bytes::new(), params.cursor.unwrap_or_default());
+    let request = ListRequest { prefix, delimiter, from, limit, values: true, partial };
+    Ok((request, format, is_part))
 }
 
 /// Writes records, and counts them for the last line.
@@ -96,6 +113,9 @@ struct RecordWriter {
     /// The header row, until it is written.
     header: &'static [u8],
     end: ExportEndBody,
+    is_part: bool,
+    bytes: usize,
+    missing: SlotSet,
 }
 
 impl PageWriter for RecordWriter {
@@ -117,12 +137,23 @@ impl PageWriter for RecordWriter {
                 }
             }
         }
+        self.bytes += lines.len();
+        self.missing = self.missing.iter().chain(page.missing.iter()).collect();
+        if self.is_part && (self.end.keys >= PART_KEYS || self.bytes >= PART_BYTES) {
+            self.end.next = page.next.as_deref().map(encoded);
+        }
         Ok(())
+    }
+
+    fn is_full(&self) -> bool {
+        self.end.next.is_some()
     }
 
     fn write_end(&self, lines: &mut Vec<u8>) {
         if self.format == TransferFormat::Ndjson {
-            write_line(&ExportEndLine { end: self.end.clone() }, lines);
+            let end =
+                ExportEndBody { unreachable_slots: names_of(self.missing), ..self.end.clone() };
+            write_line(&ExportEndLine { end }, lines);
         }
     }
 
@@ -147,7 +178,7 @@ mod tests {
     fn format(query: &str, accept: &'static str) -> Result<TransferFormat, Code> {
         let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(accept))]);
         export_request(&format!("/export?{query}").parse().unwrap(), &headers)
-            .map(|(_, format)| format)
+            .map(|(_, format, _)| format)
             .map_err(|problem| problem.code())
     }
 
@@ -159,7 +190,9 @@ mod tests {
         assert_eq!(format("", "application/x-ndjson, text/csv"), Ok(TransferFormat::Ndjson));
         assert_eq!(format("format=jsonl", "text/csv"), Ok(TransferFormat::Ndjson));
         assert_eq!(format("format=csv", "application/x-ndjson"), Ok(TransferFormat::Csv));
-        for bad in ["format=xml", "format=", "limit=5", "values=true", "prefix=%zz"] {
+        for bad in
+            ["format=xml", "format=", "limit=5", "values=true", "prefix=%zz", "format=csv&part"]
+        {
             assert_eq!(format(bad, "*/*"), Err(Code::BadParameters), "{bad}");
         }
         assert_eq!(

@@ -323,7 +323,7 @@ proptest! {
             write_line(&RecordLine::from(&item), &mut lines);
             prop_assert!(csv_row(&item, &mut rows));
         }
-        let end = ExportEndBody { keys: 1, damaged: 0, strict: true };
+        let end = ExportEndBody { keys: 1, damaged: 0, strict: true, ..ExportEndBody::default() };
         write_line(&ExportEndLine { end }, &mut lines);
         let (longest, bodies) = (line_bytes_max(VALUE_BYTES_MAX), bodies());
 

@@ -59,7 +59,7 @@ const AFTER: ParameterKind<Key> = ParameterKind::new(
     || text().min_length(Some(1)).max_length(Some(KEY_BYTES_MAX)),
 );
 
-const CURSOR: ParameterKind<Bytes> = ParameterKind::new(
+pub(in crate::http) const CURSOR: ParameterKind<Bytes> = ParameterKind::new(
     "the `next` of a previous page",
     |text| {
         cursor::decoded(CursorKind::Listing, text)
@@ -166,7 +166,7 @@ fn list_request(uri: &Uri, streams: bool) -> Result<(ListRequest, Option<Duratio
     Ok((request, params.timeout))
 }
 
-fn encoded(position: &[u8]) -> String {
+pub(in crate::http) fn encoded(position: &[u8]) -> String {
     cursor::encoded(CursorKind::Listing, position)
 }
 

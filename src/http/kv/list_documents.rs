@@ -61,7 +61,7 @@ impl<'a> PageBody<'a> {
     }
 }
 
-pub(super) fn names_of(slots: SlotSet) -> Vec<String> {
+pub(in crate::http) fn names_of(slots: SlotSet) -> Vec<String> {
     slots.iter().map(|slot| slot.to_string()).collect()
 }
 

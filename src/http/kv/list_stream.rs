@@ -37,6 +37,11 @@ pub(in crate::http) trait PageWriter: Send + Sync + 'static {
     /// If the format cannot represent the page. The stream then ends.
     fn write_page(&mut self, page: &KeyPage, lines: &mut Vec<u8>) -> Result<(), Problem>;
 
+    /// Whether the stream ends now, although there are more pages.
+    fn is_full(&self) -> bool {
+        false
+    }
+
     /// Adds the line that confirms the end.
     fn write_end(&self, lines: &mut Vec<u8>);
 
@@ -120,7 +125,7 @@ impl<W: PageWriter> RemainingPages<W> {
             };
             let written = page.and_then(|page| {
                 self.writer.write_page(&page, lines)?;
-                Ok(page.next)
+                Ok(page.next.filter(|_| !self.writer.is_full()))
             });
             match written {
                 Err(problem) => {

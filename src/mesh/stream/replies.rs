@@ -58,7 +58,10 @@ impl ServedStream {
         self.handler
             .admit(&header, to)
             .map_err(|error| status::not_admitted(error, &*self.handler))?;
-        self.state.greet |= self.state.from.is_none();
+        if self.state.from.is_none() {
+            self.state.greet = true;
+            self.handler.deliver(header.node, Some(header.instance), Deliveries::new());
+        }
         self.state.from = Some(header.instance);
         if message.requests.is_empty() {
             return Ok(());

@@ -132,6 +132,14 @@ impl AccessTokens {
         self.state.lock().list.entries().clone()
     }
 
+    /// Returns the list, merged with those of all members that reply.
+    pub async fn list_of_all(&self) -> AccessEntries {
+        if self.parts.options.needs_tokens {
+            self.compare_with_all().await;
+        }
+        self.list()
+    }
+
     /// Returns a new token, which still needs a signature.
     pub fn new_token(&self, name: String, grants: Grants, ttl: Option<Ttl>) -> AccessToken {
         let now_ms = self.parts.clock.wall_ms();
@@ -160,19 +168,46 @@ impl AccessTokens {
     ) -> Result<AccessToken, AccessError> {
         let topology = self.parts.routing.topology().ok_or(AccessError::NotReady)?;
         token.cluster = Some(topology.cluster_id);
-        if !creator.is_of_command() {
-            let asked = self.spread(self.entry(&creator.id)).await;
-            self.check(creator).map_err(AccessError::Creator)?;
-            if !self.holds(quorum::has_every_revocation, &asked.replies) {
-                return Err(AccessError::Unconfirmed);
-            }
-            token.creator = Some(creator.id.clone());
-        }
+        self.confirm(creator).await?;
+        token.creator = (!creator.is_of_command()).then(|| creator.id.clone());
         let now_ms = self.parts.clock.wall_ms();
         self.state.lock().list.check_room(&token, now_ms).map_err(AccessError::Full)?;
         self.merge(AccessEntries::of(token.clone(), false));
         let informed = self.spread(self.entry(&token.id)).await;
         if informed.members.is_empty() { Err(AccessError::NotListed(informed)) } else { Ok(token) }
+    }
+
+    /// Lists the tokens of a backup, so that this cluster accepts those that were not revoked.
+    ///
+    /// # Errors
+    /// As [`Self::add`], or no majority has stored them. The request may be repeated.
+    pub async fn restore(
+        &self,
+        entries: AccessEntries,
+        creator: &AccessToken,
+    ) -> Result<(), AccessError> {
+        self.parts.routing.topology().ok_or(AccessError::NotReady)?;
+        self.confirm(creator).await?;
+        let now_ms = self.parts.clock.wall_ms();
+        self.state.lock().list.check_room_for_all(&entries, now_ms).map_err(AccessError::Full)?;
+        self.merge(entries.clone());
+        let merged = self.state.lock().list.only(entries.0.keys());
+        let informed = self.spread(merged).await;
+        match self.holds(quorum::is_majority, &informed.replies) {
+            true => Ok(()),
+            false => Err(AccessError::NoMajority(informed)),
+        }
+    }
+
+    /// Has the members confirm that a token is not revoked.
+    async fn confirm(&self, creator: &AccessToken) -> Result<(), AccessError> {
+        if creator.is_of_command() {
+            return Ok(());
+        }
+        let asked = self.spread(self.entry(&creator.id)).await;
+        self.check(creator).map_err(AccessError::Creator)?;
+        let is_confirmed = self.holds(quorum::has_every_revocation, &asked.replies);
+        if is_confirmed { Ok(()) } else { Err(AccessError::Unconfirmed) }
     }
 
     /// Revokes the token with this id. `token` is known if the client has sent its text.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use a3_ports::NodeState;
 use a3_protocol::peers::picture::HealthPicture;
 use a3_protocol::peers::service::{Ability, takes_conditions, takes_writes};
+use a3_protocol::topology::bootstrap::list;
 use a3_protocol::topology::ring::{Ring, SlotHealth};
 use a3_types::{Hlc, Key, Member, NodeNum, Sickness, Slot};
 
@@ -209,6 +210,12 @@ impl Node {
         self.self_report.is_stopping()
     }
 
+    /// Whether the node still serves, but clients should turn to other nodes: it stops or leaves
+    /// after its drain time.
+    pub fn is_draining(&self) -> bool {
+        self.self_report.is_draining()
+    }
+
     /// Fetches new infos from the members, because a person views them now.
     pub fn refresh_members(&self) {
         self.gossip.refresh_members();
@@ -216,7 +223,7 @@ impl Node {
 
     /// Returns whether the node serves clients, and what it waits for.
     pub fn readiness(&self) -> Readiness {
-        let state = self.self_report.state();
+        let is_draining = self.self_report.state() == NodeState::Draining || self.is_draining();
         let totals = self.parts.store.totals();
         let has_topology = self.parts.routing.ring().is_some();
         let joined = has_topology && self.self_report.has_joined();
@@ -256,12 +263,9 @@ impl Node {
                     )
                 }
             },
-            check(
-                "draining",
-                state != NodeState::Draining,
-                if state == NodeState::Draining { "finishing" } else { "no" }.into(),
-            ),
+            check("draining", !is_draining, if is_draining { "finishing" } else { "no" }.into()),
         ];
+        checks.extend(joined.then(|| self.check_reached()).flatten());
         if self.parts.options.needs_tokens {
             let is_complete = self.access.is_complete();
             let detail = match is_complete {
@@ -275,5 +279,16 @@ impl Node {
         // While it is unknown which clock is wrong, all nodes reject writes and serve reads.
         let ready = checks.iter().all(|c| c.ok || c.name == CLOCK && !self.parts.clock.is_wrong());
         Readiness { ready, checks }
+    }
+
+    /// Returns a check that fails, until the members reach this node after its start.
+    fn check_reached(&self) -> Option<Check> {
+        let awaited = self.callers.awaited(&self.parts);
+        let (members, address) = (list(&awaited), &self.parts.options.mesh_address);
+        let detail = format!(
+            "waits for a connection from {members}. If this lasts, check the firewall, and that \
+             {address} leads to this node (ADVERTISE_ADDR)"
+        );
+        (!awaited.is_empty()).then_some(Check { name: "reached", ok: false, detail })
     }
 }

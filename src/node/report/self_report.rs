@@ -1,7 +1,7 @@
 //! This node's report about itself: to peers as [`NodeInfo`], to clients as its state.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
 use a3_ports::{InfoVersion, NodeInfo, NodeState};
@@ -18,6 +18,8 @@ pub struct SelfReport {
     parts: NodeParts,
     coordinator: Arc<Coordinator>,
     state: AtomicU8,
+    /// Whether the node stops after its drain time.
+    drains: AtomicBool,
     requests_per_second: AtomicU64,
     /// The number of requests when the rate was last computed.
     requests_before: AtomicU64,
@@ -37,6 +39,7 @@ impl SelfReport {
             parts: parts.clone(),
             coordinator: Arc::clone(coordinator),
             state: AtomicU8::new(NodeState::Starting as u8),
+            drains: AtomicBool::new(false),
             requests_per_second: AtomicU64::new(0),
             requests_before: AtomicU64::new(0),
             latency: Mutex::default(),
@@ -63,6 +66,16 @@ impl SelfReport {
     /// Whether the node has started to stop, for whatever reason.
     pub(super) fn is_stopping(&self) -> bool {
         self.state.load(Ordering::Relaxed) == NodeState::Draining as u8
+    }
+
+    pub(crate) fn start_drain(&self) {
+        self.drains.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_draining(&self) -> bool {
+        let NodeParts { options, routing, me, .. } = &self.parts;
+        let leaves = || routing.topology().is_some_and(|now| now.leaving_member() == Some(*me));
+        !options.drain_time.is_zero() && (self.drains.load(Ordering::Relaxed) || leaves())
     }
 
     pub(crate) fn set_state(&self, state: NodeState) {

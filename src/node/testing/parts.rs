@@ -31,6 +31,7 @@ pub(crate) fn options() -> Options {
         gc_grace: Duration::from_secs(86_400),
         features: Features::SUPPORTED,
         results_kept: Duration::from_secs(600),
+        drain_time: Duration::ZERO,
         prefix_rules: 0,
     }
 }

@@ -152,7 +152,8 @@ impl AccessList {
         }
         let cluster = complete_for.ok_or(TokenRejection::ListIncomplete)?;
         let is_ours = match token.cluster {
-            Some(named) => named == cluster || named == AccessToken::ANY_CLUSTER,
+            // The list has tokens of another cluster only if they were restored from its backup.
+            Some(named) => [cluster, AccessToken::ANY_CLUSTER].contains(&named) || listed.is_some(),
             // Release 0.2.0 names no cluster. A cluster issues no token before its bootstrap.
             None => listed.is_some() || token.created > u64::from(cluster.founded_s()),
         };
@@ -182,6 +183,18 @@ impl AccessList {
                 "the list has {ACCESS_LIST_MAX} tokens without a ttl, and keeps the revoked ones for ever; create this token with a ttl"
             ),
         })
+    }
+
+    /// Checks that the list is below its limits for the entries that it lacks. They may then exceed
+    /// a limit once, by their number.
+    ///
+    /// # Errors
+    /// As [`Self::check_room`].
+    pub fn check_room_for_all(&self, entries: &AccessEntries, now_ms: u64) -> Result<(), String> {
+        let new = entries.0.iter().filter(|(id, _)| self.get(id).is_none());
+        let tokens = new.filter_map(|(_, listed)| listed.token.as_ref());
+        let kinds: BTreeMap<bool, _> = tokens.map(|one| (one.expires.is_some(), one)).collect();
+        kinds.values().try_for_each(|token| self.check_room(token, now_ms))
     }
 
     /// Adds entries, and returns the ids of those that changed.

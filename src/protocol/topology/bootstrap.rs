@@ -11,6 +11,9 @@
 //!   the first may be committed without its knowledge. The proposer knows whether it committed, so
 //!   it may replace its own proposal.
 //! - An instance whose identity names a cluster accepts no proposal.
+//! - An instance that hears of an existing cluster neither proposes nor accepts. The sign is a
+//!   member's call, or a node's refusal to take part. So a node that is its own only seed first
+//!   waits for such a call: it may have lost its disk.
 //!
 //! An instance that accepted a proposal and received no commit asks the others. It takes a
 //! committed topology from any node.
@@ -20,6 +23,7 @@
 //! node. No data was stored by then, so the data directories may be deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 pub use super::bootstrap_conflict::BootstrapConflict;
@@ -30,6 +34,12 @@ use super::planner;
 /// A node that was silent for this long does not take part. Every node announces itself at least
 /// every three seconds.
 const HEARD_FOR: Duration = Duration::from_secs(5);
+/// A sign of an existing cluster counts for this long. A member calls its seeds more often.
+const MEMBER_HEARD_FOR: Duration = Duration::from_secs(15);
+/// How long a node that is its own only seed waits for the call of a member.
+const ALONE_AFTER: Duration = Duration::from_secs(8);
+/// The same if members find it by a name. DNS may give them its last address for another 30 s.
+const ALONE_BY_NAME_AFTER: Duration = Duration::from_secs(45);
 /// From this many other nodes on, most replies have no list of them.
 const MANY_NODES: usize = 8;
 
@@ -41,6 +51,8 @@ pub enum JoinMode {
     /// As a new member, or as a replacement if a member has its number.
     #[default]
     Any,
+    /// The same, but the instance takes no part in a bootstrap.
+    Later,
     /// As a new member. No member may have its number.
     New,
     /// As the replacement of the member with its number.
@@ -97,6 +109,8 @@ pub struct BootstrapFold {
     failing: BTreeMap<String, String>,
     /// Addresses at which this node reached itself.
     own: BTreeSet<String>,
+    /// Addresses of nodes that know an existing cluster, and when they last showed it.
+    members: BTreeMap<String, Duration>,
 }
 
 impl BootstrapFold {
@@ -108,6 +122,7 @@ impl BootstrapFold {
             reported: BTreeMap::new(),
             failing: BTreeMap::new(),
             own,
+            members: BTreeMap::new(),
         }
     }
 
@@ -161,6 +176,23 @@ impl BootstrapFold {
         self.failing.insert(address.to_owned(), why);
     }
 
+    /// Records that the node at an address knows an existing cluster.
+    pub fn member_heard(&mut self, address: &str, now: Duration) {
+        self.expire(now);
+        self.members.insert(address.to_owned(), now);
+    }
+
+    /// Returns the addresses of nodes that know an existing cluster. While there are any, this node
+    /// takes part in no bootstrap.
+    pub fn members(&self) -> impl Iterator<Item = &String> {
+        self.members.keys()
+    }
+
+    /// Forgets the failures at all other addresses. A name stands for other ones over time.
+    pub fn keep_failures_at(&mut self, addresses: &BTreeSet<String>) {
+        self.failing.retain(|address, _| addresses.contains(address));
+    }
+
     fn record_announcement(&mut self, other: Announcement, now: Duration) -> &mut HeardNode {
         let node = self.nodes.entry(other.node_instance()).or_insert_with(|| HeardNode {
             announcement: other.clone(),
@@ -193,6 +225,7 @@ impl BootstrapFold {
     pub fn expire(&mut self, now: Duration) {
         self.nodes.retain(|_, h| now.saturating_sub(h.at) < HEARD_FOR);
         self.reported.retain(|_, at| now.saturating_sub(*at) < HEARD_FOR);
+        self.members.retain(|_, at| now.saturating_sub(*at) < MEMBER_HEARD_FOR);
     }
 
     /// Returns this node, then every node that takes part.
@@ -227,14 +260,17 @@ impl BootstrapFold {
             .collect()
     }
 
-    /// Whether this node is to have a cluster of its own, although it has seeds: they can lead to
-    /// no other node. Of addresses at which it reached itself, only those on loopback count. A DNS
-    /// name or a load balancer may lead to another node the next time.
-    pub fn is_alone(&self, seeds: &[String]) -> bool {
+    /// Returns when this node is to have a cluster of its own, although it has seeds: they can lead
+    /// to no other node, and no member calls. Of addresses at which it reached itself, only those on
+    /// loopback count. A DNS name or a load balancer may lead to another node the next time.
+    pub fn alone_after(&self, seeds: &[String]) -> Option<Duration> {
         let is_own = |seed: &String| {
             *seed == self.me.mesh_address || (self.own.contains(seed) && is_loopback(seed))
         };
-        self.me.cluster_size == 1 && seeds.iter().all(is_own)
+        let is_fixed = |seed: &String| is_loopback(seed) || seed.parse::<SocketAddr>().is_ok();
+        let wait = if seeds.iter().all(is_fixed) { ALONE_AFTER } else { ALONE_BY_NAME_AFTER };
+        let is_alone = self.me.cluster_size == 1 && self.members.is_empty();
+        (is_alone && seeds.iter().all(is_own)).then_some(wait)
     }
 
     /// Returns the first members of a new cluster, if this node must propose it. This node must
@@ -246,7 +282,8 @@ impl BootstrapFold {
         let numbers: BTreeSet<NodeNum> = all.iter().map(|(node, _)| *node).collect();
         let complete = all.len() == usize::from(self.me.cluster_size)
             && numbers.len() == all.len()
-            && all.len() > 1;
+            && all.len() > 1
+            && self.members.is_empty();
         let mutual = self.nodes.values().all(|h| {
             h.lists
                 .as_ref()
@@ -272,8 +309,11 @@ impl BootstrapFold {
             let each: Vec<String> =
                 twice.iter().map(|a| format!("{} at {}", a.instance, a.mesh_address)).collect();
             format!("waits for one of two nodes started as {node} to stop: {}", each.join(" and "))
+        } else if let Some(address) = self.members().next() {
+            format!("bootstraps no cluster, because the node at {address} knows one")
         } else if wanted < 2 {
-            "waits for a seed that has a cluster (a node whose SEEDS name others never bootstraps one alone)"
+            "waits for a seed that has a cluster (a node whose SEEDS name others never bootstraps one alone; \
+             for a new cluster, set CLUSTER_SIZE to the number of its nodes)"
                 .to_owned()
         } else if numbers.len() > wanted {
             format!(

@@ -33,7 +33,8 @@ pub enum BootstrapConflict {
     #[error(
         "{node} (instance {mine}) is not a member of cluster {cluster} any more: it left, its join \
          was aborted, or a3 recover gave it up. In epoch {epoch} the members are {members}. You \
-         can delete its data directory, and join again with an empty one"
+         can delete its data directory, and join again with an empty one. With REJOIN=true, \
+         the node does that by itself"
     )]
     Removed { cluster: ClusterId, node: NodeNum, mine: InstanceId, epoch: Epoch, members: String },
     /// The node must ask to join first.

@@ -1,20 +1,17 @@
-//! `a3 backup`: writes the database of one node to a file.
+//! `a3 backup`: writes the database of one node to a file, or all keys to a folder.
 //!
-//! Invariants:
-//! - The file with the final name is always complete. The backup is written to `FILE.part`,
-//!   compared with the length and checksum from the node, synced and renamed. It then replaces an
-//!   older file of that name.
-//! - Only one process writes a `FILE.part`, because it locks the file. If that process is killed,
-//!   the lock ends, and the next process starts again from the beginning.
-//! - Only the owner may read the file, because it contains every value.
+//! A file is compared with the length and checksum from the node before it gets its name. A backup
+//! of the whole cluster is a `folder`: `create` writes it, and `restore` reads it.
 
-use std::fs::{self, File, OpenOptions, Permissions, TryLockError};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
+mod create;
+mod folder;
+mod part_file;
+pub(in crate::cli) mod restore;
+
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use a3_storage::sync_directory;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use clap::Args;
@@ -23,31 +20,48 @@ use hyper::body::Incoming;
 use hyper::header::HeaderMap;
 use hyper::{Method, Response};
 use ring::digest::{Context, SHA256};
-use serde_json::json;
-use tokio::time::timeout;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::cli::CliError;
-use crate::cli::client::{Host, HostArgs, block_on, empty_body, innermost, open, piece_within};
+use crate::cli::client::{
+    Client, Host, HostArgs, block_on, empty_body, fetch, innermost, open, piece_within,
+};
 use crate::cli::output::transfer::TransferProgressLine;
 use crate::cli::output::{self, Output};
+use crate::rest::cluster::ClusterBody;
+use part_file::PartFile;
 
 /// How long a node may copy and verify before its response begins.
 const START_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Timeout of each piece of the backup.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a step of a cluster's backup or restore is repeated, and the pause in between.
+const PATIENCE: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum size of a problem, in bytes.
 const PROBLEM_BYTES_MAX: usize = 64 * 1024;
 
-/// Back up the database of a running node to a file.
+/// Back up a running cluster to a folder, or one node to a file.
 ///
-/// Each node has only its share of the keys, so back up every node.
+/// With --cluster, the backup has each key once, and the access tokens. It fits a cluster of any
+/// size. The same command continues an interrupted backup. It exits with code 1 if keys may be
+/// missing.
 ///
-/// The backup is named FILE.part until it is complete and verified. Only then does it replace an
-/// existing FILE. Only the owner may read the file.
+/// Otherwise the backup is the database of one node, with its share of the keys. It is named
+/// FILE.part until it is complete and verified. Only then does it replace an existing FILE.
+///
+/// Only the owner may read the files.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Backup {
     /// File to write [default: a name with the node, its cluster and the time]
     file: Option<PathBuf>,
+    /// Back up the whole cluster, as a new folder in this one.
+    #[arg(long, value_name = "FOLDER", conflicts_with = "file")]
+    cluster: Option<PathBuf>,
+    /// Then delete all but the last N backups of this cluster in the folder.
+    #[arg(long, value_name = "N", requires = "cluster", conflicts_with = "file")]
+    keep: Option<NonZeroUsize>,
     #[command(flatten)]
     asked: HostArgs,
     #[command(flatten)]
@@ -63,6 +77,9 @@ struct WrittenFile {
 
 impl Backup {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
+        if let Some(folder) = &self.cluster {
+            return block_on(create::run(folder, self.keep, &self.asked.host, self.output));
+        }
         let WrittenFile { file, bytes, sha256 } = block_on(self.fetch())?;
         if self.output.is_json() {
             return output::json(
@@ -92,9 +109,37 @@ impl Backup {
         let mut part = named.map_or_else(|| PartFile::begin(Path::new(&headers.name)), Ok)?;
         receive(response.into_body(), &headers, &mut part, host).await?;
         let file = part.finish()?;
-        let sha256 = headers.sha256.iter().map(|byte| format!("{byte:02x}")).collect();
+        let sha256 = hex(&headers.sha256);
         Ok(WrittenFile { file, bytes: headers.bytes, sha256 })
     }
+}
+
+/// Repeats a step of a cluster's backup or restore while the cluster is unavailable, at another
+/// node if there is one. A node may be restarted meanwhile.
+async fn patiently<T>(
+    host: &Host,
+    mut step: impl AsyncFnMut() -> Result<T, CliError>,
+) -> Result<T, CliError> {
+    let mut until = None;
+    loop {
+        let result = step().await;
+        let until = *until.get_or_insert_with(|| Instant::now() + PATIENCE);
+        if !result.as_ref().is_err_and(CliError::is_unavailable) || Instant::now() >= until {
+            return result;
+        }
+        host.set_in_use(None);
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Returns the id of the cluster, and whether it has access tokens. A wrong address fails at once.
+async fn cluster_at(client: &Client, host: &Host) -> Result<(String, bool), CliError> {
+    let index: Value = fetch(client, host, "/").await?;
+    let cluster: ClusterBody =
+        patiently(host, async || fetch(client, host, "/cluster").await).await?;
+    let id = plain(&cluster.cluster_id);
+    let id = id.ok_or_else(|| CliError::Failed(format!("{host} is no node of a3")))?;
+    Ok((id, index["secured"] == true))
 }
 
 /// The description of the file in the response headers.
@@ -120,7 +165,11 @@ impl BackupHeaders {
     }
 }
 
-/// Accepts only a plain file name, because the name comes from the network.
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Accepts only a plain file name, because the name comes from the network or from a manifest.
 fn plain(name: &str) -> Option<String> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     (!name.is_empty() && !name.starts_with('.') && name.chars().all(allowed))
@@ -133,7 +182,6 @@ async fn receive(
     part: &mut PartFile,
     host: &Host,
 ) -> Result<(), CliError> {
-    let PartFile { file, part, .. } = part;
     let unavailable = |why: String| CliError::Unavailable(format!("{host}: {why}"));
     let (mut sha256, mut bytes, mut progress) =
         (Context::new(&SHA256), 0, TransferProgressLine::new("received"));
@@ -143,7 +191,7 @@ async fn receive(
         let piece = piece
             .map_err(|e| unavailable(format!("the backup was interrupted: {}", innermost(&e))))?;
         let Ok(piece) = piece.into_data() else { continue };
-        file.write_all(&piece).map_err(|e| cannot(part, &e))?;
+        part.write(&piece)?;
         sha256.update(&piece);
         bytes += piece.len() as u64;
         progress.show(bytes);
@@ -160,77 +208,7 @@ async fn receive(
             "the received backup is damaged: its SHA-256 differs; try again".into(),
         ));
     }
-    file.sync_all().map_err(|e| cannot(part, &e))
-}
-
-/// An incomplete file. It is removed if it is dropped before it is complete.
-struct PartFile {
-    file: File,
-    part: PathBuf,
-    path: PathBuf,
-    named: bool,
-}
-
-impl PartFile {
-    fn begin(path: &Path) -> Result<Self, CliError> {
-        if path.is_dir() {
-            return Err(CliError::Usage(format!(
-                "{} is a directory; name a file in it",
-                path.display()
-            )));
-        }
-        let mut part = path.as_os_str().to_owned();
-        part.push(".part");
-        let part = PathBuf::from(part);
-        let failed = |e: io::Error| cannot(&part, &e);
-        let taken =
-            || CliError::Failed(format!("{}: another a3 backup is writing to it", part.display()));
-        let file =
-            OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&part);
-        let file = file.map_err(failed)?;
-        match file.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => return Err(taken()),
-            Err(TryLockError::Error(e)) => return Err(failed(e)),
-        }
-        // The previous owner of the lock may have renamed the file. Then it is not a part file any
-        // more.
-        let is_part = file.metadata().and_then(|ours| Ok(ours.ino() == fs::metadata(&part)?.ino()));
-        if !is_part.unwrap_or(false) {
-            return Err(taken());
-        }
-        // A killed process may have left content in the file.
-        file.set_len(0)
-            .and_then(|()| file.set_permissions(Permissions::from_mode(0o600)))
-            .map_err(failed)?;
-        Ok(Self { file, part, path: path.to_owned(), named: false })
-    }
-
-    /// Gives the file its final name, and syncs the directory.
-    fn finish(mut self) -> Result<PathBuf, CliError> {
-        let failed = |e: io::Error| cannot(&self.path, &e);
-        fs::rename(&self.part, &self.path).map_err(failed)?;
-        self.named = true;
-        let folder = self
-            .path
-            .parent()
-            .filter(|folder| !folder.as_os_str().is_empty())
-            .unwrap_or(Path::new("."));
-        sync_directory(folder).map_err(|e| cannot(&self.path, &e))?;
-        Ok(std::mem::take(&mut self.path))
-    }
-}
-
-impl Drop for PartFile {
-    fn drop(&mut self) {
-        if !self.named {
-            let _ = fs::remove_file(&self.part);
-        }
-    }
-}
-
-fn cannot(path: &Path, error: &io::Error) -> CliError {
-    CliError::Failed(format!("cannot write {}: {error}", path.display()))
+    Ok(())
 }
 
 #[cfg(test)]
@@ -243,30 +221,6 @@ mod tests {
         for bad in ["", "../a", "a/b", ".hidden", "a b", "a\0"] {
             assert_eq!(plain(bad), None, "{bad:?}");
         }
-    }
-
-    #[test]
-    fn part_file_has_one_writer_and_is_renamed_or_removed() {
-        let dir = tempfile::tempdir().unwrap();
-        let (path, part) = (dir.path().join("n.db"), dir.path().join("n.db.part"));
-        let begin = || PartFile::begin(&path);
-        let error = |result: Result<PartFile, CliError>| result.err().unwrap().to_string();
-        // A killed process left this file.
-        fs::write(&part, "half of one").unwrap();
-        fs::write(&path, "the one before").unwrap();
-        let mut first = begin().unwrap();
-        let refused = error(begin());
-        assert!(refused.contains("n.db.part: another a3 backup is writing to it"), "{refused}");
-        assert!(part.exists());
-        drop(first);
-        assert!(!part.exists() && fs::read(&path).unwrap() == b"the one before");
-        first = begin().unwrap();
-        first.file.write_all(b"new").unwrap();
-        assert_eq!(first.finish().unwrap(), path);
-        assert!(!part.exists() && fs::read(&path).unwrap() == b"new");
-        assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
-        let refused = error(PartFile::begin(dir.path()));
-        assert!(refused.contains("is a directory"), "{refused}");
     }
 
     #[test]

@@ -9,6 +9,7 @@ mod change;
 mod plan;
 mod recover;
 mod request;
+mod shrink;
 
 use std::time::Duration;
 
@@ -35,7 +36,12 @@ use request::RequestedChange;
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Leave {
     /// Number of the member, such as n2.
-    node: NodeArg,
+    #[arg(required_unless_present = "above")]
+    node: Option<NodeArg>,
+    /// Remove all members with a greater number instead, one after the other, and wait for that.
+    /// Use it before you scale down to N nodes.
+    #[arg(long, value_name = "N", conflicts_with = "node")]
+    above: Option<NodeArg>,
     #[command(flatten)]
     how: StartChangeArgs,
 }
@@ -82,7 +88,11 @@ pub(in crate::cli) struct ReplicationFactor {
 
 impl Leave {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
-        self.how.run(&RequestedChange::Leave { node: self.node })
+        if let Some(node) = self.node {
+            return self.how.run(&RequestedChange::Leave { node });
+        }
+        let last = self.above.map_or(u16::MAX, |last| last.0);
+        block_on(wait_for(self.how.wait, "the change", self.how.shrink_to(last)))
     }
 }
 

@@ -31,16 +31,26 @@ impl Gossip {
         members.iter().flat_map(|m| [Some(m.mesh_address.clone()), live(m)]).flatten().collect()
     }
 
+    /// Returns one address of a seed. A name may stand for every member of a large cluster.
+    fn one_of(&self, seed: &str) -> Option<String> {
+        let addresses = self.parts.peers.addresses_of(seed);
+        let count = addresses.len() as u64;
+        let chosen = if count > 1 { self.parts.entropy.below(count) } else { 0 };
+        addresses.into_iter().nth(chosen as usize)
+    }
+
     /// Announces this node to the seeds and to one known address, or to all known addresses while
     /// no member answers. Prefers the address of a member that is down, so that two sides of a
     /// partition find each other.
     pub(super) fn announce(&self) {
         let members = self.others();
-        let mut targets: BTreeSet<String> = self.parts.options.seeds.iter().cloned().collect();
+        let mut targets: BTreeSet<String> = BTreeSet::new();
         if self.alone() {
+            targets.extend(self.parts.seed_addresses());
             targets.extend(self.addresses_of(&members));
             targets.extend(self.parts.store.identity().known_addresses);
         } else {
+            targets.extend(self.parts.options.seeds.iter().filter_map(|seed| self.one_of(seed)));
             let down: Vec<Member> = members
                 .iter()
                 .filter(|m| self.parts.directory.liveness(m.node) == Liveness::Down)

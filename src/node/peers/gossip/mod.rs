@@ -141,13 +141,20 @@ impl Gossip {
         self.parts.spawn.spawn(Box::pin(async move { gossip.run_infos().await }));
     }
 
-    pub fn handle(&self, packet: &Bytes) {
+    /// Handles a packet, and returns the address of its sender.
+    pub fn handle(&self, packet: &Bytes) -> Option<Arc<str>> {
         self.received.increment(1);
         if packet.len() > GOSSIP_PACKET_BYTES_MAX {
             self.rejected.increment(1);
-            return;
+            return None;
         }
-        self.step(|membership| membership.on_packet(packet));
+        let mut sender = None;
+        self.step(|membership| {
+            let effects = membership.on_packet(packet);
+            sender = membership.last_sender();
+            effects
+        });
+        sender
     }
 
     /// Stops gossip with a goodbye to a few members. Waits for them, at most an interval or a

@@ -296,8 +296,9 @@ impl Rollback {
         let members = topology.into_iter().flat_map(|topology| &topology.members);
         let listed =
             members.filter(|member| member.node != self.me.node).map(|member| &member.mesh_address);
+        let seeds = self.parts.seed_addresses();
         let addresses: BTreeSet<&String> =
-            listed.chain(&self.me.known_addresses).chain(&self.parts.options.seeds).collect();
+            listed.chain(&self.me.known_addresses).chain(&seeds).collect();
         let requests = addresses
             .into_iter()
             .map(|address| self.parts.ask_at(address, request.clone(), REPLY_TIMEOUT));

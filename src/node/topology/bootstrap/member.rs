@@ -72,7 +72,7 @@ impl Bootstrap {
                 // A known address may belong to another cluster by now. A seed was set by a person,
                 // so it counts.
                 Err(PeerError::ForeignCluster(theirs))
-                    if self.parts.options.seeds.contains(&address) =>
+                    if self.parts.seed_addresses().contains(&address) =>
                 {
                     round = SeedAnswers::Foreign(theirs, address);
                 }

@@ -11,6 +11,7 @@
 //!   could leave the only committer without the topology.
 //! - One decision at a time reaches the disk (`deciding`): no proposal is accepted in a commit.
 
+mod discover;
 mod ignored_settings;
 mod join;
 mod member;
@@ -68,6 +69,9 @@ struct BootstrapState {
     unaccepted: Option<String>,
     /// The state of the request to join an existing cluster, as text for people.
     join_status: Option<String>,
+    mode: JoinMode,
+    /// The existing cluster that this node asks to join.
+    joins: Option<ClusterId>,
 }
 
 /// Finds the node's cluster, or bootstraps it.
@@ -100,6 +104,8 @@ impl Bootstrap {
             accepted: None,
             unaccepted: None,
             join_status: None,
+            mode: JoinMode::Any,
+            joins: None,
         };
         Arc::new(Self {
             parts: parts.clone(),
@@ -123,7 +129,7 @@ impl Bootstrap {
         if let Some(join_status) = &state.join_status {
             return join_status.clone();
         }
-        let gathering = state.gathering.waiting();
+        let gathering = self.discovery_status(&state);
         match (&state.accepted, &state.unaccepted) {
             (_, Some(why)) => format!("{gathering}; {why}"),
             (Some(topology), None) => {
@@ -167,7 +173,7 @@ impl Bootstrap {
         {
             let mut state = self.state.lock();
             state.accepted = accepted.clone();
-            state.loaded = true;
+            (state.loaded, state.mode) = (true, mode);
         }
         if let Some(cluster) = identity.cluster {
             if identity.rebuilding {
@@ -205,45 +211,18 @@ impl Bootstrap {
         self.commit(Arc::new(topology)).await
     }
 
-    /// Announces the node, collects replies and proposes, until a topology exists.
-    async fn discover(&self, mode: JoinMode) -> Result<(), BootstrapError> {
-        let mut logged = String::new();
-        while self.parts.routing.ring().is_none() {
-            self.state.lock().gathering.expire(self.started.elapsed());
-            let announce = |address: String| async move {
-                let request = PeerRequest::Announce(self.me.clone());
-                (self.parts.ask_at(&address, request, WITHIN).await, address)
-            };
-            for (reply, address) in join_all(self.addresses().into_iter().map(announce)).await {
-                if let Some(topology) = self.handle_reply(&address, reply)? {
-                    return self.adopt_topology(topology, &address, mode).await;
-                }
-            }
-            if mode == JoinMode::Any
-                && self.state.lock().gathering.is_alone(&self.parts.options.seeds)
-            {
-                let accepted = self.state.lock().accepted.clone();
-                return self.bootstrap_single(accepted).await;
-            }
-            let ready = self.state.lock().gathering.ready(self.started.elapsed());
-            self.state.lock().unaccepted = None;
-            if let Some(founders) = ready {
-                self.propose(&founders).await?;
-            }
-            let waiting = self.waiting();
-            if waiting != logged && !waiting.is_empty() {
-                log::info!("{} {waiting}", self.me.node);
-                logged = waiting;
-            }
-            self.pause().await;
-        }
-        Ok(())
+    /// Returns the addresses that the settings and the data directory lead to.
+    fn trusted_addresses(&self) -> BTreeSet<String> {
+        let (seeds, known) =
+            (self.parts.seed_addresses(), self.parts.store.identity().known_addresses);
+        self.state.lock().gathering.addresses(seeds.iter().chain(&known))
     }
 
-    /// Returns all addresses at which other nodes may be.
+    /// Returns all addresses at which other nodes may be: also those of members that have called.
     fn addresses(&self) -> BTreeSet<String> {
-        let known = self.parts.store.identity().known_addresses;
-        self.state.lock().gathering.addresses(self.parts.options.seeds.iter().chain(&known))
+        let mut addresses = self.trusted_addresses();
+        addresses.extend(self.state.lock().gathering.members().cloned());
+        addresses
     }
 
     /// Asks the nodes at all [`Self::addresses`] for their topology.
@@ -254,24 +233,6 @@ impl Bootstrap {
             (self.parts.ask_at(&address, PeerRequest::Topology, WITHIN).await, address)
         };
         self.addresses().into_iter().map(ask).collect()
-    }
-
-    /// Adds one reply to the fold. Returns the topology if the reply contains one.
-    fn handle_reply(
-        &self,
-        address: &str,
-        reply: Result<PeerReply, PeerError>,
-    ) -> Result<Option<Arc<Topology>>, BootstrapConflict> {
-        let gathering = &mut self.state.lock().gathering;
-        match reply {
-            Ok(PeerReply::Announced { topology: Some(topology), .. }) => return Ok(Some(topology)),
-            Ok(PeerReply::Announced { topology: None, heard }) => {
-                gathering.answered(address, heard, self.started.elapsed())?;
-            }
-            Ok(_) => gathering.failed(address, "sent a reply of the wrong kind".to_owned()),
-            Err(error) => gathering.failed(address, error.to_string()),
-        }
-        Ok(None)
     }
 
     /// Tries once to bootstrap a cluster of exactly these instances.
@@ -350,9 +311,11 @@ impl Bootstrap {
     ) -> Result<(), BootstrapError> {
         match self.accept_as_ours(&topology, source) {
             Err(stop @ BootstrapConflict::Replaced { .. }) => {
+                self.state.lock().joins = Some(topology.cluster_id);
                 self.wait_to_replace(&topology, stop, mode).await
             }
             Err(BootstrapConflict::NotListed { cluster, .. }) => {
+                self.state.lock().joins = Some(cluster);
                 self.join_members(cluster, mode).await
             }
             accepted => {

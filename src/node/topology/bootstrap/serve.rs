@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use a3_ports::{Announcement, Header, PeerError, PeerReply, PeerRequest};
-use a3_protocol::topology::bootstrap;
+use a3_protocol::topology::bootstrap::{self, JoinMode};
 use a3_types::Topology;
 
-use super::Bootstrap;
+use super::{Bootstrap, BootstrapState};
 
 impl Bootstrap {
     /// Answers requests about the cluster and its bootstrap, also before there is a topology.
@@ -44,8 +44,14 @@ impl Bootstrap {
                 "it belongs to cluster {cluster} and looks for its topology"
             )));
         }
-        let gathering = &mut self.state.lock().gathering;
+        let BootstrapState { gathering, mode, joins, .. } = &mut *self.state.lock();
         if topology.is_none() {
+            if let Some(cluster) = joins {
+                return Err(PeerError::Refused(format!("it asks to join cluster {cluster}")));
+            }
+            if *mode == JoinMode::Later {
+                return Ok(PeerReply::Announced { topology, heard: Vec::new() });
+            }
             let now = self.started.elapsed();
             gathering.expire(now);
             gathering.announced(other, now);
@@ -62,7 +68,14 @@ impl Bootstrap {
         if let Some(reply) = self.final_reply(&proposal) {
             return reply;
         }
-        let accepted = self.state.lock().accepted.clone();
+        let accepted = {
+            let state = self.state.lock();
+            let knows_cluster = state.joins.is_some() || state.gathering.members().next().is_some();
+            if knows_cluster || state.mode == JoinMode::Later {
+                return Err(PeerError::Refused("it waits to join an existing cluster".into()));
+            }
+            state.accepted.clone()
+        };
         bootstrap::may_accept(&self.me, (from.node, from.instance), &proposal, accepted.as_deref())
             .map_err(PeerError::Refused)?;
         if accepted.as_ref() != Some(&proposal) {

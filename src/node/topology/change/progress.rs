@@ -40,7 +40,8 @@ pub(super) fn waits_for(
         Err(failure) if leaves && dead && !failure.replied => None,
         Err(failure) => Some(failure.why.clone()),
         Ok(status) if leaves => (status.hints > 0)
-            .then(|| format!("it has {}", counted(status.hints, "undelivered hint"))),
+            .then(|| format!("it has {}", counted(status.hints, "undelivered hint")))
+            .or_else(|| status.stuck.clone()),
         Ok(status) if status.caught_up => None,
         Ok(status) => {
             let stuck =

@@ -88,6 +88,8 @@ pub(crate) struct SlotTransfer {
     drain_older_epochs: Box<dyn Fn() + Send + Sync>,
     consensus: Arc<TopologyConsensus>,
     status: Mutex<TransferStatus>,
+    /// Since when this member knows that it leaves in that epoch.
+    leaving_since: Mutex<Option<(Epoch, Instant)>>,
     metrics: Metrics,
 }
 
@@ -133,6 +135,7 @@ impl SlotTransfer {
             drain_older_epochs: Box::new(drain_older_epochs),
             consensus: Arc::clone(consensus),
             status: Mutex::default(),
+            leaving_since: Mutex::default(),
             metrics: Metrics::new(),
         })
     }

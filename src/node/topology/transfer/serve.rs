@@ -6,6 +6,7 @@ use a3_ports::{PeerError, PeerReply};
 use a3_protocol::topology::ring::Ring;
 use a3_types::limits::RESULTS_PAGE_MAX;
 use a3_types::{CatchUpStatus, Epoch, Key, LeafSet, ResultId, Slot, StoredResult};
+use tokio::time::Instant;
 
 use super::{SlotTransfer, refused};
 
@@ -22,12 +23,26 @@ impl SlotTransfer {
         if self.parts.routing.is_rebuilding() {
             return Err(refused("it is being rebuilt itself".into()));
         }
-        if ring.topology().leaving_member() == Some(self.parts.me) {
+        let leaves = ring.topology().leaving_member() == Some(self.parts.me);
+        if leaves {
             // Hints accepted under an older epoch must be on disk before they are counted.
             self.let_in_is_on_disk(&ring).await?;
         }
         let hints = self.parts.store.hint_totals().iter().map(|(_, totals)| totals.count).sum();
-        Ok(PeerReply::CaughtUp(CatchUpStatus { hints, ..self.status.lock().told(epoch) }))
+        let mut status = CatchUpStatus { hints, ..self.status.lock().told(epoch) };
+        if leaves {
+            status.stuck = self.drain_of(epoch);
+        }
+        Ok(PeerReply::CaughtUp(status))
+    }
+
+    /// Returns why this member cannot leave yet, until its drain time is over.
+    fn drain_of(&self, epoch: Epoch) -> Option<String> {
+        let mut leaving = self.leaving_since.lock();
+        leaving.take_if(|(known, _)| *known != epoch);
+        let (_, since) = leaving.get_or_insert_with(|| (epoch, Instant::now()));
+        (since.elapsed() < self.parts.options.drain_time)
+            .then(|| "its clients are turning to other nodes (DRAIN_TIME)".to_owned())
     }
 
     /// Returns a page of a slot: its registers, and the records of the given leaves.

@@ -139,6 +139,11 @@ impl Membership {
         })
     }
 
+    /// Returns the address that the last packet came from.
+    pub fn last_sender(&self) -> Option<Arc<str>> {
+        self.wire.sender()
+    }
+
     pub fn on_timer(&mut self, timer: Timer) -> Effects {
         match timer.0 {
             GossipTimerKind::Foca(timer) => self.step(|foca, out| {

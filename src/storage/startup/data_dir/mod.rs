@@ -9,6 +9,7 @@
 //! backup.tmp           a backup in progress; the next start deletes one that a crash left
 //! restoring            a backup is being restored: no node starts until that is done
 //! a3.db.damaged-<ms>   a database that was set aside, with its -wal; never read, never deleted
+//! a3.db.left           the database from before the node last left its cluster; never read
 //! ```
 //!
 //! Invariants:
@@ -45,6 +46,7 @@ pub(crate) const DATABASE: &str = "a3.db";
 const IDENTITY: &str = "identity";
 const WAL: &str = "a3.db-wal";
 const SHM: &str = "a3.db-shm";
+const LEFT: &str = "a3.db.left";
 /// Exists while a backup is being restored into the directory.
 pub(crate) const RESTORING: &str = "restoring";
 /// A backup in progress. The next start deletes one that a crash left.
@@ -93,6 +95,30 @@ pub fn identity_of(dir: &Path) -> Result<Option<Identity>, OpenError> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(source) => Err(OpenError::Io { path, source }),
     }
+}
+
+/// Makes the directory of a former member that of a new node. Its database is set aside, because a
+/// recovery may have given up data that only it has. It replaces the one from the time before.
+///
+/// # Errors
+/// The directory is in use, or a file cannot be moved.
+pub fn forget_cluster(path: &Path) -> Result<(), OpenError> {
+    let dir = DataDir::open(path)?;
+    let remove = |name: &str| match fs::remove_file(path.join(name)) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
+        done => done,
+    };
+    let forget = || {
+        for suffix in ["-shm", "-wal", ""] {
+            remove(&format!("{LEFT}{suffix}"))?;
+            dir.rename(&format!("{DATABASE}{suffix}"), &format!("{LEFT}{suffix}"))?;
+        }
+        // In the other order, a power cut could leave a database without an identity.
+        sync_directory(path)?;
+        remove(IDENTITY)?;
+        sync_directory(path)
+    };
+    forget().map_err(|source| OpenError::Io { path: path.to_owned(), source })
 }
 
 /// A directory that this process has locked. Dropping it releases the lock.

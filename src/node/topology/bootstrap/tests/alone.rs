@@ -1,6 +1,7 @@
-//! Nodes whose only seed is the node itself.
+//! Nodes whose only seed is the node itself, and nodes that must not bootstrap a second cluster.
 
-use a3_types::Features;
+use a3_ports::Header;
+use a3_types::{Features, Hlc, InstanceId};
 
 use super::*;
 
@@ -38,12 +39,78 @@ fn only_fixed_addresses_prove_that_a_node_is_alone() {
     let mut fold = BootstrapFold::new(me.clone());
     let seeds = |seeds: &[&str]| seeds.iter().map(|seed| (*seed).to_owned()).collect::<Vec<_>>();
     let loopback = seeds(&["127.0.0.1:50050", "localhost:50050"]);
-    assert!(!fold.is_alone(&loopback), "another node may be there");
+    assert!(fold.alone_after(&loopback).is_none(), "another node may be there");
     for address in ["127.0.0.1:50050", "localhost:50050", "a3.example:50050"] {
         fold.answered(address, vec![me.clone()], Duration::ZERO).unwrap();
     }
-    assert!(fold.is_alone(&loopback) && fold.is_alone(&[at(1)]));
-    assert!(!fold.is_alone(&seeds(&["a3.example:50050"])) && !fold.is_alone(&[at(1), at(2)]));
+    let after = |fold: &BootstrapFold, seeds: &[String]| Some(fold.alone_after(seeds)?.as_secs());
+    assert_eq!([after(&fold, &loopback), after(&fold, &[at(1)])], [Some(8); 2]);
+    let name = seeds(&["a3.example:50050"]);
+    assert_eq!([after(&fold, &name), after(&fold, &[at(1), at(2)])], [None; 2]);
+    let named = BootstrapFold::new(Announcement { mesh_address: name[0].clone(), ..me.clone() });
+    assert_eq!(after(&named, &name), Some(45), "members may have its last address in a cache");
     let of_three = BootstrapFold::new(Announcement { cluster_size: 3, ..me });
-    assert!(!of_three.is_alone(&[at(1)]));
+    assert_eq!(after(&of_three, &[at(1)]), None);
+}
+
+/// Lets the member at that address gossip to a node every five seconds, for a minute.
+async fn call_for_a_minute(life: &Life, cluster: ClusterId, address: &str) {
+    let (node, instance) = (NodeNum(9), InstanceId(uuid::Uuid::nil()));
+    let (cluster, hlc) = (Some(cluster), Hlc(0));
+    let from = Header { cluster, node, instance, hlc, wall_ms: 0, mark: None, known_mark: None };
+    for _ in 0..12 {
+        sleep(Duration::from_secs(5)).await;
+        life.bootstrap.called_by(&from, address);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn own_seed_that_lost_its_disk_asks_for_its_place_when_a_member_calls() {
+    let world = World::new(1, 2);
+    let [one, two] = [1, 2].map(|node| world.start(&new_disk(node, node.into())));
+    let cluster = one_cluster(&[&one, &two]).await;
+    two.crash();
+    let world = World { size: 1, seeds: vec![at(2)], ..world };
+    let wiped = world.start(&new_disk(2, 7));
+    call_for_a_minute(&wiped, cluster, &at(1)).await;
+    assert_eq!(wiped.cluster(), None);
+    assert!(wiped.bootstrap.waiting().contains("the place of another instance"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn caller_that_lists_no_such_node_only_delays_the_bootstrap() {
+    let world = World::new(1, 2);
+    let [one, two] = [1, 2].map(|node| world.start(&new_disk(node, node.into())));
+    let foreign = one_cluster(&[&one, &two]).await;
+    let world = World { size: 1, seeds: vec![at(3)], ..world };
+    let new = world.start(&new_disk(3, 3));
+    call_for_a_minute(&new, foreign, &at(1)).await;
+    assert!(new.bootstrap.waiting().starts_with("bootstraps no cluster, because"));
+    assert_ne!(one_cluster(&[&new]).await, foreign);
+}
+
+#[tokio::test(start_paused = true)]
+async fn empty_nodes_bootstrap_nothing_while_a_seed_looks_for_its_cluster() {
+    let world = World { seeds: vec![at(1), at(2), at(3)], ..World::new(1, 2) };
+    let member = new_disk(3, 3);
+    let identity = member.lock().identity.clone();
+    let cluster = Some(ClusterId(uuid::Uuid::from_u128(5)));
+    member.lock().identity = Identity { cluster, rebuilding: true, ..identity };
+    let _member = world.start(&member);
+    let lives = [1, 2].map(|node| world.start(&new_disk(node, node.into())));
+    sleep(Duration::from_secs(60)).await;
+    assert!(lives.iter().all(|life| life.cluster().is_none()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn later_nodes_neither_bootstrap_nor_disturb_the_first_ones() {
+    let seeds = (1..=4).map(at).collect();
+    let later = World { seeds, place: JoinMode::Later, ..World::new(1, 2) };
+    let lives = [3, 4].map(|node| later.start(&new_disk(node, node.into())));
+    sleep(Duration::from_secs(20)).await;
+    let first = World { place: JoinMode::Any, ..later };
+    let [one, two] = [1, 2].map(|node| first.start(&new_disk(node, node.into())));
+    let cluster = one_cluster(&[&one, &two]).await;
+    let asks = |life: &Life| life.bootstrap.waiting().contains(&format!("join cluster {cluster}"));
+    until("the later nodes ask to join", || lives.iter().all(asks)).await;
 }
