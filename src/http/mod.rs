@@ -46,6 +46,7 @@ use utoipa_axum::router::OpenApiRouter;
 
 pub use openapi::openapi_json;
 pub use options::{DevPanel, DevPanelError, Options, PrefixRules};
+pub use probes::serve_idle;
 pub use problem::{About, problem_kinds};
 pub use server::accept::serve;
 

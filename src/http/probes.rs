@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 
-use axum::Json;
 use axum::extract::State;
-use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, VARY};
-use axum::http::{HeaderMap, HeaderName, Uri};
+use axum::http::header::{CACHE_CONTROL, CONNECTION, CONTENT_TYPE, VARY};
+use axum::http::{HeaderMap, HeaderName, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use axum::{Json, Router};
 use serde::Serialize;
+use tokio::net::TcpListener;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -28,6 +30,14 @@ pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
 }
 
 const NO_STORE: [(HeaderName, &str); 1] = [(CACHE_CONTROL, "no-store")];
+
+/// Serves a process without a node: `/livez` succeeds, and all else fails with this text. Never
+/// ends.
+pub async fn serve_idle(listener: TcpListener, why: &'static str) {
+    let refuse = async move || (StatusCode::SERVICE_UNAVAILABLE, [(CONNECTION, "close")], why);
+    let routes = Router::new().route("/livez", get(async move || why)).fallback(refuse);
+    let _ = axum::serve(listener, routes).await;
+}
 
 /// An index of the API.
 #[derive(Debug, Serialize, ToSchema)]

@@ -72,13 +72,13 @@ async fn list(State(api): Api, _: NoParameters) -> Json<TokensBody> {
 /// This cluster then accepts those that are not revoked. A token that it has revoked stays revoked.
 #[utoipa::path(patch, path = "/tokens", operation_id = "restoreTokens", tag = "tokens",
     request_body(content = TokensBody, description = "A part of the response to `GET /tokens`."),
-    responses((status = 204, description = "A majority of the members has stored the tokens.")))]
+    responses((status = 200, description = "The tokens, as a majority of the members has stored them.", body = TokensBody)))]
 async fn restore(
     State(api): Api,
     _: NoParameters,
     request: Request,
-) -> Result<StatusCode, Problem> {
-    let creator = TokenHolder::of(request.extensions());
+) -> Result<Json<TokensBody>, Problem> {
+    let creator = TokenHolder::of(request.extensions()).ok_or_else(no_ca)?;
     let mut fields = JsonFields::of_body(&api.bodies.read(request.into_body()).await?.bytes)?;
     let cluster = api.node.identity().cluster;
     let entries = fields.take("tokens", None, "up to 100 tokens from GET /tokens", |value| {
@@ -86,9 +86,9 @@ async fn restore(
         let fits = tokens.len() <= RESTORED_MAX;
         fits.then(|| tokens.into_iter().map(|body| listed_token(body, cluster)).collect())?
     });
-    let (entries, creator) = (AccessEntries(fields.finish(entries)?), creator.ok_or_else(no_ca)?);
-    api.node.access().restore(entries, &creator.0).await.map_err(|e| problem_for(&creator, e))?;
-    Ok(StatusCode::NO_CONTENT)
+    let restored = api.node.access().restore(AccessEntries(fields.finish(entries)?), &creator.0);
+    let tokens = restored.await.map_err(|e| problem_for(&creator, e))?.0.into_iter();
+    Ok(Json(TokensBody { tokens: tokens.map(|(id, token)| token_body(id, token)).collect() }))
 }
 
 /// Revoke an access token

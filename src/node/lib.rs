@@ -35,6 +35,7 @@ mod testing;
 mod tests;
 
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -108,6 +109,7 @@ pub struct Node {
     operations: Arc<Operations>,
     access: Arc<AccessTokens>,
     callers: Callers,
+    was_transient: AtomicBool,
     /// The cluster's id, cached because every message needs it. It never changes once it is set.
     cluster: OnceLock<ClusterId>,
 }
@@ -157,6 +159,7 @@ impl Node {
             operations: Arc::default(),
             access,
             callers: Callers::default(),
+            was_transient: AtomicBool::default(),
             cluster: OnceLock::new(),
             parts,
         });
@@ -254,13 +257,21 @@ impl Node {
     pub async fn replaced(&self) -> BootstrapError {
         let mut epoch = self.parts.routing.follow_epoch();
         loop {
-            if let Some(topology) = self.parts.routing.topology()
-                && let Err(stop) = self.bootstrap.check_listed(&topology)
-            {
-                return stop.into();
+            if let Some(topology) = self.parts.routing.topology() {
+                if let Err(stop) = self.bootstrap.check_listed(&topology) {
+                    return stop.into();
+                }
+                let is_transient = topology.transient_member() == Some(self.parts.me);
+                self.was_transient.store(is_transient, Ordering::Relaxed);
             }
             epoch.changed().await;
         }
+    }
+
+    /// Whether the node was leaving or joining in its last topology before [`Self::replaced`]
+    /// resolved. It has then witnessed its removal.
+    pub fn was_transient(&self) -> bool {
+        self.was_transient.load(Ordering::Relaxed)
     }
 
     /// Resolves when the node must restart because its disk was reset to an older state.

@@ -81,7 +81,7 @@ impl NodeParts {
         self.missed.slots(topology, &*self.store)
     }
 
-    /// Returns all addresses that the seeds stand for now.
+    /// Returns all addresses that the seeds stand for.
     pub fn seed_addresses(&self) -> Vec<String> {
         self.options.seeds.iter().flat_map(|seed| self.peers.addresses_of(seed)).collect()
     }

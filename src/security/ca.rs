@@ -35,8 +35,8 @@ const NAME: &str = "a3 cluster CA";
 const KEY_KIND: &SignatureAlgorithm = &PKCS_ECDSA_P256_SHA256;
 /// The label of a key by RFC 5915.
 const BARE_KEY: &str = "EC PRIVATE KEY";
-/// Turns the 121 bytes of such a key for P-256 into PKCS #8 (RFC 5208): the length, the version, the
-/// algorithm with its curve, and the length of the key.
+/// Turns the 121 bytes of such a key for P-256 into PKCS #8 (RFC 5208): the length, the version,
+/// the algorithm with its curve, and the length of the key.
 const PKCS8_HEAD: &[u8] = b"\x30\x81\x93\x02\x01\x00\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\
     \x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07\x04\x79";
 const DAY: Duration = Duration::from_secs(24 * 3600);

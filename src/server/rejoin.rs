@@ -1,18 +1,17 @@
 //! A former member with `REJOIN`. An orchestrator restarts every process that exits, and keeps its
 //! directory for a later scale-up. So the node that has just left stays idle until it is stopped.
-//! A start then means that it is wanted again, and it joins as a new node.
+//! A start then means that it is wanted again, and it joins as a new node. So does a node that was
+//! removed while it was away.
 
 use a3_node::Node;
 use a3_node::topology::bootstrap::BootstrapError;
 use a3_protocol::topology::bootstrap::BootstrapConflict;
-use axum::Router;
-use axum::http::StatusCode;
-use axum::http::header::CONNECTION;
-use axum::routing::get;
 use tokio_util::sync::CancellationToken;
 
 use super::{Ended, ServeError, listen};
 use crate::config::Config;
+use crate::http;
+use crate::system::SystemEntropy;
 
 const IDLE: &str =
     "this node has left its cluster, and may be stopped. At its next start, it joins again\n";
@@ -30,11 +29,10 @@ pub(super) async fn follow(
     node: &Node,
     stop: &CancellationToken,
 ) -> Result<Ended, ServeError> {
-    match node.ring() {
+    match node.was_transient() {
         _ if !applies(config, &ended) => ended,
-        Some(_) => idle(config, stop).await,
-        // A node that knew of its removal at the start has activated no topology.
-        None => start_anew(config),
+        true => idle(config, stop).await,
+        false => start_anew(config),
     }
 }
 
@@ -42,16 +40,13 @@ pub(super) async fn follow(
 async fn idle(config: &Config, stop: &CancellationToken) -> Result<Ended, ServeError> {
     let listener = listen("REST", config.http_listen()).await?;
     tracing::info!(node = %config.node, "{}", IDLE.trim_end());
-    let refuse = async || (StatusCode::SERVICE_UNAVAILABLE, [(CONNECTION, "close")], IDLE);
-    let routes = Router::new().route("/livez", get(async || IDLE)).fallback(refuse);
-    // The server never ends by itself.
-    stop.run_until_cancelled(axum::serve(listener, routes).into_future()).await;
+    stop.run_until_cancelled(http::serve_idle(listener, IDLE)).await;
     Ok(Ended::Stopped)
 }
 
 /// Prepares the directory for a start as a new node.
 fn start_anew(config: &Config) -> Result<Ended, ServeError> {
-    a3_storage::forget_cluster(&config.data_dir)?;
+    a3_storage::forget_cluster(&config.data_dir, &SystemEntropy::default())?;
     tracing::warn!(
         "{} had left its cluster, and joins as a new node. You can delete its old database, \
          a3.db.left in {}",

@@ -145,6 +145,7 @@ async fn weak_token_gets_only_what_it_permits() {
         "recoverCluster",
         "abortOperation",
         "createToken",
+        "restoreTokens",
         "listTokens",
         "revokeToken",
     ];

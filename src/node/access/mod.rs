@@ -178,6 +178,7 @@ impl AccessTokens {
     }
 
     /// Lists the tokens of a backup, so that this cluster accepts those that were not revoked.
+    /// Returns them as they are listed.
     ///
     /// # Errors
     /// As [`Self::add`], or no majority has stored them. The request may be repeated.
@@ -185,16 +186,18 @@ impl AccessTokens {
         &self,
         entries: AccessEntries,
         creator: &AccessToken,
-    ) -> Result<(), AccessError> {
+    ) -> Result<AccessEntries, AccessError> {
         self.parts.routing.topology().ok_or(AccessError::NotReady)?;
         self.confirm(creator).await?;
+        self.compare_with_all().await;
+        let entries = self.state.lock().list.as_known(entries);
         let now_ms = self.parts.clock.wall_ms();
         self.state.lock().list.check_room_for_all(&entries, now_ms).map_err(AccessError::Full)?;
         self.merge(entries.clone());
         let merged = self.state.lock().list.only(entries.0.keys());
-        let informed = self.spread(merged).await;
+        let informed = self.spread(merged.clone()).await;
         match self.holds(quorum::is_majority, &informed.replies) {
-            true => Ok(()),
+            true => Ok(merged),
             false => Err(AccessError::NoMajority(informed)),
         }
     }

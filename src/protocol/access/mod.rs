@@ -185,6 +185,17 @@ impl AccessList {
         })
     }
 
+    /// Returns the entries with the tokens as the list has them. No signature proves the entries of
+    /// a backup, and an earlier expiry time in one would end a revocation.
+    pub fn as_known(&self, mut entries: AccessEntries) -> AccessEntries {
+        for (id, listed) in &mut entries.0 {
+            if let Some(known) = self.get(id) {
+                listed.token.clone_from(&known.token);
+            }
+        }
+        entries
+    }
+
     /// Checks that the list is below its limits for the entries that it lacks. They may then exceed
     /// a limit once, by their number.
     ///

@@ -11,7 +11,7 @@
 //!   the first may be committed without its knowledge. The proposer knows whether it committed, so
 //!   it may replace its own proposal.
 //! - An instance whose identity names a cluster accepts no proposal.
-//! - An instance that hears of an existing cluster neither proposes nor accepts. The sign is a
+//! - An instance that learns of an existing cluster neither proposes nor accepts. The sign is a
 //!   member's call, or a node's refusal to take part. So a node that is its own only seed first
 //!   waits for such a call: it may have lost its disk.
 //!
@@ -23,7 +23,6 @@
 //! node. No data was stored by then, so the data directories may be deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::time::Duration;
 
 pub use super::bootstrap_conflict::BootstrapConflict;
@@ -111,6 +110,7 @@ pub struct BootstrapFold {
     own: BTreeSet<String>,
     /// Addresses of nodes that know an existing cluster, and when they last showed it.
     members: BTreeMap<String, Duration>,
+    has_heard_member: bool,
 }
 
 impl BootstrapFold {
@@ -123,6 +123,7 @@ impl BootstrapFold {
             failing: BTreeMap::new(),
             own,
             members: BTreeMap::new(),
+            has_heard_member: false,
         }
     }
 
@@ -180,6 +181,7 @@ impl BootstrapFold {
     pub fn member_heard(&mut self, address: &str, now: Duration) {
         self.expire(now);
         self.members.insert(address.to_owned(), now);
+        self.has_heard_member = true;
     }
 
     /// Returns the addresses of nodes that know an existing cluster. While there are any, this node
@@ -261,15 +263,16 @@ impl BootstrapFold {
     }
 
     /// Returns when this node is to have a cluster of its own, although it has seeds: they can lead
-    /// to no other node, and no member calls. Of addresses at which it reached itself, only those on
-    /// loopback count. A DNS name or a load balancer may lead to another node the next time.
+    /// to no other node, and no member has called. Of addresses at which it reached itself, only
+    /// those on loopback count. A DNS name or a load balancer may lead to another node the next
+    /// time.
     pub fn alone_after(&self, seeds: &[String]) -> Option<Duration> {
         let is_own = |seed: &String| {
             *seed == self.me.mesh_address || (self.own.contains(seed) && is_loopback(seed))
         };
-        let is_fixed = |seed: &String| is_loopback(seed) || seed.parse::<SocketAddr>().is_ok();
+        let is_fixed = |seed: &String| is_loopback(seed) || is_ip(host_of(seed));
         let wait = if seeds.iter().all(is_fixed) { ALONE_AFTER } else { ALONE_BY_NAME_AFTER };
-        let is_alone = self.me.cluster_size == 1 && self.members.is_empty();
+        let is_alone = self.me.cluster_size == 1 && !self.has_heard_member;
         (is_alone && seeds.iter().all(is_own)).then_some(wait)
     }
 
@@ -310,7 +313,10 @@ impl BootstrapFold {
                 twice.iter().map(|a| format!("{} at {}", a.instance, a.mesh_address)).collect();
             format!("waits for one of two nodes started as {node} to stop: {}", each.join(" and "))
         } else if let Some(address) = self.members().next() {
-            format!("bootstraps no cluster, because the node at {address} knows one")
+            format!(
+                "bootstraps no cluster, because the node at {address} knows one (to join it, add \
+                 that address to SEEDS; otherwise stop that node, and restart this one)"
+            )
         } else if wanted < 2 {
             "waits for a seed that has a cluster (a node whose SEEDS name others never bootstraps one alone; \
              for a new cluster, set CLUSTER_SIZE to the number of its nodes)"
@@ -331,10 +337,17 @@ impl BootstrapFold {
     }
 }
 
+fn host_of(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host)
+}
+
+fn is_ip(host: &str) -> bool {
+    host.starts_with('[') || host.bytes().all(|b| b.is_ascii_digit() || b == b'.')
+}
+
 fn is_loopback(address: &str) -> bool {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    let is_ipv4 = || host.bytes().all(|b| b.is_ascii_digit() || b == b'.');
-    matches!(host, "localhost" | "[::1]") || (host.starts_with("127.") && is_ipv4())
+    let host = host_of(address);
+    matches!(host, "localhost" | "[::1]") || (host.starts_with("127.") && is_ip(host))
 }
 
 /// Returns the names of nodes as one text, for people.

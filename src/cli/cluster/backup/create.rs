@@ -18,7 +18,7 @@ use super::folder::{ClusterBackup, Manifest, surplus};
 use super::part_file::{PartFile, cannot};
 use super::{PIECE_TIMEOUT, RETRY_INTERVAL, cluster_at, patiently};
 use crate::cli::CliError;
-use crate::cli::client::{Client, Host, download, innermost, piece_within};
+use crate::cli::client::{Client, Host, credentials, download, innermost, piece_within};
 use crate::cli::output::{self, Output};
 use crate::rest::records::{ErrorLine, ExportEndBody, ExportEndLine};
 use crate::system::SystemClock;
@@ -52,11 +52,15 @@ pub(super) async fn run(
     if is_secured {
         let tokens = patiently(host, async || client.get(host, "/tokens").await?.success()).await?;
         backup.manifest.tokens = Some(backup.write("tokens.json".to_owned(), &tokens.body)?);
+        backup.manifest.ca = credentials::cluster_ca()?.map(|ca| ca.id().to_owned());
     }
     backup.manifest.finished = true;
     backup.save(SystemClock.wall_ms())?;
     if let Some(keep) = keep {
-        for old in surplus(&ClusterBackup::all_in(folder)?.0, &cluster_id, keep.get()) {
+        // A wrong clock may have dated another one after this.
+        let (mut all, _) = ClusterBackup::all_in(folder)?;
+        all.sort_by_key(|other| other.path != backup.path);
+        for old in surplus(&all, &cluster_id, keep.get()) {
             fs::remove_dir_all(&old.path).map_err(|e| CliError::of_file(&old.path, e))?;
         }
     }

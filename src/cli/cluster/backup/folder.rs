@@ -9,6 +9,7 @@
 //!
 //! Invariant: the manifest names only files that are complete and on disk.
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
@@ -47,6 +48,8 @@ pub(super) struct Manifest {
     pub(super) damaged: u64,
     pub(super) parts: Vec<StoredFile>,
     pub(super) tokens: Option<StoredFile>,
+    /// The id of the CA that the tokens need, if the command had its file.
+    pub(super) ca: Option<String>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -176,8 +179,9 @@ impl ClusterBackup {
 }
 
 /// Returns the backups to delete, of those in `all`, the newest first. The last `keep` complete
-/// ones of the cluster stay, and as many incomplete ones that are newer. So do backups that a person
-/// has renamed, and those of other clusters: a new cluster must not delete what it is to restore.
+/// ones of the cluster stay, and as many incomplete ones that are newer. So do backups that a
+/// person has renamed, and those of other clusters: a new cluster must not delete what it is to
+/// restore.
 pub(super) fn surplus<'a>(
     all: &'a [ClusterBackup],
     cluster_id: &str,
@@ -196,30 +200,28 @@ pub(super) fn surplus<'a>(
     all.iter().filter(is_ours).filter(goes).collect()
 }
 
-/// Returns the backup to restore into a cluster, of those in `all`, the newest first.
+/// Returns the backup to restore, of those in `all`, the newest first.
 ///
 /// # Errors
 /// There is none, or a person has to choose.
-pub(super) fn newest<'a>(
-    all: &'a [ClusterBackup],
-    into: &str,
-) -> Result<&'a ClusterBackup, String> {
+pub(super) fn newest(all: &[ClusterBackup]) -> Result<&ClusterBackup, String> {
     let complete = || all.iter().filter(|backup| backup.manifest.complete);
     // A schedule may have backed up the new cluster before its restore.
-    let with_keys = || complete().filter(|backup| backup.manifest.keys > 0);
-    let newest = with_keys().next().or_else(|| complete().next());
-    let newest = newest.ok_or(match all {
+    let mut last_of_each: Vec<_> = complete().filter(|backup| backup.manifest.keys > 0).collect();
+    let mut clusters = BTreeSet::new();
+    last_of_each.retain(|backup| clusters.insert(&backup.manifest.cluster_id));
+    if last_of_each.len() > 1 {
+        let line = |ClusterBackup { path, manifest }: &&ClusterBackup| {
+            format!("\n  {}: {}", path.display(), counted(manifest.keys, "key"))
+        };
+        let lines: String = last_of_each.iter().map(line).collect();
+        return Err(format!("it has backups of several clusters; name one of these:{lines}"));
+    }
+    let newest = last_of_each.pop().or_else(|| complete().next());
+    Ok(newest.ok_or(match all {
         [] => "it has no backup of a cluster; a3 backup --cluster creates one",
         _ => "it has no complete backup; name the folder of an incomplete one to restore that",
-    })?;
-    match with_keys().find(|backup| backup.manifest.cluster_id != into) {
-        Some(other) if newest.manifest.cluster_id == into => Err(format!(
-            "name the backup to restore: {} is the last one of this cluster, and {} of another",
-            newest.path.display(),
-            other.path.display()
-        )),
-        _ => Ok(newest),
-    }
+    })?)
 }
 
 #[cfg(test)]
@@ -250,11 +252,11 @@ mod tests {
     }
 
     #[test]
-    fn restore_takes_the_last_complete_backup_unless_the_new_cluster_has_its_own() {
-        let chosen = |of: &[(&str, bool, u64)]| newest(&backups(of), "new").map(age);
+    fn restore_takes_the_last_complete_backup_unless_several_clusters_have_keys() {
+        let chosen = |of: &[(&str, bool, u64)]| newest(&backups(of)).map(age);
         assert_eq!(chosen(&[("new", true, 0), ("old", false, 9), ("old", true, 9)]), Ok(2));
         assert_eq!(chosen(&[("new", true, 1), ("new", true, 9)]), Ok(0));
-        assert!(chosen(&[("new", true, 1), ("old", true, 9)]).unwrap_err().starts_with("name"));
+        assert!(chosen(&[("new", true, 1), ("old", true, 9)]).unwrap_err().contains("name one"));
         assert!(chosen(&[("old", false, 9)]).unwrap_err().contains("no complete backup"));
     }
 

@@ -19,15 +19,16 @@ use tokio::time::timeout;
 use super::folder::{ClusterBackup, StoredFile, newest};
 use super::{cluster_at, patiently};
 use crate::cli::CliError;
-use crate::cli::client::{Client, Host, innermost, open};
+use crate::cli::client::{Client, Host, credentials, innermost, open};
 use crate::cli::output::{self, Output};
 use crate::rest::problem::{ImportBody, ProblemBody};
 use crate::rest::tokens::{RESTORED_MAX, TokensBody};
+use crate::security::ClusterCa;
 
 /// Timeout of the import of one part.
 const PART_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
-/// What this run has done. It is the output of `--output json`.
+/// The counts of this run. They are the output of `--output json`.
 #[derive(Debug, Default, Serialize)]
 struct Restored {
     folder: String,
@@ -40,6 +41,8 @@ struct Restored {
     refused: u64,
     tokens: usize,
     revocations: usize,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    warning: Option<String>,
     #[serde(skip)]
     first_refusal: Option<String>,
 }
@@ -86,6 +89,16 @@ pub(in crate::cli) async fn run(
         (restored.tokens, restored.revocations) = restore_tokens(&client, host, tokens).await?;
     }
     let _ = fs::remove_file(&progress);
+    let ca = credentials::cluster_ca()?.map(ClusterCa::id);
+    restored.warning = match (&manifest.tokens, manifest.ca.as_deref().zip(ca)) {
+        (Some(_), _) if with_tokens && !is_secured => {
+            Some("The cluster has no CA, so it has no access tokens.".to_owned())
+        }
+        (Some(_), Some((theirs, ours))) if with_tokens && theirs != ours => Some(format!(
+            "The tokens work only with the CA {theirs} of the backup, and this one is {ours}."
+        )),
+        _ => None,
+    };
     if output.is_json() { output::json(&restored) } else { output::line(&restored.summary()) }?;
     let gaps = manifest.gaps().map(|gaps| format!("the backup is incomplete: {gaps}"));
     let refusals = restored.first_refusal.map(|first| {
@@ -107,16 +120,18 @@ fn choose(path: &Path, cluster_id: &str) -> Result<ClusterBackup, CliError> {
         return Ok(backup);
     }
     let (all, errors) = ClusterBackup::all_in(path)?;
-    if let Some(begun) = all.iter().find(|backup| progress_file(backup, cluster_id).exists()) {
-        return Ok(begun.clone());
-    }
     if let Some(error) = errors.first() {
         // That backup may be the last one.
         return Err(CliError::Failed(format!(
             "{error}\n  name the folder of the backup to restore"
         )));
     }
-    newest(&all, cluster_id).cloned().map_err(|why| CliError::of_file(path, why))
+    // A schedule may have backed up the cluster in the middle of an interrupted restore.
+    let begun = all.iter().find(|backup| progress_file(backup, cluster_id).exists());
+    newest(&all)
+        .or_else(|why| begun.ok_or(why))
+        .cloned()
+        .map_err(|why| CliError::of_file(path, why))
 }
 
 async fn import(host: &Host, lines: Bytes) -> Result<ImportBody, CliError> {
@@ -186,6 +201,6 @@ impl Restored {
                 counted(self.revocations, "revocation")
             );
         }
-        text
+        self.warning.iter().fold(text, |text, warning| format!("{text}\n{warning}"))
     }
 }

@@ -1,6 +1,6 @@
 //! `a3 leave --above`: removes the members with the highest numbers, as a scale-down stops them.
 //!
-//! Each round looks at the cluster anew, so the command may be interrupted and run again.
+//! Each step fetches the members again, so the command may be interrupted and run again.
 
 use std::time::Duration;
 

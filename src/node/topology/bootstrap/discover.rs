@@ -107,8 +107,8 @@ impl Bootstrap {
     pub(super) fn discovery_status(&self, state: &BootstrapState) -> String {
         match (state.mode, state.gathering.alone_after(&self.parts.options.seeds)) {
             (JoinMode::Later, _) => format!(
-                "waits for a seed that has a cluster: with NODE_NUM=hostname, only the first {} \
-                 nodes (CLUSTER_SIZE) bootstrap one",
+                "waits for a seed that has a cluster: a former member bootstraps none, and with \
+                 NODE_NUM=hostname only the first {} nodes (CLUSTER_SIZE) do",
                 self.me.cluster_size
             ),
             (JoinMode::Any, Some(after)) => format!(

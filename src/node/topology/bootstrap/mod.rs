@@ -169,6 +169,9 @@ impl Bootstrap {
             }
             return Ok(());
         }
+        // A former member knows that there is a cluster.
+        let has_left = mode == JoinMode::Any && !identity.known_addresses.is_empty();
+        let mode = if has_left { JoinMode::Later } else { mode };
         let accepted = self.parts.store.proposal().await?.map(Arc::new);
         {
             let mut state = self.state.lock();

@@ -99,11 +99,13 @@ pub fn identity_of(dir: &Path) -> Result<Option<Identity>, OpenError> {
 
 /// Makes the directory of a former member that of a new node. Its database is set aside, because a
 /// recovery may have given up data that only it has. It replaces the one from the time before.
+/// The new identity keeps the addresses of the members, so that it bootstraps no other cluster.
 ///
 /// # Errors
 /// The directory is in use, or a file cannot be moved.
-pub fn forget_cluster(path: &Path) -> Result<(), OpenError> {
+pub fn forget_cluster(path: &Path, entropy: &dyn Entropy) -> Result<(), OpenError> {
     let dir = DataDir::open(path)?;
+    let Some(Identity { node, known_addresses, .. }) = identity_of(path)? else { return Ok(()) };
     let remove = |name: &str| match fs::remove_file(path.join(name)) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
         done => done,
@@ -113,10 +115,9 @@ pub fn forget_cluster(path: &Path) -> Result<(), OpenError> {
             remove(&format!("{LEFT}{suffix}"))?;
             dir.rename(&format!("{DATABASE}{suffix}"), &format!("{LEFT}{suffix}"))?;
         }
-        // In the other order, a power cut could leave a database without an identity.
+        // In the other order, a power cut could give the old database to the new instance.
         sync_directory(path)?;
-        remove(IDENTITY)?;
-        sync_directory(path)
+        dir.save(&Identity { known_addresses, ..fresh(node, entropy) })
     };
     forget().map_err(|source| OpenError::Io { path: path.to_owned(), source })
 }

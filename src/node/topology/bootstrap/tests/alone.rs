@@ -78,7 +78,7 @@ async fn own_seed_that_lost_its_disk_asks_for_its_place_when_a_member_calls() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn caller_that_lists_no_such_node_only_delays_the_bootstrap() {
+async fn node_neither_joins_nor_bootstraps_after_a_caller_that_does_not_list_it() {
     let world = World::new(1, 2);
     let [one, two] = [1, 2].map(|node| world.start(&new_disk(node, node.into())));
     let foreign = one_cluster(&[&one, &two]).await;
@@ -86,7 +86,21 @@ async fn caller_that_lists_no_such_node_only_delays_the_bootstrap() {
     let new = world.start(&new_disk(3, 3));
     call_for_a_minute(&new, foreign, &at(1)).await;
     assert!(new.bootstrap.waiting().starts_with("bootstraps no cluster, because"));
-    assert_ne!(one_cluster(&[&new]).await, foreign);
+    sleep(Duration::from_secs(60)).await;
+    assert_eq!(new.cluster(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn former_member_that_is_its_own_seed_asks_the_members_that_it_knew() {
+    let disk = new_disk(3, 3);
+    disk.lock().identity.known_addresses = vec![at(1)];
+    let world = World { seeds: vec![at(3)], ..World::new(1, 1) };
+    let former = world.start(&disk);
+    sleep(Duration::from_secs(60)).await;
+    let world = World { size: 2, seeds: vec![at(1), at(2)], ..world };
+    let [one, two] = [1, 2].map(|node| world.start(&new_disk(node, node.into())));
+    let asks = format!("asks to join cluster {}", one_cluster(&[&one, &two]).await);
+    until(&asks, || former.bootstrap.waiting().contains(&asks)).await;
 }
 
 #[tokio::test(start_paused = true)]
