@@ -406,7 +406,8 @@ impl WriteFold {
     pub fn maybe_stored(&self) -> bool {
         let may_have_copy = |reply: &Reply<WriteReply>| match reply {
             Reply::Failed(ReplyError::Peer(error)) => error.may_have_executed(),
-            reply => reply.is_open() || *reply == ACKED,
+            // A replica with a newer version cannot show whether it had this one before.
+            reply => reply.is_open() || matches!(reply, Reply::Given(_)),
         };
         self.maybe_stored || self.homes.any(may_have_copy) || !self.hints.sent.is_empty()
     }
