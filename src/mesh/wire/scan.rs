@@ -19,12 +19,14 @@ message!(proto::ScanRequest {
     limit,
     values,
     now,
+    omits_tombstones,
     ..Default::default()
 } = ScanRequest);
 message!(proto::ScanReply {
     entries if entries.len() <= SCAN_ROWS_MAX,
     next if next.as_ref().is_none_or(|next| next.len() <= POSITION_BYTES_MAX),
     doubtful,
+    has_omitted,
     ..Default::default()
 } = ScanPage);
 message!(proto::ScanEntry { key, copy, skips } = ScanEntry);

@@ -207,7 +207,7 @@ impl Lister {
         }
     }
 
-    /// Reads a key with a damaged copy. The read repairs that copy.
+    /// Reads a key whose copy is damaged or left out. The read repairs it.
     async fn read(&self, key: Key, deadline: Instant) -> Result<Option<RecordInfo>, ()> {
         let get = Get { key, level: Level::Quorum, deadline, purpose: ReadPurpose::Value };
         let found = self.coordinator.read(get).await.map_err(|_| ())?;

@@ -12,6 +12,10 @@
 //! - A damaged copy does not count. The key is read at quorum ([`ListingState::Unsure`]), which
 //!   repairs the copy. If the read fails, the page has the key without its record.
 //!
+//! Behind many tombstones, replicas leave out further ones. A key that is live on one replica and
+//! missing on such a one is read at quorum, too. If a replica lags, that would be many reads. So
+//! nothing is left out once the walk has seen a deleted key that a replica still has.
+//!
 //! A listing repairs nothing else: an unacknowledged write may be on one page and not on the next.
 
 use std::sync::Arc;
@@ -25,6 +29,11 @@ use super::{behind, common, prefix_end};
 use crate::peers::picture::HealthPicture;
 use crate::quorum::ReachabilityOf;
 use crate::topology::ring::Ring;
+
+/// After so many deleted keys on a page, replicas may leave out tombstones.
+const DELETED_BEFORE_OMITTING: usize = 1_000;
+/// A page ends after so many reads of keys whose tombstones may have been left out.
+const CHECKS_MAX: usize = 32;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListRequest {
@@ -52,7 +61,8 @@ pub struct ScanToSend {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ListingState {
     Waiting,
-    /// A copy of this key is damaged. Read the key at quorum, then call [`ListingFold::on_read`].
+    /// A copy of this key is damaged or left out. Read the key at quorum, then call
+    /// [`ListingFold::on_read`].
     Unsure(Key),
     /// The page is complete.
     Met,
@@ -79,10 +89,12 @@ pub struct KeyPage {
     pub missing: SlotSet,
 }
 
-/// A key with a damaged copy, and the sources that skipped keys after it.
+/// A key that must be read, and the sources that skipped keys after it.
 #[derive(Debug)]
-struct DamagedCopy {
+struct UnsureKey {
     key: Key,
+    /// Otherwise a source may have left out its tombstone.
+    is_damaged: bool,
     skippers: Vec<usize>,
 }
 
@@ -95,10 +107,14 @@ pub struct ListingFold {
     sources: ScanSources,
     /// The position of the walk; `None` at the end.
     at: Option<Bytes>,
-    damaged_copy: Option<DamagedCopy>,
+    unsure: Option<UnsureKey>,
     items: Vec<ListedKey>,
     common_prefixes: Vec<Bytes>,
     examined: usize,
+    /// Whether a replica had a live copy of a deleted key.
+    has_seen_lag: bool,
+    /// The reads of keys that are left for this page. Without any, it ends before an unsure key.
+    checks_left: usize,
     bytes: usize,
 }
 
@@ -117,10 +133,12 @@ impl ListingFold {
             request,
             sources: ScanSources::new(picture),
             at,
-            damaged_copy: None,
+            unsure: None,
             items: Vec::new(),
             common_prefixes: Vec::new(),
             examined: 0,
+            has_seen_lag: false,
+            checks_left: CHECKS_MAX,
             bytes: 0,
         }
     }
@@ -138,7 +156,7 @@ impl ListingFold {
         ring: Arc<Ring>,
         reachability: ReachabilityOf<'_>,
     ) -> Vec<ScanToSend> {
-        (self.ring, self.sources, self.damaged_copy) =
+        (self.ring, self.sources, self.unsure) =
             (ring, ScanSources::new(self.sources.picture()), None);
         self.start(reachability)
     }
@@ -190,13 +208,18 @@ impl ListingFold {
         self.next_requests()
     }
 
-    /// Handles the quorum read of a key with a damaged copy; `Err` if the read failed.
+    /// Handles the quorum read of an unsure key; `Err` if the read failed.
     pub fn on_read(&mut self, found: Result<Option<RecordInfo>, ()>) -> Vec<ScanToSend> {
-        let Some(DamagedCopy { key, skippers }) = self.damaged_copy.take() else {
+        let Some(unsure) = self.unsure.take_if(|unsure| unsure.is_damaged || found.is_ok()) else {
+            self.checks_left = 0;
             return Vec::new();
         };
+        let (UnsureKey { key, skippers, is_damaged }, values) = (unsure, self.request.values);
+        self.checks_left = self.checks_left.saturating_sub(usize::from(!is_damaged));
+        let as_asked =
+            |info: RecordInfo| RecordInfo { value: info.value.filter(|_| values), ..info };
         match found {
-            Ok(newest) => self.settle(key, newest.map(Some), &skippers),
+            Ok(newest) => self.settle(key, newest.map(as_asked).map(Some), &skippers),
             Err(()) => self.settle(key, Some(None), &skippers),
         }
         self.walk();
@@ -204,9 +227,10 @@ impl ListingFold {
     }
 
     pub fn state(&self) -> ListingState {
-        match &self.damaged_copy {
+        match &self.unsure {
             _ if self.is_failed() => ListingState::Failed,
-            Some(copy) => ListingState::Unsure(copy.key.clone()),
+            Some(unsure) if !unsure.is_damaged && self.checks_left == 0 => ListingState::Met,
+            Some(unsure) => ListingState::Unsure(unsure.key.clone()),
             None if self.at.is_none() || self.is_full() => ListingState::Met,
             None => ListingState::Waiting,
         }
@@ -236,7 +260,7 @@ impl ListingFold {
         KeyPage {
             strict: self.sources.is_strict(),
             missing: if self.request.partial { self.sources.missing() } else { SlotSet::NONE },
-            next: self.at.filter(|_| !is_complete || self.damaged_copy.is_some()),
+            next: self.at.filter(|_| !is_complete || self.unsure.is_some()),
             items: self.items,
             common_prefixes: self.common_prefixes,
         }
@@ -261,11 +285,7 @@ impl ListingFold {
 
     /// Walks as far as the keys of all sources are known.
     fn walk(&mut self) {
-        while self.damaged_copy.is_none()
-            && !self.is_full()
-            && self.at.is_some()
-            && !self.is_failed()
-        {
+        while self.unsure.is_none() && !self.is_full() && self.at.is_some() && !self.is_failed() {
             let bound = self.sources.live().filter_map(|source| source.next.clone()).min();
             let head = self
                 .sources
@@ -293,6 +313,8 @@ impl ListingFold {
     /// Processes the next key: its newest copy counts.
     fn take(&mut self, key: Key) {
         let (mut newest, mut damaged, mut skippers) = (None::<RecordInfo>, false, Vec::new());
+        let may_be_hidden = self.sources.live().any(|source| source.may_hide(&key, &self.ring));
+        let mut has_live_copy = false;
         for (number, source) in self.sources.live_mut() {
             if source.entries.front().is_none_or(|entry| entry.key != key) {
                 continue;
@@ -301,6 +323,7 @@ impl ListingFold {
             if entry.skips {
                 skippers.push(number);
             }
+            has_live_copy |= entry.copy.as_ref().is_some_and(|copy| copy.is_live(self.now));
             match entry.copy {
                 None => damaged = true,
                 Some(copy) if newest.as_ref().is_none_or(|newest| copy.supersedes(newest)) => {
@@ -310,8 +333,10 @@ impl ListingFold {
             }
         }
         self.examined += 1;
-        if damaged {
-            self.damaged_copy = Some(DamagedCopy { key, skippers });
+        let is_live = newest.as_ref().is_some_and(|newest| newest.is_live(self.now));
+        self.has_seen_lag |= has_live_copy && !is_live;
+        if damaged || is_live && may_be_hidden {
+            self.unsure = Some(UnsureKey { key, is_damaged: damaged, skippers });
         } else {
             self.settle(key, newest.map(Some), &skippers);
         }
@@ -361,6 +386,8 @@ impl ListingFold {
             return Vec::new();
         }
         let left = self.request.limit - self.listed_count();
+        let deleted = self.examined.saturating_sub(self.listed_count());
+        let omits_tombstones = deleted >= DELETED_BEFORE_OMITTING && !self.has_seen_lag;
         let Self { request, now, sources, .. } = self;
         let due =
             |source: &super::sources::ScanSource| !source.pending && source.entries.is_empty();
@@ -375,6 +402,7 @@ impl ListingFold {
                     limit: share(left, &source.slots, !request.delimiter.is_empty()),
                     values: request.values,
                     now: *now,
+                    omits_tombstones,
                 };
                 source.pending = true;
                 Some(ScanToSend { number, to: source.node, scan })

@@ -11,6 +11,8 @@ mod sources;
 
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod tombstone_tests;
 
 pub use fold::{KeyPage, ListRequest, ListedKey, ListingFold, ListingState, ScanToSend};
 pub use scan_page::{ScanPageBuilder, ScanStep, tell_all};
@@ -38,4 +40,27 @@ pub fn common<'a>(prefix: &[u8], delimiter: &[u8], key: &'a Key) -> Option<&'a [
     let rest = key.as_bytes().get(prefix.len()..).filter(|_| !delimiter.is_empty())?;
     let at = rest.windows(delimiter.len()).position(|window| window == delimiter)?;
     key.as_bytes().get(..prefix.len() + at + delimiter.len())
+}
+
+#[cfg(test)]
+mod position_tests {
+    use super::tests::key;
+    use super::*;
+
+    #[test]
+    fn next_position_follows_a_key_or_its_common_prefix() {
+        assert_eq!(&behind(&key("a"))[..], b"a\0");
+        assert_eq!(prefix_end(b"ab").as_deref(), Some(&b"ac"[..]));
+        assert_eq!(prefix_end(b"a\xff\xff").as_deref(), Some(&b"b"[..]));
+        assert_eq!((prefix_end(b"\xff"), prefix_end(b"")), (None, None));
+        let of = |prefix: &str, delimiter: &str, k: &str| {
+            common(prefix.as_bytes(), delimiter.as_bytes(), &key(k))
+                .map(|c| String::from_utf8_lossy(c).into_owned())
+        };
+        assert_eq!(of("", "/", "a/b/c").as_deref(), Some("a/"));
+        assert_eq!(of("a/", "/", "a/b/c").as_deref(), Some("a/b/"));
+        assert_eq!(of("a", "/", "a/b").as_deref(), Some("a/"), "the delimiter may follow at once");
+        assert_eq!((of("a/", "/", "a/b"), of("", "", "a/b")), (None, None));
+        assert_eq!(of("", "::", "a:b::c").as_deref(), Some("a:b::"));
+    }
 }

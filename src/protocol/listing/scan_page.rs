@@ -108,6 +108,10 @@ pub fn tell_all(
         if key.as_bytes() < &from[..] {
             continue;
         }
+        if scan.omits_tombstones && copy.as_ref().is_some_and(|copy| copy.tombstone) {
+            builder.page.has_omitted = true;
+            continue;
+        }
         match builder.tell(key, copy) {
             ScanStep::On => {}
             ScanStep::Skip(next) => from = next,

@@ -33,16 +33,26 @@ pub(super) struct ScanSource {
     pub(super) pending: bool,
     /// How many live keys of one common prefix the source returns.
     pub(super) samples: u32,
+    /// Whether any of its replies has left out tombstones.
+    pub(super) has_omitted: bool,
 }
 
 impl ScanSource {
     /// Stores a reply. Entries before `at` are finished and therefore dropped.
     pub(super) fn take(&mut self, page: ScanPage, ring: &Ring, at: &Bytes) {
         self.pending = false;
+        self.has_omitted |= page.has_omitted;
         self.next = page.next.map(|next| next.max(at.clone()));
         self.entries =
             page.entries.into_iter().filter(|entry| entry.key.as_bytes() >= &at[..]).collect();
         self.drop_foreign(ring);
+    }
+
+    /// Whether the source may have a tombstone of the next key of the walk, and has left it out.
+    pub(super) fn may_hide(&self, key: &Key, ring: &Ring) -> bool {
+        self.has_omitted
+            && self.entries.front().is_none_or(|entry| entry.key != *key)
+            && self.slots.contains(ring.token(key).slot())
     }
 
     /// Stops counting the source for these slots.
@@ -246,6 +256,7 @@ impl ScanSources {
             next: Some(at.clone()),
             pending: false,
             samples: 1,
+            has_omitted: false,
         }));
         lost
     }

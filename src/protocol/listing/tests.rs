@@ -17,7 +17,7 @@ use crate::topology::testing::topology;
 
 const NOW: u64 = 1_000;
 
-fn key(text: &str) -> Key {
+pub(super) fn key(text: &str) -> Key {
     Key::new(text.to_owned()).unwrap()
 }
 
@@ -35,7 +35,7 @@ fn moving(members: u16, rf: u8) -> Arc<Ring> {
     Arc::new(Ring::new(Arc::new(topology)))
 }
 
-fn outline(hlc: u64, live: bool) -> RecordInfo {
+pub(super) fn outline(hlc: u64, live: bool) -> RecordInfo {
     RecordInfo {
         version: Version::plain(Hlc(hlc), Writer(1)),
         written: Hlc(hlc),
@@ -58,10 +58,11 @@ fn scan(from: &str, delimiter: &str, limit: u32) -> ScanRequest {
         limit,
         values: false,
         now: Hlc::from_ms(NOW),
+        omits_tombstones: false,
     }
 }
 
-fn question(prefix: &str, delimiter: &str, limit: usize) -> ListRequest {
+pub(super) fn question(prefix: &str, delimiter: &str, limit: usize) -> ListRequest {
     ListRequest {
         prefix: Bytes::copy_from_slice(prefix.as_bytes()),
         delimiter: Bytes::copy_from_slice(delimiter.as_bytes()),
@@ -70,23 +71,6 @@ fn question(prefix: &str, delimiter: &str, limit: usize) -> ListRequest {
         values: false,
         partial: false,
     }
-}
-
-#[test]
-fn next_position_follows_a_key_or_its_common_prefix() {
-    assert_eq!(&behind(&key("a"))[..], b"a\0");
-    assert_eq!(prefix_end(b"ab").as_deref(), Some(&b"ac"[..]));
-    assert_eq!(prefix_end(b"a\xff\xff").as_deref(), Some(&b"b"[..]));
-    assert_eq!((prefix_end(b"\xff"), prefix_end(b"")), (None, None));
-    let of = |prefix: &str, delimiter: &str, k: &str| {
-        common(prefix.as_bytes(), delimiter.as_bytes(), &key(k))
-            .map(|c| String::from_utf8_lossy(c).into_owned())
-    };
-    assert_eq!(of("", "/", "a/b/c").as_deref(), Some("a/"));
-    assert_eq!(of("a/", "/", "a/b/c").as_deref(), Some("a/b/"));
-    assert_eq!(of("a", "/", "a/b").as_deref(), Some("a/"), "the delimiter may follow at once");
-    assert_eq!((of("a/", "/", "a/b"), of("", "", "a/b")), (None, None));
-    assert_eq!(of("", "::", "a:b::c").as_deref(), Some("a:b::"));
 }
 
 #[test]
@@ -131,9 +115,9 @@ fn replica_returns_one_live_key_per_common_prefix() {
 
 /// A replica in memory, with its faults.
 #[derive(Clone, Debug, Default)]
-struct Replica {
+pub(super) struct Replica {
     /// `None` if the copy is damaged.
-    held: BTreeMap<Key, Option<RecordInfo>>,
+    pub(super) held: BTreeMap<Key, Option<RecordInfo>>,
     down: bool,
     /// The replica replies to this many scans, and then fails.
     dies_after: Option<usize>,
@@ -142,11 +126,11 @@ struct Replica {
 
 /// Each key with its versions, the newest last. A version has three parts: whether it is a value,
 /// the home replica that lacks it, and its expiry.
-type Keys = BTreeMap<String, Vec<(bool, u8, u8)>>;
+pub(super) type Keys = BTreeMap<String, Vec<(bool, u8, u8)>>;
 
-struct World {
+pub(super) struct World {
     ring: Arc<Ring>,
-    replicas: BTreeMap<NodeNum, Replica>,
+    pub(super) replicas: BTreeMap<NodeNum, Replica>,
     truth: BTreeMap<Key, RecordInfo>,
     /// Random numbers that decide which reply arrives next.
     order: Vec<u8>,
@@ -171,7 +155,7 @@ impl World {
         Ok(ScanPage { doubtful: replica.doubtful, ..page })
     }
 
-    fn page(&mut self, question: ListRequest) -> Result<KeyPage, Vec<Slot>> {
+    pub(super) fn page(&mut self, question: ListRequest) -> Result<KeyPage, Vec<Slot>> {
         let down: BTreeSet<NodeNum> =
             self.replicas.iter().filter(|(_, r)| r.down).map(|(n, _)| *n).collect();
         let asking = |node| {
@@ -209,7 +193,10 @@ impl World {
         }
     }
 
-    fn all(&mut self, question: &ListRequest) -> Result<(Vec<Key>, Vec<Bytes>, bool), Vec<Slot>> {
+    pub(super) fn all(
+        &mut self,
+        question: &ListRequest,
+    ) -> Result<(Vec<Key>, Vec<Bytes>, bool), Vec<Slot>> {
         let (mut keys, mut prefixes, mut strict) = (Vec::new(), Vec::new(), true);
         let mut from = question.from.clone();
         loop {
@@ -232,7 +219,7 @@ impl World {
     }
 
     /// Returns what a listing must show.
-    fn model(&self, question: &ListRequest) -> (Vec<Key>, Vec<Bytes>) {
+    pub(super) fn model(&self, question: &ListRequest) -> (Vec<Key>, Vec<Bytes>) {
         let (mut keys, mut prefixes) = (Vec::new(), BTreeSet::new());
         for (key, outline) in &self.truth {
             let bytes = key.as_bytes();
@@ -253,7 +240,7 @@ impl World {
 
 /// Creates replicas with these keys. With three or more copies, one home replica lacks each
 /// version.
-fn world(members: u16, rf: u8, keys: Keys, order: Vec<u8>) -> World {
+pub(super) fn world(members: u16, rf: u8, keys: Keys, order: Vec<u8>) -> World {
     let ring = ring(members, rf);
     let mut replicas: BTreeMap<NodeNum, Replica> =
         (1..=members).map(|n| (NodeNum(n), Replica::default())).collect();
@@ -274,12 +261,12 @@ fn world(members: u16, rf: u8, keys: Keys, order: Vec<u8>) -> World {
     World { ring, replicas, truth, order, scans: 0 }
 }
 
-fn keys() -> impl Strategy<Value = Keys> {
+pub(super) fn keys() -> impl Strategy<Value = Keys> {
     let version = (prop::bool::weighted(0.7), any::<u8>(), 0u8..16);
     prop::collection::btree_map("[ab/]{1,4}", prop::collection::vec(version, 1..4), 0..60)
 }
 
-fn list_request() -> impl Strategy<Value = ListRequest> {
+pub(super) fn list_request() -> impl Strategy<Value = ListRequest> {
     let delimiter = prop::sample::select(vec!["", "/", "b", "/a"]);
     ("[ab/]{0,2}", delimiter, 1usize..12, "[ab/]{0,2}").prop_map(
         |(prefix, delimiter, limit, from)| ListRequest {
@@ -429,8 +416,8 @@ fn deleted_keys_make_no_common_prefix_despite_a_stale_copy() {
 
 #[test]
 fn page_stops_after_its_limit_of_examined_keys() {
-    let dead = (0..12_000).map(|n| (format!("k{n:05}"), vec![(false, 0, 9)])).collect::<Keys>();
-    let mut world = world(1, 1, dead, Vec::new());
+    let expired = (0..12_000).map(|n| (format!("k{n:05}"), vec![(true, 0, 0)])).collect::<Keys>();
+    let mut world = world(1, 1, expired, Vec::new());
     let page = world.page(question("", "", 10)).unwrap();
     assert!(page.items.is_empty());
     assert_eq!(page.next.as_deref(), Some(&b"k09999\0"[..]));

@@ -10,6 +10,9 @@
 //!   or the row before the start of a range is damaged.
 //! - Rows out of order fail the whole scan, as they fail every walk.
 //!
+//! A scan may leave out tombstones, unless the node has hints: one of them may be older than the
+//! tombstone. Of these rows, only the order is verified.
+//!
 //! Caveat: a large value is read only if values are requested. Otherwise its row is returned as its
 //! columns say, and verified only by the slot of its key.
 
@@ -23,11 +26,13 @@ use bytes::Bytes;
 use rusqlite::{Connection, params};
 
 use crate::metrics::{Metrics, damaged};
-use crate::tables::row::{self, AFTER_RECORD, LoadedRow, RowInfo, key_of, load};
+use crate::tables::row::{self, AFTER_RECORD, LoadedRow, RowInfo, is_tombstone, key_of, load};
 use crate::tables::slot_walk::{self, RowPlacement, SlotWalk};
 
 /// Limit of rows in a chunk.
 const CHUNK_MAX: usize = 64;
+/// Limit of tombstones that one scan leaves out in a slot. It keeps the scan short.
+const OMITTED_MAX: usize = 2_048;
 
 /// Returns the page for this request. Without a seed there are no records.
 ///
@@ -62,6 +67,9 @@ struct ScanRange {
     /// The rows of the next chunk, and of all chunks before it.
     chunk: usize,
     rows_before: usize,
+    /// The tombstones that were left out, and how many may be.
+    omitted: usize,
+    omitted_max: usize,
 }
 
 struct ScanMerge<'a> {
@@ -97,6 +105,8 @@ impl<'a> ScanMerge<'a> {
             next: Some(from.clone()),
             chunk,
             rows_before: 0,
+            omitted: 0,
+            omitted_max: if scan.omits_tombstones && targets.is_empty() { OMITTED_MAX } else { 0 },
         };
         let records = scan.slots.iter().map(|slot| range(slot, None, expected + 1));
         let hints = targets
@@ -126,7 +136,8 @@ impl<'a> ScanMerge<'a> {
                 ScanStep::Stop => break,
             }
         }
-        Ok(ScanPage { doubtful: self.doubtful, ..builder.finish() })
+        let has_omitted = self.ranges.iter().any(|range| range.omitted > 0);
+        Ok(ScanPage { doubtful: self.doubtful, has_omitted, ..builder.finish() })
     }
 
     /// Returns the next key with its newest copy.
@@ -277,6 +288,11 @@ fn read_records(
                 continue;
             }
             RowPlacement::End => return Ok(()),
+        }
+        if range.omitted < range.omitted_max && walk.key().starts_with(prefix) && is_tombstone(row)?
+        {
+            range.omitted += 1;
+            continue;
         }
         let Some(key) = key_of(row, AFTER_RECORD) else {
             metrics.damaged(slot, &"unreadable", &"key");

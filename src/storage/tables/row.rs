@@ -223,6 +223,11 @@ pub(crate) fn read_info(row: &Row<'_>, key: &Key) -> rusqlite::Result<RowInfo> {
     Ok(part().map_or(RowInfo::Damaged, RowInfo::Part))
 }
 
+/// Whether a row has neither a small nor a large value. The row is not verified.
+pub(crate) fn is_tombstone(row: &Row<'_>) -> rusqlite::Result<bool> {
+    Ok(row.get_ref(7)? == ValueRef::Null && row.get_ref(COLUMN_LARGE)? == ValueRef::Null)
+}
+
 pub(crate) fn bytes_of(value: ValueRef<'_>) -> Option<&[u8]> {
     value.as_bytes_or_null().ok().flatten()
 }

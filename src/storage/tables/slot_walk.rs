@@ -46,6 +46,11 @@ impl SlotWalk {
         Self { included: true, ..Self::new(seed, slot, from) }
     }
 
+    /// Returns the key of the last row.
+    pub(crate) fn key(&self) -> &[u8] {
+        &self.last.1
+    }
+
     /// Returns the place of the next row.
     ///
     /// # Errors

@@ -22,6 +22,7 @@ pub(super) fn every_slot() -> ScanRequest {
         limit: u32::MAX,
         values: false,
         now: Hlc::ZERO,
+        omits_tombstones: false,
     }
 }
 
@@ -32,6 +33,26 @@ fn model(held: &BTreeMap<Key, Record>, scan: &ScanRequest) -> ScanPage {
         here.map(|(key, record)| (key.clone(), Some(RecordInfo::of(record, scan.values)))),
         scan,
     )
+}
+
+#[test]
+fn scan_leaves_out_tombstones_unless_the_node_has_hints() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    let write = |name: &str, content| ReplicaRequest::Write {
+        key: key(name),
+        record: record(&key(name), 2, content),
+    };
+    let deleted = (0..3000).map(|n| write(&format!("a{n}"), Content::Tombstone));
+    ask_all(&*store, deleted.chain([write("b", Content::value("v"))]).collect());
+    let scan = ScanRequest { omits_tombstones: true, limit: 1, ..every_slot() };
+    let page = wait(store.scan(scan.clone()));
+    assert!(page.has_omitted && page.entries.len() == 1 && page.entries[0].key == key("b"));
+
+    let (key, record) = (key("a0"), record(&key("a0"), 1, Content::value("old")));
+    ask_all(&*store, vec![ReplicaRequest::Hint { target: NodeNum(2), key, record, counted: true }]);
+    let page = wait(store.scan(scan));
+    assert!(!page.has_omitted && page.entries[0].copy.as_ref().unwrap().tombstone);
 }
 
 #[test]
@@ -86,6 +107,7 @@ fn scan_merges_records_and_hints_in_key_order() {
                         from,
                         values,
                         now: Hlc::from_ms(1),
+                        omits_tombstones: false,
                     };
                     assert_eq!(wait(store.scan(scan.clone())), model(&held, &scan), "{scan:?}");
                     compared += 1;

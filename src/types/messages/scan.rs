@@ -26,6 +26,8 @@ pub struct ScanRequest {
     pub values: bool,
     /// The time by which values are live or expired.
     pub now: Hlc,
+    /// Whether the reply may leave out tombstones. Older programs leave out none.
+    pub omits_tombstones: bool,
 }
 
 /// A record without its value, unless the value was requested.
@@ -103,4 +105,6 @@ pub struct ScanPage {
     pub next: Option<Bytes>,
     /// Slots with a damaged row whose key is unknown. The page may lack a key of these slots.
     pub doubtful: SlotSet,
+    /// Whether tombstones were left out. A key that the page lacks may then be deleted.
+    pub has_omitted: bool,
 }

@@ -23,6 +23,7 @@ fn scan_request() -> impl Strategy<Value = ScanRequest> {
             limit,
             values,
             now: Hlc(now),
+            omits_tombstones: now % 2 == 0,
         },
     )
 }
@@ -40,7 +41,7 @@ fn page() -> impl Strategy<Value = ScanPage> {
             .last()
             .filter(|_| more)
             .map(|entry| [entry.key.as_bytes(), &[0]].concat().into());
-        ScanPage { entries, next, doubtful }
+        ScanPage { has_omitted: entries.len() == 2, entries, next, doubtful }
     })
 }
 
