@@ -86,7 +86,7 @@ impl Default for Options {
             body_timeout: Duration::from_secs(30),
             idle_timeout: Duration::from_secs(620),
             write_timeout: Duration::from_secs(30),
-            connections_max: 8192,
+            connections_max: 12_288,
             in_flight_max: 4096,
             body_bytes_held_max: 128 * 1024 * 1024,
             cors_origins: Vec::new(),

@@ -442,6 +442,6 @@ mod tests {
         let config = validate(&RawConfig::gather(&ConfigSources::default()).unwrap()).unwrap();
         let connections =
             |files| http_options(&config, files, SecurityFiles::default()).connections_max;
-        assert_eq!([1024, 4096, 65_536, u64::MAX].map(connections), [768, 3072, 8192, 8192]);
+        assert_eq!([1024, 4096, 65_536, u64::MAX].map(connections), [768, 3072, 12_288, 12_288]);
     }
 }

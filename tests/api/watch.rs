@@ -10,7 +10,6 @@ use tokio::time::{Instant, timeout};
 
 use crate::client::{Answer, Client, encoded};
 use crate::harness::{Cluster, Setup};
-use crate::waiting::eventually;
 
 /// A stream of changes, and the text that was read and not yet parsed.
 pub(crate) struct Stream {
@@ -256,20 +255,14 @@ async fn watch_fails_with_invalid_parameters_or_too_few_members() {
 }
 
 #[tokio::test]
-async fn number_of_watches_is_limited_and_all_end_with_the_node() {
+async fn more_watches_than_readers_are_served_and_all_end_with_the_node() {
     let cluster = Cluster::single().await;
     let node = cluster.at(1);
     let mut streams = Vec::new();
-    for _ in 0..256 {
+    for _ in 0..300 {
         streams.push(Stream::open(&node, "", None).await);
     }
-    node.get("/watch").await.problem(503, "overloaded");
-    streams.pop();
-    let mut last = eventually("another watch can start", async || {
-        let answer = node.open("/watch", &[]).await;
-        (answer.status() == 200).then(|| answer.into_body())
-    })
-    .await;
+    let mut last = node.open("/watch", &[]).await.into_body();
     node.put("/kv/k", "v").await;
     for stream in &mut streams {
         assert_eq!(stream.changes(1).await[0].1, "k");

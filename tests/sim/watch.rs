@@ -36,6 +36,11 @@ pub(crate) fn is_in(seed: u64) -> bool {
     Seeded::new(seed, 6).below(8) == 0
 }
 
+/// Whether the client opens further watches, so that its watch moves to the feed of the node.
+fn has_others(seed: u64) -> bool {
+    seed.is_multiple_of(2)
+}
+
 /// Watches until the world ends.
 pub(crate) async fn client(world: Arc<World>) {
     let random = Seeded::new(world.seed, 7);
@@ -44,6 +49,10 @@ pub(crate) async fn client(world: Arc<World>) {
         if let Some((node, life)) = place.node() {
             let cursor = world.seen.lock().as_ref().map(|seen| seen.cursor.clone());
             let watched = WatchFilter::Prefix(Bytes::new());
+            let mut others = Vec::new();
+            for _ in 0..if has_others(world.seed) { 3 } else { 0 } {
+                others.push(node.watch(watched.clone(), None, Instant::now() + TIMEOUT).await);
+            }
             let begun = node.watch(watched, cursor.as_ref(), Instant::now() + TIMEOUT).await;
             let word = match begun {
                 _ if !life.is_alive() => "died",
@@ -53,6 +62,7 @@ pub(crate) async fn client(world: Arc<World>) {
                         .note(format_args!("a watch begins at {}, from {cursor:?}", place.socket));
                     follow(&world, watching, &life, &random).await
                 }
+                Err(WatchError::Busy) => "not begun",
                 Err(WatchError::Gone(gone)) => has_gone(&world, gone),
                 Err(WatchError::Failed { kind, slots, failed }) => {
                     let (many, at) = (slots.count(), place.socket);
@@ -93,7 +103,7 @@ async fn follow(
             let first = || Seen { began, told: BTreeMap::new(), cursor: news.cursor.clone() };
             let seen = seen.get_or_insert_with(first);
             seen.cursor = news.cursor.clone();
-            for change in &news.changes {
+            for change in news.changes.iter() {
                 world
                     .trace
                     .note(format_args!("a watch tells {:?} {:?}", change.key, change.version));

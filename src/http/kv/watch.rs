@@ -7,8 +7,7 @@
 //!   `id` receives some changes twice and misses none.
 //! - A stream that cannot continue ends with an event `gone`. After any other end, the client
 //!   reconnects.
-//! - The connection's limits disconnect a slow client. Its queue in memory has at most one page
-//!   from each member.
+//! - The connection's limits disconnect a slow client. Its changes in memory take at most 2 MiB.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -23,27 +22,26 @@ use axum::extract::State;
 use axum::http::header::{ACCEPT, ACCEPT_ENCODING, CONNECTION, USER_AGENT};
 use axum::http::{HeaderMap, HeaderName, Uri};
 use axum::response::Response;
-use axum::response::sse::Event;
 use bytes::Bytes;
 use futures_util::stream::{self, Stream, StreamExt};
 use tokio::time::Instant;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::list_documents::names_of;
+use super::list_documents::{names_of, write_line};
 use crate::http::problem::{Code, Problem};
 use crate::http::request::cursor::{self, CursorKind};
 use crate::http::request::parameter::{PREFIX, ParameterKind, TIMEOUT, custom};
 use crate::http::request::query::parameters;
 use crate::http::request::shares::{Requester, Share};
-use crate::http::response::event_stream::event_stream;
+use crate::http::response::event_stream::written_events;
 use crate::http::server::middleware::RequestName;
 use crate::http::{Api, ApiState};
 use crate::rest::key_texts;
 use crate::rest::records::KeyChangeBody;
 
 /// Maximum number of concurrent watches. More requests get a 503.
-pub(in crate::http) const WATCHES_MAX: usize = 256;
+pub(in crate::http) const WATCHES_MAX: usize = 10_000;
 /// How often a stream without changes sends its cursor.
 const HEARTBEAT: Duration = Duration::from_secs(10);
 /// How often a stream checks whether the node is stopping.
@@ -79,8 +77,10 @@ const CURSOR: ParameterKind<Cursor> = ParameterKind::new(
 ///
 /// A watch has begun when its response begins. It reports every write that starts after that and
 /// returns `strict: true`, or a later version of the same key. A change may be reported twice. The
-/// versions of one key ascend, except for old changes from a node that was unreachable, so compare
-/// versions. Other successful writes are reported, too, unless the nodes that have them restart
+/// versions of one key ascend, except after a node was unreachable or the client was slow, so
+/// compare versions.
+///
+/// Other successful writes are reported, too, unless the nodes that have them restart
 /// first. A failed write may be reported.
 ///
 /// The `id` of an event is a cursor. To continue without a gap, send it to any node as
@@ -90,7 +90,7 @@ const CURSOR: ParameterKind<Cursor> = ParameterKind::new(
 /// and list the keys when it has begun.
 ///
 /// The event `cursor` has only a new `id`, and its `key` is empty. It comes first if there is no
-/// change to report, and after each 10 s without changes. A node serves 256 watches at a time.
+/// change to report, and after each 10 s without changes. A node serves 10,000 watches.
 #[utoipa::path(
     get, path = "/watch", operation_id = "watchKeys", tag = "kv",
     params(
@@ -127,7 +127,7 @@ async fn watch(
         last_sent: Instant::now(),
         _permit: WatchPermit::new("watch", permit),
     });
-    let mut response = event_stream(events);
+    let mut response = written_events(events);
     response.extensions_mut().insert(name);
     Ok(response)
 }
@@ -142,6 +142,7 @@ fn drops_cursors(headers: &HeaderMap) -> bool {
 fn problem_of(error: WatchError) -> Problem {
     match error {
         WatchError::Gone(gone) => gone_problem(gone),
+        WatchError::Busy => Problem::new(Code::Overloaded, "too many watches are catching up"),
         WatchError::Failed { kind: FailureKind::NotReady, .. } => {
             Problem::new(Code::NotReady, FailureKind::NotReady.to_string())
         }
@@ -196,7 +197,7 @@ struct WatchStream {
     _permit: WatchPermit,
 }
 
-fn events_after(watch: WatchStream) -> impl Stream<Item = Result<Event, Infallible>> {
+fn events_after(watch: WatchStream) -> impl Stream<Item = Result<Bytes, Infallible>> {
     stream::unfold(Some(watch), async |watch| {
         let mut watch = watch?;
         let (events, has_more) = watch.next().await;
@@ -207,7 +208,7 @@ fn events_after(watch: WatchStream) -> impl Stream<Item = Result<Event, Infallib
 
 impl WatchStream {
     /// Returns the next events, and whether there will be more.
-    async fn next(&mut self) -> (Vec<Event>, bool) {
+    async fn next(&mut self) -> (Vec<Bytes>, bool) {
         loop {
             if self.node.is_stopping() {
                 return (Vec::new(), false);
@@ -226,38 +227,45 @@ impl WatchStream {
                     let problem =
                         String::from_utf8_lossy(&gone_problem(gone).body(self.name.get()))
                             .into_owned();
-                    return (vec![Event::default().event("gone").data(problem)], false);
+                    return (
+                        vec![format!("event: gone\ndata: {}\n\n", problem.trim_end()).into()],
+                        false,
+                    );
                 }
             }
         }
     }
 }
 
-/// Converts an update to events. The last event has the cursor. Without a change it is the event
-/// `cursor`. Its data looks like a change of an empty key, because programs may read every event as
-/// a change.
-fn events_of(update: &WatchUpdate, drops_cursors: bool) -> Vec<Event> {
-    let mut events: Vec<Event> = update.changes.iter().map(event_of).collect();
-    let last = events.pop().unwrap_or_else(|| match drops_cursors {
-        true => Event::default(),
-        false => Event::default().event("cursor").data(r#"{"key":"","version":""}"#),
-    });
-    events.push(
-        last.retry(RECONNECT_DELAY)
-            .id(cursor::encoded(CursorKind::Watch, &update.cursor.to_bytes())),
-    );
-    events
+/// Converts an update to the text of its events. The last event has the cursor. Without a change it
+/// is the event `cursor`. Its data looks like a change of an empty key, because programs may read
+/// every event as a change.
+fn events_of(update: &WatchUpdate, drops_cursors: bool) -> Vec<Bytes> {
+    let events = match update.changes.is_empty() {
+        true if drops_cursors => None,
+        true => Some(Bytes::from_static(b"event: cursor\ndata: {\"key\":\"\",\"version\":\"\"}\n")),
+        false => Some(update.changes.text(text_of)),
+    };
+    let id = cursor::encoded(CursorKind::Watch, &update.cursor.to_bytes());
+    let end = format!("retry: {}\nid: {id}\n\n", RECONNECT_DELAY.as_millis());
+    events.into_iter().chain([end.into()]).collect()
 }
 
-fn event_of(change: &KeyChange) -> Event {
-    let (name, expires_at_ms) = match change.kind {
-        ChangeKind::Put { expires_at_ms } => ("put", expires_at_ms),
-        ChangeKind::Delete => ("delete", None),
-        ChangeKind::Expire => ("expire", None),
-    };
-    let (key, key_base64) = key_texts(change.key.as_bytes());
-    let body =
-        KeyChangeBody { key, key_base64, version: change.version.to_string(), expires_at_ms };
-    // Strings and a number: serializing them to memory cannot fail.
-    Event::default().event(name).json_data(body).unwrap_or_default()
+/// Returns the events of changes. The last one lacks the empty line that ends it.
+fn text_of(changes: &[KeyChange]) -> Bytes {
+    let mut text = Vec::new();
+    for change in changes {
+        let (name, expires_at_ms) = match change.kind {
+            ChangeKind::Put { expires_at_ms } => ("put", expires_at_ms),
+            ChangeKind::Delete => ("delete", None),
+            ChangeKind::Expire => ("expire", None),
+        };
+        let (key, key_base64) = key_texts(change.key.as_bytes());
+        let version = change.version.to_string();
+        ["event: ", name, "\ndata: "].iter().for_each(|part| text.extend(part.as_bytes()));
+        write_line(&KeyChangeBody { key, key_base64, version, expires_at_ms }, &mut text);
+        text.push(b'\n');
+    }
+    text.pop();
+    text.into()
 }

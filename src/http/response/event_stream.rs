@@ -1,11 +1,15 @@
 //! Server-Sent Events: the one response of all streams of events.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use axum::BoxError;
+use axum::body::Body;
+use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use axum::http::{HeaderName, HeaderValue};
 use axum::response::sse::{Event, KeepAlive};
 use axum::response::{IntoResponse, Response, Sse};
+use bytes::Bytes;
 use futures_util::Stream;
 
 /// After this time without an event, a comment is sent. Otherwise a proxy might close the silent
@@ -13,6 +17,15 @@ use futures_util::Stream;
 const COMMENT_AFTER: Duration = Duration::from_secs(15);
 
 const UNBUFFERED: HeaderName = HeaderName::from_static("x-accel-buffering");
+
+/// Like [`event_stream`], for events that are text already. They need a heartbeat of their own.
+pub(in crate::http) fn written_events(
+    text: impl Stream<Item = Result<Bytes, Infallible>> + Send + 'static,
+) -> Response {
+    let headers =
+        [(CONTENT_TYPE, "text/event-stream"), (CACHE_CONTROL, "no-cache"), (UNBUFFERED, "no")];
+    (headers, Body::from_stream(text)).into_response()
+}
 
 pub(in crate::http) fn event_stream<E: Into<BoxError>>(
     events: impl Stream<Item = Result<Event, E>> + Send + 'static,

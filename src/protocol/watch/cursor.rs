@@ -25,6 +25,14 @@ pub struct Cursor {
 pub struct CursorError;
 
 impl Cursor {
+    /// Whether this cursor is at least as far as another one, in each of its logs.
+    pub fn has_passed(&self, other: &Self) -> bool {
+        other.places.iter().all(|(node, theirs)| {
+            let ours = self.places.iter().find(|(one, _)| one == node);
+            ours.is_some_and(|(_, ours)| ours.boot == theirs.boot && ours.seq >= theirs.seq)
+        })
+    }
+
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(HEAD_BYTES + self.places.len() * PLACE_BYTES);
         bytes.push(FORMAT);

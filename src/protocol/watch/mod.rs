@@ -36,6 +36,10 @@
 //! epoch. It is also valid in the next epoch if a change started there, because only this topology
 //! still has the previous write sets.
 //!
+//! **Shared feeds.** The watches of a node can share one watch of all keys, its *feed*. A watch
+//! first subscribes to the feed, and then reads the logs to their ends. It has then reported all
+//! that the feed had reported before, and can rely on the feed from there on.
+//!
 //! Invariants:
 //! - The versions of one key are reported in ascending order while `ReportedVersions` has the
 //!   key. It has the last `reported::KEYS_MAX` reported keys at most. An older change, from a
@@ -103,6 +107,10 @@ struct FollowedLog {
     tail: FollowState,
     /// The member has replied since the watch began.
     replied: bool,
+    /// When the last request was sent whose reply reached the end of the log.
+    read_to_end_ms: Option<u64>,
+    /// When the last reply with changes arrived.
+    changed_ms: Option<u64>,
 }
 
 /// The state of one watch.
@@ -225,6 +233,10 @@ impl WatchFold {
         let starts = !self.active && !self.has_cursor;
         let Some(member) = self.members.get_mut(&node) else { return Ok(Vec::new()) };
         member.replied = true;
+        member.changed_ms = (!page.changes.is_empty()).then_some(now_ms).or(member.changed_ms);
+        if page.reaches && !page.more {
+            member.read_to_end_ms = Some(sent_ms);
+        }
         let tail = match (&member.tail, page.reaches) {
             (FollowState::Joining { since_ms, waiting_for, .. }, true) => FollowState::Joining {
                 at: page.at,
@@ -254,6 +266,31 @@ impl WatchFold {
             .into_iter()
             .filter(|change| is_reported(change) && self.reported.record_if_new(change))
             .collect())
+    }
+
+    /// Returns the members that have sent changes within [`IN_FLIGHT_MS`]. Other replicas may not
+    /// have these writes yet.
+    pub fn busy_members(&self, now_ms: u64) -> Vec<NodeNum> {
+        let is_busy =
+            |log: &FollowedLog| log.changed_ms.is_some_and(|at| now_ms < at + IN_FLIGHT_MS);
+        self.members.iter().filter(|(_, log)| is_busy(log)).map(|(node, _)| *node).collect()
+    }
+
+    /// Whether this watch has reported all that a feed had reported before `since_ms`. `busy` are
+    /// the [busy members](Self::busy_members) of the feed at that time. The log of another member
+    /// need not be read: the logs that cover its slots have its writes, too.
+    pub fn has_caught_up(&self, since_ms: u64, busy: &[NodeNum]) -> bool {
+        let is_read = |log: &FollowedLog| log.read_to_end_ms.is_some_and(|at| at > since_ms);
+        let is_joining = |log: &FollowedLog| matches!(log.tail, FollowState::Joining { .. });
+        !self.members.values().any(is_joining)
+            && busy.iter().all(|node| self.members.get(node).is_some_and(is_read))
+            && self.slots.iter().all(|slot| self.covers(slot, |_, log| is_read(log)))
+    }
+
+    /// Records a change from a feed. Returns false if this watch has reported its version or a
+    /// later one.
+    pub fn is_news(&mut self, change: &KeyChange) -> bool {
+        self.reported.record_if_new(change)
     }
 
     /// Returns the cursor from which another watch can resume.

@@ -57,6 +57,24 @@ fn page(boot: u64, seq: u64, reaches: bool, changes: Vec<KeyChange>) -> ChangesP
     ChangesPage { changes, at: LogPosition { boot, seq }, reaches, more: false }
 }
 
+#[test]
+fn watch_has_caught_up_with_a_feed_once_it_has_read_the_busy_members_and_a_cover() {
+    let [one, two, three] = [1, 2, 3].map(NodeNum);
+    let mut watch = WatchFold::new(ring(1, 3, 3), all_slots(), None).unwrap();
+    for node in [one, two, three] {
+        watch.on_page(node, page(1, 0, false, vec![]), (0, 0)).unwrap();
+    }
+    watch.activate();
+    watch.on_page(one, page(1, 1, true, vec![change("k", 1)]), (11, 12)).unwrap();
+    watch.on_page(two, page(1, 0, true, vec![]), (10, 12)).unwrap();
+    assert!(!watch.has_caught_up(10, &[]), "n2 was asked too early");
+    watch.on_page(two, page(1, 0, true, vec![]), (12, 13)).unwrap();
+    assert!(watch.has_caught_up(10, &[one]) && !watch.has_caught_up(10, &[three]));
+    assert_eq!([13, 12 + IN_FLIGHT_MS].map(|now| watch.busy_members(now)), [vec![one], vec![]]);
+    watch.on_page(three, page(2, 0, false, vec![]), (13, 14)).unwrap();
+    assert!(!watch.has_caught_up(10, &[]), "n3 has lost its log");
+}
+
 fn all_slots() -> SlotSet {
     Slot::all().collect()
 }

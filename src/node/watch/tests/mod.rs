@@ -1,19 +1,26 @@
 //! Three nodes with disks in memory. They reach each other without a network.
 
-use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+mod shared;
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use a3_ports::testing::ModelStore;
-use a3_ports::{CHANGES_MAX, RecordStore, ReplicaRequest};
+use a3_ports::{
+    CHANGES_MAX, Destination, PeerError, PeerReply, PeerRequest, RecordStore, ReplicaRequest,
+};
 use a3_types::limits::CHANGES_PAGE_MAX;
 use a3_types::{
-    ChangeKind, Content, Epoch, Hlc, LogPosition, PendingChange, Record, TopologyChange, Version,
-    Writer,
+    ChangeKind, ChangesRequest, Content, Epoch, Hlc, LogPosition, PendingChange, Record,
+    TopologyChange, Version, Writer,
 };
-use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, poll};
 use parking_lot::Mutex;
+use tokio::time::{sleep, timeout_at};
 
+use super::reader::WAIT;
 use super::*;
 use crate::kv::request::ReadResult;
 use crate::testing::fakes::{FakeClock, FakeStore, TestPeers, key, topology};
@@ -377,15 +384,19 @@ async fn watch_of_rare_changes_keeps_up_with_the_log() {
     }
     wire.put("rare", 2);
     assert_eq!(reported(&watching.next(soon()).await.unwrap()), [("rare".to_owned(), 2)]);
-    assert_eq!(watching.fold.cursor().places.len(), 3, "no log was lost");
+    assert_eq!(
+        watching.next(Instant::now()).await.unwrap().cursor.places.len(),
+        3,
+        "no log was lost"
+    );
     wire.tasks.crash();
 }
 
 #[tokio::test(start_paused = true)]
 async fn starting_watch_buffers_at_most_one_page_per_member() {
     let wire = three(1);
-    let watching = wire.at(ONE).begin(everything(), None, soon()).await.unwrap();
-    let cursor = watching.fold.cursor();
+    let mut watching = wire.at(ONE).begin(everything(), None, soon()).await.unwrap();
+    let cursor = watching.next(Instant::now()).await.unwrap().cursor;
     for n in 0..5 * CHANGES_PAGE_MAX {
         wire.put(&format!("k{n}"), 2);
     }
@@ -396,7 +407,8 @@ async fn starting_watch_buffers_at_most_one_page_per_member() {
     assert_eq!(wire.requests.load(Ordering::SeqCst), 1);
     wire.gone.lock().clear();
     let mut watching = wire.at(ONE).begin(everything(), Some(&cursor), soon()).await.unwrap();
-    assert!(watching.early_changes.len() <= 3 * CHANGES_PAGE_MAX);
-    assert_eq!(all(&mut watching).await.len(), 5 * CHANGES_PAGE_MAX, "the watch continues");
+    let first = watching.next(Instant::now()).await.unwrap().changes.len();
+    assert!(first <= 3 * CHANGES_PAGE_MAX);
+    assert_eq!(first + all(&mut watching).await.len(), 5 * CHANGES_PAGE_MAX, "the watch continues");
     wire.tasks.crash();
 }

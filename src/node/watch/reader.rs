@@ -1,0 +1,209 @@
+//! A reader of the members' logs. It repeatedly asks each member with watched keys for the changes
+//! after a position in its log. A member without such changes waits for one before it replies.
+//!
+//! Invariant: a reader pulls changes. It requests one page at a time from each member, and none
+//! while nobody takes its changes. Before it is active, it takes at most one page of changes from
+//! each member. So it keeps a page of each member and the recently reported versions in memory, at
+//! most 2 MiB. A reader that falls behind the members' logs ends.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use a3_ports::{Destination, PeerError, PeerReply, PeerRequest};
+use a3_protocol::topology::ring::Ring;
+use a3_protocol::watch::WatchFold;
+use a3_types::{ChangesRequest, KeyChange, NodeNum, Slot, SlotSet, WatchFilter};
+use futures_util::future::BoxFuture;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::{Cursor, WatchError, WatchGone, Watches};
+use crate::kv::request::FailureKind;
+
+/// How long a member waits for a change before it replies that there is none.
+pub(super) const WAIT: Duration = Duration::from_secs(5);
+/// How much longer its reply may take.
+const REPLY_MARGIN: Duration = Duration::from_secs(5);
+/// Pause before a member that could not be asked is asked again.
+const PAUSE: Duration = Duration::from_millis(500);
+/// How long a watch that could start waits for further members. It then starts with the members
+/// that have replied, and the others count later.
+const START_WAIT: Duration = Duration::from_millis(250);
+
+pub(super) struct LogReader {
+    watches: Arc<Watches>,
+    watched: WatchFilter,
+    pub(super) fold: WatchFold,
+    requests: FuturesUnordered<BoxFuture<'static, ChangesAnswer>>,
+    /// The start of the watch. Its times are relative to this moment.
+    since: Instant,
+    /// How long a member may wait for a change; at most [`WAIT`].
+    pub(super) wait: Duration,
+    /// Changes that arrived before the watch was active: at most one page of each member.
+    early_changes: Vec<KeyChange>,
+    /// Members that sent changes before the watch was active. They are asked again once it is.
+    /// `None` from then on.
+    paused: Option<Vec<NodeNum>>,
+}
+
+/// The member, when it was asked (in milliseconds since the start of the watch), and its reply.
+type ChangesAnswer = (NodeNum, u64, Result<PeerReply, PeerError>);
+
+impl LogReader {
+    /// Creates a reader, which has asked no member yet.
+    fn new(
+        watches: &Arc<Watches>,
+        watched: WatchFilter,
+        ring: Arc<Ring>,
+        cursor: Option<&Cursor>,
+    ) -> Result<Self, WatchGone> {
+        let slots = match &watched {
+            WatchFilter::One(key) => [ring.token(key).slot()].into_iter().collect(),
+            WatchFilter::Prefix(_) => Slot::all().collect(),
+        };
+        let reader = Self {
+            watches: Arc::clone(watches),
+            watched,
+            fold: WatchFold::new(ring, slots, cursor)?,
+            requests: FuturesUnordered::new(),
+            since: Instant::now(),
+            wait: WAIT,
+            early_changes: Vec::new(),
+            paused: Some(Vec::new()),
+        };
+        reader.fold.members().for_each(|node| reader.ask(node, Duration::ZERO, Duration::ZERO));
+        Ok(reader)
+    }
+
+    /// Starts a reader; see [`Watches::begin`]. Members may wait this long for a change.
+    pub(super) async fn begin(
+        watches: &Arc<Watches>,
+        (watched, wait): (WatchFilter, Duration),
+        cursor: Option<&Cursor>,
+        deadline: Instant,
+    ) -> Result<Self, WatchError> {
+        let (kind, slots) = (FailureKind::NotReady, SlotSet::NONE);
+        let ring = watches.parts.routing.ring();
+        let ring = ring.ok_or(WatchError::Failed { kind, slots, failed: Vec::new() })?;
+        let reader = Self::new(watches, watched, ring, cursor);
+        let mut reader = Self { wait, ..reader.map_err(|gone| watches.gone_error(gone))? };
+        reader.activate(deadline).await?;
+        Ok(reader)
+    }
+
+    /// Continues a watch that is active, from its cursor.
+    pub(super) fn resume(
+        watches: &Arc<Watches>,
+        watched: WatchFilter,
+        cursor: &Cursor,
+    ) -> Result<Self, WatchGone> {
+        let ring = watches.parts.routing.ring().ok_or(WatchGone::Foreign)?;
+        let mut reader = Self { paused: None, ..Self::new(watches, watched, ring, Some(cursor))? };
+        reader.fold.activate();
+        Ok(reader)
+    }
+
+    /// Returns the changes of the next reply, which may be none, or `None` at `until`. The future
+    /// may be dropped at any time, without losing a change.
+    ///
+    /// # Errors
+    /// The watch ends because it may have missed a change.
+    pub(super) async fn next(
+        &mut self,
+        until: Instant,
+    ) -> Result<Option<Vec<KeyChange>>, WatchGone> {
+        if !self.early_changes.is_empty() {
+            return Ok(Some(std::mem::take(&mut self.early_changes)));
+        }
+        let Ok(Some(answered)) = timeout_at(until, self.requests.next()).await else {
+            return Ok(None);
+        };
+        self.take(answered).map(Some)
+    }
+
+    /// Waits until enough members have replied, and briefly for the others. Then activates the
+    /// watch.
+    async fn activate(&mut self, deadline: Instant) -> Result<(), WatchError> {
+        let (mut failed, mut until) = (BTreeMap::new(), deadline);
+        while self.fold.has_pending_members() {
+            if self.fold.is_covered() {
+                until = until.min(Instant::now() + START_WAIT);
+            }
+            let Ok(Some(answered)) = timeout_at(until, self.requests.next()).await else { break };
+            if let (node, _, Err(error)) = &answered {
+                failed.insert(*node, error.to_string());
+            }
+            let changes = self.take(answered).map_err(|gone| self.watches.gone_error(gone))?;
+            self.early_changes.extend(changes);
+        }
+        if !self.fold.is_covered() {
+            let kind =
+                if failed.is_empty() { FailureKind::TimedOut } else { FailureKind::Unavailable };
+            let slots = self.fold.uncovered();
+            return Err(WatchError::Failed { kind, slots, failed: failed.into_iter().collect() });
+        }
+        self.fold.activate();
+        for node in self.paused.take().unwrap_or_default() {
+            self.ask(node, Duration::ZERO, self.wait);
+        }
+        Ok(())
+    }
+
+    /// Processes a reply, and asks the member again.
+    fn take(
+        &mut self,
+        (node, asked_ms, reply): ChangesAnswer,
+    ) -> Result<Vec<KeyChange>, WatchGone> {
+        let (changes, pause) = match reply {
+            Ok(PeerReply::Changed(page)) => {
+                (self.fold.on_page(node, page, (asked_ms, self.now_ms()))?, Duration::ZERO)
+            }
+            _ => (Vec::new(), PAUSE),
+        };
+        if let Some(ring) =
+            self.watches.parts.routing.ring().filter(|ring| ring.epoch() != self.fold.epoch())
+        {
+            self.fold.move_to(ring)?;
+        }
+        match &mut self.paused {
+            Some(paused) if !changes.is_empty() => paused.push(node),
+            _ => self.ask(node, pause, self.wait),
+        }
+        Ok(changes)
+    }
+
+    /// Asks a member, after a pause, for the changes after its last position. The member may wait
+    /// for a change as long as `wait`.
+    fn ask(&self, node: NodeNum, pause: Duration, wait: Duration) {
+        let (watches, epoch, since) = (Arc::clone(&self.watches), self.fold.epoch(), self.since);
+        // `wait` is at most `WAIT`, so it fits.
+        let wait_ms = wait.as_millis() as u32;
+        let ask =
+            ChangesRequest { watched: self.watched.clone(), from: self.fold.place(node), wait_ms };
+        self.requests.push(Box::pin(async move {
+            if !pause.is_zero() {
+                sleep(pause).await;
+            }
+            let asked_ms = since.elapsed().as_millis() as u64;
+            let deadline = Instant::now() + wait + REPLY_MARGIN;
+            let reply = if node == watches.parts.me {
+                // This node reads its own log directly, even if it can reach no peer.
+                timeout_at(deadline, watches.answer(node, epoch, ask))
+                    .await
+                    .unwrap_or(Err(PeerError::TimedOut))
+            } else {
+                let request = PeerRequest::Changes { epoch, ask };
+                watches.parts.peers.call(Destination::Member(node), request, deadline).await
+            };
+            if let Ok(PeerReply::WrongEpoch { .. }) = reply {
+                watches.consensus.fetch_from(node).await;
+            }
+            (node, asked_ms, reply)
+        }));
+    }
+
+    pub(super) fn now_ms(&self) -> u64 {
+        self.since.elapsed().as_millis() as u64
+    }
+}

@@ -1,0 +1,96 @@
+//! Watches that share the feed of their node.
+
+use futures_util::future::join_all;
+
+use super::*;
+
+/// Begins watches of these prefixes at node 1, and lets them move to the feed.
+async fn shared(wire: &Wire, prefixes: &[&'static str]) -> Vec<ActiveWatch> {
+    let mut watches = Vec::new();
+    for prefix in prefixes {
+        let watched = WatchFilter::Prefix(Bytes::from_static(prefix.as_bytes()));
+        watches.push(wire.at(ONE).begin(watched, None, soon()).await.unwrap());
+    }
+    assert!(join_all(watches.iter_mut().map(all)).await.iter().all(Vec::is_empty));
+    watches
+}
+
+fn own_readers(wire: &Wire) -> usize {
+    READERS_MAX - wire.at(ONE).readers.available_permits()
+}
+
+#[tokio::test(start_paused = true)]
+async fn watches_get_the_keys_of_their_prefixes_by_the_requests_of_one() {
+    let wire = three(2);
+    wire.put("a/before", 1);
+    let prefixes = [&["", "a/", "a/1"][..], &["other"; 50]].concat();
+    let mut watches = shared(&wire, &prefixes).await;
+    assert_eq!(own_readers(&wire), 0);
+    let before = wire.requests.load(Ordering::SeqCst);
+    ["a", "a/1", "a/2"].into_iter().for_each(|name| wire.put(name, 2));
+    let reported = join_all(watches.iter_mut().map(all)).await;
+    assert_eq!(reported.iter().map(Vec::len).collect::<Vec<_>>()[..4], [3, 2, 1, 0]);
+    assert!(wire.requests.load(Ordering::SeqCst) - before < 10);
+
+    drop(watches);
+    sleep(20 * SECOND).await;
+    let before = wire.requests.load(Ordering::SeqCst);
+    sleep(20 * SECOND).await;
+    assert_eq!(wire.requests.load(Ordering::SeqCst), before, "an unused feed ends");
+    wire.tasks.crash();
+}
+
+#[tokio::test(start_paused = true)]
+async fn resumed_watch_moves_to_the_feed_under_writes_with_each_change_once() {
+    for dead in [None, Some(THREE)] {
+        let wire = three(3);
+        let mut others = shared(&wire, &["other"; 3]).await;
+        let cursor = others[0].next(Instant::now()).await.unwrap().cursor;
+        let writes = async {
+            for number in 0..3_000 {
+                wire.put(&format!("k{number:04}"), 2);
+                wire.gone.lock().extend(dead.filter(|_| number == 100));
+                sleep(Duration::from_millis(3)).await;
+            }
+        };
+        let resumed = async {
+            sleep(SECOND).await;
+            let mut watch = wire.at(ONE).begin(everything(), Some(&cursor), soon()).await.unwrap();
+            let reported = all(&mut watch).await;
+            assert_eq!(own_readers(&wire), 0);
+            reported
+        };
+        let expected: Vec<_> = (0..3_000).map(|number| (format!("k{number:04}"), 2)).collect();
+        assert!(tokio::join!(writes, resumed).1 == expected, "dead: {dead:?}");
+        wire.tasks.crash();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn watch_that_falls_behind_the_feed_reads_the_logs_again() {
+    let wire = three(2);
+    let mut watches = shared(&wire, &[""; 3]).await;
+    for number in 0..15_000 {
+        wire.put(&format!("k{number:05}"), 2);
+    }
+    sleep(SECOND).await;
+    let first = watches[0].next(soon()).await.unwrap();
+    assert_eq!(own_readers(&wire), 1);
+    let mut keys = [reported(&first), all(&mut watches[0]).await].concat();
+    keys.sort();
+    keys.dedup();
+    assert_eq!((keys.len(), own_readers(&wire)), (15_000, 0));
+    wire.tasks.crash();
+}
+
+#[tokio::test(start_paused = true)]
+async fn watch_is_refused_while_too_many_have_readers() {
+    let (wire, mut starting) = (three(2), Vec::new());
+    for _ in 0..READERS_MAX {
+        starting.push(wire.at(ONE).begin(everything(), None, soon()).await.unwrap());
+    }
+    assert_eq!(wire.at(ONE).begin(everything(), None, soon()).await.unwrap_err(), WatchError::Busy);
+    join_all(starting.iter_mut().map(all)).await;
+    assert!(wire.at(ONE).begin(everything(), None, soon()).await.is_ok());
+    wire.tasks.crash();
+}
