@@ -19,7 +19,7 @@ message!(proto::ScanRequest {
     limit,
     values,
     now,
-    omits_tombstones,
+    omitted_max,
     ..Default::default()
 } = ScanRequest);
 message!(proto::ScanReply {

@@ -187,7 +187,7 @@ async fn rebuilding_replica_serves_no_scans() {
         limit: 1,
         values: false,
         now: Hlc::ZERO,
-        omits_tombstones: false,
+        omitted_max: 0,
     };
     let one = wire.lister(ONE);
     let epoch = one.parts.routing.epoch();

@@ -3,7 +3,7 @@
 //! 1. A reader of its own. It checks the cursor, and catches up.
 //! 2. The feed, if the node has several watches. For a moment the watch still leaves out the
 //!    versions that its reader has reported.
-//! 3. A new reader, if the client has fallen behind the feed. Then the feed again.
+//! 3. A new reader, if the client has fallen behind or the feed has ended. Then the feed again.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
-use super::feed::{FeedEnd, Subscription};
+use super::feed::Subscription;
 use super::reader::{LogReader, WAIT};
 use super::{Changes, Cursor, READERS_MAX, WatchError, WatchGone, WatchUpdate, Watches};
 
@@ -39,6 +39,7 @@ pub struct ActiveWatch {
     permit: Option<OwnedSemaphorePermit>,
     /// Whether a reader has reported changes, which the feed may bring again.
     has_reported: bool,
+    _open: Option<OpenWatch>,
 }
 
 enum Source {
@@ -57,12 +58,12 @@ enum Source {
 }
 
 impl Watches {
-    /// Returns the prefix of a watch that should move to the feed, if `more` others are opened.
-    fn prefix_to_share<'a>(&self, watched: &'a WatchFilter, more: usize) -> Option<&'a Bytes> {
+    /// Returns the prefix of a watch that should move to the feed.
+    fn prefix_to_share<'a>(&self, watched: &'a WatchFilter) -> Option<&'a Bytes> {
         let WatchFilter::Prefix(prefix) = watched else { return None };
         let members = self.parts.routing.topology()?.members.len();
         let few = if members <= FEW_MEMBERS { FEW_WATCHES } else { READERS_MAX / 2 };
-        (self.open.load(Ordering::Relaxed) + more > few).then_some(prefix)
+        (self.open.load(Ordering::Relaxed) > few).then_some(prefix)
     }
 
     async fn permit_for_reader(&self, deadline: Instant) -> Option<OwnedSemaphorePermit> {
@@ -77,17 +78,22 @@ impl ActiveWatch {
         cursor: Option<&Cursor>,
         deadline: Instant,
     ) -> Result<Self, WatchError> {
-        let permit = match watched {
-            WatchFilter::One(_) => None,
-            WatchFilter::Prefix(_) => {
-                Some(watches.permit_for_reader(deadline).await.ok_or(WatchError::Busy)?)
-            }
+        let _open = matches!(watched, WatchFilter::Prefix(_)).then(|| OpenWatch::new(watches));
+        let permit = match _open {
+            None => None,
+            Some(_) => Some(watches.permit_for_reader(deadline).await.ok_or(WatchError::Busy)?),
         };
-        let wait = watches.prefix_to_share(&watched, 1).map_or(WAIT, |_| SHORT_WAIT);
+        let wait = watches.prefix_to_share(&watched).map_or(WAIT, |_| SHORT_WAIT);
         let reader = LogReader::begin(watches, (watched.clone(), wait), cursor, deadline).await?;
-        watches.open.fetch_add(usize::from(permit.is_some()), Ordering::Relaxed);
         let source = Source::Own { reader: Box::new(reader), next: None };
-        Ok(Self { watches: Arc::clone(watches), watched, source, permit, has_reported: false })
+        Ok(Self {
+            watches: Arc::clone(watches),
+            watched,
+            source,
+            permit,
+            has_reported: false,
+            _open,
+        })
     }
 
     /// Returns the changes since the last call, or none if there are none before `until`. The
@@ -115,8 +121,10 @@ impl ActiveWatch {
         let (is_late, changes) = (reply.is_none(), reply.unwrap_or_default());
         let cursor = reader.fold.cursor();
         self.has_reported |= !changes.is_empty();
-        let (shared, now_ms) = (self.watches.prefix_to_share(&self.watched, 0), reader.now_ms());
-        reader.wait = shared.map_or(WAIT, |_| SHORT_WAIT);
+        let (shared, now_ms) = (self.watches.prefix_to_share(&self.watched), reader.now_ms());
+        // A watch that cannot move yet polls less and less often.
+        let wait = Duration::from_millis(now_ms / 10).clamp(SHORT_WAIT, 10 * SHORT_WAIT);
+        reader.wait = shared.map_or(WAIT, |_| wait);
         next.take_if(|(next, since_ms)| next.has_ended() || now_ms >= *since_ms + RENEWED_AFTER_MS);
         if let Some(prefix) = shared.filter(|_| now_ms >= SHORT_WAIT.as_millis() as u64)
             && next.is_none()
@@ -151,23 +159,16 @@ impl ActiveWatch {
         let Source::Shared { subscription, cursor, reported } = &mut self.source else {
             return Ok(None);
         };
-        let mut update = match subscription.next(until).await {
-            Ok(update) => update,
-            Err(FeedEnd::Gone(gone)) => return Err(gone),
-            Err(FeedEnd::Behind) => {
-                if self.permit.is_none() {
-                    self.permit = self.watches.permit_for_reader(until).await;
-                }
-                if self.permit.is_none() {
-                    return Ok(Some(WatchUpdate {
-                        changes: Arc::default(),
-                        cursor: cursor.clone(),
-                    }));
-                }
-                let reader = LogReader::resume(&self.watches, self.watched.clone(), cursor)?;
-                self.source = Source::Own { reader: Box::new(reader), next: None };
-                return Ok(None);
+        let Some(mut update) = subscription.next(until).await else {
+            if self.permit.is_none() {
+                self.permit = self.watches.permit_for_reader(until).await;
             }
+            if self.permit.is_none() {
+                return Ok(Some(WatchUpdate { changes: Arc::default(), cursor: cursor.clone() }));
+            }
+            let reader = LogReader::resume(&self.watches, self.watched.clone(), cursor)?;
+            self.source = Source::Own { reader: Box::new(reader), next: None };
+            return Ok(None);
         };
         cursor.clone_from(&update.cursor);
         let Some((fold, kept_until)) = reported else { return Ok(Some(update)) };
@@ -181,11 +182,19 @@ impl ActiveWatch {
     }
 }
 
-impl Drop for ActiveWatch {
+/// Counts a watch of a prefix as open, from before it begins.
+struct OpenWatch(Arc<Watches>);
+
+impl OpenWatch {
+    fn new(watches: &Arc<Watches>) -> Self {
+        watches.open.fetch_add(1, Ordering::Relaxed);
+        Self(Arc::clone(watches))
+    }
+}
+
+impl Drop for OpenWatch {
     fn drop(&mut self) {
-        if matches!(self.watched, WatchFilter::Prefix(_)) {
-            self.watches.open.fetch_sub(1, Ordering::Relaxed);
-        }
+        self.0.open.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
 use super::reader::{LogReader, WAIT};
-use super::{Changes, Cursor, WatchGone, WatchUpdate, Watches};
+use super::{Changes, Cursor, WatchUpdate, Watches};
 
 /// Under load, changes are gathered for this long. Each update costs each of its watches a write.
 const GATHER: Duration = Duration::from_millis(20);
@@ -37,21 +37,22 @@ struct FeedState {
     is_running: bool,
     /// The cursor and the busy members of the reader, while it is active.
     progress: Option<(Cursor, Vec<NodeNum>)>,
-    by_prefix: BTreeMap<Bytes, BTreeMap<u64, Arc<Inbox>>>,
+    /// The number of the reader's last published report, and that at the last subscription.
+    reports: u64,
+    last_subscribed: u64,
+    by_prefix: BTreeMap<Bytes, Inboxes>,
     /// The lengths of these prefixes, and of some earlier ones.
     lengths: BTreeSet<usize>,
     subscriptions: u64,
 }
 
-/// Why a subscription has ended.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum FeedEnd {
-    Behind,
-    Gone(WatchGone),
-}
+/// The inboxes of one prefix, by the numbers of their subscriptions.
+type Inboxes = BTreeMap<u64, Arc<Inbox>>;
 
 #[derive(Debug, Default)]
 struct Inbox {
+    /// The number of the last report before the subscription.
+    reports_before: u64,
     queue: Mutex<Queue>,
     filled: Notify,
 }
@@ -61,19 +62,20 @@ struct Queue {
     /// The updates with their bytes.
     updates: VecDeque<(WatchUpdate, usize)>,
     bytes: usize,
-    end: Option<FeedEnd>,
+    /// The feed has ended, or the subscriber has fallen behind.
+    has_ended: bool,
 }
 
 impl Inbox {
     fn push(&self, update: WatchUpdate, bytes: usize) {
         let mut queue = self.queue.lock();
-        if queue.end.is_some() {
+        if queue.has_ended {
             return;
         }
         queue.bytes += bytes;
         queue.updates.push_back((update, bytes));
         if queue.bytes > QUEUE_BYTES_MAX {
-            *queue = Queue { end: Some(FeedEnd::Behind), ..Queue::default() };
+            *queue = Queue { has_ended: true, ..Queue::default() };
         }
         self.filled.notify_one();
     }
@@ -99,22 +101,25 @@ impl Watches {
         }
         let began_at = state.progress.clone()?;
         state.subscriptions += 1;
-        let (number, inbox) = (state.subscriptions, Arc::<Inbox>::default());
+        state.last_subscribed = state.reports;
+        let inbox = Inbox { reports_before: state.reports, ..Inbox::default() };
+        let (number, inbox) = (state.subscriptions, Arc::new(inbox));
         state.lengths.insert(prefix.len());
         state.by_prefix.entry(prefix.clone()).or_default().insert(number, Arc::clone(&inbox));
         let (feed, prefix) = (Arc::clone(&self.feed), prefix.clone());
         Some(Subscription { feed, prefix, number, inbox, began_at })
     }
 
+    /// When the feed ends, each watch finds out by its own cursor whether it can continue.
     async fn run_feed(self: Arc<Self>) {
         let everything = (WatchFilter::Prefix(Bytes::new()), WAIT);
-        let end = match LogReader::begin(&self, everything, None, Instant::now() + PATIENCE).await {
-            Ok(reader) => self.feed.follow(reader).await,
-            Err(_) => FeedEnd::Behind,
-        };
+        let reader = LogReader::begin(&self, everything, None, Instant::now() + PATIENCE).await;
+        if let Ok(reader) = reader {
+            self.feed.follow(reader).await;
+        }
         let mut state = self.feed.0.lock();
         for inbox in state.by_prefix.values().flat_map(BTreeMap::values) {
-            inbox.queue.lock().end.get_or_insert(end);
+            inbox.queue.lock().has_ended = true;
             inbox.filled.notify_one();
         }
         *state = FeedState { subscriptions: state.subscriptions, ..FeedState::default() };
@@ -122,8 +127,8 @@ impl Watches {
 }
 
 impl Feed {
-    /// Passes on the changes of the reader, until it ends or nobody needs them.
-    async fn follow(&self, mut reader: LogReader) -> FeedEnd {
+    /// Passes on the changes of the reader, until it ends or no watch is left.
+    async fn follow(&self, mut reader: LogReader) {
         let (mut gathered, mut used) = (Vec::new(), Instant::now());
         let mut next_update = Instant::now();
         loop {
@@ -132,51 +137,81 @@ impl Feed {
                     next_update = Instant::now() + GATHER;
                 }
                 let mut state = self.0.lock();
-                state.publish(std::mem::take(&mut gathered), &reader);
+                state.publish(std::mem::take(&mut gathered), &mut reader);
                 if !state.by_prefix.is_empty() {
                     used = Instant::now();
                 } else if used.elapsed() >= UNUSED_FOR {
-                    return FeedEnd::Behind;
+                    return;
                 }
             }
             let until = if gathered.is_empty() { Instant::now() + PATIENCE } else { next_update };
-            match reader.next(until).await {
-                Ok(changes) => gathered.extend(changes.into_iter().flatten()),
-                Err(gone) => return FeedEnd::Gone(gone),
-            }
+            let Ok(changes) = reader.next(until).await else { return };
+            gathered.extend(changes.into_iter().flatten());
         }
     }
 }
 
 impl FeedState {
-    fn publish(&mut self, changes: Vec<KeyChange>, reader: &LogReader) {
+    fn publish(&mut self, changes: Vec<KeyChange>, reader: &mut LogReader) {
+        let repeats = reader.fold.take_repeats();
+        if let Some((cursor, _)) = &self.progress {
+            self.repeat(repeats, cursor);
+        }
         let mut matched: BTreeMap<&Bytes, Vec<KeyChange>> = BTreeMap::new();
-        for change in changes {
-            let key = change.key.as_bytes();
-            let prefixes = self.lengths.range(..=key.len()).map(|length| &key[..*length]);
-            for (prefix, _) in prefixes.filter_map(|prefix| self.by_prefix.get_key_value(prefix)) {
-                // The key is a part of a message, which a queue would keep in memory.
-                let key = change.key.detached();
-                matched.entry(prefix).or_default().push(KeyChange { key, ..change });
+        for change in &changes {
+            for (prefix, _) in self.subscribers(change) {
+                matched.entry(prefix).or_default().push(detached(change));
             }
         }
         let cursor = reader.fold.cursor();
         for (prefix, changes) in matched {
-            let bytes = changes.iter().map(|one| 2 * one.key.as_bytes().len() + CHANGE_BYTES).sum();
-            let update = WatchUpdate { changes: Changes::of(changes), cursor: cursor.clone() };
+            let (update, bytes) = update_of(changes, &cursor);
             self.by_prefix[prefix].values().for_each(|inbox| inbox.push(update.clone(), bytes));
         }
         self.progress = Some((cursor, reader.fold.busy_members(reader.now_ms())));
+        self.reports = reader.fold.reports();
     }
+
+    /// Passes further copies of changes to the watches that subscribed after the first one. Such a
+    /// write was on one replica when the watch began, and a listing may have missed it.
+    fn repeat(&self, repeats: Vec<(KeyChange, u64)>, cursor: &Cursor) {
+        for (change, report) in repeats.iter().filter(|(_, report)| *report <= self.last_subscribed)
+        {
+            let inboxes = self.subscribers(change).flat_map(|(_, inboxes)| inboxes.values());
+            for inbox in inboxes.filter(|inbox| inbox.reports_before >= *report) {
+                let (update, bytes) = update_of(vec![detached(change)], cursor);
+                inbox.push(update, bytes);
+            }
+        }
+    }
+
+    fn subscribers(&self, change: &KeyChange) -> impl Iterator<Item = (&Bytes, &Inboxes)> {
+        let key = change.key.as_bytes();
+        let prefixes = self.lengths.range(..=key.len()).map(|length| &key[..*length]);
+        prefixes.filter_map(|prefix| self.by_prefix.get_key_value(prefix))
+    }
+}
+
+/// Copies the key. It is a part of a message, which a queue would keep in memory.
+fn detached(change: &KeyChange) -> KeyChange {
+    KeyChange { key: change.key.detached(), ..*change }
+}
+
+/// Returns an update, and its bytes in memory.
+fn update_of(changes: Vec<KeyChange>, cursor: &Cursor) -> (WatchUpdate, usize) {
+    let bytes = changes.iter().map(|one| 2 * one.key.as_bytes().len() + CHANGE_BYTES);
+    let bytes = bytes.sum::<usize>() + size_of_val(&cursor.places[..]);
+    (WatchUpdate { changes: Changes::of(changes), cursor: cursor.clone() }, bytes)
 }
 
 impl Subscription {
     pub(super) fn has_ended(&self) -> bool {
-        self.inbox.queue.lock().end.is_some()
+        self.inbox.queue.lock().has_ended
     }
 
-    /// Returns the next update, or at `until` one without changes. The future may be dropped.
-    pub(super) async fn next(&self, until: Instant) -> Result<WatchUpdate, FeedEnd> {
+    /// Returns the next update, or at `until` one without changes. Returns `None` if the
+    /// subscription has ended. The future may be dropped.
+    pub(super) async fn next(&self, until: Instant) -> Option<WatchUpdate> {
         let mut is_late = false;
         loop {
             // The cursor is read first. If the queue is empty afterwards, nothing is before it.
@@ -185,12 +220,14 @@ impl Subscription {
                 let mut queue = self.inbox.queue.lock();
                 if let Some((update, bytes)) = queue.updates.pop_front() {
                     queue.bytes -= bytes;
-                    return Ok(update);
+                    return Some(update);
                 }
-                queue.end.map_or(Ok(()), Err)?;
+                if queue.has_ended {
+                    return None;
+                }
             }
             if let Some((cursor, _)) = cursor {
-                return Ok(WatchUpdate { changes: Arc::default(), cursor });
+                return Some(WatchUpdate { changes: Arc::default(), cursor });
             }
             is_late = timeout_at(until, self.inbox.filled.notified()).await.is_err();
         }

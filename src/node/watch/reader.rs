@@ -2,7 +2,7 @@
 //! after a position in its log. A member without such changes waits for one before it replies.
 //!
 //! Invariant: a reader pulls changes. It requests one page at a time from each member, and none
-//! while nobody takes its changes. Before it is active, it takes at most one page of changes from
+//! while its changes are not taken. Before it is active, it takes at most one page of changes from
 //! each member. So it keeps a page of each member and the recently reported versions in memory, at
 //! most 2 MiB. A reader that falls behind the members' logs ends.
 

@@ -32,6 +32,9 @@ use crate::topology::ring::Ring;
 
 /// After so many deleted keys on a page, replicas may leave out tombstones.
 const DELETED_BEFORE_OMITTING: usize = 1_000;
+/// The tombstones of each slot that a scan may leave out at first. A replica reads them even if the
+/// page ends sooner, so the number grows only with the scans of a page.
+const OMITTED_FIRST: u32 = 16;
 /// A page ends after so many reads of keys whose tombstones may have been left out.
 const CHECKS_MAX: usize = 32;
 
@@ -393,6 +396,10 @@ impl ListingFold {
             |source: &super::sources::ScanSource| !source.pending && source.entries.is_empty();
         let requests =
             sources.live_mut().filter(|(_, source)| due(source)).filter_map(|(number, source)| {
+                source.omitted_max = match omits_tombstones {
+                    true => source.omitted_max.saturating_mul(8).max(OMITTED_FIRST),
+                    false => 0,
+                };
                 let scan = ScanRequest {
                     slots: source.slots,
                     prefix: request.prefix.clone(),
@@ -402,7 +409,7 @@ impl ListingFold {
                     limit: share(left, &source.slots, !request.delimiter.is_empty()),
                     values: request.values,
                     now: *now,
-                    omits_tombstones,
+                    omitted_max: source.omitted_max,
                 };
                 source.pending = true;
                 Some(ScanToSend { number, to: source.node, scan })

@@ -108,7 +108,7 @@ pub fn tell_all(
         if key.as_bytes() < &from[..] {
             continue;
         }
-        if scan.omits_tombstones && copy.as_ref().is_some_and(|copy| copy.tombstone) {
+        if scan.omitted_max > 0 && copy.as_ref().is_some_and(|copy| copy.tombstone) {
             builder.page.has_omitted = true;
             continue;
         }

@@ -35,6 +35,8 @@ pub(super) struct ScanSource {
     pub(super) samples: u32,
     /// Whether any of its replies has left out tombstones.
     pub(super) has_omitted: bool,
+    /// How many tombstones of each slot its last scan could leave out.
+    pub(super) omitted_max: u32,
 }
 
 impl ScanSource {
@@ -257,6 +259,7 @@ impl ScanSources {
             pending: false,
             samples: 1,
             has_omitted: false,
+            omitted_max: 0,
         }));
         lost
     }

@@ -58,7 +58,7 @@ fn scan(from: &str, delimiter: &str, limit: u32) -> ScanRequest {
         limit,
         values: false,
         now: Hlc::from_ms(NOW),
-        omits_tombstones: false,
+        omitted_max: 0,
     }
 }
 

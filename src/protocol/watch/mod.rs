@@ -38,7 +38,8 @@
 //!
 //! **Shared feeds.** The watches of a node can share one watch of all keys, its *feed*. A watch
 //! first subscribes to the feed, and then reads the logs to their ends. It has then reported all
-//! that the feed had reported before, and can rely on the feed from there on.
+//! that the feed had reported before, and can rely on the feed from there on. The feed leaves out
+//! a further copy of a change only for the watches that had subscribed when it reported the first.
 //!
 //! Invariants:
 //! - The versions of one key are reported in ascending order while `ReportedVersions` has the
@@ -120,6 +121,8 @@ pub struct WatchFold {
     slots: SlotSet,
     members: BTreeMap<NodeNum, FollowedLog>,
     reported: ReportedVersions,
+    /// For a feed: the changes that were left out, each with the number of the report before it.
+    repeats: Option<Vec<(KeyChange, u64)>>,
     /// The watch resumed from a cursor.
     has_cursor: bool,
     active: bool,
@@ -153,7 +156,8 @@ impl WatchFold {
             }
         }
         let (reported, has_cursor) = (ReportedVersions::default(), cursor.is_some());
-        let watch = Self { ring, slots, members, reported, has_cursor, active: false };
+        let watch =
+            Self { ring, slots, members, reported, repeats: None, has_cursor, active: false };
         if has_cursor {
             watch.check(|_| true)?;
         }
@@ -261,11 +265,26 @@ impl WatchFold {
             let slot = self.ring.token(&change.key).slot();
             covering(&self.ring, slot).contains(&node) || !self.ring.placement(slot).is_home(node)
         };
-        Ok(page
-            .changes
-            .into_iter()
-            .filter(|change| is_reported(change) && self.reported.record_if_new(change))
-            .collect())
+        let mut news = Vec::new();
+        for change in page.changes.into_iter().filter(is_reported) {
+            if self.reported.record_if_new(&change) {
+                news.push(change);
+            } else if let Some(repeats) = &mut self.repeats {
+                repeats.extend(self.reported.number_of(&change.key).map(|number| (change, number)));
+            }
+        }
+        Ok(news)
+    }
+
+    /// Returns the changes that were left out since the last call, each with the number of the
+    /// report that made it needless. Only a fold on which this was called keeps them.
+    pub fn take_repeats(&mut self) -> Vec<(KeyChange, u64)> {
+        self.repeats.replace(Vec::new()).unwrap_or_default()
+    }
+
+    /// Returns the number of the last report.
+    pub fn reports(&self) -> u64 {
+        self.reported.count()
     }
 
     /// Returns the members that have sent changes within [`IN_FLIGHT_MS`]. Other replicas may not
@@ -281,9 +300,7 @@ impl WatchFold {
     /// need not be read: the logs that cover its slots have its writes, too.
     pub fn has_caught_up(&self, since_ms: u64, busy: &[NodeNum]) -> bool {
         let is_read = |log: &FollowedLog| log.read_to_end_ms.is_some_and(|at| at > since_ms);
-        let is_joining = |log: &FollowedLog| matches!(log.tail, FollowState::Joining { .. });
-        !self.members.values().any(is_joining)
-            && busy.iter().all(|node| self.members.get(node).is_some_and(is_read))
+        busy.iter().all(|node| self.members.get(node).is_some_and(is_read))
             && self.slots.iter().all(|slot| self.covers(slot, |_, log| is_read(log)))
     }
 

@@ -21,6 +21,16 @@ pub(super) struct ReportedVersions {
 }
 
 impl ReportedVersions {
+    /// Returns the number of the last reported change.
+    pub(super) fn count(&self) -> u64 {
+        self.changes
+    }
+
+    /// Returns the number of the last reported change of a key.
+    pub(super) fn number_of(&self, key: &Key) -> Option<u64> {
+        self.last.get(key).map(|(_, number)| *number)
+    }
+
     /// Records a change. Returns false if this version of the key or a later one was reported
     /// before.
     pub(super) fn record_if_new(&mut self, change: &KeyChange) -> bool {

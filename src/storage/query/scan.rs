@@ -11,7 +11,7 @@
 //! - Rows out of order fail the whole scan, as they fail every walk.
 //!
 //! A scan may leave out tombstones, unless the node has hints: one of them may be older than the
-//! tombstone. Of these rows, only the order is verified.
+//! tombstone. The scan verifies only the order of these rows.
 //!
 //! Caveat: a large value is read only if values are requested. Otherwise its row is returned as its
 //! columns say, and verified only by the slot of its key.
@@ -106,7 +106,11 @@ impl<'a> ScanMerge<'a> {
             chunk,
             rows_before: 0,
             omitted: 0,
-            omitted_max: if scan.omits_tombstones && targets.is_empty() { OMITTED_MAX } else { 0 },
+            omitted_max: if targets.is_empty() {
+                OMITTED_MAX.min(scan.omitted_max as usize)
+            } else {
+                0
+            },
         };
         let records = scan.slots.iter().map(|slot| range(slot, None, expected + 1));
         let hints = targets
@@ -129,8 +133,16 @@ impl<'a> ScanMerge<'a> {
             self.start_range(number)?;
         }
         let mut builder = ScanPageBuilder::new(self.scan);
+        let omits = self.ranges.iter().any(|range| range.omitted_max > 0);
         while let Some((key, copy)) = self.next()? {
+            // A slot has left out all that it may, so the scan has come as far as it should.
+            let is_last = omits && copy.as_ref().is_some_and(|copy| copy.tombstone);
+            let next = is_last.then(|| behind(&key));
             match builder.tell(key, copy) {
+                ScanStep::On if is_last => {
+                    next.into_iter().for_each(|next| builder.cut(next));
+                    break;
+                }
                 ScanStep::On => {}
                 ScanStep::Skip(place) => self.seek(&place)?,
                 ScanStep::Stop => break,

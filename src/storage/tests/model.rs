@@ -247,7 +247,7 @@ fn everything(rows: &dyn Rows) -> impl PartialEq + std::fmt::Debug + use<> {
         limit: 2,
         values: true,
         now: Hlc::from_ms(4),
-        omits_tombstones: false,
+        omitted_max: 0,
     };
     let scans = ["", "1"].map(|delimiter| rows.scan(seed(), &scan(delimiter)));
     let sums = rows.slot_sums(seed());

@@ -22,7 +22,7 @@ pub(super) fn every_slot() -> ScanRequest {
         limit: u32::MAX,
         values: false,
         now: Hlc::ZERO,
-        omits_tombstones: false,
+        omitted_max: 0,
     }
 }
 
@@ -45,9 +45,11 @@ fn scan_leaves_out_tombstones_unless_the_node_has_hints() {
     };
     let deleted = (0..3000).map(|n| write(&format!("a{n}"), Content::Tombstone));
     ask_all(&*store, deleted.chain([write("b", Content::value("v"))]).collect());
-    let scan = ScanRequest { omits_tombstones: true, limit: 1, ..every_slot() };
+    let scan = ScanRequest { omitted_max: 100, limit: 1, ..every_slot() };
     let page = wait(store.scan(scan.clone()));
     assert!(page.has_omitted && page.entries.len() == 1 && page.entries[0].key == key("b"));
+    let short = wait(store.scan(ScanRequest { omitted_max: 2, ..scan.clone() }));
+    assert!(short.entries.len() == 1 && short.next.is_some_and(|next| next.starts_with(b"a")));
 
     let (key, record) = (key("a0"), record(&key("a0"), 1, Content::value("old")));
     ask_all(&*store, vec![ReplicaRequest::Hint { target: NodeNum(2), key, record, counted: true }]);
@@ -107,7 +109,7 @@ fn scan_merges_records_and_hints_in_key_order() {
                         from,
                         values,
                         now: Hlc::from_ms(1),
-                        omits_tombstones: false,
+                        omitted_max: 0,
                     };
                     assert_eq!(wait(store.scan(scan.clone())), model(&held, &scan), "{scan:?}");
                     compared += 1;

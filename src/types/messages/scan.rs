@@ -26,8 +26,8 @@ pub struct ScanRequest {
     pub values: bool,
     /// The time by which values are live or expired.
     pub now: Hlc,
-    /// Whether the reply may leave out tombstones. Older programs leave out none.
-    pub omits_tombstones: bool,
+    /// How many tombstones of each slot the reply may leave out. Older programs leave out none.
+    pub omitted_max: u32,
 }
 
 /// A record without its value, unless the value was requested.

@@ -23,7 +23,7 @@ fn scan_request() -> impl Strategy<Value = ScanRequest> {
             limit,
             values,
             now: Hlc(now),
-            omits_tombstones: now % 2 == 0,
+            omitted_max: now as u32,
         },
     )
 }

@@ -67,6 +67,21 @@ async fn resumed_watch_moves_to_the_feed_under_writes_with_each_change_once() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn write_that_was_on_one_replica_when_a_watch_began_is_reported_at_its_next_copy() {
+    let wire = three(3);
+    let mut earlier = shared(&wire, &[""; 3]).await;
+    wire.gone.lock().extend([TWO, THREE]);
+    wire.put("k", 2);
+    wire.gone.lock().clear();
+    assert_eq!(all(&mut earlier[0]).await.len(), 1);
+    let mut later = shared(&wire, &[""]).await;
+    wire.put("k", 2);
+    assert_eq!(all(&mut later[0]).await.last(), Some(&("k".to_owned(), 2)));
+    assert_eq!(all(&mut earlier[0]).await, []);
+    wire.tasks.crash();
+}
+
+#[tokio::test(start_paused = true)]
 async fn watch_that_falls_behind_the_feed_reads_the_logs_again() {
     let wire = three(2);
     let mut watches = shared(&wire, &[""; 3]).await;

@@ -72,7 +72,10 @@ fn watch_has_caught_up_with_a_feed_once_it_has_read_the_busy_members_and_a_cover
     assert!(watch.has_caught_up(10, &[one]) && !watch.has_caught_up(10, &[three]));
     assert_eq!([13, 12 + IN_FLIGHT_MS].map(|now| watch.busy_members(now)), [vec![one], vec![]]);
     watch.on_page(three, page(2, 0, false, vec![]), (13, 14)).unwrap();
-    assert!(!watch.has_caught_up(10, &[]), "n3 has lost its log");
+    assert!(watch.has_caught_up(10, &[]), "n3 has lost its log, but the others cover");
+    watch.on_page(three, page(2, 0, true, vec![]), (21, 22)).unwrap();
+    watch.on_page(two, page(1, 0, true, vec![]), (21, 22)).unwrap();
+    assert!(!watch.has_caught_up(20, &[]), "n3 does not cover yet");
 }
 
 fn all_slots() -> SlotSet {
