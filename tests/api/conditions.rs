@@ -309,6 +309,17 @@ async fn reads_support_conditions() {
     node.ask("GET", "/kv/none", &[("if-match", "*")], "").await.problem(404, "no-such-key");
 }
 
+/// Writes a number, and repeats the request if its outcome is unknown. That happens on a busy
+/// machine: a node counts as slow, and two nodes propose.
+async fn put_if(node: &Client, key: &str, condition: (&str, &str), number: u32) -> Answer {
+    static SENT: AtomicU32 = AtomicU32::new(0);
+    let id = SENT.fetch_add(1, Ordering::Relaxed).to_string();
+    let (path, headers) = (format!("/kv/{key}?timeout=30s"), [condition, ("idempotency-key", &id)]);
+    let put = || node.ask("PUT", &path, &headers, number.to_string());
+    let answer = put().await;
+    if answer.status == 504 { put().await } else { answer }
+}
+
 #[tokio::test]
 async fn concurrent_creates_have_one_winner() {
     let cluster = Cluster::start(3, Setup { rf: 3, ..Setup::default() }).await;
@@ -316,10 +327,7 @@ async fn concurrent_creates_have_one_winner() {
     let mut tries = JoinSet::new();
     for i in 0..60u16 {
         let node = cluster.at(i % 3 + 1);
-        tries.spawn(async move {
-            let answer = node.ask("PUT", "/kv/lock?timeout=30s", &[ABSENT], format!("{i}")).await;
-            (answer.status, i)
-        });
+        tries.spawn(async move { (put_if(&node, "lock", ABSENT, i.into()).await.status, i) });
     }
     let ended = tries.join_all().await;
     let winners: Vec<u16> =
@@ -337,16 +345,8 @@ async fn increment(node: &Client) -> bool {
     let read = node.get("/kv/counter?consistency=linearizable&timeout=30s").await;
     assert_eq!(read.status, 200, "{read:?}");
     let next = str::from_utf8(&read.body).unwrap().parse::<u32>().unwrap() + 1;
-    static SENT: AtomicU32 = AtomicU32::new(0);
-    let id = SENT.fetch_add(1, Ordering::Relaxed).to_string();
-    let headers = [("if-match", read.header("etag").unwrap()), ("idempotency-key", &id)];
-    // On a busy machine a node may count as slow. Two nodes then propose, and an outcome is
-    // unknown.
-    let put = || node.ask("PUT", "/kv/counter?timeout=30s", &headers, next.to_string());
-    let mut answer = put().await;
-    if answer.status == 504 {
-        answer = put().await;
-    }
+    let unchanged = ("if-match", read.header("etag").unwrap());
+    let answer = put_if(node, "counter", unchanged, next).await;
     assert!([200, 409, 412].contains(&answer.status), "{answer:?}");
     answer.status == 200
 }
