@@ -248,8 +248,9 @@ fn only() -> fn(u64) -> bool {
         Ok("imports") => imports::is_in,
         Ok("operator") => operator::is_in,
         Ok("tokens") => tokens::is_in,
+        Ok("watches") => watch::is_in,
         Ok(other) => panic!(
-            "SIM_ONLY={other} is none of aging, availability, changes, clocks, counters, crowds, imports, operator, purges, rivals, sickness, succession and tokens"
+            "SIM_ONLY={other} is none of aging, availability, changes, clocks, counters, crowds, imports, operator, purges, rivals, sickness, succession, tokens and watches"
         ),
         Err(_) => |_| true,
     }
