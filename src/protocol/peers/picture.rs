@@ -33,12 +33,18 @@ impl HealthPicture {
         });
         let distances = reports.get(&me).into_iter().flat_map(|own| &own.distances);
         let slow = distances.filter(|distance| distance.is_slow).map(|distance| distance.node);
-        // To a slow node, all others look slow alike. It must believe them.
-        let others = || reports.iter().filter(|(node, _)| **node != me);
-        let accusers = others().filter(|(_, report)| report.distance(me).is_slow).count();
-        let slow = slow.chain((accusers >= majority(others().count()).max(2)).then_some(me));
+        // A node also believes a majority of the others. To a slow node, all others look slow
+        // alike. And among many members, its own probes of one that stalls may all pass by chance.
+        let mut accusers: BTreeMap<NodeNum, usize> = BTreeMap::new();
+        for distance in reports.values().flat_map(|report| &report.distances) {
+            *accusers.entry(distance.node).or_default() += usize::from(distance.is_slow);
+        }
+        let enough = majority(reports.len().saturating_sub(1)).max(2);
+        accusers.retain(|node, count| *count >= enough && reports.contains_key(node));
+        let slow = slow.chain(accusers.into_keys());
         let mut sick: Vec<_> = reported.chain(slow.map(|node| (node, Sickness::Slow))).collect();
         sick.sort_unstable();
+        sick.dedup();
         reports.retain(|_, report| *report != HealthReport::default());
         Self { me, reports, sick }
     }
@@ -173,6 +179,21 @@ mod tests {
             assert_eq!(picture.sick(), [(NodeNum(2), Sickness::Slow)]);
             assert_eq!((proposer(&picture, [2, 3, 1]), picture.slowness_ms(NodeNum(2))), (3, 300));
         }
+    }
+
+    #[test]
+    fn node_believes_a_majority_of_the_others_that_a_member_is_slow() {
+        let sick_with = |accusers: &[u16]| {
+            let slow = PeerDistance { node: NodeNum(5), ms: 300, is_slow: true };
+            let report = |by| {
+                let distances = accusers.contains(&by).then_some(slow).into_iter().collect();
+                (NodeNum(by), HealthReport { distances, ..HealthReport::default() })
+            };
+            HealthPicture::of(NodeNum(1), (1..=5).map(report).collect()).sick
+        };
+        assert_eq!(sick_with(&[2, 3]), []);
+        assert_eq!(sick_with(&[2, 3, 4]), [(NodeNum(5), Sickness::Slow)]);
+        assert_eq!(sick_with(&[1, 2, 3, 4]), [(NodeNum(5), Sickness::Slow)]);
     }
 
     #[test]
