@@ -230,6 +230,7 @@ fn store() {
         node: NodeNum(1),
         durability: SyncMode::Full,
         hint_bytes_max: 1 << 30,
+        cache_bytes_max: 0,
         wal_bytes_max: 256 << 20,
     };
     let open = || {

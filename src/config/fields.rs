@@ -70,6 +70,7 @@ pub struct Config {
     /// Time between two anti-entropy rounds.
     pub anti_entropy_interval: Duration,
     pub hint_bytes_max: u64,
+    pub cache_bytes_max: u64,
     /// At most [`VALUE_BYTES_CEILING`](a3_types::limits::VALUE_BYTES_CEILING).
     pub value_bytes_max: usize,
     pub value_limits: PrefixRules<usize>,
@@ -168,6 +169,7 @@ impl SettingReader<'_> {
             gc_grace: self.duration(&table::GC_GRACE),
             anti_entropy_interval: self.duration(&table::ANTI_ENTROPY_INTERVAL),
             hint_bytes_max: self.number(&table::HINT_BYTES_MAX),
+            cache_bytes_max: self.number(&table::CACHE_BYTES_MAX),
             value_bytes_max: narrow(self.number(&table::VALUE_BYTES_MAX)),
             value_limits: self.sizes(&table::PREFIX_BYTES_MAX),
             default_ttls: self.ttls(&table::DEFAULT_TTL),

@@ -333,6 +333,7 @@ fn storage_options(config: &Config) -> a3_storage::Options {
             Durability::Normal => a3_storage::SyncMode::Normal,
         },
         hint_bytes_max: config.hint_bytes_max,
+        cache_bytes_max: config.cache_bytes_max,
         wal_bytes_max: WAL_BYTES_MAX,
     }
 }

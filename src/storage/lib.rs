@@ -3,7 +3,8 @@
 //!
 //! ```text
 //! submit ---> write queue ---> writer thread: one transaction per batch ---> replies
-//!        \--> read queue ----> reader threads: one snapshot per batch -----> replies
+//!        \--> cache of records -------------------------------------------> replies
+//!         \-> read queue ----> reader threads: one snapshot per batch -----> replies
 //! scans ----> pool's queue --> connections of `deadpool-sqlite` -----------> pages
 //!                              checkpointer thread: copies the log into the database, frees space
 //!                              counter thread: recounts slots after an unclean stop or damage
@@ -30,6 +31,7 @@
 //!   kills the process, and the read returns no error.
 
 mod backup;
+mod cache;
 mod checkpoint;
 mod database;
 mod engine;

@@ -14,6 +14,10 @@ metrics::table! {
     STORE_COMMIT_BATCH: Histogram = "a3_store_commit_batch_requests", "Requests in a group commit.";
     STORE_CHECKPOINTS: Counter = "a3_store_checkpoints_total",
         "Checkpoints of the write-ahead log.";
+    STORE_CACHE_HITS: Counter = "a3_store_cache_hits_total",
+        "Reads of a key that the cache of records served.";
+    STORE_CACHE_MISSES: Counter = "a3_store_cache_misses_total",
+        "Reads of a key that went to the database.";
     STORE_WRITABLE: Gauge = "a3_store_writable",
         "Whether the store accepts writes (1) or not (0), because its disk is full or it has stopped.";
     pub(crate) STORE_DAMAGED: Counter = "a3_store_damaged_rows_total", "Rows that failed their checksum.";
@@ -29,6 +33,8 @@ pub(crate) struct Metrics {
     pub(crate) commit_seconds: Histogram,
     pub(crate) commit_batch: Histogram,
     pub(crate) checkpoints: Counter,
+    pub(crate) cache_hits: Counter,
+    pub(crate) cache_misses: Counter,
     pub(crate) writable: Gauge,
     pub(crate) hints_stored: Counter,
     pub(crate) hints_dropped: Counter,
@@ -44,6 +50,8 @@ impl Metrics {
             commit_seconds: metrics::histogram(STORE_COMMIT_SECONDS, &[]),
             commit_batch: metrics::histogram(STORE_COMMIT_BATCH, &[]),
             checkpoints: metrics::counter(STORE_CHECKPOINTS, &[]),
+            cache_hits: metrics::counter(STORE_CACHE_HITS, &[]),
+            cache_misses: metrics::counter(STORE_CACHE_MISSES, &[]),
             writable: metrics::gauge(STORE_WRITABLE, &[]),
             hints_stored: metrics::counter(HINTS_STORED, &[]),
             hints_dropped: metrics::counter(HINTS_DROPPED, &[]),

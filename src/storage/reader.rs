@@ -23,6 +23,7 @@ use rusqlite::{CachedStatement, Connection};
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
+use super::cache::{CommitNumber, RecordCache};
 use super::index::counters::Counters;
 use super::metrics::{Metrics, damaged};
 use super::query::chunks::{PAGE_BYTES_MAX, PageBuilder};
@@ -145,6 +146,7 @@ pub(crate) struct ReaderThread {
     pub(crate) queue: Arc<ReadQueue>,
     pub(crate) counters: Arc<Counters>,
     pub(crate) floors: Arc<FloorTable>,
+    pub(crate) cache: Arc<RecordCache>,
     pub(crate) status: Arc<StoreStatus>,
     pub(crate) identity: Arc<Mutex<Identity>>,
 }
@@ -154,6 +156,9 @@ pub(crate) struct ReadSource<'a> {
     pub(crate) metrics: &'a Metrics,
     /// The seed of the tokens, if it is known.
     pub(crate) seed: Option<TokenSeed>,
+    pub(crate) cache: &'a RecordCache,
+    /// The last commit before the snapshot began.
+    pub(crate) seen: CommitNumber,
 }
 
 impl ReaderThread {
@@ -171,14 +176,15 @@ impl ReaderThread {
         // the counters by now.
         let targets = self.counters.hint_targets();
         let seed = self.identity.lock().cluster.map(TokenSeed::of);
-        let source = ReadSource { conn: &self.conn, metrics: &self.status.metrics, seed };
+        let (conn, metrics, cache) = (&self.conn, &self.status.metrics, &*self.cache);
+        let source = ReadSource { conn, metrics, seed, cache, seen: cache.last_commit() };
         // The first statement in the transaction opens the snapshot. Without a transaction, each
         // read has a snapshot of its own.
         let open =
             self.conn.prepare_cached("BEGIN").and_then(|mut begin| begin.execute([])).is_ok();
         let began = Instant::now();
         for PointRead { slot, key, part, hints, reply_to } in reads.drain(..) {
-            let is_over = |limit| row::large_bytes(&self.conn, slot, &key) > limit;
+            let is_over = |limit| row::large_bytes(conn, slot, &key) > limit;
             let is_crowded = self.queue.held_bytes.load(Ordering::Relaxed) >= VALUE_BYTES_HELD_MAX;
             if is_crowded && part == ReadPart::Record && is_over(SMALL_VALUE_BYTES_MAX)
                 || began.elapsed() > DRAIN_TIME && is_over(PAGE_BYTES_MAX)
@@ -215,13 +221,23 @@ pub(crate) fn reply_to_read(
     {
         return ReplicaReply::Version { seen: Some(seen), floor: floors.get(slot).floor };
     }
-    let record = match newest(source, slot, key, targets) {
-        Ok(record) => record,
+    match newest(source, slot, key, targets) {
+        Ok(record) => reply_with(record, floors, now, slot, part),
         Err(damage) => {
             source.metrics.damaged(slot, key, &damage);
-            return ReplicaReply::Refused(Refusal::Damaged);
+            ReplicaReply::Refused(Refusal::Damaged)
         }
-    };
+    }
+}
+
+/// Returns the reply to a read that has found this record.
+pub(crate) fn reply_with(
+    record: Option<Record>,
+    floors: &FloorTable,
+    now: Hlc,
+    slot: Slot,
+    part: ReadPart,
+) -> ReplicaReply {
     // Looked up after the row: if a tombstone was purged, this floor covers it.
     let floor = floors.get(slot).floor;
     match part {
@@ -234,7 +250,7 @@ pub(crate) fn reply_to_read(
 
 /// Returns the newest record of the key in `records` and in the hints, or the damage as text.
 fn newest(
-    &ReadSource { conn, metrics, seed }: &ReadSource<'_>,
+    &ReadSource { conn, metrics, seed, cache, seen }: &ReadSource<'_>,
     slot: Slot,
     key: &Key,
     targets: &[NodeNum],
@@ -257,6 +273,7 @@ fn newest(
         Some(LoadedRow { stored: Some(stored), .. }) => Some(stored.record),
         Some(LoadedRow { stored: None, .. }) => return Err("checksum".into()),
     };
+    cache.add(seen, key, newest.as_ref());
     for target in targets {
         let mut select = conn.prepare_cached(row::SELECT_HINT).map_err(record_error)?;
         let Some(hint) = row::load_hint(&mut select, *target, slot, key).map_err(record_error)?

@@ -122,6 +122,18 @@ impl Record {
         self.checksum == checksum(key, &self.version, self.written, &self.content)
     }
 
+    /// Returns the same record in memory of its own.
+    pub fn detached(&self) -> Self {
+        let mut record = self.clone();
+        if let Content::Value { bytes, content_type, .. } = &mut record.content {
+            *bytes = Bytes::copy_from_slice(bytes);
+            if let Some(ContentType(name)) = content_type {
+                *name = Bytes::copy_from_slice(name);
+            }
+        }
+        record
+    }
+
     pub fn is_tombstone(&self) -> bool {
         matches!(self.content, Content::Tombstone)
     }

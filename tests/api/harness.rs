@@ -178,6 +178,7 @@ impl Life {
             node: me,
             durability: SyncMode::Full,
             hint_bytes_max: 64 * 1024 * 1024,
+            cache_bytes_max: 1024 * 1024,
             wal_bytes_max: 64 * 1024 * 1024,
         };
         let store = SqliteStore::open(store_options, clock.clone(), &*entropy).unwrap();

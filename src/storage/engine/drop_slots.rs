@@ -87,7 +87,9 @@ impl Batch<'_> {
     }
 
     /// Marks the slot's hash sums as uncertain, since it is unknown what a dropped row had added.
+    /// Its key is unknown, too, so any entry of the cache may be of this row.
     fn mark_uncertain(&mut self, slot: Slot, count: SlotCount) {
+        self.engine.cache.clear();
         let leaf = Leaf((slot.index() * Leaf::IN_SLOT) as u16);
         self.counter_changes.rows.push(HashTreeChange {
             leaf,

@@ -29,6 +29,7 @@ use a3_protocol::replica::{self, WriteRule};
 use a3_types::{Floor, Key, KeyChange, NodeNum, Record, Slot, SlotFloor, Token};
 use rusqlite::{CachedStatement, Connection, params};
 
+use super::cache::RecordCache;
 use super::database::batch_error::{BatchError, is_damage};
 use super::database::connection::{self, Role, SyncMode};
 use super::database::files::lacks_quota;
@@ -47,6 +48,7 @@ pub struct Engine {
     pub(crate) conn: Connection,
     pub(crate) counters: Arc<Counters>,
     pub(crate) floors: Arc<FloorTable>,
+    pub(crate) cache: Arc<RecordCache>,
     changes: Arc<ChangeLog>,
     node: NodeNum,
     durability: SyncMode,
@@ -79,12 +81,19 @@ impl Engine {
             conn,
             counters,
             floors,
+            cache: Arc::new(RecordCache::new(0)),
             changes: Arc::default(),
             node,
             durability,
             hint_bytes_max,
             metrics: Metrics::new(),
         })
+    }
+
+    /// Keeps the records that are read in memory, up to this many bytes.
+    #[must_use]
+    pub fn with_cache(self, bytes_max: u64) -> Self {
+        Self { cache: Arc::new(RecordCache::new(bytes_max)), ..self }
     }
 
     /// Reports all further changes to this log.
@@ -238,6 +247,8 @@ pub(crate) struct Batch<'e> {
     /// Targets that lost a hint: their oldest one may have changed.
     pub(crate) reduced_targets: BTreeSet<NodeNum>,
     pub(crate) changes: Vec<KeyChange>,
+    /// The new rows of the keys that this batch has hidden in the cache.
+    cached_rows: Vec<(Key, Option<Record>)>,
 }
 
 impl<'e> Batch<'e> {
@@ -256,6 +267,7 @@ impl<'e> Batch<'e> {
             raised: BTreeMap::new(),
             reduced_targets: BTreeSet::new(),
             changes: Vec::new(),
+            cached_rows: Vec::new(),
         })
     }
 
@@ -394,15 +406,19 @@ impl<'e> Batch<'e> {
         self.update_expiry(token, key, stored, new)?;
         self.update_tombstones(token, key, stored, new)?;
         self.counter_changes.rows.push(HashTreeChange::new(token, key, old, new));
+        if self.engine.cache.hide(key) {
+            self.cached_rows.push((key.clone(), new.cloned()));
+        }
         Ok(())
     }
 
-    /// Commits the transaction, then updates the counters, the floors and the change log.
+    /// Commits the transaction, then updates what follows it in memory.
     fn commit(mut self) -> Result<(), rusqlite::Error> {
         self.update_oldest_hints()?;
         self.engine.conn.prepare_cached("COMMIT")?.execute([])?;
         self.engine.counters.apply(self.counter_changes);
         self.engine.floors.set(self.raised.into_iter());
+        self.engine.cache.committed(&self.cached_rows);
         self.engine.results.set(self.results);
         self.engine.changes.add(self.changes);
         self.metrics.hints_stored.increment(self.hints_stored);

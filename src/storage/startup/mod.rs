@@ -35,6 +35,8 @@ pub struct Options {
     pub durability: SyncMode,
     /// Limit of all stored hints, in bytes of keys and contents. More are rejected.
     pub hint_bytes_max: u64,
+    /// Limit of the cache of records, in bytes of memory.
+    pub cache_bytes_max: u64,
     /// Limit of the write-ahead log, in bytes. The log exceeds it by up to one batch. It also grows
     /// while a backup copies pages, or while a person's `sqlite3` holds a snapshot.
     pub wal_bytes_max: u64,

@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use rusqlite::{Connection, InterruptHandle};
 
 use super::backup::Backups;
+use super::cache::RecordCache;
 use super::checkpoint::Checkpointer;
 use super::database::connection::{self, Role};
 use super::database::open_error::OpenError;
@@ -54,6 +55,7 @@ pub struct SqliteStore {
     status: Arc<StoreStatus>,
     pub(crate) counters: Arc<Counters>,
     pub(crate) floors: Arc<FloorTable>,
+    cache: Arc<RecordCache>,
     changes: Arc<ChangeLog>,
     identity: Arc<Mutex<Identity>>,
     checkpointer: Arc<Checkpointer>,
@@ -87,8 +89,9 @@ impl SqliteStore {
     ) -> Result<Arc<Self>, OpenError> {
         let dir = Arc::new(DataDir::open(&options.data_dir)?);
         let database = dir.database();
-        let (identity, mut engine, pages_checked) =
+        let (identity, engine, pages_checked) =
             startup::open(&dir, &options, clock.wall_ms(), entropy)?;
+        let mut engine = engine.with_cache(options.cache_bytes_max);
         let failed = |e| OpenError::migration(&database, e);
         let connect = |role| connection::open(&database, role).map_err(failed);
         let conns = Connections {
@@ -116,6 +119,7 @@ impl SqliteStore {
             status,
             counters,
             floors,
+            cache: engine.cache.clone(),
             changes,
             identity: Arc::new(Mutex::new(identity)),
             checkpointer: Arc::new(checkpointer),
@@ -140,7 +144,8 @@ impl SqliteStore {
             let (queue, counters, floors) =
                 (self.reads.clone(), self.counters.clone(), engine.floors.clone());
             let (status, identity) = (self.status.clone(), self.identity.clone());
-            let reader = ReaderThread { conn, queue, counters, floors, status, identity };
+            let cache = self.cache.clone();
+            let reader = ReaderThread { conn, queue, counters, floors, cache, status, identity };
             readers.push(thread("a3-reader", &self.status, move || reader.run())?);
         }
         let pool = thread("a3-pool", status, move || pool.run())?;
@@ -195,6 +200,7 @@ impl SqliteStore {
         self.backups.close();
         self.writes.close();
         join(threads.writer);
+        self.cache.clear();
         self.reads.close();
         for reader in threads.readers {
             join(reader);

@@ -18,7 +18,7 @@ use crate::engine::expiry::any_due;
 use crate::engine::{Mutation, MutationOutcome, mutation_of};
 use crate::metrics::damaged;
 use crate::query::scan;
-use crate::reader::PointRead;
+use crate::reader::{PointRead, reply_with};
 use crate::tables::results;
 use crate::writer::{MutationJob, MutationReplyTo, change_through, dropped};
 
@@ -31,13 +31,23 @@ impl RecordStore for SqliteStore {
             (SmallVec::<[MutationJob; 1]>::new(), SmallVec::<[PointRead; 1]>::new());
         for Submission { token, request, reply_to, is_background } in batch {
             if let ReplicaRequest::Read { key, part, hints } = request {
-                reads.push(PointRead { slot: token.slot(), key, part, hints, reply_to });
+                let slot = token.slot();
+                // The cache has no hints.
+                match (!hints).then(|| self.cache.get(&key)).flatten() {
+                    Some(row) => {
+                        self.status.metrics.cache_hits.increment(1);
+                        let now = self.status.hlc();
+                        reply_to.send(Ok(reply_with(row, &self.floors, now, slot, part)));
+                    }
+                    None => reads.push(PointRead { slot, key, part, hints, reply_to }),
+                }
             } else if let Some(change) = mutation_of(token, request) {
                 let answer = MutationReplyTo::Replica(reply_to);
                 jobs.push(MutationJob { change, answer, is_background });
             }
         }
         if !reads.is_empty() {
+            self.status.metrics.cache_misses.increment(reads.len() as u64);
             for (read, refusal) in self.reads.push(reads.into_iter(), WAITING_MAX) {
                 read.reply_to.send(Ok(ReplicaReply::Refused(refusal)));
             }

@@ -20,8 +20,12 @@ impl Engine {
         part: ReadPart,
         hints: bool,
     ) -> ReplicaReply {
+        let Self { conn, metrics, cache, .. } = self;
+        if !hints && let Some(row) = cache.get(key) {
+            return reader::reply_with(row, &self.floors, now, slot, part);
+        }
         let targets = if hints { self.counters.hint_targets() } else { Default::default() };
-        let source = ReadSource { conn: &self.conn, metrics: &self.metrics, seed: None };
+        let source = ReadSource { conn, metrics, seed: None, cache, seen: cache.last_commit() };
         reader::reply_to_read(&source, &self.floors, now, (slot, key), part, &targets)
     }
 

@@ -44,6 +44,7 @@ fn options(dir: &Path) -> Options {
         node: NodeNum(1),
         durability: SyncMode::Full,
         hint_bytes_max: 1 << 20,
+        cache_bytes_max: 1 << 20,
         wal_bytes_max: 256 << 20,
     }
 }
