@@ -55,7 +55,7 @@ pub struct SqliteStore {
     status: Arc<StoreStatus>,
     pub(crate) counters: Arc<Counters>,
     pub(crate) floors: Arc<FloorTable>,
-    cache: Arc<RecordCache>,
+    pub(crate) cache: Arc<RecordCache>,
     changes: Arc<ChangeLog>,
     identity: Arc<Mutex<Identity>>,
     checkpointer: Arc<Checkpointer>,

@@ -2,6 +2,7 @@
 
 use a3_ports::{NodeStateStore, RecordStore};
 mod backup;
+mod cache;
 mod changes;
 mod damage;
 mod dropping;

@@ -292,7 +292,8 @@ proptest! {
         let dir = tempfile::tempdir().unwrap();
         let open = || {
             let path = dir.path().join("a3.db");
-            SqlRows(Engine::open(&path, NodeNum(1), SyncMode::Normal, HINT_BYTES_MAX).unwrap())
+            let engine = Engine::open(&path, NodeNum(1), SyncMode::Normal, HINT_BYTES_MAX).unwrap();
+            SqlRows(engine.with_cache(1 << 20))
         };
         let hint_bytes_max = Some(HINT_BYTES_MAX);
         let (mut sql, mut map) = (open(), MapRows { hint_bytes_max, ..MapRows::default() });

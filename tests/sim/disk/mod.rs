@@ -44,8 +44,11 @@ type Content = DiskState<dyn AgingRows>;
 
 fn blank(node: NodeNum, sql: bool, random: &Seeded) -> Content {
     let engine = || Engine::open(Path::new(":memory:"), node, SyncMode::Normal, 1 << 30).unwrap();
-    let rows: Box<dyn AgingRows> =
-        if sql { Box::new(SqlRows(engine())) } else { Box::new(MapRows::default()) };
+    let rows: Box<dyn AgingRows> = if sql {
+        Box::new(SqlRows(engine().with_cache(1 << 20)))
+    } else {
+        Box::new(MapRows::default())
+    };
     Content::new(Identity::fresh(node, InstanceId(random.uuid())), rows)
 }
 
