@@ -10,6 +10,8 @@ import { setTimeout as sleep } from "node:timers/promises";
 const TIMEOUT_MAX = 540;
 // A node sends an event at least every 10 s.
 const SILENCE_MAX = 15;
+// How many routes a client remembers, and for how many seconds it routes nothing to a node that has failed.
+const ROUTES_MAX = 20_000, ROUTE_PAUSE = 300;
 
 /** A failed request. `code` is the code of the node's problem, or `unreachable` or `untrusted` with the status 0. */
 export class StoreError extends Error {
@@ -96,7 +98,45 @@ function networkError(node, cause) {
   return Object.assign(error, { cause });
 }
 
-/** Sends all requests to one node until it fails, and then to the next one. */
+/** The home replicas that nodes have named for earlier requests. A request that goes there saves a hop. */
+class Routes {
+  /** @type {Map<string, string>} */
+  #homes = new Map();
+  /** @type {(string | undefined)[]} */
+  #names;
+  /** @type {number[]} */
+  #pausedUntil;
+
+  /** @param {number} nodes */
+  constructor(nodes) {
+    this.#names = Array(nodes).fill(undefined);
+    this.#pausedUntil = Array(nodes).fill(0);
+  }
+
+  /**
+   * Returns the index of the home replica. If no address is known to be that node, returns one that is not known at all.
+   * @param {string} route
+   */
+  choose(route) {
+    const home = this.#homes.get(route), index = this.#names.indexOf(this.#names.includes(home) ? home : undefined);
+    return home && index >= 0 && now() >= this.#pausedUntil[index] ? index : undefined;
+  }
+
+  /** @param {string} route @param {number} index @param {http.IncomingHttpHeaders} headers */
+  learn(route, index, { "a3-node": node, "a3-home": home }) {
+    this.#names[index] = String(node ?? this.#names[index] ?? "");
+    if (this.#homes.size >= ROUTES_MAX) this.#homes.clear();
+    if (home) this.#homes.set(route, String(home));
+  }
+
+  /** @param {number} index */
+  pause(index) {
+    this.#names[index] ??= "";
+    this.#pausedUntil[index] = now() + ROUTE_PAUSE;
+  }
+}
+
+/** Sends requests without a route to one node until it fails, and then to the next one. */
 export class Transport {
   /** @type {URL[]} */
   #nodes;
@@ -104,6 +144,7 @@ export class Transport {
   #http = new http.Agent({ keepAlive: true });
   #https;
   #current = 0;
+  #routes;
 
   /**
    * @param {string[]} addresses
@@ -120,7 +161,8 @@ export class Transport {
     }
     this.timeout = timeout;
     this.attemptTimeout = attemptTimeout;
-    this.#headers = token ? { Authorization: `Bearer ${token.trim()}` } : {};
+    this.#headers = { ...token && { Authorization: `Bearer ${token.trim()}` }, ...addresses.length > 1 && { "A3-Route": "true" } };
+    this.#routes = new Routes(addresses.length);
     this.#https = new https.Agent({ keepAlive: true, ca: caFile ? readFileSync(caFile) : undefined });
   }
 
@@ -141,8 +183,10 @@ export class Transport {
 
   /** @param {number} index @param {StoreError} error */
   #avoid(index, error) {
+    if (!error.isTransient && error.code !== "untrusted") return;
+    this.#routes.pause(index);
     // Another request may have chosen the next node already.
-    if (this.#current === index && (error.isTransient || error.code === "untrusted")) this.#current = (index + 1) % this.#nodes.length;
+    if (this.#current === index) this.#current = (index + 1) % this.#nodes.length;
   }
 
   /**
@@ -150,14 +194,16 @@ export class Transport {
    * @param {string} method @param {string} path @param {Request} request
    */
   async request(method, path, request = {}) {
-    const deadline = now() + Math.min(request.timeout ?? Infinity, this.timeout);
+    const deadline = now() + Math.min(request.timeout ?? Infinity, this.timeout), route = `${method} ${path.split("?")[0]}`;
     for (let attempt = 0, mayBeApplied = false; ; await pause(attempt++)) {
-      const index = this.#current, node = this.#nodes[index], abort = new AbortController();
+      const index = (attempt ? undefined : this.#routes.choose(route)) ?? this.#current;
+      const node = this.#nodes[index], abort = new AbortController();
       const timer = setTimeout(() => abort.abort(), 1000 * Math.max(Math.min(this.attemptTimeout, deadline - now()), 0.05));
       try {
-        const response = await read(await this.#open(node, method, path, request, abort.signal));
-        if (response.status < 300 || response.status === request.expected) return response;
-        throw errorOf(response);
+        const reply = await this.#open(node, method, path, request, abort.signal), response = await read(reply);
+        if (response.status >= 300 && response.status !== request.expected) throw errorOf(response);
+        this.#routes.learn(route, index, reply.headers);
+        return response;
       } catch (cause) {
         const error = networkError(node, cause);
         mayBeApplied = error.mayBeApplied = method !== "GET" && (mayBeApplied || error.mayBeApplied);

@@ -119,7 +119,9 @@ pub struct Service {
 impl Handler for Service {
     async fn handle(&self, request: Request) -> Response {
         let is_http_1 = request.version() <= Version::HTTP_11;
+        let question = kv::route::RouteQuestion::of(&request);
         let mut response = self.route(request).await;
+        question.inspect(|question| question.answer(&self.api.node, &mut response));
         if is_http_1 && self.api.node.is_draining() {
             // A load balancer chooses another node only for a new connection.
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));

@@ -24,7 +24,7 @@ use super::topology::views::{ChangeView, PlanView, RecoveryView};
 use super::watch::Watches;
 use a3_ports::{Backup, BackupError};
 use a3_protocol::topology::change::TopologyRequest;
-use a3_types::{Epoch, InstanceId, Level, Topology, WatchFilter};
+use a3_types::{Epoch, InstanceId, Key, Level, NodeNum, Topology, WatchFilter};
 
 use super::watch::{ActiveWatch, Cursor, WatchError};
 
@@ -60,6 +60,20 @@ impl Node {
     pub async fn put_if(&self, put: ConditionalPut) -> Result<Receipt, Failure> {
         self.check_joined(Level::Linearizable)?;
         self.conditional.put(put).await
+    }
+
+    /// Returns this node, and the home replica that serves such a request with the fewest hops: the
+    /// nearest one for a read, and the proposer for a write. `None` if none is reachable.
+    pub fn route(&self, key: &Key, is_read: bool) -> Option<(NodeNum, NodeNum)> {
+        let (ring, health) = (self.parts.routing.ring()?, &self.parts.health);
+        let replicas = ring.placement(ring.token(key).slot()).home_replicas();
+        let mut live = replicas.to_vec();
+        live.retain(|node| health.is_reachable(*node));
+        match is_read {
+            true => health.picture().order_for_reads(&mut live),
+            false => health.picture().order_for_proposals(&mut live, replicas.len()),
+        }
+        Some((self.parts.me, *live.first()?))
     }
 
     /// Returns a page of keys in order; see [`Lister::page`].

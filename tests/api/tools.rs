@@ -248,3 +248,24 @@ async fn only_tools_are_asked_for_a_password() {
         assert_eq!((answer.status, &schemes[..]), (401, expected), "{path} {header:?}");
     }
 }
+
+#[tokio::test]
+async fn route_names_a_home_replica_only_to_clients_that_ask() {
+    let cluster = Cluster::of_three().await;
+    let receipt = cluster.at(1).put("/kv/k", "v").await.json();
+    let (homes, asks) = (crate::client::names(&receipt["replicas"]), [("a3-route", "true")]);
+    assert_eq!(homes.len(), 2);
+    for number in 1..=3 {
+        let (node, name) = (cluster.at(number), format!("n{number}"));
+        for method in ["GET", "PUT", "DELETE", "HEAD"] {
+            let got = node.ask(method, "/kv/k", &asks, "").await;
+            let home = got.header("a3-home").unwrap();
+            assert_eq!(got.header("a3-node"), Some(&name[..]));
+            assert!(homes.contains(&home), "{method} at {name}: {home}");
+        }
+        assert_eq!(node.get("/kv/k").await.header("a3-home"), None);
+        for path in ["/kv/k?consistency=none", "/kv/", "/cluster/ring"] {
+            assert_eq!(node.ask("GET", path, &asks, "").await.header("a3-home"), None, "{path}");
+        }
+    }
+}

@@ -17,7 +17,7 @@ export class OutOfRange extends StoreError {
 }
 export function now(): number;
 export function pause(attempt: number): Promise<void>;
-/** Sends all requests to one node until it fails, and then to the next one. */
+/** Sends requests without a route to one node until it fails, and then to the next one. */
 export class Transport {
     /**
      * @param {string[]} addresses

@@ -17,6 +17,9 @@ from urllib.parse import SplitResult, quote, urlencode, urlsplit
 TIMEOUT_MAX = 540
 # A node sends an event at least every 10 s.
 SILENCE_MAX = 15
+# How many routes a client remembers, and for how many seconds it routes nothing to a node that has failed.
+ROUTES_MAX = 20_000
+ROUTE_PAUSE = 300
 NETWORK_ERRORS = (OSError, http.client.HTTPException)
 
 
@@ -86,8 +89,36 @@ def network_error(node: SplitResult, cause: Exception) -> StoreError:
     return StoreError(f"{node.netloc}: {cause}", code="untrusted" if isinstance(cause, ssl.SSLCertVerificationError) else "unreachable")
 
 
+class Routes:
+    """The home replicas that nodes have named for earlier requests. A request that goes there saves a hop."""
+
+    def __init__(self, nodes: int) -> None:
+        self.homes: dict[str, str] = {}
+        self.names: list[str | None] = [None] * nodes
+        self.paused_until = [0.0] * nodes
+
+    def choose(self, route: str) -> int | None:
+        """Returns the index of the home replica. If no address is known to be that node, returns one that is not known at all."""
+        home, names = self.homes.get(route), self.names.copy()
+        wanted = home if home in names else None
+        if home is None or wanted not in names:
+            return None
+        index = names.index(wanted)
+        return index if time.monotonic() >= self.paused_until[index] else None
+
+    def learn(self, route: str, index: int, response: Response) -> None:
+        self.names[index] = response.headers.get("A3-Node") or self.names[index] or ""
+        if len(self.homes) >= ROUTES_MAX:
+            self.homes = {}
+        if home := response.headers.get("A3-Home"):
+            self.homes[route] = home
+
+    def pause(self, index: int) -> None:
+        self.names[index], self.paused_until[index] = self.names[index] or "", time.monotonic() + ROUTE_PAUSE
+
+
 class Transport:
-    """Sends all requests to one node until it fails, and then to the next one."""
+    """Sends requests without a route to one node until it fails, and then to the next one."""
 
     def __init__(self, addresses: Sequence[str], token: str | None, ca_file: str | None, timeout: float, attempt_timeout: float) -> None:
         scheme = "https" if token or ca_file else "http"
@@ -99,7 +130,9 @@ class Transport:
         self.timeout, self.attempt_timeout = timeout, attempt_timeout
         self.headers = {"Authorization": f"Bearer {token.strip()}"} if token else {}
         self.tls = ssl.create_default_context(cafile=ca_file) if any(node.scheme == "https" for node in self.nodes) else None
-        self.current = 0
+        if len(self.nodes) > 1:
+            self.headers["A3-Route"] = "true"
+        self.current, self.routes = 0, Routes(len(self.nodes))
         # Idle connections by process and node, as a forked process must not use the sockets of its parent.
         self.idle: dict[tuple[int, SplitResult], list[http.client.HTTPConnection]] = {}
 
@@ -118,6 +151,7 @@ class Transport:
         return connection
 
     def avoid(self, index: int) -> None:
+        self.routes.pause(index)
         if self.current == index:  # Otherwise another thread has chosen the next node.
             self.current = (index + 1) % len(self.nodes)
 
@@ -148,11 +182,15 @@ class Transport:
                 expected: Sequence[int] = (), timeout: float = TIMEOUT_MAX) -> Response:
         """Retries until the status is 2xx or expected, the error is permanent, or the deadline has passed."""
         deadline, may_be_applied, attempt = time.monotonic() + min(timeout, self.timeout), False, 0
+        route = f"{method} {path.partition('?')[0]}"
         while True:
-            index, limit = self.current, max(min(self.attempt_timeout, deadline - time.monotonic()), 0.05)
+            home = None if attempt else self.routes.choose(route)
+            index = self.current if home is None else home
+            limit = max(min(self.attempt_timeout, deadline - time.monotonic()), 0.05)
             try:
                 response = self.attempt(self.nodes[index], limit, method, path, body, headers or {})
                 if response.status < 300 or response.status in expected:
+                    self.routes.learn(route, index, response)
                     return response
                 raise response.error()
             except StoreError as error:

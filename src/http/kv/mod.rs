@@ -9,6 +9,7 @@ pub(super) mod list;
 pub(super) mod list_documents;
 pub(super) mod list_stream;
 mod patch;
+pub(super) mod route;
 pub(super) mod tfstate;
 pub(super) mod turns;
 pub(super) mod watch;

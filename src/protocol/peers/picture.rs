@@ -87,7 +87,7 @@ impl HealthPicture {
     }
 
     /// Orders replicas for a read: this node, then the nearest. Those that lag come last.
-    pub(crate) fn order_for_reads(&self, nodes: &mut [NodeNum]) {
+    pub fn order_for_reads(&self, nodes: &mut [NodeNum]) {
         if let Some(at) = nodes.iter().position(|node| *node == self.me) {
             nodes[..=at].rotate_right(1);
         }
