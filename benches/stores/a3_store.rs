@@ -18,8 +18,8 @@ impl Http {
         Ok(Self { stream: connect(address).await?, buffer: Vec::with_capacity(4096) })
     }
 
-    /// Sends the buffer, and returns the length of the response's body.
-    async fn exchange(&mut self) -> Result<usize> {
+    /// Sends the buffer, and returns what `read` makes of the response's body.
+    async fn exchange<T>(&mut self, read: impl FnOnce(&[u8]) -> T) -> Result<T> {
         self.stream.write_all(&self.buffer).await?;
         self.buffer.clear();
         loop {
@@ -38,8 +38,9 @@ impl Http {
             if !matches!(response.code, Some(200 | 201)) {
                 return Err(String::from_utf8_lossy(&self.buffer).into());
             }
+            let result = read(&self.buffer[head..]);
             self.buffer.clear();
-            return Ok(length);
+            return Ok(result);
         }
     }
 }
@@ -49,12 +50,18 @@ impl Client for Http {
         let (buffer, length) = (&mut self.buffer, value.len());
         write!(buffer, "PUT /kv/{key} HTTP/1.1\r\nHost: a3\r\nContent-Length: {length}\r\n\r\n")?;
         buffer.extend_from_slice(value);
-        self.exchange().await.map(drop)
+        self.exchange(|_| ()).await
     }
 
     async fn get(&mut self, key: &str, is_safe: bool) -> Result<usize> {
         let query = if is_safe { "" } else { "?consistency=one" };
         write!(self.buffer, "GET /kv/{key}{query} HTTP/1.1\r\nHost: a3\r\n\r\n")?;
-        self.exchange().await
+        self.exchange(<[u8]>::len).await
+    }
+
+    async fn add(&mut self, key: &str) -> Result<u64> {
+        write!(self.buffer, "PATCH /kv/{key}?add=1 HTTP/1.1\r\nHost: a3\r\n\r\n")?;
+        let receipt: serde_json::Value = self.exchange(|b| serde_json::from_slice(b)).await??;
+        Ok(receipt["value"].as_u64().ok_or("the receipt has no sum")?)
     }
 }

@@ -12,6 +12,8 @@ use crate::{Client, Result, connect};
 const PREFIX_BYTES: usize = 5;
 /// The flow control of HTTP/2 must not be what limits etcd.
 const WINDOW_BYTES: u32 = 1 << 28;
+/// `Compare.CompareTarget.MOD`.
+const TARGET_MOD: i32 = 2;
 
 #[derive(Message)]
 struct KeyRequest {
@@ -33,8 +35,53 @@ struct RangeResponse {
 
 #[derive(Message)]
 struct KeyValue {
+    #[prost(int64, tag = "3")]
+    mod_revision: i64,
     #[prost(bytes = "bytes", tag = "5")]
     value: Bytes,
+}
+
+#[derive(Message)]
+struct TxnRequest {
+    #[prost(message, required, tag = "1")]
+    compare: Compare,
+    #[prost(message, required, tag = "2")]
+    success: RequestOp,
+    #[prost(message, required, tag = "3")]
+    failure: RequestOp,
+}
+
+/// True if the key was last changed at this revision.
+#[derive(Message)]
+struct Compare {
+    #[prost(int32, tag = "2")]
+    target: i32,
+    #[prost(string, tag = "3")]
+    key: String,
+    #[prost(int64, optional, tag = "6")]
+    mod_revision: Option<i64>,
+}
+
+#[derive(Message)]
+struct RequestOp {
+    #[prost(message, tag = "1")]
+    range: Option<KeyRequest>,
+    #[prost(message, tag = "2")]
+    put: Option<KeyRequest>,
+}
+
+#[derive(Message)]
+struct TxnResponse {
+    #[prost(bool, tag = "2")]
+    succeeded: bool,
+    #[prost(message, required, tag = "3")]
+    response: ResponseOp,
+}
+
+#[derive(Message)]
+struct ResponseOp {
+    #[prost(message, required, tag = "1")]
+    range: RangeResponse,
 }
 
 /// A connection to one member. Its clones share it.
@@ -52,7 +99,7 @@ impl Grpc {
         Ok(Self(sender))
     }
 
-    async fn call(&mut self, method: &'static str, message: KeyRequest) -> Result<Bytes> {
+    async fn call(&mut self, method: &'static str, message: impl Message) -> Result<Bytes> {
         let mut frame = BytesMut::with_capacity(PREFIX_BYTES + message.encoded_len());
         frame.put_u8(0);
         frame.put_u32(message.encoded_len().try_into()?);
@@ -88,5 +135,32 @@ impl Client for Grpc {
         let request = KeyRequest { key: key.into(), value: Vec::new(), serializable: !is_safe };
         let reply = self.call("http://etcd/etcdserverpb.KV/Range", request).await?;
         Ok(RangeResponse::decode(reply)?.kvs.first().ok_or("a key is missing")?.value.len())
+    }
+
+    /// etcd cannot add, so this swaps until it is first. A failed swap returns the new value.
+    async fn add(&mut self, key: &str) -> Result<u64> {
+        let request = |value| KeyRequest { key: key.into(), value, serializable: false };
+        let reply = self.call("http://etcd/etcdserverpb.KV/Range", request(Vec::new())).await?;
+        let mut found = RangeResponse::decode(reply)?;
+        loop {
+            let (revision, sum) = match found.kvs.first() {
+                Some(old) => (old.mod_revision, str::from_utf8(&old.value)?.parse::<u64>()? + 1),
+                None => (0, 1),
+            };
+            let swap = TxnRequest {
+                compare: Compare {
+                    target: TARGET_MOD,
+                    key: key.into(),
+                    mod_revision: Some(revision),
+                },
+                success: RequestOp { range: None, put: Some(request(sum.to_string().into())) },
+                failure: RequestOp { range: Some(request(Vec::new())), put: None },
+            };
+            let reply = self.call("http://etcd/etcdserverpb.KV/Txn", swap).await?;
+            match TxnResponse::decode(reply)? {
+                TxnResponse { succeeded: true, .. } => return Ok(sum),
+                TxnResponse { response, .. } => found = response.range,
+            }
+        }
     }
 }

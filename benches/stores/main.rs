@@ -65,6 +65,8 @@ enum Operation {
     SafeGet,
     /// The cheapest read of the store.
     CheapGet,
+    /// All clients add 1 to one key. The sum is checked at the end.
+    Add,
 }
 
 /// One client of a store.
@@ -74,6 +76,9 @@ trait Client {
 
     /// Returns the length of the value.
     async fn get(&mut self, key: &str, is_safe: bool) -> Result<usize>;
+
+    /// Adds 1, and returns the sum when two disks have synced it.
+    async fn add(&mut self, key: &str) -> Result<u64>;
 }
 
 async fn connect(address: SocketAddr) -> Result<TcpStream> {
@@ -113,6 +118,7 @@ async fn run<C: Client>(
         options,
         measured_from: Instant::now() + WARMUP,
         requests: Cell::new(0),
+        sum: Cell::new(0),
         latencies_us: RefCell::new(Histogram::new(3)?),
     };
     let mut seeds = SmallRng::seed_from_u64(options.seed);
@@ -122,6 +128,9 @@ async fn run<C: Client>(
         .collect();
     while let Some(result) = running.next().await {
         result?;
+    }
+    if options.operation == Operation::Add && run.sum != run.requests {
+        return Err(format!("{:?} additions made {:?}", run.requests, run.sum).into());
     }
     let latencies_us = run.latencies_us.borrow();
     let result = serde_json::json!({
@@ -139,12 +148,14 @@ struct Run<'a> {
     measured_from: Instant,
     /// All requests that have begun, with those of the warm-up.
     requests: Cell<u64>,
+    /// The greatest sum that an addition has returned.
+    sum: Cell<u64>,
     latencies_us: RefCell<Histogram<u64>>,
 }
 
 impl Run<'_> {
     async fn drive(&self, mut client: impl Client, mut rng: SmallRng) -> Result<()> {
-        let Options { operation, keys, value_bytes, seconds, .. } = *self.options;
+        let Options { operation, keys, value_bytes, seconds, seed, .. } = *self.options;
         let end = self.measured_from + Duration::from_secs_f64(seconds);
         let mut value = vec![0; value_bytes];
         rng.fill(value.as_mut_slice());
@@ -158,7 +169,10 @@ impl Run<'_> {
             };
             self.requests.set(number + 1);
             let key = format!("key-{key:010}");
-            if matches!(operation, Operation::Load | Operation::Put) {
+            if operation == Operation::Add {
+                let sum = client.add(&format!("counter-{seed}")).await?;
+                self.sum.update(|greatest| greatest.max(sum));
+            } else if matches!(operation, Operation::Load | Operation::Put) {
                 // No store may skip a write because the value is the same.
                 rng.fill(&mut value[..value_bytes.min(8)]);
                 client.put(&key, &value).await?;

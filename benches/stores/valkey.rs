@@ -8,6 +8,9 @@ use tokio::net::TcpStream;
 
 use crate::{Client, Result, connect};
 
+/// Returns when the primary and one replica have synced. 0 means no timeout.
+const WAIT_FOR_DISKS: &[&[u8]] = &[b"WAITAOF", b"1", b"1", b"0"];
+
 pub(crate) struct Resp {
     stream: BufReader<TcpStream>,
     buffer: Vec<u8>,
@@ -41,16 +44,27 @@ impl Resp {
         let rest = self.line.trim_end().strip_prefix(start);
         Ok(rest.ok_or_else(|| format!("Valkey replied {:?}", self.line))?)
     }
+
+    /// Reads the reply to [`WAIT_FOR_DISKS`].
+    async fn expect_synced(&mut self) -> Result<()> {
+        for start in ["*2", ":1", ":"] {
+            self.expect(start).await?;
+        }
+        Ok(())
+    }
 }
 
 impl Client for Resp {
     async fn put(&mut self, key: &str, value: &[u8]) -> Result<()> {
-        // WAITAOF returns when the primary and one replica have synced. 0 means no timeout.
-        self.send(&[&[b"SET", key.as_bytes(), value], &[b"WAITAOF", b"1", b"1", b"0"]]).await?;
-        for start in ["+OK", "*2", ":1", ":"] {
-            self.expect(start).await?;
-        }
-        Ok(())
+        self.send(&[&[b"SET", key.as_bytes(), value], WAIT_FOR_DISKS]).await?;
+        self.expect("+OK").await?;
+        self.expect_synced().await
+    }
+
+    async fn add(&mut self, key: &str) -> Result<u64> {
+        self.send(&[&[b"INCR", key.as_bytes()], WAIT_FOR_DISKS]).await?;
+        let sum = self.expect(":").await?.parse()?;
+        self.expect_synced().await.map(|()| sum)
     }
 
     async fn get(&mut self, key: &str, _: bool) -> Result<usize> {
