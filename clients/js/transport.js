@@ -118,8 +118,9 @@ class Routes {
    * @param {string} route
    */
   choose(route) {
-    const home = this.#homes.get(route), index = this.#names.indexOf(this.#names.includes(home) ? home : undefined);
-    return home && index >= 0 && now() >= this.#pausedUntil[index] ? index : undefined;
+    const home = this.#homes.get(route), wanted = this.#names.includes(home) ? home : undefined;
+    const index = this.#names.findIndex((name, at) => name === wanted && now() >= this.#pausedUntil[at]);
+    return home && index >= 0 ? index : undefined;
   }
 
   /** @param {string} route @param {number} index @param {http.IncomingHttpHeaders} headers */
@@ -131,7 +132,6 @@ class Routes {
 
   /** @param {number} index */
   pause(index) {
-    this.#names[index] ??= "";
     this.#pausedUntil[index] = now() + ROUTE_PAUSE;
   }
 }
@@ -183,10 +183,8 @@ export class Transport {
 
   /** @param {number} index @param {StoreError} error */
   #avoid(index, error) {
-    if (!error.isTransient && error.code !== "untrusted") return;
-    this.#routes.pause(index);
     // Another request may have chosen the next node already.
-    if (this.#current === index) this.#current = (index + 1) % this.#nodes.length;
+    if (this.#current === index && (error.isTransient || error.code === "untrusted")) this.#current = (index + 1) % this.#nodes.length;
   }
 
   /**
@@ -194,21 +192,29 @@ export class Transport {
    * @param {string} method @param {string} path @param {Request} request
    */
   async request(method, path, request = {}) {
-    const deadline = now() + Math.min(request.timeout ?? Infinity, this.timeout), route = `${method} ${path.split("?")[0]}`;
+    const timeout = Math.min(request.timeout ?? Infinity, this.timeout), deadline = now() + timeout;
+    const route = `${method} ${path.split("?")[0]}`;
+    // A route may lead to a silent node. At the level `one`, a client reads its own writes only at one node.
+    const mayRoute = timeout > 2 * this.attemptTimeout && !path.includes("consistency=one");
     for (let attempt = 0, mayBeApplied = false; ; await pause(attempt++)) {
-      const index = (attempt ? undefined : this.#routes.choose(route)) ?? this.#current;
+      const usual = this.#current, index = (mayRoute && !attempt ? this.#routes.choose(route) : undefined) ?? usual;
       const node = this.#nodes[index], abort = new AbortController();
       const timer = setTimeout(() => abort.abort(), 1000 * Math.max(Math.min(this.attemptTimeout, deadline - now()), 0.05));
       try {
         const reply = await this.#open(node, method, path, request, abort.signal), response = await read(reply);
-        if (response.status >= 300 && response.status !== request.expected) throw errorOf(response);
+        // The 404 of a wrong address says nothing about the key.
+        const isExpected = response.status === request.expected && (index === usual || "a3-node" in reply.headers);
+        if (response.status >= 300 && !isExpected) throw errorOf(response);
         this.#routes.learn(route, index, reply.headers);
         return response;
       } catch (cause) {
         const error = networkError(node, cause);
         mayBeApplied = error.mayBeApplied = method !== "GET" && (mayBeApplied || error.mayBeApplied);
+        // Any error but a conflict may be the fault of the route's address.
+        const isMisled = index !== usual && error.status !== 409;
+        if (isMisled || error.status === 0) this.#routes.pause(index);
         this.#avoid(index, error);
-        if (!error.isTransient || now() >= deadline) throw error;
+        if (!(error.isTransient || isMisled) || now() >= deadline) throw error;
       } finally {
         clearTimeout(timer);
       }

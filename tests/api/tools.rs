@@ -264,6 +264,7 @@ async fn route_names_a_home_replica_only_to_clients_that_ask() {
             assert!(homes.contains(&home), "{method} at {name}: {home}");
         }
         assert_eq!(node.get("/kv/k").await.header("a3-home"), None);
+        assert_eq!(node.ask("OPTIONS", "/kv/k", &asks, "").await.header("a3-home"), None);
         for path in ["/kv/k?consistency=none", "/kv/", "/cluster/ring"] {
             assert_eq!(node.ask("GET", path, &asks, "").await.header("a3-home"), None, "{path}");
         }

@@ -101,10 +101,8 @@ class Routes:
         """Returns the index of the home replica. If no address is known to be that node, returns one that is not known at all."""
         home, names = self.homes.get(route), self.names.copy()
         wanted = home if home in names else None
-        if home is None or wanted not in names:
-            return None
-        index = names.index(wanted)
-        return index if time.monotonic() >= self.paused_until[index] else None
+        usable = (index for index, name in enumerate(names) if name == wanted and time.monotonic() >= self.paused_until[index])
+        return next(usable, None) if home else None
 
     def learn(self, route: str, index: int, response: Response) -> None:
         self.names[index] = response.headers.get("A3-Node") or self.names[index] or ""
@@ -114,7 +112,7 @@ class Routes:
             self.homes[route] = home
 
     def pause(self, index: int) -> None:
-        self.names[index], self.paused_until[index] = self.names[index] or "", time.monotonic() + ROUTE_PAUSE
+        self.paused_until[index] = time.monotonic() + ROUTE_PAUSE
 
 
 class Transport:
@@ -151,7 +149,6 @@ class Transport:
         return connection
 
     def avoid(self, index: int) -> None:
-        self.routes.pause(index)
         if self.current == index:  # Otherwise another thread has chosen the next node.
             self.current = (index + 1) % len(self.nodes)
 
@@ -183,21 +180,28 @@ class Transport:
         """Retries until the status is 2xx or expected, the error is permanent, or the deadline has passed."""
         deadline, may_be_applied, attempt = time.monotonic() + min(timeout, self.timeout), False, 0
         route = f"{method} {path.partition('?')[0]}"
+        # A route may lead to a silent node. At the level `one`, a client reads its own writes only at one node.
+        may_route = min(timeout, self.timeout) > 2 * self.attempt_timeout and "consistency=one" not in path
         while True:
-            home = None if attempt else self.routes.choose(route)
-            index = self.current if home is None else home
+            home, usual = self.routes.choose(route) if may_route and not attempt else None, self.current
+            index = usual if home is None else home
             limit = max(min(self.attempt_timeout, deadline - time.monotonic()), 0.05)
             try:
                 response = self.attempt(self.nodes[index], limit, method, path, body, headers or {})
-                if response.status < 300 or response.status in expected:
+                # The 404 of a wrong address says nothing about the key.
+                if response.status < 300 or (response.status in expected and (index == usual or "A3-Node" in response.headers)):
                     self.routes.learn(route, index, response)
                     return response
                 raise response.error()
             except StoreError as error:
                 may_be_applied = error.may_be_applied = method != "GET" and (may_be_applied or error.may_be_applied)
+                # Any error but a conflict may be the fault of the route's address.
+                is_misled = index != usual and error.status != 409
+                if is_misled or error.status == 0:
+                    self.routes.pause(index)
                 if error.is_transient or error.code == "untrusted":
                     self.avoid(index)
-                if not error.is_transient or time.monotonic() >= deadline:
+                if not (error.is_transient or is_misled) or time.monotonic() >= deadline:
                     raise
             pause(attempt)
             attempt += 1

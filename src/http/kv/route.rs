@@ -24,7 +24,12 @@ impl RouteQuestion {
     pub(in crate::http) fn of(request: &Request) -> Option<Self> {
         request.headers().get(&A3_ROUTE).filter(|value| *value == "true")?;
         let key = key_of_path(request.uri().path()).ok()?;
-        Some(Self { key, is_read: request.method().is_safe() })
+        // Not OPTIONS, which needs no token.
+        match request.method().as_str() {
+            "GET" | "HEAD" => Some(Self { key, is_read: true }),
+            "PUT" | "PATCH" | "DELETE" => Some(Self { key, is_read: false }),
+            _ => None,
+        }
     }
 
     /// Adds the headers to a response that the replicas have decided. Others may go to a stranger.

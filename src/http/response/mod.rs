@@ -32,7 +32,7 @@ static A3_EXPIRES_AT: HeaderName = HeaderName::from_static("a3-expires-at");
 static PREFERENCE_APPLIED: HeaderName = HeaderName::from_static("preference-applied");
 
 /// The response headers that a page of an allowed origin may read.
-pub(super) static EXPOSED_HEADERS: [HeaderName; 12] = [
+pub(super) static EXPOSED_HEADERS: [HeaderName; 14] = [
     ACCEPT_RANGES,
     CONTENT_RANGE,
     ETAG,
@@ -42,6 +42,8 @@ pub(super) static EXPOSED_HEADERS: [HeaderName; 12] = [
     HeaderName::from_static("a3-strict"),
     HeaderName::from_static("a3-deleted"),
     HeaderName::from_static("a3-expires-at"),
+    HeaderName::from_static("a3-node"),
+    HeaderName::from_static("a3-home"),
     HeaderName::from_static("preference-applied"),
     HeaderName::from_static("www-authenticate"),
     HeaderName::from_static("x-request-id"),
