@@ -107,7 +107,7 @@ impl RecordCache {
         };
         let entries: Vec<_> =
             rows.iter().map(|(key, row)| (key.detached(), entry_of(row.as_ref()))).collect();
-        // One lock for all: of two rows of one key, no read may see the first.
+        // One lock for all, because a key may have two rows here. No read may see the first.
         let mut state = self.0.lock();
         for (key, entry) in entries {
             // Fails if the key has left the cache meanwhile.
