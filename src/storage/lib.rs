@@ -31,7 +31,6 @@
 //!   kills the process, and the read returns no error.
 
 mod backup;
-mod cache;
 mod checkpoint;
 mod database;
 mod engine;

@@ -23,7 +23,7 @@ use rusqlite::{CachedStatement, Connection};
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
-use super::cache::{CommitNumber, RecordCache};
+use super::index::cache::{CommitNumber, RecordCache};
 use super::index::counters::Counters;
 use super::metrics::{Metrics, damaged};
 use super::query::chunks::{PAGE_BYTES_MAX, PageBuilder};

@@ -29,10 +29,10 @@ use a3_protocol::replica::{self, WriteRule};
 use a3_types::{Floor, Key, KeyChange, NodeNum, Record, Slot, SlotFloor, Token};
 use rusqlite::{CachedStatement, Connection, params};
 
-use super::cache::RecordCache;
 use super::database::batch_error::{BatchError, is_damage};
 use super::database::connection::{self, Role, SyncMode};
 use super::database::files::lacks_quota;
+use super::index::cache::RecordCache;
 use super::index::counters::{CounterChanges, Counters, HintCounters};
 use super::index::hashtree::HashTreeChange;
 use super::index::saved_counters;

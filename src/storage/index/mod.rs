@@ -1,5 +1,6 @@
 //! The counters and the hash tree, which are derived from the records and kept in memory.
 
+pub(crate) mod cache;
 pub(crate) mod counters;
 pub(crate) mod hashtree;
 pub(crate) mod recount;

@@ -19,11 +19,11 @@ use parking_lot::Mutex;
 use rusqlite::{Connection, InterruptHandle};
 
 use super::backup::Backups;
-use super::cache::RecordCache;
 use super::checkpoint::Checkpointer;
 use super::database::connection::{self, Role};
 use super::database::open_error::OpenError;
 use super::engine::{Engine, Mutation, MutationOutcome};
+use super::index::cache::RecordCache;
 use super::index::counters::Counters;
 use super::index::recount;
 use super::pool::{PoolThread, ReadPool};

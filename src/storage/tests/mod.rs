@@ -2,15 +2,14 @@
 
 use a3_ports::{NodeStateStore, RecordStore};
 mod backup;
-mod cache;
 mod changes;
 mod damage;
 mod dropping;
 mod failures;
 mod model;
-mod pool;
 mod purge;
 pub(crate) mod rare;
+mod reads;
 mod register;
 mod renewal;
 mod restore;

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use a3_ports::Refusal;
 use a3_types::limits::SMALL_VALUE_BYTES_MAX;
 
-use super::*;
-use crate::cache::RecordCache;
+use crate::index::cache::RecordCache;
+use crate::tests::*;
 
 fn row(key: &Key, hlc: u64) -> Option<Record> {
     Some(record(key, hlc, Content::value("v")))

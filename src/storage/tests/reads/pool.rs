@@ -2,9 +2,9 @@
 
 use a3_ports::RecordStore;
 
-use super::rare::{eventually, wait};
-use super::scan::every_slot;
-use super::*;
+use crate::tests::rare::{eventually, wait};
+use crate::tests::scan::every_slot;
+use crate::tests::*;
 
 const DEADLINE: Duration = Duration::from_secs(30);
 

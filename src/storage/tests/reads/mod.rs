@@ -1,0 +1,4 @@
+//! Reads that need no writer.
+
+mod cache;
+mod pool;
