@@ -7,8 +7,8 @@
 //!   `id` receives some changes twice and misses none.
 //! - A stream that cannot continue ends with an event `gone`. After any other end, the client
 //!   reconnects.
-//! - The connection's limits disconnect a slow client. Its changes in memory take at most 2 MiB, and
-//!   while it catches up, a page of each member.
+//! - The connection's limits disconnect a slow client. Its changes in memory take at most 2 MiB,
+//!   and while it catches up, a page of each member.
 
 use std::convert::Infallible;
 use std::sync::Arc;
