@@ -67,13 +67,15 @@ impl Node {
     pub fn route(&self, key: &Key, is_read: bool) -> Option<(NodeNum, NodeNum)> {
         let (ring, health) = (self.parts.routing.ring()?, &self.parts.health);
         let replicas = ring.placement(ring.token(key).slot()).home_replicas();
-        let mut live = replicas.to_vec();
-        live.retain(|node| health.is_reachable(*node));
-        match is_read {
-            true => health.picture().order_for_reads(&mut live),
-            false => health.picture().order_for_proposals(&mut live, replicas.len()),
-        }
-        Some((self.parts.me, *live.first()?))
+        let homes = if is_read {
+            let mut live = replicas.to_vec();
+            live.retain(|node| health.is_reachable(*node));
+            health.picture().order_for_reads(&mut live);
+            live
+        } else {
+            self.conditional.proposers(&replicas)
+        };
+        Some((self.parts.me, *homes.first()?))
     }
 
     /// Returns a page of keys in order; see [`Lister::page`].

@@ -35,7 +35,7 @@ impl ConditionalWrites {
         let ring = self.ring_for(&proposal)?;
         let placement = Arc::clone(ring.placement(ring.token(&proposal.key).slot()));
         let replicas = placement.home_replicas();
-        for to in self.before_this_node(&replicas) {
+        for to in self.proposers(&replicas).into_iter().take_while(|to| *to != self.parts.me) {
             match self.forward(to, &proposal, deadline).await {
                 ForwardResult::Verdict(verdict) => return Ok((verdict, placement)),
                 ForwardResult::NotDone => {}
@@ -52,17 +52,13 @@ impl ConditionalWrites {
         Ok((self.propose(proposal, deadline).await?, placement))
     }
 
-    /// Returns the live home replicas that should propose instead of this node, in order.
-    fn before_this_node(&self, replicas: &[NodeNum]) -> Vec<NodeNum> {
+    /// Returns the live home replicas in the order in which they should propose.
+    pub(crate) fn proposers(&self, replicas: &[NodeNum]) -> Vec<NodeNum> {
         let mut live = replicas.to_vec();
         live.retain(|node| self.parts.health.is_reachable(*node));
         self.parts.health.picture().order_for_proposals(&mut live, replicas.len());
-        match live.iter().position(|node| *node == self.parts.me) {
-            Some(_) if self.retired.load(Ordering::Relaxed) => {
-                live.retain(|node| *node != self.parts.me)
-            }
-            Some(at) => live.truncate(at),
-            None => {}
+        if self.retired.load(Ordering::Relaxed) {
+            live.retain(|node| *node != self.parts.me);
         }
         live
     }
