@@ -203,7 +203,7 @@ settings! {
     HINT_BYTES_MAX: SettingKind::Bytes { min: MIB, max: 16 * 1024 * 1024 * MIB },
         SettingDefault::Text("1GiB"), "Maximum total size of the hints on this node.";
     CACHE_BYTES_MAX: SettingKind::Bytes { min: 0, max: 64 * 1024 * MIB },
-        SettingDefault::Text("32MiB"), "Maximum memory for records that were read lately. Each counts with its key, its value and 320 bytes. Values above 64 KiB are not cached.";
+        SettingDefault::Text("32MiB"), "Maximum size of the cache of records that were read lately. Each counts with its key, its value and 320 bytes. Values above 64 KiB are not cached.";
     VALUE_BYTES_MAX: SettingKind::Bytes { min: 1, max: VALUE_BYTES_CEILING as u64 },
         SettingDefault::Text("1MiB"), "Maximum size of a value from a client. Longer values that are already stored stay, and are still repaired.";
     PREFIX_BYTES_MAX: SettingKind::SizeRules, SettingDefault::Text(""),

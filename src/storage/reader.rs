@@ -230,8 +230,23 @@ pub(crate) fn reply_to_read(
     }
 }
 
+/// Returns the reply to a read if the cache has the row. Hints are never cached.
+pub(crate) fn reply_from_cache(
+    cache: &RecordCache,
+    floors: &FloorTable,
+    now: Hlc,
+    (slot, key): (Slot, &Key),
+    part: ReadPart,
+    hints: bool,
+) -> Option<ReplicaReply> {
+    if hints {
+        return None;
+    }
+    Some(reply_with(cache.get(key)?, floors, now, slot, part))
+}
+
 /// Returns the reply to a read that has found this record.
-pub(crate) fn reply_with(
+fn reply_with(
     record: Option<Record>,
     floors: &FloorTable,
     now: Hlc,

@@ -1,4 +1,4 @@
-//! The counters and the hash tree, which are derived from the records and kept in memory.
+//! The cache, the counters and the hash tree: derived from the records, and kept in memory.
 
 pub(crate) mod cache;
 pub(crate) mod counters;

@@ -200,6 +200,7 @@ impl SqliteStore {
         self.backups.close();
         self.writes.close();
         join(threads.writer);
+        // Later reads must miss, so that the closed queue rejects them.
         self.cache.clear();
         self.reads.close();
         for reader in threads.readers {

@@ -18,7 +18,7 @@ use crate::engine::expiry::any_due;
 use crate::engine::{Mutation, MutationOutcome, mutation_of};
 use crate::metrics::damaged;
 use crate::query::scan;
-use crate::reader::{PointRead, reply_with};
+use crate::reader::{PointRead, reply_from_cache};
 use crate::tables::results;
 use crate::writer::{MutationJob, MutationReplyTo, change_through, dropped};
 
@@ -31,13 +31,11 @@ impl RecordStore for SqliteStore {
             (SmallVec::<[MutationJob; 1]>::new(), SmallVec::<[PointRead; 1]>::new());
         for Submission { token, request, reply_to, is_background } in batch {
             if let ReplicaRequest::Read { key, part, hints } = request {
-                let slot = token.slot();
-                // The cache has no hints.
-                match (!hints).then(|| self.cache.get(&key)).flatten() {
-                    Some(row) => {
+                let (slot, now) = (token.slot(), self.status.hlc());
+                match reply_from_cache(&self.cache, &self.floors, now, (slot, &key), part, hints) {
+                    Some(reply) => {
                         self.status.metrics.cache_hits.increment(1);
-                        let now = self.status.hlc();
-                        reply_to.send(Ok(reply_with(row, &self.floors, now, slot, part)));
+                        reply_to.send(Ok(reply));
                     }
                     None => reads.push(PointRead { slot, key, part, hints, reply_to }),
                 }

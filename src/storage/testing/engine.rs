@@ -21,8 +21,9 @@ impl Engine {
         hints: bool,
     ) -> ReplicaReply {
         let Self { conn, metrics, cache, .. } = self;
-        if !hints && let Some(row) = cache.get(key) {
-            return reader::reply_with(row, &self.floors, now, slot, part);
+        let cached = reader::reply_from_cache(cache, &self.floors, now, (slot, key), part, hints);
+        if let Some(reply) = cached {
+            return reply;
         }
         let targets = if hints { self.counters.hint_targets() } else { Default::default() };
         let source = ReadSource { conn, metrics, seed: None, cache, seen: cache.last_commit() };
