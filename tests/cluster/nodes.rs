@@ -97,9 +97,22 @@ impl Node {
         self.process = Some(command.spawn().unwrap());
     }
 
-    /// Returns everything that the node has written to stderr, in all its runs.
+    /// Returns everything that the node has written to stderr, in all its runs. The log of a running
+    /// node lags behind its responses: use [`Self::logged`] to expect a line.
     pub(crate) fn log_text(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap()
+    }
+
+    /// Waits until the log has a line with `part`, and returns all such lines. Lines are written in
+    /// order, so all earlier ones are in the log then.
+    pub(crate) async fn logged(&self, part: &str) -> Vec<String> {
+        eventually(&format!("{} logs {part}", self.name), async || {
+            let log = self.log_text();
+            let whole = log.split_inclusive('\n').filter(|line| line.ends_with('\n'));
+            let lines: Vec<_> = whole.filter(|l| l.contains(part)).map(str::to_owned).collect();
+            (!lines.is_empty()).then_some(lines)
+        })
+        .await
     }
 
     /// Waits until the process ends, and returns its exit code.

@@ -48,8 +48,8 @@ async fn commands_need_the_ca_or_a_token_and_its_certificate() {
     node.start();
     node.ready().await;
     assert_eq!(node.ask("GET", "/kv/name", "").await.status, 401);
-    let log = node.log_text();
-    assert!(log.contains("a3::audit") && log.contains("refused a request"), "{log}");
+    let refusals = node.logged("refused a request").await;
+    assert!(refusals[0].contains("a3::audit"), "{refusals:?}");
     let port = node.http.rsplit_once(':').unwrap().1;
     let (https, http) = (format!("https://localhost:{port}"), format!("localhost:{port}"));
 
@@ -97,9 +97,6 @@ async fn audit_log_has_each_kind_of_refusal_within_its_limit() {
         assert!(done.status.success(), "{done:?}");
         text(&done.stdout)
     };
-    let lines_with = |part: &str| -> Vec<String> {
-        node.log_text().lines().filter(|line| line.contains(part)).map(str::to_owned).collect()
-    };
 
     let bearer = format!("Bearer {}", run(&["token", "create", "poller", "--admin"]).trim());
     let token = [("authorization", bearer.as_str())];
@@ -114,7 +111,7 @@ async fn audit_log_has_each_kind_of_refusal_within_its_limit() {
     };
     let poll = node.ask_with("GET", "/kv/polled?wait=60s", &token, "");
     assert_eq!(tokio::join!(poll, revoke_during_poll).0.status, 401);
-    let polled = lines_with("/kv/polled");
+    let polled = node.logged("/kv/polled").await;
     assert!(matches!(&polled[..], [line] if line.contains("refused a request")), "{polled:?}");
 
     assert_eq!(node.ask_with("GET", "/kv/later", &token, "").await.status, 401);
@@ -126,22 +123,27 @@ async fn audit_log_has_each_kind_of_refusal_within_its_limit() {
         ("DELETE", json!({ "revoked": id })),
         ("/export", json!({ "prefix": "shop/" })),
     ] {
-        let line: Value = serde_json::from_str(&lines_with(line)[0]).unwrap();
+        let line: Value = serde_json::from_str(&node.logged(line).await[0]).unwrap();
         assert!(fields.as_object().unwrap().iter().all(|(name, is)| line[name] == *is), "{line}");
     }
     let signature = bearer.rsplit('.').next().unwrap();
     for (folder, secret) in [("tokens", &bearer[7..]), ("tokens", signature), ("x", &bearer[7..])] {
         node.ask("DELETE", &format!("/{folder}/{secret}"), "").await;
     }
-    assert_eq!((lines_with("/...").len(), lines_with(signature).len()), (3, 0));
+    node.logged("/x/...").await;
+    assert_eq!(node.logged("/...").await.len(), 3);
+    assert!(!node.log_text().contains(signature));
 
     // These are refused before their token is looked at.
     let (long_path, began) = (format!("/flood{}", "x".repeat(20_000)), tokio::time::Instant::now());
     for _ in 0..200 {
         assert_eq!(node.ask("POST", &long_path, "").await.status, 414);
     }
-    let (flood, seconds) = (lines_with("/flood"), began.elapsed().as_secs() as usize);
-    assert!((1..=10 * (seconds + 2)).contains(&flood.len()), "{} in {seconds} s", flood.len());
+    let seconds = began.elapsed().as_secs() as usize;
+    run(&["token", "create", "after-the-flood", "--admin"]);
+    node.logged("after-the-flood").await;
+    let flood = node.logged("/flood").await;
+    assert!(flood.len() <= 10 * (seconds + 2), "{} in {seconds} s", flood.len());
     assert!(flood.iter().all(|line| line.contains("refused a request") && line.len() < 9_000));
 }
 
@@ -247,12 +249,7 @@ async fn open_cluster_gets_tls_node_by_node_under_load() {
     assert_eq!(open.stop().await, 0);
     open.unset("CLUSTER_CA");
     open.start();
-    eventually("the open node is refused", async || {
-        open.log_text().contains("the peer requires TLS").then_some(())
-    })
-    .await;
+    open.logged("the peer requires TLS").await;
     assert_ne!(open.ask("GET", "/readyz", "").await.status, 200);
-    let member = &cluster.nodes[1];
-    let log = member.log_text();
-    assert!(log.contains("refused a connection from 127.0.0.1"), "{log}");
+    cluster.nodes[1].logged("refused a connection from 127.0.0.1").await;
 }

@@ -33,7 +33,7 @@ def older(options: argparse.Namespace) -> None:
         put_back(victim, copy)
         victim.start()
         reads, refused = old_answers(victim, keys)
-        check(told(victim), f"the log says that it {LOST}")
+        wait_until(f"the log says that it {LOST}", lambda: told(victim), 20)
         check(reads and refused, f"{reads} reads at n3 were right, and {refused} old ETags were refused, from its start on")
         victim.wait_ready(30)
         cluster.settle(30)

@@ -92,7 +92,7 @@ def older_purged(_options: argparse.Namespace) -> None:
                 cluster.restart(first, settle=False)
                 cluster.restart(third, settle=False)
                 older.start().wait_ready(60)
-                check(told(older), "after a rolling restart, the members still show the loss")
+                wait_until("after a rolling restart, the members still show the loss", lambda: told(older), 20)
             else:
                 first.stop()
                 third.stop()
