@@ -97,8 +97,8 @@ impl Node {
         self.process = Some(command.spawn().unwrap());
     }
 
-    /// Returns everything that the node has written to stderr, in all its runs. The log of a running
-    /// node lags behind its responses: use [`Self::logged`] to expect a line.
+    /// Returns everything that the node has written to stderr, in all its runs. The log of a
+    /// running node lags behind its responses: use [`Self::logged`] to expect a line.
     pub(crate) fn log_text(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap()
     }
