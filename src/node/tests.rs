@@ -57,6 +57,25 @@ async fn node_rejects_writes_until_it_has_compared_its_clock() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn repair_waits_for_a_peer_that_is_unreachable_only_at_its_turn() {
+    let (tasks, peers) = (Arc::new(Tasks::default()), FakePeers::new());
+    peers.set(NodeNum(3), |_| Err(PeerError::Lost));
+    let node = node_among(&tasks, Arc::clone(&peers), Duration::ZERO).await;
+    node.join_cluster().await.unwrap();
+    assert!(node.parts.health.is_reachable(NodeNum(3)));
+    let id = node.repair(Default::default()).unwrap().id;
+    let has_ended_after = async |seconds| {
+        tokio::time::sleep(Duration::from_secs(seconds)).await;
+        node.operation(id).unwrap().ended_ms.is_some()
+    };
+    assert!(!has_ended_after(1).await, "the repair waits for n2");
+    peers.remove(NodeNum(3));
+    assert!(!has_ended_after(6).await, "the repair waits for n3");
+    assert!(has_ended_after(4).await, "each wait has a limit");
+    tasks.crash();
+}
+
+#[tokio::test(start_paused = true)]
 async fn clock_far_ahead_is_not_followed_from_the_previous_release() {
     let tasks = Arc::new(Tasks::default());
     let node = node(&tasks).await;

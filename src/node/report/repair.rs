@@ -14,12 +14,13 @@ use crate::repair::anti_entropy::agreement::ConvergenceView;
 use crate::repair::anti_entropy::{AntiEntropy, RoundError};
 use crate::repair::operations::{OperationProgress, OperationState, OperationView};
 use crate::shared::event_log::EventKind;
+use crate::shared::health::PeerHealthTable;
 
 /// How many repairs may run at once. Further ones would only wait, and are rejected.
 pub const REPAIRS_MAX: usize = 4;
 
-/// How long a repair waits for peers that are unreachable when it starts. They may have just
-/// returned.
+/// How long a repair waits for a peer that is unreachable at its turn. The peer may have just
+/// returned, or have stalled for a moment.
 const RETURN_WAIT: Duration = Duration::from_secs(5);
 
 /// Why a repair did not start.
@@ -55,12 +56,7 @@ impl Node {
         let what = if request.dry_run { "dry run of a repair" } else { "repair" };
         events.note(me, EventKind::Repair, format!("started a {what} for a client: {}", view.id));
         self.parts.spawn.spawn(Box::pin(async move {
-            let deadline = Instant::now() + RETURN_WAIT;
-            for peer in &peers {
-                // An aborted repair ends at its first round.
-                progress.unless_aborted(health.wait_until_reachable(*peer, deadline)).await;
-            }
-            let state = run(&driver, &peers, &request, &progress).await;
+            let state = run(&driver, &health, &peers, &request, &progress).await;
             events.note(
                 me,
                 EventKind::Repair,
@@ -142,6 +138,7 @@ fn outcome_text(state: &OperationState) -> &str {
 /// operation fails and names the peer.
 async fn run(
     driver: &AntiEntropy,
+    health: &PeerHealthTable,
     peers: &[NodeNum],
     request: &RepairRequest,
     progress: &OperationProgress,
@@ -149,6 +146,9 @@ async fn run(
     let mut failed = Vec::new();
     progress.expect_peers(peers.len() as u64);
     for (peer, compared) in peers.iter().zip(1..) {
+        let deadline = Instant::now() + RETURN_WAIT;
+        // The round reports an abort.
+        progress.unless_aborted(health.wait_until_reachable(*peer, deadline)).await;
         let result = if request.dry_run {
             driver.compare(*peer, CompareDepth::Keys, &request.chunks, progress).await.map(drop)
         } else {
