@@ -8,13 +8,14 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from browser import STRANGER, browsing
-from cluster import Node, check, wait_until
+from cluster import Failed, Node, check, wait_until
 
 VIDEO = "artifacts/talk.mp4"
 POSITION_SECONDS = 50
 HAS_LENGTH = "document.querySelector('video')?.readyState >= 1"
 SEEK = f"{{ const video = document.querySelector('video'); video.pause(); video.currentTime = {POSITION_SECONDS}; }}"
 HAS_ARRIVED = f"(video => !video.seeking && video.readyState >= 2 && video.currentTime == {POSITION_SECONDS})(document.querySelector('video'))"
+STATE = "(video => video && {network: video.networkState, ready: video.readyState, error: video.error?.message})(document.querySelector('video'))"
 REQUESTS = """async url => {
     const options = {mode: 'no-cors', credentials: 'include', cache: 'no-store'};
     await fetch(url + '/kv/flags/private', options).catch(() => {});
@@ -59,10 +60,15 @@ def other_site(html: str) -> Iterator[str]:
 def seek(page: Any, url: str, how: str) -> None:
     statuses: list[int] = []
     page.on("response", lambda response: statuses.append(response.status))
+    failures: list[str] = []
+    page.on("requestfailed", lambda request: failures.append(request.failure))
     page.goto(url)
-    wait_until(f"a video that is {how} loads", lambda: page.evaluate(HAS_LENGTH), 30)
-    page.evaluate(SEEK)
-    wait_until(f"a video that is {how} seeks", lambda: page.evaluate(HAS_ARRIVED), 30)
+    try:
+        wait_until(f"a video that is {how} loads", lambda: page.evaluate(HAS_LENGTH), 30)
+        page.evaluate(SEEK)
+        wait_until(f"a video that is {how} seeks", lambda: page.evaluate(HAS_ARRIVED), 30)
+    except Failed as problem:
+        raise Failed(f"{problem}; statuses {statuses}, failed requests {failures}, video {page.evaluate(STATE)}") from None
     check(206 in statuses, f"Chromium seeks in a video that is {how}")
     page.close()
 
