@@ -19,7 +19,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_node::kv::request::{
-    ConditionalPut, Edit, Failure, Get, NewContent, Put, ReadPurpose, ReadResult, Receipt, Write,
+    CROWDED_PAUSE, ConditionalPut, Edit, Failure, Get, NewContent, Put, ReadPurpose, ReadResult,
+    Receipt, Write,
 };
 use a3_types::limits::SMALL_VALUE_BYTES_MAX;
 use a3_types::{ContentType, Key, Level, Record, Ttl, Update};
@@ -93,9 +94,6 @@ parameters! {
         trace: bool = FLAG, TRACE_HELP;
     }
 }
-
-/// The pause before a read is repeated that replicas have rejected twice for their memory.
-const CROWDED_PAUSE: Duration = Duration::from_millis(100);
 
 /// A read ignores parameters that resemble none of these. The last ones belong to other requests,
 /// so their client has probably forgotten the method, or the path.

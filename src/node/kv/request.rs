@@ -2,6 +2,7 @@
 //! happened.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use a3_ports::{RecordSummary, Refusal};
 use a3_protocol::topology::ring::Placement;
@@ -11,6 +12,9 @@ use a3_types::{
 pub use a3_types::{Edit, NewContent, Ttl};
 use bytes::Bytes;
 use tokio::time::Instant;
+
+/// The pause before a request for a large value is repeated, if replicas had no room for it.
+pub const CROWDED_PAUSE: Duration = Duration::from_millis(100);
 
 /// A client's read.
 #[derive(Clone, Debug)]

@@ -33,6 +33,16 @@ impl<T> Reply<T> {
         matches!(self, Reply::Silent | Reply::Hung)
     }
 
+    /// Whether the replica, or the link to it, had no room for the request.
+    pub(super) fn is_overloaded(&self) -> bool {
+        matches!(
+            self,
+            Reply::Failed(
+                ReplyError::Refused(Refusal::Overloaded) | ReplyError::Peer(PeerError::Overloaded)
+            )
+        )
+    }
+
     /// Whether a fallback may take the place of the replica.
     pub(super) fn needs_fallback(&self) -> bool {
         matches!(self, Reply::Hung | Reply::Failed(_))

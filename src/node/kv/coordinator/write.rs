@@ -7,17 +7,17 @@ use a3_ports::ReplicaReply;
 use a3_protocol::quorum::{WriteFold, WriteState, WriteToSend};
 use a3_protocol::topology::consensus;
 use a3_protocol::topology::ring::Ring;
-use a3_types::limits::transfer_time;
+use a3_types::limits::{SMALL_VALUE_BYTES_MAX, transfer_time};
 use a3_types::{Epoch, Key, Level, NodeNum, Record, Topology};
 use smallvec::SmallVec;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::active_write::ActiveWrite;
 use super::in_flight::{Arrival, RequestsInFlight};
 use super::metrics::ClientOperation;
 use super::prior_versions::PriorVersions;
 use super::{Coordinator, steps};
-use crate::kv::request::{Failure, FailureKind, NewContent, Outcome, Put, Receipt};
+use crate::kv::request::{CROWDED_PAUSE, Failure, FailureKind, NewContent, Outcome, Put, Receipt};
 use crate::shared::reply_inbox::ReplyInbox;
 use crate::trace::{self, debug_log};
 
@@ -149,6 +149,11 @@ impl Coordinator {
                     end = self.drive(writing, asks).await;
                 }
                 WriteEnd::State(WriteState::Met) => return Ok(receipt(writing, level)),
+                WriteEnd::State(_) if waits_for_room(writing) => {
+                    sleep(CROWDED_PAUSE).await;
+                    let asks = writing.fold.ask_overloaded_again();
+                    end = self.drive(writing, asks).await;
+                }
                 WriteEnd::State(_) | WriteEnd::TimedOut => {
                     return Err(self.fail_write(writing, matches!(end, WriteEnd::TimedOut)));
                 }
@@ -275,6 +280,14 @@ impl Coordinator {
             ..Failure::with_replies(kind, fold.level(), fold.placement(), acked, failed)
         }
     }
+}
+
+/// Whether a failed write is sent again. One large value can fill the link to a replica, so a full
+/// link is no sign of overload. A small write fails at once, because repeats would add to the load.
+fn waits_for_room(writing: &ActiveWrite) -> bool {
+    writing.record.content_bytes() > SMALL_VALUE_BYTES_MAX
+        && Instant::now() + CROWDED_PAUSE < writing.deadline
+        && writing.fold.lacks_only_room()
 }
 
 fn receipt(writing: &ActiveWrite, level: Level) -> Receipt {

@@ -11,6 +11,7 @@
 //!
 //! Caveat: readers may have seen a restamped write under its first timestamp.
 
+mod overload;
 #[cfg(test)]
 mod tests;
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use a3_ports::testing::ModelStore;
 use a3_ports::{PeerError, Peers, ReplicaReply, Spawn};
+use a3_types::limits::SMALL_VALUE_BYTES_MAX;
 use a3_types::{Content, Hlc, Key, Record, Version, Writer};
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -20,7 +21,9 @@ use a3_types::{Level, Topology};
 
 use super::*;
 use crate::clock::NodeClock;
-use crate::kv::request::{Failure, FailureKind, Get, NewContent, Outcome, Put, ReadPurpose, Ttl};
+use crate::kv::request::{
+    CROWDED_PAUSE, Failure, FailureKind, Get, NewContent, Outcome, Put, ReadPurpose, Ttl,
+};
 use crate::shared::health::PeerHealthTable;
 use crate::testing::fakes::{FakeClock, FakeStore, TestPeers, events, topology};
 use crate::testing::parts::node_parts;
@@ -235,6 +238,32 @@ async fn write_at_level_all_is_not_applied_with_a_replica_down() {
     );
     assert_eq!((failure.required, failure.failed.len()), (2, 2));
     assert!(w.on(2, &key).is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_large_write_waits_for_room_at_its_replicas() {
+    let w = world(3, 3);
+    let (key, large) = (w.key(1), &*"v".repeat(SMALL_VALUE_BYTES_MAX + 1).leak());
+    let pauses_before_failure = async |value, level| {
+        let began = Instant::now();
+        assert_eq!(w.put(&key, value, level).await.unwrap_err().kind, FailureKind::Unavailable);
+        began.elapsed().as_millis() / CROWDED_PAUSE.as_millis()
+    };
+    w.net.set(2, Mode::Broken(PeerError::Overloaded));
+    w.net.set(3, Mode::Broken(PeerError::Lost));
+    assert_eq!(pauses_before_failure("small", Level::Quorum).await, 0);
+    assert!(pauses_before_failure(large, Level::All).await <= 1, "room would not be enough");
+    assert_eq!(pauses_before_failure(large, Level::Quorum).await, 9, "until the deadline");
+
+    let making_room = async {
+        tokio::time::sleep(Duration::from_millis(250)).await;
+        w.net.set(2, Mode::Up);
+    };
+    let receipt = tokio::join!(w.put(&key, large, Level::Quorum), making_room).0.unwrap();
+    assert_eq!(receipt.acked, [NodeNum(1), NodeNum(2)]);
+    for node in [1, 2] {
+        assert_eq!(w.on(node, &key).unwrap().version, receipt.version);
+    }
 }
 
 #[tokio::test(start_paused = true)]

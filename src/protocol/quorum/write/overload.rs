@@ -1,0 +1,24 @@
+//! Repeating a write at the home replicas that had no room for it.
+
+use a3_types::NodeNum;
+use smallvec::SmallVec;
+
+use super::{WriteFold, WriteState, WriteToSend};
+use crate::quorum::replies::Reply;
+
+impl WriteFold {
+    /// Whether the write has failed only because home replicas had no room for it.
+    pub fn lacks_only_room(&self) -> bool {
+        let mut again = self.clone();
+        !again.ask_overloaded_again().is_empty() && again.state() != WriteState::Failed
+    }
+
+    /// Sends the write again to the home replicas that had no room for it. They have stored
+    /// nothing, so the round goes on, and all other replies still count.
+    pub fn ask_overloaded_again(&mut self) -> SmallVec<[WriteToSend; 4]> {
+        let overloaded = self.homes.iter().filter(|(_, reply)| reply.is_overloaded());
+        let nodes: SmallVec<[NodeNum; 4]> = overloaded.map(|(node, _)| node).collect();
+        nodes.iter().for_each(|node| self.homes.set(*node, Reply::Hung));
+        nodes.into_iter().map(|to| WriteToSend::Write { to }).collect()
+    }
+}
