@@ -239,7 +239,8 @@ fn node_options(place: &Place, setup: &Setup) -> a3_node::Options {
         weight: 1,
         mesh_address: place.mesh.clone(),
         http_address: place.http.clone(),
-        gossip_interval: Duration::from_millis(200),
+        // It is also the timeout of gossip. With less, nodes of a busy machine seem to be down.
+        gossip_interval: Duration::from_secs(1),
         clock_skew_max: Duration::from_secs(300),
         hint_window: Duration::from_secs(3600),
         anti_entropy_interval: Duration::from_secs(30),

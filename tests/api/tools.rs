@@ -9,6 +9,7 @@ use serde_json::json;
 use crate::harness::{Cluster, Setup};
 use crate::tokens::{limited, secured, token};
 use crate::updates::merge;
+use crate::waiting::eventually;
 
 const DIGITS: &str = "0123456789";
 
@@ -258,7 +259,12 @@ async fn route_names_a_home_replica_only_to_clients_that_ask() {
     for number in 1..=3 {
         let (node, name) = (cluster.at(number), format!("n{number}"));
         for method in ["GET", "PUT", "DELETE", "HEAD"] {
-            let got = node.ask(method, "/kv/k", &asks, "").await;
+            // There is no route while both home replicas reply late.
+            let got = eventually("a response has a route", async || {
+                let got = node.ask(method, "/kv/k", &asks, "").await;
+                got.header("a3-home").is_some().then_some(got)
+            })
+            .await;
             let home = got.header("a3-home").unwrap();
             assert_eq!(got.header("a3-node"), Some(&name[..]));
             assert!(homes.contains(&home), "{method} at {name}: {home}");
