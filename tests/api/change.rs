@@ -14,15 +14,16 @@ async fn plan(node: &Client, change: Value) -> Answer {
 async fn plan_reports_the_moves_and_changes_nothing() {
     let cluster = Cluster::of_three().await;
     let node = cluster.at(1);
-    for key in 0..64 {
-        node.put(&format!("/kv/{key}?consistency=all"), vec![b'x'; 1000])
+    // Chance decides the slots of keys. With few keys, too few may be in the slots that move.
+    for key in 0..256 {
+        node.put(&format!("/kv/{key}?consistency=all"), vec![b'x'; 250])
             .await
             .receipt(201, "stored");
     }
     let final_plan = |node: Client, change: Value| async move {
         eventually("every member has reported its bytes", async || {
             let response = plan(&node, change.clone()).await.json();
-            // The three nodes have 128 copies of about 1,000 bytes. A fourth node would get a
+            // The three nodes have 512 copies of about 250 bytes. A fourth node would get a
             // quarter of them.
             (response["bytes_estimate"].as_u64().unwrap() > 20_000).then_some(response)
         })
