@@ -67,5 +67,7 @@ async fn state_may_be_larger_than_other_values() {
     let cluster = Cluster::of_three().await;
     let state = format!(r#"{{"a":"{}"}}"#, "x".repeat(3 << 20));
     assert_eq!(cluster.at(1).post("/tfstate/s", state.clone()).await.status, 200);
-    assert!(cluster.at(2).get("/tfstate/s").await.body == state);
+    let got = cluster.at(2).get("/tfstate/s").await;
+    assert_eq!(got.status, 200, "{got:?}");
+    assert!(got.body == state);
 }

@@ -168,8 +168,8 @@ impl ReadFold {
         self.replies.on_silence(|node| silent.contains(&node));
         if let Some(node) = self.fetching.take_if(|node| silent.contains(node)) {
             // A write that was acknowledged or returned by a read is on a majority. The other
-            // replies then show it, so this node is not needed.
-            self.replies.set(node, Reply::Failed(ReplyError::Peer(PeerError::TimedOut)));
+            // replies then show it, so another node can take the place of this one.
+            self.replies.set(node, Reply::Hung);
         }
         self.ask_on(reachability)
     }

@@ -264,6 +264,19 @@ fn timed_out_fetch_is_abandoned_for_other_replicas() {
     assert_eq!(fold.record().map(|r| r.version), Some(version(5, 1)));
 }
 
+/// A large value can take longer than the usual reply of its replica.
+#[test]
+fn timed_out_fetch_is_awaited_if_no_other_replica_is_left() {
+    let (mut fold, stored) = (fold(&[1, 2], &[], Level::Quorum), Some(version(5, 1)));
+    fold.start(&HealthPicture::new(n(1)), &all_up);
+    assert_eq!(fold.on_answer(n(2), version_reply(stored), &all_up).as_slice(), [whole(2)]);
+    assert!(fold.on_silence(&nodes(&[1, 2]), &all_up).is_empty());
+    assert_eq!(fold.state(), QuorumState::Waiting);
+    fold.on_answer(n(1), record_reply(stored), &all_up);
+    fold.on_answer(n(2), record_reply(stored), &all_up);
+    assert_eq!((fold.state(), fold.is_strict()), (QuorumState::Met, true));
+}
+
 #[test]
 fn read_waits_for_every_copy_if_requested() {
     let mut fold = ReadFold::new(placement(&[&[1, 2, 3]], &[]), Level::Quorum, Hlc::ZERO, true);
