@@ -30,6 +30,9 @@ from .versions import Versions
 # The pause before a client retries at another node, and the time for which it avoids a node that
 # did not respond. Both are in seconds.
 PAUSE, SHUNNED = 0.05, 1
+# The pause after a node lost its connection to another one. On a busy machine, a killed process takes
+# a moment to close its sockets, and a second node would forward the request to it, too.
+PAUSE_AFTER_LOSS = 1
 # The maximum number of competing writes that other proposers may preempt at two nodes in a row. Two
 # nodes propose for one key only for moments.
 OUTBID_MAX = 5
@@ -101,7 +104,7 @@ class Roamer:
         answer = self.at(asked[0], method, path, body, headers)
         tried = [answer]
         if not answered(answer):
-            time.sleep(PAUSE)
+            time.sleep(PAUSE_AFTER_LOSS if b"connection lost" in answer.body else PAUSE)
             self.shunned[asked[0].name] = time.monotonic() + SHUNNED
             asked.append(self.some(asked[0]))
             tried.append(self.at(asked[1], method, path, body, headers))
