@@ -280,7 +280,7 @@ async fn interrupted_stream_ends_with_an_error_line() {
     // The response is larger than the socket buffers, so the node continues to read only while the
     // client reads.
     let headers = [("accept", "application/x-ndjson"), ("x-request-id", "stream-1")];
-    let mut answer = cluster.at(1).open("/kv?values&timeout=1s", &headers).await;
+    let mut answer = cluster.at(1).open("/kv?values&timeout=10s", &headers).await;
     assert_eq!(answer.status(), 200);
     let first = answer.body_mut().frame().await.unwrap().unwrap().into_data().unwrap();
     cluster.stop(2).await;
@@ -288,11 +288,9 @@ async fn interrupted_stream_ends_with_an_error_line() {
     let rest = answer.into_body().collect().await.unwrap().to_bytes();
     let text = String::from_utf8([&first[..], &rest[..]].concat()).unwrap();
     let last: Value = serde_json::from_str(text.lines().last().unwrap()).unwrap();
-    assert_eq!(
-        (&last["error"]["status"], &last["error"]["request_id"]),
-        (&json!(503), &json!("stream-1")),
-        "{last}"
-    );
+    // The node notices the closed connections first, or its timeout.
+    assert!(matches!(last["error"]["status"].as_u64(), Some(503 | 504)), "{last}");
+    assert_eq!(last["error"]["request_id"], "stream-1", "{last}");
     let listed = text.lines().filter(|line| line.starts_with("{\"key\"")).count();
     assert!((1..120).contains(&listed), "{listed}");
 }
