@@ -21,7 +21,7 @@ async fn plan_reports_the_moves_and_changes_nothing() {
             .receipt(201, "stored");
     }
     let final_plan = |node: Client, change: Value| async move {
-        eventually("every member has reported its bytes", async || {
+        eventually("the estimate counts the stored bytes", async || {
             let response = plan(&node, change.clone()).await.json();
             // The three nodes have 512 copies of about 250 bytes. A fourth node would get a
             // quarter of them.

@@ -22,7 +22,7 @@ import time
 import uuid
 from collections import namedtuple
 
-from cluster import Answer, Client, Failed, check, path_of, say, wait_until
+from cluster import DYING, Answer, Client, Failed, check, path_of, say, wait_until
 
 from .counters import Counter
 from .versions import Versions
@@ -30,9 +30,6 @@ from .versions import Versions
 # The pause before a client retries at another node, and the time for which it avoids a node that
 # did not respond. Both are in seconds.
 PAUSE, SHUNNED = 0.05, 1
-# The pause after a node lost its connection to another one. On a busy machine, a killed process takes
-# a moment to close its sockets, and a second node would forward the request to it, too.
-PAUSE_AFTER_LOSS = 1
 # The maximum number of competing writes that other proposers may preempt at two nodes in a row. Two
 # nodes propose for one key only for moments.
 OUTBID_MAX = 5
@@ -104,7 +101,9 @@ class Roamer:
         answer = self.at(asked[0], method, path, body, headers)
         tried = [answer]
         if not answered(answer):
-            time.sleep(PAUSE_AFTER_LOSS if b"connection lost" in answer.body else PAUSE)
+            # Until a killed process has closed all its sockets, a second node would forward the request to it, too.
+            wait_until("the killed nodes have ended", lambda: not DYING, 30)
+            time.sleep(PAUSE)
             self.shunned[asked[0].name] = time.monotonic() + SHUNNED
             asked.append(self.some(asked[0]))
             tried.append(self.at(asked[1], method, path, body, headers))

@@ -369,6 +369,10 @@ def path_of(key, **query):
     return f"/kv/{text}" + ("?" + urllib.parse.urlencode(query) if query else "")
 
 
+# The nodes that were killed, until their processes have ended. On a busy machine that takes a moment.
+DYING: set["Node"] = set()
+
+
 class Node:
     """One process of a3 and its data directory."""
 
@@ -471,8 +475,10 @@ class Node:
 
     def kill(self):
         """kill -9."""
+        DYING.add(self)
         self.process.kill()
         self.process.wait()
+        DYING.discard(self)
 
     def stop(self, seconds=15):
         """SIGTERM, as a service manager sends it; returns the exit code."""
