@@ -10,6 +10,8 @@ from cluster import Failed, Skipped, debian, run, spawn, system_packages, wait_u
 # systemd-nspawn cannot start from `/` itself, so it gets an overlay. It shows other file systems as empty folders. `policy-rc.d`
 # forbids packages to start services, which is usual in images.
 START = """set -e
+echo 0 > "$1/cgroup.procs"
+shift
 mount -t tmpfs tmpfs "$0"
 mkdir "$0/upper" "$0/work" "$0/root"
 mount -t overlay overlay -o "lowerdir=/,upperdir=$0/upper,workdir=$0/work" "$0/root"
@@ -31,12 +33,13 @@ class Container:
         if os.geteuid() != 0:
             raise Skipped("a container needs root")
         debian("systemd-container", "systemd-nspawn")
+        self.group = _new_control_group()
         # The container reads this system's packages as long as it runs.
         self.packages = contextlib.ExitStack()
         self.packages.enter_context(system_packages())
         self.folder = pathlib.Path(tempfile.mkdtemp(prefix="a3-container-"))
         log = self.folder.with_suffix(".log")
-        command = [*NAMESPACES, "sh", "-c", START, str(self.folder), *options]
+        command = [*NAMESPACES, "sh", "-c", START, str(self.folder), str(self.group), *options]
         # The container manages its own control groups, in the only hierarchy that new versions of systemd know.
         self.process = spawn(command, log, {**os.environ, "SYSTEMD_NSPAWN_UNIFIED_HIERARCHY": "1"})
         try:
@@ -73,6 +76,21 @@ class Container:
         self.process.wait()
         self.folder.rmdir()
         self.packages.close()
+        wait_until("the end of the container's processes", lambda: "populated 0" in (self.group / "cgroup.events").read_text(), 60)
+        # If a machine has both versions of control groups, systemd repeats its groups in the old hierarchy.
+        for group in (self.group, str(self.group).replace("/unified/", "/systemd/", 1)):
+            for folder, _, _ in os.walk(group, topdown=False):
+                os.rmdir(folder)
+
+
+def _new_control_group() -> pathlib.Path:
+    """With `--keep-unit`, a container stays in the group where it starts. Two in one group would share the groups of their services."""
+    try:
+        mount = run("findmnt", "--types", "cgroup2", "--first-only", "--noheadings", "--output", "TARGET").strip()
+        ours = pathlib.Path("/proc/self/cgroup").read_text().rpartition("0::")[2].strip()
+        return pathlib.Path(tempfile.mkdtemp(prefix="a3-container-", dir=mount + ours))
+    except (Failed, OSError) as problem:
+        raise Skipped(f"no control group for a container: {problem}") from None
 
 
 def _child(pid: int) -> int:
