@@ -77,7 +77,9 @@ def greedy(_options: argparse.Namespace) -> None:
 
 def large(_options: argparse.Namespace) -> None:
     """Values of 64 MiB: many writes at once all succeed, small ones go on, and slow readers take little memory."""
-    with Cluster(rf=3, VALUE_BYTES_MAX="64MiB") as cluster, heap_below(cluster.nodes, 900), ThreadPoolExecutor(8) as threads:
+    # The limits of docs/limits.md for large values add up to 992 MiB at a coordinator. SQLite and the allocator hold more copies for
+    # a moment. Without limits, the slow readers alone would take 1,536 MiB.
+    with Cluster(rf=3, VALUE_BYTES_MAX="64MiB") as cluster, heap_below(cluster.nodes, 1280), ThreadPoolExecutor(8) as threads:
         node, value = cluster.nodes[0], os.urandom(64 * MIB)
         writes = [threads.submit(node.ask, "PUT", f"/kv/large-{number}", value, timeout=120) for number in range(8)]
         client, small = Client(node.http), []
