@@ -4,7 +4,7 @@
 # image, and runs it alone without settings. Then it starts all services, and writes a value at one
 # node. It kills a container, reads the value at another node, and restarts the container. Once the
 # cluster is healthy and in sync, the script removes everything.
-# Grafana takes part if its image is available.
+# Without the image of Grafana, all other steps run, and the exit code is 77.
 # Needs Docker. As root, the script installs Debian's docker.io and docker-compose, and starts an
 # engine if none runs.
 # BASE_IMAGES names a command that builds the base images if no image registry is reachable.
@@ -212,3 +212,4 @@ scraped() {
 }
 within 60 scraped || fail "Prometheus does not scrape the secured nodes"
 say "  ok  Prometheus scrapes all three with its token"
+[ -n "$grafana" ] || exit 77

@@ -1,18 +1,16 @@
-#!/usr/bin/env python3
 """The API against its own OpenAPI description, at a running cluster of three.
 
 Schemathesis (PyPI) sends what the description allows and what it forbids, with all its checks; Spectral (npm) lints the
 description; a client that openapi-python-client (PyPI) generates stores and reads bytes under a key with `/`.
 """
 
-import argparse
 import http.client
 import json
 import os
 import shutil
 import subprocess
 
-from cluster import ROOT, WORK, Cluster, Failed, check, main, npm_with, python_with, run, say
+from cluster import ROOT, WORK, Cluster, Failed, check, npm_with, python_with, run, say
 
 # The test of the generated client: it writes and reads binary data, under a key with characters
 # that are special in a path.
@@ -160,14 +158,6 @@ def map_case(context, case):
 """
 
 
-def arguments():
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--examples", type=int, default=200, help="of Schemathesis, per operation and phase (200)")
-    parser.add_argument("--seconds", type=int, default=900, help="that Schemathesis may take at most (900)")
-    parser.add_argument("--seed", type=int, default=1, help="of Schemathesis (1)")
-    return parser.parse_args()
-
-
 def described(cluster, folder):
     """The description as a file; every node must serve the same."""
     texts = {node.ask("GET", "/openapi.json").body for node in cluster.nodes}
@@ -182,7 +172,8 @@ def described(cluster, folder):
 
 
 def schemathesis(python, url, folder, options):
-    say(f"Schemathesis, all checks, {options.examples} examples an operation, seed {options.seed}")
+    examples = 100 if options.ci else 200
+    say(f"Schemathesis, all checks, {examples} examples an operation, seed {options.seed}")
     config, hooks = os.path.join(folder, "schemathesis.toml"), os.path.join(folder, "hooks.py")
     for path, text in ((config, SCHEMATHESIS), (hooks, HOOKS)):
         with open(path, "w") as file:
@@ -190,14 +181,14 @@ def schemathesis(python, url, folder, options):
     command = [os.path.join(os.path.dirname(python), "st"), "--config-file", config, "run", f"{url}/openapi.json", "--checks", "all",
                # An aborted operation remains readable after its DELETE.
                "--exclude-checks", "use_after_free",
-               "--max-examples", str(options.examples), "--seed", str(options.seed), "--request-timeout", "20", "--max-response-time", "20",
+               "--max-examples", str(examples), "--seed", str(options.seed), "--request-timeout", "20", "--max-response-time", "20",
                "--continue-on-failure"]
     log = os.path.join(WORK, "schemathesis.log")
     environment = {**os.environ, "SCHEMATHESIS_HOOKS": "hooks", "PYTHONPATH": folder}
     with open(log, "wb") as out:
         # Schemathesis keeps a database of examples in its working directory.
         done = subprocess.run(command, cwd=WORK, env=environment, stdin=subprocess.DEVNULL, stdout=out, stderr=subprocess.STDOUT,
-                              timeout=options.seconds)
+                              timeout=900)
     text = open(log, errors="replace").read()
     if done.returncode != 0:
         say(text[-12_000:])
@@ -255,8 +246,7 @@ def generated_client(python, url, path, folder):
     check(True, f"the generated client: {said}")
 
 
-def body():
-    options = arguments()
+def test_api(options):
     python = python_with("api", "schemathesis>=4,<5", "openapi-python-client")
     folder = os.path.join(WORK, "api")
     shutil.rmtree(folder, ignore_errors=True)
@@ -275,6 +265,3 @@ def body():
             check(node.wait_ready(), f"{node.name} is well after it")
     if failed:
         raise Failed("; ".join(failed))
-
-
-main(body)

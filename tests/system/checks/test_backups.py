@@ -1,19 +1,16 @@
-#!/usr/bin/env python3
-"""A backup of a secured cluster, restored into one of another size. Both commands are interrupted, and nodes are down.
+"""Backups of a secured cluster, restored into one of another size."""
 
-`--keys N` sets the size. The default gives three parts.
-"""
-
-import argparse
 import json
 import os
 import pathlib
 import subprocess
 import tempfile
 import time
+from collections.abc import Callable
 from typing import Any
 
-from cluster import Client, Cluster, Node, check, create_token, main, program, say, spawn, wait_until
+import pytest
+from cluster import Cluster, Node, check, create_token, program, say, spawn, wait_until
 from load import store_many
 
 
@@ -45,11 +42,14 @@ class Operator:
         return [json.loads(file.read_text()) for file in sorted(self.folder.glob("*/manifest.json"))]
 
 
+Step = Callable[[Cluster, Operator], object]
+
+
 def status_with(token: str, node: Node) -> int:
     return int(node.ask("GET", "/kv/counter", headers={"Authorization": f"Bearer {token}"}).status)
 
 
-def back_up(old: Cluster, operator: Operator) -> None:
+def interrupted_backups(old: Cluster, operator: Operator) -> None:
     one, backup = old.nodes[0], ("backup", "--cluster", str(operator.folder), "--keep", "2")
     for _ in range(2):
         operator.result(one, *backup)
@@ -61,6 +61,7 @@ def back_up(old: Cluster, operator: Operator) -> None:
     manifests = operator.manifests()
     check(done["complete"] and manifests[-1]["started_ms"] == interrupted["started_ms"], "it goes on to its end, with a node dead")
     check(len(manifests) == 2, "the last two are kept")
+    incomplete(old, operator)
 
 
 def incomplete(old: Cluster, operator: Operator) -> None:
@@ -71,7 +72,7 @@ def incomplete(old: Cluster, operator: Operator) -> None:
     check([manifest["complete"] for manifest in before] == [True, True], "it displaces no complete backup")
 
 
-def restore(new: Cluster, operator: Operator) -> None:
+def interrupted_restore(new: Cluster, operator: Operator) -> None:
     one, folder = new.nodes[0], str(operator.folder)
     operator.result(one, "backup", "--cluster", folder, "--keep", "1")
     check(len(operator.manifests()) == 4, "a backup of the new cluster deletes none of the old one")
@@ -84,10 +85,19 @@ def restore(new: Cluster, operator: Operator) -> None:
     check(damaged.returncode == 1 and "SHA-256" in damaged.stderr, "a changed file is refused")
 
 
-def body() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--keys", type=int, default=110_000)
-    keys = parser.parse_args().keys
+@pytest.mark.gate
+def test_restore() -> None:
+    """A new cluster gets every key, version, expiry time and access token."""
+    move(1000, lambda old, operator: operator.result(old.nodes[0], "backup", "--cluster", str(operator.folder)),
+         lambda new, operator: operator.result(new.nodes[0], "restore", str(operator.folder)))
+
+
+def test_interrupted() -> None:
+    """The same with a backup of three parts. Both commands are interrupted, and nodes are down."""
+    move(110_000, interrupted_backups, interrupted_restore)
+
+
+def move(keys: int, back_up: Step, restore: Step) -> None:
     old, new = Cluster(rf=3, REQUEST_TIMEOUT="10s"), Cluster(count=4, rf=2, REQUEST_TIMEOUT="10s")
     with tempfile.TemporaryDirectory(prefix="a3-backups-") as folder:
         try:
@@ -98,14 +108,16 @@ def body() -> None:
             check(all(answer.ok for answer in answers) and operator.a3(one, "token", "revoke", "revoked").returncode == 0, f"{keys:,} keys")
             exported = one.ask("GET", "/export", timeout=300).body
             back_up(old, operator)
-            incomplete(old, operator)
-            one.kill()
+            for node in old.nodes:
+                node.kill()
 
             say("A new cluster of four nodes, with the same CA")
             for node in new.nodes:
                 node.settings["CLUSTER_CA"] = operator.ca
                 node.start()
-            check(status_with(valid, new.nodes[0].wait_ready(60)) == 401, "it rejects the old tokens")
+            for node in new.nodes:
+                node.wait_ready(60)
+            check(status_with(valid, new.nodes[0]) == 401, "it rejects the old tokens")
             restore(new, operator)
             check(new.nodes[1].ask("GET", "/export", timeout=300).body == exported, "it has every key, version and expiry time")
             statuses = [(status_with(valid, node), status_with(revoked, node)) for node in new.nodes]
@@ -114,9 +126,5 @@ def body() -> None:
             check(listed in new.nodes[0].ask("GET", "/tokens").json()["tokens"], "no restore changes a revocation")
             check(statuses == [(200, 401)] * 4, "a valid token works again, and a revoked one stays revoked")
         finally:
-            Client.token = None
             old.close()
             new.close()
-
-
-main(body)

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Lints the Helm chart, renders it with several values, and tests its alerts with promtool.
 
 Installs Helm from conda-forge. The check `kubernetes` tries the chart on a real cluster.
@@ -12,7 +11,7 @@ import subprocess
 import tempfile
 from typing import Any
 
-from cluster import ROOT, Failed, check, conda, debian, main, program, python_with, run
+from cluster import ROOT, Failed, check, conda, debian, program, python_with, run
 
 CHART = os.path.join(ROOT, "packaging", "helm")
 EVERYTHING = (
@@ -77,7 +76,7 @@ def alerts_fire(rules: dict[str, Any], folder: pathlib.Path) -> None:
     check(True, "A3BackupOverdue fires 26 hours after the last backup, and also if there never was one")
 
 
-def body() -> None:
+def test_chart() -> None:
     for values in ("secured=true", "secured=false,backup.claim=b", "caSecret=mine", EVERYTHING):
         done = helm("lint --strict", values)
         check(done.returncode == 0, f"helm lint with {values} {done.stdout if done.returncode else ''}".rstrip())
@@ -95,6 +94,3 @@ def body() -> None:
         check(boards == ours, f"the packaged chart has the {len(ours)} dashboards of grafana/")
         settings_are_valid(objects, folder)
         alerts_fire(objects["PrometheusRule/a3"]["spec"], folder)
-
-
-main(body)

@@ -1,9 +1,4 @@
-#!/usr/bin/env python3
-"""The packages in clients/, built and installed, against a secured cluster that loses nodes.
-
-The examples of docs/clients.md and the tests of both packages run first. Then sixteen clients add to one key, while nodes are
-killed, paused and joined. Others swap a value, take a lock and watch. Half of the clients use each language.
-"""
+"""The packages in clients/, built and installed, against a secured cluster that loses nodes."""
 
 import argparse
 import collections
@@ -17,9 +12,10 @@ import signal
 import socket
 import subprocess
 import sys
-import tempfile
 import time
+from collections.abc import Iterator
 
+import pytest
 from cluster import (
     ROOT,
     Cluster,
@@ -29,7 +25,6 @@ from cluster import (
     create_token,
     debian,
     free_ports,
-    main,
     program,
     python_with,
     run,
@@ -126,11 +121,13 @@ for (let n = 0; n < 400; n++) assert.equal(await store.add(`routed/js/${n % 20}`
 LANGUAGES = {"python": ("venv/bin/python", "py"), "js": ("node", "mjs")}
 
 
-def install() -> None:
-    """Builds both packages from a copy, and installs them in the current folder, without a registry."""
+@pytest.fixture(autouse=True)
+def install(tmp_path: pathlib.Path) -> None:
+    """Builds both packages from a copy, and installs them in a new current folder, without a registry."""
+    os.chdir(tmp_path)
     debian("nodejs", "node")
     debian("npm", "npm")
-    builder = python_with("build", "build", "setuptools>=77")
+    builder = python_with("build", "build==1.6.1", "setuptools==84.2.1")
     shutil.copytree(pathlib.Path(ROOT, "clients"), "sources", ignore=shutil.ignore_patterns("build", "*.egg-info", "node_modules"))
     run(builder, "-m", "build", "--no-isolation", "--outdir", "dist", "sources/python")
     run(sys.executable, "-m", "venv", "--without-pip", "venv")
@@ -311,24 +308,34 @@ def crowd(cluster: Cluster, seconds: float) -> None:
     clients.verify()
 
 
-def body() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seconds", type=float, default=20, help="how long the crowd works (20)")
-    options = parser.parse_args()
-    program()
-    with tempfile.TemporaryDirectory(prefix="a3-clients-") as folder, contextlib.chdir(folder):
-        install()
-        with Cluster(rf=3) as cluster:
-            run_examples(cluster, is_secured=False)
-            run_routed(cluster)
-        with contextlib.closing(Cluster(rf=3)) as cluster:
-            ca = cluster.start_for_load(is_secured=True)
-            pathlib.Path("ca.pem").write_text(run(program(), "ca", "cert", ca))
-            os.environ.update(A3_TOKEN=create_token(cluster.nodes[0], ca, "clients", "--write", "test/", "--read", "flags"),
-                              A3_HOST=",".join(f"127.0.0.1:{node.http}" for node in cluster.nodes), A3_CA_FILE="ca.pem")
-            run_examples(cluster, is_secured=True)
-            run_tests(cluster)
-            crowd(cluster, options.seconds)
+@contextlib.contextmanager
+def secured() -> Iterator[Cluster]:
+    """A secured cluster, and the variables with which the clients reach it."""
+    with contextlib.closing(Cluster(rf=3)) as cluster:
+        ca = cluster.start_for_load(is_secured=True)
+        pathlib.Path("ca.pem").write_text(run(program(), "ca", "cert", ca))
+        os.environ.update(A3_TOKEN=create_token(cluster.nodes[0], ca, "clients", "--write", "test/", "--read", "flags"),
+                          A3_HOST=",".join(f"127.0.0.1:{node.http}" for node in cluster.nodes), A3_CA_FILE="ca.pem")
+        yield cluster
 
 
-main(body)
+@pytest.mark.gate
+def test_packages() -> None:
+    """The examples of docs/clients.md run, and the tests of both packages pass while a node is killed."""
+    with Cluster(rf=3) as cluster:
+        run_examples(cluster, is_secured=False)
+    with secured() as cluster:
+        run_examples(cluster, is_secured=True)
+        run_tests(cluster)
+
+
+def test_routes() -> None:
+    """Both clients send most requests to a home replica."""
+    with Cluster(rf=3) as cluster:
+        run_routed(cluster)
+
+
+def test_crowd(options: argparse.Namespace) -> None:
+    """Clients of both languages add, swap, lock and watch, while nodes are killed, paused and joined."""
+    with secured() as cluster:
+        crowd(cluster, 20 if options.ci else 600)

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Clients and proxies of other makers: watches that are cut, and conditions behind a proxy that compresses.
 
 `eventsource` (npm) and `sseclient-py` (PyPI) follow a watch through a line that is cut again and again. nginx (Debian) stands
@@ -20,7 +19,6 @@ from cluster import (
     Cluster,
     Node,
     check,
-    main,
     npm_with,
     path_of,
     python_with,
@@ -171,14 +169,7 @@ def compressed(cluster: Cluster) -> None:
           f"5 of 5 writes under an ETag such as {tag}; each under an old one is refused")
 
 
-def body() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--cuts", type=int, default=100, help="of each watch (100)")
-    parser.add_argument("--ci", action="store_true", help="10 cuts, as each change is checked with")
-    options = parser.parse_args()
+def test_clients(options: argparse.Namespace) -> None:
     with Cluster(rf=2) as cluster:
         compressed(cluster)
-        watches(cluster, 10 if options.ci else options.cuts)
-
-
-main(body)
+        watches(cluster, 10 if options.ci else 100)

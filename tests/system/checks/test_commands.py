@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """The commands through nginx (Debian), which serves a node below a path."""
 
 import json
@@ -6,7 +5,7 @@ import os
 import subprocess
 
 import nginx
-from cluster import Cluster, check, free_ports, main, program, run, say, wait_until
+from cluster import Cluster, check, free_ports, program, run, say, wait_until
 
 # A proxy that normalizes paths would change this key.
 KEY = "a//b/../c%2F ?"
@@ -54,7 +53,7 @@ def commands(cluster: Cluster, url: str, weight: int) -> None:
     check(len(a3("ls", "bench-").split()) == 20, "a3 bench wrote its keys")
 
 
-def body() -> None:
+def test_commands() -> None:
     with Cluster(rf=2, DURABILITY="normal") as cluster:
         node, port = cluster.nodes[0], free_ports(1)[0]
         nginx.start(cluster, SERVER.format(port=port, node=node.url), port)
@@ -64,6 +63,3 @@ def body() -> None:
         node.kill()
         lost = subprocess.run([program(), "put", "k", "v", "--host", f"{proxy}/a3"], check=False, capture_output=True, text=True)
         check(lost.returncode == 69 and "outcome: unknown" in lost.stderr, f"without the node: {lost.stderr}")
-
-
-main(body)

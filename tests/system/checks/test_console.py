@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """The console in a headless Chromium, at node 1 of three: its views, its keys, a node that dies and comes back.
 
-Installs Debian's chromium, and Playwright (PyPI) to drive it. Leaves screenshots under target/scripts/: light, dark, and
+Installs Debian's chromium. Leaves screenshots under target/scripts/: light, dark, and
 360 pixels wide.
 """
 
@@ -13,8 +12,9 @@ from collections.abc import Callable
 from typing import Any, TypeAlias
 
 import nginx
-from browser import Browser, browsing, screenshot, with_playwright
-from cluster import Cluster, Node, check, main, say, wait_until
+import pytest
+from browser import Browser, browsing, screenshot
+from cluster import Cluster, Node, check, say, wait_until
 from load import Load
 
 # Types of Playwright, which the script installs when it starts.
@@ -468,12 +468,18 @@ def many_nodes(browser: Browser) -> None:
         page.close()
 
 
-def body() -> None:
-    with_playwright()
+@pytest.mark.gate
+def test_first_page() -> None:
+    """The console shows its cluster, loads nothing from elsewhere, and reports no error."""
+    with Cluster(rf=2, ZONE="east", REQUEST_TIMEOUT="10s") as cluster, browsing() as browser:
+        cluster_view(opened(browser, cluster.nodes[0]), cluster)
+        browser.check_quiet(cluster.nodes[0].url)
+
+
+def test_all_views() -> None:
     with Cluster(rf=2, ZONE="east") as cluster, browsing(refusing="/kv") as browser:
         node = cluster.nodes[0]
         page = opened(browser, node)
-        cluster_view(page, cluster)
         keys(page, cluster)
         hidden_tabs(browser, node)
         keyboard(page)
@@ -485,6 +491,3 @@ def body() -> None:
         lost(browser, cluster)
         behind_nginx(browser)
         many_nodes(browser)
-
-
-main(body)

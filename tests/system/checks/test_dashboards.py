@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Metrics, dashboards, rules: every panel of every dashboard shows data, every alert loads, and a dead node raises one.
 
 First the files: promtool's checks and rule tests, the rules that every panel keeps, Grafana's own TypeScript types. Then
@@ -9,7 +8,6 @@ and Grafana's library computes what each tile and timeline showed during the run
 No Grafana server takes part. `--picture FOLDER` draws the panels from this run's data.
 """
 
-import argparse
 import glob
 import json
 import math
@@ -23,7 +21,7 @@ import time
 import dashboards
 import panels
 import tiles
-from cluster import ROOT, Client, Cluster, Failed, check, debian, free_ports, main, path_of, program, run, say, spawn, wait_until
+from cluster import ROOT, Client, Cluster, Failed, check, debian, free_ports, path_of, program, run, say, spawn, wait_until
 from load import Load
 from panels import View, ask
 from picture import picture
@@ -57,7 +55,6 @@ def files():
         dashboards.lint(name, dashboard)
     dashboards.lint_texts()
     dashboards.check_types(found)
-    return found
 
 
 def local_targets():
@@ -277,15 +274,15 @@ def metrics_named(client, found):
     say(f"      not on a dashboard: {', '.join(shy) or 'none'}")
 
 
-def body():
-    options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    options.add_argument("--files", action="store_true", help="check the files alone, without nodes")
-    options.add_argument("--picture", metavar="FOLDER", help="draw each dashboard's panels into an SVG there")
-    options = options.parse_args()
+def test_files():
+    """The files of dashboards and rules, without nodes."""
     debian("prometheus", "promtool")
-    found = files()
-    if options.files:
-        return
+    files()
+
+
+def test_live(options):
+    debian("prometheus", "promtool")
+    found = dashboards.load()
     local_targets()
     with Cluster(rf=2, ANTI_ENTROPY_INTERVAL="5s") as cluster:
         prometheus = Prometheus(cluster)
@@ -316,6 +313,3 @@ def body():
                 states = {title: rows for (of, title), rows in shown.items() if of == name}
                 file.write(picture(dashboard, results[name], states, view.begin, end, note))
             say(f"  {path} ({os.path.getsize(path) / 1000:.0f} KB)")
-
-
-main(body)

@@ -1,9 +1,8 @@
-#!/usr/bin/env python3
 """The examples of the pages for users, typed into a shell as they stand.
 
-    tests/system/run examples                          all of them
-    tests/system/run examples docs/api/keys.md         those of a page
-    tests/system/run examples docs/api/keys.md Writes  those below a heading of the second level
+    tests/system/run examples                  all of them
+    tests/system/run examples api/keys         those of a page
+    tests/system/run examples api/keys:writes  those below a heading of the second level
 
 The examples below one heading are typed in their order, in a container of their own with systemd. It has the programs of this
 machine, but no data and no network. So the ports, addresses and directories are those of the page.
@@ -14,10 +13,9 @@ machine, but no data and no network. So the ports, addresses and directories are
 - A command that goes on is ended with Ctrl-C when it has printed what the page shows.
 - `<!-- $ COMMAND -->` is typed, too, but readers do not see it. It prepares what the examples below it describe.
 
-Needs root. Exit code 77: this machine cannot start the containers.
+Needs root.
 """
 
-import argparse
 import fcntl
 import os
 import pathlib
@@ -28,11 +26,12 @@ import struct
 import subprocess
 import termios
 import time
+from collections.abc import Iterator
 
-from cluster import ROOT, Failed, debian, main, program, run, say
+import pytest
+from cluster import ROOT, Failed, debian, program, run, say
 from container import PATH, Container
-from pages import Example, difference, sections
-from parallel import Case, run_together
+from pages import Example, difference, sections, slug
 
 FOR_OPERATORS = "docs/operations/"
 FOLDERS = (FOR_OPERATORS, "docs/api/")
@@ -62,8 +61,6 @@ MACHINE = SETTINGS + " DEBUG_LOG=true DATA_DIR=/data/n{0} a3 serve > node{0}.log
 SERVICE = 2
 EDITOR = f"#!/bin/sh\nprintf '%s\\n' {SETTINGS.format(SERVICE, '/etc/a3/' + CA)} >> \"$1\"\n"
 READY = " && ".join(f"a3 health --ready --wait 60s --host localhost:800{number}" for number in (1, 2, 3))
-# Most examples wait for nodes that start. Some wait a minute, until a node counts as lost.
-AT_ONCE = 4
 SECONDS = 90
 PROMPT = re.compile(r"\[exit (\d+)\]$")
 # What a terminal does not show: lines that are erased again, such as those on progress, and the codes for bold text and links.
@@ -170,13 +167,9 @@ class Reader:
 
     def __init__(self, page: str, examples: list[Example]) -> None:
         self.page, self.examples = page, examples
-        self.__doc__ = f"{len(examples)} examples"
 
     def __call__(self) -> None:
         reasons = {example: typed_elsewhere(example) for example in self.examples}
-        if all(reasons.values()):
-            say("\n".join(f"  --  {example.place} {reason}" for example, reason in reasons.items()))
-            return
         machine = Machine()
         try:
             self.start_cluster(machine)
@@ -214,28 +207,19 @@ class Reader:
             machine.serve("a3 dev")
 
 
-def body() -> None:
-    arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    arguments.add_argument("page", nargs="?", choices=PAGES)
-    arguments.add_argument("heading", nargs="?")
-    chosen = arguments.parse_args()
-    debian("sudo", "sudo")
-    debian("iproute2", "ip")
-    debian("jq", "jq")
-    debian("curl", "curl")
-    Container().close()  # If this fails, the machine cannot run the examples.
-    if (chosen.page or FOR_OPERATORS).startswith(FOR_OPERATORS):
-        for package in ("deb", "archive"):
+def readers() -> Iterator[object]:
+    for page in PAGES:
+        for heading, examples in sections(pathlib.Path(ROOT, page)).items():
+            if not all(map(typed_elsewhere, examples)):
+                name = f"{page.removeprefix('docs/').removesuffix('.md')}:{slug(heading)}"
+                yield pytest.param(Reader(page, examples), id=name, marks=pytest.mark.gate if page == "README.md" else ())
+
+
+@pytest.mark.parametrize("reader", list(readers()))
+def test_examples(reader: Reader) -> None:
+    for package, command in (("sudo", "sudo"), ("iproute2", "ip"), ("jq", "jq"), ("curl", "curl")):
+        debian(package, command)
+    for package, use in (("deb", r"\.deb\b|systemctl"), ("archive", r"\.tar\.gz\b")):
+        if any(re.search(use, example.command) for example in reader.examples):
             run(os.path.join(ROOT, "packaging", "build"), package, env={**os.environ, "A3_BINARY": program()}, cwd=ROOT)
-    readers: dict[str, Case] = {
-        f"{os.path.basename(page)}, {heading}": Reader(page, examples)
-        for page in ([chosen.page] if chosen.page else PAGES)
-        for heading, examples in sections(pathlib.Path(ROOT, page)).items()
-        if chosen.heading in (None, heading)
-    }
-    if not readers:
-        raise Failed(f"no example is below the heading {chosen.heading}")
-    run_together(readers, at_once=AT_ONCE)
-
-
-main(body)
+    reader()

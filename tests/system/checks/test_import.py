@@ -1,11 +1,9 @@
-#!/usr/bin/env python3
 """Files that people bring are stored as the records that they had, or one message names the cause.
 
 The commands of docs/import.md run as they stand, against etcd and Redis (Debian). One CSV file is written in all usual
-spellings. With --libreoffice, LibreOffice (Debian) saves a sheet in several formats, and opens an export.
+spellings. LibreOffice (Debian) saves a sheet in several formats, and opens an export.
 """
 
-import argparse
 import base64
 import gzip
 import itertools
@@ -17,7 +15,7 @@ import shlex
 import subprocess
 from typing import NamedTuple
 
-from cluster import ROOT, Client, Cluster, Failed, Node, check, debian, free_ports, main, program, say, spawn, unpacked, wait_until
+from cluster import ROOT, Client, Cluster, Failed, Node, check, debian, free_ports, program, say, spawn, unpacked, wait_until
 
 PAGE = pathlib.Path(ROOT, "docs", "import.md")
 WAYS = (
@@ -380,10 +378,7 @@ def open_export(shell: Shell) -> None:
     delete(shell.node, list(stored(shell.node)))
 
 
-def body() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--libreoffice", action="store_true", help="spreadsheets, too; LibreOffice takes some 500 MB")
-    options = parser.parse_args()
+def test_files() -> None:
     for command in ("curl", "jq"):
         debian(command, command)
     with Cluster(count=1, rf=1, DURABILITY="normal") as cluster:
@@ -391,11 +386,14 @@ def body() -> None:
         first_example(shell)
         other_stores(shell)
         unreadable(shell)
-        if options.libreoffice:
-            debian("libreoffice-calc-nogui", "soffice")
-            save_sheet(shell)
-            open_export(shell)
         spellings(shell.node)
 
 
-main(body)
+def test_spreadsheets() -> None:
+    """LibreOffice saves a sheet in several formats, and opens an export. It takes some 500 MB."""
+    for package, command in (("curl", "curl"), ("jq", "jq"), ("libreoffice-calc-nogui", "soffice")):
+        debian(package, command)
+    with Cluster(count=1, rf=1, DURABILITY="normal") as cluster:
+        shell = Shell(cluster)
+        save_sheet(shell)
+        open_export(shell)

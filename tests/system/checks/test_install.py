@@ -1,8 +1,7 @@
-#!/usr/bin/env python3
 """Installs a3 in the ways that need no checkout, and tries `a3 dev` after each.
 
 The ways are the static archive of `packaging/build`, and `cargo install` from a git URL and from the packaged crate. The command for the
-URL is that of docs/operations/install.md. cargo starts with an empty home. A3_BINARY names a static build for the archive.
+URL is that of docs/operations/install.md. cargo starts with an empty home.
 """
 
 import os
@@ -12,8 +11,11 @@ import signal
 import subprocess
 import tempfile
 
-from cluster import ROOT, WORK, Failed, Node, check, debian, free_ports, main, run, say, spawn
+import pytest
+from cluster import ROOT, WORK, Failed, Node, Skipped, check, debian, free_ports, run, say, spawn
 from pages import command
+
+pytestmark = pytest.mark.no_program
 
 CRATE = "a3-store"
 # One of the flags in `.cargo/config.toml`, as SQLite lists it among its compile options.
@@ -59,17 +61,17 @@ def try_dev(program: pathlib.Path) -> None:
             raise Failed(f"a3 dev ended with {code}:\n{node.tail()}")
 
 
-def archive(folder: pathlib.Path) -> None:
-    say("The static archive")
+def test_archive(tmp_path: pathlib.Path) -> None:
+    """The static archive."""
+    os.environ.pop("A3_BINARY", None)  # That build is not static.
     debian("musl-tools", "musl-gcc")
     built = subprocess.run([os.path.join(ROOT, "packaging", "build"), "archive"], check=False, capture_output=True, text=True)
     if built.returncode == 77:
-        say(f"  --  is left out. {built.stderr.splitlines()[0]}")
-        return
+        raise Skipped(built.stderr.splitlines()[0])
     if built.returncode:
         raise Failed(f"packaging/build archive ended with {built.returncode}:\n{built.stderr[-4000:]}")
     path = built.stdout.splitlines()[-1]
-    prefix = folder / "local"
+    prefix = tmp_path / "local"
     prefix.mkdir()
     run("tar", "-xzf", path, "-C", str(prefix), "--strip-components=1")
     program = prefix / "bin" / "a3"
@@ -77,38 +79,29 @@ def archive(folder: pathlib.Path) -> None:
     try_dev(program)
 
 
-def sources(folder: pathlib.Path) -> None:
-    cargo = Cargo(folder)
-    clone = folder / "clone"
+def test_sources(tmp_path: pathlib.Path) -> None:
+    """`cargo install` from a git URL, and from the packaged crate."""
+    cargo = Cargo(tmp_path)
+    clone = tmp_path / "clone"
     run("git", "clone", "--quiet", ROOT, str(clone))
 
     say("cargo install from a git URL")
     typed = command("docs/operations/install.md", "LIBSQLITE3_FLAGS=")
-    run("bash", "-c", typed, cwd=folder, env={**cargo.environment, "URL": clone.as_uri(), "CARGO_INSTALL_ROOT": str(folder / "git")})
-    try_dev(folder / "git" / "bin" / "a3")
+    run("bash", "-c", typed, cwd=tmp_path, env={**cargo.environment, "URL": clone.as_uri(), "CARGO_INSTALL_ROOT": str(tmp_path / "git")})
+    try_dev(tmp_path / "git" / "bin" / "a3")
 
     say("cargo install from the packaged crate")
-    cargo.run("package", "--locked", "--no-verify", "--workspace", "--exclude", "a3-sim", "--target-dir", str(folder), folder=clone)
+    cargo.run("package", "--locked", "--no-verify", "--workspace", "--exclude", "a3-sim", "--target-dir", str(tmp_path), folder=clone)
     patches = []
-    for crate in folder.glob("package/*.crate"):
-        run("tar", "-xzf", str(crate), "-C", str(folder))
+    for crate in tmp_path.glob("package/*.crate"):
+        run("tar", "-xzf", str(crate), "-C", str(tmp_path))
         # In place of the registry.
-        patches += ["--config", f"patch.crates-io.{crate.stem.rpartition('-')[0]}.path='{folder / crate.stem}'"]
-    packed = next(folder.glob(f"package/{CRATE}-*.crate"))
+        patches += ["--config", f"patch.crates-io.{crate.stem.rpartition('-')[0]}.path='{tmp_path / crate.stem}'"]
+    packed = next(tmp_path.glob(f"package/{CRATE}-*.crate"))
     # This points the lock file at them, and keeps all other versions.
-    cargo.run("fetch", *patches, folder=folder / packed.stem)
+    cargo.run("fetch", *patches, folder=tmp_path / packed.stem)
     # The dependencies are built already.
-    cargo.run("install", "--locked", *patches, "--root", str(folder / "crate"), "--path", str(folder / packed.stem))
-    program = folder / "crate" / "bin" / "a3"
+    cargo.run("install", "--locked", *patches, "--root", str(tmp_path / "crate"), "--path", str(tmp_path / packed.stem))
+    program = tmp_path / "crate" / "bin" / "a3"
     check(SQLITE_FLAG in program.read_bytes(), f"{packed.name} has the settings for the build of SQLite")
     try_dev(program)
-
-
-def body() -> None:
-    with tempfile.TemporaryDirectory(prefix="a3-install-") as name:
-        folder = pathlib.Path(name)
-        archive(folder)
-        sources(folder)
-
-
-main(body)

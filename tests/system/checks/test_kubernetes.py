@@ -1,9 +1,8 @@
-#!/usr/bin/env python3
 """Types docs/operations/kubernetes.md on a real Kubernetes, while clients count and write. Then loses all volumes, and restores.
 
     A3_KUBE_CONTEXT=test A3_IMAGE=a3-store tests/system/run kubernetes
 
-A3_KUBE_CONTEXT names a test cluster; without it, the exit code is 77. That cluster needs the image A3_IMAGE, built from the
+A3_KUBE_CONTEXT names a test cluster. That cluster needs the image A3_IMAGE, built from the
 Dockerfile. This machine needs kubectl and helm, and must reach its services and pods, and use its DNS. The check creates a
 namespace of its own, and deletes it. It takes about ten minutes.
 """
@@ -22,7 +21,8 @@ import time
 import uuid
 from typing import Any
 
-from cluster import ROOT, Failed, Skipped, check, main, run, say, wait_until
+import pytest
+from cluster import ROOT, Failed, Skipped, check, run, say, wait_until
 from pages import difference, sections
 
 PAGE = pathlib.Path(ROOT, "docs", "operations", "kubernetes.md")
@@ -189,7 +189,8 @@ def disaster(shell: Shell) -> None:
     check(status == 401 and "revoked" in problem["detail"], "the revoked token stays revoked")
 
 
-def body() -> None:
+@pytest.mark.no_program
+def test_kubernetes() -> None:
     if not os.environ.get("A3_KUBE_CONTEXT"):
         raise Skipped("A3_KUBE_CONTEXT names no test cluster")
     with tempfile.TemporaryDirectory(prefix="a3-kubernetes-") as folder:
@@ -208,6 +209,3 @@ def body() -> None:
             raise
         finally:
             shell.run(f"kubectl delete namespace {shell.namespace} --wait=false")
-
-
-main(body)

@@ -1,14 +1,11 @@
-#!/usr/bin/env python3
 """The console of an `a3 dev` cluster in a headless Chromium: faults, clients, a lesson and a trace.
 
-    tests/system/run learn [--ci] [--picture]
-
---ci       allows a busy machine more than 3 s to show a fault
---picture  only makes docs/images/learn.png
+With `--picture docs/images`, it first makes learn.png there.
 
 Installs what tests/system/run console installs. Leaves screenshots under target/scripts/.
 """
 
+import argparse
 import contextlib
 import functools
 import json
@@ -17,14 +14,13 @@ import re
 import shutil
 import socket
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Iterator
 from typing import Any, TypeAlias
 
-from browser import Browser, browsing, screenshot, with_playwright
-from cluster import ROOT, SETTINGS, Client, Cluster, Failed, check, debian, free_ports, main, program, say, spawn, wait_until
+from browser import Browser, browsing, screenshot
+from cluster import ROOT, SETTINGS, Client, Cluster, Failed, check, debian, free_ports, program, say, spawn, wait_until
 
 # Types of Playwright, which the script installs when it starts.
 Page: TypeAlias = Any
@@ -293,7 +289,7 @@ def plain_node(browser: Browser) -> None:
         page.context.close()
 
 
-def picture(page: Page) -> None:
+def picture(page: Page, folder: str) -> None:
     """The pauses fill the chart."""
     start_clients(page)
     page.wait_for_timeout(12_000)
@@ -306,25 +302,20 @@ def picture(page: Page) -> None:
     page.wait_for_timeout(16_000)
     box = page.locator(".panel", has=page.locator(".clients")).bounding_box()
     clip = {"x": 0, "y": 0, "width": 1280, "height": box["y"] + box["height"] + 15}
-    shutil.copy(screenshot(page, "learn.png", clip=clip, full_page=True), os.path.join(ROOT, "docs", "images"))
+    shutil.copy(screenshot(page, "learn.png", clip=clip, full_page=True), folder)
 
 
-def body() -> None:
-    options = set(sys.argv[1:])
-    if options - {"--ci", "--picture"}:
-        raise Failed("the options are --ci and --picture")
-    with_playwright()
-    if "--picture" in options:
+def test_learn(options: argparse.Namespace) -> None:
+    if options.picture:
         debian("fonts-roboto-unhinted", "/usr/share/fonts/truetype/roboto")
         with dev_cluster("--rf", str(NODES)) as dev, browsing() as browser:
-            picture(opened(browser, dev.url(1)))
-        return
+            picture(opened(browser, dev.url(1)), options.picture)
     with browsing(refusing="/kv") as browser:
         with dev_cluster() as dev:
             page = opened(browser, dev.url(1))
             setup(page)
             trace(page)
-            clients(page, DEADLINE if "--ci" in options else SHOWN_WITHIN)
+            clients(page, DEADLINE)
             glossary(page, dev)
             faults(page)
             lesson(page, dev)
@@ -335,6 +326,3 @@ def body() -> None:
             own_node(page, dev)
             page.context.close()
         plain_node(browser)
-
-
-main(body)

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """How a node ends and comes back, with real processes: a rolling restart that clients do not notice, and a SIGTERM in
 the middle of everything.
 
@@ -6,7 +5,6 @@ Each case starts a cluster of its own on loopback and ends it. `run lifecycle --
 it installs (Debian, as root). A3_BINARY names a release build that is there already.
 """
 
-import argparse
 import os
 import random
 import re
@@ -18,7 +16,8 @@ import subprocess
 import threading
 import time
 
-from cluster import Client, Cluster, Failed, check, debian, main, path_of, say, wait_until
+import pytest
+from cluster import Client, Cluster, Failed, check, debian, path_of, say, wait_until
 
 CONNECTIONS = 64
 # The maximum time in seconds for a node to stop, whatever its clients do.
@@ -509,33 +508,7 @@ def backup(_options):
 CASES = {"backup": backup, "rolling": rolling, "sigterm": sigterm, "overload": overload, "hints": hints, "alone": alone}
 
 
-def body():
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("cases", nargs="*", metavar="case", help="which to run (default: all)")
-    parser.add_argument("--list", action="store_true", help="name the cases and what they show")
-    parser.add_argument("--ci", action="store_true", help="each node once")
-    options = parser.parse_args()
-    if options.list:
-        for name, case in CASES.items():
-            say(f"{name:<10} {case.__doc__.splitlines()[0]}")
-        return
-    unknown = [name for name in options.cases if name not in CASES]
-    if unknown:
-        raise Failed(f"no such case: {', '.join(unknown)} (there are {', '.join(CASES)})")
+@pytest.mark.parametrize("case", CASES.values(), ids=list(CASES))
+def test_lifecycle(case, options):
     debian("wrk", "wrk")
-    failed = []
-    for name in options.cases or CASES:
-        say(f"\n{name}: {CASES[name].__doc__.splitlines()[0]}")
-        begin = time.monotonic()
-        try:
-            CASES[name](options)
-            say(f"  passed in {time.monotonic() - begin:.0f} s")
-        except Failed as problem:
-            say(f"  FAILED: {problem}")
-            failed.append(name)
-    if failed:
-        raise Failed(", ".join(failed))
-    say("\nAll cases hold.")
-
-
-main(body)
+    case(options)

@@ -1,8 +1,6 @@
-#!/usr/bin/env python3
 """Builds the Debian package, and tries it in a container with systemd: install, start, crash, upgrade, remove, purge.
 
-Needs root, and installs what it needs (Debian). A3_BINARY names a build to package. Exit code 77: this machine cannot start the
-container.
+Needs root, and installs what it needs (Debian). A3_BINARY names a build to package.
 """
 
 import os
@@ -10,7 +8,7 @@ import pathlib
 import re
 import subprocess
 
-from cluster import ROOT, Failed, check, debian, main, program, run, say, wait_until
+from cluster import ROOT, Failed, check, debian, program, run, say, wait_until
 from container import Container
 
 # systemd's exposure level, from 0 (everything is forbidden) to 10 (everything is allowed).
@@ -110,7 +108,7 @@ def check_removal(machine: Machine) -> None:
     check(not machine.has(DATA) and not machine.has("/etc/a3"), "purged: nothing stays")
 
 
-def body() -> None:
+def test_package() -> None:
     for name, provides in (("lintian", "lintian"), ("fakeroot", "fakeroot"), ("dpkg-dev", "dpkg-shlibdeps"), ("adduser", "adduser"),
                            ("init-system-helpers", "deb-systemd-helper")):
         debian(name, provides)
@@ -126,6 +124,3 @@ def body() -> None:
             part(machine)
     finally:
         machine.close()
-
-
-main(body)

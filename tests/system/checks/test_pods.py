@@ -1,8 +1,7 @@
-#!/usr/bin/env python3
 """Plain processes with the settings that people guess for Kubernetes: each guess works, or is refused with the setting that does.
 
 Each case has a network of its own. A pod has a host name, and a new address at each start. A private /etc/hosts is the DNS, and a
-case can leave it stale, as a cache does. Needs root. Exit code 77: this machine cannot create namespaces.
+case can leave it stale, as a cache does. Needs root.
 """
 
 import ctypes
@@ -13,14 +12,12 @@ import os
 import pathlib
 import shutil
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Callable
 from typing import Any
 
-from cluster import SETTINGS, Failed, Skipped, check, debian, main, program, run, spawn, wait_until
-from parallel import run_together
+from cluster import SETTINGS, Failed, Skipped, check, debian, program, run, spawn, wait_until
 
 NEW_MOUNTS, NEW_NETWORK = 0x20000, 0x40000000
 # A member counts as lost after this many seconds.
@@ -31,8 +28,9 @@ class Pods:
     """The pods of one StatefulSet. `a3` is its headless service, and `a3-0.a3` its first pod."""
 
     def __init__(self, **settings: str) -> None:
+        debian("iproute2", "ip")
         if ctypes.CDLL(None).unshare(NEW_MOUNTS | NEW_NETWORK):
-            raise Failed("cannot create the namespaces of this case")
+            raise Skipped("this needs root, and namespaces")
         run("mount", "--make-rprivate", "/")
         run("ip", "link", "set", "lo", "up")
         run("ip", "route", "add", "local", "10.9.0.0/16", "dev", "lo")
@@ -113,7 +111,7 @@ class Pods:
         return spawn([program(), *arguments, "--host", f"{self.addresses[pod]}:8001"], self.folder / "log-command")
 
 
-def service() -> None:
+def test_service() -> None:
     """SEEDS is the headless service: a cluster forms, finds itself at new addresses, and takes back an empty pod."""
     pods = Pods(SEEDS="a3:50051", CLUSTER_SIZE="3")
     pods.start(3, 0, 1, 2)
@@ -131,7 +129,7 @@ def service() -> None:
     pods.wait("three empty pods ask the fourth for their places", lambda: all(pods.says(pod, "another instance") for pod in range(3)))
 
 
-def first_pod() -> None:
+def test_first_pod() -> None:
     """SEEDS is pod 0, and CLUSTER_SIZE is 1: pod 0 bootstraps no second cluster after the loss of its volume."""
     pods = Pods(SEEDS="a3-0.a3:50051", ADVERTISE_ADDR="$POD.a3")
     pods.start(0, 1, 2)
@@ -147,7 +145,7 @@ def first_pod() -> None:
     check(pods.lock(0) == 412, "the lock is not granted twice")
 
 
-def names() -> None:
+def test_names() -> None:
     """ADVERTISE_ADDR is the pod's name: a restarted pod is not ready while DNS has its old address."""
     pods = Pods(SEEDS="a3:50051", CLUSTER_SIZE="3", ADVERTISE_ADDR="$POD.a3")
     pods.start(0, 1, 2)
@@ -159,7 +157,7 @@ def names() -> None:
     pods.wait("it is ready once the cache has expired", pods.are_one_cluster)
 
 
-def scaling() -> None:
+def test_scaling() -> None:
     """Scaling from 5 to 3 to 4: a pod that has left stays idle, and joins again with its kept volume."""
     pods = Pods(SEEDS="a3:50051", CLUSTER_SIZE="3", REJOIN="true", DRAIN_TIME="3s")
     pods.start(0, 1, 2, 3, 4)
@@ -183,15 +181,3 @@ def scaling() -> None:
     del pods.settings["REJOIN"]
     pods.start(4)
     check(pods.processes[4].wait(30) == 78 and "REJOIN=true" in pods.log(4), "without REJOIN, a pod that has left names that setting")
-
-
-def body() -> None:
-    if subprocess.run(["unshare", "--net", "--mount", "--uts", "true"], check=False, capture_output=True).returncode:
-        raise Skipped("this needs root, and namespaces")
-    debian("iproute2", "ip")
-    program()
-    cases = {"service": service, "first-pod": first_pod, "names": names, "scaling": scaling}
-    run_together({name: cases[name] for name in sys.argv[1:] or cases})
-
-
-main(body)

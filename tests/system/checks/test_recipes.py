@@ -1,35 +1,33 @@
-#!/usr/bin/env python3
 """The pages of docs/recipes/, typed as they stand, with the real ccache, pip, fsspec, curl and Chromium.
 
-    tests/system/run recipes                  on an open cluster, on a secured one, and with a node dead
-    tests/system/run recipes --all            also sccache, Gradle and OpenTofu: from PATH, or else from conda-forge
-    tests/system/run recipes --case secured   on one of the clusters
-    tests/system/run recipes --only Gradle    the commands below one heading
+    tests/system/run recipes                 on an open cluster, on a secured one, and with a node dead
+    tests/system/run recipes secured         on one of the clusters
+    tests/system/run recipes build-cache     the commands of one page
+
+sccache, Gradle and OpenTofu come from PATH, or else from conda-forge.
 
 Each cluster has three copies and a network of its own, without a route out. So the addresses are those of the pages, and no
 program reaches its maker. The secured nodes take a client for one on another machine, unless it calls localhost.
 
-Needs root. Exit code 77: this machine cannot create the networks, or --all finds no micromamba.
+Needs root.
 """
 
-import argparse
 import os
 import pathlib
 import shutil
-import tempfile
 import time
 import zipfile
 
-from browser import with_playwright
-from cluster import Client, Cluster, Failed, Node, conda, create_token, debian, main, program, python_with, run, say
+import pytest
+from browser import install_chromium
+from cluster import Client, Cluster, Failed, Node, conda, create_token, debian, program, python_with, run, say
 from faults.network import Network
-from parallel import run_together
 from recipes import browsers, states
 from recipes.reader import RECIPES, Reader
 
 INDEX = "README.md"
 STATE = "The backend"
-# The headings that need --all, with their program and its package of conda-forge. Debian's sccache has no WebDAV.
+# The headings whose program comes from conda-forge, with its package. Debian's sccache has no WebDAV.
 FROM_CONDA = {"sccache": ("sccache", "sccache"), "Gradle": ("gradle", "gradle"), STATE: ("tofu", "opentofu")}
 FROM_DEBIAN = ("ccache", "curl", "ffmpeg", "gcc", "jq", "openssl")
 ELSEWHERE = "10.0.0.99"
@@ -41,17 +39,18 @@ WHEEL = {
 }
 
 
-def install(folder: pathlib.Path, is_all: bool) -> dict[str, str]:
+def install(folder: pathlib.Path, headings: list[str]) -> dict[str, str]:
     """Installs the programs, and returns the variables with which a shell finds them."""
     for package in FROM_DEBIAN:
         debian(package, package)
+    install_chromium()
     debian("libc6-dev", "/usr/include/stdio.h")
     debian("ca-certificates", "/etc/ssl/certs/ca-certificates.crt")
     folder.mkdir()
     (folder / "a3").symlink_to(program())
     path = [str(folder), os.path.dirname(python_with("recipes", "fsspec[http]")), "/usr/bin", "/bin"]
     variables = {}
-    for command, package in FROM_CONDA.values() if is_all else ():
+    for command, package in (FROM_CONDA[heading] for heading in headings if heading in FROM_CONDA):
         found = pathlib.Path(shutil.which(command) or os.path.join(conda(package), command))
         (folder / command).symlink_to(found)
         if command == "gradle":
@@ -74,21 +73,19 @@ def create_samples(folder: pathlib.Path) -> None:
         "-c:v", "libx264", "-preset", "ultrafast", "-g", "10", "-b:v", "1M", str(folder / "talk.mp4"))
 
 
-class Recipes:
-    """What all cases share: the programs, the samples, and the headings to follow."""
+class Recipe:
+    """A page, with the programs and the samples that it needs."""
 
-    def __init__(self, folder: pathlib.Path, is_all: bool, only: str | None) -> None:
-        self.variables = install(folder / "bin", is_all)
-        self.samples = folder / "samples"
-        create_samples(self.samples)
-        with Reader(folder / "pages", self.variables) as reader:
+    def __init__(self, folder: pathlib.Path, page: str) -> None:
+        self.page = page
+        with Reader(folder / "pages", {"PATH": os.environ["PATH"]}) as reader:
             reader.follow(INDEX, "The nodes")
             self.settings = {name: reader.must(f"printenv {name}").strip() for name in ("DEFAULT_TTL", "PREFIX_BYTES_MAX")}
-            pages = sorted(page.name for page in RECIPES.glob("*.md") if page.name != INDEX)
-            headings = [(page, heading) for page in pages for heading, examples in reader.examples(page).items() if examples]
-        self.headings = [(page, heading) for page, heading in headings if only in (None, heading) and (is_all or heading not in FROM_CONDA)]
-        if not self.headings:
-            raise Failed(f"no commands are below the heading {only}, or they need --all")
+            self.headings = [heading for heading, examples in reader.examples(page).items() if examples]
+        assert self.headings, f"{page} has no commands"
+        self.variables = install(folder / "bin", self.headings)
+        self.samples = folder / "samples"
+        create_samples(self.samples)
 
     def cluster(self) -> Cluster:
         """Nodes at the addresses of the pages. They are not started yet."""
@@ -99,24 +96,17 @@ class Recipes:
 
     def follow(self, cluster: Cluster, start: str) -> None:
         """Follows each heading in a shell of its own, after the heading `start` of the index."""
-        failed = []
-        for number, (page, heading) in enumerate(self.headings):
+        for number, heading in enumerate(self.headings):
             home, begin = pathlib.Path(cluster.folder, f"reader{number}"), time.monotonic()
             shutil.copytree(self.samples, home)
             if ca := cluster.nodes[0].settings.get("CLUSTER_CA"):
                 shutil.copy(ca, home)
-            try:
-                with Reader(home, self.variables) as reader:
-                    reader.follow(INDEX, start)
-                    reader.must("rm -f cluster.pem")
-                    reader.follow(page, heading)
-                    say(f"  ok  {page}, {heading} ({time.monotonic() - begin:.0f} s)")
-                    continue_after(heading, reader, cluster.nodes[0])
-            except Failed as problem:
-                say(f"FAILED: {page}, {heading}: {problem}")
-                failed.append(heading)
-        if failed:
-            raise Failed(", ".join(failed))
+            with Reader(home, self.variables) as reader:
+                reader.follow(INDEX, start)
+                reader.must("rm -f cluster.pem")
+                reader.follow(self.page, heading)
+                say(f"  ok  {heading} ({time.monotonic() - begin:.0f} s)")
+                continue_after(heading, reader, cluster.nodes[0])
 
 
 def continue_after(heading: str, reader: Reader, node: Node) -> None:
@@ -131,16 +121,23 @@ def continue_after(heading: str, reader: Reader, node: Node) -> None:
         browsers.video(node, (reader.home / "talk.html").read_text())
 
 
-def open_cluster(recipes: Recipes) -> None:
+@pytest.fixture(params=sorted(page.stem for page in RECIPES.glob("*.md") if page.name != INDEX))
+def recipe(request: pytest.FixtureRequest, tmp_path: pathlib.Path) -> Recipe:
+    with Network():  # This skips the case on a machine that cannot run it.
+        pass
+    return Recipe(tmp_path, f"{request.param}.md")
+
+
+def test_open(recipe: Recipe) -> None:
     """An open cluster."""
-    with Network(), recipes.cluster() as cluster:
-        recipes.follow(cluster, "An open cluster")
+    with Network(), recipe.cluster() as cluster:
+        recipe.follow(cluster, "An open cluster")
 
 
-def secured_cluster(recipes: Recipes) -> None:
+def test_secured(recipe: Recipe) -> None:
     """A secured cluster, with HTTPS and a token for the prefixes of the recipes."""
     with Network():
-        cluster = recipes.cluster()
+        cluster = recipe.cluster()
         try:
             ca = cluster.secure()
             run("ip", "address", "add", f"{ELSEWHERE}/32", "dev", "lo")
@@ -151,31 +148,13 @@ def secured_cluster(recipes: Recipes) -> None:
                 node.start(BIND_ADDR="0.0.0.0", ADVERTISE_ADDR=address)
             Client.token = create_token(cluster.nodes[0].wait_ready(30), ca, "script", "--admin")
             cluster.wait_ready(30)
-            recipes.follow(cluster, "A secured cluster")
+            recipe.follow(cluster, "A secured cluster")
         finally:
             cluster.close()
 
 
-def dead_node(recipes: Recipes) -> None:
+def test_dead(recipe: Recipe) -> None:
     """One of three nodes is killed."""
-    with Network(), recipes.cluster() as cluster:
+    with Network(), recipe.cluster() as cluster:
         cluster.nodes[-1].kill()
-        recipes.follow(cluster, "An open cluster")
-
-
-def body() -> None:
-    cases = {"open": open_cluster, "secured": secured_cluster, "dead": dead_node}
-    arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    arguments.add_argument("--all", action="store_true")
-    arguments.add_argument("--case", choices=cases)
-    arguments.add_argument("--only", metavar="HEADING")
-    chosen = arguments.parse_args()
-    with_playwright()
-    with Network():  # If this fails, the machine cannot run the check.
-        pass
-    with tempfile.TemporaryDirectory(prefix="a3-recipes-") as folder:
-        recipes = Recipes(pathlib.Path(folder), chosen.all, chosen.only)
-        run_together({name: case for name, case in cases.items() if chosen.case in (None, name)}, recipes, at_once=1)
-
-
-main(body)
+        recipe.follow(cluster, "An open cluster")

@@ -1,10 +1,5 @@
-#!/usr/bin/env python3
-"""Revoked stays revoked: a client asks with a revoked token, without a pause, while nodes start again, are replaced or restored.
+"""Revoked stays revoked: a client asks with a revoked token, without a pause, while nodes start again, are replaced or restored."""
 
-Exit codes: 0 all cases hold, 1 one does not.
-"""
-
-import argparse
 import collections
 import contextlib
 import json
@@ -16,10 +11,10 @@ import subprocess
 import threading
 from collections.abc import Iterator
 
-from cluster import Answer, Client, Cluster, Node, Skipped, check, create_token, main, program, run, say, wait_until
+import pytest
+from cluster import Answer, Client, Cluster, Node, check, create_token, program, run, wait_until
 from faults.disks import fill, small_disk
 from faults.sick import injected
-from parallel import run_together
 
 # A new instance replaces a member that has been down for a minute.
 REPLACED_SECONDS = 60 + 60
@@ -81,7 +76,7 @@ def responds(node: Node) -> None:
     wait_until(f"{node.name} responds", lambda: node.ask("GET", "/livez").ok, 30)
 
 
-def restart() -> None:
+def test_restart() -> None:
     """A node that missed the revocation starts again: beside the others, beside paused ones, and alone."""
     with secured(3) as cluster:
         first, second, late = cluster.nodes
@@ -112,7 +107,7 @@ def restart() -> None:
         check(late.wait_ready().ask("GET", "/cluster").ok, "with two of three members, valid tokens work again")
 
 
-def minority() -> None:
+def test_minority() -> None:
     """A revocation fails without a majority. It works when it is repeated, and one of two members can start alone."""
     with secured(2) as cluster:
         first, second = cluster.nodes
@@ -127,7 +122,7 @@ def minority() -> None:
             check(second.start().wait_ready().ask("GET", "/cluster").ok, "it accepts valid tokens")
 
 
-def restore() -> None:
+def test_restore() -> None:
     """The only member is restored from a backup."""
     with secured(1) as cluster:
         [node], file = cluster.nodes, os.path.join(cluster.folder, "backup.db")
@@ -143,7 +138,7 @@ def restore() -> None:
         check(listed == {"script": False, "leaked": True}, "the list is as it was")
 
 
-def all_lost() -> None:
+def test_all_lost() -> None:
     """All nodes are lost. A new cluster with the same CA imports a backup."""
     with secured(3) as cluster:
         first, file = cluster.nodes[0], os.path.join(cluster.folder, "backup.db")
@@ -166,39 +161,37 @@ def all_lost() -> None:
         check(first.get("key").body == b"value", "a new token reads the data")
 
 
-def full_disk() -> None:
+def test_full_disk() -> None:
     """A full disk has room for a revocation. A node that cannot write does not count as informed, however often it is asked."""
-    try:
-        with small_disk() as disk, secured(2) as cluster:
-            first, full = cluster.nodes
-            token = leaked(first)
-            full.stop()
-            full.data = shutil.copytree(full.data, os.path.join(disk, "node"))
+    with small_disk() as disk, secured(2) as cluster:
+        first, full = cluster.nodes
+        token = leaked(first)
+        full.stop()
+        full.data = shutil.copytree(full.data, os.path.join(disk, "node"))
+        full.start().wait_ready()
+        cluster.settle()
+        reserve = pathlib.Path(disk, "reserve")
+        reserve.write_bytes(bytes(2 << 20))
+        fill(disk)
+        reserve.unlink()
+        wait_until("the disk is full", lambda: not full.put("key", os.urandom(2000), consistency="all").ok, 60, every=0)
+        answer = revoke(first, leaked(first))
+        check(answer.status == 200, f"a revocation has room on a full disk: {answer.status}")
+        with injected(full, "pwrite64", "error=ENOSPC"):
+            wait_until("no token fits", lambda: revoke(first, leaked(first)).status != 200, 30, every=0)
+            statuses = [revoke(node, token).status for node in (first, first, full, full)]
+        check(statuses == [503] * 4, f"without any room, the revocation fails at both nodes: {statuses}")
+        with refused("a full disk", token, first, full):
+            wait_until("the revocation succeeds", lambda: revoke(first, token).ok, 30)
+            first.kill()
+            full.kill()
             full.start().wait_ready()
-            cluster.settle()
-            reserve = pathlib.Path(disk, "reserve")
-            reserve.write_bytes(bytes(2 << 20))
-            fill(disk)
-            reserve.unlink()
-            wait_until("the disk is full", lambda: not full.put("key", os.urandom(2000), consistency="all").ok, 60, every=0)
-            answer = revoke(first, leaked(first))
-            check(answer.status == 200, f"a revocation has room on a full disk: {answer.status}")
-            with injected(full, "pwrite64", "error=ENOSPC"):
-                wait_until("no token fits", lambda: revoke(first, leaked(first)).status != 200, 30, every=0)
-                statuses = [revoke(node, token).status for node in (first, first, full, full)]
-            check(statuses == [503] * 4, f"without any room, the revocation fails at both nodes: {statuses}")
-            with refused("a full disk", token, first, full):
-                wait_until("the revocation succeeds", lambda: revoke(first, token).ok, 30)
-                first.kill()
-                full.kill()
-                full.start().wait_ready()
-                first.start()
-    except Skipped as why:
-        say(f"  --  {why}")
+            first.start()
 
 
-def replacement(from_backup: bool = False) -> None:
-    """A node with an empty directory replaces a member."""
+@pytest.mark.parametrize("from_backup", [False, True], ids=["empty", "older-backup"])
+def test_replacement(from_backup: bool) -> None:
+    """A node replaces a member, with an empty directory or a backup that is older than the revocation."""
     with secured(3) as cluster:
         (first, _, lost), file = cluster.nodes, os.path.join(cluster.folder, "backup.db")
         token = leaked(first)
@@ -214,12 +207,7 @@ def replacement(from_backup: bool = False) -> None:
         check(lost.ask("GET", "/cluster").ok, "it accepts valid tokens")
 
 
-def older_backup() -> None:
-    """A member is restored from a backup that is older than the revocation."""
-    replacement(from_backup=True)
-
-
-def recover() -> None:
+def test_recover() -> None:
     """Two of three members are lost. The last one starts again and recovers the cluster, and new nodes join."""
     with secured(3) as cluster:
         last, *lost = cluster.nodes
@@ -236,21 +224,3 @@ def recover() -> None:
             check(last.wait_ready().ask("GET", "/cluster").ok, "the last member accepts valid tokens")
             for node in lost:
                 node.start().wait_ready(60)
-
-
-QUICK = {"restart": restart, "minority": minority, "restore": restore, "all-lost": all_lost, "full-disk": full_disk}
-# Each of these waits for a minute.
-SLOW = {"replacement": replacement, "older-backup": older_backup, "recover": recover}
-
-
-def body() -> None:
-    cases = QUICK | SLOW
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--case", choices=cases, action="append", help="run only this one; may be repeated")
-    parser.add_argument("--ci", action="store_true", help="leave out the cases that wait for a minute")
-    options = parser.parse_args()
-    program()
-    run_together({name: cases[name] for name in options.case or (QUICK if options.ci else cases)}, at_once=3)
-
-
-main(body)

@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """A secured cluster, as other programs see it: curl, openssl, Python, Prometheus, nginx and Chromium, with the one certificate of its CA.
 
-The script has a network of its own, in which the nodes take all clients for programs on another machine, except those on
+Each case has a network of its own, in which the nodes take all clients for programs on another machine, except those on
 loopback. At the end, it looks for secrets in everything that the nodes have written or said.
 """
 
@@ -17,11 +16,13 @@ import struct
 import subprocess
 import urllib.error
 import urllib.request
+from collections.abc import Iterator
 
 import nginx
+import pytest
 import swagger
-from browser import Browser, browsing, with_playwright
-from cluster import ROOT, Client, Cluster, Node, check, create_token, debian, free_ports, main, program, run, say, spawn, wait_until
+from browser import Browser, browsing, install_chromium
+from cluster import ROOT, Client, Cluster, Node, check, create_token, debian, free_ports, program, run, spawn, wait_until
 from faults.network import Network
 
 ADDRESS = "10.9.0.{}"
@@ -305,43 +306,49 @@ def secrets(secured: Secured) -> None:
     check(not logged, f"no value is in a log {logged or ''}".rstrip())
 
 
-def body() -> None:
-    with_playwright()
+@contextlib.contextmanager
+def secured_cluster() -> Iterator[Secured]:
     debian("curl", "curl")
     debian("openssl", "openssl")
+    with Network(), contextlib.closing(Cluster(rf=2, LOG_FILTER="trace", REQUEST_TIMEOUT="10s")) as cluster:
+        ca = cluster.secure()
+        issue_own(cluster.nodes[-1])
+        started(cluster)
+        secured = Secured(cluster, ca)
+        Client.token = secured.admin
+        cluster.settle(60)
+        programs(secured)
+        yield secured
+        secrets(secured)
+
+
+@pytest.mark.gate
+def test_tls() -> None:
+    """curl, openssl and Python trust the nodes. A stranger can neither call the mesh nor read its packets."""
+    with secured_cluster() as secured:
+        mesh(secured)
+        eavesdropper(secured)
+
+
+def test_operation() -> None:
+    """A renewed certificate, unfinished handshakes, Prometheus, the console and nginx."""
+    install_chromium()
+    nginx.install()
     debian("prometheus", "prometheus")
     debian("libnss3-tools", "certutil")
     files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
-    with Network():
-        cluster = Cluster(rf=2, LOG_FILTER="trace", REQUEST_TIMEOUT="10s")
-        try:
-            ca = cluster.secure()
-            issue_own(cluster.nodes[-1])
-            started(cluster)
-            secured = Secured(cluster, ca)
-            Client.token = secured.admin
-            cluster.settle(60)
-            say("A secured cluster, seen from another machine")
-            programs(secured)
-            own_certificate(secured)
-            mesh(secured)
-            eavesdropper(secured)
-            slow_handshakes(secured)
-            prometheus(secured)
-            # Chromium trusts the certificates in this database of its user.
-            home = pathlib.Path(cluster.folder, "home")
-            database = home / ".pki" / "nssdb"
-            database.mkdir(parents=True)
-            run("certutil", "-d", f"sql:{database}", "-N", "--empty-password")
-            run("certutil", "-d", f"sql:{database}", "-A", "-t", "C,,", "-n", "a3", "-i", secured.certificate)
-            os.environ["HOME"] = str(home)
-            with browsing(refusing="/cluster/events") as browser:
-                console(secured, browser)
-                proxy(secured, browser)
-            secrets(secured)
-        finally:
-            cluster.close()
-
-
-main(body)
+    with secured_cluster() as secured:
+        own_certificate(secured)
+        slow_handshakes(secured)
+        prometheus(secured)
+        # Chromium trusts the certificates in this database of its user.
+        home = pathlib.Path(secured.cluster.folder, "home")
+        database = home / ".pki" / "nssdb"
+        database.mkdir(parents=True)
+        run("certutil", "-d", f"sql:{database}", "-N", "--empty-password")
+        run("certutil", "-d", f"sql:{database}", "-A", "-t", "C,,", "-n", "a3", "-i", secured.certificate)
+        os.environ["HOME"] = str(home)
+        with browsing(refusing="/cluster/events") as browser:
+            console(secured, browser)
+            proxy(secured, browser)

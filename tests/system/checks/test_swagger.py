@@ -1,8 +1,7 @@
-#!/usr/bin/env python3
 """Swagger UI in a headless Chromium: a PUT, a GET and every example at node 1, and no request leaves the host. Then what a page
 of another site can do to a node of `a3 dev`: nothing.
 
-Installs Debian's chromium, and Playwright (PyPI) to drive it. Leaves a screenshot under target/scripts/.
+Installs Debian's chromium. Leaves a screenshot under target/scripts/.
 """
 
 import http.server
@@ -10,8 +9,8 @@ import os
 import threading
 
 import swagger
-from browser import STRANGER, browsing, with_playwright
-from cluster import Cluster, Node, check, free_ports, main, program, say, spawn, wait_until
+from browser import STRANGER, browsing
+from cluster import Cluster, Node, check, free_ports, program, say, spawn, wait_until
 
 
 def drive(browser, node):
@@ -94,12 +93,8 @@ def stored_scripts(browser, node):
         check(page.locator("script").count() and not page.locator("[data-ran]").count(), f"a value of {kind} runs no script")
 
 
-def body():
-    with_playwright()
+def test_swagger():
     with Cluster(rf=2) as cluster, browsing(refusing="/cluster/change") as browser:
         drive(browser, cluster.nodes[0])
         stored_scripts(browser, cluster.nodes[0])
         strangers(browser, cluster.folder)
-
-
-main(body)

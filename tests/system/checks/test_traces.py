@@ -1,33 +1,23 @@
-#!/usr/bin/env python3
 """Traces over OTLP: a build with the feature `otlp` tells a collector which node did what for a request.
 
-The collector is a few lines of Python over OpenTelemetry's own protocol (grpcio and opentelemetry-proto of PyPI). Not part
-of CI, for the time that the second build takes; A3_BINARY names a program that was built with the feature.
+The collector is a few lines of Python over OpenTelemetry's own protocol (grpcio and opentelemetry-proto of PyPI).
 """
 
 import os
 import subprocess
-import sys
 from concurrent import futures
 
-from cluster import ROOT, Cluster, Failed, check, main, python_with, wait_until
+import pytest
+from cluster import ROOT, Cluster, Failed, check, wait_until
 
 TRACE, CLIENT = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
 
 
-def again_with_grpc():
-    """The packages live in an environment of their own: this script starts itself again with that Python."""
-    python = python_with("otlp", "grpcio", "opentelemetry-proto")
-    if os.path.realpath(sys.prefix) != os.path.realpath(os.path.dirname(os.path.dirname(python))):
-        os.execv(python, [python, os.path.abspath(__file__), *sys.argv[1:]])
-
-
 def build():
-    if not os.environ.get("A3_BINARY"):
-        folder = os.path.join(ROOT, "target", "otlp")
-        subprocess.run(["cargo", "build", "--locked", "--quiet", "--features", "otlp", "--target-dir", folder], cwd=ROOT,
-                       stdin=subprocess.DEVNULL, check=True)
-        os.environ["A3_BINARY"] = os.path.join(folder, "debug", "a3")
+    folder = os.path.join(ROOT, "target", "otlp")
+    subprocess.run(["cargo", "build", "--locked", "--quiet", "--features", "otlp", "--target-dir", folder], cwd=ROOT,
+                   stdin=subprocess.DEVNULL, check=True)
+    return os.path.join(folder, "debug", "a3")
 
 
 def collector(spans):
@@ -52,13 +42,13 @@ def collector(spans):
     return server, port
 
 
-def body():
-    again_with_grpc()
-    build()
+@pytest.mark.no_program
+def test_traces():
+    executable = build()
     spans = []
     server, port = collector(spans)
     os.environ.update(OTEL_EXPORTER_OTLP_ENDPOINT=f"http://127.0.0.1:{port}", OTEL_BSP_SCHEDULE_DELAY="200")
-    with Cluster(rf=2) as cluster:
+    with Cluster(rf=2, executable=executable) as cluster:
         asked = cluster.nodes[0]
         for i in range(16):  # Some of the 16 keys have their home replicas on other nodes.
             name = {"X-Request-Id": f"traced-{i}", "traceparent": f"00-{TRACE}-{CLIENT}-01"}
@@ -84,6 +74,3 @@ def body():
         silent = [s for _, s in list(spans) if s.trace_id.hex() != TRACE and s.name != "request"]
         check(not silent, "nothing but requests is exported")
     server.stop(0)
-
-
-main(body)

@@ -1,49 +1,29 @@
-#!/usr/bin/env python3
-"""What a released program promised still holds with the program of this tree: a cluster is upgraded node by node under load,
-and released data directories, exports, backups, commands, settings, metrics and REST operations go on working.
+"""A cluster of each release is upgraded node by node, under load.
 
-PROGRAM is the released program, packed with xz or not. DATA is the released data: an archive `data-*.tar.xz` with
-`interface-*.json` beside it. Either may be the folder that has them, and one folder may have all. If there is no such file,
-the release is built from --commit. Without that option, the exit code is 77.
+The released programs come from the folder A3_RELEASES, or are built from their commits.
 """
 
-import argparse
-import base64
-import csv
 import json
 import os
 import pathlib
 import shutil
-import tempfile
 from typing import Any
 
-import interface
-from cluster import ROOT, Client, Cluster, Failed, Node, check, create_token, free_ports, main, program, run, say, wait_until
+import pytest
+from cluster import Client, Cluster, Failed, Node, check, create_token, free_ports, program, run, say, wait_until
 from faults.healing import in_step
 from faults.repeats import again, definite, match
 from faults.traffic import Traffic
 from load import Load, store_many
-from parallel import run_together
-from release import Release, build, only, record, unpack
+from release import Release, since
 
-# The problem codes of the releases. Their interface files do not list them.
-PROBLEMS = [
-    "bad-request", "bad-key", "bad-parameters", "bad-body", "bad-line", "cross-site", "no-such-key", "no-such-page",
-    "no-such-operation", "no-such-member", "no-such-change", "method-not-allowed", "body-timeout", "conflict",
-    "version-conflict", "condition-count-exhausted", "change-under-way", "change-unfit", "watch-gone", "precondition-failed",
-    "value-too-large", "body-too-large", "line-too-long", "batch-answer-full", "key-too-long", "uri-too-long",
-    "unsupported-encoding", "idempotency-key-reused", "headers-too-large", "internal", "store-damaged", "overloaded",
-    "unavailable", "not-ready", "clock-skew", "backup-running", "timed-out", "change-undecided", "disk-full",
-    "no-such-trace", "needs-token", "not-allowed", "too-many-tokens", "no-cluster-ca", "needs-https", "unknown-host",
-]
 # A restored node may replace a member once the member has been down for a minute.
 REPLACED_SECONDS = 60 + 60
+# The releases whose feature level is below today's.
+FEWER_FEATURES = ["0.1.0", "0.2.0"]
 
 
-# --- a cluster that is upgraded ---------------------------------------------------------------------------------------
-
-
-def rolling(release: Release) -> None:
+def test_rolling(release: Release) -> None:
     """Nodes of a released cluster get today's program one by one, under load, and one of each is killed in between."""
     with Cluster(rf=3, executable=release.program, REQUEST_TIMEOUT="5s") as cluster:
         requests = [named_request(cluster, f"released-{n}") for n in range(10)]
@@ -64,8 +44,8 @@ def rolling(release: Release) -> None:
                 say(f"  ok  {node.name} was killed and is back, beside nodes of the other program")
             requests += [named_request(cluster, f"mixed-{n}") for n in range(10)]
             for node in cluster.nodes[1:]:
-                check("until all members are upgraded" in run(program(), "status", "--host", cluster.nodes[0].url),
-                      "a3 status says what the new features wait for")
+                is_waiting = "until all members are upgraded" in run(program(), "status", "--host", cluster.nodes[0].url)
+                check(is_waiting == (release.version in FEWER_FEATURES), "a3 status says whether new features wait for the upgrade")
                 upgrade(cluster, node)
                 traffic.more(1000)
             wait_until("the feature level has risen", lambda: all(map(has_all_features, cluster.nodes)), 30)
@@ -79,11 +59,10 @@ def rolling(release: Release) -> None:
         say("  ok  all copies are equal")
 
 
-def secured(release: Release) -> None:
+def test_secured(release: Release) -> None:
     """Under load, a released cluster becomes secured, changes its CA, and becomes open again, all node by node."""
     with Cluster(rf=3, executable=release.program, REQUEST_TIMEOUT="5s") as cluster:
         first = cluster.nodes[0]
-        # Few clients: other cases run beside this one.
         traffic = Traffic(cluster.nodes, keys=50, plain=1, strict=1, counters=(1,))
         new, old = cluster.secure("new.pem"), cluster.secure("old.pem")
         both = {"MESH_INSECURE": "true", "HTTP_INSECURE": "true"}
@@ -116,10 +95,9 @@ def secured(release: Release) -> None:
         traffic.prove()
 
 
-def tokens(release: Release) -> None:
+@pytest.mark.parametrize("release", since("0.2.0"), indirect=True)
+def test_tokens(release: Release) -> None:
     """A secured cluster is upgraded under load. Its CA and its tokens last, and so do its revocations."""
-    if "CLUSTER_CA" not in release.interface["settings"]:
-        return say("  --  this release has no secured clusters")
     cluster = Cluster(rf=3, executable=release.program, REQUEST_TIMEOUT="5s")
     ca = os.path.join(cluster.folder, "released.pem")
     run(release.program, "ca", "new", ca)
@@ -160,7 +138,7 @@ def tokens(release: Release) -> None:
         cluster.close()
 
 
-def fallbacks(release: Release) -> None:
+def test_fallbacks(release: Release) -> None:
     """With two copies, plain requests go on while a node is down, and nodes of both programs keep hints for each other."""
     with Cluster(rf=2, executable=release.program, REQUEST_TIMEOUT="5s") as cluster:
         load = Load(cluster.nodes, keys=100, threads=2)
@@ -177,13 +155,12 @@ def fallbacks(release: Release) -> None:
         say("  ok  all copies are equal")
 
 
-def back(release: Release) -> None:
+def test_back(release: Release) -> None:
     """Under load, a node returns to the released program, as a new instance with an empty directory. One was never upgraded."""
     with Cluster(rf=3, executable=release.program, REQUEST_TIMEOUT="5s") as cluster:
         *asked, returning = cluster.nodes
         for node in cluster.nodes[1:]:
             upgrade(cluster, node)
-        # Few clients: other cases run beside this one, and it takes a minute.
         traffic = Traffic(asked, keys=100, plain=1, strict=1, counters=(1,))
         with traffic:
             traffic.more(500)
@@ -199,7 +176,8 @@ def back(release: Release) -> None:
         say(f"  ok  {returning.name} runs the released program again, and all copies are equal")
 
 
-def updates(release: Release) -> None:
+@pytest.mark.parametrize("release", ["0.1.0", "0.2.0"], indirect=True)
+def test_updates(release: Release) -> None:
     """Updates change nothing while a member runs the released program, and work after the last upgrade."""
     patch = {"Content-Type": "application/merge-patch+json"}
     # The method, query, body and headers of each update, with the value before and after it.
@@ -232,7 +210,8 @@ def updates(release: Release) -> None:
             check((status, *stored(key)[:2]) == (200, new, before[key][1]), f"{key} works at {node.name}, and keeps the expiry time")
 
 
-def too_late(release: Release) -> None:
+@pytest.mark.parametrize("release", FEWER_FEATURES, indirect=True)
+def test_too_late(release: Release) -> None:
     """The released program cannot join a cluster that has newer features, and is told why."""
     with Cluster(rf=3) as cluster:
         http, mesh = free_ports(2)
@@ -278,7 +257,7 @@ def named_request(cluster: Cluster, key: str) -> tuple[Any, ...]:
     return key, request, (first.status, first.version), second
 
 
-def mixed(release: Release) -> None:
+def test_mixed(release: Release) -> None:
     """Nodes of both programs bootstrap a cluster, transfer slots to each other and return the same keys to both clients."""
     cluster = Cluster(rf=2, executable=release.program, REQUEST_TIMEOUT="5s")
     cluster.nodes[0].executable = program()
@@ -295,144 +274,3 @@ def mixed(release: Release) -> None:
         check([text.count("\n") for text in exports] == [1001], "both programs export the same 1,000 keys from every node")
         wait_until("all copies are equal", lambda: in_step(today, deep="true") and in_step(released, deep="true"), 30, every=0.5)
         say("  ok  all copies are equal")
-
-
-# --- data that a release wrote ----------------------------------------------------------------------------------------
-
-
-def same_records(node: Node, expected: dict[bytes, dict[str, Any]], what: str) -> None:
-    """Each key has its value, ETag, type and expiry."""
-    client, wrong = Client(node.http), []
-    for key, wanted in expected.items():
-        found = record(client, key)
-        changed = [f"{name} is {found[name]}, was {wanted[name]}" for name in wanted if found[name] != wanted[name]]
-        if changed:
-            wrong.append(f"{key[:40]!r}: {', '.join(changed)}")
-    if wrong:
-        raise Failed("\n    ".join([f"{what}: {len(wrong)} of {len(expected)} keys have changed at {node.name}", *wrong[:5]]))
-    say(f"  ok  {what}: {len(expected)} keys are as they were at {node.name}")
-
-
-def directories(release: Release) -> None:
-    """The released data directories start as their cluster; then one node is lost and restored from the released backup."""
-    expected = release.expected()
-    cluster = Cluster(rf=2, REQUEST_TIMEOUT="5s")
-    for node in cluster.nodes:
-        shutil.copytree(release.path(f"node{node.num}"), node.data)
-    with cluster:
-        lost, *others = cluster.nodes
-        same_records(lost, expected, "released directories")
-        for node in cluster.nodes:
-            with open(os.path.join(release.path(f"node{node.num}"), "identity")) as file:
-                instance = json.load(file)["instance"]
-            check(node.ask("GET", "/").json()["instance"] == instance, f"{node.name} is the instance that it was")
-        cluster.drained(30)
-        wait_until("all copies are equal", lambda: in_step(lost, deep="true"), 30, every=0.5)
-        say("  ok  all copies are equal")
-        lost.kill()
-        shutil.rmtree(lost.data)
-        run(program(), "restore", release.path("backup-n1.db"), env=lost.environment())
-        lost.start()
-        for node in others:
-            same_records(node, expected, f"released directories without {lost.name}")
-        lost.wait_ready(REPLACED_SECONDS)
-        cluster.settle()
-        same_records(lost, expected, "restored from the released backup")
-        etags_guard(cluster, expected)
-
-
-def etags_guard(cluster: Cluster, expected: dict[bytes, dict[str, Any]]) -> None:
-    """A released ETag lets one write pass, and no second one."""
-    locks = {key.decode(): answer["etag"] for key, answer in expected.items() if key.startswith(b"lock/")}
-    for turn, (key, etag) in enumerate(locks.items()):
-        node = cluster.nodes[turn % len(cluster.nodes)]
-        statuses = [node.put(key, b"changed", {"If-Match": etag}).status for _ in range(2)]
-        if statuses != [200, 412]:
-            raise Failed(f"{key}: two writes with If-Match: {etag} returned {statuses}, not [200, 412]")
-    check(locks, f"each of {len(locks)} released ETags let one write pass, and no second one")
-
-
-def moving(release: Release) -> None:
-    """The released exports and the released backup each fill an empty cluster with the same records."""
-    with open(release.path("backup.ndjson"), "w") as file:
-        file.write(run(program(), "export", "--backup", release.path("backup-n1.db")))
-    refused = []
-    for name in ("export.ndjson", "export.csv", "backup.ndjson"):
-        with Cluster(1, rf=1, REQUEST_TIMEOUT="5s") as cluster:
-            try:
-                fill(cluster.nodes[0], release, name)
-            except Failed as problem:
-                refused.append(str(problem))
-    if refused:
-        raise Failed("\n".join(refused))
-
-
-def fill(node: Node, release: Release, name: str) -> None:
-    """Imports a file into an empty cluster, which must then export the same lines."""
-    run(program(), "import", release.path(name), "--host", node.url)
-    lines, expected = records(release.path(name)), release.expected()
-    same_records(node, {key: expected[key] for key in lines}, name)
-    exported = os.path.join(node.data, name)
-    run(program(), "export", exported, "--host", node.url)
-    found = records(exported)
-    wanted = {key: line for key, line in lines.items() if expected[key]["status"] == 200}
-    # A later release may add members to a line.
-    same = {key for key, line in found.items() if key in wanted and line.items() >= wanted[key].items()}
-    changed = sorted((wanted.keys() | found.keys()) - same)
-    if changed:
-        raise Failed(f"{name}: {len(changed)} of {len(wanted)} lines are exported otherwise than they were imported: {changed[:5]}")
-    say(f"  ok  {name}: the cluster exports the same {len(wanted)} lines")
-
-
-def records(path: str) -> dict[bytes, dict[str, Any]]:
-    """The lines of an export by their keys."""
-    csv.field_size_limit(1 << 30)
-    with open(path, encoding="utf-8", newline="") as file:
-        lines = csv.DictReader(file) if path.endswith(".csv") else map(json.loads, file)
-        return {base64.b64decode(line.get("key_base64") or "") or line["key"].encode(): line for line in lines if "end" not in line}
-
-
-# --- what scripts and dashboards use ----------------------------------------------------------------------------------
-
-
-def public(release: Release) -> None:
-    """Every released command, flag, setting, metric, label, REST operation, parameter and problem code still exists."""
-    with Cluster(rf=2, REQUEST_TIMEOUT="5s") as cluster:
-        if not cluster.nodes[0].put("key", b"value").ok:
-            raise Failed("storing a key")
-        wanted = interface.names(release.interface)
-        gone = sorted(wanted - interface.names(interface.read(program(), cluster.nodes)))
-        gone += [f"problem {code}" for code in PROBLEMS if cluster.nodes[0].ask("GET", f"/problems/{code}").status != 200]
-        if gone:
-            raise Failed("\n    ".join([f"{len(gone)} released names exist no more:", *gone]))
-        say(f"  ok  all {len(wanted) + len(PROBLEMS):,} released names exist")
-
-
-CASES = {
-    "rolling": rolling, "secured": secured, "tokens": tokens, "back": back, "too-late": too_late,
-    "fallbacks": fallbacks, "mixed": mixed, "updates": updates,
-    "directories": directories, "moving": moving, "interface": public,
-}
-
-
-def body() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("program", metavar="PROGRAM", help="the released program, or the folder that has it")
-    parser.add_argument("data", metavar="DATA", nargs="?", help="the released data, or the folder that has it (default: that of PROGRAM)")
-    parser.add_argument("--commit", help="the commit of the release, which is built if PROGRAM does not exist")
-    parser.add_argument("--case", choices=CASES, action="append", help="run only this one; may be repeated")
-    parser.add_argument("--binary", help="today's program (default: A3_BINARY, else the first build of release, quick and debug)")
-    options = parser.parse_args()
-    builds = [os.path.join(ROOT, "target", profile, "a3") for profile in ("release", "quick", "debug")]
-    named = [options.binary, os.environ.get("A3_BINARY"), *filter(os.path.exists, builds)]
-    os.environ["A3_BINARY"] = next(filter(None, named), "")
-    say(f"Today's program: {program()}")
-    with tempfile.TemporaryDirectory(prefix="a3-release-") as folder:
-        if options.commit and not os.path.exists(options.program):
-            release = build(options.commit, folder)
-        else:
-            release = unpack(options.program, options.data or os.path.dirname(only(options.program, "a3-*")), folder)
-        run_together({name: CASES[name] for name in options.case or CASES}, release)
-
-
-main(body)

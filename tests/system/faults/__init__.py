@@ -68,14 +68,3 @@ CASES = {
     "recover": recovery.recover,
     "recover-purged": deleted.recover_purged,
 }
-
-# Cases that CI omits. Some need root, and a kernel with network namespaces and a firewall. Some are
-# benchmarks. `survivor` waits for a minute, and shows less than `elastic`.
-NOT_IN_CI = ("counter-faults", "rejoin", "cost", "pressure", "listing-million", "survivor", "soak", "goodput", "loaded", "large")
-
-# Cases that take one to four minutes, the longest first. CI runs every third of them, and the
-# commit selects which.
-LONG = (
-    "recover", "elastic", "flips", "watch", "drift", "backup", "memory", "listing", "quarantine", "tombstones", "moving", "million",
-    "recover-purged", "older-purged", "room", "thin", "far",
-)

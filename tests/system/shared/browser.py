@@ -5,10 +5,11 @@ Debian's chromium and Playwright (PyPI). Whatever a page asks of another host, a
 
 import contextlib
 import os
-import sys
 import urllib.parse
 
-from cluster import ROOT, WORK, Failed, check, debian, python_with, say
+from playwright.sync_api import Error, sync_playwright
+
+from cluster import ROOT, WORK, Failed, check, debian, say
 
 # Chromium would contact Google for updates and components at every start. These flags prevent that,
 # and every other name lookup fails at once. One invented name leads to this machine, inside the
@@ -22,14 +23,10 @@ FLAGS = [
 ]
 
 
-def with_playwright():
-    """Call it first: Playwright lives in an environment of its own, so the script starts itself again with that Python."""
+def install_chromium():
+    """A case that leaves the network calls this first."""
     debian("chromium", "/usr/bin/chromium")
     debian("fonts-dejavu-core", "/usr/share/fonts/truetype/dejavu")
-    python = python_with("browser", "playwright")
-    if os.path.realpath(sys.prefix) != os.path.realpath(os.path.dirname(os.path.dirname(python))):
-        os.execv(python, [python, os.path.abspath(sys.argv[0]), *sys.argv[1:]])
-    os.makedirs(WORK, exist_ok=True)
 
 
 class Browser:
@@ -67,8 +64,7 @@ class Browser:
 
 @contextlib.contextmanager
 def browsing(refusing=None):
-    from playwright.sync_api import Error, sync_playwright
-
+    install_chromium()
     with sync_playwright() as playwright:
         chromium = playwright.chromium.launch(executable_path="/usr/bin/chromium", headless=True, args=FLAGS)
         try:

@@ -21,6 +21,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import unittest
 import urllib.parse
 
 ROOT = os.path.abspath(os.path.join(__file__, "..", "..", "..", ".."))
@@ -41,7 +42,7 @@ class Failed(Exception):
     """A check that does not hold; its text says which."""
 
 
-class Skipped(Exception):
+class Skipped(unittest.SkipTest):
     """A check that this machine cannot run; its text says why."""
 
 
@@ -274,7 +275,7 @@ def free_ports(count):
     """
     found = []
     while len(found) < count:
-        port, holder = random.randrange(22000, 32000), socket.socket()
+        port, holder = random.SystemRandom().randrange(22000, 32000), socket.socket()
         try:
             holder.bind(("127.0.0.1", port))
         except OSError:

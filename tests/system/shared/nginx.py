@@ -15,12 +15,17 @@ http {{
 """
 
 
+def install() -> str:
+    """Returns the program. A case that leaves the network calls this first."""
+    return str(unpacked("nginx", "nginx"))
+
+
 def start(cluster: Cluster, servers: str, port: int) -> None:
     """Starts nginx with these servers, and waits for their port. It compresses texts."""
     settings = os.path.join(cluster.folder, "nginx.conf")
     with open(settings, "w") as file:
         file.write(SETTINGS.format(folder=cluster.folder, servers=servers))
-    spawn([unpacked("nginx", "nginx"), "-p", cluster.folder, "-c", settings], os.path.join(cluster.folder, "nginx.log"))
+    spawn([install(), "-p", cluster.folder, "-c", settings], os.path.join(cluster.folder, "nginx.log"))
     wait_until("nginx answers", lambda: Client(port).ask("GET", "/livez").status, 10)
 
 

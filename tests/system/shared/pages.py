@@ -66,6 +66,11 @@ def sections(page: pathlib.Path) -> dict[str, list[Example]]:
     return found
 
 
+def slug(heading: str) -> str:
+    """A heading as one word of a command line."""
+    return "-".join(re.findall(r"\w+", heading.lower()))
+
+
 def _examples(page: str, number: int, block: str) -> Iterator[Example]:
     prompt, lines = block[:2], block.splitlines()  # The prompt is `$ `, or `# ` for root.
     exit_codes = tuple(map(int, re.findall(r"exit code (\d+)", block)))

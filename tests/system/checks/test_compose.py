@@ -1,0 +1,15 @@
+"""The image and compose.yaml, with the commands of docs/operations/install.md. The steps are in compose.sh."""
+
+import pathlib
+import subprocess
+
+import pytest
+from cluster import Skipped
+
+
+@pytest.mark.no_program
+def test_compose() -> None:
+    code = subprocess.call([pathlib.Path(__file__).with_name("compose.sh")], stdin=subprocess.DEVNULL)
+    if code == 77:
+        raise Skipped("the image of Grafana cannot be pulled. All other steps have passed")
+    assert code == 0

@@ -1,0 +1,93 @@
+"""What pytest needs to know of the system checks: their options, their names, and that a skip needs leave."""
+
+import argparse
+import os
+import pathlib
+import random
+from collections.abc import Generator
+
+import pytest
+from cluster import die_with_parent, program
+from release import COMMITS, Release
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    add = parser.getgroup("a3.store").addoption
+    add("--only", default="", metavar="'CHECK [CASE...]'", help="run only this check, or these cases of it")
+    add("--list", action="store_true", help="list the cases, and what each one shows")
+    add("--small", action="store_true", dest="ci", help="use fewer keys and rounds")
+    add("--seed", type=int, default=1, help="select the nodes and moments of faults, and generated requests (1)")
+    add("--keys", type=int, help="store this many keys in the large cases of `faults` (1,000,000; with --small 100,000)")
+    add("--requests", type=int, help="send this many requests in `faults memory` (1,000,000; with --small 200,000)")
+    add("--minutes", type=int, default=10, help="run `faults soak` for this long (10; at least 6)")
+    add("--picture", metavar="FOLDER", help="let `dashboards` and `learn` draw the pictures of the docs into this folder")
+    add("--write-types", action="store_true", help="let `lints` write clients/js/types from the JSDoc")
+
+
+@pytest.fixture
+def options(pytestconfig: pytest.Config) -> argparse.Namespace:
+    chosen = pytestconfig.option
+    chosen.keys = chosen.keys or (100_000 if chosen.ci else 1_000_000)
+    chosen.requests = chosen.requests or (200_000 if chosen.ci else 1_000_000)
+    return chosen
+
+
+@pytest.fixture(params=COMMITS)
+def release(request: pytest.FixtureRequest, tmp_path: pathlib.Path) -> Release:
+    return Release(request.param, tmp_path)
+
+
+def name_of(item: pytest.Item) -> tuple[str, str]:
+    """The check and the case: `test_upgrade.py::test_too_late[0.2.0]` is `upgrade too-late:0.2.0`.
+
+    A function with the name of its file adds nothing to its parameter: `faults kill`.
+    """
+    function, _, parameter = item.name.removesuffix("]").partition("[")
+    check, case = (name.removeprefix("test_").replace("_", "-") for name in (item.path.stem, function))
+    return check, ":".join(filter(None, ("" if case == check else case, parameter)))
+
+
+def has_name(item: pytest.Item, name: str) -> bool:
+    """Whether a name such as `upgrade`, `upgrade too-late` or `upgrade 0.2.0` includes this case."""
+    check, case = name_of(item)
+    return name.strip() in (check, *(f"{check} {part}" for part in (case, *case.split(":"))))
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if not config.option.only:
+        return
+    check, *cases = config.option.only.split()
+    names = [f"{check} {case}" for case in cases] or [check]
+    for name in names:
+        if not any(has_name(item, name) for item in items):
+            raise pytest.UsageError(f"there is no `{name}`. Run tests/system/run without arguments for the list.")
+    items[:] = [item for item in items if any(has_name(item, name) for name in names)]
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtestloop(session: pytest.Session) -> bool | None:
+    if session.config.option.list:
+        for item in session.items:
+            assert isinstance(item, pytest.Function)
+            case = item.callspec.params.get("case", item.function) if hasattr(item, "callspec") else item.function
+            print(f"{' '.join(name_of(item)):<32} {(case.__doc__ or item.module.__doc__).splitlines()[0]}")
+        return True
+    if not session.config.option.collectonly and not all(item.get_closest_marker("no_program") for item in session.items):
+        program()  # One build for all cases, and before any of them leaves the network.
+    return None
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    die_with_parent()
+    random.seed(item.config.option.seed)
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """A green run must mean that its cases ran. So a skipped case fails, unless A3_MAY_SKIP names it."""
+    report = yield
+    if report.skipped and not any(has_name(item, name) for name in os.environ.get("A3_MAY_SKIP", "").split(",")):
+        why = report.longrepr[2] if isinstance(report.longrepr, tuple) else report.longrepr
+        report.outcome = "failed"
+        report.longrepr = f"{why}\nTo go without this case, add `{' '.join(name_of(item)).strip()}` to A3_MAY_SKIP (names with commas)."
+    return report
