@@ -1,6 +1,4 @@
-"""The simulator's program, for `run-seeds` and `run-plants`: how it is built and run, and which part of a
-long run a commit gets.
-"""
+"""The simulator's program, for `run-seeds` and `run-plants`: how it is built and run."""
 
 import json
 import os
@@ -32,12 +30,3 @@ def run(simulator: str, tree: pathlib.Path, first: int, end: int,
     command = [simulator, "--exact", "every_seed_holds", "--nocapture"]
     return subprocess.run(command, check=False, cwd=tree, env=environment, text=True,
                           stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
-
-
-def turn(parts: int) -> int:
-    """Which of so many parts this commit runs: the next commit mostly runs another one."""
-    if parts == 1:
-        return 0
-    commit = subprocess.run(["git", "rev-parse", "HEAD"], cwd=ROOT, stdout=subprocess.PIPE,
-                            text=True, check=True)
-    return int(commit.stdout, 16) % parts
