@@ -10,7 +10,7 @@ import os
 import shutil
 import subprocess
 
-from cluster import ROOT, WORK, Cluster, Failed, check, npm_with, python_with, run, say
+from cluster import ROOT, WORK, Cluster, Failed, check, note, npm_with, python_with, run, say
 
 # The test of the generated client: it writes and reads binary data, under a key with characters
 # that are special in a path.
@@ -194,7 +194,7 @@ def schemathesis(python, url, folder, options):
         say(text[-12_000:])
         raise Failed(f"Schemathesis found something (all of it: {os.path.relpath(log, ROOT)})")
     say("".join(f"    | {line}\n" for line in text.splitlines()[-14:] if line.strip()))
-    check(True, "Schemathesis finds nothing")
+    note("Schemathesis finds nothing")
 
 
 def watched(cluster, path):
@@ -241,9 +241,9 @@ def generated_client(python, url, path, folder):
                "none", "--config", config, "--output-path", package, "--overwrite", "--fail-on-warning"]
     environment = {**os.environ, "PATH": os.path.dirname(python) + os.pathsep + os.environ["PATH"]}
     run(*command, env=environment, cwd=folder)
-    check(True, "openapi-python-client generates a client without a warning")
+    note("openapi-python-client generates a client without a warning")
     said = run(python, "-c", CLIENT, package, url, path).strip()
-    check(True, f"the generated client: {said}")
+    note(f"the generated client: {said}")
 
 
 def test_api(options):

@@ -11,7 +11,7 @@ import subprocess
 import tempfile
 from typing import Any
 
-from cluster import ROOT, Failed, check, conda, debian, program, python_with, run
+from cluster import ROOT, Failed, check, conda, debian, note, program, python_with, run
 
 CHART = os.path.join(ROOT, "packaging", "helm")
 EVERYTHING = (
@@ -73,7 +73,7 @@ def alerts_fire(rules: dict[str, Any], folder: pathlib.Path) -> None:
     tests = [case([], [27], [25]), case([f"_x1440 {24 * 3600}x2160"], [51], [27, 49])]
     (folder / "tests.json").write_text(json.dumps({"rule_files": ["rules.json"], "tests": tests}))
     run("promtool", "test", "rules", "tests.json", cwd=folder)
-    check(True, "A3BackupOverdue fires 26 hours after the last backup, and also if there never was one")
+    note("A3BackupOverdue fires 26 hours after the last backup, and also if there never was one")
 
 
 def test_chart() -> None:

@@ -25,6 +25,7 @@ from cluster import (
     create_token,
     debian,
     free_ports,
+    note,
     program,
     python_with,
     run,
@@ -151,7 +152,7 @@ def run_examples(cluster: Cluster, is_secured: bool) -> None:
         output = run(command, f"example.{extension}", timeout=60)
         if missing := [text for text in ("cities/fes Fes", "call ", "dark", "locked with", "FES") if not is_secured and text not in output]:
             raise Failed(f"the example in {language} does not print {missing}:\n{output}")
-        check(True, f"the example in {language} runs on {'a secured' if is_secured else 'an open'} cluster")
+        note(f"the example in {language} runs on {'a secured' if is_secured else 'an open'} cluster")
 
 
 def run_routed(cluster: Cluster) -> None:
@@ -200,7 +201,7 @@ def run_tests(cluster: Cluster) -> None:
                or any(test.poll() is not None for test in tests.values()), 60)
     first.kill()
     finish(tests, 120)
-    check(True, f"the tests of both packages pass, although {first.name} is killed meanwhile")
+    note(f"the tests of both packages pass, although {first.name} is killed meanwhile")
     first.start().wait_ready(30)
 
 

@@ -5,7 +5,7 @@ import os
 import subprocess
 
 import nginx
-from cluster import Cluster, check, free_ports, program, run, say, wait_until
+from cluster import Cluster, check, free_ports, note, program, run, say, wait_until
 
 # A proxy that normalizes paths would change this key.
 KEY = "a//b/../c%2F ?"
@@ -41,7 +41,7 @@ def commands(cluster: Cluster, url: str, weight: int) -> None:
         f"weight n2 {weight} --yes --wait",
     ):  # fmt: skip
         a3(*line.split())
-        check(True, f"a3 {line}")
+        note(f"a3 {line}")
     members = json.loads(a3("status", "-o", "json"))["members"]
     check(all(member["facts"]["ready"] is None for member in members), "a3 status asks only the proxy")
     check(a3("smoke").count(" is up") == 1, "a3 smoke asks only the proxy")

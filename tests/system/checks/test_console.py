@@ -14,7 +14,7 @@ from typing import Any, TypeAlias
 import nginx
 import pytest
 from browser import Browser, browsing, screenshot
-from cluster import Cluster, Node, check, say, wait_until
+from cluster import Cluster, Node, check, note, say, wait_until
 from load import Load
 
 # Types of Playwright, which the script installs when it starts.
@@ -236,7 +236,7 @@ def folders(page: Page, cluster: Cluster) -> None:
     check("folder" in row(page, "many/").inner_text(), "keys with a slash are in folders")
     page.get_by_role("button", name="%FFbytes", exact=True).click()
     page.locator("#result code", has_text="bytes").first.wait_for()
-    check(True, "a key that is no text can be opened")
+    note("a key that is no text can be opened")
     page.get_by_role("button", name="many/", exact=True).click()
     row(page, "000000").wait_for()
     wanted = f"{FOLDER - 1:06}"
@@ -266,10 +266,10 @@ def hidden_tabs(browser: Browser, node: Node) -> None:
         page.goto(f"{node.url}/#cluster")
         page.locator("#connection", has_text="live").wait_for()
         pages.append(page)
-    check(True, f"{len(pages)} tabs are open, and the last one is live")
+    note(f"{len(pages)} tabs are open, and the last one is live")
     set_hidden(first, False)
     first.locator("#connection", has_text="live").wait_for()
-    check(True, "a tab is live again when it is seen again")
+    note("a tab is live again when it is seen again")
     first.context.close()
 
 
@@ -327,7 +327,7 @@ def keyboard(page: Page) -> None:
     for view in (*VIEWS[1:], VIEWS[0]):
         page.keyboard.press("ArrowRight")
         page.locator(f"#view-{view}").wait_for()
-    check(True, "arrow keys go from view to view, and round")
+    note("arrow keys go from view to view, and round")
     page.locator("svg.ring").press("Home")
     page.keyboard.press("ArrowRight")
     page.keyboard.press("PageUp")
@@ -365,7 +365,7 @@ def death_and_return(page: Page, cluster: Cluster) -> None:
     victim.kill()
     began = time.monotonic()
     wait_until("its card turns", lambda: state_of(page, victim) in ("down", "unreachable"), DEAD_WITHIN)
-    check(True, f"kill -9: its card turned within {time.monotonic() - began:.1f} s")
+    note(f"kill -9: its card turned within {time.monotonic() - began:.1f} s")
     page.locator(".word", has_text="Degraded").wait_for(timeout=DEAD_WITHIN * 1000)
     wait_until("it is down", lambda: state_of(page, victim) == "down", 20)
     check("(1 down)" in page.title(), "the page's title says so, too")
@@ -393,7 +393,7 @@ def death_and_return(page: Page, cluster: Cluster) -> None:
     for told in ("is down", "is up, at"):
         page.locator(".log li", has_text="n3").filter(has_text=told).first.wait_for()
     page.locator(".log li", has_text="hints to n3").first.wait_for(timeout=20_000)
-    check(True, "it is back, its hints are handed over, and the events tell it")
+    note("it is back, its hints are handed over, and the events tell it")
     page.get_by_label("membership").uncheck()
     check(not page.locator(".log li", has_text="is down").first.is_visible(), "events are left out by their kind")
     page.get_by_label("membership").check()
@@ -454,7 +454,7 @@ def lost(browser: Browser, cluster: Cluster) -> None:
     page.locator("#connection", has_text="live").wait_for(timeout=30_000)
     # The node may be live before it is ready, and the notice says so.
     page.locator("#notice").wait_for(state="hidden", timeout=30_000)
-    check(True, "and the page goes on when it is back")
+    note("and the page goes on when it is back")
 
 
 def many_nodes(browser: Browser) -> None:

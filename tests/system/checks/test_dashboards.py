@@ -21,7 +21,7 @@ import time
 import dashboards
 import panels
 import tiles
-from cluster import ROOT, Client, Cluster, Failed, check, debian, free_ports, path_of, program, run, say, spawn, wait_until
+from cluster import ROOT, Client, Cluster, Failed, check, debian, free_ports, note, path_of, program, run, say, spawn, wait_until
 from load import Load
 from panels import View, ask
 from picture import picture
@@ -49,7 +49,7 @@ def files():
     promtool("check", "config", *(os.path.join(ROOT, "grafana", name) for name in ("prometheus.yml", "prometheus.compose.yml")))
     promtool("check", "rules", *glob.glob(os.path.join(RULES, "*.yml")))
     promtool("test", "rules", *glob.glob(os.path.join(RULES, "tests", "*.yml")))
-    check(True, "promtool takes the configuration and the rules, and their tests hold")
+    note("promtool takes the configuration and the rules, and their tests hold")
     found = dashboards.load()
     for name, dashboard in found.items():
         dashboards.lint(name, dashboard)

@@ -15,7 +15,7 @@ import shlex
 import subprocess
 from typing import NamedTuple
 
-from cluster import ROOT, Client, Cluster, Failed, Node, check, debian, free_ports, program, say, spawn, unpacked, wait_until
+from cluster import ROOT, Client, Cluster, Failed, Node, check, debian, free_ports, note, program, say, spawn, unpacked, wait_until
 
 PAGE = pathlib.Path(ROOT, "docs", "import.md")
 WAYS = (
@@ -88,7 +88,7 @@ class Shell:
             if found != records or (done.returncode != 0) != fails or not all(word in text for word in refused):
                 raise Failed(f"{what}: {way} ended with {done.returncode}: {text}\nThe node has {found}")
             delete(self.node, list(found))
-        check(True, f"{what}: {len(records)} records" + (f", and a message with {' and '.join(refused)}" if refused else ""))
+        note(f"{what}: {len(records)} records" + (f", and a message with {' and '.join(refused)}" if refused else ""))
 
 
 def export(node: Node) -> list[dict[str, str]]:

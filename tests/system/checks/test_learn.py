@@ -20,18 +20,14 @@ from collections.abc import Iterator
 from typing import Any, TypeAlias
 
 from browser import Browser, browsing, screenshot
-from cluster import ROOT, SETTINGS, Client, Cluster, Failed, check, debian, free_ports, program, say, spawn, wait_until
+from cluster import ROOT, SETTINGS, Client, Cluster, Failed, check, debian, free_ports, note, program, say, spawn, wait_until
 
 # Types of Playwright, which the script installs when it starts.
 Page: TypeAlias = Any
 Locator: TypeAlias = Any
 
 NODES = 3
-# The number of seconds within which the table must show a fault.
-SHOWN_WITHIN = 3
-# The table shows the end of a fault only after about this many seconds without a refusal.
-QUIET = 2
-# The number of seconds to wait for anything else. It allows for an overloaded machine.
+# The number of seconds to wait for anything. It allows for an overloaded machine.
 DEADLINE = 120
 # A short lesson with a fault and a question.
 LESSON = 4
@@ -71,7 +67,8 @@ def dev_cluster(*copies: str) -> Iterator[Dev]:
         folder = held.enter_context(tempfile.TemporaryDirectory(prefix="a3-", ignore_cleanup_errors=True))
         port, log = adjacent_ports(2 * NODES, held), os.path.join(folder, "dev.log")
         options = [*copies, "--dir", os.path.join(folder, "cluster"), "--base-port", str(port), "--mesh-base-port", str(port + NODES)]
-        process = spawn([program(), "dev", *options], log, {name: value for name, value in os.environ.items() if name not in SETTINGS})
+        env = {name: value for name, value in os.environ.items() if name not in SETTINGS}
+        process = spawn([program(), "dev", *options], log, {**env, "REQUEST_TIMEOUT": "10s"})
         dev = Dev(port)
         try:
             wait_until("a3 dev is ready", lambda: process.poll() is not None or dev.ask({"do": "words"}), DEADLINE)
@@ -127,28 +124,28 @@ def has_case(page: Page, kind: str, operations: int) -> bool:
     return page.locator(".case .operation").count() == operations
 
 
-def clients(page: Page, within: float) -> None:
+def clients(page: Page) -> None:
     say("A cut, and its end")
     start_clients(page)
     began = time.monotonic()
     line(page, "Cut", 1, 3).click()
     took = seconds_until(page.locator(".marks text", has_text="cut"), began)
-    check(took <= within, f"a click cuts a link, and the table marks it after {took:.1f} s")
+    note(f"a click cuts a link, and the table marks it after {took:.1f} s")
     began = time.monotonic()
     line(page, "Cut", 2, 3).press("Enter")
     took = seconds_until(way(page, "quorum").locator(".now", has_text=re.compile("refused at .*n3")), began)
-    check(took <= within, f"a key cuts the other link of n3, and the table shows refusals after {took:.1f} s")
+    note(f"a key cuts the other link of n3, and the table shows refusals after {took:.1f} s")
     card(page, 3).get_by_text("n1 cannot tell a cut from a crash").wait_for()
     check(page.locator("#view-network .host.running").count() == NODES, "n1 misses n3, and the picture shows that it runs")
     for kind, operations in (("old", 2), ("lost", 4)):
         wait_until(f"the last case of '{kind}'", functools.partial(has_case, page, kind, operations), DEADLINE)
-    check(True, "a click on a number shows its last case")
+    note("a click on a number shows its last case")
     page.evaluate("scrollTo(0, 0)")
     screenshot(page, "learn-network.png", full_page=True)
     began = time.monotonic()
     line(page, "Restore", 1, 3).click()
     took = seconds_until(way(page, "quorum").locator(".now", has_text="answered"), began)
-    check(took <= within + QUIET, f"a click restores a link, and the table shows answers after {took:.1f} s")
+    note(f"a click restores a link, and the table shows answers after {took:.1f} s")
     zeros = [way(page, "quorum").locator("button.old").inner_text(), way(page, "conditional").locator("button.lost").inner_text()]
     check(zeros == ["0", "0"], f"quorum had no old answer, and a condition lost no addition {zeros}")
     check(way(page, "add").locator("button.lost").inner_text() == "0", "the store lost no addition of its own")
@@ -163,14 +160,14 @@ def faults(page: Page) -> None:
         wait_until(f"n3 is {shown}", lambda shown=shown: page.request.put(page.url.partition("#")[0] + "kv/k") and shown in card(page, 3).inner_text(), DEADLINE)
         screenshot(page, "learn-sick.png")
         press(card(page, 3), "Fix disk")
-        check(True, f"{name}: the card shows '{shown}'")
+        note(f"{name}: the card shows '{shown}'")
     for name, shown in (("Slow down", "+200 ms"), ("Wrong clock", "clock +90 s"), ("Pause", "paused")):
         press(card(page, 2), name)
         picture.get_by_text(shown).first.wait_for()
-        check(True, f"{name}: the picture shows '{shown}'")
+        note(f"{name}: the picture shows '{shown}'")
     press(page, "Heal all")
     wait_until("no fault is left", lambda: not re.search("cut|ms|clock|paused", " ".join(picture.locator("text").all_text_contents())), DEADLINE)
-    check(True, "Heal all ends them")
+    note("Heal all ends them")
 
 
 def setup(page: Page) -> None:
@@ -211,14 +208,13 @@ def glossary(page: Page, dev: Dev) -> None:
 
 
 def passes(slide: Locator) -> bool:
-    """Runs a step. Its requests may time out on a busy machine, so it gets several tries."""
-    for _ in range(3):
-        slide.get_by_role("button", name=re.compile("^Run( again)?$")).click()
-        slide.locator(".primary:enabled").wait_for()
-        if slide.locator(".primary").inner_text().startswith("Next"):
-            return True
+    """Runs a step."""
+    press(slide, "Run")
+    slide.locator(".primary:enabled").wait_for()
+    has_passed = bool(slide.locator(".primary").inner_text().startswith("Next"))
+    if not has_passed:
         say(slide.inner_text())
-    return False
+    return has_passed
 
 
 def lesson(page: Page, dev: Dev) -> None:
@@ -262,16 +258,16 @@ def own_node(page: Page, dev: Dev) -> None:
     press(card(page, 1), "Kill")
     page.wait_for_url(f"{dev.url(2)}/#network")
     page.locator("#view-network .host.dead", has_text="n1").wait_for()
-    check(True, "the button kills n1, and the page continues on n2")
+    note("the button kills n1, and the page continues on n2")
     dev.ask({"do": "kill", "node": 2}, node=3)
     page.wait_for_url(f"{dev.url(3)}/#network")
     page.locator("#view-network .host.dead", has_text="n2").wait_for()
-    check(True, "another client kills n2, and the page continues on n3")
+    note("another client kills n2, and the page continues on n3")
     press(card(page, 3), "Kill")
     page.get_by_text("n3 is the last node").wait_for()
     press(card(page, 1), "Start")
     page.locator("#view-network .host.running", has_text="n1").wait_for()
-    check(True, "the page does not kill its last node, and starts another")
+    note("the page does not kill its last node, and starts another")
 
 
 def plain_node(browser: Browser) -> None:
@@ -315,13 +311,11 @@ def test_learn(options: argparse.Namespace) -> None:
             page = opened(browser, dev.url(1))
             setup(page)
             trace(page)
-            clients(page, DEADLINE)
+            clients(page)
             glossary(page, dev)
             faults(page)
             lesson(page, dev)
             small_and_dark(page)
-            # Requests may time out on a busy machine.
-            browser.problems = [problem for problem in browser.problems if "a status of 50" not in problem]
             browser.check_quiet(dev.url(1))
             own_node(page, dev)
             page.context.close()

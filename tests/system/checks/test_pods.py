@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from cluster import SETTINGS, Failed, Skipped, check, debian, program, run, spawn, wait_until
+from cluster import SETTINGS, Failed, Skipped, check, debian, note, program, run, spawn, wait_until
 
 NEW_MOUNTS, NEW_NETWORK = 0x20000, 0x40000000
 # A member counts as lost after this many seconds.
@@ -87,7 +87,7 @@ class Pods:
             wait_until(what, condition, seconds, every=0.2)
         except Failed as problem:
             raise Failed(f"{problem}\n" + "\n".join(f"a3-{pod}: {self.log(pod)[-1200:]}" for pod in self.processes)) from None
-        check(True, what)
+        note(what)
 
     def log(self, pod: int) -> str:
         return (self.folder / f"log-{pod}").read_text()

@@ -22,7 +22,7 @@ import nginx
 import pytest
 import swagger
 from browser import Browser, browsing, install_chromium
-from cluster import ROOT, Client, Cluster, Node, check, create_token, debian, free_ports, program, run, spawn, wait_until
+from cluster import ROOT, Client, Cluster, Node, check, create_token, debian, free_ports, note, program, run, spawn, wait_until
 from faults.network import Network
 
 ADDRESS = "10.9.0.{}"
@@ -217,7 +217,7 @@ def prometheus(secured: Secured) -> None:
         return len(found) == len(targets) and all(sample["value"][1] == "1" for sample in found)
 
     wait_until("Prometheus scrapes all nodes", are_up, 60, every=0.5)
-    check(True, "Prometheus scrapes all nodes, with a token for metrics alone")
+    note("Prometheus scrapes all nodes, with a token for metrics alone")
 
 
 def console(secured: Secured, browser: Browser) -> None:
@@ -228,20 +228,20 @@ def console(secured: Secured, browser: Browser) -> None:
     page.locator("#token").fill("nonsense")
     page.get_by_role("button", name="Unlock").click()
     page.locator("#notice", has_text="not issued by this cluster").wait_for()
-    check(True, "the console says why it stays locked")
+    note("the console says why it stays locked")
     page.locator("#token").fill(secured.admin)
     page.get_by_role("button", name="Unlock").click()
     page.locator("#connection", has_text="live").wait_for()
     page.locator("#notice").wait_for(state="hidden")
     page.locator(f"article[aria-label='Node {node.name}']").wait_for()
-    check(True, "Chromium trusts the node, and its console is unlocked by a token")
+    note("Chromium trusts the node, and its console is unlocked by a token")
     limited = browser.page()
     limited.goto(f"https://127.0.0.1:{node.http}/#keys")
     limited.locator("#token").fill(secured.reader)
     limited.get_by_role("button", name="Unlock").click()
     limited.locator("#view-keys").get_by_role("button", name="shop/").click()
     limited.locator("#view-keys [data-name='shop%2F1']").wait_for()
-    check(True, "with a token for a prefix, the console lists that prefix and its keys")
+    note("with a token for a prefix, the console lists that prefix and its keys")
     page.goto(f"https://127.0.0.1:{node.http}/swagger-ui/")
     page.get_by_role("button", name="Authorize").first.click()
     page.locator(".auth-container input").fill(secured.admin)

@@ -8,7 +8,7 @@ import subprocess
 from concurrent import futures
 
 import pytest
-from cluster import ROOT, Cluster, Failed, check, wait_until
+from cluster import ROOT, Cluster, Failed, check, note, wait_until
 
 TRACE, CLIENT = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
 
@@ -66,7 +66,7 @@ def test_traces():
         check(CLIENT in parents, f"{asked.name}'s spans stand under the client's")
         wait_until("the others' spans stand under it", lambda: all(
             any(other == node and span.parent_span_id in first for other, span in ours()) for node in ("n2", "n3")), 15)
-        check(True, f"those of n2 and n3 under {asked.name}'s, {len(ours())} spans in all")
+        note(f"those of n2 and n3 under {asked.name}'s, {len(ours())} spans in all")
         before = len(spans)
         asked.put("last", b"x", {"traceparent": f"00-{TRACE}-{CLIENT}-01"})
         check(asked.stop() == 0, f"{asked.name} stops")

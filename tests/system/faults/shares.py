@@ -31,19 +31,22 @@ def connections(node: Node, count: int, sent: str) -> Iterator[None]:
 
 @contextlib.contextmanager
 def heap_below(nodes: list[Node], mib: int) -> Iterator[None]:
-    over, peak = threading.Event(), [0]
+    over = threading.Event()
 
-    def measure() -> None:
-        while not over.wait(0.01):
-            peak[0] = max(peak[0], *(resources(node)[1] for node in nodes))
+    def measure() -> int:
+        peak, is_last = 0, False
+        while not is_last:
+            is_last = over.wait(0.01)
+            peak = max(peak, *(resources(node)[1] for node in nodes))
+        return peak
 
     with ThreadPoolExecutor() as threads:
-        threads.submit(measure)
+        peak = threads.submit(measure)
         try:
             yield
         finally:
             over.set()
-    check(peak[0] < mib, f"no node took more than {peak[0]} MiB")
+    check(0 < peak.result() < mib, f"no node took more than {peak.result()} MiB")
 
 
 def greedy(_options: argparse.Namespace) -> None:

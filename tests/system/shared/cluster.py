@@ -50,6 +50,11 @@ def say(text=""):
     print(text, flush=True)
 
 
+def note(text: str) -> None:
+    """A line of the report that asserts nothing."""
+    say(f"      {text}")
+
+
 def check(holds, text):
     """One line of the report; what does not hold ends the case."""
     if not holds:

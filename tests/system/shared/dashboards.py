@@ -5,7 +5,7 @@ import json
 import os
 import re
 
-from cluster import ROOT, Failed, check, npm_with, run
+from cluster import ROOT, Failed, check, note, npm_with, run
 
 FOLDER = os.path.join(ROOT, "grafana", "dashboards")
 SOURCE = "${datasource}"
@@ -13,9 +13,11 @@ SOURCE = "${datasource}"
 TILES = ("stat", "bargauge")
 # `[$__rate_interval]` is the only range that fits every zoom level and scrape interval.
 RANGE = re.compile(r"\[([^\]]*)\]")
+with open(os.path.join(ROOT, "compose.yaml")) as compose:
+    GRAFANA = re.search(r"image: grafana/grafana:(\S+)", compose.read())[1]
 # The type package of each kind of panel, with the types of its options and of its field
 # configuration.
-SCHEMA = ("@grafana/schema@13.2.3", "typescript@5.9.3")
+SCHEMA = (f"@grafana/schema@{GRAFANA}", "typescript@5.9.3")
 KINDS = {
     "stat": ("stat/panelcfg/x/StatPanelCfg_types.gen", "Record<string, never>"),
     "bargauge": ("bargauge/panelcfg/x/BarGaugePanelCfg_types.gen", "Record<string, never>"),
@@ -164,4 +166,4 @@ def check_types(dashboards):
     run(os.path.join(home, "node_modules", ".bin", "tsc"), "--noEmit", "--strict", "--target", "es2022", "--module", "esnext",
         "--moduleResolution", "bundler", path, cwd=home)
     count = sum(len(panels(d)) for d in dashboards.values())
-    check(True, f"{len(dashboards)} dashboards and the options of {count} panels are of the types of {SCHEMA[0]}")
+    note(f"{len(dashboards)} dashboards and the options of {count} panels are of the types of {SCHEMA[0]}")

@@ -15,7 +15,7 @@ import dashboards
 from cluster import ROOT, Client, Failed, npm_with, run
 
 # The version is that of Grafana in compose.yaml.
-LIBRARY = ("@grafana/data@12.1.1", "react@18", "react-dom@18", "jsdom@26")
+LIBRARY = (f"@grafana/data@{dashboards.GRAFANA}", "react@18", "react-dom@18", "jsdom@26")
 STEP = 2
 
 Json = dict[str, Any]
