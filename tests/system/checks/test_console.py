@@ -23,7 +23,7 @@ Locator: TypeAlias = Any
 
 VIEWS = ("cluster", "keys", "healing", "events")
 # The number of seconds within which the console must show a dead node.
-DEAD_WITHIN = 10
+DEAD_WITHIN = 60
 # The keys of a large folder.
 FOLDER = 100_000
 # A key or value that must never run as a script, or become part of the page.

@@ -56,7 +56,7 @@ def ports(_options):
         cluster.point()
         first.start(), second.start()
         cluster.wait_ready()
-        cluster.drained(10)
+        cluster.drained()
         check(holdings(cluster, copies) == held, "every node holds the keys it held")
         load.verify(cluster.nodes)
 

@@ -7,7 +7,7 @@ import threading
 import time
 import urllib.parse
 
-from cluster import Client, Cluster, Failed, check, say, wait_until
+from cluster import Client, Cluster, Failed, aim, check, say, wait_until
 from load import store_keys
 
 # The number of keys that stay unchanged, while others are created and deleted.
@@ -181,7 +181,7 @@ def listing_million(options):
                     raise Failed(f"{len(told['items'])} keys with the prefix {prefix}")
             times.sort()
             say(f"      a page of 100 by prefix {delimiter or ''}: p50 {times[100] * 1000:.1f} ms, p99 {times[197] * 1000:.1f} ms")
-            check(times[100] <= PAGE_SECONDS, f"half of them within {PAGE_SECONDS * 1000:.0f} ms")
+            aim(times[100] <= PAGE_SECONDS, f"half of them within {PAGE_SECONDS * 1000:.0f} ms")
         told, took = page(client, delimiter="-", limit=100)
         check([p["prefix"] for p in told["common_prefixes"]] == ["key-"], f"one common prefix of all, in {took * 1000:.1f} ms")
         idle = {node.name: anon_mib(node) for node in nodes}

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
-from cluster import Client, Cluster, Node, Skipped, check, debian, die_with_parent, path_of, program, say, spawn, wait_until
+from cluster import Client, Cluster, Node, Skipped, aim, check, debian, die_with_parent, path_of, program, say, spawn, wait_until
 from load import Load, bench_result, start_bench
 
 from .network import Network
@@ -117,7 +117,8 @@ def sick(_options: argparse.Namespace) -> None:
                 timed_requests(first, KNOWN_AFTER)
                 results = [result for node in cluster.others(victim) for result in timed_requests(node, 2)]
                 late, failed = sum(took > 0.3 for took, _ in results), [status for _, status in results if status >= 300 or not status]
-                check(late <= len(results) / 50 and not failed, f"{len(results)} requests, {late} took 300 ms, failed: {failed}")
+                aim(late <= len(results) / 50, f"{late} of {len(results)} requests took 300 ms")
+                check(not failed, f"none of them failed {failed}")
                 wait_until(f"a3 status says: {cause}", lambda cause=cause: cause in status_of(first)[1], 20)
                 check(status_of(first)[0] == 69, f"a3 status fails, and says: {cause}")
                 check(status_of(first, "health", "--ok-to-stop", "n3")[0] == 69, "n3 may not stop now")

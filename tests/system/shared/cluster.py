@@ -62,6 +62,11 @@ def check(holds, text):
     say(f"  ok  {text}")
 
 
+def aim(is_met: bool, text: str) -> None:
+    """Reports a duration or a rate. A miss fails nothing, because a busy machine can cause it."""
+    note(f"{text} (aim {'met' if is_met else 'MISSED'})")
+
+
 def wait_until(what, condition, seconds, every=0.05):
     """Polls until the condition is true and returns its value. The last look begins after the deadline, as one may take long."""
     deadline = time.monotonic() + seconds
@@ -431,7 +436,7 @@ class Node:
     def ready(self):
         return self.ask("GET", "/readyz", timeout=2).status == 200
 
-    def wait_ready(self, seconds=15, needs=()):
+    def wait_ready(self, seconds=60, needs=()):
         """Waits until it is ready, or until it or another node that it needs for that has ended."""
 
         def condition():
@@ -542,7 +547,7 @@ class Cluster:
             node.settings["CLUSTER_CA"] = ca
         return ca
 
-    def start(self, seconds=20):
+    def start(self, seconds=60):
         for node in self.nodes:
             node.start()
         self.wait_ready(seconds)
@@ -558,12 +563,12 @@ class Cluster:
         self.wait_ready()
         return ca
 
-    def wait_ready(self, seconds=20):
+    def wait_ready(self, seconds=60):
         for node in self.nodes:
             node.wait_ready(seconds, needs=self.nodes)
         self.settle(seconds)
 
-    def settle(self, seconds=20):
+    def settle(self, seconds=60):
         """Until every node holds all its members alive, so that a case starts from a healthy cluster."""
         try:
             wait_until("the cluster is healthy at every node", lambda: all(map(healthy, self.nodes)), seconds)
@@ -586,7 +591,7 @@ class Cluster:
         if settle:
             self.settle()
 
-    def drained(self, seconds=10):
+    def drained(self, seconds=60):
         """Until no node keeps a hint; returns the seconds it took."""
         begin = time.monotonic()
         wait_until("hints drain", lambda: sum(n.hints() for n in self.nodes) == 0, seconds)

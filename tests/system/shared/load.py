@@ -12,10 +12,12 @@ import threading
 import time
 from collections import namedtuple
 
-from cluster import Client, Failed, die_with_parent, path_of, program, say
+from cluster import Client, Failed, die_with_parent, path_of, program, say, wait_until
 
 # Times are monotonic seconds. `number` is the number that a PUT wrote or a GET returned, or None.
 Op = namedtuple("Op", "begin end kind key number node status body")
+# On a busy machine, a sound request can miss the default of one second.
+TIMEOUT = {"timeout": "8s"}
 
 
 class Key:
@@ -83,7 +85,7 @@ class Load:
     def put(self, client, node, key, **query):
         key.sent += 1
         number, begin = key.sent, time.monotonic()
-        answer = client.ask("PUT", path_of(key.name, **query), key.value(number))
+        answer = client.ask("PUT", path_of(key.name, **TIMEOUT | query), key.value(number))
         self.note(begin, "PUT", key, number, node, answer)
         if answer.ok:
             version = answer.json()["version"]
@@ -94,12 +96,17 @@ class Load:
 
     def get(self, client, node, key, **query):
         begin, acked = time.monotonic(), key.acked
-        answer = client.ask("GET", path_of(key.name, **query))
+        answer = client.ask("GET", path_of(key.name, **TIMEOUT | query))
         number = key.number_in(answer.body) if answer.status == 200 else None
         self.note(begin, "GET", key, number, node, answer)
         if answer.status == 404 or (number is not None and not acked <= number <= key.sent):
             self.wrong.append(f"{key.name} at {node.name}: read {number}, acknowledged {acked}, sent {key.sent}")
         return answer
+
+    def more(self, writes: int) -> None:
+        """Waits until so many more writes are acknowledged."""
+        first = len(self.ops)
+        wait_until(f"{writes} more writes", lambda: sum(op.kind == "PUT" and 200 <= op.status < 300 for op in self.ops[first:]) >= writes, 120)
 
     def failures(self):
         return [op for op in list(self.ops) if not 200 <= op.status < 300]
