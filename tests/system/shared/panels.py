@@ -14,7 +14,6 @@ from typing import Any, NamedTuple
 import dashboards
 from cluster import ROOT, Client, Failed, npm_with, run
 
-# The version is that of Grafana in compose.yaml.
 LIBRARY = (f"@grafana/data@{dashboards.GRAFANA}", "react@18", "react-dom@18", "jsdom@26")
 STEP = 2
 
