@@ -28,7 +28,7 @@ tolerations: {{ toJson .Values.tolerations }}
 
 {{- define "a3.container" -}}
 name: a3
-image: {{ required "set image to an image built from the Dockerfile, such as --set image=registry.example/a3-store:0.3.0" .Values.image | quote }}
+image: {{ required (print "set image to an image built from the Dockerfile, such as --set image=registry.example/a3-store:" .Chart.AppVersion) .Values.image | quote }}
 imagePullPolicy: {{ .Values.imagePullPolicy }}
 securityContext:
   allowPrivilegeEscalation: false

@@ -12,6 +12,7 @@ import http.client
 import json
 import os
 import pathlib
+import re
 import socket
 import ssl
 import subprocess
@@ -53,7 +54,7 @@ class Shell:
         """Types the next examples of the page. The last one has this text, and gets `more` options."""
         while True:
             example, begin = self.examples.pop(0), time.monotonic()
-            command = example.command.replace("registry.example/a3-store:0.3.0", self.image).replace(".default.", f".{self.namespace}.")
+            command = re.sub(r"registry\.example/a3-store:[\d.]+", self.image, example.command).replace(".default.", f".{self.namespace}.")
             printed = self.run(command + more if last in command else command)
             if example.output and (place := difference(example.output, printed, {})):
                 raise Failed(f"{example.place}: {place}")

@@ -13,6 +13,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import tomllib
 
 import pytest
 from cluster import ROOT, WORK, Failed, debian, npm_with, run
@@ -86,3 +87,9 @@ def test_shell() -> None:
     """ShellCheck."""
     debian("shellcheck", "shellcheck")
     run("shellcheck", "--severity=warning", *scripts(".sh", b"bash"), cwd=ROOT)
+
+
+def test_version() -> None:
+    """All files name the version of Cargo.toml."""
+    version = tomllib.loads(pathlib.Path(ROOT, "Cargo.toml").read_text())["workspace"]["package"]["version"]
+    run(os.path.join(ROOT, "packaging", "set-version"), "--check", version)
