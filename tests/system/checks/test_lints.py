@@ -16,7 +16,7 @@ import tempfile
 import tomllib
 
 import pytest
-from cluster import ROOT, WORK, Failed, debian, npm_with, run
+from cluster import ROOT, WORK, Failed, conda, debian, npm_with, run
 
 pytestmark = pytest.mark.no_program
 
@@ -93,3 +93,18 @@ def test_version() -> None:
     """All files name the version of Cargo.toml."""
     version = tomllib.loads(pathlib.Path(ROOT, "Cargo.toml").read_text())["workspace"]["package"]["version"]
     run(os.path.join(ROOT, "packaging", "set-version"), "--check", version)
+
+
+def tool(name: str, version: str) -> str:
+    """A program from PATH, or else from conda-forge."""
+    return shutil.which(name) or os.path.join(conda(f"{name}={version}"), name)
+
+
+def test_workflows() -> None:
+    """actionlint, for the workflows of GitHub."""
+    run(tool("actionlint", "1.7.12"), cwd=ROOT)
+
+
+def test_dependencies() -> None:
+    """cargo-deny: the licences and sources of all crates are those of deny.toml."""
+    run(tool("cargo-deny", "0.19.0"), "--locked", "check", "licenses", "sources", cwd=ROOT)

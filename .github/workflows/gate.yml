@@ -1,0 +1,41 @@
+name: Gate
+
+on:
+  pull_request:
+  push:
+    branches: [main]
+  workflow_call:
+    inputs:
+      step:
+        description: A step of .ci/run, in place of the gate
+        type: string
+        required: true
+      may-skip:
+        description: The value of A3_MAY_SKIP
+        type: string
+
+permissions:
+  contents: read
+
+jobs:
+  run:
+    runs-on: ubuntu-24.04
+    # The checks install Debian's packages, and create namespaces and containers.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # The releases are built from their commits.
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+      - name: Prepare the container
+        run: |
+          rustup component add clippy rustfmt
+          rustup target add x86_64-unknown-linux-musl
+          git config --global --add safe.directory '*'
+      - run: .ci/run ${STEP:+"$STEP"}
+        env:
+          STEP: ${{ inputs.step }}
+          A3_MAY_SKIP: ${{ inputs.may-skip }}
