@@ -35,10 +35,7 @@ fmt:
 fmt-check:
     cargo fmt --check
 
-# Everything a change must pass before it is handed in: build, tests, lints, format
-check: build test lint fmt-check
-
-# What CI runs: `check` and every system check that fits its time; `just ci --all` before a release
+# The gate that each change must pass, or some of its steps; `just ci --all` before a release
 ci *args:
     bash .ci/run {{args}}
 
