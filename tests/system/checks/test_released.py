@@ -95,7 +95,10 @@ def test_cluster_backup(release: Release) -> None:
     """The released backup of a whole cluster fills a new one."""
     with Cluster(rf=2, REQUEST_TIMEOUT="10s") as cluster:
         run(program(), "restore", release.path("cluster-backup"), "--host", cluster.nodes[0].url)
-        same_records(cluster.nodes[1], release.expected(), "the released backup of the cluster")
+        # The release wrote more keys after this backup.
+        (part,) = release.folder.glob("cluster-backup/*/keys-*.ndjson")
+        expected = release.expected()
+        same_records(cluster.nodes[1], {key: expected[key] for key in records(str(part))}, "the released backup of the cluster")
 
 
 def etags_guard(cluster: Cluster, expected: dict[bytes, dict[str, Any]]) -> None:

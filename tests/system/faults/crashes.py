@@ -7,10 +7,10 @@ from cluster import Client, Cluster, Failed, aim, check, say
 from load import Load
 
 
-def kill(_options):
+def kill(options):
     """kill -9 of any one node (RF 2): the others answer everything, receipts name the hints, which then drain."""
     with Cluster(rf=2) as cluster:
-        load = Load(cluster.nodes)
+        load = Load(cluster.nodes, keys=60 if options.ci else 300)
         for victim in cluster.nodes:
             say(f"  {victim.name} is killed")
             others = cluster.others(victim)
@@ -56,11 +56,11 @@ def refused_at_all(load, node, key, victim):
               f"{title}: 503, required {problem['required']}, acked {problem['acked']}, failed {problem['failed']}")
 
 
-def crash(_options):
+def crash(options):
     """kill -9 of all three at once under load, and restart: every acknowledged write is there."""
     for rf in (2, 3):
         with Cluster(rf=rf) as cluster:
-            load = Load(cluster.nodes)
+            load = Load(cluster.nodes, keys=60 if options.ci else 300)
             for turn in range(3):
                 with load:
                     load.more(300)
