@@ -149,7 +149,7 @@ def name_of(kind):
 def check_types(dashboards):
     """TypeScript has the last word on whether Grafana would understand the files."""
     home = npm_with("grafana-schema", *SCHEMA)
-    folder = "@grafana/schema/dist/esm/raw/composable"
+    folder = "./node_modules/@grafana/schema/dist/types/raw/composable"
     imports = "".join(f"import type * as {name_of(kind)} from '{folder}/{path}';\n" for kind, (path, _) in KINDS.items())
     text = [HEAD % imports]
     for name, dashboard in dashboards.items():
