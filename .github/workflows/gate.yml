@@ -23,7 +23,7 @@ jobs:
     # The checks install Debian's packages, and create namespaces and containers.
     container:
       image: rust:1.95-bookworm
-      options: --privileged --init
+      options: --privileged --init --volume /var/lib/docker
     steps:
       - uses: actions/checkout@v4
         with:
@@ -39,3 +39,5 @@ jobs:
         env:
           STEP: ${{ inputs.step }}
           A3_MAY_SKIP: ${{ inputs.may-skip }}
+          # The check `compose` starts its own engine: that of the runner sees neither our files nor our ports.
+          DOCKER_HOST: unix:///run/checks-docker.sock

@@ -1,6 +1,7 @@
 """What pytest needs to know of the system checks: their options, their names, and that a skip needs leave."""
 
 import argparse
+import multiprocessing
 import os
 import pathlib
 import random
@@ -59,7 +60,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     check, *cases = config.option.only.split()
     names = [f"{check} {case}" for case in cases] or [check]
     for name in names:
-        if not any(has_name(item, name) for item in items):
+        # With --last-failed, pytest collects only the cases that failed.
+        if not config.option.lf and not any(has_name(item, name) for item in items):
             raise pytest.UsageError(f"there is no `{name}`. Run tests/system/run without arguments for the list.")
     items[:] = [item for item in items if any(has_name(item, name) for name in names)]
 
@@ -91,3 +93,24 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
         report.outcome = "failed"
         report.longrepr = f"{why}\nTo go without this case, add `{' '.join(name_of(item)).strip()}` to A3_MAY_SKIP (names with commas)."
     return report
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    report = yield
+    if report.skipped:
+        report.outcome, report.longrepr = "failed", "A file must not skip itself as a whole. Skip its cases."
+    return report
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    for report in terminalreporter.getreports("passed"):
+        for line in report.capstdout.splitlines():
+            if line.endswith("(aim MISSED)"):
+                terminalreporter.line(f"{report.head_line}: {line.strip()}")
+
+
+def pytest_sessionfinish() -> None:
+    """After SIGTERM, a case may still run."""
+    for case in multiprocessing.active_children():
+        case.terminate()

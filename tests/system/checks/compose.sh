@@ -52,7 +52,7 @@ install docker.io docker
 if ! docker info >/dev/null 2>&1; then
   install docker.io dockerd
   say "Starting a Docker engine"
-  dockerd >"$work/dockerd.log" 2>&1 &
+  dockerd ${DOCKER_HOST:+--host "$DOCKER_HOST"} >"$work/dockerd.log" 2>&1 &
   engine=$!
   within 60 docker info || { tail -n 20 "$work/dockerd.log"; fail "the Docker engine does not start"; }
 fi

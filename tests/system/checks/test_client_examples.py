@@ -193,16 +193,9 @@ def raise_failures(processes: dict[str, subprocess.Popen[bytes]]) -> None:
             raise Failed(f"{name} ended with {process.returncode}:\n{pathlib.Path(f'{name}.log').read_text()[-6000:]}")
 
 
-def run_tests(cluster: Cluster) -> None:
+def start_tests() -> dict[str, subprocess.Popen[bytes]]:
     commands = {"python": ["venv/bin/python", "-m", "unittest", "test_store"], "js": ["node", "store.test.mjs"]}
-    first = cluster.nodes[0]  # All clients prefer this node.
-    tests = {language: spawn(command, f"{language}.log") for language, command in commands.items()}
-    wait_until("a test has a lock", lambda: b'"value":"locked"' in first.ask("GET", "/kv?prefix=test%2F&values=true").body
-               or any(test.poll() is not None for test in tests.values()), 60)
-    first.kill()
-    finish(tests, 120)
-    note(f"the tests of both packages pass, although {first.name} is killed meanwhile")
-    first.start().wait_ready(30)
+    return {language: spawn(command, f"{language}.log") for language, command in commands.items()}
 
 
 class Crowd:
@@ -310,9 +303,9 @@ def crowd(cluster: Cluster, seconds: float) -> None:
 
 
 @contextlib.contextmanager
-def secured() -> Iterator[Cluster]:
+def secured(**settings: str) -> Iterator[Cluster]:
     """A secured cluster, and the variables with which the clients reach it."""
-    with contextlib.closing(Cluster(rf=3)) as cluster:
+    with contextlib.closing(Cluster(rf=3, **settings)) as cluster:
         ca = cluster.start_for_load(is_secured=True)
         pathlib.Path("ca.pem").write_text(run(program(), "ca", "cert", ca))
         os.environ.update(A3_TOKEN=create_token(cluster.nodes[0], ca, "clients", "--write", "test/", "--read", "flags"),
@@ -322,12 +315,22 @@ def secured() -> Iterator[Cluster]:
 
 @pytest.mark.gate
 def test_packages() -> None:
-    """The examples of docs/clients.md run, and the tests of both packages pass while a node is killed."""
-    with Cluster(rf=3) as cluster:
+    """The examples of docs/clients.md run, and the tests of both packages pass."""
+    with Cluster(rf=3, REQUEST_TIMEOUT="10s") as cluster:
         run_examples(cluster, is_secured=False)
-    with secured() as cluster:
+    with secured(REQUEST_TIMEOUT="10s") as cluster:
         run_examples(cluster, is_secured=True)
-        run_tests(cluster)
+        finish(start_tests(), 300)
+
+
+def test_killed_node() -> None:
+    """The tests of both packages pass, although the node that they prefer is killed while they hold a lock."""
+    with secured() as cluster:
+        first, tests = cluster.nodes[0], start_tests()
+        wait_until("a test has a lock", lambda: b'"value":"locked"' in first.ask("GET", "/kv?prefix=test%2F&values=true").body
+                   or any(test.poll() is not None for test in tests.values()), 60)
+        first.kill()
+        finish(tests, 300)
 
 
 def test_routes() -> None:

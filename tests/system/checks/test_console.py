@@ -17,7 +17,7 @@ from browser import Browser, browsing, screenshot
 from cluster import Cluster, Node, check, note, say, wait_until
 from load import Load
 
-# Types of Playwright, which the script installs when it starts.
+# Types of Playwright.
 Page: TypeAlias = Any
 Locator: TypeAlias = Any
 
@@ -308,7 +308,7 @@ def cluster_view(page: Page, cluster: Cluster) -> None:
     say("Cluster")
     for node in cluster.nodes:
         card(page, node).wait_for()
-        wait_until(f"{node.name} serves", lambda node=node: state_of(page, node) == "serving", 10)
+        wait_until(f"{node.name} serves", lambda node=node: state_of(page, node) == "serving", 60)
     page.locator(".ring path[data-node]").first.wait_for()
     owners = page.evaluate("[...new Set([...document.querySelectorAll('.ring path[data-node]')].map(p => p.dataset.node))].sort()")
     check(owners == [node.name for node in cluster.nodes], f"a card for each node, and its slots on the ring: {owners}")

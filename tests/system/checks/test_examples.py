@@ -203,7 +203,9 @@ class Reader:
                 machine.must("editor /etc/a3/a3.env && systemctl start a3")
             if len(missing) > 1:
                 machine.must(READY)
-        elif "cargo run -- dev" not in typed:
+        elif "cargo run -- dev" in typed:
+            machine.must("export REQUEST_TIMEOUT=10s")  # The gate may run a debug build on a busy machine.
+        else:
             machine.serve("a3 dev")
 
 

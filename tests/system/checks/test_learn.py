@@ -22,7 +22,7 @@ from typing import Any, TypeAlias
 from browser import Browser, browsing, screenshot
 from cluster import ROOT, SETTINGS, Client, Cluster, Failed, check, debian, free_ports, note, program, say, spawn, wait_until
 
-# Types of Playwright, which the script installs when it starts.
+# Types of Playwright.
 Page: TypeAlias = Any
 Locator: TypeAlias = Any
 

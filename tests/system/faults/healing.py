@@ -204,6 +204,7 @@ def pressure(options):
         say(f"      medians beside it: {median(results, 'rate'):,.0f}/s, p99 {median(results, 'p99_ms'):.1f} ms, {failed} failed")
         rate, wait = (statistics.median(share[what] for share in shares) for what in (0, 1))
         say("      rate and p99, each as a share of that without: " + ", ".join(f"{r:.2f} {w:.2f}" for r, w in shares))
+        check(rate >= 0.1, "the repair does not starve the clients")
         aim(rate >= 0.6, f"{rate:.2f} of the rate without a repair")
         aim(wait <= 3, f"p99 {wait:.2f} times that without a repair")
 

@@ -76,7 +76,7 @@ def locks(options: argparse.Namespace) -> None:
         ends = time.monotonic()
         check(set(taken) == {201}, f"{count} locks are taken in {ends - began:.1f} s, for {ttl} s each")
         second, asked = [], 0
-        # The clocks step one after the other. In CI, each clock makes two of the steps.
+        # The clocks step one after the other. With --small, each clock makes two of the steps.
         turns = [(clocks[at % 3], seconds) for at, seconds in enumerate(STEPS * (1 if options.ci else 3))]
         for at, (clock, seconds) in enumerate(turns, 1):
             clock.set(seconds)
