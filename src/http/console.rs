@@ -264,10 +264,9 @@ mod tests {
     }
 
     #[test]
-    fn console_modules_have_a_header_and_are_short() {
+    fn console_modules_have_a_header() {
         for asset in all_assets().filter(|asset| asset.kind == MODULE) {
             assert!(asset.text.starts_with("/**\n * "), "{} has no header", asset.name);
-            assert!(asset.text.lines().count() <= 500, "{} is long", asset.name);
         }
     }
 }

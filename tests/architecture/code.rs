@@ -1,7 +1,7 @@
 //! Reads Rust sources as far as the rules need it: code without comments and literals, its tokens,
 //! and the paths in it.
 
-/// Returns Rust code without comments and without the contents of literals. Line ends stay.
+/// Returns Rust code without comments and without the contents of literals.
 pub(crate) fn code_of(text: &str) -> String {
     let mut code = String::with_capacity(text.len());
     let mut rest = text;
@@ -28,10 +28,8 @@ pub(crate) fn code_of(text: &str) -> String {
             rest = &rest[c.len_utf8()..];
             continue;
         };
-        let (gone, left) = rest.split_at(skipped);
-        code.extend(gone.chars().filter(|c| *c == '\n'));
         code.push(' ');
-        rest = left;
+        rest = &rest[skipped..];
     }
     code
 }

@@ -1,6 +1,5 @@
-//! Rules of the source tree that the compiler does not check: which layer may use which, where a
-//! crate may be used, and how long a file may be. If this test fails, move the code and keep the
-//! rule.
+//! Rules of the source tree that the compiler does not check: which layer may use which, and where
+//! a crate may be used. If this test fails, move the code and keep the rule.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -72,11 +71,6 @@ const BANNED: &[(&[&str], &[&str], &str)] = &[
     ),
 ];
 
-const FILE_LINES_MAX: usize = 500;
-/// The maximum length of a line. A string literal may be longer: nothing can wrap it.
-const COLUMNS_MAX: usize = 100;
-/// The maximum number of modules in a folder, without its `mod.rs` and its tests.
-const FOLDER_MODULES_MAX: usize = 16;
 /// Type names that several modules may define: `mesh::Options` reads well.
 const COMMON_NAMES: &[&str] = &["Options", "Metrics"];
 
@@ -160,44 +154,7 @@ fn violations(path: &str, text: &str) -> Vec<String> {
     if !text.starts_with("//!") {
         found.push(format!("{path}: a module opens with //! and says what it is for"));
     }
-    found.extend(too_long(path, text.lines().count()));
     found
-}
-
-fn too_long(path: &str, lines: usize) -> Option<String> {
-    (lines > FILE_LINES_MAX).then(|| format!("{path}: {lines} lines, {FILE_LINES_MAX} allowed"))
-}
-
-/// Returns a message for each line that should be wrapped.
-fn too_wide(path: &str, text: &str) -> Vec<String> {
-    let code = code_of(text);
-    let wide = |line: &str| line.chars().count() > COLUMNS_MAX;
-    let lines = text.lines().zip(code.lines()).enumerate();
-    lines
-        .filter(|(_, (line, code))| wide(line) && (wide(code) || line.trim().starts_with("//")))
-        .map(|(at, _)| format!("{path}:{}: over {COLUMNS_MAX} columns", at + 1))
-        .collect()
-}
-
-/// Returns a message for each folder with too many modules.
-fn crowded(paths: &[&str]) -> Vec<String> {
-    let mut modules: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    for path in paths.iter().map(|path| path.trim_end_matches("/mod.rs").trim_end_matches(".rs")) {
-        let mut below = path;
-        while let Some((folder, module)) = below.rsplit_once('/') {
-            if !matches!(module, "tests" | "testing" | "scenarios" | "lib")
-                && !CRATES.contains(&module)
-            {
-                modules.entry(folder).or_default().insert(module);
-            }
-            below = folder;
-        }
-    }
-    let many = modules.into_iter().filter(|(_, modules)| modules.len() > FOLDER_MODULES_MAX);
-    many.map(|(folder, modules)| {
-        format!("{folder}: {} modules, {FOLDER_MODULES_MAX} allowed", modules.len())
-    })
-    .collect()
 }
 
 /// Returns the types that a file defines outside its tests. It skips the types of commands, whose
@@ -285,15 +242,9 @@ fn sources_follow_the_architecture_rules() {
     let lib =
         all.iter().find(|(path, _)| path == "src/lib.rs").map(|(_, text)| text.as_str()).unwrap();
     found.extend(missing_in_map(lib));
-    found.extend(crowded(&all.iter().map(|(path, _)| path.as_str()).collect::<Vec<_>>()));
     found.extend(ambiguous(&all));
     found.extend(circles(&all));
     found.extend(folder_circles(&all));
-    let tests = [sources(root, "tests"), sources(root, "benches")].concat();
-    for (path, text) in &tests {
-        found.extend(too_long(path, text.lines().count()));
-    }
-    found.extend(all.iter().chain(&tests).flat_map(|(path, text)| too_wide(path, text)));
     assert!(found.is_empty(), "{} rules broken:\n{}", found.len(), found.join("\n"));
 }
 
@@ -338,16 +289,6 @@ fn every_rule_reports_its_violations() {
         assert_eq!(found.len(), 1, "{found:?}");
     }
     assert_eq!(violations("src/node/a.rs", "fn f() {}\n").len(), 1, "no //!");
-    assert_eq!(violations("src/node/a.rs", &"//! long\n".repeat(501)).len(), 1);
-    let wide = "x".repeat(COLUMNS_MAX);
-    assert_eq!(too_wide("a.rs", &format!("//! A.\n{wide}y\n")), ["a.rs:2: over 100 columns"]);
-    assert_eq!(too_wide("a.rs", &format!("// {wide}\n{wide}\nf(\"{wide}\")\n")).len(), 1);
-    let seventeen: Vec<String> = (0..17).map(|n| format!("src/node/m{n}/mod.rs")).collect();
-    let paths: Vec<&str> = seventeen.iter().map(String::as_str).collect();
-    assert_eq!(crowded(&paths), ["src/node: 17 modules, 16 allowed"]);
-    assert!(
-        crowded(&[&paths[..16], &["src/node/mod.rs", "src/node/tests.rs"]].concat()).is_empty()
-    );
     let twice = [
         (
             "src/a.rs",

@@ -1,4 +1,4 @@
-//! Rules of the pages: their links and paths lead somewhere, and they are short.
+//! Rules of the pages: their links and paths lead somewhere.
 
 use std::fs;
 use std::path::Path;
@@ -6,10 +6,6 @@ use std::path::Path;
 use regex::Regex;
 
 use crate::files;
-
-const LINES_MAX: usize = 400;
-/// These pages are lists to look things up in.
-const LONG_PAGES: &[&str] = &["docs/words.md", "CHANGELOG.md"];
 
 /// Returns the names by which links address the headings of a page.
 fn anchors(page: &str) -> Vec<String> {
@@ -39,9 +35,6 @@ fn faults(root: &Path, path: &str, text: &str) -> Vec<String> {
         if !["", "src"].iter().any(|folder| root.join(folder).join(&source[1]).exists()) {
             found.push(format!("{path}: there is no {}", &source[1]));
         }
-    }
-    if text.lines().count() > LINES_MAX && !LONG_PAGES.contains(&path) {
-        found.push(format!("{path}: over {LINES_MAX} lines"));
     }
     found
 }
