@@ -11,6 +11,7 @@ use a3_types::limits::{MESH_MESSAGE_BYTES_MAX, VALUE_BYTES_CEILING};
 use hyper::Uri;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_util::either::Either;
@@ -19,7 +20,7 @@ use tonic::transport::{Channel, Endpoint};
 use tower::{BoxError, Service, service_fn};
 
 use super::Options;
-use super::progress::{CountedStream, Progress};
+use super::progress::Progress;
 use super::resolver::Resolver;
 use super::wire::proto::mesh_client::MeshClient;
 use crate::security::{HandshakeError, TlsStream};
@@ -76,7 +77,7 @@ pub(super) fn connector(
     progress: Progress,
 ) -> impl Service<
     Uri,
-    Response = TokioIo<CountedStream<MeshStream>>,
+    Response = TokioIo<impl AsyncRead + AsyncWrite + Send + Unpin + use<>>,
     Error = BoxError,
     Future: Send + 'static,
 > + Send
@@ -97,7 +98,7 @@ pub(super) fn connector(
                     Err(late) => return Err(std::io::Error::from(late).into()),
                 },
             };
-            Ok(TokioIo::new(CountedStream(stream, progress)))
+            Ok(TokioIo::new(progress.count(stream)))
         }
     })
 }

@@ -1,15 +1,14 @@
 //! Counts the bytes that arrive on a connection, so that a call times out on silence. A large reply
 //! on a slow link would otherwise be requested again and again.
 
-use std::io::{self, IoSlice};
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::AsyncRead;
 use tokio::time::{Instant, timeout_at};
+use tokio_util::io::InspectReader;
 
 /// Fewer bytes in a second are silence. Pings and small replies stay below it.
 const BYTES_PER_SECOND_MIN: u64 = 4096;
@@ -23,6 +22,13 @@ const LATE_MAX: Duration = Duration::from_secs(3600);
 pub(super) struct Progress(Arc<AtomicU64>);
 
 impl Progress {
+    /// Wraps a connection, so that its incoming bytes count as progress.
+    pub(super) fn count<S: AsyncRead>(self, stream: S) -> InspectReader<S, impl FnMut(&[u8])> {
+        InspectReader::new(stream, move |bytes| {
+            self.0.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+        })
+    }
+
     /// Returns the result of a call, or `None` once it is late and the connection is silent.
     pub(super) async fn unless_silent<F: Future>(
         &self,
@@ -45,52 +51,6 @@ impl Progress {
     }
 }
 
-/// A connection whose incoming bytes are counted.
-pub(super) struct CountedStream<S>(pub(super) S, pub(super) Progress);
-
-impl<S: AsyncRead + Unpin> AsyncRead for CountedStream<S> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let before = buf.filled().len();
-        let read = Pin::new(&mut self.0).poll_read(cx, buf);
-        self.1.0.fetch_add((buf.filled().len() - before) as u64, Ordering::Relaxed);
-        read
-    }
-}
-
-impl<S: AsyncWrite + Unpin> AsyncWrite for CountedStream<S> {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, bytes)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write_vectored(cx, slices)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.0.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(cx)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
@@ -102,7 +62,7 @@ mod tests {
     async fn read(bytes_per_second: usize) -> (bool, u64) {
         let ((near, mut far), progress, began) =
             (duplex(1 << 20), Progress::default(), Instant::now());
-        let (mut near, mut all) = (CountedStream(near, progress.clone()), vec![0; 1 << 20]);
+        let (mut near, mut all) = (progress.clone().count(near), vec![0; 1 << 20]);
         let send = async {
             for _ in 0..60 {
                 sleep(Duration::from_secs(1)).await;
