@@ -14,8 +14,6 @@ mod data;
 mod dev;
 mod dev_control;
 mod error;
-mod learn;
-mod lessons;
 mod output;
 mod reference;
 mod serve;
@@ -83,7 +81,7 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     Dev(dev::Dev),
-    Learn(learn::Learn),
+    Learn(dev::learn::Learn),
     Explain(reference::explain::Explain),
     Serve(serve::Serve),
     Ca(ca::Ca),

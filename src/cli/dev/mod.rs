@@ -1,15 +1,17 @@
 //! `a3 dev`: runs a cluster on this machine for experiments. Its nodes are ordinary processes, so
 //! killing one is a realistic test. Meanwhile `a3 dev add` and similar commands can change the
-//! cluster from another terminal.
+//! cluster from another terminal, and `a3 learn` runs lessons on it.
 
 mod cluster;
 mod commands;
+pub(super) mod learn;
+mod lessons;
 mod load;
 mod plan;
 mod process;
 mod running;
 mod secure;
-pub(super) mod session;
+mod session;
 mod settle;
 mod steps;
 mod welcome;

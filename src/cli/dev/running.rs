@@ -19,10 +19,10 @@ use super::super::{CliError, output};
 use super::cluster::DevCluster;
 use super::load::{CountingLoad, LoadPace};
 use super::steps::ConsoleSteps;
+use crate::cli::dev::lessons::lesson::built_in;
 use crate::cli::dev_control::request::ControlRequest;
 use crate::cli::dev_control::socket::ControlReply;
 use crate::cli::dev_control::state::{DevState, PAUSED};
-use crate::cli::lessons::lesson::built_in;
 use crate::system::Tasks;
 
 /// Maximum delay of a slow node. It is far above the timeout of a request.

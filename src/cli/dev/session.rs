@@ -13,16 +13,16 @@ use crate::cli::client::credentials::use_dev_cluster;
 use crate::cli::dev_control::request::ControlRequest;
 use crate::cli::dev_control::socket::{ask, find, named_dir, new_dir};
 
-pub(in crate::cli) struct DevSession {
+pub(super) struct DevSession {
     /// The directory of the cluster.
-    pub(in crate::cli) dir: PathBuf,
+    pub(super) dir: PathBuf,
     /// The `a3 dev` that was started here. It stops when the pipe on its stdin closes.
     own: Option<Child>,
 }
 
 impl DevSession {
     /// Returns the cluster in `dir`, or the one that [`find`] returns. Starts one if none runs.
-    pub(in crate::cli) async fn find_or_start(
+    pub(super) async fn find_or_start(
         dir: Option<&Path>,
         options: &[String],
     ) -> Result<Self, CliError> {
@@ -40,7 +40,7 @@ impl DevSession {
 
     /// Starts a cluster with three copies, and waits until it is ready. `options` are those of
     /// `a3 dev`. The cluster ends with this process, and leaves no files.
-    pub(in crate::cli) async fn start(options: &[String]) -> Result<Self, CliError> {
+    pub(super) async fn start(options: &[String]) -> Result<Self, CliError> {
         let cannot = |e| CliError::Failed(format!("cannot start a3 dev: {e}"));
         let dir = new_dir();
         let mut command = Command::new(std::env::current_exe().map_err(cannot)?);
@@ -60,12 +60,12 @@ impl DevSession {
     }
 
     /// Whether the cluster was started here.
-    pub(in crate::cli) fn is_own(&self) -> bool {
+    pub(super) fn is_own(&self) -> bool {
         self.own.is_some()
     }
 
     /// Returns the address of the console.
-    pub(in crate::cli) async fn console_url(&self) -> Result<String, CliError> {
+    pub(super) async fn console_url(&self) -> Result<String, CliError> {
         let state = ask(&self.dir, &ControlRequest::Ls).await?;
         let row = state.running().next().or(state.nodes.first());
         let row = row.ok_or_else(|| CliError::Failed("the cluster has no nodes".into()))?;
@@ -73,7 +73,7 @@ impl DevSession {
     }
 
     /// Stops the cluster if it was started here, and waits for its end.
-    pub(in crate::cli) async fn close(self) {
+    pub(super) async fn close(self) {
         if let Some(mut child) = self.own {
             // Waiting closes the pipe. It fails only if the process has already ended.
             let _ = child.wait().await;

@@ -15,11 +15,11 @@ use tokio::sync::OwnedMutexGuard;
 
 use super::super::CliError;
 use super::super::client::{Client, Host, fetch, within};
+use crate::cli::dev::lessons::lesson::built_in_step;
+use crate::cli::dev::lessons::runner::{LessonRunner, StepResult};
 use crate::cli::dev_control::request::ControlRequest;
 use crate::cli::dev_control::socket::ask;
 use crate::cli::dev_control::state::{SetupProgress, StepProgress};
-use crate::cli::lessons::lesson::built_in_step;
-use crate::cli::lessons::runner::{LessonRunner, StepResult};
 
 /// How long a node may take to return its traces.
 const TRACES_TIMEOUT: Duration = Duration::from_secs(2);

@@ -10,9 +10,9 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use super::ChosenLesson;
-use crate::cli::lessons::lesson::{Lesson, LessonCommand, LessonQuestion, LessonStep};
-use crate::cli::lessons::runner::LessonRunner;
-use crate::cli::lessons::setup::{NEEDS, SetupChange, listed};
+use crate::cli::dev::lessons::lesson::{Lesson, LessonCommand, LessonQuestion, LessonStep};
+use crate::cli::dev::lessons::runner::LessonRunner;
+use crate::cli::dev::lessons::setup::{NEEDS, SetupChange, listed};
 use crate::cli::output::terminal::TerminalSize;
 use crate::cli::reference::glossary::normalized;
 use crate::cli::reference::markup::{Markup, Screen, marked};

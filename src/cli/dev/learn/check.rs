@@ -3,8 +3,8 @@
 use tokio::time::Instant;
 
 use super::ChosenLesson;
-use crate::cli::lessons::lesson::Lesson;
-use crate::cli::lessons::runner::{CommandResult, LessonRunner};
+use crate::cli::dev::lessons::lesson::Lesson;
+use crate::cli::dev::lessons::runner::{CommandResult, LessonRunner};
 use crate::cli::{CliError, output};
 
 /// How often a lesson begins at most. It begins again only if the cluster failed to respond.

@@ -13,17 +13,17 @@ pub(in crate::cli) use parser::parse;
 
 /// The pages of the built-in lessons, in their order.
 pub(in crate::cli) const PAGES: [&str; 11] = [
-    include_str!("../../../../docs/learn/01-copies.md"),
-    include_str!("../../../../docs/learn/02-quorum.md"),
-    include_str!("../../../../docs/learn/03-hints.md"),
-    include_str!("../../../../docs/learn/04-old-answer.md"),
-    include_str!("../../../../docs/learn/05-repair.md"),
-    include_str!("../../../../docs/learn/06-conditions.md"),
-    include_str!("../../../../docs/learn/07-lock.md"),
-    include_str!("../../../../docs/learn/08-partition.md"),
-    include_str!("../../../../docs/learn/09-tombstones.md"),
-    include_str!("../../../../docs/learn/10-members.md"),
-    include_str!("../../../../docs/learn/11-slow.md"),
+    include_str!("../../../../../docs/learn/01-copies.md"),
+    include_str!("../../../../../docs/learn/02-quorum.md"),
+    include_str!("../../../../../docs/learn/03-hints.md"),
+    include_str!("../../../../../docs/learn/04-old-answer.md"),
+    include_str!("../../../../../docs/learn/05-repair.md"),
+    include_str!("../../../../../docs/learn/06-conditions.md"),
+    include_str!("../../../../../docs/learn/07-lock.md"),
+    include_str!("../../../../../docs/learn/08-partition.md"),
+    include_str!("../../../../../docs/learn/09-tombstones.md"),
+    include_str!("../../../../../docs/learn/10-members.md"),
+    include_str!("../../../../../docs/learn/11-slow.md"),
 ];
 
 /// Returns the built-in lessons. A test ensures that each page is valid.

@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use crate::cli::dev::lessons::lesson::built_in;
 use crate::cli::error::{WORD_OF_UNKNOWN_OUTCOME, WORDS_OF_PROBLEMS};
-use crate::cli::lessons::lesson::built_in;
 use crate::cli::reference::explain::problem;
 use crate::cli::reference::glossary::{find, words};
 use crate::cli::reference::markup::{Markup, marked, parts};

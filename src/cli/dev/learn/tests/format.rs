@@ -4,14 +4,14 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
-use crate::cli::lessons::lesson::{
+use crate::cli::dev::lessons::lesson::{
     Lesson, LessonCommand, LessonQuestion, LessonStep, OutputCheck, parse,
 };
 use crate::cli::reference::markup::Screen;
 
 #[test]
 fn example_of_the_docs_has_all_parts_of_a_lesson() {
-    let page = include_str!("../../../../docs/learn/README.md");
+    let page = include_str!("../../../../../docs/learn/README.md");
     let example = page.split("```markdown\n").nth(1).unwrap().split("```").next().unwrap();
     let json = serde_json::to_value(parse(example).unwrap()).unwrap();
     assert_eq!(json["words"], serde_json::json!({"quorum": "quorum", "replicas": "replica"}));

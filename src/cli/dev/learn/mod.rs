@@ -17,12 +17,12 @@ use clap::Args;
 use futures_util::FutureExt as _;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::client::block_on;
-use super::dev::session::DevSession;
 use super::lessons::lesson::{self, Lesson, built_in};
 use super::lessons::runner::LessonRunner;
-use super::reference::markup::Screen;
-use super::{CliError, output};
+use super::session::DevSession;
+use crate::cli::client::block_on;
+use crate::cli::reference::markup::Screen;
+use crate::cli::{CliError, output};
 use crate::system::StopSignals;
 use dialog::{Dialog, LearnerProgress, TypedCommand};
 
@@ -34,7 +34,7 @@ const FILE_BYTES_MAX: usize = 256 << 10;
 /// The lessons run on the `a3 dev` of this machine. If none runs, this command starts a cluster,
 /// and removes it at the end.
 #[derive(Debug, Args)]
-pub(super) struct Learn {
+pub(in crate::cli) struct Learn {
     /// Number of the lesson to begin with, or the file of your own lesson. If you name several, or
     /// use --check, only these lessons run.
     #[arg(value_name = "LESSON")]
@@ -66,7 +66,7 @@ struct ChosenLesson {
 }
 
 impl Learn {
-    pub(super) fn run(self) -> Result<(), CliError> {
+    pub(in crate::cli) fn run(self) -> Result<(), CliError> {
         if self.list {
             let line = |(n, lesson): (usize, &Lesson)| format!("{n:>2}  {}\n", lesson.title);
             return output::write((1..).zip(built_in()).map(line).collect::<String>().as_bytes());

@@ -7,7 +7,7 @@ use clap::Parser;
 
 use super::dialog::chosen_option;
 use super::*;
-use crate::cli::lessons::lesson::{PAGES, contains_words, parse};
+use crate::cli::dev::lessons::lesson::{PAGES, contains_words, parse};
 
 #[derive(Parser)]
 struct Line {
@@ -50,7 +50,7 @@ fn invalid_file_is_a_usage_error_with_its_line() {
 /// A beginner reads 150 words a minute, and the slowest lesson waits for half a minute.
 #[test]
 fn built_in_lessons_are_valid_listed_and_short() {
-    let index = include_str!("../../../../docs/learn/README.md");
+    let index = include_str!("../../../../../docs/learn/README.md");
     for (number, page) in (1..).zip(PAGES) {
         let lesson = parse(page).unwrap_or_else(|error| panic!("lesson {number}: {error:?}"));
         assert_eq!(lesson.number, Some(number));
