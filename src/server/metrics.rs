@@ -21,7 +21,7 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 const SLOT_HEALTH: [&str; 4] = ["full", "quorum", "stood_in", "lost"];
 
 /// The lines that the log has dropped. It begins before there are metrics.
-pub static LOG_LINES_DROPPED: AtomicU64 = AtomicU64::new(0);
+pub(super) static LOG_LINES_DROPPED: AtomicU64 = AtomicU64::new(0);
 
 metrics::table! {
     READY: Gauge = "a3_node_ready", "Whether the node is ready for clients (1) or not (0).";

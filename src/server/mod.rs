@@ -20,11 +20,15 @@
 use a3_ports::{NodeStateStore, RecordStore};
 mod alone;
 mod faults;
+mod log_queue;
+pub(crate) mod logging;
 mod metrics;
 #[cfg(test)]
 mod metrics_page;
 mod rejoin;
 mod security;
+#[cfg(feature = "otlp")]
+mod traces;
 
 use std::io;
 use std::net::SocketAddr;
@@ -47,7 +51,6 @@ use crate::system::{
 };
 use crate::{http, mesh};
 pub use faults::InjectedFaults;
-pub use metrics::LOG_LINES_DROPPED;
 use security::SecurityFiles;
 
 /// A write-ahead log of this size is checkpointed completely between two commits.
@@ -81,6 +84,11 @@ pub enum ServeError {
     Mesh(io::Error),
     #[error("cannot install {0}")]
     Install(String),
+    /// A setting of logs or traces is invalid.
+    #[error("{0}")]
+    LogSetting(String),
+    #[error("cannot set up logging: {0}")]
+    Logging(String),
 }
 
 /// The reason of an orderly end.
@@ -107,6 +115,7 @@ impl ServeError {
             ) | ServeError::Founding(BootstrapError::Stop(_))
                 | ServeError::Alone(_)
                 | ServeError::Security(_)
+                | ServeError::LogSetting(_)
         ) || matches!(self, ServeError::Listen { source, .. }
             if source.kind() != io::ErrorKind::AddrInUse)
     }

@@ -50,10 +50,10 @@ const OWNED: &[(&str, &[&str])] = &[
     ("pem", &["security"]),
     ("hyper_rustls", &["cli"]),
     ("clap", &["config", "cli", "main"]),
-    ("opentelemetry", &["cli"]),
-    ("opentelemetry_sdk", &["cli"]),
-    ("opentelemetry_otlp", &["cli"]),
-    ("tracing_opentelemetry", &["cli"]),
+    ("opentelemetry", &["server"]),
+    ("opentelemetry_sdk", &["server"]),
+    ("opentelemetry_otlp", &["server"]),
+    ("tracing_opentelemetry", &["server"]),
 ];
 
 /// Names that some layers must not use, each with the reason.

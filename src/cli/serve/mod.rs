@@ -2,14 +2,9 @@
 
 pub(super) mod config;
 pub(super) mod join;
-mod log_queue;
-mod logging;
 mod parent;
 pub(super) mod restore;
 mod settings;
-
-#[cfg(feature = "otlp")]
-mod traces;
 
 use std::io::{self, IsTerminal as _};
 use std::os::unix::process::CommandExt as _;
@@ -21,7 +16,7 @@ use rustix::process::{Signal, getpid, kill_process};
 
 use super::{CliError, output};
 use crate::config::Config;
-use crate::server::{Ended, ServeError};
+use crate::server::{Ended, ServeError, logging};
 use crate::system;
 use parent::ParentPipe;
 use settings::SettingFlags;

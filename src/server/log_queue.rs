@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
+/// Users name this target in `LOG_FILTER`, so it does not follow the path of the module.
+const LOG_TARGET: &str = "a3::cli::serve::log_queue";
 /// Further lines are dropped while this many bytes wait.
 const WAITING_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// How long the end of the process waits for the last lines.
@@ -60,7 +62,11 @@ impl LogQueue {
             let dropped = self.dropped.fetch_add(failed, Ordering::Relaxed) + failed;
             if failed == 0 && dropped > reported {
                 let lines = dropped - std::mem::replace(&mut reported, dropped);
-                tracing::warn!(lines, "log lines were dropped, because stderr did not take them");
+                tracing::warn!(
+                    target: LOG_TARGET,
+                    lines,
+                    "log lines were dropped, because stderr did not take them"
+                );
             }
         }
     }

@@ -10,17 +10,19 @@ use tracing_subscriber::{EnvFilter, fmt};
 #[cfg(feature = "otlp")]
 use tracing_subscriber::{Layer as _, layer::SubscriberExt as _, util::SubscriberInitExt as _};
 
+use super::ServeError;
 use super::log_queue::LogQueue;
-use crate::cli::CliError;
+use super::metrics::LOG_LINES_DROPPED;
 use crate::config::{Config, LogFormat};
-use crate::server::LOG_LINES_DROPPED;
 
+/// Users name this target in `LOG_FILTER`, so it does not follow the path of the module.
+const LOG_TARGET: &str = "a3::cli::serve::logging";
 /// The log target of the events that `DEBUG_LOG` shows.
 const EVENTS: &str = "a3::events=debug";
 
 /// Must live for as long as lines are logged.
 #[derive(Debug)]
-pub(super) struct Logging {
+pub(crate) struct Logging {
     queue: Arc<LogQueue>,
     #[cfg(feature = "otlp")]
     _traces: Option<super::traces::Traces>,
@@ -37,14 +39,14 @@ impl Drop for Logging {
 ///
 /// # Errors
 /// If logging was already set up in this process.
-pub(super) fn init(config: &Config) -> Result<Logging, CliError> {
+pub(crate) fn init(config: &Config) -> Result<Logging, ServeError> {
     let directives = match config.debug_log {
         true => format!("{},{EVENTS}", config.log_filter),
         false => config.log_filter.clone(),
     };
     let filter = EnvFilter::builder()
         .parse(directives)
-        .map_err(|e| CliError::Configuration(format!("LOG_FILTER: {e}")))?;
+        .map_err(|e| ServeError::LogSetting(format!("LOG_FILTER: {e}")))?;
     let terminal = std::io::stderr().is_terminal();
     let json = match config.log_format {
         LogFormat::Auto => !terminal,
@@ -52,7 +54,7 @@ pub(super) fn init(config: &Config) -> Result<Logging, CliError> {
         LogFormat::Json => true,
     };
     let queue = LogQueue::start(std::io::stderr(), &LOG_LINES_DROPPED)
-        .map_err(|e| CliError::Failed(format!("cannot set up logging: {e}")))?;
+        .map_err(|e| ServeError::Logging(e.to_string()))?;
     #[cfg(feature = "otlp")]
     if let Some(traces) = super::traces::Traces::begin(config)? {
         let lines = fmt::layer()
@@ -62,8 +64,8 @@ pub(super) fn init(config: &Config) -> Result<Logging, CliError> {
         let lines = if json { lines.json().flatten_event(true).boxed() } else { lines.boxed() };
         let both =
             tracing_subscriber::registry().with(lines.with_filter(filter)).with(traces.layer());
-        both.try_init().map_err(|e| CliError::Failed(format!("cannot set up logging: {e}")))?;
-        traces.warnings.iter().for_each(|line| tracing::warn!("{line}"));
+        both.try_init().map_err(|e| ServeError::Logging(e.to_string()))?;
+        traces.warnings.iter().for_each(|line| tracing::warn!(target: LOG_TARGET, "{line}"));
         return Ok(Logging { queue, _traces: Some(traces) });
     }
     let lines = fmt()
@@ -72,11 +74,12 @@ pub(super) fn init(config: &Config) -> Result<Logging, CliError> {
         .with_ansi(terminal)
         .log_internal_errors(false);
     let set = if json { lines.json().flatten_event(true).try_init() } else { lines.try_init() };
-    set.map_err(|e| CliError::Failed(format!("cannot set up logging: {e}")))?;
+    set.map_err(|e| ServeError::Logging(e.to_string()))?;
     #[cfg(not(feature = "otlp"))]
     for name in ["OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"] {
         if std::env::var_os(name).is_some() {
             tracing::warn!(
+                target: LOG_TARGET,
                 "{name} has no effect: this program was built without the feature `otlp`"
             );
         }

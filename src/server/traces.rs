@@ -15,11 +15,13 @@ use tracing_subscriber::Layer;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::registry::LookupSpan;
 
-use crate::cli::CliError;
+use super::ServeError;
 use crate::config::Config;
 
+/// Users name this target in `LOG_FILTER`, so it does not follow the path of the module.
+const LOG_TARGET: &str = "a3::cli::serve::traces";
 /// The log target that is exported.
-const TARGET: &str = "a3::events";
+const EXPORTED: &str = "a3::events";
 
 /// Exports traces. When it is dropped, it sends the last ones.
 #[derive(Debug)]
@@ -35,13 +37,13 @@ impl Traces {
     ///
     /// # Errors
     /// If the variables are invalid.
-    pub(super) fn begin(config: &Config) -> Result<Option<Self>, CliError> {
+    pub(super) fn begin(config: &Config) -> Result<Option<Self>, ServeError> {
         if !is_enabled(variable) {
             return Ok(None);
         }
         let exporter = SpanExporter::builder().with_tonic().build();
         let exporter = exporter
-            .map_err(|e| CliError::Configuration(format!("OTEL_EXPORTER_OTLP_ENDPOINT: {e}")))?;
+            .map_err(|e| ServeError::LogSetting(format!("OTEL_EXPORTER_OTLP_ENDPOINT: {e}")))?;
         let provider = SdkTracerProvider::builder()
             .with_batch_exporter(exporter)
             .with_resource(resource(config))
@@ -54,14 +56,14 @@ impl Traces {
         S: Subscriber + for<'span> LookupSpan<'span>,
     {
         let layer = tracing_opentelemetry::layer().with_tracer(self.provider.tracer("a3"));
-        layer.with_filter(Targets::new().with_target(TARGET, tracing::Level::DEBUG))
+        layer.with_filter(Targets::new().with_target(EXPORTED, tracing::Level::DEBUG))
     }
 }
 
 impl Drop for Traces {
     fn drop(&mut self) {
         if let Err(error) = self.provider.shutdown() {
-            tracing::warn!(%error, "cannot send the last traces");
+            tracing::warn!(target: LOG_TARGET, %error, "cannot send the last traces");
         }
     }
 }
