@@ -72,6 +72,9 @@ struct ChangeBody {
     /// `join`, `leave`, `weight`, `zone` or `replication-factor`.
     #[schema(example = "leave")]
     change: String,
+    /// The member that joins, leaves, or gets another weight or zone. Null if the replication
+    /// factor changes.
+    member: Option<NodeName>,
     /// A description of the change.
     #[schema(example = "n2 leaves")]
     text: String,

@@ -79,7 +79,11 @@ impl RequestedChange {
     /// Returns the change that another client started. It is derived from the change and from the
     /// cluster while the change is in progress.
     pub(super) fn under_way(change: &ChangeBody, cluster: &ClusterBody) -> Option<Self> {
-        let node = || change.text.split(' ').next()?.parse::<NodeArg>().ok();
+        let node = || match &change.member {
+            Some(name) => name.to_string().parse::<NodeArg>().ok(),
+            // Nodes up to release 0.3.0 name the member only in the text, as its first word.
+            None => change.text.split(' ').next()?.parse().ok(),
+        };
         Some(match change.change.as_str() {
             "join" => RequestedChange::Join { node: node()?, weight: 1, zone: None },
             "leave" => RequestedChange::Leave { node: node()? },
@@ -142,6 +146,18 @@ mod tests {
             requests(&join),
             (json!({"change": "join", "node": "n2", "weight": 1, "zone": "b"}), None)
         );
+    }
+
+    #[test]
+    fn node_of_a_change_is_its_member_or_else_begins_its_text() {
+        for document in [
+            json!({"change": "leave", "member": "n2", "text": "any words"}),
+            json!({"change": "leave", "text": "n2 leaves"}),
+        ] {
+            let change = serde_json::from_value(document).unwrap();
+            let found = RequestedChange::under_way(&change, &ClusterBody::default());
+            assert_eq!(found, Some(RequestedChange::Leave { node: NodeArg(2) }));
+        }
     }
 
     #[test]

@@ -4,6 +4,7 @@ use a3_node::topology::views::{ChangeView, MemberProgress, PlanView};
 use a3_types::TopologyChange;
 
 use super::estimate::ProgressEstimate;
+use crate::rest::NodeName;
 use crate::rest::problem::FailedReplica;
 use crate::rest::topology::{ChangeBody, ChangeMemberBody, PlanBody, PlanMemberBody};
 
@@ -15,6 +16,16 @@ pub(in crate::http) fn kind(change: &TopologyChange) -> &'static str {
         TopologyChange::Weight { .. } => "weight",
         TopologyChange::Zone { .. } => "zone",
         TopologyChange::ReplicationFactor => "replication-factor",
+    }
+}
+
+fn member(change: &TopologyChange) -> Option<NodeName> {
+    match *change {
+        TopologyChange::Join { node }
+        | TopologyChange::Leave { node }
+        | TopologyChange::Weight { node, .. }
+        | TopologyChange::Zone { node, .. } => Some(node.into()),
+        TopologyChange::ReplicationFactor => None,
     }
 }
 
@@ -66,6 +77,7 @@ impl ChangeBody {
             since: view.since.0,
             epoch: view.epoch.0,
             change: kind(&view.change).to_owned(),
+            member: member(&view.change),
             text: view.text,
             slots: view.slots,
             done: view.members.iter().map(|m| m.done).sum(),
