@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::*;
-use crate::testing::fakes::{FakeClock, FakeStore, TestPeers, topology};
+use crate::testing::fakes::{CallResult, FakeClock, FakeStore, Wiring, topology};
 use crate::testing::parts::node_parts;
 
 const NOW_MS: u64 = 1_700_000_000_000;
@@ -35,45 +35,40 @@ struct Wire {
     scans: Mutex<Vec<NodeNum>>,
 }
 
-struct End(NodeNum, Arc<Wire>);
-
-impl TestPeers for End {
-    fn send(&self, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
-        reply_to.send(Ok(self.1.stores[&to].apply(call.request)));
+impl Wiring for Wire {
+    fn send(&self, _: NodeNum, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
+        reply_to.send(Ok(self.stores[&to].apply(call.request)));
     }
 
-    fn call(
+    async fn call(
         &self,
-        to: Destination,
+        from: NodeNum,
+        to: NodeNum,
         request: PeerRequest,
         deadline: Instant,
-    ) -> BoxFuture<'static, Result<PeerReply, PeerError>> {
-        let (from, wire) = (self.0, Arc::clone(&self.1));
-        Box::pin(async move {
-            let Destination::Member(to) = to else { return Err(PeerError::Unreachable) };
-            let lister = &wire.listers.get().unwrap()[&to];
-            let PeerRequest::Scan { epoch, scan } = request else {
-                return Ok(PeerReply::Topology {
-                    topology: lister.parts.routing.ring().map(|r| Arc::clone(r.topology())),
-                });
-            };
-            wire.scans.lock().push(to);
-            let fate = wire.fates.lock().get(&to).copied();
-            match fate {
-                Some(Fate::Gone) => return Err(PeerError::Unreachable),
-                Some(Fate::Silent) => {
-                    tokio::time::sleep_until(deadline).await;
-                    return Err(PeerError::TimedOut);
-                }
-                Some(Fate::Slow(by)) => sleep(by).await,
-                None => {}
+    ) -> CallResult {
+        let lister = &self.listers.get().unwrap()[&to];
+        let PeerRequest::Scan { epoch, scan } = request else {
+            return Ok(PeerReply::Topology {
+                topology: lister.parts.routing.ring().map(|r| Arc::clone(r.topology())),
+            });
+        };
+        self.scans.lock().push(to);
+        let fate = self.fates.lock().get(&to).copied();
+        match fate {
+            Some(Fate::Gone) => return Err(PeerError::Unreachable),
+            Some(Fate::Silent) => {
+                tokio::time::sleep_until(deadline).await;
+                return Err(PeerError::TimedOut);
             }
-            lister.answer(from, epoch, scan).await
-        })
+            Some(Fate::Slow(by)) => sleep(by).await,
+            None => {}
+        }
+        lister.answer(from, epoch, scan).await
     }
 
-    fn is_connected(&self, to: NodeNum) -> bool {
-        self.1.fates.lock().get(&to) != Some(&Fate::Gone)
+    fn is_connected(&self, _: NodeNum, to: NodeNum) -> bool {
+        self.fates.lock().get(&to) != Some(&Fate::Gone)
     }
 }
 
@@ -87,7 +82,7 @@ fn three(rf: u8) -> Arc<Wire> {
 }
 
 fn lister(me: NodeNum, rf: u8, wire: &Arc<Wire>) -> Lister {
-    let (peers, wall) = (Arc::new(End(me, Arc::clone(wire))), FakeClock::at(NOW_MS));
+    let (peers, wall) = (wire.peers_of(me), FakeClock::at(NOW_MS));
     let parts = node_parts(peers, &wire.stores[&me], &wall, &Arc::default(), topology(1, 3, rf));
     Lister::new(&parts, &Coordinator::new(&parts), &TopologyConsensus::new(&parts))
 }

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_ports::testing::{ModelStore, TestPeers};
+use a3_ports::testing::ModelStore;
 use a3_ports::{
     Clock, Deliveries, Delivery, Destination, PeerError, PeerHandler, PeerReply, PeerRequest,
-    PurgeStore, ReplicaCall, ReplicaReply, ReplicaRequest, ReplyTo, Spawn,
+    Peers, PurgeStore, ReplicaCall, ReplicaReply, ReplicaRequest, ReplyTo, Spawn,
 };
 use a3_protocol::topology::ring::Ring;
-use a3_types::{Ballot, Content, Floor, Key, NodeNum, Record, Slot, Version};
+use a3_types::{Ballot, Content, Floor, InstanceId, Key, NodeNum, Record, Slot, Version};
 use futures_util::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
@@ -234,7 +234,7 @@ impl Link {
     }
 }
 
-impl TestPeers for Link {
+impl Peers for Link {
     fn send(&self, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
         match self.is_connected(to) {
             true => self.cluster.tasks.spawn(Box::pin(self.clone().carry(to, call, reply_to))),
@@ -255,6 +255,8 @@ impl TestPeers for Link {
         };
         Box::pin(self.clone().ask(to, request))
     }
+
+    fn set_peer(&self, _: NodeNum, _: InstanceId, _: &str) {}
 
     fn is_connected(&self, to: NodeNum) -> bool {
         let cut_off = self.cluster.state.lock().cut_off;

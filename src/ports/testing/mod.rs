@@ -4,7 +4,6 @@
 //! `Store` over it. A test gives the store its [`DiskAccess`]: delays, failures and crashes.
 
 mod map_rows;
-mod peers;
 mod registers;
 mod rows;
 mod store;
@@ -16,7 +15,6 @@ use futures_util::FutureExt;
 use parking_lot::Mutex;
 
 pub use map_rows::MapRows;
-pub use peers::TestPeers;
 pub use rows::Rows;
 pub use store::ModelStore;
 

@@ -3,23 +3,20 @@
 use std::collections::BTreeMap;
 
 use a3_ports::testing::ModelStore;
-use a3_ports::{
-    Destination, PeerRequest, ReplicaCall, ReplicaReply, ReplicaRequest, ReplyTo, Spawn,
-};
+use a3_ports::{PeerRequest, ReplicaCall, ReplicaReply, ReplicaRequest, ReplyTo, Spawn};
 use a3_protocol::topology::ring::Ring;
 use a3_types::{
     Ballot, Condition, Content, EntityTags, Epoch, Hlc, IdempotencyId, Key, NodeNum, Record,
     Topology, Version, Writer,
 };
-use futures_util::FutureExt;
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::join_all;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::*;
 use crate::kv::request::{Edit, Get, NewContent, Put, ReadPurpose};
-use crate::testing::fakes::{FakeClock, FakeStore, TestPeers, topology};
+use crate::testing::fakes::{CallResult, FakeClock, FakeStore, Wiring, topology};
 use crate::testing::parts::node_parts;
 use crate::testing::world::Tasks;
 
@@ -53,8 +50,8 @@ impl Net {
     }
 }
 
-impl TestPeers for Net {
-    fn send(&self, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
+impl Wiring for Net {
+    fn send(&self, _: NodeNum, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
         if let Some(topology) = self.newer.lock().clone().filter(|newer| newer.epoch > call.epoch) {
             return reply_to.send(Ok(ReplicaReply::WrongEpoch { topology }));
         }
@@ -67,35 +64,24 @@ impl TestPeers for Net {
         }
     }
 
-    fn call(
-        &self,
-        to: Destination,
-        request: PeerRequest,
-        _: Instant,
-    ) -> BoxFuture<'static, Result<PeerReply, PeerError>> {
-        let (Destination::Member(to), PeerRequest::Propose { proposal, timeout_ms, .. }) =
-            (to, request)
-        else {
-            return async { Err(PeerError::Unreachable) }.boxed();
+    async fn call(&self, _: NodeNum, to: NodeNum, request: PeerRequest, _: Instant) -> CallResult {
+        let PeerRequest::Propose { proposal, timeout_ms, .. } = request else {
+            return Err(PeerError::Unreachable);
         };
         self.forwarded.lock().push(to);
         let proposer = Arc::clone(&self.proposers.lock()[&to]);
         match self.mode(to) {
-            Mode::Up => {
-                async move { proposer.answer(*proposal, Duration::from_millis(timeout_ms)).await }
-                    .boxed()
-            }
-            Mode::Down => async { Err(PeerError::Unreachable) }.boxed(),
-            Mode::NoProposer => async { Err(PeerError::Refused("not now".into())) }.boxed(),
-            Mode::Silent => async {
+            Mode::Up => proposer.answer(*proposal, Duration::from_millis(timeout_ms)).await,
+            Mode::Down => Err(PeerError::Unreachable),
+            Mode::NoProposer => Err(PeerError::Refused("not now".into())),
+            Mode::Silent => {
                 sleep(Duration::from_secs(1)).await;
                 Err(PeerError::TimedOut)
             }
-            .boxed(),
         }
     }
 
-    fn is_connected(&self, to: NodeNum) -> bool {
+    fn is_connected(&self, _: NodeNum, to: NodeNum) -> bool {
         self.mode(to) != Mode::Down
     }
 }
@@ -129,7 +115,8 @@ fn world_with(rf: u8, wall_ms: impl Fn(NodeNum) -> u64) -> World {
     let (mut nodes, tasks) = (Vec::new(), Arc::new(Tasks::default()));
     for me in (1..=3).map(NodeNum) {
         let wall = FakeClock::at(wall_ms(me));
-        let parts = node_parts(net.clone(), &net.disks[&me], &wall, &tasks, Arc::clone(&topology));
+        let parts =
+            node_parts(net.peers_of(me), &net.disks[&me], &wall, &tasks, Arc::clone(&topology));
         tasks.spawn(Box::pin(Arc::clone(&parts.clock).keep_reserved(Arc::clone(&parts.store))));
         let coordinator = Coordinator::new(&parts);
         let conditional = ConditionalWrites::new(&parts, &coordinator);

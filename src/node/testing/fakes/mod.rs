@@ -2,13 +2,14 @@
 
 mod peers;
 mod store;
+mod wiring;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-pub(crate) use a3_ports::testing::TestPeers;
 pub(crate) use peers::FakePeers;
 pub(crate) use store::{Disk, FakeStore, new_disk};
+pub(crate) use wiring::{CallResult, Wiring};
 
 use a3_ports::Clock;
 

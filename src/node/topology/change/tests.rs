@@ -5,20 +5,19 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use a3_ports::testing::ModelStore;
-use a3_ports::{Destination, NodeInfo, Spawn};
+use a3_ports::{NodeInfo, Spawn};
 use a3_types::{
     Accepted, Ballot, Content, Epoch, Features, Hlc, IdempotencyHistory, InfoVersion, Key,
     NodeState, OpId, Record, Register, Version, Writer,
 };
 use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::*;
 use crate::shared::directory::MemberDirectory;
 use crate::shared::routing::Routing;
-use crate::testing::fakes::{FakeClock, FakeStore, TestPeers, topology};
+use crate::testing::fakes::{CallResult, FakeClock, FakeStore, Wiring, topology};
 use crate::testing::parts::node_parts;
 use crate::testing::world::Tasks;
 
@@ -38,58 +37,51 @@ struct Wire {
     deafens: AtomicBool,
 }
 
-/// The peers of one node.
-struct End(NodeNum, Arc<Wire>);
-
-impl TestPeers for End {
-    fn call(
+impl Wiring for Wire {
+    async fn call(
         &self,
-        to: Destination,
+        from: NodeNum,
+        to: NodeNum,
         request: PeerRequest,
         _: Instant,
-    ) -> BoxFuture<'static, Result<PeerReply, PeerError>> {
-        let (from, wire) = (self.0, Arc::clone(&self.1));
-        async move {
-            let Destination::Member(to) = to else { return Err(PeerError::Unreachable) };
-            if wire.is_down(from) || wire.is_down(to) {
-                return Err(PeerError::Unreachable);
-            }
-            if wire.is_deaf(to) {
-                return Err(PeerError::TimedOut);
-            }
-            if wire.deafens.load(Ordering::Relaxed)
-                && matches!(request, PeerRequest::Vote { proposal: Some(_), .. })
-            {
-                wire.deaf.lock().insert(from);
-            }
-            let Driver { consensus, transfer, routing, .. } = &wire.drivers.get().unwrap()[&to];
-            let answer = match request {
-                PeerRequest::Topology => Ok(PeerReply::Topology {
-                    topology: routing.ring().map(|ring| Arc::clone(ring.topology())),
-                }),
-                PeerRequest::Founded { topology } => {
-                    consensus.adopt(topology).await;
-                    Ok(PeerReply::Done)
-                }
-                PeerRequest::Vote { epoch, ballot, proposal } => {
-                    consensus.answer_vote(epoch, ballot, proposal).await
-                }
-                PeerRequest::CatchUp { epoch } => transfer.answer_catch_up(epoch).await,
-                PeerRequest::FetchSlot { epoch, slot, leaves, after } => {
-                    transfer.answer(epoch, slot, leaves, after).await
-                }
-                PeerRequest::CompareSlot { epoch, slot, digests } => {
-                    transfer.answer_compare(epoch, slot, &digests).await
-                }
-                _ => Err(PeerError::Unreachable),
-            };
-            if wire.is_deaf(from) { Err(PeerError::TimedOut) } else { answer }
+    ) -> CallResult {
+        if self.is_down(from) || self.is_down(to) {
+            return Err(PeerError::Unreachable);
         }
-        .boxed()
+        if self.is_deaf(to) {
+            return Err(PeerError::TimedOut);
+        }
+        if self.deafens.load(Ordering::Relaxed)
+            && matches!(request, PeerRequest::Vote { proposal: Some(_), .. })
+        {
+            self.deaf.lock().insert(from);
+        }
+        let Driver { consensus, transfer, routing, .. } = &self.drivers.get().unwrap()[&to];
+        let answer = match request {
+            PeerRequest::Topology => Ok(PeerReply::Topology {
+                topology: routing.ring().map(|ring| Arc::clone(ring.topology())),
+            }),
+            PeerRequest::Founded { topology } => {
+                consensus.adopt(topology).await;
+                Ok(PeerReply::Done)
+            }
+            PeerRequest::Vote { epoch, ballot, proposal } => {
+                consensus.answer_vote(epoch, ballot, proposal).await
+            }
+            PeerRequest::CatchUp { epoch } => transfer.answer_catch_up(epoch).await,
+            PeerRequest::FetchSlot { epoch, slot, leaves, after } => {
+                transfer.answer(epoch, slot, leaves, after).await
+            }
+            PeerRequest::CompareSlot { epoch, slot, digests } => {
+                transfer.answer_compare(epoch, slot, &digests).await
+            }
+            _ => Err(PeerError::Unreachable),
+        };
+        if self.is_deaf(from) { Err(PeerError::TimedOut) } else { answer }
     }
 
-    fn is_connected(&self, to: NodeNum) -> bool {
-        !self.1.is_down(self.0) && !self.1.is_down(to)
+    fn is_connected(&self, from: NodeNum, to: NodeNum) -> bool {
+        !self.is_down(from) && !self.is_down(to)
     }
 }
 
@@ -132,8 +124,7 @@ fn cluster(nodes: u16, rf: u8) -> Cluster {
 }
 
 fn driver(me: NodeNum, topology: &Arc<Topology>, wire: &Arc<Wire>, tasks: &Arc<Tasks>) -> Driver {
-    let (store, peers, wall) =
-        (FakeStore::of(me), Arc::new(End(me, Arc::clone(wire))), FakeClock::at(NOW_MS));
+    let (store, peers, wall) = (FakeStore::of(me), wire.peers_of(me), FakeClock::at(NOW_MS));
     let parts = node_parts(peers, &store, &wall, tasks, Arc::clone(topology));
     tasks.spawn(Arc::clone(&parts.clock).keep_reserved(store.clone()).boxed());
     let consensus = TopologyConsensus::new(&parts);

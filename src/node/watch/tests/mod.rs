@@ -7,15 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use a3_ports::testing::ModelStore;
-use a3_ports::{
-    CHANGES_MAX, Destination, PeerError, PeerReply, PeerRequest, RecordStore, ReplicaRequest,
-};
+use a3_ports::{CHANGES_MAX, PeerError, PeerReply, PeerRequest, RecordStore, ReplicaRequest};
 use a3_types::limits::CHANGES_PAGE_MAX;
 use a3_types::{
     ChangeKind, ChangesRequest, Content, Epoch, Hlc, LogPosition, PendingChange, Record,
     TopologyChange, Version, Writer,
 };
-use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, poll};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout_at};
@@ -23,7 +20,7 @@ use tokio::time::{sleep, timeout_at};
 use super::reader::WAIT;
 use super::*;
 use crate::kv::request::ReadResult;
-use crate::testing::fakes::{FakeClock, FakeStore, TestPeers, key, topology};
+use crate::testing::fakes::{CallResult, FakeClock, FakeStore, Wiring, key, topology};
 use crate::testing::parts::node_parts;
 use crate::testing::world::Tasks;
 
@@ -42,36 +39,31 @@ struct Wire {
     tasks: Arc<Tasks>,
 }
 
-struct End(NodeNum, Arc<Wire>);
-
-impl TestPeers for End {
-    fn call(
+impl Wiring for Wire {
+    async fn call(
         &self,
-        to: Destination,
+        from: NodeNum,
+        to: NodeNum,
         request: PeerRequest,
         deadline: Instant,
-    ) -> BoxFuture<'static, Result<PeerReply, PeerError>> {
-        let (from, wire) = (self.0, Arc::clone(&self.1));
-        Box::pin(async move {
-            let Destination::Member(to) = to else { return Err(PeerError::Unreachable) };
-            if wire.gone.lock().contains(&to) {
-                return Err(PeerError::Unreachable);
-            }
-            let node = Arc::clone(&wire.nodes.get().unwrap()[&to]);
-            let PeerRequest::Changes { epoch, ask } = request else {
-                return Ok(PeerReply::Topology {
-                    topology: node.parts.routing.ring().map(|r| Arc::clone(r.topology())),
-                });
-            };
-            wire.requests.fetch_add(1, Ordering::SeqCst);
-            timeout_at(deadline, node.answer(from, epoch, ask))
-                .await
-                .unwrap_or(Err(PeerError::TimedOut))
-        })
+    ) -> CallResult {
+        if self.gone.lock().contains(&to) {
+            return Err(PeerError::Unreachable);
+        }
+        let node = Arc::clone(&self.nodes.get().unwrap()[&to]);
+        let PeerRequest::Changes { epoch, ask } = request else {
+            return Ok(PeerReply::Topology {
+                topology: node.parts.routing.ring().map(|r| Arc::clone(r.topology())),
+            });
+        };
+        self.requests.fetch_add(1, Ordering::SeqCst);
+        timeout_at(deadline, node.answer(from, epoch, ask))
+            .await
+            .unwrap_or(Err(PeerError::TimedOut))
     }
 
-    fn is_connected(&self, to: NodeNum) -> bool {
-        !self.1.gone.lock().contains(&to)
+    fn is_connected(&self, _: NodeNum, to: NodeNum) -> bool {
+        !self.gone.lock().contains(&to)
     }
 }
 
@@ -85,7 +77,7 @@ fn three(rf: u8) -> Arc<Wire> {
 }
 
 fn node(me: NodeNum, rf: u8, wire: &Arc<Wire>) -> Arc<Watches> {
-    let (peers, wall) = (Arc::new(End(me, Arc::clone(wire))), FakeClock::at(NOW_MS));
+    let (peers, wall) = (wire.peers_of(me), FakeClock::at(NOW_MS));
     let parts = node_parts(peers, &wire.stores[&me], &wall, &wire.tasks, topology(1, 3, rf));
     let watches = Watches::new(&parts, &TopologyConsensus::new(&parts));
     watches.start();

@@ -19,15 +19,15 @@ struct Showing {
     late: AtomicU64,
 }
 
-impl TestPeers for Showing {
-    fn send(&self, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
+impl Wiring for Showing {
+    fn send(&self, from: NodeNum, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
         let one_less = |late: u64| late.checked_sub(1);
         if to != NodeNum(1)
             && self.late.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_less).is_err()
         {
             self.clock.observe_wall(to, NOW_MS, Duration::ZERO);
         }
-        TestPeers::send(&*self.net, to, call, reply_to);
+        self.net.send(from, to, call, reply_to);
     }
 }
 

@@ -15,14 +15,14 @@ struct Ahead {
     writes: Mutex<Vec<(NodeNum, Epoch)>>,
 }
 
-impl TestPeers for Ahead {
-    fn send(&self, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
+impl Wiring for Ahead {
+    fn send(&self, from: NodeNum, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
         if let ReplicaRequest::Write { .. } = call.request {
             self.writes.lock().push((to, call.epoch));
         }
         match (self.newer)(to, &call).filter(|topology| topology.epoch > call.epoch) {
             Some(topology) => reply_to.send(Ok(ReplicaReply::WrongEpoch { topology })),
-            None => TestPeers::send(&*self.net, to, call, reply_to),
+            None => self.net.send(from, to, call, reply_to),
         }
     }
 }

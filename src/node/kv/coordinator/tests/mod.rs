@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use a3_ports::testing::ModelStore;
-use a3_ports::{PeerError, Peers, ReplicaReply, Spawn};
+use a3_ports::{PeerError, ReplicaReply, Spawn};
 use a3_types::limits::SMALL_VALUE_BYTES_MAX;
 use a3_types::{Content, Hlc, Key, Record, Version, Writer};
 use bytes::Bytes;
@@ -25,7 +25,7 @@ use crate::kv::request::{
     CROWDED_PAUSE, Failure, FailureKind, Get, NewContent, Outcome, Put, ReadPurpose, Ttl,
 };
 use crate::shared::health::PeerHealthTable;
-use crate::testing::fakes::{FakeClock, FakeStore, TestPeers, events, topology};
+use crate::testing::fakes::{FakeClock, FakeStore, Wiring, events, topology};
 use crate::testing::parts::node_parts;
 use crate::testing::world::Tasks;
 
@@ -88,8 +88,8 @@ impl Net {
     }
 }
 
-impl TestPeers for Net {
-    fn send(&self, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
+impl Wiring for Net {
+    fn send(&self, _: NodeNum, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
         let mode = self.modes.lock().get(&to).cloned().unwrap_or(Mode::Up);
         if matches!(call.request, ReplicaRequest::Write { .. }) && self.lossy.lock().contains(&to) {
             return reply_to.send(Err(PeerError::Lost));
@@ -105,7 +105,7 @@ impl TestPeers for Net {
         }
     }
 
-    fn is_connected(&self, to: NodeNum) -> bool {
+    fn is_connected(&self, _: NodeNum, to: NodeNum) -> bool {
         self.modes.lock().get(&to) != Some(&Mode::Down)
     }
 }
@@ -131,7 +131,7 @@ fn world(nodes: u16, rf: u8) -> World {
         held: Mutex::default(),
     });
     let (clock, tasks) = (FakeClock::at(NOW_MS), Arc::new(Tasks::default()));
-    let parts = node_parts(net.clone(), &store, &clock, &tasks, topology);
+    let parts = node_parts(net.peers_of(NodeNum(1)), &store, &clock, &tasks, topology);
     let reserved = Hlc::from_ms(NOW_MS - 1);
     let node_clock = NodeClock::new(clock.clone(), Duration::from_secs(300), reserved);
     tasks.spawn(Arc::clone(&node_clock).keep_reserved(store).boxed());
@@ -141,7 +141,8 @@ fn world(nodes: u16, rf: u8) -> World {
 }
 
 /// Returns a coordinator with other peers.
-fn with_peers(parts: &NodeParts, peers: Arc<dyn Peers>) -> Arc<Coordinator> {
+fn with_peers(parts: &NodeParts, wiring: Arc<impl Wiring>) -> Arc<Coordinator> {
+    let peers = wiring.peers_of(NodeNum(1));
     let health = PeerHealthTable::new(Arc::clone(&peers), NodeNum(1), events());
     Coordinator::new(&NodeParts { peers, health, ..parts.clone() })
 }
@@ -449,11 +450,11 @@ async fn write_adopts_a_newer_topology_and_is_sent_again() {
     let newer = topology(2, 3, 2);
     let newer_once = Mutex::new(Some(newer));
     struct Once(Arc<Net>, Mutex<Option<Arc<Topology>>>);
-    impl TestPeers for Once {
-        fn send(&self, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
+    impl Wiring for Once {
+        fn send(&self, from: NodeNum, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
             match self.1.lock().take() {
                 Some(topology) => reply_to.send(Ok(ReplicaReply::WrongEpoch { topology })),
-                None => TestPeers::send(&*self.0, to, call, reply_to),
+                None => self.0.send(from, to, call, reply_to),
             }
         }
     }

@@ -9,17 +9,15 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use a3_ports::testing::ModelStore;
-use a3_ports::{Destination, PurgeStore as _, Refusal, ReplicaCall, ReplicaReply, ReplyTo};
+use a3_ports::{PurgeStore as _, Refusal, ReplicaCall, ReplicaReply, ReplyTo};
 use a3_protocol::topology::ring::Ring;
 use a3_types::{Agreement, Content, Floor, Hlc, Key, Record, Slot, Version, Writer};
-use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
 use super::*;
 use crate::shared::directory::Liveness;
 use crate::shared::routing::Routing;
-use crate::testing::fakes::{FakeClock, FakeStore, TestPeers, key, topology};
+use crate::testing::fakes::{CallResult, FakeClock, FakeStore, Wiring, key, topology};
 use crate::testing::parts::node_parts;
 
 const NOW_MS: u64 = 1_700_000_000_000;
@@ -44,69 +42,60 @@ struct Wire {
     counted_after: Mutex<Option<(NodeNum, Slot)>>,
 }
 
-/// The peers of one node.
-struct End(NodeNum, Arc<Wire>);
-
-impl TestPeers for End {
-    fn send(&self, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
-        if to != self.0 {
-            *self.1.written.lock() += 1;
+impl Wiring for Wire {
+    fn send(&self, from: NodeNum, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
+        if to != from {
+            *self.written.lock() += 1;
         }
-        if self.1.is_overloaded(1) {
+        if self.is_overloaded(1) {
             return reply_to.send(Ok(ReplicaReply::Refused(Refusal::Overloaded)));
         }
-        if self.1.refused.lock().as_ref() == Some(call.request.key()) {
+        if self.refused.lock().as_ref() == Some(call.request.key()) {
             return reply_to.send(Ok(ReplicaReply::Refused(Refusal::TooLarge { bytes: 1 })));
         }
-        reply_to.send(Ok(self.1.stores[&to].apply(call.request)));
+        reply_to.send(Ok(self.stores[&to].apply(call.request)));
     }
 
-    fn call(
+    async fn call(
         &self,
-        to: Destination,
+        from: NodeNum,
+        to: NodeNum,
         request: PeerRequest,
         _: Instant,
-    ) -> BoxFuture<'static, Result<PeerReply, PeerError>> {
-        let Destination::Member(to) = to else {
-            return std::future::ready(Err(PeerError::Unreachable)).boxed();
-        };
-        let driver = Arc::clone(&self.1.drivers.get().unwrap()[&to]);
-        let (from, wire) = (self.0, Arc::clone(&self.1));
-        async move {
-            if wire.is_overloaded(0) {
-                return Err(PeerError::Overloaded);
-            }
-            match request {
-                PeerRequest::GetChunkHash { epoch, left_out, spans } => {
-                    wire.requests.lock().push("hashes");
-                    let answer = driver.answer_chunk_hash(from, epoch, left_out, &spans);
-                    if let Some((node, slot)) = wire.counted_after.lock().take() {
-                        wire.stores[&node].rows().uncounted.remove(slot);
-                    }
-                    answer
-                }
-                PeerRequest::FetchRange(exchange) => {
-                    wire.requests.lock().push("range");
-                    let mut answer = driver.answer_fetch_range(exchange).await;
-                    if wire.damaging.load(Ordering::Relaxed)
-                        && let Ok(PeerReply::Differences(found)) = &mut answer
-                    {
-                        found
-                            .records
-                            .iter_mut()
-                            .for_each(|(_, record)| record.content = Content::Tombstone);
-                    }
-                    answer
-                }
-                PeerRequest::Converge { with, look } => driver.answer_converge(with, look).await,
-                _ => Err(PeerError::Unreachable),
-            }
+    ) -> CallResult {
+        let driver = Arc::clone(&self.drivers.get().unwrap()[&to]);
+        if self.is_overloaded(0) {
+            return Err(PeerError::Overloaded);
         }
-        .boxed()
+        match request {
+            PeerRequest::GetChunkHash { epoch, left_out, spans } => {
+                self.requests.lock().push("hashes");
+                let answer = driver.answer_chunk_hash(from, epoch, left_out, &spans);
+                if let Some((node, slot)) = self.counted_after.lock().take() {
+                    self.stores[&node].rows().uncounted.remove(slot);
+                }
+                answer
+            }
+            PeerRequest::FetchRange(exchange) => {
+                self.requests.lock().push("range");
+                let mut answer = driver.answer_fetch_range(exchange).await;
+                if self.damaging.load(Ordering::Relaxed)
+                    && let Ok(PeerReply::Differences(found)) = &mut answer
+                {
+                    found
+                        .records
+                        .iter_mut()
+                        .for_each(|(_, record)| record.content = Content::Tombstone);
+                }
+                answer
+            }
+            PeerRequest::Converge { with, look } => driver.answer_converge(with, look).await,
+            _ => Err(PeerError::Unreachable),
+        }
     }
 
-    fn is_connected(&self, _: NodeNum) -> bool {
-        !self.1.cut.load(Ordering::Relaxed)
+    fn is_connected(&self, _: NodeNum, _: NodeNum) -> bool {
+        !self.cut.load(Ordering::Relaxed)
     }
 }
 
@@ -135,7 +124,7 @@ fn two() -> Two {
     routing.install(topology(1, 2, 2));
     assert!(wire.ring.set(routing.ring().unwrap()).is_ok());
     let driver = |me: NodeNum| {
-        let peers = Arc::new(End(me, Arc::clone(&wire)));
+        let peers = wire.peers_of(me);
         let parts = node_parts(peers, &wire.stores[&me], &wall, &Arc::default(), topology(1, 2, 2));
         (me, AntiEntropy::new(&NodeParts { routing: Arc::clone(&routing), ..parts }))
     };

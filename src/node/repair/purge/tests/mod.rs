@@ -7,15 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
 
 use a3_ports::testing::ModelStore;
-use a3_ports::{
-    Destination, Hint, Refusal, ReplicaCall, ReplicaReply, ReplicaRequest, ReplyTo, Spawn,
-};
+use a3_ports::{Hint, Refusal, ReplicaCall, ReplicaReply, ReplicaRequest, ReplyTo, Spawn};
 use a3_protocol::topology::ring::Ring;
 use a3_types::{
     Content, Hlc, Key, PendingChange, Record, SlotFloor, Topology, TopologyChange, Version, Writer,
 };
 use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
 use tokio::time::sleep;
 
 use super::*;
@@ -23,7 +20,7 @@ use crate::Options;
 use crate::clock::NodeClock;
 use crate::kv::coordinator::Coordinator;
 use crate::shared::directory::Liveness;
-use crate::testing::fakes::{FakeClock, FakeStore, TestPeers, key, topology};
+use crate::testing::fakes::{CallResult, FakeClock, FakeStore, Wiring, key, topology};
 use crate::testing::parts::{node_parts, options};
 use crate::testing::world::Tasks;
 
@@ -50,57 +47,50 @@ struct Wire {
     when_compared: Mutex<Option<(NodeNum, Event)>>,
 }
 
-/// The peers of one node.
-struct End(NodeNum, Arc<Wire>);
-
-impl TestPeers for End {
-    fn send(&self, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
-        if self.1.refused.lock().as_ref() == Some(call.request.key()) {
+impl Wiring for Wire {
+    fn send(&self, from: NodeNum, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
+        if self.refused.lock().as_ref() == Some(call.request.key()) {
             return reply_to.send(Ok(ReplicaReply::Refused(Refusal::TooLarge { bytes: 1 })));
         }
-        if self.1.is_cut(self.0, to) {
+        if self.is_cut(from, to) {
             return reply_to.send(Err(PeerError::Unreachable));
         }
-        reply_to.send(Ok(self.1.stores[&to].apply(call.request)));
+        reply_to.send(Ok(self.stores[&to].apply(call.request)));
     }
 
-    fn call(
+    async fn call(
         &self,
-        to: Destination,
+        from: NodeNum,
+        to: NodeNum,
         request: PeerRequest,
         _: Instant,
-    ) -> BoxFuture<'static, Result<PeerReply, PeerError>> {
-        let (from, wire) = (self.0, Arc::clone(&self.1));
-        async move {
-            let Destination::Member(to) = to else { return Err(PeerError::Unreachable) };
-            if wire.is_cut(from, to) {
-                return Err(PeerError::Unreachable);
-            }
-            if let PeerRequest::GetChunkHash { .. } = request
-                && let Some((_, event)) = wire.when_compared.lock().take_if(|(node, _)| *node == to)
-            {
-                event();
-            }
-            let driver = &wire.drivers.get().unwrap()[&to];
-            match request {
-                PeerRequest::Purge { epoch, step } => driver.answer(from, epoch, step).await,
-                PeerRequest::GetChunkHash { epoch, left_out, spans } => {
-                    driver.anti_entropy.answer_chunk_hash(from, epoch, left_out, &spans)
-                }
-                PeerRequest::FetchRange(exchange) => {
-                    driver.anti_entropy.answer_fetch_range(exchange).await
-                }
-                PeerRequest::Propose { proposal, timeout_ms, .. } => {
-                    driver.conditional.answer(*proposal, Duration::from_millis(timeout_ms)).await
-                }
-                _ => Err(PeerError::Unreachable),
-            }
+    ) -> CallResult {
+        if self.is_cut(from, to) {
+            return Err(PeerError::Unreachable);
         }
-        .boxed()
+        if let PeerRequest::GetChunkHash { .. } = request
+            && let Some((_, event)) = self.when_compared.lock().take_if(|(node, _)| *node == to)
+        {
+            event();
+        }
+        let driver = &self.drivers.get().unwrap()[&to];
+        match request {
+            PeerRequest::Purge { epoch, step } => driver.answer(from, epoch, step).await,
+            PeerRequest::GetChunkHash { epoch, left_out, spans } => {
+                driver.anti_entropy.answer_chunk_hash(from, epoch, left_out, &spans)
+            }
+            PeerRequest::FetchRange(exchange) => {
+                driver.anti_entropy.answer_fetch_range(exchange).await
+            }
+            PeerRequest::Propose { proposal, timeout_ms, .. } => {
+                driver.conditional.answer(*proposal, Duration::from_millis(timeout_ms)).await
+            }
+            _ => Err(PeerError::Unreachable),
+        }
     }
 
-    fn is_connected(&self, to: NodeNum) -> bool {
-        !self.1.is_cut(self.0, to)
+    fn is_connected(&self, from: NodeNum, to: NodeNum) -> bool {
+        !self.is_cut(from, to)
     }
 }
 
@@ -137,7 +127,7 @@ fn cluster(nodes: u16) -> Cluster {
 }
 
 fn driver(me: NodeNum, wire: &Arc<Wire>, wall: &Arc<FakeClock>, tasks: &Arc<Tasks>) -> Arc<Purge> {
-    let (peers, nodes) = (Arc::new(End(me, Arc::clone(wire))), wire.stores.len() as u8);
+    let (peers, nodes) = (wire.peers_of(me), wire.stores.len() as u8);
     let parts = node_parts(peers, &wire.stores[&me], wall, tasks, topology(1, nodes.into(), nodes));
     let grace = Duration::from_millis(HOUR_MS);
     let parts = NodeParts {

@@ -11,7 +11,7 @@ use super::*;
 struct Others {
     nodes: Mutex<BTreeMap<NodeNum, Arc<SlotTransfer>>>,
     /// The keys of the records that were sent, and the number of compared slots.
-    sent: Arc<Mutex<Vec<Key>>>,
+    sent: Mutex<Vec<Key>>,
     compared: Mutex<usize>,
     silent: Mutex<BTreeSet<NodeNum>>,
     /// Sources that compare but send no pages.
@@ -20,44 +20,31 @@ struct Others {
     look: Mutex<Option<Box<dyn Fn() + Send>>>,
 }
 
-impl TestPeers for Others {
-    fn call(
-        &self,
-        to: Destination,
-        request: PeerRequest,
-        _: Instant,
-    ) -> BoxFuture<'static, Result<PeerReply, PeerError>> {
-        let Destination::Member(to) = to else {
-            return async { Err(PeerError::Unreachable) }.boxed();
-        };
+impl Wiring for Others {
+    async fn call(&self, _: NodeNum, to: NodeNum, request: PeerRequest, _: Instant) -> CallResult {
         if let Some(look) = &*self.look.lock() {
             look();
         }
         let node =
             self.nodes.lock().get(&to).filter(|_| !self.silent.lock().contains(&to)).cloned();
-        let Some(node) = node else { return async { Err(PeerError::Unreachable) }.boxed() };
+        let node = node.ok_or(PeerError::Unreachable)?;
         let answer = match request {
             PeerRequest::CompareSlot { epoch, slot, digests } => {
                 *self.compared.lock() += 1;
-                async move { node.answer_compare(epoch, slot, &digests).await }.boxed()
+                node.answer_compare(epoch, slot, &digests).await
             }
             PeerRequest::FetchSlot { epoch, slot, leaves, after }
                 if !self.without_pages.lock().contains(&to) =>
             {
-                async move { node.answer(epoch, slot, leaves, after).await }.boxed()
+                node.answer(epoch, slot, leaves, after).await
             }
-            _ => return async { Err(PeerError::Unreachable) }.boxed(),
+            _ => Err(PeerError::Unreachable),
         };
-        let sent = Arc::clone(&self.sent);
-        async move {
-            let answer = answer.await;
-            if let Ok(PeerReply::SlotPage { entries, .. }) = &answer {
-                let records = entries.iter().filter(|(_, record, _)| record.is_some());
-                sent.lock().extend(records.map(|(key, ..)| key.clone()));
-            }
-            answer
+        if let Ok(PeerReply::SlotPage { entries, .. }) = &answer {
+            let records = entries.iter().filter(|(_, record, _)| record.is_some());
+            self.sent.lock().extend(records.map(|(key, ..)| key.clone()));
         }
-        .boxed()
+        answer
     }
 }
 
@@ -76,7 +63,7 @@ fn three() -> Three {
 fn of(nodes: u16) -> Three {
     let others = Arc::new(Others::default());
     let stores: Vec<_> = (1..=nodes).map(|n| FakeStore::of(NodeNum(n))).collect();
-    let node = |n: u16| node(nodes, &stores[usize::from(n) - 1], others.clone());
+    let node = |n: u16| node(nodes, &stores[usize::from(n) - 1], others.peers_of(NodeNum(n)));
     let (transfer, routing) = node(1);
     routing.set_rebuilding(true);
     *others.nodes.lock() = (2..=nodes).map(|n| (NodeNum(n), node(n).0)).collect();

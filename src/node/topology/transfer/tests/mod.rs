@@ -5,17 +5,15 @@ mod head_start;
 use std::collections::BTreeMap;
 
 use a3_ports::testing::ModelStore;
-use a3_ports::{Destination, Peers, ReplicaReply, ReplicaRequest};
+use a3_ports::{Peers, ReplicaReply, ReplicaRequest};
 use a3_protocol::topology::recovery::MemberCondition;
 use a3_types::{Ballot, Content, Hlc, InstanceId, LeafSet, Register, Version, Writer};
-use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
 use super::*;
 use crate::Replica;
 use crate::shared::routing::Routing;
-use crate::testing::fakes::{FakeClock, FakeStore, TestPeers, key, topology};
+use crate::testing::fakes::{CallResult, FakeClock, FakeStore, Wiring, key, topology};
 use crate::testing::parts::node_parts;
 
 const NOW_MS: u64 = 1_700_000_000_000;
@@ -43,21 +41,12 @@ impl Sources {
     }
 }
 
-impl TestPeers for Sources {
-    fn call(
-        &self,
-        to: Destination,
-        request: PeerRequest,
-        _: Instant,
-    ) -> BoxFuture<'static, Result<PeerReply, PeerError>> {
-        let (to, epoch, slot, compares) = match (to, request) {
-            (Destination::Member(to), PeerRequest::FetchSlot { epoch, slot, .. }) => {
-                (to, epoch, slot, false)
-            }
-            (Destination::Member(to), PeerRequest::CompareSlot { epoch, slot, .. }) => {
-                (to, epoch, slot, true)
-            }
-            _ => return async { Err(PeerError::Unreachable) }.boxed(),
+impl Wiring for Sources {
+    async fn call(&self, _: NodeNum, to: NodeNum, request: PeerRequest, _: Instant) -> CallResult {
+        let (epoch, slot, compares) = match request {
+            PeerRequest::FetchSlot { epoch, slot, .. } => (epoch, slot, false),
+            PeerRequest::CompareSlot { epoch, slot, .. } => (epoch, slot, true),
+            _ => return Err(PeerError::Unreachable),
         };
         let mut answer = self
             .answers
@@ -69,7 +58,7 @@ impl TestPeers for Sources {
         } else if let Ok(PeerReply::SlotPage { floor, .. }) = answer {
             answer = Ok(PeerReply::SlotCompared { differing: LeafSet::ALL, floor });
         }
-        async move { answer }.boxed()
+        answer
     }
 }
 
@@ -84,7 +73,7 @@ struct World {
 fn world() -> World {
     let (sources, store) = (Arc::new(Sources::default()), FakeStore::new());
     store.disk.lock().identity.rebuilding = true;
-    let (transfer, routing) = node(3, &store, sources.clone());
+    let (transfer, routing) = node(3, &store, sources.peers_of(NodeNum(1)));
     routing.set_rebuilding(true);
     World { sources, store, routing, transfer }
 }
@@ -264,7 +253,8 @@ async fn replaced_instance_requests_no_slots_and_yields() {
     let world = world();
     let mut replaced = (*topology(2, 3, 3)).clone();
     replaced.members[0].instance = InstanceId(uuid::Uuid::from_u128(99));
-    world.routing.adopt(&*world.store, &*world.sources, Arc::new(replaced)).await.unwrap();
+    let peers = world.sources.peers_of(NodeNum(1));
+    world.routing.adopt(&*world.store, &*peers, Arc::new(replaced)).await.unwrap();
     let run = world.transfer.run();
     tokio::pin!(run);
     assert!(futures_util::poll!(&mut run).is_pending());
