@@ -16,7 +16,7 @@ COPY src/ports/Cargo.toml src/ports/
 COPY src/node/Cargo.toml src/node/
 COPY src/storage/Cargo.toml src/storage/
 COPY tests/sim/Cargo.toml tests/sim/
-RUN mkdir benches && touch benches/mesh.rs benches/storage.rs benches/stores.rs tests/sim/main.rs \
+RUN mkdir benches && touch benches/storage.rs benches/stores.rs tests/sim/main.rs \
     && for test in api architecture cli cluster learn register; do touch tests/$test.rs; done \
     && for crate in src src/*/; do touch $crate/lib.rs; done \
     && echo 'fn main() {}' | tee build.rs > src/main.rs && cargo build --release --locked && rm -r src

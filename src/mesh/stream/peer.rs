@@ -227,9 +227,9 @@ pub(super) struct MatchedReply {
 ///
 /// Tokio runs a task that was just woken next on the same thread, before other ready tasks. Without
 /// the yield, the first of many simultaneous requests would leave before the others are queued.
-/// `benches/mesh.rs` with 64 requests in flight shows the effect: a message carries 50 requests
-/// instead of 27. A request costs a fifth less processor time on both sides together. The price is
-/// one more turn of the scheduler for a single request.
+/// With 64 requests in flight, a message carries 50 requests instead of 27. A request costs a fifth
+/// less processor time on both sides together. The price is one more turn of the scheduler for a
+/// single request.
 #[derive(Debug, Default)]
 pub(super) struct IdleYield {
     yielded: bool,
