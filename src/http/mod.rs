@@ -29,7 +29,6 @@ mod swagger_ui;
 mod tokens;
 mod traces;
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -97,17 +96,11 @@ struct ApiState {
 /// The shared state as an argument of a handler.
 type Api = State<Arc<ApiState>>;
 
-impl fmt::Debug for ApiState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ApiState").finish_non_exhaustive()
-    }
-}
-
 /// The whole API of one node.
 ///
 /// Requests that only read or store a value go directly to their handler. The router would find the
 /// same handler, but it allocates memory several times for each request.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Service {
     middleware: Arc<Middleware>,
     api: Arc<ApiState>,

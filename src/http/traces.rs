@@ -51,7 +51,6 @@ parameters! {
 }
 
 /// The last requests of this node that asked for a trace, the newest first.
-#[derive(Debug)]
 pub(super) struct RecentTraces {
     node: Arc<Node>,
     requests: Mutex<VecDeque<Arc<TracedRequest>>>,

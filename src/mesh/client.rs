@@ -36,12 +36,6 @@ pub struct MeshPeers {
     calls: Arc<UnaryCalls>,
 }
 
-impl std::fmt::Debug for MeshPeers {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("MeshPeers").field("me", &self.shared.me).finish_non_exhaustive()
-    }
-}
-
 impl MeshPeers {
     pub fn new(
         me: NodeNum,

@@ -68,7 +68,7 @@ use crate::security::MemberTls;
 pub const METRIC_TABLES: &[&[Metric]] = &[metrics::METRICS, stream::peer::METRICS];
 
 /// The options of the mesh. The defaults are meant for production.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Options {
     /// How long a TCP connection may take, and how long requests wait for the first link to a peer.
     pub connect_timeout: Duration,

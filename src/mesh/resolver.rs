@@ -43,12 +43,6 @@ struct KnownName {
     trouble: Option<String>,
 }
 
-impl std::fmt::Debug for Resolver {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Resolver").finish_non_exhaustive()
-    }
-}
-
 impl Resolver {
     /// Returns the resolver of this process, which asks the operating system.
     pub fn shared() -> Self {

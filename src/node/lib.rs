@@ -34,7 +34,6 @@ mod testing;
 #[cfg(test)]
 mod tests;
 
-use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -112,12 +111,6 @@ pub struct Node {
     was_transient: AtomicBool,
     /// The cluster's id, cached because every message needs it. It never changes once it is set.
     cluster: OnceLock<ClusterId>,
-}
-
-impl fmt::Debug for Node {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Node").field("identity", &self.identity).finish_non_exhaustive()
-    }
 }
 
 impl Node {

@@ -1,6 +1,5 @@
 //! The parts of a node that its drivers share.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,12 +26,6 @@ pub struct Ports {
     pub clock: Arc<dyn Clock>,
     pub entropy: Arc<dyn Entropy>,
     pub spawn: Arc<dyn Spawn>,
-}
-
-impl fmt::Debug for Ports {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Ports").finish_non_exhaustive()
-    }
 }
 
 /// The options and ports of a node, and the state that all its drivers share.
@@ -118,11 +111,5 @@ impl NodeParts {
     /// The topology could not be saved; the previous one stays current.
     pub async fn adopt(&self, topology: Arc<Topology>) -> Result<(), StoreError> {
         self.routing.adopt(&*self.store, &*self.peers, topology).await
-    }
-}
-
-impl fmt::Debug for NodeParts {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("NodeParts").field("me", &self.me).finish_non_exhaustive()
     }
 }

@@ -1,6 +1,6 @@
 //! A backup: a copy of this node's store, to be kept elsewhere.
 
-use std::{fmt, io};
+use std::io;
 
 use a3_types::BackupAbout;
 use bytes::Bytes;
@@ -13,15 +13,6 @@ pub struct Backup {
     pub sha256: Vec<u8>,
     /// The whole file, in order.
     pub chunks: mpsc::Receiver<io::Result<Bytes>>,
-}
-
-impl fmt::Debug for Backup {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Backup")
-            .field("about", &self.about)
-            .field("bytes", &self.bytes)
-            .finish_non_exhaustive()
-    }
 }
 
 /// Why there is no backup. Nothing is left of it, and the store is unchanged.

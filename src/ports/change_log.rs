@@ -10,7 +10,6 @@
 //!   keys. Older changes are removed.
 
 use std::collections::VecDeque;
-use std::fmt;
 
 use a3_types::limits::{CHANGES_BYTES_MAX, CHANGES_PAGE_MAX};
 use a3_types::{ChangesPage, KeyChange, LogPosition, WatchFilter};
@@ -132,12 +131,6 @@ impl ChangeLog {
             }
             added.await;
         }
-    }
-}
-
-impl fmt::Debug for ChangeLog {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ChangeLog").field("head", &self.head()).finish_non_exhaustive()
     }
 }
 

@@ -100,12 +100,6 @@ pub struct ClusterCa {
     tokens: TokenSigner,
 }
 
-impl fmt::Debug for ClusterCa {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ClusterCa").field("id", &self.id).finish_non_exhaustive()
-    }
-}
-
 impl ClusterCa {
     /// Creates a CA, and returns the content of its file.
     ///
@@ -311,7 +305,7 @@ mod tests {
             (certificate.to_owned(), format!("-----BEGIN PRIVATE{key}"))
         };
         let ((certificate, key), (_, other_key)) = (split(&one), split(&other));
-        let refused = |text: &str| ClusterCa::read(text.as_bytes()).unwrap_err();
+        let refused = |text: &str| ClusterCa::read(text.as_bytes()).err().unwrap();
         assert!(matches!(refused(""), CaError::NoCertificate));
         assert!(matches!(refused(&key), CaError::NoCertificate));
         assert!(matches!(refused(&certificate), CaError::NoKey));

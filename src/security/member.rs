@@ -4,8 +4,8 @@
 //! that calls a known instance demands the second one, so that another instance at that address is
 //! noticed before anything is sent.
 
+use std::io;
 use std::sync::Arc;
-use std::{fmt, io};
 
 use a3_types::InstanceId;
 use rustls::client::Resumption;
@@ -54,12 +54,6 @@ pub struct MemberTls {
     ca: String,
     /// Whether peers without TLS may connect, and may be called.
     allows_plain: bool,
-}
-
-impl fmt::Debug for MemberTls {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MemberTls").field("ca", &self.ca).finish_non_exhaustive()
-    }
 }
 
 impl MemberTls {

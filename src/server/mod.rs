@@ -122,7 +122,6 @@ impl ServeError {
 }
 
 /// The connection of a node to the `a3 dev` that started it.
-#[derive(Debug)]
 pub struct DevHooks {
     pub faults: Arc<InjectedFaults>,
     pub panel: Arc<dyn http::DevPanel>,

@@ -22,7 +22,7 @@ metrics::table! {
         "Time at which the certificate from `TLS_CERT` expires, in seconds since 1970; 0 without one.";
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct SecurityFiles {
     pub(super) ca: Option<ClusterCa>,
     pub(super) certificate: Option<Arc<OwnCertificate>>,

@@ -24,7 +24,7 @@ const KEEPALIVE: Duration = Duration::from_secs(15);
 const KEEPALIVE_RETRIES: u32 = 4;
 
 /// Connects to a node, with TLS if the address begins with `https://`.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(in crate::cli) struct Connector(HttpConnector<Resolver>);
 
 impl Connector {

@@ -134,7 +134,7 @@ impl RestResponse {
 }
 
 /// Sends requests and reuses connections.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(super) struct Client {
     http: HyperClient<Connector, Full<Bytes>>,
 }

@@ -14,7 +14,6 @@ use crate::rest::records::{ItemBody, PageBody};
 use crate::rest::{key_bytes, key_texts};
 
 /// The keys to delete, and how.
-#[derive(Debug)]
 pub(in crate::cli) struct PrefixDeletion<'a> {
     pub(in crate::cli) client: &'a Client,
     pub(in crate::cli) host: &'a Host,

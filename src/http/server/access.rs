@@ -114,7 +114,6 @@ impl<'a> Needed<'a> {
 }
 
 /// Checks the tokens of requests.
-#[derive(Debug)]
 pub(in crate::http) struct AccessCheck {
     signer: TokenSigner,
     node: Arc<Node>,

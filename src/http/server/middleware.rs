@@ -64,7 +64,6 @@ impl RequestName {
     }
 }
 
-#[derive(Debug)]
 pub(in crate::http) struct Middleware {
     ids: RequestIds,
     metrics: Metrics,

@@ -32,7 +32,7 @@ use value::{WireValue, message, read};
 
 /// The code of `proto/a3/mesh/v1/mesh.proto`. `build.rs` generates it.
 pub(super) mod proto {
-    #![allow(unreachable_pub, unused_qualifications, missing_debug_implementations)]
+    #![allow(unreachable_pub, unused_qualifications)]
     #![allow(clippy::all, clippy::large_futures, clippy::too_many_lines, reason = "generated")]
     tonic::include_proto!("a3.mesh.v1");
 }

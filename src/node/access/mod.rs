@@ -9,7 +9,6 @@
 mod exchange;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -77,12 +76,6 @@ pub struct AccessTokens {
     saving: tokio::sync::Mutex<()>,
     /// Changes with the list.
     changed: watch::Sender<()>,
-}
-
-impl fmt::Debug for AccessTokens {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AccessTokens").finish_non_exhaustive()
-    }
 }
 
 impl AccessTokens {

@@ -26,7 +26,6 @@
 
 mod issuing;
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -361,16 +360,6 @@ impl NodeClock {
 
     fn monotonic_ms(&self) -> u64 {
         self.started.elapsed().as_millis() as u64
-    }
-}
-
-impl fmt::Debug for NodeClock {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let state = self.state.lock();
-        f.debug_struct("NodeClock")
-            .field("hybrid", &state.hybrid)
-            .field("reserved", &state.reserved)
-            .finish()
     }
 }
 

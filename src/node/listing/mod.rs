@@ -50,7 +50,6 @@ pub struct ListingFailure {
     pub failed: Vec<(NodeNum, String)>,
 }
 
-#[derive(Debug)]
 pub struct Lister {
     parts: NodeParts,
     coordinator: Arc<Coordinator>,

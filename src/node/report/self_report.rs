@@ -13,7 +13,6 @@ use crate::kv::coordinator::Coordinator;
 use crate::parts::NodeParts;
 
 /// The fixed facts about this node, and the sources of those that change.
-#[derive(Debug)]
 pub struct SelfReport {
     parts: NodeParts,
     coordinator: Arc<Coordinator>,

@@ -8,7 +8,6 @@
 //! - An event that repeats the node's last one of its kind within `REPEAT_AFTER_MS` is not added.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::sync::Arc;
 
 use a3_ports::Clock;
@@ -74,12 +73,6 @@ fn cut(mut text: String) -> String {
         text.push('…');
     }
     text
-}
-
-impl fmt::Debug for EventLog {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("EventLog").field("last", &self.buffer.lock().last).finish_non_exhaustive()
-    }
 }
 
 /// The subject of an event.

@@ -3,7 +3,6 @@
 //! One lock covers all peers. Each use takes a few nanoseconds, less than a lock for each peer.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -227,12 +226,6 @@ impl PeerHealthTable {
 
     fn now_us(&self) -> u64 {
         self.started.elapsed().as_micros() as u64
-    }
-}
-
-impl fmt::Debug for PeerHealthTable {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PeerHealthTable").field("me", &self.me).finish_non_exhaustive()
     }
 }
 

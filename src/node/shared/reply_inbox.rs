@@ -6,7 +6,6 @@
 //! - Only one task waits at a time: a second waiter would replace the first one's waker.
 //! - A late reply needs no reader. The last [`ReplyTo`] keeps the inbox alive until then.
 
-use std::fmt;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -121,12 +120,6 @@ impl Inbox for ReplyInbox {
         if let Some(waker) = waiting {
             waker.wake();
         }
-    }
-}
-
-impl fmt::Debug for ReplyInbox {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ReplyInbox").finish_non_exhaustive()
     }
 }
 

@@ -5,7 +5,6 @@
 //!    versions that its reader has reported.
 //! 3. A new reader, if the client has fallen behind or the feed has ended. Then the feed again.
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -195,11 +194,5 @@ impl OpenWatch {
 impl Drop for OpenWatch {
     fn drop(&mut self) {
         self.0.open.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-impl fmt::Debug for ActiveWatch {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ActiveWatch").field("watched", &self.watched).finish_non_exhaustive()
     }
 }

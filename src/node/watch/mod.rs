@@ -96,7 +96,6 @@ metrics::table! {
 }
 
 /// The driver of watches. It also replies to the watches of other members.
-#[derive(Debug)]
 pub struct Watches {
     parts: NodeParts,
     consensus: Arc<TopologyConsensus>,

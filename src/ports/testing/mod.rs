@@ -26,7 +26,6 @@ use a3_types::{
 
 use crate::{ChangeLog, ReplicaReply, ReplicaRequest, SlotEntry, Submissions};
 
-#[expect(missing_debug_implementations, reason = "`dyn Rows` has none")]
 pub struct DiskState<R: ?Sized = MapRows> {
     pub identity: Identity,
     pub topology: Option<Arc<Topology>>,

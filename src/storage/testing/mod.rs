@@ -23,7 +23,6 @@ use a3_ports::testing::Rows;
 
 const INTACT: &str = "the disk is not damaged";
 
-#[derive(Debug)]
 pub struct SqlRows(pub Engine);
 
 impl SqlRows {

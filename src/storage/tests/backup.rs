@@ -223,7 +223,7 @@ fn only_one_backup_runs_and_an_abandoned_one_is_cancelled() {
     }
     let first = wait_for(RecordStore::backup(&*store)).unwrap();
     assert_eq!(
-        wait_for(RecordStore::backup(&*store)).unwrap_err(),
+        wait_for(RecordStore::backup(&*store)).err().unwrap(),
         BackupError::Busy,
         "another backup is being sent"
     );
@@ -261,7 +261,7 @@ fn damaged_store_refuses_a_backup_and_deletes_old_parts() {
     left.iter().for_each(|path| std::fs::write(path, "half of one").unwrap());
     let store = open(dir.path());
     assert!(left.iter().all(|path| !path.exists()), "the start deletes old parts");
-    let refused = wait_for(RecordStore::backup(&*store)).unwrap_err();
+    let refused = wait_for(RecordStore::backup(&*store)).err().unwrap();
     assert!(matches!(&refused, BackupError::Damaged(what) if what.contains("k77")), "{refused}");
     assert!(left.iter().all(|path| !path.exists()));
 }

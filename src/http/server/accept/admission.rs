@@ -29,12 +29,6 @@ struct OpenConnections {
     next_number: u64,
 }
 
-impl std::fmt::Debug for Admission {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Admission").field("limit", &self.limit).finish_non_exhaustive()
-    }
-}
-
 impl Admission {
     pub(super) fn new(connections_max: usize, gauge: Gauge) -> Arc<Self> {
         Arc::new(Self { limit: SharedLimit::new(connections_max), open: Mutex::default(), gauge })
@@ -78,7 +72,6 @@ impl OpenConnections {
 }
 
 /// The permit of one connection, returned when it is dropped.
-#[derive(Debug)]
 pub(super) struct ConnectionPermit {
     pub(super) traffic: Arc<Traffic>,
     pub(super) close: CancellationToken,

@@ -108,7 +108,6 @@ pub async fn serve(
     server.stop(options.grace).await;
 }
 
-#[derive(Debug)]
 struct Server<H> {
     handler: H,
     http: Builder<ConnectionTasks>,

@@ -45,7 +45,6 @@ use unused_ballots::UnusedBallots;
 /// memory.
 const PROPOSALS_MAX: usize = 512;
 
-#[derive(Debug)]
 pub struct ConditionalWrites {
     parts: NodeParts,
     coordinator: Arc<Coordinator>,

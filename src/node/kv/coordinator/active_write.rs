@@ -14,7 +14,6 @@ use crate::shared::reply_inbox::ReplyInbox;
 use crate::trace::debug_log;
 
 /// A write in progress: the fold that decides, and the data for the requests that it asks for.
-#[derive(Debug)]
 pub(super) struct ActiveWrite {
     pub(super) fold: WriteFold,
     pub(super) key: Key,

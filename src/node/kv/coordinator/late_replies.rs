@@ -26,7 +26,7 @@ const WRITES_MAX: usize = 20_000;
 /// Limit of record bytes that the tracked writes keep in memory.
 const BYTES_MAX: usize = 64 * 1024 * 1024;
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct LateReplyQueue {
     writes: VecDeque<ActiveWrite>,
     bytes: usize,
@@ -64,7 +64,6 @@ impl Drop for TrackedWrite<'_> {
 }
 
 /// The writes that still wait for replies after their drivers have ended.
-#[derive(Debug)]
 pub(super) struct LateReplies {
     parts: NodeParts,
     queue: Mutex<LateReplyQueue>,

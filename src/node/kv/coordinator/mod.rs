@@ -43,7 +43,6 @@ use late_replies::LateReplies;
 use metrics::Metrics;
 use recent_values::RecentValues;
 
-#[derive(Debug)]
 pub struct Coordinator {
     parts: NodeParts,
     late_replies: Arc<LateReplies>,

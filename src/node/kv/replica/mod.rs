@@ -44,7 +44,6 @@ metrics::table! {
 }
 
 /// This node as a replica: it serves reads and writes of its slots.
-#[derive(Debug)]
 pub struct Replica {
     parts: NodeParts,
     timestamps_rejected: Counter,

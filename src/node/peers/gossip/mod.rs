@@ -17,7 +17,6 @@ mod info;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -428,11 +427,5 @@ impl Gossip {
     fn alone(&self) -> bool {
         let count = |liveness| self.parts.directory.count(self.identity.node, liveness);
         count(Liveness::Alive) + count(Liveness::Suspect) == 0
-    }
-}
-
-impl fmt::Debug for Gossip {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Gossip").field("me", &self.parts.me).finish_non_exhaustive()
     }
 }

@@ -82,7 +82,6 @@ pub enum RoundError {
 }
 
 /// Runs rounds, comparisons and scrubs.
-#[derive(Debug)]
 pub struct AntiEntropy {
     parts: NodeParts,
     /// Held by the round that changes data.

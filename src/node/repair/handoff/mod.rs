@@ -57,7 +57,6 @@ metrics::table! {
 }
 
 /// Delivers hints to their home replicas.
-#[derive(Debug)]
 pub struct Handoff {
     parts: NodeParts,
     started: Instant,

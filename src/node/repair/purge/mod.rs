@@ -54,7 +54,6 @@ const STATUS_DEADLINE: Duration = Duration::from_secs(2);
 type ReturnCounts = Follower<BTreeMap<NodeNum, u64>>;
 
 /// Raises purge floors and drops tombstones.
-#[derive(Debug)]
 pub struct Purge {
     parts: NodeParts,
     replica: Arc<Replica>,

@@ -39,7 +39,6 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 /// Compares the marks that members remember with this node's disk.
-#[derive(Debug)]
 pub(crate) struct Rollback {
     parts: NodeParts,
     me: Identity,

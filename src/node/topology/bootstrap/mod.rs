@@ -75,7 +75,6 @@ struct BootstrapState {
 }
 
 /// Finds the node's cluster, or bootstraps it.
-#[derive(Debug)]
 pub struct Bootstrap {
     parts: NodeParts,
     me: Announcement,

@@ -60,7 +60,6 @@ pub enum ChangeFailure {
 }
 
 /// Completes topology changes, and reports their progress.
-#[derive(Debug)]
 pub struct ChangeDriver {
     parts: NodeParts,
     consensus: Arc<TopologyConsensus>,

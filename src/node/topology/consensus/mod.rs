@@ -64,7 +64,6 @@ impl DownMember {
 }
 
 /// Agrees with the other members on the next topology.
-#[derive(Debug)]
 pub struct TopologyConsensus {
     parts: NodeParts,
     voting: tokio::sync::Mutex<()>,

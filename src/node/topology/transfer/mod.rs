@@ -41,7 +41,6 @@ mod serve;
 mod tests;
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -116,12 +115,6 @@ enum FetchError {
     Epoch(Epoch),
     Peer(PeerError),
     Store(StoreError),
-}
-
-impl fmt::Debug for SlotTransfer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SlotTransfer").field("fetching", &self.status).finish_non_exhaustive()
-    }
 }
 
 impl SlotTransfer {

@@ -175,7 +175,7 @@ async fn watch_fails_if_reachable_members_do_not_cover_all_slots() {
     let wire = three(2);
     wire.gone.lock().extend([TWO, THREE]);
     let began = Instant::now();
-    let none = wire.at(ONE).begin(everything(), None, soon()).await.unwrap_err();
+    let none = wire.at(ONE).begin(everything(), None, soon()).await.err().unwrap();
     assert_eq!(began.elapsed(), SECOND, "the watch waited for the members");
     let WatchError::Failed { kind: FailureKind::Unavailable, slots, failed } = none else {
         panic!("{none:?}")
@@ -229,7 +229,7 @@ async fn watch_survives_the_start_of_a_change_but_not_moved_slots() {
     let gone = WatchGone::Epoch { from: Epoch(2), to: Epoch(3) };
     assert_eq!(watching.next(Instant::now() + WAIT * 2).await.unwrap_err(), gone);
     let none = wire.at(TWO).begin(everything(), Some(&cursor), soon()).await;
-    assert_eq!(none.unwrap_err(), WatchError::Gone(gone));
+    assert_eq!(none.err().unwrap(), WatchError::Gone(gone));
     wire.tasks.crash();
 }
 

@@ -104,7 +104,10 @@ async fn watch_is_refused_while_too_many_have_readers() {
     for _ in 0..READERS_MAX {
         starting.push(wire.at(ONE).begin(everything(), None, soon()).await.unwrap());
     }
-    assert_eq!(wire.at(ONE).begin(everything(), None, soon()).await.unwrap_err(), WatchError::Busy);
+    assert_eq!(
+        wire.at(ONE).begin(everything(), None, soon()).await.err().unwrap(),
+        WatchError::Busy
+    );
     join_all(starting.iter_mut().map(all)).await;
     assert!(wire.at(ONE).begin(everything(), None, soon()).await.is_ok());
     wire.tasks.crash();

@@ -227,15 +227,6 @@ impl Membership {
     }
 }
 
-impl std::fmt::Debug for Membership {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Membership")
-            .field("me", self.me())
-            .field("members", &self.reported)
-            .finish_non_exhaustive()
-    }
-}
-
 /// Returns the configuration of `foca`. After a failed probe, a suspicion lasts three intervals
 /// before the member is down, and a member that is alive can refute it. The first probe of a
 /// crashed member takes one interval on average, whatever the number of members. In one of a
