@@ -43,7 +43,7 @@ pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(70);
 /// How long a node may take longer than `--timeout`, which it gets with the request.
 const GRACE: Duration = Duration::from_secs(1);
 /// How long a response may take before the client checks whether the node hangs.
-const PATIENCE: Duration = Duration::from_secs(2);
+const PROBE_AFTER: Duration = Duration::from_secs(2);
 /// How long a working node may take to respond to this check.
 const LIVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Escapes every byte except RFC 3986's unreserved ones. `/` is escaped, too, so that no proxy
@@ -243,16 +243,16 @@ async fn while_live<T>(
     host: &Host,
     request: impl Future<Output = Result<T, CliError>>,
 ) -> Result<T, CliError> {
-    let (patience, limit) = match host.timeout() {
+    let (probe_after, limit) = match host.timeout() {
         Some(timeout) => (timeout.max(GRACE), GRACE),
-        None => (PATIENCE, LIVE_TIMEOUT),
+        None => (PROBE_AFTER, LIVE_TIMEOUT),
     };
     let hangs = async {
         loop {
-            sleep(patience).await;
+            sleep(probe_after).await;
             let Some(address) = host.in_use() else { continue };
             if Client::new().probe(&address, "/livez", limit).await.is_err() {
-                return Err(no_response(&address, patience + limit));
+                return Err(no_response(&address, probe_after + limit));
             }
         }
     };

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use super::folder::{ClusterBackup, Manifest, surplus};
 use super::part_file::{PartFile, cannot};
-use super::{PIECE_TIMEOUT, RETRY_INTERVAL, cluster_at, patiently};
+use super::{PIECE_TIMEOUT, RETRY_INTERVAL, cluster_at, with_retries};
 use crate::cli::CliError;
 use crate::cli::client::{Client, Host, credentials, download, innermost, piece_within};
 use crate::cli::output::{self, Output};
@@ -27,7 +27,7 @@ use crate::system::SystemClock;
 /// be much older than its last ones.
 const CONTINUED_WITHIN_MS: u64 = 3_600_000;
 /// How long a part is read again while it lacks slots. A restarting member is usually back by then.
-const GAP_PATIENCE: Duration = Duration::from_secs(30);
+const GAP_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn run(
     folder: &Path,
@@ -50,7 +50,8 @@ pub(super) async fn run(
     }
     // They come last, so that the backup has the revocations made meanwhile.
     if is_secured {
-        let tokens = patiently(host, async || client.get(host, "/tokens").await?.success()).await?;
+        let tokens =
+            with_retries(host, async || client.get(host, "/tokens").await?.success()).await?;
         backup.manifest.tokens = Some(backup.write("tokens.json".to_owned(), &tokens.body)?);
         backup.manifest.ca = credentials::cluster_ca()?.map(|ca| ca.id().to_owned());
     }
@@ -97,9 +98,9 @@ async fn next_part(manifest: &Manifest, host: &Host) -> Result<(Vec<u8>, ExportE
     let cursor = cursor.map(|cursor| format!("&cursor={cursor}")).unwrap_or_default();
     let path = format!("/export?part=true&partial=true{cursor}");
     let has_gaps = !manifest.strict || !manifest.missing_slots.is_empty();
-    let until = Instant::now() + if has_gaps { Duration::ZERO } else { GAP_PATIENCE };
+    let until = Instant::now() + if has_gaps { Duration::ZERO } else { GAP_TIMEOUT };
     loop {
-        let (lines, end) = patiently(host, async || read_part(host, &path).await).await?;
+        let (lines, end) = with_retries(host, async || read_part(host, &path).await).await?;
         if end.strict && end.unreachable_slots.is_empty() || Instant::now() >= until {
             return Ok((lines, end));
         }

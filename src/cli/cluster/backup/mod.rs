@@ -37,7 +37,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Timeout of each piece of the backup.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a step of a cluster's backup or restore is repeated, and the pause in between.
-const PATIENCE: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum size of a problem, in bytes.
 const PROBLEM_BYTES_MAX: usize = 64 * 1024;
@@ -116,14 +116,14 @@ impl Backup {
 
 /// Repeats a step of a cluster's backup or restore while the cluster is unavailable, at another
 /// node if there is one. A node may be restarted meanwhile.
-async fn patiently<T>(
+async fn with_retries<T>(
     host: &Host,
     mut step: impl AsyncFnMut() -> Result<T, CliError>,
 ) -> Result<T, CliError> {
     let mut until = None;
     loop {
         let result = step().await;
-        let until = *until.get_or_insert_with(|| Instant::now() + PATIENCE);
+        let until = *until.get_or_insert_with(|| Instant::now() + RETRY_TIMEOUT);
         if !result.as_ref().is_err_and(CliError::is_unavailable) || Instant::now() >= until {
             return result;
         }
@@ -136,7 +136,7 @@ async fn patiently<T>(
 async fn cluster_at(client: &Client, host: &Host) -> Result<(String, bool), CliError> {
     let index: Value = fetch(client, host, "/").await?;
     let cluster: ClusterBody =
-        patiently(host, async || fetch(client, host, "/cluster").await).await?;
+        with_retries(host, async || fetch(client, host, "/cluster").await).await?;
     let id = plain(&cluster.cluster_id);
     let id = id.ok_or_else(|| CliError::Failed(format!("{host} is no node of a3")))?;
     Ok((id, index["secured"] == true))

@@ -17,7 +17,7 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use super::folder::{ClusterBackup, StoredFile, newest};
-use super::{cluster_at, patiently};
+use super::{cluster_at, with_retries};
 use crate::cli::CliError;
 use crate::cli::client::{Client, Host, credentials, innermost, open};
 use crate::cli::output::{self, Output};
@@ -76,7 +76,7 @@ pub(in crate::cli) async fn run(
     note_progress(parts_skipped);
     for (part, number) in manifest.parts.iter().zip(1..).skip(parts_skipped) {
         let lines = Bytes::from(backup.read(part)?);
-        restored.add(part, patiently(host, async || import(host, lines.clone()).await).await?);
+        restored.add(part, with_retries(host, async || import(host, lines.clone()).await).await?);
         if restored.refused == 0 {
             note_progress(number);
         }
@@ -168,7 +168,7 @@ async fn restore_tokens(
     for some in tokens.chunks(RESTORED_MAX) {
         let body = Some(json!({ "tokens": some }));
         let send = async || client.send_json(Method::PATCH, host, "/tokens", body.clone()).await;
-        patiently(host, send).await?;
+        with_retries(host, send).await?;
     }
     let revoked = tokens.iter().filter(|token| token.revoked).count();
     Ok((tokens.len() - revoked, revoked))

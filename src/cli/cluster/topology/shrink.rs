@@ -17,7 +17,7 @@ use crate::cli::output::{self, confirmed};
 use crate::rest::cluster::ClusterBody;
 
 /// How long rounds may fail in a row. The node that is asked may be the one that has just left.
-const PATIENCE: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl StartChangeArgs {
@@ -47,7 +47,7 @@ impl StartChangeArgs {
                 Err(error) => {
                     let since = *failing_since.get_or_insert_with(Instant::now);
                     let may_pass = error.is_unavailable() || error.is_not_found();
-                    if !may_pass || since.elapsed() >= PATIENCE {
+                    if !may_pass || since.elapsed() >= RETRY_TIMEOUT {
                         return Err(error);
                     }
                     sleep(RETRY_INTERVAL).await;
