@@ -2,7 +2,6 @@
 
 use proptest::collection::vec;
 use proptest::prelude::*;
-use proptest::test_runner::RngSeed;
 
 use crate::cli::dev::lessons::lesson::{
     Lesson, LessonCommand, LessonQuestion, LessonStep, OutputCheck, parse,
@@ -103,11 +102,7 @@ fn write(lesson: &mut Lesson, indent: &str) -> String {
 const LINES: &str = "|# T|\\? q|- `a`|- b|    \\$ c|    \\$ d|    > a|    ~ b|[a*`é \\[\\]()]{0,8}";
 
 proptest! {
-    // `PROPTEST_RNG_SEED` chooses other cases.
-    #![proptest_config(match ProptestConfig::with_cases(1_000) {
-        config @ ProptestConfig { rng_seed: RngSeed::Fixed(_), .. } => config,
-        config => ProptestConfig { rng_seed: RngSeed::Fixed(21), ..config },
-    })]
+    #![proptest_config(ProptestConfig::with_cases(1_000))]
 
     #[test]
     fn written_lesson_is_read_back_with_any_line_end(
