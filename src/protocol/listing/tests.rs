@@ -318,6 +318,33 @@ proptest! {
     }
 }
 
+fn one_key(name: &str, versions: &[(bool, u8, u8)]) -> Keys {
+    [(name.to_owned(), versions.to_vec())].into()
+}
+
+#[test]
+fn key_that_is_deleted_again_is_not_listed_beside_doubtful_slots() {
+    let keys = one_key("ab", &[(false, 0, 0), (true, 0, 2), (false, 128, 0)]);
+    let mut world = world(3, 3, keys, Vec::new());
+    world.replicas.get_mut(&NodeNum(1)).unwrap().doubtful = Slot::all().step_by(2).collect();
+    assert_eq!(world.all(&question("a", "", 1)), Ok((vec![], vec![], true)));
+}
+
+#[test]
+fn key_that_is_deleted_again_is_not_listed_if_a_replica_has_its_value() {
+    let keys = one_key("b//", &[(false, 0, 0), (true, 20, 2), (false, 21, 0)]);
+    let mut world = world(3, 3, keys, Vec::new());
+    assert_eq!(world.all(&question("b", "", 1)), Ok((vec![], vec![], true)));
+}
+
+#[test]
+fn page_has_its_key_or_is_not_strict_when_two_sources_time_out() {
+    let order = vec![47, 7, 1, 1, 110, 216, 3, 128, 255, 239];
+    let mut world = world(5, 3, one_key("/aa", &[(true, 0, 2)]), order);
+    let (found, _, strict) = world.all(&question("", "", 1)).unwrap();
+    assert!(found == [key("/aa")] || !strict, "{found:?}");
+}
+
 fn names(count: usize) -> Keys {
     (0..count).map(|n| (format!("k{n:04}"), vec![(true, 0, 9)])).collect()
 }

@@ -299,6 +299,22 @@ impl Model {
     }
 }
 
+/// Checks that the watch reports each acknowledged write, or reports that it is gone.
+fn assert_no_write_is_missed(members: u16, rf: u8, events: &[Event]) {
+    let mut model = Model::new(members, rf);
+    let gone =
+        events.iter().try_for_each(|event| model.happens(*event)).and_then(|()| model.ends());
+    if gone.is_ok() {
+        for (key, acked) in &model.acked {
+            let reported = model.reported.get(key).copied().unwrap_or_default();
+            assert!(
+                reported >= *acked,
+                "key {key}: {acked} was acknowledged, {reported} was reported"
+            );
+        }
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
     #[test]
@@ -307,17 +323,16 @@ proptest! {
         rf in 1u8..4,
         events in prop::collection::vec(event(), 1..60),
     ) {
-        let mut model = Model::new(members, rf.min(members as u8));
-        let gone =
-            events.iter().try_for_each(|event| model.happens(*event)).and_then(|()| model.ends());
-        if gone.is_ok() {
-            for (key, acked) in &model.acked {
-                let reported = model.reported.get(key).copied().unwrap_or_default();
-                prop_assert!(
-                    reported >= *acked,
-                    "key {key}: {acked} was acknowledged, {reported} was reported"
-                );
-            }
-        }
+        assert_no_write_is_missed(members, rf.min(members as u8), &events);
     }
+}
+
+#[test]
+fn write_after_a_restart_of_both_replicas_is_not_missed() {
+    assert_no_write_is_missed(2, 2, &[Event::Restart(19), Event::Restart(6), Event::Write(0, 0)]);
+}
+
+#[test]
+fn write_before_a_restart_of_the_only_replica_is_not_missed() {
+    assert_no_write_is_missed(1, 1, &[Event::Write(0, 0), Event::Restart(0)]);
 }
