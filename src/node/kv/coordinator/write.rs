@@ -3,12 +3,12 @@
 
 use std::sync::Arc;
 
-use a3_ports::ReplicaReply;
+use a3_ports::{PeerError, ReplicaReply};
 use a3_protocol::quorum::{WriteFold, WriteState, WriteToSend};
 use a3_protocol::topology::consensus;
 use a3_protocol::topology::ring::Ring;
 use a3_types::limits::{SMALL_VALUE_BYTES_MAX, transfer_time};
-use a3_types::{Epoch, Key, Level, NodeNum, Record, Topology};
+use a3_types::{Epoch, Key, Level, NodeNum, Record, ReplyError, Topology};
 use smallvec::SmallVec;
 use tokio::time::{Instant, sleep};
 
@@ -259,12 +259,21 @@ impl Coordinator {
     fn fail_write(&self, writing: &mut ActiveWrite, timed_out: bool) -> Failure {
         // A reply that has already arrived may make the outcome definite.
         self.late_replies.drain(writing);
+        // The request to a replica has the deadline of the write. The failure must not depend on
+        // which of the two timers fires first.
+        let timed_out = timed_out || Instant::now() >= writing.deadline;
         let kind = match (timed_out, writing.fold.disks_full()) {
             (_, true) => FailureKind::DiskFull,
             (true, false) => FailureKind::TimedOut,
             (false, false) => FailureKind::Unavailable,
         };
-        self.failure(writing, kind)
+        let mut failure = self.failure(writing, kind);
+        for (_, why) in &mut failure.failed {
+            if timed_out && *why == ReplyError::NoReply {
+                *why = ReplyError::Peer(PeerError::TimedOut);
+            }
+        }
+        failure
     }
 
     fn failure(&self, writing: &ActiveWrite, kind: FailureKind) -> Failure {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use a3_ports::testing::ModelStore;
 use a3_ports::{PeerError, ReplicaReply, Spawn};
 use a3_types::limits::SMALL_VALUE_BYTES_MAX;
-use a3_types::{Content, Hlc, Key, Record, Version, Writer};
+use a3_types::{Content, Hlc, Key, Record, ReplyError, Version, Writer};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use parking_lot::Mutex;
@@ -410,6 +410,27 @@ async fn write_times_out_if_the_clock_reservation_stalls() {
         .unwrap()
         .unwrap_err();
     assert_eq!((failure.kind, failure.outcome), (FailureKind::TimedOut, Some(Outcome::NotApplied)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_times_out_whichever_timer_fires_first() {
+    for is_link_first in [false, true] {
+        let w = world(3, 3);
+        let key = w.key(1);
+        w.net.set(3, Mode::Silent);
+        let mut put = Box::pin(w.put(&key, "v", Level::All));
+        let half = Duration::from_millis(500);
+        assert!(tokio::time::timeout(half, &mut put).await.is_err());
+        tokio::time::sleep(half).await;
+        if is_link_first {
+            for (.., reply_to) in w.net.held.lock().drain(..) {
+                reply_to.send(Err(PeerError::TimedOut));
+            }
+        }
+        let failure = put.await.unwrap_err();
+        assert_eq!(failure.kind, FailureKind::TimedOut, "link first: {is_link_first}");
+        assert_eq!(failure.failed, [(NodeNum(3), ReplyError::Peer(PeerError::TimedOut))]);
+    }
 }
 
 #[tokio::test(start_paused = true)]
