@@ -20,6 +20,7 @@
 mod batch;
 mod browser;
 mod change;
+#[path = "../client/mod.rs"]
 mod client;
 mod clocks;
 mod conditions;

@@ -1,7 +1,7 @@
 //! The first commands of a new user: the examples of the help, and commands from other stores.
 
 use super::dev::Dev;
-use super::membership::Actor;
+use super::fake::FakeNode;
 use super::{a3, code_and_output, run};
 use crate::waiting::free_ports;
 
@@ -101,7 +101,7 @@ fn habits_work_or_name_the_right_command() {
 
 #[test]
 fn path_that_leads_to_no_node_is_refused_before_a_write() {
-    let node = Actor::start(&[("PUT /kv/kv/k", 201, "{}")]);
+    let node = FakeNode::start(&[("PUT /kv/kv/k", 201, "{}")]);
     let (code, _, stderr) = run(&["put", "k", "v", "--host", &format!("{}/kv/", node.address)]);
     assert!(code == 2 && stderr.contains("serves no a3 node at /kv"), "{stderr}");
     assert_eq!(node.requests(), ["GET /kv/livez"]);

@@ -3,6 +3,7 @@
 
 mod dev;
 mod export_import;
+mod fake;
 mod faults;
 mod first_hour;
 mod habits;
@@ -13,12 +14,13 @@ mod terminal;
 mod waiting;
 
 use std::collections::BTreeMap;
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpListener;
 use std::process::Output;
 use std::time::Duration;
 
 use assert_cmd::Command;
+
+use crate::fake::{FakeNode, Request, response};
 
 /// Returns a command that runs the binary without the environment of this test.
 fn a3(arguments: &[&str]) -> Command {
@@ -36,34 +38,11 @@ fn code_and_output(output: Output) -> (i32, String, String) {
     (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
 }
 
-/// A server with the parts of a node that these tests need: a map behind `/kv/` with conditions,
-/// and a cluster of one node.
-struct FakeNode {
-    address: String,
-}
-
-impl FakeNode {
-    /// `keeps`: whether deleted keys stay deleted.
-    #[expect(clippy::disallowed_methods, reason = "a server for this test alone, outside any node")]
-    fn start(cluster: &str, keeps: bool) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let cluster = format!(
-            r#"{{"node":"n1","cluster_id":"{cluster}","members":[{{"id":"n1","http_address":"{address}"}}]}}"#
-        );
-        std::thread::spawn(move || {
-            let mut kept = Kept::default();
-            for stream in listener.incoming() {
-                // A client that disconnects ends its connection, and not the server.
-                let _ = serve(stream.unwrap(), &cluster, &mut kept, keeps);
-            }
-        });
-        Self { address }
-    }
-
-    fn run(&self, arguments: &[&str]) -> (i32, String, String) {
-        run(&[arguments, &["--host", &self.address]].concat())
-    }
+/// Starts a cluster of one fake node, which has a map behind `/kv/` with conditions. `keeps`:
+/// whether deleted keys stay deleted.
+fn fake_store(cluster: &'static str, keeps: bool) -> FakeNode {
+    let mut kept = Kept::default();
+    FakeNode::responding(move |request| serve(request, cluster, &mut kept, keeps))
 }
 
 /// The values by path, each with its version, and the number of versions.
@@ -73,30 +52,23 @@ struct Kept {
     versions: u64,
 }
 
-/// Answers one request, and closes the connection.
-fn serve(stream: TcpStream, cluster: &str, kept: &mut Kept, keeps: bool) -> std::io::Result<()> {
-    let mut reader = BufReader::new(&stream);
-    let mut head = String::new();
-    while !head.ends_with("\r\n\r\n") && reader.read_line(&mut head)? > 0 {}
-    let mut words = head.split_whitespace();
-    let (method, path) =
-        (words.next().unwrap_or_default(), words.next().unwrap_or_default().to_owned());
-    let header = |name: &str| {
-        head.lines().find_map(|l| l.to_ascii_lowercase().strip_prefix(name).map(str::to_owned))
-    };
-    let mut body = vec![0; header("content-length: ").map_or(0, |length| length.parse().unwrap())];
-    reader.read_exact(&mut body)?;
-    let now = kept.values.get(&path).map(|(_, version)| version.clone());
-    let wanted = header("if-match: ").map(|tag| tag.trim().trim_matches('"').to_owned());
-    let refused = (header("if-none-match: ").is_some() && now.is_some())
+fn serve(request: &Request, cluster: &str, kept: &mut Kept, keeps: bool) -> Vec<u8> {
+    let (method, path) = request.line().split_once(' ').unwrap_or_default();
+    let now = kept.values.get(path).map(|(_, version)| version.clone());
+    let wanted = request.header("if-match").map(|tag| tag.trim_matches('"').to_owned());
+    let refused = (request.header("if-none-match").is_some() && now.is_some())
         || (wanted.is_some() && wanted != now);
     let receipt = |version: &str| {
         format!(r#"{{"message":"stored","version":"{version}","acked":["n1","n2"],"hinted":{{"n3":"n1"}}}}"#)
             .into_bytes()
     };
     let mut version = now.unwrap_or_default();
-    let (status, answer) = match (method, kept.values.get(&path)) {
-        ("GET", _) if path == "/cluster" => (200, cluster.as_bytes().to_vec()),
+    let (status, answer) = match (method, kept.values.get(path)) {
+        ("GET", _) if path == "/cluster" => {
+            let member = serde_json::json!({"id": "n1", "http_address": request.header("host")});
+            let view = serde_json::json!({"node": "n1", "cluster_id": cluster, "members": [member]});
+            (200, view.to_string().into_bytes())
+        }
         ("GET", _) if path.starts_with("/kv?") => {
             let (key, next) = if path.contains("cursor=more") { ("b", "null") } else { ("a", "\"more\"") };
             let page = format!(
@@ -115,26 +87,22 @@ fn serve(stream: TcpStream, cluster: &str, kept: &mut Kept, keeps: bool) -> std:
             kept.versions += 1;
             version = format!("v{}", kept.versions);
             // An `Idempotency-Key` becomes the version, so that a test sees it in the output.
-            version = header("idempotency-key: ").unwrap_or(version);
-            kept.values.insert(path, (body, version.clone()));
+            version = request.header("idempotency-key").map_or(version, str::to_owned);
+            kept.values.insert(path.to_owned(), (request.body.clone(), version.clone()));
             (201, receipt(&version))
         }
         // The path becomes the version, so that a test sees it in the output.
-        ("PATCH", _) => (200, receipt(&path)),
+        ("PATCH", _) => (200, receipt(path)),
         ("DELETE", _) => {
             if keeps {
-                kept.values.remove(&path);
+                kept.values.remove(path);
             }
             (200, receipt("v0"))
         }
         (_, Some((value, _))) => (200, value.clone()),
         (_, None) => (404, br#"{"title":"Key not found","code":"no-such-key"}"#.to_vec()),
     };
-    let (length, close) = (answer.len(), "Connection: close");
-    let head = format!(
-        "HTTP/1.1 {status} X\r\nA3-Version: {version}\r\nETag: \"{version}\"\r\nContent-Length: {length}\r\n{close}\r\n\r\n"
-    );
-    (&stream).write_all(&[head.as_bytes(), &answer].concat())
+    response(status, &format!("A3-Version: {version}\r\nETag: \"{version}\"\r\n"), &answer)
 }
 
 #[test]
@@ -259,7 +227,7 @@ fn commands_exit_with_69_if_the_node_hangs() {
 
 #[test]
 fn put_and_get_preserve_every_byte() {
-    let node = FakeNode::start("c", true);
+    let node = fake_store("c", true);
     let every: Vec<u8> = (0..=255).collect();
     let put =
         a3(&["put", "a/b %", "--host", &node.address]).write_stdin(every.clone()).output().unwrap();
@@ -279,7 +247,7 @@ fn put_and_get_preserve_every_byte() {
 
 #[test]
 fn failed_condition_exits_with_4() {
-    let node = FakeNode::start("c", true);
+    let node = fake_store("c", true);
     assert_eq!(node.run(&["put", "k", "1", "--if-absent"]).0, 0);
     let (code, stdout, stderr) = node.run(&["put", "k", "2", "--if-absent"]);
     assert_eq!((code, stdout.as_str()), (4, ""));
@@ -301,7 +269,7 @@ fn failed_condition_exits_with_4() {
 
 #[test]
 fn keys_are_listed_page_by_page() {
-    let node = FakeNode::start("c", true);
+    let node = fake_store("c", true);
     let more =
         "there may be more keys: list all with --all, or continue with --after KEY\n".to_owned();
     assert_eq!(node.run(&["ls", "--limit", "1"]), (0, "a\n".into(), more));
@@ -317,7 +285,7 @@ fn keys_are_listed_page_by_page() {
 
 #[test]
 fn touch_sends_a_ttl_and_no_value() {
-    let node = FakeNode::start("c-1", true);
+    let node = fake_store("c-1", true);
     for (argument, sent) in [("90s", "/kv/a%2Fb?ttl=90000ms"), ("none", "/kv/a%2Fb?ttl=none")] {
         let (code, stdout, stderr) = node.run(&["touch", "a/b", argument]);
         assert_eq!(code, 0, "{stderr}");
@@ -328,7 +296,7 @@ fn touch_sends_a_ttl_and_no_value() {
 
 #[test]
 fn errors_are_printed_with_their_outcome() {
-    let node = FakeNode::start("c", true);
+    let node = fake_store("c", true);
     let (code, stdout, stderr) = node.run(&["put", "full", "x"]);
     assert_eq!((code, stdout.as_str()), (69, ""));
     assert_eq!(
@@ -341,15 +309,15 @@ fn errors_are_printed_with_their_outcome() {
 
 #[test]
 fn smoke_passes_only_in_a_healthy_cluster() {
-    let well = FakeNode::start("c", true);
+    let well = fake_store("c", true);
     let (code, stdout, _) = well.run(&["smoke"]);
     assert_eq!((code, stdout.lines().last()), (0, Some("all is well")));
     assert_eq!(stdout.lines().filter(|l| l.starts_with("ok ")).count(), 8, "{stdout}");
-    let forgetful = FakeNode::start("c", false);
+    let forgetful = fake_store("c", false);
     let (code, stdout, _) = forgetful.run(&["smoke"]);
     assert_eq!(code, 1);
     assert!(stdout.contains("FAIL  gone at n1: the key still has a value"), "{stdout}");
-    let foreign = FakeNode::start("d", true);
+    let foreign = fake_store("d", true);
     let (code, stdout, _) =
         run(&["smoke", "--hosts", &format!("{},{}", well.address, foreign.address)]);
     assert_eq!(code, 1);
@@ -358,7 +326,7 @@ fn smoke_passes_only_in_a_healthy_cluster() {
 
 #[test]
 fn bench_counts_completed_operations() {
-    let node = FakeNode::start("c", true);
+    let node = fake_store("c", true);
     let arguments = [
         "bench",
         "--hosts",
@@ -380,7 +348,7 @@ fn bench_counts_completed_operations() {
 
 #[test]
 fn bench_uses_etags_for_conditional_writes() {
-    let node = FakeNode::start("c", true);
+    let node = fake_store("c", true);
     // The keys of an earlier run already exist. This is not an error.
     for key in ["0000000000", "0000000001"] {
         assert_eq!(node.run(&["put", &format!("bench-{key}"), "x"]).0, 0);

@@ -1,9 +1,6 @@
 //! Topology changes on the command line: the requests, their order, and the exit codes.
 
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{TcpListener, TcpStream};
-use std::sync::{Arc, Mutex};
-
+use super::fake::{FakeNode, NONE, Scene};
 use super::{a3, code_and_output, run};
 
 const PLAN: &str = r#"{"text":"n2 leaves","epoch":3,"rf":2,"rf_before":2,"slots":170,"copies":170,"copies_ideal":170,
@@ -11,84 +8,15 @@ const PLAN: &str = r#"{"text":"n2 leaves","epoch":3,"rf":2,"rf_before":2,"slots"
 const BEGUN: &str = r#"{"text":"n2 leaves","since":4,"epoch":4,"slots":170,"members":[]}"#;
 const RUNS: &str =
     r#"{"text":"n2 leaves","since":4,"epoch":4,"slots":170,"done":90,"total":170,"members":[]}"#;
-const NONE: &str = r#"{"title":"No topology change is in progress","code":"no-such-change"}"#;
 const BEFORE: &str =
     r#"{"epoch":4,"rf":2,"members":[{"id":"n1","weight":1},{"id":"n2","weight":1}]}"#;
 const GONE: &str = r#"{"epoch":5,"rf":2,"members":[{"id":"n1","weight":1}]}"#;
 const BACK: &str =
     r#"{"epoch":5,"rf":2,"members":[{"id":"n1","weight":1},{"id":"n2","weight":1}]}"#;
 
-/// A prepared response: request line, status and body. If a request has several, each is sent once,
-/// and the last one repeats.
-pub(crate) type Scene = (&'static str, u16, &'static str);
-
-/// A server that sends prepared responses, and records the requests.
-pub(crate) struct Actor {
-    pub(crate) address: String,
-    requests: Arc<Mutex<Vec<String>>>,
-}
-
-impl Actor {
-    #[expect(clippy::disallowed_methods, reason = "a server for this test alone, outside any node")]
-    pub(crate) fn start(scenes: &[Scene]) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let requests = Arc::<Mutex<Vec<String>>>::default();
-        let (mut scenes, notes) = (scenes.to_vec(), Arc::clone(&requests));
-        std::thread::spawn(move || {
-            for stream in listener.incoming() {
-                // A client that disconnects ends its connection, and not the server.
-                let _ = answer(&stream.unwrap(), &mut scenes, &notes);
-            }
-        });
-        Self { address, requests }
-    }
-
-    pub(crate) fn run(&self, arguments: &[&str]) -> (i32, String, String) {
-        run(&[arguments, &["--host", &self.address]].concat())
-    }
-
-    pub(crate) fn requests(&self) -> Vec<String> {
-        std::mem::take(&mut *self.requests.lock().unwrap())
-    }
-}
-
-fn answer(
-    stream: &TcpStream,
-    scenes: &mut Vec<Scene>,
-    requests: &Mutex<Vec<String>>,
-) -> std::io::Result<()> {
-    let mut reader = BufReader::new(stream);
-    let mut head = String::new();
-    while !head.ends_with("\r\n\r\n") && reader.read_line(&mut head)? > 0 {}
-    let length = head
-        .lines()
-        .find_map(|l| l.to_ascii_lowercase().strip_prefix("content-length: ").map(str::to_owned));
-    let mut body = vec![0; length.map_or(0, |length| length.parse().unwrap())];
-    reader.read_exact(&mut body)?;
-    let line = head.split(" HTTP").next().unwrap_or_default().to_owned();
-    requests
-        .lock()
-        .unwrap()
-        .push(format!("{line} {}", String::from_utf8_lossy(&body)).trim_end().to_owned());
-    let mut fitting = scenes.iter().enumerate().filter(|(_, (wanted, ..))| line == *wanted);
-    let (at, (_, status, text)) =
-        fitting.next().map_or((None, ("", 404, NONE)), |(at, scene)| (Some(at), *scene));
-    let more = fitting.next().is_some();
-    if let Some(at) = at.filter(|_| more) {
-        scenes.remove(at);
-    }
-    let head = format!(
-        "HTTP/1.1 {status} X\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
-        text.len()
-    );
-    let mut stream = stream;
-    stream.write_all(&[head.as_bytes(), text.as_bytes()].concat())
-}
-
 #[test]
 fn plan_is_printed_and_starts_nothing() {
-    let node = Actor::start(&[("POST /cluster/plan", 200, PLAN)]);
+    let node = FakeNode::start(&[("POST /cluster/plan", 200, PLAN)]);
     let (code, stdout, stderr) = node.run(&["plan", "leave", "n2"]);
     assert_eq!((code, stderr.as_str()), (0, ""));
     assert!(
@@ -120,7 +48,7 @@ fn plan_is_printed_and_starts_nothing() {
 #[test]
 fn change_is_planned_started_and_followed_to_its_end() {
     let ends = |last| {
-        Actor::start(&[
+        FakeNode::start(&[
             ("POST /cluster/plan", 200, PLAN),
             ("POST /cluster/members/n2/leave", 202, BEGUN),
             ("GET /cluster/change", 200, RUNS),
@@ -160,7 +88,7 @@ fn rejected_plan_starts_nothing_and_sets_the_exit_code() {
     ] {
         let problem: &'static str =
             format!(r#"{{"title":"T","detail":"why","code":"{code}"}}"#).leak();
-        let node = Actor::start(&[("POST /cluster/plan", status, problem)]);
+        let node = FakeNode::start(&[("POST /cluster/plan", status, problem)]);
         let (code, stdout, stderr) = node.run(&["weight", "n2", "3", "--yes"]);
         assert_eq!((code, stdout.as_str(), stderr.lines().next()), (exit, "", Some("a3: why")));
         assert_eq!(node.requests().len(), 1, "only the plan was requested");
@@ -169,12 +97,14 @@ fn rejected_plan_starts_nothing_and_sets_the_exit_code() {
 
 #[test]
 fn running_change_is_shown_and_can_be_aborted() {
-    let node =
-        Actor::start(&[("GET /cluster/change", 200, RUNS), ("DELETE /cluster/change", 200, BEGUN)]);
+    let node = FakeNode::start(&[
+        ("GET /cluster/change", 200, RUNS),
+        ("DELETE /cluster/change", 200, BEGUN),
+    ]);
     let shown = "n2 leaves: in progress since epoch 4, moving 170 slots, 90 of 170 transferred\n";
     assert_eq!(node.run(&["change"]), (0, shown.to_owned(), String::new()));
     assert_eq!(node.run(&["change", "--abort"]), (0, "n2 leaves: aborted\n".into(), String::new()));
-    let none = Actor::start(&[]);
+    let none = FakeNode::start(&[]);
     let (code, stdout, stderr) = none.run(&["change"]);
     assert_eq!((code, stdout.as_str()), (3, ""));
     assert_eq!(stderr, "a3: No topology change is in progress\n");
@@ -211,7 +141,7 @@ fn recovery_needs_confirmation_and_reports_slots_at_risk() {
         ("GET /cluster/recovery", 200, LOST),
         ("POST /cluster/recovery", 200, r#"{"epoch":1700000000000,"members":["n1"]}"#),
     ];
-    let node = Actor::start(scenes);
+    let node = FakeNode::start(scenes);
     let (code, stdout, stderr) = node.run(&["recover"]);
     assert_eq!((code, stdout.as_str()), (2, ""));
     assert!(
@@ -229,7 +159,7 @@ fn recovery_needs_confirmation_and_reports_slots_at_risk() {
         "{stdout}"
     );
     assert_eq!(node.requests()[1], r#"POST /cluster/recovery {"epoch":4,"lost":["i2"]}"#);
-    let refused = Actor::start(&[(
+    let refused = FakeNode::start(&[(
         "GET /cluster/recovery",
         200,
         r#"{"epoch":4,"refused":"no recovery is needed"}"#,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::membership::Actor;
+use super::fake::FakeNode;
 use super::{a3, code_and_output, run};
 
 const READY: (&str, u16, &str) = ("GET /readyz", 200, r#"{"ready":true}"#);
@@ -18,8 +18,8 @@ fn unused_address() -> String {
 
 #[test]
 fn first_ready_node_of_a_list_is_used() {
-    let starting = Actor::start(&[NOT_READY]);
-    let ready = Actor::start(&[READY, ("GET /kv/k", 200, "v")]);
+    let starting = FakeNode::start(&[NOT_READY]);
+    let ready = FakeNode::start(&[READY, ("GET /kv/k", 200, "v")]);
     let hosts = [unused_address(), starting.address.clone(), ready.address.clone()].join(",");
     assert_eq!(run(&["get", "k", "--host", &hosts]), (0, "v".into(), String::new()));
     let mut from_environment = a3(&["get", "k"]);
@@ -48,7 +48,7 @@ fn paused_node_is_given_up_a_second_after_the_timeout() {
         assert!(took < Duration::from_secs(10), "{command:?} took {took:?}: {stderr}");
         assert!(stderr.contains("no response within 1500ms"), "{command:?}: {stderr}");
     }
-    let next = Actor::start(&[READY, ("GET /kv/k?timeout=500ms", 200, "v")]);
+    let next = FakeNode::start(&[READY, ("GET /kv/k?timeout=500ms", 200, "v")]);
     let hosts = format!("{},{}", paused.1, next.address);
     let (code, stdout, stderr) = run(&["get", "k", "--timeout", "500ms", "--host", &hosts]);
     assert_eq!((code, stdout.as_str()), (0, "v"), "{stderr}");
@@ -57,7 +57,7 @@ fn paused_node_is_given_up_a_second_after_the_timeout() {
 #[test]
 fn json_output_includes_errors() {
     let problem = r#"{"title":"T","code":"precondition-failed","outcome":"not_applied"}"#;
-    let node = Actor::start(&[("DELETE /kv/k", 412, problem)]);
+    let node = FakeNode::start(&[("DELETE /kv/k", 412, problem)]);
     let (code, stdout, stderr) = node.run(&["delete", "k", "-o", "json"]);
     let error: Value = serde_json::from_str(&stderr).unwrap();
     assert_eq!((code, stdout.as_str(), &error["error"]["exit_code"]), (4, "", &json!(4)));
@@ -75,7 +75,7 @@ fn keys_with_a_prefix_are_deleted_page_by_page() {
     let page = r#"{"items":[{"key":"a/1"},{"key":"a\ufffd","key_base64":"Yf8="}],"common_prefixes":[],
         "next":"more","strict":true}"#;
     let last = r#"{"items":[{"key":"a/2"}],"common_prefixes":[],"next":null,"strict":true}"#;
-    let node = Actor::start(&[
+    let node = FakeNode::start(&[
         ("GET /kv?limit=1000&prefix=a", 200, page),
         ("GET /kv?limit=1000&prefix=a&cursor=more", 200, last),
         ("POST /batch", 200, r#"{"done":2,"failed":0,"results":[]}"#),
@@ -88,7 +88,7 @@ fn keys_with_a_prefix_are_deleted_page_by_page() {
     let exact = json!({"op": "delete", "key_base64": "Yf8="});
     assert_eq!(sent["ops"], json!([{"op": "delete", "key": "a/1"}, exact]));
 
-    let everything = Actor::start(&[("GET /kv?limit=1000&prefix=", 200, last)]);
+    let everything = FakeNode::start(&[("GET /kv?limit=1000&prefix=", 200, last)]);
     let (code, _, stderr) = everything.run(&["delete", "--prefix", ""]);
     assert!(code == 2 && stderr.contains("nothing was deleted"), "{stderr}");
 }
@@ -99,7 +99,7 @@ fn placement_hints_and_events_are_shown() {
     let cluster = r#"{"members":[{"id":"n1","hints_kept":[{"node":"n2","count":3,"bytes":9}]}]}"#;
     let events = r#"{"node":"n1","events":[{"at_ms":0,"node":"n2","text":"is down"},
         {"at_ms":1000,"node":"n2","text":"is back"}]}"#;
-    let node = Actor::start(&[
+    let node = FakeNode::start(&[
         ("GET /cluster/placement?key=a%2Fb", 200, placement),
         ("GET /cluster", 200, cluster),
         ("GET /cluster/events", 200, events),
@@ -120,7 +120,7 @@ fn placement_hints_and_events_are_shown() {
 fn trace_is_shown_beside_the_result_and_the_error() {
     let open = r#"{"nodes":["n1"],"complete":false}"#;
     let complete = r#"{"nodes":["n1"],"complete":true,"steps":[{"kind":"note","label":"late"}]}"#;
-    let node = Actor::start(&[
+    let node = FakeNode::start(&[
         ("GET /kv/k?trace=true", 200, "v"),
         ("PUT /kv/k?ttl=1000ms&trace=true", 200, r#"{"message":"stored"}"#),
         ("DELETE /kv/k?trace=true", 503, r#"{"title":"Unavailable"}"#),
@@ -138,7 +138,7 @@ fn trace_is_shown_beside_the_result_and_the_error() {
         assert_eq!((code, &document["trace"]["complete"]), (wanted, &json!(true)));
         assert_eq!(document["message"] == "stored", wanted == 0);
     }
-    let forgetful = Actor::start(&[("GET /kv/k?trace=true", 200, "v")]);
+    let forgetful = FakeNode::start(&[("GET /kv/k?trace=true", 200, "v")]);
     let (code, stdout, stderr) = forgetful.run(&["get", "k", "--trace"]);
     assert!(code == 0 && stdout == "v" && stderr.contains("no trace"), "{stderr}");
 }

@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use futures_util::future::join_all;
 
-use crate::nodes::{Answer, Node};
+use crate::client::Answer;
+use crate::nodes::Node;
 use crate::waiting::eventually;
 
 const CLIENTS: usize = 4;

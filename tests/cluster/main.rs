@@ -3,6 +3,8 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 mod backup;
+#[path = "../client/mod.rs"]
+mod client;
 mod load;
 mod nodes;
 mod security;
@@ -49,11 +51,9 @@ async fn killed_node_receives_missed_writes_after_its_restart() {
         }
     }
     let refused = first.ask("PUT", &homes[0].path("?consistency=all"), "x").await;
-    assert_eq!((refused.status, &refused.json()["outcome"]), (503, &"not_applied".into()));
-    assert!(
-        refused.json()["failed"].as_array().unwrap().iter().any(|f| f["node"] == "n3"),
-        "{refused:?}"
-    );
+    let refused = refused.problem(503, "unavailable");
+    assert_eq!(refused["outcome"], "not_applied");
+    assert!(refused["failed"].as_array().unwrap().iter().any(|f| f["node"] == "n3"), "{refused:?}");
 
     victim.start();
     victim.ready().await;

@@ -6,37 +6,15 @@ use std::path::PathBuf;
 use std::process::Stdio;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full};
-use hyper::Request;
-use hyper_util::client::legacy::Client as HyperClient;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioExecutor;
+use hyper::HeaderMap;
 use rustix::process::{Pid, Signal, kill_process};
-use serde_json::Value;
 use tempfile::TempDir;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
+use crate::client::{Answer, Client};
 use crate::eventually;
 use crate::waiting::{PATIENCE, free_ports};
-
-/// The response of a node. Status 0 means that there was none.
-#[derive(Debug)]
-pub(crate) struct Answer {
-    pub(crate) status: u16,
-    pub(crate) body: Bytes,
-}
-
-impl Answer {
-    pub(crate) fn ok(&self) -> bool {
-        (200..300).contains(&self.status)
-    }
-
-    #[track_caller]
-    pub(crate) fn json(&self) -> Value {
-        serde_json::from_slice(&self.body).unwrap_or_else(|e| panic!("{e}: {self:?}"))
-    }
-}
 
 /// A node: its settings, and its process while it runs.
 pub(crate) struct Node {
@@ -47,7 +25,7 @@ pub(crate) struct Node {
     pub(crate) log: PathBuf,
     pub(crate) http: String,
     settings: Vec<(&'static str, String)>,
-    client: HyperClient<HttpConnector, Full<Bytes>>,
+    client: Client,
     process: Option<Child>,
 }
 
@@ -71,7 +49,7 @@ impl Node {
             mesh: format!("127.0.0.1:{mesh}"),
             http: format!("127.0.0.1:{http}"),
             settings: own.into_iter().chain(settings.iter().cloned()).collect(),
-            client: HyperClient::builder(TokioExecutor::new()).build_http(),
+            client: Client::new(&format!("127.0.0.1:{http}")),
             process: None,
         }
     }
@@ -149,6 +127,7 @@ impl Node {
         kill_process(Pid::from_raw(i32::try_from(id).unwrap()).unwrap(), signal).unwrap();
     }
 
+    /// Sends a request. Status 0 means that there was no response.
     pub(crate) async fn ask(&self, method: &str, path: &str, body: impl Into<Bytes>) -> Answer {
         self.ask_with(method, path, &[], body).await
     }
@@ -160,19 +139,11 @@ impl Node {
         headers: &[(&str, &str)],
         body: impl Into<Bytes>,
     ) -> Answer {
-        let request = Request::builder().method(method).uri(format!("http://{}{path}", self.http));
-        let request =
-            headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
-        let answer = match self.client.request(request.body(Full::new(body.into())).unwrap()).await
-        {
-            Ok(answer) => answer,
-            Err(error) => return Answer { status: 0, body: error.to_string().into() },
-        };
-        let status = answer.status().as_u16();
-        match answer.into_body().collect().await {
-            Ok(body) => Answer { status, body: body.to_bytes() },
-            Err(error) => Answer { status: 0, body: error.to_string().into() },
-        }
+        self.client.try_ask(method, path, headers, body).await.unwrap_or_else(|error| Answer {
+            status: 0,
+            headers: HeaderMap::new(),
+            body: error.to_string().into(),
+        })
     }
 
     pub(crate) async fn ready(&self) {

@@ -1,4 +1,7 @@
 //! An HTTP/1.1 client of one node, and its responses.
+#![allow(dead_code, reason = "each test uses a part")]
+
+use std::error::Error;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
@@ -34,15 +37,25 @@ impl Client {
         headers: Headers<'_>,
         body: impl Into<Bytes>,
     ) -> Answer {
+        self.try_ask(method, path, headers, body).await.unwrap()
+    }
+
+    /// Like [`Self::ask`], for a node that may be down.
+    pub(crate) async fn try_ask(
+        &self,
+        method: &str,
+        path: &str,
+        headers: Headers<'_>,
+        body: impl Into<Bytes>,
+    ) -> Result<Answer, Box<dyn Error + Send + Sync>> {
         let method = Method::from_bytes(method.as_bytes()).unwrap();
         let request =
             Request::builder().method(method).uri(format!("http://{}{path}", self.address));
         let request = headers.iter().fold(request, |r, (name, value)| r.header(*name, *value));
-        let answer =
-            self.http.request(request.body(Full::new(body.into())).unwrap()).await.unwrap();
+        let answer = self.http.request(request.body(Full::new(body.into())).unwrap()).await?;
         let (parts, body) = answer.into_parts();
-        let body = body.collect().await.unwrap().to_bytes();
-        Answer { status: parts.status.as_u16(), headers: parts.headers, body }
+        let body = body.collect().await?.to_bytes();
+        Ok(Answer { status: parts.status.as_u16(), headers: parts.headers, body })
     }
 
     /// Returns a response whose body is not yet read.
@@ -77,6 +90,10 @@ pub(crate) struct Answer {
 }
 
 impl Answer {
+    pub(crate) fn ok(&self) -> bool {
+        (200..300).contains(&self.status)
+    }
+
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name).map(|value| value.to_str().unwrap())
     }

@@ -1,0 +1,94 @@
+//! A server that takes the place of a node, and records its requests.
+
+use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{TcpListener, TcpStream};
+use std::sync::mpsc::{Receiver, channel};
+
+/// A prepared response: request line, status and body. If a request has several, each is sent once,
+/// and the last one repeats.
+pub(crate) type Scene = (&'static str, u16, &'static str);
+
+/// The body of the response to a request without a scene.
+pub(crate) const NONE: &str =
+    r#"{"title":"No topology change is in progress","code":"no-such-change"}"#;
+
+pub(crate) struct Request {
+    head: String,
+    pub(crate) body: Vec<u8>,
+}
+
+impl Request {
+    fn read(stream: &TcpStream) -> io::Result<Self> {
+        let (mut reader, mut head) = (BufReader::new(stream), String::new());
+        while !head.ends_with("\r\n\r\n") && reader.read_line(&mut head)? > 0 {}
+        let mut request = Self { head, body: Vec::new() };
+        request.body = vec![0; request.header("content-length").map_or(0, |n| n.parse().unwrap())];
+        reader.read_exact(&mut request.body)?;
+        Ok(request)
+    }
+
+    /// Returns the method and the path.
+    pub(crate) fn line(&self) -> &str {
+        self.head.split(" HTTP").next().unwrap_or_default()
+    }
+
+    pub(crate) fn header(&self, wanted: &str) -> Option<&str> {
+        let mut headers = self.head.lines().filter_map(|line| line.split_once(": "));
+        headers.find(|(name, _)| name.eq_ignore_ascii_case(wanted)).map(|(_, value)| value.trim())
+    }
+}
+
+/// Returns a response that closes its connection. Each line of `headers` ends with CRLF.
+pub(crate) fn response(status: u16, headers: &str, body: &[u8]) -> Vec<u8> {
+    let framing = format!("Content-Length: {}\r\nConnection: close\r\n", body.len());
+    [format!("HTTP/1.1 {status} X\r\n{headers}{framing}\r\n").as_bytes(), body].concat()
+}
+
+pub(crate) struct FakeNode {
+    pub(crate) address: String,
+    requests: Receiver<String>,
+}
+
+impl FakeNode {
+    /// Starts a server that sends prepared responses.
+    pub(crate) fn start(scenes: &[Scene]) -> Self {
+        let mut scenes = scenes.to_vec();
+        Self::responding(move |request| {
+            let mut fitting = (0..scenes.len()).filter(|at| scenes[*at].0 == request.line());
+            let (_, status, body) = match (fitting.next(), fitting.next()) {
+                (Some(at), Some(_)) => scenes.remove(at),
+                (Some(at), None) => scenes[at],
+                (None, _) => ("", 404, NONE),
+            };
+            response(status, "", body.as_bytes())
+        })
+    }
+
+    #[expect(clippy::disallowed_methods, reason = "a server for this test alone, outside any node")]
+    pub(crate) fn responding(
+        mut respond: impl FnMut(&Request) -> Vec<u8> + Send + 'static,
+    ) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let (record, requests) = channel();
+        std::thread::spawn(move || {
+            for mut stream in listener.incoming().map(Result::unwrap) {
+                // A client that disconnects ends its connection, and not the server.
+                let Ok(request) = Request::read(&stream) else { continue };
+                let text = format!("{} {}", request.line(), String::from_utf8_lossy(&request.body));
+                let _ = record.send(text.trim_end().to_owned());
+                let _ = stream.write_all(&respond(&request));
+            }
+        });
+        Self { address, requests }
+    }
+
+    pub(crate) fn run(&self, arguments: &[&str]) -> (i32, String, String) {
+        super::run(&[arguments, &["--host", &self.address]].concat())
+    }
+
+    /// Returns the requests since the last call: method, path and body.
+    pub(crate) fn requests(&self) -> Vec<String> {
+        self.requests.try_iter().collect()
+    }
+}
