@@ -1,8 +1,7 @@
 //! Values that expire: at every node and level, and with an expiry time that can be changed.
 
-use std::time::Duration;
-
-use tokio::time::{Instant, sleep_until};
+use a3::system::SystemClock;
+use a3_ports::Clock as _;
 
 use crate::client::{Answer, Client};
 use crate::harness::{Cluster, Setup};
@@ -37,28 +36,36 @@ async fn has_ended(cluster: &Cluster, path: &str, version: &str) {
 }
 
 #[tokio::test]
+async fn value_has_its_expiry_time_at_every_node() {
+    let cluster = Cluster::start(3, Setup { rf: 3, ..Setup::default() }).await;
+    let before_ms = SystemClock.wall_ms();
+    let put = cluster.at(1).put("/kv/k?ttl=1h", "long").await;
+    let written_ms = put.receipt(201, "stored")["expires_at_ms"].as_u64().unwrap() - 3_600_000;
+    // The expiry time counts from the members' middle wall clock, which a node can only estimate.
+    let during = before_ms - 1_000..SystemClock.wall_ms() + 1_000;
+    assert!(during.contains(&written_ms), "{written_ms} is not in {during:?}");
+    let expires_at = put.header("a3-expires-at").unwrap();
+    for number in 1..=3 {
+        let got = cluster.at(number).get("/kv/k").await;
+        assert_eq!((got.status, &got.body[..]), (200, &b"long"[..]));
+        assert_eq!(got.header("a3-expires-at"), Some(expires_at));
+        let head = cluster.at(number).ask("HEAD", "/kv/k", &[], "").await;
+        assert_eq!(head.header("a3-expires-at"), Some(expires_at));
+    }
+}
+
+#[tokio::test]
 async fn value_expires_at_every_node_and_level() {
     let cluster = Cluster::start(3, Setup { rf: 3, ..Setup::default() }).await;
     let node = cluster.at(1);
-    let began = Instant::now();
-    let put = node.put("/kv/k?ttl=1500ms", "short").await;
-    let receipt = put.receipt(201, "stored");
-    let expires_at_ms = receipt["expires_at_ms"].as_u64().unwrap();
+    let receipt = node.put("/kv/k?ttl=500ms&consistency=all", "short").await.receipt(201, "stored");
     let version = receipt["version"].as_str().unwrap();
-    let written_ms = u64::from_str_radix(&version[..16], 16).unwrap() >> 16;
-    // The expiry time counts from the members' middle wall clock, and the version comes from the
-    // hybrid clock.
-    assert!(expires_at_ms.abs_diff(written_ms + 1_500) < 1_000, "{expires_at_ms} {written_ms}");
-    for number in 1..=3 {
-        let got = cluster.at(number).get("/kv/k").await;
-        if began.elapsed() < Duration::from_millis(1_000) {
-            assert_eq!((got.status, &got.body[..]), (200, &b"short"[..]));
-            assert_eq!(got.header("a3-expires-at"), put.header("a3-expires-at"));
-            let head = cluster.at(number).ask("HEAD", "/kv/k", &[], "").await;
-            assert_eq!(head.header("a3-expires-at"), put.header("a3-expires-at"));
-        }
-    }
-    sleep_until(began + Duration::from_millis(1_700)).await;
+    // The margin is for the nodes' estimates of the middle wall clock.
+    let expired_ms = receipt["expires_at_ms"].as_u64().unwrap() + 1_000;
+    eventually("the expiry time passes", async || {
+        (SystemClock.wall_ms() > expired_ms).then_some(())
+    })
+    .await;
     has_ended(&cluster, "/kv/k", version).await;
     let refused =
         node.ask("PUT", "/kv/k", &[("if-match", &format!("\"{version}\""))], "late").await;
