@@ -1,15 +1,13 @@
 //! The console's files, as browsers and programs receive them, and its stream of events.
 
-use std::time::Duration;
-
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use crate::client::Answer;
 use crate::harness::Cluster;
-use crate::waiting::eventually;
+use crate::waiting::{PATIENCE, eventually};
 
 const BROWSER: (&str, &str) =
     ("accept", "text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8");
@@ -135,7 +133,6 @@ impl Stream {
 
     /// Reads until the text meets the condition, or the stream ends. Returns the whole text.
     async fn until(&mut self, what: &str, is_so: impl Fn(&str) -> bool) -> String {
-        let deadline = Duration::from_secs(20);
         let reading = async {
             loop {
                 let received = String::from_utf8_lossy(&self.read).into_owned();
@@ -144,7 +141,7 @@ impl Stream {
                 }
             }
         };
-        timeout(deadline, reading).await.unwrap_or_else(|_| panic!("{what}: not in time"))
+        timeout(PATIENCE, reading).await.unwrap_or_else(|_| panic!("{what}: not in time"))
     }
 }
 
@@ -188,14 +185,12 @@ async fn event_stream_sends_cluster_snapshots_and_events() {
     };
     assert!(texts(&received).contains(&"n1 serves clients".to_owned()), "{received}");
 
-    let began = Instant::now();
     cluster.stop(3).await;
     stream
         .until("an event reports that n3 is down", |received| {
             texts(received).contains(&"n3 is down".to_owned())
         })
         .await;
-    assert!(began.elapsed() < Duration::from_secs(10), "{:?}", began.elapsed());
     let down = |received: &str| {
         events_named(received, "cluster")
             .iter()

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::client::{Answer, Client, encoded};
 use crate::clocks::line_ahead;
 use crate::harness::{Cluster, Setup};
-use crate::waiting::eventually;
+use crate::waiting::{PATIENCE, eventually};
 use crate::watch::Stream;
 
 /// The operations that need no token.
@@ -389,7 +389,7 @@ async fn revoked_token_ends_at_all_nodes_with_its_streams() {
         (&json!(["n1", "n2", "n3"]), &json!([]))
     );
     for watch in watches {
-        let ended = tokio::time::timeout(std::time::Duration::from_secs(30), watch.collect());
+        let ended = tokio::time::timeout(PATIENCE, watch.collect());
         // A stream that ended normally would look complete.
         assert!(ended.await.expect("the watch ends").is_err());
     }

@@ -10,6 +10,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::client::{Answer, Client, encoded};
 use crate::harness::{Cluster, Setup};
+use crate::waiting::PATIENCE;
 
 /// A stream of changes, and the text that was read and not yet parsed.
 pub(crate) struct Stream {
@@ -52,9 +53,7 @@ impl Stream {
                     field("data:").map_or(Value::Null, |data| serde_json::from_str(data).unwrap());
                 return (field("event:").unwrap_or_default().to_owned(), data);
             }
-            let frame = timeout(Duration::from_secs(30), self.body.frame())
-                .await
-                .expect("an event in time");
+            let frame = timeout(PATIENCE, self.body.frame()).await.expect("an event in time");
             match frame {
                 Some(Ok(frame)) => self.begun.extend_from_slice(frame.data_ref().unwrap()),
                 _ => return ("end".to_owned(), Value::Null),
@@ -64,7 +63,7 @@ impl Stream {
 
     /// Returns the next `many` changes: event name, key and version.
     pub(crate) async fn changes(&mut self, many: usize) -> Vec<(String, String, String)> {
-        let (mut received, deadline) = (Vec::new(), Instant::now() + Duration::from_secs(60));
+        let (mut received, deadline) = (Vec::new(), Instant::now() + PATIENCE);
         while received.len() < many {
             assert!(Instant::now() < deadline, "{many} changes in time, not {received:?}");
             let (name, data) = self.event().await;
@@ -104,10 +103,15 @@ async fn watch_reports_changes_written_at_any_node() {
             assert_eq!(stream.changes(1).await, std::slice::from_ref(last));
         }
     }
-    let ending = cluster.at(1).put("/kv/a/2?ttl=1s", "v").await;
-    let received = stream.changes(2).await;
-    assert_eq!(received[0], ("put".to_owned(), "a/2".to_owned(), version(&ending)));
-    assert_eq!((received[1].0.as_str(), received[1].1.as_str()), ("expire", "a/2"));
+    let ending = cluster.at(1).put("/kv/a/2?ttl=1h", "v").await;
+    assert_eq!(stream.changes(1).await, [("put".to_owned(), "a/2".to_owned(), version(&ending))]);
+    let ending = cluster.at(1).put("/kv/a/2?ttl=300ms", "v").await;
+    let mut received = stream.changes(1).await;
+    // The value may expire before the watch has read it.
+    if received == [("put".to_owned(), "a/2".to_owned(), version(&ending))] {
+        received = stream.changes(1).await;
+    }
+    assert_eq!((received[0].0.as_str(), received[0].1.as_str()), ("expire", "a/2"));
     let odd = format!("/kv/{}", encoded(b"a/\xff"));
     cluster.at(2).put(&odd, "v").await.receipt(201, "stored");
     let (name, data) = stream.event().await;
@@ -268,9 +272,7 @@ async fn more_watches_than_readers_are_served_and_all_end_with_the_node() {
         assert_eq!(stream.changes(1).await[0].1, "k");
     }
     cluster.drain(1).await;
-    while let Some(Ok(_)) =
-        timeout(Duration::from_secs(10), last.frame()).await.expect("the watch ends")
-    {}
+    while let Some(Ok(_)) = timeout(PATIENCE, last.frame()).await.expect("the watch ends") {}
 }
 
 #[tokio::test]

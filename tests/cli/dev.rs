@@ -34,6 +34,8 @@ impl Dev {
         let mut command = Command::new(env!("CARGO_BIN_EXE_a3"));
         // The CA of another cluster must have no effect.
         command.env_clear().env("CLUSTER_CA", "/nowhere.pem");
+        // A busy machine must not cause timeouts.
+        command.env("REQUEST_TIMEOUT", "10s");
         command.args(["dev", "--dir"]).arg(dir).args(options);
         command.arg(format!("--base-port={port}"));
         let mut dev = Self(command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap());

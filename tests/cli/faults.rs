@@ -14,10 +14,8 @@ use tokio::time::Instant;
 
 use super::dev::Dev;
 use super::{a3, code_and_output};
-use crate::waiting::{eventually_ok, free_ports};
+use crate::waiting::{PATIENCE, eventually_ok, free_ports};
 
-/// How long a condition may take on an overloaded machine.
-const DEADLINE: Duration = Duration::from_secs(120);
 const THREE_NODES: [&str; 4] = ["--nodes", "3", "--rf", "3"];
 const ONE_NODE: [&str; 4] = ["--nodes", "1", "--rf", "1"];
 /// Each fault as its commands, which take turns. `N` is a node, and `M` the next one.
@@ -136,7 +134,7 @@ fn number(value: &Value) -> u64 {
 /// Sends a request to a node, and returns the connection.
 fn open(port: u16, line: &str, headers: &str, body: &str) -> std::io::Result<TcpStream> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
-    stream.set_read_timeout(Some(DEADLINE))?;
+    stream.set_read_timeout(Some(PATIENCE))?;
     let host = if headers.contains("Host:") { "" } else { "Host: localhost\r\n" };
     let head = format!("{line} HTTP/1.1\r\n{host}{headers}Connection: close\r\n");
     stream.write_all(format!("{head}Content-Length: {}\r\n\r\n{body}", body.len()).as_bytes())?;
@@ -172,7 +170,7 @@ fn each_fault_shows_and_ends() {
     assert_eq!(cluster.must("dev cut 3"), "n3 is cut off from all other nodes");
     cluster.until("put color green --host n1");
     assert_eq!(cluster.until("get color --host n3 --consistency one"), "blue");
-    eventually_ok("n3 refuses", || match cluster.run("put color red --host n3") {
+    eventually_ok("n3 refuses", || match cluster.run("put color red --host n3 --timeout 1s") {
         (69, _, stderr) if stderr.contains("nothing was written") => Ok(()),
         (69, _, stderr) => Err(stderr),
         other => panic!("{other:?}"),
@@ -180,10 +178,10 @@ fn each_fault_shows_and_ends() {
     // A node that starts behind a cut stays behind it.
     assert_eq!(cluster.must("dev kill n3"), "n3 was killed");
     cluster.must("dev start 3");
-    assert_eq!(cluster.run("get color --host n3").0, 69);
+    assert_eq!(cluster.run("get color --host n3 --timeout 1s").0, 69);
     assert_eq!(cluster.must("dev heal 3 1"), "n3 can reach n1 again");
     assert!(cluster.must("dev ls").ends_with("faults: cut n2 n3"));
-    cluster.until("get color --host n3");
+    cluster.until("get color --host n3 --timeout 1s");
 
     assert_eq!(cluster.must("dev heal"), "all faults are healed");
     cluster.must("dev slow 2 300ms");

@@ -16,21 +16,25 @@ mod waiting;
 use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::process::Output;
-use std::time::Duration;
 
 use assert_cmd::Command;
 
 use crate::fake::{FakeNode, Request, response};
+use crate::waiting::{PATIENCE, free_ports};
 
 /// Returns a command that runs the binary without the environment of this test.
 fn a3(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_a3"));
-    command.env_clear().args(arguments);
+    command.env_clear().args(arguments).timeout(PATIENCE);
     command
 }
 
 fn run(arguments: &[&str]) -> (i32, String, String) {
     code_and_output(a3(arguments).output().unwrap())
+}
+
+fn unused_address() -> String {
+    format!("127.0.0.1:{}", free_ports())
 }
 
 fn code_and_output(output: Output) -> (i32, String, String) {
@@ -198,7 +202,7 @@ fn config_prints_each_value_with_its_source() {
 
 #[test]
 fn commands_exit_with_69_if_no_node_listens() {
-    let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let free = unused_address();
     for command in ["status", "ring", "health", "smoke"] {
         let (code, stdout, stderr) = run(&[command, "--host", &free]);
         assert_eq!((code, stdout.as_str()), (69, ""), "{command}: {stderr}");
@@ -216,7 +220,7 @@ fn commands_exit_with_69_if_the_node_hangs() {
     let address = hangs.local_addr().unwrap().to_string();
     for command in [&["status"][..], &["health"], &["health", "--ready", "--wait", "1s"]] {
         let arguments = [command, &["--host", &address]].concat();
-        let hung = a3(&arguments).timeout(Duration::from_secs(20)).output().unwrap();
+        let hung = a3(&arguments).output().unwrap();
         assert_eq!(hung.status.code(), Some(69), "{command:?} has no timeout");
         let (_, stdout, stderr) = code_and_output(hung);
         assert_eq!(stdout, "", "{command:?}");
@@ -324,6 +328,21 @@ fn smoke_passes_only_in_a_healthy_cluster() {
     assert!(stdout.contains("it belongs to cluster d"), "{stdout}");
 }
 
+/// Runs `a3 bench` for ever longer times, until a run has more than `operations`. No run may have an
+/// error. Returns the stderr of the last run.
+fn bench_beyond(operations: u64, arguments: &[&str]) -> String {
+    let enough = ["0.3", "3", "30"].into_iter().find_map(|seconds| {
+        let (code, stdout, stderr) =
+            run(&[arguments, &["--warmup", "0", "--seconds", seconds, "-o", "json"]].concat());
+        let report: serde_json::Value = serde_json::from_str(&stdout).unwrap();
+        assert_eq!(report["errors"], serde_json::json!({}), "{arguments:?}: {stderr}");
+        (report["operations"].as_u64().unwrap() > operations).then_some((code, stderr))
+    });
+    let (code, stderr) = enough.expect("operations complete");
+    assert_eq!(code, 0, "{arguments:?}: {stderr}");
+    stderr
+}
+
 #[test]
 fn bench_counts_completed_operations() {
     let node = fake_store("c", true);
@@ -339,11 +358,7 @@ fn bench_counts_completed_operations() {
         "--connections",
         "2",
     ];
-    let (code, stdout, stderr) =
-        run(&[&arguments[..], &["--warmup", "0", "--seconds", "0.3", "-o", "json"]].concat());
-    let report: serde_json::Value = serde_json::from_str(&stdout).unwrap();
-    assert_eq!((code, &report["errors"]), (0, &serde_json::json!({})), "{stderr}");
-    assert!(report["operations"].as_u64().unwrap() > 0 && stderr.contains("loaded 20 keys"));
+    assert!(bench_beyond(0, &arguments).contains("loaded 20 keys"));
 }
 
 #[test]
@@ -365,11 +380,7 @@ fn bench_uses_etags_for_conditional_writes() {
             "--connections",
             connections,
         ];
-        let (code, stdout, stderr) =
-            run(&[&arguments[..], &["--warmup", "0", "--seconds", "0.3", "-o", "json"]].concat());
-        let report: serde_json::Value = serde_json::from_str(&stdout).unwrap();
-        assert_eq!((code, &report["errors"]), (0, &serde_json::json!({})), "{op}: {stderr}");
-        assert!(report["operations"].as_u64().unwrap() > 4, "{report}");
+        bench_beyond(4, &arguments);
     }
 }
 

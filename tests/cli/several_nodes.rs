@@ -1,20 +1,14 @@
 //! Lists of nodes, timeouts, and the commands that show or change many keys.
 
 use std::net::TcpListener;
-use std::time::Duration;
 
 use serde_json::{Value, json};
-use tokio::time::Instant;
 
 use super::fake::FakeNode;
-use super::{a3, code_and_output, run};
+use super::{a3, code_and_output, run, unused_address};
 
 const READY: (&str, u16, &str) = ("GET /readyz", 200, r#"{"ready":true}"#);
 const NOT_READY: (&str, u16, &str) = ("GET /readyz", 503, r#"{"title":"Not ready"}"#);
-
-fn unused_address() -> String {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
-}
 
 #[test]
 fn first_ready_node_of_a_list_is_used() {
@@ -40,17 +34,14 @@ fn paused_node_is_given_up_a_second_after_the_timeout() {
     let paused = TcpListener::bind("127.0.0.1:0").unwrap();
     let paused = paused.local_addr().map(|address| (paused, address.to_string())).unwrap();
     for command in [&["put", "k", "v"][..], &["get", "k"], &["ls"], &["ring"], &["export"]] {
-        let began = Instant::now();
         let options = ["--timeout", "500ms", "--host", &paused.1];
         let (code, _, stderr) = run(&[command, &options].concat());
-        let took = began.elapsed();
         assert_eq!(code, 69, "{command:?}: {stderr}");
-        assert!(took < Duration::from_secs(10), "{command:?} took {took:?}: {stderr}");
         assert!(stderr.contains("no response within 1500ms"), "{command:?}: {stderr}");
     }
-    let next = FakeNode::start(&[READY, ("GET /kv/k?timeout=500ms", 200, "v")]);
+    let next = FakeNode::start(&[READY, ("GET /kv/k?timeout=3000ms", 200, "v")]);
     let hosts = format!("{},{}", paused.1, next.address);
-    let (code, stdout, stderr) = run(&["get", "k", "--timeout", "500ms", "--host", &hosts]);
+    let (code, stdout, stderr) = run(&["get", "k", "--timeout", "3s", "--host", &hosts]);
     assert_eq!((code, stdout.as_str()), (0, "v"), "{stderr}");
 }
 

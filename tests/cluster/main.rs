@@ -16,7 +16,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::waiting::eventually;
 use load::Load;
@@ -218,7 +218,7 @@ async fn second_stop_signal_does_not_wait_for_clients() {
         })
         .await;
         let stops = |node: &Node| node.log_text().matches("stopping").count();
-        let (began, before) = (Instant::now(), stops(&node));
+        let before = stops(&node);
         node.signal(first);
         // A signal to a process and its group arrives twice, and still requests one stop.
         node.signal(first);
@@ -226,12 +226,13 @@ async fn second_stop_signal_does_not_wait_for_clients() {
         // one.
         eventually("the node is stopping", async || (stops(&node) > before).then_some(())).await;
         for signal in then {
+            // Signals in quick succession count as one.
             sleep(Duration::from_millis(500)).await;
             node.signal(*signal);
         }
         assert_eq!(node.ended().await, 0, "the store was closed cleanly\n{}", node.log_text());
-        let waited = began.elapsed() > Duration::from_secs(5);
-        assert_eq!(waited, then.is_empty(), "{first:?} {then:?}: {:?}", began.elapsed());
+        let waited = node.log_text().contains("closed the remaining client connections");
+        assert_eq!(waited, then.is_empty(), "{first:?} {then:?}: {}", node.log_text());
     }
     let log_text = node.log_text();
     assert_eq!(log_text.matches("second stop request").count(), 2, "{log_text}");

@@ -201,7 +201,7 @@ async fn silent_link_is_closed_by_keep_alive() {
     let silence = Silence::in_front_of(listening.address).await;
     let options = Options {
         keep_alive_interval: Duration::from_millis(50),
-        keep_alive_timeout: Duration::from_millis(100),
+        keep_alive_timeout: Duration::from_secs(3),
         ..Options::default()
     };
     let (peers, replies) = (peers(&one, options), CollectedReplies::new());

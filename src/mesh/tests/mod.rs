@@ -33,7 +33,7 @@ use super::{MeshPeers, Options, serve};
 use crate::system::{SystemEntropy, Tasks};
 
 /// Timeout for everything in these tests.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn cluster(number: u128) -> ClusterId {
     ClusterId(Uuid::from_u128(number))

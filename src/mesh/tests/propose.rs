@@ -116,9 +116,11 @@ async fn proposal_fails_at_deadline_or_keep_alive_timeout() {
     let (one, two) = (Node::new(1, 9), Node::new(2, 9));
     two.mute.store(true, Ordering::SeqCst);
     let listening = Listening::start(&two, None);
-    let keen = Duration::from_millis(250);
-    let options =
-        Options { keep_alive_interval: keen, keep_alive_timeout: keen, ..Options::default() };
+    let options = Options {
+        keep_alive_interval: Duration::from_millis(250),
+        keep_alive_timeout: Duration::from_secs(3),
+        ..Options::default()
+    };
     let silence = Silence::in_front_of(listening.address).await;
     let peers = peers(&one, options);
     let by =

@@ -142,7 +142,7 @@ fn ask_all(store: &dyn Store, requests: Vec<ReplicaRequest>) -> Vec<ReplicaResul
     drop(tray);
     let mut answers = BTreeMap::new();
     while answers.len() < many {
-        let (tag, answer) = receiver.recv_timeout(Duration::from_secs(20)).expect("an answer");
+        let (tag, answer) = receiver.recv_timeout(Duration::from_secs(120)).expect("an answer");
         assert!(answers.insert(tag, answer).is_none(), "two replies to one request");
     }
     answers.into_values().collect()

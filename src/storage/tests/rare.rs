@@ -14,7 +14,7 @@ pub(super) fn wait<T>(future: BoxFuture<'static, Result<T, StoreError>>) -> T {
 pub(super) fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     let started = tokio::time::Instant::now();
     while !holds() {
-        assert!(started.elapsed() < Duration::from_secs(20), "{what}");
+        assert!(started.elapsed() < Duration::from_secs(120), "{what}");
         std::thread::yield_now();
     }
 }

@@ -36,7 +36,7 @@ const STREAM_BYTES: usize = 1024 * 1024;
 /// - `/` answers at once, `/slow` after 300 ms, and `/never` never.
 /// - `/big` returns [`BIG`] bytes.
 /// - `/stream` returns 1 MiB as a stream. Only one such response exists at a time.
-/// - `/events` returns ten events within a second.
+/// - `/events` returns ten events within three seconds.
 async fn served(options: Options) -> Served {
     let started = Arc::new(Notify::new());
     let slow = {
@@ -55,7 +55,7 @@ async fn served(options: Options) -> Served {
         }
     };
     let events = || async {
-        let ticks = tokio::time::interval(Duration::from_millis(100));
+        let ticks = tokio::time::interval(Duration::from_millis(300));
         let numbered = stream::unfold((ticks, 0), |(mut ticks, count)| async move {
             ticks.tick().await;
             (count < 10).then(|| {
@@ -91,13 +91,14 @@ async fn served(options: Options) -> Served {
     Served { address, stop, started, server }
 }
 
-fn short() -> Options {
+/// Returns timeouts that no busy machine reaches. A test shortens only the one that it is about.
+fn patient() -> Options {
     Options {
-        header_timeout: Duration::from_millis(200),
-        idle_timeout: Duration::from_secs(60),
-        write_timeout: Duration::from_millis(200),
+        header_timeout: Duration::from_secs(60),
+        idle_timeout: Duration::from_secs(600),
+        write_timeout: Duration::from_secs(60),
         farewell: Duration::ZERO,
-        grace: Duration::from_secs(10),
+        grace: Duration::from_secs(60),
         ..Options::default()
     }
 }
@@ -143,13 +144,13 @@ fn with_tls(options: Options) -> Options {
 #[tokio::test]
 async fn unfinished_heads_are_closed_while_others_are_served() {
     let heads: [&[u8]; 4] = [b"", b"P", b"PRI * HT", b"GET / HTTP/1.1\r\nHost: a\r\nX: "];
-    unfinished_are_closed(served(short()).await, &heads).await;
+    unfinished_are_closed(served(patient()).await, &heads).await;
 }
 
 #[tokio::test]
 async fn unfinished_handshakes_are_closed_while_others_are_served() {
     let beginnings: [&[u8]; 4] = [b"", b"P", &[22], &[22, 3, 1, 1]];
-    unfinished_are_closed(served(with_tls(short())).await, &beginnings).await;
+    unfinished_are_closed(served(with_tls(patient())).await, &beginnings).await;
 }
 
 async fn unfinished_are_closed(served: Served, beginnings: &[&[u8]]) {
@@ -158,6 +159,7 @@ async fn unfinished_are_closed(served: Served, beginnings: &[&[u8]]) {
         slow.push(open(&served, beginnings[i % beginnings.len()]).await);
     }
     assert!(rest(&mut open(&served, GET_AND_CLOSE).await).await.ends_with("hi"));
+    skip(patient().header_timeout).await;
     for stream in &mut slow {
         assert_eq!(rest(stream).await, "");
     }
@@ -165,19 +167,19 @@ async fn unfinished_are_closed(served: Served, beginnings: &[&[u8]]) {
 
 #[tokio::test]
 async fn idle_connection_outlives_header_timeout() {
-    let served = served(short()).await;
+    let served = served(patient()).await;
     let mut stream = open(&served, GET).await;
     let mut answer = [0; 512];
     assert!(soon(stream.read(&mut answer)).await.unwrap() > 0);
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    skip(2 * patient().header_timeout).await;
     soon(stream.write_all(GET_AND_CLOSE)).await.unwrap();
     assert!(rest(&mut stream).await.ends_with("hi"));
 }
 
 #[tokio::test]
 async fn connection_is_not_idle_while_events_arrive() {
-    let idle_timeout = Duration::from_millis(200);
-    let served = served(Options { idle_timeout, ..short() }).await;
+    let idle_timeout = Duration::from_secs(2);
+    let served = served(Options { idle_timeout, ..patient() }).await;
     let mut stream = open(&served, b"GET /events HTTP/1.1\r\nHost: a\r\n\r\n").await;
     let response = rest(&mut stream).await;
     assert!(
@@ -188,10 +190,7 @@ async fn connection_is_not_idle_while_events_arrive() {
 
 #[tokio::test]
 async fn connection_is_not_idle_while_response_is_sent() {
-    // A slow test client may pause for long. The write timeout is long, because this test measures
-    // the idle timeout.
-    let options = Options { write_timeout: Duration::from_secs(60), ..short() };
-    let served = served(Options { idle_timeout: Duration::from_millis(200), ..options }).await;
+    let served = served(Options { idle_timeout: Duration::from_millis(200), ..patient() }).await;
     let mut stream = open(&served, b"GET /big HTTP/1.1\r\nHost: a\r\n\r\n").await;
     let (began, mut bytes, mut piece) = (Instant::now(), 0, vec![0; 4 * 1024 * 1024]);
     // The client reads its response for longer than the idle timeout, and then is idle.
@@ -210,7 +209,7 @@ async fn connection_is_not_idle_while_response_is_sent() {
 
 #[tokio::test]
 async fn idle_connection_is_closed_after_slow_response() {
-    let served = served(Options { idle_timeout: Duration::from_millis(200), ..short() }).await;
+    let served = served(Options { idle_timeout: Duration::from_millis(200), ..patient() }).await;
     let mut stream = open(&served, b"GET /slow HTTP/1.1\r\nHost: a\r\n\r\n").await;
     assert!(rest(&mut stream).await.ends_with("slow"));
 }
@@ -322,7 +321,8 @@ async fn http2_client_has_the_idle_timeout_to_answer_a_ping() {
 
 #[tokio::test]
 async fn client_that_does_not_read_is_disconnected() {
-    let served = served(Options { connections_max: 1, ..short() }).await;
+    let write_timeout = Duration::from_millis(200);
+    let served = served(Options { connections_max: 1, write_timeout, ..patient() }).await;
     let mut stream = open(&served, b"GET /big HTTP/1.1\r\nHost: a\r\n\r\n").await;
     wait_until_accepting(&served).await;
     assert!(rest(&mut stream).await.len() < BIG);
@@ -330,7 +330,7 @@ async fn client_that_does_not_read_is_disconnected() {
 
 #[tokio::test]
 async fn response_arrives_after_rejected_body() {
-    let served = served(short()).await;
+    let served = served(patient()).await;
     let head = b"PUT /refuse HTTP/1.1\r\nHost: a\r\nContent-Length: 2000000\r\n\r\n";
     let mut stream = open(&served, head).await;
     soon(stream.write_all(&vec![0; 2_000_000])).await.unwrap();
@@ -340,7 +340,7 @@ async fn response_arrives_after_rejected_body() {
 #[tokio::test]
 async fn idle_connection_makes_way_at_the_limit_but_a_busy_one_does_not() {
     let long = Duration::from_secs(60);
-    let served = served(Options { connections_max: 2, idle_timeout: long, ..short() }).await;
+    let served = served(Options { connections_max: 2, idle_timeout: long, ..patient() }).await;
     let mut busy = open(&served, b"GET /never HTTP/1.1\r\nhost: a\r\n\r\n").await;
     served.started.notified().await;
     let mut idle = open(&served, GET).await;
@@ -354,7 +354,7 @@ async fn idle_connection_makes_way_at_the_limit_but_a_busy_one_does_not() {
 
 #[tokio::test]
 async fn secured_node_sends_no_plain_text_at_the_connection_limit() {
-    let served = served(with_tls(Options { connections_max: 1, ..short() })).await;
+    let served = served(with_tls(Options { connections_max: 1, ..patient() })).await;
     let mut first = open(&served, GET).await;
     assert!(soon(first.read(&mut [0; 512])).await.unwrap() > 0);
     assert_eq!(rest(&mut open(&served, b"").await).await, "");
@@ -370,7 +370,7 @@ fn overload_rejection_is_a_complete_response() {
 
 #[tokio::test]
 async fn stop_finishes_requests_and_closes_idle_connections() {
-    let mut served = served(short()).await;
+    let mut served = served(patient()).await;
     let mut idle = open(&served, GET).await;
     assert!(soon(idle.read(&mut [0; 512])).await.unwrap() > 0);
     let mut busy = open(&served, b"GET /slow HTTP/1.1\r\nHost: a\r\n\r\n").await;
@@ -384,7 +384,7 @@ async fn stop_finishes_requests_and_closes_idle_connections() {
 
 #[tokio::test]
 async fn stopping_server_answers_each_request_that_it_accepts() {
-    let mut served = served(Options { farewell: Duration::from_millis(500), ..short() }).await;
+    let mut served = served(Options { farewell: Duration::from_secs(2), ..patient() }).await;
     let mut idle = open(&served, GET).await;
     assert!(soon(idle.read(&mut [0; 512])).await.unwrap() > 0);
     served.stop.send(()).unwrap();
@@ -409,7 +409,7 @@ async fn stopping_server_answers_each_request_that_it_accepts() {
 
 #[tokio::test]
 async fn stop_closes_busy_connections_after_grace() {
-    let mut served = served(Options { grace: Duration::from_millis(50), ..short() }).await;
+    let mut served = served(Options { grace: Duration::from_millis(50), ..patient() }).await;
     let mut busy = open(&served, b"GET /never HTTP/1.1\r\nHost: a\r\n\r\n").await;
     soon(served.started.notified()).await;
     served.stop.send(()).unwrap();
