@@ -49,6 +49,13 @@ impl Default for SystemEntropy {
     }
 }
 
+impl SystemEntropy {
+    /// Returns a generator with the same numbers in each run, for tests.
+    pub fn seeded(seed: u64) -> Self {
+        Self(Mutex::new(StdRng::seed_from_u64(seed)))
+    }
+}
+
 impl Entropy for SystemEntropy {
     fn u64(&self) -> u64 {
         self.0.lock().next_u64()

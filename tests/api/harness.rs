@@ -9,15 +9,17 @@ use std::time::Duration;
 use a3::system::{SystemClock, SystemEntropy, Tasks};
 use a3::{http, mesh};
 use a3_node::{Node, Ports};
-use a3_ports::{Entropy, PeerHandler, Spawn};
+use a3_ports::{Announcement, Entropy, NodeStateStore as _, PeerHandler, Spawn};
+use a3_protocol::topology::bootstrap::first_topology;
 use a3_storage::{SqliteStore, SyncMode};
-use a3_types::{Features, NodeNum};
+use a3_types::{ClusterId, Features, NodeNum};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use crate::client::{Answer, Client};
-use crate::waiting::eventually;
+use crate::seed::next_seed;
+use crate::waiting::{PORTS, eventually, free_ports};
 
 /// The contents of `/metrics` in these tests.
 pub(crate) const METRICS: &str = "# TYPE a3_test counter\na3_test 1\n";
@@ -70,8 +72,10 @@ impl Cluster {
     /// Bootstraps a cluster, and waits until every node is ready.
     pub(crate) async fn start(size: u16, setup: Setup) -> Self {
         let mut listeners = Vec::new();
-        for _ in 0..size {
-            listeners.push((listen("127.0.0.1:0").await, listen("127.0.0.1:0").await));
+        // The system could give a port of its own choice to another test while a node is stopped.
+        for port in (free_ports()..).take(size.into()) {
+            let [http, mesh] = [port, port + PORTS / 2].map(|port| format!("127.0.0.1:{port}"));
+            listeners.push((listen(&http).await, listen(&mesh).await));
         }
         let address = |listener: &TcpListener| listener.local_addr().unwrap().to_string();
         let meshes: Vec<String> = listeners.iter().map(|(_, mesh)| address(mesh)).collect();
@@ -84,15 +88,39 @@ impl Cluster {
         };
         let places: Vec<Place> = listeners.iter().enumerate().map(place).collect();
         let mut cluster = Self { setup, places, lives: Vec::new(), dir: TempDir::new().unwrap() };
-        for (place, (http, mesh)) in cluster.places.iter().zip(listeners) {
-            cluster.lives.push(Some(
-                Life::begin(place, &cluster.setup, cluster.dir.path(), http, mesh).await,
-            ));
+        let stores: Vec<_> =
+            cluster.places.iter().map(|place| open_store(place, cluster.dir.path())).collect();
+        let proposed = if size > 1 { Some(cluster.propose(&stores).await) } else { None };
+        for ((place, store), (http, mesh)) in cluster.places.iter().zip(&stores).zip(listeners) {
+            cluster
+                .lives
+                .push(Some(Life::begin(place, &cluster.setup, store.clone(), http, mesh).await));
         }
         for number in 1..=size {
             cluster.ready(number).await;
         }
+        assert!(proposed.is_none() || stores[0].identity().cluster == proposed);
         cluster
+    }
+
+    /// Saves the topology that n1 will propose, and returns its cluster id. The id places the keys,
+    /// and an id that a node creates contains the time.
+    async fn propose(&self, stores: &[Arc<SqliteStore>]) -> ClusterId {
+        let announce = |(place, store): (&Place, &Arc<SqliteStore>)| Announcement {
+            node: NodeNum(place.number),
+            instance: store.identity().instance,
+            zone: None,
+            weight: 1,
+            mesh_address: place.mesh.clone(),
+            http_address: place.http.clone(),
+            cluster_size: place.size,
+            rf: self.setup.rf,
+            features: Features::SUPPORTED,
+        };
+        let members: Vec<_> = self.places.iter().zip(stores).map(announce).collect();
+        let id = ClusterId::founded(SystemEntropy::seeded(next_seed()).uuid(), 1_700_000_000_000);
+        stores[0].save_proposal(Arc::new(first_topology(&members, id))).await.unwrap();
+        id
     }
 
     /// Returns a client of this node.
@@ -118,7 +146,8 @@ impl Cluster {
     pub(crate) async fn restart(&mut self, number: u16) {
         let place = &self.places[usize::from(number) - 1];
         let (http, mesh) = (listen(&place.http).await, listen(&place.mesh).await);
-        let life = Life::begin(place, &self.setup, self.dir.path(), http, mesh).await;
+        let store = open_store(place, self.dir.path());
+        let life = Life::begin(place, &self.setup, store, http, mesh).await;
         self.lives[usize::from(number) - 1] = Some(life);
         self.ready(number).await;
     }
@@ -153,6 +182,18 @@ async fn listen(address: &str) -> TcpListener {
     TcpListener::bind(address).await.unwrap()
 }
 
+fn open_store(place: &Place, dir: &Path) -> Arc<SqliteStore> {
+    let options = a3_storage::Options {
+        data_dir: dir.join(format!("node{}", place.number)),
+        node: NodeNum(place.number),
+        durability: SyncMode::Full,
+        hint_bytes_max: 64 * 1024 * 1024,
+        cache_bytes_max: 1024 * 1024,
+        wal_bytes_max: 64 * 1024 * 1024,
+    };
+    SqliteStore::open(options, Arc::new(SystemClock), &SystemEntropy::seeded(next_seed())).unwrap()
+}
+
 /// A running node.
 struct Life {
     node: Arc<Node>,
@@ -166,22 +207,13 @@ impl Life {
     async fn begin(
         place: &Place,
         setup: &Setup,
-        dir: &Path,
+        store: Arc<SqliteStore>,
         rest: TcpListener,
         meshed: TcpListener,
     ) -> Self {
         let me = NodeNum(place.number);
-        let entropy: Arc<dyn Entropy> = Arc::new(SystemEntropy::default());
+        let entropy: Arc<dyn Entropy> = Arc::new(SystemEntropy::seeded(next_seed()));
         let clock = Arc::new(SystemClock);
-        let store_options = a3_storage::Options {
-            data_dir: dir.join(format!("node{}", place.number)),
-            node: me,
-            durability: SyncMode::Full,
-            hint_bytes_max: 64 * 1024 * 1024,
-            cache_bytes_max: 1024 * 1024,
-            wal_bytes_max: 64 * 1024 * 1024,
-        };
-        let store = SqliteStore::open(store_options, clock.clone(), &*entropy).unwrap();
         let tasks = Tasks::default();
         let spawn: Arc<dyn Spawn> = Arc::new(tasks.clone());
         let peers = mesh::MeshPeers::new(

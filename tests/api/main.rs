@@ -37,6 +37,8 @@ mod proxies;
 mod repair;
 mod responses;
 mod revocations;
+#[path = "../seed/mod.rs"]
+mod seed;
 mod tfstate;
 mod tokens;
 mod tombstones;

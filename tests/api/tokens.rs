@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use crate::client::{Answer, Client, encoded};
 use crate::clocks::line_ahead;
 use crate::harness::{Cluster, Setup};
+use crate::seed::next_seed;
 use crate::waiting::{PATIENCE, eventually};
 use crate::watch::Stream;
 
@@ -231,8 +232,8 @@ async fn read_all(holder: &Holder, keys: &BTreeSet<String>) -> Vec<Value> {
 async fn random_tokens_get_what_the_administrator_gets_cut_to_their_prefixes() {
     let (cluster, signer) = secured(1).await;
     let admin = Holder::new(cluster.at(1), &signer, &token("admin", admin()));
-    for seed in 0..12 {
-        let random = &mut SmallRng::seed_from_u64(seed);
+    for round in 0..12 {
+        let random = &mut SmallRng::seed_from_u64(next_seed());
         let (read, write) = (random_text(random, 1..=2), random_text(random, 1..=2));
         let holder = Holder::new(cluster.at(1), &signer, &token("shop", limited(&read, &write)));
         let may_read = |key: &str| key.starts_with(&read) || key.starts_with(&write);
@@ -246,7 +247,7 @@ async fn random_tokens_get_what_the_administrator_gets_cut_to_their_prefixes() {
         let watch = format!("/watch?prefix={}", encoded(read.as_bytes()));
         let watch = holder.client.open(&watch, &[("authorization", &holder.header)]).await;
         let mut watch = Stream::of(watch);
-        assert_eq!(import(&admin, format!("admin {seed}")).await["stored"], keys.len());
+        assert_eq!(import(&admin, format!("admin {round}")).await["stored"], keys.len());
         // Any change of another key would come before this one.
         let last = format!("{read}last");
         let path = format!("/kv/{}?timeout=60s", encoded(last.as_bytes()));
@@ -255,15 +256,15 @@ async fn random_tokens_get_what_the_administrator_gets_cut_to_their_prefixes() {
             keys.iter().filter(|key| key.starts_with(&read)).chain([&last]).collect();
         let changes = watch.changes(expected.len()).await;
         let watched: BTreeSet<&String> = changes.iter().map(|(_, key, _)| key).collect();
-        assert_eq!(watched, expected, "seed {seed}");
+        assert_eq!(watched, expected, "round {round}");
 
-        let value = format!("shop {seed}");
+        let value = format!("shop {round}");
         import(&holder, value.clone()).await;
         let (all, seen) = (read_all(&admin, &keys).await, read_all(&holder, &keys).await);
         for ((key, all), seen) in keys.iter().zip(all).zip(seen) {
-            assert_eq!(all[1] == value, key.starts_with(&write), "seed {seed}: {key} is {all}");
+            assert_eq!(all[1] == value, key.starts_with(&write), "round {round}: {key} is {all}");
             let expected = if may_read(key) { all } else { json!([403, null, null]) };
-            assert_eq!(seen, expected, "seed {seed}: {key}");
+            assert_eq!(seen, expected, "round {round}: {key}");
         }
 
         let prefixes = (0..4).map(|_| random_text(random, 0..=3));
@@ -272,7 +273,7 @@ async fn random_tokens_get_what_the_administrator_gets_cut_to_their_prefixes() {
             let status = if may_read(&prefix) { 200 } else { 403 };
             for path in ["/kv?values&", "/export?", "/watch?"] {
                 let path = format!("{path}{query}");
-                assert_eq!(holder.status("GET", &path).await, status, "seed {seed}: {path}");
+                assert_eq!(holder.status("GET", &path).await, status, "round {round}: {path}");
             }
             if may_read(&prefix) {
                 let [all, seen] = [&admin, &holder].map(async |holder| {
@@ -280,7 +281,7 @@ async fn random_tokens_get_what_the_administrator_gets_cut_to_their_prefixes() {
                     let exported = holder.ask("GET", &format!("/export?{query}"), "").await;
                     (listed["items"].as_array().unwrap().clone(), lines(&exported))
                 });
-                assert_eq!(seen.await, all.await, "seed {seed}: {prefix}");
+                assert_eq!(seen.await, all.await, "round {round}: {prefix}");
             }
         }
     }

@@ -5,11 +5,12 @@ use a3_ports::Entropy as _;
 
 use crate::client::encoded;
 use crate::harness::Cluster;
+use crate::seed::next_seed;
 
 const MIB: usize = 1024 * 1024;
 
 fn random(bytes: usize) -> Vec<u8> {
-    let entropy = SystemEntropy::default();
+    let entropy = SystemEntropy::seeded(next_seed());
     std::iter::repeat_with(|| entropy.u64().to_le_bytes()).flatten().take(bytes).collect()
 }
 

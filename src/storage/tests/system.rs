@@ -1,6 +1,6 @@
 //! The wall clock and the randomness of these tests.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::cell::Cell;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use a3_ports::{Clock, Entropy};
@@ -15,12 +15,12 @@ impl Clock for SystemClock {
     }
 }
 
-/// Returns no number twice in a process.
+/// Returns no number twice in a test, and the same numbers whichever tests run beside it.
 pub(crate) struct Distinct;
 
 impl Entropy for Distinct {
     fn u64(&self) -> u64 {
-        static NEXT: AtomicU64 = AtomicU64::new(0);
-        xxh3_64(&NEXT.fetch_add(1, Ordering::Relaxed).to_le_bytes())
+        thread_local!(static NEXT: Cell<u64> = const { Cell::new(0) });
+        xxh3_64(&NEXT.replace(NEXT.get() + 1).to_le_bytes())
     }
 }
