@@ -1,21 +1,19 @@
 //! `a3 learn` on real nodes: all built-in lessons, a teacher's own, and the end of its cluster.
-//!
-//! The lessons run in a drawn order. `LEARN_SEED=N cargo test --test learn` repeats an order.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
+mod seed;
 mod waiting;
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, Command, Stdio};
 
-use a3::system::SystemEntropy;
-use a3_ports::Entropy as _;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom as _;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
+use crate::seed::next_seed;
 use crate::waiting::{PORTS, are_free, free_ports};
 
 /// A run of `a3 learn`, with a cluster and a temporary directory of its own.
@@ -66,19 +64,21 @@ impl Learner {
 
 #[test]
 fn all_lessons_hold_in_a_drawn_order() {
-    let seed = std::env::var("LEARN_SEED").map(|seed| seed.parse().unwrap());
-    let seed = seed.unwrap_or_else(|_| SystemEntropy::default().u64());
-    let mut order = ["1", "2", "3", "4", "5", "6", "7", "8", "9", "10"];
-    order.shuffle(&mut SmallRng::seed_from_u64(seed));
-    println!("LEARN_SEED={seed} draws the order {}", order.join(" "));
-    // Lessons mostly wait, so two clusters take half the time.
-    let start = |half: &[&str]| Learner::start(&[&["--check"], half].concat(), "");
-    let learners: Vec<Learner> = order.chunks(5).map(start).collect();
+    let list = Command::new(env!("CARGO_BIN_EXE_a3")).args(["learn", "--list"]).output().unwrap();
+    let list = String::from_utf8(list.stdout).unwrap();
+    let mut order: Vec<&str> =
+        list.lines().filter_map(|line| line.split_whitespace().next()).collect();
+    assert!(!order.is_empty());
+    order.shuffle(&mut SmallRng::seed_from_u64(next_seed()));
+    // Lessons mostly wait, so several clusters share them.
+    let shares = order.chunks(3);
+    let start = |share: &[&str]| Learner::start(&[&["--check"], share].concat(), "");
+    let learners: Vec<Learner> = shares.clone().map(start).collect();
     let results: Vec<_> = learners.into_iter().map(Learner::finish).collect();
-    for (code, output) in results {
+    for (share, (code, output)) in shares.zip(results) {
         print!("{output}");
         let passed = output.lines().filter(|line| line.starts_with("ok  ")).count();
-        assert_eq!((code, passed), (Some(0), 5), "LEARN_SEED={seed}");
+        assert_eq!((code, passed), (Some(0), share.len()), "lessons {share:?}");
     }
 }
 
