@@ -55,7 +55,9 @@ use world::World;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The seeds that `cargo test` runs.
-const SEEDS: Range<u64> = 0..200;
+const SEEDS: Range<u64> = 0..24;
+/// The seeds that reach all events of [`MET`].
+const COVERING_SEEDS: Range<u64> = 0..200;
 /// How long clients and faults are active, in virtual seconds.
 const STORM: Range<u64> = 2..7;
 /// As `STORM`, in worlds with rivals: two replicas become rivals only after some seconds.
@@ -72,7 +74,7 @@ const LONG_STORM: Range<u64> = 20..60;
 /// The number of trace lines that a failure prints, unless `SIM_LINES` sets it.
 const SHOWN: usize = 160;
 
-/// Events that the usual seeds must reach. Without them the seeds prove little.
+/// Events that the covering seeds must reach. Without them the seeds prove little.
 const MET: &[&str] = &[
     "touch: written",
     "touch: condition failed",
@@ -319,17 +321,27 @@ fn same_seed_produces_the_same_trace() {
 
 #[test]
 fn every_seed_holds() {
-    let (failed, tally) = run_all(seeds());
+    check_seeds(seeds());
+}
+
+#[test]
+#[ignore = "long: .ci/run --all runs it"]
+fn covering_seeds_hold_and_reach_all_events() {
+    check_seeds(COVERING_SEEDS);
+}
+
+fn check_seeds(seeds: Range<u64>) {
+    let (failed, tally) = run_all(seeds.clone());
     for (what, count) in &tally {
         println!("{count:>9} {what}");
     }
     let Some(seed) = failed else {
-        if std::env::var_os("SIM_LINES").is_some() && seeds().count() == 1 {
-            println!("{}", transcript(&run(seeds().start, true).trace, ""));
+        if std::env::var_os("SIM_LINES").is_some() && seeds.clone().count() == 1 {
+            println!("{}", transcript(&run(seeds.start, true).trace, ""));
         }
         let missing: Vec<&str> =
             MET.iter().copied().filter(|what| !tally.contains_key(*what)).collect();
-        assert!(seeds() != SEEDS || missing.is_empty(), "never met: {missing:?}");
+        assert!(seeds != COVERING_SEEDS || missing.is_empty(), "never met: {missing:?}");
         return;
     };
     let Run { verdict, trace, .. } = run(seed, true);

@@ -17,6 +17,7 @@ fn start(world: &World, node: u16, topology: &Arc<Topology>) -> Node {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long: .ci/run --all runs it"]
 async fn hundred_members_learn_new_epoch_from_one_member() {
     let world = World::new(100, 100);
     let announced = |m: &Member| Announcement {

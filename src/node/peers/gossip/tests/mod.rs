@@ -265,6 +265,7 @@ async fn thirty_members_converge_within_time_limits() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long: .ci/run --all runs it"]
 async fn hundred_members_converge_within_time_limits() {
     check_life(100).await;
 }
