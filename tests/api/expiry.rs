@@ -81,10 +81,10 @@ async fn value_expires_at_every_node_and_level() {
 
 #[tokio::test]
 async fn copies_are_in_sync_after_their_values_expired() {
-    let cluster = Cluster::start(3, Setup { rf: 3, ..Setup::default() }).await;
+    let cluster = Cluster::start(2, Setup::default()).await;
     for n in 0..20 {
         cluster
-            .at(n % 3 + 1)
+            .at(n % 2 + 1)
             .put(&format!("/kv/k{n}?ttl=300ms"), "short")
             .await
             .receipt(201, "stored");

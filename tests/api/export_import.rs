@@ -457,19 +457,20 @@ async fn long_body_is_imported_line_by_line() {
         range
             .map(|n| {
                 format!(
-                    "{{\"key\":\"k{n:06}\",\"value\":\"{n}\",\"version\":\"{:016x}-1-0\"}}\n",
+                    "{{\"key\":\"k{n:06}\",\"value\":\"{n:0500}\",\"version\":\"{:016x}-1-0\"}}\n",
                     (n + 1) << 8
                 )
             })
             .collect()
     };
-    let body = lines(0..20_000);
+    // These are more lines than an import keeps in memory, and more bytes than a value may have.
+    let body = lines(0..2_500);
     let result = imported(&cluster.at(1), "", body.clone()).await;
-    assert_eq!(counts(&result), [20_000, 20_000, 0, 0, 0, 0]);
+    assert_eq!(counts(&result), [2_500, 2_500, 0, 0, 0, 0]);
     let text = exported(&cluster.at(1), "").await;
-    assert_eq!(text.lines().count(), 20_001);
+    assert_eq!(text.lines().count(), 2_501);
     assert_eq!(
         counts(&imported(&cluster.at(1), "", body + &text).await),
-        [40_000, 0, 40_000, 0, 0, 0]
+        [5_000, 0, 5_000, 0, 0, 0]
     );
 }

@@ -74,6 +74,7 @@ fn request_repeated_at_another_node_is_applied_once() {
 
 /// Finds: a rejection that rests on the write before it in its ballot, although that write is lost.
 #[test]
+#[ignore = "long: .ci/run --all runs it"]
 fn creates_that_share_a_ballot_have_one_winner_with_a_third() {
     let both = Op::Both(write_if(Asks::Absent, 1), write_if(Asks::Absent, 2));
     search(None, vec![(vec![both], 2), (vec![propose(Asks::Absent, 3)], 1)]);
@@ -81,12 +82,14 @@ fn creates_that_share_a_ballot_have_one_winner_with_a_third() {
 
 /// Two additions share a ballot, and a third one may come before or after them.
 #[test]
+#[ignore = "long: .ci/run --all runs it"]
 fn additions_that_share_a_ballot_have_sums_of_their_own_beside_a_third() {
     let add = add_up_to(9);
     search(None, vec![(vec![Op::Both(add, add)], 2), (vec![Op::Propose(add)], 1)]);
 }
 
 #[test]
+#[ignore = "long: .ci/run --all runs it"]
 fn addition_repeated_at_another_node_has_one_sum() {
     let keyed = Op::Propose(Conditional { key: Some(1), ..add_up_to(9) });
     search(Some(5), vec![(vec![keyed], 2), (vec![keyed], 1)]);
@@ -94,6 +97,7 @@ fn addition_repeated_at_another_node_has_one_sum() {
 
 /// The second addition of the ballot is out of range only if another one is chosen.
 #[test]
+#[ignore = "long: .ci/run --all runs it"]
 fn one_of_three_additions_reaches_the_bound() {
     let add = add_up_to(6);
     search(Some(5), vec![(vec![Op::Both(add, add)], 2), (vec![Op::Propose(add)], 1)]);
@@ -102,7 +106,7 @@ fn one_of_three_additions_reaches_the_bound() {
 /// 3.6 million steps. Finds: "condition failed" although an accept of the same operation may still
 /// be chosen.
 #[test]
-#[ignore = "takes a minute and a half without optimization"]
+#[ignore = "long: .ci/run --all runs it"]
 fn write_with_a_failed_condition_never_appears_later() {
     let writes_and_creates = vec![Op::Write(2), propose(Asks::Absent, 3)];
     search(None, vec![(vec![propose(Asks::Present, 1)], 2), (writes_and_creates, 1)]);
@@ -110,7 +114,7 @@ fn write_with_a_failed_condition_never_appears_later() {
 
 /// 2.9 million steps.
 #[test]
-#[ignore = "takes more than a minute without optimization"]
+#[ignore = "long: .ci/run --all runs it"]
 fn two_creates_with_two_ballots_each_have_one_winner() {
     search(None, vec![(vec![propose(Asks::Absent, 1)], 2), (vec![propose(Asks::Absent, 2)], 2)]);
 }

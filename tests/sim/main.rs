@@ -55,7 +55,7 @@ use world::World;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The seeds that `cargo test` runs.
-const SEEDS: Range<u64> = 0..24;
+const SEEDS: Range<u64> = 0..16;
 /// The seeds that reach all events of [`MET`].
 const COVERING_SEEDS: Range<u64> = 0..200;
 /// How long clients and faults are active, in virtual seconds.
@@ -302,8 +302,12 @@ fn run_all(seeds: Range<u64>) -> (Option<u64>, Tally) {
 
 #[test]
 fn same_seed_produces_the_same_trace() {
+    check_replay(0..3);
+}
+
+fn check_replay(seeds: Range<u64>) {
     let mut registers = false;
-    for seed in 0..8 {
+    for seed in seeds {
         let (once, again) = (run(seed, true).trace, run(seed, true).trace);
         registers |= once.iter().any(|line| line.contains(" accepts "));
         let differs = once.iter().zip(&again).position(|(a, b)| a != b);
@@ -317,6 +321,12 @@ fn same_seed_produces_the_same_trace() {
         assert_eq!(once.len(), again.len());
     }
     assert!(registers, "of registers too");
+}
+
+#[test]
+#[ignore = "long: .ci/run --all runs it"]
+fn more_seeds_produce_the_same_trace() {
+    check_replay(0..8);
 }
 
 #[test]

@@ -330,6 +330,7 @@ fn misordered_row_sets_the_database_aside() {
 }
 
 #[test]
+#[ignore = "long: .ci/run --all runs it"]
 fn flipped_bits_are_repaired_or_set_the_database_aside() {
     let origin = tempfile::tempdir().unwrap();
     let was = member(origin.path());
