@@ -16,7 +16,7 @@ pub(crate) fn line_ahead(key: &str, value: &str, ahead_ms: u64) -> String {
 
 #[tokio::test]
 async fn last_modified_works_in_conditions_while_timestamps_are_ahead() {
-    let cluster = Cluster::of_three().await;
+    let cluster = Cluster::new_of_three().await;
     let node = cluster.at(1);
     let result = imported(&node, "", line_ahead("k", "1", 300 * 86_400_000)).await;
     assert_eq!(counts(&result), [1, 1, 0, 0, 0, 0], "{result}");

@@ -228,7 +228,7 @@ async fn import_replaces_newer_versions_only_with_restamp() {
 /// The hybrid clock of the exporting cluster was an hour ahead.
 #[tokio::test]
 async fn import_accepts_versions_ahead_of_the_clock() {
-    let cluster = Cluster::of_three().await;
+    let cluster = Cluster::new_of_three().await;
     let now = SystemClock.wall_ms();
     let ahead = |minutes: u64| format!("{:012x}0000", now + minutes * 60_000);
     let version = |minutes| format!("{}-1-0", ahead(minutes));

@@ -9,7 +9,7 @@ use std::time::Duration;
 use a3::system::{SystemClock, SystemEntropy, Tasks};
 use a3::{http, mesh};
 use a3_node::{Node, Ports};
-use a3_ports::{Announcement, Entropy, NodeStateStore as _, PeerHandler, Spawn};
+use a3_ports::{Announcement, Clock as _, Entropy, NodeStateStore as _, PeerHandler, Spawn};
 use a3_protocol::topology::bootstrap::first_topology;
 use a3_storage::{SqliteStore, SyncMode};
 use a3_types::{ClusterId, Features, NodeNum};
@@ -28,6 +28,8 @@ pub(crate) const METRICS: &str = "# TYPE a3_test counter\na3_test 1\n";
 #[derive(Clone, Debug)]
 pub(crate) struct Setup {
     pub(crate) rf: u8,
+    /// The time in the id of a cluster of several nodes.
+    pub(crate) bootstrapped_ms: u64,
     pub(crate) http: http::Options,
 }
 
@@ -36,7 +38,7 @@ impl Default for Setup {
         // A busy machine must not cause timeouts.
         let http =
             http::Options { request_timeout: Duration::from_secs(10), ..http::Options::default() };
-        Self { rf: 2, http }
+        Self { rf: 2, bootstrapped_ms: 1_700_000_000_000, http }
     }
 }
 
@@ -65,6 +67,15 @@ impl Cluster {
 
     pub(crate) async fn of_three() -> Self {
         let cluster = Self::start(3, Setup::default()).await;
+        cluster.all_reachable().await;
+        cluster
+    }
+
+    /// Only a new cluster imports versions that are far ahead. Its keys have other home replicas
+    /// in each run.
+    pub(crate) async fn new_of_three() -> Self {
+        let setup = Setup { bootstrapped_ms: SystemClock.wall_ms(), ..Setup::default() };
+        let cluster = Self::start(3, setup).await;
         cluster.all_reachable().await;
         cluster
     }
@@ -118,7 +129,10 @@ impl Cluster {
             features: Features::SUPPORTED,
         };
         let members: Vec<_> = self.places.iter().zip(stores).map(announce).collect();
-        let id = ClusterId::founded(SystemEntropy::seeded(next_seed()).uuid(), 1_700_000_000_000);
+        let id = ClusterId::founded(
+            SystemEntropy::seeded(next_seed()).uuid(),
+            self.setup.bootstrapped_ms,
+        );
         stores[0].save_proposal(Arc::new(first_topology(&members, id))).await.unwrap();
         id
     }
