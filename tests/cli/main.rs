@@ -328,8 +328,8 @@ fn smoke_passes_only_in_a_healthy_cluster() {
     assert!(stdout.contains("it belongs to cluster d"), "{stdout}");
 }
 
-/// Runs `a3 bench` for ever longer times, until a run has more than `operations`. No run may have an
-/// error. Returns the stderr of the last run.
+/// Runs `a3 bench` for ever longer times, until a run has more than `operations`. No run may have
+/// an error. Returns the stderr of the last run.
 fn bench_beyond(operations: u64, arguments: &[&str]) -> String {
     let enough = ["0.3", "3", "30"].into_iter().find_map(|seconds| {
         let (code, stdout, stderr) =

@@ -103,6 +103,11 @@ fn patient() -> Options {
     }
 }
 
+/// The first check for an idle connection comes at the header timeout, so that one is short, too.
+fn idle_after(idle_timeout: Duration) -> Options {
+    Options { header_timeout: idle_timeout, idle_timeout, ..patient() }
+}
+
 /// Waits for a future that should complete soon.
 async fn soon<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(30), future)
@@ -179,7 +184,7 @@ async fn idle_connection_outlives_header_timeout() {
 #[tokio::test]
 async fn connection_is_not_idle_while_events_arrive() {
     let idle_timeout = Duration::from_secs(2);
-    let served = served(Options { idle_timeout, ..patient() }).await;
+    let served = served(idle_after(idle_timeout)).await;
     let mut stream = open(&served, b"GET /events HTTP/1.1\r\nHost: a\r\n\r\n").await;
     let response = rest(&mut stream).await;
     assert!(
@@ -190,7 +195,7 @@ async fn connection_is_not_idle_while_events_arrive() {
 
 #[tokio::test]
 async fn connection_is_not_idle_while_response_is_sent() {
-    let served = served(Options { idle_timeout: Duration::from_millis(200), ..patient() }).await;
+    let served = served(idle_after(Duration::from_millis(200))).await;
     let mut stream = open(&served, b"GET /big HTTP/1.1\r\nHost: a\r\n\r\n").await;
     let (began, mut bytes, mut piece) = (Instant::now(), 0, vec![0; 4 * 1024 * 1024]);
     // The client reads its response for longer than the idle timeout, and then is idle.
@@ -209,7 +214,7 @@ async fn connection_is_not_idle_while_response_is_sent() {
 
 #[tokio::test]
 async fn idle_connection_is_closed_after_slow_response() {
-    let served = served(Options { idle_timeout: Duration::from_millis(200), ..patient() }).await;
+    let served = served(idle_after(Duration::from_millis(200))).await;
     let mut stream = open(&served, b"GET /slow HTTP/1.1\r\nHost: a\r\n\r\n").await;
     assert!(rest(&mut stream).await.ends_with("slow"));
 }
