@@ -3,7 +3,7 @@
 //!
 //! The test does what a node does. It opens the directory and reads. It compares hash sums with a
 //! peer and writes what differs (anti-entropy). Then it compares each slot's rows with its sums
-//! (the scrub). `A3_FLIPS=n` tries this many bits, after `A3_FLIPS_AFTER` others.
+//! (the scrub). With `--ignored`, `A3_FLIPS=n` tries this many bits, after `A3_FLIPS_AFTER` others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Seek, SeekFrom, Write as _};
