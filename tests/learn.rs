@@ -79,6 +79,7 @@ fn all_lessons_hold_in_a_drawn_order() {
         print!("{output}");
         let passed = output.lines().filter(|line| line.starts_with("ok  ")).count();
         assert_eq!((code, passed), (Some(0), share.len()), "lessons {share:?}");
+        assert!(!output.contains("repeating the lesson"), "one of {share:?} needed a second try");
     }
 }
 
