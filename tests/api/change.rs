@@ -168,6 +168,7 @@ async fn blocked_change_is_shown_in_the_ring_and_can_be_aborted() {
         (begun.status == 202).then(|| begun.json())
     })
     .await;
+    assert_eq!(begun["member"], "n2");
     let since = &begun["since"];
     let waits = eventually("the change reports that it waits for n3", async || {
         let change = node.get("/cluster/change").await.json();

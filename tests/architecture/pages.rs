@@ -43,7 +43,10 @@ fn faults(root: &Path, path: &str, text: &str) -> Vec<String> {
 fn pages_follow_their_rules() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut pages = files(root, "docs", ".md");
-    for path in ["README.md", "CHANGELOG.md", "tests/system/README.md", "src/lib.rs"] {
+    for folder in ["tests/released", "tests/system"] {
+        pages.extend(files(root, folder, ".md"));
+    }
+    for path in ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "src/lib.rs"] {
         pages.push((path.to_owned(), fs::read_to_string(root.join(path)).unwrap()));
     }
     let found: Vec<_> = pages.iter().flat_map(|(path, text)| faults(root, path, text)).collect();
