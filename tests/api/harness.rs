@@ -37,7 +37,7 @@ impl Default for Setup {
     fn default() -> Self {
         // A busy machine must not cause timeouts.
         let http =
-            http::Options { request_timeout: Duration::from_secs(10), ..http::Options::default() };
+            http::Options { request_timeout: Duration::from_secs(60), ..http::Options::default() };
         Self { rf: 2, bootstrapped_ms: 1_700_000_000_000, http }
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// A timeout that is longer than any state takes, even on a busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(300);
 /// The number of ports that [`free_ports`] returns.
 pub(crate) const PORTS: u16 = 16;
 
@@ -16,11 +16,13 @@ pub(crate) const PORTS: u16 = 16;
 pub(crate) async fn eventually<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
     let until = Instant::now() + PATIENCE;
     loop {
+        let began = Instant::now();
         if let Some(answer) = attempt().await {
             return answer;
         }
         assert!(Instant::now() < until, "{what}: not in time");
-        sleep(Duration::from_millis(20)).await;
+        // The nodes may share this thread, so the attempts must leave them most of its time.
+        sleep((began.elapsed() * 3).clamp(Duration::from_millis(20), Duration::from_secs(1))).await;
     }
 }
 
