@@ -19,7 +19,7 @@ use std::time::Duration;
 use a3_ports::{Refusal, ReplicaReply, ReplyTo, StoreError, StoreFuture, log};
 use futures_util::FutureExt;
 use parking_lot::{Condvar, Mutex};
-use tokio::sync::oneshot;
+use tokio::sync::oneshot::{self, error::TryRecvError};
 use tokio::time::Instant;
 
 use super::checkpoint::Checkpointer;
@@ -253,6 +253,7 @@ impl WriterThread {
     pub(crate) fn run(mut self) {
         let (mut changes, mut receivers, mut others_wrote) = (Vec::new(), Vec::new(), None);
         let (mut marked, mut allowance) = (None::<Instant>, Allowance::default());
+        let mut old_copies = self.drop_old_copies();
         while let Some((tasks, mut jobs)) = self.queue.take(&mut others_wrote) {
             tasks.into_iter().for_each(|task| task());
             self.reject_without_room(&mut jobs, &mut allowance);
@@ -265,12 +266,30 @@ impl WriterThread {
                 self.commit(&changes, receivers.drain(..));
                 changes.clear();
             }
+            match old_copies.as_mut().map(oneshot::Receiver::try_recv) {
+                None | Some(Err(TryRecvError::Empty)) => {}
+                // A step that failed is repeated after the next other work, which finds the channel
+                // closed. To repeat it at once would keep the thread busy.
+                Some(Ok(Err(_))) => {}
+                Some(Ok(Ok(_)) | Err(TryRecvError::Closed)) => old_copies = self.drop_old_copies(),
+            }
         }
         if !self.status.writable() {
             connection::leave_log(&self.engine.conn);
         } else if let Err(error) = self.engine.save_sums() {
             log::warn!(%error, "cannot save the sums; the next start counts the records again");
         }
+    }
+
+    /// Queues the next step through the registers of an older release, if there is one.
+    fn drop_old_copies(&self) -> Option<oneshot::Receiver<Result<MutationOutcome, StoreError>>> {
+        self.engine.has_old_copies().then(|| {
+            let (caller, result) = oneshot::channel();
+            let (change, answer) = (Mutation::DropOldCopies, MutationReplyTo::Caller(caller));
+            let job = MutationJob { change, answer, is_background: true };
+            self.queue.push([job].into_iter(), usize::MAX);
+            result
+        })
     }
 
     fn reject_without_room(&self, jobs: &mut VecDeque<MutationJob>, allowance: &mut Allowance) {

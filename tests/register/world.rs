@@ -13,7 +13,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use a3_protocol::register::{accept, prepare};
+use a3_protocol::register::{accept, prepare, stub};
 use a3_protocol::replica::{WriteRule, write};
 use a3_protocol::topology::ring::Placement;
 use a3_types::{
@@ -37,6 +37,17 @@ pub(crate) struct Cell {
 
 impl Cell {
     fn on(&mut self, request: &ReplicaRequest) -> ReplicaReply {
+        let reply = self.reply_to(request);
+        if let (Some(accepted), Some(row)) = (&mut self.register.accepted, &self.row)
+            && let Some(stub) =
+                stub::under_row(request.key(), accepted, (row.version, row.checksum), usize::MAX)
+        {
+            *accepted = stub;
+        }
+        reply
+    }
+
+    fn reply_to(&mut self, request: &ReplicaRequest) -> ReplicaReply {
         let floor = Floor::default();
         match request {
             ReplicaRequest::Read { part: ReadPart::Record, .. } => {
@@ -115,8 +126,7 @@ impl Cell {
         match request {
             ReplicaRequest::Write { record, .. } => self.writes(record) == WriteRule::Superseded,
             ReplicaRequest::Accept { accepted, .. } => {
-                let same = self.register.accepted.as_ref() == Some(&**accepted);
-                same || self.outbids(request)
+                self.last_ballot() == Some(accepted.ballot) || self.outbids(request)
             }
             _ => false,
         }

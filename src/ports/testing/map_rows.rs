@@ -35,6 +35,8 @@ pub struct MapRows {
     pub floors: BTreeMap<Slot, SlotFloor>,
     /// Limit of all hints, in bytes of keys and contents.
     pub hint_bytes_max: Option<u64>,
+    /// Limit of the copy that a register keeps of its row, in bytes of key and content.
+    pub copy_bytes_max: usize,
     /// Keys whose records are damaged.
     pub damaged: BTreeSet<Key>,
     /// Keys whose registers are damaged.
@@ -84,6 +86,7 @@ impl MapRows {
             (_, replaced) => {
                 self.damaged.remove(key);
                 self.records.insert(key.clone(), record.clone());
+                self.release_copy(key);
                 ReplicaReply::Stored { replaced }
             }
         }
@@ -265,6 +268,7 @@ impl Rows for MapRows {
                 }
                 own.promised =
                     own.promised.max(theirs.promised).max(ballot(own).unwrap_or_default());
+                self.release_copy(key);
             }
         }
     }
@@ -302,6 +306,7 @@ impl Rows for MapRows {
         let ended = due.into_iter().take(limit).filter_map(|(.., key)| {
             let end = self.records.get(&key)?.expiry_tombstone(&key)?;
             self.records.insert(key.clone(), end.clone());
+            self.release_copy(&key);
             Some((key, end))
         });
         ended.collect()

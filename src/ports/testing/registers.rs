@@ -2,11 +2,11 @@
 
 use std::convert::Infallible;
 
-use a3_protocol::register;
+use a3_protocol::register::{self, stub};
 use a3_types::{Accepted, Ballot, Key, Promise, Register, ResultId, Slot};
 
 use super::{MapRows, Rows};
-use crate::ReplicaReply;
+use crate::{Refusal, ReplicaReply};
 
 impl MapRows {
     pub(super) fn prepare(
@@ -23,14 +23,20 @@ impl MapRows {
         if let Err(promised) = register::prepare(promised, last, kept.refused_up_to(), ballot) {
             return ReplicaReply::Preempted { promised };
         }
+        let (record, floor) = (self.records.get(key).cloned(), kept.reported_floor());
+        let mut accepted = self.registers.get(key).and_then(|register| register.accepted.clone());
+        if let Some(accepted) = &mut accepted {
+            stub::fill(key, accepted, record.as_ref());
+            if stub::lacks_value(accepted, record.as_ref(), &floor) {
+                return ReplicaReply::Refused(Refusal::Damaged);
+            }
+        }
         let register = self.registers.entry(key.clone()).or_default();
         register.promised = ballot;
-        let (accepted, record) = (register.accepted.clone(), self.records.get(key).cloned());
         let find =
             |of| Ok::<_, Infallible>(self.results.get(&(slot, ResultId::of(key, of))).copied());
         let rows = self.results.len() as u64;
         let Ok(results) = register::found_results(results_of, accepted.as_ref(), rows, find);
-        let floor = kept.reported_floor();
         ReplicaReply::Promised(Box::new(Promise { accepted, record, floor, results }))
     }
 
@@ -50,6 +56,17 @@ impl MapRows {
         let promised = accepted.ballot.max(next);
         let register = Register { promised, accepted: Some(accepted.clone()) };
         self.registers.insert(key.clone(), register);
+        self.release_copy(key);
         ReplicaReply::Accepted
+    }
+
+    /// Drops the register's copy of a value if the row makes it needless.
+    pub(super) fn release_copy(&mut self, key: &Key) {
+        if let Some(row) = self.records.get(key).map(|row| (row.version, row.checksum))
+            && let Some(Register { accepted: Some(accepted), .. }) = self.registers.get_mut(key)
+            && let Some(stub) = stub::under_row(key, accepted, row, self.copy_bytes_max)
+        {
+            *accepted = stub;
+        }
     }
 }

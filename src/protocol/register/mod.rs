@@ -4,7 +4,7 @@
 //! write must know what it replaces, so proposers agree on it. `acceptor` has the rules by which
 //! a replica promises and accepts. `proposer` is the fold of the operations that wait for a key,
 //! from prepare and accept to the write that makes them visible. `results` lets a client repeat
-//! a request.
+//! a request, and `stub` lets a replica store a value once.
 //!
 //! The version connects both kinds of writes. A conditional write takes the next even count *on top
 //! of the version that its condition was judged on*. So it never supersedes a plain write that it
@@ -27,6 +27,7 @@ mod acceptor;
 mod promised_state;
 mod proposer;
 mod results;
+pub mod stub;
 
 #[cfg(test)]
 mod end_tests;

@@ -54,7 +54,7 @@ pub(crate) fn open(path: &Path, role: Role) -> Result<Connection, MigrationError
     };
     let mut conn = Connection::open_with_flags(path, access | OpenFlags::SQLITE_OPEN_NO_MUTEX)?;
     conn.busy_timeout(if role == Role::Checkpointer { CHECKPOINT_BUSY } else { BUSY })?;
-    conn.set_prepared_statement_cache_capacity(32);
+    conn.set_prepared_statement_cache_capacity(48);
     conn.pragma_update(
         None,
         "cache_size",

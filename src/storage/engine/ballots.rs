@@ -8,7 +8,7 @@
 //! prepare has to return that value and is rejected.
 
 use a3_ports::{Refusal, ReplicaReply};
-use a3_protocol::register as rules;
+use a3_protocol::register::{self as rules, stub};
 use a3_types::{Accepted, Ballot, Key, Promise, Register, ResultId, Slot};
 
 use super::{Batch, MutationOutcome};
@@ -84,13 +84,20 @@ impl Batch<'_> {
         if let Err(promised) = rules::prepare(promised, last, kept.refused_up_to(), ballot) {
             return Ok(ReplicaReply::Preempted { promised });
         }
-        let accepted =
+        let mut accepted =
             state.as_ref().map(|state| register::accepted(conn, slot, key, state)).transpose()?;
         let record = register::intact_record(
             row::load(&mut self.select, slot, key)?,
             "checksum of the record under a register",
         )
         .inspect_err(|_| self.engine.counters.rejected(slot))?;
+        let floor = kept.reported_floor();
+        if let Some(accepted) = &mut accepted {
+            stub::fill(key, accepted, record.as_ref());
+            if stub::lacks_value(accepted, record.as_ref(), &floor) {
+                return Ok(ReplicaReply::Refused(Refusal::Damaged));
+            }
+        }
         let find = |name| match results::find(conn, slot, ResultId::of(key, name))? {
             Some(None) => Err(RegisterReadError::Damaged("checksum of a stored result")),
             found => Ok(found.flatten().map(|(_, result)| result)),
@@ -99,7 +106,6 @@ impl Batch<'_> {
         if ballot > promised {
             register::put_promise(conn, slot, key, ballot, state.as_ref())?;
         }
-        let floor = kept.reported_floor();
         Ok(ReplicaReply::Promised(Box::new(Promise { accepted, record, floor, results })))
     }
 
@@ -115,10 +121,8 @@ impl Batch<'_> {
         if let Err(promised) = rules::accept(promised, refused, accepted.ballot) {
             return Ok(ReplicaReply::Preempted { promised });
         }
-        let state = register::put_accepted(conn, slot, key, accepted, before)?;
-        if next > accepted.ballot {
-            register::put_promise(conn, slot, key, next, Some(&state))?;
-        }
+        let stub = self.with_stub(slot, key, accepted)?;
+        register::put_accepted(conn, slot, key, stub.as_ref().unwrap_or(accepted), next, before)?;
         Ok(ReplicaReply::Accepted)
     }
 
@@ -129,15 +133,16 @@ impl Batch<'_> {
         other: &Register,
     ) -> Result<(), RegisterReadError> {
         let conn = &self.engine.conn;
-        let RegisterHead { promised, accepted: mut state } = register::head(conn, slot, key)?;
-        let mut promised = promised.max(other.promised);
+        let RegisterHead { promised, accepted: state } = register::head(conn, slot, key)?;
+        let promised = promised.max(other.promised);
         let ballot = state.as_ref().map(|state| state.ballot);
         if let Some(newer) = other.accepted.as_ref().filter(|theirs| Some(theirs.ballot) > ballot) {
-            state = Some(register::put_accepted(conn, slot, key, newer, state)?);
-            promised = promised.max(newer.ballot);
+            let stub = self.with_stub(slot, key, newer)?;
+            let newer = stub.as_ref().unwrap_or(newer);
+            register::put_accepted(conn, slot, key, newer, promised, state)?;
+        } else {
+            register::put_promise(conn, slot, key, promised, state.as_ref())?;
         }
-        // `put_accepted` promised the ballot of the state, and no higher one.
-        register::put_promise(conn, slot, key, promised, state.as_ref())?;
         Ok(())
     }
 }

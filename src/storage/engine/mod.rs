@@ -15,6 +15,7 @@ pub(crate) mod expiry;
 mod hints;
 mod mutation;
 mod purge;
+mod register_copies;
 mod results;
 pub(crate) mod slot_transfer;
 mod tombstones;
@@ -305,6 +306,7 @@ impl<'e> Batch<'e> {
             Mutation::MergeEntries(entries) => self.merge_entries(entries),
             Mutation::DropCovered { floor, keys } => self.drop_covered(floor, keys).map(Dropped),
             Mutation::DropSlot { seed, slot } => self.drop_slot(*seed, *slot),
+            Mutation::DropOldCopies => self.drop_old_copies().map(done),
             Mutation::Raise(floors) => self.raise(floors).map(done),
             Mutation::Purge { seed, drop, now, keys } => {
                 self.purge(*seed, drop, *now, keys).map(Purged)
@@ -372,9 +374,15 @@ impl<'e> Batch<'e> {
         record: &Record,
         old: Option<&LoadedRow>,
     ) -> rusqlite::Result<()> {
-        let large = old.and_then(LoadedRow::large);
-        RecordColumns::place(&self.engine.conn, key, record, large)?
-            .put(&mut self.put, params![token.slot().0, key.as_bytes()])?;
+        let (conn, large) = (&self.engine.conn, old.and_then(LoadedRow::large));
+        let columns = match self.release_copy(token.slot(), key, record)? {
+            Some(id) => {
+                large.map_or(Ok(()), |old| row::forget_large(conn, old))?;
+                RecordColumns::with_large(key, record, id)
+            }
+            None => RecordColumns::place(conn, key, record, large)?,
+        };
+        columns.put(&mut self.put, params![token.slot().0, key.as_bytes()])?;
         self.update_index(token, key, old, Some(record))?;
         self.changes.push(KeyChange::of(key, record));
         Ok(())

@@ -80,6 +80,8 @@ pub enum Mutation {
         seed: TokenSeed,
         slot: Slot,
     },
+    /// Drops a part of the needless copies that an older release left in registers.
+    DropOldCopies,
     /// Raises the floors and seals of these slots.
     Raise(Vec<(Slot, SlotFloor)>),
     /// Purges those of these keys (as stored) that the rules allow. Each has the time of its entry
@@ -170,6 +172,7 @@ impl Mutation {
             | Mutation::ExpireResults { .. }
             | Mutation::Purge { .. }
             | Mutation::DropCovered { .. }
+            | Mutation::DropOldCopies
             | Mutation::Discard { .. } => false,
         }
     }

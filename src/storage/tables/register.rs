@@ -4,8 +4,8 @@
 //! - The promise and the accepted state share *one row*, since every prepare needs both. The
 //!   accepted value is stored like a record's: in the row if it is small, else in `large_values`.
 //!   So a promise rewrites less than half a page and never a large value.
-//! - The table is separate from `records`, so plain reads and writes never touch it. The price: the
-//!   value of a conditional write is on disk twice, in the register and in the key's record.
+//! - The table is separate from `records`, so reads never touch it. A write looks here for a copy
+//!   that it makes needless (`engine::register_copies`).
 //! - The *seal* is an xxh3-64 hash of slot, key, promise, accepted ballot, `state`, and the
 //!   record's checksum and pointer to a large value. That checksum covers the record's other
 //!   columns. So a promise is verified without reading a value, and a pointer is trusted
@@ -63,16 +63,15 @@ pub(crate) const SCAN_ROWS: usize = 2048;
 const PUT_PROMISE: &str = "INSERT INTO registers (slot, key, promised_hlc, promised_writer, seal, place) \
      VALUES (?1, ?2, ?3, ?4, ?5, ?6) \
      ON CONFLICT DO UPDATE SET promised_hlc = ?3, promised_writer = ?4, seal = ?5, place = ?6";
-/// An accepted ballot counts as promised, too.
 const PUT_ACCEPTED: &str = row::put_record!(
     "registers",
     "slot, key, promised_hlc, promised_writer, ballot_hlc, ballot_writer, state, seal, place",
-    "?1, ?2, ?3, ?4, ?3, ?4, ?5, ?6, ?7"
+    "?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9"
 );
 /// An accepted state without a record.
 const PUT_ABSENT: &str = "REPLACE INTO registers \
      (slot, key, promised_hlc, promised_writer, ballot_hlc, ballot_writer, state, seal, place) \
-     VALUES (?1, ?2, ?3, ?4, ?3, ?4, ?5, ?6, ?7)";
+     VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9)";
 
 /// Why a register cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -84,14 +83,15 @@ pub(crate) enum RegisterReadError {
     Sqlite(#[from] rusqlite::Error),
 }
 
-/// Stores an accepted state whatever was promised. Its ballot is the promise afterwards.
+/// Stores an accepted state with a promise. Its own ballot counts as promised, too.
 pub(crate) fn put_accepted(
     conn: &Connection,
     slot: Slot,
     key: &Key,
     accepted: &Accepted,
+    promised: Ballot,
     before: Option<AcceptedRow>,
-) -> rusqlite::Result<AcceptedRow> {
+) -> rusqlite::Result<()> {
     let Accepted { ballot, op, record, recent } = accepted;
     let old = before.and_then(|state| state.large);
     let columns =
@@ -105,15 +105,34 @@ pub(crate) fn put_accepted(
         checksum: record.as_ref().map(|record| record.checksum),
         large: columns.as_ref().and_then(|columns| columns.large),
     };
-    let (hlc, writer) = (ballot.hlc.0 as i64, ballot.writer.0);
-    let seal = seal(slot.0.into(), key.as_bytes(), *ballot, Some(&state)) as i64;
-    let place = place(slot.0.into(), key.as_bytes()) as i64;
-    let head = params![slot.0, key.as_bytes(), hlc, writer, state.bytes, seal, place];
+    let promised = promised.max(*ballot);
+    let head = params![
+        slot.0,
+        key.as_bytes(),
+        promised.hlc.0 as i64,
+        promised.writer.0,
+        ballot.hlc.0 as i64,
+        ballot.writer.0,
+        state.bytes,
+        seal(slot.0.into(), key.as_bytes(), promised, Some(&state)) as i64,
+        place(slot.0.into(), key.as_bytes()) as i64,
+    ];
     match columns {
-        Some(columns) => columns.put(&mut conn.prepare_cached(PUT_ACCEPTED)?, head)?,
-        None => drop(conn.prepare_cached(PUT_ABSENT)?.execute(head)?),
+        Some(columns) => columns.put(&mut conn.prepare_cached(PUT_ACCEPTED)?, head),
+        None => conn.prepare_cached(PUT_ABSENT)?.execute(head).map(drop),
     }
-    Ok(state)
+}
+
+/// Returns the key's row without its record. `None` does not prove that it has no row.
+pub(crate) fn find_head(
+    conn: &Connection,
+    slot: Slot,
+    key: &Key,
+) -> Result<Option<RegisterHead>, RegisterReadError> {
+    let mut select = conn.prepare_cached(SELECT_HEAD)?;
+    let found = select.query_row(params![slot.0, key.as_bytes()], |row| Ok(RegisterHead::of(row)));
+    let damaged = RegisterReadError::Damaged("seal of a register");
+    found.optional()?.map(|head| head.ok_or(damaged)).transpose()
 }
 
 /// Returns the key's row without its record, or the default if it certainly has no row.
@@ -122,11 +141,10 @@ pub(crate) fn head(
     slot: Slot,
     key: &Key,
 ) -> Result<RegisterHead, RegisterReadError> {
-    let at = params![slot.0, key.as_bytes()];
-    let mut select = conn.prepare_cached(SELECT_HEAD)?;
-    if let Some(head) = select.query_row(at, |row| Ok(RegisterHead::of(row))).optional()? {
-        return head.ok_or(RegisterReadError::Damaged("seal of a register"));
+    if let Some(head) = find_head(conn, slot, key)? {
+        return Ok(head);
     }
+    let at = params![slot.0, key.as_bytes()];
     for neighbour in [HEAD_BEFORE, HEAD_AFTER] {
         let mut select = conn.prepare_cached(neighbour)?;
         if select.query_row(at, |row| Ok(!is_another(row))).optional()? == Some(true) {
@@ -269,7 +287,7 @@ pub(crate) struct AcceptedRow {
     bytes: Vec<u8>,
     /// The checksum of the record, if the state has one.
     pub(crate) checksum: Option<u64>,
-    large: Option<i64>,
+    pub(crate) large: Option<i64>,
 }
 
 impl RegisterHead {

@@ -265,6 +265,18 @@ pub(crate) fn load(
     select.query_row(params![slot.0, key.as_bytes()], |row| LoadedRow::of(row, key)).optional()
 }
 
+/// Returns the version and the checksum in the row of a key, without reading a large value.
+pub(crate) fn unverified_version(
+    conn: &Connection,
+    slot: Slot,
+    key: &Key,
+) -> rusqlite::Result<Option<(Version, u64)>> {
+    let mut select = conn.prepare_cached(SELECT_OUTLINE)?;
+    let found =
+        select.query_row(params![slot.0, key.as_bytes()], |row| Ok(version_and_checksum(row)));
+    Ok(found.optional()?.flatten())
+}
+
 /// Returns the length of a record's large value without reading it, or 0. It is not verified.
 pub(crate) fn large_bytes(conn: &Connection, slot: Slot, key: &Key) -> usize {
     conn.prepare_cached("SELECT large_bytes FROM records WHERE slot = ?1 AND key = ?2")
@@ -329,14 +341,8 @@ pub(crate) struct RecordColumns<'a> {
 }
 
 impl<'a> RecordColumns<'a> {
-    /// Returns the columns of a record. Writes a large value first, over the `old` one. Without a
-    /// large value, the old one is deleted.
-    pub(crate) fn place(
-        conn: &Connection,
-        key: &Key,
-        record: &'a Record,
-        old: Option<i64>,
-    ) -> rusqlite::Result<Self> {
+    /// Returns the columns of a record without the id of its large value, and that value.
+    fn of(key: &Key, record: &'a Record) -> (Self, Option<&'a [u8]>) {
         let mut columns = Self {
             record,
             content_type: None,
@@ -356,6 +362,24 @@ impl<'a> RecordColumns<'a> {
                 large_value = Some(&bytes[..]);
             }
         }
+        columns.large_bytes = large_value.map(|value| value.len() as i64);
+        (columns, large_value)
+    }
+
+    /// Returns the columns of a record whose large value is stored under this id already.
+    pub(crate) fn with_large(key: &Key, record: &'a Record, id: i64) -> Self {
+        Self { large: Some(id), ..Self::of(key, record).0 }
+    }
+
+    /// Returns the columns of a record. Writes a large value first, over the `old` one. Without a
+    /// large value, the old one is deleted.
+    pub(crate) fn place(
+        conn: &Connection,
+        key: &Key,
+        record: &'a Record,
+        old: Option<i64>,
+    ) -> rusqlite::Result<Self> {
+        let (mut columns, large_value) = Self::of(key, record);
         columns.large = match (large_value, old) {
             (None, None) => None,
             (None, Some(id)) => {
@@ -372,7 +396,6 @@ impl<'a> RecordColumns<'a> {
                     .insert(params![value])?,
             ),
         };
-        columns.large_bytes = large_value.map(|value| value.len() as i64);
         Ok(columns)
     }
 

@@ -296,7 +296,8 @@ proptest! {
             SqlRows(engine.with_cache(1 << 20))
         };
         let hint_bytes_max = Some(HINT_BYTES_MAX);
-        let (mut sql, mut map) = (open(), MapRows { hint_bytes_max, ..MapRows::default() });
+        let model = MapRows { hint_bytes_max, copy_bytes_max: INLINE_BYTES_MAX, ..MapRows::default() };
+        let (mut sql, mut map) = (open(), model);
         for (wall_ms, step) in (1..).zip(steps) {
             match step {
                 Step::Batch(changes) => {

@@ -11,6 +11,7 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 use super::*;
 use crate::engine::mutation_of;
 use crate::metrics::STORE_DAMAGED;
+use crate::tables::register::put_accepted;
 
 pub(super) fn ballot(hlc: u64) -> Ballot {
     Ballot { hlc: Hlc(hlc), writer: Writer(3) }
@@ -433,4 +434,68 @@ fn damaged_result_is_never_treated_as_a_missing_one() {
     engine.conn.execute("UPDATE results SET checksum = ~checksum", []).unwrap();
     let prepare = ReplicaRequest::Prepare { key: key("k"), ballot: ballot(6), results_of: vec![0] };
     assert_eq!(apply(&mut engine, vec![prepare]), [MutationOutcome::Reply(DAMAGED)]);
+}
+
+fn write_of(text: &str, record: Option<Record>) -> ReplicaRequest {
+    ReplicaRequest::Write { key: key(text), record: record.unwrap() }
+}
+
+#[test]
+fn large_value_is_stored_once_and_goes_with_its_row() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut engine = engine(dir.path());
+    let large = value("k", 5, vec![5; 50_000]);
+    let state = accepted(5, large.clone(), 2);
+    apply(&mut engine, vec![accept("k", state.clone())]);
+    assert!(engine.has_value_of(&changes(vec![write_of("k", large.clone())])[0]));
+    assert!(!engine.has_value_of(&changes(vec![write_of("k", value("k", 5, "rival"))])[0]));
+    let replies = apply(&mut engine, vec![write_of("k", large.clone()), prepare("k", 6)]);
+    assert_eq!(replies[1], MutationOutcome::Reply(promised(Some(state), large.clone())));
+    apply(&mut engine, vec![accept("k", accepted(7, large, 2))]);
+    assert_eq!(large_values(&engine.conn), 1);
+    apply(&mut engine, vec![write_of("k", Some(record(&key("k"), 8, Content::Tombstone)))]);
+    assert_eq!(large_values(&engine.conn), 0);
+}
+
+#[test]
+fn stub_promises_nothing_until_its_discarded_row_is_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut engine = engine(dir.path());
+    let large = value("k", 5, vec![5; 50_000]);
+    let state = accepted(5, large.clone(), 0);
+    apply(&mut engine, vec![accept("k", state.clone()), write_of("k", large.clone())]);
+    engine.conn.execute("DELETE FROM records", []).unwrap();
+    let batch = vec![prepare("k", 6), write_of("k", large.clone()), prepare("k", 6)];
+    let replies = apply(&mut engine, batch);
+    assert_eq!(replies[0], MutationOutcome::Reply(DAMAGED));
+    assert_eq!(replies[2], MutationOutcome::Reply(promised(Some(state), large)));
+}
+
+#[test]
+fn copies_of_an_older_release_go_unless_they_are_newer_than_their_rows() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut old = engine(dir.path());
+    let state_of = |text: &str| accepted(5, value(text, 5, vec![5; 2000]), 1);
+    let row_of = |text: &str, number: u64| value(text, 4 + number % 3, vec![5; 2000]);
+    for number in 0..150 {
+        let text = format!("k{number}");
+        apply(&mut old, vec![write_of(&text, row_of(&text, number))]);
+        let (slot, state) = (key(&text).token(seed()).slot(), state_of(&text));
+        put_accepted(&old.conn, slot, &key(&text), &state, ballot(7), None).unwrap();
+    }
+    old.conn.execute_batch("DROP TABLE old_copies; PRAGMA user_version = 8").unwrap();
+    drop(old);
+    let mut engine = engine(dir.path());
+    while engine.has_old_copies() {
+        engine.apply(BatchTime::default(), &[Mutation::DropOldCopies]).unwrap();
+    }
+    assert_eq!(large_values(&engine.conn), 150 + 50);
+    for (text, number) in [("k0", 0), ("k1", 1)] {
+        let preempted = ReplicaReply::Preempted { promised: ballot(7) };
+        assert_eq!(
+            apply(&mut engine, vec![prepare(text, 6), prepare(text, 8)]),
+            [preempted, promised(Some(state_of(text)), row_of(text, number))]
+                .map(MutationOutcome::Reply)
+        );
+    }
 }
