@@ -1,5 +1,6 @@
 //! The store's part in the purge of tombstones.
 
+use a3_protocol::repair::purge::RegisterAge;
 use a3_types::{
     DropRequest, DropResult, Floor, Hlc, SealResult, Slot, SlotFloor, SlotSet, SlotSurvey, Version,
 };
@@ -29,8 +30,8 @@ pub trait PurgeStore: Send + Sync {
     /// before the reply, whatever `DURABILITY` is.
     fn raise_floors(&self, floors: Vec<(Slot, Floor)>) -> StoreFuture<()>;
 
-    /// Drops the allowed tombstones, each with its register in one transaction. A slot whose stored
-    /// floor is below the given one stays unchanged. So does a key with a result that is needed
-    /// at `now`.
-    fn drop_tombstones(&self, drops: Vec<DropRequest>, now: Hlc) -> StoreFuture<DropResult>;
+    /// Drops the allowed tombstones, and registers without a record that have this age. A slot whose
+    /// stored floor is below the given one stays unchanged.
+    fn drop_tombstones(&self, drops: Vec<DropRequest>, age: RegisterAge)
+    -> StoreFuture<DropResult>;
 }

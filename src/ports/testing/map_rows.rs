@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use a3_protocol::listing::tell_all;
-use a3_protocol::repair::purge;
+use a3_protocol::repair::purge::{self, RegisterAge};
 use a3_protocol::replica::{self, HintRule, WriteRule};
 use a3_types::{
     DropRequest, DropResult, Floor, HashSum, Hlc, IdempotencyRecord, Key, Leaf, NodeNum, Record,
@@ -440,19 +440,15 @@ impl Rows for MapRows {
         }
     }
 
-    fn purge(&mut self, seed: TokenSeed, drop: &DropRequest, now: Hlc) -> DropResult {
+    fn purge(&mut self, seed: TokenSeed, drop: &DropRequest, age: RegisterAge) -> DropResult {
         let (floor, mut dropped) = (self.kept(drop.slot).floor, DropResult::default());
         if floor.merge(&drop.floor) != floor {
             return dropped;
         }
         for (key, record, register) in self.slot(seed, drop.slot) {
-            if register
-                .as_ref()
-                .and_then(|r| r.accepted.as_ref())
-                .is_some_and(|a| a.recent.is_needed(now))
-            {
-                continue;
-            }
+            let keeps =
+                |r: &Register| age.keeps(r.promised, r.accepted.as_ref().map(|a| &a.recent));
+            let keeps_register = register.as_ref().is_some_and(keeps);
             let promised = register.map(|r| r.promised);
             match &record {
                 Some(r) if r.is_tombstone() => {
@@ -470,7 +466,8 @@ impl Rows for MapRows {
                 _ => continue,
             }
             self.records.remove(&key);
-            dropped.registers += u64::from(self.registers.remove(&key).is_some());
+            dropped.registers +=
+                u64::from(!keeps_register && self.registers.remove(&key).is_some());
         }
         dropped
     }

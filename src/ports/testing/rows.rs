@@ -2,6 +2,7 @@
 //! maps under the rules of `a3_protocol`, and `SqlRows`, the real engine. A property test of
 //! `a3_storage` compares them.
 
+use a3_protocol::repair::purge::RegisterAge;
 use a3_types::{
     DropRequest, DropResult, Floor, HashSum, Hlc, Key, Leaf, NodeNum, Record, ResultId, ScanPage,
     ScanRequest, SealResult, Slot, SlotFloor, SlotSet, SlotSurvey, StoredResult, Token, TokenSeed,
@@ -67,7 +68,7 @@ pub trait Rows: Send {
     fn unsettled(&self, seed: TokenSeed, slot: Slot) -> SealResult;
 
     /// Drops the tombstones and registers that may be purged.
-    fn purge(&mut self, seed: TokenSeed, drop: &DropRequest, now: Hlc) -> DropResult;
+    fn purge(&mut self, seed: TokenSeed, drop: &DropRequest, age: RegisterAge) -> DropResult;
 
     /// Returns stored results of a slot, in order.
     fn results(&self, slot: Slot, after: Option<ResultId>, limit: usize) -> Vec<StoredResult>;

@@ -4,6 +4,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use a3_protocol::access::{AccessList, ListedToken};
+use a3_protocol::repair::purge::RegisterAge;
 use a3_types::{
     AccessId, DropRequest, DropResult, Floor, HashSum, Hlc, Identity, Key, KeyChange, Leaf,
     NodeNum, Record, ResultId, ScanPage, ScanRequest, SealResult, Slot, SlotFloor, SlotSet,
@@ -341,20 +342,21 @@ impl<A: DiskAccess> PurgeStore for ModelStore<A> {
         })
     }
 
-    fn drop_tombstones(&self, drops: Vec<DropRequest>, now: Hlc) -> StoreFuture<DropResult> {
+    fn drop_tombstones(
+        &self,
+        drops: Vec<DropRequest>,
+        age: RegisterAge,
+    ) -> StoreFuture<DropResult> {
         let access = self.0.clone();
         self.change_in_order(move |disk| {
             let Some(seed) = disk.seed() else { return DropResult::default() };
             let mut dropped = DropResult::default();
             for drop in drops {
                 let before = disk.rows.slot(seed, drop.slot);
-                dropped += disk.rows.purge(seed, &drop, now);
+                dropped += disk.rows.purge(seed, &drop, age);
                 let after = disk.rows.slot(seed, drop.slot);
-                let is_left = |(key, ..): &&SlotEntry| after.iter().any(|(left, ..)| left == key);
-                before
-                    .iter()
-                    .filter(|entry| !is_left(entry))
-                    .for_each(|entry| access.purged(entry));
+                let changed = before.iter().filter(|entry| !after.contains(entry));
+                changed.for_each(|entry| access.purged(entry));
             }
             dropped
         })

@@ -1,6 +1,8 @@
 //! The promises of a majority, and the base that follows from them.
 
-use a3_types::{Accepted, Ballot, IdempotencyHistory, NodeNum, Promise, Record, Version};
+use std::borrow::Cow;
+
+use a3_types::{Accepted, Ballot, Hlc, IdempotencyHistory, NodeNum, Promise, Record, Version};
 use smallvec::SmallVec;
 
 use crate::quorum::Replies;
@@ -11,7 +13,7 @@ pub(super) struct PromisedState<'a> {
     /// The state accepted under the highest ballot, unless that is below the greatest floor.
     pub(super) accepted: Option<&'a Accepted>,
     /// The results recorded under idempotency keys. They outlive a floor until the key is purged.
-    recent: &'a IdempotencyHistory,
+    recent: Cow<'a, IdempotencyHistory>,
     /// The newest record.
     pub(super) row: Option<&'a Record>,
     pub(super) floor_version: Version,
@@ -19,7 +21,7 @@ pub(super) struct PromisedState<'a> {
 }
 
 impl<'a> PromisedState<'a> {
-    pub(super) fn of(replies: &'a Replies<Box<Promise>>) -> Self {
+    pub(super) fn of(replies: &'a Replies<Box<Promise>>, now: Hlc) -> Self {
         let promises: SmallVec<[(NodeNum, &Promise); 4]> =
             replies.given().map(|(n, p)| (n, &**p)).collect();
         let all = || promises.iter().map(|(_, p)| *p);
@@ -32,18 +34,28 @@ impl<'a> PromisedState<'a> {
         // topology change may not have the record yet, so it is left out.
         let has_record = |p: &Promise, a: &Accepted| match &p.record {
             Some(row) => row.version >= a.version(),
-            // A replica that missed the state does not wait for its results with the purge.
+            // A register outlives the tombstone of its key.
             None => a.record.as_ref().is_some_and(|r| p.floor.covers(&r.version, r.written)),
         };
         let is_everywhere =
             |a: &Accepted| replies.given_before_change().all(|(_, p)| has_record(p, a));
         let is_valid =
             |a: &&Accepted| a.ballot >= floor_ballot || a.record.is_none() || is_everywhere(a);
-        let recent =
-            latest.filter(is_valid).map_or(const { &IdempotencyHistory::NONE }, |a| &a.recent);
         let row = all()
             .filter_map(|p| p.record.as_ref())
             .reduce(|a, b| if b.supersedes(a) { b } else { a });
+        // The purge keeps a state that overruled this one only until the time of these results has
+        // passed. Later they count only if the key cannot have been purged since.
+        let is_unpurged = |a: &Accepted| {
+            a.ballot >= floor_ballot
+                || a.version() > floor_version
+                || row.is_some() && a.record.as_ref() == row
+        };
+        let recent = match latest.filter(is_valid) {
+            Some(a) if is_unpurged(a) => Cow::Borrowed(&a.recent),
+            Some(a) => Cow::Owned(a.recent.needed_at(now)),
+            None => Cow::Owned(IdempotencyHistory::NONE),
+        };
         Self { accepted, recent, row, floor_version, floor_ballot, promises }
     }
 
@@ -76,7 +88,7 @@ impl<'a> PromisedState<'a> {
     }
 
     pub(super) fn recent(&self) -> &IdempotencyHistory {
-        self.recent
+        &self.recent
     }
 
     /// Whether a majority accepted this record under one ballot. Then no older accepted state can

@@ -134,7 +134,10 @@ mod tests {
                 let promise = Promise { accepted, record: None, floor, results };
                 replies.on_reply(NodeNum(node), Reply::Given(Box::new(promise)));
             }
-            NextResults::new(&PromisedState::of(&replies), Hlc::ZERO).finish().entries().len()
+            NextResults::new(&PromisedState::of(&replies, Hlc::ZERO), Hlc::ZERO)
+                .finish()
+                .entries()
+                .len()
         };
         assert_eq!([[true, false], [true, true]].map(kept), [LAST_RESULTS + 1, LAST_RESULTS]);
     }

@@ -21,8 +21,9 @@
 //!    what the raising one receives from the last.
 //! 5. *Floor*: every home replica stores {G', V, (G', max)}. V is the greatest version that will be
 //!    dropped.
-//! 6. *Drop*: replicas drop tombstones written up to the *previous* G. The register goes, too; if
-//!    it promised a ballot above L, both stay. Registers of keys without a record are also dropped.
+//! 6. *Drop*: replicas drop tombstones written up to the *previous* G. A tombstone stays if its
+//!    register promised a ballot above L. The register of a key without a record goes, too, once
+//!    no repeat can need it ([`RegisterAge`]).
 //!
 //! Why the previous G: a conditional write may have been judged on a base that is older than the
 //! tombstone. Its ballot is from before the previous floor was complete, and so below the next
@@ -35,7 +36,10 @@
 
 use std::collections::BTreeMap;
 
-use a3_types::{Ballot, Epoch, Floor, Hlc, NodeNum, Record, Register, Slot, SlotFloor, Version};
+use a3_types::{
+    Ballot, Epoch, Floor, Hlc, IdempotencyHistory, NodeNum, Record, Register, Slot, SlotFloor,
+    Version,
+};
 
 use crate::topology::ring::Ring;
 
@@ -59,7 +63,7 @@ pub fn owns_floor(ring: &Ring, node: NodeNum, slot: Slot) -> bool {
         && ring.placement(slot).write_sets.iter().flatten().min() == Some(&node)
 }
 
-/// Whether a tombstone may be dropped with its register under a complete floor.
+/// Whether a tombstone may be dropped under a complete floor.
 ///
 /// # Errors
 /// The ballot that the register promised. It is above the floor, so the tombstone stays until a
@@ -82,6 +86,31 @@ pub fn may_drop(
 /// Whether the register of a key without a record may be dropped: it promised no recent ballot.
 pub fn may_drop_orphan(floor: &Floor, up_to: Hlc, promised: Ballot) -> bool {
     promised <= floor.ballot && promised.hlc <= up_to
+}
+
+/// The age from which no repeat of a request can need an accepted state.
+///
+/// A state must outlive those that it overruled. Another replica may still have one of them, with a
+/// result that was never chosen. Without the later state, a repeat would get that result. A replica
+/// cannot know what its state overruled, so every state stays for as long as such a result counts.
+#[derive(Clone, Copy, Debug)]
+pub struct RegisterAge {
+    pub now: Hlc,
+    /// How long results are kept, and the age of a seal for requests that were in flight.
+    pub min_ms: u64,
+}
+
+impl RegisterAge {
+    /// Whether a promise is that old. The accepted ballot would not do: it may have been promised
+    /// hours before its use.
+    pub fn is_reached_by(&self, promised: Hlc) -> bool {
+        promised.ms().saturating_add(self.min_ms) <= self.now.ms()
+    }
+
+    /// Whether a register must stay. It has no `results` if it has accepted nothing.
+    pub fn keeps(&self, promised: Ballot, results: Option<&IdempotencyHistory>) -> bool {
+        results.is_some_and(|own| own.is_needed(self.now) || !self.is_reached_by(promised.hlc))
+    }
 }
 
 /// Whether the floor cancels what was accepted under that ballot.

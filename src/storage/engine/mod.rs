@@ -308,8 +308,8 @@ impl<'e> Batch<'e> {
             Mutation::DropSlot { seed, slot } => self.drop_slot(*seed, *slot),
             Mutation::DropOldCopies => self.drop_old_copies().map(done),
             Mutation::Raise(floors) => self.raise(floors).map(done),
-            Mutation::Purge { seed, drop, now, keys } => {
-                self.purge(*seed, drop, *now, keys).map(Purged)
+            Mutation::Purge { seed, drop, age, keys } => {
+                self.purge(*seed, drop, *age, keys).map(Purged)
             }
             Mutation::Discard { seed, slot, rows } => self.discard(*seed, *slot, rows).map(Dropped),
             Mutation::ExpireDue { now, limit } => self.expire_due(*now, *limit),

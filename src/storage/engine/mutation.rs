@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use a3_ports::{ReplicaReply, ReplicaRequest, SlotEntry};
 use a3_protocol::access::ListedToken;
+use a3_protocol::repair::purge::RegisterAge;
 use a3_types::{
     Accepted, AccessId, Ballot, DropRequest, DropResult, Floor, Hlc, IdempotencyRecord, Key,
     NodeNum, Record, ResultId, Slot, SlotFloor, StoredResult, Token, TokenSeed, Topology, Version,
@@ -89,7 +90,7 @@ pub enum Mutation {
     Purge {
         seed: TokenSeed,
         drop: DropRequest,
-        now: Hlc,
+        age: RegisterAge,
         keys: Vec<(Vec<u8>, Option<Hlc>)>,
     },
     /// Deletes those of these rows (slot and key as stored) that are damaged.

@@ -1,11 +1,11 @@
 //! The purge within a transaction: raises seals and floors, and drops tombstones and registers.
 //!
 //! Invariants:
-//! - A key is dropped in one transaction, together with its register, and only by the rules of
-//!   `protocol::repair::purge`. That transaction checks again what a scan found.
+//! - Rows are dropped only by the rules of `protocol::repair::purge`. The transaction checks again
+//!   what a scan found.
 //! - Damaged rows stay: a damaged tombstone or register does not show whether it may be dropped.
 
-use a3_protocol::repair::purge;
+use a3_protocol::repair::purge::{self, RegisterAge};
 use a3_types::{DropRequest, DropResult, Floor, Hlc, Key, Slot, SlotFloor, TokenSeed};
 
 use super::Batch;
@@ -45,7 +45,7 @@ impl Batch<'_> {
         &mut self,
         seed: TokenSeed,
         drop: &DropRequest,
-        now: Hlc,
+        age: RegisterAge,
         keys: &[PurgeCandidate],
     ) -> rusqlite::Result<DropResult> {
         let mut dropped = DropResult::default();
@@ -55,7 +55,7 @@ impl Batch<'_> {
         }
         for (name, listed) in keys {
             match Key::new(name.clone()) {
-                Ok(key) => dropped += self.purge_key(seed, drop, now, &floor, (&key, *listed))?,
+                Ok(key) => dropped += self.purge_key(seed, drop, age, &floor, (&key, *listed))?,
                 // An entry with a damaged key leads to no record. (A damaged register stays.)
                 Err(_) => self.delete_listed(drop.slot, name, *listed)?,
             }
@@ -71,20 +71,20 @@ impl Batch<'_> {
         &mut self,
         seed: TokenSeed,
         drop: &DropRequest,
-        now: Hlc,
+        age: RegisterAge,
         floor: &Floor,
         (key, listed): (&Key, Option<Hlc>),
     ) -> rusqlite::Result<DropResult> {
         let (slot, conn) = (drop.slot, &self.engine.conn);
         let mut dropped = DropResult::default();
-        let promised = match register::promise_and_results(conn, slot, key) {
-            Ok(Some((_, results))) if results.is_needed(now) => return Ok(dropped),
-            Ok(register) => register.map(|(promised, _)| promised),
+        let register = match register::promise_and_results(conn, slot, key) {
+            Ok(register) => register,
             Err(what) => {
                 self.metrics.damaged(slot, key, &what);
                 return Ok(dropped);
             }
         };
+        let promised = register.as_ref().map(|(promised, _)| *promised);
         let found = row::load(&mut self.select, slot, key)?;
         let token = key.token(seed);
         if found.as_ref().is_some_and(|row| row.stored.is_none() || token.slot() != slot) {
@@ -111,7 +111,7 @@ impl Batch<'_> {
                     && promised.is_some_and(|p| purge::may_drop_orphan(floor, drop.up_to, p)) => {}
             _ => return Ok(dropped),
         }
-        if promised.is_some() {
+        if register.is_some_and(|(promised, results)| !age.keeps(promised, results.as_ref())) {
             register::remove(conn, slot, key)?;
             dropped.registers += 1;
         }

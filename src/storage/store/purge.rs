@@ -1,6 +1,7 @@
 //! Implements the port [`PurgeStore`].
 
 use a3_ports::{NodeStateStore, PurgeStore, StoreFuture};
+use a3_protocol::repair::purge::RegisterAge;
 use a3_types::{
     DropRequest, DropResult, Floor, Hlc, SealResult, Slot, SlotFloor, SlotSet, SlotSurvey, Version,
 };
@@ -69,7 +70,11 @@ impl PurgeStore for SqliteStore {
         done(self.change(Mutation::Raise(floors.into_iter().map(raised).collect())))
     }
 
-    fn drop_tombstones(&self, drops: Vec<DropRequest>, now: Hlc) -> StoreFuture<DropResult> {
+    fn drop_tombstones(
+        &self,
+        drops: Vec<DropRequest>,
+        age: RegisterAge,
+    ) -> StoreFuture<DropResult> {
         let (pool, writes) = (self.pool.clone(), self.writes.clone());
         let seed = seed_of(&NodeStateStore::identity(self));
         async move {
@@ -83,7 +88,7 @@ impl PurgeStore for SqliteStore {
                     (scan, more) = pool.next_chunk(scan).await?;
                     let keys = std::mem::take(&mut scan.found);
                     if !keys.is_empty() {
-                        match change_through(&writes, Mutation::Purge { seed, drop, now, keys })
+                        match change_through(&writes, Mutation::Purge { seed, drop, age, keys })
                             .await?
                         {
                             MutationOutcome::Purged(step_result) => dropped += step_result,

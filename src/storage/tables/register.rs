@@ -174,19 +174,20 @@ pub(crate) fn accepted(
     Ok(Accepted { ballot: state.ballot, op, record, recent })
 }
 
-/// Returns the promise and the results of a key's register; `None` if the key certainly has none.
+/// Returns the promise of a key's register, and the results of its state if it has one. `None` if
+/// the key certainly has no register.
 pub(crate) fn promise_and_results(
     conn: &Connection,
     slot: Slot,
     key: &Key,
-) -> Result<Option<(Ballot, IdempotencyHistory)>, RegisterReadError> {
+) -> Result<Option<(Ballot, Option<IdempotencyHistory>)>, RegisterReadError> {
     let RegisterHead { promised, accepted } = head(conn, slot, key)?;
     let results = match accepted {
         Some(state) => {
-            decode(&state.bytes).ok_or(RegisterReadError::Damaged("state of a register"))?.1
+            Some(decode(&state.bytes).ok_or(RegisterReadError::Damaged("state of a register"))?.1)
         }
         None if promised == Ballot::default() => return Ok(None),
-        None => IdempotencyHistory::NONE,
+        None => None,
     };
     Ok(Some((promised, results)))
 }

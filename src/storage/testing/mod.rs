@@ -6,6 +6,7 @@ pub(crate) mod engine;
 use a3_ports::{
     Hint, HintTotals, LeafContents, ReadPart, RecordPage, ReplicaReply, ReplicaRequest, SlotEntry,
 };
+use a3_protocol::repair::purge::RegisterAge;
 use a3_types::{
     DropRequest, DropResult, Floor, HashSum, Hlc, Key, Leaf, NodeNum, Record, ResultId, ScanPage,
     ScanRequest, SealResult, Slot, SlotFloor, SlotSet, SlotSurvey, StoredResult, Token, TokenSeed,
@@ -178,9 +179,9 @@ impl Rows for SqlRows {
         self.0.whole(UnsettledScan::new(slot, self.kept(slot))).expect(INTACT).found
     }
 
-    fn purge(&mut self, seed: TokenSeed, drop: &DropRequest, now: Hlc) -> DropResult {
+    fn purge(&mut self, seed: TokenSeed, drop: &DropRequest, age: RegisterAge) -> DropResult {
         let keys = self.0.whole(PurgeCandidateScan::new(*drop)).expect(INTACT).found;
-        match self.change(0, &[Mutation::Purge { seed, drop: *drop, now, keys }]).as_slice() {
+        match self.change(0, &[Mutation::Purge { seed, drop: *drop, age, keys }]).as_slice() {
             [MutationOutcome::Purged(dropped)] => *dropped,
             other => panic!("no count, but {other:?}"),
         }

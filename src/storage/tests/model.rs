@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use a3_ports::SlotEntry;
 use a3_ports::testing::MapRows;
+use a3_protocol::repair::purge::RegisterAge;
 use a3_types::{
     Accepted, Ballot, DropRequest, Floor, Leaf, Register, ScanRequest, Slot, SlotFloor, Span, Token,
 };
@@ -311,8 +312,8 @@ proptest! {
                     prop_assert_eq!(sql.change(wall_ms, &mutations), expected);
                 }
                 Step::Purge(drop) => {
-                    let now = Hlc::from_ms(wall_ms);
-                    prop_assert_eq!(sql.purge(seed(), &drop, now), map.purge(seed(), &drop, now));
+                    let age = RegisterAge { now: Hlc::from_ms(wall_ms), min_ms: 4 };
+                    prop_assert_eq!(sql.purge(seed(), &drop, age), map.purge(seed(), &drop, age));
                 }
                 Step::Reopen => sql = open(),
             }

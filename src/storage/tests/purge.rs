@@ -1,6 +1,7 @@
 //! Floors, seals and purging on disk.
 
 use a3_ports::{PurgeStore, RecordStore, TransferStore};
+use a3_protocol::repair::purge::RegisterAge;
 use a3_protocol::repair::purge::UNSETTLED_MAX;
 use a3_types::{
     Accepted, Ballot, DropRequest, DropResult, Floor, IdempotencyHistory, OpId, SealResult, Slot,
@@ -11,6 +12,8 @@ use super::rare::{eventually, wait};
 use super::register::ballot;
 use super::*;
 use crate::query::tombstones::DROP_STEP;
+
+const ANY_AGE: RegisterAge = RegisterAge { now: Hlc::ZERO, min_ms: 0 };
 
 fn slot(text: &str) -> Slot {
     key(text).token(seed()).slot()
@@ -58,17 +61,17 @@ fn floor_rejects_purged_versions_and_survives_a_restart() {
     let before = wait(store.survey(only("k")));
     assert_eq!((before[0].tombstones, before[0].floor), (1, floor(9, 5)));
     assert_eq!(
-        wait(store.drop_tombstones(drop_of("k", floor(10, 5), 6), Hlc::ZERO)),
+        wait(store.drop_tombstones(drop_of("k", floor(10, 5), 6), ANY_AGE)),
         DropResult::default(),
         "the replica has another floor"
     );
     assert_eq!(
-        wait(store.drop_tombstones(drop_of("k", floor(9, 5), 4), Hlc::ZERO)),
+        wait(store.drop_tombstones(drop_of("k", floor(9, 5), 4), ANY_AGE)),
         DropResult::default(),
         "the tombstone is too new"
     );
     let gone = DropResult { tombstones: 1, ..DropResult::default() };
-    assert_eq!(wait(store.drop_tombstones(drop_of("k", floor(9, 5), 5), Hlc::ZERO)), gone);
+    assert_eq!(wait(store.drop_tombstones(drop_of("k", floor(9, 5), 5), ANY_AGE)), gone);
     assert_eq!(ask(&*store, read("k")), ReplicaReply::Record { record: None, floor: floor(9, 5) });
     assert_eq!(ask(&*store, write("k", 4, "old")), ReplicaReply::BelowFloor { floor: floor(9, 5) });
     wait(store.raise_floors(vec![(slot("k"), floor(7, 8))]));
@@ -118,22 +121,22 @@ fn tombstone_is_purged_only_together_with_its_register() {
     let reached = Floor { written: Hlc(9), ..floor(4, 6) };
     let kept = DropResult { kept: 1, ..DropResult::default() };
     assert_eq!(
-        wait(store.drop_tombstones(drop_of("k", reached, 6), Hlc::ZERO)),
+        wait(store.drop_tombstones(drop_of("k", reached, 6), ANY_AGE)),
         kept,
         "the promise is above the floor"
     );
     wait(store.raise_floors(vec![(slot("k"), floor(9, 6))]));
     let gone = DropResult { tombstones: 1, registers: 1, kept: 0 };
-    assert_eq!(wait(store.drop_tombstones(drop_of("k", floor(9, 6), 6), Hlc::ZERO)), gone);
+    assert_eq!(wait(store.drop_tombstones(drop_of("k", floor(9, 6), 6), ANY_AGE)), gone);
     ask(&*store, prepare("orphan", 11));
     wait(store.raise_floors(vec![(slot("orphan"), floor(20, 0))]));
     assert_eq!(wait(store.survey(only("orphan")))[0].orphans, 1);
     assert_eq!(
-        wait(store.drop_tombstones(drop_of("orphan", floor(20, 0), 10), Hlc::ZERO)).registers,
+        wait(store.drop_tombstones(drop_of("orphan", floor(20, 0), 10), ANY_AGE)).registers,
         0
     );
     assert_eq!(
-        wait(store.drop_tombstones(drop_of("orphan", floor(20, 0), 11), Hlc::ZERO)).registers,
+        wait(store.drop_tombstones(drop_of("orphan", floor(20, 0), 11), ANY_AGE)).registers,
         1
     );
     store.close();
@@ -155,7 +158,7 @@ fn promise_above_the_floor_survives_the_purge() {
         assert!(matches!(ask(&*store, prepare("k", at)), ReplicaReply::Promised(_)));
     }
     wait(store.raise_floors(vec![(slot("k"), floor(9, 5))]));
-    wait(store.drop_tombstones(drop_of("k", floor(9, 5), 5), Hlc::ZERO));
+    wait(store.drop_tombstones(drop_of("k", floor(9, 5), 5), ANY_AGE));
     let outbid = ReplicaReply::Preempted { promised: ballot(12) };
     assert_eq!(
         ask(&*store, accept("k", 11, 6)),
@@ -314,7 +317,7 @@ fn slot_is_purged_in_several_steps() {
         (Some(Hlc(5)), Some(Hlc(4)), Hlc(4))
     );
     wait(store.raise_floors(vec![(slot("k"), floor(9, 5))]));
-    let dropped = wait(store.drop_tombstones(drop_of("k", floor(9, 5), 5), Hlc::ZERO));
+    let dropped = wait(store.drop_tombstones(drop_of("k", floor(9, 5), 5), ANY_AGE));
     let all = DropResult {
         tombstones: tombstones.len() as u64,
         registers: orphans.len() as u64,
@@ -347,13 +350,13 @@ fn tombstone_list_follows_the_records() {
     conn.execute("UPDATE records SET hlc = hlc + 1", []).unwrap();
     wait(store.raise_floors(vec![(slot("k"), floor(9, 5))]));
     assert_eq!(
-        wait(store.drop_tombstones(drop_of("k", floor(9, 5), 9), Hlc::ZERO)),
+        wait(store.drop_tombstones(drop_of("k", floor(9, 5), 9), ANY_AGE)),
         DropResult::default()
     );
     assert_eq!(listed(), [2, 9]);
     ask(&*store, write("k", 10, "healed"));
     assert_eq!(
-        wait(store.drop_tombstones(drop_of("k", floor(9, 5), 9), Hlc::ZERO)),
+        wait(store.drop_tombstones(drop_of("k", floor(9, 5), 9), ANY_AGE)),
         DropResult::default()
     );
     assert!(listed().is_empty());

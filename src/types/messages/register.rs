@@ -175,6 +175,12 @@ impl IdempotencyHistory {
         &self.0[..self.0.len().saturating_sub(LAST_RESULTS)]
     }
 
+    /// Returns the results that must still be kept at that time.
+    #[must_use]
+    pub fn needed_at(&self, now: Hlc) -> Self {
+        Self(self.0.iter().filter(|result| result.until_ms > now.ms()).copied().collect())
+    }
+
     /// Whether some result must still be kept at that time.
     pub fn is_needed(&self, now: Hlc) -> bool {
         self.0.iter().any(|result| result.until_ms > now.ms())

@@ -59,9 +59,9 @@ impl Purge {
                 PurgeStep::Seal { slots, up_to } => QueuedStep::Seal(store.seal(slots, up_to)),
                 PurgeStep::Hints { up_to } => QueuedStep::Hints(store.slots_with_hints(up_to)),
                 PurgeStep::Raise { floors } => QueuedStep::Raise(store.raise_floors(floors)),
-                PurgeStep::Drop { drops } => QueuedStep::Drop(
-                    store.drop_tombstones(drops, self.parts.clock.middle().earlier),
-                ),
+                PurgeStep::Drop { drops } => {
+                    QueuedStep::Drop(store.drop_tombstones(drops, self.register_age()))
+                }
                 PurgeStep::Status => {
                     return Err(PeerError::Protocol(
                         "a request for the status is not a purge step".into(),

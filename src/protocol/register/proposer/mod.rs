@@ -312,7 +312,7 @@ impl ProposerFold {
         else {
             return ProposerStep::Wait;
         };
-        let state = PromisedState::of(&replies);
+        let state = PromisedState::of(&replies, now.earlier);
         if self.is_outdated(&state) {
             return self.next_ballot();
         }

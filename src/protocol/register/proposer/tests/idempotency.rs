@@ -48,6 +48,20 @@ fn recorded_result_survives_a_floor_until_its_key_is_purged() {
     assert_eq!(results, ["applied 2 created true"], "only one replica has purged the key");
 }
 
+/// Only replica 1 accepted the first attempt. The others have purged the states that overruled it.
+#[test]
+fn result_whose_time_has_passed_is_ignored_after_a_purge() {
+    let mut replicas = Replicas::new(3);
+    outcomes(&mut replicas, &mut keyed(1, create(), 1), &[(10, [ALL, &[1], &[]])]);
+    let version = Version { rmw: 4, ..Version::default() };
+    let floor = Floor { written: Hlc(15), version, ballot: b(15) };
+    replicas.cells.iter_mut().for_each(|cell| cell.floor = floor);
+    assert_eq!(
+        outcomes(&mut replicas, &mut keyed(2, create(), 1), &[(20, EVERYWHERE)]),
+        ["applied 6 created true"]
+    );
+}
+
 /// Replica 3 gains the slot and has no data yet. The other two have a floor above the ballot of the
 /// recorded result.
 #[test]
