@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use a3::system::{SystemClock, SystemEntropy};
 use a3_ports::{
-    Entropy, Inbox, ReadPart, RecordStore, ReplicaReply, ReplicaRequest, ReplicaResult, ReplyTo,
-    Store, Submission,
+    CallKind, Entropy, Inbox, ReadPart, RecordStore, ReplicaReply, ReplicaRequest, ReplicaResult,
+    ReplyTo, Store, Submission,
 };
 use a3_storage::{Options, SqliteStore, SyncMode};
 use a3_types::{
@@ -337,7 +337,7 @@ fn under_way(
             token,
             request,
             reply_to: ReplyTo::new(tray.clone(), tag),
-            is_background: false
+            kind: CallKind::Client
         }]);
     };
     let started = Instant::now();

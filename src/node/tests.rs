@@ -1,6 +1,8 @@
 //! Tests of a whole node over fake ports.
 
-use a3_ports::{Delivery, ReadPart, Refusal, ReplicaCall, ReplicaReply, ReplicaRequest, Spawn};
+use a3_ports::{
+    CallKind, Delivery, ReadPart, Refusal, ReplicaCall, ReplicaReply, ReplicaRequest, Spawn,
+};
 use a3_types::{CompareDepth, Epoch, Hlc, Key, LeafSet, Slot};
 
 use super::kv::request::{FailureKind, NewContent, Outcome, Put};
@@ -172,7 +174,7 @@ async fn only_instances_of_the_topology_get_records() {
             epoch: Epoch(1),
             request,
             deadline: None,
-            is_background: false,
+            kind: CallKind::Client,
             trace: None,
         };
         let batch = Deliveries::from_iter([Delivery { call, reply_to: replies.reply_to(0) }]);

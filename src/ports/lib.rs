@@ -28,7 +28,9 @@ use uuid::Uuid;
 
 pub use backup::{Backup, BackupError};
 pub use change_log::{CHANGES_MAX, ChangeLog};
-pub use peers::{Deliveries, Delivery, Destination, Header, PeerHandler, Peers, ReplicaCall};
+pub use peers::{
+    CallKind, Deliveries, Delivery, Destination, Header, PeerHandler, Peers, ReplicaCall,
+};
 pub use reply::{Inbox, ReplyTo};
 pub use store::hashtree::{HashTreeStore, LeafContents, RecordPage};
 pub use store::hints::{Hint, HintStore, HintTotals};

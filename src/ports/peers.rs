@@ -27,6 +27,23 @@ pub struct Header {
     pub known_mark: Option<u64>,
 }
 
+/// The purpose of a request. It decides the order in queues, and the room on a full disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CallKind {
+    Client,
+    /// Copies the value of an earlier write to a majority, before a client gets its response. It
+    /// may use a part of a full disk's reserve.
+    ReadRepair,
+    /// No client waits for it, so other requests go first.
+    Background,
+}
+
+impl CallKind {
+    pub fn is_background(self) -> bool {
+        self == Self::Background
+    }
+}
+
 /// One request of the hot path.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ReplicaCall {
@@ -35,8 +52,7 @@ pub struct ReplicaCall {
     pub request: ReplicaRequest,
     /// When the caller stops waiting. Absent on the receiving side, which does not know it.
     pub deadline: Option<Instant>,
-    /// Whether this is background work, which no client waits for. Client requests go first.
-    pub is_background: bool,
+    pub kind: CallKind,
     /// The trace of the client's request, for log lines.
     pub trace: Option<Arc<Trace>>,
 }

@@ -234,7 +234,7 @@ impl Inbox for AwaitedReply {
 
 #[cfg(test)]
 mod tests {
-    use a3_ports::{ReadPart, Refusal, ReplicaReply, ReplicaRequest};
+    use a3_ports::{CallKind, ReadPart, Refusal, ReplicaReply, ReplicaRequest};
     use a3_types::{Epoch, Key};
     use tokio::sync::mpsc;
 
@@ -306,7 +306,7 @@ mod tests {
                 epoch: Epoch(1),
                 request: ReplicaRequest::Read { key, part: ReadPart::Record, hints: false },
                 deadline: Some(Instant::now() + SECOND),
-                is_background: false,
+                kind: CallKind::Client,
                 trace: None,
             };
             self.peers.send(PEER, call, ReplyTo::new(Arc::new(Replies(inbox)), 0));

@@ -16,7 +16,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_ports::{Refusal, ReplicaReply, ReplyTo, StoreError, StoreFuture, log};
+use a3_ports::{CallKind, Refusal, ReplicaReply, ReplyTo, StoreError, StoreFuture, log};
 use futures_util::FutureExt;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot::{self, error::TryRecvError};
@@ -58,8 +58,7 @@ pub(crate) enum MutationReplyTo {
 pub(crate) struct MutationJob {
     pub(crate) change: Mutation,
     pub(crate) answer: MutationReplyTo,
-    /// Whether the mutation has low priority, as those of repair do.
-    pub(crate) is_background: bool,
+    pub(crate) kind: CallKind,
 }
 
 /// Work for the writer thread that does not change the database.
@@ -157,15 +156,16 @@ pub(crate) fn change_through(
     change: Mutation,
 ) -> StoreFuture<MutationOutcome> {
     let (caller, result) = oneshot::channel();
-    let job = MutationJob { change, answer: MutationReplyTo::Caller(caller), is_background: false };
+    let job =
+        MutationJob { change, answer: MutationReplyTo::Caller(caller), kind: CallKind::Client };
     writes.push([job].into_iter(), usize::MAX);
     result.map(|result| result.unwrap_or(Err(StoreError::Closing))).boxed()
 }
 
 impl WriteBacklog {
     fn add(&mut self, job: MutationJob) {
-        self.bytes[usize::from(job.is_background)] += job.change.content_bytes();
-        if job.is_background {
+        self.bytes[usize::from(job.kind.is_background())] += job.change.content_bytes();
+        if job.kind.is_background() {
             self.low_priority.push_back(job);
             return;
         }
@@ -286,7 +286,7 @@ impl WriterThread {
         self.engine.has_old_copies().then(|| {
             let (caller, result) = oneshot::channel();
             let (change, answer) = (Mutation::DropOldCopies, MutationReplyTo::Caller(caller));
-            let job = MutationJob { change, answer, is_background: true };
+            let job = MutationJob { change, answer, kind: CallKind::Background };
             self.queue.push([job].into_iter(), usize::MAX);
             result
         })
@@ -297,12 +297,9 @@ impl WriterThread {
             let disk = &self.checkpointer.disk;
             *allowance = Allowance::new(disk.measure(&self.engine.conn, &self.status));
         }
-        let now = self.status.hlc();
         for _ in 0..jobs.len() {
             let Some(job) = jobs.pop_front() else { break };
-            let is_background =
-                job.is_background || matches!(job.change, Mutation::MergeEntries(_));
-            if allowance.admits(&job.change, is_background, now) {
+            if allowance.admits(&job.change, job.kind, || self.engine.has_value_of(&job.change)) {
                 jobs.push_back(job);
             } else {
                 job.answer.refuse(Refusal::DiskFull, &StoreError::DiskFull);
@@ -417,7 +414,7 @@ mod tests {
             MutationJob {
                 change: Mutation::Write { token: Token(0), key, record },
                 answer: MutationReplyTo::Caller(caller),
-                is_background,
+                kind: if is_background { CallKind::Background } else { CallKind::Client },
             },
             answer,
         )
@@ -446,9 +443,9 @@ mod tests {
         };
         let take = |mut others_wrote| {
             let jobs = queue.take(&mut others_wrote).unwrap().1;
-            let is_background = jobs.iter().filter(|job| job.is_background).count();
+            let is_background = jobs.iter().filter(|job| job.kind.is_background()).count();
             assert!(
-                jobs.iter().skip(is_background).all(|job| !job.is_background),
+                jobs.iter().skip(is_background).all(|job| !job.kind.is_background()),
                 "low-priority jobs come first"
             );
             (jobs.len() - is_background, is_background)

@@ -113,7 +113,7 @@ impl PendingRequests {
         }
         self.bytes[lane.index()] += bytes;
         let mut deadline = call.deadline.unwrap_or_else(|| now + self.request_timeout);
-        if call.is_background {
+        if call.kind.is_background() {
             // It would only be sent again. Pings end a link that is silent meanwhile.
             let ahead = self.bytes.iter().sum::<usize>() / BYTES_PER_SECOND_MIN;
             deadline += Duration::from_secs(ahead as u64);

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use a3_ports::{
-    Deliveries, Header, Inbox, PeerError, PeerHandler, PeerReply, PeerRequest, ReadPart,
+    CallKind, Deliveries, Header, Inbox, PeerError, PeerHandler, PeerReply, PeerRequest, ReadPart,
     RecordSummary, ReplicaCall, ReplicaReply, ReplicaRequest, ReplicaResult, ReplyTo, Spawn,
 };
 use a3_types::{
@@ -44,7 +44,7 @@ pub(super) fn instance(n: u128) -> InstanceId {
 }
 
 pub(super) fn call(request: ReplicaRequest) -> ReplicaCall {
-    ReplicaCall { epoch: Epoch(7), request, deadline: None, is_background: false, trace: None }
+    ReplicaCall { epoch: Epoch(7), request, deadline: None, kind: CallKind::Client, trace: None }
 }
 
 pub(super) fn read(key: &'static str) -> ReplicaCall {

@@ -33,6 +33,7 @@ fn get(id: u64, key: &'static [u8]) -> proto::Request {
         key: key.into(),
         request: Some(read),
         is_background: false,
+        is_read_repair: false,
         trace: None,
         results_of: Vec::new(),
     }

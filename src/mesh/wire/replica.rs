@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use a3_ports::{
-    PeerError, ReadPart, Refusal, ReplicaCall, ReplicaReply, ReplicaRequest, ReplicaResult,
+    CallKind, PeerError, ReadPart, Refusal, ReplicaCall, ReplicaReply, ReplicaRequest,
+    ReplicaResult,
 };
 use a3_types::limits::{PROPOSALS_PER_BALLOT_MAX, REGISTER_RESULTS_MAX};
 use a3_types::{Ballot, Topology, Trace};
@@ -53,7 +54,8 @@ pub(in crate::mesh) fn request(id: u64, call: ReplicaCall) -> proto::Request {
         epoch,
         key,
         request: Some(request),
-        is_background: call.is_background,
+        is_background: call.kind.is_background(),
+        is_read_repair: call.kind == CallKind::ReadRepair,
         trace,
         results_of,
     }
@@ -105,7 +107,11 @@ pub(in crate::mesh) fn read_request(request: proto::Request) -> Result<ReplicaCa
         epoch,
         request: inner,
         deadline: None,
-        is_background: request.is_background,
+        kind: match (request.is_background, request.is_read_repair) {
+            (true, _) => CallKind::Background,
+            (false, true) => CallKind::ReadRepair,
+            (false, false) => CallKind::Client,
+        },
         trace,
     })
 }

@@ -3,7 +3,7 @@
 //! A *step* is one exchanged list, or one window of written records. If either node served clients
 //! during a step, the task then pauses for half as long as the step took. Steps take longer on busy
 //! nodes, and so do the pauses. Background writes also have low priority in the store
-//! (`ReplicaCall::is_background`).
+//! (`CallKind::Background`).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -9,6 +9,7 @@ use smallvec::SmallVec;
 use super::{StoreError, StoreFuture};
 use crate::backup::{Backup, BackupError};
 use crate::change_log::ChangeLog;
+use crate::peers::CallKind;
 use crate::reply::ReplyTo;
 
 /// A request for this node's disk.
@@ -17,9 +18,8 @@ pub struct Submission {
     pub token: Token,
     pub request: ReplicaRequest,
     pub reply_to: ReplyTo,
-    /// As [`crate::ReplicaCall::is_background`]. It matters only for writes, because reads are
-    /// quick.
-    pub is_background: bool,
+    /// It matters only for writes, because reads are quick.
+    pub kind: CallKind,
 }
 
 pub type Submissions = SmallVec<[Submission; 1]>;

@@ -164,6 +164,20 @@ impl<T> Replies<T> {
         }
     }
 
+    /// Whether every replica has rejected the request, or never got it. `None` if that depends on
+    /// replies that are about to arrive.
+    pub(crate) fn is_rejected_by_all(&self) -> Option<bool> {
+        let may_be_executed = |reply: &Reply<T>| match reply {
+            Reply::Silent | Reply::Failed(ReplyError::Refused(_)) => false,
+            Reply::Failed(ReplyError::Peer(error)) => error.may_have_executed(),
+            Reply::Hung | Reply::Given(_) | Reply::Failed(_) => true,
+        };
+        if self.any(may_be_executed) {
+            return Some(false);
+        }
+        (!self.any(Reply::is_open)).then_some(true)
+    }
+
     /// Whether no majority is left without the replicas that are slow.
     pub(crate) fn needs_slow_replica(&self) -> bool {
         !self.meets(Level::Quorum, |reply| matches!(reply, Reply::Given(_) | Reply::Silent))

@@ -135,16 +135,15 @@ impl Mutation {
         )
     }
 
-    /// Returns when its value was written. `None` if it stores no value.
-    pub(crate) fn value_written(&self) -> Option<Hlc> {
-        let written = |record: &Record| (!record.is_tombstone()).then_some(record.written);
+    pub(crate) fn has_value(&self) -> bool {
+        let is_value = |record: &Record| !record.is_tombstone();
         match self {
-            Mutation::Write { record, .. } | Mutation::Hint { record, .. } => written(record),
-            Mutation::Accept { accepted, .. } => accepted.record.as_ref().and_then(written),
+            Mutation::Write { record, .. } | Mutation::Hint { record, .. } => is_value(record),
+            Mutation::Accept { accepted, .. } => accepted.record.as_ref().is_some_and(is_value),
             Mutation::MergeEntries(entries) => {
-                entries.iter().flat_map(|(_, (_, record, _))| record).find_map(written)
+                entries.iter().flat_map(|(_, (_, record, _))| record).any(is_value)
             }
-            _ => None,
+            _ => false,
         }
     }
 

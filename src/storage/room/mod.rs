@@ -14,7 +14,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use std::{fs, io};
 
-use a3_types::{DiskFault, Hlc};
+use a3_ports::CallKind;
+use a3_types::DiskFault;
 use rusqlite::Connection;
 use tokio::time::Instant;
 
@@ -36,8 +37,6 @@ const SPARE: &str = "spare";
 const SPARE_BYTES: u64 = MIB;
 /// Other programs use the disk, too. So no measurement counts for longer than this.
 const MEASURE_EVERY: Duration = Duration::from_secs(1);
-/// A value of this age is no new write. A read must copy it to a majority before it returns it.
-const SETTLED_AFTER_MS: u64 = 2_000;
 
 /// The sizes of the disk and of the store's files, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
@@ -177,32 +176,39 @@ impl Allowance {
             || self.measured.is_none_or(|at| at.elapsed() >= MEASURE_EVERY)
     }
 
-    /// Whether a mutation may be applied. If so, it counts as spent.
-    pub(crate) fn admits(&mut self, change: &Mutation, is_background: bool, now: Hlc) -> bool {
+    /// Whether a mutation may be applied. If so, it counts as spent. `is_stored` tells whether the
+    /// disk has its value already.
+    pub(crate) fn admits(
+        &mut self,
+        change: &Mutation,
+        kind: CallKind,
+        is_stored: impl FnOnce() -> bool,
+    ) -> bool {
+        if change.adds_rows() && self.usage.room_for_deletes() <= self.spent {
+            return false;
+        }
         // The contents go into the log and into the database, and may split a page.
         let cost = 2 * change.content_bytes() as i64 + PAGE_BYTES as i64;
         let left = self.usage.room() - self.spent;
         // The last value may cross the watermark, so that the disk is then plainly full.
         let fits = left + self.usage.reserve() as i64 / 2 >= cost;
-        let is_admitted = match change.value_written() {
-            Some(written) => {
-                let is_for_read = !is_background && now.ms() > written.ms() + SETTLED_AFTER_MS;
-                fits && (left > 0 || is_for_read) && self.usage.room_for_deletes() > self.spent
-            }
-            None => !change.adds_rows() || self.usage.room_for_deletes() > self.spent,
-        };
-        self.spent += if is_admitted { cost } else { 0 };
-        is_admitted
+        if !change.has_value() || fits && (left > 0 || kind == CallKind::ReadRepair) {
+            self.spent += cost;
+        } else if is_stored() {
+            self.spent += PAGE_BYTES as i64;
+        } else {
+            return false;
+        }
+        true
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use a3_types::{Content, Key, Record, Token, Version, Writer};
+    use a3_types::{Content, Hlc, Key, Record, Token, Version, Writer};
 
     use super::*;
-
-    const NOW: u64 = 10_000;
+    use CallKind::{Background, Client, ReadRepair};
 
     /// A disk of 400 MiB, which has a reserve of 12.5 MiB.
     fn usage(free_mib: u64, unused_mib: u64) -> DiskUsage {
@@ -211,53 +217,59 @@ mod tests {
         DiskUsage { total, free, length: allocated, allocated, live, log: MIB, waiting: 0 }
     }
 
-    fn write(content: Content, written_ms: u64) -> Mutation {
-        let (key, written) = (Key::new("k").unwrap(), Hlc::from_ms(written_ms));
+    fn write(content: Content) -> Mutation {
+        let (key, written) = (Key::new("k").unwrap(), Hlc(1));
         let record = Record::seal(&key, Version::plain(written, Writer(1)), written, content);
         Mutation::Write { token: Token(0), key, record }
     }
 
-    fn value(mib: u64, written_ms: u64) -> Mutation {
-        write(Content::value(vec![0; (mib * MIB) as usize]), written_ms)
+    fn value(mib: u64) -> Mutation {
+        write(Content::value(vec![0; (mib * MIB) as usize]))
     }
 
-    fn admits(usage: DiskUsage, change: &Mutation, is_background: bool) -> bool {
-        Allowance::new(usage).admits(change, is_background, Hlc::from_ms(NOW))
+    fn admits(usage: DiskUsage, change: &Mutation, kind: CallKind) -> bool {
+        Allowance::new(usage).admits(change, kind, || false)
     }
 
     #[test]
     fn reserve_takes_deletes_but_no_new_values() {
-        assert!(admits(usage(13, 0), &value(1, NOW), false));
-        assert!(!admits(usage(13, 0), &value(8, NOW), false));
-        assert!(!admits(usage(12, 0), &value(0, NOW), false));
-        assert!(admits(usage(4, 0), &write(Content::Tombstone, NOW), true));
+        assert!(admits(usage(13, 0), &value(1), Client));
+        assert!(!admits(usage(13, 0), &value(8), Client));
+        assert!(!admits(usage(12, 0), &value(0), Client));
+        assert!(admits(usage(4, 0), &write(Content::Tombstone), Background));
     }
 
     #[test]
     fn last_quarter_of_the_reserve_is_for_the_checkpoint_and_the_node() {
-        let delete = write(Content::Tombstone, NOW);
-        assert!(!admits(usage(3, 0), &delete, false));
-        assert!(!admits(DiskUsage { waiting: 8 * MIB, ..usage(11, 0) }, &delete, false));
-        assert!(admits(usage(0, 0), &Mutation::ReserveClock(Hlc(1)), false));
+        let delete = write(Content::Tombstone);
+        assert!(!admits(usage(3, 0), &delete, Client));
+        assert!(!admits(DiskUsage { waiting: 8 * MIB, ..usage(11, 0) }, &delete, Client));
+        assert!(admits(usage(0, 0), &Mutation::ReserveClock(Hlc(1)), Client));
     }
 
     #[test]
     fn read_may_use_half_of_the_reserve_but_repair_may_not() {
-        assert!(admits(usage(12, 0), &value(1, 0), false));
-        assert!(!admits(usage(12, 0), &value(1, 0), true));
-        assert!(!admits(usage(7, 0), &value(1, 0), false));
+        assert!(admits(usage(12, 0), &value(1), ReadRepair));
+        assert!(!admits(usage(12, 0), &value(1), Background));
+        assert!(!admits(usage(7, 0), &value(1), ReadRepair));
+    }
+
+    #[test]
+    fn value_that_is_stored_already_needs_the_room_of_a_delete() {
+        let admits = |free| Allowance::new(usage(free, 0)).admits(&value(30), Client, || true);
+        assert_eq!([admits(4), admits(3)], [true, false]);
     }
 
     #[test]
     fn free_pages_are_room_while_the_log_has_space() {
-        assert!(admits(usage(12, 5), &value(1, NOW), false));
-        assert!(!admits(usage(1, 50), &value(0, NOW), false));
+        assert!(admits(usage(12, 5), &value(1), Client));
+        assert!(!admits(usage(1, 50), &value(0), Client));
     }
 
     #[test]
     fn values_of_one_batch_add_up() {
         let mut allowance = Allowance::new(usage(17, 0));
-        let admitted = (0..9).filter(|_| allowance.admits(&value(1, NOW), false, Hlc::ZERO));
+        let admitted = (0..9).filter(|_| allowance.admits(&value(1), Client, || false));
         assert_eq!(admitted.count(), 3);
         assert!(allowance.is_outdated());
     }

@@ -29,7 +29,7 @@ impl RecordStore for SqliteStore {
     fn submit(&self, batch: Submissions) {
         let (mut jobs, mut reads) =
             (SmallVec::<[MutationJob; 1]>::new(), SmallVec::<[PointRead; 1]>::new());
-        for Submission { token, request, reply_to, is_background } in batch {
+        for Submission { token, request, reply_to, kind } in batch {
             if let ReplicaRequest::Read { key, part, hints } = request {
                 let (slot, now) = (token.slot(), self.status.hlc());
                 match reply_from_cache(&self.cache, &self.floors, now, (slot, &key), part, hints) {
@@ -41,7 +41,7 @@ impl RecordStore for SqliteStore {
                 }
             } else if let Some(change) = mutation_of(token, request) {
                 let answer = MutationReplyTo::Replica(reply_to);
-                jobs.push(MutationJob { change, answer, is_background });
+                jobs.push(MutationJob { change, answer, kind });
             }
         }
         if !reads.is_empty() {

@@ -1,6 +1,6 @@
 //! The store's errors when the directory, the disk or a row is not as it should be.
 
-use a3_ports::{NodeStateStore, PeerError, Refusal, StoreError};
+use a3_ports::{CallKind, NodeStateStore, PeerError, Refusal, StoreError};
 use a3_types::{Identity, Token};
 use futures_util::FutureExt;
 
@@ -264,7 +264,7 @@ fn store_accepts_no_writes_after_a_failed_commit() {
         let job = MutationJob {
             change,
             answer: MutationReplyTo::Replica(ReplyTo::new(tray.clone(), tag)),
-            is_background: false,
+            kind: CallKind::Client,
         };
         queue.push([job].into_iter(), 10);
     };
@@ -288,7 +288,7 @@ fn store_accepts_no_writes_after_a_failed_commit() {
     let (caller, result) = tokio::sync::oneshot::channel();
     let change = Mutation::ReserveClock(Hlc(5));
     queue.push(
-        [MutationJob { change, answer: MutationReplyTo::Caller(caller), is_background: false }]
+        [MutationJob { change, answer: MutationReplyTo::Caller(caller), kind: CallKind::Client }]
             .into_iter(),
         10,
     );

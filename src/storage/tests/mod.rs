@@ -1,6 +1,6 @@
 //! Tests of the store through its port, on a real directory.
 
-use a3_ports::{NodeStateStore, RecordStore};
+use a3_ports::{CallKind, NodeStateStore, RecordStore};
 mod backup;
 mod changes;
 mod damage;
@@ -135,7 +135,7 @@ fn ask_all(store: &dyn Store, requests: Vec<ReplicaRequest>) -> Vec<ReplicaResul
             token,
             request,
             reply_to: ReplyTo::new(tray.clone(), tag),
-            is_background: false,
+            kind: CallKind::Client,
         }
     });
     store.submit(batch.collect::<SmallVec<_>>());

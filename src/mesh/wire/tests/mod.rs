@@ -11,8 +11,8 @@ pub(in crate::mesh) mod tree;
 use std::sync::Arc;
 
 use a3_ports::{
-    Header, PeerError, PeerReply, PeerRequest, ReadPart, RecordSummary, Refusal, ReplicaCall,
-    ReplicaReply, ReplicaRequest, ReplicaResult,
+    CallKind, Header, PeerError, PeerReply, PeerRequest, ReadPart, RecordSummary, Refusal,
+    ReplicaCall, ReplicaReply, ReplicaRequest, ReplicaResult,
 };
 use a3_types::{
     Ballot, ClusterId, Content, ContentType, Epoch, Features, Floor, Hlc, InstanceId, Key, Member,
@@ -125,12 +125,12 @@ pub(in crate::mesh) fn call() -> impl Strategy<Value = ReplicaCall> {
             ReplicaRequest::Accept { key, accepted: Box::new(accepted), next }
         }),
     ];
-    (any::<u64>(), request, any::<bool>(), trace()).prop_map(
-        |(epoch, request, is_background, trace)| {
-            let epoch = Epoch(epoch);
-            ReplicaCall { epoch, request, deadline: None, is_background, trace }
-        },
-    )
+    let kind =
+        prop::sample::select(&[CallKind::Client, CallKind::ReadRepair, CallKind::Background][..]);
+    (any::<u64>(), request, kind, trace()).prop_map(|(epoch, request, kind, trace)| {
+        let epoch = Epoch(epoch);
+        ReplicaCall { epoch, request, deadline: None, kind, trace }
+    })
 }
 
 fn floor() -> impl Strategy<Value = Floor> {
@@ -296,6 +296,7 @@ fn malformed_requests_are_rejected() {
         id: 1,
         epoch: 1,
         is_background: false,
+        is_read_repair: false,
         key: key.into(),
         request: Some(request::Request::Write(proto::Write { record })),
         trace: None,

@@ -151,6 +151,7 @@ fn malformed_states_are_rejected() {
         id: 1,
         epoch: 1,
         is_background: false,
+        is_read_repair: false,
         key: "k".into(),
         request: Some(request::Request::Accept(Box::new(state))),
         trace: None,

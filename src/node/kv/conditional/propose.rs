@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_ports::ReplicaReply;
+use a3_ports::{CallKind, ReplicaReply};
 use a3_protocol::quorum::WriteFold;
 use a3_protocol::register::{ProposerFold, ProposerStep};
 use a3_protocol::topology::ring::{Placement, Ring};
@@ -36,6 +36,13 @@ struct ActiveBatch<'a> {
     deadline: Instant,
     /// An unused ballot of an earlier batch, until the first ballot has ended.
     kept: Option<Ballot>,
+}
+
+impl ActiveBatch<'_> {
+    /// A value of this batch stays a new one, however many ballots it takes.
+    fn call_kind(&self) -> CallKind {
+        if self.fold.lock().has_made_record() { CallKind::Client } else { CallKind::ReadRepair }
+    }
 }
 
 impl ConditionalWrites {
@@ -176,7 +183,9 @@ impl ConditionalWrites {
             step = match step {
                 ProposerStep::Done(verdicts) => return Ok(verdicts),
                 ProposerStep::Send { to, request } => {
-                    batch.round = Some(self.coordinator.ask(&to, epoch, &request, deadline));
+                    let kind = batch.call_kind();
+                    batch.round =
+                        Some(self.coordinator.ask_as(kind, &to, epoch, &request, deadline));
                     ProposerStep::Wait
                 }
                 ProposerStep::Remember { to, request } => {
@@ -268,7 +277,8 @@ impl ConditionalWrites {
         }
         let placement = Arc::clone(&batch.placement);
         let fold = WriteFold::write_back(placement, Level::Linearizable, &record, have);
-        let written = self.coordinator.write_back(fold, key, record, epoch, batch.deadline).await;
+        let (kind, deadline) = (batch.call_kind(), batch.deadline);
+        let written = self.coordinator.write_back(fold, key, record, kind, epoch, deadline).await;
         batch.fold.lock().on_written(written.map_err(|failure| failure.failed))
     }
 

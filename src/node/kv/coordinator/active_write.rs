@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use a3_ports::{Peers, ReplicaCall, ReplicaRequest, ReplicaResult};
+use a3_ports::{CallKind, Peers, ReplicaCall, ReplicaRequest, ReplicaResult};
 use a3_protocol::quorum::{ReachabilityOf, WriteFold, WriteToSend};
 use a3_types::{Epoch, Key, NodeNum, Record, Trace};
 use smallvec::SmallVec;
@@ -18,6 +18,7 @@ pub(super) struct ActiveWrite {
     pub(super) fold: WriteFold,
     pub(super) key: Key,
     pub(super) record: Record,
+    pub(super) kind: CallKind,
     pub(super) epoch: Epoch,
     pub(super) deadline: Instant,
     pub(super) inbox: Arc<ReplyInbox>,
@@ -32,8 +33,7 @@ impl ActiveWrite {
             write_request(ask, self.key.clone(), self.record.clone(), self.round);
         let reply_to = self.inbox.reply_to_request(tag.pack(), to, &request);
         let trace = self.trace.clone();
-        let call =
-            ReplicaCall { epoch: self.epoch, request, deadline, is_background: false, trace };
+        let call = ReplicaCall { epoch: self.epoch, request, deadline, kind: self.kind, trace };
         peers.send(to, call, reply_to);
     }
 

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use a3_ports::{ReplicaReply, ReplicaRequest, ReplicaResult};
+use a3_ports::{CallKind, ReplicaReply, ReplicaRequest, ReplicaResult};
 use a3_protocol::topology::ring::Placement;
 use a3_types::{Epoch, Level, NodeNum};
 use tokio::time::Instant;
@@ -30,6 +30,17 @@ impl Coordinator {
         request: &ReplicaRequest,
         deadline: Instant,
     ) -> Broadcast<'_> {
+        self.ask_as(CallKind::Client, to, epoch, request, deadline)
+    }
+
+    pub(crate) fn ask_as(
+        &self,
+        kind: CallKind,
+        to: &[NodeNum],
+        epoch: Epoch,
+        request: &ReplicaRequest,
+        deadline: Instant,
+    ) -> Broadcast<'_> {
         let mut broadcast = Broadcast {
             coordinator: self,
             inbox: ReplyInbox::of_request(),
@@ -41,7 +52,7 @@ impl Coordinator {
             broadcast.flight.sent(*node, now, self.parts.health.timeout(*node));
             let tag = RequestTag::Query { from: *node }.pack();
             let reply_to = broadcast.inbox.reply_to_request(tag, *node, request);
-            self.send(*node, epoch, deadline, request.clone(), reply_to);
+            self.send(kind, *node, epoch, deadline, request.clone(), reply_to);
         }
         broadcast
     }

@@ -27,7 +27,7 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use a3_ports::{Refusal, ReplicaReply};
+use a3_ports::{CallKind, Refusal, ReplicaReply};
 use a3_protocol::quorum::{
     ImportFold, ImportState, ImportTerms, ImportVerdict, WriteFold, WriteToSend,
 };
@@ -177,7 +177,15 @@ impl Coordinator {
             let placement = ring.placement(ring.token(&import.key).slot());
             let fold =
                 WriteFold::write_back(Arc::clone(placement), Level::Quorum, &replacement, &[]);
-            self.write_back(fold, import.key.clone(), replacement, ring.epoch(), deadline).await?;
+            self.write_back(
+                fold,
+                import.key.clone(),
+                replacement,
+                CallKind::ReadRepair,
+                ring.epoch(),
+                deadline,
+            )
+            .await?;
         }
         Ok(ImportOutcome::Done(ImportVerdict::Older { take_back: true }))
     }
@@ -305,7 +313,7 @@ impl Coordinator {
                 self.metrics.fallback_requests.increment(1);
             }
             flight.sent(to, now, self.parts.health.timeout(to));
-            self.send(to, epoch, deadline, request, inbox.reply_to(tag.pack()));
+            self.send(CallKind::Client, to, epoch, deadline, request, inbox.reply_to(tag.pack()));
         }
     }
 }

@@ -29,7 +29,7 @@ mod tests;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use a3_ports::{ReplicaCall, ReplicaRequest, ReplyTo};
+use a3_ports::{CallKind, ReplicaCall, ReplicaRequest, ReplyTo};
 use a3_protocol::quorum::Reachability;
 use a3_types::{Epoch, NodeNum};
 use tokio::time::Instant;
@@ -93,6 +93,7 @@ impl Coordinator {
 
     fn send(
         &self,
+        kind: CallKind,
         to: NodeNum,
         epoch: Epoch,
         deadline: Instant,
@@ -100,10 +101,6 @@ impl Coordinator {
         reply_to: ReplyTo,
     ) {
         let (deadline, trace) = (Some(deadline), trace::current());
-        self.parts.peers.send(
-            to,
-            ReplicaCall { epoch, request, deadline, is_background: false, trace },
-            reply_to,
-        );
+        self.parts.peers.send(to, ReplicaCall { epoch, request, deadline, kind, trace }, reply_to);
     }
 }

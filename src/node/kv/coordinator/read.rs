@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use a3_ports::{ReplicaReply, ReplicaRequest};
+use a3_ports::{CallKind, ReplicaReply, ReplicaRequest};
 use a3_protocol::quorum::{QuorumState, ReadFold, ReadToSend, WriteFold};
 use a3_protocol::topology::ring::Ring;
 use a3_types::{Epoch, Key, Level, Topology};
@@ -168,7 +168,7 @@ impl Coordinator {
             let request = ReplicaRequest::Read { key: reading.key.clone(), part, hints };
             let tag = RequestTag::Query { from: to }.pack();
             let reply_to = reading.inbox.reply_to_request(tag, to, &request);
-            self.send(to, reading.epoch, reading.deadline, request, reply_to);
+            self.send(CallKind::Client, to, reading.epoch, reading.deadline, request, reply_to);
         }
     }
 
@@ -206,6 +206,7 @@ impl Coordinator {
                 fold,
                 reading.key.clone(),
                 record.clone(),
+                CallKind::ReadRepair,
                 reading.epoch,
                 reading.deadline,
             ));

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use a3_ports::{PeerError, ReplicaReply};
+use a3_ports::{CallKind, PeerError, ReplicaReply};
 use a3_protocol::quorum::{WriteFold, WriteState, WriteToSend};
 use a3_protocol::topology::consensus;
 use a3_protocol::topology::ring::Ring;
@@ -101,6 +101,7 @@ impl Coordinator {
                 put.content.written_at(|| self.parts.clock.middle().later),
             ),
             key: put.key,
+            kind: CallKind::Client,
             epoch: ring.epoch(),
             deadline: put.deadline,
             inbox: ReplyInbox::of_request(),
@@ -182,6 +183,7 @@ impl Coordinator {
         fold: WriteFold,
         key: Key,
         record: Record,
+        kind: CallKind,
         epoch: Epoch,
         deadline: Instant,
     ) -> Result<Vec<NodeNum>, Failure> {
@@ -189,6 +191,7 @@ impl Coordinator {
             fold,
             key,
             record,
+            kind,
             epoch,
             deadline,
             inbox: ReplyInbox::of_request(),

@@ -138,7 +138,7 @@ impl Replica {
                         token,
                         request: call.request,
                         reply_to,
-                        is_background: call.is_background,
+                        kind: call.kind,
                     });
                 }
                 Err(refusal @ Refusal::NotMember) if call.epoch > ring.epoch() && !late => {
@@ -156,7 +156,7 @@ impl Replica {
         }
         self.parts
             .served
-            .add(passed.iter().filter(|submission| !submission.is_background).count() as u64);
+            .add(passed.iter().filter(|submission| !submission.kind.is_background()).count() as u64);
         self.parts.clock.observe(newest);
         self.parts.store.set_time(now.middle.earlier);
         self.parts.store.submit(passed);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use a3_ports::testing::ModelStore;
-use a3_ports::{ReadPart, ReplicaCall};
+use a3_ports::{CallKind, ReadPart, ReplicaCall};
 use a3_types::{Epoch, PendingChange, TopologyChange, Version, Writer};
 
 use super::*;
@@ -57,7 +57,7 @@ impl World {
                 epoch: Epoch(epoch),
                 request,
                 deadline: None,
-                is_background: false,
+                kind: CallKind::Client,
                 trace: None,
             },
             reply_to: answers.reply_to(tag),
@@ -150,7 +150,7 @@ async fn request_with_a_newer_epoch_waits_for_its_topology() {
         epoch: Epoch(epoch),
         request: write(&elsewhere, WALL, b"a"),
         deadline: None,
-        is_background: false,
+        kind: CallKind::Client,
         trace: None,
     };
     let deliver = |from, epoch, late: bool| {

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::{
-    Hint, PeerError, Refusal, ReplicaCall, ReplicaReply, ReplicaRequest, ReplicaResult, StoreError,
+    CallKind, Hint, PeerError, Refusal, ReplicaCall, ReplicaReply, ReplicaRequest, ReplicaResult,
+    StoreError,
 };
 use a3_protocol::repair::handoff::{HintRoute, route};
 use a3_protocol::topology::ring::{Ring, WriteSet};
@@ -162,7 +163,7 @@ impl<'a> HintDelivery<'a> {
                     epoch: self.ring.epoch(),
                     request,
                     deadline,
-                    is_background: true,
+                    kind: CallKind::Background,
                     trace: None,
                 };
                 self.parts.peers.send(

@@ -296,11 +296,20 @@ impl WriteFold {
         };
         let is_other_copy =
             |hint: &WriteHint| !self.homes.get(hint.target).is_some_and(may_have_copy);
-        if self.has_copies(may_have_copy, is_other_copy) {
+        if self.has_copies(may_have_copy, is_other_copy) || self.awaits_last_rejections() {
             WriteState::Waiting
         } else {
             WriteState::Failed
         }
+    }
+
+    /// Whether replies that are about to arrive may show that no disk has this write. If one disk
+    /// is full, the others often are, too.
+    fn awaits_last_rejections(&self) -> bool {
+        self.disks_full()
+            && self.is_open()
+            && self.homes.is_rejected_by_all() != Some(false)
+            && !self.hints.sent.iter().any(|hint| hint.kept)
     }
 
     /// Whether the level is met by these copies of home replicas, and by these counted hints on

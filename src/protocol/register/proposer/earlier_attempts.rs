@@ -39,6 +39,11 @@ impl ProposerFold {
         (0..self.proposals.len()).any(|index| self.may_have_written(index))
     }
 
+    /// Whether an accept had a record of this fold. Otherwise it only passes on what it has found.
+    pub fn has_made_record(&self) -> bool {
+        self.sent.iter().any(|sent| sent.made.is_some())
+    }
+
     /// Returns the verdicts of an earlier accept, if the promises show its state. Another proposer
     /// may have accepted it again.
     pub(super) fn found_again(&self, state: &PromisedState<'_>) -> Option<Vec<Verdict>> {

@@ -20,7 +20,8 @@
 //!   accepts it again under this ballot and then stores it. An operation that has sent an accept
 //!   needs the latter, which also ends that accept. An expired value needs the latter, because rows
 //!   may have its tombstone before a majority accepts it.
-//! - Before the first accept, every verdict except success means that nothing was written.
+//! - Before the first accept, every verdict except success means that nothing was written. An
+//!   accept that every replica has rejected does not count.
 
 mod decision;
 mod earlier_attempts;
@@ -224,6 +225,11 @@ impl ProposerFold {
                     other => Reply::failed(&other),
                 };
                 replies.on_reply(from, accepted);
+                match replies.is_rejected_by_all() {
+                    None => return ProposerStep::Wait,
+                    Some(true) => drop(self.sent.pop_if(|sent| sent.ballot == self.ballot)),
+                    Some(false) => {}
+                }
                 // An accept that is given up may leave its outcome unknown.
                 (replies.state(), false)
             }

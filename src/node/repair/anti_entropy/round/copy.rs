@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use a3_ports::{PeerError, ReplicaCall, ReplicaRequest};
+use a3_ports::{CallKind, PeerError, ReplicaCall, ReplicaRequest};
 use a3_types::{Key, Leaf, NodeNum, Record, Slot};
 use tokio::time::Instant;
 
@@ -89,8 +89,13 @@ impl Round<'_> {
                 let (key, record) = window[*index].clone();
                 self.task.progress.carried((key.as_bytes().len() + record.content_bytes()) as u64);
                 let (epoch, request) = (self.ring.epoch(), ReplicaRequest::Write { key, record });
-                let call =
-                    ReplicaCall { epoch, request, deadline, is_background: true, trace: None };
+                let call = ReplicaCall {
+                    epoch,
+                    request,
+                    deadline,
+                    kind: CallKind::Background,
+                    trace: None,
+                };
                 self.this.parts.peers.send(to, call, replies.reply_to(*index as u64));
             }
             let (mut retry, mut below) = (Vec::new(), Vec::new());

@@ -480,3 +480,26 @@ applied 2 created true
 ";
     assert_eq!(replicas.transcript, expected);
 }
+
+#[test]
+fn accept_is_not_applied_only_if_every_replica_has_rejected_it() {
+    let full = || Ok(ReplicaReply::Refused(a3_types::Refusal::DiskFull));
+    let up = |_| Reachability::Reachable;
+    for (last, verdict) in [
+        (full(), "unavailable"),
+        (Err(PeerError::Unreachable), "unavailable"),
+        (Err(PeerError::Lost), "unknown"),
+        (Ok(ReplicaReply::Accepted), "unknown"),
+    ] {
+        let (mut replicas, mut fold) = (Replicas::new(3), fold(1, create()));
+        let ProposerStep::Send { request, .. } = fold.prepare(b(10), b(11), &up) else { panic!() };
+        for node in [1, 2] {
+            fold.on_answer(NodeNum(node), replicas.ask(node, &request), NOW, &up);
+        }
+        for node in [1, 2] {
+            assert_eq!(fold.on_answer(NodeNum(node), full(), NOW, &up), ProposerStep::Wait);
+        }
+        fold.on_answer(NodeNum(3), last, NOW, &up);
+        assert_eq!(outcome(&ProposerStep::Done(fold.give_up())), verdict);
+    }
+}
