@@ -96,20 +96,15 @@ pub fn may_drop_orphan(floor: &Floor, up_to: Hlc, promised: Ballot) -> bool {
 #[derive(Clone, Copy, Debug)]
 pub struct RegisterAge {
     pub now: Hlc,
-    /// How long results are kept, and the age of a seal for requests that were in flight.
-    pub min_ms: u64,
+    /// Promises up to this time are old enough. The accepted ballot would not show the age: it may
+    /// have been promised hours before its use.
+    pub promised_up_to: Hlc,
 }
 
 impl RegisterAge {
-    /// Whether a promise is that old. The accepted ballot would not do: it may have been promised
-    /// hours before its use.
-    pub fn is_reached_by(&self, promised: Hlc) -> bool {
-        promised.ms().saturating_add(self.min_ms) <= self.now.ms()
-    }
-
     /// Whether a register must stay. It has no `results` if it has accepted nothing.
     pub fn keeps(&self, promised: Ballot, results: Option<&IdempotencyHistory>) -> bool {
-        results.is_some_and(|own| own.is_needed(self.now) || !self.is_reached_by(promised.hlc))
+        results.is_some_and(|own| own.is_needed(self.now) || promised.hlc > self.promised_up_to)
     }
 }
 

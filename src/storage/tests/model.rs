@@ -312,7 +312,7 @@ proptest! {
                     prop_assert_eq!(sql.change(wall_ms, &mutations), expected);
                 }
                 Step::Purge(drop) => {
-                    let age = RegisterAge { now: Hlc::from_ms(wall_ms), min_ms: 4 };
+                    let age = RegisterAge { now: Hlc::from_ms(wall_ms), promised_up_to: Hlc(4) };
                     prop_assert_eq!(sql.purge(seed(), &drop, age), map.purge(seed(), &drop, age));
                 }
                 Step::Reopen => sql = open(),

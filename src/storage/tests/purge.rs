@@ -13,7 +13,7 @@ use super::register::ballot;
 use super::*;
 use crate::query::tombstones::DROP_STEP;
 
-const ANY_AGE: RegisterAge = RegisterAge { now: Hlc::ZERO, min_ms: 0 };
+const ANY_AGE: RegisterAge = RegisterAge { now: Hlc::ZERO, promised_up_to: Hlc(u64::MAX) };
 
 fn slot(text: &str) -> Slot {
     key(text).token(seed()).slot()

@@ -9,6 +9,7 @@
 use std::time::Duration;
 
 use a3_protocol::peers::timeline::Timeline;
+use a3_protocol::repair::purge::{RegisterAge, seal_age_ms};
 use a3_protocol::topology::ring::Ring;
 use a3_types::{Features, Hlc, PurgeReply, PurgeStep, SlotSet};
 use futures_util::future::join_all;
@@ -40,6 +41,14 @@ impl Purge {
         let passed = self.passed.lock();
         let then = passed.now_ms().checked_sub(age_ms);
         then.map_or(by_time, |then| passed.timeline.reading_at(then).max(by_time))
+    }
+
+    /// A register stays for as long as a result, and for the time that a request may be in flight.
+    pub(super) fn register_age(&self) -> RegisterAge {
+        let kept_ms = self.parts.options.results_kept.as_millis() as u64;
+        let in_flight_ms = seal_age_ms(self.grace_ms(), self.parts.clock.skew_max_ms());
+        let promised_up_to = self.older_than(kept_ms + in_flight_ms);
+        RegisterAge { now: self.parts.clock.middle().earlier, promised_up_to }
     }
 
     /// Records a timestamp that every member has passed, if the hybrid clock is ahead.

@@ -65,12 +65,6 @@ impl Purge {
         (self.older_than(age_ms), grace_cutoff)
     }
 
-    pub(super) fn register_age(&self) -> purge::RegisterAge {
-        let in_flight_ms = purge::seal_age_ms(self.grace_ms(), self.parts.clock.skew_max_ms());
-        let min_ms = self.parts.options.results_kept.as_millis() as u64 + in_flight_ms;
-        purge::RegisterAge { now: self.parts.clock.middle().earlier, min_ms }
-    }
-
     /// Sends a step to the home replicas of these slots, each with its own slots. Removes a slot
     /// from `slots` if one of its home replicas does not answer.
     async fn ask_homes(
@@ -164,7 +158,7 @@ impl Purge {
             {
                 has_tombstones |= tombstones + orphans > 0;
                 oldest = oldest.into_iter().chain(tombstone).min();
-                let orphan = oldest_orphan.filter(|promised| age.is_reached_by(*promised));
+                let orphan = oldest_orphan.filter(|promised| *promised <= age.promised_up_to);
                 let first = tombstone.into_iter().chain(orphan).min();
                 surveys.entry(slot).or_default().push((now, floor, first));
             }
