@@ -15,6 +15,9 @@ pub(super) struct WriteHint {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct WriteHints {
     pub(super) sent: SmallVec<[WriteHint; 2]>,
+    /// Uncounted hints that were sent again as counted ones. A node that rejects the second request
+    /// may still deliver the first hint.
+    pub(super) replaced: Vec<WriteHint>,
     /// Fallbacks that did not store a hint, and why.
     pub(super) refused: Vec<(NodeNum, ReplyError)>,
 }
@@ -29,11 +32,14 @@ impl WriteHints {
         reply: &ReplicaResult,
     ) {
         let is_asked = |h: &WriteHint| (h.target, h.holder, h.counted) == (target, from, counted);
-        let Some(at) = self.sent.iter().position(is_asked) else { return };
+        let mut hints = self.sent.iter_mut().chain(&mut self.replaced);
+        let Some(hint) = hints.find(|hint| is_asked(hint)) else { return };
         if let Ok(ReplicaReply::Hinted) = reply {
-            self.sent[at].kept = true;
+            hint.kept = true;
+        } else if let Some(at) = self.replaced.iter().position(is_asked) {
+            self.replaced.remove(at);
         } else {
-            self.sent.remove(at);
+            self.sent.retain(|hint| !is_asked(hint));
             self.refused.push((from, ReplyError::of(reply)));
         }
     }
@@ -42,9 +48,14 @@ impl WriteHints {
         self.refused.iter().any(|(fallback, _)| *fallback == node)
     }
 
+    /// Returns the hints that are stored, or may be.
+    pub(super) fn unrefused(&self) -> impl Iterator<Item = &WriteHint> {
+        self.sent.iter().chain(&self.replaced)
+    }
+
     /// Whether some reply is still missing.
     pub(super) fn is_open(&self) -> bool {
-        self.sent.iter().any(|hint| !hint.kept)
+        self.unrefused().any(|hint| !hint.kept)
     }
 
     /// Counts the disks that add a copy to those of this write set: each one once, and none for a

@@ -309,7 +309,7 @@ impl WriteFold {
         self.disks_full()
             && self.is_open()
             && self.homes.is_rejected_by_all() != Some(false)
-            && !self.hints.sent.iter().any(|hint| hint.kept)
+            && !self.hints.unrefused().any(|hint| hint.kept)
     }
 
     /// Whether the level is met by these copies of home replicas, and by these counted hints on
@@ -419,7 +419,9 @@ impl WriteFold {
             // A replica with a newer version cannot show whether it had this one before.
             reply => reply.is_open() || matches!(reply, Reply::Given(_)),
         };
-        self.maybe_stored || self.homes.any(may_have_copy) || !self.hints.sent.is_empty()
+        self.maybe_stored
+            || self.homes.any(may_have_copy)
+            || self.hints.unrefused().next().is_some()
     }
 
     /// Returns the home replicas without a copy and the fallbacks without a hint, with the reasons.
@@ -471,10 +473,11 @@ impl WriteFold {
             let to = match existing {
                 Some(i) if self.hints.sent[i].counted || !counted => continue,
                 // The stored hint has an age limit, so the same node must now store it as a counted
-                // one. Even if the node rejects this, it may still deliver the first hint.
+                // one.
                 Some(i) => {
-                    self.maybe_stored = true;
-                    self.hints.sent.remove(i).holder
+                    let uncounted = self.hints.sent.remove(i);
+                    self.hints.replaced.push(uncounted);
+                    uncounted.holder
                 }
                 None => {
                     let busy = |n: NodeNum| self.hints.sent.iter().any(|h| h.holder == n);
