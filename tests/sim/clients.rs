@@ -217,7 +217,7 @@ impl Client {
 
     fn terms(&self, key: &Key) -> Terms {
         let random = &self.random;
-        let is_named = random.below(3) == 0 || self.world.has_crowd();
+        let is_named = random.below(3) > 0 || self.world.has_crowd();
         let idempotency = self.world.new_name(key).filter(|_| is_named);
         let wish = match random.below(12) {
             0..7 => self.last.get(key).map_or(Wish::None, |version| Wish::Match(*version)),

@@ -20,6 +20,7 @@ mod clocks;
 mod counters;
 mod disk;
 mod faults;
+mod full_disks;
 mod healing;
 mod history;
 mod hybrid_clocks;
@@ -122,6 +123,8 @@ const MET: &[&str] = &[
     "clocks: a lock was taken again",
     "clocks: a minority started first, with its clocks ahead",
     "clocks: a line ahead of the time was refused",
+    "full disks: all rejected a write",
+    "full disks: an overruled request was repeated",
     "sickness: Firewall",
     "sickness: Frozen",
     "sickness: Full",
@@ -211,6 +214,10 @@ async fn live(world: &Arc<World>) -> Result<(), String> {
         sickness::costs_no_more_than_death(world, corrected).await?;
         judge(world).await?;
     }
+    if full_disks::is_in(world) {
+        full_disks::results_are_true(world, corrected).await?;
+        judge(world).await?;
+    }
     if availability::is_in(world) {
         availability::holds(world, corrected).await?;
         judge(world).await?;
@@ -244,6 +251,7 @@ fn only() -> fn(u64) -> bool {
         Ok("availability") => |seed| availability::is_in(&World::new(seed, false)),
         Ok("counters") => |seed| counters::is_in(&World::new(seed, false)),
         Ok("crowds") => |seed| World::new(seed, false).has_crowd(),
+        Ok("full") => |seed| full_disks::is_in(&World::new(seed, false)),
         Ok("purges") => |seed| World::new(seed, false).grace.is_some(),
         Ok("rivals") => |seed| faults::are_rivals(&World::new(seed, false)),
         Ok("sickness") => sickness::is_in,
@@ -252,7 +260,7 @@ fn only() -> fn(u64) -> bool {
         Ok("tokens") => tokens::is_in,
         Ok("watches") => watch::is_in,
         Ok(other) => panic!(
-            "SIM_ONLY={other} is none of aging, availability, changes, clocks, counters, crowds, imports, operator, purges, rivals, sickness, succession, tokens and watches"
+            "SIM_ONLY={other} is none of aging, availability, changes, clocks, counters, crowds, full, imports, operator, purges, rivals, sickness, succession, tokens and watches"
         ),
         Err(_) => |_| true,
     }

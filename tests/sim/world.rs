@@ -115,7 +115,7 @@ impl World {
         let random = Seeded::new(seed, 0);
         let rf = copies(seed).unwrap_or(*random.pick(&[1, 2, 2, 3, 3, 3, 5]));
         let nodes = random.between(u64::from(rf.max(2)), 5) as u16;
-        let exact = *random.pick(&[0, 1000, 1000, 200, 500, 800]);
+        let exact = *random.pick(&[0, 1000, 1000, 500, 800, 900]);
         // A separate random stream, so that worlds without purges stay the same.
         let purging = Seeded::new(seed, 3);
         let purges = purging.below(4) == 0 || operator::is_in(seed);

@@ -165,3 +165,13 @@ pub(super) async fn reading_settles(world: &World, key: &Key) -> Verdict {
     }
     Ok(())
 }
+
+/// Checks that no disk keeps a value that was deleted or replaced, or that has expired.
+pub(super) fn bytes_follow_live_values(world: &World) -> Verdict {
+    for place in world.member_places() {
+        if let Some(key) = world.slots().iter().find_map(|slot| place.disk.needless_value(*slot)) {
+            return Err(format!("{} keeps an old value of {key:?} in its register", place.socket));
+        }
+    }
+    Ok(())
+}

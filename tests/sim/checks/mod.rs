@@ -2,7 +2,7 @@
 //!
 //! - [`contents`]: a version has one content, and a write without effect is on no disk.
 //! - [`disks`]: an acknowledged write is on as many disks as its receipt says, and stays. Recovered
-//!   copies are in sync.
+//!   copies are in sync, and have no old values.
 //! - [`order`]: versions follow real time. A conditional write builds on the version that its
 //!   condition names.
 //! - [`ends`]: a value expires once, with the same tombstone everywhere.
@@ -43,6 +43,7 @@ pub(crate) async fn all(world: &World) -> Verdict {
     disks::receipts_count_disks(world, &history)?;
     disks::acknowledged_is_kept(world, &history)?;
     disks::sums_are_of_rows(world)?;
+    disks::bytes_follow_live_values(world)?;
     repeats::all(&history)?;
     ends::all(world, &history)?;
     locks::all(world)?;
@@ -66,6 +67,7 @@ pub(crate) async fn of_operator(world: &World) -> Verdict {
     let events = events::of(&history);
     order::versions_only_rise(&events)?;
     disks::sums_are_of_rows(world)?;
+    disks::bytes_follow_live_values(world)?;
     if !world.operator.has_lost_data() {
         contents::all(world, &history)?;
         disks::acknowledged_is_kept(world, &history)?;

@@ -1,6 +1,7 @@
 //! Queries of the checks, which read a disk without its node.
 
 use a3_ports::{ReadPart, ReplicaReply};
+use a3_protocol::register::stub::is_stub;
 use a3_types::{Epoch, HashSum, InstanceId, Key, Leaf, Slot, Version};
 
 use super::Disk;
@@ -52,6 +53,15 @@ impl Disk {
             .seed()
             .map(|seed| content.rows.survey(seed, slot))
             .map_or(0, |s| s.tombstones + s.orphans)
+    }
+
+    /// Returns a key whose register has a value that the row has replaced.
+    pub(crate) fn needless_value(&self, slot: Slot) -> Option<Key> {
+        let content = self.content.lock();
+        content.rows.slot(content.seed()?, slot).into_iter().find_map(|(key, row, register)| {
+            let copy = register?.accepted?.record.filter(|r| !r.is_tombstone() && !is_stub(r))?;
+            row.is_some_and(|row| row.version >= copy.version && row != copy).then_some(key)
+        })
     }
 
     /// Returns the number of hints on this disk.

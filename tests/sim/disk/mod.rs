@@ -59,6 +59,8 @@ pub(crate) struct Disk {
     sql: bool,
     content: Mutex<Content>,
     full: AtomicBool,
+    /// Whether only the reserve is left, which takes promises and tombstones.
+    rejects_values: AtomicBool,
     /// Until when no sync returns, and since when one has been waiting.
     frozen: Mutex<(Option<Instant>, Option<Instant>)>,
     /// Notified when a batch is on disk and not yet acknowledged.
@@ -93,6 +95,7 @@ impl Disk {
             sql,
             content,
             full,
+            rejects_values: AtomicBool::default(),
             frozen,
             synced,
             sync_ms,
@@ -114,6 +117,21 @@ impl Disk {
 
     pub(crate) fn set_full(&self, full: bool) {
         self.full.store(full, Ordering::SeqCst);
+    }
+
+    pub(crate) fn set_rejects_values(&self, rejects: bool) {
+        self.rejects_values.store(rejects, Ordering::SeqCst);
+    }
+
+    fn has_room_for(&self, request: &ReplicaRequest) -> bool {
+        let record = match request {
+            ReplicaRequest::Write { record, .. } | ReplicaRequest::Hint { record, .. } => {
+                Some(record)
+            }
+            ReplicaRequest::Accept { accepted, .. } => accepted.record.as_ref(),
+            _ => None,
+        };
+        !self.rejects_values.load(Ordering::SeqCst) || record.is_none_or(Record::is_tombstone)
     }
 
     fn is_full(&self) -> bool {
@@ -224,6 +242,11 @@ impl DiskAccess for SimStore {
         }
         let (writes, reads): (Vec<_>, Vec<_>) =
             batch.into_iter().partition(|s| s.request.is_write());
+        let (writes, rejected): (Vec<_>, Vec<_>) =
+            writes.into_iter().partition(|s| self.disk.has_room_for(&s.request));
+        for submission in rejected {
+            submission.reply_to.send(Ok(ReplicaReply::Refused(Refusal::DiskFull)));
+        }
         if !writes.is_empty() {
             self.queue.writes.lock().extend(writes.into_iter().map(Job::Request));
             self.queue.wrote.notify_one();

@@ -5,8 +5,8 @@ mod batches;
 mod idempotency;
 
 use a3_types::{
-    Condition, Edit, Floor, Hlc, IdempotencyId, NewContent, NodeNum, Proposal, Verdict, Version,
-    Writer,
+    Condition, Edit, Floor, Hlc, IdempotencyId, NewContent, NodeNum, PeerError, Proposal, Refusal,
+    ReplicaReply, Verdict, Version, Writer,
 };
 
 use super::{ProposerFold, ProposerStep};
@@ -483,7 +483,7 @@ applied 2 created true
 
 #[test]
 fn accept_is_not_applied_only_if_every_replica_has_rejected_it() {
-    let full = || Ok(ReplicaReply::Refused(a3_types::Refusal::DiskFull));
+    let full = || Ok(ReplicaReply::Refused(Refusal::DiskFull));
     let up = |_| Reachability::Reachable;
     for (last, verdict) in [
         (full(), "unavailable"),
