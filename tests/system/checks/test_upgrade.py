@@ -12,7 +12,9 @@ from typing import Any
 import pytest
 from cluster import Client, Cluster, Failed, Node, check, create_token, free_ports, program, run, say, wait_until
 from faults.healing import in_step
+from faults.registers import create_session, on_small_disks
 from faults.repeats import again, definite, match
+from faults.room import used
 from faults.traffic import Traffic
 from load import Load, store_many
 from release import Release, since
@@ -219,6 +221,23 @@ def test_too_late(release: Release) -> None:
         cluster.nodes.append(late.start())
         wait_until(f"{late.name} has the reason in its log", lambda: "too old" in late.tail(), 30)
         check(len(cluster.nodes[0].ask("GET", "/cluster").json()["members"]) == 3, f"{late.name} has not joined, and its log says why")
+
+
+@pytest.mark.parametrize("release", ["0.3.0"], indirect=True)
+def test_full_of_copies(release: Release) -> None:
+    """A node whose disk is full of the values of expired sessions has room again after the upgrade."""
+    with on_small_disks(Cluster(count=1, rf=1, executable=release.program)) as [node]:
+        kept, numbers = os.urandom(50_000), iter(range(10_000))
+        check(node.put("kept", kept, {"If-None-Match": "*"}).ok, "a value without an expiry time is stored")
+        while create_session(node, next(numbers)).ok:
+            pass
+        check(used(node) > 0.8, f"the released program is full after {next(numbers)} sessions")
+        node.stop()
+        node.executable = program()
+        node.start().wait_ready()
+        wait_until("the space returns", lambda: used(node) < 0.4, 60)
+        check(create_session(node, next(numbers)).ok, f"today's program takes sessions, with {used(node):.0%} of the disk in use")
+        check(node.ask("PATCH", "/kv/kept?ttl=1h").ok and node.get("kept").body == kept, "the live value is whole")
 
 
 def has_all_features(node: Node) -> bool:

@@ -2,7 +2,7 @@
 
 from . import (
     aging, ahead, backup, clocks, counting, crashes, deleted, disks, elastic, ends, healing, identity, limits, listing,
-    locks, moving, recovery, repeats, room, shares, sick, stamps, syncs, tombstones, watch, winners,
+    locks, moving, recovery, registers, repeats, room, shares, sick, stamps, syncs, tombstones, watch, winners,
 )
 
 CASES = {
@@ -29,6 +29,9 @@ CASES = {
     "eio": disks.eio,
     "full": disks.full,
     "room": room.room,
+    "sessions": registers.sessions,
+    "rejected": registers.rejected,
+    "overruled": registers.overruled,
     "sick": sick.sick,
     "loaded": sick.loaded,
     "firewall": sick.firewall,
