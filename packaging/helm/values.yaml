@@ -25,6 +25,8 @@ clusterDomain: cluster.local
 service:
   type: ClusterIP
   annotations: {}
+  # Whether a pod that is cut off from most members leaves the service.
+  needsMajority: true
 
 storage:
   size: 10Gi

@@ -19,7 +19,7 @@ use super::request::parameter::FLAG;
 use super::request::query::{NoParameters, parameters};
 use super::{Api, ApiState, console};
 use crate::rest::NodeName;
-use crate::rest::problem::{CheckBody, ReadyBody};
+use crate::rest::problem::{A3_MAJORITY, CheckBody, ReadyBody};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     OpenApiRouter::new()
@@ -140,6 +140,7 @@ async fn livez(_: NoParameters) -> Result<impl IntoResponse, Problem> {
 parameters! {
     ReadinessParameters {
         verbose: bool = FLAG, "Also returns each condition. A bare `?verbose` is enough.";
+        majority: bool = FLAG, "Also fails if the node is cut off: more than half of the members do not reply within a second.";
     }
 }
 
@@ -148,15 +149,27 @@ parameters! {
 /// Returns 200 if the node serves clients. Its storage is then open, it has a cluster, its clock is
 /// not known to be wrong, and it is not stopping. After a start, the living members must also have
 /// reached it. Otherwise it returns 503. With `verbose` the response lists each condition.
+///
+/// A load balancer should ask with `majority`.
 #[utoipa::path(get, path = "/readyz", operation_id = "getReadiness", tag = "observe",
-    params(ReadinessParameters),
+    params(ReadinessParameters,
+        ("A3-Majority" = String, Header, description = "`true` has the effect of `majority`. Nodes before 0.4.0 reject the parameter, but ignore this header.")),
     responses((status = 200, description = "Ready.", body = ReadyBody)))]
-async fn readyz(State(api): Api, uri: Uri) -> Result<impl IntoResponse, Problem> {
+async fn readyz(
+    State(api): Api,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<impl IntoResponse, Problem> {
     let (params, query) = ReadinessParameters::read(uri.query());
     query.finish()?;
     let verbose = params.verbose.unwrap_or_default();
     let readiness = api.node.readiness();
-    let (ready, checks) = (readiness.ready, readiness.checks);
+    let (mut ready, mut checks) = (readiness.ready, readiness.checks);
+    if params.majority.unwrap_or_else(|| headers.get(A3_MAJORITY).is_some_and(|v| v == "true")) {
+        let majority = api.node.check_majority().await;
+        ready &= majority.ok;
+        checks.push(majority);
+    }
     if ready {
         let checks =
             if verbose { checks.into_iter().map(CheckBody::from).collect() } else { Vec::new() };

@@ -63,6 +63,7 @@ use repair::handoff::Handoff;
 use repair::operations::Operations;
 use repair::purge::Purge;
 use repair::rollback::Rollback;
+use report::majority::LastMajorityCheck;
 use report::self_report::SelfReport;
 use topology::bootstrap::{Bootstrap, BootstrapError};
 use topology::change::ChangeDriver;
@@ -108,6 +109,7 @@ pub struct Node {
     operations: Arc<Operations>,
     access: Arc<AccessTokens>,
     callers: Callers,
+    last_majority_check: LastMajorityCheck,
     was_transient: AtomicBool,
     /// The cluster's id, cached because every message needs it. It never changes once it is set.
     cluster: OnceLock<ClusterId>,
@@ -152,6 +154,7 @@ impl Node {
             operations: Arc::default(),
             access,
             callers: Callers::default(),
+            last_majority_check: LastMajorityCheck::default(),
             was_transient: AtomicBool::default(),
             cluster: OnceLock::new(),
             parts,

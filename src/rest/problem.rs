@@ -3,6 +3,9 @@
 use super::NodeName;
 use super::states::WriteOutcome;
 
+/// The header with the effect of `/readyz?majority`. Nodes that lack this check ignore it.
+pub const A3_MAJORITY: &str = "a3-majority";
+
 documents! {
 
 /// A problem in the format of RFC 9457.

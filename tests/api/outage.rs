@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 
 use crate::client::{Client, names};
-use crate::harness::Cluster;
+use crate::harness::{Cluster, Setup};
 use crate::waiting::eventually;
 
 fn number(name: &str) -> u16 {
@@ -181,5 +181,29 @@ async fn views_of_an_outage(cluster: &Cluster, kept: u16, gone: &str, other: u16
     // The readiness of a node does not depend on its peers.
     for path in ["/livez", "/readyz"] {
         assert_eq!(cluster.at(kept).get(path).await.status, 200, "{path}");
+    }
+}
+
+#[tokio::test]
+async fn probe_for_balancers_fails_when_most_members_are_gone() {
+    for size in 1..=3 {
+        let mut cluster = Cluster::start(size, Setup { rf: 1, ..Setup::default() }).await;
+        let node = cluster.at(1);
+        let passes = async || (node.get("/readyz?majority").await.status == 200).then_some(());
+        for number in 2..=size {
+            eventually("the probe passes with a majority", passes).await;
+            cluster.stop(number).await;
+        }
+        if size == 3 {
+            let problem = node.get("/readyz?majority&verbose").await.problem(503, "not-ready");
+            assert!(problem.to_string().contains("reaches only 1 of 3 members"), "{problem}");
+            assert_eq!(
+                node.ask("GET", "/readyz", &[("a3-majority", "true")], "").await.status,
+                503
+            );
+            assert_eq!(node.get("/readyz").await.status, 200);
+            cluster.restart(2).await;
+        }
+        eventually("the probe passes with half of the members or more", passes).await;
     }
 }

@@ -79,7 +79,18 @@ spec:
           startupProbe: {httpGet: {path: /livez, port: rest}, periodSeconds: 2, failureThreshold: 1800}
           livenessProbe: {httpGet: {path: /livez, port: rest}, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
           # It must fail well within DRAIN_TIME.
-          readinessProbe: {httpGet: {path: /readyz, port: rest}, periodSeconds: 2, timeoutSeconds: 2, failureThreshold: 2}
+          readinessProbe:
+            httpGet:
+              path: /readyz
+              port: rest
+              {{- /* The values of an older release lack this one. */}}
+              {{- if dig "needsMajority" true .Values.service }}
+              # An older image ignores the header. It would reject the parameter `majority`.
+              httpHeaders: [{name: A3-Majority, value: "true"}]
+              {{- end }}
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 2
           resources: {{ toJson .Values.resources }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/a3}

@@ -1,6 +1,7 @@
-//! Views of a node and its cluster for people: plain values, collected from memory.
+//! Views of a node and its cluster for people: plain values, most of them from memory.
 
 mod cluster;
+pub(crate) mod majority;
 pub mod repair;
 pub mod self_report;
 pub mod stop;

@@ -94,3 +94,12 @@ def test_chart() -> None:
         check(boards == ours, f"the packaged chart has the {len(ours)} dashboards of grafana/")
         settings_are_valid(objects, folder)
         alerts_fire(objects["PrometheusRule/a3"]["spec"], folder)
+
+
+def test_probe() -> None:
+    """Readiness needs a majority, also with the values of a release that lacked the switch."""
+    asks = [{"name": "A3-Majority", "value": "true"}]
+    for value, headers in (("true", asks), ("null", asks), ("false", None)):
+        pod = rendered(f"service.needsMajority={value}")["StatefulSet/a3"]["spec"]["template"]["spec"]
+        probe = pod["containers"][0]["readinessProbe"]["httpGet"]
+        check((probe["path"], probe.get("httpHeaders")) == ("/readyz", headers), f"the probe with needsMajority={value}")

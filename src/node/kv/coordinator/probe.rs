@@ -62,12 +62,30 @@ impl Coordinator {
     }
 
     async fn probe(&self, node: NodeNum) {
-        // Every reply counts, even that the peer is no home replica of this key.
-        let Ok(key) = Key::new("probe") else { return };
-        let request = ReplicaRequest::Read { key, part: ReadPart::Version, hints: false };
-        let (sent, epoch) = (Instant::now(), self.parts.routing.epoch());
-        let reply = self.ask(&[node], epoch, &request, sent + TIMEOUT).next().await;
-        let has_replied = matches!(reply, Some((_, Ok(_))));
+        let sent = Instant::now();
+        let has_replied = self.count_replies(&[node], 1, sent + TIMEOUT).await == 1;
         self.parts.health.on_probe(node, has_replied.then(|| sent.elapsed()));
+    }
+
+    /// Probes these peers, and counts their replies until there are enough.
+    pub(crate) async fn count_replies(
+        &self,
+        peers: &[NodeNum],
+        enough: usize,
+        deadline: Instant,
+    ) -> usize {
+        // Every reply counts, even that the peer is no home replica of this key.
+        let Ok(key) = Key::new("probe") else { return 0 };
+        let request = ReplicaRequest::Read { key, part: ReadPart::Version, hints: false };
+        let mut replies = self.ask(peers, self.parts.routing.epoch(), &request, deadline);
+        let mut count = 0;
+        for _ in peers {
+            if count == enough {
+                break;
+            }
+            let Some((_, reply)) = replies.next().await else { break };
+            count += usize::from(reply.is_ok());
+        }
+        count
     }
 }
