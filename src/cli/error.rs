@@ -185,6 +185,23 @@ impl CliError {
         }
     }
 
+    /// Adds how to get the result of a write with this idempotency key, if its outcome is unknown.
+    pub(super) fn of_named_write(mut self, name: &str) -> Self {
+        let advice = format!(
+            "\n  to apply it only once, repeat the command within ten minutes with --idempotency-key {name}"
+        );
+        match &mut self {
+            CliError::Unanswered(why) => why.push_str(&advice),
+            CliError::Refused(refused)
+                if refused.problem.outcome == Some(WriteOutcome::Unknown) =>
+            {
+                refused.advice = advice;
+            }
+            _ => {}
+        }
+        self
+    }
+
     fn of_problem(status: u16, problem: &ProblemBody) -> Self {
         let is_one_of =
             |codes: &[&str]| problem.code.is_empty() || codes.contains(&problem.code.as_str());

@@ -8,6 +8,7 @@ mod faults;
 mod first_hour;
 mod habits;
 mod membership;
+mod repeats;
 mod several_nodes;
 mod terminal;
 #[path = "../waiting/mod.rs"]
@@ -90,8 +91,6 @@ fn serve(request: &Request, cluster: &str, kept: &mut Kept, keeps: bool) -> Vec<
         ("PUT", _) => {
             kept.versions += 1;
             version = format!("v{}", kept.versions);
-            // An `Idempotency-Key` becomes the version, so that a test sees it in the output.
-            version = request.header("idempotency-key").map_or(version, str::to_owned);
             kept.values.insert(path.to_owned(), (request.body.clone(), version.clone()));
             (201, receipt(&version))
         }
@@ -266,9 +265,6 @@ fn failed_condition_exits_with_4() {
     assert_eq!(node.run(&["get", "k", "--if-match", "\"v2\""]).1, "2");
     assert_eq!(node.run(&["delete", "k", "--if-match", "v1"]).0, 4);
     assert_eq!(node.run(&["delete", "k", "--if-match", "v2"]).0, 0);
-    assert!(
-        node.run(&["put", "k", "3", "--idempotency-key", "once-1"]).1.contains("version once-1")
-    );
 }
 
 #[test]

@@ -2,13 +2,14 @@
 
 use std::io::{self, IsTerminal as _};
 use std::pin::pin;
+use std::sync::Once;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesOrdered;
 use tokio::net::lookup_host;
 
-use super::{Client, LIVE_TIMEOUT};
+use super::{Client, LIVE_TIMEOUT, Probe};
 use crate::cli::CliError;
 use crate::cli::client::dev_nodes as dev;
 use crate::cli::client::host::{DEFAULT_ADDRESS, Host, dev_node, split_path};
@@ -47,7 +48,9 @@ impl Client {
         let address = self.first_ready(host, &running).await?;
         // Programs may read stderr as JSON.
         if address != DEFAULT_ADDRESS && io::stderr().is_terminal() {
-            eprintln!("{DEFAULT_ADDRESS} is unavailable; using {address}");
+            // A request that fails chooses its node again.
+            static NOTE: Once = Once::new();
+            NOTE.call_once(|| eprintln!("{DEFAULT_ADDRESS} is unavailable; using {address}"));
         }
         Ok(address)
     }
@@ -57,7 +60,7 @@ impl Client {
     async fn check_path(&self, host: &Host, address: &str) -> Result<(), CliError> {
         let ((server, path), limit) = (split_path(address), host.timeout().unwrap_or(LIVE_TIMEOUT));
         // The request itself reports all other failures.
-        if !path.is_empty() && self.probe(address, "/livez", limit).await == Ok(404) {
+        if !path.is_empty() && self.probe(address, Probe::Live, limit).await == Ok(404) {
             return Err(CliError::Usage(format!(
                 "{server} serves no a3 node at {path}; --host needs a path only behind a proxy"
             )));
@@ -65,34 +68,42 @@ impl Client {
         Ok(())
     }
 
-    /// Returns the first address whose node is ready. If none is, one that responds can say why.
-    /// Slow nodes get the time of `--timeout` if no other one responds.
+    /// Returns the first address whose node is ready and not cut off, or else ready. If none is,
+    /// one that responds can say why. Slow nodes get the time of `--timeout` if no other one
+    /// responds.
     async fn first_ready(&self, host: &Host, addresses: &[String]) -> Result<String, CliError> {
-        let limit = host.timeout().unwrap_or(READY_TIMEOUT + LIVE_TIMEOUT);
-        let first = self.first_responding(addresses, READY_TIMEOUT).await;
-        let rest = limit.saturating_sub(READY_TIMEOUT);
-        if first.is_ok() || rest.is_zero() {
-            return first;
+        if let Ok((address, true)) =
+            self.first_passing(addresses, Probe::Majority, READY_TIMEOUT).await
+        {
+            return Ok(address);
         }
-        self.first_responding(addresses, rest).await
+        let limit = host.timeout().unwrap_or(READY_TIMEOUT + LIVE_TIMEOUT);
+        let mut first = self.first_passing(addresses, Probe::Ready, READY_TIMEOUT).await;
+        let rest = limit.saturating_sub(READY_TIMEOUT);
+        if first.is_err() && !rest.is_zero() {
+            first = self.first_passing(addresses, Probe::Ready, rest).await;
+        }
+        first.map(|(address, _)| address)
     }
 
-    async fn first_responding(
+    /// Returns the first address that passes the probe, or else responds, and whether it passes.
+    async fn first_passing(
         &self,
         addresses: &[String],
+        kind: Probe,
         limit: Duration,
-    ) -> Result<String, CliError> {
+    ) -> Result<(String, bool), CliError> {
         let probe = |given: String| async move {
             let address = resolve(&given).await?;
-            let is_ready = self.probe(&address, "/readyz", limit).await? == 200;
-            Ok::<_, CliError>((address, is_ready))
+            let passes = self.probe(&address, kind, limit).await? == 200;
+            Ok::<_, CliError>((address, passes))
         };
         let probes = addresses.iter().cloned().map(probe).collect::<FuturesOrdered<_>>();
         let (mut probes, mut responding, mut failures) = (pin!(probes), None, Vec::new());
         while let Some(probed) = probes.next().await {
             match probed {
-                Ok((address, true)) => return Ok(address),
-                Ok((address, false)) => responding = responding.or(Some(address)),
+                Ok(passing @ (_, true)) => return Ok(passing),
+                Ok(failing) => responding = responding.or(Some(failing)),
                 Err(error) => failures.push(error.to_string()),
             }
         }

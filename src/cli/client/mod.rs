@@ -1,8 +1,7 @@
 //! The REST client of the commands. It sends a request and returns the whole response.
 //!
-//! - If a command has several addresses, it uses the first one whose node is ready. When that node
-//!   stops to respond, reads continue at another one. A write is not repeated, because it may have
-//!   been applied.
+//! - If a command has several addresses, it uses the first one whose node is ready and not cut off.
+//!   [`repeat`] decides whether a request that has failed is sent again.
 //! - A node that hangs accepts connections, but does not respond. While a response takes long, the
 //!   client therefore also requests `/livez`, which every working node returns at once.
 
@@ -11,6 +10,7 @@ pub(in crate::cli) mod connector;
 pub(in crate::cli) mod credentials;
 pub(in crate::cli) mod dev_nodes;
 pub(in crate::cli) mod host;
+mod repeat;
 
 use std::future::Future;
 use std::io;
@@ -34,8 +34,10 @@ use tokio::time::{sleep, timeout};
 
 use super::CliError;
 use super::arguments::KeyArg;
+use crate::rest::problem::A3_MAJORITY;
 use connector::Connector;
 pub(super) use host::{Host, HostArgs};
+pub(super) use repeat::IDEMPOTENCY_KEY;
 
 /// Timeout of a response. It exceeds the longest `?timeout=`, so that the node reports a timeout
 /// first.
@@ -133,6 +135,14 @@ impl RestResponse {
     }
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Probe {
+    Live,
+    Ready,
+    /// Ready, and not cut off.
+    Majority,
+}
+
 /// Sends requests and reuses connections.
 #[derive(Clone)]
 pub(super) struct Client {
@@ -161,36 +171,6 @@ impl Client {
         self.send(method, host, path, HeaderMap::from_iter([json]), body).await?.success()
     }
 
-    /// Sends a request and returns the whole response.
-    ///
-    /// # Errors
-    /// [`CliError::Unreachable`] if no node was reached, and [`CliError::Unanswered`] if there is
-    /// no response. A write may then have been applied.
-    pub(super) async fn send(
-        &self,
-        method: Method,
-        host: &Host,
-        path: &str,
-        headers: HeaderMap,
-        body: Bytes,
-    ) -> Result<RestResponse, CliError> {
-        let mut attempts = if method.is_safe() { host.addresses().len() } else { 1 };
-        loop {
-            let address = self.address(host).await?;
-            let body = Full::new(body.clone());
-            let request = request(method.clone(), &address, path, headers.clone(), body)?;
-            let exchange = self.exchange(&address, request);
-            let response = within(RESPONSE_TIMEOUT, host, exchange).await;
-            if response.is_err() {
-                host.set_in_use(None);
-            }
-            attempts -= 1;
-            if response.is_ok() || attempts == 0 {
-                return response;
-            }
-        }
-    }
-
     async fn exchange(
         &self,
         address: &str,
@@ -206,9 +186,13 @@ impl Client {
         })
     }
 
-    /// Returns the status of the response to a GET.
-    async fn probe(&self, address: &str, path: &str, limit: Duration) -> Result<u16, CliError> {
-        let request = request(Method::GET, address, path, HeaderMap::new(), Full::default())?;
+    /// Returns the status of the response to a probe.
+    async fn probe(&self, address: &str, probe: Probe, limit: Duration) -> Result<u16, CliError> {
+        let path = if probe == Probe::Live { "/livez" } else { "/readyz" };
+        let mut request = request(Method::GET, address, path, HeaderMap::new(), Full::default())?;
+        if probe == Probe::Majority {
+            request.headers_mut().insert(A3_MAJORITY, HeaderValue::from_static("true"));
+        }
         let response = timeout(limit, self.exchange(address, request)).await;
         response.map_err(|_| no_response(address, limit))?.map(|response| response.status)
     }
@@ -251,7 +235,7 @@ async fn while_live<T>(
         loop {
             sleep(probe_after).await;
             let Some(address) = host.in_use() else { continue };
-            if Client::new().probe(&address, "/livez", limit).await.is_err() {
+            if Client::new().probe(&address, Probe::Live, limit).await.is_err() {
                 return Err(no_response(&address, probe_after + limit));
             }
         }

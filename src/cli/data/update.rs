@@ -79,7 +79,7 @@ impl Merge {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
         let patch = read_value(self.patch)?;
         if patch.is_empty() {
-            // The node would take the request for a new expiry time.
+            // A node of 0.3.0 would take the request for a new expiry time.
             return Err(CliError::Usage("the patch is empty".into()));
         }
         let headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static(MERGE_PATCH))]);

@@ -4,17 +4,19 @@ use std::ffi::OsString;
 use std::io::Read as _;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 
+use a3_ports::Entropy as _;
 use bytes::Bytes;
 use clap::Args;
 use hyper::Method;
-use hyper::header::{HeaderMap, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH};
+use hyper::header::{HeaderMap, HeaderValue, IF_MATCH, IF_NONE_MATCH};
 
 use super::trace::TraceArgs;
 use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, duration};
-use crate::cli::client::{Client, KeyRequestArgs, block_on};
+use crate::cli::client::{Client, IDEMPOTENCY_KEY, KeyRequestArgs, block_on};
 use crate::cli::output::{self, Output};
 use crate::rest::records::ReceiptBody;
+use crate::system::SystemEntropy;
 
 /// The options of a write.
 #[derive(Debug, Args)]
@@ -22,7 +24,7 @@ pub(super) struct WriteArgs {
     #[command(flatten)]
     pub(super) request: KeyRequestArgs,
     /// Name of this write. If you send the write again with the same name, it is not repeated, and
-    /// the first result is returned.
+    /// the first result is returned. Updates and conditional writes get a random name by default.
     #[arg(long, value_name = "KEY")]
     idempotency_key: Option<HeaderValue>,
     #[command(flatten)]
@@ -42,15 +44,21 @@ impl WriteArgs {
         value: Bytes,
     ) -> Result<(), CliError> {
         headers.extend(self.request.headers());
-        let name = HeaderName::from_static("idempotency-key");
-        headers.extend(self.idempotency_key.map(|key| (name.clone(), key)));
-        let is_strict = self.request.is_strict()
-            || method == Method::PATCH
-            || [IF_MATCH, IF_NONE_MATCH, name].iter().any(|name| headers.contains_key(name));
+        // The key's register decides these writes anyway, so a name costs them no availability.
+        let is_conditional = method == Method::PATCH
+            || parameter.as_deref() == Some("ttl=keep")
+            || [IF_MATCH, IF_NONE_MATCH].iter().any(|name| headers.contains_key(name));
+        let name = self.idempotency_key.or_else(|| is_conditional.then(random_name).flatten());
+        headers.extend(name.clone().map(|name| (IDEMPOTENCY_KEY, name)));
+        let is_strict = self.request.is_strict() || name.is_some();
+        let of_write = |error: CliError| match name.as_ref().and_then(|name| name.to_str().ok()) {
+            Some(name) => error.of_write().of_named_write(name),
+            None => error.of_write(),
+        };
         let path = self.request.path(key, self.trace.parameters(parameter));
         let host = &self.request.asked.host;
         let response = block_on(Client::new().send(method, host, &path, headers, value));
-        let response = response.map_err(CliError::of_write)?;
+        let response = response.map_err(of_write)?;
         let trace = self.trace.of(host, &response);
         // From the text, so that its numbers are exact.
         let value = serde_json::from_slice(&response.body).ok().and_then(|r: ReceiptBody| r.value);
@@ -60,7 +68,7 @@ impl WriteArgs {
         let receipt = response
             .success()
             .map_err(|e| if is_strict { e.of_strict_request() } else { e })
-            .map_err(CliError::of_write)
+            .map_err(of_write)
             .and_then(|response| response.json());
         if let Some(trace) = trace.as_ref().filter(|_| self.output.is_json()) {
             return trace.print_json(receipt);
@@ -81,6 +89,11 @@ impl WriteArgs {
         }
         result
     }
+}
+
+fn random_name() -> Option<HeaderValue> {
+    let entropy = SystemEntropy::default();
+    format!("{:016x}{:016x}", entropy.u64(), entropy.u64()).parse().ok()
 }
 
 /// Parses a duration or one of these words, and returns it as the parameter `ttl`.
