@@ -6,6 +6,10 @@ use crate::harness::Cluster;
 
 const ANA: &str = r#"{"ID":"a","Who":"ana"}"#;
 const BEN: &str = r#"{"ID":"b","Who":"ben"}"#;
+const ONE: &str = r#"{"serial":1}"#;
+const TWO: &str = r#"{"serial":2}"#;
+const THREE: &str = r#"{"serial":3}"#;
+const FOUR: &str = r#"{"serial":4}"#;
 
 #[tokio::test]
 async fn only_the_holder_of_the_lock_changes_the_state() {
@@ -14,22 +18,22 @@ async fn only_the_holder_of_the_lock_changes_the_state() {
     let steps = [
         ("GET", "", "", 404, "", ""),
         ("UNLOCK", "", ANA, 200, "", ""),
-        ("POST", "", "1", 200, "1", ""),
-        ("LOCK", "", "no JSON", 400, "1", ""),
-        ("LOCK", "", ANA, 200, "1", ANA),
-        ("LOCK", "", ANA, 200, "1", ANA),
-        ("LOCK", "", BEN, 423, "1", ANA),
-        ("UNLOCK", "", BEN, 423, "1", ANA),
-        ("POST", "", "2", 423, "1", ANA),
-        ("DELETE", "", "", 423, "1", ANA),
-        ("POST", "?ID=a", "2", 200, "2", ANA),
+        ("POST", "", ONE, 200, ONE, ""),
+        ("LOCK", "", "no JSON", 400, ONE, ""),
+        ("LOCK", "", ANA, 200, ONE, ANA),
+        ("LOCK", "", ANA, 200, ONE, ANA),
+        ("LOCK", "", BEN, 423, ONE, ANA),
+        ("UNLOCK", "", BEN, 423, ONE, ANA),
+        ("POST", "", TWO, 423, ONE, ANA),
+        ("DELETE", "", "", 423, ONE, ANA),
+        ("POST", "?ID=a", TWO, 200, TWO, ANA),
         // `force-unlock`
-        ("UNLOCK", "", "", 200, "2", ""),
-        ("POST", "?ID=a", "3", 409, "2", ""),
-        ("LOCK", "", BEN, 200, "2", BEN),
-        ("POST", "?ID=b", "4", 200, "4", BEN),
-        ("POST", "?ID=a", "3", 409, "4", BEN),
-        ("DELETE", "?ID=a", "", 409, "4", BEN),
+        ("UNLOCK", "", "", 200, TWO, ""),
+        ("POST", "?ID=a", THREE, 409, TWO, ""),
+        ("LOCK", "", BEN, 200, TWO, BEN),
+        ("POST", "?ID=b", FOUR, 200, FOUR, BEN),
+        ("POST", "?ID=a", THREE, 409, FOUR, BEN),
+        ("DELETE", "?ID=a", "", 409, FOUR, BEN),
         ("DELETE", "?ID=b", "", 200, "", BEN),
         ("UNLOCK", "", BEN, 200, "", ""),
     ];
@@ -70,4 +74,30 @@ async fn state_may_be_larger_than_other_values() {
     let got = cluster.at(2).get("/tfstate/s").await;
     assert_eq!(got.status, 200, "{got:?}");
     assert!(got.body == state);
+}
+
+#[tokio::test]
+async fn state_stays_when_the_body_is_no_object_or_a_condition_is_false() {
+    let cluster = Cluster::single().await;
+    let (node, path) = (cluster.at(1), "/tfstate/s");
+    node.ask("POST", path, &[("if-match", "*")], ONE).await.problem(412, "precondition-failed");
+    let stored = node.ask("POST", path, &[("if-none-match", "*")], ONE).await;
+    let etag = stored.header("etag").unwrap();
+    for body in [&b""[..], b" ", b"text", b"null", b"[]", b"{\"a\":", b"{}{}", b"{\"a\":\"\xff\"}"]
+    {
+        node.post(path, body).await.problem(400, "bad-request");
+    }
+    for condition in [
+        ("if-match", "\"0000000000000001-1-0\""),
+        ("if-none-match", "*"),
+        ("if-unmodified-since", "Thu, 01 Jan 1970 00:00:05 GMT"),
+    ] {
+        for (method, body) in [("POST", TWO), ("DELETE", "")] {
+            let answer = node.ask(method, path, &[condition], body).await;
+            assert_eq!(answer.problem(412, "precondition-failed")["outcome"], "not_applied");
+            assert_eq!(answer.header("etag"), Some(etag));
+        }
+        node.ask("UNLOCK", path, &[condition], "").await.problem(400, "bad-request");
+    }
+    assert_eq!(node.ask("POST", path, &[("if-match", etag)], "\n{}\n").await.status, 200);
 }

@@ -24,19 +24,21 @@ use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use serde::Deserialize;
+use serde_json::value::RawValue;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::{GetParameters, look_up, read_value};
 use crate::http::problem::{Code, Problem};
 use crate::http::request::body::check_unencoded;
+use crate::http::request::conditions::WriteConditions;
 use crate::http::request::digest::check_digests;
 use crate::http::request::key::{self, KeyInPath, key_of_path};
 use crate::http::request::parameter::{ParameterKind, text};
 use crate::http::request::query::{Query, parameters};
 use crate::http::request::shares::Requester;
 use crate::http::response::documents::ValueBytes;
-use crate::http::response::failure::{FailedOperation, problem_of};
+use crate::http::response::failure::{FailedOperation, problem_of, unmet};
 use crate::http::{Api, ApiState, response};
 use crate::rest::records::ReceiptBody;
 
@@ -77,11 +79,12 @@ async fn get_state(State(api): Api, parts: Parts) -> Result<Response, Problem> {
 
 /// Store a state of Terraform or OpenTofu
 ///
-/// Stores the state if the run holds its lock, or if there is no lock and no `ID`.
+/// Stores the state if the run holds its lock, or if there is no lock and no `ID`. It accepts the
+/// conditions of a PUT.
 #[utoipa::path(
     post, path = "/tfstate/{*key}", operation_id = "storeState", tag = "tfstate",
     params(KeyInPath, StateParameters),
-    request_body(content = ValueBytes, description = "The state.", content_type = "application/octet-stream"),
+    request_body(content = Object, description = "The state. An encrypted one is a JSON object, too.", content_type = "application/json"),
     responses((status = 200, description = "The state was stored.", body = ReceiptBody)),
 )]
 async fn store_state(State(api): Api, request: Request) -> Result<Response, Problem> {
@@ -90,12 +93,25 @@ async fn store_state(State(api): Api, request: Request) -> Result<Response, Prob
     check_unencoded(&parts.headers)?;
     let buffered = api.bodies.read_state(&state.client, &state.key, body).await?;
     check_digests(&parts.headers, &buffered.bytes).await?;
+    check_state(&buffered.bytes)?;
     state.change(json(buffered.bytes.clone()), "stored").await
+}
+
+/// Rejects a body that no run could read, because it would replace the only copy of the state.
+fn check_state(body: &[u8]) -> Result<(), Problem> {
+    let reason = match serde_json::from_slice::<&RawValue>(body) {
+        Ok(state) if state.get().starts_with('{') => return Ok(()),
+        Ok(_) => "the body is another kind of JSON".to_owned(),
+        Err(_) if body.is_empty() => "the body is empty".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    Err(Problem::new(Code::BadRequest, format!("a state must be a JSON object: {reason}")))
 }
 
 /// Delete a state of Terraform or OpenTofu
 ///
-/// Deletes the state if the run holds its lock, or if there is no lock and no `ID`.
+/// Deletes the state if the run holds its lock, or if there is no lock and no `ID`. It accepts the
+/// conditions of a PUT.
 #[utoipa::path(
     delete, path = "/tfstate/{*key}", operation_id = "deleteState", tag = "tfstate",
     params(KeyInPath, StateParameters),
@@ -110,7 +126,11 @@ async fn delete_state(State(api): Api, parts: Parts) -> Result<Response, Problem
 pub(in crate::http) async fn lock(State(api): Api, request: Request) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
     let (state, locks) = (TerraformState::of(&api, &parts)?, parts.method == "LOCK");
+    if !state.condition.is_empty() {
+        return Err(Problem::new(Code::BadRequest, "LOCK and UNLOCK accept no conditions"));
+    }
     let info = api.bodies.read(body).await?.bytes;
+    check_digests(&parts.headers, &info).await?;
     let id = id_in(&info).filter(|_| info.len() <= SMALL_VALUE_BYTES_MAX);
     if id.is_none() && (locks || !info.is_empty()) {
         let detail = "the body must be a JSON object of at most 64 KiB, with the text ID";
@@ -139,6 +159,8 @@ struct TerraformState<'a> {
     lock_key: Key,
     /// The parameter `ID`.
     id: Option<String>,
+    /// The condition that the client has for the state.
+    condition: Condition,
 }
 
 impl<'a> TerraformState<'a> {
@@ -148,7 +170,9 @@ impl<'a> TerraformState<'a> {
         let (params, query) = StateParameters::read(parts.uri.query());
         query.finish()?;
         let id = params.ID.filter(|id| !id.is_empty());
-        Ok(Self { api, client: Requester::of(&parts.extensions), key, lock_key, id })
+        let mut condition = WriteConditions::of(&parts.headers)?.condition;
+        condition.translate_date(|second| api.node.timestamp_at(second));
+        Ok(Self { api, client: Requester::of(&parts.extensions), key, lock_key, id, condition })
     }
 
     async fn change(
@@ -157,13 +181,23 @@ impl<'a> TerraformState<'a> {
         message: &'static str,
     ) -> Result<Response, Problem> {
         for _ in 0..ATTEMPTS_MAX {
-            let condition = unchanged(&self.read(&self.key).await?);
+            // The block frees the old state, which may be large.
+            let (condition, is_met, version) = {
+                let found = self.read(&self.key).await?;
+                let live = found.record.as_ref().filter(|_| found.live);
+                (unchanged(&found), self.condition.is_met_by(live), live.map(|state| state.version))
+            };
             match holder(&self.read(&self.lock_key).await?) {
                 Some(holder) if self.id.is_none() => return Ok(locked(holder)),
                 holder if holder.and_then(id_in) != self.id => {
                     return Err(Problem::of(Code::LockLost));
                 }
                 _ => {}
+            }
+            if !is_met {
+                let mut refusal = unmet(version.as_ref()).into_response();
+                version.inspect(|version| response::insert_version(refusal.headers_mut(), version));
+                return Ok(refusal);
             }
             let Some(receipt) = self.replace(&self.key, condition, content.clone()).await? else {
                 continue;

@@ -253,7 +253,7 @@ fn with_type(body: Body, kind: HeaderValue) -> Response {
     response
 }
 
-fn insert_version(headers: &mut HeaderMap, version: &Version) {
+pub(super) fn insert_version(headers: &mut HeaderMap, version: &Version) {
     let version = VersionHeaders::of(version);
     headers.insert(ETAG, version.etag);
     headers.insert(A3_VERSION.clone(), version.version);

@@ -115,6 +115,7 @@ def continue_after(heading: str, reader: Reader, node: Node) -> None:
         states.two_at_once(reader, node)
         states.broken_lock(reader, node)
         states.large_state(reader)
+        states.encrypted_state(reader, node)
     elif heading == "Video" and Client.token:
         browsers.remembered_basic(node, Client.token)
     elif heading == "Video":

@@ -20,6 +20,15 @@ resource "terraform_data" "example" {
 }
 output "run" { value = var.run }
 """
+ENCRYPTION = """
+terraform {
+  encryption {
+    key_provider "pbkdf2" "test" { passphrase = "a passphrase for this test" }
+    method "aes_gcm" "test" { keys = key_provider.pbkdf2.test }
+    state { method = method.aes_gcm.test }
+  }
+}
+"""
 
 
 def prepare(reader: Reader, name: str, configuration: str = CONFIGURATION) -> None:
@@ -76,3 +85,11 @@ def large_state(reader: Reader) -> None:
     reader.must(f"tofu -chdir=large {APPLY}")
     state = json.loads(reader.must("tofu state pull 2> /dev/null"))
     check(state["outputs"]["text"]["value"] == text, "a state of 20 MiB is written, and read in another directory")
+
+
+def encrypted_state(reader: Reader, node: Node) -> None:
+    reader.must(f"a3 delete {STATE} --consistency linearizable")
+    prepare(reader, "secret", CONFIGURATION + ENCRYPTION)
+    reader.must(f"tofu -chdir=secret {APPLY} -var run=hidden")
+    is_encrypted = "encrypted_data" in node.get(STATE, consistency="linearizable").json()
+    check(is_encrypted and "hidden" in reader.must("tofu -chdir=secret output run"), "an encrypted state is written and read")
