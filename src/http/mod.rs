@@ -35,7 +35,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::HttpBody;
 use axum::extract::{Request, State};
-use axum::http::header::{CONNECTION, CONTENT_LENGTH};
+use axum::http::header::{ALLOW, CONNECTION, CONTENT_LENGTH};
 use axum::http::{HeaderValue, StatusCode, Version};
 use axum::response::{IntoResponse, Response};
 use tower::ServiceExt;
@@ -142,13 +142,27 @@ impl Service {
             ("LOCK" | "UNLOCK", _) if path.starts_with("/tfstate/") => directly!(kv::tfstate::lock),
             _ => {}
         }
-        let method = request.method().clone();
+        let (method, unrouted) = (request.method().clone(), unrouted_methods(path));
         let Ok(mut response) = self.router.clone().oneshot(request).await;
+        if let Some(allow) = response.headers_mut().get_mut(ALLOW)
+            && let Ok(all) = HeaderValue::from_bytes(&[allow.as_bytes(), unrouted].concat())
+        {
+            *allow = all;
+        }
         if response.status() == StatusCode::METHOD_NOT_ALLOWED {
             response::name_allowed_methods(&method, &mut response);
             return with_length(response);
         }
         response
+    }
+}
+
+/// Returns the end of the header `Allow`: the methods of this path that the router does not know.
+fn unrouted_methods(path: &str) -> &'static [u8] {
+    match path {
+        _ if path.starts_with("/kv/") => b",PROPFIND",
+        _ if path.starts_with("/tfstate/") => b",LOCK,UNLOCK",
+        _ => b"",
     }
 }
 

@@ -6,7 +6,7 @@ use axum::http::Uri;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use axum::response::{Html, IntoResponse};
 use bytes::Bytes;
-use utoipa::openapi::path::{Operation, ParameterIn};
+use utoipa::openapi::path::{Operation, ParameterBuilder, ParameterIn};
 use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityRequirement, SecurityScheme};
 use utoipa::openapi::tag::TagBuilder;
 use utoipa::openapi::{
@@ -17,6 +17,7 @@ use utoipa::{PartialSchema, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use super::kv::route::is_decided;
 use super::problem::{Code, Problem};
 use super::request::query::NoParameters;
 use super::{ApiState, routes as all_routes};
@@ -146,7 +147,7 @@ const NO_VALUE: (u16, &str) = (
 );
 const TIMED_OUT: (u16, &str) = (
     504,
-    "Not enough replicas replied before the timeout. After a write, `outcome` says whether it was applied. `unknown` means that it may become visible later, or never.",
+    "Not enough replicas replied before the timeout. After a write, `outcome` says whether it was applied. `unknown` means that it may become visible later, or never. A read cannot show which. Repeat an update or a conditional write only with its Idempotency-Key or its If-Match.",
 );
 const READ_UNMET: (u16, &str) = (412, "The condition in If-Match or If-Unmodified-Since is false.");
 const WRITE_UNMET: (u16, &str) = (412, UNMET_HELP);
@@ -173,16 +174,27 @@ const STALLED: (u16, &str) = (
     "No data arrived for 30 s. `import` has the counts until then. You can import the same file again.",
 );
 const ENCODED: (u16, &str) = (415, "The body has a Content-Encoding, which is not supported.");
+const NO_PATCH: (u16, &str) =
+    (415, "The body is not of the type `application/merge-patch+json`, or has a Content-Encoding.");
+const STATE_UNMET: (u16, &str) =
+    (412, "A condition, such as If-Match, is false. Nothing was written.");
 
 fn problems_of(operation: &str) -> Vec<(u16, &'static str)> {
     let own: &[(u16, &str)] = match operation {
         "getValue" => &[NO_VALUE, READ_UNMET, BAD_RANGE, TIMED_OUT],
         "headValue" => &[NO_VALUE, READ_UNMET, TIMED_OUT],
         "getState" => &[NO_VALUE, TIMED_OUT],
-        "storeState" => {
-            &[BODY_TIMEOUT, LOCK_LOST, TOO_LARGE, ENCODED, LOCKED, TIMED_OUT, DISK_FULL]
-        }
-        "deleteState" => &[LOCK_LOST, LOCKED, TIMED_OUT, DISK_FULL],
+        "storeState" => &[
+            BODY_TIMEOUT,
+            LOCK_LOST,
+            STATE_UNMET,
+            TOO_LARGE,
+            ENCODED,
+            LOCKED,
+            TIMED_OUT,
+            DISK_FULL,
+        ],
+        "deleteState" => &[LOCK_LOST, STATE_UNMET, LOCKED, TIMED_OUT, DISK_FULL],
         "putValue" => &[
             BODY_TIMEOUT,
             CONFLICT,
@@ -199,7 +211,7 @@ fn problems_of(operation: &str) -> Vec<(u16, &'static str)> {
             UPDATE_UNFIT,
             WRITE_UNMET,
             TOO_LARGE,
-            ENCODED,
+            NO_PATCH,
             KEY_REUSED,
             TIMED_OUT,
             DISK_FULL,
@@ -252,7 +264,7 @@ pub fn openapi_json() -> String {
     // An empty requirement means that a cluster without a CA needs no token.
     api.security =
         Some(vec![SecurityRequirement::default(), SecurityRequirement::new(BEARER, [""; 0])]);
-    for item in api.paths.paths.values_mut() {
+    for (path, item) in &mut api.paths.paths {
         let bodiless = item.head.as_mut().into_iter().map(|o| (o, false));
         let rest =
             [&mut item.get, &mut item.put, &mut item.post, &mut item.patch, &mut item.delete]
@@ -261,6 +273,9 @@ pub fn openapi_json() -> String {
                 .map(|o| (o, true));
         for (operation, bodies) in bodiless.chain(rest) {
             describe_parts(operation, bodies);
+            if path == "/kv/{key}" {
+                describe_route(operation);
+            }
         }
     }
     // The description has only strings, maps and lists. Serializing them to memory cannot fail.
@@ -275,6 +290,7 @@ const BEARER: &str = "bearer";
 /// Operations that require a body.
 const NEED_BODIES: &[&str] = &[
     "batch",
+    "storeState",
     "createToken",
     "restoreTokens",
     "planChange",
@@ -321,6 +337,30 @@ fn describe_parts(operation: &mut Operation, bodies: bool) {
                 "X-Request-Id".to_owned(),
                 RefOr::T(header("The id of the request in the log of the node.")),
             );
+        }
+    }
+}
+
+/// Describes the headers that lead a client to a home replica of its key.
+fn describe_route(operation: &mut Operation) {
+    let question = ParameterBuilder::new()
+        .parameter_in(ParameterIn::Header)
+        .name("A3-Route")
+        .required(Required::False)
+        .schema(Some(Object::with_type(Type::String)))
+        .description(Some("`true`: the response has the headers A3-Node and A3-Home."));
+    operation.parameters.get_or_insert_default().push(RefOr::T(question.build()));
+    for (status, response) in &mut operation.responses.responses {
+        if let RefOr::T(response) = response
+            && status.parse().is_ok_and(is_decided)
+        {
+            let headers = [
+                ("A3-Node", "With A3-Route: the node that has sent this response."),
+                ("A3-Home", "With A3-Route: the node that should get the next such request."),
+            ];
+            response
+                .headers
+                .extend(headers.map(|(name, help)| (name.to_owned(), RefOr::T(header(help)))));
         }
     }
 }
@@ -406,6 +446,16 @@ mod tests {
         );
         assert_eq!(api["components"]["schemas"]["Value"]["format"], "binary");
         assert_eq!(put["parameters"][0]["in"], "path");
+    }
+
+    #[test]
+    fn operations_on_a_key_have_the_route_headers() {
+        for (method, operation) in api()["paths"]["/kv/{key}"].as_object().unwrap() {
+            let parameters = operation["parameters"].as_array().unwrap();
+            assert!(parameters.iter().any(|one| one["name"] == "A3-Route"), "{method}");
+            let has = |status| operation["responses"][status]["headers"]["A3-Home"].is_object();
+            assert_eq!(["200", "412", "503"].map(has), [true, true, false], "{method}");
+        }
     }
 
     #[test]

@@ -17,6 +17,7 @@ pub(in crate::http) use crate::rest::problem::BadParameter;
 use a3_types::{NodeNum, ReplyError};
 
 use crate::rest::problem::{CheckBody, FailedReplica, ImportBody, ProblemBody};
+use crate::rest::records::MERGE_PATCH;
 
 /// A kind of problem, as its page and `a3 explain` describe it.
 #[derive(Clone, Copy, Debug)]
@@ -24,7 +25,7 @@ pub struct About {
     pub name: &'static str,
     pub status: StatusCode,
     pub title: &'static str,
-    /// Whether the same request may succeed later. PUT and DELETE can always be repeated.
+    /// Whether the same request may succeed later. The outcome says whether a repeat is safe.
     pub retryable: bool,
     pub help: &'static str,
 }
@@ -141,6 +142,8 @@ codes! {
         "The path and the query have at most 8192 bytes together.";
     UnsupportedEncoding = "unsupported-encoding", UNSUPPORTED_MEDIA_TYPE, false, "Content-Encoding is not supported",
         "The node stores the Content-Type of a value, but not its Content-Encoding. Send the bytes without this header.";
+    UnsupportedPatch = "unsupported-patch", UNSUPPORTED_MEDIA_TYPE, false, "The body is not a merge patch",
+        "A PATCH with a body needs the Content-Type application/merge-patch+json. To replace the value, use PUT. Nothing was written.";
     BadRange = "bad-range", RANGE_NOT_SATISFIABLE, false, "The range is not in the value",
         "The header Range is malformed, has too many ranges, or begins after the end of the value. Content-Range has the length of the value.";
     StateLocked = "state-locked", LOCKED, true, "Another run has locked the state",
@@ -180,7 +183,7 @@ codes! {
     BackupRunning = "backup-running", SERVICE_UNAVAILABLE, true, "Another backup is in progress",
         "A node makes and sends one backup of itself at a time. Try again when the other backup has ended.";
     TimedOut = "timed-out", GATEWAY_TIMEOUT, true, "Not enough replicas answered in time",
-        "Too few replicas replied before the timeout. After a write, `outcome` says whether it was applied. `unknown` means that it may become visible later, or never.";
+        "Too few replicas replied before the timeout. After a write, `outcome` says whether it was applied. `unknown` means that it may become visible later, or never. A read cannot show which. Repeat an update or a conditional write only with its Idempotency-Key or its If-Match.";
     ChangeUndecided = "change-undecided", GATEWAY_TIMEOUT, true, "No majority of the members decided in time",
         "The change may have been decided, or may be decided later. When a majority of the members replies again, check GET /cluster/change.";
     DiskFull = "disk-full", INSUFFICIENT_STORAGE, true, "The replicas' disks are full",
@@ -401,6 +404,9 @@ impl Problem {
         if self.0.code == Code::UnsupportedEncoding {
             // Shows that the encoding is wrong, and not the type (RFC 9110, section 15.5.16).
             headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
+        }
+        if self.0.code == Code::UnsupportedPatch {
+            headers.insert("accept-patch", HeaderValue::from_static(MERGE_PATCH));
         }
         *response.body_mut() = self.body(request_id).into();
     }

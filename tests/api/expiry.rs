@@ -163,7 +163,6 @@ async fn invalid_ttl_is_rejected() {
     for path in ["/kv/k", "/kv/k?ttl=x", "/kv/k?ttl=1s&consistency=one"] {
         patch(&node, path, &[]).await.problem(400, "bad-parameters");
     }
-    node.ask("PATCH", "/kv/k?ttl=1s", &[], "a body").await.problem(400, "bad-request");
     node.get("/kv/k").await.problem(404, "no-such-key");
     let refused = node.ask("DELETE", "/kv/k?ttl=1s", &[], "").await;
     refused.problem(400, "bad-parameters");

@@ -5,6 +5,8 @@ use a3_types::Ttl;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 
 use crate::harness::{Cluster, Setup};
 use crate::tokens::{limited, secured, token};
@@ -97,8 +99,45 @@ async fn body_with_a_wrong_digest_is_not_stored() {
             node.delete("/kv/k?consistency=linearizable").await;
         }
     }
+    for (method, path) in [("POST", "/batch"), ("PATCH", "/kv/k?ttl=1h"), ("UNLOCK", "/tfstate/k")]
+    {
+        node.ask(method, path, &digests[..1], "").await.problem(400, "wrong-digest");
+    }
     let unknown = [("content-digest", "crc32c=:AAAAAA==:")];
     node.ask("PUT", "/kv/k", &unknown, "1").await.receipt(201, "stored");
+}
+
+#[tokio::test]
+async fn digest_in_a_trailer_is_verified() {
+    let cluster = Cluster::single().await;
+    for (line, key) in [("PUT /kv", "a"), ("PATCH /kv", "b"), ("POST /tfstate", "c")] {
+        for (body, is_wrong) in [("{ }", true), ("{}", false)] {
+            let request = format!(
+                "{line}/{key} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\
+                 Content-Type: application/merge-patch+json\r\nTransfer-Encoding: chunked\r\n\r\n\
+                 {}\r\n{body}\r\n0\r\nContent-Digest: md5=:mZFLkyvTelC5g8XnyQrpOw==:\r\n\r\n",
+                body.len()
+            );
+            let mut stream = TcpStream::connect(cluster.client_address(1)).await.unwrap();
+            stream.write_all(request.as_bytes()).await.unwrap();
+            let mut response = String::new();
+            stream.read_to_string(&mut response).await.unwrap();
+            assert_eq!(response.contains("wrong-digest"), is_wrong, "{response}");
+            assert_eq!(cluster.at(1).get(&format!("/kv/{key}")).await.status == 404, is_wrong);
+        }
+    }
+}
+
+#[tokio::test]
+async fn allow_has_the_methods_of_other_tools() {
+    let cluster = Cluster::single().await;
+    for (path, end) in [("/kv/k", ",PROPFIND"), ("/tfstate/k", ",LOCK,UNLOCK"), ("/batch", "POST")]
+    {
+        for method in ["OPTIONS", "BREW"] {
+            let answer = cluster.at(1).ask(method, path, &[], "").await;
+            assert!(answer.header("allow").unwrap().ends_with(end), "{answer:?}");
+        }
+    }
 }
 
 #[tokio::test]

@@ -181,3 +181,20 @@ async fn batch_runs_updates_in_their_order() {
         assert_eq!(&json!([case[0], result["status"], value, expiry.is_u64()]), case, "{result}");
     }
 }
+
+#[tokio::test]
+async fn patch_changes_nothing_when_its_body_and_its_type_disagree() {
+    let cluster = Cluster::single().await;
+    let node = cluster.at(1);
+    let before = node.put("/kv/j", "1").await;
+    for path in ["/kv/j", "/kv/j?ttl=1h"] {
+        merge(&node, path, "").await.problem(400, "bad-request");
+        for headers in [&[("content-type", "application/json")][..], &[]] {
+            let answer = node.ask("PATCH", path, headers, "{}").await;
+            answer.problem(415, "unsupported-patch");
+            assert_eq!(answer.header("accept-patch"), Some(MERGE.1));
+        }
+    }
+    merge(&node, "/kv/j?add=1", "{}").await.problem(400, "bad-request");
+    assert_eq!(node.get("/kv/j").await.header("etag"), before.header("etag"));
+}

@@ -272,8 +272,9 @@ pub(super) async fn head(state: Api, request: Request) -> Result<Response, Probl
 /// requests of a key have one order at all nodes, in spite of crashes, partitions and wrong clocks.
 /// They see every plain write that returned `strict: true`.
 ///
-/// The statuses 200, 201, 409, 412 and 422 are definite. A 504 with `outcome: unknown` is not: read
-/// the key, or repeat the request with its `Idempotency-Key`.
+/// The statuses 200, 201, 409, 412 and 422 are definite. A 504 with `outcome: unknown` is not: the
+/// write may still be applied, even after a read has missed it. Repeat the request with its
+/// `Idempotency-Key` to get the result.
 #[utoipa::path(
     put, path = "/kv/{*key}", operation_id = "putValue", tag = "kv",
     params(KeyInPath, PutParameters, WriteConditions),

@@ -50,7 +50,7 @@ parameters! {
 #[utoipa::path(
     patch, path = "/kv/{*key}", operation_id = "touchValue", tag = "kv",
     params(KeyInPath, PatchParameters, WriteConditions),
-    request_body(content = Object, description = "The merge patch. Leave it empty for `add`, and for `ttl` alone.", content_type = "application/merge-patch+json"),
+    request_body(content = Object, description = "The merge patch. For `add`, and for `ttl` alone, send neither a body nor this content type.", content_type = "application/merge-patch+json"),
     responses(
         (status = 200, description = "The value or its expiry time was changed.", body = ReceiptBody,
             headers(("ETag" = String, description = "The version in quotes."), ("A3-Version" = String, description = "The version."),
@@ -67,12 +67,13 @@ pub(super) async fn patch(State(api): Api, request: Request) -> Result<Response,
     let (params, mut query) = PatchParameters::read(parts.uri.query());
     let client = Requester::of(&parts.extensions);
     let buffered = api.bodies.read_value(&client, &key, body).await?;
+    check_digests(&parts.headers, &buffered.bytes).await?;
     let (has_body, is_patch) = (!buffered.bytes.is_empty(), is_merge_patch(&parts.headers));
     let addition = addition_of(params.add, params.min, params.max).unwrap_or_else(|(name, why)| {
         query.fault(name, why);
         None
     });
-    if !(query.has("add") || query.has("ttl") || has_body && is_patch) {
+    if !(query.has("add") || query.has("ttl") || has_body || is_patch) {
         query.fault(
             "ttl",
             format!(
@@ -82,19 +83,18 @@ pub(super) async fn patch(State(api): Api, request: Request) -> Result<Response,
     }
     query.finish()?;
     let ttl = params.ttl.flatten();
-    let edit = match (addition, has_body) {
-        (None, false) => Edit::Touch { ttl },
-        (Some(addition), false) => Edit::Update { update: Update::Add(addition), ttl },
-        (None, true) if is_patch => {
-            check_unencoded(&parts.headers)?;
-            check_digests(&parts.headers, &buffered.bytes).await?;
-            Edit::Update { update: merge_of(buffered.bytes.clone(), &key, &api.bodies)?, ttl }
+    let bad = |detail| Err(Problem::new(Code::BadRequest, detail));
+    let edit = match (addition, has_body, is_patch) {
+        (Some(addition), false, _) => Edit::Update { update: Update::Add(addition), ttl },
+        (Some(_), true, _) => return bad("a PATCH with add must have no body"),
+        (None, false, false) => Edit::Touch { ttl },
+        (None, false, true) => {
+            return bad("the patch is empty; to change only the expiry time, send no Content-Type");
         }
-        (_, true) => {
-            let detail = format!(
-                "a PATCH with a body needs the Content-Type {MERGE_PATCH}, and no add; use PUT to replace the value"
-            );
-            return Err(Problem::new(Code::BadRequest, detail));
+        (None, true, false) => return Err(Problem::of(Code::UnsupportedPatch)),
+        (None, true, true) => {
+            check_unencoded(&parts.headers)?;
+            Edit::Update { update: merge_of(buffered.bytes.clone(), &key, &api.bodies)?, ttl }
         }
     };
     let has_ttl = params.ttl.is_some();

@@ -34,15 +34,20 @@ impl RouteQuestion {
 
     /// Adds the headers to a response that the replicas have decided. Others may go to a stranger.
     pub(in crate::http) fn answer(&self, node: &Node, response: &mut Response) {
-        let status = response.status();
-        let is_decided = status.is_success()
-            || [StatusCode::NOT_MODIFIED, StatusCode::NOT_FOUND, StatusCode::PRECONDITION_FAILED]
-                .contains(&status);
-        if is_decided && let Some((me, home)) = node.route(&self.key, self.is_read) {
+        if is_decided(response.status())
+            && let Some((me, home)) = node.route(&self.key, self.is_read)
+        {
             for (name, node) in [(&A3_NODE, me), (&A3_HOME, home)] {
                 let value = HeaderValue::try_from(node.to_string());
                 response.headers_mut().extend(value.map(|value| (name.clone(), value)));
             }
         }
     }
+}
+
+/// Whether the replicas have decided a response with this status.
+pub(in crate::http) fn is_decided(status: StatusCode) -> bool {
+    status.is_success()
+        || [StatusCode::NOT_MODIFIED, StatusCode::NOT_FOUND, StatusCode::PRECONDITION_FAILED]
+            .contains(&status)
 }

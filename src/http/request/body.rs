@@ -23,6 +23,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::http::options::{Options, PrefixRules};
 use crate::http::problem::{Code, Problem};
+use crate::http::request::digest::check_digests;
 use crate::http::request::shares::{Requester, Share, SharedLimit};
 
 /// The slowest upload: each of these bytes gives a body one more second.
@@ -77,7 +78,8 @@ impl BodyBudget {
     /// Reads a whole body that is a value. If the announced length is too large, nothing is read.
     ///
     /// # Errors
-    /// A problem of the kinds `value-too-large`, `body-timeout`, `overloaded` and `bad-request`.
+    /// A problem of the kinds `value-too-large`, `body-timeout`, `overloaded` and `bad-request`,
+    /// or `wrong-digest` for a digest in a trailer.
     pub(in crate::http) async fn read_value(
         &self,
         client: &Requester,
@@ -130,10 +132,15 @@ impl BodyBudget {
     /// # Errors
     /// A problem of the kinds `body-timeout` and `bad-request`.
     pub(in crate::http) async fn next(&self, body: &mut Body) -> Result<Option<Bytes>, Problem> {
-        self.next_until(body, Instant::now() + self.timeout).await
+        self.next_until(body, Instant::now() + self.timeout, &mut None).await
     }
 
-    async fn next_until(&self, body: &mut Body, until: Instant) -> Result<Option<Bytes>, Problem> {
+    async fn next_until(
+        &self,
+        body: &mut Body,
+        until: Instant,
+        trailers: &mut Option<HeaderMap>,
+    ) -> Result<Option<Bytes>, Problem> {
         loop {
             let frame = timeout_at(until, body.frame()).await.map_err(|_| {
                 let seconds = self.timeout.as_secs_f64();
@@ -143,8 +150,9 @@ impl BodyBudget {
             let Some(frame) = frame.transpose().map_err(|error| broken(&error))? else {
                 return Ok(None);
             };
-            if let Ok(data) = frame.into_data() {
-                return Ok(Some(data));
+            match frame.into_data() {
+                Ok(data) => return Ok(Some(data)),
+                Err(frame) => *trailers = frame.into_trailers().ok(),
             }
         }
     }
@@ -177,7 +185,8 @@ impl BodyBudget {
         }
         let (mut read, mut all) = (BufferedBody::default(), Vec::new());
         let (mut until, mut counted) = (Instant::now() + self.timeout, SMALL_VALUE_BYTES_MAX);
-        while let Some(piece) = self.next_until(&mut body, until).await? {
+        let mut trailers = None;
+        while let Some(piece) = self.next_until(&mut body, until, &mut trailers).await? {
             let length = all.len() + piece.len();
             if length > max {
                 return Err(too_large(max));
@@ -198,6 +207,9 @@ impl BodyBudget {
             all.extend_from_slice(&piece);
             let earned = Duration::from_secs(piece.len() as u64) / BYTES_PER_SECOND_MIN;
             until = (until + earned).min(Instant::now() + self.timeout);
+        }
+        if let Some(trailers) = trailers {
+            Box::pin(check_digests(&trailers, &all)).await?;
         }
         Ok(BufferedBody { bytes: all.into(), ..read })
     }

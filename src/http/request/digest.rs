@@ -37,7 +37,7 @@ pub(in crate::http) async fn check_digests(
         if ![actual.as_bytes(), actual.trim_end_matches('=').as_bytes()].contains(&claimed) {
             let name = algorithm.escape_ascii();
             let detail = format!(
-                "the {name} of the body is {actual} in base64, and the header has another; \
+                "the {name} of the body is {actual} in base64, and the request has another; \
                  Content-Digest has the form {name}=:base64:"
             );
             return Err(Problem::new(Code::WrongDigest, detail));

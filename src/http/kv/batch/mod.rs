@@ -23,6 +23,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::http::problem::{Code, Problem};
+use crate::http::request::digest::check_digests;
 use crate::http::request::json::JsonFields;
 use crate::http::request::parameter::{LEVEL, TIMEOUT, TIMEOUT_MAX};
 use crate::http::request::query::parameters;
@@ -73,6 +74,7 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
     // Kept until the response is ready, because the operations use this memory.
     let sender = Requester::of(&parts.extensions);
     let buffered = api.bodies.read_batch(&sender, body).await?;
+    check_digests(&parts.headers, &buffered.bytes).await?;
     let usual_timeout = (api.request_timeout * TIMEOUTS).min(TIMEOUT_MAX);
     let turn =
         api.turns.batch(&sender, buffered.bytes.len(), params.timeout, usual_timeout).await?;
