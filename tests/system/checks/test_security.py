@@ -255,11 +255,10 @@ def console(secured: Secured, browser: Browser) -> None:
 def proxy(secured: Secured, browser: Browser) -> None:
     """The configuration of docs/proxies.md, with the addresses and files of this cluster."""
     [port], own = free_ports(1), secured.cluster.nodes[-1].settings
-    servers = pathlib.Path(ROOT, "docs", "proxies.md").read_text().split("```nginx")[1].split("```")[0]
     places = {"443": f"127.0.0.1:{port}", "/etc/nginx/fullchain.pem": own["TLS_CERT"], "/etc/nginx/privkey.pem": own["TLS_KEY"],
               "/etc/nginx/ca.pem": secured.certificate}
     places |= {f"10.0.0.{node.num}:800{node.num}": secured.url(node).removeprefix("https://") for node in secured.cluster.nodes}
-    nginx.start(secured.cluster, re.sub("|".join(map(re.escape, places)), lambda found: places[found[0]], servers), port)
+    nginx.start(secured.cluster, nginx.of_the_docs(places), port)
     url = f"https://127.0.0.1:{port}/a3"
 
     def ask(path: str, *more: str) -> str:

@@ -1,8 +1,10 @@
 """nginx before the nodes."""
 
 import os
+import pathlib
+import re
 
-from cluster import Client, Cluster, Node, free_ports, spawn, unpacked, wait_until
+from cluster import ROOT, Client, Cluster, Node, free_ports, spawn, unpacked, wait_until
 
 SETTINGS = """
 daemon off; master_process off; pid {folder}/nginx.pid; error_log {folder}/error.log; events {{ }}
@@ -34,3 +36,9 @@ def before(cluster: Cluster, node: Node) -> int:
     port: int = free_ports(1)[0]
     start(cluster, f"server {{ listen 127.0.0.1:{port}; location / {{ proxy_pass {node.url}; }} }}", port)
     return port
+
+
+def of_the_docs(places: dict[str, str]) -> str:
+    """Returns the configuration of docs/proxies.md, with other addresses and files."""
+    servers = pathlib.Path(ROOT, "docs", "proxies.md").read_text().split("```nginx")[1].split("```")[0]
+    return re.sub("|".join(map(re.escape, places)), lambda found: places[found[0]], servers)

@@ -1,0 +1,171 @@
+"""The nginx of docs/proxies.md, and commands with several addresses, while a node fails.
+
+The cluster has a network of its own, with the addresses of the page. Only the folder of the certificates differs. Needs root.
+"""
+
+import contextlib
+import http.client
+import os
+import pathlib
+import signal
+import ssl
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import nginx
+import pytest
+from cluster import Answer, Client, Cluster, Failed, Node, aim, check, debian, program, run, wait_until
+from faults.network import Network
+from faults.sick import frozen
+
+# A request that waits for the failed node does not end within this time.
+SECONDS = 20
+LARGE = bytes(range(256)) * 16_384
+WORKERS = 6
+
+
+class Proxy:
+    """A kept connection to nginx."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        context = ssl.create_default_context(cafile=os.path.join(cluster.folder, "fullchain.pem"))
+        self.connection = http.client.HTTPSConnection("127.0.0.1", context=context, timeout=SECONDS)
+        self.slowest = 0.0
+
+    def open(self, method: str, path: str, body: bytes | None = None, headers: dict[str, str] | None = None) -> http.client.HTTPResponse:
+        began = time.monotonic()
+        self.connection.request(method, "/a3" + path, body, {"Authorization": f"Bearer {Client.token}", **(headers or {})})
+        response = self.connection.getresponse()
+        self.slowest = max(self.slowest, time.monotonic() - began)
+        return response
+
+    def ask(self, method: str, path: str, body: bytes | None = None, headers: dict[str, str] | None = None, status: int = 0) -> Answer:
+        """Fails unless the response is a success, or has this status."""
+        response = self.open(method, path, body, headers)
+        answer = Answer(response.status, response.headers, response.read())
+        if not (answer.status == status if status else answer.ok):
+            raise Failed(f"{method} {path}: {answer}")
+        return answer
+
+
+class Worker(Proxy):
+    """Counts, writes, reads and locks, and never retries."""
+
+    rounds = 0
+
+    def work(self, name: str, over: threading.Event) -> None:
+        while not over.wait(0.05):
+            count = self.ask("PATCH", f"/kv/{name}/count?add=1").json()["value"]
+            self.ask("PUT", f"/kv/{name}/copy", b"%d" % count)
+            copy = int(self.ask("GET", f"/kv/{name}/copy").body)
+            lock = self.ask("PUT", f"/kv/{name}/lock", b"mine", {"If-None-Match": "*"})
+            self.ask("DELETE", f"/kv/{name}/lock", headers={"If-Match": lock.headers["ETag"]})
+            self.rounds += 1
+            if not count == copy == self.rounds:
+                raise Failed(f"{name} has added {self.rounds} times, its counter is {count}, and the copy is {copy}")
+
+
+@contextlib.contextmanager
+def behind_nginx() -> Iterator[tuple[Network, Cluster]]:
+    nginx.install()
+    for package in ("openssl", "strace"):
+        debian(package, package)
+    settings = {"HTTP_BIND_ADDR": "0.0.0.0", "PREFIX_BYTES_MAX": "large=8MiB"}
+    with Network() as network, contextlib.closing(Cluster(rf=3, **settings)) as cluster:
+        for node in cluster.nodes:
+            node.http = 8000 + node.num
+            run("ip", "address", "add", f"10.0.0.{node.num}/32", "dev", "lo")
+        network.link(cluster.nodes)
+        ca = cluster.start_for_load(is_secured=True)
+        pathlib.Path(cluster.folder, "ca.pem").write_text(run(program(), "ca", "cert", ca))
+        run("openssl", "req", "-x509", "-newkey", "rsa:2048", "-noenc", "-subj", "/CN=proxy", "-addext", "subjectAltName=IP:127.0.0.1",
+            "-out", "fullchain.pem", "-keyout", "privkey.pem", cwd=cluster.folder)
+        nginx.start(cluster, nginx.of_the_docs({"/etc/nginx": cluster.folder}), 443)
+        yield network, cluster
+
+
+@contextlib.contextmanager
+def failing(fault: str, network: Network, cluster: Cluster, node: Node) -> Iterator[None]:
+    with contextlib.ExitStack() as undo:
+        if fault == "killed":
+            node.kill()
+            undo.callback(node.start)
+        if fault == "paused":
+            node.send(signal.SIGSTOP)
+            undo.callback(node.send, signal.SIGCONT)
+        if fault == "frozen":
+            undo.enter_context(frozen(node))
+        if fault in ("cut", "dropping"):
+            network.cut(node, cluster.others(node))
+            undo.callback(network.heal, node, cluster.others(node))
+        if fault == "dropping":
+            rules = f"type filter hook input priority 0; tcp dport {node.http} drop; tcp sport {node.http} drop"
+            network.firewall(f"table inet rest {{ chain rest {{ {rules}; }}; }}")
+            undo.callback(network.firewall, "delete table inet rest")
+        yield
+
+
+def long_requests(cluster: Cluster) -> float:
+    """Returns the longest time until a response began, without the long poll."""
+    proxy, watcher = Proxy(cluster), Proxy(cluster)
+    watch = watcher.open("GET", "/watch?prefix=large")
+    Proxy(cluster).ask("GET", "/kv/absent?wait=2s", status=404)
+    proxy.ask("PUT", "/kv/large", LARGE)
+    wait_until("the watch reports the upload", lambda: b'"large"' in watch.readline(), SECONDS, every=0)
+    check(proxy.ask("GET", "/kv/large").body == LARGE, "a long poll, an upload of 4 MiB and a watch work")
+    export = proxy.ask("GET", "/export?prefix=large").body
+    check(len(export) > len(LARGE) and proxy.ask("POST", "/import", export).json()["complete"], "so do an export and an import")
+    return max(proxy.slowest, watcher.slowest)
+
+
+def commands(cluster: Cluster, first: Node) -> None:
+    hosts = ",".join(node.url for node in (first, *cluster.others(first)))
+    variables = {"A3_HOST": hosts, "A3_TOKEN": str(Client.token)}
+    printed = [run(program(), verb, "by-command", env=variables).strip() for verb in ("add", "get")]
+    check(printed == ["1", "1"], "commands whose first address is that node use another one")
+
+
+@pytest.mark.parametrize("fault", ["killed", "paused", "cut", "frozen", "dropping"])
+def test_one_node(fault: str, request: pytest.FixtureRequest) -> None:
+    """No request fails, and each addition counts once, also after the node has returned."""
+    with behind_nginx() as (network, cluster), ThreadPoolExecutor(WORKERS + 1) as threads:
+        victim = cluster.nodes[request.config.getoption("seed") % 3]
+        workers, over = [Worker(cluster) for _ in range(WORKERS)], threading.Event()
+        running = [threads.submit(worker.work, f"worker{number}", over) for number, worker in enumerate(workers)]
+
+        def wait_for_rounds() -> None:
+            goal = max(worker.rounds for worker in workers) + 5
+            wait_until("the workers go on", lambda: any(one.done() for one in running) or all(one.rounds >= goal for one in workers), 90)
+
+        try:
+            wait_for_rounds()
+            with failing(fault, network, cluster, victim):
+                by_command = threads.submit(commands, cluster, victim)
+                slowest = long_requests(cluster)
+                by_command.result()
+                wait_for_rounds()
+            cluster.wait_ready()
+            wait_for_rounds()
+        finally:
+            over.set()
+        for one in running:
+            one.result()
+        counts = [int(worker.ask("GET", f"/kv/worker{number}/count").body) for number, worker in enumerate(workers)]
+        check(counts == [worker.rounds for worker in workers], f"{victim.name} {fault}: each of {sum(counts)} additions counts once")
+        for kind, seconds in (("short", max(worker.slowest for worker in workers)), ("long", slowest)):
+            aim(seconds < 3, f"the slowest response to a {kind} request began after {seconds:.2f} s")
+
+
+def test_no_majority() -> None:
+    """The last node serves what it can, and errors do not make nginx give it up."""
+    with behind_nginx() as (_, cluster):
+        proxy = Proxy(cluster)
+        for node in cluster.nodes[1:]:
+            node.kill()
+        for value in (b"1", b"2", b"3"):
+            check(proxy.ask("PATCH", "/kv/n?add=1", status=504).outcome == "unknown", "a write that nginx has repeated is unknown")
+            proxy.ask("GET", "/kv/k", status=503)
+            proxy.ask("PUT", "/kv/k?consistency=one", value)
+            check(proxy.ask("GET", "/kv/k?consistency=one").body == value, "consistency=one works")
