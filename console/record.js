@@ -112,7 +112,7 @@ export function refused(problem, key, ...buttons) {
   const outcome = {
     applied: "The write was applied.",
     not_applied: "Nothing was written.",
-    unknown: "The write may or may not have been applied. Read the key to find out.",
+    unknown: "The write may or may not have been applied. It can still appear later, even if a read does not show it now.",
   }[problem.outcome];
   const soft = [404, 412].includes(problem.status);
   const repeats = problem.status === 404 || sentence(problem.detail).startsWith(problem.title);
