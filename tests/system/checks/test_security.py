@@ -22,7 +22,7 @@ import nginx
 import pytest
 import swagger
 from browser import Browser, browsing, install_chromium
-from cluster import ROOT, Client, Cluster, Node, check, create_token, debian, free_ports, note, program, run, spawn, wait_until
+from cluster import Client, Cluster, Node, check, create_token, debian, free_ports, note, program, run, spawn, wait_until
 from faults.network import Network
 
 ADDRESS = "10.9.0.{}"
