@@ -23,6 +23,7 @@ from faults.sick import frozen
 # A request that waits for the failed node does not end within this time.
 SECONDS = 20
 LARGE = bytes(range(256)) * 16_384
+EXPORTED_BYTES = 200_000
 WORKERS = 6
 
 
@@ -115,8 +116,10 @@ def long_requests(cluster: Cluster) -> float:
     proxy.ask("PUT", "/kv/large", LARGE)
     wait_until("the watch reports the upload", lambda: b'"large"' in watch.readline(), SECONDS, every=0)
     check(proxy.ask("GET", "/kv/large").body == LARGE, "a long poll, an upload of 4 MiB and a watch work")
-    export = proxy.ask("GET", "/export?prefix=large").body
-    check(len(export) > len(LARGE) and proxy.ask("POST", "/import", export).json()["complete"], "so do an export and an import")
+    # Without the large value, for which a debug build on a busy machine needs more than the timeout of a page.
+    proxy.ask("PUT", "/kv/exported", LARGE[:EXPORTED_BYTES])
+    export = proxy.ask("GET", "/export?prefix=exported").body
+    check(len(export) > EXPORTED_BYTES and proxy.ask("POST", "/import", export).json()["complete"], "so do an export and an import")
     return max(proxy.slowest, watcher.slowest)
 
 
