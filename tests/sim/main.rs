@@ -33,6 +33,7 @@ mod network;
 mod operator;
 mod replaced_instance;
 mod sickness;
+mod streams;
 mod tokens;
 mod watch;
 mod weather;
@@ -106,6 +107,7 @@ const MET: &[&str] = &[
     "watch: told",
     "watch: moved",
     "watch: forgotten",
+    "watch: ended by a lasting fault",
     "change: a world came to another topology",
     "change: joins",
     "change: leaves",
@@ -222,7 +224,11 @@ async fn live(world: &Arc<World>) -> Result<(), String> {
         availability::holds(world, corrected).await?;
         judge(world).await?;
     }
-    tokens::agree(world, &tokens).await
+    tokens::agree(world, &tokens).await?;
+    if watch::is_in(world.seed) && world.clocks.is_none() {
+        streams::stay_truthful(world).await?;
+    }
+    Ok(())
 }
 
 /// Ends all faults, waits until the cluster has recovered, and runs every check.

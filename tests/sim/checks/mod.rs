@@ -28,7 +28,7 @@ mod locks;
 mod order;
 mod repeats;
 mod search;
-mod watch;
+pub(crate) mod watch;
 
 use crate::history::{Operation, Told};
 use crate::world::World;
