@@ -206,11 +206,12 @@ impl Lister {
         }
     }
 
-    /// Reads a key whose copy is damaged or left out. The read repairs it.
-    async fn read(&self, key: Key, deadline: Instant) -> Result<Option<RecordInfo>, ()> {
+    /// Reads a key whose copy is damaged or left out. The read repairs it. Also returns whether
+    /// the read was strict.
+    async fn read(&self, key: Key, deadline: Instant) -> Result<(Option<RecordInfo>, bool), ()> {
         let get = Get { key, level: Level::Quorum, deadline, purpose: ReadPurpose::Value };
         let found = self.coordinator.read(get).await.map_err(|_| ())?;
-        Ok(found.record.map(|record| RecordInfo::of(&record, true)))
+        Ok((found.record.map(|record| RecordInfo::of(&record, true)), found.strict))
     }
 }
 

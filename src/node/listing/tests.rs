@@ -24,6 +24,8 @@ enum Fate {
     /// Replies after this time.
     Slow(Duration),
     Gone,
+    /// Replies to scans, and to no read.
+    OnlyScans,
 }
 
 #[derive(Default)]
@@ -37,6 +39,9 @@ struct Wire {
 
 impl Wiring for Wire {
     fn send(&self, _: NodeNum, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
+        if self.fates.lock().get(&to) == Some(&Fate::OnlyScans) {
+            return reply_to.send(Err(PeerError::Unreachable));
+        }
         reply_to.send(Ok(self.stores[&to].apply(call.request)));
     }
 
@@ -62,7 +67,7 @@ impl Wiring for Wire {
                 return Err(PeerError::TimedOut);
             }
             Some(Fate::Slow(by)) => sleep(by).await,
-            None => {}
+            Some(Fate::OnlyScans) | None => {}
         }
         lister.answer(from, epoch, scan).await
     }
@@ -227,4 +232,17 @@ async fn page_includes_keys_with_damaged_copies() {
             .collect::<Vec<_>>(),
         [&key]
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn page_is_not_strict_if_the_read_of_a_key_counts_a_fallback() {
+    let wire = three(2);
+    let (key, ring) = (wire.put("k"), wire.lister(ONE).parts.routing.ring().unwrap());
+    let homes = ring.placement(ring.token(&key).slot()).home_replicas();
+    let other = homes.into_iter().find(|node| *node != ONE).unwrap();
+    wire.fate(other, Fate::OnlyScans);
+    assert!(wire.list(false).await.unwrap().1.strict);
+    wire.stores[&other].rows().damaged.insert(key);
+    let (_, page) = wire.list(false).await.unwrap();
+    assert_eq!((page.items[0].outline.is_some(), page.strict), (true, false));
 }

@@ -118,6 +118,8 @@ pub struct ListingFold {
     has_seen_lag: bool,
     /// The reads of keys that are left for this page. Without any, it ends before an unsure key.
     checks_left: usize,
+    /// False once a read, or a scan under an earlier topology, has counted a fallback.
+    is_strict: bool,
     bytes: usize,
 }
 
@@ -142,6 +144,7 @@ impl ListingFold {
             examined: 0,
             has_seen_lag: false,
             checks_left: CHECKS_MAX,
+            is_strict: true,
             bytes: 0,
         }
     }
@@ -159,6 +162,7 @@ impl ListingFold {
         ring: Arc<Ring>,
         reachability: ReachabilityOf<'_>,
     ) -> Vec<ScanToSend> {
+        self.is_strict &= self.sources.is_strict() || !self.has_advanced();
         (self.ring, self.sources, self.unsure) =
             (ring, ScanSources::new(self.sources.picture()), None);
         self.start(reachability)
@@ -211,8 +215,9 @@ impl ListingFold {
         self.next_requests()
     }
 
-    /// Handles the quorum read of an unsure key; `Err` if the read failed.
-    pub fn on_read(&mut self, found: Result<Option<RecordInfo>, ()>) -> Vec<ScanToSend> {
+    /// Handles the quorum read of an unsure key: its record, and whether the read was strict. `Err`
+    /// if the read failed.
+    pub fn on_read(&mut self, found: Result<(Option<RecordInfo>, bool), ()>) -> Vec<ScanToSend> {
         let Some(unsure) = self.unsure.take_if(|unsure| unsure.is_damaged || found.is_ok()) else {
             self.checks_left = 0;
             return Vec::new();
@@ -222,7 +227,10 @@ impl ListingFold {
         let as_asked =
             |info: RecordInfo| RecordInfo { value: info.value.filter(|_| values), ..info };
         match found {
-            Ok(newest) => self.settle(key, newest.map(as_asked).map(Some), &skippers),
+            Ok((newest, is_strict)) => {
+                self.is_strict &= is_strict;
+                self.settle(key, newest.map(as_asked).map(Some), &skippers);
+            }
             Err(()) => self.settle(key, Some(None), &skippers),
         }
         self.walk();
@@ -261,7 +269,7 @@ impl ListingFold {
             self.sources.live().all(|source| source.next.is_none() && source.entries.is_empty());
         let is_complete = is_complete && !self.is_failed();
         KeyPage {
-            strict: self.sources.is_strict(),
+            strict: self.is_strict && self.sources.is_strict(),
             missing: if self.request.partial { self.sources.missing() } else { SlotSet::NONE },
             next: self.at.filter(|_| !is_complete || self.unsure.is_some()),
             items: self.items,

@@ -172,7 +172,9 @@ impl World {
             let more = match fold.state() {
                 ListingState::Met => return Ok(fold.into_page()),
                 ListingState::Failed => return Err(fold.missing().iter().collect()),
-                ListingState::Unsure(key) => fold.on_read(Ok(self.truth.get(&key).cloned())),
+                ListingState::Unsure(key) => {
+                    fold.on_read(Ok((self.truth.get(&key).cloned(), true)))
+                }
                 ListingState::Waiting => {
                     assert!(!under_way.is_empty(), "the fold waits, but no scan is in progress");
                     let pick = self.order.pop().unwrap_or(0);
