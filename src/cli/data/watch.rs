@@ -1,7 +1,7 @@
 //! `a3 watch`: prints changes, each on its own line.
 //!
-//! If the connection to its node is lost, a watch continues at another member. It fetches the list
-//! of members when it begins.
+//! If its stream ends or falls silent, a watch continues at the next node. It knows the given
+//! addresses, and fetches those of the members when it begins.
 
 use std::time::Duration;
 
@@ -22,10 +22,12 @@ use crate::rest::cluster::ClusterBody;
 use crate::rest::key_bytes;
 use crate::rest::records::KeyChangeBody;
 
-/// A stream without any event for this long is lost. Nodes send a cursor every 10 s.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A stream without any event for this long is lost. Nodes send a cursor every 3 s.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(7);
 /// How long a node may take to begin, before the next one is tried.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long changes wait for the list of members, if other nodes are known already.
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause before the next node is tried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of attempts in a row without an event.
@@ -82,6 +84,9 @@ impl Watch {
     async fn watch(&self) -> Result<(), CliError> {
         let client = Client::new();
         let mut hosts = vec![self.asked.host.clone()];
+        if let several @ [_, _, ..] = self.asked.host.addresses() {
+            hosts.extend(several.iter().cloned().map(Host::of));
+        }
         let mut progress = WatchProgress {
             cursor: self.cursor.clone(),
             left: self.limit.unwrap_or(u64::MAX),
@@ -96,11 +101,19 @@ impl Watch {
                 Err(error) => return Err(error),
             };
             tries = if std::mem::take(&mut progress.received) { 1 } else { tries + 1 };
-            // Before the first cursor, only the given nodes are known.
-            if tries >= TRIES || progress.cursor.is_none() {
+            // Before the first cursor, each given node gets one attempt.
+            let has_tried_all =
+                tries >= hosts.len() || at == 0 && matches!(lost, CliError::Unreachable(_));
+            if tries >= TRIES || progress.cursor.is_none() && has_tried_all {
                 return Err(lost);
             }
+            let failed = host.in_use();
+            host.set_in_use(None);
             at += 1;
+            // The next host may be another name of the same node, which may hang.
+            if failed.is_some() && client.address(&hosts[at % hosts.len()]).await.ok() == failed {
+                at += 1;
+            }
             eprintln!("{lost}; continuing at {}", hosts[at % hosts.len()]);
             sleep(RETRY_INTERVAL).await;
         }
@@ -120,8 +133,9 @@ impl Watch {
             download(host, &self.path(), headers(progress.cursor.as_deref())?),
         )
         .await?;
+        let limit = if hosts.len() > 1 { MEMBERS_TIMEOUT } else { START_TIMEOUT };
         if let Ok(Ok(cluster)) =
-            timeout(START_TIMEOUT, fetch::<ClusterBody>(client, host, "/cluster")).await
+            timeout(limit, fetch::<ClusterBody>(client, host, "/cluster")).await
         {
             let members = cluster.members.iter();
             let addresses = members.filter_map(|member| host.beside(&member.http_address).ok());
