@@ -24,7 +24,8 @@ use super::topology::views::{ChangeView, PlanView, RecoveryView};
 use super::watch::Watches;
 use a3_ports::{Backup, BackupError};
 use a3_protocol::topology::change::TopologyRequest;
-use a3_types::{Epoch, InstanceId, Key, Level, NodeNum, Topology, WatchFilter};
+use a3_types::{Epoch, InstanceId, Key, Level, NodeNum, Topology};
+use bytes::Bytes;
 
 use super::watch::{ActiveWatch, Cursor, WatchError};
 
@@ -96,11 +97,12 @@ impl Node {
     /// As there.
     pub async fn watch(
         &self,
-        watched: WatchFilter,
+        client: &str,
+        prefix: Bytes,
         cursor: Option<&Cursor>,
         deadline: Instant,
     ) -> Result<ActiveWatch, WatchError> {
-        self.watches.begin(watched, cursor, deadline).await
+        self.watches.begin(client, prefix, cursor, deadline).await
     }
 
     /// Reads a key until `is_new` accepts the result, `until` has passed or the node stops; see

@@ -6,8 +6,8 @@
 //! - A change is added after it is on disk, and before it is acknowledged.
 //! - Numbers are only valid in one life of the node, and begin at 1. A reader with a position from
 //!   another life learns this from its page.
-//! - The log has the last [`CHANGES_MAX`] changes, or as many as have [`KEY_BYTES_MAX`] bytes of
-//!   keys. Older changes are removed.
+//! - The log has the last [`CHANGES_MAX`] changes, or as many as fit into its limit of bytes.
+//!   Older changes are removed.
 
 use std::collections::VecDeque;
 
@@ -18,17 +18,29 @@ use tokio::sync::Notify;
 
 /// Limit of changes in the log.
 pub const CHANGES_MAX: usize = 100_000;
-/// Limit of the keys of these changes, in bytes together.
-const KEY_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// The memory of a change besides its key, in bytes.
+const CHANGE_BYTES: usize = 160;
 /// Limit of changes examined for one page. This takes about 50 µs, and the writer may wait for it.
 const LOOKED_MAX: usize = 4_096;
 
 #[derive(Debug, Default)]
 struct ChangeBuffer {
     changes: VecDeque<KeyChange>,
-    key_bytes: usize,
+    bytes: usize,
+    /// The node sets it when it starts.
+    bytes_max: Option<usize>,
     /// The number of the newest change.
     head: u64,
+}
+
+impl ChangeBuffer {
+    fn trim(&mut self) {
+        while self.changes.len() > CHANGES_MAX || self.bytes_max.is_some_and(|max| self.bytes > max)
+        {
+            let Some(oldest) = self.changes.pop_front() else { break };
+            self.bytes -= oldest.key.as_bytes().len() + CHANGE_BYTES;
+        }
+    }
 }
 
 /// The recent changes of a store, for watches.
@@ -45,17 +57,21 @@ impl ChangeLog {
         Self { boot, ..Self::default() }
     }
 
+    /// Sets the limit of its memory.
+    pub fn limit_to(&self, bytes: usize) {
+        let mut kept = self.kept.lock();
+        kept.bytes_max = Some(bytes);
+        kept.trim();
+    }
+
     pub fn add(&self, changes: impl IntoIterator<Item = KeyChange>) {
         let mut kept = self.kept.lock();
         let before = kept.head;
         for change in changes {
             kept.head += 1;
-            kept.key_bytes += change.key.as_bytes().len();
+            kept.bytes += change.key.as_bytes().len() + CHANGE_BYTES;
             kept.changes.push_back(change);
-            while kept.changes.len() > CHANGES_MAX || kept.key_bytes > KEY_BYTES_MAX {
-                let Some(oldest) = kept.changes.pop_front() else { break };
-                kept.key_bytes -= oldest.key.as_bytes().len();
-            }
+            kept.trim();
         }
         let grew = kept.head > before;
         drop(kept);
@@ -67,7 +83,7 @@ impl ChangeLog {
     /// Removes all changes. They are no news to any watch.
     pub fn forget(&self) {
         let mut kept = self.kept.lock();
-        *kept = ChangeBuffer { head: kept.head, ..ChangeBuffer::default() };
+        (kept.changes, kept.bytes) = (VecDeque::new(), 0);
     }
 
     /// Returns the position of the newest change.
@@ -215,8 +231,9 @@ mod tests {
         assert_eq!(received, CHANGES_MAX);
         let none = log.page(from(1, 10), &WatchFilter::Prefix(Bytes::from_static(b"x")));
         assert_eq!((none.changes.len(), none.at.seq, none.more), (0, 10 + LOOKED_MAX as u64, true));
-        log.add((0..CHANGES_MAX).map(|n| change(format!("{n:01024}"))));
-        assert!(log.kept.lock().key_bytes <= KEY_BYTES_MAX);
+        log.limit_to(100 * (1024 + CHANGE_BYTES));
+        log.add((0..200).map(|n| change(format!("{n:01024}"))));
+        assert_eq!(log.kept.lock().changes.len(), 100);
     }
 
     #[tokio::test]

@@ -121,8 +121,7 @@ async fn write(world: &World, place: &Place, from: Instant, random: &Seeded) -> 
 async fn follow(world: &World, place: &Place, from: Instant, until: Instant) -> Option<Stream> {
     sleep_until(from).await;
     let (node, life) = place.node()?;
-    let mut watch =
-        node.watch(a3_types::WatchFilter::Prefix(Bytes::new()), None, from + SECOND).await.ok()?;
+    let mut watch = node.watch("streams", Bytes::new(), None, from + SECOND).await.ok()?;
     let (began, mut changes) = (Instant::now(), Vec::new());
     while Instant::now() < until && life.is_alive() {
         let Ok(update) = watch.next(Instant::now() + SECOND).await else {

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_node::watch::{ActiveWatch, Cursor, WatchError, WatchGone};
+use a3_node::watch::{ActiveWatch, Cursor, WatchEnd, WatchError, WatchGone};
 use a3_ports::Entropy;
-use a3_types::{Key, Version, WatchFilter};
+use a3_types::{Key, Version};
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
@@ -27,7 +27,7 @@ pub(crate) struct Seen {
     pub(crate) began: u64,
     /// The greatest version that was received of each key.
     pub(crate) told: BTreeMap<Key, Version>,
-    cursor: Cursor,
+    cursor: Option<Arc<Cursor>>,
 }
 
 /// Whether this world has the client. A separate random stream decides it, so that other worlds
@@ -47,13 +47,15 @@ pub(crate) async fn client(world: Arc<World>) {
     loop {
         let place = &world.places[random.below(world.places.len() as u64) as usize];
         if let Some((node, life)) = place.node() {
-            let cursor = world.seen.lock().as_ref().map(|seen| seen.cursor.clone());
-            let watched = WatchFilter::Prefix(Bytes::new());
+            let cursor = world.seen.lock().as_ref().and_then(|seen| seen.cursor.clone());
             let mut others = Vec::new();
             for _ in 0..if has_others(world.seed) { 3 } else { 0 } {
-                others.push(node.watch(watched.clone(), None, Instant::now() + TIMEOUT).await);
+                others
+                    .push(node.watch("other", Bytes::new(), None, Instant::now() + TIMEOUT).await);
             }
-            let begun = node.watch(watched, cursor.as_ref(), Instant::now() + TIMEOUT).await;
+            let begun = node
+                .watch("client", Bytes::new(), cursor.as_deref(), Instant::now() + TIMEOUT)
+                .await;
             let word = match begun {
                 _ if !life.is_alive() => "died",
                 Ok(watching) => {
@@ -96,13 +98,14 @@ async fn follow(
         }
         let news = match news {
             Ok(news) => news,
-            Err(gone) => return has_gone(world, gone),
+            Err(WatchEnd::Gone(gone)) => return has_gone(world, gone),
+            Err(WatchEnd::Stalled) => return "stalled",
         };
         {
             let mut seen = world.seen.lock();
-            let first = || Seen { began, told: BTreeMap::new(), cursor: news.cursor.clone() };
+            let first = || Seen { began, told: BTreeMap::new(), cursor: None };
             let seen = seen.get_or_insert_with(first);
-            seen.cursor = news.cursor.clone();
+            seen.cursor = news.cursor.clone().or(seen.cursor.take());
             for change in news.changes.iter() {
                 world
                     .trace

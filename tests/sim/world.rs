@@ -218,6 +218,7 @@ impl World {
             features: self.features(),
             results_kept: self.results_kept(),
             drain_time: Duration::ZERO,
+            watch_bytes: a3_node::watch::WATCH_BYTES_DEFAULT,
             prefix_rules: 0,
         };
         let ports = Ports {
@@ -228,8 +229,7 @@ impl World {
             spawn: life.clone(),
         };
         let node = Node::start(options, ports).await.expect("the simulated store always opens");
-        let handler: Arc<dyn PeerHandler> = node.clone();
-        self.network.plug(place.socket, handler, life.clone());
+        self.network.plug(place.socket, node.clone() as Arc<dyn PeerHandler>, life.clone());
         let (joining, trace, at) = (node.clone(), self.trace.clone(), place.socket);
         let (end, network) = (life.clone(), self.network.clone());
         let join = async move {

@@ -5,10 +5,10 @@
 //! - An event's `id` is a cursor after it and all earlier events, and works at any node. Of events
 //!   that arrive together, only the last one has an `id`. A client that reconnects with an older
 //!   `id` receives some changes twice and misses none.
-//! - A stream that cannot continue ends with an event `gone`. After any other end, the client
-//!   reconnects.
-//! - The connection's limits disconnect a slow client. Its changes in memory take at most 2 MiB,
-//!   and while it catches up, a page of each member.
+//! - A stream that may have missed a change ends with an event `gone`. After any other end, the
+//!   client reconnects. So a node that is cut off simply ends its streams.
+//! - The connection's limits disconnect a slow client. Until then, the text of one update waits
+//!   for it.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -16,15 +16,16 @@ use std::time::Duration;
 
 use a3_node::Node;
 use a3_node::kv::request::FailureKind;
-use a3_node::watch::{ActiveWatch, Cursor, WatchError, WatchGone, WatchUpdate};
+use a3_node::watch::{ActiveWatch, Cursor, WatchEnd, WatchError, WatchGone, WatchUpdate};
 use a3_ports::metrics::{self, Gauge};
-use a3_types::{ChangeKind, KeyChange, WatchFilter};
+use a3_types::{ChangeKind, KeyChange};
 use axum::extract::State;
 use axum::http::header::{ACCEPT, ACCEPT_ENCODING, CONNECTION, USER_AGENT};
 use axum::http::{HeaderMap, HeaderName, Uri};
 use axum::response::Response;
 use bytes::Bytes;
-use futures_util::stream::{self, Stream, StreamExt};
+use futures_util::stream::{self, Stream};
+use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::Instant;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -43,8 +44,9 @@ use crate::rest::records::KeyChangeBody;
 
 /// Maximum number of concurrent watches. More requests get a 503.
 pub(in crate::http) const WATCHES_MAX: usize = 10_000;
-/// How often a stream without changes sends its cursor.
-const HEARTBEAT: Duration = Duration::from_secs(10);
+/// How often a stream without changes sends its cursor. Only by this does a client notice a node
+/// that is paused.
+const HEARTBEAT: Duration = Duration::from_secs(3);
 /// How often a stream checks whether the node is stopping.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a client waits before it reconnects.
@@ -73,7 +75,7 @@ const CURSOR: ParameterKind<Cursor> = ParameterKind::new(
 /// Watch keys
 ///
 /// Streams the changes of keys as Server-Sent Events: `put`, `delete` and `expire`, each with the
-/// key and its new version. Read the key to get the value. The stream never ends; to see it, run
+/// key and its new version. Read the key to get the value. To see the stream, run
 /// `curl -N localhost:8001/watch`.
 ///
 /// A watch has begun when its response begins. It reports every write that starts after that and
@@ -91,7 +93,8 @@ const CURSOR: ParameterKind<Cursor> = ParameterKind::new(
 /// and list the keys when it has begun.
 ///
 /// The event `cursor` has only a new `id`, and its `key` is empty. It comes first if there is no
-/// change to report, and after each 10 s without changes. A node serves 10,000 watches.
+/// change to report, and after each 3 s without changes. Reconnect, at another node if you can, when
+/// the stream ends or is silent for 7 s. A node that is cut off ends its streams.
 #[utoipa::path(
     get, path = "/watch", operation_id = "watchKeys", tag = "kv",
     params(
@@ -112,12 +115,13 @@ async fn watch(
     let header_cursor = header.map(|id| CURSOR.read(id.as_bytes())).transpose();
     let header_cursor = header_cursor
         .map_err(|reason| Problem::new(Code::BadRequest, format!("Last-Event-ID: {reason}")))?;
-    let filter = WatchFilter::Prefix(params.prefix.unwrap_or_default());
+    let (prefix, cursor) = (params.prefix.unwrap_or_default(), header_cursor.or(params.cursor));
     let permit = api.watches.try_take(&client, 1);
     let permit =
         permit.ok_or_else(|| Problem::new(Code::Overloaded, "too many watches are open"))?;
     let deadline = Instant::now() + params.timeout.unwrap_or(api.request_timeout);
-    let watch = api.node.watch(filter, header_cursor.or(params.cursor).as_ref(), deadline).await;
+    let watch =
+        api.node.watch(&format!("{:?}", client.name()), prefix, cursor.as_ref(), deadline).await;
     let (watching, name) = (watch.map_err(problem_of)?, RequestName::default());
     let events = events_after(WatchStream {
         node: Arc::clone(&api.node),
@@ -198,21 +202,34 @@ struct WatchStream {
     _permit: WatchPermit,
 }
 
+/// Text that the connection has not sent yet. The stream waits until it is dropped, as a connection
+/// would otherwise queue ten times as much.
+struct Unsent {
+    text: Bytes,
+    _turn: OwnedMutexGuard<()>,
+}
+
+impl AsRef<[u8]> for Unsent {
+    fn as_ref(&self) -> &[u8] {
+        &self.text
+    }
+}
+
 fn events_after(watch: WatchStream) -> impl Stream<Item = Result<Bytes, Infallible>> {
-    stream::unfold(Some(watch), async |watch| {
-        let mut watch = watch?;
-        let (events, has_more) = watch.next().await;
-        Some((stream::iter(events.into_iter().map(Ok)), has_more.then_some(watch)))
+    stream::unfold(Some((watch, Arc::new(Mutex::new(())))), async |state| {
+        let (mut watch, turn) = state?;
+        let _turn = Arc::clone(&turn).lock_owned().await;
+        let (text, has_more) = watch.next().await?;
+        Some((Ok(Bytes::from_owner(Unsent { text, _turn })), has_more.then_some((watch, turn))))
     })
-    .flatten()
 }
 
 impl WatchStream {
-    /// Returns the next events, and whether there will be more.
-    async fn next(&mut self) -> (Vec<Bytes>, bool) {
+    /// Returns the next events, and whether there will be more. Returns `None` at the end.
+    async fn next(&mut self) -> Option<(Bytes, bool)> {
         loop {
             if self.node.is_stopping() {
-                return (Vec::new(), false);
+                return None;
             }
             let now = Instant::now();
             let until = if self.starting { now } else { now + CHECK_INTERVAL };
@@ -221,17 +238,16 @@ impl WatchStream {
                     let is_due = self.starting || self.last_sent.elapsed() >= HEARTBEAT;
                     if is_due || !update.changes.is_empty() {
                         (self.starting, self.last_sent) = (false, Instant::now());
-                        return (events_of(&update, self.drops_cursors), true);
+                        return Some((events_of(&update, self.drops_cursors), true));
                     }
                 }
-                Err(gone) => {
+                Err(WatchEnd::Stalled) => return None,
+                Err(WatchEnd::Gone(gone)) => {
                     let problem =
                         String::from_utf8_lossy(&gone_problem(gone).body(self.name.get()))
                             .into_owned();
-                    return (
-                        vec![format!("event: gone\ndata: {}\n\n", problem.trim_end()).into()],
-                        false,
-                    );
+                    let event = format!("event: gone\ndata: {}\n\n", problem.trim_end());
+                    return Some((event.into(), false));
                 }
             }
         }
@@ -241,32 +257,32 @@ impl WatchStream {
 /// Converts an update to the text of its events. The last event has the cursor. Without a change it
 /// is the event `cursor`. Its data looks like a change of an empty key, because programs may read
 /// every event as a change.
-fn events_of(update: &WatchUpdate, drops_cursors: bool) -> Vec<Bytes> {
-    let events = match update.changes.is_empty() {
-        true if drops_cursors => None,
-        true => Some(Bytes::from_static(b"event: cursor\ndata: {\"key\":\"\",\"version\":\"\"}\n")),
-        false => Some(update.changes.text(text_of)),
-    };
-    let id = cursor::encoded(CursorKind::Watch, &update.cursor.to_bytes());
-    let end = format!("retry: {}\nid: {id}\n\n", RECONNECT_DELAY.as_millis());
-    events.into_iter().chain([end.into()]).collect()
+fn events_of(update: &WatchUpdate, drops_cursors: bool) -> Bytes {
+    let mut text = Vec::new();
+    update.changes.write(&mut text, event_of);
+    if text.is_empty() && !drops_cursors {
+        text.extend(b"event: cursor\ndata: {\"key\":\"\",\"version\":\"\"}\n\n");
+    }
+    if let Some(cursor) = &update.cursor {
+        // These lines go before the empty line that ends the last event.
+        text.pop();
+        let id = cursor::encoded(CursorKind::Watch, &cursor.to_bytes());
+        text.extend(format!("retry: {}\nid: {id}\n\n", RECONNECT_DELAY.as_millis()).as_bytes());
+    }
+    // Without spare capacity, as it may wait long for its client.
+    Bytes::copy_from_slice(&text)
 }
 
-/// Returns the events of changes. The last one lacks the empty line that ends it.
-fn text_of(changes: &[KeyChange]) -> Bytes {
-    let mut text = Vec::new();
-    for change in changes {
-        let (name, expires_at_ms) = match change.kind {
-            ChangeKind::Put { expires_at_ms } => ("put", expires_at_ms),
-            ChangeKind::Delete => ("delete", None),
-            ChangeKind::Expire => ("expire", None),
-        };
-        let (key, key_base64) = key_texts(change.key.as_bytes());
-        let version = change.version.to_string();
-        ["event: ", name, "\ndata: "].iter().for_each(|part| text.extend(part.as_bytes()));
-        write_line(&KeyChangeBody { key, key_base64, version, expires_at_ms }, &mut text);
-        text.push(b'\n');
-    }
-    text.pop();
-    text.into()
+fn event_of(change: &KeyChange) -> Vec<u8> {
+    let (name, expires_at_ms) = match change.kind {
+        ChangeKind::Put { expires_at_ms } => ("put", expires_at_ms),
+        ChangeKind::Delete => ("delete", None),
+        ChangeKind::Expire => ("expire", None),
+    };
+    let (key, key_base64) = key_texts(change.key.as_bytes());
+    let version = change.version.to_string();
+    let mut text = format!("event: {name}\ndata: ").into_bytes();
+    write_line(&KeyChangeBody { key, key_base64, version, expires_at_ms }, &mut text);
+    text.push(b'\n');
+    text
 }

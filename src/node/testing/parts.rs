@@ -32,6 +32,7 @@ pub(crate) fn options() -> Options {
         features: Features::SUPPORTED,
         results_kept: Duration::from_secs(600),
         drain_time: Duration::ZERO,
+        watch_bytes: crate::watch::WATCH_BYTES_DEFAULT,
         prefix_rules: 0,
     }
 }

@@ -1,247 +1,288 @@
-//! The feed: one reader of all keys, whose changes go to the watches of this node. A change costs
-//! the members the same, however many watches there are. It wakes only the watches of its prefixes.
+//! A feed: the last changes of one reader, for the watches that subscribe to it. A change wakes only
+//! the watches of its prefixes.
 //!
 //! Invariants:
-//! - The feed runs only while watches use it or ask for it.
-//! - All changes before its cursor are in the queues of their subscribers.
-//! - A subscriber that falls behind loses its queue, and never delays the feed.
+//! - A change is in memory once, however many prefixes it has. A subscriber has only a position.
+//! - A subscriber gets a cursor only after all its changes before that cursor.
+//! - A subscription ends if the feed has dropped a change that it has not taken.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use a3_types::{KeyChange, NodeNum, WatchFilter};
+use a3_types::{KeyChange, NodeNum};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use super::reader::{LogReader, WAIT};
-use super::{Changes, Cursor, WatchUpdate, Watches};
+use super::batch::{Batch, Entry};
+use super::{Changes, Cursor, WatchEnd, WatchUpdate};
 
-/// Under load, changes are gathered for this long. Each update costs each of its watches a write.
-const GATHER: Duration = Duration::from_millis(20);
-/// The feed ends when it has had no subscriber for this long.
-const UNUSED_FOR: Duration = Duration::from_secs(10);
-/// How long the feed may take to begin, and how often it looks whether it is used.
-const PATIENCE: Duration = Duration::from_secs(1);
-/// Limit of the memory of a queue, and that of a change besides its key, in bytes.
-const QUEUE_BYTES_MAX: usize = 2 * 1024 * 1024;
-const CHANGE_BYTES: usize = 160;
+pub(super) struct Feed {
+    /// The limit of a shared feed. The reader of a single watch waits for that watch instead.
+    bytes_max: Option<usize>,
+    state: Mutex<FeedState>,
+    /// Wakes that reader: the watch has taken a batch, or has left.
+    taken: Notify,
+    is_read: AtomicBool,
+}
 
-#[derive(Debug, Default)]
-pub(super) struct Feed(Mutex<FeedState>);
+/// How far the reader of a feed is.
+#[derive(Clone)]
+pub(super) struct Progress {
+    pub(super) cursor: Arc<Cursor>,
+    pub(super) busy_members: Vec<NodeNum>,
+    /// The number of its last report.
+    pub(super) reports: u64,
+}
 
-#[derive(Debug, Default)]
+impl Progress {
+    pub(super) fn at(cursor: Cursor) -> Self {
+        Self { cursor: Arc::new(cursor), busy_members: Vec::new(), reports: 0 }
+    }
+}
+
+/// Why a subscription has ended.
+#[derive(Clone, Copy)]
+pub(super) enum FeedEnd {
+    /// The watch may continue with another reader.
+    Detached,
+    Final(WatchEnd),
+}
+
 struct FeedState {
-    is_running: bool,
-    /// The cursor and the busy members of the reader, while it is active.
-    progress: Option<(Cursor, Vec<NodeNum>)>,
-    /// The number of the reader's last published report, and that at the last subscription.
-    reports: u64,
-    last_subscribed: u64,
-    by_prefix: BTreeMap<Bytes, Inboxes>,
+    progress: Progress,
+    end: Option<FeedEnd>,
+    /// The batches, their bytes, and the number of the first one.
+    batches: VecDeque<Arc<Batch>>,
+    bytes: usize,
+    first: u64,
+    /// The inboxes of each prefix, by the numbers of their subscriptions.
+    by_prefix: BTreeMap<Bytes, BTreeMap<u64, Arc<Inbox>>>,
     /// The lengths of these prefixes, and of some earlier ones.
     lengths: BTreeSet<usize>,
     subscriptions: u64,
+    /// The number of the last report before the last subscription.
+    last_subscribed: u64,
 }
 
-/// The inboxes of one prefix, by the numbers of their subscriptions.
-type Inboxes = BTreeMap<u64, Arc<Inbox>>;
-
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct Inbox {
-    /// The number of the last report before the subscription.
-    reports_before: u64,
-    queue: Mutex<Queue>,
+    /// The numbers of the batches that may have changes for the subscriber.
+    unread: Mutex<Range<u64>>,
     filled: Notify,
 }
 
-#[derive(Debug, Default)]
-struct Queue {
-    /// The updates with their bytes.
-    updates: VecDeque<(WatchUpdate, usize)>,
-    bytes: usize,
-    /// The feed has ended, or the subscriber has fallen behind.
-    has_ended: bool,
+impl Feed {
+    pub(super) fn new(progress: Progress, bytes_max: Option<usize>) -> Arc<Self> {
+        let state = FeedState {
+            progress,
+            end: None,
+            batches: VecDeque::new(),
+            bytes: 0,
+            first: 0,
+            by_prefix: BTreeMap::new(),
+            lengths: BTreeSet::new(),
+            subscriptions: 0,
+            last_subscribed: 0,
+        };
+        let (taken, is_read) = Default::default();
+        Arc::new(Self { bytes_max, state: Mutex::new(state), taken, is_read })
+    }
+
+    pub(super) fn subscribe(self: &Arc<Self>, prefix: &Bytes) -> Subscription {
+        let mut state = self.state.lock();
+        state.subscriptions += 1;
+        state.last_subscribed = state.progress.reports;
+        let (number, inbox) = (state.subscriptions, Arc::<Inbox>::default());
+        state.lengths.insert(prefix.len());
+        state.by_prefix.entry(prefix.clone()).or_default().insert(number, Arc::clone(&inbox));
+        let (feed, prefix, began_at) = (Arc::clone(self), prefix.clone(), state.progress.clone());
+        Subscription { feed, prefix, number, inbox, next_entry: 0, began_at }
+    }
+
+    pub(super) fn cursor(&self) -> Arc<Cursor> {
+        Arc::clone(&self.state.lock().progress.cursor)
+    }
+
+    pub(super) fn is_used(&self) -> bool {
+        !self.state.lock().by_prefix.is_empty()
+    }
+
+    /// Whether a subscriber has taken changes since the last call.
+    pub(super) fn was_read(&self) -> bool {
+        self.is_read.swap(false, Ordering::Relaxed)
+    }
+
+    /// Passes changes on. `repeats` go only to the watches that subscribed after their first
+    /// report: such a write was on one replica when the watch began, and a listing may lack it.
+    pub(super) fn publish(
+        &self,
+        repeats: &[(KeyChange, u64)],
+        changes: &[KeyChange],
+        progress: Progress,
+    ) {
+        let mut state = self.state.lock();
+        let repeats = repeats.iter().filter(|(_, report)| *report <= state.last_subscribed);
+        let repeats = repeats.map(|(change, report)| (change, Some(*report)));
+        let number = state.first + state.batches.len() as u64;
+        let entries: Box<[Entry]> = repeats
+            .chain(changes.iter().map(|change| (change, None)))
+            .filter(|(change, _)| state.announce(change, number))
+            .map(|(change, repeats)| Entry::new(change, repeats))
+            .collect();
+        if !entries.is_empty() {
+            let (cursor, is_shared) = (Arc::clone(&progress.cursor), self.bytes_max.is_some());
+            let batch = Batch { entries, cursor, is_shared };
+            state.shrink_to(self.bytes_max.unwrap_or(usize::MAX).saturating_sub(batch.bytes()));
+            state.bytes += batch.bytes();
+            state.batches.push_back(Arc::new(batch));
+        }
+        state.progress = progress;
+    }
+
+    /// Waits until the only subscriber has taken all changes, and drops them.
+    pub(super) async fn drained(&self) {
+        while self.state.lock().inboxes().any(|inbox| !inbox.unread.lock().is_empty()) {
+            self.taken.notified().await;
+        }
+        self.state.lock().shrink_to(0);
+    }
+
+    /// Waits until the only subscriber has left.
+    pub(super) async fn unused(&self) {
+        while self.is_used() {
+            self.taken.notified().await;
+        }
+    }
+
+    /// Ends all subscriptions, and drops the changes.
+    pub(super) fn end(&self, end: FeedEnd) {
+        let mut state = self.state.lock();
+        state.end = Some(end);
+        state.shrink_to(0);
+        state.inboxes().for_each(|inbox| inbox.filled.notify_one());
+    }
 }
 
-impl Inbox {
-    fn push(&self, update: WatchUpdate, bytes: usize) {
-        let mut queue = self.queue.lock();
-        if queue.has_ended {
-            return;
+impl FeedState {
+    /// Notes a batch in the inboxes of a change. Returns whether there are any.
+    fn announce(&self, change: &KeyChange, batch: u64) -> bool {
+        let (key, mut is_watched) = (change.key.as_bytes(), false);
+        let lengths = self.lengths.range(..=key.len()).rev();
+        let prefixes = lengths.filter_map(|length| self.by_prefix.get(&key[..*length]));
+        for inbox in prefixes.flat_map(BTreeMap::values) {
+            is_watched = true;
+            let mut unread = inbox.unread.lock();
+            if unread.end > batch {
+                // An earlier change had this prefix, and so all shorter ones.
+                break;
+            }
+            let first = if unread.is_empty() { batch } else { unread.start };
+            *unread = first..batch + 1;
+            inbox.filled.notify_one();
         }
-        queue.bytes += bytes;
-        queue.updates.push_back((update, bytes));
-        if queue.bytes > QUEUE_BYTES_MAX {
-            *queue = Queue { has_ended: true, ..Queue::default() };
+        is_watched
+    }
+
+    fn shrink_to(&mut self, bytes: usize) {
+        while self.bytes > bytes
+            && let Some(oldest) = self.batches.pop_front()
+        {
+            self.bytes -= oldest.bytes();
+            self.first += 1;
         }
-        self.filled.notify_one();
+    }
+
+    fn inboxes(&self) -> impl Iterator<Item = &Arc<Inbox>> {
+        self.by_prefix.values().flat_map(BTreeMap::values)
     }
 }
 
 /// The changes of one prefix, from a moment on.
-#[derive(Debug)]
 pub(super) struct Subscription {
     feed: Arc<Feed>,
     prefix: Bytes,
     number: u64,
     inbox: Arc<Inbox>,
-    /// The progress of the feed at that moment.
-    pub(super) began_at: (Cursor, Vec<NodeNum>),
+    /// The position in the first unread batch.
+    next_entry: usize,
+    pub(super) began_at: Progress,
 }
 
-impl Watches {
-    /// Subscribes to the feed. Returns `None` until it is active, and starts it.
-    pub(super) fn subscribe(self: &Arc<Self>, prefix: &Bytes) -> Option<Subscription> {
-        let mut state = self.feed.0.lock();
-        if !std::mem::replace(&mut state.is_running, true) {
-            self.parts.spawn.spawn(Box::pin(Arc::clone(self).run_feed()));
-        }
-        let began_at = state.progress.clone()?;
-        state.subscriptions += 1;
-        state.last_subscribed = state.reports;
-        let inbox = Inbox { reports_before: state.reports, ..Inbox::default() };
-        let (number, inbox) = (state.subscriptions, Arc::new(inbox));
-        state.lengths.insert(prefix.len());
-        state.by_prefix.entry(prefix.clone()).or_default().insert(number, Arc::clone(&inbox));
-        let (feed, prefix) = (Arc::clone(&self.feed), prefix.clone());
-        Some(Subscription { feed, prefix, number, inbox, began_at })
-    }
-
-    /// When the feed ends, each watch finds out by its own cursor whether it can continue.
-    async fn run_feed(self: Arc<Self>) {
-        let everything = (WatchFilter::Prefix(Bytes::new()), WAIT);
-        let reader = LogReader::begin(&self, everything, None, Instant::now() + PATIENCE).await;
-        if let Ok(reader) = reader {
-            self.feed.follow(reader).await;
-        }
-        let mut state = self.feed.0.lock();
-        for inbox in state.by_prefix.values().flat_map(BTreeMap::values) {
-            inbox.queue.lock().has_ended = true;
-            inbox.filled.notify_one();
-        }
-        *state = FeedState { subscriptions: state.subscriptions, ..FeedState::default() };
-    }
-}
-
-impl Feed {
-    /// Passes on the changes of the reader, until it ends or no watch is left.
-    async fn follow(&self, mut reader: LogReader) {
-        let (mut gathered, mut used) = (Vec::new(), Instant::now());
-        let mut next_update = Instant::now();
-        loop {
-            if gathered.is_empty() || Instant::now() >= next_update {
-                if !gathered.is_empty() {
-                    next_update = Instant::now() + GATHER;
-                }
-                let mut state = self.0.lock();
-                state.publish(std::mem::take(&mut gathered), &mut reader);
-                if !state.by_prefix.is_empty() {
-                    used = Instant::now();
-                } else if used.elapsed() >= UNUSED_FOR {
-                    return;
-                }
-            }
-            let until = if gathered.is_empty() { Instant::now() + PATIENCE } else { next_update };
-            let Ok(changes) = reader.next(until).await else { return };
-            gathered.extend(changes.into_iter().flatten());
-        }
-    }
-}
-
-impl FeedState {
-    fn publish(&mut self, changes: Vec<KeyChange>, reader: &mut LogReader) {
-        let repeats = reader.fold.take_repeats();
-        if let Some((cursor, _)) = &self.progress {
-            self.repeat(repeats, cursor);
-        }
-        let mut matched: BTreeMap<&Bytes, Vec<KeyChange>> = BTreeMap::new();
-        for change in &changes {
-            for (prefix, _) in self.subscribers(change) {
-                matched.entry(prefix).or_default().push(detached(change));
-            }
-        }
-        let cursor = reader.fold.cursor();
-        for (prefix, changes) in matched {
-            let (update, bytes) = update_of(changes, &cursor);
-            self.by_prefix[prefix].values().for_each(|inbox| inbox.push(update.clone(), bytes));
-        }
-        self.progress = Some((cursor, reader.fold.busy_members(reader.now_ms())));
-        self.reports = reader.fold.reports();
-    }
-
-    /// Passes further copies of changes to the watches that subscribed after the first one. Such a
-    /// write was on one replica when the watch began, and a listing may have missed it.
-    fn repeat(&self, repeats: Vec<(KeyChange, u64)>, cursor: &Cursor) {
-        for (change, report) in repeats.iter().filter(|(_, report)| *report <= self.last_subscribed)
-        {
-            let inboxes = self.subscribers(change).flat_map(|(_, inboxes)| inboxes.values());
-            for inbox in inboxes.filter(|inbox| inbox.reports_before >= *report) {
-                let (update, bytes) = update_of(vec![detached(change)], cursor);
-                inbox.push(update, bytes);
-            }
-        }
-    }
-
-    fn subscribers(&self, change: &KeyChange) -> impl Iterator<Item = (&Bytes, &Inboxes)> {
-        let key = change.key.as_bytes();
-        let prefixes = self.lengths.range(..=key.len()).map(|length| &key[..*length]);
-        prefixes.filter_map(|prefix| self.by_prefix.get_key_value(prefix))
-    }
-}
-
-/// Copies the key. It is a part of a message, which a queue would keep in memory.
-fn detached(change: &KeyChange) -> KeyChange {
-    KeyChange { key: change.key.detached(), ..*change }
-}
-
-/// Returns an update, and its bytes in memory.
-fn update_of(changes: Vec<KeyChange>, cursor: &Cursor) -> (WatchUpdate, usize) {
-    let bytes = changes.iter().map(|one| 2 * one.key.as_bytes().len() + CHANGE_BYTES);
-    let bytes = bytes.sum::<usize>() + size_of_val(&cursor.places[..]);
-    (WatchUpdate { changes: Changes::of(changes), cursor: cursor.clone() }, bytes)
+enum Unread {
+    Batch(Arc<Batch>),
+    NothingBefore(Arc<Cursor>),
 }
 
 impl Subscription {
     pub(super) fn has_ended(&self) -> bool {
-        self.inbox.queue.lock().has_ended
+        self.unread().is_err()
     }
 
-    /// Returns the next update, or at `until` one without changes. Returns `None` if the
-    /// subscription has ended. The future may be dropped.
-    pub(super) async fn next(&self, until: Instant) -> Option<WatchUpdate> {
-        let mut is_late = false;
+    /// Returns the next changes that are news, or at `until` none. The future may be dropped.
+    pub(super) async fn next(
+        &mut self,
+        until: Instant,
+        is_news: impl Fn(&KeyChange) -> bool,
+    ) -> Result<WatchUpdate, FeedEnd> {
         loop {
-            // The cursor is read first. If the queue is empty afterwards, nothing is before it.
-            let cursor = is_late.then(|| self.feed.0.lock().progress.clone()).flatten();
-            {
-                let mut queue = self.inbox.queue.lock();
-                if let Some((update, bytes)) = queue.updates.pop_front() {
-                    queue.bytes -= bytes;
-                    return Some(update);
+            match self.unread()? {
+                Unread::Batch(batch) => {
+                    let update = self.take(&batch, &is_news);
+                    if !update.changes.is_empty() {
+                        return Ok(update);
+                    }
                 }
-                if queue.has_ended {
-                    return None;
+                Unread::NothingBefore(cursor) if Instant::now() >= until => {
+                    return Ok(WatchUpdate { changes: Changes::default(), cursor: Some(cursor) });
+                }
+                Unread::NothingBefore(_) => {
+                    let _ = timeout_at(until, self.inbox.filled.notified()).await;
                 }
             }
-            if let Some((cursor, _)) = cursor {
-                return Some(WatchUpdate { changes: Arc::default(), cursor });
-            }
-            is_late = timeout_at(until, self.inbox.filled.notified()).await.is_err();
         }
+    }
+
+    fn unread(&self) -> Result<Unread, FeedEnd> {
+        let state = self.feed.state.lock();
+        state.end.map_or(Ok(()), Err)?;
+        let unread = self.inbox.unread.lock();
+        if unread.is_empty() {
+            return Ok(Unread::NothingBefore(Arc::clone(&state.progress.cursor)));
+        }
+        let at = unread.start.checked_sub(state.first).and_then(|at| usize::try_from(at).ok());
+        let batch = at.and_then(|at| state.batches.get(at)).ok_or(FeedEnd::Detached)?;
+        Ok(Unread::Batch(Arc::clone(batch)))
+    }
+
+    fn take(&mut self, batch: &Arc<Batch>, is_news: impl Fn(&KeyChange) -> bool) -> WatchUpdate {
+        let (changes, rest) = batch.take(self.next_entry, |entry| {
+            entry.change.key.as_bytes().starts_with(&self.prefix)
+                && entry.repeats.is_none_or(|report| report <= self.began_at.reports)
+                && is_news(&entry.change)
+        });
+        self.feed.is_read.store(true, Ordering::Relaxed);
+        self.next_entry = rest.unwrap_or(0);
+        if rest.is_none() {
+            self.inbox.unread.lock().start += 1;
+            self.feed.taken.notify_one();
+        }
+        WatchUpdate { changes, cursor: rest.is_none().then(|| Arc::clone(&batch.cursor)) }
     }
 }
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        let by_prefix = &mut self.feed.0.lock().by_prefix;
+        let by_prefix = &mut self.feed.state.lock().by_prefix;
         if let Some(inboxes) = by_prefix.get_mut(&self.prefix) {
             inboxes.remove(&self.number);
             if inboxes.is_empty() {
                 by_prefix.remove(&self.prefix);
             }
         }
+        self.feed.taken.notify_one();
     }
 }

@@ -1,30 +1,34 @@
 //! Watches: streams of changes, which any member can serve.
 //!
 //! This is the driver of [`protocol::watch`](a3_protocol::watch). A `reader` asks each member with
-//! watched keys for the changes in its log. Each watch (`active`) begins with a reader of its own.
-//! On a node with several watches, they then move to the `feed`, which has one reader for all.
+//! watched keys for the changes in its log. It passes them through a `feed` to a watch (`active`).
+//! Each watch begins with an `own_reader`. On a node with several watches, they then move to the
+//! feed of the `shared_reader`. `memory` divides one limit among all these.
 //!
 //! Invariant: only changes that are on a disk are reported.
 
 mod active;
+mod batch;
 mod feed;
 mod long_poll;
+mod memory;
 mod notifier;
+mod own_reader;
 mod reader;
 mod serve;
+mod shared_reader;
 
 #[cfg(test)]
 mod tests;
 
-use std::ops::Deref;
-use std::sync::atomic::AtomicUsize;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use a3_ports::ChangeLog;
 use a3_ports::metrics::{self, Counter};
 pub use a3_protocol::watch::{Cursor, WatchGone};
-use a3_types::{KeyChange, NodeNum, SlotSet, WatchFilter};
+use a3_types::{NodeNum, SlotSet};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -32,13 +36,11 @@ use super::kv::request::FailureKind;
 use super::topology::consensus::TopologyConsensus;
 use crate::parts::NodeParts;
 pub use active::ActiveWatch;
-use feed::Feed;
+pub use batch::Changes;
+pub use memory::WATCH_BYTES_DEFAULT;
+use memory::{Count, WatchMemory};
 use notifier::ChangeNotifier;
-
-/// Limit of watches of prefixes that have a reader of their own. Each may take 2 MiB.
-const READERS_MAX: usize = 256;
-/// Limit of requests from members that wait for a change here.
-const ANSWERING_MAX: usize = 16_384;
+use shared_reader::SharedReader;
 
 /// Why a watch could not start.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,37 +57,20 @@ pub enum WatchError {
     },
 }
 
+/// Why a watch has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WatchEnd {
+    Gone(WatchGone),
+    /// The watch could not begin at this node now. Its cursor stays valid.
+    Stalled,
+}
+
 /// New changes, and the cursor from which to resume after them.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct WatchUpdate {
-    pub changes: Arc<Changes>,
-    pub cursor: Cursor,
-}
-
-/// Changes in their order. Watches of the same prefix share them, and their text.
-#[derive(Debug, Default)]
-pub struct Changes {
-    list: Vec<KeyChange>,
-    text: OnceLock<Bytes>,
-}
-
-impl Changes {
-    fn of(list: Vec<KeyChange>) -> Arc<Self> {
-        Arc::new(Self { list, text: OnceLock::new() })
-    }
-
-    /// Returns the text for clients. Only the first watch writes it.
-    pub fn text(&self, write: impl FnOnce(&[KeyChange]) -> Bytes) -> Bytes {
-        self.text.get_or_init(|| write(&self.list)).clone()
-    }
-}
-
-impl Deref for Changes {
-    type Target = [KeyChange];
-
-    fn deref(&self) -> &[KeyChange] {
-        &self.list
-    }
+    pub changes: Changes,
+    /// `None` if more changes come before the next cursor. An update without changes has one.
+    pub cursor: Option<Arc<Cursor>>,
 }
 
 metrics::table! {
@@ -101,26 +86,30 @@ pub struct Watches {
     consensus: Arc<TopologyConsensus>,
     log: Arc<ChangeLog>,
     notifier: Arc<ChangeNotifier>,
-    answering: Semaphore,
-    feed: Arc<Feed>,
-    /// The open watches of prefixes, and the permits for their own readers.
-    open: AtomicUsize,
-    readers: Arc<Semaphore>,
+    /// Permits for the requests of members. Long polls cannot take those of watches.
+    key_requests: Semaphore,
+    prefix_requests: Semaphore,
+    memory: WatchMemory,
+    shared: Mutex<SharedReader>,
+    open: Count,
     changes_sent: Counter,
     gone: Counter,
 }
 
 impl Watches {
     pub(crate) fn new(parts: &NodeParts, consensus: &Arc<TopologyConsensus>) -> Arc<Self> {
+        let (memory, log) = (WatchMemory::new(parts.options.watch_bytes), parts.store.changes());
+        log.limit_to(memory.log_bytes());
         Arc::new(Self {
             parts: parts.clone(),
             consensus: Arc::clone(consensus),
-            log: parts.store.changes(),
+            log,
             notifier: Arc::default(),
-            answering: Semaphore::new(ANSWERING_MAX),
-            feed: Arc::default(),
-            open: AtomicUsize::new(0),
-            readers: Arc::new(Semaphore::new(READERS_MAX)),
+            key_requests: Semaphore::new(memory.requests_max() / 4 * 3),
+            prefix_requests: Semaphore::new(memory.requests_max() / 4),
+            memory,
+            shared: Mutex::default(),
+            open: Count::default(),
             changes_sent: metrics::counter(WATCH_CHANGES, &[]),
             gone: metrics::counter(WATCH_GONE, &[]),
         })
@@ -131,21 +120,29 @@ impl Watches {
     }
 
     /// Starts a watch from now on, or from a cursor. For every write that begins after this
-    /// returned and is acknowledged, the watch reports its version or a later one.
+    /// returned and is acknowledged, the watch reports its version or a later one. Clients take
+    /// turns by their names.
     ///
     /// # Errors
     /// The cursor has become invalid, or too few members replied in time.
     pub async fn begin(
         self: &Arc<Self>,
-        watched: WatchFilter,
+        client: &str,
+        prefix: Bytes,
         cursor: Option<&Cursor>,
         deadline: Instant,
     ) -> Result<ActiveWatch, WatchError> {
-        ActiveWatch::begin(self, watched, cursor, deadline).await
+        let begun = ActiveWatch::begin(self, client, prefix, cursor, deadline).await;
+        self.gone.increment(matches!(begun, Err(WatchError::Gone(_))).into());
+        begun
     }
 
-    fn gone_error(&self, gone: WatchGone) -> WatchError {
-        self.gone.increment(1);
-        WatchError::Gone(gone)
+    fn counted(&self, end: WatchEnd) -> WatchEnd {
+        self.gone.increment(matches!(end, WatchEnd::Gone(_)).into());
+        end
+    }
+
+    fn members(&self) -> usize {
+        self.parts.routing.topology().map_or(1, |topology| topology.members.len())
     }
 }

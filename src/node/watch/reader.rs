@@ -1,10 +1,10 @@
 //! A reader of the members' logs. It repeatedly asks each member with watched keys for the changes
 //! after a position in its log. A member without such changes waits for one before it replies.
 //!
-//! Invariant: a reader pulls changes. It requests one page at a time from each member, and none
-//! while its changes are not taken. Before it is active, it takes at most one page of changes from
-//! each member. So it keeps a page of each member and the recently reported versions in memory, at
-//! most 2 MiB. A reader that falls behind the members' logs ends.
+//! Invariants:
+//! - A reader pulls changes. It requests one page at a time from each member, and none while its
+//!   changes are not taken. So it keeps at most a page of each member in memory.
+//! - A reader ends if it falls behind the members' logs, or if too few members reply.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,11 +18,15 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{Cursor, WatchError, WatchGone, Watches};
+use super::{Cursor, WatchEnd, WatchError, WatchGone, Watches};
 use crate::kv::request::FailureKind;
 
 /// How long a member waits for a change before it replies that there is none.
-pub(super) const WAIT: Duration = Duration::from_secs(5);
+pub(super) const WAIT: Duration = Duration::from_secs(2);
+/// A member is silent if the reader has waited this long without a page from it.
+const SILENT_AFTER: Duration = Duration::from_secs(6);
+/// Interval between checks for silent members.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How much longer its reply may take.
 const REPLY_MARGIN: Duration = Duration::from_secs(5);
 /// Pause before a member that could not be asked is asked again.
@@ -42,7 +46,11 @@ pub(super) struct LogReader {
     pub(super) wait: Duration,
     /// Changes that arrived before the watch was active: at most one page of each member.
     early_changes: Vec<KeyChange>,
-    /// Members that sent changes before the watch was active. They are asked again once it is.
+    /// How long the reader has waited for replies. The time for its client does not count.
+    listened: Duration,
+    /// That time at the last page of each member.
+    heard: BTreeMap<NodeNum, Duration>,
+    /// Members that sent a page before the watch was active. They are asked again once it is.
     /// `None` from then on.
     paused: Option<Vec<NodeNum>>,
 }
@@ -70,6 +78,8 @@ impl LogReader {
             since: Instant::now(),
             wait: WAIT,
             early_changes: Vec::new(),
+            listened: Duration::ZERO,
+            heard: BTreeMap::new(),
             paused: Some(Vec::new()),
         };
         reader.fold.members().for_each(|node| reader.ask(node, Duration::ZERO, Duration::ZERO));
@@ -87,57 +97,66 @@ impl LogReader {
         let ring = watches.parts.routing.ring();
         let ring = ring.ok_or(WatchError::Failed { kind, slots, failed: Vec::new() })?;
         let reader = Self::new(watches, watched, ring, cursor);
-        let mut reader = Self { wait, ..reader.map_err(|gone| watches.gone_error(gone))? };
-        reader.activate(deadline).await?;
+        let mut reader = Self { wait, ..reader.map_err(WatchError::Gone)? };
+        reader.activate(cursor.is_some(), deadline).await?;
         Ok(reader)
     }
 
-    /// Continues a watch that is active, from its cursor.
-    pub(super) fn resume(
-        watches: &Arc<Watches>,
-        watched: WatchFilter,
-        cursor: &Cursor,
-    ) -> Result<Self, WatchGone> {
-        let ring = watches.parts.routing.ring().ok_or(WatchGone::Foreign)?;
-        let mut reader = Self { paused: None, ..Self::new(watches, watched, ring, Some(cursor))? };
-        reader.fold.activate();
-        Ok(reader)
+    /// Returns the changes that arrived while the reader began. Only one with a cursor has any.
+    pub(super) fn take_early_changes(&mut self) -> Vec<KeyChange> {
+        std::mem::take(&mut self.early_changes)
     }
 
-    /// Returns the changes of the next reply, which may be none, or `None` at `until`. The future
-    /// may be dropped at any time, without losing a change.
+    /// Returns the changes of the next reply. Without a reply, it returns none at `until` or
+    /// earlier. The future may be dropped at any time, without losing a change.
     ///
     /// # Errors
-    /// The watch ends because it may have missed a change.
-    pub(super) async fn next(
-        &mut self,
-        until: Instant,
-    ) -> Result<Option<Vec<KeyChange>>, WatchGone> {
-        if !self.early_changes.is_empty() {
-            return Ok(Some(std::mem::take(&mut self.early_changes)));
+    /// The watch may have missed a change, or would not learn of one.
+    pub(super) async fn next(&mut self, until: Instant) -> Result<Vec<KeyChange>, WatchEnd> {
+        if self.has_silent_member()
+            && !self.fold.can_continue_with(|node| self.hears(node)).map_err(WatchEnd::Gone)?
+        {
+            return Err(WatchEnd::Stalled);
         }
-        let Ok(Some(answered)) = timeout_at(until, self.requests.next()).await else {
-            return Ok(None);
-        };
-        self.take(answered).map(Some)
+        let began = Instant::now();
+        let answered = timeout_at(until.min(began + CHECK_INTERVAL), self.requests.next()).await;
+        // Any longer time is a pause of this process.
+        self.listened += began.elapsed().min(CHECK_INTERVAL);
+        let Ok(Some(answered)) = answered else { return Ok(Vec::new()) };
+        self.take(answered).map_err(WatchEnd::Gone)
     }
 
-    /// Waits until enough members have replied, and briefly for the others. Then activates the
-    /// watch.
-    async fn activate(&mut self, deadline: Instant) -> Result<(), WatchError> {
+    pub(super) fn has_silent_member(&self) -> bool {
+        !self.fold.members().all(|node| self.hears(node))
+    }
+
+    fn hears(&self, node: NodeNum) -> bool {
+        self.listened < self.heard.get(&node).copied().unwrap_or_default() + SILENT_AFTER
+    }
+
+    /// Waits until enough members have replied, and activates the watch. A new watch briefly waits
+    /// for the other reachable members, too, as its cursor needs their positions.
+    async fn activate(&mut self, resumes: bool, deadline: Instant) -> Result<(), WatchError> {
         let (mut failed, mut until) = (BTreeMap::new(), deadline);
         while self.fold.has_pending_members() {
             if self.fold.is_covered() {
+                if resumes || !self.expects_member() {
+                    break;
+                }
                 until = until.min(Instant::now() + START_WAIT);
             }
             let Ok(Some(answered)) = timeout_at(until, self.requests.next()).await else { break };
             if let (node, _, Err(error)) = &answered {
                 failed.insert(*node, error.to_string());
             }
-            let changes = self.take(answered).map_err(|gone| self.watches.gone_error(gone))?;
+            let changes = self.take(answered).map_err(WatchError::Gone)?;
             self.early_changes.extend(changes);
         }
         if !self.fold.is_covered() {
+            if !self.expects_member() {
+                let has_replied = |node| self.heard.contains_key(&node);
+                self.fold.can_continue_with(has_replied).map_err(WatchError::Gone)?;
+            }
             let kind =
                 if failed.is_empty() { FailureKind::TimedOut } else { FailureKind::Unavailable };
             let slots = self.fold.uncovered();
@@ -150,6 +169,12 @@ impl LogReader {
         Ok(())
     }
 
+    /// Whether a reachable member has sent no page yet.
+    fn expects_member(&self) -> bool {
+        let health = &self.watches.parts.health;
+        self.fold.members().any(|node| !self.heard.contains_key(&node) && health.is_reachable(node))
+    }
+
     /// Processes a reply, and asks the member again.
     fn take(
         &mut self,
@@ -157,6 +182,7 @@ impl LogReader {
     ) -> Result<Vec<KeyChange>, WatchGone> {
         let (changes, pause) = match reply {
             Ok(PeerReply::Changed(page)) => {
+                self.heard.insert(node, self.listened);
                 (self.fold.on_page(node, page, (asked_ms, self.now_ms()))?, Duration::ZERO)
             }
             _ => (Vec::new(), PAUSE),
@@ -167,7 +193,7 @@ impl LogReader {
             self.fold.move_to(ring)?;
         }
         match &mut self.paused {
-            Some(paused) if !changes.is_empty() => paused.push(node),
+            Some(paused) if self.heard.contains_key(&node) => paused.push(node),
             _ => self.ask(node, pause, self.wait),
         }
         Ok(changes)

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use a3_ports::{PeerError, PeerReply};
-use a3_types::{ChangesRequest, Epoch, LogPosition, NodeNum};
+use a3_types::{ChangesRequest, Epoch, LogPosition, NodeNum, WatchFilter};
 use tokio::time::Instant;
 
 use super::Watches;
@@ -23,7 +23,11 @@ impl Watches {
         if let Err(result) = self.parts.routing.check_peer_epoch(self.parts.me, from, epoch) {
             return result;
         }
-        let _permit = self.answering.try_acquire().map_err(|_| PeerError::Overloaded)?;
+        let permits = match ask.watched {
+            WatchFilter::One(_) => &self.key_requests,
+            WatchFilter::Prefix(_) => &self.prefix_requests,
+        };
+        let _permit = permits.try_acquire().map_err(|_| PeerError::Overloaded)?;
         let until = Instant::now() + Duration::from_millis(ask.wait_ms.into());
         let waiter = self.notifier.register(ask.watched.clone());
         let mut from = ask.from;

@@ -25,6 +25,9 @@
 //! them. An unreachable member keeps its log position and continues to cover. When it returns, its
 //! log is either continued or found to be lost.
 //!
+//! **Silence.** A member that does not reply reports nothing, though it covers. So a watch
+//! continues only while the members that reply cover its slots by themselves.
+//!
 //! **Topology changes.** A slot that moves has two write sets, and the previous one alone covers
 //! it. Every acknowledged write has a majority there, even if its coordinator does not know of the
 //! change. Changes from the new replicas are not reported, because most of them are old writes from
@@ -40,10 +43,11 @@
 //! first subscribes to the feed, and then reads the logs to their ends. It has then reported all
 //! that the feed had reported before, and can rely on the feed from there on. The feed leaves out
 //! a further copy of a change only for the watches that had subscribed when it reported the first.
+//! The others get the newest change of that key, once, so that versions never descend.
 //!
 //! Invariants:
 //! - The versions of one key are reported in ascending order while `ReportedVersions` has the
-//!   key. It has the last `reported::KEYS_MAX` reported keys at most. An older change, from a
+//!   key. It has the last keys that fit into [`REPORTED_BYTES_MAX`]. An older change, from a
 //!   member that was unreachable, may be reported again.
 //! - A cursor has positions only of members that cover, and all changes before them were reported.
 //!
@@ -66,7 +70,7 @@ pub use cursor::{Cursor, CursorError};
 
 use super::topology::consensus;
 use super::topology::ring::{Ring, WriteSet};
-use reported::ReportedVersions;
+pub use reported::{REPORTED_BYTES_MAX, ReportedVersions};
 
 /// The maximum time in milliseconds that a stored write takes to the other replicas. After it, the
 /// write has arrived or is lost.
@@ -121,7 +125,7 @@ pub struct WatchFold {
     slots: SlotSet,
     members: BTreeMap<NodeNum, FollowedLog>,
     reported: ReportedVersions,
-    /// For a feed: the changes that were left out, each with the number of the report before it.
+    /// For a feed: see [`Self::take_repeats`].
     repeats: Option<Vec<(KeyChange, u64)>>,
     /// The watch resumed from a cursor.
     has_cursor: bool,
@@ -220,6 +224,23 @@ impl WatchFold {
         self.slots.iter().filter(|slot| !self.covers(*slot, |_, member| member.replied)).collect()
     }
 
+    /// Whether these members alone report every strict write.
+    ///
+    /// # Errors
+    /// They are enough for a new watch, but some have lost changes that only the others could
+    /// report. No member could resume this watch, perhaps for ever.
+    pub fn can_continue_with(&self, replies: impl Fn(NodeNum) -> bool) -> Result<bool, WatchGone> {
+        let are_enough = |slot| {
+            let homes = covering(&self.ring, slot);
+            homes.iter().filter(|node| replies(**node)).count() + majority(homes.len())
+                > homes.len()
+        };
+        if !self.slots.iter().all(are_enough) {
+            return Ok(false);
+        }
+        self.check(replies).map(|()| true)
+    }
+
     /// Handles a member's reply to a request for the changes after its position. Returns the
     /// changes to report. The request was sent at `sent_ms`. Both times are milliseconds of one
     /// clock that never goes back.
@@ -270,16 +291,21 @@ impl WatchFold {
             if self.reported.record_if_new(&change) {
                 news.push(change);
             } else if let Some(repeats) = &mut self.repeats {
-                repeats.extend(self.reported.number_of(&change.key).map(|number| (change, number)));
+                repeats.extend(self.reported.repeat(&change.key));
             }
         }
         Ok(news)
     }
 
-    /// Returns the changes that were left out since the last call, each with the number of the
-    /// report that made it needless. Only a fold on which this was called keeps them.
+    /// Makes this the fold of a feed.
+    pub fn keep_repeats(&mut self) {
+        self.repeats = Some(Vec::new());
+    }
+
+    /// For each change that a feed has left out since the last call, returns the newest change of
+    /// its key, and the number of the last report of that change.
     pub fn take_repeats(&mut self) -> Vec<(KeyChange, u64)> {
-        self.repeats.replace(Vec::new()).unwrap_or_default()
+        self.repeats.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
     /// Returns the number of the last report.
@@ -304,10 +330,17 @@ impl WatchFold {
             && self.slots.iter().all(|slot| self.covers(slot, |_, log| is_read(log)))
     }
 
-    /// Records a change from a feed. Returns false if this watch has reported its version or a
-    /// later one.
-    pub fn is_news(&mut self, change: &KeyChange) -> bool {
-        self.reported.record_if_new(change)
+    /// Like [`Self::has_caught_up`], by the cursor that the feed had. This needs no further request.
+    pub fn has_passed(&self, feed: &Cursor, busy: &[NodeNum]) -> bool {
+        busy.iter().all(|node| feed.places.iter().any(|(one, _)| one == node))
+            && self.slots.iter().all(|slot| {
+                self.covers(slot, |node, _| feed.places.iter().any(|(one, _)| *one == node))
+            })
+            && self.cursor().has_passed(feed)
+    }
+
+    pub fn reported_mut(&mut self) -> &mut ReportedVersions {
+        &mut self.reported
     }
 
     /// Returns the cursor from which another watch can resume.

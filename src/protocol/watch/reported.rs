@@ -2,43 +2,62 @@
 
 use std::collections::BTreeMap;
 
-use a3_types::{Key, KeyChange, Version};
+use a3_types::{ChangeKind, Key, KeyChange, Version};
 
-pub(super) const KEYS_MAX: usize = 8_192;
 /// The maximum memory for all keys, in bytes.
-const BYTES_MAX: usize = 1024 * 1024;
+pub const REPORTED_BYTES_MAX: usize = 1536 * 1024;
 /// The memory for one key besides its own bytes, in bytes.
-const KEY_OVERHEAD: usize = 160;
+const KEY_OVERHEAD: usize = 256;
 
+#[derive(Debug)]
+struct Report {
+    version: Version,
+    kind: ChangeKind,
+    /// The numbers of the first and the last report of this version.
+    first: u64,
+    last: u64,
+}
+
+/// The filter that keeps the versions of each key in order.
 #[derive(Debug, Default)]
-pub(super) struct ReportedVersions {
-    /// The last reported version of each key, and the number of that change.
-    last: BTreeMap<Key, (Version, u64)>,
-    /// The keys by the number of their last reported change.
+pub struct ReportedVersions {
+    last: BTreeMap<Key, Report>,
+    /// The keys by [`Report::first`].
     order: BTreeMap<u64, Key>,
-    changes: u64,
+    reports: u64,
     bytes: usize,
 }
 
 impl ReportedVersions {
-    /// Returns the number of the last reported change.
+    /// Returns the number of the last report.
     pub(super) fn count(&self) -> u64 {
-        self.changes
+        self.reports
     }
 
-    /// Returns the number of the last reported change of a key.
-    pub(super) fn number_of(&self, key: &Key) -> Option<u64> {
-        self.last.get(key).map(|(_, number)| *number)
+    pub fn bytes(&self) -> usize {
+        self.bytes
     }
 
-    /// Records a change. Returns false if this version of the key or a later one was reported
-    /// before.
+    /// Whether neither this version of the key nor a later one was reported.
+    pub fn is_new(&self, change: &KeyChange) -> bool {
+        self.last.get(&change.key).is_none_or(|report| change.version > report.version)
+    }
+
+    /// Reports the newest change of a key again. Also returns the number of its previous report.
+    pub(super) fn repeat(&mut self, key: &Key) -> Option<(KeyChange, u64)> {
+        let report = self.last.get_mut(key)?;
+        self.reports += 1;
+        let change = KeyChange { key: key.clone(), version: report.version, kind: report.kind };
+        Some((change, std::mem::replace(&mut report.last, self.reports)))
+    }
+
+    /// Records a change, and returns true, if it [is new](Self::is_new).
     pub(super) fn record_if_new(&mut self, change: &KeyChange) -> bool {
         let known = self.last.get(&change.key);
-        if known.is_some_and(|(version, _)| change.version <= *version) {
+        if known.is_some_and(|report| change.version <= report.version) {
             return false;
         }
-        let key = match known.and_then(|(_, at)| self.order.remove(at)) {
+        let key = match known.and_then(|report| self.order.remove(&report.first)) {
             Some(key) => key,
             None => {
                 self.bytes += change.key.as_bytes().len() + KEY_OVERHEAD;
@@ -46,21 +65,29 @@ impl ReportedVersions {
                 change.key.detached()
             }
         };
-        self.changes += 1;
-        self.last.insert(key.clone(), (change.version, self.changes));
-        self.order.insert(self.changes, key);
-        while self.order.len() > KEYS_MAX || self.bytes > BYTES_MAX {
-            let Some((_, oldest)) = self.order.pop_first() else { break };
+        self.reports += 1;
+        let (KeyChange { version, kind, .. }, number) = (change, self.reports);
+        let report = Report { version: *version, kind: *kind, first: number, last: number };
+        self.last.insert(key.clone(), report);
+        self.order.insert(number, key);
+        self.shrink_to(REPORTED_BYTES_MAX);
+        true
+    }
+
+    /// Drops the oldest keys, until the others take at most this many bytes.
+    pub fn shrink_to(&mut self, bytes: usize) {
+        while self.bytes > bytes
+            && let Some((_, oldest)) = self.order.pop_first()
+        {
             self.bytes -= oldest.as_bytes().len() + KEY_OVERHEAD;
             self.last.remove(&oldest);
         }
-        true
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use a3_types::{ChangeKind, Hlc, Writer};
+    use a3_types::{Hlc, Writer};
 
     use super::*;
 
@@ -82,7 +109,7 @@ mod tests {
     fn oldest_reported_keys_are_dropped_at_the_memory_limit() {
         let mut reported = ReportedVersions::default();
         let name = |n: usize| format!("k{n}");
-        let room = (0..).find(|n| n * (KEY_OVERHEAD + 5) > BYTES_MAX).unwrap_or(0).min(KEYS_MAX);
+        let room = (0..).find(|n| n * (KEY_OVERHEAD + 5) > REPORTED_BYTES_MAX).unwrap_or(0);
         for n in 0..room {
             assert!(reported.record_if_new(&change(name(n), 1)));
         }
@@ -95,7 +122,9 @@ mod tests {
         assert!(reported.record_if_new(&change(name(1), 1)), "the key was dropped");
         for n in 0..2_000 {
             reported.record_if_new(&change(format!("{n:01000}"), 1));
-            assert!(reported.bytes <= BYTES_MAX && reported.last.len() == reported.order.len());
+            assert!(
+                reported.bytes <= REPORTED_BYTES_MAX && reported.last.len() == reported.order.len()
+            );
         }
         assert!(reported.order.len() > 800);
     }

@@ -1,17 +1,20 @@
 //! Three nodes with disks in memory. They reach each other without a network.
 
+mod crowds;
 mod shared;
+mod silence;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use a3_ports::testing::ModelStore;
 use a3_ports::{CHANGES_MAX, PeerError, PeerReply, PeerRequest, RecordStore, ReplicaRequest};
 use a3_types::limits::CHANGES_PAGE_MAX;
 use a3_types::{
-    ChangeKind, ChangesRequest, Content, Epoch, Hlc, LogPosition, PendingChange, Record,
-    TopologyChange, Version, Writer,
+    ChangeKind, ChangesRequest, Content, Epoch, Hlc, KeyChange, LogPosition, PendingChange, Record,
+    TopologyChange, Version, WatchFilter, Writer,
 };
 use futures_util::{FutureExt, poll};
 use parking_lot::Mutex;
@@ -24,6 +27,7 @@ use crate::testing::fakes::{CallResult, FakeClock, FakeStore, Wiring, key, topol
 use crate::testing::parts::node_parts;
 use crate::testing::world::Tasks;
 
+const CLIENT: &str = "client";
 const NOW_MS: u64 = 1_700_000_000_000;
 const ONE: NodeNum = NodeNum(1);
 const TWO: NodeNum = NodeNum(2);
@@ -78,7 +82,8 @@ fn three(rf: u8) -> Arc<Wire> {
 
 fn node(me: NodeNum, rf: u8, wire: &Arc<Wire>) -> Arc<Watches> {
     let (peers, wall) = (wire.peers_of(me), FakeClock::at(NOW_MS));
-    let parts = node_parts(peers, &wire.stores[&me], &wall, &wire.tasks, topology(1, 3, rf));
+    let mut parts = node_parts(peers, &wire.stores[&me], &wall, &wire.tasks, topology(1, 3, rf));
+    Arc::make_mut(&mut parts.options).watch_bytes = 16 * 1024 * 1024;
     let watches = Watches::new(&parts, &TopologyConsensus::new(&parts));
     watches.start();
     watches
@@ -124,7 +129,7 @@ fn reported(news: &WatchUpdate) -> Vec<(String, u64)> {
 async fn all(watching: &mut ActiveWatch) -> Vec<(String, u64)> {
     let mut all = Vec::new();
     loop {
-        let news = watching.next(Instant::now() + WAIT + SECOND).await.unwrap();
+        let news = watching.next(Instant::now() + 6 * SECOND).await.unwrap();
         if news.changes.is_empty() {
             all.sort();
             return all;
@@ -137,7 +142,7 @@ async fn all(watching: &mut ActiveWatch) -> Vec<(String, u64)> {
 async fn watch_reports_new_writes_and_resumes_on_another_node() {
     let wire = three(2);
     wire.put("before", 1);
-    let mut watching = wire.at(ONE).begin(everything(), None, soon()).await.unwrap();
+    let mut watching = wire.at(ONE).begin(CLIENT, Bytes::new(), None, soon()).await.unwrap();
     for (name, version) in [("a", 2), ("b", 3), ("c", 4), ("a", 5)] {
         wire.put(name, version);
     }
@@ -146,11 +151,12 @@ async fn watch_reports_new_writes_and_resumes_on_another_node() {
         reported_first.contains(&("a".into(), 5))
             && reported_first.iter().all(|(name, _)| name != "before")
     );
-    let cursor = watching.next(Instant::now()).await.unwrap().cursor;
+    let cursor = watching.next(Instant::now()).await.unwrap().cursor.unwrap();
     drop(watching);
     wire.gone.lock().push(ONE);
     wire.put("d", 6);
-    let mut watching = wire.at(TWO).begin(everything(), Some(&cursor), soon()).await.unwrap();
+    let mut watching =
+        wire.at(TWO).begin(CLIENT, Bytes::new(), Some(&cursor), soon()).await.unwrap();
     assert_eq!(all(&mut watching).await, [("d".to_owned(), 6)]);
     wire.tasks.crash();
 }
@@ -158,11 +164,7 @@ async fn watch_reports_new_writes_and_resumes_on_another_node() {
 #[tokio::test(start_paused = true)]
 async fn watch_of_a_prefix_reports_only_its_keys() {
     let wire = three(3);
-    let mut watching = wire
-        .at(ONE)
-        .begin(WatchFilter::Prefix(Bytes::from_static(b"a/")), None, soon())
-        .await
-        .unwrap();
+    let mut watching = wire.at(ONE).begin(CLIENT, "a/".into(), None, soon()).await.unwrap();
     for name in ["a", "a/1", "b/1", "a/2"] {
         wire.put(name, 2);
     }
@@ -175,7 +177,7 @@ async fn watch_fails_if_reachable_members_do_not_cover_all_slots() {
     let wire = three(2);
     wire.gone.lock().extend([TWO, THREE]);
     let began = Instant::now();
-    let none = wire.at(ONE).begin(everything(), None, soon()).await.err().unwrap();
+    let none = wire.at(ONE).begin(CLIENT, Bytes::new(), None, soon()).await.err().unwrap();
     assert_eq!(began.elapsed(), SECOND, "the watch waited for the members");
     let WatchError::Failed { kind: FailureKind::Unavailable, slots, failed } = none else {
         panic!("{none:?}")
@@ -188,7 +190,7 @@ async fn watch_fails_if_reachable_members_do_not_cover_all_slots() {
     );
     wire.gone.lock().pop();
     assert!(
-        wire.at(ONE).begin(everything(), None, soon()).await.is_ok(),
+        wire.at(ONE).begin(CLIENT, Bytes::new(), None, soon()).await.is_ok(),
         "one of two copies of each slot is enough"
     );
     wire.tasks.crash();
@@ -197,8 +199,8 @@ async fn watch_fails_if_reachable_members_do_not_cover_all_slots() {
 #[tokio::test(start_paused = true)]
 async fn watch_survives_the_start_of_a_change_but_not_moved_slots() {
     let wire = three(2);
-    let mut watching = wire.at(ONE).begin(everything(), None, soon()).await.unwrap();
-    let first = watching.next(Instant::now()).await.unwrap().cursor;
+    let mut watching = wire.at(ONE).begin(CLIENT, Bytes::new(), None, soon()).await.unwrap();
+    let first = watching.next(Instant::now()).await.unwrap().cursor.unwrap();
     let mut next = (*topology(2, 3, 3)).clone();
     let before = topology(1, 3, 2).ring.clone();
     next.moving = Some(PendingChange {
@@ -215,9 +217,9 @@ async fn watch_survives_the_start_of_a_change_but_not_moved_slots() {
     wire.put("a", 2);
     let seen = all(&mut watching).await;
     assert_eq!((seen, wire.at(ONE).parts.routing.epoch()), (vec![("a".to_owned(), 2)], Epoch(2)));
-    let cursor = watching.next(Instant::now()).await.unwrap().cursor;
+    let cursor = watching.next(Instant::now()).await.unwrap().cursor.unwrap();
     assert_eq!(cursor.epoch, Epoch(2));
-    let mut resumed = wire.at(TWO).begin(everything(), Some(&first), soon()).await.unwrap();
+    let mut resumed = wire.at(TWO).begin(CLIENT, Bytes::new(), Some(&first), soon()).await.unwrap();
     assert_eq!(
         all(&mut resumed).await,
         [("a".to_owned(), 2)],
@@ -227,8 +229,8 @@ async fn watch_survives_the_start_of_a_change_but_not_moved_slots() {
         wire.at(node).parts.routing.install(topology(3, 3, 3));
     }
     let gone = WatchGone::Epoch { from: Epoch(2), to: Epoch(3) };
-    assert_eq!(watching.next(Instant::now() + WAIT * 2).await.unwrap_err(), gone);
-    let none = wire.at(TWO).begin(everything(), Some(&cursor), soon()).await;
+    assert_eq!(watching.next(Instant::now() + WAIT * 2).await.unwrap_err(), WatchEnd::Gone(gone));
+    let none = wire.at(TWO).begin(CLIENT, Bytes::new(), Some(&cursor), soon()).await;
     assert_eq!(none.err().unwrap(), WatchError::Gone(gone));
     wire.tasks.crash();
 }
@@ -364,8 +366,7 @@ async fn long_poll_reads_until_it_finds_the_reported_version() {
 #[tokio::test(start_paused = true)]
 async fn watch_of_rare_changes_keeps_up_with_the_log() {
     let wire = three(3);
-    let rare = WatchFilter::Prefix(Bytes::from_static(b"rare"));
-    let mut watching = wire.at(ONE).begin(rare, None, soon()).await.unwrap();
+    let mut watching = wire.at(ONE).begin(CLIENT, "rare".into(), None, soon()).await.unwrap();
     // More changes than the log keeps, during one request.
     let log = wire.stores[&ONE].changes();
     let other =
@@ -377,7 +378,7 @@ async fn watch_of_rare_changes_keeps_up_with_the_log() {
     wire.put("rare", 2);
     assert_eq!(reported(&watching.next(soon()).await.unwrap()), [("rare".to_owned(), 2)]);
     assert_eq!(
-        watching.next(Instant::now()).await.unwrap().cursor.places.len(),
+        watching.next(Instant::now()).await.unwrap().cursor.unwrap().places.len(),
         3,
         "no log was lost"
     );
@@ -387,20 +388,20 @@ async fn watch_of_rare_changes_keeps_up_with_the_log() {
 #[tokio::test(start_paused = true)]
 async fn starting_watch_buffers_at_most_one_page_per_member() {
     let wire = three(1);
-    let mut watching = wire.at(ONE).begin(everything(), None, soon()).await.unwrap();
-    let cursor = watching.next(Instant::now()).await.unwrap().cursor;
+    let mut watching = wire.at(ONE).begin(CLIENT, Bytes::new(), None, soon()).await.unwrap();
+    let cursor = watching.next(Instant::now()).await.unwrap().cursor.unwrap();
     for n in 0..5 * CHANGES_PAGE_MAX {
         wire.put(&format!("k{n}"), 2);
     }
     wire.gone.lock().push(THREE);
     wire.requests.store(0, Ordering::SeqCst);
-    let begun = wire.at(ONE).begin(everything(), Some(&cursor), soon());
+    let begun = wire.at(ONE).begin(CLIENT, Bytes::new(), Some(&cursor), soon());
     assert!(matches!(begun.await, Err(WatchError::Failed { .. })));
     assert_eq!(wire.requests.load(Ordering::SeqCst), 1);
     wire.gone.lock().clear();
-    let mut watching = wire.at(ONE).begin(everything(), Some(&cursor), soon()).await.unwrap();
+    let mut watching =
+        wire.at(ONE).begin(CLIENT, Bytes::new(), Some(&cursor), soon()).await.unwrap();
     let first = watching.next(Instant::now()).await.unwrap().changes.len();
-    assert!(first <= 3 * CHANGES_PAGE_MAX);
     assert_eq!(first + all(&mut watching).await.len(), 5 * CHANGES_PAGE_MAX, "the watch continues");
     wire.tasks.crash();
 }

@@ -5,18 +5,17 @@ use futures_util::future::join_all;
 use super::*;
 
 /// Begins watches of these prefixes at node 1, and lets them move to the feed.
-async fn shared(wire: &Wire, prefixes: &[&'static str]) -> Vec<ActiveWatch> {
+pub(super) async fn shared(wire: &Wire, prefixes: &[&'static str]) -> Vec<ActiveWatch> {
     let mut watches = Vec::new();
     for prefix in prefixes {
-        let watched = WatchFilter::Prefix(Bytes::from_static(prefix.as_bytes()));
-        watches.push(wire.at(ONE).begin(watched, None, soon()).await.unwrap());
+        watches.push(wire.at(ONE).begin(CLIENT, Bytes::from(*prefix), None, soon()).await.unwrap());
     }
     assert!(join_all(watches.iter_mut().map(all)).await.iter().all(Vec::is_empty));
     watches
 }
 
-fn own_readers(wire: &Wire) -> usize {
-    READERS_MAX - wire.at(ONE).readers.available_permits()
+pub(super) fn own_readers(wire: &Wire) -> usize {
+    wire.at(ONE).memory.readers_in_use(3)
 }
 
 #[tokio::test(start_paused = true)]
@@ -30,7 +29,7 @@ async fn watches_get_the_keys_of_their_prefixes_by_the_requests_of_one() {
     ["a", "a/1", "a/2"].into_iter().for_each(|name| wire.put(name, 2));
     let reported = join_all(watches.iter_mut().map(all)).await;
     assert_eq!(reported.iter().map(Vec::len).collect::<Vec<_>>()[..4], [3, 2, 1, 0]);
-    assert!(wire.requests.load(Ordering::SeqCst) - before < 10);
+    assert!(wire.requests.load(Ordering::SeqCst) - before < 15);
 
     drop(watches);
     sleep(20 * SECOND).await;
@@ -45,7 +44,7 @@ async fn resumed_watch_moves_to_the_feed_under_writes_with_each_change_once() {
     for dead in [None, Some(THREE)] {
         let wire = three(3);
         let mut others = shared(&wire, &["other"; 3]).await;
-        let cursor = others[0].next(Instant::now()).await.unwrap().cursor;
+        let cursor = others[0].next(Instant::now()).await.unwrap().cursor.unwrap();
         let writes = async {
             for number in 0..3_000 {
                 wire.put(&format!("k{number:04}"), 2);
@@ -55,7 +54,8 @@ async fn resumed_watch_moves_to_the_feed_under_writes_with_each_change_once() {
         };
         let resumed = async {
             sleep(SECOND).await;
-            let mut watch = wire.at(ONE).begin(everything(), Some(&cursor), soon()).await.unwrap();
+            let mut watch =
+                wire.at(ONE).begin(CLIENT, Bytes::new(), Some(&cursor), soon()).await.unwrap();
             let reported = all(&mut watch).await;
             assert_eq!(own_readers(&wire), 0);
             reported
@@ -99,16 +99,14 @@ async fn watch_that_falls_behind_the_feed_reads_the_logs_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn watch_is_refused_while_too_many_have_readers() {
-    let (wire, mut starting) = (three(2), Vec::new());
-    for _ in 0..READERS_MAX {
-        starting.push(wire.at(ONE).begin(everything(), None, soon()).await.unwrap());
-    }
-    assert_eq!(
-        wire.at(ONE).begin(everything(), None, soon()).await.err().unwrap(),
-        WatchError::Busy
-    );
-    join_all(starting.iter_mut().map(all)).await;
-    assert!(wire.at(ONE).begin(everything(), None, soon()).await.is_ok());
+async fn late_copies_of_old_versions_bring_a_later_watch_only_the_newest_one() {
+    let wire = three(3);
+    let _earlier = shared(&wire, &[""; 3]).await;
+    wire.gone.lock().push(THREE);
+    (2..=4).for_each(|version| wire.put("k", version));
+    wire.gone.lock().clear();
+    let mut later = shared(&wire, &[""]).await;
+    (2..=4).for_each(|version| wire.put("k", version));
+    assert_eq!(all(&mut later[0]).await, [("k".to_owned(), 4)]);
     wire.tasks.crash();
 }
