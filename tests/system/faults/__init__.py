@@ -2,7 +2,7 @@
 
 from . import (
     aging, ahead, backup, clocks, counting, crashes, deleted, disks, elastic, ends, healing, identity, limits, listing,
-    locks, moving, recovery, registers, repeats, room, shares, sick, stamps, syncs, tombstones, watch, winners,
+    locks, moving, recovery, registers, repeats, room, shares, sick, stamps, streams, syncs, tombstones, watch, winners,
 )
 
 CASES = {
@@ -66,6 +66,8 @@ CASES = {
     "moving": moving.moving,
     "listing-million": listing.listing_million,
     "watch": watch.watch,
+    "watch-sick": streams.sick_node,
+    "watch-crowd": streams.crowd,
     "elastic": elastic.elastic,
     "survivor": elastic.survivor,
     "recover": recovery.recover,

@@ -56,7 +56,7 @@ class Watcher:
             time.sleep(0.1)
 
     def follow(self, node):
-        # A node sends its cursor every ten seconds, which keeps the connection within its timeout.
+        # A node sends its cursor every three seconds, which keeps the connection within its timeout.
         connection = self.connection = http.client.HTTPConnection("127.0.0.1", node.http, timeout=30)
         headers = {"Last-Event-ID": self.cursor} if self.cursor else {}
         connection.request("GET", f"/watch?prefix={self.prefix}", headers=headers)
