@@ -118,7 +118,9 @@ impl RequestsInFlight {
             }
         };
         let now = Instant::now();
-        match arrived {
+        // The requests have the deadline of their operation, and fail at it. The result must not
+        // depend on which of the two timers fires first.
+        match arrived.filter(|(_, reply)| reply.is_ok() || now < deadline) {
             Some((tag, reply)) => {
                 let tag = RequestTag::unpack(tag);
                 if let Some(took) = self.answered(tag.from(), now)
