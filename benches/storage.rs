@@ -231,6 +231,7 @@ fn store() {
         durability: SyncMode::Full,
         hint_bytes_max: 1 << 30,
         cache_bytes_max: 0,
+        memory: a3_types::memory::MemoryPlan::AMPLE,
         wal_bytes_max: 256 << 20,
     };
     let open = || {

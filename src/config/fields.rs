@@ -70,7 +70,10 @@ pub struct Config {
     /// Time between two anti-entropy rounds.
     pub anti_entropy_interval: Duration,
     pub hint_bytes_max: u64,
-    pub cache_bytes_max: u64,
+    /// `None`: the node asks the system at its start.
+    pub memory_bytes_max: Option<u64>,
+    /// `None`: a part of the memory.
+    pub cache_bytes_max: Option<u64>,
     /// At most [`VALUE_BYTES_CEILING`](a3_types::limits::VALUE_BYTES_CEILING).
     pub value_bytes_max: usize,
     pub value_limits: PrefixRules<usize>,
@@ -169,7 +172,8 @@ impl SettingReader<'_> {
             gc_grace: self.duration(&table::GC_GRACE),
             anti_entropy_interval: self.duration(&table::ANTI_ENTROPY_INTERVAL),
             hint_bytes_max: self.number(&table::HINT_BYTES_MAX),
-            cache_bytes_max: self.number(&table::CACHE_BYTES_MAX),
+            memory_bytes_max: self.stated_number(&table::MEMORY_BYTES_MAX),
+            cache_bytes_max: self.stated_number(&table::CACHE_BYTES_MAX),
             value_bytes_max: narrow(self.number(&table::VALUE_BYTES_MAX)),
             value_limits: self.sizes(&table::PREFIX_BYTES_MAX),
             default_ttls: self.ttls(&table::DEFAULT_TTL),

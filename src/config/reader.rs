@@ -86,7 +86,15 @@ impl SettingReader<'_> {
     }
 
     pub(super) fn number(&mut self, setting: &'static Setting) -> u64 {
-        if let Some(SettingValue::Number(number)) = self.value(setting) { number } else { 0 }
+        self.stated_number(setting).unwrap_or(0)
+    }
+
+    pub(super) fn stated_number(&mut self, setting: &'static Setting) -> Option<u64> {
+        if let Some(SettingValue::Number(number)) = self.value(setting) {
+            Some(number)
+        } else {
+            None
+        }
     }
 
     pub(super) fn switch(&mut self, setting: &'static Setting) -> bool {

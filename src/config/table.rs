@@ -6,6 +6,7 @@ use std::time::Duration;
 use a3_types::limits::{
     MEMBERS_MAX, REPLICATION_FACTOR_MAX, VALUE_BYTES_CEILING, WEIGHT_MAX, ZONE_BYTES_MAX,
 };
+use a3_types::memory::MEMORY_BYTES_MIN;
 use a3_types::units::{show_bytes, show_duration};
 
 /// The texts that a setting accepts.
@@ -202,8 +203,11 @@ settings! {
         SettingDefault::Text("3h"), "How long a hint is kept if no acknowledged write depends on it.";
     HINT_BYTES_MAX: SettingKind::Bytes { min: MIB, max: 16 * 1024 * 1024 * MIB },
         SettingDefault::Text("1GiB"), "Maximum total size of the hints on this node.";
+    MEMORY_BYTES_MAX: SettingKind::Bytes { min: MEMORY_BYTES_MIN, max: 1024 * 1024 * MIB },
+        SettingDefault::Derived("the limit of the control group, or half of the machine"),
+        "Memory of this node. Its connections, queues, caches and buffers are parts of it. It should be at least eight times the largest value.";
     CACHE_BYTES_MAX: SettingKind::Bytes { min: 0, max: 64 * 1024 * MIB },
-        SettingDefault::Text("32MiB"), "Maximum size of the cache of records that were read lately. Each counts with its key, its value and 320 bytes. Values above 64 KiB are not cached.";
+        SettingDefault::Derived("MEMORY_BYTES_MAX / 32, at most 32MiB"), "Maximum size of the cache of records that were read lately. Each counts with its key, its value and 320 bytes. Values above 64 KiB are not cached.";
     VALUE_BYTES_MAX: SettingKind::Bytes { min: 1, max: VALUE_BYTES_CEILING as u64 },
         SettingDefault::Text("1MiB"), "Maximum size of a value from a client. Longer values that are already stored stay, and are still repaired.";
     PREFIX_BYTES_MAX: SettingKind::SizeRules, SettingDefault::Text(""),

@@ -44,7 +44,7 @@ use tower_http::cors::{AllowHeaders, AllowMethods, AllowOrigin, CorsLayer, Expos
 use utoipa_axum::router::OpenApiRouter;
 
 pub use openapi::openapi_json;
-pub use options::{DevPanel, DevPanelError, Options, PrefixRules};
+pub use options::{DevPanel, DevPanelError, Options, PrefixRules, STATE_BYTES_MAX};
 pub use probes::serve_idle;
 pub use problem::{About, problem_kinds};
 pub use server::accept::serve;
@@ -56,6 +56,7 @@ use a3_ports::metrics::Metric;
 use crate::security::TokenSigner;
 use request::body::BodyBudget;
 use request::shares::SharedLimit;
+use response::room::ResponseRoom;
 use server::accept::Handler;
 use server::access::AccessCheck;
 use server::middleware::{Middleware, handle};
@@ -77,6 +78,7 @@ struct ApiState {
     bodies: BodyBudget,
     default_ttls: PrefixRules<Option<a3_types::Ttl>>,
     turns: kv::turns::Turns,
+    responses: ResponseRoom,
     request_timeout: Duration,
     render_metrics: RenderMetrics,
     streams: Arc<SharedLimit>,
@@ -178,12 +180,13 @@ pub fn service(
         bodies: BodyBudget::new(options),
         default_ttls: options.default_ttls.clone(),
         turns: kv::turns::Turns::new(options),
+        responses: ResponseRoom::new(&options.memory),
         request_timeout: options.request_timeout,
         render_metrics,
         streams: SharedLimit::new(cluster::events::STREAMS_MAX),
         listings: SharedLimit::new(kv::list_stream::STREAMS_MAX),
         watches: SharedLimit::new(kv::watch::WATCHES_MAX),
-        long_polls: SharedLimit::new(kv::LONG_POLLS_MAX),
+        long_polls: SharedLimit::new(kv::LONG_POLLS_MAX.min(options.memory.requests / 2)),
         imports: SharedLimit::new(export_import::IMPORTS_MAX),
         tokens: options.tokens.clone(),
         traces,

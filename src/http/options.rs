@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_types::memory::MemoryPlan;
 use a3_types::{Key, Ttl};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -15,6 +16,8 @@ use crate::security::{RestTls, TokenSigner};
 
 /// The default of `VALUE_BYTES_MAX`.
 pub(super) const USUAL_VALUE_BYTES_MAX: usize = 1024 * 1024;
+/// The limit of a Terraform state without a rule by prefix, unless `VALUE_BYTES_MAX` is higher.
+pub const STATE_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Maximum length of path and query together, in bytes.
 pub(super) const URI_BYTES_MAX: usize = 8 * 1024;
 /// Maximum size of the header section, in bytes: names, values and separators.
@@ -42,13 +45,10 @@ pub struct Options {
     pub idle_timeout: Duration,
     /// How long a client may take nothing of its response before the connection is closed.
     pub write_timeout: Duration,
-    /// Maximum number of open connections. This limit and the next two have some headroom for
-    /// clients that use little.
+    /// Maximum number of open connections. This limit and those of `memory` have some headroom
+    /// for clients that use little.
     pub connections_max: usize,
-    /// Maximum number of concurrent requests. More wait, except for probes and metrics.
-    pub in_flight_max: usize,
-    /// Maximum bytes of large request bodies in memory. More of them wait.
-    pub body_bytes_held_max: usize,
+    pub memory: MemoryPlan,
     /// Origins whose pages may use the API from a browser, such as `https://app.example`. Empty if
     /// CORS is off.
     pub cors_origins: Vec<String>,
@@ -86,9 +86,8 @@ impl Default for Options {
             body_timeout: Duration::from_secs(30),
             idle_timeout: Duration::from_secs(620),
             write_timeout: Duration::from_secs(30),
-            connections_max: 12_288,
-            in_flight_max: 4096,
-            body_bytes_held_max: 128 * 1024 * 1024,
+            connections_max: MemoryPlan::AMPLE.connections,
+            memory: MemoryPlan::AMPLE,
             cors_origins: Vec::new(),
             hosts: Vec::new(),
             own_names: Vec::new(),

@@ -23,6 +23,7 @@ use super::resolver::Resolver;
 use super::stream::link;
 use super::stream::peer::{Peer, PeerAddress};
 use super::stream::pending::PendingRequests;
+use super::stream::pieces::Arrivals;
 
 /// How often deadlines are checked. A timeout may be reported this much too late.
 const SWEEP: Duration = Duration::from_millis(100);
@@ -48,6 +49,7 @@ impl MeshPeers {
             handler: SetOnce::new(),
             spawn,
             entropy,
+            arrivals: Arrivals::new(options.arriving_bytes_max),
             options,
             metrics: Metrics::default(),
         });

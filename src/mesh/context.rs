@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use super::Options;
 use super::metrics::Metrics;
+use super::stream::pieces::Arrivals;
 use super::wire::{self, proto};
 
 /// The node behind the mesh, and the ports, options and metrics of its connections.
@@ -18,6 +19,7 @@ pub(super) struct MeshContext {
     pub(super) spawn: Arc<dyn Spawn>,
     pub(super) entropy: Arc<dyn Entropy>,
     pub(super) options: Options,
+    pub(super) arrivals: Arc<Arrivals>,
     pub(super) metrics: Metrics,
 }
 

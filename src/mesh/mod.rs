@@ -59,8 +59,10 @@ pub use client::MeshPeers;
 pub use resolver::Resolver;
 pub use server::serve;
 
+use a3_ports::ReadValues;
 use a3_ports::metrics::Metric;
 use a3_types::limits::MEMBERS_MAX;
+use a3_types::memory::MemoryPlan;
 
 use crate::security::MemberTls;
 
@@ -87,6 +89,10 @@ pub struct Options {
     /// `Overloaded`. This is also the maximum size of queued replies to a peer: above it, the
     /// peer's streams are not read.
     pub bytes_in_flight_max: usize,
+    /// Maximum bytes of the huge values that arrive at a time in requests, and in replies.
+    pub arriving_bytes_max: usize,
+    /// Counts the large values in replies.
+    pub read_values: Arc<ReadValues>,
     /// Maximum number of unfinished requests from one peer. Above it, the peer's streams are not
     /// read.
     pub requests_in_flight_max: usize,
@@ -119,7 +125,9 @@ impl Default for Options {
             keep_alive_interval: Duration::from_secs(5),
             keep_alive_timeout: Duration::from_secs(5),
             request_timeout: Duration::from_secs(10),
-            bytes_in_flight_max: 64 * 1024 * 1024,
+            bytes_in_flight_max: MemoryPlan::AMPLE.sending_bytes,
+            arriving_bytes_max: MemoryPlan::AMPLE.arriving_bytes,
+            read_values: ReadValues::new(MemoryPlan::AMPLE.read_bytes),
             requests_in_flight_max: 16 * 1024,
             channels_max: 64,
             connections_max: 4 * MEMBERS_MAX,

@@ -1,13 +1,13 @@
 //! The gRPC server of the mesh. It passes the calls of peers to the [`PeerHandler`].
 
 use std::io;
-use std::pin::Pin;
 use std::sync::Arc;
 
 use a3_ports::{PeerHandler, PeerReply, PeerRequest};
+use futures_util::stream::{BoxStream, StreamExt, TryStreamExt};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
-use tonic::metadata::MetadataMap;
+use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -18,6 +18,7 @@ use super::metrics::Metrics;
 use super::stream::link::{LANE, LINK, lane_name};
 use super::stream::link_registry::{LinkRegistry, StreamGuard};
 use super::stream::pending::Lane;
+use super::stream::pieces::{Arrivals, PIECES, divide};
 use super::stream::replies::{ServedStream, StreamState};
 use super::stream::reply_queues::Bounds;
 use super::wire::proto::mesh_server::{Mesh, MeshServer};
@@ -40,6 +41,7 @@ pub async fn serve(
     let mesh = MeshService {
         handler,
         links: Arc::default(),
+        arrivals: Arrivals::new(options.arriving_bytes_max),
         bounds: Bounds {
             in_flight_max: options.requests_in_flight_max,
             bytes_max: options.bytes_in_flight_max,
@@ -69,9 +71,12 @@ pub async fn serve(
     }
 }
 
+type ReplyStream = BoxStream<'static, Result<proto::Replies, Status>>;
+
 struct MeshService {
     handler: Arc<dyn PeerHandler>,
     links: Arc<LinkRegistry>,
+    arrivals: Arc<Arrivals>,
     bounds: Bounds,
     metrics: Arc<Metrics>,
     stop: CancellationToken,
@@ -87,16 +92,21 @@ impl MeshService {
     }
 
     /// Serves the requests of a stream.
-    fn serve_stream(&self, request: Request<Streaming<proto::Requests>>) -> ServedStream {
-        ServedStream {
+    fn serve_stream(&self, request: Request<Streaming<proto::Requests>>) -> Response<ReplyStream> {
+        let reads_pieces = request.metadata().contains_key(PIECES);
+        let replies = ServedStream {
             guard: self.register_stream(request.metadata()),
             caller: CertifiedInstance::of(request.extensions()),
-            incoming: request.into_inner(),
+            incoming: self.arrivals.join(request.into_inner()),
             handler: self.handler.clone(),
             metrics: self.metrics.clone(),
             stop: Box::pin(self.stop.clone().cancelled_owned()),
             state: StreamState::default(),
-        }
+        };
+        let replies = replies.map_ok(move |message| divide(message, reads_pieces).map(Ok));
+        let mut response = Response::new(replies.try_flatten().boxed());
+        response.metadata_mut().insert(PIECES, MetadataValue::from_static("1"));
+        response
     }
 
     /// Admits and handles a request. Returns the header of the reply, and its message.
@@ -128,13 +138,13 @@ macro_rules! service {
     ($($call:ident($request:ident) -> $reply:ident $(, $received:ident, $sent:ident)?;)+) => {
         #[tonic::async_trait]
         impl Mesh for MeshService {
-            type ExchangeStream = Pin<Box<ServedStream>>;
+            type ExchangeStream = ReplyStream;
 
             async fn exchange(
                 &self,
                 request: Request<Streaming<proto::Requests>>,
             ) -> Result<Response<Self::ExchangeStream>, Status> {
-                Ok(Response::new(Box::pin(self.serve_stream(request))))
+                Ok(self.serve_stream(request))
             }
 
             $(async fn $call(

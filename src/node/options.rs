@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use a3_types::Features;
+use a3_types::memory::MemoryPlan;
 
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -41,4 +42,5 @@ pub struct Options {
     pub features: Features,
     /// A hash of this node's rules by prefix. Members report it, so that differences show.
     pub prefix_rules: u64,
+    pub memory: MemoryPlan,
 }

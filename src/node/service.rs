@@ -34,6 +34,25 @@ impl Node {
     /// # Errors
     /// As there, and [`FailureKind::NotReady`] while the node has no topology.
     pub async fn get(&self, get: Get) -> Result<ReadResult, Failure> {
+        let deadline = get.deadline;
+        self.get_waiting(get, || deadline).await
+    }
+
+    /// Like [`Self::get`]. If replicas have no room for the value, it calls `begin_wait` for a new
+    /// deadline. A caller can thus let other operations go first.
+    ///
+    /// # Errors
+    /// As [`Self::get`].
+    pub async fn get_waiting(
+        &self,
+        get: Get,
+        begin_wait: impl FnOnce() -> Instant,
+    ) -> Result<ReadResult, Failure> {
+        let read = |deadline| self.get_once(Get { deadline, ..get.clone() });
+        self.coordinator.crowding.read(read, get.deadline, begin_wait).await
+    }
+
+    async fn get_once(&self, get: Get) -> Result<ReadResult, Failure> {
         match get.level {
             // Boxed, so that the futures of other reads need no memory for it.
             Level::Linearizable => Box::pin(self.conditional.get(get)).await,
@@ -88,6 +107,18 @@ impl Node {
         deadline: Instant,
     ) -> Result<KeyPage, ListingFailure> {
         self.lister.page(request, deadline).await
+    }
+
+    /// Adds the huge value that a page with values ends with; see [`Lister::complete`].
+    ///
+    /// # Errors
+    /// As there.
+    pub async fn complete_page(
+        &self,
+        page: &mut KeyPage,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        self.lister.complete(page, deadline).await
     }
 
     /// Starts a watch; see [`Watches::begin`].

@@ -18,6 +18,7 @@ mod change_log;
 pub mod log;
 pub mod metrics;
 mod peers;
+mod read_values;
 mod reply;
 mod store;
 #[cfg(any(test, feature = "testing"))]
@@ -29,6 +30,7 @@ use uuid::Uuid;
 pub use backup::{Backup, BackupError};
 pub use change_log::{CHANGES_MAX, ChangeLog};
 pub use peers::{Deliveries, Delivery, Destination, Header, PeerHandler, Peers, ReplicaCall};
+pub use read_values::{ReadValues, Reservation};
 pub use reply::{Inbox, ReplyTo};
 pub use store::hashtree::{HashTreeStore, LeafContents, RecordPage};
 pub use store::hints::{Hint, HintStore, HintTotals};

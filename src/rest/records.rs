@@ -154,7 +154,7 @@ impl<'a> RecordBody<'a> {
     /// Describes a record, but not its copies. Returns `None` for a tombstone.
     pub fn without_copies(key: &'a Key, record: &'a Record) -> Option<Self> {
         let Content::Value { bytes, content_type, .. } = &record.content else { return None };
-        let text = std::str::from_utf8(bytes).ok();
+        let text = a3_types::text::json_text(bytes);
         let (key, key_base64) = key_texts(key.as_bytes());
         Some(Self {
             key,

@@ -22,6 +22,7 @@ mod alone;
 mod faults;
 mod log_queue;
 pub(crate) mod logging;
+mod memory;
 mod metrics;
 #[cfg(test)]
 mod metrics_page;
@@ -39,8 +40,9 @@ use a3_node::topology::bootstrap::BootstrapError;
 use a3_node::{Node, Ports};
 use a3_ports::{Entropy, PeerHandler, Spawn, StoreError};
 use a3_storage::{OpenError, SqliteStore};
+use a3_types::Features;
 use a3_types::limits::RESULTS_KEPT_MS;
-use a3_types::{Features, InstanceId};
+use a3_types::memory::MemoryPlan;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
@@ -140,7 +142,8 @@ pub async fn serve(config: Config, dev: Option<DevHooks>) -> Result<Ended, Serve
     let entropy: Arc<dyn Entropy> = Arc::new(SystemEntropy::default());
     let clock = faults::clock(faults.as_ref());
     let files = SecurityFiles::load(&config).map_err(ServeError::Security)?;
-    let store = SqliteStore::open(storage_options(&config), clock.clone(), &*entropy)?;
+    let memory = memory::plan(&config);
+    let store = SqliteStore::open(storage_options(&config, memory), clock.clone(), &*entropy)?;
     faults.iter().for_each(|faults| faults.set_store(&store));
     let http_listener = listen("REST", config.http_listen()).await?;
     let mesh_listener = listen("mesh", config.mesh_listen()).await?;
@@ -149,7 +152,7 @@ pub async fn serve(config: Config, dev: Option<DevHooks>) -> Result<Ended, Serve
     let tasks = Tasks::default();
     let spawn: Arc<dyn Spawn> = Arc::new(tasks.clone());
     let me = config.node;
-    let mesh_options = mesh_options(&config, files.ca.as_ref(), store.identity().instance)?;
+    let mesh_options = mesh_options(&config, memory, files.ca.as_ref(), &store)?;
     let peers = mesh::MeshPeers::new(me, spawn.clone(), entropy.clone(), mesh_options.clone());
     let ports = Ports {
         peers: faults::peers(faults.as_ref(), peers.clone(), &spawn),
@@ -158,7 +161,7 @@ pub async fn serve(config: Config, dev: Option<DevHooks>) -> Result<Ended, Serve
         entropy: Arc::clone(&entropy),
         spawn: Arc::clone(&spawn),
     };
-    let node = Node::start(node_options(&config), ports).await?;
+    let node = Node::start(node_options(&config, memory), ports).await?;
     let handler: Arc<dyn PeerHandler> = node.clone();
     peers.bind(Arc::downgrade(&handler));
 
@@ -167,7 +170,8 @@ pub async fn serve(config: Config, dev: Option<DevHooks>) -> Result<Ended, Serve
     if let Some(certificate) = &files.certificate {
         spawn.spawn(Box::pin(security::keep_reloading(Arc::clone(certificate))));
     }
-    let http_options = http::Options { dev, ..http_options(&config, open_files_max(), files) };
+    let http_options =
+        http::Options { dev, ..http_options(&config, memory, open_files_max(), files) };
     let render = metrics::render(recorder.clone(), node.clone());
     let service = http::service(node.clone(), &*entropy, &http_options, render);
     let rest =
@@ -332,7 +336,7 @@ async fn listen(what: &'static str, address: SocketAddr) -> Result<TcpListener, 
     TcpListener::bind(address).await.map_err(|source| ServeError::Listen { what, address, source })
 }
 
-fn storage_options(config: &Config) -> a3_storage::Options {
+fn storage_options(config: &Config, memory: MemoryPlan) -> a3_storage::Options {
     a3_storage::Options {
         data_dir: config.data_dir.clone(),
         node: config.node,
@@ -341,12 +345,13 @@ fn storage_options(config: &Config) -> a3_storage::Options {
             Durability::Normal => a3_storage::SyncMode::Normal,
         },
         hint_bytes_max: config.hint_bytes_max,
-        cache_bytes_max: config.cache_bytes_max,
+        cache_bytes_max: memory.cache_bytes as u64,
+        memory,
         wal_bytes_max: WAL_BYTES_MAX,
     }
 }
 
-fn node_options(config: &Config) -> a3_node::Options {
+fn node_options(config: &Config, memory: MemoryPlan) -> a3_node::Options {
     a3_node::Options {
         seeds: config.seeds.clone(),
         cluster_size: config.cluster_size,
@@ -365,32 +370,42 @@ fn node_options(config: &Config) -> a3_node::Options {
         drain_time: config.drain_time,
         features: Features::SUPPORTED,
         prefix_rules: config.prefix_rules_hash(),
+        memory,
     }
 }
 
 fn mesh_options(
     config: &Config,
+    memory: MemoryPlan,
     ca: Option<&ClusterCa>,
-    instance: InstanceId,
+    store: &SqliteStore,
 ) -> Result<mesh::Options, ServeError> {
+    let instance = store.identity().instance;
     let tls = ca.map(|ca| MemberTls::new(ca, instance, config.mesh_insecure)).transpose();
     let tls = tls.map_err(|error| ServeError::Security(security::ca_problem(config, &error)))?;
-    Ok(mesh::Options { tls: tls.map(Arc::new), ..mesh::Options::default() })
+    Ok(mesh::Options {
+        tls: tls.map(Arc::new),
+        bytes_in_flight_max: memory.sending_bytes,
+        arriving_bytes_max: memory.arriving_bytes,
+        read_values: store.read_values(),
+        ..mesh::Options::default()
+    })
 }
 
 /// Clients may use three quarters of the open-file limit. Peers and the database need the rest.
 fn http_options(
     config: &Config,
+    memory: MemoryPlan,
     files_max: u64,
     SecurityFiles { ca, certificate }: SecurityFiles,
 ) -> http::Options {
-    let usual = http::Options::default();
     let connections_max =
-        usize::try_from(files_max / 4 * 3).unwrap_or(usize::MAX).min(usual.connections_max);
+        usize::try_from(files_max / 4 * 3).unwrap_or(usize::MAX).min(memory.connections);
     let own_names = vec![config.advertise.clone(), machine_name()];
     let names = [&*config.http_hosts, &*own_names].concat();
     http::Options {
         connections_max,
+        memory,
         value_bytes_max: config.value_bytes_max,
         value_limits: config.value_limits.clone(),
         default_ttls: config.default_ttls.clone(),
@@ -401,7 +416,7 @@ fn http_options(
         tokens: ca.as_ref().map(|ca| ca.tokens().clone()),
         tls: ca.map(|ca| Arc::new(RestTls::new(ca, &names, certificate, Arc::new(SystemClock)))),
         allows_plain: config.http_insecure,
-        ..usual
+        ..http::Options::default()
     }
 }
 
@@ -449,8 +464,10 @@ mod tests {
     #[test]
     fn clients_leave_open_files_for_peers_and_the_database() {
         let config = validate(&RawConfig::gather(&ConfigSources::default()).unwrap()).unwrap();
-        let connections =
-            |files| http_options(&config, files, SecurityFiles::default()).connections_max;
+        let connections = |files| {
+            http_options(&config, MemoryPlan::AMPLE, files, SecurityFiles::default())
+                .connections_max
+        };
         assert_eq!([1024, 4096, 65_536, u64::MAX].map(connections), [768, 3072, 12_288, 12_288]);
     }
 }

@@ -11,13 +11,12 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use a3_ports::{Hint, ReadPart, RecordSummary, Refusal, ReplicaReply, ReplyTo, StoreError};
-use a3_types::limits::SMALL_VALUE_BYTES_MAX;
-use a3_types::{Content, Hlc, Identity, Key, NodeNum, Record, Slot, TokenSeed};
-use bytes::Bytes;
+use a3_ports::{
+    Hint, ReadPart, ReadValues, RecordSummary, Refusal, ReplicaReply, ReplyTo, StoreError,
+};
+use a3_types::{Hlc, Identity, Key, NodeNum, Record, Slot, TokenSeed};
 use parking_lot::{Condvar, Mutex};
 use rusqlite::{CachedStatement, Connection};
 use smallvec::SmallVec;
@@ -27,17 +26,15 @@ use super::index::cache::{CommitNumber, RecordCache};
 use super::index::counters::Counters;
 use super::metrics::{Metrics, damaged};
 use super::query::chunks::{PAGE_BYTES_MAX, PageBuilder};
+use super::query::record::{self, FoundRecord};
 use super::status::StoreStatus;
 use super::tables::floors::FloorTable;
-use super::tables::row::{self, AFTER_RECORD, LoadedHint, LoadedRow, key_of};
+use super::tables::row::{self, AFTER_RECORD, LoadedHint, key_of};
 use super::tables::slot_walk;
 
 /// Limit of point reads in one snapshot. It is small, so that all readers share a burst.
 const DRAIN_MAX: usize = 128;
 
-/// Limit of the large values that were read and are still in memory, in bytes. The size of a value
-/// is unknown before the read, so no earlier limit can count it.
-const VALUE_BYTES_HELD_MAX: usize = 192 * 1024 * 1024;
 /// After this time, a batch rejects the reads of values that are larger than a page. Otherwise a
 /// crowd of them would keep all other reads waiting.
 const DRAIN_TIME: Duration = Duration::from_millis(100);
@@ -61,37 +58,9 @@ struct ReadBacklog {
 pub(crate) struct ReadQueue {
     backlog: Mutex<ReadBacklog>,
     wake: Condvar,
-    held_bytes: Arc<AtomicUsize>,
-}
-
-/// A large value, which counts as held until its last user drops it.
-struct HeldValue(Bytes, Arc<AtomicUsize>);
-
-impl AsRef<[u8]> for HeldValue {
-    fn as_ref(&self) -> &[u8] {
-        &self.0
-    }
-}
-
-impl Drop for HeldValue {
-    fn drop(&mut self) {
-        self.1.fetch_sub(self.0.len(), Ordering::Relaxed);
-    }
 }
 
 impl ReadQueue {
-    /// Counts the value of a reply as held.
-    fn hold(&self, mut reply: ReplicaReply) -> ReplicaReply {
-        if let ReplicaReply::Record { record: Some(record), .. } = &mut reply
-            && let Content::Value { bytes, .. } = &mut record.content
-            && bytes.len() > SMALL_VALUE_BYTES_MAX
-        {
-            self.held_bytes.fetch_add(bytes.len(), Ordering::Relaxed);
-            *bytes = Bytes::from_owner(HeldValue(bytes.clone(), Arc::clone(&self.held_bytes)));
-        }
-        reply
-    }
-
     /// Queues reads. Returns the rejected ones: those after closing, and those over the limit.
     pub(crate) fn push(
         &self,
@@ -147,6 +116,7 @@ pub(crate) struct ReaderThread {
     pub(crate) counters: Arc<Counters>,
     pub(crate) floors: Arc<FloorTable>,
     pub(crate) cache: Arc<RecordCache>,
+    pub(crate) values: Arc<ReadValues>,
     pub(crate) status: Arc<StoreStatus>,
     pub(crate) identity: Arc<Mutex<Identity>>,
 }
@@ -157,6 +127,7 @@ pub(crate) struct ReadSource<'a> {
     /// The seed of the tokens, if it is known.
     pub(crate) seed: Option<TokenSeed>,
     pub(crate) cache: &'a RecordCache,
+    pub(crate) values: &'a Arc<ReadValues>,
     /// The last commit before the snapshot began.
     pub(crate) seen: CommitNumber,
 }
@@ -177,24 +148,27 @@ impl ReaderThread {
         let targets = self.counters.hint_targets();
         let seed = self.identity.lock().cluster.map(TokenSeed::of);
         let (conn, metrics, cache) = (&self.conn, &self.status.metrics, &*self.cache);
-        let source = ReadSource { conn, metrics, seed, cache, seen: cache.last_commit() };
+        let source = ReadSource {
+            conn,
+            metrics,
+            seed,
+            cache,
+            values: &self.values,
+            seen: cache.last_commit(),
+        };
         // The first statement in the transaction opens the snapshot. Without a transaction, each
         // read has a snapshot of its own.
         let open =
             self.conn.prepare_cached("BEGIN").and_then(|mut begin| begin.execute([])).is_ok();
         let began = Instant::now();
         for PointRead { slot, key, part, hints, reply_to } in reads.drain(..) {
-            let is_over = |limit| row::large_bytes(conn, slot, &key) > limit;
-            let is_crowded = self.queue.held_bytes.load(Ordering::Relaxed) >= VALUE_BYTES_HELD_MAX;
-            if is_crowded && part == ReadPart::Record && is_over(SMALL_VALUE_BYTES_MAX)
-                || began.elapsed() > DRAIN_TIME && is_over(PAGE_BYTES_MAX)
-            {
+            if began.elapsed() > DRAIN_TIME && row::large_bytes(conn, slot, &key) > PAGE_BYTES_MAX {
                 reply_to.send(Ok(ReplicaReply::Refused(Refusal::Overloaded)));
                 continue;
             }
             let targets = if hints { &targets[..] } else { &[] };
             let reply = reply_to_read(&source, &self.floors, now, (slot, &key), part, targets);
-            reply_to.send(Ok(self.queue.hold(reply)));
+            reply_to.send(Ok(self.values.hold(reply)));
         }
         if open
             && self.conn.prepare_cached("COMMIT").and_then(|mut commit| commit.execute([])).is_err()
@@ -223,7 +197,8 @@ pub(crate) fn reply_to_read(
     }
     match newest(source, slot, key, targets) {
         Ok(record) => reply_with(record, floors, now, slot, part),
-        Err(damage) => {
+        Err(ReadError::NoMemory) => ReplicaReply::Refused(Refusal::Overloaded),
+        Err(ReadError::Damaged(damage)) => {
             source.metrics.damaged(slot, key, &damage);
             ReplicaReply::Refused(Refusal::Damaged)
         }
@@ -263,21 +238,30 @@ fn reply_with(
     }
 }
 
-/// Returns the newest record of the key in `records` and in the hints, or the damage as text.
+enum ReadError {
+    Damaged(String),
+    NoMemory,
+}
+
+impl From<&str> for ReadError {
+    fn from(damage: &str) -> Self {
+        Self::Damaged(damage.to_owned())
+    }
+}
+
+/// Returns the newest record of the key in `records` and in the hints.
 fn newest(
-    &ReadSource { conn, metrics, seed, cache, seen }: &ReadSource<'_>,
+    &ReadSource { conn, metrics, seed, cache, values, seen }: &ReadSource<'_>,
     slot: Slot,
     key: &Key,
     targets: &[NodeNum],
-) -> Result<Option<Record>, String> {
+) -> Result<Option<Record>, ReadError> {
     let record_error = |e: rusqlite::Error| {
         metrics.record_damage(&e);
-        e.to_string()
+        ReadError::Damaged(e.to_string())
     };
-    let mut select = conn.prepare_cached(row::SELECT_RECORD).map_err(record_error)?;
-    let found = row::load(&mut select, slot, key).map_err(record_error)?;
-    let mut newest = match found {
-        None => match seed
+    let mut newest = match record::find(conn, values, slot, key).map_err(record_error)? {
+        FoundRecord::Absent => match seed
             .map(|seed| slot_walk::is_absent(conn, seed, slot, key))
             .transpose()
             .map_err(record_error)?
@@ -285,8 +269,9 @@ fn newest(
             Some(false) => return Err("a neighboring row that may belong to the key".into()),
             _ => None,
         },
-        Some(LoadedRow { stored: Some(stored), .. }) => Some(stored.record),
-        Some(LoadedRow { stored: None, .. }) => return Err("checksum".into()),
+        FoundRecord::Intact(record) => Some(record),
+        FoundRecord::NoMemory => return Err(ReadError::NoMemory),
+        FoundRecord::Damaged => return Err("checksum".into()),
     };
     cache.add(seen, key, newest.as_ref());
     for target in targets {

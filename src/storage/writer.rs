@@ -16,9 +16,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_ports::{Refusal, ReplicaReply, ReplyTo, StoreError, StoreFuture, log};
+use a3_ports::{ReadValues, Refusal, ReplicaReply, ReplyTo, StoreError, StoreFuture, log};
+use a3_types::limits::SMALL_VALUE_BYTES_MAX;
 use futures_util::FutureExt;
 use parking_lot::{Condvar, Mutex};
+use rusqlite::Connection;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -28,15 +30,12 @@ use super::database::connection;
 use super::engine::{Engine, Mutation, MutationOutcome};
 use super::room::Allowance;
 use super::status::StoreStatus;
+use super::tables::row;
 
 /// Limit of mutations in one transaction. It limits how long the next ones wait.
 const BATCH_MAX: usize = 1024;
 /// Limit of the contents in one transaction, in bytes. A single mutation may be larger.
 const BATCH_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Limit of the contents that wait for the writer, in bytes, besides those that it has
-/// taken. It keeps a stalled disk from filling the memory: clients time out after a second
-/// and send the next request.
-const WAITING_BYTES_MAX: usize = 128 * 1024 * 1024;
 
 /// Limit of low-priority mutations in one transaction while others arrive (see [`OTHERS_WITHIN`]).
 /// Together they take a few milliseconds.
@@ -71,18 +70,26 @@ struct WriteBacklog {
     low_priority: VecDeque<MutationJob>,
     /// Bytes of contents: those of `jobs`, and those of `low_priority`.
     bytes: [usize; 2],
+    /// Bytes of the mutation that found no contents waiting. It may exceed the limit alone.
+    first_bytes: usize,
     tasks: Vec<WriterTask>,
     closing: bool,
 }
 
 /// The mutations that wait for the writer.
-#[derive(Default)]
 pub(crate) struct WriteQueue {
+    /// Limit of the contents that wait, besides those that the writer has taken. It keeps a stalled
+    /// disk from filling the memory: clients time out after a second and send the next request.
+    bytes_max: usize,
     waiting: Mutex<WriteBacklog>,
     wake: Condvar,
 }
 
 impl WriteQueue {
+    pub(crate) fn new(bytes_max: usize) -> Self {
+        Self { bytes_max, waiting: Mutex::default(), wake: Condvar::new() }
+    }
+
     /// Queues mutations. Rejects those after closing, and those over a limit of the queue.
     pub(crate) fn push(&self, jobs: impl Iterator<Item = MutationJob>, limit: usize) {
         let mut refused = Vec::new();
@@ -91,7 +98,7 @@ impl WriteQueue {
             if backlog.closing {
                 refused.push((job, Refusal::NotReady));
             } else if backlog.jobs.len() + backlog.low_priority.len() >= limit
-                || backlog.is_full_for(&job)
+                || backlog.is_full_for(&job, self.bytes_max)
             {
                 refused.push((job, Refusal::Overloaded));
             } else {
@@ -164,6 +171,9 @@ pub(crate) fn change_through(
 
 impl WriteBacklog {
     fn add(&mut self, job: MutationJob) {
+        if self.bytes == [0, 0] {
+            self.first_bytes = job.change.content_bytes();
+        }
         self.bytes[usize::from(job.is_background)] += job.change.content_bytes();
         if job.is_background {
             self.low_priority.push_back(job);
@@ -195,19 +205,20 @@ impl WriteBacklog {
     }
 
     /// Whether the job exceeds the byte limit. A job without contents never does,
-    /// nor does a single one.
-    fn is_full_for(&self, job: &MutationJob) -> bool {
+    /// nor does a single one. That one does not keep small jobs out.
+    fn is_full_for(&self, job: &MutationJob, bytes_max: usize) -> bool {
         let bytes = job.change.content_bytes();
         let queued: usize = self.bytes.iter().sum();
-        bytes > 0 && queued > 0 && queued + bytes > WAITING_BYTES_MAX
+        let extra = if bytes <= SMALL_VALUE_BYTES_MAX { self.first_bytes } else { 0 };
+        bytes > 0 && queued > 0 && queued + bytes > bytes_max.saturating_add(extra)
     }
 }
 
 impl MutationReplyTo {
-    fn send(self, outcome: MutationOutcome) {
+    fn send(self, outcome: MutationOutcome, values: &Arc<ReadValues>) {
         match (self, outcome) {
             (MutationReplyTo::Replica(reply_to), MutationOutcome::Reply(reply)) => {
-                reply_to.send(Ok(reply))
+                reply_to.send(Ok(values.hold(reply)))
             }
             (MutationReplyTo::Replica(reply_to), _) => {
                 reply_to.send(Ok(ReplicaReply::Refused(Refusal::Damaged)))
@@ -245,6 +256,7 @@ impl MutationReplyTo {
 pub(crate) struct WriterThread {
     pub(crate) engine: Engine,
     pub(crate) queue: Arc<WriteQueue>,
+    pub(crate) values: Arc<ReadValues>,
     pub(crate) status: Arc<StoreStatus>,
     pub(crate) checkpointer: Arc<Checkpointer>,
 }
@@ -257,7 +269,7 @@ impl WriterThread {
             tasks.into_iter().for_each(|task| task());
             self.reject_without_room(&mut jobs, &mut allowance);
             while !jobs.is_empty() {
-                fill(&mut jobs, &mut changes, &mut receivers);
+                fill(&self.engine.conn, &mut jobs, &mut changes, &mut receivers);
                 if marked.is_none_or(|at| at.elapsed() >= MARK_EVERY) {
                     marked = Some(Instant::now());
                     changes.push(Mutation::Mark(self.status.mark() + 1));
@@ -317,7 +329,7 @@ impl WriterThread {
                     self.status.marked(*mark);
                 }
                 for (receiver, outcome) in receivers.zip(outcomes) {
-                    receiver.send(outcome);
+                    receiver.send(outcome, &self.values);
                 }
                 self.checkpointer.wrote(&self.engine.conn);
                 self.status.stop_if_damaged(&self.engine.metrics);
@@ -348,6 +360,7 @@ impl WriterThread {
 
 /// Moves the next batch out of `jobs`.
 fn fill(
+    conn: &Connection,
     jobs: &mut VecDeque<MutationJob>,
     changes: &mut Vec<Mutation>,
     receivers: &mut Vec<MutationReplyTo>,
@@ -355,7 +368,13 @@ fn fill(
     let mut bytes = 0;
     while changes.len() < BATCH_MAX && (changes.is_empty() || bytes < BATCH_BYTES_MAX) {
         let Some(MutationJob { change, answer: receiver, .. }) = jobs.pop_front() else { break };
-        bytes += change.content_bytes();
+        bytes += match &change {
+            // Its reply has the record and the accepted state, and stays until the commit.
+            Mutation::Prepare { slot, key, .. } if !jobs.is_empty() => {
+                2 * row::large_bytes(conn, *slot, key)
+            }
+            change => change.content_bytes(),
+        };
         changes.push(change);
         receivers.push(receiver);
     }
@@ -382,6 +401,8 @@ mod tests {
     use super::*;
     use crate::tests::rare::topology;
 
+    const WAITING_BYTES_MAX: usize = 16 * 1024 * 1024;
+
     fn job(
         bytes: usize,
         is_background: bool,
@@ -406,22 +427,26 @@ mod tests {
 
     #[test]
     fn write_queue_limits_bytes_but_accepts_one_large_write() {
-        let queue = WriteQueue::default();
+        let queue = WriteQueue::new(WAITING_BYTES_MAX);
         let push = |bytes| {
             let (job, mut answer) = job(bytes, false);
             queue.push([job].into_iter(), usize::MAX);
             answer.try_recv().is_err()
         };
         assert!(push(WAITING_BYTES_MAX + 1));
-        assert!(!push(1));
-        assert!(push(0));
+        assert!(!push(SMALL_VALUE_BYTES_MAX + 1));
+        assert!(push(1));
         assert_eq!(queue.take(&mut None).unwrap().1.len(), 2);
-        assert!(push(WAITING_BYTES_MAX / 2) && push(WAITING_BYTES_MAX / 2) && !push(1));
+        assert!(
+            push(WAITING_BYTES_MAX / 2)
+                && push(WAITING_BYTES_MAX / 2)
+                && !push(SMALL_VALUE_BYTES_MAX + 1)
+        );
     }
 
     #[test]
     fn low_priority_writes_use_small_batches_while_others_write() {
-        let queue = WriteQueue::default();
+        let queue = WriteQueue::new(WAITING_BYTES_MAX);
         let push = |is_background, count| {
             queue.push((0..count).map(|_| job(1, is_background).0), usize::MAX)
         };
@@ -451,7 +476,7 @@ mod tests {
 
     #[test]
     fn new_topology_waits_for_all_earlier_writes() {
-        let queue = WriteQueue::default();
+        let queue = WriteQueue::new(WAITING_BYTES_MAX);
         let other = MutationJob { change: Mutation::ReserveClock(Hlc(1)), ..job(0, false).0 };
         queue.push([job(5, true).0, other].into_iter(), usize::MAX);
         assert_eq!(queue.waiting.lock().bytes, [0, 5]);

@@ -13,6 +13,7 @@ mod identity;
 mod key;
 mod level;
 pub mod limits;
+pub mod memory;
 mod messages;
 mod record;
 pub mod text;

@@ -67,6 +67,8 @@ pub const MESH_MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 /// Longest value that travels on the first stream, in bytes. Longer ones use a second stream, so
 /// that they do not delay small ones.
 pub const SMALL_VALUE_BYTES_MAX: usize = 64 * 1024;
+/// A value of at least this many bytes is *huge*: a node avoids every copy of it.
+pub const HUGE_VALUE_BYTES_MIN: usize = 1024 * 1024 + 1;
 /// Longest gossip packet, in bytes.
 pub const GOSSIP_PACKET_BYTES_MAX: usize = 64 * 1024;
 /// Most spans in one `GetChunkHash`. The reply has 128 bytes for each.

@@ -4,6 +4,8 @@
 //! escapes a control character with six bytes, so a value of control characters could exceed the
 //! longest line that a node accepts.
 
+use crate::limits::HUGE_VALUE_BYTES_MIN;
+
 /// Number of bytes by which a text with escapes may exceed its length in base64.
 const ESCAPES_BYTES_MAX: usize = 4096;
 
@@ -28,6 +30,23 @@ pub fn as_text(bytes: &[u8], cost: impl Fn(u8) -> usize) -> Option<&str> {
     let text = std::str::from_utf8(bytes).ok()?;
     let length: usize = bytes.iter().map(|byte| cost(*byte)).sum();
     (length <= escaped_bytes_max(bytes.len())).then_some(text)
+}
+
+/// Returns a value as the text of a JSON document, or `None` if it belongs there in base64.
+pub fn json_text(value: &[u8]) -> Option<&str> {
+    match value.len() {
+        HUGE_VALUE_BYTES_MIN.. => as_text(value, json_cost),
+        _ => std::str::from_utf8(value).ok(),
+    }
+}
+
+/// Returns the most bytes that a value takes in a document, as [`json_text`] or in base64.
+pub fn json_bytes_max(value: &[u8]) -> usize {
+    if value.len() >= HUGE_VALUE_BYTES_MIN {
+        return escaped_bytes_max(value.len());
+    }
+    let escaped = json_text(value).map_or(0, |text| text.bytes().map(json_cost).sum());
+    escaped.max(value.len().div_ceil(3) * 4)
 }
 
 /// Returns the length of one byte of a text in JSON.
@@ -63,6 +82,13 @@ mod tests {
                 bytes.first()
             );
         }
+    }
+
+    #[test]
+    fn only_a_huge_text_of_control_characters_is_encoded() {
+        let zeros = vec![0; HUGE_VALUE_BYTES_MIN];
+        assert!(json_text(&zeros).is_none() && json_text(&zeros[1..]).is_some());
+        assert_eq!([&zeros[..9], b"abc", b"\xff"].map(json_bytes_max), [54, 4, 4]);
     }
 
     #[test]

@@ -203,6 +203,7 @@ fn open_store(place: &Place, dir: &Path) -> Arc<SqliteStore> {
         durability: SyncMode::Full,
         hint_bytes_max: 64 * 1024 * 1024,
         cache_bytes_max: 1024 * 1024,
+        memory: a3_types::memory::MemoryPlan::AMPLE,
         wal_bytes_max: 64 * 1024 * 1024,
     };
     SqliteStore::open(options, Arc::new(SystemClock), &SystemEntropy::seeded(next_seed())).unwrap()
@@ -296,5 +297,6 @@ fn node_options(place: &Place, setup: &Setup) -> a3_node::Options {
         results_kept: Duration::from_secs(600),
         drain_time: Duration::ZERO,
         prefix_rules: 0,
+        memory: a3_types::memory::MemoryPlan::AMPLE,
     }
 }

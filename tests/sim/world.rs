@@ -219,6 +219,7 @@ impl World {
             results_kept: self.results_kept(),
             drain_time: Duration::ZERO,
             prefix_rules: 0,
+            memory: a3_types::memory::MemoryPlan::AMPLE,
         };
         let ports = Ports {
             peers: SimPeers::new(&self.network, (place.number, place.socket), &life),

@@ -7,20 +7,18 @@ use a3_node::listing::{KeyPage, ListRequest};
 use a3_protocol::listing::behind;
 use a3_types::Key;
 use a3_types::limits::{DELIMITER_BYTES_MAX, KEY_BYTES_MAX, LISTING_ITEMS_MAX};
-use axum::Json;
-use axum::body::HttpBody as _;
 use axum::extract::State;
-use axum::http::header::{LINK, VARY};
+use axum::http::header::{CONTENT_TYPE, LINK, VARY};
 use axum::http::{HeaderMap, HeaderValue, Uri};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
-use tokio::time::Instant;
 use utoipa::openapi::{KnownFormat, ObjectBuilder, SchemaFormat, Type};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::list_documents::{lines_of, problem_of, write_line};
+use super::list_documents::{lines_of, write_line};
+use super::list_pages::PageReader;
 use super::list_stream::{PageTimeouts, PageWriter, stream_pages};
 use crate::http::problem::Problem;
 use crate::http::request::accept::prefers;
@@ -28,6 +26,7 @@ use crate::http::request::cursor::{self, CursorKind};
 use crate::http::request::parameter::{FLAG, PREFIX, ParameterKind, TIMEOUT, custom, text};
 use crate::http::request::query::parameters;
 use crate::http::request::shares::Requester;
+use crate::http::response::room::json;
 use crate::http::{Api, ApiState};
 use crate::rest::records::{ListingEndBody, ListingEndLine, ListingLineBody, PageBody};
 
@@ -120,22 +119,17 @@ async fn list(
         let timeouts = PageTimeouts { page: timeout, retry: Duration::ZERO };
         return stream_pages(&api, &client, request, timeouts, NDJSON, writer).await;
     }
-    let until = Instant::now() + timeout;
-    let read = async || api.node.list(request.clone(), until).await.map_err(problem_of);
-    let mut response = page_response(&request, &read().await?);
-    let (bytes, mut _room) = (response.body().size_hint().lower() as usize, None);
-    if !api.turns.has_room_for(&client, bytes) {
-        drop(response);
-        _room = Some(api.turns.room_for(&client, bytes, until).await?);
-        response = page_response(&request, &Box::pin(read()).await?);
-    }
-    Ok(api.turns.counted_response(&client, response).await)
+    let reader = PageReader { api, client, request, timeout };
+    let (page, room) = reader.read(timeout).await?;
+    let response = page_response(&reader.request, &page, room.bytes);
+    Ok(room.attach_to(response).await)
 }
 
-fn page_response(request: &ListRequest, page: &KeyPage) -> Response {
+fn page_response(request: &ListRequest, page: &KeyPage, bytes: usize) -> Response {
     let cursor = page.next.as_ref().map(|position| encoded(position));
     let link = cursor.as_ref().and_then(|cursor| link(request, cursor));
-    let mut response = ([(VARY, "accept")], Json(PageBody::of(page, cursor))).into_response();
+    let headers = [(CONTENT_TYPE, "application/json"), (VARY, "accept")];
+    let mut response = (headers, json(&PageBody::of(page, cursor), bytes)).into_response();
     if let Some(link) = link {
         response.headers_mut().insert(LINK, link);
     }

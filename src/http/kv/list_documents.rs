@@ -4,12 +4,13 @@ use std::borrow::Cow;
 
 use a3_node::kv::request::FailureKind;
 use a3_node::listing::{KeyPage, ListedKey, ListingFailure};
-use a3_types::{Slot, SlotSet};
+use a3_types::{Slot, SlotSet, text};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use serde::Serialize;
 
+use super::turns::no_turn;
 use crate::http::problem::{Code, Problem};
 use crate::rest::key_texts;
 use crate::rest::records::{CommonPrefixBody, ItemBody, ListingEndBody, PageBody};
@@ -19,7 +20,7 @@ impl<'a> From<&'a ListedKey> for ItemBody<'a> {
         let (key, key_base64) = key_texts(item.key.as_bytes());
         let outline = item.outline.as_ref();
         let value = outline.and_then(|outline| outline.value.as_ref());
-        let text = value.and_then(|value| std::str::from_utf8(value).ok());
+        let text = value.and_then(|value| text::json_text(value));
         Self {
             key,
             key_base64,
@@ -82,6 +83,7 @@ pub(super) fn problem_of(failure: ListingFailure) -> Problem {
     let code = match kind {
         FailureKind::NotReady => return Problem::new(Code::NotReady, kind.to_string()),
         FailureKind::TimedOut => Code::TimedOut,
+        _ if slots.is_empty() => return no_turn(),
         _ => Code::Unavailable,
     };
     let slots = names_of(slots);

@@ -19,10 +19,13 @@ use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use tokio::time::{Instant, sleep};
 
-use super::list_documents::{problem_of, write_line};
+use super::list_documents::write_line;
+use super::list_pages::PageReader;
+use super::turns::LARGE_WAIT;
 use crate::http::ApiState;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::shares::{Requester, Share};
+use crate::http::response::room::Room;
 use crate::http::server::middleware::RequestName;
 use crate::rest::records::ErrorLine;
 
@@ -64,9 +67,8 @@ pub(in crate::http) struct PageTimeouts {
 }
 
 struct RemainingPages<W> {
-    node: Arc<Node>,
-    request: ListRequest,
-    timeouts: PageTimeouts,
+    reader: PageReader,
+    retry: Duration,
     writer: W,
     /// The id of the request, for a problem in the last line.
     name: RequestName,
@@ -76,7 +78,7 @@ struct RemainingPages<W> {
 /// Streams all pages. The first page is read before the response begins, so that its error can set
 /// the status.
 pub(in crate::http) async fn stream_pages(
-    api: &ApiState,
+    api: &Arc<ApiState>,
     client: &Requester,
     request: ListRequest,
     timeouts: PageTimeouts,
@@ -87,17 +89,19 @@ pub(in crate::http) async fn stream_pages(
     let permit = permit.ok_or_else(|| {
         Problem::new(Code::Overloaded, "too many exports and listing streams are open")
     })?;
-    let (node, name) = (Arc::clone(&api.node), RequestName::default());
-    let pages =
-        RemainingPages { node, request, timeouts, writer, name: name.clone(), _permit: permit };
-    let first = pages.read().await?;
+    let (name, PageTimeouts { page: timeout, retry }) = (RequestName::default(), timeouts);
+    let reader = PageReader { api: Arc::clone(api), client: client.clone(), request, timeout };
+    let first = reader.read(LARGE_WAIT).await?;
+    let pages = RemainingPages { reader, retry, writer, name: name.clone(), _permit: permit };
     let parts = stream::unfold(Some((pages, Some(first))), |state| async {
         let (mut pages, page) = state?;
-        let mut lines = Vec::new();
-        let has_more = pages.next(page, &mut lines).await;
+        let (mut lines, mut room) = Default::default();
+        let has_more = pages.next(page, &mut lines, &mut room).await;
         let rest = matches!(has_more, Ok(true)).then_some((pages, None));
-        Some((has_more.map(|_| Bytes::from(lines)), rest))
+        Some((has_more.map(|_| room.attach(lines.into())), rest))
     });
+    // The compression layer keeps a part until it gets the next one, which may need the same room.
+    let parts = parts.flat_map(|part| stream::iter([part, Ok(Bytes::new())]));
     let headers = [(CONTENT_TYPE, content_type), (VARY, "accept")];
     // Fused, because the compression layer polls once more after the end.
     let mut response = (headers, Body::from_stream(parts.fuse())).into_response();
@@ -116,14 +120,21 @@ pub(in crate::http) fn check_running(node: &Node) -> Result<(), Problem> {
 
 impl<W: PageWriter> RemainingPages<W> {
     /// Adds the lines of the next page with any keys. Returns whether there are more pages.
-    async fn next(&mut self, first: Option<KeyPage>, lines: &mut Vec<u8>) -> io::Result<bool> {
+    async fn next(
+        &mut self,
+        first: Option<(KeyPage, Room)>,
+        lines: &mut Vec<u8>,
+        room: &mut Room,
+    ) -> io::Result<bool> {
         let mut read = first.map(Ok);
         loop {
             let page = match read.take() {
                 Some(page) => page,
                 None => self.read_with_retries().await,
             };
-            let written = page.and_then(|page| {
+            let written = page.and_then(|(page, taken)| {
+                lines.reserve(taken.bytes);
+                *room = taken;
                 self.writer.write_page(&page, lines)?;
                 Ok(page.next.filter(|_| !self.writer.is_full()))
             });
@@ -138,7 +149,7 @@ impl<W: PageWriter> RemainingPages<W> {
                     self.writer.write_end(lines);
                     return Ok(false);
                 }
-                Ok(Some(position)) => self.request.from = position,
+                Ok(Some(position)) => self.reader.request.from = position,
             }
             if !lines.is_empty() {
                 return Ok(true);
@@ -146,17 +157,12 @@ impl<W: PageWriter> RemainingPages<W> {
         }
     }
 
-    async fn read(&self) -> Result<KeyPage, Problem> {
-        let deadline = Instant::now() + self.timeouts.page;
-        self.node.list(self.request.clone(), deadline).await.map_err(problem_of)
-    }
-
-    async fn read_with_retries(&self) -> Result<KeyPage, Problem> {
-        let deadline = Instant::now() + self.timeouts.retry;
+    async fn read_with_retries(&self) -> Result<(KeyPage, Room), Problem> {
+        let (node, deadline) = (&self.reader.api.node, Instant::now() + self.retry);
         loop {
-            check_running(&self.node)?;
-            match self.read().await {
-                Err(_) if Instant::now() < deadline && !self.node.is_stopping() => {
+            check_running(node)?;
+            match self.reader.read(LARGE_WAIT).await {
+                Err(_) if Instant::now() < deadline && !node.is_stopping() => {
                     sleep(RETRY_INTERVAL).await
                 }
                 read => return read,

@@ -7,6 +7,7 @@
 pub(super) mod batch;
 pub(super) mod list;
 pub(super) mod list_documents;
+mod list_pages;
 pub(super) mod list_stream;
 mod patch;
 pub(super) mod route;
@@ -19,8 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_node::kv::request::{
-    CROWDED_PAUSE, ConditionalPut, Edit, Failure, Get, NewContent, Put, ReadPurpose, ReadResult,
-    Receipt, Write,
+    ConditionalPut, Edit, Failure, Get, NewContent, Put, ReadPurpose, ReadResult, Receipt, Write,
 };
 use a3_types::limits::SMALL_VALUE_BYTES_MAX;
 use a3_types::{ContentType, Key, Level, Record, Ttl, Update};
@@ -32,14 +32,14 @@ use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use axum::routing;
 use bytes::Bytes;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::options::PrefixRules;
 use super::problem::{Code, Problem};
 use super::request::body::check_unencoded;
-use super::request::conditions::{ReadConditions, WriteConditions};
+use super::request::conditions::{ReadConditions, WriteConditions, prefers_representation};
 use super::request::digest::check_digests;
 use super::request::key::{KeyInPath, key_of_path};
 use super::request::parameter::{
@@ -48,6 +48,7 @@ use super::request::parameter::{
 use super::request::query::parameters;
 use super::response::documents::ValueBytes;
 use super::response::failure::{FailedOperation, problem_of};
+use super::response::room::{Room, document_bytes};
 use super::server::access::LongPolled;
 use super::traces::TRACE_HELP;
 use super::{Api, ApiState, response};
@@ -159,12 +160,10 @@ async fn read_value(
         false => ReadPurpose::Value,
     };
     let get = |deadline| Get { key: key.clone(), level, deadline, purpose };
-    let failed = |failure| problem_of(FailedOperation::Read, failure);
-    let read = async || {
-        let turn = api.turns.read(&client, &key, params.timeout).await?;
-        Ok::<_, Problem>(api.node.get(get(turn.deadline)).await)
-    };
-    let mut found = match params.wait {
+    let until =
+        Instant::now() + params.wait.unwrap_or_default() + params.timeout.unwrap_or(LARGE_WAIT);
+    let read = || read_in_turn(api, &client, get(until), params.timeout);
+    let found = match params.wait {
         None => read().await?,
         Some(wait) => {
             let permit = api.long_polls.try_take(&client, 1);
@@ -175,50 +174,30 @@ async fn read_value(
             let is_change = |found: &ReadResult| conditions.is_change(found);
             // Boxed, so that the futures of other reads need no memory for it.
             let changed = api.node.get_new(get(now + timeout), timeout, is_change, now + wait);
-            Box::pin(changed).await
+            Box::pin(changed).await.map_err(|failure| problem_of(FailedOperation::Read, failure))?
         }
     };
-    let (mut room, mut until) = (None, None);
-    // A read waits for room without its value, which would need that memory.
-    loop {
-        let bytes = match &found {
-            Ok(found) if room.is_none() && !is_head => {
-                Some(found.record.as_ref().map_or(0, Record::content_bytes))
-                    .filter(|bytes| !api.turns.has_room_for(&client, *bytes))
-            }
-            Err(failure) if failure.is_crowded() => Some(api.bodies.largest_value_bytes()),
-            _ => None,
-        };
-        let Some(bytes) = bytes else { break };
-        let until = *until.get_or_insert(Instant::now() + params.timeout.unwrap_or(LARGE_WAIT));
-        if room.take().is_some() {
-            sleep(CROWDED_PAUSE).await;
-        }
-        if found.is_err() && Instant::now() >= until {
-            break;
-        }
-        drop(found);
-        room = Some(api.turns.room_for(&client, bytes, until).await?);
-        found = Box::pin(read()).await?;
-    }
-    let found = found.map_err(failed)?;
+    let bytes_of = |found: &ReadResult| match (record_view, is_head) {
+        (true, _) => document_bytes(found.value()),
+        (false, true) => 0,
+        (false, false) => found.value().len(),
+    };
+    let (found, mut room) = api.responses.fit(&client, (found, read), bytes_of, until).await?;
     let mut response =
         response::found(&key, &found, &conditions, record_view, api.node.present_ms());
     let is_ranged = purpose == ReadPurpose::Part && !is_head && response.status() == StatusCode::OK;
     if let Some(record) = found.record.as_ref().filter(|_| is_ranged) {
         response = response::ranged(response, record, &parts.headers);
+        room = api.responses.exact(&client, response.body().size_hint().lower() as usize);
     }
-    if response.body().size_hint().lower() > SMALL_VALUE_BYTES_MAX as u64 {
-        response = api.turns.counted_response(&client, response).await;
-    }
+    response = room.attach_to(response).await;
     if params.wait.is_some() {
         response.extensions_mut().insert(LongPolled);
     }
     Ok(response)
 }
 
-/// Reads a key for a request that does not return its value. It waits for replicas that are short
-/// of memory.
+/// Reads a key for a request that does not return its value.
 async fn look_up(
     api: &ApiState,
     client: &Requester,
@@ -226,16 +205,46 @@ async fn look_up(
     level: Level,
     timeout: Option<Duration>,
 ) -> Result<ReadResult, Problem> {
-    let turn = api.turns.read(client, key, timeout).await?;
-    let get = Get { key: key.clone(), level, deadline: turn.deadline, purpose: ReadPurpose::Part };
-    loop {
-        match Box::pin(api.node.get(get.clone())).await {
-            Err(failure) if failure.is_crowded() && Instant::now() < turn.deadline => {
-                sleep(CROWDED_PAUSE).await;
-            }
-            found => return found.map_err(|failure| problem_of(FailedOperation::Read, failure)),
-        }
+    let deadline = Instant::now() + timeout.unwrap_or(LARGE_WAIT);
+    let get = Get { key: key.clone(), level, deadline, purpose: ReadPurpose::Part };
+    Box::pin(read_in_turn(api, client, get, timeout)).await
+}
+
+/// Reads a key within the timeout of its turn. If replicas have no room for the value, the read
+/// gives up its turn, and has time until the deadline of `get`.
+async fn read_in_turn(
+    api: &ApiState,
+    client: &Requester,
+    get: Get,
+    timeout: Option<Duration>,
+) -> Result<ReadResult, Problem> {
+    let (turn, until) = (api.turns.read(client, &get.key, timeout).await?, get.deadline);
+    let get = Get { deadline: turn.deadline, ..get };
+    let begin_wait = || {
+        drop(turn);
+        until
+    };
+    let found = api.node.get_waiting(get, begin_wait).await;
+    found.map_err(|failure| problem_of(FailedOperation::Read, failure))
+}
+
+/// Gives a false condition the current value if there is room for it, and takes it away otherwise.
+async fn represent(api: &ApiState, client: &Requester, key: &Key, failure: &mut Failure) -> Room {
+    let mut room = Room::default();
+    let Some(current) = &mut failure.failed_condition else { return room };
+    if let (None, Some(version)) = (&current.record, current.version) {
+        // A proposer sends no large value to another node.
+        let found =
+            look_up(api, client, key, Level::Quorum, Some(api.turns.timeout(Some(key)))).await;
+        let was_left_out = |record: &Record| {
+            record.version == version && record.content_bytes() > SMALL_VALUE_BYTES_MAX
+        };
+        current.record = found.ok().and_then(|found| found.record).filter(was_left_out);
     }
+    current
+        .record
+        .take_if(|record| !api.responses.try_grow(client, &mut room, record.content_bytes()));
+    room
 }
 
 /// Read the headers of a value
@@ -369,6 +378,11 @@ impl WriteRequest<'_> {
                 Ok(response::receipt(kind.status(&receipt), &key, &receipt, kind.message()))
             }
             Err(failure) if kind.lacks_value(&failure) => Err(response::no_value(&key, None)),
+            Err(mut failure) if prefers_representation(&parts.headers) => {
+                let room = Box::pin(represent(api, &client, &key, &mut failure)).await;
+                let refusal = response::refusal(&parts.headers, failure, api.node.present_ms());
+                Ok(room.attach_to(refusal).await)
+            }
             Err(failure) => Ok(response::refusal(&parts.headers, failure, api.node.present_ms())),
         }
     }

@@ -11,9 +11,6 @@ use std::time::Duration;
 use a3_node::kv::batch::KEYS_AT_ONCE;
 use a3_types::limits::{SMALL_VALUE_BYTES_MAX, transfer_time};
 use a3_types::{Key, Level};
-use axum::body::Body;
-use axum::response::Response;
-use bytes::Bytes;
 use tokio::time::{Instant, timeout};
 
 use crate::http::options::{Options, PrefixRules, USUAL_VALUE_BYTES_MAX};
@@ -21,15 +18,8 @@ use crate::http::problem::{Code, Problem};
 use crate::http::request::parameter::TIMEOUT_MAX;
 use crate::http::request::shares::{Requester, Share, SharedLimit};
 
-/// Maximum number of operations that run at a time, without large writes. Batches have as many
-/// of their own.
-const OPERATIONS_MAX: usize = 1024;
 /// The bytes of the shortest operation of a batch.
 const OPERATION_BYTES_MIN: usize = r#"{"op":"get","key":"k"},"#.len();
-/// Maximum bytes of the large writes that run at a time. One transaction has as many.
-const WRITE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Maximum bytes of the large responses that wait for their clients.
-const RESPONSE_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// How long a large write or response waits for its turn, unless the request has a timeout.
 pub(super) const LARGE_WAIT: Duration = Duration::from_secs(30);
 
@@ -38,7 +28,6 @@ pub(in crate::http) struct Turns {
     operations: Arc<SharedLimit>,
     batched: Arc<SharedLimit>,
     write_bytes: Arc<SharedLimit>,
-    response_bytes: Arc<SharedLimit>,
     request_timeout: Duration,
     value_bytes_max: usize,
     value_limits: PrefixRules<usize>,
@@ -69,10 +58,9 @@ impl Turn {
 impl Turns {
     pub(in crate::http) fn new(options: &Options) -> Self {
         Self {
-            operations: SharedLimit::new(OPERATIONS_MAX),
-            batched: SharedLimit::new(OPERATIONS_MAX),
-            write_bytes: SharedLimit::new(WRITE_BYTES_MAX),
-            response_bytes: SharedLimit::new(RESPONSE_BYTES_MAX),
+            operations: SharedLimit::new(options.memory.operations),
+            batched: SharedLimit::new(options.memory.operations),
+            write_bytes: SharedLimit::new(options.memory.writing_bytes),
             request_timeout: options.request_timeout,
             value_bytes_max: options.value_bytes_max,
             value_limits: options.value_limits.clone(),
@@ -154,46 +142,8 @@ impl Turns {
         let deadline = timeout.map_or_else(|| Instant::now() + default, |_| until);
         Ok(Turn { deadline, _operations: Some(share), bytes: None })
     }
-
-    /// Whether a response of this length may be kept for its client now.
-    pub(super) fn has_room_for(&self, client: &Requester, bytes: usize) -> bool {
-        bytes <= SMALL_VALUE_BYTES_MAX || self.response_bytes.try_take(client, 0).is_some()
-    }
-
-    /// Waits for the memory of a response that is not read yet.
-    pub(super) async fn room_for(
-        &self,
-        client: &Requester,
-        bytes: usize,
-        until: Instant,
-    ) -> Result<Share, Problem> {
-        self.response_bytes.take(client, bytes, until).await.ok_or_else(|| {
-            let detail = "responses that other clients have not read yet use all the memory for responses; try again later";
-            Problem::new(Code::Overloaded, detail)
-        })
-    }
-
-    /// Returns the bytes of a response, which count as used until its client has read them.
-    pub(super) fn counted(&self, client: &Requester, bytes: Bytes) -> Bytes {
-        match bytes.len() {
-            ..=SMALL_VALUE_BYTES_MAX => bytes,
-            length => self.response_bytes.force(client, length).attach(bytes),
-        }
-    }
-
-    /// Like [`Self::counted`], for a response whose body is in memory.
-    pub(super) async fn counted_response(
-        &self,
-        client: &Requester,
-        response: Response,
-    ) -> Response {
-        let (head, body) = response.into_parts();
-        // A body in memory is one piece, and cannot fail.
-        let bytes = axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default();
-        Response::from_parts(head, Body::from(self.counted(client, bytes)))
-    }
 }
 
-fn no_turn() -> Problem {
+pub(super) fn no_turn() -> Problem {
     Problem::new(Code::Overloaded, "the request has waited too long for its turn; try again later")
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use a3_protocol::access::TokenRejection;
 use a3_types::Key;
-use a3_types::limits::SMALL_VALUE_BYTES_MAX;
+use a3_types::limits::{HUGE_VALUE_BYTES_MIN, SMALL_VALUE_BYTES_MAX};
 use axum::body::{Body, HttpBody};
 use axum::http::header::CONTENT_ENCODING;
 use axum::http::{HeaderMap, HeaderValue};
@@ -21,15 +21,12 @@ use http_body_util::BodyExt;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{Instant, timeout_at};
 
-use crate::http::options::{Options, PrefixRules};
+use crate::http::options::{Options, PrefixRules, STATE_BYTES_MAX};
 use crate::http::problem::{Code, Problem};
 use crate::http::request::shares::{Requester, Share, SharedLimit};
 
 /// The slowest upload: each of these bytes gives a body one more second.
 const BYTES_PER_SECOND_MIN: u32 = 16 * 1024;
-
-/// The limit of a Terraform state without a rule by prefix, unless `VALUE_BYTES_MAX` is higher.
-const STATE_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// The request bodies in memory, and their limits.
 #[derive(Debug)]
@@ -60,7 +57,7 @@ impl BodyBudget {
             largest_value_bytes: options.largest_value_bytes(),
             batch_bytes_max: options.batch_bytes_max,
             timeout: options.body_timeout,
-            memory: SharedLimit::new(options.body_bytes_held_max),
+            memory: SharedLimit::new(options.memory.body_bytes),
             overdraft: Arc::default(),
         }
     }
@@ -193,7 +190,9 @@ impl BodyBudget {
                 return Ok(BufferedBody { bytes: piece, ..read });
             }
             if length > all.capacity() {
-                all.reserve_exact((8 * length).min(expected as usize).max(length) - all.len());
+                // Growing would copy a huge body. Its pages take no memory until they are written.
+                let wanted = if length >= HUGE_VALUE_BYTES_MIN { max } else { 8 * length };
+                all.reserve_exact(wanted.min(expected as usize).max(length) - all.len());
             }
             all.extend_from_slice(&piece);
             let earned = Duration::from_secs(piece.len() as u64) / BYTES_PER_SECOND_MIN;
@@ -265,6 +264,7 @@ fn no_memory() -> Problem {
 
 #[cfg(test)]
 mod tests {
+    use a3_types::memory::MemoryPlan;
     use axum::Error;
     use futures_util::{StreamExt, stream};
 
@@ -274,7 +274,7 @@ mod tests {
         let options = Options {
             value_bytes_max: max,
             batch_bytes_max: 2 * max,
-            body_bytes_held_max: 2 * max,
+            memory: MemoryPlan { body_bytes: 2 * max, ..MemoryPlan::AMPLE },
             body_timeout: Duration::from_secs(30),
             ..Options::default()
         };

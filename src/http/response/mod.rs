@@ -4,6 +4,7 @@ pub(super) mod date;
 pub(super) mod documents;
 pub(super) mod event_stream;
 pub(super) mod failure;
+pub(super) mod room;
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -100,7 +101,7 @@ pub(super) fn found(
         ReadDecision::NotModified if !record_view => StatusCode::NOT_MODIFIED.into_response(),
         _ if record_view => {
             let body = RecordBody::of(key, record, found)
-                .and_then(|b| serde_json::to_vec(&b).ok())
+                .map(|body| room::json(&body, room::document_bytes(found.value())))
                 .unwrap_or_default();
             with_type(body.into(), HeaderValue::from_static("application/json"))
         }

@@ -88,7 +88,7 @@ impl Middleware {
         Self {
             ids: RequestIds::new(entropy),
             metrics: Metrics::default(),
-            requests: SharedLimit::new(options.in_flight_max),
+            requests: SharedLimit::new(options.memory.requests),
             wait_max: options.request_timeout,
             origins: options
                 .cors_origins
@@ -324,6 +324,7 @@ fn finish(response: &mut Response, method: &Method, id: &HeaderValue, metrics: &
 
 #[cfg(test)]
 mod tests {
+    use a3_types::memory::MemoryPlan;
     use axum::body::Body;
     use axum::http::{HeaderMap, Version};
 
@@ -339,7 +340,11 @@ mod tests {
         let cors_origins = origins.iter().map(|o| (*o).to_owned()).collect();
         Middleware::new(
             &Zero,
-            &Options { cors_origins, in_flight_max: 2, ..Options::default() },
+            &Options {
+                cors_origins,
+                memory: MemoryPlan { requests: 2, ..MemoryPlan::AMPLE },
+                ..Options::default()
+            },
             None,
         )
     }

@@ -6,6 +6,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use a3_ports::{Entropy, Header, PeerError};
@@ -19,6 +20,7 @@ use tonic::{Request, Status};
 
 use super::peer::{Attempt, MatchedReply, Outbox, Peer};
 use super::pending::Lane;
+use super::pieces::{PIECES, divide};
 use crate::mesh::context::MeshContext;
 use crate::mesh::endpoint;
 use crate::mesh::progress::Progress;
@@ -133,16 +135,22 @@ async fn greet(
 ) -> Result<stream::BoxStream<'static, Incoming>, PeerError> {
     let link = MetadataValue::try_from(link)
         .map_err(|_| PeerError::Protocol("a UUID is printable ASCII".into()))?;
-    let mut request =
-        Request::new(Outbox::new(peer.clone(), shared.clone(), attempt.clone(), lane));
+    let outbox = Outbox::new(peer.clone(), shared.clone(), attempt.clone(), lane);
+    let reads_pieces = Arc::new(AtomicBool::new(false));
+    let divides = Arc::clone(&reads_pieces);
+    let mut request = Request::new(
+        outbox.flat_map(move |message| divide(message, divides.load(Ordering::Relaxed))),
+    );
+    request.metadata_mut().insert(PIECES, MetadataValue::from_static("1"));
     request.metadata_mut().insert(LINK, link);
     request.metadata_mut().insert(LANE, MetadataValue::from_static(lane_name(lane)));
     let (sent_at, failed) = (Instant::now(), |status| never_up(status::error(&status)));
-    let mut replies =
-        endpoint::client(channel).exchange(request).await.map_err(failed)?.into_inner();
+    let response = endpoint::client(channel).exchange(request).await.map_err(failed)?;
+    reads_pieces.store(response.metadata().contains_key(PIECES), Ordering::Relaxed);
+    let mut replies = response.into_inner();
     let greeting = replies.message().await.map_err(failed)?.ok_or(PeerError::Unreachable)?;
     shared.admit_reply(greeting.header, Some(attempt.target.instance), sent_at)?;
-    let replies = replies.map(|message| message.map(Some));
+    let replies = shared.arrivals.join(replies).map(|message| message.map(Some));
     Ok(replies.chain(stream::once(async { Ok(None) })).boxed())
 }
 
@@ -218,7 +226,7 @@ fn complete_requests(
         if let Err(error) = &result {
             shared.metrics.failed(error);
         }
-        request.reply_to.send(result);
+        request.reply_to.send(result.map(|reply| shared.options.read_values.hold(reply)));
     }
 }
 

@@ -292,7 +292,7 @@ impl Stream for Outbox {
             &handler.header(Some(this.attempt.target.instance)),
             Some(this.attempt.target.instance),
         );
-        let message = proto::Requests { header: Some(header), requests };
+        let message = proto::Requests { header: Some(header), requests, piece: None };
         this.shared.metrics.sent(&message);
         Poll::Ready(Some(message))
     }

@@ -15,8 +15,9 @@ use std::task::{Context, Poll};
 use a3_ports::{Deliveries, Delivery, Header, Inbox, PeerHandler, ReplicaResult, ReplyTo};
 use a3_types::InstanceId;
 use futures_util::Stream;
+use futures_util::stream::BoxStream;
 use tokio_util::sync::WaitForCancellationFutureOwned;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::link_registry::StreamGuard;
 use super::peer::IdleYield;
@@ -29,7 +30,7 @@ use crate::mesh::wire::{self, proto, status};
 /// One stream of a link. HTTP/2 polls it for replies, and each poll also reads requests. A stream
 /// is therefore one task, and it reads no faster than its replies leave.
 pub(in crate::mesh) struct ServedStream {
-    pub(in crate::mesh) incoming: Streaming<proto::Requests>,
+    pub(in crate::mesh) incoming: BoxStream<'static, Result<proto::Requests, Status>>,
     pub(in crate::mesh) guard: StreamGuard,
     pub(in crate::mesh) caller: CertifiedInstance,
     pub(in crate::mesh) handler: Arc<dyn PeerHandler>,
@@ -93,7 +94,7 @@ impl ServedStream {
             .map(|(id, result)| replica::reply(id, result, topologies))
             .collect();
         let header = wire::header(&self.handler.header(self.state.from), self.state.from);
-        let message = proto::Replies { header: Some(header), replies };
+        let message = proto::Replies { header: Some(header), replies, piece: None };
         self.metrics.sent(&message);
         message
     }

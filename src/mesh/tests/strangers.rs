@@ -39,7 +39,11 @@ fn get(id: u64, key: &'static [u8]) -> proto::Request {
 }
 
 fn message(from: &Node, to: u128, requests: Vec<proto::Request>) -> proto::Requests {
-    proto::Requests { header: Some(header(&from.header, Some(instance(to)))), requests }
+    proto::Requests {
+        header: Some(header(&from.header, Some(instance(to)))),
+        requests,
+        piece: None,
+    }
 }
 
 #[tokio::test]
@@ -91,7 +95,7 @@ async fn rejected_message_ends_stream_with_reason() {
 async fn message_without_header_ends_stream() {
     let two = Node::new(2, 9);
     let listening = Listening::start(&two, None);
-    let bare = proto::Requests { header: None, requests: vec![get(1, b"k")] };
+    let bare = proto::Requests { header: None, requests: vec![get(1, b"k")], piece: None };
     let refusal = next(&mut exchange(&listening, vec![bare]).await).await.unwrap_err();
     assert!(matches!(status::error(&refusal), PeerError::Protocol(_)));
     assert_eq!(two.requests.load(Ordering::SeqCst), 0);

@@ -20,6 +20,7 @@ message!(proto::ScanRequest {
     values,
     now,
     omitted_max,
+    omits_huge,
     ..Default::default()
 } = ScanRequest);
 message!(proto::ScanReply {

@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use a3_types::{Content, Key};
+use a3_types::Key;
 use futures_util::stream::{self, StreamExt};
 use tokio::time::Instant;
 
@@ -61,18 +61,21 @@ pub enum NotExecuted {
 
 impl Node {
     /// Executes the operations and returns their results in the same order. No operation starts
-    /// after the deadline.
+    /// after the deadline. `find_room` returns whether the response can take a value.
     pub async fn batch(
         &self,
         operations: Vec<BatchOperation>,
         deadline: Instant,
+        find_room: impl Fn(&[u8]) -> bool,
     ) -> Vec<Result<BatchResult, NotExecuted>> {
         let bytes_read = AtomicUsize::new(0);
         let by_key = by_key(operations).into_iter().map(|group| async {
             let mut results = Vec::with_capacity(group.len());
             for (index, operation) in group {
-                results
-                    .push((index, self.execute_operation(operation, deadline, &bytes_read).await));
+                results.push((
+                    index,
+                    self.execute_operation(operation, deadline, &bytes_read, &find_room).await,
+                ));
             }
             results
         });
@@ -87,6 +90,7 @@ impl Node {
         operation: BatchOperation,
         deadline: Instant,
         bytes_read: &AtomicUsize,
+        find_room: &impl Fn(&[u8]) -> bool,
     ) -> Result<BatchResult, NotExecuted> {
         if Instant::now() >= deadline {
             return Err(NotExecuted::Late);
@@ -97,8 +101,9 @@ impl Node {
             }
             BatchOperation::Get(get) => {
                 let found = self.get(get).await.map_err(NotExecuted::Failed)?;
-                bytes_read.fetch_add(value_bytes(&found), Ordering::Relaxed);
-                Ok(BatchResult::Found(found))
+                bytes_read.fetch_add(found.value().len(), Ordering::Relaxed);
+                let fits = find_room(found.value());
+                if fits { Ok(BatchResult::Found(found)) } else { Err(NotExecuted::Full) }
             }
             BatchOperation::Write(write) => {
                 self.write(write).await.map(BatchResult::Wrote).map_err(NotExecuted::Failed)
@@ -120,13 +125,6 @@ fn by_key(operations: Vec<BatchOperation>) -> Vec<Vec<(usize, BatchOperation)>> 
         groups[group].push((index, operation));
     }
     groups
-}
-
-pub fn value_bytes(found: &ReadResult) -> usize {
-    match found.record.as_ref().map(|record| &record.content) {
-        Some(Content::Value { bytes, .. }) => bytes.len(),
-        _ => 0,
-    }
 }
 
 #[cfg(test)]

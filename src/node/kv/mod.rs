@@ -3,6 +3,7 @@
 pub mod batch;
 pub mod conditional;
 pub mod coordinator;
+pub(crate) mod crowding;
 mod epoch_wait;
 pub mod import;
 pub mod replica;

@@ -2,19 +2,17 @@
 //! happened.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use a3_ports::{RecordSummary, Refusal};
+use a3_ports::{PeerError, RecordSummary, Refusal};
 use a3_protocol::topology::ring::Placement;
+use a3_types::limits::SMALL_VALUE_BYTES_MAX;
 use a3_types::{
-    Condition, IdempotencyId, Key, Level, NodeNum, Record, ReplyError, UpdateError, Version,
+    Condition, Content, IdempotencyId, Key, Level, NodeNum, Record, ReplyError, UpdateError,
+    Version,
 };
 pub use a3_types::{Edit, NewContent, Ttl};
 use bytes::Bytes;
 use tokio::time::Instant;
-
-/// The pause before a request for a large value is repeated, if replicas had no room for it.
-pub const CROWDED_PAUSE: Duration = Duration::from_millis(100);
 
 /// A client's read.
 #[derive(Clone, Debug)]
@@ -50,6 +48,16 @@ pub struct ReadResult {
     pub copies: Vec<(NodeNum, Option<RecordSummary>)>,
     /// Without a record, the key may have had a tombstone up to this version that was purged.
     pub purged_up_to: Version,
+}
+
+impl ReadResult {
+    /// Returns the bytes of the value, or none.
+    pub fn value(&self) -> &[u8] {
+        match self.record.as_ref().map(|record| &record.content) {
+            Some(Content::Value { bytes, .. }) => bytes,
+            _ => &[],
+        }
+    }
 }
 
 /// A client's write.
@@ -198,14 +206,21 @@ pub struct FailedCondition {
     /// `None` if there was no value.
     pub version: Option<Version>,
     /// The live record. Also `None` if the result is that of an earlier request with the same
-    /// `Idempotency-Key`.
+    /// `Idempotency-Key`, or if the value is large and another node was the proposer.
     pub record: Option<Record>,
 }
 
 impl Failure {
-    /// Whether a replica has rejected the operation because it has too much in progress.
-    pub fn is_crowded(&self) -> bool {
-        self.failed.iter().any(|(_, error)| *error == ReplyError::Refused(Refusal::Overloaded))
+    /// Whether the operation has failed without effect, and a replica had no room for it. A full
+    /// link counts only for a large value. Repeats of small ones would add to the load.
+    pub(crate) fn is_crowded(&self, sent_bytes: usize) -> bool {
+        let lacks_room = |(_, error): &(_, ReplyError)| match error {
+            ReplyError::Peer(PeerError::Overloaded) => sent_bytes > SMALL_VALUE_BYTES_MAX,
+            error => *error == ReplyError::Refused(Refusal::Overloaded),
+        };
+        self.kind == FailureKind::Unavailable
+            && matches!(self.outcome, None | Some(Outcome::NotApplied))
+            && self.failed.iter().any(lacks_room)
     }
 
     /// Returns a failure of an operation that had sent nothing yet.

@@ -6,7 +6,7 @@
 //! Invariants:
 //! - A page has only keys that the fold has settled. At the deadline the settled keys are the page,
 //!   even if it is short.
-//! - At most `PAGES_AT_ONCE` pages are built at a time; further requests wait.
+//! - The memory of the node limits the pages that are built at a time; further requests wait.
 
 mod metrics;
 mod serve;
@@ -25,18 +25,15 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
 use super::kv::coordinator::Coordinator;
-use super::kv::request::{FailureKind, Get, ReadPurpose};
+use super::kv::request::{Failure, FailureKind, Get, ReadPurpose};
 use super::topology::consensus::TopologyConsensus;
 use crate::parts::NodeParts;
 pub use a3_protocol::listing::{KeyPage, ListRequest, ListedKey};
 use a3_protocol::listing::{ListingFold, ListingState, ScanToSend};
-use a3_types::{Key, Level, NodeNum, RecordInfo, SlotSet};
+use a3_types::{Key, Level, NodeNum, RecordInfo, Refusal, ReplyError, SlotSet};
 
 use metrics::Metrics;
 
-/// Number of pages built at a time. Their replies use at most about 10 MiB of memory for each
-/// member.
-const PAGES_AT_ONCE: usize = 32;
 /// Least timeout of a scan. A scan reads many rows and takes longer than a read.
 const TIMEOUT_MIN: Duration = Duration::from_millis(250);
 
@@ -44,7 +41,7 @@ const TIMEOUT_MIN: Duration = Duration::from_millis(250);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListingFailure {
     pub kind: FailureKind,
-    /// The unavailable slots.
+    /// The unavailable slots. If there are none, `Unavailable` means that the page got no turn.
     pub slots: SlotSet,
     /// The nodes that did not reply, and why.
     pub failed: Vec<(NodeNum, String)>,
@@ -107,12 +104,13 @@ impl Lister {
             parts: parts.clone(),
             coordinator: Arc::clone(coordinator),
             consensus: Arc::clone(consensus),
-            permits: Semaphore::new(PAGES_AT_ONCE),
+            permits: Semaphore::new(parts.options.memory.pages),
             metrics: Metrics::new(),
         }
     }
 
-    /// Returns one page, read at `quorum`.
+    /// Returns one page, read at `quorum`. A huge value ends its page and is left out, so that
+    /// the caller can wait for memory before [`Self::complete`] reads it.
     ///
     /// # Errors
     /// A slot is unavailable and `partial` is false, or the deadline passes before any key is
@@ -128,6 +126,31 @@ impl Lister {
         page
     }
 
+    /// Reads the value that a page with values lacks, if any.
+    ///
+    /// # Errors
+    /// The read has failed, and not because of damage.
+    pub async fn complete(&self, page: &mut KeyPage, deadline: Instant) -> Result<(), Failure> {
+        let Some(ListedKey { key, .. }) = page.items.pop_if(|item| item.lacks_huge_value()) else {
+            return Ok(());
+        };
+        let (level, purpose) = (Level::Quorum, ReadPurpose::Value);
+        let read =
+            |deadline| self.coordinator.read(Get { key: key.clone(), level, deadline, purpose });
+        let is_damaged = |(_, why): &(_, _)| *why == ReplyError::Refused(Refusal::Damaged);
+        let outline = match self.coordinator.crowding.read(read, deadline, || deadline).await {
+            Ok(found) => {
+                page.strict &= found.strict;
+                let Some(record) = found.record.filter(|_| found.live) else { return Ok(()) };
+                Some(RecordInfo::of(&record, true))
+            }
+            Err(failure) if !failure.is_crowded(0) && failure.failed.iter().any(is_damaged) => None,
+            Err(failure) => return Err(failure),
+        };
+        page.items.push(ListedKey { key, outline });
+        Ok(())
+    }
+
     async fn build(
         &self,
         request: ListRequest,
@@ -136,7 +159,7 @@ impl Lister {
         let failure = |kind| ListingFailure { kind, slots: SlotSet::NONE, failed: Vec::new() };
         // The semaphore is never closed.
         let Ok(Ok(_permit)) = timeout_at(deadline, self.permits.acquire()).await else {
-            return Err(failure(FailureKind::TimedOut));
+            return Err(failure(FailureKind::Unavailable));
         };
         let ring = self.parts.routing.ring().ok_or_else(|| failure(FailureKind::NotReady))?;
         let mut epoch = ring.epoch();

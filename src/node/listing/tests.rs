@@ -183,6 +183,7 @@ async fn rebuilding_replica_serves_no_scans() {
         values: false,
         now: Hlc::ZERO,
         omitted_max: 0,
+        omits_huge: false,
     };
     let one = wire.lister(ONE);
     let epoch = one.parts.routing.epoch();

@@ -33,6 +33,7 @@ pub(crate) fn options() -> Options {
         results_kept: Duration::from_secs(600),
         drain_time: Duration::ZERO,
         prefix_rules: 0,
+        memory: a3_types::memory::MemoryPlan::AMPLE,
     }
 }
 

@@ -80,6 +80,13 @@ pub struct ListedKey {
     pub outline: Option<RecordInfo>,
 }
 
+impl ListedKey {
+    /// In a listing with values, such a key is the last one of its page.
+    pub fn lacks_huge_value(&self) -> bool {
+        self.outline.as_ref().is_some_and(RecordInfo::lacks_huge_value)
+    }
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyPage {
     pub items: Vec<ListedKey>,
@@ -284,6 +291,7 @@ impl ListingFold {
         self.listed_count() >= self.request.limit
             || self.examined >= LISTING_ROWS_MAX
             || self.bytes >= LISTING_BYTES_MAX
+            || self.request.values && self.items.last().is_some_and(ListedKey::lacks_huge_value)
     }
 
     /// Walks as far as the keys of all sources are known.
@@ -408,6 +416,7 @@ impl ListingFold {
                     samples: source.samples,
                     limit: share(left, &source.slots, !request.delimiter.is_empty()),
                     values: request.values,
+                    omits_huge: true,
                     now: *now,
                     omitted_max: source.omitted_max,
                 };

@@ -59,6 +59,7 @@ fn scan(from: &str, delimiter: &str, limit: u32) -> ScanRequest {
         values: false,
         now: Hlc::from_ms(NOW),
         omitted_max: 0,
+        omits_huge: false,
     }
 }
 

@@ -259,7 +259,8 @@ impl<'a> ScanMerge<'a> {
         if !self.scan.values {
             return Ok(Some(RecordInfo { value: None, ..info }));
         }
-        if info.tombstone || info.value.is_some() {
+        if info.tombstone || info.value.is_some() || self.scan.omits_huge && info.lacks_huge_value()
+        {
             return Ok(Some(info));
         }
         let loaded = match hints_of {

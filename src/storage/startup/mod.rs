@@ -12,6 +12,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use a3_ports::Entropy;
+use a3_types::memory::MemoryPlan;
 use a3_types::{Identity, NodeNum, Renewal};
 use rustix::fs::{FlockOperation, fcntl_lock};
 
@@ -37,6 +38,7 @@ pub struct Options {
     pub hint_bytes_max: u64,
     /// Limit of the cache of records, in bytes of memory.
     pub cache_bytes_max: u64,
+    pub memory: MemoryPlan,
     /// Limit of the write-ahead log, in bytes. The log exceeds it by up to one batch. It also grows
     /// while a backup copies pages, or while a person's `sqlite3` holds a snapshot.
     pub wal_bytes_max: u64,

@@ -13,7 +13,7 @@ use std::io;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use a3_ports::{ChangeLog, Clock, Entropy, StoreFuture, log};
+use a3_ports::{ChangeLog, Clock, Entropy, ReadValues, StoreFuture, log};
 use a3_types::{DiskFault, Identity, TokenSeed};
 use parking_lot::Mutex;
 use rusqlite::{Connection, InterruptHandle};
@@ -51,6 +51,7 @@ fn readers() -> usize {
 pub struct SqliteStore {
     pub(crate) writes: Arc<WriteQueue>,
     reads: Arc<ReadQueue>,
+    values: Arc<ReadValues>,
     pub(crate) pool: Arc<ReadPool>,
     status: Arc<StoreStatus>,
     pub(crate) counters: Arc<Counters>,
@@ -113,7 +114,8 @@ impl SqliteStore {
         let (pool, pool_thread) =
             ReadPool::new(database.clone(), readers(), status.clone()).map_err(io_error)?;
         let store = Self {
-            writes: Arc::default(),
+            writes: Arc::new(WriteQueue::new(options.memory.write_queue_bytes)),
+            values: ReadValues::new(options.memory.read_bytes),
             reads: Arc::default(),
             pool: Arc::new(pool),
             status,
@@ -144,8 +146,9 @@ impl SqliteStore {
             let (queue, counters, floors) =
                 (self.reads.clone(), self.counters.clone(), engine.floors.clone());
             let (status, identity) = (self.status.clone(), self.identity.clone());
-            let cache = self.cache.clone();
-            let reader = ReaderThread { conn, queue, counters, floors, cache, status, identity };
+            let (cache, values) = (self.cache.clone(), self.values.clone());
+            let reader =
+                ReaderThread { conn, queue, counters, floors, cache, values, status, identity };
             readers.push(thread("a3-reader", &self.status, move || reader.run())?);
         }
         let pool = thread("a3-pool", status, move || pool.run())?;
@@ -175,6 +178,7 @@ impl SqliteStore {
         let writer = WriterThread {
             engine,
             queue: self.writes.clone(),
+            values: self.values.clone(),
             status: status.clone(),
             checkpointer: self.checkpointer.clone(),
         };
@@ -229,6 +233,11 @@ impl SqliteStore {
         drop(last);
         drop(threads.file);
         drop(threads.dir);
+    }
+
+    /// Returns the limit of large values that were read, which the mesh shares.
+    pub fn read_values(&self) -> Arc<ReadValues> {
+        Arc::clone(&self.values)
     }
 
     /// Gives the disk a fault of `a3 dev`, or ends it.

@@ -6,6 +6,7 @@
 //! - The totals count each row by its raw columns alone, damaged or not, and always
 //!   in the same way.
 
+use a3_types::limits::HUGE_VALUE_BYTES_MIN;
 use a3_types::{
     Content, ContentType, Hlc, Key, NodeNum, Record, RecordInfo, RecordSummary, Slot, Version,
     Writer,
@@ -49,7 +50,8 @@ macro_rules! select_outlines {
 pub(crate) const SELECT_RECORD: &str = select_records!(
     " FROM records r LEFT JOIN large_values l ON l.id = r.large WHERE r.slot = ?1 AND r.key = ?2"
 );
-const SELECT_OUTLINE: &str = select_outlines!(" FROM records r WHERE r.slot = ?1 AND r.key = ?2");
+pub(crate) const SELECT_OUTLINE: &str =
+    select_outlines!(" FROM records r WHERE r.slot = ?1 AND r.key = ?2");
 /// Rows after a place, across slots, without large values. A row is complete if
 /// [`COLUMN_LARGE`] is NULL.
 pub(crate) const WALK_OUTLINES: &str = select_outlines!(
@@ -362,6 +364,9 @@ impl<'a> RecordColumns<'a> {
                 forget_large(conn, id)?;
                 None
             }
+            (Some(value), _) if value.len() >= HUGE_VALUE_BYTES_MIN => {
+                Some(put_huge(conn, old, value)?)
+            }
             (Some(value), Some(id)) => {
                 conn.prepare_cached("REPLACE INTO large_values VALUES (?1, ?2)")?
                     .execute(params![id, value])?;
@@ -397,6 +402,15 @@ impl<'a> RecordColumns<'a> {
         ];
         put.execute(params_from_iter(others.iter().chain(record))).map(drop)
     }
+}
+
+/// Stores a value under this id or a new one. As a parameter, SQLite would copy it twice.
+fn put_huge(conn: &Connection, id: Option<i64>, value: &[u8]) -> rusqlite::Result<i64> {
+    let mut put = conn.prepare_cached("REPLACE INTO large_values VALUES (?1, zeroblob(?2))")?;
+    let id = put.insert(params![id, value.len() as i64])?;
+    let mut blob = conn.blob_open(rusqlite::MAIN_DB, c"large_values", c"value", id, false)?;
+    blob.write_at(value, 0)?;
+    blob.close().map(|()| id)
 }
 
 pub(crate) fn forget_large(conn: &Connection, id: i64) -> rusqlite::Result<()> {

@@ -26,7 +26,9 @@ impl Engine {
             return reply;
         }
         let targets = if hints { self.counters.hint_targets() } else { Default::default() };
-        let source = ReadSource { conn, metrics, seed: None, cache, seen: cache.last_commit() };
+        let values = &a3_ports::ReadValues::new(usize::MAX);
+        let source =
+            ReadSource { conn, metrics, seed: None, cache, values, seen: cache.last_commit() };
         reader::reply_to_read(&source, &self.floors, now, (slot, key), part, &targets)
     }
 

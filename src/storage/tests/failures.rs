@@ -252,7 +252,7 @@ fn store_accepts_no_writes_after_a_failed_commit() {
         engine.counters.clone(),
         room::Disk::new(database, wal, 1 << 28),
     ));
-    let queue = Arc::new(WriteQueue::default());
+    let queue = Arc::new(WriteQueue::new(usize::MAX));
     let (sender, answers) = mpsc::channel();
     let tray: Arc<dyn Inbox> = Arc::new(Tray(sender));
     let push = |tag| {
@@ -270,6 +270,7 @@ fn store_accepts_no_writes_after_a_failed_commit() {
     };
     // A batch ends at its limit of bytes or mutations. Here each run of the writer is one batch.
     let writer = |engine| WriterThread {
+        values: a3_ports::ReadValues::new(0),
         engine,
         queue: queue.clone(),
         status: status.clone(),
@@ -284,7 +285,7 @@ fn store_accepts_no_writes_after_a_failed_commit() {
 
     let store_again =
         Engine::open(&dir.path().join("a3.db"), NodeNum(1), SyncMode::Full, 1 << 30).unwrap();
-    let queue = Arc::new(WriteQueue::default());
+    let queue = Arc::new(WriteQueue::new(usize::MAX));
     let (caller, result) = tokio::sync::oneshot::channel();
     let change = Mutation::ReserveClock(Hlc(5));
     queue.push(
@@ -294,6 +295,13 @@ fn store_accepts_no_writes_after_a_failed_commit() {
     );
     queue.close();
     let refused = Arc::new(status.clone());
-    WriterThread { engine: store_again, queue, status: (*refused).clone(), checkpointer }.run();
+    WriterThread {
+        values: a3_ports::ReadValues::new(0),
+        engine: store_again,
+        queue,
+        status: (*refused).clone(),
+        checkpointer,
+    }
+    .run();
     assert!(matches!(result.now_or_never(), Some(Ok(Err(StoreError::Failed(_))))));
 }

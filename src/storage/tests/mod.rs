@@ -45,6 +45,7 @@ fn options(dir: &Path) -> Options {
         durability: SyncMode::Full,
         hint_bytes_max: 1 << 20,
         cache_bytes_max: 1 << 20,
+        memory: a3_types::memory::MemoryPlan::AMPLE,
         wal_bytes_max: 256 << 20,
     }
 }

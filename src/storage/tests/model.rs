@@ -248,6 +248,7 @@ fn everything(rows: &dyn Rows) -> impl PartialEq + std::fmt::Debug + use<> {
         values: true,
         now: Hlc::from_ms(4),
         omitted_max: 0,
+        omits_huge: false,
     };
     let scans = ["", "1"].map(|delimiter| rows.scan(seed(), &scan(delimiter)));
     let sums = rows.slot_sums(seed());

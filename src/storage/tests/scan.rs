@@ -23,6 +23,7 @@ pub(super) fn every_slot() -> ScanRequest {
         values: false,
         now: Hlc::ZERO,
         omitted_max: 0,
+        omits_huge: false,
     }
 }
 
@@ -110,6 +111,7 @@ fn scan_merges_records_and_hints_in_key_order() {
                         values,
                         now: Hlc::from_ms(1),
                         omitted_max: 0,
+                        omits_huge: false,
                     };
                     assert_eq!(wait(store.scan(scan.clone())), model(&held, &scan), "{scan:?}");
                     compared += 1;

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::hashtree::SlotSet;
 use crate::key::Key;
+use crate::limits::HUGE_VALUE_BYTES_MIN;
 use crate::record::{Content, ContentType, CopyOrder, Record};
 use crate::version::{Hlc, Version};
 
@@ -24,6 +25,8 @@ pub struct ScanRequest {
     pub limit: u32,
     /// Whether to return values, too.
     pub values: bool,
+    /// Whether the reply may leave out huge values. Older programs leave out none.
+    pub omits_huge: bool,
     /// The time by which values are live or expired.
     pub now: Hlc,
     /// How many tombstones of each slot the reply may leave out. Older programs leave out none.
@@ -76,6 +79,11 @@ impl RecordInfo {
     /// Whether a reader at that time finds a value.
     pub fn is_live(&self, now: Hlc) -> bool {
         !self.tombstone && self.expires_at_ms.is_none_or(|at| at > now.ms())
+    }
+
+    /// Whether the record has a huge value that is not here.
+    pub fn lacks_huge_value(&self) -> bool {
+        self.value.is_none() && self.bytes >= HUGE_VALUE_BYTES_MIN as u64
     }
 
     /// Returns the approximate size in a message, in bytes, without the key.

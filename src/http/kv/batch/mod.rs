@@ -11,12 +11,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_node::kv::batch::{BatchResult, NotExecuted, value_bytes};
 use a3_types::Level;
+use a3_types::text::json_bytes_max;
 use axum::extract::{Request, State};
 use axum::http::HeaderValue;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::Response;
+use parking_lot::Mutex;
 use serde_json::Value;
 use serde_json::value::RawValue;
 use utoipa_axum::router::OpenApiRouter;
@@ -28,6 +29,7 @@ use crate::http::request::parameter::{LEVEL, TIMEOUT, TIMEOUT_MAX};
 use crate::http::request::query::parameters;
 use crate::http::request::sender::TokenHolder;
 use crate::http::request::shares::Requester;
+use crate::http::response::room::{Room, document_bytes, json};
 use crate::http::server::access::RefusedInPart;
 use crate::http::{Api, ApiState};
 use crate::rest::records::BatchBody;
@@ -95,31 +97,24 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
         .map(permitted)
         .collect();
     let operations = items.iter().flatten().map(|item| item.operation.clone()).collect();
-    let mut results = turn.run(api.node.batch(operations, deadline)).await;
-    drop_values_without_room(&mut results, |bytes| api.turns.has_room_for(&sender, bytes));
-    let response = json(&BatchBody::of(&items, &results));
-    let mut response = api.turns.counted_response(&sender, response).await;
+    // A batch cannot wait for room and run again, as a single read does.
+    let room = Mutex::new(Room::default());
+    let find_room =
+        |value: &[u8]| api.responses.try_grow(&sender, &mut room.lock(), json_bytes_max(value));
+    let results = turn.run(api.node.batch(operations, deadline, find_room)).await;
+    let body = json(
+        &BatchBody::of(&items, &results),
+        room.lock().bytes + items.len() * document_bytes(b""),
+    );
+    let body = api.responses.exact(&sender, body.len()).attach(body.into());
+    let mut response = Response::new(body.into());
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     let is_refused =
         |item: &Result<_, Problem>| matches!(item, Err(p) if p.code() == Code::NotAllowed);
     if items.iter().any(is_refused) {
         response.extensions_mut().insert(RefusedInPart);
     }
     Ok(response)
-}
-
-/// A batch cannot wait for room and run again, as a single read does.
-fn drop_values_without_room(
-    results: &mut [Result<BatchResult, NotExecuted>],
-    has_room_for: impl Fn(usize) -> bool,
-) {
-    let mut kept = 0;
-    for result in results {
-        let Ok(BatchResult::Found(found)) = result else { continue };
-        match kept + value_bytes(found) {
-            bytes if has_room_for(bytes) => kept = bytes,
-            _ => *result = Err(NotExecuted::Full),
-        }
-    }
 }
 
 /// Returns the operations in a body.
@@ -149,13 +144,6 @@ fn keep_patches_exact(operations: &mut [Value], body: &[u8]) {
     for (operation, text) in operations.iter_mut().zip(texts).filter(|(op, _)| has_patch(op)) {
         operation["value"] = member(text.get().as_bytes(), "value").map(RawValue::get).into();
     }
-}
-
-fn json(body: &BatchBody<'_>) -> Response {
-    // Strings, numbers and lists under string keys: serializing them to memory cannot fail.
-    let mut response = Response::new(serde_json::to_vec(body).unwrap_or_default().into());
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    response
 }
 
 /// Several operations.

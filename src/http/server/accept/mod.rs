@@ -56,6 +56,10 @@ const STREAMS_MAX: u32 = 256;
 /// window updates.
 const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
+/// The bytes of a response that may wait in the system for a slow client. By default they are
+/// megabytes, which count as memory of the control group.
+#[cfg(target_os = "linux")]
+const UNSENT_BYTES_MAX: u32 = 32 * 1024;
 /// How often an HTTP/2 peer is pinged.
 const PING_INTERVAL: Duration = Duration::from_secs(20);
 /// The pause after a failed accept. Usually no file descriptor is left.
@@ -214,6 +218,8 @@ impl<H: Handler> Server<H> {
         // Without `nodelay`, a response may wait for the acknowledgement of the previous one. If it
         // cannot be set, responses are only slower.
         let _ = stream.set_nodelay(true);
+        #[cfg(target_os = "linux")]
+        let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
         let stream = match &self.tls {
             None => Either::Left(stream),
             Some(tls) => match self.greet(stream, tls, &permit.close).await {

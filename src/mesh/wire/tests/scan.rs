@@ -24,6 +24,7 @@ fn scan_request() -> impl Strategy<Value = ScanRequest> {
             values,
             now: Hlc(now),
             omitted_max: now as u32,
+            omits_huge: now % 2 == 0,
         },
     )
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use a3_ports::{Destination, PeerError, PeerReply, PeerRequest, ReadPart, ReplicaRequest, log};
 use a3_protocol::topology::ring::Placement;
+use a3_types::limits::HUGE_VALUE_BYTES_MIN;
 use a3_types::{Level, NodeNum, Proposal, ReplyError, Verdict};
 use tokio::time::{Instant, timeout};
 
@@ -34,6 +35,10 @@ impl ConditionalWrites {
     ) -> Result<(Verdict, Arc<Placement>), Failure> {
         let ring = self.ring_for(&proposal)?;
         let placement = Arc::clone(ring.placement(ring.token(&proposal.key).slot()));
+        if proposal.edit.size() >= HUGE_VALUE_BYTES_MIN {
+            // Only this node has set memory aside for the value.
+            return Ok((self.propose(proposal, deadline).await?, placement));
+        }
         let replicas = placement.home_replicas();
         for to in self.proposers(&replicas).into_iter().take_while(|to| *to != self.parts.me) {
             match self.forward(to, &proposal, deadline).await {

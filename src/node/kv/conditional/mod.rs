@@ -29,6 +29,7 @@ use std::time::Duration;
 
 use a3_ports::{PeerError, PeerReply};
 use a3_protocol::topology::ring::{Placement, Ring};
+use a3_types::limits::SMALL_VALUE_BYTES_MAX;
 use a3_types::{Edit, Features, Level, OpId, Proposal, Refusal, ReplyError, Sickness, Verdict};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -82,7 +83,14 @@ impl ConditionalWrites {
     /// The outcome of [`FailureKind::TimedOut`] is unknown. After all others, nothing was written.
     pub async fn put(self: &Arc<Self>, put: ConditionalPut) -> Result<Receipt, Failure> {
         let (deletes, began) = (put.edit.deletes(), self.coordinator.begin());
-        let result = Box::pin(self.submit(put)).await;
+        let (crowding, mut turn) = (&self.coordinator.crowding, None);
+        let result = loop {
+            let result = Box::pin(self.submit(put.clone())).await;
+            let is_crowded = result.as_ref().is_err_and(|f| f.is_crowded(put.edit.size()));
+            if !(is_crowded && crowding.wait(&mut turn, put.deadline).await) {
+                break result;
+            }
+        };
         self.coordinator.record_write(deletes, Level::Linearizable, began, &result);
         result
     }
@@ -127,8 +135,22 @@ impl ConditionalWrites {
         }
         let verdict = self.propose(proposal, Instant::now() + timeout).await;
         let verdict = verdict.map_err(|failure| PeerError::Refused(failure.kind.to_string()))?;
+        let verdict = without_large_value(verdict);
         let steps = trace::recorder().map(|recorder| recorder.recording().read().steps);
         Ok(PeerReply::Proposed { verdict: Box::new(verdict), steps: steps.unwrap_or_default() })
+    }
+}
+
+/// Leaves a large value out of a verdict for another node. Few clients want it, and the reply to
+/// each loser of a crowd would be a copy of it.
+fn without_large_value(verdict: Verdict) -> Verdict {
+    match verdict {
+        Verdict::ConditionFailed { current: Some(record) }
+            if record.content_bytes() > SMALL_VALUE_BYTES_MAX =>
+        {
+            Verdict::FailedBefore { version: Some(record.version) }
+        }
+        verdict => verdict,
     }
 }
 

@@ -42,7 +42,7 @@ pub(super) fn verdict(verdict: &Verdict) {
             format!("the condition is false: the key has {}", record.version)
         }
         Verdict::ConditionFailed { .. } => "the condition is false: the key has no value".into(),
-        Verdict::FailedBefore { .. } => "the condition was false for this Idempotency-Key".into(),
+        Verdict::FailedBefore { .. } => "the condition was false".into(),
         Verdict::Unfit { error, .. } => error.to_string(),
         Verdict::KeyReused => "the Idempotency-Key belongs to another request".into(),
         Verdict::Conflict => "other conditional writes kept winning until the timeout".into(),

@@ -31,6 +31,8 @@ enum Mode {
     Silent,
     /// Works as a replica, but rejects proposals.
     NoProposer,
+    /// Proposes, but has no memory as a replica.
+    Crowded,
 }
 
 struct Net {
@@ -59,6 +61,9 @@ impl Wiring for Net {
             Mode::Up | Mode::NoProposer => {
                 reply_to.send(Ok(self.disks[&to].apply(call.request)));
             }
+            Mode::Crowded => {
+                reply_to.send(Ok(ReplicaReply::Refused(a3_types::Refusal::Overloaded)))
+            }
             Mode::Down => reply_to.send(Err(PeerError::Unreachable)),
             Mode::Silent => self.silenced.lock().push(reply_to),
         }
@@ -71,7 +76,9 @@ impl Wiring for Net {
         self.forwarded.lock().push(to);
         let proposer = Arc::clone(&self.proposers.lock()[&to]);
         match self.mode(to) {
-            Mode::Up => proposer.answer(*proposal, Duration::from_millis(timeout_ms)).await,
+            Mode::Up | Mode::Crowded => {
+                proposer.answer(*proposal, Duration::from_millis(timeout_ms)).await
+            }
             Mode::Down => Err(PeerError::Unreachable),
             Mode::NoProposer => Err(PeerError::Refused("not now".into())),
             Mode::Silent => {
@@ -325,6 +332,31 @@ async fn write_without_a_majority_is_not_applied() {
     assert_eq!((failure.required, failure.failed.len()), (2, 2));
     world.set(second.0, Mode::Up);
     assert!(world.put(1, absent(), "b").await.is_ok());
+}
+
+#[tokio::test(start_paused = true)]
+async fn writes_and_reads_wait_for_crowded_replicas() {
+    let world = world(3);
+    let set_all = |mode| (1..=3).for_each(|node| world.set(node, mode));
+    let first = world.put(2, absent(), "a").await.unwrap();
+    set_all(Mode::Crowded);
+    let failure = world.put(2, is(first.version), "b").await.unwrap_err();
+    assert_eq!(
+        (failure.kind, failure.outcome),
+        (FailureKind::Unavailable, Some(Outcome::NotApplied))
+    );
+
+    let (coordinator, get) = (&world.nodes[2].0, world.get());
+    let read =
+        coordinator.crowding.read(|_| coordinator.get(get.clone()), get.deadline, || get.deadline);
+    let making_room = async {
+        sleep(Duration::from_millis(250)).await;
+        set_all(Mode::Up);
+    };
+    let (written, found, ()) =
+        tokio::join!(world.put(2, is(first.version), "c"), read, making_room);
+    assert!(written.is_ok() && found.unwrap().live);
+    assert_eq!(world.read(1).await.as_deref(), Some("c"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -23,8 +23,6 @@ use crate::parts::NodeParts;
 const EVERY: Duration = Duration::from_millis(50);
 /// Number of tracked writes. Beyond it the oldest one is finished as if its deadline had passed.
 const WRITES_MAX: usize = 20_000;
-/// Limit of record bytes that the tracked writes keep in memory.
-const BYTES_MAX: usize = 64 * 1024 * 1024;
 
 #[derive(Default)]
 struct LateReplyQueue {
@@ -90,7 +88,12 @@ impl LateReplies {
             let mut queue = self.queue.lock();
             queue.bytes += writing.record.content_bytes();
             queue.writes.push_back(writing);
-            while queue.writes.len() > WRITES_MAX || queue.bytes > BYTES_MAX {
+            let bytes_max = self.parts.options.memory.sending_bytes;
+            // The oldest write does not count, so that any single one fits.
+            let first = |queue: &LateReplyQueue| {
+                queue.writes.front().map_or(0, |w| w.record.content_bytes())
+            };
+            while queue.writes.len() > WRITES_MAX || queue.bytes > bytes_max + first(&queue) {
                 let Some(oldest) = queue.writes.pop_front() else { break };
                 queue.bytes -= oldest.record.content_bytes();
                 dropped.push(oldest);

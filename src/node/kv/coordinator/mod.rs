@@ -34,6 +34,7 @@ use a3_protocol::quorum::Reachability;
 use a3_types::{Epoch, NodeNum};
 use tokio::time::Instant;
 
+use crate::kv::crowding::Crowding;
 use crate::parts::NodeParts;
 use crate::trace;
 
@@ -48,6 +49,7 @@ pub struct Coordinator {
     late_replies: Arc<LateReplies>,
     metrics: Metrics,
     recent_values: RecentValues,
+    pub(crate) crowding: Crowding,
     requests: AtomicU64,
 }
 
@@ -57,7 +59,8 @@ impl Coordinator {
             parts: parts.clone(),
             late_replies: Arc::new(LateReplies::new(parts)),
             metrics: Metrics::new(),
-            recent_values: RecentValues::default(),
+            recent_values: RecentValues::new(parts.options.memory.range_bytes),
+            crowding: Crowding::new(),
             requests: AtomicU64::new(0),
         })
     }

@@ -41,9 +41,15 @@ impl Coordinator {
         ring: Arc<Ring>,
         put: &Put,
     ) -> Result<(Arc<Ring>, PriorVersions), Failure> {
-        let mut ring = ring;
+        let (mut ring, mut turn) = (ring, None);
         loop {
-            match self.look_under(&ring, put).await? {
+            let end = self.look_under(&ring, put).await;
+            if end.as_ref().is_err_and(|failure| failure.is_crowded(0))
+                && self.crowding.wait(&mut turn, put.deadline).await
+            {
+                continue;
+            }
+            match end? {
                 PriorReadEnd::Found(before) => return Ok((ring, before)),
                 PriorReadEnd::Stale(topology) => {
                     ring = self

@@ -8,18 +8,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::Spawn;
-use a3_types::limits::{SMALL_VALUE_BYTES_MAX, VALUE_BYTES_CEILING};
+use a3_types::limits::SMALL_VALUE_BYTES_MAX;
 use a3_types::{Key, Record};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-/// Limit of all values, in bytes: one of the largest, and some others.
-const BYTES_MAX: usize = VALUE_BYTES_CEILING / 2 * 3;
 /// A value leaves when it was not read for this time, or for up to twice as long.
 const IDLE_MAX: Duration = Duration::from_secs(15);
 
-#[derive(Debug, Default)]
-pub(super) struct RecentValues(Arc<Mutex<Values>>);
+#[derive(Debug)]
+pub(super) struct RecentValues {
+    values: Arc<Mutex<Values>>,
+    bytes_max: usize,
+}
 
 #[derive(Debug, Default)]
 struct Values {
@@ -29,26 +30,30 @@ struct Values {
 }
 
 impl RecentValues {
+    pub(super) fn new(bytes_max: usize) -> Self {
+        Self { values: Arc::default(), bytes_max }
+    }
+
     pub(super) fn find(&self, key: &Key) -> Option<Record> {
-        let values = self.0.lock();
+        let values = self.values.lock();
         values.entries.iter().find(|(kept, ..)| kept == key).map(|(_, record, _)| record.clone())
     }
 
     /// Notes what a read has found.
     pub(super) fn keep(&self, key: &Key, found: Option<&Record>, spawn: &dyn Spawn) {
-        let mut values = self.0.lock();
+        let mut values = self.values.lock();
         values.entries.retain(|(kept, ..)| kept != key);
-        let Some(record) = found.filter(|record| record.content_bytes() > SMALL_VALUE_BYTES_MAX)
-        else {
+        let sizes = SMALL_VALUE_BYTES_MAX + 1..=self.bytes_max;
+        let Some(record) = found.filter(|record| sizes.contains(&record.content_bytes())) else {
             return;
         };
         values.entries.push_back((key.clone(), record.clone(), Instant::now()));
         let mut bytes: usize = values.entries.iter().map(|(_, r, _)| r.content_bytes()).sum();
-        while let Some((_, oldest, _)) = values.entries.pop_front_if(|_| bytes > BYTES_MAX) {
+        while let Some((_, oldest, _)) = values.entries.pop_front_if(|_| bytes > self.bytes_max) {
             bytes -= oldest.content_bytes();
         }
         if !std::mem::replace(&mut values.has_task, true) {
-            spawn.spawn(Box::pin(forget_idle(Arc::clone(&self.0))));
+            spawn.spawn(Box::pin(forget_idle(Arc::clone(&self.values))));
         }
     }
 }
@@ -83,9 +88,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn values_leave_at_the_limit_and_when_idle() {
-        let (values, tasks) = (RecentValues::default(), Tasks::default());
+        let (values, tasks) = (RecentValues::new(200_000), Tasks::default());
         let [a, b, c, small] = ["a", "b", "c", "small"].map(|key| Key::new(key).unwrap());
-        let half = BYTES_MAX / 2;
+        let half = 100_000;
         for (key, bytes) in [(&a, half), (&b, half), (&a, half), (&c, half), (&small, 1)] {
             let content = Content::value(vec![0; bytes]);
             let record =

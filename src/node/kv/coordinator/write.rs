@@ -10,14 +10,14 @@ use a3_protocol::topology::ring::Ring;
 use a3_types::limits::{SMALL_VALUE_BYTES_MAX, transfer_time};
 use a3_types::{Epoch, Key, Level, NodeNum, Record, ReplyError, Topology};
 use smallvec::SmallVec;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::active_write::ActiveWrite;
 use super::in_flight::{Arrival, RequestsInFlight};
 use super::metrics::ClientOperation;
 use super::prior_versions::PriorVersions;
 use super::{Coordinator, steps};
-use crate::kv::request::{CROWDED_PAUSE, Failure, FailureKind, NewContent, Outcome, Put, Receipt};
+use crate::kv::request::{Failure, FailureKind, NewContent, Outcome, Put, Receipt};
 use crate::shared::reply_inbox::ReplyInbox;
 use crate::trace::{self, debug_log};
 
@@ -126,7 +126,7 @@ impl Coordinator {
         mut ring: Arc<Ring>,
         mut end: WriteEnd,
     ) -> Result<Receipt, Failure> {
-        let level = writing.fold.level();
+        let (level, mut turn) = (writing.fold.level(), None);
         loop {
             match end {
                 WriteEnd::Stale(topology) => {
@@ -150,7 +150,9 @@ impl Coordinator {
                 }
                 WriteEnd::State(WriteState::Met) => return Ok(receipt(writing, level)),
                 WriteEnd::State(_) if waits_for_room(writing) => {
-                    sleep(CROWDED_PAUSE).await;
+                    if !self.crowding.wait(&mut turn, writing.deadline).await {
+                        return Err(self.fail_write(writing, false));
+                    }
                     let asks = writing.fold.ask_overloaded_again();
                     end = self.drive(writing, asks).await;
                 }
@@ -259,9 +261,6 @@ impl Coordinator {
     fn fail_write(&self, writing: &mut ActiveWrite, timed_out: bool) -> Failure {
         // A reply that has already arrived may make the outcome definite.
         self.late_replies.drain(writing);
-        // The request to a replica has the deadline of the write. The failure must not depend on
-        // which of the two timers fires first.
-        let timed_out = timed_out || Instant::now() >= writing.deadline;
         let kind = match (timed_out, writing.fold.disks_full()) {
             (_, true) => FailureKind::DiskFull,
             (true, false) => FailureKind::TimedOut,
@@ -294,9 +293,7 @@ impl Coordinator {
 /// Whether a failed write is sent again. One large value can fill the link to a replica, so a full
 /// link is no sign of overload. A small write fails at once, because repeats would add to the load.
 fn waits_for_room(writing: &ActiveWrite) -> bool {
-    writing.record.content_bytes() > SMALL_VALUE_BYTES_MAX
-        && Instant::now() + CROWDED_PAUSE < writing.deadline
-        && writing.fold.lacks_only_room()
+    writing.record.content_bytes() > SMALL_VALUE_BYTES_MAX && writing.fold.lacks_only_room()
 }
 
 fn receipt(writing: &ActiveWrite, level: Level) -> Receipt {

@@ -21,9 +21,8 @@ use a3_types::{Level, Topology};
 
 use super::*;
 use crate::clock::NodeClock;
-use crate::kv::request::{
-    CROWDED_PAUSE, Failure, FailureKind, Get, NewContent, Outcome, Put, ReadPurpose, Ttl,
-};
+use crate::kv::crowding::CROWDED_PAUSE;
+use crate::kv::request::{Failure, FailureKind, Get, NewContent, Outcome, Put, ReadPurpose, Ttl};
 use crate::shared::health::PeerHealthTable;
 use crate::testing::fakes::{FakeClock, FakeStore, Wiring, events, topology};
 use crate::testing::parts::node_parts;
@@ -239,6 +238,25 @@ async fn write_at_level_all_is_not_applied_with_a_replica_down() {
     );
     assert_eq!((failure.required, failure.failed.len()), (2, 2));
     assert!(w.on(2, &key).is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn operation_times_out_when_its_requests_fail_at_the_deadline() {
+    let w = world(3, 3);
+    let key = w.key(1);
+    w.put(&key, "a", Level::All).await.unwrap();
+    w.net.set(2, Mode::Silent);
+    w.net.set(3, Mode::Silent);
+    let mut operations = Box::pin(async {
+        let (plain, ordered) =
+            (w.put(&key, "b", Level::All), w.put(&key, "c", Level::Linearizable));
+        let (read, plain, ordered) = tokio::join!(w.get(&key, Level::All), plain, ordered);
+        [read.unwrap_err().kind, plain.unwrap_err().kind, ordered.unwrap_err().kind]
+    });
+    assert!(futures_util::poll!(&mut operations).is_pending());
+    tokio::time::advance(Duration::from_secs(1)).await;
+    w.net.held.lock().drain(..).for_each(|(.., reply)| reply.send(Err(PeerError::TimedOut)));
+    assert_eq!(operations.await, [FailureKind::TimedOut; 3]);
 }
 
 #[tokio::test(start_paused = true)]

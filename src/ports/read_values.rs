@@ -1,0 +1,139 @@
+//! The large values that a node has read from its disk or from peers, and their limit.
+//!
+//! The size of a value is unknown when a request is admitted, so the store and the mesh count it
+//! here. Without room, the reply becomes [`Refusal::Overloaded`], and its coordinator waits. Equal
+//! values share their memory, so the promises of a majority take no more than one.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+
+use a3_types::limits::SMALL_VALUE_BYTES_MAX;
+use a3_types::{Content, Record, Refusal, ReplicaReply};
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+#[derive(Debug)]
+pub struct ReadValues {
+    bytes_max: usize,
+    bytes: AtomicUsize,
+    by_checksum: Mutex<BTreeMap<u64, Weak<HeldValue>>>,
+}
+
+/// Bytes that count towards the limit until this is dropped.
+#[derive(Debug)]
+pub struct Reservation {
+    values: Arc<ReadValues>,
+    bytes: usize,
+}
+
+#[derive(Debug)]
+struct HeldValue {
+    bytes: Bytes,
+    checksum: u64,
+    reservation: Reservation,
+}
+
+struct SharedValue(Arc<HeldValue>);
+
+impl ReadValues {
+    pub fn new(bytes_max: usize) -> Arc<Self> {
+        Arc::new(Self { bytes_max, bytes: AtomicUsize::new(0), by_checksum: Mutex::default() })
+    }
+
+    /// Returns room for a value, if it fits or is the only one.
+    pub fn reserve(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
+        let add = |used| (used == 0 || used + bytes <= self.bytes_max).then_some(used + bytes);
+        self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
+        Some(Reservation { values: Arc::clone(self), bytes })
+    }
+
+    /// Counts the values of a reply until their last user drops them, or returns a refusal. A
+    /// promise stays valid at its replica, as if its reply were lost.
+    pub fn hold(self: &Arc<Self>, mut reply: ReplicaReply) -> ReplicaReply {
+        let records = match &mut reply {
+            ReplicaReply::Record { record, .. } => [record.as_mut(), None],
+            ReplicaReply::Promised(promise) => {
+                [promise.record.as_mut(), promise.accepted.as_mut().and_then(|a| a.record.as_mut())]
+            }
+            _ => return reply,
+        };
+        let mut is_admitted = false;
+        for Record { content, checksum, .. } in records.into_iter().flatten() {
+            let Content::Value { bytes, .. } = content else { continue };
+            if bytes.len() > SMALL_VALUE_BYTES_MAX {
+                let Some(held) = self.share(bytes, *checksum, is_admitted) else {
+                    return ReplicaReply::Refused(Refusal::Overloaded);
+                };
+                (*bytes, is_admitted) = (Bytes::from_owner(SharedValue(held)), true);
+            }
+        }
+        reply
+    }
+
+    /// The second value of a promise `is_admitted` with the first. Otherwise it might never fit.
+    fn share(
+        self: &Arc<Self>,
+        bytes: &Bytes,
+        checksum: u64,
+        is_admitted: bool,
+    ) -> Option<Arc<HeldValue>> {
+        let known = self.by_checksum.lock().get(&checksum).and_then(Weak::upgrade);
+        if let Some(known) = known.filter(|known| known.bytes == bytes) {
+            return Some(known);
+        }
+        let reservation = if is_admitted {
+            self.bytes.fetch_add(bytes.len(), Ordering::Relaxed);
+            Reservation { values: Arc::clone(self), bytes: bytes.len() }
+        } else {
+            self.reserve(bytes.len())?
+        };
+        let held = Arc::new(HeldValue { bytes: bytes.clone(), checksum, reservation });
+        self.by_checksum.lock().insert(checksum, Arc::downgrade(&held));
+        Some(held)
+    }
+}
+
+impl AsRef<[u8]> for SharedValue {
+    fn as_ref(&self) -> &[u8] {
+        &self.0.bytes
+    }
+}
+
+impl Drop for HeldValue {
+    fn drop(&mut self) {
+        self.reservation.values.by_checksum.lock().remove(&self.checksum);
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.values.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use a3_types::{Floor, Hlc, Version};
+
+    use super::*;
+
+    /// All records have the same checksum, which must not make them equal.
+    fn reply(byte: u8, bytes: usize) -> ReplicaReply {
+        let content = Content::value(vec![byte; bytes]);
+        let record =
+            Record { version: Version::default(), written: Hlc::ZERO, content, checksum: 7 };
+        ReplicaReply::Record { record: Some(record), floor: Floor::default() }
+    }
+
+    #[test]
+    fn only_equal_and_small_values_pass_while_the_memory_is_used() {
+        let (values, large) = (ReadValues::new(1), SMALL_VALUE_BYTES_MAX + 1);
+        let passes = |byte, bytes| values.hold(reply(byte, bytes)) == reply(byte, bytes);
+        let first = values.hold(reply(1, large));
+        assert!(passes(1, large) && passes(2, large - 1));
+        assert!(values.hold(reply(2, large)) == ReplicaReply::Refused(Refusal::Overloaded));
+        drop(first);
+        assert!(passes(2, large) && values.by_checksum.lock().is_empty());
+    }
+}
