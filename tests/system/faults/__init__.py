@@ -1,7 +1,7 @@
 """The cases of the check `faults`: functions whose first line of documentation says what they show."""
 
 from . import (
-    aging, ahead, backup, clocks, counting, crashes, deleted, disks, elastic, ends, healing, identity, limits, listing,
+    aging, ahead, backup, clocks, counting, crashes, crowds, deleted, disks, elastic, ends, healing, identity, limits, listing,
     locks, moving, recovery, repeats, room, shares, sick, stamps, syncs, tombstones, watch, winners,
 )
 
@@ -58,6 +58,9 @@ CASES = {
     "pressure": healing.pressure,
     "slow": limits.slow,
     "memory": limits.memory,
+    "memory-256": crowds.crowds_256,
+    "memory-1024": crowds.crowds_1024,
+    "memory-scarce": crowds.scarce,
     "million": limits.million,
     "listing": listing.listing,
     "moving": moving.moving,

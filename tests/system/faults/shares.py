@@ -51,7 +51,7 @@ def heap_below(nodes: list[Node], mib: int) -> Iterator[None]:
 
 def greedy(_options: argparse.Namespace) -> None:
     """One token takes all requests, watches, long polls or imports, or strangers all connections: others go on."""
-    cluster = Cluster(1, rf=1)
+    cluster = Cluster(1, rf=1, MEMORY_BYTES_MAX="4GiB")
     ca, node = cluster.secure(), cluster.nodes[0]
     with contextlib.closing(cluster):
         node.start().wait_ready()
@@ -80,9 +80,8 @@ def greedy(_options: argparse.Namespace) -> None:
 
 def large(_options: argparse.Namespace) -> None:
     """Values of 64 MiB: many writes at once all succeed, small ones go on, and slow readers take little memory."""
-    # The limits of docs/limits.md for large values add up to 992 MiB at a coordinator. SQLite and the allocator hold more copies for
-    # a moment. Without limits, the slow readers alone would take 1,536 MiB.
-    with Cluster(rf=3, VALUE_BYTES_MAX="64MiB") as cluster, heap_below(cluster.nodes, 1280), ThreadPoolExecutor(8) as threads:
+    # Without limits, the slow readers alone would take 1,536 MiB.
+    with Cluster(rf=3, VALUE_BYTES_MAX="64MiB", MEMORY_BYTES_MAX="1GiB") as cluster, heap_below(cluster.nodes, 1024), ThreadPoolExecutor(8) as threads:
         node, value = cluster.nodes[0], os.urandom(64 * MIB)
         writes = [threads.submit(node.ask, "PUT", f"/kv/large-{number}", value, timeout=120) for number in range(8)]
         client, small = Client(node.http), []
@@ -99,7 +98,7 @@ def large(_options: argparse.Namespace) -> None:
 
 def goodput(_options: argparse.Namespace) -> None:
     """Many more connections than the cluster can serve do not stop it. The aim is 0.7 of its best rate."""
-    with Cluster(rf=3) as cluster:
+    with Cluster(rf=3, MEMORY_BYTES_MAX="4GiB") as cluster:
 
         def rate(count: int, value_bytes: int) -> float:
             options = {"hosts": cluster.nodes[0].url, "connections": count, "value-bytes": value_bytes, "keys": 200, "seconds": 8, "warmup": 4}

@@ -191,11 +191,14 @@ def thin(_options: argparse.Namespace) -> None:
             os.remove(os.path.join(victim.data, "a3.db"))
 
 
+def heap_mib(node: Node) -> int:
+    with open(f"/proc/{node.process.pid}/status") as status:
+        return next(int(line.split()[1]) for line in status if line.startswith("RssAnon:")) // 1024
+
+
 def resources(node: Node) -> tuple[int, int]:
     """Returns the open files of a node, with its connections, and the MiB of its heap."""
-    with open(f"/proc/{node.process.pid}/status") as status:
-        heap = next(int(line.split()[1]) for line in status if line.startswith("RssAnon:"))
-    return len(os.listdir(f"/proc/{node.process.pid}/fd")), heap // 1024
+    return len(os.listdir(f"/proc/{node.process.pid}/fd")), heap_mib(node)
 
 
 def soak(options: argparse.Namespace) -> None:
