@@ -17,6 +17,8 @@ x-environment: &environment
   REPLICATION_FACTOR: "2"
   SEEDS: node1:50051,node2:50052,node3:50053
   BIND_ADDR: 0.0.0.0
+  # The nodes share one machine. By default, each would plan with half of it.
+  MEMORY_BYTES_MAX: 1GiB
   # The DNS names that you use for the nodes, separated by commas. Requests to other names are
   # rejected, so that a web page cannot reach a node through DNS rebinding. localhost, IP addresses
   # and names without a dot are always allowed.

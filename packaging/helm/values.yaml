@@ -31,6 +31,7 @@ storage:
   # Empty for the default class.
   className: ""
 
+# A node divides its memory limit among its connections, queues and caches: see MEMORY_BYTES_MAX.
 resources:
   requests: {cpu: 250m, memory: 256Mi}
   limits: {memory: 1Gi}
