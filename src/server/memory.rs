@@ -11,10 +11,31 @@ use crate::http::STATE_BYTES_MAX;
 /// The memory of a node on a system that reports none.
 const USUAL_BYTES: u64 = 2 << 30;
 
+/// By default, mimalloc keeps freed memory for a second. glibc, which serves SQLite, keeps up to
+/// 64 MiB for each thread. These variables make both return it at once, at some cost in speed.
+const FRUGAL_ALLOCATORS: [(&str, &str); 2] =
+    [("MIMALLOC_PURGE_DELAY", "0"), ("MALLOC_MMAP_THRESHOLD_", "2097152")];
+/// A node with this many times the memory that it needs has room for that.
+const COMFORTABLE: u64 = 4;
+
+/// Returns the environment variables that this process lacks for its memory.
+pub(crate) fn missing_variables(config: &Config) -> Vec<(&'static str, &'static str)> {
+    let memory = bytes(config);
+    let is_tight = memory < COMFORTABLE * (MEMORY_PER_VALUE * largest_value(config)) as u64;
+    FRUGAL_ALLOCATORS
+        .into_iter()
+        .filter(|(name, _)| is_tight && std::env::var_os(name).is_none())
+        .collect()
+}
+
+fn bytes(config: &Config) -> u64 {
+    let read = |path: &Path| std::fs::read_to_string(path).ok();
+    config.memory_bytes_max.unwrap_or_else(|| of_system(&read))
+}
+
 /// Divides the memory of this node, and reports it if that is too little.
 pub(super) fn plan(config: &Config) -> MemoryPlan {
-    let read = |path: &Path| std::fs::read_to_string(path).ok();
-    let memory = config.memory_bytes_max.unwrap_or_else(|| of_system(&read));
+    let memory = bytes(config);
     let (plan, needed) = divide(config, memory);
     tracing::info!(
         memory = show_bytes(memory),

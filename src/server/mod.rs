@@ -22,7 +22,7 @@ mod alone;
 mod faults;
 mod log_queue;
 pub(crate) mod logging;
-mod memory;
+pub(crate) mod memory;
 mod metrics;
 #[cfg(test)]
 mod metrics_page;
@@ -165,8 +165,7 @@ pub async fn serve(config: Config, dev: Option<DevHooks>) -> Result<Ended, Serve
     let handler: Arc<dyn PeerHandler> = node.clone();
     peers.bind(Arc::downgrade(&handler));
 
-    let stop_http = CancellationToken::new();
-    let stop_mesh = CancellationToken::new();
+    let (stop_http, stop_mesh) = (CancellationToken::new(), CancellationToken::new());
     if let Some(certificate) = &files.certificate {
         spawn.spawn(Box::pin(security::keep_reloading(Arc::clone(certificate))));
     }

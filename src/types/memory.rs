@@ -1,4 +1,4 @@
-//! The parts of a node's memory: what each pool, queue and cache gets of `MEMORY_BYTES_MAX`.
+//! Divides `MEMORY_BYTES_MAX` among the pools, queues and caches of a node.
 //!
 //! The rest is for the program, SQLite, the allocator, and copies that last only a moment. A part
 //! that is empty takes any one value, so that no value is ever locked out.
@@ -55,10 +55,11 @@ impl MemoryPlan {
             if part < max { part } else { max }
         }
         Self {
-            connections: up_to(memory / (256 * KIB), 12_288),
-            requests: up_to(memory / (512 * KIB), 4096),
+            // One huge value in progress may take half of a small node.
+            connections: up_to((memory - up_to(memory / 2, 128 * MIB)) / (224 * KIB), 12_288),
+            requests: up_to(memory / MIB, 4096),
             operations: up_to(memory / (2 * MIB), 1024),
-            pages: up_to(memory / (32 * MIB), 32),
+            pages: up_to(memory / (64 * MIB), 32),
             body_bytes: up_to(memory / 16, 128 * MIB),
             writing_bytes: up_to(memory / 64, 16 * MIB),
             sending_bytes: up_to(memory / 16, 64 * MIB),

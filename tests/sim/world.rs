@@ -194,16 +194,11 @@ impl World {
         let lives = *place.lives.lock();
         self.trace.note(format_args!("{} starts", place.socket));
         self.check_promises(place);
+        let is_later = self.keys.get().is_some() && (self.changes() || self.predecessor.is_some());
         let options = Options {
             seeds: self.places.iter().map(|p| p.socket.mesh_address()).collect(),
             // Nodes that start later must not bootstrap another cluster with each other.
-            cluster_size: if self.keys.get().is_some()
-                && (self.changes() || self.predecessor.is_some())
-            {
-                1
-            } else {
-                self.founders as u16
-            },
+            cluster_size: if is_later { 1 } else { self.founders as u16 },
             rf: self.rf,
             zone: zone(self.seed, place.number.0),
             weight: 1,

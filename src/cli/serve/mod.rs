@@ -34,6 +34,9 @@ pub(super) struct Serve {
     settings: SettingFlags,
 }
 
+/// Marks a process that has the variables of its allocators.
+const TUNED: &str = "A3_ALLOCATORS_TUNED";
+
 impl Serve {
     pub(super) fn run(self) -> Result<ExitCode, CliError> {
         let config = self.config()?;
@@ -43,9 +46,20 @@ impl Serve {
         self.serve(config, None)
     }
 
-    /// Returns the checked settings.
+    /// Returns the checked settings. The process starts again if its allocators need variables,
+    /// because they read them before `main`.
     pub(super) fn config(&self) -> Result<Config, CliError> {
-        Ok(self.settings.clone().load()?.1)
+        let config = self.settings.clone().load()?.1;
+        let variables = crate::server::memory::missing_variables(&config);
+        // glibc hides its variable from a privileged program, which must not start again for ever.
+        if !variables.is_empty()
+            && std::env::var_os(TUNED).is_none()
+            && self.settings.can_load_again()
+        {
+            let error = start_again(&[&variables[..], &[(TUNED, "1")]].concat());
+            output::note(&format!("cannot set the variables of the allocators: {error}\n"));
+        }
+        Ok(config)
     }
 
     /// Runs the node. `what` describes its next step and is logged first.
@@ -53,7 +67,7 @@ impl Serve {
         match self.run_once(config, what)? {
             Ended::Stopped => Ok(ExitCode::SUCCESS),
             Ended::StartAgain => {
-                Err(CliError::Failed(format!("cannot restart the node: {}", start_again())))
+                Err(CliError::Failed(format!("cannot restart the node: {}", start_again(&[]))))
             }
         }
     }
@@ -104,11 +118,13 @@ fn alone(config: &Config) -> String {
 
 /// Replaces this process with the same command. A node that was started by hand has no supervisor
 /// to restart it. Returns only if this fails.
-fn start_again() -> io::Error {
+fn start_again(variables: &[(&str, &str)]) -> io::Error {
     let mut arguments = std::env::args_os();
     let name = arguments.next().unwrap_or_default();
     match std::env::current_exe() {
-        Ok(program) => Command::new(program).arg0(name).args(arguments).exec(),
+        Ok(program) => {
+            Command::new(program).arg0(name).args(arguments).envs(variables.iter().copied()).exec()
+        }
         Err(error) => error,
     }
 }

@@ -39,6 +39,11 @@ impl SettingFlags {
         Ok((raw, config))
     }
 
+    /// Whether a second process would find the same settings. A pipe can be read only once.
+    pub(super) fn can_load_again(&self) -> bool {
+        self.file.as_ref().is_none_or(|path| path.is_file())
+    }
+
     /// Sets a setting as if its flag was given.
     ///
     /// # Errors

@@ -62,8 +62,8 @@ impl ResponseRoom {
         true
     }
 
-    /// Returns what was found, with room for its response. Without room it drops that, waits, and
-    /// reads again: what was found would need the memory that is missing.
+    /// Returns the result of a read, with room for its response. Without room it drops that, waits, and
+    /// reads again: the values would need the memory that is missing.
     pub(in crate::http) async fn fit<T, F: Future<Output = Result<T, Problem>>>(
         &self,
         client: &Requester,

@@ -53,6 +53,7 @@ pub enum Verdict {
     ConditionFailed { current: Option<Record> },
     /// The first request with this `Idempotency-Key` did not meet its condition. `version` is the
     /// one that it found, or `None` if there was no record. Nothing was written.
+    /// Another node also gets this for a false condition whose record is large.
     FailedBefore { version: Option<Version> },
     /// The update does not fit the current value. Nothing was written, and nothing will be.
     /// `expires_at_ms` is that of the current value, and absent for a repeated operation.

@@ -23,6 +23,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use a3_ports::metrics::{self, Counter};
+use a3_types::memory::MemoryPlan;
 use axum::body::Body;
 use axum::http::header::{CONNECTION, CONTENT_TYPE, TRANSFER_ENCODING};
 use axum::http::{HeaderValue, Request, Response, Version};
@@ -146,7 +147,7 @@ impl<H: Handler> Server<H> {
         Self {
             handler,
             stream_rules,
-            http: builder(tasks.clone(), options.idle_timeout),
+            http: builder(tasks.clone(), options),
             tasks,
             leaving: Arc::default(),
             draining: CancellationToken::new(),
@@ -360,14 +361,17 @@ fn is_timeout(error: &(dyn std::error::Error + 'static)) -> bool {
     false
 }
 
-fn builder(tasks: ConnectionTasks, idle_timeout: Duration) -> Builder<ConnectionTasks> {
+fn builder(tasks: ConnectionTasks, options: &Options) -> Builder<ConnectionTasks> {
+    // Bodies pass through the same buffer, and each connection keeps it.
+    let is_ample = options.memory.connections == MemoryPlan::AMPLE.connections;
+    let buffer_bytes = if is_ample { HEAD_BUFFER_BYTES } else { HEAD_BUFFER_BYTES / 3 };
     let mut builder = Builder::new(tasks);
     builder
         .http1()
         .timer(TokioTimer::new())
         // The guard has its own deadlines for heads and idle connections.
         .header_read_timeout(None)
-        .max_buf_size(HEAD_BUFFER_BYTES);
+        .max_buf_size(buffer_bytes);
     builder
         .http2()
         .timer(TokioTimer::new())
@@ -377,7 +381,7 @@ fn builder(tasks: ConnectionTasks, idle_timeout: Duration) -> Builder<Connection
         .max_header_list_size(HEAD_BUFFER_BYTES as u32)
         .keep_alive_interval(PING_INTERVAL)
         // A ping waits behind the megabytes of a response that a slow client has yet to read.
-        .keep_alive_timeout(idle_timeout);
+        .keep_alive_timeout(options.idle_timeout);
     builder
 }
 
