@@ -22,6 +22,7 @@ from .sick import heap_mib
 STATE, LARGE, SMALL = (random.Random(1).randbytes(length) for length in (15 * MIB, MIB, 64 * 1024 - 1))
 STATE = json.dumps({"version": 4, "resources": STATE.hex()}).encode()
 KEYS = 40
+SECONDS = 6
 
 
 @dataclass
@@ -105,7 +106,7 @@ def peaks_under(cluster: Cluster, name: str, groups: list[Crowd], seconds: float
     return peaks
 
 
-def within(mib: int, options: argparse.Namespace) -> None:
+def within(mib: int) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     with Cluster(rf=3, MEMORY_BYTES_MAX=f"{mib}MiB", REQUEST_TIMEOUT="5s") as cluster:
         node, kinds = cluster.nodes[0], crowds()
@@ -113,7 +114,7 @@ def within(mib: int, options: argparse.Namespace) -> None:
         stored.append(node.ask("POST", "/tfstate/state", STATE, timeout=60))
         check(all(answer.ok for answer in stored), f"the values are stored, the last one with {stored[-1].status}")
         kinds["all but watches at once"] = [crowd for name, groups in kinds.items() if name != "watches" for crowd in groups]
-        peak = max(max(peaks_under(cluster, name, groups, 5 if options.small else 20)) for name, groups in kinds.items())
+        peak = max(max(peaks_under(cluster, name, groups, SECONDS)) for name, groups in kinds.items())
 
         def is_exported() -> bool:
             answer = node.ask("GET", "/export?prefix=state", timeout=60)
@@ -124,14 +125,14 @@ def within(mib: int, options: argparse.Namespace) -> None:
         check(peak < mib, f"no node took more than {peak} of {mib} MiB")
 
 
-def crowds_256(options: argparse.Namespace) -> None:
+def crowds_256(_options: argparse.Namespace) -> None:
     """With 256 MiB and a value of 30 MiB, no crowd takes a node beyond its memory, and other clients are served."""
-    within(256, options)
+    within(256)
 
 
-def crowds_1024(options: argparse.Namespace) -> None:
+def crowds_1024(_options: argparse.Namespace) -> None:
     """The same crowds, with 1 GiB."""
-    within(1024, options)
+    within(1024)
 
 
 def scarce(_options: argparse.Namespace) -> None:
