@@ -76,7 +76,7 @@ fn other_than_default(setting: &Setting) -> &'static str {
         SettingKind::Switch => "true",
         SettingKind::Choice(words) => words.last().expect("a choice has words"),
         SettingKind::Duration { .. } => "7s",
-        SettingKind::Bytes { .. } => "2MiB",
+        SettingKind::Bytes { .. } => "64MiB",
         SettingKind::IpAddress => "127.0.0.2",
         SettingKind::Host => "127.0.0.3",
         SettingKind::Hosts => "a.example,b.example",

@@ -61,9 +61,7 @@ impl Wiring for Net {
             Mode::Up | Mode::NoProposer => {
                 reply_to.send(Ok(self.disks[&to].apply(call.request)));
             }
-            Mode::Crowded => {
-                reply_to.send(Ok(ReplicaReply::Refused(a3_types::Refusal::Overloaded)))
-            }
+            Mode::Crowded => reply_to.send(Ok(ReplicaReply::Refused(Refusal::Overloaded))),
             Mode::Down => reply_to.send(Err(PeerError::Unreachable)),
             Mode::Silent => self.silenced.lock().push(reply_to),
         }
