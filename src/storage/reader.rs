@@ -26,10 +26,10 @@ use super::index::cache::{CommitNumber, RecordCache};
 use super::index::counters::Counters;
 use super::metrics::{Metrics, damaged};
 use super::query::chunks::{PAGE_BYTES_MAX, PageBuilder};
-use super::query::record::{self, FoundRecord};
 use super::status::StoreStatus;
 use super::tables::floors::FloorTable;
-use super::tables::row::{self, AFTER_RECORD, LoadedHint, key_of};
+use super::tables::record::{self, FoundRow};
+use super::tables::row::{self, AFTER_RECORD, LoadedHint, LoadedRow, key_of};
 use super::tables::slot_walk;
 
 /// Limit of point reads in one snapshot. It is small, so that all readers share a burst.
@@ -260,8 +260,13 @@ fn newest(
         metrics.record_damage(&e);
         ReadError::Damaged(e.to_string())
     };
-    let mut newest = match record::find(conn, values, slot, key).map_err(record_error)? {
-        FoundRecord::Absent => match seed
+    let found = record::find(conn, slot, key).map_err(record_error)?;
+    let unread = found.as_ref().and_then(FoundRow::unread_bytes);
+    let _memory =
+        unread.map(|bytes| values.reserve(bytes).ok_or(ReadError::NoMemory)).transpose()?;
+    let found = found.map(|found| found.load(conn, key)).transpose().map_err(record_error)?;
+    let mut newest = match found {
+        None => match seed
             .map(|seed| slot_walk::is_absent(conn, seed, slot, key))
             .transpose()
             .map_err(record_error)?
@@ -269,9 +274,8 @@ fn newest(
             Some(false) => return Err("a neighboring row that may belong to the key".into()),
             _ => None,
         },
-        FoundRecord::Intact(record) => Some(record),
-        FoundRecord::NoMemory => return Err(ReadError::NoMemory),
-        FoundRecord::Damaged => return Err("checksum".into()),
+        Some(LoadedRow { stored: Some(stored), .. }) => Some(stored.record),
+        Some(LoadedRow { stored: None, .. }) => return Err("checksum".into()),
     };
     cache.add(seen, key, newest.as_ref());
     for target in targets {

@@ -269,7 +269,7 @@ impl WriterThread {
             tasks.into_iter().for_each(|task| task());
             self.reject_without_room(&mut jobs, &mut allowance);
             while !jobs.is_empty() {
-                fill(&self.engine.conn, &mut jobs, &mut changes, &mut receivers);
+                fill(&self.engine.conn, &self.values, &mut jobs, &mut changes, &mut receivers);
                 if marked.is_none_or(|at| at.elapsed() >= MARK_EVERY) {
                     marked = Some(Instant::now());
                     changes.push(Mutation::Mark(self.status.mark() + 1));
@@ -358,9 +358,10 @@ impl WriterThread {
     }
 }
 
-/// Moves the next batch out of `jobs`.
+/// Moves the next batch out of `jobs`. Rejects a prepare if there is no memory for its reply.
 fn fill(
     conn: &Connection,
+    values: &Arc<ReadValues>,
     jobs: &mut VecDeque<MutationJob>,
     changes: &mut Vec<Mutation>,
     receivers: &mut Vec<MutationReplyTo>,
@@ -370,8 +371,13 @@ fn fill(
         let Some(MutationJob { change, answer: receiver, .. }) = jobs.pop_front() else { break };
         bytes += match &change {
             // Its reply has the record and the accepted state, and stays until the commit.
-            Mutation::Prepare { slot, key, .. } if !jobs.is_empty() => {
-                2 * row::large_bytes(conn, *slot, key)
+            Mutation::Prepare { slot, key, .. } => {
+                let read = row::large_bytes(conn, *slot, key);
+                if read > SMALL_VALUE_BYTES_MAX && values.reserve(read).is_none() {
+                    receiver.refuse(Refusal::Overloaded, &StoreError::Busy);
+                    continue;
+                }
+                2 * read
             }
             change => change.content_bytes(),
         };

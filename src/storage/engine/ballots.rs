@@ -13,7 +13,7 @@ use a3_types::{Accepted, Ballot, Key, Promise, Register, ResultId, Slot};
 
 use super::{Batch, MutationOutcome};
 use crate::tables::register::{self, RegisterHead, RegisterReadError};
-use crate::tables::{results, row};
+use crate::tables::{record, results};
 
 impl Batch<'_> {
     /// Promises the ballot, and returns the accepted state and the record. Changes nothing if the
@@ -87,7 +87,7 @@ impl Batch<'_> {
         let accepted =
             state.as_ref().map(|state| register::accepted(conn, slot, key, state)).transpose()?;
         let record = register::intact_record(
-            row::load(&mut self.select, slot, key)?,
+            record::load(conn, slot, key)?,
             "checksum of the record under a register",
         )
         .inspect_err(|_| self.engine.counters.rejected(slot))?;

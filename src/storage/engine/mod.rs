@@ -335,7 +335,7 @@ impl<'e> Batch<'e> {
         floor: Option<&Floor>,
     ) -> rusqlite::Result<ReplicaReply> {
         let slot = token.slot();
-        let found = row::load(&mut self.select, slot, key)?;
+        let found = crate::tables::record::load(&self.engine.conn, slot, key)?;
         let stored = found.as_ref().and_then(LoadedRow::record);
         let rule = match (&found, stored) {
             (Some(loaded), None) => {

@@ -2,6 +2,5 @@
 
 pub(crate) mod chunks;
 pub(crate) mod leaf_contents;
-pub(crate) mod record;
 pub(crate) mod scan;
 pub(crate) mod tombstones;

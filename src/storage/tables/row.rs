@@ -50,8 +50,12 @@ macro_rules! select_outlines {
 pub(crate) const SELECT_RECORD: &str = select_records!(
     " FROM records r LEFT JOIN large_values l ON l.id = r.large WHERE r.slot = ?1 AND r.key = ?2"
 );
-pub(crate) const SELECT_OUTLINE: &str =
-    select_outlines!(" FROM records r WHERE r.slot = ?1 AND r.key = ?2");
+/// Like [`SELECT_RECORD`], without a value over 64 KiB.
+pub(crate) const SELECT_UNLESS_LARGE: &str = select_columns!(
+    "CASE WHEN r.large_bytes > 65536 THEN NULL ELSE l.value END",
+    ", l.id FROM records r LEFT JOIN large_values l ON l.id = r.large WHERE r.slot = ?1 AND r.key = ?2"
+);
+const SELECT_OUTLINE: &str = select_outlines!(" FROM records r WHERE r.slot = ?1 AND r.key = ?2");
 /// Rows after a place, across slots, without large values. A row is complete if
 /// [`COLUMN_LARGE`] is NULL.
 pub(crate) const WALK_OUTLINES: &str = select_outlines!(

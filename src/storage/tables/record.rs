@@ -1,0 +1,63 @@
+//! Reads the row of one key in two steps. A reader can thus find memory for a large value first,
+//! and SQLite makes no copy of that value.
+
+use a3_types::limits::VALUE_BYTES_CEILING;
+use a3_types::{Content, Key, Record, RecordInfo, Slot};
+use rusqlite::{Connection, MAIN_DB, OptionalExtension, params};
+
+use crate::tables::row::{self, AFTER_RECORD, IntactRow, LoadedRow, RowInfo};
+
+pub(crate) struct FoundRow {
+    /// It counts as damaged while its value is unread.
+    row: LoadedRow,
+    /// The columns of the record, and the id of its value.
+    unread: Option<(RecordInfo, i64)>,
+}
+
+/// Does both steps.
+pub(crate) fn load(
+    conn: &Connection,
+    slot: Slot,
+    key: &Key,
+) -> rusqlite::Result<Option<LoadedRow>> {
+    find(conn, slot, key)?.map(|found| found.load(conn, key)).transpose()
+}
+
+pub(crate) fn find(conn: &Connection, slot: Slot, key: &Key) -> rusqlite::Result<Option<FoundRow>> {
+    let mut select = conn.prepare_cached(row::SELECT_UNLESS_LARGE)?;
+    let found = select.query_row(params![slot.0, key.as_bytes()], |columns| {
+        let mut found = FoundRow { row: LoadedRow::of(columns, key)?, unread: None };
+        if found.row.stored.is_none()
+            && let RowInfo::Part(info) = row::read_info(columns, key)?
+        {
+            found.unread = columns.get::<_, i64>(AFTER_RECORD).ok().map(|id| (info, id));
+        }
+        Ok(found)
+    });
+    found.optional()
+}
+
+impl FoundRow {
+    /// Returns the length of the value that [`Self::load`] reads. It is not verified.
+    pub(crate) fn unread_bytes(&self) -> Option<usize> {
+        self.unread.as_ref().map(|(info, _)| VALUE_BYTES_CEILING.min(info.bytes as usize))
+    }
+
+    pub(crate) fn load(self, conn: &Connection, key: &Key) -> rusqlite::Result<LoadedRow> {
+        let Some((info, id)) = self.unread else { return Ok(self.row) };
+        let blob = match conn.blob_open(MAIN_DB, c"large_values", c"value", id, true) {
+            // Damage has changed the type of the value.
+            Err(error) if error.sqlite_error_code() == Some(rusqlite::ErrorCode::Unknown) => {
+                return Ok(self.row);
+            }
+            blob => blob?,
+        };
+        let mut bytes = vec![0; blob.len().min(VALUE_BYTES_CEILING)];
+        blob.read_at_exact(&mut bytes, 0)?;
+        let RecordInfo { version, written, checksum, content_type, expires_at_ms, .. } = info;
+        let content = Content::Value { bytes: bytes.into(), content_type, expires_at_ms };
+        let record = Record { version, written, content, checksum };
+        let stored = record.is_intact(key).then_some(IntactRow { record, large: Some(id) });
+        Ok(LoadedRow { stored, ..self.row })
+    }
+}
