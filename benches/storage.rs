@@ -223,17 +223,21 @@ fn accept(number: u64, ballot: Ballot) -> ReplicaRequest {
     ReplicaRequest::Accept { key, accepted: Box::new(accepted), next: Ballot::default() }
 }
 
-fn store() {
-    let dir = tempfile::tempdir().unwrap();
-    let options = Options {
-        data_dir: dir.path().to_owned(),
+fn options_in(dir: &Path) -> Options {
+    Options {
+        data_dir: dir.to_owned(),
         node: NodeNum(1),
         durability: SyncMode::Full,
         hint_bytes_max: 1 << 30,
         cache_bytes_max: 0,
         memory: a3_types::memory::MemoryPlan::AMPLE,
         wal_bytes_max: 256 << 20,
-    };
+    }
+}
+
+fn store() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = options_in(dir.path());
     let open = || {
         SqliteStore::open(options.clone(), Arc::new(SystemClock), &SystemEntropy::default())
             .unwrap()
