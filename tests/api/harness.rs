@@ -203,6 +203,7 @@ fn open_store(place: &Place, dir: &Path) -> Arc<SqliteStore> {
         durability: SyncMode::Full,
         hint_bytes_max: 64 * 1024 * 1024,
         cache_bytes_max: 1024 * 1024,
+        memory: a3_types::memory::MemoryPlan::AMPLE,
         wal_bytes_max: 64 * 1024 * 1024,
     };
     SqliteStore::open(options, Arc::new(SystemClock), &SystemEntropy::seeded(next_seed())).unwrap()
@@ -297,5 +298,6 @@ fn node_options(place: &Place, setup: &Setup) -> a3_node::Options {
         drain_time: Duration::ZERO,
         watch_bytes: a3_node::watch::WATCH_BYTES_DEFAULT,
         prefix_rules: 0,
+        memory: a3_types::memory::MemoryPlan::AMPLE,
     }
 }

@@ -34,6 +34,7 @@ pub(crate) fn options() -> Options {
         drain_time: Duration::ZERO,
         watch_bytes: crate::watch::WATCH_BYTES_DEFAULT,
         prefix_rules: 0,
+        memory: a3_types::memory::MemoryPlan::AMPLE,
     }
 }
 
