@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use a3_types::limits::{HUGE_VALUE_BYTES_MIN, VALUE_BYTES_CEILING};
+use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, Stream, StreamExt};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::Status;
@@ -16,7 +17,8 @@ use crate::mesh::wire::proto::{self, Piece, reply, request};
 /// The metadata with which each side of a stream shows that it reads pieces.
 pub(in crate::mesh) const PIECES: &str = "a3-pieces";
 const PIECE_BYTES: usize = 256 * 1024;
-/// A huge value has a message of its own, but a promise may have two.
+/// A huge value has a message of its own, but a promise may have two. Mostly they are equal, and an
+/// empty piece stands for the second one.
 const VALUES_MAX: usize = 2;
 
 /// A message of a stream.
@@ -62,18 +64,26 @@ pub(in crate::mesh) fn divide<M: Divisible>(
     mut message: M,
     peer_reads_pieces: bool,
 ) -> impl Stream<Item = M> {
-    let mut pieces = Vec::new();
+    let (mut pieces, mut last) = (Vec::new(), Bytes::new());
     for (proto::Record { value, .. }, record) in message.records().zip(0..) {
         if peer_reads_pieces && value.len() >= HUGE_VALUE_BYTES_MIN {
             let value = std::mem::take(value);
-            pieces.extend(value.chunks(PIECE_BYTES).map(|chunk| {
-                let (mut carrier, bytes) = (M::default(), value.slice_ref(chunk));
-                *carrier.piece() = Some(Piece { record, value_bytes: value.len() as u32, bytes });
-                carrier
-            }));
+            if value == last {
+                pieces.push(Piece { record, ..Piece::default() });
+                continue;
+            }
+            let value_bytes = value.len() as u32;
+            let piece = |chunk| Piece { record, value_bytes, bytes: value.slice_ref(chunk) };
+            pieces.extend(value.chunks(PIECE_BYTES).map(piece));
+            last = value;
         }
     }
-    stream::iter(pieces.into_iter().chain([message]))
+    let carrier = |piece| {
+        let mut carrier = M::default();
+        *carrier.piece() = Some(piece);
+        carrier
+    };
+    stream::iter(pieces.into_iter().map(carrier).chain([message]))
 }
 
 /// The limit of the values that arrive at a time, on all streams of one direction. With one limit
@@ -112,9 +122,11 @@ impl Arrivals {
         let (mut missing, mut permit) = (0, None::<SemaphorePermit<'_>>);
         while let Some(mut message) = incoming.next().await.transpose()? {
             let Some(Piece { record, value_bytes, bytes }) = message.piece().take() else {
+                let mut last = Bytes::new();
                 for (record, value) in values {
+                    last = if value.is_empty() { last } else { value.into() };
                     message.records().nth(record as usize).ok_or_else(invalid)?.value =
-                        value.into();
+                        last.clone();
                 }
                 return if missing == 0 { Ok(Some(message)) } else { Err(invalid()) };
             };
@@ -161,6 +173,15 @@ mod tests {
         }
         let mut incomplete = Arrivals::new(1).join(divide(huge(), true).skip(1).map(Ok));
         assert!(incomplete.next().await.unwrap().is_err());
+    }
+
+    #[tokio::test]
+    async fn equal_values_of_a_message_travel_once() {
+        let mut twice = huge();
+        twice.requests.extend(huge().requests);
+        assert_eq!(divide(twice.clone(), true).count().await, 7);
+        let mut joined = Arrivals::new(1).join(divide(twice.clone(), true).map(Ok));
+        assert!(joined.next().await.unwrap().unwrap() == twice);
     }
 
     #[tokio::test]

@@ -9,6 +9,7 @@ use a3_types::{Accepted, Key, Record, Slot};
 use rusqlite::{OptionalExtension, params};
 
 use super::{Batch, Engine, Mutation};
+use crate::tables::record;
 use crate::tables::register::{self, RegisterHead, RegisterReadError};
 use crate::tables::row::{self, INLINE_BYTES_MAX};
 
@@ -86,7 +87,10 @@ impl Batch<'_> {
         if is_same && state.large.is_none() {
             return Ok(None);
         }
-        let accepted = register::accepted(conn, slot, key, &state)?;
+        let accepted = match is_same {
+            true => state.with_record(Some(row.clone()))?,
+            false => register::accepted(conn, slot, key, &state)?,
+        };
         let stub = stub::under_row(key, &accepted, (row.version, row.checksum), INLINE_BYTES_MAX);
         let Some(stub) = stub else { return Ok(None) };
         let released = state.large.take_if(|_| is_same);
@@ -95,7 +99,7 @@ impl Batch<'_> {
     }
 
     /// Takes one step through the registers of an older release.
-    pub(super) fn drop_old_copies(&mut self) -> rusqlite::Result<()> {
+    pub(super) fn drop_old_copies(&self) -> rusqlite::Result<()> {
         let conn = &self.engine.conn;
         let place_of = |row: &rusqlite::Row<'_>| {
             let name = row::bytes_of(row.get_ref(1)?).unwrap_or_default().to_vec();
@@ -114,7 +118,7 @@ impl Batch<'_> {
             (place, rows) = (next, rows + 1);
             if let (Ok(slot), Ok(key)) =
                 (u8::try_from(place.0).map(Slot), Key::new(place.1.clone()))
-                && let Some(found) = row::load(&mut self.select, slot, &key)?
+                && let Some(found) = record::load(conn, slot, &key)?
                 && let Some(record) = found.record()
             {
                 bytes += found.weight.bytes;

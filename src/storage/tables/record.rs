@@ -23,8 +23,26 @@ pub(crate) fn load(
     find(conn, slot, key)?.map(|found| found.load(conn, key)).transpose()
 }
 
+/// Returns the record that the key's register has accepted.
+pub(crate) fn load_accepted(
+    conn: &Connection,
+    slot: Slot,
+    key: &Key,
+) -> rusqlite::Result<Option<LoadedRow>> {
+    find_by(conn, row::SELECT_ACCEPTED, slot, key)?.map(|found| found.load(conn, key)).transpose()
+}
+
 pub(crate) fn find(conn: &Connection, slot: Slot, key: &Key) -> rusqlite::Result<Option<FoundRow>> {
-    let mut select = conn.prepare_cached(row::SELECT_UNLESS_LARGE)?;
+    find_by(conn, row::SELECT_UNLESS_LARGE, slot, key)
+}
+
+fn find_by(
+    conn: &Connection,
+    query: &str,
+    slot: Slot,
+    key: &Key,
+) -> rusqlite::Result<Option<FoundRow>> {
+    let mut select = conn.prepare_cached(query)?;
     let found = select.query_row(params![slot.0, key.as_bytes()], |columns| {
         let mut found = FoundRow { row: LoadedRow::of(columns, key)?, unread: None };
         if found.row.stored.is_none()

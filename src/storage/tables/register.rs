@@ -31,8 +31,8 @@ use smallvec::SmallVec;
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::results;
 use super::row::{self, LoadedRow, RecordColumns};
+use super::{record, results};
 
 /// Selects the columns that [`RegisterHead::of`] reads. The rest of the query follows them.
 macro_rules! select_heads {
@@ -162,16 +162,12 @@ pub(crate) fn accepted(
     key: &Key,
     state: &AcceptedRow,
 ) -> Result<Accepted, RegisterReadError> {
-    let (op, recent) =
-        decode(&state.bytes).ok_or(RegisterReadError::Damaged("state of a register"))?;
     let read = |_| {
-        let mut select = conn.prepare_cached(row::SELECT_ACCEPTED)?;
         let damage = "checksum of an accepted record";
-        intact_record(row::load(&mut select, slot, key)?, damage)?
+        intact_record(record::load_accepted(conn, slot, key)?, damage)?
             .ok_or(RegisterReadError::Damaged(damage))
     };
-    let record = state.checksum.map(read).transpose()?;
-    Ok(Accepted { ballot: state.ballot, op, record, recent })
+    state.with_record(state.checksum.map(read).transpose()?)
 }
 
 /// Returns the promise of a key's register, and the results of its state if it has one. `None` if
@@ -289,6 +285,17 @@ pub(crate) struct AcceptedRow {
     /// The checksum of the record, if the state has one.
     pub(crate) checksum: Option<u64>,
     pub(crate) large: Option<i64>,
+}
+
+impl AcceptedRow {
+    pub(crate) fn with_record(
+        &self,
+        record: Option<Record>,
+    ) -> Result<Accepted, RegisterReadError> {
+        let (op, recent) =
+            decode(&self.bytes).ok_or(RegisterReadError::Damaged("state of a register"))?;
+        Ok(Accepted { ballot: self.ballot, op, record, recent })
+    }
 }
 
 impl RegisterHead {

@@ -40,6 +40,12 @@ macro_rules! select_records {
         select_columns!("l.value", $rest)
     };
 }
+/// Selects records with their values up to 64 KiB. `tables::record` reads the others.
+macro_rules! select_unless_large {
+    ($rest:literal) => {
+        select_columns!("CASE WHEN r.large_bytes > 65536 THEN NULL ELSE l.value END", $rest)
+    };
+}
 /// Selects records without their large values.
 macro_rules! select_outlines {
     ($rest:literal) => {
@@ -51,8 +57,7 @@ pub(crate) const SELECT_RECORD: &str = select_records!(
     " FROM records r LEFT JOIN large_values l ON l.id = r.large WHERE r.slot = ?1 AND r.key = ?2"
 );
 /// Like [`SELECT_RECORD`], without a value over 64 KiB.
-pub(crate) const SELECT_UNLESS_LARGE: &str = select_columns!(
-    "CASE WHEN r.large_bytes > 65536 THEN NULL ELSE l.value END",
+pub(crate) const SELECT_UNLESS_LARGE: &str = select_unless_large!(
     ", l.id FROM records r LEFT JOIN large_values l ON l.id = r.large WHERE r.slot = ?1 AND r.key = ?2"
 );
 const SELECT_OUTLINE: &str = select_outlines!(" FROM records r WHERE r.slot = ?1 AND r.key = ?2");
@@ -102,8 +107,8 @@ pub(crate) const HINT_TOTALS: &str = "SELECT target, count(*), min(kept_at_ms), 
      sum(length(key) + ifnull(length(content_type), 0) + ifnull(length(value), ifnull(large_bytes, 0))) \
      FROM hints GROUP BY target";
 /// The record that a key's register accepted.
-pub(crate) const SELECT_ACCEPTED: &str = select_records!(
-    " FROM registers r LEFT JOIN large_values l ON l.id = r.large WHERE r.slot = ?1 AND r.key = ?2"
+pub(crate) const SELECT_ACCEPTED: &str = select_unless_large!(
+    ", l.id FROM registers r LEFT JOIN large_values l ON l.id = r.large WHERE r.slot = ?1 AND r.key = ?2"
 );
 /// The first column after those of a record.
 pub(crate) const AFTER_RECORD: usize = 11;
