@@ -38,9 +38,6 @@ pub struct Options {
     pub results_kept: Duration,
     /// How long the node serves without being ready, before it stops or leaves.
     pub drain_time: Duration,
-    /// The memory of all watches and of the change log, in bytes. Each open watch needs a little
-    /// more, as a part of its connection.
-    pub watch_bytes: usize,
     /// The features that this node offers to its cluster.
     pub features: Features,
     /// A hash of this node's rules by prefix. Members report it, so that differences show.

@@ -368,7 +368,6 @@ fn node_options(config: &Config, memory: MemoryPlan) -> a3_node::Options {
         results_kept: Duration::from_millis(RESULTS_KEPT_MS),
         drain_time: config.drain_time,
         features: Features::SUPPORTED,
-        watch_bytes: a3_node::watch::WATCH_BYTES_DEFAULT,
         prefix_rules: config.prefix_rules_hash(),
         memory,
     }

@@ -296,7 +296,6 @@ fn node_options(place: &Place, setup: &Setup) -> a3_node::Options {
         features: Features::SUPPORTED,
         results_kept: Duration::from_secs(600),
         drain_time: Duration::ZERO,
-        watch_bytes: a3_node::watch::WATCH_BYTES_DEFAULT,
         prefix_rules: 0,
         memory: a3_types::memory::MemoryPlan::AMPLE,
     }

@@ -213,7 +213,6 @@ impl World {
             features: self.features(),
             results_kept: self.results_kept(),
             drain_time: Duration::ZERO,
-            watch_bytes: a3_node::watch::WATCH_BYTES_DEFAULT,
             prefix_rules: 0,
             memory: a3_types::memory::MemoryPlan::AMPLE,
         };

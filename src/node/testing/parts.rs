@@ -32,7 +32,6 @@ pub(crate) fn options() -> Options {
         features: Features::SUPPORTED,
         results_kept: Duration::from_secs(600),
         drain_time: Duration::ZERO,
-        watch_bytes: crate::watch::WATCH_BYTES_DEFAULT,
         prefix_rules: 0,
         memory: a3_types::memory::MemoryPlan::AMPLE,
     }

@@ -10,8 +10,6 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 const MIB: usize = 1024 * 1024;
-/// The usual value of [`Options::watch_bytes`](crate::Options::watch_bytes).
-pub const WATCH_BYTES_DEFAULT: usize = 64 * MIB;
 /// With less, too few watches could begin at a time. More would be of no use.
 const WATCH_BYTES_MIN: usize = 8 * MIB;
 const WATCH_BYTES_MAX: usize = 1024 * MIB;

@@ -37,7 +37,6 @@ use super::topology::consensus::TopologyConsensus;
 use crate::parts::NodeParts;
 pub use active::ActiveWatch;
 pub use batch::Changes;
-pub use memory::WATCH_BYTES_DEFAULT;
 use memory::{Count, WatchMemory};
 use notifier::ChangeNotifier;
 use shared_reader::SharedReader;
@@ -98,7 +97,8 @@ pub struct Watches {
 
 impl Watches {
     pub(crate) fn new(parts: &NodeParts, consensus: &Arc<TopologyConsensus>) -> Arc<Self> {
-        let (memory, log) = (WatchMemory::new(parts.options.watch_bytes), parts.store.changes());
+        let (memory, log) =
+            (WatchMemory::new(parts.options.memory.watch_bytes), parts.store.changes());
         log.limit_to(memory.log_bytes());
         Arc::new(Self {
             parts: parts.clone(),

@@ -83,7 +83,7 @@ fn three(rf: u8) -> Arc<Wire> {
 fn node(me: NodeNum, rf: u8, wire: &Arc<Wire>) -> Arc<Watches> {
     let (peers, wall) = (wire.peers_of(me), FakeClock::at(NOW_MS));
     let mut parts = node_parts(peers, &wire.stores[&me], &wall, &wire.tasks, topology(1, 3, rf));
-    Arc::make_mut(&mut parts.options).watch_bytes = 16 * 1024 * 1024;
+    Arc::make_mut(&mut parts.options).memory.watch_bytes = 16 * 1024 * 1024;
     let watches = Watches::new(&parts, &TopologyConsensus::new(&parts));
     watches.start();
     watches
