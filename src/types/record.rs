@@ -113,13 +113,18 @@ pub struct Record {
 impl Record {
     /// Builds a record of that key, with its checksum.
     pub fn seal(key: &Key, version: Version, written: Hlc, content: Content) -> Self {
-        let checksum = checksum(key, &version, written, &content);
+        let checksum = hash_of(key, &version, written, &content).digest();
         Self { version, written, content, checksum }
     }
 
     /// Whether the checksum matches this key and record. If not, a disk or message was damaged.
     pub fn is_intact(&self, key: &Key) -> bool {
-        self.checksum == checksum(key, &self.version, self.written, &self.content)
+        self.checksum == self.open_checksum(key).digest()
+    }
+
+    /// Returns the hash of this record, to which the rest of its value can be added in pieces.
+    pub fn open_checksum(&self, key: &Key) -> Xxh3Default {
+        hash_of(key, &self.version, self.written, &self.content)
     }
 
     /// Returns the same record in memory of its own.
@@ -185,7 +190,7 @@ impl Record {
     }
 }
 
-fn checksum(key: &Key, version: &Version, written: Hlc, content: &Content) -> u64 {
+fn hash_of(key: &Key, version: &Version, written: Hlc, content: &Content) -> Xxh3Default {
     let mut hash = Xxh3Default::new();
     // The lengths of key and content type are hashed, too, so no two records feed the same bytes.
     let mut head = [0u8; 40];
@@ -208,7 +213,7 @@ fn checksum(key: &Key, version: &Version, written: Hlc, content: &Content) -> u6
         }
         hash.update(bytes);
     }
-    hash.digest()
+    hash
 }
 
 #[cfg(test)]

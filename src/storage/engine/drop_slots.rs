@@ -27,6 +27,7 @@ use rusqlite::{Connection, OptionalExtension, params};
 
 use super::{Batch, MutationOutcome};
 use crate::index::hashtree::HashTreeChange;
+use crate::tables::record;
 use crate::tables::register::{self, RegisterHead};
 use crate::tables::row::{self, LoadedRow};
 use crate::tables::slot_count::{RowSize, SlotCount};
@@ -71,7 +72,7 @@ impl Batch<'_> {
         let token = seed.token(&name);
         let placed = stored_slot == i64::from(slot.0) && token.slot() == slot;
         if let Some(key) = Key::new(name.clone()).ok().filter(|_| placed)
-            && let Some(found) = row::load(&mut self.select, slot, &key)?
+            && let Some(found) = record::verify(&self.engine.conn, slot, &key)?
             && found.stored.is_some()
         {
             return self.delete_record(token, &key, &found);

@@ -15,7 +15,8 @@ use rusqlite::{Connection, params};
 
 use crate::engine::{Batch, MutationOutcome};
 use crate::metrics::{Metrics, damaged};
-use crate::tables::row::{self, LoadedRow};
+use crate::tables::record;
+use crate::tables::row::LoadedRow;
 
 pub(crate) const PUT: &str = "REPLACE INTO ends VALUES (?1, ?2, ?3)";
 const DELETE: &str = "DELETE FROM ends WHERE expires_at_ms = ?1 AND token = ?2 AND key = ?3";
@@ -84,7 +85,7 @@ impl Batch<'_> {
         key: &[u8],
     ) -> rusqlite::Result<Option<(Key, Record)>> {
         let Ok(key) = Key::new(key.to_vec()) else { return Ok(None) };
-        let found = row::load(&mut self.select, token.slot(), &key)?;
+        let found = record::verify(&self.engine.conn, token.slot(), &key)?;
         let stored = found.as_ref().and_then(LoadedRow::record);
         let due = stored.filter(|r| r.expires_at_ms() == Some(at as u64) && r.is_expired(now));
         let Some(tombstone) = due.and_then(|record| record.expiry_tombstone(&key)) else {

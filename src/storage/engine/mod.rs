@@ -40,7 +40,7 @@ use super::index::saved_counters;
 use super::metrics::Metrics;
 use super::tables::floors::FloorTable;
 use super::tables::row::{self, LoadedRow, RecordColumns};
-use super::tables::{singletons, tokens};
+use super::tables::{record, singletons, tokens};
 use crate::OpenError;
 pub use mutation::{BatchTime, Mutation, MutationOutcome, mutation_of};
 
@@ -238,7 +238,6 @@ pub(crate) struct Batch<'e> {
     pub(crate) now: BatchTime,
     pub(crate) counter_changes: CounterChanges,
     pub(crate) metrics: &'e Metrics,
-    pub(crate) select: CachedStatement<'e>,
     put: CachedStatement<'e>,
     pub(crate) hints_stored: u64,
     /// The number of rows in the table of results, with the changes of this batch.
@@ -261,7 +260,6 @@ impl<'e> Batch<'e> {
             now,
             counter_changes: CounterChanges::default(),
             metrics: &engine.metrics,
-            select: conn.prepare_cached(row::SELECT_RECORD)?,
             put: conn.prepare_cached(row::PUT_RECORD)?,
             hints_stored: 0,
             results: engine.results.get(),
@@ -337,7 +335,7 @@ impl<'e> Batch<'e> {
         floor: Option<&Floor>,
     ) -> rusqlite::Result<ReplicaReply> {
         let slot = token.slot();
-        let found = crate::tables::record::load(&self.engine.conn, slot, key)?;
+        let found = record::verify(&self.engine.conn, slot, key)?;
         let stored = found.as_ref().and_then(LoadedRow::record);
         let rule = match (&found, stored) {
             (Some(loaded), None) => {

@@ -10,8 +10,8 @@ use a3_types::{DropRequest, DropResult, Floor, Hlc, Key, Slot, SlotFloor, TokenS
 
 use super::Batch;
 use crate::query::tombstones::PurgeCandidate;
-use crate::tables::row::{self, LoadedRow};
-use crate::tables::{floors, register};
+use crate::tables::row::LoadedRow;
+use crate::tables::{floors, record, register};
 
 impl Batch<'_> {
     /// Returns the slot's floor and seal, including what this batch raised.
@@ -85,7 +85,7 @@ impl Batch<'_> {
             }
         };
         let promised = register.as_ref().map(|(promised, _)| *promised);
-        let found = row::load(&mut self.select, slot, key)?;
+        let found = record::verify(&self.engine.conn, slot, key)?;
         let token = key.token(seed);
         if found.as_ref().is_some_and(|row| row.stored.is_none() || token.slot() != slot) {
             // A damaged row may be the tombstone. A row in the wrong slot is damaged, too.

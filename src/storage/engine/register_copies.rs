@@ -2,6 +2,7 @@
 //!
 //! Invariants:
 //! - The copy goes in the transaction of the row that makes it needless.
+//! - No copy gives way to a damaged row, and no row takes a damaged copy.
 //! - A damaged register stays as it is, and does not stop the write of a row.
 
 use a3_protocol::register::stub;
@@ -52,8 +53,11 @@ impl Batch<'_> {
         key: &Key,
         accepted: &Accepted,
     ) -> rusqlite::Result<Option<Accepted>> {
-        let row = row::unverified_version(&self.engine.conn, slot, key)?;
-        Ok(row.and_then(|row| stub::under_row(key, accepted, row, INLINE_BYTES_MAX)))
+        let conn = &self.engine.conn;
+        let row = row::unverified_version(conn, slot, key)?;
+        let stub = row.and_then(|row| stub::under_row(key, accepted, row, INLINE_BYTES_MAX));
+        let Some(stub) = stub else { return Ok(None) };
+        Ok(record::verify(conn, slot, key)?.and_then(|row| row.stored).map(|_| stub))
     }
 
     /// Drops the register's copy if this row makes it needless. If the copy is the row's own large
@@ -93,7 +97,10 @@ impl Batch<'_> {
         };
         let stub = stub::under_row(key, &accepted, (row.version, row.checksum), INLINE_BYTES_MAX);
         let Some(stub) = stub else { return Ok(None) };
-        let released = state.large.take_if(|_| is_same);
+        let released = match state.large {
+            Some(id) if is_same && record::is_value_of(conn, id, key, row)? => state.large.take(),
+            _ => None,
+        };
         register::put_accepted(conn, slot, key, &stub, promised, Some(state))?;
         Ok(released)
     }

@@ -15,6 +15,7 @@ use rusqlite::{Connection, params};
 use super::{Batch, MutationOutcome};
 use crate::metrics::{Metrics, damaged};
 use crate::tables::floors::FloorTable;
+use crate::tables::record;
 use crate::tables::register;
 use crate::tables::row::{self, LoadedRow};
 use crate::tables::slot_walk::{self, RowPlacement, SlotWalk};
@@ -65,7 +66,6 @@ fn read(
     let mut select = conn.prepare_cached(KEYS).map_err(sqlite)?;
     let after = after.map_or(&[][..], Key::as_bytes);
     let mut rows = select.query(params![slot.0, after, KEYS_MAX as i64]).map_err(sqlite)?;
-    let mut record = conn.prepare_cached(row::SELECT_RECORD).map_err(sqlite)?;
     let (mut entries, mut bytes): (Vec<SlotEntry>, usize) = (Vec::new(), 0);
     while let Some(row) = rows.next().map_err(sqlite)? {
         let key = row
@@ -75,7 +75,7 @@ fn read(
             .and_then(|bytes| Key::new(bytes.to_vec()).ok());
         let key = key.ok_or_else(|| ("unreadable".to_owned(), "key".to_owned()))?;
         let of_key = |what: String| (key.to_string(), what);
-        let record = match row::load(&mut record, slot, &key).map_err(|e| of_key(e.to_string()))? {
+        let record = match record::load(conn, slot, &key).map_err(|e| of_key(e.to_string()))? {
             Some(LoadedRow { stored: None, .. }) => return Err(of_key("checksum".into())),
             Some(LoadedRow { stored: Some(stored), .. }) => Some(stored.record),
             None => None,
@@ -155,7 +155,7 @@ impl Batch<'_> {
     ) -> rusqlite::Result<u64> {
         let mut dropped = 0;
         for (token, key) in keys {
-            let found = row::load(&mut self.select, token.slot(), key)?;
+            let found = record::verify(&self.engine.conn, token.slot(), key)?;
             let covers = |record: &Record| floor.covers(&record.version, record.written);
             if let Some(found) = found.filter(|found| found.record().is_some_and(covers)) {
                 self.delete_record(*token, key, &found)?;

@@ -13,6 +13,7 @@ use rusqlite::{Connection, Row, params};
 use crate::index::counters::Counters;
 use crate::metrics::{Metrics, damaged};
 use crate::query::chunks::{ChunkedScan, PageBuilder};
+use crate::tables::record;
 use crate::tables::register;
 use crate::tables::row::{self, COLUMN_LARGE, LoadedRow};
 use crate::tables::slot_walk::{self, RowPlacement, SlotWalk};
@@ -147,7 +148,7 @@ fn load(
 ) -> rusqlite::Result<Option<LoadedRow>> {
     match row.get_ref(COLUMN_LARGE)? {
         ValueRef::Null => LoadedRow::of(row, key).map(Some),
-        _ => row::load(&mut conn.prepare_cached(row::SELECT_RECORD)?, slot, key),
+        _ => record::load(conn, slot, key),
     }
 }
 
@@ -161,13 +162,12 @@ pub(crate) fn records(
     let mut page = PageBuilder::new(usize::MAX);
     let mut looked_up = 0;
     let damaged = |error| damaged(metrics, error);
-    let mut select = conn.prepare_cached(row::SELECT_RECORD).map_err(damaged)?;
     for (slot, key) in keys {
         if page.full() {
             break;
         }
         looked_up += 1;
-        match row::load(&mut select, *slot, key).map_err(damaged)? {
+        match record::load(conn, *slot, key).map_err(damaged)? {
             None => {}
             Some(LoadedRow { stored: Some(stored), weight, .. }) => {
                 page.add((key.clone(), stored.record), weight.bytes)

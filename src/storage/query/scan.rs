@@ -26,7 +26,8 @@ use bytes::Bytes;
 use rusqlite::{Connection, params};
 
 use crate::metrics::{Metrics, damaged};
-use crate::tables::row::{self, AFTER_RECORD, LoadedRow, RowInfo, is_tombstone, key_of, load};
+use crate::tables::record;
+use crate::tables::row::{self, AFTER_RECORD, LoadedRow, RowInfo, is_tombstone, key_of};
 use crate::tables::slot_walk::{self, RowPlacement, SlotWalk};
 
 /// Limit of rows in a chunk.
@@ -264,7 +265,7 @@ impl<'a> ScanMerge<'a> {
             return Ok(Some(info));
         }
         let loaded = match hints_of {
-            None => load(&mut self.conn.prepare_cached(row::SELECT_RECORD)?, slot, key)?,
+            None => record::load(self.conn, slot, key)?,
             Some(target) => {
                 row::load_hint(&mut self.conn.prepare_cached(row::SELECT_HINT)?, target, slot, key)?
                     .map(|hint| hint.row)

@@ -12,15 +12,17 @@
 //!
 //! Caveat: a tombstone whose entry in the list was damaged stays until the key is written again.
 
+use a3_protocol::register::stub::is_stub;
 use a3_protocol::repair::purge::{self, UNSETTLED_MAX};
 use a3_types::{
     DropRequest, Floor, Hlc, Key, Register, SealResult, Slot, SlotFloor, SlotSet, SlotSurvey,
     Version,
 };
-use rusqlite::{Connection, OptionalExtension, Row, params};
+use rusqlite::{Connection, Row, params};
 
 use crate::metrics::Metrics;
 use crate::query::chunks::ChunkedScan;
+use crate::tables::record;
 use crate::tables::register::{self, RegisterHead, RegisterReadError};
 use crate::tables::row::{self, LoadedRow};
 
@@ -38,7 +40,6 @@ const LISTED: &str = "SELECT written, key FROM tombstones WHERE slot = ?1 AND (w
 const REGISTERS: &str = "SELECT g.key, g.promised_hlc, r.slot IS NULL FROM registers g \
      LEFT JOIN records r ON r.slot = g.slot AND r.key = g.key \
      WHERE g.slot = ?1 AND g.key > ?2 ORDER BY g.key LIMIT ?3";
-const CHECKSUM: &str = "SELECT checksum FROM records WHERE slot = ?1 AND key = ?2";
 const HINTS: &str = "SELECT target, slot, key, ifnull(written, hlc) FROM hints \
      WHERE (target, slot, key) > (?1, ?2, ?3) ORDER BY target, slot, key LIMIT ?4";
 
@@ -197,14 +198,16 @@ impl UnsettledScan {
             head.accepted.filter(|state| !purge::is_below_floor(state.ballot, &self.floor));
         let Some(state) = recent.filter(|state| state.checksum.is_some()) else { return Ok(0) };
         // Usually the record is the accepted one, and no value has to be read.
-        let mut checksum = conn.prepare_cached(CHECKSUM)?;
-        let stored: Option<i64> =
-            checksum.query_row(params![slot.0, key.as_bytes()], |row| row.get(0)).optional()?;
-        if stored.map(|sum| sum as u64) == state.checksum {
+        let stored = row::unverified_version(conn, slot, &key)?;
+        if stored.map(|(_, checksum)| checksum) == state.checksum {
             return Ok(0);
         }
         let accepted = register::accepted(conn, slot, &key, &state)?;
-        let stored = row::load(&mut conn.prepare_cached(row::SELECT_RECORD)?, slot, &key)?;
+        let is_reached = stored.is_some_and(|(version, _)| version >= accepted.version());
+        if is_reached && accepted.record.as_ref().is_some_and(is_stub) {
+            return Ok(0);
+        }
+        let stored = record::verify(conn, slot, &key)?;
         let bytes = stored.as_ref().map_or(0, |loaded| loaded.weight.bytes)
             + accepted.record.as_ref().map_or(0, |record| record.content_bytes() as u64);
         // A damaged record does not count as purged.

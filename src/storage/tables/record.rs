@@ -3,9 +3,14 @@
 
 use a3_types::limits::VALUE_BYTES_CEILING;
 use a3_types::{Content, Key, Record, RecordInfo, Slot};
+use bytes::Bytes;
+use rusqlite::blob::Blob;
 use rusqlite::{Connection, MAIN_DB, OptionalExtension, params};
 
 use crate::tables::row::{self, AFTER_RECORD, IntactRow, LoadedRow, RowInfo};
+
+/// The bytes of a value that are verified at a time.
+const PIECE_BYTES: usize = 64 * 1024;
 
 pub(crate) struct FoundRow {
     /// It counts as damaged while its value is unread.
@@ -21,6 +26,32 @@ pub(crate) fn load(
     key: &Key,
 ) -> rusqlite::Result<Option<LoadedRow>> {
     find(conn, slot, key)?.map(|found| found.load(conn, key)).transpose()
+}
+
+/// Returns a verified row for a write that replaces it. A value over 64 KiB is left empty.
+pub(crate) fn verify(
+    conn: &Connection,
+    slot: Slot,
+    key: &Key,
+) -> rusqlite::Result<Option<LoadedRow>> {
+    find(conn, slot, key)?.map(|found| found.verify(conn, key)).transpose()
+}
+
+/// Whether the value under this id in `large_values` is that of the record.
+pub(crate) fn is_value_of(
+    conn: &Connection,
+    id: i64,
+    key: &Key,
+    record: &Record,
+) -> rusqlite::Result<bool> {
+    let Some(blob) = open(conn, id)? else { return Ok(false) };
+    let mut hash = record_of(RecordInfo::of(record, false), Bytes::new()).open_checksum(key);
+    let mut buffer = vec![0; PIECE_BYTES.min(blob.len())];
+    for offset in (0..blob.len()).step_by(PIECE_BYTES) {
+        let length = blob.read_at(&mut buffer, offset)?;
+        hash.update(&buffer[..length]);
+    }
+    Ok(hash.digest() == record.checksum)
 }
 
 /// Returns the record that the key's register has accepted.
@@ -63,19 +94,35 @@ impl FoundRow {
 
     pub(crate) fn load(self, conn: &Connection, key: &Key) -> rusqlite::Result<LoadedRow> {
         let Some((info, id)) = self.unread else { return Ok(self.row) };
-        let blob = match conn.blob_open(MAIN_DB, c"large_values", c"value", id, true) {
-            // Damage has changed the type of the value.
-            Err(error) if error.sqlite_error_code() == Some(rusqlite::ErrorCode::Unknown) => {
-                return Ok(self.row);
-            }
-            blob => blob?,
-        };
+        let Some(blob) = open(conn, id)? else { return Ok(self.row) };
         let mut bytes = vec![0; blob.len().min(VALUE_BYTES_CEILING)];
         blob.read_at_exact(&mut bytes, 0)?;
-        let RecordInfo { version, written, checksum, content_type, expires_at_ms, .. } = info;
-        let content = Content::Value { bytes: bytes.into(), content_type, expires_at_ms };
-        let record = Record { version, written, content, checksum };
+        let record = record_of(info, bytes.into());
         let stored = record.is_intact(key).then_some(IntactRow { record, large: Some(id) });
         Ok(LoadedRow { stored, ..self.row })
     }
+
+    fn verify(self, conn: &Connection, key: &Key) -> rusqlite::Result<LoadedRow> {
+        let Some((info, id)) = self.unread else { return Ok(self.row) };
+        let record = record_of(info, Bytes::new());
+        let is_intact = is_value_of(conn, id, key, &record)?;
+        Ok(LoadedRow {
+            stored: is_intact.then_some(IntactRow { record, large: Some(id) }),
+            ..self.row
+        })
+    }
+}
+
+/// Returns `None` if damage has removed the value, or changed its type.
+fn open(conn: &Connection, id: i64) -> rusqlite::Result<Option<Blob<'_>>> {
+    match conn.blob_open(MAIN_DB, c"large_values", c"value", id, true) {
+        Err(error) if error.sqlite_error_code() == Some(rusqlite::ErrorCode::Unknown) => Ok(None),
+        blob => blob.map(Some),
+    }
+}
+
+fn record_of(info: RecordInfo, bytes: Bytes) -> Record {
+    let RecordInfo { version, written, checksum, content_type, expires_at_ms, .. } = info;
+    let content = Content::Value { bytes, content_type, expires_at_ms };
+    Record { version, written, content, checksum }
 }

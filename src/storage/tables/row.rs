@@ -267,15 +267,6 @@ fn columns(row: &Row<'_>) -> Option<IntactRow> {
     Some(IntactRow { record: Record { version, written, content, checksum }, large })
 }
 
-/// Returns the row of a key, if there is one.
-pub(crate) fn load(
-    select: &mut CachedStatement<'_>,
-    slot: Slot,
-    key: &Key,
-) -> rusqlite::Result<Option<LoadedRow>> {
-    select.query_row(params![slot.0, key.as_bytes()], |row| LoadedRow::of(row, key)).optional()
-}
-
 /// Returns the version and the checksum in the row of a key, without reading a large value.
 pub(crate) fn unverified_version(
     conn: &Connection,

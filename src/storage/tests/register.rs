@@ -458,6 +458,22 @@ fn large_value_is_stored_once_and_goes_with_its_row() {
 }
 
 #[test]
+fn damaged_copy_or_row_replaces_no_intact_value() {
+    let large = value("k", 5, vec![5; 200_000]);
+    let state = accepted(5, large.clone(), 0);
+    let (accept, write) = (accept("k", state), write_of("k", large));
+    for (first, second) in [(accept.clone(), write.clone()), (write, accept)] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut engine = engine(dir.path());
+        apply(&mut engine, vec![first]);
+        engine.conn.execute("UPDATE large_values SET value = zeroblob(200000)", []).unwrap();
+        apply(&mut engine, vec![second]);
+        engine.conn.execute("DELETE FROM large_values WHERE value = zeroblob(200000)", []).unwrap();
+        assert_eq!(large_values(&engine.conn), 1);
+    }
+}
+
+#[test]
 fn stub_promises_nothing_until_its_discarded_row_is_back() {
     let dir = tempfile::tempdir().unwrap();
     let mut engine = engine(dir.path());
