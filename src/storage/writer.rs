@@ -282,6 +282,7 @@ impl WriterThread {
             }
             match old_copies.as_mut().map(oneshot::Receiver::try_recv) {
                 None | Some(Err(TryRecvError::Empty)) => {}
+                Some(Ok(Err(StoreError::Damaged(_)))) => old_copies = None,
                 // A step that failed is repeated after the next other work, which finds the channel
                 // closed. To repeat it at once would keep the thread busy.
                 Some(Ok(Err(_))) => {}

@@ -95,7 +95,9 @@ impl Batch<'_> {
         if let Some(accepted) = &mut accepted {
             stub::fill(key, accepted, record.as_ref());
             if stub::lacks_value(accepted, record.as_ref(), &floor) {
-                return Ok(ReplicaReply::Refused(Refusal::Damaged));
+                return Err(RegisterReadError::Damaged(
+                    "the value of a register is lost; write or delete the key without a condition",
+                ));
             }
         }
         let find = |name| match results::find(conn, slot, ResultId::of(key, name))? {

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_ports::{CallKind, ReplicaReply};
+use a3_ports::{CallKind, Refusal, ReplicaReply};
 use a3_protocol::quorum::WriteFold;
-use a3_protocol::register::{ProposerFold, ProposerStep};
+use a3_protocol::register::{ProposerFold, ProposerStep, stub};
 use a3_protocol::topology::ring::{Placement, Ring};
 use a3_types::limits::{LAST_RESULTS, PROPOSALS_PER_BALLOT_MAX};
 use a3_types::{
@@ -306,6 +306,11 @@ fn check_intact(key: &Key, reply: ReplicaReply) -> Result<ReplicaReply, PeerErro
             return Err(PeerError::Protocol(
                 "a record in the promise does not match its checksum".into(),
             ));
+        }
+        // A replica of an older release does not check the stubs that a slot transfer gave it.
+        let lacks_value = |state| stub::lacks_value(state, promise.record.as_ref(), &promise.floor);
+        if promise.accepted.as_ref().is_some_and(lacks_value) {
+            return Ok(ReplicaReply::Refused(Refusal::Damaged));
         }
     }
     Ok(reply)
