@@ -165,7 +165,7 @@ impl<T> Replies<T> {
     }
 
     /// Whether every replica has rejected the request, or never got it. `None` if that depends on
-    /// replies that are about to arrive.
+    /// replies that are worth the wait: if one disk is full, the others often are, too.
     pub(crate) fn is_rejected_by_all(&self) -> Option<bool> {
         let may_be_executed = |reply: &Reply<T>| match reply {
             Reply::Silent | Reply::Failed(ReplyError::Refused(_)) => false,
@@ -175,7 +175,11 @@ impl<T> Replies<T> {
         if self.any(may_be_executed) {
             return Some(false);
         }
-        (!self.any(Reply::is_open)).then_some(true)
+        let is_open = self.any(Reply::is_open);
+        let is_full = |reply: &Reply<T>| {
+            matches!(reply, Reply::Failed(ReplyError::Refused(Refusal::DiskFull)))
+        };
+        (!is_open || !self.any(is_full)).then_some(!is_open)
     }
 
     /// Whether no majority is left without the replicas that are slow.

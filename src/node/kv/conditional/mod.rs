@@ -30,7 +30,9 @@ use std::time::Duration;
 use a3_ports::{PeerError, PeerReply};
 use a3_protocol::topology::ring::{Placement, Ring};
 use a3_types::limits::SMALL_VALUE_BYTES_MAX;
-use a3_types::{Edit, Features, Level, OpId, Proposal, Refusal, ReplyError, Sickness, Verdict};
+use a3_types::{
+    Condition, Edit, Features, Level, OpId, Proposal, Refusal, ReplyError, Sickness, Verdict,
+};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -133,9 +135,10 @@ impl ConditionalWrites {
         if self.parts.health.is_frozen() {
             return Err(PeerError::Refused(Sickness::DiskFrozen.describe(self.parts.me)));
         }
+        let is_read = proposal.condition == Condition::never();
         let verdict = self.propose(proposal, Instant::now() + timeout).await;
         let verdict = verdict.map_err(|failure| PeerError::Refused(failure.kind.to_string()))?;
-        let verdict = without_large_value(verdict);
+        let verdict = if is_read { verdict } else { without_large_value(verdict) };
         let steps = trace::recorder().map(|recorder| recorder.recording().read().steps);
         Ok(PeerReply::Proposed { verdict: Box::new(verdict), steps: steps.unwrap_or_default() })
     }

@@ -303,8 +303,7 @@ impl WriteFold {
         }
     }
 
-    /// Whether replies that are about to arrive may show that no disk has this write. If one disk
-    /// is full, the others often are, too.
+    /// Whether replies that are about to arrive may show that no disk has this write.
     fn awaits_last_rejections(&self) -> bool {
         self.disks_full()
             && self.is_open()
