@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::{
-    CallKind, ReadValues, Refusal, ReplicaReply, ReplyTo, StoreError, StoreFuture, log,
+    CallKind, ReadValues, Refusal, ReplicaReply, ReplyTo, Reservation, StoreError, StoreFuture, log,
 };
 use a3_types::limits::SMALL_VALUE_BYTES_MAX;
 use futures_util::FutureExt;
@@ -272,12 +272,13 @@ impl WriterThread {
             tasks.into_iter().for_each(|task| task());
             self.reject_without_room(&mut jobs, &mut allowance);
             while !jobs.is_empty() {
-                fill(&self.engine.conn, &self.values, &mut jobs, &mut changes, &mut receivers);
+                let memory =
+                    fill(&self.engine.conn, &self.values, &mut jobs, &mut changes, &mut receivers);
                 if marked.is_none_or(|at| at.elapsed() >= MARK_EVERY) {
                     marked = Some(Instant::now());
                     changes.push(Mutation::Mark(self.status.mark() + 1));
                 }
-                self.commit(&changes, receivers.drain(..));
+                self.commit(&changes, memory, receivers.drain(..));
                 changes.clear();
             }
             match old_copies.as_mut().map(oneshot::Receiver::try_recv) {
@@ -325,6 +326,7 @@ impl WriterThread {
     fn commit(
         &mut self,
         changes: &[Mutation],
+        memory: Vec<Reservation>,
         receivers: impl ExactSizeIterator<Item = MutationReplyTo>,
     ) {
         if let Some(error) = self.status.failure() {
@@ -337,6 +339,8 @@ impl WriterThread {
         self.status.wait_while_frozen();
         let applied = self.engine.apply(now, changes);
         self.status.set_commit(None);
+        // The replies count their values themselves.
+        drop(memory);
         match applied {
             Ok(outcomes) => {
                 self.status.metrics.commit_seconds.record(started.elapsed());
@@ -377,24 +381,28 @@ impl WriterThread {
     }
 }
 
-/// Moves the next batch out of `jobs`. Rejects a prepare if there is no memory for its reply.
+/// Moves the next batch out of `jobs`. Returns the memory for the replies to its prepares, and
+/// rejects those that get none.
 fn fill(
     conn: &Connection,
     values: &Arc<ReadValues>,
     jobs: &mut VecDeque<MutationJob>,
     changes: &mut Vec<Mutation>,
     receivers: &mut Vec<MutationReplyTo>,
-) {
-    let mut bytes = 0;
+) -> Vec<Reservation> {
+    let (mut bytes, mut memory) = (0, Vec::new());
     while changes.len() < BATCH_MAX && (changes.is_empty() || bytes < BATCH_BYTES_MAX) {
         let Some(MutationJob { change, answer: receiver, .. }) = jobs.pop_front() else { break };
         bytes += match &change {
             // Its reply has the record and the accepted state, and stays until the commit.
             Mutation::Prepare { slot, key, .. } => {
                 let read = row::large_bytes(conn, *slot, key);
-                if read > SMALL_VALUE_BYTES_MAX && values.reserve(read).is_none() {
-                    receiver.refuse(Refusal::Overloaded, &StoreError::Busy);
-                    continue;
+                if read > SMALL_VALUE_BYTES_MAX {
+                    let Some(reserved) = values.reserve(read) else {
+                        receiver.refuse(Refusal::Overloaded, &StoreError::Busy);
+                        continue;
+                    };
+                    memory.push(reserved);
                 }
                 2 * read
             }
@@ -403,6 +411,7 @@ fn fill(
         changes.push(change);
         receivers.push(receiver);
     }
+    memory
 }
 
 pub(crate) fn done(outcome: StoreFuture<MutationOutcome>) -> StoreFuture<()> {

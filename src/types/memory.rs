@@ -54,21 +54,22 @@ impl MemoryPlan {
         const fn up_to(part: usize, max: usize) -> usize {
             if part < max { part } else { max }
         }
+        // Huge values in progress may take half of a small node, beyond the limits of their parts.
+        let spare = memory - up_to(memory / 2, 128 * MIB);
         Self {
-            // One huge value in progress may take half of a small node.
-            connections: up_to((memory - up_to(memory / 2, 128 * MIB)) / (224 * KIB), 12_288),
+            connections: up_to(spare / (224 * KIB), 12_288),
             requests: up_to(memory / MIB, 4096),
-            operations: up_to(memory / (2 * MIB), 1024),
-            pages: up_to(memory / (64 * MIB), 32),
-            body_bytes: up_to(memory / 16, 128 * MIB),
+            operations: up_to(spare / (2 * MIB), 1024),
+            pages: up_to(spare / (80 * MIB), 31) + 1,
+            body_bytes: up_to(spare / 16, 128 * MIB),
             writing_bytes: up_to(memory / 64, 16 * MIB),
             sending_bytes: up_to(memory / 16, 64 * MIB),
             arriving_bytes: up_to(memory / 16, 256 * MIB),
             write_queue_bytes: up_to(memory / 16, 128 * MIB),
             read_bytes: up_to(memory / 4, 384 * MIB),
             range_bytes: up_to(memory / 12, 96 * MIB),
-            response_bytes: up_to(memory / 10, 128 * MIB),
-            small_response_bytes: up_to(memory / 32, 128 * MIB),
+            response_bytes: up_to(spare / 10, 128 * MIB),
+            small_response_bytes: up_to(spare / 32, 128 * MIB),
             watch_bytes: up_to(memory / 16, 256 * MIB),
             cache_bytes: up_to(memory / 32, 32 * MIB),
         }

@@ -5,11 +5,13 @@
 //! learns the length first, and can wait for memory. Older programs get whole messages.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use a3_types::limits::{HUGE_VALUE_BYTES_MIN, VALUE_BYTES_CEILING};
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, Stream, StreamExt};
 use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::timeout;
 use tonic::Status;
 
 use crate::mesh::wire::proto::{self, Piece, reply, request};
@@ -17,6 +19,8 @@ use crate::mesh::wire::proto::{self, Piece, reply, request};
 /// The metadata with which each side of a stream shows that it reads pieces.
 pub(in crate::mesh) const PIECES: &str = "a3-pieces";
 const PIECE_BYTES: usize = 256 * 1024;
+/// A peer that sends no piece for this long no longer keeps the values of others waiting.
+const STALLED_AFTER: Duration = Duration::from_secs(2);
 /// A huge value has a message of its own, but a promise may have two. Mostly they are equal, and an
 /// empty piece stands for the second one.
 const VALUES_MAX: usize = 2;
@@ -120,7 +124,16 @@ impl Arrivals {
         let invalid = || Status::invalid_argument("the pieces of a value do not fit together");
         let mut values: Vec<(u32, Vec<u8>)> = Vec::new();
         let (mut missing, mut permit) = (0, None::<SemaphorePermit<'_>>);
-        while let Some(mut message) = incoming.next().await.transpose()? {
+        loop {
+            let mut next = None;
+            if permit.is_some() {
+                next = timeout(STALLED_AFTER, incoming.next()).await.ok();
+            }
+            if next.is_none() {
+                permit = None;
+                next = Some(incoming.next().await);
+            }
+            let Some(mut message) = next.flatten().transpose()? else { return Ok(None) };
             let Some(Piece { record, value_bytes, bytes }) = message.piece().take() else {
                 let mut last = Bytes::new();
                 for (record, value) in values {
@@ -144,7 +157,6 @@ impl Arrivals {
             missing = missing.checked_sub(bytes.len()).ok_or_else(invalid)?;
             values.last_mut().ok_or_else(invalid)?.1.extend_from_slice(&bytes);
         }
-        Ok(None)
     }
 }
 
@@ -184,13 +196,13 @@ mod tests {
         assert!(joined.next().await.unwrap().unwrap() == twice);
     }
 
-    #[tokio::test]
-    async fn value_waits_while_another_one_takes_the_memory() {
+    #[tokio::test(start_paused = true)]
+    async fn value_waits_for_another_one_until_that_stalls() {
         let limit = Arrivals::new(1);
         let mut first = limit.join(divide(huge(), true).take(1).chain(stream::pending()).map(Ok));
         let mut second = limit.join(divide(huge(), true).map(Ok));
         assert!(first.next().now_or_never().is_none() && second.next().now_or_never().is_none());
-        drop(first);
+        assert!(timeout(2 * STALLED_AFTER, first.next()).await.is_err());
         assert!(second.next().await.unwrap().is_ok());
     }
 }
