@@ -28,7 +28,7 @@ impl ConditionalWrites {
 
     async fn read(self: &Arc<Self>, get: Get) -> Result<ReadResult, Failure> {
         let (key, deadline) = (get.key.clone(), get.deadline);
-        let found = self.coordinator.read(get.clone()).await?;
+        let found = self.coordinator.read(get).await?;
         if !found.record.as_ref().is_some_and(|record| record.version.is_expiry()) {
             return Ok(found);
         }
@@ -45,8 +45,6 @@ impl ConditionalWrites {
                 let live = current.as_ref().is_some_and(|record| !record.is_tombstone());
                 Ok(ReadResult { record: current, live, ..found })
             }
-            // The key has a new value, which is too large for a verdict. A majority has its row now.
-            Verdict::FailedBefore { .. } => Box::pin(self.read(get)).await,
             Verdict::Unavailable { required, acked, failed: why } => {
                 failed(FailureKind::Unavailable, required, acked, why)
             }
