@@ -44,6 +44,9 @@ use crate::rest::records::KeyChangeBody;
 
 /// Maximum number of concurrent watches. More requests get a 503.
 pub(in crate::http) const WATCHES_MAX: usize = 10_000;
+/// How long a watch waits for others that start. They all resume at once when a member dies, and a
+/// browser gives up for good after a 503.
+const TURN_WAIT: Duration = Duration::from_secs(15);
 /// How often a stream without changes sends its cursor. Only by this does a client notice a node
 /// that is paused.
 const HEARTBEAT: Duration = Duration::from_secs(3);
@@ -119,9 +122,15 @@ async fn watch(
     let permit = api.watches.try_take(&client, 1);
     let permit =
         permit.ok_or_else(|| Problem::new(Code::Overloaded, "too many watches are open"))?;
-    let deadline = Instant::now() + params.timeout.unwrap_or(api.request_timeout);
-    let watch =
-        api.node.watch(&format!("{:?}", client.name()), prefix, cursor.as_ref(), deadline).await;
+    let (name, until) =
+        (format!("{:?}", client.name()), Instant::now() + params.timeout.unwrap_or(TURN_WAIT));
+    let watch = loop {
+        let deadline = Instant::now() + params.timeout.unwrap_or(api.request_timeout);
+        match api.node.watch(&name, prefix.clone(), cursor.as_ref(), deadline).await {
+            Err(WatchError::Busy) if deadline < until => tokio::time::sleep_until(deadline).await,
+            result => break result,
+        }
+    };
     let (watching, name) = (watch.map_err(problem_of)?, RequestName::default());
     let events = events_after(WatchStream {
         node: Arc::clone(&api.node),
