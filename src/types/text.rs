@@ -32,21 +32,20 @@ pub fn as_text(bytes: &[u8], cost: impl Fn(u8) -> usize) -> Option<&str> {
     (length <= escaped_bytes_max(bytes.len())).then_some(text)
 }
 
-/// Returns a value as the text of a JSON document, or `None` if it belongs there in base64.
+/// Returns a value as the text of a JSON document, or `None` if it belongs there in base64. That is
+/// so for a huge text only if control characters would more than double its length.
 pub fn json_text(value: &[u8]) -> Option<&str> {
-    match value.len() {
-        HUGE_VALUE_BYTES_MIN.. => as_text(value, json_cost),
-        _ => std::str::from_utf8(value).ok(),
-    }
+    let text = std::str::from_utf8(value).ok()?;
+    (text.len() < HUGE_VALUE_BYTES_MIN || json_bytes(text) <= 2 * text.len()).then_some(text)
 }
 
 /// Returns the most bytes that a value takes in a document, as [`json_text`] or in base64.
 pub fn json_bytes_max(value: &[u8]) -> usize {
-    if value.len() >= HUGE_VALUE_BYTES_MIN {
-        return escaped_bytes_max(value.len());
-    }
-    let escaped = json_text(value).map_or(0, |text| text.bytes().map(json_cost).sum());
-    escaped.max(value.len().div_ceil(3) * 4)
+    json_text(value).map_or(0, json_bytes).max(value.len().div_ceil(3) * 4)
+}
+
+fn json_bytes(text: &str) -> usize {
+    text.bytes().map(json_cost).sum()
 }
 
 /// Returns the length of one byte of a text in JSON.
@@ -88,6 +87,7 @@ mod tests {
     fn only_a_huge_text_of_control_characters_is_encoded() {
         let zeros = vec![0; HUGE_VALUE_BYTES_MIN];
         assert!(json_text(&zeros).is_none() && json_text(&zeros[1..]).is_some());
+        assert!(json_text(&vec![b'"'; HUGE_VALUE_BYTES_MIN]).is_some());
         assert_eq!([&zeros[..9], b"abc", b"\xff"].map(json_bytes_max), [54, 4, 4]);
     }
 
