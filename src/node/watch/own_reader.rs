@@ -38,7 +38,7 @@ const UNREAD_AFTER: Duration = Duration::from_millis(300);
 /// Interval between checks whether others want the memory.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The longest time for which an [`Overlap`] is kept.
-const OVERLAP_MAX: Duration = Duration::from_secs(60);
+const OVERLAP_MAX: Duration = Duration::from_secs(600);
 
 /// The versions that a reader has reported. The shared feed may bring them again, or older ones.
 pub(super) struct Overlap {
@@ -175,7 +175,8 @@ impl OwnReader {
     }
 
     /// Moves the watch, and keeps the overlap. Until the watch has passed it, the overlap keeps
-    /// versions in order. For some seconds more it prevents duplicates from late replicas.
+    /// versions in order. Later it stops the old copies of late replicas: the shared feed knows
+    /// nothing of the versions from before its start.
     async fn move_to(self, subscription: Subscription, own: &Feed, moved: oneshot::Sender<Move>) {
         let Self { watches, mut reader, mut memory, .. } = self;
         let (cursor, reported) = (reader.fold.cursor(), std::mem::take(reader.fold.reported_mut()));
@@ -189,13 +190,13 @@ impl OwnReader {
             let is_passed = overlap.is_passed.load(Ordering::Relaxed);
             let kept_for = match (is_passed, watches.memory.is_wanted()) {
                 (true, true) => Duration::ZERO,
-                (true, false) | (false, true) => Duration::from_millis(IN_FLIGHT_MS),
-                (false, false) => OVERLAP_MAX,
+                (false, true) => Duration::from_millis(IN_FLIGHT_MS),
+                (_, false) => OVERLAP_MAX,
             };
             if since.elapsed() >= kept_for {
                 return;
             }
-            sleep(CHECK_INTERVAL).await;
+            sleep((since.elapsed() / 10).clamp(CHECK_INTERVAL, 10 * CHECK_INTERVAL)).await;
         }
     }
 }
