@@ -11,6 +11,7 @@ from cluster import Answer, Cluster, Node, check, path_of, wait_until
 
 from .disks import small_disk
 from .room import used
+from .sick import status_of
 
 DISK_MIB = 24
 SESSION_BYTES = 100_000
@@ -29,7 +30,7 @@ def on_small_disks(cluster: Cluster) -> Iterator[list[Node]]:
 def at_watermark(nodes: list[Node]) -> Iterator[None]:
     """Leaves 3.5 of the 4 MiB of each reserve: enough for a read repair, and nothing for a new value."""
     def all_say(is_full: bool) -> bool:
-        return all((node.metric("a3_store_room_bytes") <= 0) == is_full for node in nodes)
+        return all((f"{node.name} is full" in status_of(node)[1]) == is_full for node in nodes)
 
     files = [pathlib.Path(node.data).with_name("ballast") for node in nodes]
     for file in files:
