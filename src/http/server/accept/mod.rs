@@ -57,6 +57,8 @@ const STREAMS_MAX: u32 = 256;
 /// window updates.
 const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
+/// The windows of a node that is short of memory. A body that waits for memory fills its window.
+const SMALL_WINDOWS_BYTES: (u32, u32) = (64 * 1024, 1024 * 1024);
 /// The bytes of a response that may wait in the system for a slow client. By default they are
 /// megabytes, which count as memory of the control group.
 #[cfg(target_os = "linux")]
@@ -365,6 +367,8 @@ fn builder(tasks: ConnectionTasks, options: &Options) -> Builder<ConnectionTasks
     // Bodies pass through the same buffer, and each connection keeps it.
     let is_ample = options.memory.connections == MemoryPlan::AMPLE.connections;
     let buffer_bytes = if is_ample { HEAD_BUFFER_BYTES } else { HEAD_BUFFER_BYTES / 3 };
+    let (stream_window, connection_window) =
+        if is_ample { (STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES) } else { SMALL_WINDOWS_BYTES };
     let mut builder = Builder::new(tasks);
     builder
         .http1()
@@ -376,8 +380,8 @@ fn builder(tasks: ConnectionTasks, options: &Options) -> Builder<ConnectionTasks
         .http2()
         .timer(TokioTimer::new())
         .max_concurrent_streams(STREAMS_MAX)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .initial_stream_window_size(stream_window)
+        .initial_connection_window_size(connection_window)
         .max_header_list_size(HEAD_BUFFER_BYTES as u32)
         .keep_alive_interval(PING_INTERVAL)
         // A ping waits behind the megabytes of a response that a slow client has yet to read.
