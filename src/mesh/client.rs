@@ -19,11 +19,11 @@ use super::Options;
 use super::calls::UnaryCalls;
 use super::context::MeshContext;
 use super::metrics::Metrics;
+use super::pieces::Arrivals;
 use super::resolver::Resolver;
 use super::stream::link;
 use super::stream::peer::{Peer, PeerAddress};
 use super::stream::pending::PendingRequests;
-use super::stream::pieces::Arrivals;
 
 /// How often deadlines are checked. A timeout may be reported this much too late.
 const SWEEP: Duration = Duration::from_millis(100);

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::Options;
 use super::metrics::Metrics;
-use super::stream::pieces::Arrivals;
+use super::pieces::Arrivals;
 use super::wire::{self, proto};
 
 /// The node behind the mesh, and the ports, options and metrics of its connections.

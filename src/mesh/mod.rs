@@ -43,6 +43,7 @@ mod context;
 mod endpoint;
 mod message_size;
 mod metrics;
+mod pieces;
 mod progress;
 mod resolver;
 mod server;

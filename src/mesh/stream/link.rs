@@ -20,9 +20,9 @@ use tonic::{Request, Status};
 
 use super::peer::{Attempt, MatchedReply, Outbox, Peer};
 use super::pending::Lane;
-use super::pieces::{PIECES, divide};
 use crate::mesh::context::MeshContext;
 use crate::mesh::endpoint;
+use crate::mesh::pieces::{PIECES, divide};
 use crate::mesh::progress::Progress;
 use crate::mesh::wire::replica::{self, LastTopology};
 use crate::mesh::wire::{proto, status};

@@ -5,6 +5,5 @@ pub(super) mod link;
 pub(super) mod link_registry;
 pub(super) mod peer;
 pub(super) mod pending;
-pub(super) mod pieces;
 pub(super) mod replies;
 pub(super) mod reply_queues;

@@ -17,7 +17,7 @@ use tonic::Status;
 use crate::mesh::wire::proto::{self, Piece, reply, request};
 
 /// The metadata with which each side of a stream shows that it reads pieces.
-pub(in crate::mesh) const PIECES: &str = "a3-pieces";
+pub(super) const PIECES: &str = "a3-pieces";
 const PIECE_BYTES: usize = 256 * 1024;
 /// A peer that sends no piece for this long no longer keeps the values of others waiting.
 const STALLED_AFTER: Duration = Duration::from_secs(2);
@@ -26,7 +26,7 @@ const STALLED_AFTER: Duration = Duration::from_secs(2);
 const VALUES_MAX: usize = 2;
 
 /// A message of a stream.
-pub(in crate::mesh) trait Divisible: Default + Send + 'static {
+pub(super) trait Divisible: Default + Send + 'static {
     fn piece(&mut self) -> &mut Option<Piece>;
     fn records(&mut self) -> impl Iterator<Item = &mut proto::Record>;
 }
@@ -64,7 +64,7 @@ impl Divisible for proto::Replies {
 }
 
 /// Returns the messages to send for this one.
-pub(in crate::mesh) fn divide<M: Divisible>(
+pub(super) fn divide<M: Divisible>(
     mut message: M,
     peer_reads_pieces: bool,
 ) -> impl Stream<Item = M> {
@@ -93,19 +93,19 @@ pub(in crate::mesh) fn divide<M: Divisible>(
 /// The limit of the values that arrive at a time, on all streams of one direction. With one limit
 /// for both directions, two nodes could wait for each other.
 #[derive(Debug)]
-pub(in crate::mesh) struct Arrivals {
+pub(super) struct Arrivals {
     bytes: Semaphore,
     bytes_max: u32,
 }
 
 impl Arrivals {
-    pub(in crate::mesh) fn new(bytes_max: usize) -> Arc<Self> {
+    pub(super) fn new(bytes_max: usize) -> Arc<Self> {
         let bytes_max = u32::try_from(bytes_max).unwrap_or(u32::MAX);
         Arc::new(Self { bytes: Semaphore::new(bytes_max as usize), bytes_max })
     }
 
     /// Returns the whole messages of a stream.
-    pub(in crate::mesh) fn join<M: Divisible>(
+    pub(super) fn join<M: Divisible>(
         self: &Arc<Self>,
         incoming: impl Stream<Item = Result<M, Status>> + Send + 'static,
     ) -> BoxStream<'static, Result<M, Status>> {
