@@ -379,7 +379,8 @@ fn tombstone_list_is_added_to_an_older_database() {
     drop(store);
     let conn = rusqlite::Connection::open(dir.path().join("a3.db")).unwrap();
     conn.execute_batch(
-        "DROP TABLE tombstones; DROP TABLE results; DROP TABLE tokens; PRAGMA user_version = 5",
+        "DROP TABLE tombstones; DROP TABLE results; DROP TABLE tokens; DROP TABLE old_copies; \
+         PRAGMA user_version = 5",
     )
     .unwrap();
     drop(conn);

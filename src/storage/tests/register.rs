@@ -164,7 +164,7 @@ fn replaced_state_leaves_no_large_value_behind() {
     let mut engine = engine(dir.path());
     apply(&mut engine, vec![write("k", 1, vec![1; 5000])]);
     for (at, bytes, kept) in [
-        (1, Some(5000), 2),
+        (1, Some(5000), 1),
         (2, Some(70_000), 2),
         (3, Some(5), 1),
         (4, Some(1 << 20), 2),

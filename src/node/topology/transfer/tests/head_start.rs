@@ -197,6 +197,7 @@ async fn registers_are_merged_from_sources_when_records_match() {
         record: Some(same.clone()),
         recent: IdempotencyHistory::NONE,
     };
+    three.stores[0].rows().copy_bytes_max = usize::MAX;
     let registers = [(1, 3, 3), (2, 9, 4), (3, 7, 7)];
     for (node, promised, at) in registers {
         let register = Register { promised: ballot(promised), accepted: Some(accepted(at)) };
