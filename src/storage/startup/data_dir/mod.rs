@@ -127,7 +127,14 @@ pub fn forget_cluster(path: &Path, entropy: &dyn Entropy) -> Result<(), OpenErro
 pub(crate) struct DataDir {
     path: PathBuf,
     marks: Mutex<ShutdownMarks>,
-    _lock: File,
+    lock: File,
+}
+
+impl Drop for DataDir {
+    fn drop(&mut self) {
+        // A child process that is just starting shares the file, so closing it may not unlock it.
+        let _ = self.lock.unlock();
+    }
 }
 
 impl DataDir {
@@ -161,7 +168,7 @@ impl DataDir {
         room::free_spare(&path.join(DATABASE));
         // The id is for people only, so a full disk must not keep the node from starting.
         let _ = lock.set_len(0).and_then(|()| writeln!(lock, "{}", std::process::id()));
-        Ok(Self { path: path.to_owned(), marks: Mutex::default(), _lock: lock })
+        Ok(Self { path: path.to_owned(), marks: Mutex::default(), lock })
     }
 
     pub(crate) fn database(&self) -> PathBuf {
