@@ -37,13 +37,11 @@ impl World {
             place.clock.set_right();
         }
         self.bring_back().await?;
-        if self.is_upgraded_meanwhile() {
-            self.finish_upgrade().await?;
+        tokio::select! {
+            biased;
+            settled = self.finish_changes() => settled?,
+            () = self.start_late_members() => {}
         }
-        // A member may just have been replaced. Its new instance still fetches its slots.
-        let settled = || self.is_settled() && self.all_ready();
-        self.until("every change of the topology ends, every member knows, and serves", settled)
-            .await?;
         // Requests in flight may still leave hints.
         sleep(Duration::from_secs(3)).await;
         self.until("every hint is delivered", || self.hints() == 0).await?;
@@ -53,6 +51,30 @@ impl World {
         .await?;
         sleep(Duration::from_secs(1)).await;
         Ok(())
+    }
+
+    async fn finish_changes(&self) -> Result<(), String> {
+        if self.is_upgraded_meanwhile() {
+            self.finish_upgrade().await?;
+        }
+        // A member may just have been replaced. Its new instance still fetches its slots.
+        let settled = || self.is_settled() && self.all_ready();
+        self.until("every change of the topology ends, every member knows, and serves", settled)
+            .await
+    }
+
+    /// Starts nodes that become members while they are down. A vote on their join may end only after
+    /// the faults.
+    async fn start_late_members(&self) {
+        let outsiders = Vec::from_iter(self.places.iter().filter(|place| !self.is_member(place)));
+        loop {
+            sleep(PATIENCE / 4).await;
+            for place in &outsiders {
+                if self.is_member(place) && place.node().is_none() {
+                    self.start(place).await;
+                }
+            }
+        }
     }
 
     /// Waits until the slots of the keys have nothing left to purge.
