@@ -45,7 +45,7 @@ use crate::rest::records::KeyChangeBody;
 /// Maximum number of concurrent watches. More requests get a 503.
 pub(in crate::http) const WATCHES_MAX: usize = 10_000;
 /// How long a watch waits for others that start. They all resume at once when a member dies, and a
-/// browser gives up for good after a 503.
+/// browser never retries after a 503.
 const TURN_WAIT: Duration = Duration::from_secs(15);
 /// How often a stream without changes sends its cursor. Only by this does a client notice a node
 /// that is paused.

@@ -1,4 +1,4 @@
-//! Stubs: a register gives up its copy of a value once the row makes that copy needless.
+//! Stubs: a register drops its copy of a value once the row makes that copy needless.
 //!
 //! A proposer uses the value of an accepted state only if the state is newer than every row. So a
 //! replica whose row has reached that version needs no copy. It keeps a *stub*: a record with the
