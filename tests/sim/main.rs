@@ -156,13 +156,8 @@ fn run(seed: u64, traced: bool) -> Run {
     })
 }
 
-async fn live(world: &Arc<World>) -> Result<(), String> {
-    clocks::before_the_start(world);
-    world.found().await?;
-    if operator::is_in(world.seed) {
-        return operator::live(world).await;
-    }
-    let storm = match () {
+fn storm_of(world: &World) -> Range<u64> {
+    match () {
         () if world.clocks.is_some() => clocks::storm(world.seed),
         () if world.predecessor.is_some() => SUCCESSION_STORM,
         () if world.grace.is_some() => LONG_STORM,
@@ -170,7 +165,16 @@ async fn live(world: &Arc<World>) -> Result<(), String> {
         () if aging::is_in(world) => AGING_STORM,
         () if faults::are_rivals(world) => RIVALS_STORM,
         () => STORM,
-    };
+    }
+}
+
+async fn live(world: &Arc<World>) -> Result<(), String> {
+    clocks::before_the_start(world);
+    world.found().await?;
+    if operator::is_in(world.seed) {
+        return operator::live(world).await;
+    }
+    let storm = storm_of(world);
     let until = Instant::now() + Duration::from_secs(world.random.between(storm.start, storm.end));
     if world.clocks.is_some() {
         clocks::live(world, until);
