@@ -180,7 +180,8 @@ def schemathesis(python, url, folder, options):
             file.write(text)
     command = [os.path.join(os.path.dirname(python), "st"), "--config-file", config, "run", f"{url}/openapi.json", "--checks", "all",
                # An aborted operation remains readable after its DELETE.
-               "--exclude-checks", "use_after_free",
+               # OpenAPI cannot describe PROPFIND, LOCK and UNLOCK, so the tests of the API check `Allow`.
+               "--exclude-checks", "use_after_free,allow_header_conformance",
                "--max-examples", str(examples), "--seed", str(options.seed), "--request-timeout", "20", "--max-response-time", "20",
                "--continue-on-failure"]
     log = os.path.join(WORK, "schemathesis.log")
