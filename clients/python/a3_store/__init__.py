@@ -1,6 +1,11 @@
-"""Client of a3.store. docs/clients.md in its repository shows how to use it."""
+"""Client of a3.store. Begin with `connect()` or `connect_async()`. The README is the reference."""
 
-from ._store import Change, Entry, Lock, LockLost, Store
-from ._transport import OutOfRange, StoreError
+from ._async_store import AsyncElection, AsyncStore, connect_async
+from ._errors import ConditionFailed, LockLost, OutOfRange, StoreError
+from ._locks import Lock
+from ._responses import Entry
+from ._store import Election, Store, connect
+from ._watches import Change, Mirror
 
-__all__ = ["Change", "Entry", "Lock", "LockLost", "OutOfRange", "Store", "StoreError"]
+__all__ = ["AsyncElection", "AsyncStore", "Change", "ConditionFailed", "Election", "Entry", "Lock", "LockLost", "Mirror", "OutOfRange",
+           "Store", "StoreError", "connect", "connect_async"]

@@ -1,284 +1,142 @@
-"""Operations on keys, locks and watches."""
+"""The blocking client."""
 
-import base64
+import atexit
 import contextlib
-import itertools
-import json
+import functools
+import inspect
 import math
-import threading
-import time
-import uuid
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any, Literal
-from urllib.parse import quote
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from typing import Concatenate, ParamSpec
 
-from ._transport import TIMEOUT_MAX, Response, StoreError, Transport, pause, target
+from ._calls import Calls
+from ._io import Signal, Steps, T, finish
+from ._locks import Campaign, Claim, Lock, Terms
+from ._reads import Listing
+from ._requests import Consistency, Duration
+from ._responses import Entry
+from ._settings import Settings
+from ._transport import Transport
+from ._watches import Change, Watch
 
-Consistency = Literal["one", "quorum", "all", "linearizable"]
-Ttl = float | Literal["keep", "none"] | None
-
-
-@dataclass(frozen=True)
-class Entry:
-    """A key with its value. `expires_at` is a time like `time.time()`."""
-
-    key: str
-    value: bytes
-    version: str
-    content_type: str
-    expires_at: float | None
+P = ParamSpec("P")
 
 
-@dataclass(frozen=True)
-class Change:
-    """An event of a watch. `synced` has no key: it follows the events that report the current state."""
+def _blocking(call: Callable[Concatenate[Calls, P], Steps[T]]) -> Callable[Concatenate["Store", P], T]:
+    @functools.wraps(call)
+    def method(self: "Store", /, *arguments: P.args, **options: P.kwargs) -> T:
+        return finish(call(self._calls, *arguments, **options))
 
-    kind: Literal["put", "delete", "synced"]
-    key: str = ""
-    value: bytes = b""
-    version: str = ""
-
-
-class LockLost(StoreError):
-    """The lock expired or was deleted before the work was done."""
+    call.__qualname__ = call.__name__  # Python puts this name into the TypeError of a wrong argument.
+    return method
 
 
-class Lock:
-    """An acquired lock."""
-
-    def __init__(self, version: str, deadline: float) -> None:
-        self.fence = _sortable(version)
-        """The fencing token. The token of a later holder is greater, as text."""
-        self._version, self._deadline = version, deadline
-
-    @property
-    def held(self) -> bool:
-        return time.monotonic() < self._deadline
+def _flatten(next_page: Callable[[], Steps[Iterable[T] | None]], stop: Signal | None = None) -> Generator[T, None, None]:
+    try:
+        while (page := finish(next_page())) is not None:
+            yield from page
+    finally:
+        if stop:
+            stop.set()
 
 
-def _sortable(version: str) -> str:
-    return "-".join(part.zfill(16) for part in version.split("-"))
+class Election(Campaign):
+    """A candidate that campaigns until it is closed, or until the program exits."""
 
+    def __init__(self, transport: Transport, terms: Terms, work: Callable[[Lock], object] | None) -> None:
+        if inspect.iscoroutinefunction(work):
+            raise TypeError("async work needs connect_async()")
+        super().__init__(transport, terms, work)
+        atexit.register(self.close)
+        self._stop.listen(lambda: atexit.unregister(self.close))
 
-def _path(key: str, ttl: Ttl = None, **query: object) -> str:
-    duration = ttl if ttl is None or isinstance(ttl, str) else f"{math.ceil(ttl * 1000)}ms"
-    return target("/kv/" + quote(key, safe="", errors="surrogateescape"), ttl=duration, **query)
+    def close(self) -> None:
+        """Resigns, and ends the campaign."""
+        finish(self._close())
 
+    def __enter__(self) -> "Election":
+        return self
 
-def _bytes(value: bytes | str) -> bytes:
-    return value.encode() if isinstance(value, str) else bytes(memoryview(value))
-
-
-def _condition(version: str | None) -> dict[str, str]:
-    return {"If-None-Match": "*"} if version is None else {"If-Match": f'"{version}"'}
-
-
-def _typed(content_type: str | None) -> dict[str, str]:
-    return {"Content-Type": content_type} if content_type else {}
-
-
-def _key_of(item: Mapping[str, Any]) -> str:
-    return base64.b64decode(item["key_base64"]).decode(errors="surrogateescape") if "key_base64" in item else str(item["key"])
+    def __exit__(self, *_: object) -> None:
+        self.close()
 
 
 class Store:
-    """A client of one cluster. Threads may share it. All durations are seconds.
+    """A client of one cluster. Threads may share it. Durations are seconds, or a `timedelta`.
+
+    Most programs get it from `connect()`. This constructor ignores the environment, waits longer, and is linearizable.
 
     An address without a scheme uses HTTPS if there is a `token` or a `ca_file`. `timeout` limits a request with its retries.
-    `consistency` is the level of `get`, `put` and `delete`. Below `linearizable`, a retried write may be applied twice.
+    `consistency` is the level of plain reads and writes. Below `linearizable`, a retried write may be applied twice.
     """
 
-    def __init__(self, addresses: str | Sequence[str], *, token: str | None = None, ca_file: str | None = None,
-                 timeout: float = 30, attempt_timeout: float = 3, consistency: Consistency = "linearizable") -> None:
-        nodes = [address.strip() for address in addresses.split(",")] if isinstance(addresses, str) else addresses
-        self._transport = Transport(nodes, token, ca_file, timeout, attempt_timeout)
-        self._consistency = consistency
+    def __init__(self, addresses: str | Sequence[str], *, token: str | None = None, ca_file: str | None = None, timeout: Duration = 30,
+                 attempt_timeout: Duration | None = None, consistency: Consistency | None = "linearizable") -> None:
+        self._open(Settings(addresses, token, ca_file, timeout, attempt_timeout, consistency, is_like_curl=False))
 
-    def close(self) -> None:
-        """Closes the idle connections."""
-        self._transport.close()
+    def _open(self, settings: Settings) -> None:
+        from ._urllib3 import BlockingIo  # A program imports only the library that it uses.
 
-    def get(self, key: str) -> Entry | None:
-        """Returns None if the key has no value."""
-        return self._read(key, self._consistency)[0]
+        self._transport = Transport(settings, BlockingIo())
+        self._calls = Calls(self._transport)
 
-    def put(self, key: str, value: bytes | str, *, ttl: Ttl = None, content_type: str | None = None) -> str:
-        """Returns the new version."""
-        return self._write("PUT", key, ttl, _bytes(value), _typed(content_type))
+    def __enter__(self) -> "Store":
+        return self
 
-    def delete(self, key: str) -> None:
-        self._write("DELETE", key, None, None, {})
+    def __exit__(self, *_: object) -> None:
+        self.close()
 
-    def list(self, prefix: str = "") -> Iterator[Entry]:
-        """Yields the keys that begin with the prefix, in byte order. A listing is no snapshot."""
-        cursor = None
-        while True:
-            path = target("/kv", prefix=prefix or None, values="true", limit=1000, cursor=cursor)
-            page = json.loads(self._transport.request("GET", path).body)
-            for item in page["items"]:
-                if "value" in item or "value_base64" in item:
-                    value = base64.b64decode(item["value_base64"]) if "value_base64" in item else item["value"].encode()
-                    expires_at = item["expires_at_ms"] / 1000 if "expires_at_ms" in item else None
-                    yield Entry(_key_of(item), value, item["version"], item["content_type"], expires_at)
-                elif entry := self._read(_key_of(item), "quorum")[0]:  # The listing has met a damaged copy.
-                    yield entry
-            if not (cursor := page["next"]):
-                return
+    close = _blocking(Calls.close)
+    get = _blocking(Calls.get)
+    exists = _blocking(Calls.exists)
+    put = _blocking(Calls.put)
+    delete = _blocking(Calls.delete)
+    touch = _blocking(Calls.touch)
+    add = _blocking(Calls.add)
+    merge = _blocking(Calls.merge)
+    swap = _blocking(Calls.swap)
+    update = _blocking(Calls.update)
+    get_many = _blocking(Calls.get_many)
+    put_many = _blocking(Calls.put_many)
+    delete_prefix = _blocking(Calls.delete_prefix)
+    mirror = _blocking(Calls.mirror)
 
-    def add(self, key: str, amount: int = 1, *, min: int | None = None, max: int | None = None, ttl: float | None = None) -> int:
-        """Adds to a counter once, and returns the sum. Raises `OutOfRange`. The `ttl` counts only if this creates the key."""
-        return int(json.loads(self._once("PATCH", _path(key, ttl, add=amount, min=min, max=max)).body)["value"])
+    def list(self, prefix: str = "", *, limit: int | None = None, consistency: Consistency | None = None) -> Iterator[Entry]:
+        """Yields the entries whose keys begin with the prefix, in byte order. A listing is no snapshot."""
+        return _flatten(Listing(self._transport, prefix, limit, consistency).entries)
 
-    def merge(self, key: str, patch: Mapping[str, Any]) -> Any:
-        """Applies a JSON merge patch once, and returns the new JSON. After a retry, the JSON may include later changes."""
-        body = json.dumps(dict(patch), allow_nan=False).encode()
-        receipt = json.loads(self._once("PATCH", _path(key), body, _typed("application/merge-patch+json")).body)
-        if "value" in receipt:
-            return receipt["value"]
-        try:  # The receipt of a repeat or of a large value has no JSON.
-            entry = self._read(key, "linearizable")[0]
-        except StoreError as error:
-            error.may_be_applied = True
-            raise
-        return json.loads(entry.value) if entry else None
+    def keys(self, prefix: str = "", *, limit: int | None = None, consistency: Consistency | None = None) -> Iterator[str]:
+        """Like `list`, without the values."""
+        return _flatten(Listing(self._transport, prefix, limit, consistency).keys)
 
-    def swap(self, key: str, version: str | None, value: bytes | str | None, *, ttl: Ttl = None,
-             content_type: str | None = None) -> str | None:
-        """Writes only if the key has this version, or with the version None, if it has no value. The value None deletes.
+    def watch(self, prefix: str = "", *, consistency: Consistency | None = None) -> Generator[Change, None, None]:
+        """Yields the current keys, `synced`, and then the changes. After a gap, it yields the differences and `synced` again."""
+        watch = Watch(self._transport, prefix, consistency)
+        return _flatten(watch.changes, watch.stop)
 
-        Returns the new version, or None if the condition is false.
-        """
-        method, path, body = ("DELETE", _path(key), None) if value is None else ("PUT", _path(key, ttl), _bytes(value))
-        response = self._once(method, path, body, {**_condition(version), **_typed(content_type)}, expected=[412])
-        return None if response.status == 412 else response.version
+    def lock(self, key: str, *, ttl: Duration = 30, wait: Duration = math.inf, holder: str = "locked",
+             consistency: Consistency | None = None) -> "contextlib._GeneratorContextManager[Lock]":
+        """Waits for a lock, and renews it until the block ends. Raises TimeoutError after `wait`, and `LockLost` at the end."""
+        return self._hold(Terms(key, ttl, holder, consistency, wait))
 
-    def update(self, key: str, change: Callable[[bytes | None], bytes | str], *, ttl: Ttl = "keep") -> bytes:
-        """Stores `change(value)` and returns it. Calls `change` again if another client has written meanwhile."""
-        deadline, attempt = time.monotonic() + self._transport.timeout, 0
-        while True:
-            entry = self._read(key, "linearizable")[0]
-            value = _bytes(change(entry.value if entry else None))
-            if self.swap(key, entry.version if entry else None, value, ttl=ttl, content_type=entry.content_type if entry else None):
-                return value
-            if time.monotonic() >= deadline:
-                raise StoreError(f"other clients always wrote {key!r} first", 409, "conflict")
-            pause(attempt)
-            attempt += 1
+    def elect(self, key: str, work: Callable[[Lock], object] | None = None, *, ttl: Duration = 15, holder: str = "leader",
+              consistency: Consistency | None = None) -> Election:
+        """Campaigns in the background. A thread runs `work(lock)` for each term. It must return once `lock.held` is false."""
+        return Election(self._transport, Terms(key, ttl, holder, consistency), work)
 
     @contextlib.contextmanager
-    def lock(self, key: str, *, ttl: float = 30, wait: float = math.inf, holder: str = "locked") -> Iterator[Lock]:
-        """Waits for a lock, and renews it until the block ends. Raises TimeoutError after `wait`, and `LockLost` at the end."""
-        lock, done = self._acquire(key, ttl, time.monotonic() + wait, holder), threading.Event()
-
-        def keep() -> None:
-            while lock.held and not done.wait(lock._deadline - time.monotonic() - ttl * 2 / 3):
-                self._renew(key, lock, ttl)
-
-        renewer = threading.Thread(target=keep, name=f"a3 lock {key}", daemon=True)
-        renewer.start()
+    def _hold(self, terms: Terms) -> Iterator[Lock]:
+        claim = Claim(self._transport, terms, self._transport.closing)
         try:
-            yield lock
-        finally:
-            was_held = lock.held
-            done.set()
-            renewer.join()
-            lock._deadline = -math.inf
-            with contextlib.suppress(StoreError):  # The lock then expires.
-                was_held &= self._once("DELETE", _path(key), None, _condition(lock._version), expected=[412], timeout=ttl).status != 412
-        if not was_held:
-            raise LockLost(f"the lock {key!r} was lost before the work was done", code="lock-lost")
-
-    def watch(self, prefix: str = "") -> Generator[Change, None, None]:
-        """Yields the current keys, `synced`, and then the changes. After a gap, it yields the differences and `synced` again."""
-        known: dict[str, str] = {}
-        cursor, deadline = None, time.monotonic() + self._transport.timeout
-        for attempt in itertools.count():
-            try:
-                with contextlib.closing(self._transport.events(target("/watch", prefix=prefix or None, cursor=cursor))) as events:
-                    is_synced = cursor is not None
-                    for name, data, position in events:
-                        if not is_synced:  # The watch has begun, so it reports all that the listing misses.
-                            yield from self._sync(prefix, known)
-                            is_synced, deadline = True, math.inf
-                        if name in ("put", "delete", "expire"):
-                            yield from self._follow(_key_of(data), data["version"], name == "put", known)
-                        cursor = position or cursor
-            except StoreError as error:
-                if error.status == 410:
-                    cursor = None
-                elif not error.is_transient or time.monotonic() >= deadline:
-                    raise
-            pause(attempt)
-
-    def _read(self, key: str, consistency: Consistency) -> tuple[Entry | None, str]:
-        """Also returns the version, which may be that of a tombstone."""
-        response = self._transport.request("GET", _path(key, consistency=consistency), expected=[404])
-        entry = Entry(key, response.body, response.version, response.headers.get("Content-Type", ""), response.expires_at)
-        return None if response.status == 404 else entry, response.version
-
-    def _once(self, method: str, path: str, body: bytes | None = None, headers: Mapping[str, str] | None = None, *,
-              expected: Sequence[int] = (), timeout: float = TIMEOUT_MAX) -> Response:
-        named = {**(headers or {}), "Idempotency-Key": str(uuid.uuid4())}
-        return self._transport.request(method, path, body, named, expected=expected, timeout=timeout)
-
-    def _write(self, method: str, key: str, ttl: Ttl, body: bytes | None, headers: Mapping[str, str]) -> str:
-        if self._consistency == "linearizable" or ttl == "keep":
-            return self._once(method, _path(key, ttl), body, headers).version
-        return self._transport.request(method, _path(key, ttl, consistency=self._consistency), body, headers).version
-
-    def _acquire(self, key: str, ttl: float, deadline: float, holder: str) -> Lock:
-        attempt = 0
-        while True:
-            begin = time.monotonic()
-            if version := self.swap(key, None, holder, ttl=ttl):
-                lock = Lock(version, begin + ttl)
-                if time.monotonic() - begin > ttl / 3:  # Retries have used up much of the ttl.
-                    self._renew(key, lock, ttl, timeout=ttl)
-                if lock.held:
-                    return lock
-            if time.monotonic() >= deadline:
-                raise TimeoutError(f"another client has the lock {key!r}")
-            pause(attempt)
-            attempt += 1
-
-    def _renew(self, key: str, lock: Lock, ttl: float, timeout: float | None = None) -> None:
-        begin = time.monotonic()
-        try:
-            response = self._once("PATCH", _path(key, ttl), None, _condition(lock._version), timeout=timeout or lock._deadline - begin)
-            lock._version, lock._deadline = response.version, begin + ttl
-        except StoreError:
-            lock._deadline = -math.inf
-
-    def _sync(self, prefix: str, known: dict[str, str]) -> Iterator[Change]:
-        missing = set(known)
-        for entry in self.list(prefix):
-            missing.discard(entry.key)
-            yield from _difference(entry.key, entry, entry.version, known)
-        for key in sorted(missing):
-            yield from _difference(key, *self._read(key, "quorum"), known)
-        yield Change("synced")
-
-    def _follow(self, key: str, version: str, is_put: bool, known: dict[str, str]) -> Iterator[Change]:
-        if _sortable(version) <= known.get(key, ""):
-            return
-        # An event may come before a majority has its write. If the write fails, no read ever returns it.
-        deadline = time.monotonic() + self._transport.attempt_timeout
-        for attempt in itertools.count():
-            is_last = time.monotonic() >= deadline
-            entry, found = self._read(key, "quorum")
-            if _sortable(found) >= _sortable(version) or not (is_put or entry) or is_last:
-                break
-            pause(attempt)
-        yield from _difference(key, entry, found, known)
+            yield finish(claim.acquire())
+        except BaseException as error:
+            finish(claim.abandon(error))
+            raise
+        finish(claim.leave())
 
 
-def _difference(key: str, entry: Entry | None, version: str, known: dict[str, str]) -> Iterator[Change]:
-    """Yields the change from the known version of a key to this one, if there is any, and records it."""
-    if version and _sortable(version) <= known.get(key, ""):
-        return
-    if entry:
-        known[key] = _sortable(version)
-        yield Change("put", key, entry.value, version)
-    elif known.pop(key, None):
-        yield Change("delete", key, version=version)
+def connect(addresses: str | Sequence[str] | None = None, *, token: str | None = None, ca_file: str | None = None, timeout: Duration = 4,
+            attempt_timeout: Duration | None = None, consistency: Consistency | None = None) -> Store:
+    """Returns a client of the nodes in `A3_HOST`, or else of `a3 dev`. It uses the nodes' default level, and sends nothing yet."""
+    store = Store.__new__(Store)
+    store._open(Settings(addresses, token, ca_file, timeout, attempt_timeout, consistency, is_like_curl=True))
+    return store

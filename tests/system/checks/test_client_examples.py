@@ -11,7 +11,6 @@ import shutil
 import signal
 import socket
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 
@@ -23,16 +22,15 @@ from cluster import (
     Node,
     check,
     create_token,
-    debian,
     free_ports,
     note,
     program,
-    python_with,
     run,
     say,
     spawn,
     wait_until,
 )
+from packages import node_app, python_app
 
 PAGE = pathlib.Path(ROOT, "docs", "clients.md")
 # The addresses on the page, which lead to the nodes of `a3 dev`.
@@ -124,19 +122,12 @@ LANGUAGES = {"python": ("venv/bin/python", "py"), "js": ("node", "mjs")}
 
 @pytest.fixture(autouse=True)
 def install(tmp_path: pathlib.Path) -> None:
-    """Builds both packages from a copy, and installs them in a new current folder, without a registry."""
+    """Installs both packages in a new current folder."""
     os.chdir(tmp_path)
-    debian("nodejs", "node")
-    debian("npm", "npm")
-    builder = python_with("build", "build==1.6.1", "setuptools==84.2.1")
-    shutil.copytree(pathlib.Path(ROOT, "clients"), "sources", ignore=shutil.ignore_patterns("build", "*.egg-info", "node_modules"))
-    run(builder, "-m", "build", "--no-isolation", "--outdir", "dist", "sources/python")
-    run(sys.executable, "-m", "venv", "--without-pip", "venv")
-    run(builder, "-m", "pip", "--python", "venv/bin/python", "install", "--no-index", "--find-links", "dist", "a3-store")
-    run("npm", "install", "--prefix", ".", "--offline", "--install-links", "--no-audit", "--no-fund", "./sources/js")
-    shutil.copy("sources/python/tests/test_store.py", ".")
-    shutil.copy("sources/js/tests/store.test.mjs", ".")
-    shutil.rmtree("sources")
+    python_app(tmp_path)
+    node_app(tmp_path)
+    for tests in ("python/tests/test_store.py", "js/tests/store.test.mjs"):
+        shutil.copy(pathlib.Path(ROOT, "clients", tests), ".")
     has_types = any(pathlib.Path("venv").rglob("a3_store/py.typed")) and os.path.exists("node_modules/a3-store/types/index.d.ts")
     check(has_types, "both packages are built and installed, with their types")
 

@@ -1,0 +1,174 @@
+"""Checks of arguments, and encoding of requests."""
+
+import json
+import math
+import operator
+import os
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Literal, SupportsFloat, TypedDict, get_args
+from urllib.parse import quote
+
+from ._errors import BadValue, NotJson
+from ._responses import Json
+
+Consistency = Literal["one", "quorum", "all", "linearizable"]
+Duration = float | timedelta
+Ttl = Duration | Literal["keep", "none"] | None
+Callback = Callable[[Json], object] | None
+
+LEVELS: tuple[Consistency, ...] = get_args(Consistency)
+# The levels that are true of a conditional write, and of a listing or a watch.
+CONDITIONAL: tuple[Consistency, ...] = ("quorum", "linearizable")
+LISTED: tuple[Consistency, ...] = ("quorum",)
+KEY_BYTES_MAX = 1024
+TTL_MAX = 9999 * 86400
+
+
+class UpdateOptions(TypedDict, total=False):
+    consistency: Consistency | None
+    on_receipt: Callback
+    on_trace: Callback
+
+
+class SwapOptions(UpdateOptions, total=False):
+    idempotency_key: str | None
+
+
+class WriteOptions(SwapOptions, total=False):
+    if_match: str | None
+    if_absent: bool
+    if_exists: bool
+
+
+@dataclass(slots=True)
+class Request:
+    """A request, and what its attempts have shown so far."""
+
+    method: str
+    target: str
+    body: bytes | None = None
+    headers: dict[str, str] = field(default_factory=dict)
+    is_write: bool = False
+    is_stream: bool = False
+    may_be_applied: bool = False
+    answered_by: int | None = None
+
+
+def target(path: str, **query: object) -> str:
+    for name, value in query.items():
+        if value is not None:
+            path += f"{'&' if '?' in path else '?'}{name}={quote(str(value), safe='', errors='surrogateescape')}"
+    return path
+
+
+def key_path(key: str) -> str:
+    return "/kv/" + quote(key_bytes(key), safe="")
+
+
+def write(method: str, key: str, options: WriteOptions, body: bytes | None = None, content_type: str | None = None, *,
+          usual: Consistency | None = None, ttl: Ttl = None, **query: object) -> Request:
+    """Returns a write of one key. `usual` is the level of a plain write whose options have none."""
+    check_options(options, WriteOptions.__optional_keys__)
+    headers, level = conditions(options), options.get("consistency")
+    if (name := options.get("idempotency_key")) is not None:
+        headers["Idempotency-Key"] = header("idempotency_key", name)
+    if headers or method == "PATCH" or ttl == "keep" or (level or usual) == "linearizable":
+        level_of(level, CONDITIONAL)
+        headers.setdefault("Idempotency-Key", new_id())
+    else:
+        query["consistency"] = level_of(level) or usual
+    if content_type:
+        headers["Content-Type"] = header("content_type", content_type)
+    return Request(method, target(key_path(key), ttl=ttl_text(ttl), **query), body, headers, is_write=True)
+
+
+def conditions(options: WriteOptions) -> dict[str, str]:
+    version, if_absent, if_exists = options.get("if_match"), options.get("if_absent", False), options.get("if_exists", False)
+    expect("if_absent", if_absent, bool)
+    expect("if_exists", if_exists, bool)
+    if if_absent and (if_exists or version is not None):
+        raise TypeError("if_absent contradicts if_exists and if_match")
+    if version is not None:
+        return {"If-Match": f'"{header("the version", version)}"'}
+    return {"If-None-Match": "*"} if if_absent else {"If-Match": "*"} if if_exists else {}
+
+
+def new_id() -> str:
+    return os.urandom(16).hex()
+
+
+def expect(name: str, value: object, kind: type) -> None:
+    if not isinstance(value, kind):
+        raise TypeError(f"{name} must be a {kind.__name__}, not {type(value).__name__}")
+
+
+def check_options(options: Mapping[str, object], known: frozenset[str]) -> None:
+    for name, value in options.items():
+        if name not in known:
+            raise TypeError(f"unexpected keyword argument {name!r}")
+        if name.startswith("on_"):
+            check_callback(name, value)
+
+
+def check_callback(name: str, function: object) -> None:
+    if function is not None and not callable(function):
+        raise TypeError(f"{name} must be a function, not {type(function).__name__}")
+
+
+def level_of(level: Consistency | None, possible: tuple[Consistency, ...] = LEVELS) -> Consistency | None:
+    if level is not None and level not in possible:
+        raise ValueError(f"consistency must be {' or '.join(possible)} for this call, not {level!r}")
+    return level
+
+
+def header(name: str, text: str) -> str:
+    expect(name, text, str)
+    if not (text.isascii() and text.isprintable()):
+        raise BadValue(f"{name} must be visible ASCII", 400, "bad-request")
+    return text
+
+
+def key_bytes(key: str) -> bytes:
+    expect("the key", key, str)
+    raw = key.encode(errors="surrogateescape")
+    if not 0 < len(raw) <= KEY_BYTES_MAX:
+        raise BadValue(f"a key has 1 to {KEY_BYTES_MAX} bytes, not {len(raw)}", *((414, "key-too-long") if raw else (400, "bad-key")))
+    return raw
+
+
+def value_bytes(value: bytes | str) -> bytes:
+    try:
+        return value.encode() if isinstance(value, str) else bytes(memoryview(value))
+    except TypeError:
+        raise TypeError(f"a value must be bytes or a str, not {type(value).__name__}. For JSON, use put(key, json=...)") from None
+
+
+def json_bytes(data: object) -> bytes:
+    try:
+        return json.dumps(data, allow_nan=False, separators=(",", ":")).encode()
+    except ValueError as cause:
+        raise NotJson(str(cause)) from None
+
+
+def integer(name: str, number: int) -> int:
+    if isinstance(number, bool) or not hasattr(number, "__index__"):
+        raise TypeError(f"{name} must be an int, not {type(number).__name__}")
+    return operator.index(number)
+
+
+def seconds(name: str, duration: Duration) -> float:
+    if isinstance(duration, timedelta):
+        return duration.total_seconds()
+    if isinstance(duration, bool) or not isinstance(duration, (int, float, SupportsFloat)) or math.isnan(duration):
+        raise TypeError(f"{name} must be seconds or a timedelta, not {duration!r}")
+    return float(duration)
+
+
+def ttl_text(ttl: Ttl) -> str | None:
+    if ttl is None or isinstance(ttl, str):
+        return ttl
+    if not 0 < (duration := seconds("ttl", ttl)) <= TTL_MAX:
+        raise BadValue(f"ttl must be positive and at most 9,999 days, not {ttl!r}", 400, "bad-parameters")
+    return f"{math.ceil(duration * 1000)}ms"

@@ -1,0 +1,132 @@
+"""Decoding of responses."""
+
+import base64
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Protocol
+
+from ._errors import ConditionFailed, OutOfRange, StoreError, TooFewCopies, WrongAddress
+
+Json = dict[str, Any]
+
+
+@dataclass(frozen=True)
+class Entry:
+    """A key with its value. `expires_at` is a time like `time.time()`."""
+
+    key: str
+    value: bytes
+    version: str
+    content_type: str
+    expires_at: float | None
+
+    def text(self) -> str:
+        return self.value.decode()
+
+    def json(self) -> Any:
+        return json.loads(self.value)
+
+
+# The result of a read. Without an entry, the version is that of the tombstone, or empty.
+Found = tuple[Entry | None, str]
+
+
+class Stream(Protocol):
+    async def read(self) -> bytes:
+        """Returns the next bytes. Returns none if the stream has ended, broken or fallen silent."""
+
+    def close(self) -> None: ...
+
+
+@dataclass(slots=True)
+class Response:
+    status: int
+    headers: Mapping[str, str]
+    body: bytes
+    stream: Stream | None = None
+
+    @property
+    def version(self) -> str:
+        return self.headers.get("A3-Version", "")
+
+    @property
+    def expires_at(self) -> float | None:
+        text = self.headers.get("A3-Expires-At")
+        return datetime.fromisoformat(text.replace("Z", "+00:00")).timestamp() if text else None
+
+    def json(self) -> Json:
+        """Returns an empty object for any other body, such as the error page of a proxy."""
+        try:
+            return dict(json.loads(self.body))
+        except (ValueError, TypeError):
+            return {}
+
+    def error(self) -> StoreError:
+        error = error_of(self.status, self.json() or {"detail": self.body[:200]})
+        if isinstance(error, OutOfRange):
+            error.expires_at = self.expires_at
+        elif isinstance(error, ConditionFailed):
+            error.version = self.version or None
+        return error
+
+    def of_key(self) -> "Response":
+        """Raises unless this is a node's result for a key. The 200 or 404 of a wrong address says nothing about the key."""
+        if self.status == 404:
+            is_result = "A3-Strict" in self.headers or self.json().get("code") == "no-such-key"
+        else:
+            is_result = self.status in (304, 412) or (self.status < 300 and "A3-Version" in self.headers)
+        if not is_result:
+            raise self.error()
+        return self
+
+    def json_with(self, member: str) -> Json:
+        if self.status != 200 or member not in (document := self.json()):
+            raise self.error()
+        return document
+
+    def events(self) -> Stream:
+        if not self.stream:
+            raise self.error()
+        return self.stream
+
+
+def error_of(status: int, problem: Json) -> StoreError:
+    code, kind = problem.get("code", "unknown"), StoreError
+    message = f"{status} {code}: {problem.get('detail', '')}"
+    if len(problem.get("parameters", [])) > 1:  # The detail then only counts them.
+        message += f" {json.dumps(problem['parameters'])}"
+    if status == 412:
+        kind = ConditionFailed
+    elif code == "out-of-range":
+        kind = OutOfRange
+    elif status < 400 or status in (404, 405, 421):
+        kind = WrongAddress
+    elif status == 503 and "replication-factor 3" in message:
+        kind = TooFewCopies
+    error = kind(message, status, code)
+    error.may_be_applied = status >= 500 and problem.get("outcome") != "not_applied"
+    return error
+
+
+def key_of(item: Json) -> str:
+    return base64.b64decode(item["key_base64"]).decode(errors="surrogateescape") if "key_base64" in item else str(item["key"])
+
+
+def entry_of(item: Json) -> Entry:
+    """Decodes an item of a listing, or a record of a batch."""
+    value = base64.b64decode(item["value_base64"]) if "value_base64" in item else item["value"].encode()
+    expires_at = item["expires_at_ms"] / 1000 if "expires_at_ms" in item else None
+    return Entry(key_of(item), value, item["version"], item["content_type"], expires_at)
+
+
+def sortable(version: str) -> str:
+    return "-".join(part.zfill(16) for part in version.split("-"))
+
+
+def split_events(received: bytes) -> tuple[list[dict[str, str]], bytes]:
+    """Returns the fields of each complete Server-Sent Event, and the remaining bytes."""
+    *blocks, rest = received.replace(b"\r\n", b"\n").split(b"\n\n")
+    events = ((line.partition(":") for line in block.decode(errors="replace").split("\n")) for block in blocks)
+    return [{name: text.strip() for name, _, text in fields} for fields in events], rest

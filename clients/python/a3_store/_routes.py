@@ -1,0 +1,54 @@
+"""The choice of the node."""
+
+import time
+
+from ._errors import StoreError, WrongAddress
+from ._responses import Response
+
+# How many routes a client remembers, and for how many seconds it routes nothing to a node that has failed.
+ROUTES_MAX = 20_000
+ROUTE_PAUSE = 300
+# For how many seconds retries pass over a node that has not responded.
+RETRY_PAUSE = 2
+
+
+class Routes:
+    """Knows the home replicas that nodes have named, as a request that goes there saves a hop. Nodes are indexes of addresses."""
+
+    def __init__(self, nodes: int) -> None:
+        self.usual = 0
+        """The node for requests without a route, until it fails."""
+        self.homes: dict[str, str] = {}
+        self.names: list[str | None] = [None] * nodes
+        self.paused_until, self.down_until = [0.0] * nodes, [0.0] * nodes
+
+    def choose(self, route: str) -> int:
+        """Returns the home replica. If no address is known to be that node, returns one that is not known at all."""
+        if home := self.homes.get(route):
+            wanted = home if home in self.names else None
+            for node, name in enumerate(self.names):
+                if name == wanted and time.monotonic() >= self.paused_until[node]:
+                    return node
+        return self.usual
+
+    def is_down(self, node: int) -> bool:
+        return time.monotonic() < self.down_until[node]
+
+    def after(self, node: int) -> int:
+        count = len(self.names)
+        return min(((node + step) % count for step in range(1, count + 1)), key=self.is_down)
+
+    def learn(self, route: str, node: int, response: Response) -> None:
+        self.names[node] = response.headers.get("A3-Node") or self.names[node] or ""
+        if len(self.homes) >= ROUTES_MAX:
+            self.homes = {}
+        if home := response.headers.get("A3-Home"):
+            self.homes[route] = home
+
+    def avoid(self, node: int, error: StoreError) -> None:
+        if error.status != 409:
+            self.paused_until[node] = time.monotonic() + ROUTE_PAUSE
+        if error.status == 0 or isinstance(error, WrongAddress):
+            self.down_until[node] = time.monotonic() + RETRY_PAUSE
+        if self.usual == node:  # Otherwise another request has chosen the next node.
+            self.usual = self.after(node)

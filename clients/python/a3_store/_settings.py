@@ -1,0 +1,97 @@
+"""The addresses, credentials and timeouts of a client, from arguments and from the environment."""
+
+import ipaddress
+import os
+import re
+import ssl
+from collections.abc import Sequence
+from urllib.parse import urlsplit
+
+from ._errors import StoreError, WrongAddress
+from ._requests import Consistency, Duration, expect, header, level_of, seconds
+
+# A node keeps the result of an Idempotency-Key for ten minutes. A later retry could be applied again.
+TIMEOUT_MAX = 540
+DEV_NODES = "127.0.0.1:8001,127.0.0.1:8002,127.0.0.1:8003"
+
+
+class Address:
+    """The way to one node."""
+
+    def __init__(self, url: str, token: str | None, tls: ssl.SSLContext | None) -> None:
+        parts = urlsplit(url)
+        if parts.scheme not in ("http", "https") or not parts.hostname or parts.port == 0 or re.search(r"[\s@,]", parts.netloc):
+            raise ValueError(f"expected an address such as host:8001 or https://host:8001, got {url!r}")
+        self.tls = tls if parts.scheme == "https" else None
+        self.host, self.port, self.path = parts.hostname, parts.port or (443 if self.tls else 80), parts.path.rstrip("/")
+        self.url = f"{parts.scheme}://{parts.netloc}{self.path}"
+        self.headers = {"Authorization": f"Bearer {header('token', token.strip())}"} if token else {}
+
+    def error(self, cause: BaseException, was_sent: bool) -> StoreError:
+        """Returns the error for an attempt without a response."""
+        if isinstance(cause, ssl.SSLCertVerificationError):
+            return WrongAddress(str(cause), code="untrusted")
+        if isinstance(cause, ssl.SSLError) and re.search("WRONG_VERSION_NUMBER|RECORD_LAYER_FAILURE|record layer failure", str(cause)):
+            error: StoreError = WrongAddress("it does not speak TLS. Try http://")
+        else:
+            reason = "connection refused" if isinstance(cause, ConnectionRefusedError) else str(cause) or "timed out"
+            error = StoreError(f"{self.url}: {reason}")
+        error.may_be_applied = was_sent
+        return error
+
+
+class Settings:
+    """The checked arguments of a client. `is_like_curl` marks those of `connect()`, which the environment completes."""
+
+    def __init__(self, addresses: str | Sequence[str] | None, token: str | None, ca_file: str | None, timeout: Duration,
+                 attempt_timeout: Duration | None, consistency: Consistency | None, *, is_like_curl: bool) -> None:
+        variables = dict(os.environ) if is_like_curl else {}
+        if addresses is None and is_like_curl:
+            addresses = [_expand(address) for address in _split(variables.get("A3_HOST") or DEV_NODES)]
+        expect("token", token or "", str)
+        ca_file = ca_file or variables.get("A3_CA_FILE") or variables.get("CLUSTER_CA") or None
+        found_token = variables.get("A3_TOKEN") if token is None else None
+        self.addresses: list[Address] = []
+        tls = None
+        for url in _split(addresses):
+            if "://" not in url:
+                url = f"{'https' if token or ca_file or (found_token and not _is_local('//' + url)) else 'http'}://{url}"
+            if has_tls := urlsplit(url).scheme == "https":
+                tls = tls or ssl.create_default_context(cafile=ca_file)
+            # Like the commands, a client never lets A3_TOKEN leave this machine without TLS.
+            self.addresses.append(Address(url, token or (found_token if has_tls or _is_local(url) else None), tls))
+        if not self.addresses:
+            raise ValueError("expected addresses such as host:8001 or https://host:8001, got none")
+        self.timeout = seconds("timeout", timeout)
+        if attempt_timeout is None:  # A silent node must leave time for the others.
+            attempt_timeout = min(3, 0.4 * self.timeout) if len(self.addresses) > 1 else 3
+        self.attempt_timeout = min(seconds("attempt_timeout", attempt_timeout), self.timeout)
+        if not 0 < self.timeout <= TIMEOUT_MAX or self.attempt_timeout <= 0:
+            raise ValueError(f"timeouts must be positive, and timeout at most {TIMEOUT_MAX} s")
+        self.consistency, self.is_like_curl = level_of(consistency), is_like_curl
+
+
+def _split(addresses: str | Sequence[str] | None) -> list[str]:
+    if addresses is None:
+        raise TypeError("Store needs addresses. connect() finds them by itself")
+    listed = addresses.split(",") if isinstance(addresses, str) else list(addresses)
+    for address in listed:
+        expect("an address", address, str)
+    return [address.strip() for address in listed if address.strip()]
+
+
+def _expand(address: str) -> str:
+    """Expands the short forms of A3_HOST: a port, or a node of the default `a3 dev`."""
+    if node := re.fullmatch(r"n?([1-5]?\d)", address):
+        if os.environ.get("A3_DEV_DIR"):
+            raise ValueError(f"A3_HOST has {address!r}, whose port depends on A3_DEV_DIR. Use the address that `a3 dev ls` prints")
+        return f"127.0.0.1:{8000 + int(node[1])}"
+    return re.sub(r"^(https?://)?:?(\d+)$", r"\g<1>127.0.0.1:\2", address)
+
+
+def _is_local(url: str) -> bool:
+    host = urlsplit(url).hostname or ""
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
