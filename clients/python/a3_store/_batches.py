@@ -2,7 +2,8 @@
 
 import base64
 import collections
-from collections.abc import Iterable
+import itertools
+from collections.abc import Iterable, Iterator
 
 from ._errors import StoreError
 from ._io import Signal
@@ -29,11 +30,23 @@ async def run(transport: Transport, operations: dict[str, Json], level: Consiste
     timeout = f"{min(max(round(transport.settings.attempt_timeout * 700), 50), 60_000)}ms"
     request = Request("POST", target("/batch", consistency=level, timeout=timeout), None, {"Content-Type": "application/json"}, is_write)
     waiting, results = collections.deque(operations), {}
+    batch: list[Json] = []
+    limit = OPERATIONS_MAX
+
+    def fill() -> None:
+        batch[:] = _fitting(operations[key] for key in itertools.islice(waiting, limit))
+        request.body = json_bytes({"ops": batch})
+
+    def shrink() -> None:
+        """Large values or a slow network would let each attempt of the same size fail."""
+        nonlocal limit
+        limit = max(len(batch) // 8, 1)
+        fill()
+
     while waiting:
-        keys = [waiting.popleft() for _ in range(_fitting(operations[key] for key in waiting))]
-        request.body = json_bytes({"ops": [operations[key] for key in keys]})
-        failure = None
-        for key, result in zip(keys, await transport.request(request, _decode, stop=stop), strict=True):
+        fill()
+        outcomes, failure = await transport.request(request, _decode, stop=stop, on_slow=shrink), None
+        for key, result in zip([waiting.popleft() for _ in batch], outcomes, strict=True):
             if isinstance(result, StoreError):
                 waiting.appendleft(key)
                 failure = result if result.is_transient else failure
@@ -45,13 +58,12 @@ async def run(transport: Transport, operations: dict[str, Json], level: Consiste
     return results
 
 
-def _fitting(operations: Iterable[Json]) -> int:
-    count = size = 0
+def _fitting(operations: Iterable[Json]) -> Iterator[Json]:
+    size = 0
     for op in operations:
-        count, size = count + 1, size + len(op.get("value_base64", ""))
-        if count == OPERATIONS_MAX or size >= BYTES_MAX:
-            break
-    return count
+        yield op
+        if (size := size + len(op.get("value_base64", ""))) >= BYTES_MAX:
+            return
 
 
 def _decode(response: Response) -> list[Json | StoreError]:

@@ -1,5 +1,6 @@
 """Requests to a cluster, with retries."""
 
+import itertools
 import logging
 import math
 import random
@@ -13,9 +14,9 @@ from ._responses import Json, Response
 from ._routes import Routes
 from ._settings import Settings
 
-# An urgent request also goes to the next node after this many seconds, and to this many nodes at most.
-HEDGE_DELAY = 0.2
-HEDGES_MAX = 3
+# An urgent request without a response is sent again after this many seconds, and this often at most.
+HEDGE_DELAY = 0.15
+HEDGES_MAX = 6
 TRACE_TIMEOUT = 2
 LOG_PAUSE = 10
 
@@ -48,8 +49,11 @@ class Transport:
         return self._closing
 
     async def request(self, request: Request, decode: Callable[[Response], T], *, stop: Signal | None = None,
-                      timeout: float | None = None, node: int | None = None) -> T:
-        """Retries until `decode` accepts a response, the error is permanent, or the time is over. `node` is the first to ask."""
+                      timeout: float | None = None, node: int | None = None, on_slow: Callable[[], None] | None = None) -> T:
+        """Retries until `decode` accepts a response, the error is permanent, or the time is over.
+
+        `node` is the first to ask. `on_slow` may change the request after an attempt that took long to fail.
+        """
         settings, routes = self.settings, self.routes
         deadline = time.monotonic() + (settings.timeout if timeout is None else timeout)
         stop = stop or (self.closing if settings.is_like_curl else Signal())
@@ -59,8 +63,9 @@ class Transport:
         errors: dict[int, StoreError] = {}
         attempt = 0
         while not stop.is_set:
+            begin = time.monotonic()
+            limit = max(min(settings.attempt_timeout, deadline - begin), 0.05)
             try:
-                limit = max(min(settings.attempt_timeout, deadline - time.monotonic()), 0.05)
                 response = await self.io.send(settings.addresses[node], request, limit)
                 request.answered_by, self._has_connected = node, True
                 result = decode(response)
@@ -83,6 +88,8 @@ class Transport:
             if time.monotonic() >= deadline or self._is_hopeless(best, errors):
                 raise self._explained(best, errors, request)
             self._log_retry(best)
+            if on_slow and time.monotonic() - begin > limit / 2:
+                on_slow()
             node = routes.usual if is_misled else routes.after(node)
             if node in errors:
                 await self.io.wait(stop, timeout=min(backoff(attempt), deadline - time.monotonic()))
@@ -93,7 +100,10 @@ class Transport:
         """Sends a write with an Idempotency-Key to further nodes while the first is silent. Returns at once if `stop` is set."""
         done, deadline, count = Signal(stop), time.monotonic() + timeout, len(self.settings.addresses)
         first = self.routes.choose(self._route(request))
+        # A node may forward the write to the silent one. It then avoids that node, so a second request there succeeds.
+        others = itertools.cycle([node for node in range(count) if node != first] or [first])
         jobs: list[Job[Response]] = []
+        request.answered_by = None
         try:
             while not stop.is_set:
                 running = [job for job in jobs if not job.is_set]
@@ -102,8 +112,8 @@ class Transport:
                         return job.value
                 if jobs and not running:
                     return jobs[0].result()
-                if len(jobs) < min(count, HEDGES_MAX):
-                    node, left = (first + len(jobs)) % count, deadline - time.monotonic()
+                if not jobs or (len(jobs) < HEDGES_MAX and request.answered_by is None):
+                    node, left = next(others) if jobs else first, deadline - time.monotonic()
                     jobs.append(self.io.spawn(self.request(request, Response.of_key, stop=done, timeout=left, node=node), done))
                     running.append(jobs[-1])
                 await self.io.wait(stop, *running, timeout=HEDGE_DELAY)
