@@ -12,7 +12,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::process::{self, Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -125,6 +125,11 @@ impl StopSignals {
 
     /// Waits for the next stop request.
     pub async fn next(&mut self) {
+        self.next_signal().await;
+    }
+
+    /// Does the same, and returns the signal.
+    pub async fn next_signal(&mut self) -> process::Signal {
         loop {
             let hang_up = async {
                 match &mut self.hang_up {
@@ -132,15 +137,15 @@ impl StopSignals {
                     None => std::future::pending().await,
                 }
             };
-            tokio::select! {
+            let signal = tokio::select! {
                 biased;
-                _ = self.terminate.recv() => {}
-                _ = self.interrupt.recv() => {}
-                () = hang_up => {}
-            }
+                _ = self.terminate.recv() => process::Signal::TERM,
+                _ = self.interrupt.recv() => process::Signal::INT,
+                () = hang_up => process::Signal::HUP,
+            };
             let now = Instant::now();
             if self.last.replace(now).is_none_or(|last| now - last >= SAME_REQUEST) {
-                return;
+                return signal;
             }
         }
     }

@@ -16,6 +16,7 @@ mod backup;
 mod cluster;
 mod console;
 mod dev;
+mod dev_clients;
 mod export_import;
 mod kv;
 mod openapi;
@@ -43,6 +44,7 @@ use tower_http::compression::CompressionLayer;
 use tower_http::cors::{AllowHeaders, AllowMethods, AllowOrigin, CorsLayer, ExposeHeaders};
 use utoipa_axum::router::OpenApiRouter;
 
+pub use dev_clients::{DEV_LOG_TARGET, DEV_USER_AGENT};
 pub use openapi::openapi_json;
 pub use options::{DevPanel, DevPanelError, Options, PrefixRules, STATE_BYTES_MAX};
 pub use probes::serve_idle;
@@ -54,6 +56,7 @@ use a3_ports::Entropy;
 use a3_ports::metrics::Metric;
 
 use crate::security::TokenSigner;
+use dev_clients::DevClients;
 use request::body::BodyBudget;
 use request::shares::SharedLimit;
 use response::room::ResponseRoom;
@@ -109,13 +112,18 @@ pub struct Service {
     /// Whether pages of other origins may use the API. The router adds the headers for them.
     has_cors: bool,
     router: Router,
+    dev: Option<Arc<DevClients>>,
 }
 
 impl Handler for Service {
     async fn handle(&self, request: Request) -> Response {
         let is_http_1 = request.version() <= Version::HTTP_11;
         let question = kv::route::RouteQuestion::of(&request);
+        let dev_write = self.dev.as_ref().filter(|dev| dev.on_request(&request));
         let mut response = self.route(request).await;
+        if let Some(dev) = dev_write {
+            dev.on_write(&mut response).await;
+        }
         question.inspect(|question| question.answer(&self.api.node, &mut response));
         if is_http_1 && self.api.node.is_draining() {
             // A load balancer chooses another node only for a new connection.
@@ -219,7 +227,7 @@ pub fn service(
     };
     let layer =
         axum::middleware::from_fn_with_state(Arc::clone(&middleware), server::middleware::layer);
-    Service { middleware, api, has_cors, router: router.layer(layer) }
+    Service { middleware, api, has_cors, router: router.layer(layer), dev: DevClients::of(options) }
 }
 
 /// Returns all routes with their descriptions. Values are returned as they were stored, so they are

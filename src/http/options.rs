@@ -133,6 +133,9 @@ pub trait DevPanel: fmt::Debug + Send + Sync {
 
     /// Passes a request on, if it is one that `a3 dev` knows.
     fn ask(&self, request: Bytes) -> BoxFuture<'static, Result<Value, DevPanelError>>;
+
+    /// Whether the response to a write is to be lost. True once for each `a3 dev drop`.
+    fn take_drop(&self) -> BoxFuture<'_, bool>;
 }
 
 /// The reason why a request to `a3 dev` has no result.

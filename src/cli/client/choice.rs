@@ -13,6 +13,7 @@ use super::{Client, LIVE_TIMEOUT, Probe};
 use crate::cli::CliError;
 use crate::cli::client::dev_nodes as dev;
 use crate::cli::client::host::{DEFAULT_ADDRESS, Host, dev_node, split_path};
+use crate::cli::dev_control::socket::named_dir;
 
 /// How long one of several nodes may take to report that it is ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -36,9 +37,15 @@ impl Client {
         Ok(address)
     }
 
-    /// Returns the default address, or the first ready node of the `a3 dev` that has it.
+    /// Returns the default address, or the first ready node of the `a3 dev` that has it. The
+    /// cluster in `A3_DEV_DIR` comes before both.
     async fn default_address(&self, host: &Host) -> Result<String, CliError> {
-        let Some(running) = dev::of_cluster_at(DEFAULT_ADDRESS).await else {
+        let named = named_dir();
+        let running = match &named {
+            Some(dir) => Some(dev::of_named_cluster(dir).await?),
+            None => dev::of_cluster_at(DEFAULT_ADDRESS).await,
+        };
+        let Some(running) = running else {
             return Ok(DEFAULT_ADDRESS.to_owned());
         };
         if running.is_empty() {
@@ -47,7 +54,7 @@ impl Client {
         }
         let address = self.first_ready(host, &running).await?;
         // Programs may read stderr as JSON.
-        if address != DEFAULT_ADDRESS && io::stderr().is_terminal() {
+        if named.is_none() && address != DEFAULT_ADDRESS && io::stderr().is_terminal() {
             // A request that fails chooses its node again.
             static NOTE: Once = Once::new();
             NOTE.call_once(|| eprintln!("{DEFAULT_ADDRESS} is unavailable; using {address}"));

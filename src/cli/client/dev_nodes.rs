@@ -1,13 +1,15 @@
 //! The REST addresses of a running `a3 dev`, for the commands that send requests to its nodes.
 
+use std::path::Path;
 use std::time::Duration;
 
 use tokio::time::timeout;
 
 use crate::cli::CliError;
 use crate::cli::client::credentials::use_dev_cluster;
+use crate::cli::client::host::DEFAULT_ADDRESS;
 use crate::cli::dev_control::request::ControlRequest;
-use crate::cli::dev_control::socket::{ask, find};
+use crate::cli::dev_control::socket::{DIR_VARIABLE, ask, find};
 use crate::cli::dev_control::state::DevState;
 
 /// How long a command without `--host` waits for `a3 dev`, which does not reply while it starts.
@@ -36,6 +38,21 @@ pub(in crate::cli) async fn of_node(node: u16) -> Result<String, CliError> {
         Err(_) => format!("a3 dev has no node n{node}; a3 dev ls lists its nodes"),
     };
     Err(CliError::Unavailable(why))
+}
+
+/// Returns the addresses of the running nodes of the cluster that `A3_DEV_DIR` names.
+///
+/// # Errors
+/// If it does not run. The request must not go to another cluster instead.
+pub(in crate::cli) async fn of_named_cluster(dir: &Path) -> Result<Vec<String>, CliError> {
+    let state = ask(dir, &ControlRequest::Ls).await.map_err(|error| {
+        CliError::Unavailable(format!("{error}; start it, unset {DIR_VARIABLE}, or give --host"))
+    })?;
+    // At the default address, `CLUSTER_CA` and `A3_TOKEN` count as they do without the variable.
+    Ok(running_at(&state, DEFAULT_ADDRESS).unwrap_or_else(|| {
+        use_dev_cluster(dir);
+        state.running().map(|row| row.http.clone()).collect()
+    }))
 }
 
 /// Returns the addresses of the running nodes, if this address belongs to `a3 dev`.

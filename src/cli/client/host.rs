@@ -11,6 +11,7 @@ use hyper::Uri;
 use parking_lot::Mutex;
 
 use crate::cli::arguments::{NodeArg, duration};
+use crate::cli::dev_control::socket::named_dir;
 
 /// The beginning of an address with TLS.
 pub(in crate::cli) const HTTPS: &str = "https://";
@@ -46,7 +47,9 @@ impl Host {
 
     /// Returns the host for a question about one node, which no other node of `a3 dev` can answer.
     pub(in crate::cli) fn without_other_dev_nodes(self) -> Self {
-        Self { is_default: false, ..self }
+        let is_named = self.is_default && named_dir().is_some();
+        let addresses = if is_named { vec!["n1".to_owned()] } else { self.addresses };
+        Self { addresses, is_default: false, ..self }
     }
 
     /// Whether the address in use has a path. The members' own addresses are then likely to be

@@ -204,9 +204,9 @@ impl DevCluster {
         self.plan.save(&saved)
     }
 
-    /// Stops every node. Kills those that still run after [`STOP`] or a further signal.
-    pub(super) async fn stop(&mut self, signals: &mut StopSignals) {
-        self.processes().for_each(|process| process.stop(false));
+    /// Stops or kills every node. Kills those that still run after [`STOP`] or a further signal.
+    pub(super) async fn stop(&mut self, kill: bool, signals: &mut StopSignals) {
+        self.processes().for_each(|process| process.stop(kill));
         let deadline = Instant::now() + STOP;
         for DevNode { node, running, .. } in &mut self.members {
             let Some(mut running) = running.take() else { continue };
@@ -288,7 +288,13 @@ impl DevCluster {
         output::line(&format!("n{node} (pid {pid}) was started again"))
     }
 
-    /// Makes one node run, or all. A node that has left the cluster stays stopped.
+    /// Lets one paused node continue, or all.
+    pub(super) fn resume(&mut self, only: Option<u16>) {
+        let members = self.members.iter_mut().filter(|m| only.is_none_or(|n| n == m.node.number));
+        members.filter_map(|m| m.running.as_mut()).for_each(DevProcess::resume);
+    }
+
+    /// Starts one dead node, or all. A node that has left the cluster stays stopped.
     ///
     /// # Errors
     /// The first node that cannot start. The others start all the same.
@@ -298,7 +304,7 @@ impl DevCluster {
             match &mut member.running {
                 _ if only.is_some_and(|node| node != member.node.number) => {}
                 Some(process) if process.stopping => member.restarts = true,
-                Some(process) => process.resume(),
+                Some(_) => {}
                 None if member.saved.left => {}
                 None => dead.push(member.node.number),
             }

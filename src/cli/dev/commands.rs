@@ -19,10 +19,11 @@ use super::super::output::terminal::fits;
 use super::super::output::{self, Output, line};
 use super::cluster::{POLL_INTERVAL, READY, STOP};
 use super::load::table::render;
+use super::logs::LogsArgs;
 use super::process::failed;
 use super::settle::Settled;
 use crate::cli::client::credentials::use_dev_cluster;
-use crate::cli::dev_control::request::ControlRequest;
+use crate::cli::dev_control::request::{ControlRequest, FaultKind};
 use crate::cli::dev_control::socket::{ask, find};
 use crate::cli::dev_control::state::{DevNodeRow, DevState, PAUSED};
 
@@ -127,6 +128,14 @@ pub(super) enum DevCommand {
         #[command(flatten)]
         asked: DevClusterArgs,
     },
+    /// Apply the next write at a node, and lose its response.
+    Drop {
+        /// Node, such as n2 [default: the next write at each node].
+        #[arg(value_parser = member)]
+        node: Option<u16>,
+        #[command(flatten)]
+        asked: DevClusterArgs,
+    },
     /// End faults. Paused nodes continue, and dead ones start.
     Heal {
         /// End only the faults of this node.
@@ -135,6 +144,19 @@ pub(super) enum DevCommand {
         /// End only the cuts between that node and these.
         #[arg(value_parser = member, value_delimiter = ',')]
         from: Vec<u16>,
+        /// End only the faults of this kind.
+        #[arg(long, value_name = "KIND", conflicts_with = "from")]
+        only: Option<FaultKind>,
+        #[command(flatten)]
+        asked: DevClusterArgs,
+    },
+    /// Print the last lines of the nodes' logs, and follow them.
+    Logs {
+        /// Node, such as n2 [default: all].
+        #[arg(value_parser = member)]
+        node: Option<u16>,
+        #[command(flatten)]
+        logs: LogsArgs,
         #[command(flatten)]
         asked: DevClusterArgs,
     },
@@ -212,6 +234,9 @@ impl DevCommand {
                 Self::Ls { asked } => {
                     return asked.list(&ask(&asked.dir().await?, &ControlRequest::Ls).await?);
                 }
+                Self::Logs { node, logs, asked } => {
+                    return logs.run(&asked.dir().await?, node, asked.output).await;
+                }
                 Self::Add { zone, weight, asked } => return add(&asked, zone, weight).await,
                 Self::Start { node, asked } => return start(&asked, node).await,
                 Self::Stop { node, kill, asked } => {
@@ -239,7 +264,10 @@ impl DevCommand {
                 Self::Freeze { node, asked } => {
                     (asked, ControlRequest::Disk { node, fault: Some(DiskFault::Frozen) })
                 }
-                Self::Heal { node, from, asked } => (asked, ControlRequest::Heal { node, from }),
+                Self::Drop { node, asked } => (asked, ControlRequest::Drop { node }),
+                Self::Heal { node, from, only, asked } => {
+                    (asked, ControlRequest::Heal { node, from, only })
+                }
             };
             change(&args, &request).await
         })
@@ -261,7 +289,9 @@ impl DevClusterArgs {
         if self.output.is_json() {
             return output::json(&state.nodes);
         }
-        let faults: Vec<String> = state.faults.names().iter().map(ToString::to_string).collect();
+        let mut faults: Vec<String> =
+            state.faults.names().iter().map(ToString::to_string).collect();
+        faults.extend(state.drops.iter().map(|node| format!("drop n{node}")));
         let faults = match &faults[..] {
             [] => String::new(),
             faults => format!("\n\nfaults: {}", faults.join("; ")),
@@ -308,15 +338,20 @@ impl DevClusterArgs {
 }
 
 async fn change(args: &DevClusterArgs, request: &ControlRequest) -> Result<(), CliError> {
-    let dir = args.dir().await?;
-    let asked = ask(&dir, request).await?;
-    let mut state = Settled::Informed(asked.serial).wait(&dir, READY).await?;
+    let state = apply(&args.dir().await?, request).await?;
+    if args.output.is_json() { output::json(&state) } else { line(&request.effect()) }
+}
+
+/// Orders or heals a fault, and waits until the nodes show the effect.
+pub(super) async fn apply(dir: &Path, request: &ControlRequest) -> Result<DevState, CliError> {
+    let asked = ask(dir, request).await?;
+    let mut state = Settled::Informed(asked.serial).wait(dir, READY).await?;
     match request {
         // Until then, the outcome of a refused write is unknown.
         ControlRequest::Cut { .. } => sleep(DISCONNECTED_AFTER + POLL_INTERVAL).await,
         ControlRequest::Heal { .. } => {
-            state = Settled::Ready.wait(&dir, READY).await?;
-            notice(&dir, Settled::Connected).await;
+            state = Settled::Ready.wait(dir, READY).await?;
+            notice(dir, Settled::Connected).await;
             for row in asked.running().filter_map(|row| state.node(row.node).ok()) {
                 if row.pid.is_none() && !row.left {
                     return Err(failed(&format!("n{} {}", row.node, row.state), &row.log));
@@ -325,7 +360,7 @@ async fn change(args: &DevClusterArgs, request: &ControlRequest) -> Result<(), C
         }
         _ => {}
     }
-    if args.output.is_json() { output::json(&state) } else { line(&request.effect()) }
+    Ok(state)
 }
 
 async fn show_load(args: &DevClusterArgs, has_cases: bool) -> Result<(), CliError> {

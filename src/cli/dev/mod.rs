@@ -2,11 +2,14 @@
 //! killing one is a realistic test. Meanwhile `a3 dev add` and similar commands can change the
 //! cluster from another terminal, and `a3 learn` runs lessons on it.
 
+mod chaos;
 mod cluster;
 mod commands;
+mod for_command;
 pub(super) mod learn;
 mod lessons;
 mod load;
+mod logs;
 mod plan;
 mod process;
 mod running;
@@ -15,26 +18,25 @@ mod session;
 mod settle;
 mod steps;
 mod welcome;
+mod wrapper;
 
-use std::os::fd::AsFd as _;
+use std::ffi::OsString;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::Duration;
 
+use a3_ports::Entropy as _;
 use a3_types::limits::{MEMBERS_MAX, REPLICATION_FACTOR_MAX};
 use clap::Args;
 use parking_lot::Mutex;
-use tokio::net::unix::pipe;
 use tokio::time::{Instant, sleep};
 
 use super::client::{self, Client, fetch};
-use super::cluster::health::ready;
 use super::cluster::ring;
 use super::dev_control::socket::{self, Control};
 use super::{CliError, output};
 use crate::rest::cluster::ClusterBody;
-use crate::system::StopSignals;
+use crate::system::{StopSignals, SystemEntropy};
 use cluster::{DevCluster, POLL_INTERVAL, READY};
 use commands::DevCommand;
 use load::LoadPace;
@@ -46,10 +48,15 @@ use welcome::{DevPlace, welcome};
 
 /// The replication factor without `--rf`.
 const COPIES: u8 = 2;
-/// The same with `--load`. With two copies, a condition needs both, and a quorum counts fallbacks.
-const COPIES_WITH_LOAD: u8 = 3;
+/// The same with `--load`, `--chaos` or a command. With two copies, a condition needs both, and a
+/// quorum counts fallbacks.
+const COPIES_FOR_FAULTS: u8 = 3;
+/// The REST port of the first node without `--base-port`.
+const BASE_PORT: u16 = 8001;
+/// A seed that is drawn is below this number, so that it is easy to type.
+const SEEDS: u64 = 1_000_000;
 
-/// Run a test cluster on this machine until Ctrl-C.
+/// Run a test cluster on this machine until Ctrl-C, or for one command.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(super) struct Dev {
@@ -59,7 +66,8 @@ pub(super) struct Dev {
     #[arg(long, default_value_t = 3,
         value_parser = clap::value_parser!(u16).range(1..=MEMBERS_MAX as i64))]
     nodes: u16,
-    /// Copies of each key, at most one on each node [default: 2, with --load 3].
+    /// Copies of each key, at most one on each node [default: 2; 3 with --load, --chaos or a
+    /// command].
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=REPLICATION_FACTOR_MAX as i64))]
     rf: Option<u8>,
     /// Keep the data when the cluster stops.
@@ -69,10 +77,11 @@ pub(super) struct Dev {
     /// [default: a new directory, removed at the end].
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// REST port of the first node. The other nodes use the next ports.
-    #[arg(long, default_value_t = 8001, value_name = "PORT",
+    /// REST port of the first node. The other nodes use the next ports [default: 8001; any free
+    /// ports with a command].
+    #[arg(long, value_name = "PORT",
         value_parser = clap::value_parser!(u16).range(1..))]
-    base_port: u16,
+    base_port: Option<u16>,
     /// Mesh port of the first node [default: --base-port + 42050, or any free ports].
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     mesh_base_port: Option<u16>,
@@ -82,6 +91,17 @@ pub(super) struct Dev {
     /// Start clients that count at every node: see `a3 dev load`.
     #[arg(long)]
     load: bool,
+    /// Order faults of all kinds, at one node at a time. The same seed gives the same order
+    /// [default: a random seed].
+    #[arg(long, value_name = "SEED")]
+    chaos: Option<Option<u64>>,
+    /// Run this command with a cluster of its own, and exit with its code. It finds the cluster in
+    /// A3_HOST and A3_DEV_DIR.
+    #[arg(last = true, value_name = "COMMAND")]
+    wrapped: Vec<OsString>,
+    /// Run the cluster for the command of the parent process.
+    #[arg(long, hide = true)]
+    for_command: bool,
     /// Use this new directory, and stop when the pipe on stdin closes.
     #[arg(long, hide = true, value_name = "DIR", conflicts_with = "dir")]
     for_parent: Option<PathBuf>,
@@ -89,6 +109,12 @@ pub(super) struct Dev {
 
 impl Dev {
     pub(super) fn run(mut self) -> Result<ExitCode, CliError> {
+        if let [program, arguments @ ..] = &self.wrapped[..] {
+            return client::block_on(wrapper::run(program, arguments));
+        }
+        if let Some(seed) = &mut self.chaos {
+            seed.get_or_insert_with(|| SystemEntropy::default().u64() % SEEDS);
+        }
         match self.command.take() {
             Some(command) => command.run()?,
             None => self.run_cluster()?,
@@ -96,23 +122,33 @@ impl Dev {
         Ok(ExitCode::SUCCESS)
     }
 
-    fn run_cluster(self) -> Result<(), CliError> {
-        let program = std::env::current_exe()
-            .map_err(|e| CliError::Failed(format!("cannot find this program's own path: {e}")))?;
-        let temporary = self.dir.is_none() && !self.keep;
+    fn plan(&self) -> Result<DevClusterPlan, CliError> {
         let dir = match &self.dir {
             Some(dir) => std::path::absolute(dir)
                 .map_err(|e| CliError::Usage(format!("{}: {e}", dir.display())))?,
+            None if self.for_command => socket::new_unlisted_dir(),
             None => self.for_parent.clone().unwrap_or_else(socket::new_dir),
         };
-        let rf = self.rf.unwrap_or(if self.load { COPIES_WITH_LOAD } else { COPIES });
-        let plan = DevClusterPlan::new(self.nodes, rf, self.base_port, self.mesh_base_port, &dir)?;
+        let base_port = self.base_port.or((!self.for_command).then_some(BASE_PORT));
+        let is_for_faults = self.load || self.chaos.is_some() || self.for_command;
+        let rf = self.rf.unwrap_or(if is_for_faults { COPIES_FOR_FAULTS } else { COPIES });
+        let plan = DevClusterPlan::new(self.nodes, rf, base_port, self.mesh_base_port, &dir)?;
         let count = plan.member_count()?;
         if self.rf.is_some_and(|rf| usize::from(rf) > count) {
             return Err(CliError::Usage(format!(
                 "--rf {rf} needs at least {rf} nodes, and the cluster has {count}: add --nodes {rf}"
             )));
         }
+        Ok(plan)
+    }
+
+    fn run_cluster(self) -> Result<(), CliError> {
+        let program = std::env::current_exe()
+            .map_err(|e| CliError::Failed(format!("cannot find this program's own path: {e}")))?;
+        let temporary = self.dir.is_none() && !self.keep;
+        let has_parent = self.for_parent.is_some() || self.for_command;
+        let plan = self.plan()?;
+        let dir = plan.dir.clone();
         let cluster = DevCluster::new(program, plan)?;
         create(&dir, self.dir.is_some())?;
         client::block_on(async {
@@ -120,7 +156,7 @@ impl Dev {
                 .map_err(|e| CliError::Failed(format!("cannot handle signals: {e}")))?;
             let control = Control::listen(&dir).await?;
             let security = DevSecurity::prepare(&dir, self.secure)?;
-            if self.for_parent.is_none() {
+            if !has_parent {
                 output::note(&format!("starting in {}", dir.display()));
             }
             let cluster = cluster.start(security.as_ref().map(|files| files.ca.clone()))?;
@@ -128,43 +164,48 @@ impl Dev {
             let place = DevPlace { dir: &dir, temporary, security };
             let result = tokio::select! {
                 biased;
-                () = signals.next() => Ok(()),
-                gone = parent_gone(), if self.for_parent.is_some() => gone,
-                error = self.serve(&mut running, &control, &place) => error,
+                // A command needs its cluster until it has ended.
+                () = signals.next(), if !self.for_command => Ok(None),
+                gone = for_command::parent_gone(), if has_parent => gone,
+                error = self.serve(&mut running, &control, &place) => error.map(|()| None),
             };
-            let RunningCluster { cluster, tasks, .. } = running.get_mut();
-            tasks.stop().await;
-            cluster.stop(&mut signals).await;
+            let running = running.get_mut();
+            let is_discarded = temporary && self.for_command;
+            let failure = result.as_ref().ok().and_then(Option::as_ref);
+            let report = failure.map(|how| for_command::report(how, running, self.chaos.flatten()));
+            running.show_logs();
+            running.tasks.stop().await;
+            running.cluster.stop(is_discarded, &mut signals).await;
             drop(control);
-            if let Err(error) = result {
+            let ended = if is_discarded {
+                std::fs::remove_dir_all(&dir).map_err(|e| CliError::of_file(&dir, e))
+            } else if result.is_err() || self.for_command {
                 output::note(&format!("a3: the data and logs are kept in {}", dir.display()));
-                return Err(error);
-            }
-            if temporary {
-                clear(cluster, &dir)
+                Ok(())
+            } else if temporary {
+                clear(&running.cluster, &dir)
             } else {
                 output::line(&format!("stopped; kept {}", dir.display()))
-            }
+            };
+            report.inspect(|report| output::note(report));
+            result.and(ended)
         })
     }
 
-    /// Welcomes the user once the nodes are ready, and serves requests. Runs until it is dropped.
+    /// Announces the cluster once the nodes are ready, and serves requests until it is dropped.
     async fn serve(
         &self,
         running: &mut Mutex<RunningCluster>,
         control: &Control,
         place: &DevPlace<'_>,
     ) -> Result<(), CliError> {
-        let began = Instant::now();
-        wait_ready(running.get_mut()).await?;
-        let starting = &running.get_mut().cluster;
-        let count = starting.nodes().count();
-        let nodes = if count == 1 { "1 node".to_owned() } else { format!("{count} nodes") };
-        // A node that is added later gets the other copies.
-        let copies = ring::copies(replication_factor(starting).await?, count);
-        let seconds = began.elapsed().as_secs_f64();
-        output::line(&format!("a3.store: {nodes}, {copies}, ready in {seconds:.1} s\n"))?;
-        output::verbatim(&welcome(starting, place))?;
+        let (began, seed) = (Instant::now(), self.chaos.flatten());
+        wait_ready(running.get_mut(), self.for_command).await?;
+        seed.inspect(|seed| output::note(&chaos::how_to_repeat(*seed)));
+        match &running.get_mut().cluster {
+            cluster if self.for_command => for_command::announce(cluster, place)?,
+            cluster => greet(cluster, place, began).await?,
+        }
         if self.load {
             running.get_mut().start_load(LoadPace::USUAL);
         }
@@ -172,22 +213,35 @@ impl Dev {
             biased;
             error = watch(running) => error,
             error = serve_control(running, control) => error,
+            never = chaos::run(place.dir, seed.unwrap_or_default()), if seed.is_some() => never,
         }
     }
 }
 
-/// Waits until every node is ready.
+async fn greet(cluster: &DevCluster, place: &DevPlace<'_>, began: Instant) -> Result<(), CliError> {
+    let count = cluster.nodes().count();
+    let nodes = if count == 1 { "1 node".to_owned() } else { format!("{count} nodes") };
+    // A node that is added later gets the other copies.
+    let copies = ring::copies(replication_factor(cluster).await?, count);
+    let seconds = began.elapsed().as_secs_f64();
+    output::line(&format!("a3.store: {nodes}, {copies}, ready in {seconds:.1} s\n"))?;
+    output::verbatim(&welcome(cluster, place))
+}
+
+/// Waits until every node is ready. With `is_connected`, each must also reach all others, so that a
+/// fault may follow at once.
 ///
 /// # Errors
 /// If a node ends, or is not ready in time. The text contains the end of its log.
-async fn wait_ready(running: &mut RunningCluster) -> Result<(), CliError> {
+async fn wait_ready(running: &mut RunningCluster, is_connected: bool) -> Result<(), CliError> {
     let (client, deadline) = (Client::new(), Instant::now() + READY);
     let nodes: Vec<DevNodePlan> = running.cluster.nodes().map(|(node, _)| node.clone()).collect();
+    let peers: Vec<u16> = nodes.iter().filter(|_| is_connected).map(|node| node.number).collect();
     for node in nodes {
         loop {
             running.cluster.check_started()?;
             running.keep_informed()?;
-            let Err(error) = ready(&client, &node.http(), Duration::from_secs(1)).await else {
+            let Err(error) = settle::ready_with(&client, &node.http(), &peers).await else {
                 break;
             };
             if Instant::now() >= deadline {
@@ -199,17 +253,6 @@ async fn wait_ready(running: &mut RunningCluster) -> Result<(), CliError> {
         }
     }
     Ok(())
-}
-
-/// Waits until the other end of the pipe on stdin is closed, even by `kill -9`.
-async fn parent_gone() -> Result<(), CliError> {
-    let read = async {
-        let stdin = std::io::stdin().as_fd().try_clone_to_owned()?;
-        tokio::io::copy(&mut pipe::Receiver::from_owned_fd(stdin)?, &mut tokio::io::sink()).await
-    };
-    read.await
-        .map(drop)
-        .map_err(|e| CliError::Failed(format!("cannot read the pipe on stdin: {e}")))
 }
 
 /// Returns the number of copies that the cluster keeps. If the directory was used before, it may

@@ -2,10 +2,12 @@
 
 use std::ffi::OsString;
 use std::io;
-use std::net::TcpListener;
+use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use tokio::net::TcpSocket;
 
 use super::super::CliError;
 use super::super::client::Host;
@@ -20,13 +22,15 @@ const PORT_TRIES: usize = 16;
 const SAVED_NODES: &str = "nodes.json";
 
 /// A node to start.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub(super) struct DevNodePlan {
     pub(super) number: u16,
     pub(super) name: String,
     http_port: u16,
     /// 0 until a free one is chosen, if the usual one would be above 65535.
     mesh_port: u16,
+    /// The sockets from [`reserve`].
+    _reserved: Arc<[TcpSocket]>,
     pub(super) data_dir: PathBuf,
     pub(super) log: PathBuf,
 }
@@ -64,6 +68,19 @@ fn bind(port: u16) -> io::Result<u16> {
     Ok(TcpListener::bind((LOOPBACK, port))?.local_addr()?.port())
 }
 
+/// Returns a free port, and adds a socket that keeps it for a node, also while the node is dead.
+///
+/// The socket does not listen, so connections are refused, and the node can bind the port, too. But
+/// Linux gives the port to nobody who asks for any free one. Other systems would reject the node.
+fn reserve(sockets: &mut Vec<TcpSocket>) -> io::Result<u16> {
+    let socket = TcpSocket::new_v4()?;
+    socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
+    socket.set_reuseaddr(true)?;
+    let port = socket.local_addr()?.port();
+    sockets.extend(cfg!(target_os = "linux").then_some(socket));
+    Ok(port)
+}
+
 /// The saved state of a node that was added, or that does not start with the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SavedDevNode {
@@ -86,7 +103,8 @@ pub(super) struct DevClusterPlan {
     /// The number of nodes that bootstrap the cluster. Their numbers begin at 1.
     pub(super) founders: u16,
     rf: u8,
-    base_port: u16,
+    /// `None` gives each node any free port.
+    base_port: Option<u16>,
     /// `None` lets a node take any free port if its usual one is in use.
     mesh_base_port: Option<u16>,
     pub(super) dir: PathBuf,
@@ -103,7 +121,7 @@ impl DevClusterPlan {
     pub(super) fn new(
         founders: u16,
         rf: u8,
-        base_port: u16,
+        base_port: Option<u16>,
         mesh_base_port: Option<u16>,
         dir: &Path,
     ) -> Result<Self, CliError> {
@@ -118,22 +136,36 @@ impl DevClusterPlan {
     /// # Errors
     /// If there are no ports for it.
     pub(super) fn node(&self, number: u16) -> Result<DevNodePlan, CliError> {
-        if self.base_port.max(self.mesh_base_port.unwrap_or(0)).checked_add(number).is_none() {
+        if self.base_port.max(self.mesh_base_port).unwrap_or(0).checked_add(number).is_none() {
             let choose = "choose a lower --base-port or --mesh-base-port";
             return Err(CliError::Usage(format!("a port would be above 65535: {choose}")));
         }
-        if self.mesh_base_port.is_some_and(|mesh| self.base_port.abs_diff(mesh) < number) {
+        if self
+            .base_port
+            .zip(self.mesh_base_port)
+            .is_some_and(|(rest, mesh)| rest.abs_diff(mesh) < number)
+        {
             return Err(CliError::Usage(
                 "the REST ports and the mesh ports overlap: choose another --mesh-base-port".into(),
             ));
         }
-        let http_port = self.base_port + number - 1;
-        let usual = http_port.checked_add(MESH_ABOVE_REST).unwrap_or(0);
+        let mut reserved = Vec::new();
+        let mut port = |first: Option<u16>| match first {
+            Some(first) => Ok(first + number - 1),
+            None => reserve(&mut reserved)
+                .map_err(|e| CliError::Failed(format!("cannot find a free port: {e}"))),
+        };
+        let http_port = port(self.base_port)?;
+        let mesh_port = match (self.base_port, self.mesh_base_port) {
+            (Some(_), None) => http_port.checked_add(MESH_ABOVE_REST).unwrap_or(0),
+            (_, first) => port(first)?,
+        };
         Ok(DevNodePlan {
             number,
             name: format!("n{number}"),
             http_port,
-            mesh_port: self.mesh_base_port.map_or(usual, |first| first + number - 1),
+            mesh_port,
+            _reserved: reserved.into(),
             data_dir: self.dir.join(format!("node{number}")),
             log: self.dir.join(format!("node{number}.log")),
         })
@@ -258,7 +290,7 @@ mod tests {
 
     #[test]
     fn node_arguments_have_its_ports_and_all_seeds() {
-        let plan = DevClusterPlan::new(3, 2, 8001, None, Path::new("/tmp/a b")).unwrap();
+        let plan = DevClusterPlan::new(3, 2, Some(8001), None, Path::new("/tmp/a b")).unwrap();
         assert_eq!(
             words(&plan, 3, &plain(2)),
             "serve --node-num 2 --http-port 8002 --grpc-port 50052 --replication-factor 2 --cluster-size 3 \
@@ -268,7 +300,7 @@ mod tests {
 
     #[test]
     fn single_node_has_no_seeds_and_an_added_node_has_them() {
-        let plan = DevClusterPlan::new(1, 1, 9001, Some(9101), Path::new("d")).unwrap();
+        let plan = DevClusterPlan::new(1, 1, Some(9001), Some(9101), Path::new("d")).unwrap();
         assert!(!words(&plan, 2, &plain(1)).contains("seeds"));
         let second = SavedDevNode { zone: Some("b".into()), weight: Some(3), ..plain(2) };
         assert_eq!(
@@ -282,7 +314,7 @@ mod tests {
 
     #[test]
     fn high_base_port_needs_no_mesh_base_port() {
-        let plan = DevClusterPlan::new(3, 2, 30_001, None, Path::new("d")).unwrap();
+        let plan = DevClusterPlan::new(3, 2, Some(30_001), None, Path::new("d")).unwrap();
         let mut node = plan.node(3).unwrap();
         plan.choose_mesh_port(&mut node, &[]);
         assert_ne!(node.mesh_port, 0);
@@ -293,7 +325,7 @@ mod tests {
         for (base, mesh) in
             [(65_533, None), (65_533, Some(1000)), (8001, Some(8003)), (8001, Some(65_533))]
         {
-            let refused = DevClusterPlan::new(3, 2, base, mesh, Path::new("d"));
+            let refused = DevClusterPlan::new(3, 2, Some(base), mesh, Path::new("d"));
             assert!(matches!(refused, Err(CliError::Usage(_))), "{base} {mesh:?}");
         }
     }
@@ -301,7 +333,7 @@ mod tests {
     #[test]
     fn added_nodes_are_remembered() {
         let dir = tempfile::tempdir().unwrap();
-        let plan = DevClusterPlan::new(3, 2, 8001, None, dir.path()).unwrap();
+        let plan = DevClusterPlan::new(3, 2, Some(8001), None, dir.path()).unwrap();
         assert_eq!(plan.saved_nodes().unwrap(), []);
         let added = |node| SavedDevNode {
             node,

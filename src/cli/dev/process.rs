@@ -16,6 +16,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 
 use super::super::CliError;
+use super::logs::tail;
 
 /// The number of log lines that are shown when a node fails.
 const TAIL_LINES: usize = 20;
@@ -99,8 +100,7 @@ impl DevProcess {
 
     fn signal(&self, signal: Signal) {
         // The process may have ended meanwhile.
-        let pid = i32::try_from(self.pid).ok().and_then(Pid::from_raw);
-        let _ = pid.map(|pid| kill_process(pid, signal));
+        let _ = pid_of(self.pid).map(|pid| kill_process(pid, signal));
     }
 }
 
@@ -161,11 +161,8 @@ pub(super) fn failed(what: &str, log: &Path) -> CliError {
     CliError::Failed(format!("{what}\n  {tail}\n  (the end of {})", log.display()))
 }
 
-fn tail(log: &Path, count: usize) -> Vec<String> {
-    let log = std::fs::read(log).unwrap_or_default();
-    let log = String::from_utf8_lossy(&log);
-    let lines: Vec<&str> = log.lines().collect();
-    lines[lines.len().saturating_sub(count)..].iter().map(|line| (*line).to_owned()).collect()
+pub(super) fn pid_of(id: u32) -> Option<Pid> {
+    i32::try_from(id).ok().and_then(Pid::from_raw)
 }
 
 /// Whether a shell runs this program for the word `a3`.

@@ -4,12 +4,14 @@
 //! - Nothing here waits. A client repeats its request until the nodes have the expected state.
 //! - A request with a wrong argument changes nothing.
 
+use std::collections::{BTreeSet, VecDeque};
 use std::path::Path;
 use std::time::Duration;
 
+use a3_ports::Clock as _;
 use a3_protocol::faults::FaultSet;
-use a3_types::NodeNum;
 use a3_types::units::show_duration;
+use a3_types::{DiskFault, NodeNum};
 use serde::Serialize;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -18,12 +20,13 @@ use super::super::reference::glossary;
 use super::super::{CliError, output};
 use super::cluster::DevCluster;
 use super::load::{CountingLoad, LoadPace};
+use super::logs::LogReader;
 use super::steps::ConsoleSteps;
 use crate::cli::dev::lessons::lesson::built_in;
-use crate::cli::dev_control::request::ControlRequest;
+use crate::cli::dev_control::request::{ControlRequest, FaultKind};
 use crate::cli::dev_control::socket::ControlReply;
 use crate::cli::dev_control::state::{DevState, PAUSED};
-use crate::system::Tasks;
+use crate::system::{SystemClock, Tasks};
 
 /// Maximum delay of a slow node. It is far above the timeout of a request.
 const DELAY_MAX: Duration = Duration::from_secs(10);
@@ -32,12 +35,18 @@ const CLOCK_ERROR_MAX: Duration = Duration::from_secs(3600);
 /// How often the nodes get the state without a request. It has the figures of the load, and a node
 /// that has restarted itself needs it.
 const SEND_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum number of lines in the history. Older ones are dropped.
+const HISTORY_MAX: usize = 200;
 
 pub(super) struct RunningCluster {
     pub(super) cluster: DevCluster,
     /// The work beside the nodes. Stop it before them.
     pub(super) tasks: Tasks,
     faults: FaultSet,
+    drops: BTreeSet<u16>,
+    /// The faults and their ends, each with its time of day.
+    pub(super) history: VecDeque<String>,
+    logs: LogReader,
     load: Option<CountingLoad>,
     steps: ConsoleSteps,
     serial: u64,
@@ -52,11 +61,16 @@ impl RunningCluster {
             cluster,
             tasks: Tasks::default(),
             faults: FaultSet::default(),
+            drops: BTreeSet::new(),
+            history: VecDeque::new(),
+            logs: LogReader::default(),
             load: None,
             steps: ConsoleSteps::new(dir)?,
             serial: 0,
             sent: Instant::now(),
         };
+        // Skips the lines of earlier runs.
+        running.logs.read(&running.cluster.rows(), 0);
         running.send_state(true)?;
         Ok(running)
     }
@@ -64,10 +78,20 @@ impl RunningCluster {
     /// Reports the nodes that have ended, and keeps the others informed.
     pub(super) fn tick(&mut self) -> Result<(), CliError> {
         self.cluster.report_ended()?;
+        self.show_logs();
         if let Some(load) = &mut self.load {
             load.follow(&self.cluster.rows(), &self.tasks);
         }
         self.keep_informed()
+    }
+
+    /// Prints the new log lines that are meant for the terminal.
+    pub(super) fn show_logs(&mut self) {
+        let lines = self.logs.read(&self.cluster.rows(), usize::MAX);
+        lines
+            .iter()
+            .filter(|line| line.is_for_terminal())
+            .for_each(|line| output::note(&line.to_string()));
     }
 
     /// Starts the clients from zero, at the next tick.
@@ -98,15 +122,39 @@ impl RunningCluster {
             ControlRequest::Lessons => return document(&built_in()),
             ControlRequest::Words => return document(&glossary::words()),
             ControlRequest::StepResult => return document(&self.steps.report()),
+            ControlRequest::TakeDrop { node } => return self.take_drop(node).map(Value::Bool),
             _ => {}
         }
         let done = self.execute(&request);
-        if let (Ok(()), Some(load), Some(words)) = (&done, &mut self.load, request.words()) {
-            load.mark(words);
+        if let (Ok(()), Some(words)) = (&done, request.words()) {
+            self.remember(&words);
+            if let Some(load) = &mut self.load {
+                load.mark(words);
+            }
         }
         // Also after an error: one node may have started before another one failed.
         self.send_state(true)?;
         done.and_then(|()| document(&self.state()))
+    }
+
+    fn take_drop(&mut self, node: u16) -> Result<bool, CliError> {
+        let had_one = self.drops.remove(&node);
+        if had_one {
+            let effect = ControlRequest::TakeDrop { node }.effect();
+            self.remember(&effect);
+            self.send_state(true)?;
+            output::line(&effect)?;
+        }
+        Ok(had_one)
+    }
+
+    fn remember(&mut self, what: &str) {
+        if self.history.len() == HISTORY_MAX {
+            self.history.pop_front();
+        }
+        let time = time::Time::MIDNIGHT + Duration::from_millis(SystemClock.wall_ms());
+        let (hour, minute, second, ms) = time.as_hms_milli();
+        self.history.push_back(format!("{hour:02}:{minute:02}:{second:02}.{ms:03} {what}"));
     }
 
     fn execute(&mut self, request: &ControlRequest) -> Result<(), CliError> {
@@ -114,6 +162,7 @@ impl RunningCluster {
             ControlRequest::Ls
             | ControlRequest::Lessons
             | ControlRequest::Words
+            | ControlRequest::TakeDrop { .. }
             | ControlRequest::StepResult => return Ok(()),
             ControlRequest::Step { lesson, step } => {
                 self.steps.start(*lesson, *step, &self.tasks)?
@@ -142,12 +191,13 @@ impl RunningCluster {
             ControlRequest::Disk { node, fault } => {
                 self.faults.set_disk(self.member(*node)?, *fault)
             }
-            ControlRequest::Heal { node, from } => {
-                let before = self.faults.clone();
+            ControlRequest::Drop { node } => self.drops.extend(self.one_or_all(*node)?),
+            ControlRequest::Heal { node, from, only } => {
+                let before = (self.faults.clone(), self.drops.len());
                 let is_paused = self.cluster.rows().iter().any(|row| row.state == PAUSED);
-                self.heal(*node, from)?;
+                self.heal(*node, from, *only)?;
                 // Each lesson asks for this. Nodes that start again have their own lines.
-                if self.faults == before && !is_paused {
+                if (self.faults.clone(), self.drops.len()) == before && !is_paused {
                     return Ok(());
                 }
             }
@@ -162,19 +212,59 @@ impl RunningCluster {
         output::line(&request.effect())
     }
 
-    fn heal(&mut self, node: Option<u16>, from: &[u16]) -> Result<(), CliError> {
-        match (node, from) {
-            (None, []) => self.faults = FaultSet::default(),
-            (None, _) => return Err(CliError::Usage("`from` needs a `node`".into())),
-            (Some(node), []) => self.faults.heal_node(self.member(node)?),
-            (Some(node), from) => {
+    fn heal(
+        &mut self,
+        node: Option<u16>,
+        from: &[u16],
+        only: Option<FaultKind>,
+    ) -> Result<(), CliError> {
+        match (node, from, only) {
+            (_, [], Some(kind)) => return self.heal_kind(node, kind),
+            (None, [], None) => self.faults = FaultSet::default(),
+            (Some(node), [], None) => self.faults.heal_node(self.member(node)?),
+            (Some(node), from, None) => {
                 for other in self.others(node, from)? {
                     self.faults.heal_link(NodeNum(node), other);
                 }
                 return Ok(());
             }
+            _ => return Err(CliError::Usage("`from` needs a `node`, and no `only`".into())),
         }
+        self.drops.retain(|other| node.is_some_and(|node| node != *other));
+        self.cluster.resume(node);
         self.cluster.revive(node)
+    }
+
+    fn heal_kind(&mut self, node: Option<u16>, kind: FaultKind) -> Result<(), CliError> {
+        for number in self.one_or_all(node)? {
+            let node = NodeNum(number);
+            match (kind, self.faults.disk(node)) {
+                (FaultKind::Kill | FaultKind::Stop, _) => self.cluster.revive(Some(number))?,
+                (FaultKind::Pause, _) => self.cluster.resume(Some(number)),
+                (FaultKind::Cut, _) => {
+                    for other in self.cluster.rows() {
+                        self.faults.heal_link(node, NodeNum(other.node));
+                    }
+                }
+                (FaultKind::Slow, _) => self.faults.set_delay(node, 0),
+                (FaultKind::Clock, _) => self.faults.set_clock(node, 0),
+                (FaultKind::Fill, Some(DiskFault::Full))
+                | (FaultKind::Freeze, Some(DiskFault::Frozen)) => self.faults.set_disk(node, None),
+                (FaultKind::Fill | FaultKind::Freeze, _) => {}
+                (FaultKind::Drop, _) => drop(self.drops.remove(&number)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns this node, or all that have not left the cluster.
+    fn one_or_all(&self, node: Option<u16>) -> Result<Vec<u16>, CliError> {
+        Ok(match node {
+            Some(node) => vec![self.member(node)?.0],
+            None => {
+                self.cluster.rows().iter().filter(|row| !row.left).map(|row| row.node).collect()
+            }
+        })
     }
 
     fn member(&self, node: u16) -> Result<NodeNum, CliError> {
@@ -200,6 +290,7 @@ impl RunningCluster {
             serial: self.serial,
             nodes: self.cluster.rows(),
             faults: self.faults.clone(),
+            drops: self.drops.clone(),
             load: self.load.as_ref().map(CountingLoad::report),
             step: self.steps.progress(),
             setup: self.steps.setup(),

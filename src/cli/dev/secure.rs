@@ -14,6 +14,8 @@ use crate::cli::client::credentials::{self, DEV_CA_FILE};
 #[derive(Debug)]
 pub(super) struct DevSecurity {
     pub(super) ca: PathBuf,
+    /// The certificate of the CA, without its key.
+    pub(super) certificate: PathBuf,
     /// The access token of an administrator.
     pub(super) token: PathBuf,
     /// Options for `curl -K`: the certificate and the token.
@@ -33,8 +35,13 @@ impl DevSecurity {
         }
         credentials::use_dev_cluster(dir);
         let Some(ca) = credentials::cluster_ca()? else { return Ok(None) };
-        let files = Self { ca: file, token: dir.join("admin.token"), curl: dir.join("curl.conf") };
-        let certificate = dir.join("ca.pem");
+        let files = Self {
+            ca: file,
+            certificate: dir.join("ca.pem"),
+            token: dir.join("admin.token"),
+            curl: dir.join("curl.conf"),
+        };
+        let certificate = &files.certificate;
         // A token in a file can leak, so nodes treat it like that of any client.
         let (name, cluster) = ("dev".to_owned(), Some(AccessToken::ANY_CLUSTER));
         let token = ca.tokens().sign(&AccessToken { name, cluster, ..credentials::own_token() });
@@ -42,7 +49,7 @@ impl DevSecurity {
         let path = certificate.display().to_string().replace('\\', r"\\").replace('"', r#"\""#);
         let curl = format!("cacert = \"{path}\"\nheader = \"Authorization: Bearer {token}\"\n");
         for (file, content) in [
-            (&certificate, ca.certificates_pem().as_str()),
+            (certificate, ca.certificates_pem().as_str()),
             (&files.token, token.as_str()),
             (&files.curl, curl.as_str()),
         ] {

@@ -21,6 +21,22 @@ use crate::rest::states::GossipState;
 /// The timeout of one check of one node.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Checks that a node is ready, and that it knows and reaches these nodes.
+pub(super) async fn ready_with(
+    client: &Client,
+    host: &Host,
+    nodes: &[u16],
+) -> Result<(), CliError> {
+    ready(client, host, Duration::from_secs(1)).await?;
+    let cluster: ClusterBody = fetch(client, host, "/cluster").await?;
+    let mut named =
+        cluster.members.iter().filter(|m| nodes.iter().any(|n| m.id == NodeNum(*n).into()));
+    match named.find(|m| !m.reachable || m.liveness != GossipState::Alive) {
+        Some(member) => Err(CliError::Unavailable(format!("it cannot reach {}", member.id))),
+        None => Ok(()),
+    }
+}
+
 /// A condition on every running node.
 ///
 /// It is enough that each part was true once. On a busy machine, nodes often count each other as
@@ -74,12 +90,18 @@ impl Settled {
     /// Returns each node to ask, and the node that the question is about.
     fn parts(self, state: &DevState) -> Vec<(&DevNodeRow, u16)> {
         let pairs = state.running().flat_map(|row| state.running().map(move |to| (row, to.node)));
+        // A node with a wrong clock or a faulty disk may never be ready, or count as reachable.
+        let is_sound = |node| state.faults.clock_ms(node) == 0 && state.faults.disk(node).is_none();
         let applies = |(row, about): &(&DevNodeRow, u16)| {
             let (me, about) = (NodeNum(row.node), NodeNum(*about));
             match self {
-                Self::Connected => me != about && state.faults.is_clear(me, about),
-                // A node with a wrong clock may never be ready.
-                Self::Ready => me == about && state.faults.clock_ms(me) == 0,
+                Self::Connected => {
+                    me != about
+                        && state.faults.is_clear(me, about)
+                        && is_sound(me)
+                        && is_sound(about)
+                }
+                Self::Ready => me == about && is_sound(me),
                 Self::Informed(_) | Self::Missing(_) => me == about,
             }
         };

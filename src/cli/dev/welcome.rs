@@ -59,7 +59,7 @@ fn suggestions(first: &DevNodePlan, last: &DevNodePlan, security: Option<&DevSec
     let secured = |files: &DevSecurity| format!("{} \\\n{:15}https", files.curl(), "");
     let curl = security.map_or("curl http".to_owned(), secured);
     // A single node has no link to cut.
-    let fault = if first == last { "kill" } else { "cut" };
+    let fault = if first.number == last.number { "kill" } else { "cut" };
     let rows = [
         ("See it", format!("{page}/"), "the console"),
         ("Learn it", "a3 learn".into(), "11 lessons, three minutes each"),

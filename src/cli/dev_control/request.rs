@@ -7,7 +7,29 @@ use std::time::Duration;
 use a3_protocol::faults::FaultName;
 use a3_types::units::show_duration;
 use a3_types::{DiskFault, NodeNum};
+use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
+
+/// A kind of fault, by the name of its command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub(in crate::cli) enum FaultKind {
+    Kill,
+    Stop,
+    Pause,
+    Cut,
+    Slow,
+    Clock,
+    Fill,
+    Freeze,
+    Drop,
+}
+
+impl FaultKind {
+    pub(in crate::cli) fn name(self) -> String {
+        self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+    }
+}
 
 /// A request. Its reply is the state after it, unless its description names another one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,11 +59,18 @@ pub(in crate::cli) enum ControlRequest {
     Clock { node: u16, ms: i64 },
     /// Gives the disk of a node a fault, or ends it.
     Disk { node: u16, fault: Option<DiskFault> },
+    /// Loses the response to the next write at a node, or at each node.
+    Drop { node: Option<u16> },
+    /// Uses up the drop of a node, and returns whether it had one.
+    TakeDrop { node: u16 },
     /// Ends all faults, those of one node, or the cuts between this node and some others.
     Heal {
         node: Option<u16>,
         #[serde(default)]
         from: Vec<u16>,
+        /// Leaves the faults of other kinds.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        only: Option<FaultKind>,
     },
     /// Starts the clients from zero, or stops them.
     Load { on: bool, interval_ms: Option<u64>, timeout_ms: Option<u64> },
@@ -77,8 +106,12 @@ impl ControlRequest {
                 FaultName::Disk(NodeNum(*node), *fault).to_string()
             }
             Self::Disk { node, fault: None } => format!("heal n{node}"),
-            Self::Heal { node: None, .. } => "heal".into(),
-            Self::Heal { node: Some(node), from } => links("heal", node, from),
+            Self::Drop { node: None } => "drop".into(),
+            Self::Drop { node: Some(node) } => format!("drop n{node}"),
+            Self::Heal { node, from, only } => {
+                let only = only.map(|kind| format!(" --only {}", kind.name())).unwrap_or_default();
+                node.map_or("heal".into(), |node| links("heal", &node, from)) + &only
+            }
             _ => return None,
         })
     }
@@ -89,6 +122,7 @@ impl ControlRequest {
         let names = |nodes: &[u16]| {
             nodes.iter().map(|node| format!("n{node}")).collect::<Vec<_>>().join(" and ")
         };
+        let one_or_each = |node: &Option<u16>| node.map_or("each node".into(), |n| names(&[n]));
         match self {
             Self::Ls | Self::Lessons | Self::Words | Self::StepResult => String::new(),
             Self::Step { lesson, step } => {
@@ -120,11 +154,20 @@ impl ControlRequest {
             },
             Self::Load { on: true, .. } => "the clients have started, and count from zero".into(),
             Self::Load { on: false, .. } => "the clients have stopped".into(),
+            Self::Drop { node } => {
+                format!("{} will apply its next write, and lose the response", one_or_each(node))
+            }
+            Self::TakeDrop { node } => {
+                format!("n{node} has applied a write, and lost the response")
+            }
+            Self::Heal { node, only: Some(kind), .. } => {
+                format!("the fault \"{}\" of {} is healed", kind.name(), one_or_each(node))
+            }
             Self::Heal { node: None, .. } => "all faults are healed".into(),
-            Self::Heal { node: Some(node), from } if from.is_empty() => {
+            Self::Heal { node: Some(node), from, .. } if from.is_empty() => {
                 format!("the faults of n{node} are healed")
             }
-            Self::Heal { node: Some(node), from } => {
+            Self::Heal { node: Some(node), from, .. } => {
                 format!("n{node} can reach {} again", names(from))
             }
         }

@@ -33,6 +33,8 @@ use crate::system::SystemEntropy;
 const SOCKET: &str = "dev.sock";
 /// The prefix of directories whose name was not chosen by the user.
 const PREFIX: &str = "a3-dev-";
+/// The same for the cluster of a command, which other commands must not find.
+const UNLISTED_PREFIX: &str = "a3-run-";
 /// The variable that names the directory of the cluster, for commands without `--dir`.
 pub(in crate::cli) const DIR_VARIABLE: &str = "A3_DEV_DIR";
 /// Maximum size of a request, in bytes.
@@ -42,7 +44,7 @@ pub(in crate::cli) const REPLY_BYTES_MAX: u64 = 1 << 20;
 /// Timeout of sending or receiving a line.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of waiting connections.
-const BACKLOG: u32 = 16;
+const BACKLOG: u32 = 128;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -190,7 +192,16 @@ pub(in crate::cli) async fn ask_for<T: DeserializeOwned>(
 
 /// Returns a new path for the directory of a cluster, where [`find`] searches.
 pub(in crate::cli) fn new_dir() -> PathBuf {
-    std::env::temp_dir().join(format!("{PREFIX}{:08x}", SystemEntropy::default().u64() as u32))
+    random_dir(PREFIX)
+}
+
+/// Returns a new path where [`find`] does not search.
+pub(in crate::cli) fn new_unlisted_dir() -> PathBuf {
+    random_dir(UNLISTED_PREFIX)
+}
+
+fn random_dir(prefix: &str) -> PathBuf {
+    std::env::temp_dir().join(format!("{prefix}{:08x}", SystemEntropy::default().u64() as u32))
 }
 
 /// Returns the directory in `A3_DEV_DIR`.

@@ -1,6 +1,7 @@
 //! The state of a running `a3 dev`. Commands get it as a reply, and nodes through their pipe. The
 //! console sees it as the member `dev` of each snapshot.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use a3_protocol::faults::FaultSet;
@@ -23,6 +24,9 @@ pub(in crate::cli) struct DevState {
     /// The nodes in the order in which they were added.
     pub(in crate::cli) nodes: Vec<DevNodeRow>,
     pub(in crate::cli) faults: FaultSet,
+    /// The nodes that lose the response to their next write.
+    #[serde(default)]
+    pub(in crate::cli) drops: BTreeSet<u16>,
     /// `None` until the load has been switched on.
     pub(in crate::cli) load: Option<LoadReport>,
     /// `None` until the console has run a step of a lesson.

@@ -5,6 +5,7 @@ use std::io;
 use std::os::fd::AsFd as _;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use a3_types::NodeNum;
 use bytes::Bytes;
@@ -34,7 +35,13 @@ impl ParentPipe {
         let stdin = pipe::Receiver::from_owned_fd(io::stdin().as_fd().try_clone_to_owned()?)?;
         let dev = dev_dir.map(|dir| {
             let faults = Arc::new(InjectedFaults::new(me));
-            Arc::new(DevParent { dir, faults, state: Mutex::default() })
+            Arc::new(DevParent {
+                dir,
+                me,
+                faults,
+                has_drop: AtomicBool::new(false),
+                state: Mutex::default(),
+            })
         });
         Ok(Self { lines: BufReader::new(stdin), dev })
     }
@@ -70,7 +77,10 @@ impl ParentPipe {
 #[derive(Debug)]
 struct DevParent {
     dir: PathBuf,
+    me: NodeNum,
     faults: Arc<InjectedFaults>,
+    /// Whether a drop may wait for a write. `a3 dev` decides, because a state may be old.
+    has_drop: AtomicBool,
     state: Mutex<Option<Arc<RawValue>>>,
 }
 
@@ -81,6 +91,7 @@ impl DevParent {
         let addresses = state.nodes.into_iter().map(|row| (row.mesh, NodeNum(row.node)));
         // The faults come first: a command that sees the state relies on them.
         self.faults.set(&state.faults, addresses.collect());
+        self.has_drop.store(state.drops.contains(&self.me.0), Ordering::Relaxed);
         *self.state.lock() = Some(text.into());
         Ok(())
     }
@@ -89,6 +100,14 @@ impl DevParent {
 impl DevPanel for DevParent {
     fn state(&self) -> Arc<RawValue> {
         self.state.lock().clone().unwrap_or_else(|| Box::<RawValue>::default().into())
+    }
+
+    fn take_drop(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async {
+            let request = ControlRequest::TakeDrop { node: self.me.0 };
+            self.has_drop.swap(false, Ordering::Relaxed)
+                && ask_for(&self.dir, &request).await.unwrap_or(false)
+        })
     }
 
     fn ask(&self, request: Bytes) -> BoxFuture<'static, Result<Value, DevPanelError>> {

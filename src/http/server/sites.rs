@@ -31,7 +31,7 @@ const CODE: &[&[u8]] = &[
     b"xslt",
 ];
 
-pub(super) fn is_safe(method: &Method) -> bool {
+pub(in crate::http) fn is_safe(method: &Method) -> bool {
     matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS | Method::TRACE)
         || method == "PROPFIND"
 }
@@ -44,7 +44,7 @@ pub(super) fn is_browser(headers: &HeaderMap) -> bool {
 }
 
 /// Whether a browser sent the request for a page of another origin, as far as it says.
-pub(super) fn is_from_other_site<B>(request: &Request<B>) -> bool {
+pub(in crate::http) fn is_from_other_site<B>(request: &Request<B>) -> bool {
     let headers = request.headers();
     match (headers.get(&SEC_FETCH_SITE), headers.get(ORIGIN).or(headers.get(REFERER))) {
         (Some(site), _) => !matches!(site.as_bytes(), b"same-origin" | b"none"),

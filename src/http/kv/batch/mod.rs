@@ -41,6 +41,10 @@ const OPERATIONS_MAX: usize = 1000;
 /// The default timeout of a batch, as a multiple of REQUEST_TIMEOUT.
 const TIMEOUTS: u32 = 10;
 
+/// Marks the response to a batch that has no write, on a node of `a3 dev`.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::http) struct WithoutWrites;
+
 pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     OpenApiRouter::new().routes(routes!(batch))
 }
@@ -115,6 +119,9 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
         |item: &Result<_, Problem>| matches!(item, Err(p) if p.code() == Code::NotAllowed);
     if items.iter().any(is_refused) {
         response.extensions_mut().insert(RefusedInPart);
+    }
+    if api.dev.is_some() && !items.iter().flatten().any(|item| item.verb.writes()) {
+        response.extensions_mut().insert(WithoutWrites);
     }
     Ok(response)
 }

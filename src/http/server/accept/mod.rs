@@ -13,7 +13,6 @@
 mod admission;
 mod http2;
 
-use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
@@ -89,6 +88,11 @@ metrics::table! {
 
 /// The connection of a client, without or with TLS.
 type ClientStream = Either<TcpStream, TlsStream>;
+
+/// Marks a response that is not sent. Its connection is closed, or its HTTP/2 stream is reset.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("a3 dev drop has lost the response")]
+pub(in crate::http) struct LostResponse;
 
 /// Answers requests.
 pub trait Handler: Clone + Send + Sync + 'static {
@@ -317,12 +321,15 @@ async fn respond(
     leaving: Arc<AtomicBool>,
     mut request: Request<Body>,
     http2: Option<GuardedRequest>,
-) -> Result<Response<Body>, Infallible> {
+) -> Result<Response<Body>, LostResponse> {
     let under_way = traffic.begin(http2.is_some());
     if request.headers().contains_key(TRANSFER_ENCODING) && traffic.announced_length() {
         request.extensions_mut().insert(ConflictingLengths);
     }
     let mut response = handler.handle(request).await;
+    if let Some(lost) = response.extensions().get::<LostResponse>() {
+        return Err(*lost);
+    }
     traffic.on_response(response.status().is_success());
     if response.extensions().get::<HadToken>().is_some() {
         traffic.on_token();

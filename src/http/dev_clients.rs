@@ -1,0 +1,89 @@
+//! What only a node of `a3 dev` does with the requests of clients. It loses a response for
+//! `a3 dev drop`, and logs why a page cannot use it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::Request;
+use axum::http::header::{ORIGIN, USER_AGENT};
+use axum::response::Response;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::kv::batch::WithoutWrites;
+use super::options::{DevPanel, Options};
+use super::server::accept::LostResponse;
+use super::server::sites::{is_from_other_site, is_safe};
+
+/// The target of the log lines that `a3 dev` repeats in its terminal.
+pub const DEV_LOG_TARGET: &str = "a3::dev::advice";
+/// The User-Agent of the writes of `a3 dev` itself, whose responses are never lost.
+pub const DEV_USER_AGENT: &str = "a3-dev";
+/// Minimum time between two warnings about an origin.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum number of origins with a warning in this time.
+const WARNINGS_MAX: usize = 8;
+/// Maximum length of an origin in a warning, in bytes.
+const ORIGIN_BYTES_MAX: usize = 300;
+
+pub(super) struct DevClients {
+    panel: Arc<dyn DevPanel>,
+    origins: Vec<String>,
+    warned: Mutex<BTreeMap<String, Instant>>,
+}
+
+impl DevClients {
+    /// Returns `None` unless `a3 dev` started this node.
+    pub(super) fn of(options: &Options) -> Option<Arc<Self>> {
+        let (panel, origins) = (options.dev.clone()?, options.cors_origins.clone());
+        Some(Arc::new(Self { panel, origins, warned: Mutex::default() }))
+    }
+
+    /// Returns whether the request may be a write of a client.
+    pub(super) fn on_request(&self, request: &Request) -> bool {
+        let header = |name| request.headers().get(name).and_then(|value| value.to_str().ok());
+        if let Some(origin) = header(ORIGIN)
+            && is_from_other_site(request)
+            && !self.origins.iter().any(|listed| listed == origin)
+        {
+            self.warn_of(origin);
+        }
+        let resource = request.uri().path().split('/').nth(1);
+        !is_safe(request.method())
+            && matches!(resource, Some("kv" | "batch" | "import" | "tfstate"))
+            && header(USER_AGENT) != Some(DEV_USER_AGENT)
+    }
+
+    /// Marks the response as lost, if the write was applied and `a3 dev drop` waits for one.
+    pub(super) async fn on_write(&self, response: &mut Response) {
+        let is_applied = response.status().is_success()
+            && response.extensions().get::<WithoutWrites>().is_none();
+        if is_applied && self.panel.take_drop().await {
+            tracing::info!("a3 dev drop: a write was applied, and its response is lost");
+            response.extensions_mut().insert(LostResponse);
+        }
+    }
+
+    /// A browser hides the reason from the page.
+    fn warn_of(&self, origin: &str) {
+        // People paste the advice into a shell.
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:/[]".contains(c);
+        if origin.len() > ORIGIN_BYTES_MAX || !origin.chars().all(is_plain) {
+            return;
+        }
+        let mut warned = self.warned.lock();
+        warned.retain(|_, at| at.elapsed() < WARNING_INTERVAL);
+        if warned.len() >= WARNINGS_MAX || warned.contains_key(origin) {
+            return;
+        }
+        warned.insert(origin.to_owned(), Instant::now());
+        let advice = if origin == "null" {
+            "If it is a file, serve it over HTTP, and add that origin to CORS_ORIGINS".to_owned()
+        } else {
+            let all = [&self.origins[..], &[origin.to_owned()]].concat().join(",");
+            format!("If the page is yours, start again with: CORS_ORIGINS={all} a3 dev")
+        };
+        tracing::warn!(target: DEV_LOG_TARGET, "a page with the origin {origin} may not use this node. {advice}");
+    }
+}
