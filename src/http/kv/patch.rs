@@ -50,7 +50,7 @@ parameters! {
 #[utoipa::path(
     patch, path = "/kv/{*key}", operation_id = "touchValue", tag = "kv",
     params(KeyInPath, PatchParameters, WriteConditions),
-    request_body(content = Object, description = "The merge patch. For `add`, and for `ttl` alone, send neither a body nor this content type.", content_type = "application/merge-patch+json"),
+    request_body(content = serde_json::Value, description = "The merge patch, usually an object. Any other JSON replaces the value. For `add`, and for `ttl` alone, send neither a body nor this content type.", content_type = "application/merge-patch+json", example = json!({})),
     responses(
         (status = 200, description = "The value or its expiry time was changed.", body = ReceiptBody,
             headers(("ETag" = String, description = "The version in quotes."), ("A3-Version" = String, description = "The version."),

@@ -35,6 +35,8 @@ assert got.status_code == 200, (got.status_code, got.content)
 assert got.content == value, got.content[:80]
 read = got.parsed.payload.read()
 assert read == value, read[:80]
+merged = function("patch").sync_detailed("generated/merged", client=client, body={"a": 1})
+assert json.loads(merged.content).get("value") == {"a": 1}, merged.content
 print(f"{put.parsed.message} and read {len(read)} bytes, version {put.parsed.version}")
 '''
 
