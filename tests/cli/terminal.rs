@@ -7,7 +7,6 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::process::{Child, Command};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
-use std::time::Duration;
 
 use rustix::fs::{Mode, OFlags};
 use rustix::io::{FdFlags, fcntl_setfd};
@@ -15,10 +14,10 @@ use rustix::process::{Pid, Signal, kill_process};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
 
+use crate::waiting::PATIENCE;
+
 const COLUMNS: u16 = 80;
 const ROWS: u16 = 24;
-/// How long a command may print nothing. It allows for a busy machine.
-const SILENCE_MAX: Duration = Duration::from_secs(120);
 
 pub(super) struct Terminal {
     child: Child,
@@ -71,7 +70,7 @@ impl Terminal {
 
     /// Returns false at the end of the output.
     fn receive(&mut self) -> bool {
-        let received = self.output.recv_timeout(SILENCE_MAX);
+        let received = self.output.recv_timeout(PATIENCE);
         assert_ne!(received, Err(RecvTimeoutError::Timeout), "it hangs:\n{}", self.text());
         received.map(|bytes| self.printed.extend(bytes)).is_ok()
     }

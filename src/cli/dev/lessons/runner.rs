@@ -19,6 +19,8 @@ use crate::rest::states::HealthStatus;
 
 /// How long a `~` check waits. It covers two periodic rounds of anti-entropy.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
+/// How long a topology change may take. It needs minutes on an overloaded machine.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long a lesson waits for hints and timeouts that earlier faults have left.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The pause before a command is repeated.
@@ -135,7 +137,7 @@ impl LessonRunner {
 
     /// Returns the ring once no topology change is in progress, or at the timeout.
     async fn steady_ring(&mut self) -> Result<RingBody, CliError> {
-        self.poll("a3 ring", WAIT_TIMEOUT, |ring: &RingBody| ring.moving.is_none()).await
+        self.poll("a3 ring", CHANGE_TIMEOUT, |ring: &RingBody| ring.moving.is_none()).await
     }
 
     /// Repeats a command until its JSON is as wanted, or until the timeout. Returns the last JSON.
