@@ -112,6 +112,7 @@ export interface Dev {
   serial: number;
   nodes: DevNode[];
   faults: { cuts: [number, number][]; slow_ms: [number, number][]; clock_ms: [number, number][]; disks: [number, "full" | "frozen"][] };
+  drops: number[];
   step: { run: number; lesson: number; step: number; running: boolean } | null;
   setup: { running: boolean; error: string | null } | null;
   load: Load | null;

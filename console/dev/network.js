@@ -63,6 +63,7 @@ function actions(row) {
   const { node } = row, from = nodes().map(other => other.node).filter(other => other !== node);
   const isAlone = from.length && from.every(other => isCut(node, other));
   const slow = amount("slow_ms", node), clock = amount("clock_ms", node), disk = new Map(now.dev.faults.disks).get(node);
+  const drops = now.dev.drops.includes(node);
   const ofDisk = (fault, label) => [disk === fault ? "Fix disk" : label, { do: "disk", node, fault: disk === fault ? null : fault }, disk === fault];
   return [
     row.pid ? ["Kill", { do: "kill", node }] : ["Start", { do: "start", node }, true],
@@ -72,6 +73,7 @@ function actions(row) {
     [clock ? "Fix clock" : "Wrong clock", { do: "clock", node, ms: clock ? 0 : CLOCK_MS }, clock],
     ofDisk("full", "Fill disk"),
     ofDisk("frozen", "Freeze disk"),
+    drops ? ["Keep response", { do: "heal", node, only: "drop" }, true] : ["Drop response", { do: "drop", node }],
   ];
 }
 

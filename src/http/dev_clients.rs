@@ -50,7 +50,9 @@ impl DevClients {
             self.warn_of(origin);
         }
         let resource = request.uri().path().split('/').nth(1);
+        let mut parameters = request.uri().query().unwrap_or_default().split('&');
         !is_safe(request.method())
+            && !parameters.any(|one| matches!(one, "dry_run" | "dry_run=" | "dry_run=true"))
             && matches!(resource, Some("kv" | "batch" | "import" | "tfstate"))
             && header(USER_AGENT) != Some(DEV_USER_AGENT)
     }

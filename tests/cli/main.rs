@@ -13,6 +13,7 @@ mod several_nodes;
 mod terminal;
 #[path = "../waiting/mod.rs"]
 mod waiting;
+mod wrapped;
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;

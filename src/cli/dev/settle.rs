@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use a3_types::NodeNum;
+use a3_types::{DiskFault, NodeNum};
 use tokio::time::{Instant, sleep};
 
 use super::super::CliError;
@@ -90,18 +90,19 @@ impl Settled {
     /// Returns each node to ask, and the node that the question is about.
     fn parts(self, state: &DevState) -> Vec<(&DevNodeRow, u16)> {
         let pairs = state.running().flat_map(|row| state.running().map(move |to| (row, to.node)));
-        // A node with a wrong clock or a faulty disk may never be ready, or count as reachable.
-        let is_sound = |node| state.faults.clock_ms(node) == 0 && state.faults.disk(node).is_none();
+        let is_frozen = |node| state.faults.disk(node) == Some(DiskFault::Frozen);
         let applies = |(row, about): &(&DevNodeRow, u16)| {
             let (me, about) = (NodeNum(row.node), NodeNum(*about));
             match self {
+                // A node that finishes no write may count as unreachable.
                 Self::Connected => {
                     me != about
                         && state.faults.is_clear(me, about)
-                        && is_sound(me)
-                        && is_sound(about)
+                        && !is_frozen(me)
+                        && !is_frozen(about)
                 }
-                Self::Ready => me == about && is_sound(me),
+                // A node with a wrong clock or a frozen disk may never be ready.
+                Self::Ready => me == about && state.faults.clock_ms(me) == 0 && !is_frozen(me),
                 Self::Informed(_) | Self::Missing(_) => me == about,
             }
         };

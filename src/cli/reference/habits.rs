@@ -35,6 +35,7 @@ const ADVICE: &[(&[&str], &str)] = &[
     (&["start", "run", "up", "server"], "to run a test cluster: a3 dev; one node: a3 serve"),
     (&["stop", "down"], "Ctrl-C stops a3 dev; to stop one of its nodes: a3 dev stop NODE"),
     (&["restart"], "to restart a node of a3 dev: a3 dev stop NODE, then a3 dev start NODE"),
+    (&["logs"], "to follow the logs of a test cluster: a3 dev logs"),
     (&["kill", "pause", "cut", "heal"], "faults are commands of a3 dev: see a3 dev --help"),
 ];
 
@@ -73,12 +74,22 @@ fn leading_option_length(argument: &OsString) -> Option<usize> {
 
 /// Replaces the parser's guess at an unknown command, which goes by spelling alone.
 pub(in crate::cli) fn with_advice(mut error: Error) -> Error {
-    let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand) else {
+    // `a3 dev` also takes the words behind `--`, so the parser calls an unknown word an argument.
+    let is_dev = error
+        .get(ContextKind::Usage)
+        .is_some_and(|usage| usage.to_string().contains("[-- <COMMAND>"));
+    let stray = error
+        .get(ContextKind::InvalidArg)
+        .filter(|word| is_dev && !word.to_string().starts_with('-'));
+    let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand).or(stray)
+    else {
         return error;
     };
-    if let Some((_, advice)) = ADVICE.iter().find(|(names, _)| names.contains(&name.as_str())) {
+    let habit = ADVICE.iter().find(|(names, _)| names.contains(&name.as_str()));
+    let wrap = stray.map(|word| format!("to run a command with a cluster: a3 dev -- {word}"));
+    if let Some(advice) = habit.map(|(_, advice)| (*advice).to_owned()).or(wrap) {
         error.remove(ContextKind::SuggestedSubcommand);
-        let advice = ContextValue::StyledStrs(vec![StyledStr::from(*advice)]);
+        let advice = ContextValue::StyledStrs(vec![StyledStr::from(advice)]);
         error.insert(ContextKind::Suggested, advice);
     }
     error

@@ -161,6 +161,8 @@ def faults(page: Page) -> None:
         screenshot(page, "learn-sick.png")
         press(card(page, 3), "Fix disk")
         note(f"{name}: the card shows '{shown}'")
+    for name in ("Drop response", "Keep response"):
+        press(card(page, 3), name)
     for name, shown in (("Slow down", "+200 ms"), ("Wrong clock", "clock +90 s"), ("Pause", "paused")):
         press(card(page, 2), name)
         picture.get_by_text(shown).first.wait_for()

@@ -9,7 +9,7 @@ use a3_types::Version;
 use a3_types::units::show_duration;
 use bytes::Bytes;
 use hyper::Method;
-use hyper::header::{ETAG, HeaderMap, HeaderValue, IF_MATCH, IF_NONE_MATCH};
+use hyper::header::{ETAG, HeaderMap, HeaderValue, IF_MATCH, IF_NONE_MATCH, USER_AGENT};
 use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 use tokio_util::sync::CancellationToken;
@@ -18,6 +18,7 @@ use super::judge::{CounterJudge, WriteEnding};
 use crate::cli::CliError;
 use crate::cli::client::{Client, Host, RestResponse, key_path};
 use crate::cli::dev_control::load_report::CountingWay;
+use crate::http::DEV_USER_AGENT;
 use crate::rest::problem::ProblemBody;
 use crate::rest::records::ReceiptBody;
 use crate::rest::states::WriteOutcome;
@@ -95,7 +96,8 @@ impl SharedCounter {
     }
 
     async fn add_one(&self, client: &Client, node: u16, host: &Host) {
-        let send = |method, headers, body| async move {
+        let send = |method, mut headers: HeaderMap, body| async move {
+            headers.insert(USER_AGENT, HeaderValue::from_static(DEV_USER_AGENT));
             let sent = client.send(method, host, &self.path, headers, body);
             let late = || CliError::Unanswered("no response in time".into());
             timeout(self.pace.timeout + GRACE, sent).await.unwrap_or_else(|_| Err(late()))
