@@ -1,4 +1,4 @@
-//! What only a node of `a3 dev` does with the requests of clients. It loses a response for
+//! The requests of clients at a node of `a3 dev`. Only such a node loses a response for
 //! `a3 dev drop`, and logs why a page cannot use it.
 
 use std::collections::BTreeMap;

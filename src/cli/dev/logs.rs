@@ -5,11 +5,11 @@ use std::fmt;
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::path::Path;
+use std::time::Duration;
 
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::cluster::POLL_INTERVAL;
 use crate::cli::CliError;
 use crate::cli::dev_control::request::ControlRequest;
 use crate::cli::dev_control::socket::ask;
@@ -19,6 +19,8 @@ use crate::http::DEV_LOG_TARGET;
 
 /// Maximum number of bytes that are read from a log at once. Older lines are skipped.
 const READ_BYTES_MAX: u64 = 16 << 20;
+/// How often `a3 dev logs` looks for new lines.
+const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct LogLine {
     node: u16,
@@ -127,7 +129,7 @@ impl LogsArgs {
             if !output::put(text.as_bytes())? || self.no_follow {
                 return Ok(());
             }
-            sleep(POLL_INTERVAL).await;
+            sleep(FOLLOW_INTERVAL).await;
             let Ok(next) = ask(dir, &ControlRequest::Ls).await else { return Ok(()) };
             (state, count) = (next, usize::MAX);
         }

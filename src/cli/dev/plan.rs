@@ -71,7 +71,7 @@ fn bind(port: u16) -> io::Result<u16> {
 /// Returns a free port, and adds a socket that keeps it for a node, also while the node is dead.
 ///
 /// The socket does not listen, so connections are refused, and the node can bind the port, too. But
-/// Linux gives the port to nobody who asks for any free one. Other systems would reject the node.
+/// Linux does not offer it to other programs as a free port. Other systems would reject the node.
 fn reserve(sockets: &mut Vec<TcpSocket>) -> io::Result<u16> {
     let socket = TcpSocket::new_v4()?;
     socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
