@@ -1,0 +1,41 @@
+"use strict";
+
+/** A failed request. `code` is that of the node's problem. Without a response, the status is 0. */
+class StoreError extends Error {
+  /** Whether the write may have happened in spite of the error. */
+  mayBeApplied = false;
+
+  /** @param {string} message */
+  constructor(message, status = 0, code = "unreachable") {
+    super(message);
+    this.name = new.target.name;
+    this.status = status;
+    this.code = code;
+  }
+
+  get isTransient() {
+    return this.status >= 500 || [408, 429].includes(this.status) || ["unreachable", "conflict"].includes(this.code);
+  }
+}
+
+/** An addition that would pass `min` or `max`. Nothing was written. */
+class OutOfRange extends StoreError {
+  /** The expiry time of the counter. @type {Date | undefined} */
+  expiresAt;
+}
+
+/** The condition of a write is false. Nothing was written. */
+class ConditionFailed extends StoreError {
+  /** The current version, if the key has a value. @type {string | undefined} */
+  version;
+}
+
+/** The lock expired, was deleted, or was released by `close()` before the work was done. */
+class LockLost extends StoreError {}
+
+const closedError = () => new StoreError("the client was closed", 0, "closed");
+
+/** @param {unknown} error @returns {error is StoreError} */
+const isTransient = error => error instanceof StoreError && error.isTransient;
+
+module.exports = { ConditionFailed, LockLost, OutOfRange, StoreError, closedError, isTransient };

@@ -1,0 +1,156 @@
+// Follows the keys of a prefix: watches and mirrors.
+"use strict";
+
+const { StoreError, closedError, isTransient } = require("./errors.js");
+const { entries, readMany } = require("./many.js");
+const { sortable, target } = require("./rest.js");
+const { now, pause, sleep } = require("./time.js");
+const { SILENCE_MAX } = require("./transport.js");
+
+/** @import { Found } from "./rest.js" */
+/** @import { Entry, Mirror } from "./shapes.js" */
+/** @import { Manner, Transport } from "./transport.js" */
+
+// Limits the values that are in memory at a time.
+const READS_MAX = 200;
+
+/** FNV-1a. After a restore, a version may come again with another value. @param {Uint8Array} bytes */
+const checksum = bytes => bytes.reduce((sum, byte) => Math.imul(sum ^ byte, 16777619), 2166136261);
+
+class Watch {
+  #transport;
+  #prefix;
+  #stop = new AbortController();
+  /** Reads go to the node of the stream, which is known to be alive. @type {Manner} */
+  #manner = { signal: this.#stop.signal };
+  /** What has been reported. @type {Map<string, {version: string, sum: number}>} */
+  #known = new Map();
+  #freshUntil = 0;
+
+  /** @param {Transport} transport @param {string} prefix */
+  constructor(transport, prefix) {
+    this.#transport = transport;
+    this.#prefix = prefix;
+    this.signal = this.#stop.signal;
+  }
+
+  get isStale() {
+    return this.signal.aborted || now() >= this.#freshUntil;
+  }
+
+  close() {
+    this.#stop.abort();
+  }
+
+  /** Once it has yielded `synced`, it retries without a timeout. @returns {AsyncGenerator<Found | "synced">} */
+  async *changes() {
+    const { signal } = this, { nodes } = this.#transport, manner = this.#manner;
+    let cursor, hasBegun = false;
+    for (let attempt = 0; !signal.aborted; await pause(attempt++, signal)) {
+      try {
+        let isSynced = cursor !== undefined;
+        for await (const { node, events } of this.#transport.events(target("/watch", { prefix: this.#prefix, cursor }), manner)) {
+          manner.first = node;
+          if (!events.length) continue;
+          if (!isSynced) { // The watch has begun, so it reports all that the listing misses.
+            yield* this.#list();
+            isSynced = hasBegun = true;
+            this.#refresh();
+            yield "synced";
+          }
+          for (let at = 0; at < events.length; at += READS_MAX) yield* this.#follow(events.slice(at, at + READS_MAX));
+          for (const { id } of events) cursor = id ?? cursor;
+          this.#refresh();
+        }
+        // The stream has ended. The next one has a second to take over.
+        this.#freshUntil = Math.min(this.#freshUntil, now() + 1);
+        if (!hasBegun && attempt >= nodes.count) throw new StoreError("the watch sends no event: does a proxy buffer it?");
+      } catch (error) {
+        this.#freshUntil = 0;
+        if (signal.aborted) return;
+        if (error instanceof StoreError && error.status === 410) cursor = undefined;
+        else if (!hasBegun || !isTransient(error)) throw error;
+      }
+      manner.first = ((manner.first ?? nodes.current) + 1) % nodes.count;
+    }
+  }
+
+  #refresh() {
+    this.#freshUntil = now() + SILENCE_MAX + 1;
+  }
+
+  /** Yields the state of a key, if it differs from the reported one. @param {Found} found */
+  *#report(found) {
+    const { key, entry } = found, before = this.#known.get(key), state = entry && { version: sortable(entry.version), sum: checksum(entry.value) };
+    if (state) this.#known.set(key, state);
+    else this.#known.delete(key);
+    if (state?.version !== before?.version || state?.sum !== before?.sum) yield found;
+  }
+
+  /** @param {{key: string, version: string}} change */
+  #isNew({ key, version }) {
+    return sortable(version) > (this.#known.get(key)?.version ?? "");
+  }
+
+  /** Believes even older versions: the cluster may be restored, or a new one. */
+  async *#list() {
+    const missing = new Set(this.#known.keys());
+    for await (const entry of entries(this.#transport, this.#prefix, Infinity, this.#manner)) {
+      missing.delete(entry.key);
+      yield* this.#report({ key: entry.key, version: entry.version, entry });
+    }
+    for (const found of await readMany(this.#transport, [...missing], "quorum", this.#manner)) yield* this.#report(found);
+  }
+
+  /** @param {{name: string, data: any}[]} events */
+  async *#follow(events) {
+    let open = events.filter(({ name, data }) => ["put", "delete", "expire"].includes(name) && !data.key_base64 && this.#isNew(data));
+    // An event may come before a majority has its write. If the write fails, no read ever returns it.
+    const deadline = now() + Math.max(this.#transport.attemptTimeout, 3);
+    for (let attempt = 0; open.length; attempt++) {
+      if (attempt) await pause(attempt - 1, this.signal);
+      const isLast = now() >= deadline, keys = [...new Set(open.map(({ data }) => data.key))];
+      for (const found of await readMany(this.#transport, keys, "quorum", this.#manner)) {
+        const isAhead = (/** @type {typeof events[0]} */ { name, data }) =>
+          !isLast && sortable(data.version) > sortable(found.version) && (name === "put" || found.entry);
+        open = open.filter(event => event.data.key !== found.key || isAhead(event));
+        if (found.version ? this.#isNew(found) : !open.some(({ data }) => data.key === found.key)) yield* this.#report(found);
+      }
+    }
+  }
+}
+
+/**
+ * Returns a map once the watch has filled it. After that, no error ends it: it is stale until the watch works again.
+ * @param {Watch} watch @param {(error: unknown) => void} onError @returns {Promise<Mirror>}
+ */
+function mirror(watch, onError) {
+  const refusal = { value() { throw new TypeError("a mirror is read-only: write to the store"); } };
+  /** @type {Map<string, Entry>} */
+  const map = new Map(), set = map.set.bind(map), remove = map.delete.bind(map);
+  const members = { set: refusal, delete: refusal, clear: refusal, stale: { get: () => watch.isStale }, close: { value: async () => watch.close() } };
+  const view = /** @type {Map<string, Entry> & Mirror} */ (Object.defineProperties(map, members));
+  let isFilled = false;
+
+  /** @param {(view: Mirror) => void} onFilled */
+  async function follow(onFilled) {
+    for (; !watch.signal.aborted; await sleep(1, watch.signal)) {
+      try {
+        for await (const found of watch.changes()) {
+          if (found === "synced") {
+            isFilled = true;
+            onFilled(view);
+          } else if (found.entry) set(found.key, found.entry);
+          else remove(found.key);
+        }
+      } catch (error) {
+        if (!isFilled) throw error;
+        onError(error);
+      }
+    }
+    if (!isFilled) throw closedError();
+  }
+  return new Promise((resolve, reject) => void follow(resolve).finally(() => watch.close()).catch(reject));
+}
+
+module.exports = { Watch, mirror };

@@ -1,0 +1,30 @@
+export class KeyvStore extends EventEmitter<[never]> {
+    /** @param {{store?: import("./index.js").Store, prefix?: string}} options */
+    constructor(options?: {
+        store?: import("./index.js").Store;
+        prefix?: string;
+    });
+    /** Keyv offers `iterator()` only for the dialects on a list of its own. */
+    opts: {
+        dialect: string;
+        url: string;
+    };
+    /** Keyv sets this. @type {string | undefined} */
+    namespace: string | undefined;
+    /** @param {string} key @returns {Promise<any>} */
+    get(key: string): Promise<any>;
+    /** @param {string[]} keys @returns {Promise<any[]>} */
+    getMany(keys: string[]): Promise<any[]>;
+    /** @param {string} key */
+    has(key: string): Promise<boolean>;
+    /** @param {string} key @param {string} value @param {number} [ttl] */
+    set(key: string, value: string, ttl?: number): Promise<void>;
+    /** A condition would tell in one request whether the key had a value, but needs a majority of the copies. @param {string} key */
+    delete(key: string): Promise<boolean>;
+    clear(): Promise<void>;
+    /** @returns {AsyncGenerator<string[], void>} */
+    iterator(): AsyncGenerator<string[], void>;
+    disconnect(): Promise<void>;
+    #private;
+}
+import { EventEmitter } from "events";

@@ -1,0 +1,100 @@
+export type Consistency = "one" | "quorum" | "all" | "linearizable";
+export type Ttl = number | "keep" | "none";
+/**
+ * In a browser, `value` is a plain Uint8Array.
+ */
+export type Entry = {
+    key: string;
+    value: Buffer;
+    version: string;
+    contentType: string;
+    expiresAt?: Date;
+    text(): string;
+    json(): any;
+};
+/**
+ * An event of a watch. `synced` follows the events that report the current state.
+ */
+export type Change = {
+    kind: "put";
+    key: string;
+    value: Buffer;
+    version: string;
+} | {
+    kind: "delete";
+    key: string;
+    version: string;
+} | {
+    kind: "synced";
+};
+export type Lock = {
+    /**
+     * The fencing token. The token of a later holder is greater, as text.
+     */
+    fence: string;
+    held: boolean;
+    /**
+     * Aborts when the lock is lost, or the client is closed.
+     */
+    signal: AbortSignal;
+};
+export type Election = {
+    readonly isLeader: boolean;
+    readonly fence: string | undefined;
+    close(): Promise<void>;
+};
+export type Mirror = ReadonlyMap<string, Entry> & {
+    readonly stale: boolean;
+    close(): Promise<void>;
+};
+export type Receipt = {
+    key: string;
+    version: string;
+    consistency: Consistency;
+    replicas: string[];
+    acked: string[];
+    hinted: Record<string, string>;
+    strict: boolean;
+    expires_at_ms?: number;
+    value?: any;
+};
+export type Options = {
+    token?: string | undefined;
+    caFile?: string | undefined;
+    /**
+     * The limit of a request with its retries.
+     */
+    timeout?: number | undefined;
+    /**
+     * The limit of one attempt.
+     */
+    attemptTimeout?: number | undefined;
+    /**
+     * The level of reads and plain writes. Below `linearizable`, a retried write may be applied twice.
+     */
+    consistency?: Consistency | undefined;
+    /**
+     * Replaces `console.warn`.
+     */
+    onWarning?: ((message: string) => void) | undefined;
+};
+export type Level = {
+    consistency?: Consistency;
+};
+export type ReadOptions = Level & {
+    timeout?: number;
+    onTrace?: (trace: any) => void;
+};
+export type Receipts = {
+    onReceipt?: (receipt: Receipt) => void;
+};
+export type WriteOptions = ReadOptions & Receipts & {
+    ifMatch?: string;
+    ifAbsent?: boolean;
+    ifExists?: boolean;
+    idempotencyKey?: string;
+};
+export type PutOptions = WriteOptions & {
+    ttl?: Ttl;
+    contentType?: string;
+};

@@ -1,0 +1,101 @@
+export type ClusterOptions = {
+    /**
+     * 3 by default.
+     */
+    nodes?: number | undefined;
+    /**
+     * 3 by default.
+     */
+    copies?: number | undefined;
+    /**
+     * Whether clients need TLS and an access token.
+     */
+    secure?: boolean | undefined;
+    /**
+     * The settings of each node, such as `DEFAULT_TTL`.
+     */
+    settings?: Record<string, string> | undefined;
+};
+/**
+ * A fault is in effect once this is fulfilled. `during(work)` waits for that, runs the work, and heals the fault.
+ */
+export type Fault = Promise<{
+    heal(): Promise<void>;
+}> & {
+    during<T>(work: () => T): Promise<Awaited<T>>;
+};
+export type Store = ReturnType<typeof connect>;
+export type NodeContext = {
+    after(hook: () => Promise<void>): void;
+    diagnostic(message: string): void;
+    passed?: boolean;
+};
+export type VitestContext = {
+    onTestFinished(hook: () => Promise<void>): void;
+    task: {
+        result?: {
+            state: string;
+        };
+    };
+};
+/** Nodes count from 1, and durations are seconds. */
+export class Cluster {
+    /**
+     * Starts an empty cluster on free ports.
+     * @param {ClusterOptions} [options]
+     */
+    static start({ nodes, copies, secure, settings, ...unknown }?: ClusterOptions): Promise<Cluster>;
+    /**
+     * @private
+     * @param {Record<string, string>} env
+     * @param {() => Promise<unknown>} stop
+     */
+    private constructor();
+    /** The variables that lead another process to this cluster. */
+    env: Record<string, string>;
+    addresses: string[];
+    /** Closes the clients of `connect`, stops the nodes and deletes their data. */
+    close(): Promise<void>;
+    /**
+     * Returns a client of these `nodes`, or of all. The other options are those of the package's `connect`.
+     * @param {import("./index.js").Options & { nodes?: number[] }} [options]
+     */
+    connect(options?: import("./index.js").Options & {
+        nodes?: number[];
+    }): import("./index.js").Store;
+    /** Kills the process, like `kill -9`. */
+    kill(node: number): Fault;
+    /** Stops the process in good order. */
+    stop(node: number): Fault;
+    /** Pauses the process. Clients can connect, and get no response. */
+    pause(node: number): Fault;
+    /** Cuts the links to these other nodes, or to all. Clients still reach both sides. */
+    cut(node: number, ...others: number[]): Fault;
+    /** Delays each message between the node and the other nodes. */
+    slow(node: number, seconds: number): Fault;
+    /** Sets the clock ahead, or back with a negative time. */
+    clock(node: number, seconds: number): Fault;
+    /** Fills the disk. The node rejects values, and takes deletes. */
+    fill(node: number): Fault;
+    /** Freezes the disk. The node responds, but none of its writes ends. */
+    freeze(node: number): Fault;
+    /**
+     * Applies the next write at this node, or at each node, and loses its response.
+     * @param {number} [node]
+     */
+    drop(node?: number): Fault;
+    /** Ends all faults. */
+    heal(): Promise<void>;
+    /** Runs a command of `a3` against this cluster, such as `run("status")`, and returns its output. */
+    run(...words: (string | number)[]): Promise<string>;
+    /** Returns the faults so far, and the last lines of the nodes' logs. */
+    report(): Promise<string>;
+    #private;
+}
+/**
+ * Starts a cluster that ends with this test of `node:test` or Vitest. If the test fails, it prints the cluster's report.
+ * @param {NodeContext | VitestContext} context The argument of the test's function.
+ * @param {ClusterOptions} [options]
+ */
+export function testCluster(context: NodeContext | VitestContext, options?: ClusterOptions): Promise<Cluster>;
+import { connect } from "./index.js";
