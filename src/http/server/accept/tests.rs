@@ -4,6 +4,7 @@ use super::*;
 use axum::response::Sse;
 use axum::response::sse::Event;
 use axum::{Router, routing};
+use std::convert::Infallible;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
