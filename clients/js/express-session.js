@@ -122,7 +122,8 @@ class SessionStore extends session.Store {
   async #sessions() {
     const found = new Map();
     for await (const entry of this.#store.list(this.#prefix)) found.set(entry.key.slice(this.#prefix.length), entry);
-    return [...found].filter(([id]) => !id.includes("/") && !found.has(`${id}/ended`)).map(([id, entry]) => [decodeURIComponent(id), entry.json()]);
+    return [...found].filter(([id]) => !id.includes("/") && !found.has(`${id}/ended`))
+      .map(([id, entry]) => [decodeURIComponent(id), entry.json()]);
   }
 }
 

@@ -9,8 +9,8 @@ const { after, now, onAbort, pause, sleep } = require("./time.js");
 /** @import { Election, Lock } from "./shapes.js" */
 /** @import { Transport } from "./transport.js" */
 
-// The seconds that `close()` waits for the work to end, and then tries to release the lock. If it fails, the lock expires.
-const WORK_TIMEOUT = 0.3, CLOSE_TIMEOUT = 1;
+// The seconds that `close()` takes at most, and how many of them it waits for the work to end. An unreleased lock expires.
+const CLOSE_TIMEOUT = 1.2, WORK_TIMEOUT = 0.3;
 
 /** One wait for a lock, and the time in which it is held. */
 class Lease {
@@ -27,6 +27,7 @@ class Lease {
   #ended = new AbortController();
   #lost = new AbortController();
   #closed = new AbortController();
+  #closeBy = 0;
   /** Aborts when the work has ended. @type {AbortController | undefined} */
   #working;
   /** @type {Promise<boolean> | undefined} */
@@ -65,6 +66,7 @@ class Lease {
   }
 
   async close() {
+    this.#closeBy ||= now() + CLOSE_TIMEOUT;
     this.#closed.abort();
     this.#lose();
     if (this.#working) await sleep(WORK_TIMEOUT, this.#working.signal);
@@ -144,10 +146,9 @@ class Lease {
   async #release() {
     this.#ended.abort();
     const transport = this.#transport, { signal } = this.#closed, timeout = Math.min(this.#ttl, transport.timeout);
-    let deadline = 0;
     /** @param {rest.Request} request */
     const send = request => transport.request(request, { timeout, signal })
-      .catch(error => signal.aborted ? transport.hurry(request, deadline ||= now() + CLOSE_TIMEOUT) : Promise.reject(error));
+      .catch(error => signal.aborted ? transport.hurry(request, this.#closeBy) : Promise.reject(error));
     try {
       if (this.#pending) this.#settle(await send(this.#pending.request));
       return Boolean(this.#version) && (await send(rest.write("DELETE", this.#key, { ifMatch: this.#version }))).status !== 412;

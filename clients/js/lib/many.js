@@ -70,7 +70,8 @@ async function batch(transport, operations, manner) {
  */
 async function readMany(transport, keys, consistency, manner) {
   const results = await batch(transport, keys.map(key => ({ op: "get", key, consistency })), manner);
-  return results.map(({ record, version }, at) => ({ key: keys[at], version: record?.version ?? version ?? "", entry: record && rest.entryOfItem(record) }));
+  return results.map(({ record, version }, at) =>
+    ({ key: keys[at], version: record?.version ?? version ?? "", entry: record && rest.entryOfItem(record) }));
 }
 
 /**

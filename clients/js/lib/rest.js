@@ -17,7 +17,10 @@ const { fromBase64, randomId, toBytes, toText } = require("./platform.js");
  * @property {string} [route] Requests with the same route have the same home replica.
  * @property {(response: Response) => void} [inspect] Throws if a response with the status 200 is a failure all the same.
  */
-/** The state of a key. Without an entry, the version is that of a tombstone, or empty. @typedef {{key: string, version: string, entry?: Entry}} Found */
+/**
+ * The state of a key. Without an entry, the version is that of a tombstone, or empty.
+ * @typedef {{key: string, version: string, entry?: Entry}} Found
+ */
 
 /** Returns a text that is greater for a newer version. @param {string} version */
 const sortable = version => version.split("-").map(part => part.padStart(16, "0")).join("-");
@@ -38,7 +41,8 @@ function target(path, query) {
 function forKey(method, key, { onTrace }, query) {
   const path = `/kv/${encodeURIComponent(check.key(key))}`;
   // At the level `one`, a client reads its own writes only at one node.
-  return { method, path: target(path, onTrace ? { ...query, trace: "true" } : query), route: query.consistency === "one" ? undefined : method + path };
+  const route = query.consistency === "one" ? undefined : method + path;
+  return { method, path: target(path, onTrace ? { ...query, trace: "true" } : query), route };
 }
 
 /** @param {string} key @param {ReadOptions} options @param {Consistency} [usual] The client's level. */

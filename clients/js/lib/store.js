@@ -335,7 +335,8 @@ class Store {
 
   /** @param {{op: string}[]} operations @param {PutOptions} options */
   async #writeMany(operations, options) {
-    const results = await batch(this.#transport, operations.map(operation => ({ ...operation, ...rest.levelOfWrite(options, this.#consistency) })));
+    const leveled = operations.map(operation => ({ ...operation, ...rest.levelOfWrite(options, this.#consistency) }));
+    const results = await batch(this.#transport, leveled);
     for (const { receipt } of results) options.onReceipt?.(receipt);
     return results.map(({ receipt }) => receipt);
   }

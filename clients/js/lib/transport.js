@@ -23,7 +23,7 @@ const SILENCE_MAX = 7;
 // The seconds between two warnings of one kind.
 const WARNING_PAUSE = 10;
 // A hurried request is sent again after this many seconds, and this often at most.
-const HURRY_STEP = 0.15, HURRY_MAX = 6;
+const HURRY_STEP = 0.15, HURRY_MAX = 8;
 
 class Transport {
   #addresses;
@@ -113,7 +113,8 @@ class Transport {
       return await Promise.any(Array.from({ length: HURRY_MAX }, async (_, step) => {
         await sleep(step * HURRY_STEP, signal);
         // A node may forward the write to a silent one. It then avoids that one, so a second request there succeeds.
-        return this.request(request, { signal, first: (current + step) % count });
+        const offset = step && 1 + (step - 1) % Math.max(count - 1, 1);
+        return this.request(request, { signal, first: (current + offset) % count });
       }));
     } finally {
       clearTimeout(timer);

@@ -21,8 +21,8 @@ class Watch {
   #transport;
   #prefix;
   #stop = new AbortController();
-  /** Reads go to the node of the stream, which is known to be alive. @type {Manner} */
-  #manner = { signal: this.#stop.signal };
+  /** Reads go to the node of the stream, or to the last one that has responded in its place. @type {Manner} */
+  #manner = { signal: this.#stop.signal, onResponse: ({ node }) => this.#manner.first = node };
   /** What has been reported. @type {Map<string, {version: string, sum: number}>} */
   #known = new Map();
   #freshUntil = 0;
@@ -47,10 +47,11 @@ class Watch {
     const { signal } = this, { nodes } = this.#transport, manner = this.#manner;
     let cursor, hasBegun = false;
     for (let attempt = 0; !signal.aborted; await pause(attempt++, signal)) {
+      let streamNode = manner.first ??= nodes.current;
       try {
         let isSynced = cursor !== undefined;
         for await (const { node, events } of this.#transport.events(target("/watch", { prefix: this.#prefix, cursor }), manner)) {
-          manner.first = node;
+          streamNode = manner.first = node;
           if (!events.length) continue;
           if (!isSynced) { // The watch has begun, so it reports all that the listing misses.
             yield* this.#list();
@@ -61,6 +62,7 @@ class Watch {
           for (let at = 0; at < events.length; at += READS_MAX) yield* this.#follow(events.slice(at, at + READS_MAX));
           for (const { id } of events) cursor = id ?? cursor;
           this.#refresh();
+          if (manner.first !== node) break; // A node that cannot read is late with its events, too.
         }
         // The stream has ended. The next one has a second to take over.
         this.#freshUntil = Math.min(this.#freshUntil, now() + 1);
@@ -71,7 +73,7 @@ class Watch {
         if (error instanceof StoreError && error.status === 410) cursor = undefined;
         else if (!hasBegun || !isTransient(error)) throw error;
       }
-      manner.first = ((manner.first ?? nodes.current) + 1) % nodes.count;
+      if (manner.first === streamNode) manner.first = (streamNode + 1) % nodes.count;
     }
   }
 
@@ -81,7 +83,8 @@ class Watch {
 
   /** Yields the state of a key, if it differs from the reported one. @param {Found} found */
   *#report(found) {
-    const { key, entry } = found, before = this.#known.get(key), state = entry && { version: sortable(entry.version), sum: checksum(entry.value) };
+    const { key, entry } = found, before = this.#known.get(key);
+    const state = entry && { version: sortable(entry.version), sum: checksum(entry.value) };
     if (state) this.#known.set(key, state);
     else this.#known.delete(key);
     if (state?.version !== before?.version || state?.sum !== before?.sum) yield found;
@@ -128,7 +131,9 @@ function mirror(watch, onError) {
   const refusal = { value() { throw new TypeError("a mirror is read-only: write to the store"); } };
   /** @type {Map<string, Entry>} */
   const map = new Map(), set = map.set.bind(map), remove = map.delete.bind(map);
-  const members = { set: refusal, delete: refusal, clear: refusal, stale: { get: () => watch.isStale }, close: { value: async () => watch.close() } };
+  const members = {
+    set: refusal, delete: refusal, clear: refusal, stale: { get: () => watch.isStale }, close: { value: async () => watch.close() },
+  };
   const view = /** @type {Map<string, Entry> & Mirror} */ (Object.defineProperties(map, members));
   let isFilled = false;
 

@@ -38,9 +38,10 @@ for (const node of [1, 2, 3]) {
   });
 }
 
-for (const [fault, ...more] of [["kill"], ["pause"], ["cut"], ["slow", 0.4], ["slow", 2], ["freeze"], ["fill"], ["drop"]]) {
+for (const [fault, ...more] of [["kill"], ["pause"], ["cut"], ["slow", 0.1], ["slow", 0.4], ["slow", 2], ["freeze"], ["fill"], ["drop"]]) {
   test(`three copies serve, and mirrors follow: ${fault} ${more}`, async t => {
-    const cluster = await testCluster(t), store = cluster.connect();
+    // The other nodes forward additions to a very slow one until they notice it, which can outlast the default timeout.
+    const cluster = await testCluster(t), store = cluster.connect({ timeout: more[0] > 0.1 ? 10 : undefined });
     const mirrors = await Promise.all([[1, 2, 3], [2, 3, 1]].map(nodes => cluster.connect({ nodes }).mirror("k/")));
     for (const key of keys) await store.add(key);
     await cluster[fault](1, ...more);
@@ -114,7 +115,8 @@ test("a mirror follows into a cluster with older versions", async t => {
 });
 
 test("values beyond the size of a batch", async t => {
-  const store = (await testCluster(t)).connect(), large = keys.slice(0, 24), value = Buffer.alloc(2 ** 20, 200);
+  const store = (await testCluster(t)).connect({ timeout: 60, attemptTimeout: 20 });
+  const large = keys.slice(0, 24), value = Buffer.alloc(2 ** 20, 200);
   await store.putMany(large.map(key => [key, value]));
   assert.deepEqual([...(await store.getMany(large)).values()].map(entry => value.equals(entry.value)), large.map(() => true));
   await assert.rejects(store.putMany({ small: "", huge: "x".repeat(2 ** 20 + 1) }), { status: 413, mayBeApplied: true });

@@ -42,7 +42,7 @@ def test_calls() -> None:
 def test_oldest_node() -> None:
     """The same on Node.js 18."""
     install(SESSIONS)
-    beside_cluster(os.path.join(conda("nodejs=18.20.8"), "node"), "--test-reporter=spec", "calls.test.mjs")
+    beside_cluster(os.path.join(conda("nodejs=18.20.5"), "node"), "--test-reporter=spec", "calls.test.mjs")
 
 
 def test_faults() -> None:
