@@ -3,6 +3,7 @@
 import asyncio
 import math
 import os
+from collections.abc import Callable
 from typing import Any
 
 import aiohttp
@@ -15,6 +16,8 @@ from ._responses import Response
 from ._settings import Address
 
 NETWORK_ERRORS = (aiohttp.ClientError, OSError, asyncio.TimeoutError)
+# Without this limit, the calls of a large `gather` would delay each other until all time out.
+TURNS_MAX = 64
 
 
 class Events:
@@ -47,6 +50,13 @@ class AsyncIo:
         self.sessions: dict[tuple[int, asyncio.AbstractEventLoop, bool], aiohttp.ClientSession] = {}
         # A loop has only weak references to its tasks.
         self.tasks: set[asyncio.Task[Any]] = set()
+        self.turns: dict[asyncio.AbstractEventLoop, asyncio.Semaphore] = {}
+
+    async def take_turn(self) -> Callable[[], None]:
+        loop = asyncio.get_running_loop()
+        turns = self.turns.get(loop) or self.turns.setdefault(loop, asyncio.Semaphore(TURNS_MAX))
+        await turns.acquire()
+        return turns.release
 
     async def send(self, address: Address, request: Request, timeout: float) -> Response:
         url = URL(address.url + request.target, encoded=True)  # Otherwise the keys `.` and `..` would be folded.
@@ -106,4 +116,5 @@ class AsyncIo:
         """Closes the sessions of this loop, and those of loops that have ended."""
         for owner in self.sessions.copy():
             if owner[0] == os.getpid() and (owner[1] is loop or owner[1].is_closed()) and (session := self.sessions.pop(owner, None)):
+                self.turns.pop(owner[1], None)
                 await session.close()

@@ -42,7 +42,7 @@ class WrongAddress(StoreError):
 
 
 class TooFewCopies(StoreError):
-    """The request needs both of two copies, and one is unreachable."""
+    """The request needs both of two copies, and one fails."""
 
 
 class BadValue(StoreError, ValueError):

@@ -76,6 +76,9 @@ class Job(Signal, Generic[T]):
 
 
 class Io(Protocol):
+    async def take_turn(self) -> Callable[[], None] | None:
+        """Waits while too many calls make their first attempt. Returns the function that ends the turn."""
+
     async def send(self, address: Address, request: Request, timeout: float) -> Response:
         """Makes one attempt. Raises `StoreError` if there is no response."""
 

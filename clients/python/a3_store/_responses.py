@@ -2,6 +2,7 @@
 
 import base64
 import json
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
@@ -103,7 +104,7 @@ def error_of(status: int, problem: Json) -> StoreError:
         kind = OutOfRange
     elif status < 400 or status in (404, 405, 421):
         kind = WrongAddress
-    elif status == 503 and "replication-factor 3" in message:
+    elif status >= 503 and re.search(" of 2 replicas .*, this request needs 2", message):  # No member has the number of copies.
         kind = TooFewCopies
     error = kind(message, status, code)
     error.may_be_applied = status >= 500 and problem.get("outcome") != "not_applied"

@@ -34,9 +34,10 @@ def _weight(error: StoreError) -> int:
 class Transport:
     def __init__(self, settings: Settings, io: Io) -> None:
         self.settings, self.io, self.routes = settings, io, Routes(len(settings.addresses))
-        self.hopeless: tuple[type[StoreError], ...] = (WrongAddress,)
-        """The errors that end a request as soon as no node has done better."""
-        self._closing, self._has_connected, self._has_warned, self._logged_at = Signal(), False, False, -math.inf
+        self.final_errors: tuple[type[StoreError], ...] = ()
+        """The transient errors that are not retried, because the caller has another way."""
+        self._closing, self._has_connected, self._has_warned = Signal(), False, False
+        self._logged_at = self._succeeded_at = -math.inf
         if len(settings.addresses) > 1:
             for address in settings.addresses:
                 address.headers["A3-Route"] = "true"
@@ -55,20 +56,25 @@ class Transport:
         `node` is the first to ask. `on_slow` may change the request after an attempt that took long to fail.
         """
         settings, routes = self.settings, self.routes
-        deadline = time.monotonic() + (settings.timeout if timeout is None else timeout)
+        called_at, is_call = time.monotonic(), stop is None
         stop = stop or (self.closing if settings.is_like_curl else Signal())
+        # Locks and watches need no turn. The wait for one counts only since the last success.
+        end_turn = await self.io.take_turn() if is_call else None
+        deadline = max(called_at, self._succeeded_at) + (settings.timeout if timeout is None else timeout)
         route, usual = self._route(request), routes.usual
         if node is None:
             node = routes.choose(route)
         errors: dict[int, StoreError] = {}
         attempt = 0
-        while not stop.is_set:
+        while True:
             begin = time.monotonic()
             limit = max(min(settings.attempt_timeout, deadline - begin), 0.05)
             try:
+                if stop.is_set:
+                    break
                 response = await self.io.send(settings.addresses[node], request, limit)
                 request.answered_by, self._has_connected = node, True
-                result = decode(response)
+                result, self._succeeded_at = decode(response), time.monotonic()
                 if route:
                     routes.learn(route, node, response)
                 return result
@@ -79,12 +85,15 @@ class Transport:
                 is_misled = not attempt and node != usual and error.status not in (409, 410, 413, 422)
                 if isinstance(error, WrongAddress):
                     error.args = (f"check the address {settings.addresses[node].url}: {error}",)
-                elif not (error.is_transient or is_misled):
+                elif isinstance(error, self.final_errors) or not (error.is_transient or is_misled):
                     raise
                 routes.avoid(node, error)
                 if error.is_transient or isinstance(error, WrongAddress):
                     errors[node] = max(error, errors.get(node, error), key=_weight)
                 best = max(errors.values(), key=_weight, default=error)
+            finally:
+                if end_turn and not attempt:
+                    end_turn()
             if time.monotonic() >= deadline or self._is_hopeless(best, errors):
                 raise self._explained(best, errors, request)
             self._log_retry(best)
@@ -149,7 +158,7 @@ class Transport:
 
     def _is_hopeless(self, best: StoreError, errors: dict[int, StoreError]) -> bool:
         count = len(self.settings.addresses)
-        if isinstance(best, self.hopeless):
+        if isinstance(best, WrongAddress):
             return all(node in errors or self.routes.is_down(node) for node in range(count))
         refused = sum(str(error).endswith("connection refused") for error in errors.values())
         return self.settings.is_like_curl and not self._has_connected and refused == count

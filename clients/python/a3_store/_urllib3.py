@@ -65,6 +65,9 @@ class BlockingIo:
         # By process, as a forked process must not use the sockets of its parent.
         self.pools: dict[tuple[int, Address], urllib3.HTTPConnectionPool] = {}
 
+    async def take_turn(self) -> None:
+        """The number of threads is the limit."""
+
     async def send(self, address: Address, request: Request, timeout: float) -> Response:
         path, headers, owner = address.path + request.target, address.headers | request.headers, (os.getpid(), address)
         try:

@@ -20,7 +20,7 @@ SESSION_PREFIX = "django.contrib.sessions.cache"
 def _shared_store(addresses: str | None, **options: Any) -> Store:
     """Django makes a cache for each thread or task. All share the connections, and the knowledge of dead nodes."""
     store = connect(addresses, **options)
-    store._transport.hopeless += (TooFewCopies,)
+    store._transport.final_errors = (TooFewCopies,)
     return store
 
 

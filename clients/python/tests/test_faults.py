@@ -1,5 +1,6 @@
 """Both clients under faults. These tests take minutes. With `-s`, they print how long the calls took."""
 
+import asyncio
 import contextlib
 import os
 import pathlib
@@ -113,6 +114,14 @@ def test_large_values_are_split_into_batches(store: Store, key: str) -> None:
     values = {f"{key}{n}": bytes([200 + n]) * 2**20 for n in range(20)}
     store.put_many(values)
     assert {name: entry.value for name, entry in store.get_many(values).items()} == values
+
+
+def test_calls_of_a_large_gather_take_turns(healthy: Cluster, key: str) -> None:
+    async def read() -> list[bool]:
+        async with healthy.connect_async() as store:
+            return await asyncio.gather(*(store.exists(key) for _ in range(10_000)))
+
+    assert not any(asyncio.run(read()))
 
 
 def test_secured_cluster_is_found_in_the_environment(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:

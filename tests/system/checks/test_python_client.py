@@ -8,20 +8,22 @@ import pytest
 from cluster import ROOT, program, run, say
 from packages import python_app
 
+PACKAGES = ("aiohttp", "django", "pytest", "pytest-timeout", "urllib3")
 
-def run_tests(folder: pathlib.Path, *files: str) -> None:
+
+def run_tests(folder: pathlib.Path, *chosen: str) -> None:
     pins = pathlib.Path(ROOT, "tests", "system", "requirements.txt").read_text().splitlines()
-    python = python_app(folder, *(pin for pin in pins if pin.split("==")[0] in ("aiohttp", "django", "pytest", "pytest-timeout", "urllib3")))
+    python = python_app(folder, *(pin for pin in pins if pin.split("==")[0] in PACKAGES))
     tests = shutil.copytree(pathlib.Path(ROOT, "clients", "python", "tests"), folder / "tests")
-    say(run(python, "-m", "pytest", "-vs", "--tb=short", "--timeout=180", *files, cwd=tests, env={**os.environ, "A3_BINARY": program()}))
+    say(run(python, "-m", "pytest", "-vs", "--tb=short", "--timeout=180", *chosen, cwd=tests, env={**os.environ, "A3_BINARY": program()}))
 
 
 @pytest.mark.gate
 def test_calls(tmp_path: pathlib.Path) -> None:
     """The calls of the blocking and the async client, close, fork, and the cache for Django."""
-    run_tests(tmp_path, "test_calls.py", "test_lifetimes.py", "test_django.py")
+    run_tests(tmp_path, "test_calls.py", "test_lifetimes.py", "test_django.py", "-k", "not new_project")
 
 
 def test_faults(tmp_path: pathlib.Path) -> None:
-    """Calls, locks and mirrors of both clients under each fault of `a3 dev`."""
-    run_tests(tmp_path, "test_faults.py")
+    """Calls, locks and mirrors of both clients under each fault of `a3 dev`, and the login to a new Django project."""
+    run_tests(tmp_path, "test_faults.py", "test_django.py")
