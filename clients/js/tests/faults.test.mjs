@@ -40,8 +40,8 @@ for (const node of [1, 2, 3]) {
 
 for (const [fault, ...more] of [["kill"], ["pause"], ["cut"], ["slow", 0.1], ["slow", 0.4], ["slow", 2], ["freeze"], ["fill"], ["drop"]]) {
   test(`three copies serve, and mirrors follow: ${fault} ${more}`, async t => {
-    // The other nodes forward additions to a very slow one until they notice it, which can outlast the default timeout.
-    const cluster = await testCluster(t), store = cluster.connect({ timeout: more[0] > 0.1 ? 10 : undefined });
+    // The other nodes forward additions to a slow one until they notice it, which can outlast the default timeout.
+    const cluster = await testCluster(t), store = cluster.connect({ timeout: fault === "slow" ? 10 : undefined });
     const mirrors = await Promise.all([[1, 2, 3], [2, 3, 1]].map(nodes => cluster.connect({ nodes }).mirror("k/")));
     for (const key of keys) await store.add(key);
     await cluster[fault](1, ...more);

@@ -21,7 +21,10 @@ export const numbered = (prefix, count) => Array.from({ length: count }, (_, n) 
 export async function serve(t, handler) {
   const server = createServer(handler).listen(0, "127.0.0.1");
   await once(server, "listening");
-  t.after(() => server.close().closeAllConnections());
+  t.after(() => {
+    server.close();
+    server.closeAllConnections();
+  });
   return `127.0.0.1:${server.address().port}`;
 }
 

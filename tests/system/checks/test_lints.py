@@ -22,6 +22,8 @@ pytestmark = pytest.mark.no_program
 
 UNCHECKED = pathlib.Path(ROOT, ".ci", "unchecked")
 CLIENTS = pathlib.Path(ROOT, "clients")
+# The modules in lib/ of the npm package whose declarations users need.
+PUBLIC_TYPES = ("errors.d.ts", "shapes.d.ts", "store.d.ts")
 ESLINT = """
 import js from "@eslint/js";
 import globals from "globals";
@@ -56,12 +58,12 @@ def test_python() -> None:
     # Older modules have no annotations. Everything imported from them has the type Any.
     run(*mypy, "--disallow-untyped-defs", "--follow-imports=silent", "--scripts-are-modules",
         *(file for file in files if not file.startswith("clients/")), cwd=ROOT, env={**os.environ, "MYPYPATH": "tests/system/shared"})
-    run(*mypy, "--strict", "--python-version", "3.10", "a3_store", "tests", cwd=CLIENTS / "python")
+    run(*mypy, "--strict", "--python-version", "3.10", "a3_store", "tests", "bench.py", cwd=CLIENTS / "python")
 
 
 def test_javascript() -> None:
     """ESLint."""
-    files = [name for name in sources() if name.endswith((".js", ".mjs"))]
+    files = [name for name in sources() if name.endswith((".js", ".mjs", ".cjs"))]
     home = npm_with("lint", "eslint@9.39.1", "@eslint/js@9.39.1", "globals@17.15.1")
     config = pathlib.Path(home, "eslint.config.mjs")
     config.write_text(ESLINT)
@@ -70,17 +72,25 @@ def test_javascript() -> None:
 
 def test_types(options: argparse.Namespace) -> None:
     """Checks the JSDoc of the npm package, that its declarations are current, and its tests against the declarations."""
-    modules = pathlib.Path(npm_with("types", "typescript@5.9.3", "@types/node@20.19.25"), "node_modules")
-    package, roots = CLIENTS / "js", ("--typeRoots", str(modules / "@types"))
-    tsc = str(modules / ".bin" / "tsc")
-    with tempfile.TemporaryDirectory() as folder:
-        run(tsc, *roots, "--outDir", folder, cwd=package)
+    home = npm_with("types", "typescript@5.9.3", "@types/node@20.19.25", "@types/express-session@1.19.0", "keyv@5.6.0", "undici@6.29.2")
+    tsc, stored = os.path.join(home, "node_modules", ".bin", "tsc"), CLIENTS / "js" / "types"
+
+    def read(folder: pathlib.Path) -> dict[pathlib.Path, str]:
+        return {file.relative_to(folder): file.read_text() for file in folder.rglob("*ts")}
+
+    with tempfile.TemporaryDirectory(dir=home) as folder:  # There, the copy finds the packages that it imports.
+        shutil.copytree(CLIENTS / "js", folder, dirs_exist_ok=True, ignore=shutil.ignore_patterns("types", "node_modules"))
+        run(tsc, cwd=folder)
+        fresh = pathlib.Path(folder, "types")
+        for file in list(fresh.glob("lib/*")):
+            if file.name not in PUBLIC_TYPES:
+                file.unlink()
         if options.write_types:
-            shutil.copytree(folder, package / "types", dirs_exist_ok=True)
-        fresh, stored = ({file.name: file.read_text() for file in types.glob("*")} for types in (pathlib.Path(folder), package / "types"))
-    if fresh != stored:
-        raise Failed("clients/js/types differs from the JSDoc: run `tests/system/run lints --write-types`")
-    run(tsc, *roots, "--types", "node", "--noEmit", "--checkJs", "--strict", "--module", "nodenext", "tests/store.test.mjs", cwd=package)
+            shutil.rmtree(stored, ignore_errors=True)
+            shutil.copytree(fresh, stored)
+        if read(fresh) != read(stored):
+            raise Failed("clients/js/types differs from the JSDoc: run `tests/system/run lints --write-types`")
+        run(tsc, "--noEmit", "--checkJs", "--strict", "--module", "nodenext", "tests/store.test.mjs", "tests/types.mts", cwd=folder)
 
 
 def test_shell() -> None:
