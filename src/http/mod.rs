@@ -119,10 +119,10 @@ impl Handler for Service {
     async fn handle(&self, request: Request) -> Response {
         let is_http_1 = request.version() <= Version::HTTP_11;
         let question = kv::route::RouteQuestion::of(&request);
-        let dev_write = self.dev.as_ref().filter(|dev| dev.on_request(&request));
+        let dev = self.dev.as_ref().and_then(|dev| Some((dev, dev.on_request(&request)?)));
         let mut response = self.route(request).await;
-        if let Some(dev) = dev_write {
-            dev.on_write(&mut response).await;
+        if let Some((dev, request)) = dev {
+            dev.on_response(request, &mut response).await;
         }
         question.inspect(|question| question.answer(&self.api.node, &mut response));
         if is_http_1 && self.api.node.is_draining() {

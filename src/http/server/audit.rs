@@ -173,7 +173,7 @@ fn logged_path(path: &str) -> Cow<'_, str> {
 }
 
 /// Cuts a text where an access token begins, or at the length of a URL.
-fn without_token(text: &str) -> Cow<'_, str> {
+pub(in crate::http) fn without_token(text: &str) -> Cow<'_, str> {
     let text = &text[..text.floor_char_boundary(URI_BYTES_MAX)];
     TokenSigner::find_in(text).map_or(text.into(), |at| format!("{}...", &text[..at]).into())
 }
