@@ -1,0 +1,182 @@
+"""A real cluster for tests, which breaks on command. With pytest, use the fixture `a3_cluster`."""
+
+import contextlib
+import os
+import shutil
+import subprocess
+import sys
+import sysconfig
+import tempfile
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any
+
+import a3_store
+
+__all__ = ["Cluster", "ClusterError", "Fault"]
+
+VARIABLES = ("A3_HOST", "A3_DEV_DIR", "A3_TOKEN", "A3_CA_FILE")
+# The cluster lives as long as this command. Its input ends if the tests are killed, so no node outlives them.
+_KEEPER = "printf '%s\\n' " + " ".join(f'"${name}"' for name in VARIABLES) + "; read -r line; true"
+_COMMAND_SECONDS = 120
+
+
+class ClusterError(Exception):
+    """The cluster did not start, or a command failed."""
+
+
+@dataclass(frozen=True)
+class Fault:
+    """A fault that is in effect. It ends with `heal()`, or at the end of a `with`."""
+
+    _cluster: "Cluster"
+    _cure: tuple[object, ...]
+
+    def heal(self) -> None:
+        self._cluster.run("dev", "heal", *self._cure)
+
+    def __enter__(self) -> "Fault":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.heal()
+
+
+class Cluster:
+    """Starts an empty cluster on free ports. Nodes count from 1, and each gets the `settings`, such as `DEFAULT_TTL`."""
+
+    def __init__(self, nodes: int = 3, copies: int = 3, *, secure: bool = False, settings: Mapping[str, str] | None = None) -> None:
+        self._program = _find_program()
+        self._inherited = {name: value for name, value in os.environ.items() if name not in VARIABLES}
+        options = [f"--nodes={nodes}", f"--rf={min(copies, nodes)}", *(["--secure"] if secure else [])]
+        with tempfile.TemporaryFile() as errors:
+            # In a session of its own, the cluster still serves the cleanup that follows a Ctrl-C.
+            self._process = subprocess.Popen([self._program, "dev", *options, "--", "/bin/sh", "-c", _KEEPER], text=True,
+                                             env={**self._inherited, **(settings or {})}, start_new_session=True,
+                                             stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors)
+            lines = (line.rstrip("\n") for line in self._process.stdout or ())
+            self.env = {name: value for name, value in zip(VARIABLES, lines, strict=False) if value}
+            """The variables that lead another process to this cluster."""
+            if "A3_HOST" not in self.env:
+                self._process.communicate()
+                errors.seek(0)
+                raise ClusterError(f"{self._program} started no cluster:\n{errors.read().decode(errors='replace')}")
+        self.addresses = self.env["A3_HOST"].split(",")
+        self._started = time.monotonic()
+        self._commands: list[str] = []
+        self._stores: list[a3_store.Store] = []
+
+    def __enter__(self) -> "Cluster":
+        return self
+
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        try:
+            if isinstance(error, Exception):
+                print(self.report(), file=sys.stderr)
+        finally:
+            self.close()
+
+    def close(self) -> None:
+        """Closes the clients of `connect`, stops the nodes and deletes their data."""
+        with contextlib.ExitStack() as stack:
+            if self._process.returncode is None:
+                stack.callback(self._process.communicate, "\n", _COMMAND_SECONDS)
+            while self._stores:
+                stack.callback(self._stores.pop().close)
+
+    def connect(self, *nodes: int, **options: Any) -> "a3_store.Store":
+        """Returns a client of these nodes, or of all. The options are those of `a3_store.connect`."""
+        store = a3_store.connect(self._addresses_of(nodes), **self._with_credentials(options))
+        self._stores.append(store)
+        return store
+
+    def connect_async(self, *nodes: int, **options: Any) -> "a3_store.AsyncStore":
+        """Like `connect`. Use the client in an `async with`, as only its event loop can close it."""
+        return a3_store.connect_async(self._addresses_of(nodes), **self._with_credentials(options))
+
+    def kill(self, node: int) -> Fault:
+        """Kills the process, like `kill -9`."""
+        return self._fault("kill", node)
+
+    def stop(self, node: int) -> Fault:
+        """Stops the process in good order."""
+        return self._fault("stop", node)
+
+    def pause(self, node: int) -> Fault:
+        """Pauses the process. Clients can connect, and get no response."""
+        return self._fault("pause", node)
+
+    def cut(self, node: int, *others: int) -> Fault:
+        """Cuts the links to these other nodes, or to all. Clients still reach both sides."""
+        if not others:
+            return self._fault("cut", node)
+        links = (node, ",".join(map(str, others)))
+        self.run("dev", "cut", *links)
+        return Fault(self, links)
+
+    def slow(self, node: int, seconds: float | timedelta) -> Fault:
+        """Delays each message between the node and the other nodes."""
+        return self._fault("slow", node, f"{_milliseconds(seconds)}ms")
+
+    def clock(self, node: int, seconds: float | timedelta) -> Fault:
+        """Sets the clock ahead, or back with a negative time."""
+        return self._fault("clock", node, f"{_milliseconds(seconds):+}ms")
+
+    def fill(self, node: int) -> Fault:
+        """Fills the disk. The node rejects values, and takes deletes."""
+        return self._fault("fill", node)
+
+    def freeze(self, node: int) -> Fault:
+        """Freezes the disk. The node responds, but none of its writes ends."""
+        return self._fault("freeze", node)
+
+    def drop(self, node: int | None = None) -> Fault:
+        """Applies the next write at this node, or at each node, and loses its response."""
+        return self._fault("drop") if node is None else self._fault("drop", node)
+
+    def heal(self) -> None:
+        """Ends all faults."""
+        self.run("dev", "heal")
+
+    def run(self, *arguments: object) -> str:
+        """Runs a command of `a3` against this cluster, such as `run("status")`, and returns its output."""
+        self._commands.append(f"{time.monotonic() - self._started:5.1f} s  a3 {' '.join(map(str, arguments))}")
+        done = self._a3(*arguments)
+        if done.returncode:
+            raise ClusterError(done.stderr.strip() or done.stdout)
+        return done.stdout
+
+    def report(self) -> str:
+        """Returns the faults so far, and the last lines of the nodes' logs."""
+        logs = self._a3("dev", "logs", "--no-follow")
+        return "\n".join(["Faults and commands:", *(self._commands or ["  none"]), "Last lines of the nodes:", logs.stdout + logs.stderr])
+
+    def _a3(self, *arguments: object) -> "subprocess.CompletedProcess[str]":
+        return subprocess.run([self._program, *map(str, arguments)], env={**self._inherited, **self.env}, stdin=subprocess.DEVNULL,
+                              capture_output=True, encoding="utf-8", errors="replace", timeout=_COMMAND_SECONDS, check=False)
+
+    def _fault(self, kind: str, *node_and_size: object) -> Fault:
+        self.run("dev", kind, *node_and_size)
+        return Fault(self, (*node_and_size[:1], "--only", kind))
+
+    def _addresses_of(self, nodes: tuple[int, ...]) -> list[str]:
+        if any(node not in range(1, len(self.addresses) + 1) for node in nodes):
+            raise ValueError(f"the nodes are numbered from 1 to {len(self.addresses)}, got {nodes}")
+        return [self.addresses[node - 1] for node in nodes] or self.addresses
+
+    def _with_credentials(self, options: dict[str, Any]) -> dict[str, Any]:
+        return {"token": self.env.get("A3_TOKEN"), "ca_file": self.env.get("A3_CA_FILE"), **options}
+
+
+def _milliseconds(duration: float | timedelta) -> int:
+    return round((duration if isinstance(duration, timedelta) else timedelta(seconds=duration)).total_seconds() * 1000)
+
+
+def _find_program() -> str:
+    name = os.environ.get("A3_BINARY") or "a3"
+    # A package installs its programs beside Python's, which are not on the PATH unless the environment is activated.
+    if found := shutil.which(name, path=sysconfig.get_path("scripts")) or shutil.which(name):
+        return os.path.abspath(found)
+    raise ClusterError(f"the program {name} was not found. Put a3 on the PATH, or set A3_BINARY to its path")
