@@ -56,7 +56,9 @@ class Reader:
         def save(block: re.Match[str]) -> str:
             if block["hidden"] or block["language"] == "console":
                 return block[0]
-            (self.home / block["text"].split()[1]).write_text(block["text"])
+            name = block["text"].split()[1]
+            if not name.startswith("examples/"):  # The check `shops` runs those.
+                (self.home / name).write_text(block["text"])
             return "\n" * block[0].count("\n")
 
         commands = self.home / page

@@ -1,0 +1,86 @@
+"""The shops of examples/, installed outside the checkout, with workers and customers."""
+
+import os
+import pathlib
+import random
+import shutil
+import threading
+import uuid
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from cluster import ROOT, Answer, Client, free_ports, spawn, wait_until
+from packages import LEFT_BY_TOOLS, node_app, python_app
+
+PRICE = 12
+
+
+class Shop:
+    """Installs a shop into the folder, which becomes the current one."""
+
+    def __init__(self, name: str, folder: pathlib.Path) -> None:
+        shutil.copytree(pathlib.Path(ROOT, "examples", name), folder, ignore=LEFT_BY_TOOLS, dirs_exist_ok=True)
+        os.chdir(folder)
+        if name == "fastapi":
+            python = python_app(folder, "-r", "requirements.txt")
+            self.serve = [python, "-m", "uvicorn", "shop:app", "--timeout-graceful-shutdown", "1", "--no-access-log"]
+            self.test = [python, "-m", "pytest"]
+        else:
+            node_app(folder)
+            self.serve, self.test = ["node", "server.js"], ["npm", "test"]
+
+
+class Worker:
+    """One process of a shop, with a port of its own."""
+
+    def __init__(self, shop: Shop, variables: Mapping[str, str]) -> None:
+        self.shop, self.port = shop, free_ports(1)[0]
+        self.variables = {**os.environ, **variables, "PORT": str(self.port), "UVICORN_PORT": str(self.port)}
+        self.log = pathlib.Path(f"worker-{self.port}.log")
+        self.start()
+
+    def start(self) -> None:
+        self.process = spawn(self.shop.serve, self.log, self.variables)
+        wait_until("the worker serves", self.front_page, 60)
+
+    def front_page(self) -> dict[str, Any]:
+        """Is empty if the request fails."""
+        assert self.process.poll() is None, f"a worker has ended:\n{self.log.read_text()[-4000:]}"
+        answer = Client(self.port).ask("GET", "/")
+        return dict(answer.json()) if answer.ok else {}
+
+
+def decided(ports: Sequence[int], method: str, path: str, body: str | None = None, headers: Mapping[str, str] | None = None,
+            statuses: list[int] | None = None) -> Answer:
+    """Repeats a request at any of the ports until it has a result. Adds the status of each attempt to `statuses`."""
+    def attempt() -> Answer | None:
+        answer = Client(random.choice(ports), timeout=5).ask(method, path, body, headers)
+        if statuses is not None:
+            statuses.append(answer.status)
+        return answer if 0 < answer.status < 500 and b'"conflict"' not in answer.body else None
+
+    return wait_until(f"{method} {path}", attempt, 90)
+
+
+class Customer(threading.Thread):
+    """Buys mugs until it leaves, and sends each order twice."""
+
+    def __init__(self, name: str, workers: Sequence[Worker]) -> None:
+        super().__init__(name=name, daemon=True)
+        self.ports, self.leaving = [worker.port for worker in workers], threading.Event()
+        self.bought: list[str] = []
+        self.statuses: list[int] = []
+        self.start()
+
+    def run(self) -> None:
+        cookie = {"Cookie": decided(self.ports, "POST", f"/login/{self.name}").headers["Set-Cookie"].split(";")[0]}
+        while not self.leaving.wait(0.5):
+            order = uuid.uuid4()
+            first, repeat = (decided(self.ports, "PUT", f"/orders/{order}", None, cookie, self.statuses) for _ in range(2))
+            assert first.status == repeat.status and first.status in (200, 409), (first, repeat)
+            if first.ok:
+                self.bought.append(f"orders/{self.name}/{order}")
+
+    def leave(self) -> None:
+        self.leaving.set()
+        self.join()
