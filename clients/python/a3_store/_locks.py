@@ -15,7 +15,7 @@ from ._responses import sortable
 from ._transport import Transport, backoff
 
 # In seconds: how long `close()` takes at most, and how much of that a leader's work gets to end before its lock is released.
-CLOSE_TIMEOUT = 1.2
+CLOSE_TIMEOUT = 1.5
 WORK_TIMEOUT = 0.3
 # The pause before a candidate campaigns again, in which another one can win.
 CAMPAIGN_PAUSE = 1
@@ -108,7 +108,7 @@ class Claim:
 
     async def abandon(self, error: BaseException) -> None:
         """Releases the lock after an error. Ctrl-C, a cancellation and a failed wait must not take long."""
-        await self.release(math.inf if self.left > 0 and isinstance(error, Exception) else CLOSE_TIMEOUT * 2 / 3)
+        await self.release(math.inf if self.left > 0 and isinstance(error, Exception) else CLOSE_TIMEOUT / 2)
 
     async def release(self, timeout: float) -> None:
         """The release continues in the background after the timeout."""

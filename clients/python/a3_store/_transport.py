@@ -16,7 +16,7 @@ from ._settings import Settings
 
 # An urgent request without a response is sent again after this many seconds, and this often at most.
 HEDGE_DELAY = 0.15
-HEDGES_MAX = 6
+HEDGES_MAX = 9
 TRACE_TIMEOUT = 2
 LOG_PAUSE = 10
 
