@@ -35,7 +35,7 @@ const RULES = {
     ttl => typeof ttl === "number" ? ttl > 0 && ttl < Infinity : /^(keep|none|\d+(ms|s|m|h|d))$/.test(ttl)],
   "this ttl": ["a positive number of seconds", ["Number"]],
   consistency: ['"one", "quorum", "all" or "linearizable"', ["String"], text => /^(one|quorum|all|linearizable)$/.test(text)],
-  contentType: ["a media type", ["String"], text => /^[ -~]*$/.test(text)],
+  contentType: ["a media type", ["String", "Null"], text => /^[ -~]*$/.test(text)],
   idempotencyKey: ["1 to 255 visible ASCII characters", ["String"], text => /^[!-~]{1,255}$/.test(text)],
   limit: ["a whole number", ["Number"], count => Number.isInteger(count) && count >= 0],
   wait: ["a number of seconds", ["Number"], seconds => !Number.isNaN(seconds)],

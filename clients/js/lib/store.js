@@ -22,6 +22,9 @@ const PUT = ["ttl", "contentType", ...WRITE];
 // Marks the options of `connect`, whose defaults differ from those of the constructor.
 const QUICK = Symbol("quick");
 
+/** `keys.map(store.get, store)` passes an index as the options. @template {object} T @param {T} options @returns {Partial<T>} */
+const withoutIndex = options => typeof options === "number" ? {} : options;
+
 /** @template {Level} T @param {string} prefix @param {T} options @param {string[]} names */
 function checkListing(prefix, options, ...names) {
   check.argument("prefix", prefix);
@@ -33,6 +36,7 @@ function checkListing(prefix, options, ...names) {
 class Store {
   #transport;
   #consistency;
+  #isPatient;
   /** What `close` must end. @type {Set<{close(): unknown}>} */
   #running = new Set();
 
@@ -42,7 +46,9 @@ class Store {
    * @param {string | string[]} addresses @param {Options} options
    */
   constructor(addresses, options = {}) {
-    const isPatient = !(QUICK in check.options(options, CLIENT));
+    // Programs for version 0.3.0 may pass their whole configuration.
+    check.options(Object.fromEntries(Object.entries(check.argument("options", options)).filter(([name]) => CLIENT.includes(name))), CLIENT);
+    const isPatient = this.#isPatient = !(QUICK in options);
     this.#transport = new Transport(addresses, options, isPatient);
     this.#consistency = options.consistency ?? (isPatient ? "linearizable" : undefined);
   }
@@ -58,7 +64,12 @@ class Store {
    * @param {string} key @param {ReadOptions} options @returns {Promise<Entry | undefined>}
    */
   async get(key, options = {}) {
-    return rest.entryOfResponse(key, await this.#send(rest.read(key, check.options(options, READ), this.#consistency), options));
+    return this.#get(key, check.options(withoutIndex(options), READ));
+  }
+
+  /** `merge` and `update` need their level, which the `get` of a subclass may drop. @type {Store["get"]} */
+  async #get(key, options = {}) {
+    return rest.entryOfResponse(key, await this.#send(rest.read(key, options, this.#consistency), options));
   }
 
   /** @param {string} key @param {ReadOptions} options */
@@ -86,7 +97,7 @@ class Store {
 
   /** @param {string} key @param {WriteOptions} options */
   async delete(key, options = {}) {
-    await this.#write("DELETE", key, check.options(options, WRITE));
+    await this.#write("DELETE", key, check.options(withoutIndex(options), WRITE));
   }
 
   /**
@@ -123,7 +134,7 @@ class Store {
     const receipt = await this.#write("PATCH", key, { ...check.options(options, ["ttl", ...WRITE]), ...body }, true);
     if ("value" in receipt) return receipt.value;
     // The receipt of a repeat or of a large value has no JSON.
-    const entry = await this.get(key, { consistency: "linearizable", timeout: options.timeout })
+    const entry = await this.#get(key, { consistency: "linearizable", timeout: options.timeout })
       .catch(error => Promise.reject(Object.assign(error, { mayBeApplied: true })));
     return entry?.json();
   }
@@ -138,7 +149,8 @@ class Store {
     check.options(options, ["ttl", "contentType", "idempotencyKey", "onReceipt", ...READ]);
     const write = { ...options, ...version ? { ifMatch: check.argument("version", version) } : { ifAbsent: true } };
     try {
-      return value === null ? (await this.#write("DELETE", key, { ...write, ttl: undefined })).version : await this.put(key, value, write);
+      if (value === null) return (await this.#write("DELETE", key, { ...write, ttl: undefined })).version;
+      return (await this.#write("PUT", key, { ...write, value: check.argument("value", value) })).version;
     } catch (error) {
       if (error instanceof ConditionFailed) return undefined;
       throw error;
@@ -156,7 +168,7 @@ class Store {
     check.argument("change", change);
     check.level("an update", consistency, "linearizable", "quorum");
     for (let attempt = 0, deadline = now() + timeout; ; await pause(attempt++)) {
-      const entry = await this.get(key, { consistency: "linearizable", timeout });
+      const entry = await this.#get(key, { consistency: "linearizable", timeout });
       if (ifExists && !entry) throw new ConditionFailed(`"${key}" has no value`, 412, "precondition-failed");
       const value = toBytes(check.argument("value", await change(entry?.value)));
       if (await this.swap(key, entry?.version, value, { ...write, ttl, contentType: entry?.contentType })) return value;
@@ -240,7 +252,11 @@ class Store {
     const lease = this.#leases(key, ttl, holder, consistency)();
     check.argument("work", work);
     this.#running.add(lease);
-    return lease.run(work, wait, false).finally(() => this.#running.delete(lease));
+    return lease.run(lock => {
+      // Programs for version 0.3.0 may close the client while their work still needs the lock.
+      if (this.#isPatient) this.#running.delete(lease);
+      return work(lock);
+    }, wait, false).finally(() => this.#running.delete(lease));
   }
 
   /**

@@ -6,6 +6,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from . import _requests as requests
 from ._errors import LockLost, StoreError, closed, log
@@ -42,6 +43,20 @@ class Lock:
         while (left := min(end - time.monotonic(), self._claim.left)) > 0:
             block(self._claim.ended, timeout=left)
         return self.held
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return LockCopy, (self.fence, time.monotonic() + self._claim.left)
+
+
+class LockCopy(NamedTuple):
+    """A lock as a worker of a process pool receives it. It learns of no renewal."""
+
+    fence: str
+    deadline: float
+
+    @property
+    def held(self) -> bool:
+        return time.monotonic() < self.deadline
 
 
 class Terms:
@@ -98,6 +113,11 @@ class Claim:
                 raise TimeoutError(f"another client has the lock {terms.key!r}") from failure
             await self.io.wait(self.ended, timeout=backoff(attempt))
             attempt += 1
+
+    def outlast(self, closing: Signal) -> None:
+        """Keeps the lock if the client is closed."""
+        closing.forget(self.ended.set)
+        _claims.discard(self)
 
     async def leave(self) -> None:
         """Releases the lock after work that has succeeded. Raises `LockLost`."""

@@ -152,7 +152,9 @@ def json_bytes(data: object) -> bytes:
         raise NotJson(str(cause)) from None
 
 
-def integer(name: str, number: int) -> int:
+def integer(name: str, number: int | str) -> int:
+    if isinstance(number, str):  # Programs for version 0.3.0 may pass a limit as they read it from the environment.
+        return int(number)
     if isinstance(number, bool) or not hasattr(number, "__index__"):
         raise TypeError(f"{name} must be an int, not {type(number).__name__}")
     return operator.index(number)

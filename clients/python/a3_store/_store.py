@@ -6,7 +6,7 @@ import functools
 import inspect
 import math
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from typing import Concatenate, ParamSpec
+from typing import Any, Concatenate, ParamSpec
 
 from ._calls import Calls
 from ._io import Signal, Steps, T, finish
@@ -21,11 +21,25 @@ from ._watches import Change, Watch
 P = ParamSpec("P")
 
 
-def _blocking(call: Callable[Concatenate[Calls, P], Steps[T]]) -> Callable[Concatenate["Store", P], T]:
+class _CallsWithOwnSwap(Calls):
+    """Lets `update` write with the `swap` of its store, which a subclass may replace."""
+
+    def __init__(self, store: "Store") -> None:
+        super().__init__(store._transport)
+        self._store = store
+
+    async def swap(self, *arguments: Any, **options: Any) -> str | None:
+        return self._store.swap(*arguments, **options)
+
+
+def _blocking(call: Callable[Concatenate[Calls, P], Steps[T]],
+              calls_of: Callable[["Store"], Calls] = lambda store: store._calls) -> Callable[Concatenate["Store", P], T]:
     @functools.wraps(call)
     def method(self: "Store", /, *arguments: P.args, **options: P.kwargs) -> T:
-        return finish(call(self._calls, *arguments, **options))
+        return finish(call(calls_of(self), *arguments, **options))
 
+    # `unittest.mock` would follow `__wrapped__`, and take the method for an async one.
+    vars(method)["__signature__"] = inspect.signature(vars(method).pop("__wrapped__"))
     call.__qualname__ = call.__name__  # Python puts this name into the TypeError of a wrong argument.
     return method
 
@@ -94,7 +108,7 @@ class Store:
     add = _blocking(Calls.add)
     merge = _blocking(Calls.merge)
     swap = _blocking(Calls.swap)
-    update = _blocking(Calls.update)
+    update = _blocking(Calls.update, _CallsWithOwnSwap)
     get_many = _blocking(Calls.get_many)
     put_many = _blocking(Calls.put_many)
     delete_prefix = _blocking(Calls.delete_prefix)
@@ -125,9 +139,14 @@ class Store:
 
     @contextlib.contextmanager
     def _hold(self, terms: Terms) -> Iterator[Lock]:
-        claim = Claim(self._transport, terms, self._transport.closing)
+        closing = self._transport.closing
+        claim = Claim(self._transport, terms, closing)
         try:
-            yield finish(claim.acquire())
+            lock = finish(claim.acquire())
+            # Programs for version 0.3.0 may close the client while their block still needs the lock.
+            if not self._transport.settings.is_like_curl:
+                claim.outlast(closing)
+            yield lock
         except BaseException as error:
             finish(claim.abandon(error))
             raise

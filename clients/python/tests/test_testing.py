@@ -4,9 +4,11 @@ import asyncio
 import http.client
 import re
 import urllib.request
+from typing import Any
+
+import pytest
 
 import a3_store
-import pytest
 from a3_store.testing import Cluster, ClusterError
 
 
@@ -19,7 +21,9 @@ def test_each_fault_heals_alone(a3_cluster: Cluster) -> None:
     store = a3_cluster.connect(timeout=30)
     a3_cluster.slow(1, 0.001)
     before = state_of(a3_cluster)
-    faults = [("kill",), ("stop",), ("pause",), ("cut",), ("cut", 2), ("clock", -90), ("fill",), ("freeze",), ("drop",)]
+    faults: list[Any] = [
+        ("kill",), ("stop",), ("pause",), ("cut",), ("cut", 2), ("clock", -90), ("fill",), ("freeze",), ("drop",),
+    ]
     for count, (name, *size) in enumerate(faults, 1):
         with getattr(a3_cluster, name)(1, *size):
             assert state_of(a3_cluster) != before, name

@@ -37,6 +37,7 @@ def test_calls() -> None:
     """Arguments, errors, conditions, batches, mirrors, elections, `close` and sessions."""
     install(SESSIONS)
     beside_cluster("node", "--test-reporter=spec", "calls.test.mjs")
+    beside_cluster("node", "--test-reporter=spec", "released.test.mjs")
 
 
 def test_oldest_node() -> None:

@@ -21,7 +21,7 @@ def run_tests(folder: pathlib.Path, *chosen: str) -> None:
 @pytest.mark.gate
 def test_calls(tmp_path: pathlib.Path) -> None:
     """The calls of the blocking and the async client, close, fork, and the cache for Django."""
-    run_tests(tmp_path, "test_calls.py", "test_lifetimes.py", "test_django.py", "-k", "not new_project")
+    run_tests(tmp_path, "test_calls.py", "test_lifetimes.py", "test_released.py", "test_django.py", "-k", "not new_project")
 
 
 def test_faults(tmp_path: pathlib.Path) -> None:
