@@ -101,12 +101,13 @@ async function shipOrders(store, signal) {
  * @param {string} value
  */
 async function initial(store, key, value) {
+  const timeout = 30; // No customer waits yet.
   try {
-    await store.put(key, value, { ifAbsent: true });
+    await store.put(key, value, { ifAbsent: true, timeout });
   } catch (error) {
     if (!(error instanceof ConditionFailed)) throw error;
   }
-  return (await store.get(key, { consistency: "linearizable" }))?.text() ?? value;
+  return (await store.get(key, { consistency: "linearizable", timeout }))?.text() ?? value;
 }
 
 /** @type {express.ErrorRequestHandler} */

@@ -25,10 +25,11 @@ log = logging.getLogger("shop")
 
 @contextlib.asynccontextmanager
 async def lifespan(_app: FastAPI) -> AsyncIterator[dict[str, Any]]:
+    async with a3_store.connect_async(timeout=30) as patient:  # No customer waits yet.
+        with contextlib.suppress(ConditionFailed):  # Only the first worker fills the shelf.
+            await patient.put("stock/mug", "100", if_absent=True)
     # At the end, the client stops the mirror and resigns, so another worker leads at once.
     async with a3_store.connect_async() as store:
-        with contextlib.suppress(ConditionFailed):  # Only the first worker fills the shelf.
-            await store.put("stock/mug", "100", if_absent=True)
         flags = await store.mirror("flags/")
         election = store.elect("leaders/shipping", partial(ship_orders, store))
         yield {"store": store, "flags": flags, "election": election}
