@@ -33,8 +33,7 @@ from cluster import (
 from packages import node_app, python_app
 
 PAGE = pathlib.Path(ROOT, "docs", "clients.md")
-# The addresses on the page, which lead to the nodes of `a3 dev`.
-ADDRESS = re.compile(r"127\.0\.0\.1:800([123])")
+PREFIXES = ("test/", "users/", "calls/", "flags/", "report")
 ADDERS = 16
 LIMIT = 150
 
@@ -133,15 +132,15 @@ def install(tmp_path: pathlib.Path) -> None:
 
 
 def run_examples(cluster: Cluster, is_secured: bool) -> None:
-    page = ADDRESS.sub(lambda found: f"127.0.0.1:{cluster.nodes[int(found[1]) - 1].http}", PAGE.read_text())
-    examples = [found for found in re.findall(r"```(python|js)\n(.*?)```", page, re.DOTALL) if ("A3_TOKEN" in found[1]) == is_secured]
+    hosts = ",".join(f"127.0.0.1:{node.http}" for node in cluster.nodes)
+    examples = re.findall(r"```(python|js)\n(.*?)```", PAGE.read_text(), re.DOTALL)
     if [language for language, _ in examples] != list(LANGUAGES):
         raise Failed(f"{PAGE} has other examples than this script knows")
     for language, code in examples:
         command, extension = LANGUAGES[language]
         pathlib.Path(f"example.{extension}").write_text(code)
-        output = run(command, f"example.{extension}", timeout=60)
-        if missing := [text for text in ("cities/fes Fes", "call ", "dark", "locked with", "FES") if not is_secured and text not in output]:
+        output = run(command, f"example.{extension}", timeout=60, env={**os.environ, "A3_HOST": hosts})
+        if missing := [text for text in ("free", "call ", "dark", "locked with") if text not in output]:
             raise Failed(f"the example in {language} does not print {missing}:\n{output}")
         note(f"the example in {language} runs on {'a secured' if is_secured else 'an open'} cluster")
 
@@ -299,7 +298,7 @@ def secured(**settings: str) -> Iterator[Cluster]:
     with contextlib.closing(Cluster(rf=3, **settings)) as cluster:
         ca = cluster.start_for_load(is_secured=True)
         pathlib.Path("ca.pem").write_text(run(program(), "ca", "cert", ca))
-        os.environ.update(A3_TOKEN=create_token(cluster.nodes[0], ca, "clients", "--write", "test/", "--read", "flags"),
+        os.environ.update(A3_TOKEN=create_token(cluster.nodes[0], ca, "clients", *(f"--write={prefix}" for prefix in PREFIXES)),
                           A3_HOST=",".join(f"127.0.0.1:{node.http}" for node in cluster.nodes), A3_CA_FILE="ca.pem")
         yield cluster
 

@@ -52,9 +52,9 @@ def test_types(shop: Shop) -> None:
 def test_quotes() -> None:
     """The docs quote the examples as they are."""
     quote = re.compile(r"^```\w+\n(?:#|//) (examples/\S+)\n(.*?)^```", re.DOTALL | re.MULTILINE)
-    quotes = [(page, *found) for page in pathlib.Path(ROOT, "docs").rglob("*.md") for found in quote.findall(page.read_text())]
+    quotes = [(page, found) for page in pathlib.Path(ROOT, "docs").rglob("*.md") for found in quote.findall(page.read_text())]
     assert quotes
-    for page, name, text in quotes:
+    for page, (name, text) in quotes:
         source = " ".join(pathlib.Path(ROOT, name).read_text().split())
         for part in re.split(r"(?:#|//) \.\.\.\n", text):
             assert " ".join(part.split()) in source, f"{page} quotes lines that {name} does not have:\n{part}"
