@@ -91,7 +91,7 @@ class Store:
         from ._urllib3 import BlockingIo  # A program imports only the library that it uses.
 
         self._transport = Transport(settings, BlockingIo())
-        self._calls = Calls(self._transport)
+        self._calls: Calls = Calls(self._transport)
 
     def __enter__(self) -> "Store":
         return self

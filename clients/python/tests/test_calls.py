@@ -72,7 +72,7 @@ def test_wrong_arguments_raise_at_once_and_write_nothing(store: Any, key: str) -
         ("put", [key, "v"], {"ex": 60}), ("put", [key, "v"], {"json": 1}), ("put", [key, "v"], {"ttl": True}),
         ("put", [key, "v"], {"on_receipt": 1}), ("put", [key], {"json": math.nan}), ("merge", [key, "{}"], {}),
         ("merge", [key, {"a": math.nan}], {}), ("add", [key, 1.5], {}), ("add", [key, None], {}), ("touch", [key, None], {}),
-        ("get_many", [key], {}), ("put_many", [{key: "v", key + "b": None}], {}), ("list", [5], {}), ("keys", [key], {"limit": "1"}),
+        ("get_many", [key], {}), ("put_many", [{key: "v", key + "b": None}], {}), ("list", [5], {}), ("keys", [key], {"limit": 1.5}),
         ("watch", [5], {}), ("mirror", [None], {}), ("lock", [None], {}), ("elect", [key, 15], {}),
     ]
     for call, arguments, options in mistakes:
