@@ -18,7 +18,7 @@ from shops import PRICE, Customer, Shop, Worker, decided
 
 FIRST_STOCK = 100
 ROUND_SECONDS = 10
-# Fewer mugs than the customers want in a round, so that they compete for the last one.
+# The mugs that come after the shop is sold out. So customers often compete for the last one.
 DELIVERY = 20
 
 
@@ -93,9 +93,11 @@ def test_chaos(shop: Shop, hosts: str, options: argparse.Namespace) -> None:
     workers = [Worker(shop, {"A3_HOST": hosts}) for _ in range(3)]
     change_flags(nodes, workers)
     customers = [Customer(name, workers) for name in ("ada", "bob", "cy", "dee")]
-    end, rounds = time.monotonic() + (60 if options.ci else 300), []
+    end, rounds, delivered = time.monotonic() + (60 if options.ci else 300), [], FIRST_STOCK
     while (begin := time.monotonic()) < end:
-        assert decided(nodes, "PATCH", f"/kv/stock/mug?add={DELIVERY}", None, {"Idempotency-Key": str(begin)}).ok
+        if sum(len(customer.bought) for customer in customers) >= delivered:
+            assert decided(nodes, "PATCH", f"/kv/stock/mug?add={DELIVERY}", None, {"Idempotency-Key": str(begin)}).ok
+            delivered += DELIVERY
         rounds.append((change_flags(nodes, workers), *restart_leader(workers)))
         customers[0].join(begin + ROUND_SECONDS - time.monotonic())
     for customer in customers:
@@ -107,7 +109,7 @@ def test_chaos(shop: Shop, hosts: str, options: argparse.Namespace) -> None:
     sold, stock = sum(len(customer.bought) for customer in customers), int(read("stock/mug"))
     statuses = collections.Counter(status for customer in customers for status in customer.statuses)
     note(f"responses to orders (0: the worker was restarting, or took 5 s): {dict(statuses)}")
-    check(stock >= 0 and sold + stock == FIRST_STOCK + DELIVERY * len(rounds), f"{sold} mugs are sold once, and {stock} are left")
+    check(stock >= 0 and sold + stock == delivered, f"{sold} mugs are sold once, and {stock} are left")
     check(options.ci or statuses[409] > 0, "the shop was sold out at times")
     check(all(int(read(f"charged/{customer.name}")) == PRICE * len(customer.bought) for customer in customers), "each is charged once")
     wait_until("the last orders are shipped", lambda: all(b"shipped" in read(customer.bought[-1]) for customer in customers), 60)
