@@ -28,6 +28,7 @@ service:
   # Whether a pod that is cut off from most members leaves the service.
   needsMajority: true
 
+# To change these later, follow "Larger volumes" in docs/operations/kubernetes.md.
 storage:
   size: 10Gi
   # Empty for the default class.
@@ -64,7 +65,7 @@ monitoring:
   dashboards: false
   # A Secret with the keys `ca.pem` and `token`, by which Prometheus reads secured nodes.
   secret: ""
-  # The label `job` of the metrics. Each cluster of one Prometheus needs its own.
+  # The label `job` of the metrics. The dashboards tell the clusters of one Prometheus apart by it.
   job: a3
   # The labels by which your Prometheus selects ServiceMonitors and rules.
   labels: {}

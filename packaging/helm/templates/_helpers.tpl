@@ -36,11 +36,31 @@ securityContext:
   capabilities: {drop: [ALL]}
 {{- end }}
 
+{{/*
+The file of the second Secret replaces that of the first. No release contains the second one, so no
+rollback undoes a new CA. Creating the first one anew would not do: a kubelet caches an immutable
+Secret as long as any of its pods uses it.
+*/}}
 {{- define "a3.caVolume" -}}
+{{- $secret := .Values.caSecret | default (print .Release.Name "-ca") -}}
 name: ca
-secret:
-  secretName: {{ .Values.caSecret | default (print .Release.Name "-ca") | quote }}
+projected:
+  sources:
+    - secret: {name: {{ quote $secret }}}
+    - secret: {name: "{{ $secret }}-override", optional: true}
   defaultMode: 288 # 0440
+{{- end }}
+
+{{/* The value `replicas` of the installed release, or 0. */}}
+{{- define "a3.lastReplicas" -}}
+{{ lookup "v1" "ConfigMap" .Release.Namespace (print .Release.Name "-size") | dig "data" "CLUSTER_SIZE" 0 }}
+{{- end }}
+
+{{/* A quantity as a number, because Kubernetes stores 1.5Gi as 1536Mi. */}}
+{{- define "a3.bytes" -}}
+{{- $units := dict "m" 1e-3 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "P" 1e15 "Ki" 0x1p10 "Mi" 0x1p20 "Gi" 0x1p30 "Ti" 0x1p40 "Pi" 0x1p50 }}
+{{- $unit := regexFind "[A-Za-z]*$" (toString .) }}
+{{- mulf (toString . | trimSuffix $unit) (get $units $unit | default 1) | ceil }}
 {{- end }}
 
 {{/* The pod of a job that runs a command. Takes the root, the arguments, and a claim or "". */}}

@@ -13,7 +13,7 @@ spec:
       template:
         {{- include "a3.jobPod" (list $ (list "backup" "--cluster" "/backups" "--keep" (toString .keep)) .claim) | nindent 8 }}
 ---
-# It never runs by itself. It is the template for `kubectl create job --from`.
+# It never runs by itself. It is the template for packaging/restore and `kubectl create job --from`.
 apiVersion: batch/v1
 kind: CronJob
 metadata:

@@ -32,8 +32,13 @@ metadata:
   labels: {{ toJson $labels }}
 spec:
   groups:
+    {{- /* Two releases may have the same job. The operator gives their targets these labels. */}}
+    {{- $own := ternary (dict "namespace" .Release.Namespace "service" (print .Release.Name "-nodes")) dict $monitoring.serviceMonitor }}
+    {{- $selector := printf "job=%q" $monitoring.job }}
+    {{- range $label, $value := $own }}{{ $selector = printf "%s, %s=%q" $selector $label $value }}{{ end }}
     {{- range $file := list "rules/recording.yml" "rules/alerts.yml" }}
-    {{- $rules := $.Files.Get $file | replace `job="a3"` (printf "job=%q" $monitoring.job) | fromYaml }}
+    {{- $rules := $.Files.Get $file | replace `job="a3"` $selector | fromYaml }}
+    {{- range $rules.groups }}{{ range .rules }}{{ $_ := merge (.labels | default dict) $own | set . "labels" }}{{ end }}{{ end }}
     {{- required (print $file " is missing: it is a link into grafana/") $rules.groups | toYaml | nindent 4 }}
     {{- end }}
     {{- if .Values.backup.claim }}

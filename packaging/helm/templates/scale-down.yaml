@@ -1,6 +1,6 @@
 {{- /* Only a scale-down has this job, so that an upgrade can also repair a cluster that is down. */}}
 {{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
-{{- if gt (dig "spec" "replicas" 0 $running | int) (int .Values.replicas) }}
+{{- if gt (dig "spec" "replicas" (include "a3.lastReplicas" .) $running | int) (int .Values.replicas) }}
 apiVersion: batch/v1
 kind: Job
 metadata:

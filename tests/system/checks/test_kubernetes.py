@@ -1,32 +1,43 @@
-"""Types docs/operations/kubernetes.md on a real Kubernetes, while clients count and write. Then loses all volumes, and restores.
+"""Types docs/operations/kubernetes.md on a real Kubernetes, and makes the mistakes of an operator.
 
     A3_KUBE_CONTEXT=test A3_IMAGE=a3-store tests/system/run kubernetes
 
 A3_KUBE_CONTEXT names a test cluster. That cluster needs the image A3_IMAGE, built from the
-Dockerfile. This machine needs kubectl and helm, and must reach its services and pods, and use its DNS. The check creates a
-namespace of its own, and deletes it. It takes about ten minutes.
+Dockerfile. This machine needs kubectl and helm, and must reach its services and pods, and use its DNS. The default storage class
+must allow expansion. Each case creates a namespace of its own, and deletes it. Together they take about twenty minutes.
 """
 
 import collections
+import contextlib
 import http.client
 import json
 import os
 import pathlib
 import re
+import shlex
 import socket
 import ssl
 import subprocess
-import tempfile
 import threading
 import time
+import urllib.parse
 import uuid
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 from cluster import ROOT, Failed, Skipped, check, run, say, wait_until
 from pages import difference, sections
+from release import COMMITS
+
+pytestmark = pytest.mark.no_program
 
 PAGE = pathlib.Path(ROOT, "docs", "operations", "kubernetes.md")
+# The sections that have a case of their own. The case `life` types all others.
+APART = VOLUMES, UNDO, NEW_CA = "Larger volumes", "Undoing a mistake", "A new CA"
+UPGRADE = "helm upgrade a3 packaging/helm --reuse-values --wait"
+CA = "kubectl get secret a3-ca -o jsonpath='{.data}'"
+PODS = "kubectl get pods -l app.kubernetes.io/component=node -o jsonpath='{.items[*].metadata.uid}'"
 CLIENTS = 4
 # The pause of a client between two requests, and before it sends one again, in seconds.
 PAUSE = 0.05
@@ -41,14 +52,31 @@ class Shell:
         (folder / "config").write_text(run("kubectl", "config", "view", "--minify", "--flatten", "--context", context))
         self.run(f"kubectl create namespace {self.namespace} && kubectl config set-context --current --namespace {self.namespace}")
         self.run(f"kubectl label namespace {self.namespace} pod-security.kubernetes.io/enforce=restricted")
-        self.examples = [example for examples in sections(PAGE).values() for example in examples if "docker " not in example.command]
+        self.sections = sections(PAGE)
+        self.examples = [
+            example for heading, examples in self.sections.items() for example in examples if heading not in APART and "docker " not in example.command
+        ]
 
     def run(self, command: str) -> str:
         env = {**os.environ, "KUBECONFIG": str(self.folder / "config")}
-        done = subprocess.run(["bash", "-c", command], cwd=self.folder, env=env, capture_output=True, text=True, check=False, timeout=600)
+        done = subprocess.run(["bash", "-c", command], cwd=self.folder, env=env, input="", capture_output=True, text=True, check=False, timeout=600)
         if done.returncode:
             raise Failed(f"{command}\nended with {done.returncode}:\n{done.stdout}{done.stderr}")
         return done.stdout
+
+    def refuses(self, command: str, reason: str) -> str:
+        printed = self.run(f"! {{ {command}; }} 2>&1")
+        check(reason in printed, f"{command} is refused: {reason if reason in printed else printed}")
+        return printed
+
+    def type_section(self, heading: str) -> None:
+        self.run("\n".join(f"{{ {example.command}\n}} || exit" for example in self.sections[heading]))
+        say(f"  ok  {heading}")
+
+    def old_chart(self) -> str:
+        """Unpacks the chart of 0.3.0, and returns its path."""
+        self.run(f"git -C '{ROOT}' archive --prefix old/ {COMMITS['0.3.0']} packaging/helm grafana | tar -x")
+        return "old/packaging/helm"
 
     def type_until(self, last: str, more: str = "") -> None:
         """Types the next examples of the page. The last one has this text, and gets `more` options."""
@@ -190,23 +218,132 @@ def disaster(shell: Shell) -> None:
     check(status == 401 and "revoked" in problem["detail"], "the revoked token stays revoked")
 
 
-@pytest.mark.no_program
-def test_kubernetes() -> None:
+@contextlib.contextmanager
+def namespace(folder: pathlib.Path) -> Iterator[Shell]:
     if not os.environ.get("A3_KUBE_CONTEXT"):
         raise Skipped("A3_KUBE_CONTEXT names no test cluster")
-    with tempfile.TemporaryDirectory(prefix="a3-kubernetes-") as folder:
-        shell = Shell(pathlib.Path(folder), os.environ["A3_KUBE_CONTEXT"], os.environ.get("A3_IMAGE", "a3-store"))
-        try:
-            shell.type_until("curl")
-            changes(shell)
-            disaster(shell)
-            # Without the Prometheus Operator, Kubernetes does not know these kinds of objects.
-            has_operator = "servicemonitors" in shell.run("kubectl api-resources")
-            shell.type_until("monitoring.alerts", more="" if has_operator else " --set monitoring.serviceMonitor=false,monitoring.alerts=false")
-            scraper = Caller(shell, token=(shell.folder / "token").read_text().strip())
-            check(scraper.ask("GET", "/metrics")[0] == 200 and not shell.examples, "the token of Prometheus works, and the page is at its end")
-        except Failed:
-            say(shell.run("kubectl get pods -o wide; kubectl logs -l app.kubernetes.io/name=a3 --prefix --tail 15 || true"))
-            raise
-        finally:
-            shell.run(f"kubectl delete namespace {shell.namespace} --wait=false")
+    shell = Shell(folder, os.environ["A3_KUBE_CONTEXT"], os.environ.get("A3_IMAGE", "a3-store"))
+    try:
+        yield shell
+    except Failed:
+        say(shell.run("kubectl get pods -o wide; kubectl logs -l app.kubernetes.io/name=a3 --prefix --tail 15 || true"))
+        raise
+    finally:
+        shell.run(f"kubectl delete namespace {shell.namespace} --wait=false")
+
+
+def test_life(tmp_path: pathlib.Path) -> None:
+    """Restarts and scales while clients count and write. Then loses all volumes, and restores."""
+    with namespace(tmp_path) as shell:
+        shell.type_until("curl")
+        changes(shell)
+        disaster(shell)
+        # Without the Prometheus Operator, Kubernetes does not know these kinds of objects.
+        has_operator = "servicemonitors" in shell.run("kubectl api-resources")
+        shell.type_until("monitoring.alerts", more="" if has_operator else " --set monitoring.serviceMonitor=false,monitoring.alerts=false")
+        scraper = Caller(shell, token=(shell.folder / "token").read_text().strip())
+        check(scraper.ask("GET", "/metrics")[0] == 200 and not shell.examples, "the token of Prometheus works, and the page is at its end")
+
+
+def test_rendered(tmp_path: pathlib.Path) -> None:
+    """A second rendering does not replace the CA, nor that of the chart of 0.3.0."""
+    with namespace(tmp_path) as shell:
+        apply = "helm template a3 {} --set image=unused --show-only templates/ca.yaml | kubectl apply -f -"
+        for first in ("packaging/helm", shell.old_chart()):
+            ca = shell.run(f"{apply.format(first)} >&2 && {CA}")
+            for options in ("", " --server-side --force-conflicts"):
+                shell.refuses(apply.format("packaging/helm") + options, "field is immutable")
+            check(shell.run(CA) == ca, f"the CA of {first} stays")
+            shell.run("kubectl delete secret a3-ca")
+
+
+def test_new_ca(tmp_path: pathlib.Path) -> None:
+    """A new CA stays after a rollback, and no upgrade replaces a deleted one."""
+    with namespace(tmp_path) as shell:
+        shell.type_until("curl")
+        old_token = Caller(shell).token
+        shell.type_section(NEW_CA)
+        shell.run(f"{UPGRADE} && helm rollback a3 1 --wait && kubectl delete pod a3-1 a3-2")
+        shell.has_members(3)
+        shell.run("for pod in 0 1 2; do kubectl exec a3-$pod -- cat /etc/a3/cluster.pem | cmp - new.pem || exit; done")
+        statuses = [Caller(shell, token=token).ask("GET", "/kv/name")[0] for token in ("", old_token)]
+        check(statuses == [200, 401], f"after a rollback and two restarts, only the new token works: {statuses}")
+        shell.run("kubectl delete secret a3-ca")
+        shell.refuses(UPGRADE, "a3-ca is missing")
+
+
+def test_old_chart(tmp_path: pathlib.Path) -> None:
+    """A release of the chart of 0.3.0 is upgraded with its values, and rolled back."""
+    with namespace(tmp_path) as shell:
+        shell.run(f"helm install a3 {shell.old_chart()} --set image={shell.image},storage.size=1.5Gi --wait")
+        del shell.examples[0]
+        shell.type_until("curl")
+        for command in (UPGRADE, "helm rollback a3 1 --wait"):
+            shell.run(f"{command} && kubectl rollout status statefulset a3")
+            shell.has_members(3)
+            check(Caller(shell).ask("GET", "/kv/name") == (200, b"anas"), f"the certificate and the token work after {command}")
+
+
+def test_sizes(tmp_path: pathlib.Path) -> None:
+    """Larger volumes, and upgrades after `kubectl scale`."""
+    with namespace(tmp_path) as shell:
+        shell.type_until("curl")
+        pods = shell.run(PODS)
+        for value in ("size=20Gi", "className=other"):
+            shell.refuses(f"{UPGRADE} --set storage.{value}", "#larger-volumes")
+        shell.type_section(VOLUMES)
+        check(shell.run(PODS) == pods, "no pod has restarted")
+        shell.run("kubectl scale statefulset a3 --replicas 4")
+        shell.has_members(4)
+        check(shell.run("kubectl get pvc -o jsonpath='{..requests.storage}'").split() == ["20Gi"] * 4, "old and new claims have the new size")
+        shell.refuses(UPGRADE, "--set replicas=4")
+        shell.run(f"{UPGRADE} --set replicas=4")
+        if not shell.run("helm version --short").startswith("v3"):
+            advice = shell.refuses(f"{UPGRADE} --set replicas=3", "upgrade again: ")
+            shell.run(advice.partition("upgrade again: ")[2].splitlines()[0])
+        shell.has_members(4)
+        check(len(json.loads(shell.run("helm history a3 -o json"))) == 3, "no refused upgrade has begun")
+        shell.run(f"{UPGRADE} --set replicas=3")
+        shell.has_members(3)
+
+
+def test_majority(tmp_path: pathlib.Path) -> None:
+    """The last pod of three leaves the service, and returns with the others."""
+    with namespace(tmp_path) as shell:
+        shell.type_until("curl")
+        shell.run("kubectl scale statefulset a3 --replicas 1 && kubectl wait --for=condition=Ready=false pod/a3-0 --timeout 3m")
+        shell.run("kubectl scale statefulset a3 --replicas 3")
+        shell.has_members(3)
+
+
+def test_undo(tmp_path: pathlib.Path) -> None:
+    """A prefix returns from the backup, once, and no other key changes."""
+    with namespace(tmp_path) as shell:
+        odd = 'odd "\\$(A3_HOST)'
+        paths = [f"/kv/{urllib.parse.quote(key)}" for key in ("config/deleted", "config/changed", "orders/1", odd)]
+
+        def write(value: str) -> None:
+            check(all(Caller(shell).ask("PUT", path, value)[0] in (200, 201) for path in paths), f"all keys are {value}")
+
+        def values() -> str:
+            return " ".join(body.decode() if status == 200 else str(status) for status, body in (Caller(shell).ask("GET", path) for path in paths))
+
+        shell.type_until("curl")
+        write("old")
+        shell.run(f"kubectl apply -f packaging/backup-claim.yaml && {UPGRADE} --set backup.claim=a3-backups")
+        shell.run("kubectl create job night --from=cronjob/a3-backup && kubectl wait --for=condition=complete job/night --timeout 3m")
+        write("new")
+        Caller(shell).ask("DELETE", paths[0])
+        preview, restore = (example.command for example in shell.sections[UNDO])
+        say(shell.run(preview))
+        shell.refuses(restore.removesuffix(" --yes"), "--yes")
+        shell.refuses(restore.replace(" a3 ", " a3/absent "), "/backups/absent")
+        check(values() == "404 new new new", "the preview and the refusals change nothing")
+        say(shell.run(restore))
+        check(values() == "old old new new", "only the prefix is back")
+        on_terminal = shlex.join(["packaging/restore", "-n", shell.namespace, "a3", "--prefix", odd, "--overwrite"])
+        shell.run(f"echo y | script -qec {shlex.quote(on_terminal)} /dev/null")
+        check(values() == "old old new old", "on a terminal it asks, and a prefix may have any signs")
+        write("later")
+        shell.run(f"{UPGRADE} && helm rollback a3 --wait")
+        check(values() == "later later later later" and "restore" not in shell.run("kubectl get jobs"), "no upgrade or rollback repeats it")
