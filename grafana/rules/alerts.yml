@@ -1,6 +1,7 @@
 # Each alert has two tests in tests/: one in which it fires, and one in which it does not.
 # `runbook_url` is a path in the repository. Your notification template can put the address of your copy before it.
-# The scrape job of the nodes is called `a3`, as in ../prometheus.yml.
+# The scrape job of the nodes is called `a3`, as in ../prometheus.yml. Every selector names it, here and in
+# recording.yml, so that the rules of one cluster ignore another. The Helm chart replaces that text.
 groups:
   - name: a3-availability
     rules:
@@ -12,8 +13,24 @@ groups:
           summary: '{{ $labels.instance }} is down'
           description: 'Prometheus has failed to scrape {{ $labels.instance }} for a minute. Fallbacks take its writes and store hints.'
           runbook_url: docs/runbooks/node-down.md
+      - alert: A3NodeMissing
+        expr: job:a3_nodes_missing:count{job="a3"} > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: 'A member is missing from the targets'
+          description: 'The cluster has more members than Prometheus has targets. A pod has no address, or the list of targets is incomplete.'
+          runbook_url: docs/runbooks/node-missing.md
+      - alert: A3ClusterSilent
+        expr: absent(a3_node_ready{job="a3"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: 'No node reports metrics'
+          description: 'Prometheus has had no metrics of any node for a minute. The whole cluster may be down.'
+          runbook_url: docs/runbooks/cluster-silent.md
       - alert: A3NodeNotReady
-        expr: a3_node_ready == 0
+        expr: a3_node_ready{job="a3"} == 0
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -21,7 +38,7 @@ groups:
           description: '{{ $labels.instance }} has not served clients for two minutes although its process runs.'
           runbook_url: docs/runbooks/node-not-ready.md
       - alert: A3SlotsLost
-        expr: max by (job) (a3_ring_slots{health="lost"}) > 0
+        expr: max by (job) (a3_ring_slots{job="a3", health="lost"}) > 0
         for: 30s
         labels: {severity: critical}
         annotations:
@@ -29,7 +46,7 @@ groups:
           description: 'At least one node sees slots with too few reachable nodes for a quorum, even with fallbacks. Requests for their keys fail with 503.'
           runbook_url: docs/runbooks/slots-lost.md
       - alert: A3SlotsStoodIn
-        expr: max by (job) (a3_ring_slots{health="stood_in"}) > 0
+        expr: max by (job) (a3_ring_slots{job="a3", health="stood_in"}) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -39,7 +56,7 @@ groups:
   - name: a3-service
     rules:
       - alert: A3OperationsFailing
-        expr: job:a3_operation_failures:ratio_rate5m > 0.01
+        expr: job:a3_operation_failures:ratio_rate5m{job="a3"} > 0.01
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -47,7 +64,7 @@ groups:
           description: 'For five minutes more than 1 % of the operations have failed.'
           runbook_url: docs/runbooks/operations-failing.md
       - alert: A3WritesUnknown
-        expr: sum by (job) (rate(a3_write_failures_total{outcome="unknown"}[5m])) > 0.1
+        expr: sum by (job) (rate(a3_write_failures_total{job="a3", outcome="unknown"}[5m])) > 0.1
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -55,7 +72,7 @@ groups:
           description: 'For five minutes more than one write in ten seconds has failed with an unknown outcome.'
           runbook_url: docs/runbooks/writes-unknown.md
       - alert: A3LatencyHigh
-        expr: job_operation:a3_operation_duration_seconds:p99_rate5m > 0.25
+        expr: job_operation:a3_operation_duration_seconds:p99_rate5m{job="a3"} > 0.25
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -63,7 +80,7 @@ groups:
           description: 'For ten minutes 1 % of the operations of this kind have taken longer than 250 ms.'
           runbook_url: docs/runbooks/latency-high.md
       - alert: A3RequestsShed
-        expr: sum by (job, instance) (rate(a3_http_requests_shed_total[5m])) > 0
+        expr: sum by (job, instance) (rate(a3_http_requests_shed_total{job="a3"}[5m])) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -73,7 +90,7 @@ groups:
   - name: a3-healing
     rules:
       - alert: A3HintsOld
-        expr: a3_hints_oldest_age_seconds > 3600
+        expr: a3_hints_oldest_age_seconds{job="a3"} > 3600
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -81,7 +98,7 @@ groups:
           description: '{{ $labels.instance }} stores hints that could not be delivered for more than an hour. After HINT_WINDOW (3 h) those that no write counted are dropped.'
           runbook_url: docs/runbooks/hints-old.md
       - alert: A3HintsDropped
-        expr: sum by (job, instance) (increase(a3_hints_dropped_total[15m])) > 0
+        expr: sum by (job, instance) (increase(a3_hints_dropped_total{job="a3"}[15m])) > 0
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.instance }} drops hints'
@@ -89,8 +106,8 @@ groups:
           runbook_url: docs/runbooks/hints-dropped.md
       - alert: A3AntiEntropyStalled
         expr: >-
-          job:a3_anti_entropy_last_success:age_seconds > 600
-          and on (job) max by (job) (sum by (job, instance) (a3_gossip_members)) > 0
+          job:a3_anti_entropy_last_success:age_seconds{job="a3"} > 600
+          and on (job) max by (job) (sum by (job, instance) (a3_gossip_members{job="a3"})) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -99,8 +116,8 @@ groups:
           runbook_url: docs/runbooks/anti-entropy-stalled.md
       - alert: A3AntiEntropyFailing
         expr: >-
-          sum by (job, instance) (rate(a3_anti_entropy_rounds_total{result="failed"}[15m]))
-          / (sum by (job, instance) (rate(a3_anti_entropy_rounds_total[15m])) > 0) > 0.5
+          sum by (job, instance) (rate(a3_anti_entropy_rounds_total{job="a3", result="failed"}[15m]))
+          / (sum by (job, instance) (rate(a3_anti_entropy_rounds_total{job="a3"}[15m])) > 0) > 0.5
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -108,7 +125,7 @@ groups:
           description: 'For a quarter of an hour more than half of the rounds that {{ $labels.instance }} started have failed.'
           runbook_url: docs/runbooks/anti-entropy-failing.md
       - alert: A3ScrubOverdue
-        expr: job_instance:a3_scrub_last_success:age_seconds > 2 * 86400
+        expr: job_instance:a3_scrub_last_success:age_seconds{job="a3"} > 2 * 86400
         for: 1h
         labels: {severity: warning}
         annotations:
@@ -116,7 +133,7 @@ groups:
           description: 'The scrub of {{ $labels.instance }}, which reads every row and checks it, is due once a day and has not completed for two days.'
           runbook_url: docs/runbooks/scrub-overdue.md
       - alert: A3TombstonesWait
-        expr: a3_tombstones_waiting_members > 0 and a3_tombstones_oldest_age_seconds > 2 * 86400
+        expr: a3_tombstones_waiting_members{job="a3"} > 0 and a3_tombstones_oldest_age_seconds{job="a3"} > 2 * 86400
         for: 1h
         labels: {severity: warning}
         annotations:
@@ -126,28 +143,28 @@ groups:
   - name: a3-storage
     rules:
       - alert: A3DamagedRows
-        expr: sum by (job, instance) (increase(a3_store_damaged_rows_total[1h])) > 0
+        expr: sum by (job, instance) (increase(a3_store_damaged_rows_total{job="a3"}[1h])) > 0
         labels: {severity: critical}
         annotations:
           summary: 'Damaged rows on {{ $labels.instance }}'
           description: 'Rows on {{ $labels.instance }} failed their checksum within the last hour. They are not served, and are repaired from other copies.'
           runbook_url: docs/runbooks/damaged-rows.md
       - alert: A3DatabaseSetAside
-        expr: a3_store_set_aside_total > 0
+        expr: a3_store_set_aside_total{job="a3"} > 0
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.instance }} has lost its database'
           description: 'The database of {{ $labels.instance }} was lost or damaged when it last started. It was set aside, and the node transfers all its slots again.'
           runbook_url: docs/runbooks/database-set-aside.md
       - alert: A3VersionConflicts
-        expr: sum by (job, instance) (increase(a3_store_version_conflicts_total[1h])) > 0
+        expr: sum by (job, instance) (increase(a3_store_version_conflicts_total{job="a3"}[1h])) > 0
         labels: {severity: critical}
         annotations:
           summary: 'Two records of one version on {{ $labels.instance }}'
           description: '{{ $labels.instance }} found two records with equal versions and different contents. This must not happen unless files were restored.'
           runbook_url: docs/runbooks/version-conflicts.md
       - alert: A3StoreNotWritable
-        expr: a3_store_writable == 0
+        expr: a3_store_writable{job="a3"} == 0
         for: 10s
         labels: {severity: critical}
         annotations:
@@ -155,7 +172,7 @@ groups:
           description: 'The store of {{ $labels.instance }} does not write: its disk is full, or a write or sync failed.'
           runbook_url: docs/runbooks/store-not-writable.md
       - alert: A3NodeSick
-        expr: a3_node_sick{cause!="disk-full"} == 1
+        expr: a3_node_sick{job="a3", cause!="disk-full"} == 1
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -163,7 +180,7 @@ groups:
           description: '{{ $labels.instance }} is alive, but cannot do all of its work. The others go on without it as far as the number of copies allows.'
           runbook_url: docs/runbooks/node-sick.md
       - alert: A3DiskFilling
-        expr: a3_store_disk_free_bytes < 2147483648 or predict_linear(a3_store_disk_free_bytes[1h], 4 * 3600) < 0
+        expr: a3_store_disk_free_bytes{job="a3"} < 2147483648 or predict_linear(a3_store_disk_free_bytes{job="a3"}[1h], 4 * 3600) < 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -171,7 +188,7 @@ groups:
           description: 'The disk of {{ $labels.instance }} has less than 2 GiB left, or will be full within four hours if it goes on like this.'
           runbook_url: docs/runbooks/disk-filling.md
       - alert: A3WalLarge
-        expr: a3_store_wal_bytes > 300000000
+        expr: a3_store_wal_bytes{job="a3"} > 300000000
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -181,7 +198,7 @@ groups:
   - name: a3-clocks
     rules:
       - alert: A3ClockSkew
-        expr: abs(a3_clock_skew_seconds) > 30
+        expr: abs(a3_clock_skew_seconds{job="a3"}) > 30
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -189,7 +206,7 @@ groups:
           description: 'The wall clock of {{ $labels.instance }} is more than 30 s off the median of the clocks that it knows. Beyond CLOCK_SKEW_MAX (5 min) it rejects writes.'
           runbook_url: docs/runbooks/clock-skew.md
       - alert: A3StampsRefused
-        expr: sum by (job, instance) (increase(a3_clock_stamps_refused_total[15m])) > 0
+        expr: sum by (job, instance) (increase(a3_clock_stamps_refused_total{job="a3"}[15m])) > 0
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.instance }} rejects timestamps'
@@ -198,7 +215,7 @@ groups:
   - name: a3-membership
     rules:
       - alert: A3EpochsDiffer
-        expr: max by (job) (a3_topology_epoch) - min by (job) (a3_topology_epoch > 0) > 0
+        expr: max by (job) (a3_topology_epoch{job="a3"}) - min by (job) (a3_topology_epoch{job="a3"} > 0) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -206,7 +223,9 @@ groups:
           description: 'For five minutes nodes have had topologies of different epochs. A brief difference is usual.'
           runbook_url: docs/runbooks/epochs-differ.md
       - alert: A3MeshPeerDisconnected
-        expr: a3_mesh_peer_connected == 0 unless on (job) up{job="a3"} == 0
+        expr: >-
+          a3_mesh_peer_connected{job="a3"} == 0
+          unless on (job) (up{job="a3"} == 0 or job:a3_nodes_missing:count{job="a3"} > 0)
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -214,7 +233,7 @@ groups:
           description: 'For five minutes {{ $labels.instance }} has had no stream to {{ $labels.peer }}, although Prometheus scrapes every node.'
           runbook_url: docs/runbooks/mesh-peer-disconnected.md
       - alert: A3MemberFlapping
-        expr: sum by (job, instance) (increase(a3_gossip_renewals_total[15m])) > 3
+        expr: sum by (job, instance) (increase(a3_gossip_renewals_total{job="a3"}[15m])) > 3
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.instance }} is reported as down while it runs'
@@ -231,7 +250,7 @@ groups:
           description: '{{ $labels.instance }} has used more than 80 % of its file descriptors for five minutes.'
           runbook_url: docs/runbooks/file-descriptors-low.md
       - alert: A3CertificateExpires
-        expr: (a3_tls_certificate_expiry_timestamp_seconds > 0) - time() < 14 * 86400
+        expr: (a3_tls_certificate_expiry_timestamp_seconds{job="a3"} > 0) - time() < 14 * 86400
         for: 1h
         labels: {severity: warning}
         annotations:

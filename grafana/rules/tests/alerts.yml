@@ -25,6 +25,80 @@ tests:
       - eval_time: 3m
         alertname: A3NodeDown
         exp_alerts: []
+  - name: A3NodeMissing fires for a pod without an address, and the mesh is not blamed
+    interval: 1m
+    input_series:
+      - {series: 'up{job="a3", instance="n1"}', values: '1x10'}
+      - {series: 'up{job="a3", instance="n2"}', values: '1 stale'}
+      - {series: 'a3_mesh_peer_connected{job="a3", instance="n1", peer="n2"}', values: '1 0x10'}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: A3NodeMissing
+        exp_alerts:
+          - exp_labels: {severity: critical, job: a3}
+            exp_annotations:
+              summary: 'A member is missing from the targets'
+              description: 'The cluster has more members than Prometheus has targets. A pod has no address, or the list of targets is incomplete.'
+              runbook_url: docs/runbooks/node-missing.md
+      - eval_time: 9m
+        alertname: A3MeshPeerDisconnected
+        exp_alerts: []
+  - name: A3NodeMissing stays quiet for a target that is down
+    interval: 1m
+    input_series:
+      - {series: 'up{job="a3", instance="n1"}', values: '1x10'}
+      - {series: 'up{job="a3", instance="n2"}', values: '1 0x10'}
+      - {series: 'a3_mesh_peer_connected{job="a3", instance="n1", peer="n2"}', values: '1 0x10'}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: A3NodeMissing
+        exp_alerts: []
+  - name: A3NodeMissing stays quiet after a member has left
+    interval: 1m
+    input_series:
+      - {series: 'up{job="a3", instance="n1"}', values: '1x10'}
+      - {series: 'up{job="a3", instance="n2"}', values: '1 stale'}
+      - {series: 'a3_mesh_peer_connected{job="a3", instance="n1", peer="n2"}', values: '1 stale'}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: A3NodeMissing
+        exp_alerts: []
+  - name: A3ClusterSilent fires without targets, beside another cluster
+    interval: 1m
+    input_series:
+      - {series: 'a3_node_ready{job="other", instance="n1"}', values: '1x10'}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: A3ClusterSilent
+        exp_alerts:
+          - exp_labels: {severity: critical, job: a3}
+            exp_annotations:
+              summary: 'No node reports metrics'
+              description: 'Prometheus has had no metrics of any node for a minute. The whole cluster may be down.'
+              runbook_url: docs/runbooks/cluster-silent.md
+  - name: A3ClusterSilent fires if all fixed targets are down
+    interval: 1m
+    input_series:
+      - {series: 'up{job="a3", instance="n1"}', values: '1 0x10'}
+      - {series: 'a3_node_ready{job="a3", instance="n1"}', values: '1 stale'}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: A3ClusterSilent
+        exp_alerts:
+          - exp_labels: {severity: critical, job: a3}
+            exp_annotations:
+              summary: 'No node reports metrics'
+              description: 'Prometheus has had no metrics of any node for a minute. The whole cluster may be down.'
+              runbook_url: docs/runbooks/cluster-silent.md
+  - name: A3ClusterSilent stays quiet
+    interval: 1m
+    input_series:
+      - {series: 'a3_node_ready{job="a3", instance="n1"}', values: '1 stale'}
+      - {series: 'a3_node_ready{job="a3", instance="n2"}', values: '0x10'}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: A3ClusterSilent
+        exp_alerts: []
   - name: A3NodeNotReady fires
     interval: 1m
     input_series:
@@ -489,6 +563,7 @@ tests:
     input_series:
       - {series: 'a3_mesh_peer_connected{job="a3", instance="n1", peer="n2"}', values: '1 0x20'}
       - {series: 'up{job="a3", instance="n1"}', values: '1x20'}
+      - {series: 'up{job="a3", instance="n2"}', values: '1x20'}
     alert_rule_test:
       - eval_time: 10m
         alertname: A3MeshPeerDisconnected
@@ -502,7 +577,8 @@ tests:
     interval: 1m
     input_series:
       - {series: 'a3_mesh_peer_connected{job="a3", instance="n1", peer="n2"}', values: '1 0x20'}
-      - {series: 'up{job="a3", instance="n1"}', values: '0x20'}
+      - {series: 'up{job="a3", instance="n1"}', values: '1x20'}
+      - {series: 'up{job="a3", instance="n2"}', values: '0x20'}
     alert_rule_test:
       - eval_time: 10m
         alertname: A3MeshPeerDisconnected

@@ -7,6 +7,7 @@ import base64
 import json
 import os
 import pathlib
+import re
 import subprocess
 import tempfile
 from typing import Any
@@ -34,9 +35,9 @@ def helm(verb: str, values: str, chart: str = CHART) -> subprocess.CompletedProc
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
-def rendered(values: str, chart: str = CHART) -> dict[str, Any]:
+def rendered(values: str, chart: str = CHART, release: str = "a3") -> dict[str, Any]:
     """The objects of a release, by their kind and name."""
-    done = helm("template a3", values, chart)
+    done = helm(f"template {release}", values, chart)
     if done.returncode:
         raise Failed(f"helm template with {values}: {done.stderr}")
     text = subprocess.check_output([python_with("yaml", "pyyaml==6.*"), "-c", TO_JSON], input=done.stdout, text=True)
@@ -103,3 +104,33 @@ def test_probe() -> None:
         pod = rendered(f"service.needsMajority={value}")["StatefulSet/a3"]["spec"]["template"]["spec"]
         probe = pod["containers"][0]["readinessProbe"]["httpGet"]
         check((probe["path"], probe.get("httpHeaders")) == ("/readyz", headers), f"the probe with needsMajority={value}")
+
+
+def test_releases(tmp_path: pathlib.Path) -> None:
+    """Releases with the same job neither raise nor hide each other's alerts."""
+    # The pods that have an address, of three.
+    releases = {("shop", "a3"): 3, ("test", "a3"): 2, ("shop", "cache"): 0}
+    groups, series = [], []
+    for (namespace, name), pods in releases.items():
+        own = f'job="shop", namespace="{namespace}", service="{name}-nodes"'
+        objects = rendered(EVERYTHING + ",backup.claim=", release=f"{name} --namespace {namespace}")
+        rules = [rule for group in objects[f"PrometheusRule/{name}"]["spec"]["groups"] for rule in group["rules"]]
+        selectors = [found for rule in rules for found in re.findall(r"\b(?:a3_|process_|up\b)[\w:]*(?:\{.*?\})?", rule["expr"])]
+        wide = [selector for selector in selectors if own not in selector]
+        check(len(selectors) >= len(rules) and not wide, f"each selector names {namespace}/{name} {wide or ''}".rstrip())
+        groups.append({"name": f"{namespace}/{name}", "rules": rules})
+        for pod in range(pods):
+            labels = f'{own}, instance="{name}-{pod}"'
+            values = {f"{metric}{{{labels}}}": 1 for metric in ("up", "a3_node_ready")}
+            values |= {f'a3_mesh_peer_connected{{{labels}, peer="n{peer + 1}"}}': int(peer < pods) for peer in range(3) if peer != pod}
+            series += [{"series": one, "values": f"{value}x10"} for one, value in values.items()]
+    alerts = [
+        {"labels": f'{{alertname="{alert}", severity="critical", namespace="{namespace}", service="{name}-nodes"}}', "value": 1}
+        for alert, namespace, name in (("A3NodeMissing", "test", "a3"), ("A3ClusterSilent", "shop", "cache"))
+    ]
+    query = {"expr": 'count without (job, alertstate) (ALERTS{alertstate="firing"})', "eval_time": "9m", "exp_samples": alerts}
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": [query]}
+    (tmp_path / "rules.json").write_text(json.dumps({"groups": groups}))
+    (tmp_path / "tests.json").write_text(json.dumps({"rule_files": ["rules.json"], "tests": [test]}))
+    debian("prometheus", "promtool")
+    run("promtool", "test", "rules", "tests.json", cwd=tmp_path)
