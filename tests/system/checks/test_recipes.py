@@ -20,7 +20,7 @@ import zipfile
 
 import pytest
 from browser import install_chromium
-from cluster import Client, Cluster, Failed, Node, conda, create_token, debian, program, python_with, run, say
+from cluster import Client, Cluster, Failed, Node, check, conda, create_token, debian, program, python_with, run, say
 from faults.network import Network
 from recipes import browsers, states
 from recipes.reader import RECIPES, Reader
@@ -30,6 +30,19 @@ STATE = "The backend"
 # The headings whose program comes from conda-forge, with its package. Debian's sccache has no WebDAV.
 FROM_CONDA = {"sccache": ("sccache", "sccache"), "Gradle": ("gradle", "gradle"), STATE: ("tofu", "opentofu")}
 FROM_DEBIAN = ("ccache", "curl", "ffmpeg", "gcc", "jq", "openssl")
+# For each cache: a build with a miss and then a hit, and the line that shows the hit.
+READ_ONLY = {
+    "ccache": (
+        "ccache --clear --zero-stats && ccache gcc -O2 -c hello.c && ccache gcc -c hello.c && ccache --print-stats",
+        "remote_storage_hit 1",
+    ),
+    "sccache": ("sccache --stop-server > /dev/null && sccache gcc -O2 -c hello.c && sccache gcc -c hello.c && sccache --show-stats", "Cache hits 1"),
+    "Gradle": (
+        """echo 'sourceSets.create("own")' >> build.gradle.kts && mkdir -p src/own/java && echo 'class Own {}' > src/own/java/Own.java &&
+        gradle --build-cache --console=plain clean compileOwnJava compileJava""",
+        "> Task :compileJava FROM-CACHE",
+    ),
+}
 ELSEWHERE = "10.0.0.99"
 WHEEL = {
     "hello.py": "",
@@ -81,7 +94,7 @@ class Recipe:
         with Reader(folder / "pages", {"PATH": os.environ["PATH"]}) as reader:
             reader.follow(INDEX, "The nodes")
             self.settings = {name: reader.must(f"printenv {name}").strip() for name in ("DEFAULT_TTL", "PREFIX_BYTES_MAX")}
-            self.headings = [heading for heading, examples in reader.examples(page).items() if examples]
+            self.headings = [heading for heading, examples in reader.examples(page).items() if examples and heading not in states.LATER]
         assert self.headings, f"{page} has no commands"
         self.variables = install(folder / "bin", self.headings)
         self.samples = folder / "samples"
@@ -109,13 +122,31 @@ class Recipe:
                 continue_after(heading, reader, cluster.nodes[0])
 
 
+def read_only(heading: str, reader: Reader, node: Node) -> None:
+    reader.must(f"A3_TOKEN={create_token(node, node.settings['CLUSTER_CA'], heading.lower(), '--read', 'cache/')}")
+    for example in reader.examples("build-cache.md")[heading]:
+        if example.command.startswith("export "):
+            reader.must(example.command)
+    build, hit = READ_ONLY[heading]
+    printed = reader.must(build)
+    has_hit = hit.split() in map(str.split, printed.splitlines())
+    check(has_hit, f"with a read-only token, a hit follows a miss {'' if has_hit else printed}".rstrip())
+
+
 def continue_after(heading: str, reader: Reader, node: Node) -> None:
     """Tries what a page promises in its prose."""
     if heading == STATE:
         states.two_at_once(reader, node)
         states.broken_lock(reader, node)
+        states.unlock_by_id(reader, node)
+        states.outage(reader, node)
+        states.workspaces(reader, node)
+        states.existing_state(reader, node)
+        states.destroyed_state(reader, node)
         states.large_state(reader)
         states.encrypted_state(reader, node)
+    elif heading in READ_ONLY and Client.token:
+        read_only(heading, reader, node)
     elif heading == "Video" and Client.token:
         browsers.remembered_basic(node, Client.token)
     elif heading == "Video":
@@ -146,7 +177,8 @@ def test_secured(recipe: Recipe) -> None:
                 address = f"10.0.0.{node.num}"
                 run("ip", "address", "add", f"{address}/32", "dev", "lo")
                 run("ip", "route", "replace", "local", address, "dev", "lo", "src", ELSEWHERE, "table", "local")
-                node.start(BIND_ADDR="0.0.0.0", ADVERTISE_ADDR=address)
+                node.settings.update(BIND_ADDR="0.0.0.0", ADVERTISE_ADDR=address)
+                node.start()
             Client.token = create_token(cluster.nodes[0].wait_ready(30), ca, "script", "--admin")
             cluster.wait_ready(30)
             recipe.follow(cluster, "A secured cluster")

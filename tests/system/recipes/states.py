@@ -1,13 +1,18 @@
-"""Runs of OpenTofu that meet at one state, and a large state. The reader has followed the recipe before."""
+"""Runs of OpenTofu that meet at one state, an outage, and states that are large or destroyed. The reader has followed the recipe before."""
 
 import base64
 import json
 import os
+import time
 
-from cluster import Node, check, wait_until
+from cluster import Client, Node, check, wait_until
 
 from recipes.reader import Reader
 
+PAGE = "terraform-state.md"
+# These sections continue in the shell of the first one.
+LATER = LOCKS, WORKSPACES, EXISTING, DESTROYED = "Locks", "Workspaces", "An existing state", "A destroyed state"
+OUTAGE_SECONDS = 8
 STATE = "terraform/shop"
 APPLY = "apply -auto-approve -no-color"
 LARGE_BYTES = 20 << 20
@@ -76,6 +81,61 @@ def broken_lock(reader: Reader, node: Node) -> None:
     is_kept = node.get(STATE, consistency="linearizable").version == version and last_run(node) == "next"
     check(code and "409" in printed and is_kept, "after force-unlock, the first run cannot overwrite the state of the second")
     check((reader.home / "slow" / "errored.tfstate").exists(), "it saves its own state in a file")
+
+
+def unlock_by_id(reader: Reader, node: Node) -> None:
+    node.ask("LOCK", f"/tfstate/{STATE}", b'{"ID":"crashed"}')
+    code, printed = reader.type(f"ID=earlier; {reader.examples(PAGE)[LOCKS][0].command}")
+    check(code and "423" in printed and is_locked(node), "the command of the page leaves the lock of another ID")
+    reader.must("ID=crashed")
+    reader.follow(PAGE, LOCKS)
+    check(not is_locked(node), "it removes the lock of its ID")
+    is_taken = node.ask("LOCK", f"/tfstate/{STATE}", b'{"ID":"crashed"}').ok
+    node.ask("UNLOCK", f"/tfstate/{STATE}")
+    check(is_taken and not is_locked(node), "an UNLOCK without a body, as Terraform sends it, removes any lock")
+
+
+def is_locked(node: Node) -> bool:
+    return bool(node.get(STATE + ".tflock", consistency="linearizable").status != 404)
+
+
+def outage(reader: Reader, node: Node) -> None:
+    hold(reader, node, "patient")
+    node.kill()
+    reader.must(": > patient/gate")
+    time.sleep(OUTAGE_SECONDS)
+    node.start().wait_ready()
+    reader.must("wait $patient || { cat patient/log; false; }")
+    check(last_run(node) == "patient" and not is_locked(node), f"after {OUTAGE_SECONDS} s of outage, a run stores its state and unlocks")
+
+
+def workspaces(reader: Reader, node: Node) -> None:
+    code, printed = reader.type("tofu workspace new staging")
+    check(code and "not supported" in printed, "the backend has no workspaces")
+    before = node.get(STATE)
+    reader.follow(PAGE, WORKSPACES)
+    is_apart = node.get("terraform/staging/shop").json()["lineage"] != before.json()["lineage"]
+    check(is_apart and node.get(STATE).version == before.version, "another key has a state of its own")
+
+
+def existing_state(reader: Reader, node: Node) -> None:
+    state = node.get(STATE).json() | {"outputs": {"run": {"type": "string", "value": "x" * (2 << 20)}}}
+    (reader.home / "old.tfstate").write_text(json.dumps(state))
+    node.ask("DELETE", f"/tfstate/{STATE}")
+    reader.follow(PAGE, EXISTING)
+    check(len(last_run(node)) == 2 << 20, "an existing state of 2 MiB is brought in")
+
+
+def destroyed_state(reader: Reader, node: Node) -> None:
+    saved = node.get(STATE).body
+    reader.must(f"own=$A3_TOKEN; A3_TOKEN={Client.token or 'unused'}; a3 backup --cluster backups")
+    for accident in ("tofu destroy -auto-approve", f"a3 delete {STATE} --consistency linearizable"):
+        other = node.ask("POST", "/tfstate/terraform/staging/shop", b"{}").version
+        reader.must(accident)
+        reader.follow(PAGE, DESTROYED)
+        is_back = node.ask("GET", f"/tfstate/{STATE}").body == saved
+        check(is_back and node.get("terraform/staging/shop").version == other, f"after `{accident}`, only that state returns")
+    reader.must("A3_TOKEN=$own")
 
 
 def large_state(reader: Reader) -> None:
