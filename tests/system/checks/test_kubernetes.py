@@ -313,13 +313,13 @@ def test_majority(tmp_path: pathlib.Path) -> None:
         shell.type_until("curl")
         token = shell.run("kubectl exec a3-0 -- a3 token create prometheus --metrics").strip()
         shell.run("kubectl scale statefulset a3 --replicas 1 && kubectl wait --for=condition=Ready=false pod/a3-0 --timeout 3m")
-        shell.run("kubectl delete pod a3-0")
+        shell.run("kubectl scale statefulset a3 --replicas 2")
 
         def peers() -> int:
-            address = shell.run("kubectl get pod a3-0 --ignore-not-found -o jsonpath='{.status.podIP}'")
-            return str(Caller(shell, address, token).ask("GET", "/metrics")[1]).count("a3_mesh_peer_connected{")
+            address = shell.run("kubectl get pod a3-1 --ignore-not-found -o jsonpath='{.status.podIP}'")
+            return str(Caller(shell, address, token).ask("GET", "/metrics")[1]).count("a3_mesh_peer_connected{") if address else 0
 
-        wait_until("the restarted pod reports both absent members, as A3NodeMissing needs it", lambda: peers() == 2, 180, every=2)
+        wait_until("the restarted pod also reports the absent member, as A3NodeMissing needs it", lambda: peers() == 2, 180, every=2)
         shell.run("kubectl scale statefulset a3 --replicas 3")
         shell.has_members(3)
 
