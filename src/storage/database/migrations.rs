@@ -52,7 +52,8 @@ pub(crate) fn migrate(conn: &mut Connection) -> Result<(), MigrationError> {
     Ok(())
 }
 
-/// Whether the SQL text of the file's schema is exactly what the migrations create.
+/// Whether the SQL text of the file's schema is exactly what the migrations create. Line ends do
+/// not count, because they depend on the checkout from which a program was built.
 pub(crate) fn is_as_known(conn: &Connection) -> rusqlite::Result<bool> {
     let known = Connection::open_in_memory()?;
     MIGRATIONS.iter().try_for_each(|migration| known.execute_batch(migration))?;
@@ -64,8 +65,10 @@ pub(crate) fn is_as_known(conn: &Connection) -> rusqlite::Result<bool> {
 type Schema = Vec<(String, String, String, Option<String>)>;
 
 fn schema(conn: &Connection) -> rusqlite::Result<Schema> {
-    let mut select =
-        conn.prepare("SELECT type, name, tbl_name, sql FROM sqlite_schema ORDER BY type, name")?;
+    let mut select = conn.prepare(
+        "SELECT type, name, tbl_name, replace(sql, char(13), '') FROM sqlite_schema \
+         ORDER BY type, name",
+    )?;
     let rows =
         select.query_map([], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?, row.get(3)?)))?;
     rows.collect()
@@ -107,6 +110,14 @@ mod tests {
                 conn.pragma_query_value(None, "user_version", |row| row.get(0)).unwrap();
             assert_eq!(version, KNOWN);
         }
+    }
+
+    #[test]
+    fn schema_with_other_line_ends_is_known() {
+        let conn = Connection::open_in_memory().unwrap();
+        conn.execute_batch(&MIGRATIONS.concat().replace('\n', "\r\n")).unwrap();
+        conn.pragma_update(None, "user_version", KNOWN).unwrap();
+        assert!(is_as_known(&conn).unwrap());
     }
 
     #[test]
