@@ -8,6 +8,9 @@ use super::ConfigError;
 use super::nearest::nearest;
 use super::table::{Setting, SettingKind, TABLE};
 
+const FORMAT: &str = "--config takes a TOML file with names in lower case, such as zone = \"a\". \
+                      Lines such as ZONE=a belong in the environment";
+
 /// A setting in the file: its text, and the number of its line.
 pub(super) type FileSetting = (&'static Setting, String, usize);
 
@@ -22,7 +25,7 @@ pub(super) fn parse(path: &Path, content: &str) -> Result<Vec<FileSetting>, Conf
     let at = |line: usize| format!("{}:{line}", path.display());
     let table = DeTable::parse(content).map_err(|e| {
         let line = line_of(content, e.span().map_or(0, |s| s.start));
-        ConfigError { problems: vec![format!("{}: {}", at(line), e.message())] }
+        ConfigError { problems: vec![format!("{}: {}", at(line), e.message()), FORMAT.to_owned()] }
     })?;
     let mut entries = Vec::new();
     let mut problems = Vec::new();
@@ -47,6 +50,10 @@ pub(super) fn parse(path: &Path, content: &str) -> Result<Vec<FileSetting>, Conf
                 type_name(value.get_ref())
             )),
         }
+    }
+    // A file of variables is valid TOML if all its values are numbers or in quotes.
+    if table.get_ref().keys().any(|key| TABLE.iter().any(|s| s.name == key.get_ref().as_ref())) {
+        problems.push(FORMAT.to_owned());
     }
     if problems.is_empty() { Ok(entries) } else { Err(ConfigError { problems }) }
 }

@@ -285,6 +285,9 @@ fn file_errors_name_the_line_and_the_nearest_setting() {
         refusal(&file("zone = \"a\"\nreplicaton_factor = 3\n")),
         "a3.toml:2: replicaton_factor is not a setting; did you mean replication_factor?"
     );
+    for variables in ["ZONE=a", "WEIGHT=1", "export WEIGHT=1"] {
+        assert!(refusal(&file(variables)).contains("takes a TOML file"), "{variables}");
+    }
     assert_eq!(refusal(&file("colour = 1")), "a3.toml:1: colour is not a setting");
     assert_eq!(refusal(&file("weight = 1.5")), "a3.toml:1: weight takes no fraction");
     assert_eq!(refusal(&file("zone = [\"a\"]")), "a3.toml:1: zone takes no list like this");
