@@ -20,6 +20,7 @@ use super::request::parameter::TTL;
 use super::request::query::NoParameters;
 use super::request::sender::TokenHolder;
 use super::server::audit::TokenChange;
+use super::server::credentials::token_of;
 use super::{Api, ApiState};
 use crate::rest::tokens::{
     MissingMemberBody, NewTokenBody, RESTORED_MAX, RevocationBody, TokenBody, TokensBody,
@@ -43,8 +44,10 @@ async fn create(
     request: Request,
 ) -> Result<(StatusCode, Extension<TokenChange>, Json<NewTokenBody>), Problem> {
     let creator = TokenHolder::of(request.extensions());
+    // The creator's CA signs. Otherwise a token of an old CA could create one that outlives that CA.
+    let signer = api.tokens.as_ref().and_then(|all| all.signer_of(&token_of(&request).ok()??));
     let (name, grants, ttl) = wanted(&api.bodies.read(request.into_body()).await?.bytes)?;
-    let (signer, creator) = (signer(&api)?, creator.ok_or_else(no_ca)?);
+    let (signer, creator) = signer.zip(creator).ok_or_else(no_ca)?;
     let access = api.node.access();
     let token = access.new_token(name, grants, ttl);
     token.check().map_err(|reason| Problem::new(Code::BadBody, reason))?;

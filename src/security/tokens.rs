@@ -45,14 +45,19 @@ impl TokenSigner {
 
     /// Returns the token in a text. `None` if no CA of this cluster has signed it.
     pub fn verify(&self, text: &str) -> Option<AccessToken> {
+        self.key_of(text)?;
+        decoded(text.rsplit_once('.')?.0.strip_prefix(HEADER)?.strip_prefix('.')?)
+    }
+
+    /// Returns a signer with only the CA that has signed this text.
+    pub fn signer_of(&self, text: &str) -> Option<Self> {
+        Some(Self { keys: vec![self.key_of(text)?.clone()] })
+    }
+
+    fn key_of(&self, text: &str) -> Option<&hmac::Key> {
         let (signed, signature) = text.rsplit_once('.')?;
-        let claims = signed.strip_prefix(HEADER)?.strip_prefix('.')?;
         let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
-        let is_signed = |key: &hmac::Key| hmac::verify(key, signed.as_bytes(), &signature).is_ok();
-        if !self.keys.iter().any(is_signed) {
-            return None;
-        }
-        decoded(claims)
+        self.keys.iter().find(|key| hmac::verify(key, signed.as_bytes(), &signature).is_ok())
     }
 
     /// Returns what a text claims to be, without a check of its signature.

@@ -16,7 +16,7 @@ use crate::http::problem::{Code, Problem};
 
 /// # Errors
 /// A problem of the kind `needs-token`, if the header is malformed or does not count.
-pub(super) fn token_of<B>(request: &Request<B>) -> Result<Option<Cow<'_, str>>, Problem> {
+pub(in crate::http) fn token_of<B>(request: &Request<B>) -> Result<Option<Cow<'_, str>>, Problem> {
     let malformed = |detail| Problem::new(Code::NeedsToken, detail);
     let mut given = request.headers().get_all(AUTHORIZATION).iter();
     let Some(header) = given.next() else { return Ok(None) };

@@ -3,7 +3,7 @@
 pub(super) mod accept;
 pub(super) mod access;
 pub(super) mod audit;
-mod credentials;
+pub(super) mod credentials;
 mod guard;
 pub(super) mod hosts;
 pub(super) mod metrics;
