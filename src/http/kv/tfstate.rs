@@ -121,8 +121,8 @@ async fn delete_state(State(api): Api, parts: Parts) -> Result<Response, Problem
     TerraformState::of(&api, &parts)?.change(NewContent::Tombstone, "deleted").await
 }
 
-/// `LOCK` and `UNLOCK`. The holder may repeat both. `force-unlock` sends the holder's ID, or no
-/// body.
+/// `LOCK` and `UNLOCK`. The holder may repeat both. Terraform's `force-unlock` sends no body,
+/// whatever ID was typed. It removes the lock that it finds first, and never a later one.
 pub(in crate::http) async fn lock(State(api): Api, request: Request) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
     let (state, locks) = (TerraformState::of(&api, &parts)?, parts.method == "LOCK");
@@ -131,13 +131,14 @@ pub(in crate::http) async fn lock(State(api): Api, request: Request) -> Result<R
     }
     let info = api.bodies.read(body).await?.bytes;
     check_digests(&parts.headers, &info).await?;
-    let id = id_in(&info).filter(|_| info.len() <= SMALL_VALUE_BYTES_MAX);
+    let mut id = id_in(&info).filter(|_| info.len() <= SMALL_VALUE_BYTES_MAX);
     if id.is_none() && (locks || !info.is_empty()) {
         let detail = "the body must be a JSON object of at most 64 KiB, with the text ID";
         return Err(Problem::new(Code::BadRequest, detail));
     }
     for _ in 0..ATTEMPTS_MAX {
         let lock = state.read(&state.lock_key).await?;
+        id = id.or_else(|| holder(&lock).and_then(id_in));
         let content = match (holder(&lock), locks) {
             (Some(holder), _) if id.is_some() && id_in(holder) != id => return Ok(locked(holder)),
             (Some(_), true) | (None, false) => return Ok(StatusCode::OK.into_response()),
