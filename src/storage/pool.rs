@@ -63,13 +63,14 @@ impl ReadPool {
     /// Returns a pool of at most `size` connections, and the state of the thread that serves it.
     pub(crate) fn new(
         database: PathBuf,
+        role: Role,
         size: usize,
         status: Arc<StoreStatus>,
     ) -> io::Result<(Self, PoolThread)> {
         // `deadpool-sqlite` opens a path for writing, and creates a missing file. So it opens an
         // empty database in memory, and this hook replaces that connection.
         let open = Hook::sync_fn(move |pooled, _| {
-            let conn = connection::open(&database, Role::Reader).map_err(|error| match error {
+            let conn = connection::open(&database, role).map_err(|error| match error {
                 MigrationError::Sqlite(error) => HookError::Backend(error),
                 newer => HookError::message(newer.to_string()),
             })?;

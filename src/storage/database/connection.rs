@@ -27,8 +27,9 @@ pub(crate) enum Role {
     Writer(SyncMode),
     /// Serves reads, through a memory-mapped file.
     Reader,
-    /// Walks all rows once. Maps nothing, so that the walk does not count as memory of the process.
-    Counter,
+    /// Reads without a map. A walk through all rows then does not count as memory of the process,
+    /// and an unreadable page is an ordinary error.
+    UnmappedReader,
     Checkpointer,
 }
 
@@ -40,7 +41,7 @@ const CACHE_KIB: i64 = 2048;
 /// are still in the log, which is not mapped, so without the cache each read is a system call.
 const WRITER_CACHE_KIB: i64 = 8192;
 /// How many bytes of the file the writer, the readers and the pool map.
-const MMAP_BYTES: i64 = 1 << 30;
+pub(crate) const MMAP_BYTES: u32 = 1 << 30;
 /// How long a connection waits for a lock of another program, such as a person's `sqlite3`.
 const BUSY: Duration = Duration::from_secs(5);
 /// How long a checkpoint waits for readers. Writes wait for the checkpoint meanwhile.
@@ -50,7 +51,7 @@ pub(crate) fn open(path: &Path, role: Role) -> Result<Connection, MigrationError
     let access = match role {
         Role::Writer(_) => OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE,
         Role::Checkpointer => OpenFlags::SQLITE_OPEN_READ_WRITE,
-        Role::Reader | Role::Counter => OpenFlags::SQLITE_OPEN_READ_ONLY,
+        Role::Reader | Role::UnmappedReader => OpenFlags::SQLITE_OPEN_READ_ONLY,
     };
     let mut conn = Connection::open_with_flags(path, access | OpenFlags::SQLITE_OPEN_NO_MUTEX)?;
     conn.busy_timeout(if role == Role::Checkpointer { CHECKPOINT_BUSY } else { BUSY })?;
@@ -72,7 +73,6 @@ pub(crate) fn open(path: &Path, role: Role) -> Result<Connection, MigrationError
             conn.pragma_update(None, "journal_mode", "WAL")?;
             // The checkpointer does this: see `checkpoint`.
             conn.pragma_update(None, "wal_autocheckpoint", 0)?;
-            conn.pragma_update(None, "mmap_size", MMAP_BYTES)?;
             set_synchronous(&conn, SyncMode::Full)?;
             migrations::migrate(&mut conn)?;
             set_synchronous(&conn, durability)?;
@@ -81,10 +81,16 @@ pub(crate) fn open(path: &Path, role: Role) -> Result<Connection, MigrationError
             conn.pragma_update(None, "wal_autocheckpoint", 0)?;
             set_synchronous(&conn, SyncMode::Full)?;
         }
-        Role::Reader => conn.pragma_update(None, "mmap_size", MMAP_BYTES)?,
-        Role::Counter => {}
+        Role::Reader => map(&conn)?,
+        Role::UnmappedReader => {}
     }
     Ok(conn)
+}
+
+/// Makes the connection read through a memory map. A page that the disk cannot read then kills the
+/// process with SIGBUS, so the writer gets its map only after the checks of the start.
+pub(crate) fn map(conn: &Connection) -> rusqlite::Result<()> {
+    conn.pragma_update(None, "mmap_size", MMAP_BYTES)
 }
 
 /// Makes the connection leave the log as it is when it closes. After a failed sync, the

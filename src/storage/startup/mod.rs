@@ -11,12 +11,12 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use a3_ports::Entropy;
+use a3_ports::{Entropy, log};
 use a3_types::memory::MemoryPlan;
 use a3_types::{Identity, NodeNum, Renewal};
 use rustix::fs::{FlockOperation, fcntl_lock};
 
-use super::database::connection::SyncMode;
+use super::database::connection::{self, Role, SyncMode};
 use super::database::files::{is_out_of_room, sync_directory};
 use super::database::migrations::KNOWN;
 use super::database::open_error::OpenError;
@@ -44,15 +44,22 @@ pub struct Options {
     pub wal_bytes_max: u64,
 }
 
+/// The result of the checks at the start.
+pub(crate) struct Pages {
+    /// Whether the page check is complete, or not needed.
+    pub(crate) are_checked: bool,
+    /// The role of connections that serve reads.
+    pub(crate) reader: Role,
+}
+
 /// Opens the database, and sets a damaged one aside. Notes on disk that the directory is in
-/// use, so that the loss of any later write is noticed. Returns whether the page check is
-/// complete, or not needed.
+/// use, so that the loss of any later write is noticed.
 pub(crate) fn open(
     dir: &DataDir,
     options: &Options,
     now_ms: u64,
     entropy: &dyn Entropy,
-) -> Result<(Identity, Engine, bool), OpenError> {
+) -> Result<(Identity, Engine, Pages), OpenError> {
     let identity = dir.start(options.node, now_ms, entropy)?;
     let opened = match &identity.renewal {
         Some(Renewal::Forget { keeps_instance_above, only_copies }) => {
@@ -69,7 +76,7 @@ pub(crate) fn open(
     };
     // Opened again: the first engine counted registers and hints before the renewal.
     let opened = opened.and_then(|()| open_checked(dir, options, identity.has_peers()));
-    let (mut identity, (engine, pages_checked)) = match opened {
+    let (mut identity, (engine, pages)) = match opened {
         Ok(checked) => (renewal::renewed(identity, entropy), checked),
         Err(OpenError::Damaged { reason, .. }) => {
             let identity = dir.set_aside(identity, &reason, now_ms, entropy)?;
@@ -84,11 +91,14 @@ pub(crate) fn open(
     }
     dir.opened(&identity, KNOWN)
         .map_err(|source| OpenError::Io { path: options.data_dir.clone(), source })?;
-    Ok((identity, engine, pages_checked))
+    if pages.reader == Role::Reader {
+        connection::map(&engine.conn).map_err(|e| OpenError::sqlite(&dir.database(), &e))?;
+    }
+    Ok((identity, engine, pages))
 }
 
-/// Opens the database and checks it. Returns whether its pages need no further check. If no other
-/// member has the records, the pages are not checked: the readable rows are all there is.
+/// Opens the database and checks it. If no other member has the records, the pages are not
+/// checked: the readable rows are all there is.
 ///
 /// # Errors
 /// [`OpenError::Damaged`] if the database is damaged, and the other errors for other reasons.
@@ -96,7 +106,7 @@ fn open_checked(
     dir: &DataDir,
     options: &Options,
     replaceable: bool,
-) -> Result<(Engine, bool), OpenError> {
+) -> Result<(Engine, Pages), OpenError> {
     let path = dir.database();
     let damaged = |reason: String| OpenError::Damaged { path: path.clone(), reason };
     let failed = |source| OpenError::Io { path: path.clone(), source };
@@ -106,6 +116,19 @@ fn open_checked(
         Err(e) if e.kind() == io::ErrorKind::NotFound => 0,
         Err(e) => return Err(failed(e)),
     };
+    let reader =
+        if bytes == 0 || page_check::is_readable(&path, bytes, marks.running).map_err(failed)? {
+            Role::Reader
+        } else if replaceable {
+            return Err(damaged("the disk cannot read a page of it".into()));
+        } else {
+            log::error!(
+                database = %path.display(),
+                "the disk cannot read a page of the database, and no other member has its records. \
+                 Stop the node, and save the readable ones with a3 export --backup"
+            );
+            Role::UnmappedReader
+        };
     if bytes > 0
         && let Some(what) = page_check::header(&path).map_err(failed)?
     {
@@ -126,7 +149,9 @@ fn open_checked(
     let check_pages =
         replaceable && bytes > 0 && page_check::is_worth_walking(bytes, marks.running);
     match page_check::contents(&engine.conn, check_pages) {
-        Ok(None) => Ok((engine, check_pages || !replaceable || bytes == 0)),
+        Ok(None) => {
+            Ok((engine, Pages { are_checked: check_pages || !replaceable || bytes == 0, reader }))
+        }
         Ok(Some(what)) => Err(damaged(what)),
         Err(error) => Err(OpenError::sqlite(&path, &error)),
     }

@@ -16,8 +16,10 @@ use std::path::Path;
 
 use a3_ports::log;
 use rusqlite::{Connection, ErrorCode};
+use rustix::io::Errno;
 
 use crate::database::batch_error::{is_damage, is_unsound};
+use crate::database::connection::{MMAP_BYTES, PAGE_BYTES};
 use crate::database::migrations;
 use crate::status::StoreStatus;
 use crate::tables::floors::FloorTable;
@@ -60,6 +62,19 @@ pub(crate) fn header(path: &Path) -> io::Result<Option<&'static str>> {
     };
     let valid = bytes.is_empty() || (versions && fixed && HEADER_LATER.iter().all(later));
     Ok((!valid).then_some("its header is invalid"))
+}
+
+/// Whether the disk can read the part of the file that connections map. Of a large file after a
+/// clean stop, only the first page is read: a process that meets a bad page does not stop cleanly.
+///
+/// # Errors
+/// If the file cannot be read for another reason than a bad page.
+pub(super) fn is_readable(path: &Path, bytes: u64, unclean: bool) -> io::Result<bool> {
+    let limit = if unclean || bytes <= ALWAYS_BYTES { MMAP_BYTES.into() } else { PAGE_BYTES };
+    match io::copy(&mut File::open(path)?.take(limit), &mut io::sink()) {
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::IO) => Ok(false),
+        read => read.map(|_| true),
+    }
 }
 
 /// Whether the start checks all pages.

@@ -90,16 +90,15 @@ impl SqliteStore {
     ) -> Result<Arc<Self>, OpenError> {
         let dir = Arc::new(DataDir::open(&options.data_dir)?);
         let database = dir.database();
-        let (identity, engine, pages_checked) =
-            startup::open(&dir, &options, clock.wall_ms(), entropy)?;
+        let (identity, engine, pages) = startup::open(&dir, &options, clock.wall_ms(), entropy)?;
         let mut engine = engine.with_cache(options.cache_bytes_max);
         let failed = |e| OpenError::migration(&database, e);
         let connect = |role| connection::open(&database, role).map_err(failed);
         let conns = Connections {
-            readers: (0..readers()).map(|_| connect(Role::Reader)).collect::<Result<_, _>>()?,
-            counter: connect(Role::Counter)?,
+            readers: (0..readers()).map(|_| connect(pages.reader)).collect::<Result<_, _>>()?,
+            counter: connect(Role::UnmappedReader)?,
             checkpointer: connect(Role::Checkpointer)?,
-            walker: if pages_checked { None } else { Some(connect(Role::Counter)?) },
+            walker: if pages.are_checked { None } else { Some(connect(Role::UnmappedReader)?) },
         };
         let mark = singletons::mark(&engine.conn).map_err(|e| OpenError::damaged(&database, &e))?;
         let status = Arc::new(StoreStatus::new(clock, mark));
@@ -112,7 +111,8 @@ impl SqliteStore {
         let checkpointer = Checkpointer::new(status.clone(), counters.clone(), disk);
         let io_error = |source| OpenError::Io { path: database.clone(), source };
         let (pool, pool_thread) =
-            ReadPool::new(database.clone(), readers(), status.clone()).map_err(io_error)?;
+            ReadPool::new(database.clone(), pages.reader, readers(), status.clone())
+                .map_err(io_error)?;
         let store = Self {
             writes: Arc::new(WriteQueue::new(options.memory.write_queue_bytes)),
             values: ReadValues::new(options.memory.read_bytes),
