@@ -22,8 +22,8 @@ pub(super) async fn explain(
         return ServeError::Alone(format!(
             "{node} is a cluster of its own from an earlier start, and the node at {there} belongs \
              to another cluster. Clusters cannot be merged.\nTo join the other nodes, {node} needs \
-             an empty data directory. Delete {dir} if you do not need its keys, or set another \
-             DATA_DIR. Then start {node} again."
+             an empty data directory. Move {dir} aside, or set another DATA_DIR. Then start {node} \
+             again. a3 export --backup reads the keys in its old a3.db, for a3 import."
         ));
     }
     error.into()

@@ -46,12 +46,12 @@ async fn idle(config: &Config, stop: &CancellationToken) -> Result<Ended, ServeE
 
 /// Prepares the directory for a start as a new node.
 fn start_anew(config: &Config) -> Result<Ended, ServeError> {
-    a3_storage::forget_cluster(&config.data_dir, &SystemEntropy::default())?;
+    let old = a3_storage::forget_cluster(&config.data_dir, &SystemEntropy::default())?;
     tracing::warn!(
-        "{} had left its cluster, and joins as a new node. You can delete its old database, \
-         a3.db.left in {}",
+        "{} had left its cluster, and joins as a new node. If it was removed while it was down, \
+         its old database may have the last copies of keys. To read them: a3 export --backup {}",
         config.node,
-        config.data_dir.display()
+        old.display()
     );
     Ok(Ended::StartAgain)
 }

@@ -53,7 +53,9 @@ mod writer;
 mod tests;
 
 use a3_ports::metrics::Metric;
-pub use backup::{ExportError, RestoreError, RestoreOptions, Restored, export, restore};
+pub use backup::{
+    ExportError, Exported, ExportedNode, RestoreError, RestoreOptions, Restored, export, restore,
+};
 pub use database::batch_error::BatchError;
 pub use database::connection::SyncMode;
 pub use database::files::sync_directory;

@@ -52,7 +52,7 @@ pub(in crate::cli) struct Export {
     #[arg(id = "lines", long = "format", value_enum, value_name = "FORMAT")]
     format: Option<LineFormat>,
     /// Export the records of this backup file instead of a cluster, including its tombstones and
-    /// hints.
+    /// hints. It may also be the a3.db of a stopped node, or a database that a node has set aside.
     #[arg(long, value_name = "FILE", conflicts_with = "prefix")]
     backup: Option<PathBuf>,
     #[command(flatten)]

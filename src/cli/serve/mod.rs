@@ -108,7 +108,7 @@ fn alone(config: &Config) -> String {
     format!(
         "{} starts alone, as a cluster of one node, because SEEDS is not set.\n\
          To form a cluster of three on this machine, run a3 dev. Or do it by hand:\n  \
-         1. Stop the nodes, and delete their data directories, such as {}\n  \
+         1. Stop the nodes, and move their data directories aside, such as {}\n  \
          2. Start them with NODE_NUM=1, 2 and 3, and each with:\n     \
          CLUSTER_SIZE=3 SEEDS=127.0.0.1:50051,127.0.0.1:50052,127.0.0.1:50053\n",
         config.node,

@@ -32,9 +32,9 @@ pub enum BootstrapConflict {
     Lives { node: NodeNum, why: String },
     #[error(
         "{node} (instance {mine}) is not a member of cluster {cluster} any more: it left, its join \
-         was aborted, or a3 recover gave it up. In epoch {epoch} the members are {members}. You \
-         can delete its data directory, and join again with an empty one. With REJOIN=true, \
-         the node does that by itself"
+         was aborted, or a3 recover gave it up. In epoch {epoch} the members are {members}. Its \
+         a3.db may have the last copies of keys, which a3 export --backup reads. To join again, \
+         move its data directory aside, or set REJOIN=true"
     )]
     Removed { cluster: ClusterId, node: NodeNum, mine: InstanceId, epoch: Epoch, members: String },
     /// The node must ask to join first.
@@ -74,8 +74,7 @@ pub enum BootstrapConflict {
     Alone { cluster_size: u16 },
     #[error(
         "this data directory has accepted to bootstrap a cluster with {members} and may belong to \
-         it; start with SEEDS that name these nodes, or delete the data directory, which has no \
-         data yet"
+         it; start with SEEDS that name these nodes, or move the data directory aside"
     )]
     Promised { members: String },
 }

@@ -13,23 +13,25 @@
 //! Invariants:
 //! - The backup is not changed, and no file is created beside it.
 //! - Each record is verified before it is printed. A damaged one stops the export,
-//!   which then has no `end`.
+//!   which then has no `end`. The export of a [`stopped`] database first prints all intact rows.
 //! - Hints are exported, too, after the records. An acknowledged write that this node stored for
 //!   another one may be in no other backup. So a key may have several lines; the one with the
 //!   greatest version counts.
 //!
 //! Caveat: values that registers accepted, but that were not written yet, are not exported.
 
+use std::fmt;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use a3_types::{BackupAbout, Content, Key, Record, TokenSeed, text};
+use a3_types::{BackupAbout, BackupRows, Content, Key, NodeNum, Record, TokenSeed, text};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use rusqlite::{Connection, OpenFlags};
 use serde::Serialize;
 
 use super::described;
+use super::stopped::{self, StoppedDatabase};
 use super::verify::{self, InvalidBackup};
 use crate::database::batch_error::is_unsound;
 use crate::database::migrations::KNOWN;
@@ -45,9 +47,31 @@ pub enum ExportError {
     /// The backup may be intact.
     #[error("{} cannot be read: {reason}", path.display())]
     Sqlite { path: PathBuf, reason: String },
+    #[error("{} is damaged ({reason}); only its readable records were exported: {records}", path.display())]
+    Partial { path: PathBuf, reason: String, records: u64 },
     /// The lines could not be written.
     #[error("{0}")]
     Out(io::Error),
+}
+
+/// The result of a complete export.
+#[derive(Debug)]
+pub struct Exported {
+    pub rows: BackupRows,
+    pub node: ExportedNode,
+}
+
+/// The node of a backup. A database does not name its node.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct ExportedNode(Option<NodeNum>);
+
+impl fmt::Display for ExportedNode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            Some(node) => node.fmt(f),
+            None => f.write_str("the database"),
+        }
+    }
 }
 
 #[derive(Serialize)]
@@ -81,7 +105,8 @@ struct Totals<'a> {
     tombstones: u64,
     /// The number of lines that are hints. `records` does not include them.
     hints: u64,
-    backup: &'a BackupAbout,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    backup: Option<&'a BackupAbout>,
 }
 
 enum ExportAbort {
@@ -95,12 +120,48 @@ impl From<InvalidBackup> for ExportAbort {
     }
 }
 
-/// Prints every record of a backup in the order of slots and keys, and then every hint. Returns the
-/// description of the backup.
+/// Prints every record of a backup or of a database that no node uses, and then every hint.
 ///
 /// # Errors
 /// See [`ExportError`]. The lines printed by then are correct, but not complete.
-pub fn export(file: &Path, out: &mut dyn Write) -> Result<BackupAbout, ExportError> {
+pub fn export(file: &Path, out: &mut dyn Write) -> Result<Exported, ExportError> {
+    if stopped::is_database(file) {
+        return Ok(Exported { rows: export_database(file, out)?, node: ExportedNode(None) });
+    }
+    let BackupAbout { rows, node, .. } = export_backup(file, out)?;
+    Ok(Exported { rows, node: ExportedNode(Some(node)) })
+}
+
+fn export_database(file: &Path, out: &mut dyn Write) -> Result<BackupRows, ExportError> {
+    let mut database = StoppedDatabase::open(file)
+        .map_err(|source| ExportError::Io { path: file.to_owned(), source })?;
+    let (mut records, mut tombstones, mut hints) = (0, 0, 0);
+    let mut print_all = || {
+        database.each_record(&mut |key, record| {
+            records += 1;
+            tombstones += u64::from(record.is_tombstone());
+            print(out, &line(key, record))
+        })?;
+        database.each_hint(&mut |key, record| {
+            hints += 1;
+            print(out, &line(key, record))
+        })?;
+        if database.damage.is_none() {
+            print(
+                out,
+                &BackupEndLine { end: Totals { records, tombstones, hints, backup: None } },
+            )?;
+        }
+        out.flush()
+    };
+    print_all().map_err(ExportError::Out)?;
+    match database.damage {
+        Some(reason) => Err(ExportError::Partial { path: file.to_owned(), reason, records }),
+        None => Ok(BackupRows { records, hints, registers: 0 }),
+    }
+}
+
+fn export_backup(file: &Path, out: &mut dyn Write) -> Result<BackupAbout, ExportError> {
     let unsound = |reason: String| ExportError::Unsound { path: file.to_owned(), reason };
     let sqlite = |error: rusqlite::Error| match error.to_string() {
         reason if is_unsound(&error) => unsound(reason),
@@ -145,7 +206,7 @@ pub fn export(file: &Path, out: &mut dyn Write) -> Result<BackupAbout, ExportErr
             "it should have {record_count} records and {hint_count} hints, but has {records} and {hints}"
         )));
     }
-    let end = BackupEndLine { end: Totals { records, tombstones, hints, backup: &about } };
+    let end = BackupEndLine { end: Totals { records, tombstones, hints, backup: Some(&about) } };
     print(out, &end).and_then(|()| out.flush()).map_err(ExportError::Out)?;
     Ok(about)
 }

@@ -15,7 +15,7 @@ use crate::room::free_pages::FreePages;
 
 /// The bytes of the header that say whether a database has a write-ahead log, and their value
 /// without one. A reader then needs no files beside the backup.
-const JOURNAL_MODE: std::ops::Range<usize> = 18..20;
+pub(super) const JOURNAL_MODE: std::ops::Range<usize> = 18..20;
 const WITHOUT_LOG: u8 = 1;
 
 /// Reads the pages of a snapshot, and then the description.

@@ -17,10 +17,11 @@ pub(crate) mod create;
 pub(crate) mod export;
 mod in_place;
 pub(crate) mod restore;
+mod stopped;
 mod verify;
 
 pub(crate) use create::{BackupSource, Backups};
-pub use export::{ExportError, export};
+pub use export::{ExportError, Exported, ExportedNode, export};
 pub use restore::{RestoreError, RestoreOptions, Restored, restore};
 
 use std::fs::File;
@@ -84,7 +85,7 @@ fn described(conn: &Connection, path: &Path) -> Result<BackupAbout, InvalidBacku
         });
         row.optional()?.ok_or_else(|| damaged("its description is missing"))?
     } else {
-        let none = "it has no description of a backup (a copy of a3.db is not a backup)";
+        let none = "it has no description of a backup (a copy of a3.db is not a backup, but a3 export --backup reads its keys)";
         last_page(path, database_bytes(conn)?).ok_or_else(|| damaged(none))?
     };
     let about = serde_json::from_str(&text).ok().filter(|_| xxh3_64(text.as_bytes()) == checksum);

@@ -88,6 +88,15 @@ pub(crate) const OUTLINE_AFTER: &str = select_outlines!(
 pub(crate) const ALL_RECORDS: &str = select_records!(
     ", r.key, r.slot FROM records r LEFT JOIN large_values l ON l.id = r.large ORDER BY r.slot, r.key"
 );
+/// The records of a slot, forwards and backwards.
+pub(crate) const SLOT_FROM_BOTH_ENDS: [&str; 2] = [
+    select_records!(
+        ", r.key FROM records r LEFT JOIN large_values l ON l.id = r.large WHERE r.slot = ?1 ORDER BY r.key"
+    ),
+    select_records!(
+        ", r.key FROM records r LEFT JOIN large_values l ON l.id = r.large WHERE r.slot = ?1 ORDER BY r.key DESC"
+    ),
+];
 pub(crate) const ALL_HINTS: &str =
     select_records!(", r.key, r.slot FROM hints r LEFT JOIN large_values l ON l.id = r.large");
 pub(crate) const SELECT_HINT: &str = select_records!(

@@ -98,7 +98,7 @@ fn full_disk_takes_deletes_and_gives_a_backup() {
     let has_value = |number| bytes.chunks(4096).any(|page| page[4..] == value(number)[..4092]);
     assert!(has_value(7) && !has_value(9), "free pages are empty");
     std::fs::write(&file, &bytes).unwrap();
-    assert_eq!(export(&file, &mut std::io::sink()).unwrap(), about);
+    assert_eq!(export(&file, &mut std::io::sink()).unwrap().rows, about.rows);
 
     store.set_fault(None);
     assert!(matches!(ask(&*store, write("new", 8, "v")), ReplicaReply::Stored { .. }));

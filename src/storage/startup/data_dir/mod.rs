@@ -9,7 +9,8 @@
 //! backup.tmp           a backup in progress; the next start deletes one that a crash left
 //! restoring            a backup is being restored: no node starts until that is done
 //! a3.db.damaged-<ms>   a database that was set aside, with its -wal; never read, never deleted
-//! a3.db.left           the database from before the node last left its cluster; never read
+//! a3.db.left[-<n>]     a database from before the node left its cluster; never read, never deleted
+//! ca-ids               the CAs with which the node was last ready; the server writes it
 //! ```
 //!
 //! Invariants:
@@ -43,6 +44,7 @@ metrics::table! {
 }
 
 pub(crate) const DATABASE: &str = "a3.db";
+pub(crate) const LOCK: &str = "lock";
 const IDENTITY: &str = "identity";
 const WAL: &str = "a3.db-wal";
 const SHM: &str = "a3.db-shm";
@@ -98,26 +100,28 @@ pub fn identity_of(dir: &Path) -> Result<Option<Identity>, OpenError> {
 }
 
 /// Makes the directory of a former member that of a new node. Its database is set aside, because a
-/// recovery may have given up data that only it has. It replaces the one from the time before.
+/// recovery may have given up data that only it has. Returns the new path of the database.
 /// The new identity keeps the addresses of the members, so that it bootstraps no other cluster.
 ///
 /// # Errors
 /// The directory is in use, or a file cannot be moved.
-pub fn forget_cluster(path: &Path, entropy: &dyn Entropy) -> Result<(), OpenError> {
+pub fn forget_cluster(path: &Path, entropy: &dyn Entropy) -> Result<PathBuf, OpenError> {
     let dir = DataDir::open(path)?;
-    let Some(Identity { node, known_addresses, .. }) = identity_of(path)? else { return Ok(()) };
-    let remove = |name: &str| match fs::remove_file(path.join(name)) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-        done => done,
-    };
+    let missing = || OpenError::Identity { path: dir.identity_path(), reason: "missing".into() };
+    let Identity { node, known_addresses, .. } = identity_of(path)?.ok_or_else(missing)?;
     let forget = || {
+        let (mut left, mut count) = (LEFT.to_owned(), 1);
+        while path.join(&left).try_exists()? || path.join(format!("{left}-wal")).try_exists()? {
+            count += 1;
+            left = format!("{LEFT}-{count}");
+        }
         for suffix in ["-shm", "-wal", ""] {
-            remove(&format!("{LEFT}{suffix}"))?;
-            dir.rename(&format!("{DATABASE}{suffix}"), &format!("{LEFT}{suffix}"))?;
+            dir.rename(&format!("{DATABASE}{suffix}"), &format!("{left}{suffix}"))?;
         }
         // In the other order, a power cut could give the old database to the new instance.
         sync_directory(path)?;
-        dir.save(&Identity { known_addresses, ..fresh(node, entropy) })
+        dir.save(&Identity { known_addresses, ..fresh(node, entropy) })?;
+        Ok(path.join(left))
     };
     forget().map_err(|source| OpenError::Io { path: path.to_owned(), source })
 }
@@ -149,7 +153,7 @@ impl DataDir {
             // process has created nothing in a parent that it may not open.
             let _ = sync_directory(parent);
         }
-        let lock_path = path.join("lock");
+        let lock_path = path.join(LOCK);
         let mut lock = OpenOptions::new()
             .create(true)
             .truncate(false)

@@ -51,6 +51,17 @@ fn emptied_log_is_damage_only_if_it_had_bytes() {
 }
 
 #[test]
+fn node_that_leaves_twice_keeps_both_databases() {
+    let dir = tempfile::tempdir().unwrap();
+    let kept = ["first", "second"].map(|rows| {
+        DataDir::open(dir.path()).unwrap().start(NodeNum(3), 0, &Distinct).unwrap();
+        fs::write(dir.path().join(DATABASE), rows).unwrap();
+        forget_cluster(dir.path(), &Distinct).unwrap()
+    });
+    assert_eq!(kept.map(|path| fs::read_to_string(path).unwrap()), ["first", "second"]);
+}
+
+#[test]
 fn identity_survives_restarts_and_counts_them() {
     let dir = tempfile::tempdir().unwrap();
     let held = DataDir::open(dir.path()).unwrap();
