@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use a3_protocol::topology::bootstrap::JoinMode;
-use a3_types::{NodeNum, Ttl};
+use a3_types::{Features, NodeNum, Ttl};
 
 use super::reader::{SettingReader, narrow};
 use super::table;
@@ -61,6 +61,7 @@ pub struct Config {
     pub replication_factor: u8,
     /// 1 to [`MEMBERS_MAX`](a3_types::limits::MEMBERS_MAX).
     pub cluster_size: u16,
+    pub features_max: Option<Features>,
     pub data_dir: PathBuf,
     pub debug_log: bool,
     pub durability: Durability,
@@ -155,6 +156,7 @@ impl SettingReader<'_> {
                 Some(node) if node > cluster_size => JoinMode::Later,
                 _ => JoinMode::Any,
             },
+            features_max: self.stated_number(&table::FEATURE_LEVEL_MAX).map(narrow).map(Features),
             rejoin: self.switch(&table::REJOIN),
             drain_time: self.duration(&table::DRAIN_TIME),
             replication_factor: narrow(self.number(&table::REPLICATION_FACTOR)),

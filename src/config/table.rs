@@ -183,6 +183,8 @@ settings! {
         SettingDefault::Text("2"), "Copies of each key in a new cluster. Later, a3 replication-factor changes it.";
     CLUSTER_SIZE: SettingKind::Number { min: 1, max: MEMBERS_MAX as u64 },
         SettingDefault::Text("1"), "Number of nodes that bootstrap the cluster together.";
+    FEATURE_LEVEL_MAX: SettingKind::Number { min: 0, max: 1000 }, SettingDefault::Derived("none"),
+        "Keeps the feature level of the cluster from rising above this number, so that nodes can return to an older version. It never lowers the level.";
     REJOIN: SettingKind::Switch, SettingDefault::Text("false"),
         "Whether a node that has left its cluster stays idle instead of exiting, and joins as a new node at its next start. For orchestrators that restart every process.";
     DRAIN_TIME: SettingKind::Duration { min_ms: 0, max_ms: MINUTE }, SettingDefault::Text("0s"),

@@ -38,9 +38,18 @@ pub struct Options {
     pub results_kept: Duration,
     /// How long the node serves without being ready, before it stops or leaves.
     pub drain_time: Duration,
-    /// The features that this node offers to its cluster.
+    /// The features that the program of this node supports.
     pub features: Features,
+    /// The node keeps its cluster from rising above this level.
+    pub features_max: Option<Features>,
     /// A hash of this node's rules by prefix. Members report it, so that differences show.
     pub prefix_rules: u64,
     pub memory: MemoryPlan,
+}
+
+impl Options {
+    /// Returns the highest level to which this node lets its cluster rise.
+    pub(crate) fn features_offered(&self) -> Features {
+        self.features.at_most(self.features_max)
+    }
 }

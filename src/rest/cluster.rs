@@ -27,6 +27,8 @@ struct ClusterBody {
     /// The level that the program of this node supports.
     #[serde(default)]
     features_supported: u32,
+    /// The `FEATURE_LEVEL_MAX` of this node, if it has one.
+    features_max: Option<u32>,
     members: Vec<MemberBody>,
 }
 

@@ -97,6 +97,7 @@ pub struct ClusterCa {
     certificates: Vec<CertificateDer<'static>>,
     issuer: Issuer<'static, KeyPair>,
     id: String,
+    ids: Vec<String>,
     tokens: TokenSigner,
 }
 
@@ -132,8 +133,9 @@ impl ClusterCa {
         let tokens = TokenSigner::new(keys.iter().map(PrivateKeyDer::secret_der));
         let key = keys.first().ok_or(CaError::NoKey)?;
         let key = KeyPair::try_from(key).map_err(CaError::damaged)?;
+        let ids = keys.iter().flat_map(KeyPair::try_from).map(|key| id_of(&key)).collect();
         let id = id_of(&key);
-        let ca = Self { certificates, issuer: Issuer::new(parameters(&key), key), id, tokens };
+        let ca = Self { certificates, issuer: Issuer::new(parameters(&key), key), id, ids, tokens };
         ca.check_key()?;
         Ok(ca)
     }
@@ -141,6 +143,11 @@ impl ClusterCa {
     /// Returns a short name of the CA, by which people compare the files of two nodes.
     pub fn id(&self) -> &str {
         &self.id
+    }
+
+    /// Returns the ids of all CAs in the file.
+    pub fn ids(&self) -> Vec<String> {
+        self.ids.clone()
     }
 
     /// Returns what signs the access tokens of the cluster.

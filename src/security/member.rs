@@ -24,6 +24,9 @@ const SHARED_NAME: &str = "mesh.localhost";
 /// The first byte of a TLS connection: the type of a handshake record (RFC 8446, section 5.1).
 const HANDSHAKE: u8 = 22;
 
+const OTHER_CA: &str = "if it is a member, restart the node whose file has changed with the file of \
+                        the others. If it belongs to another cluster, check SEEDS";
+
 /// The reason why there is no trusted connection to a peer. Nothing was sent to it.
 #[derive(Debug, thiserror::Error)]
 pub enum HandshakeError {
@@ -31,13 +34,9 @@ pub enum HandshakeError {
         "the peer has no TLS: copy this cluster's CLUSTER_CA to it, or set MESH_INSECURE=true on this node"
     )]
     NoTls,
-    #[error(
-        "the peer's certificate is not from this node's CLUSTER_CA ({0}): it belongs to another cluster; check SEEDS"
-    )]
+    #[error("the peer's certificate is not from this node's CLUSTER_CA ({0}): {OTHER_CA}")]
     OtherCa(String),
-    #[error(
-        "the peer does not trust this node's CLUSTER_CA ({0}): it belongs to another cluster; check SEEDS"
-    )]
+    #[error("the peer does not trust this node's CLUSTER_CA ({0}): {OTHER_CA}")]
     Distrusted(String),
     #[error("the peer has no certificate: only nodes with this cluster's CLUSTER_CA may connect")]
     NoCertificate,

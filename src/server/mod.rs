@@ -166,6 +166,13 @@ pub async fn serve(config: Config, dev: Option<DevHooks>) -> Result<Ended, Serve
     peers.bind(Arc::downgrade(&handler));
 
     let (stop_http, stop_mesh) = (CancellationToken::new(), CancellationToken::new());
+    if let Some(ca) = &files.ca {
+        spawn.spawn(Box::pin(security::compare_ca(
+            ca.ids(),
+            config.data_dir.clone(),
+            node.clone(),
+        )));
+    }
     if let Some(certificate) = &files.certificate {
         spawn.spawn(Box::pin(security::keep_reloading(Arc::clone(certificate))));
     }
@@ -368,6 +375,7 @@ fn node_options(config: &Config, memory: MemoryPlan) -> a3_node::Options {
         results_kept: Duration::from_millis(RESULTS_KEPT_MS),
         drain_time: config.drain_time,
         features: Features::SUPPORTED,
+        features_max: config.features_max,
         prefix_rules: config.prefix_rules_hash(),
         memory,
     }

@@ -2,10 +2,11 @@
 //! the node runs.
 
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_node::Node;
 use a3_ports::{Clock as _, metrics};
 
 use crate::config::Config;
@@ -14,6 +15,9 @@ use crate::system::SystemClock;
 
 /// How often the files of an own certificate are read.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
+/// The file in the data directory with the ids of the CAs with which the node was last ready.
+const CA_IDS: &str = "ca-ids";
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The permission of users other than the owner and the group to read a file.
 const OTHERS_READ: u32 = 0o004;
 
@@ -63,6 +67,30 @@ fn load_ca(path: &Path) -> Result<ClusterCa, CaError> {
         );
     }
     Ok(ca)
+}
+
+/// Reports a CA that has replaced the cluster's in one step. Each round of a proper change shares a
+/// CA with the round before. The node starts nevertheless, because the old file may be lost.
+pub(super) async fn compare_ca(ids: Vec<String>, data_dir: PathBuf, node: Arc<Node>) {
+    let (path, now) = (data_dir.join(CA_IDS), ids.join(" "));
+    let before = tokio::fs::read_to_string(&path).await.unwrap_or_default();
+    if before == now {
+        return;
+    }
+    if !before.is_empty() && !ids.iter().any(|id| before.contains(id)) {
+        tracing::error!(
+            "CLUSTER_CA ({now}) is not the CA of this node's cluster ({before}). Members, clients \
+             and access tokens of that CA do not work with this node. Restart no other node, put \
+             the earlier file back, and restart this one. If that file is lost, restart all nodes \
+             with the new one, and give clients its certificate and new tokens"
+        );
+    }
+    while !node.readiness().ready {
+        tokio::time::sleep(READY_POLL_INTERVAL).await;
+    }
+    if let Err(error) = tokio::fs::write(&path, now).await {
+        tracing::warn!(%error, file = %path.display(), "cannot save the ids of CLUSTER_CA");
+    }
 }
 
 /// Takes over a renewed certificate. Logs each problem once. Runs for the node's life.

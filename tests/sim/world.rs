@@ -213,6 +213,7 @@ impl World {
             features: self.features(),
             results_kept: self.results_kept(),
             drain_time: Duration::ZERO,
+            features_max: None,
             prefix_rules: 0,
             memory: a3_types::memory::MemoryPlan::AMPLE,
         };

@@ -55,6 +55,7 @@ impl Restore {
             mesh_address: config.mesh_address(),
             http_address: config.http_address(),
             now_ms: SystemClock.wall_ms(),
+            features_max: config.features_max,
         };
         let restored = a3_storage::restore(&options, &SystemEntropy::default())?;
         if self.output.is_json() {
@@ -133,6 +134,7 @@ mod tests {
                 mesh_address: String::new(),
                 http_address: String::new(),
                 now_ms: 0,
+                features_max: None,
             };
             let about = BackupAbout {
                 node: NodeNum(1),

@@ -23,6 +23,7 @@ impl From<ClusterView> for ClusterBody {
             rf: view.rf,
             features: view.features.0,
             features_supported: view.features_supported.0,
+            features_max: view.features_max.map(|level| level.0),
             members: view.members.into_iter().map(MemberBody::from).collect(),
         }
     }

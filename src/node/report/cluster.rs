@@ -31,6 +31,7 @@ impl Node {
             rf: topology.rf,
             features: topology.features,
             features_supported: self.parts.options.features,
+            features_max: self.parts.options.features_max,
             members: topology.members.iter().map(|m| self.member(&ring, m)).collect(),
         })
     }
@@ -278,6 +279,8 @@ impl Node {
         }
         // While it is unknown which clock is wrong, all nodes reject writes and serve reads.
         let ready = checks.iter().all(|c| c.ok || c.name == CLOCK && !self.parts.clock.is_wrong());
+        // This check only explains. One member with a wrong CA must not make the others unready.
+        checks.extend(self.gossip.untrusted_members().map(|detail| check("trust", false, detail)));
         Readiness { ready, checks }
     }
 

@@ -50,6 +50,7 @@ pub struct ClusterView {
     pub rf: u8,
     pub features: Features,
     pub features_supported: Features,
+    pub features_max: Option<Features>,
     pub members: Vec<MemberView>,
 }
 

@@ -107,7 +107,7 @@ impl SelfReport {
             weight: self.parts.options.weight,
             state: self.state(),
             program: env!("CARGO_PKG_VERSION").to_owned(),
-            features: self.parts.options.features,
+            features: self.parts.options.features_offered(),
             epoch: self.parts.routing.epoch(),
             keys: totals.keys,
             bytes: totals.bytes,

@@ -32,6 +32,7 @@ pub(crate) fn options() -> Options {
         features: Features::SUPPORTED,
         results_kept: Duration::from_secs(600),
         drain_time: Duration::ZERO,
+        features_max: None,
         prefix_rules: 0,
         memory: a3_types::memory::MemoryPlan::AMPLE,
     }

@@ -76,6 +76,8 @@ pub struct RestoreOptions {
     pub http_address: String,
     /// The wall clock, in milliseconds since 1970.
     pub now_ms: u64,
+    /// The restore of an only member raises the feature level, but not above this one.
+    pub features_max: Option<Features>,
 }
 
 #[derive(Clone, Debug)]
@@ -337,7 +339,7 @@ fn make(
         let reserved = singletons::clock_reservation(&conn).map_err(|e| unsound(e.to_string()))?;
         let now = Hlc::from_ms(options.now_ms).max(reserved);
         singletons::reserve_clock(&conn, now).map_err(sqlite)?;
-        next.features = Features::SUPPORTED;
+        next.features = next.features.max(Features::SUPPORTED.at_most(options.features_max));
         next.record_loss(Slot::all().collect(), now);
         Some(next)
     } else {

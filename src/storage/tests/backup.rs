@@ -107,6 +107,7 @@ impl Kept {
             mesh_address,
             http_address,
             now_ms: 0,
+            features_max: None,
         };
         Self { dir, options }
     }

@@ -32,6 +32,12 @@ impl Features {
     /// The level of this program.
     pub const SUPPORTED: Self = Self::RESULTS_BY_TIME;
 
+    /// Returns this level, or the limit if that is lower.
+    #[must_use]
+    pub fn at_most(self, limit: Option<Self>) -> Self {
+        limit.map_or(self, |limit| self.min(limit))
+    }
+
     pub fn is_default(&self) -> bool {
         *self == Self::default()
     }

@@ -150,12 +150,17 @@ fn render(report: &StatusReport, is_wide: bool) -> String {
         members(&cluster.members, facts)
     );
     let waits = |f: &NodeReport| (f.ready == Some(false)).then(|| f.waits_for.join("; "));
+    let warns = |f: &NodeReport| {
+        (f.ready == Some(true) && !f.waits_for.is_empty()).then(|| f.waits_for.join("; "))
+    };
     // Behind a proxy, only the wide table lacks values.
     let not_asked =
         |f: &NodeReport| f.not_asked.clone().filter(|why| is_wide || why != BEHIND_PROXY);
-    for (title, lines) in
-        [("not ready", report.of_each(waits)), ("could not be queried", report.of_each(not_asked))]
-    {
+    for (title, lines) in [
+        ("not ready", report.of_each(waits)),
+        ("warnings", report.of_each(warns)),
+        ("could not be queried", report.of_each(not_asked)),
+    ] {
         if !lines.is_empty() {
             text.push_str(&format!("\n\n{title}:\n{}", lines.join("\n")));
         }
@@ -280,8 +285,16 @@ fn failures(report: &StatusReport) -> Vec<String> {
 }
 
 fn about(cluster: &ClusterBody, is_wide: bool) -> String {
-    let ClusterBody { node, cluster_id, epoch, rf, features, features_supported, members } =
-        cluster;
+    let ClusterBody {
+        node,
+        cluster_id,
+        epoch,
+        rf,
+        features,
+        features_supported,
+        features_max,
+        members,
+    } = cluster;
     let homes = members.iter().filter(|member| member.slots > 0).count();
     let copies = ring::copies(*rf, homes);
     let id = if is_wide {
@@ -291,11 +304,19 @@ fn about(cluster: &ClusterBody, is_wide: bool) -> String {
     };
     let members = counted(members.len(), "member");
     let about = format!("{id}epoch {epoch}, {members}, {copies}, as seen by {node}");
+    if let Some(max) = features_max.filter(|max| max <= features) {
+        let held = if max == *features { "held by" } else { "already above" };
+        return format!(
+            "{about}\nfeature level {features}, {held} FEATURE_LEVEL_MAX={max} of {node}"
+        );
+    }
     if features >= features_supported {
         return about;
     }
-    let next = features_supported;
-    format!("{about}\nfeature level {features} until all members are upgraded, then {next}")
+    let next = features_max.unwrap_or(u32::MAX).min(*features_supported);
+    format!(
+        "{about}\nfeature level {features} until all members are upgraded, then {next} (unless one has FEATURE_LEVEL_MAX)"
+    )
 }
 
 /// Formats the members with the columns that fit any terminal.

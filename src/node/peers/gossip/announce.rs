@@ -23,7 +23,7 @@ impl Gossip {
     }
 
     /// Returns the possible addresses of members: from the topology and from gossip.
-    fn addresses_of(&self, members: &[Member]) -> BTreeSet<String> {
+    pub(super) fn addresses_of(&self, members: &[Member]) -> BTreeSet<String> {
         let live = |m: &Member| {
             let entry = self.parts.directory.get(m.node).filter(|e| e.instance == m.instance);
             entry.and_then(|e| e.mesh_address).map(|address| address.to_string())

@@ -7,28 +7,31 @@
 //! sides of a network partition, and then neither topology lists the other side. So each side asks
 //! the other for its topology, and the side with the lower epoch stops.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use a3_ports::{PeerError, PeerReply, PeerRequest, log};
 use a3_protocol::peers::gossip::State;
+use a3_protocol::topology::bootstrap::list;
 use parking_lot::Mutex;
 
 use super::Gossip;
 use super::announce::ANNOUNCE_EVERY;
+use crate::shared::directory::Liveness;
 
+/// Each address has a reason, while the node there is untrusted.
 #[derive(Debug, Default)]
-pub(super) struct ForeignAddresses(Mutex<BTreeSet<String>>);
+pub(super) struct ForeignAddresses(Mutex<BTreeMap<String, Option<String>>>);
 
 impl ForeignAddresses {
     pub(super) fn note(&self, address: &str, reply: &Result<PeerReply, PeerError>) {
         match reply {
             Err(PeerError::ForeignCluster(cluster)) => {
-                if self.0.lock().insert(address.to_owned()) {
+                if self.0.lock().insert(address.to_owned(), None).is_none() {
                     log::warn!(address, %cluster, "the node at this address belongs to another cluster; check SEEDS");
                 }
             }
             Err(PeerError::Untrusted(reason)) => {
-                if self.0.lock().insert(address.to_owned()) {
+                if self.0.lock().insert(address.to_owned(), Some(reason.clone())).is_none() {
                     log::warn!(
                         address,
                         "no trusted connection to the node at this address: {reason}"
@@ -36,12 +39,26 @@ impl ForeignAddresses {
                 }
             }
             Ok(_) => drop(self.0.lock().remove(address)),
-            Err(_) => {}
+            Err(_) => drop(self.0.lock().get_mut(address).and_then(Option::take)),
         }
     }
 }
 
 impl Gossip {
+    /// Describes the members to which there is no trusted connection, if there are any.
+    pub(crate) fn untrusted_members(&self) -> Option<String> {
+        let reasons = self.foreign_addresses.0.lock().clone();
+        let untrusted = self.others().into_iter().filter_map(|member| {
+            let node = member.node;
+            let reason =
+                self.addresses_of(&[member]).iter().find_map(|at| reasons.get(at)?.as_ref())?;
+            // A stranger may have the former address of a living member.
+            (self.parts.directory.liveness(node) != Liveness::Alive).then_some((node, reason))
+        });
+        let (members, reasons): (Vec<_>, Vec<_>) = untrusted.unzip();
+        Some(format!("no trusted connection to {}: {}", list(&members), reasons.first()?))
+    }
+
     /// Asks one unlisted instance that is alive for its topology, and adopts it if it is newer.
     pub(super) fn ask_unlisted(&self) {
         let unlisted: Vec<String> = {

@@ -192,7 +192,9 @@ impl Bootstrap {
                 gone.push(topology);
                 continue;
             }
-            let (newcomer, succeeds) = (self.me.clone(), identity.succeeds.clone());
+            let (mut newcomer, succeeds) = (self.me.clone(), identity.succeeds.clone());
+            // A limit below the level of the cluster must not lock the node out.
+            newcomer.features = self.parts.options.features;
             let request = PeerRequest::Replace { epoch: current, newcomer, succeeds };
             match self.parts.ask_at(&address, request, DECIDES_WITHIN).await {
                 Ok(PeerReply::Replaced { topology: Some(topology) })

@@ -95,7 +95,7 @@ impl Bootstrap {
             http_address: options.http_address.clone(),
             cluster_size: options.cluster_size,
             rf: options.rf,
-            features: options.features,
+            features: options.features_offered(),
         };
         let state = BootstrapState {
             gathering: BootstrapFold::new(me.clone()),

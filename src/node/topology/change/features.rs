@@ -11,7 +11,7 @@ use super::{ChangeDriver, WITHIN};
 
 impl ChangeDriver {
     pub(super) async fn raise_features(&self, topology: &Topology) {
-        let mut features = self.parts.options.features;
+        let mut features = self.parts.options.features_offered();
         for member in topology.members.iter().filter(|member| member.node != self.parts.me) {
             if features > topology.features {
                 features = features.min(self.features_of(member).await.unwrap_or_default());
