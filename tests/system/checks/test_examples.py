@@ -212,7 +212,8 @@ class Reader:
 def readers() -> Iterator[object]:
     for page in PAGES:
         for heading, examples in sections(pathlib.Path(ROOT, page)).items():
-            if not all(map(typed_elsewhere, examples)):
+            # The check `upgrade` types the way back, with the released programs.
+            if heading != "The way back" and not all(map(typed_elsewhere, examples)):
                 name = f"{page.removeprefix('docs/').removesuffix('.md')}:{slug(heading)}"
                 yield pytest.param(Reader(page, examples), id=name, marks=pytest.mark.gate if page == "README.md" else ())
 

@@ -3,24 +3,26 @@
 The released programs come from the folder A3_RELEASES, or are built from their commits.
 """
 
+import filecmp
 import json
 import os
 import pathlib
+import re
 import shutil
 from typing import Any
 
 import pytest
-from cluster import Client, Cluster, Failed, Node, check, create_token, free_ports, program, run, say, wait_until
+from cluster import ROOT, Client, Cluster, Failed, Node, check, create_token, free_ports, program, run, say, wait_until
 from faults.healing import in_step
 from faults.registers import create_session, on_small_disks
 from faults.repeats import again, definite, match
 from faults.room import used
 from faults.traffic import Traffic
 from load import Load, store_many
+from pages import BLOCK
 from release import Release, since
 
-# A restored node may replace a member once the member has been down for a minute.
-REPLACED_SECONDS = 60 + 60
+PAGE = pathlib.Path(ROOT, "docs/operations/upgrade.md").read_text()
 # The releases whose feature level is below today's.
 FEWER_FEATURES = ["0.1.0", "0.2.0"]
 
@@ -87,10 +89,12 @@ def test_secured(release: Release) -> None:
             restart_all("all nodes demand TLS of each other, and tokens of clients", old)
             restart_all("all nodes trust the new CA, too", old, new)
             restart_all("all nodes use the new CA", new, old)
+            heir = first.ask("POST", "/tokens", json.dumps({"name": "heir", "admin": True})).json()["token"]
             Client.token = create_token(first, os.path.join(cluster.folder, "cas+new.pem+old.pem"), "new", "--admin")
             restart_all("all nodes have only the new CA", new)
-            refused = first.ask("GET", "/kv", headers={"Authorization": f"Bearer {old_token}"})
-            check(refused.status == 401, "the token of the old CA opens nothing")
+            statuses = [first.ask("GET", "/kv", headers={"Authorization": f"Bearer {token}"}).status for token in (old_token, heir)]
+            check(statuses == [401, 401], "the token of the old CA opens nothing, nor does a token that it has created")
+            check("is not the CA" not in pathlib.Path(first.log).read_text(), "no round counts as a mistake")
             restart_all("all nodes accept clients without a token again", new, **both)
             Client.token = None
             restart_all("the cluster is open again")
@@ -157,25 +161,69 @@ def test_fallbacks(release: Release) -> None:
         say("  ok  all copies are equal")
 
 
+def blocks(heading: str) -> list[str]:
+    """The blocks of commands below a heading of the page."""
+    return [block["text"] for block in BLOCK.finditer(PAGE.split(f"### {heading}\n")[1].split("\n#")[0])]
+
+
+def type_at(node: Node, release: Release, block: str) -> None:
+    """Types commands on the machine of a node. A folder stands for that machine, and this check for its systemd."""
+    home = pathlib.Path(node.data + "-home")
+    if not home.exists():
+        home.mkdir()
+        shutil.copy(release.program, home / "a3-older")
+        (home / "a3").symlink_to(program())
+    node.executable = str(home / "a3")
+    for line in block.splitlines():
+        command = line.removeprefix("$ ").removeprefix("sudo ")
+        if command == "systemctl stop a3":
+            check(node.stop() == 0, f"{node.name} stops")
+        elif command == "systemctl start --no-block a3":
+            node.start()
+        else:
+            command = command.replace("n2", node.name).replace("/var/lib/a3", node.data).replace("/usr/bin", str(home))
+            run("sh", "-c", f"./{command} --host {node.url}" if command.startswith("a3 ") else command, cwd=home)
+
+
+def runs(node: Node, release: Release) -> bool:
+    return filecmp.cmp(f"/proc/{node.process.pid}/exe", release.program, shallow=False)
+
+
 def test_back(release: Release) -> None:
-    """Under load, a node returns to the released program, as a new instance with an empty directory. One was never upgraded."""
-    with Cluster(rf=3, executable=release.program, REQUEST_TIMEOUT="5s") as cluster:
-        *asked, returning = cluster.nodes
-        for node in cluster.nodes[1:]:
+    """All nodes are upgraded with a held feature level. Under load, they return to the released program as the page says."""
+    [level] = re.findall(rf"^\|.*{release.version}.*\| (\d+) \|$", PAGE, re.MULTILINE)
+    with Cluster(rf=3, executable=release.program, REQUEST_TIMEOUT="5s", FEATURE_LEVEL_MAX=level) as cluster:
+        for node in cluster.nodes:
             upgrade(cluster, node)
-        traffic = Traffic(asked, keys=100, plain=1, strict=1, counters=(1,))
-        with traffic:
+        asked = list(cluster.nodes)
+        with Traffic(asked, keys=100, plain=1, strict=1, counters=(1,)) as traffic:
             traffic.more(500)
-            check(returning.stop() == 0, f"{returning.name} stops")
-            shutil.rmtree(returning.data)
-            returning.executable = release.program
-            returning.start().wait_ready(REPLACED_SECONDS)
-            cluster.settle()
-            asked.append(returning)
+            check(f"feature level {level}, held by" in run(program(), "status", "--host", asked[0].url), "a3 status shows the held level")
+            for node in cluster.nodes:
+                asked.remove(node)
+                type_at(node, release, *blocks("Node by node"))
+                check(runs(node, release), f"{node.name} runs the released program again")
+                asked.append(node)
             traffic.more(500)
         traffic.prove()
         wait_until("all copies are equal", lambda: in_step(cluster.nodes[0], deep="true"), 30, every=0.5)
-        say(f"  ok  {returning.name} runs the released program again, and all copies are equal")
+
+
+def test_back_at_once(release: Release) -> None:
+    """The level rises when no node holds it. The cluster, with one copy of each key, then returns as the page says."""
+    with Cluster(rf=1, REQUEST_TIMEOUT="5s", FEATURE_LEVEL_MAX="0") as cluster:
+        first = cluster.nodes[0]
+        for node in cluster.nodes:
+            check(not has_all_features(first), f"{node.name} holds the level")
+            del node.settings["FEATURE_LEVEL_MAX"]
+            cluster.restart(node)
+        wait_until("the feature level has risen", lambda: all(map(has_all_features, cluster.nodes)), 30)
+        stored = {key: (key.encode(), first.put(key, key).version) for key in map(str, range(100))}
+        for block, nodes in zip(blocks("All nodes at once"), ([first], cluster.nodes, cluster.nodes, [first]), strict=True):
+            for node in nodes:
+                type_at(node, release, block)
+        check(runs(first, release), "the released program runs")
+        check({key: (first.get(key).body, first.get(key).version) for key in stored} == stored, "all keys have their values and versions")
 
 
 @pytest.mark.parametrize("release", ["0.1.0", "0.2.0"], indirect=True)
