@@ -166,16 +166,7 @@ pub async fn serve(config: Config, dev: Option<DevHooks>) -> Result<Ended, Serve
     peers.bind(Arc::downgrade(&handler));
 
     let (stop_http, stop_mesh) = (CancellationToken::new(), CancellationToken::new());
-    if let Some(ca) = &files.ca {
-        spawn.spawn(Box::pin(security::compare_ca(
-            ca.ids(),
-            config.data_dir.clone(),
-            node.clone(),
-        )));
-    }
-    if let Some(certificate) = &files.certificate {
-        spawn.spawn(Box::pin(security::keep_reloading(Arc::clone(certificate))));
-    }
+    files.start_tasks(&config, &node, &*spawn);
     let http_options =
         http::Options { dev, ..http_options(&config, memory, open_files_max(), files) };
     let render = metrics::render(recorder.clone(), node.clone());

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_node::Node;
-use a3_ports::{Clock as _, metrics};
+use a3_ports::{Clock as _, Spawn, metrics};
 
 use crate::config::Config;
 use crate::security::{CaError, ClusterCa, OwnCertificate};
@@ -50,6 +50,15 @@ impl SecurityFiles {
             (Err(one), Err(other)) => Err(format!("{one}\n{other}")),
         }
     }
+
+    pub(super) fn start_tasks(&self, config: &Config, node: &Arc<Node>, spawn: &dyn Spawn) {
+        if let Some(ca) = &self.ca {
+            spawn.spawn(Box::pin(compare_ca(ca.ids(), config.data_dir.clone(), Arc::clone(node))));
+        }
+        if let Some(certificate) = &self.certificate {
+            spawn.spawn(Box::pin(keep_reloading(Arc::clone(certificate))));
+        }
+    }
 }
 
 pub(super) fn ca_problem(config: &Config, error: &CaError) -> String {
@@ -71,7 +80,7 @@ fn load_ca(path: &Path) -> Result<ClusterCa, CaError> {
 
 /// Reports a CA that has replaced the cluster's in one step. Each round of a proper change shares a
 /// CA with the round before. The node starts nevertheless, because the old file may be lost.
-pub(super) async fn compare_ca(ids: Vec<String>, data_dir: PathBuf, node: Arc<Node>) {
+async fn compare_ca(ids: Vec<String>, data_dir: PathBuf, node: Arc<Node>) {
     let (path, now) = (data_dir.join(CA_IDS), ids.join(" "));
     let before = tokio::fs::read_to_string(&path).await.unwrap_or_default();
     if before == now {
@@ -94,7 +103,7 @@ pub(super) async fn compare_ca(ids: Vec<String>, data_dir: PathBuf, node: Arc<No
 }
 
 /// Takes over a renewed certificate. Logs each problem once. Runs for the node's life.
-pub(super) async fn keep_reloading(certificate: Arc<OwnCertificate>) {
+async fn keep_reloading(certificate: Arc<OwnCertificate>) {
     let expiry = metrics::gauge(CERTIFICATE_EXPIRY, &[]);
     let mut logged = None;
     loop {
