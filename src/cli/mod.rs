@@ -98,6 +98,7 @@ enum Command {
     Delete(data::delete::Delete),
     #[command(aliases = ["list", "keys"])]
     Ls(data::ls::Ls),
+    Du(data::du::Du),
     Watch(data::watch::Watch),
     Export(data::export::Export),
     Import(data::import::Import),
@@ -154,6 +155,7 @@ impl Cli {
             Command::Touch(command) => command.run(),
             Command::Delete(command) => command.run(),
             Command::Ls(command) => command.run(),
+            Command::Du(command) => command.run(),
             Command::Watch(command) => command.run(),
             Command::Export(command) => command.run(),
             Command::Import(command) => command.run(),

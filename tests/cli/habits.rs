@@ -47,7 +47,8 @@ fn examples_of_the_data_commands_work() {
         std::fs::write(terminal.dir.path().join(file), text).unwrap();
     }
     terminal.must("a3 put seats 10");
-    for command in ["put", "get", "ls", "touch", "add", "export", "delete", "import", "watch"] {
+    for command in ["put", "get", "ls", "du", "touch", "add", "export", "delete", "import", "watch"]
+    {
         let help = run(&[command, "--help"]).1;
         let (_, examples) = help.split_once("\nExamples:\n").expect(command);
         for example in examples.lines().filter_map(|line| line.split('#').next()) {
@@ -57,6 +58,37 @@ fn examples_of_the_data_commands_work() {
         }
     }
     assert_eq!(terminal.must("a3 get 7"), r#"{"id":"7","name":"Ada"}"#);
+}
+
+#[test]
+fn patterns_and_empty_input_get_a_hint_and_keep_their_result() {
+    let terminal = Terminal::start();
+    for (line, hint) in [
+        ("a3 put test/a -- -", "stdin was empty"),
+        ("a3 delete test/*", "a3 delete --prefix test/\n"),
+        ("a3 delete test/", "a3 delete --prefix test/\n"),
+        ("a3 delete test/*.tmp", "a3 delete --prefix PREFIX\n"),
+        ("a3 delete --yes --prefix test/*", "not a wildcard"),
+        ("a3 du test/*", "not a wildcard"),
+    ] {
+        let (code, _, stderr) = terminal.run(line);
+        assert!(code == 0 && stderr.contains(hint), "{line}: {stderr}");
+    }
+    for line in ["a3 put b x", "a3 delete b", "a3 delete test/* -o json"] {
+        assert_eq!(terminal.run(line).2, "", "{line}");
+    }
+    assert_eq!(terminal.must("a3 get test/a"), "");
+}
+
+#[test]
+fn du_lists_the_largest_prefixes_first() {
+    let terminal = Terminal::start();
+    for pair in ["a 1", "b/1 22", "c/1 4444", "c/d/1 1"] {
+        terminal.must(&format!("a3 put {pair}"));
+    }
+    let words = |line| terminal.must(line).split_whitespace().skip(4).collect::<Vec<_>>().join(" ");
+    assert_eq!(words("a3 du --limit 1"), "13 B 65% 2 c/ 7 B 35% 2 (2 others) 20 B 100% 4 (total)");
+    assert_eq!(words("a3 du c/"), "7 B 54% 1 c/1 6 B 46% 1 c/d/ 13 B 100% 2 (total)");
 }
 
 #[test]

@@ -7,7 +7,7 @@ use hyper::Method;
 use hyper::header::HeaderMap;
 use serde_json::json;
 
-use super::prefix::{DeletedKeys, PrefixDeletion};
+use super::prefix::{DeletedKeys, PrefixDeletion, hint_at_wildcard};
 use super::write::WriteArgs;
 use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, key, shown};
@@ -44,11 +44,32 @@ impl Delete {
         match (&self.prefix, self.key) {
             (Some(prefix), _) => block_on(delete_all(&self.write, &prefix.0, self.yes)),
             (None, key) => {
-                let key = key.unwrap_or_default();
-                self.write.send(Method::DELETE, &key, None, HeaderMap::new(), Bytes::new())
+                let (key, output) = (key.unwrap_or_default(), self.write.output);
+                self.write.send(Method::DELETE, &key, None, HeaderMap::new(), Bytes::new())?;
+                if let Some(hint) = prefix_hint(&key.0) {
+                    output.hint(&hint);
+                }
+                Ok(())
             }
         }
     }
+}
+
+/// Returns a hint for a key that looks like a pattern or a folder.
+fn prefix_hint(key: &[u8]) -> Option<String> {
+    if !key.contains(&b'*') && !key.ends_with(b"/") {
+        return None;
+    }
+    // The prefix of a pattern such as `a/*.tmp` would delete more than the pattern means.
+    let prefix = key.strip_suffix(b"*").unwrap_or(key);
+    let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/:._-".contains(byte);
+    let can_be_typed =
+        prefix.first().is_some_and(|first| *first != b'-') && prefix.iter().all(is_plain);
+    let prefix = if can_be_typed { String::from_utf8_lossy(prefix) } else { "PREFIX".into() };
+    Some(format!(
+        "this deleted only the key with exactly this name; to delete all keys with a prefix: \
+         a3 delete --prefix {prefix}"
+    ))
 }
 
 async fn delete_all(write: &WriteArgs, prefix: &[u8], yes: bool) -> Result<(), CliError> {
@@ -83,6 +104,9 @@ async fn delete_all(write: &WriteArgs, prefix: &[u8], yes: bool) -> Result<(), C
         output::line(&format!("deleted {}", counted(deleted, "key")))?;
     }
     ended?;
+    if deleted + failed == 0 {
+        hint_at_wildcard(prefix, write.output);
+    }
     match reason {
         Some(reason) if failed > 0 => Err(CliError::Unavailable(format!(
             "could not delete {}; run the command again. The first error: {reason}",

@@ -9,6 +9,7 @@ use a3_types::limits::LISTING_ITEMS_MAX;
 use clap::Args;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
+use super::prefix::hint_at_wildcard;
 use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, PrefixArgs, key, shown};
 use crate::cli::client::{Client, HostArgs, block_on, fetch, timeout_parameter};
@@ -101,8 +102,8 @@ impl Ls {
                 result.unreachable_slots.len()
             );
         }
-        if self.prefix.bytes().contains(&b'*') && left == wanted {
-            eprintln!("no key has this prefix; * is not a wildcard here, so leave it out");
+        if left == wanted {
+            hint_at_wildcard(self.prefix.bytes(), self.output);
         }
         if cursor.is_some() {
             eprintln!("there may be more keys: list all with --all, or continue with --after KEY");

@@ -2,6 +2,7 @@
 
 pub(super) mod delete;
 mod diagram;
+pub(super) mod du;
 pub(super) mod export;
 pub(super) mod get;
 pub(super) mod import;

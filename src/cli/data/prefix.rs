@@ -1,4 +1,4 @@
-//! Deletes all keys with a prefix, page by page. `a3 delete --prefix` and `a3 bench` use this.
+//! Lists or deletes all keys with a prefix, page by page.
 
 use a3_types::limits::LISTING_ITEMS_MAX;
 use hyper::Method;
@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 
 use crate::cli::CliError;
 use crate::cli::client::{Client, Host, fetch, timeout_parameter};
-use crate::cli::output::read;
+use crate::cli::output::key_progress::KeyProgress;
+use crate::cli::output::{Output, read};
 use crate::rest::problem::ProblemBody;
 use crate::rest::records::{ItemBody, PageBody};
 use crate::rest::{key_bytes, key_texts};
@@ -45,30 +46,49 @@ struct DeletedKey {
     problem: Option<ProblemBody>,
 }
 
+/// Returns a page of the keys with a prefix.
+pub(super) async fn page(
+    client: &Client,
+    host: &Host,
+    prefix: &[u8],
+    cursor: Option<&str>,
+) -> Result<PageBody<'static>, CliError> {
+    let prefix = percent_encode(prefix, NON_ALPHANUMERIC);
+    let mut path = format!("/kv?limit={LISTING_ITEMS_MAX}&prefix={prefix}");
+    let cursor = cursor.map(|cursor| format!("cursor={cursor}"));
+    for parameter in cursor.into_iter().chain(timeout_parameter(host)) {
+        path.push_str(&format!("&{parameter}"));
+    }
+    fetch(client, host, &path).await
+}
+
+/// Adds a hint to a result without keys, if the prefix looks like a pattern.
+pub(super) fn hint_at_wildcard(prefix: &[u8], output: Output) {
+    if prefix.contains(&b'*') {
+        output.hint("no key has this prefix; * is not a wildcard here, so leave it out");
+    }
+}
+
 impl PrefixDeletion<'_> {
     /// Returns a page of the keys.
     pub(in crate::cli) async fn page(
         &self,
         cursor: Option<&str>,
     ) -> Result<PageBody<'static>, CliError> {
-        let prefix = percent_encode(self.prefix, NON_ALPHANUMERIC);
-        let mut path = format!("/kv?limit={LISTING_ITEMS_MAX}&prefix={prefix}");
-        let cursor = cursor.map(|cursor| format!("cursor={cursor}"));
-        for parameter in cursor.into_iter().chain(timeout_parameter(self.host)) {
-            path.push_str(&format!("&{parameter}"));
-        }
-        fetch(self.client, self.host, &path).await
+        page(self.client, self.host, self.prefix, cursor).await
     }
 
     /// Deletes all keys. `deleted` has their number, also after an error.
     pub(in crate::cli) async fn run(&self, deleted: &mut DeletedKeys) -> Result<(), CliError> {
         let mut cursor: Option<String> = None;
+        let mut progress = KeyProgress::new("deleted");
         loop {
             let page = self.page(cursor.as_deref()).await?;
             if !page.items.is_empty() {
                 let response = self.delete(&page.items).await?;
                 deleted.add(read(&response)?);
             }
+            progress.show(deleted.deleted);
             cursor = page.next;
             if cursor.is_none() {
                 return Ok(());

@@ -43,10 +43,19 @@ pub(in crate::cli) struct Put {
 
 impl Put {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
+        let (is_stdin, output) = (self.value == "-", self.write.output);
         let value = read_value(self.value)?;
+        let lacks_input = is_stdin && value.is_empty();
         let mut headers = HeaderMap::new();
         headers.extend(self.content_type.map(|value| (CONTENT_TYPE, value)));
         headers.extend(self.if_absent.then(|| (IF_NONE_MATCH, HeaderValue::from_static("*"))));
-        self.write.send(Method::PUT, &self.key, self.ttl, headers, value)
+        self.write.send(Method::PUT, &self.key, self.ttl, headers, value)?;
+        if lacks_input {
+            output.hint(
+                "the value is empty, because stdin was empty. Without a value, or with -, a3 put \
+                 reads stdin. To store a dash: printf - | a3 put KEY",
+            );
+        }
+        Ok(())
     }
 }

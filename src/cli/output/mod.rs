@@ -1,6 +1,7 @@
 //! The output of commands: tables for people, JSON for programs, and plain bytes. Also their
 //! questions on a terminal.
 
+pub(super) mod key_progress;
 pub(super) mod terminal;
 pub(in crate::cli) mod transfer;
 
@@ -66,6 +67,13 @@ impl Output {
                 "a3: warning: {what} without confirmation, as there is no terminal to ask on; \
                  --yes hides this warning"
             ));
+        }
+    }
+
+    /// Points out a probable mistake of a command that has succeeded, except with `-o json`.
+    pub(super) fn hint(self, text: &str) {
+        if !self.is_json() {
+            note(text);
         }
     }
 

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::terminal::progress;
 
 /// Minimum time between two updates of the terminal.
-const SHOW_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const SHOW_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A progress line on the terminal. It shows the transferred bytes, their rate, and the percentage
 /// if the total is known.

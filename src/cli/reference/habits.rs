@@ -25,6 +25,7 @@ const ADVICE: &[(&[&str], &str)] = &[
     (&["remove", "unlink"], "to delete a key: a3 delete KEY; to remove a member: a3 leave NODE"),
     (&["flushall", "flushdb"], "to delete all keys: a3 delete --prefix ''"),
     (&["scan", "find"], "to list keys: a3 ls PREFIX"),
+    (&["dbsize", "count", "df"], "to count keys and bytes: a3 du PREFIX"),
     (&["subscribe", "monitor"], "to follow changes: a3 watch PREFIX"),
     (
         &["dump", "save", "snapshot"],

@@ -4,7 +4,10 @@ use clap::Command;
 
 /// The headings with their commands, in the order in which people need them.
 const GROUPS: &[(&str, &[&str])] = &[
-    ("Data", &["put", "get", "delete", "ls", "add", "merge", "touch", "watch", "import", "export"]),
+    (
+        "Data",
+        &["put", "get", "delete", "ls", "du", "add", "merge", "touch", "watch", "import", "export"],
+    ),
     ("Try and learn", &["dev", "learn", "explain"]),
     (
         "Inspect a cluster",

@@ -1,0 +1,201 @@
+//! `a3 du`: sums keys and bytes by the next part of their path.
+//!
+//! A listing is sorted, so the keys of a group follow each other. Only the current group and the
+//! largest ones are in memory.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use a3_types::text::counted;
+use a3_types::units::about_bytes;
+use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
+use serde_json::{Value, json};
+
+use super::prefix::{hint_at_wildcard, page};
+use crate::cli::CliError;
+use crate::cli::arguments::{PrefixArgs, shown};
+use crate::cli::client::{Client, HostArgs, block_on};
+use crate::cli::output::key_progress::KeyProgress;
+use crate::cli::output::{self, Output};
+use crate::rest::{key_bytes, key_texts};
+
+const EXAMPLES: &str = "Examples:
+  a3 du
+  a3 du cache/         # one level deeper
+  a3 du --delimiter :  # for keys such as user:42";
+
+/// Show which prefixes take the most room.
+///
+/// The bytes are those of keys and values, for one copy. Tombstones and hints do not count.
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(in crate::cli) struct Du {
+    #[command(flatten)]
+    prefix: PrefixArgs,
+    /// Group keys that are equal up to this delimiter after the prefix. A key without it is a group
+    /// of its own.
+    #[arg(long, default_value = "/", value_parser = NonEmptyStringValueParser::new())]
+    delimiter: String,
+    /// Maximum number of groups, up to 10000. One more line has the sum of the others.
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u16).range(1..=10_000))]
+    limit: u16,
+    #[command(flatten)]
+    asked: HostArgs,
+    #[command(flatten)]
+    output: Output,
+}
+
+impl Du {
+    pub(in crate::cli) fn run(self) -> Result<(), CliError> {
+        let usage = block_on(self.measure())?;
+        if self.output.is_json() {
+            return output::json(&usage.json());
+        }
+        output::verbatim(&usage.table())?;
+        if usage.total.keys == 0 {
+            hint_at_wildcard(self.prefix.bytes(), self.output);
+        }
+        Ok(())
+    }
+
+    async fn measure(&self) -> Result<Usage, CliError> {
+        let (client, prefix) = (Client::new(), self.prefix.bytes());
+        let mut usage = Usage { limit: self.limit.into(), ..Usage::default() };
+        let (mut cursor, mut progress) = (None::<String>, KeyProgress::new("counted"));
+        loop {
+            let page = page(&client, &self.asked.host, prefix, cursor.as_deref()).await?;
+            for item in &page.items {
+                let key = key_bytes(&item.key, item.key_base64.as_deref());
+                let bytes = item.bytes.unwrap_or(0).saturating_add(key.len() as u64);
+                usage.add(group_of(&key, prefix.len(), self.delimiter.as_bytes()), bytes);
+            }
+            progress.show(usage.total.keys);
+            cursor = page.next;
+            if cursor.is_none() {
+                usage.end_group();
+                return Ok(usage);
+            }
+        }
+    }
+}
+
+/// Returns the key up to the end of the first delimiter after the prefix, or the whole key.
+fn group_of<'a>(key: &'a [u8], prefix_bytes: usize, delimiter: &[u8]) -> &'a [u8] {
+    let mut heads = (prefix_bytes + delimiter.len()..key.len()).filter_map(|end| key.get(..end));
+    heads.find(|head| head.ends_with(delimiter)).unwrap_or(key)
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Sum {
+    keys: u64,
+    bytes: u64,
+}
+
+impl Sum {
+    fn add(&mut self, other: Self) {
+        self.keys += other.keys;
+        self.bytes = self.bytes.saturating_add(other.bytes);
+    }
+}
+
+/// The sums of a listing.
+#[derive(Debug, Default)]
+struct Usage {
+    limit: usize,
+    current: Option<(Vec<u8>, Sum)>,
+    /// At most `limit` groups, by their bytes and their name.
+    largest: BTreeMap<(Reverse<u64>, Vec<u8>), Sum>,
+    other_groups: u64,
+    others: Sum,
+    total: Sum,
+}
+
+impl Usage {
+    fn add(&mut self, group: &[u8], bytes: u64) {
+        let key = Sum { keys: 1, bytes };
+        self.total.add(key);
+        match &mut self.current {
+            Some((name, sum)) if name.as_slice() == group => sum.add(key),
+            _ => {
+                self.end_group();
+                self.current = Some((group.to_vec(), key));
+            }
+        }
+    }
+
+    fn end_group(&mut self) {
+        let Some((name, sum)) = self.current.take() else { return };
+        self.largest.insert((Reverse(sum.bytes), name), sum);
+        if self.largest.len() > self.limit
+            && let Some((_, smallest)) = self.largest.pop_last()
+        {
+            self.other_groups += 1;
+            self.others.add(smallest);
+        }
+    }
+
+    fn json(&self) -> Value {
+        let groups = self.largest.iter().map(|((_, name), sum)| {
+            let (prefix, base64) = key_texts(name);
+            let mut group = json!({ "prefix": prefix, "keys": sum.keys, "bytes": sum.bytes });
+            if let Some(base64) = base64 {
+                group["prefix_base64"] = base64.into();
+            }
+            group
+        });
+        let Self { total, others, other_groups, .. } = self;
+        json!({
+            "keys": total.keys,
+            "bytes": total.bytes,
+            "groups": groups.collect::<Vec<_>>(),
+            "others": { "groups": other_groups, "keys": others.keys, "bytes": others.bytes },
+        })
+    }
+
+    fn table(&self) -> String {
+        let line = |sum: &Sum, name: &str| {
+            let share = 100.0 * sum.bytes as f64 / self.total.bytes.max(1) as f64;
+            format!("{:>10}  {share:>4.0}%  {:>9}  {name}", about_bytes(sum.bytes), sum.keys)
+        };
+        let mut lines = vec![format!("{:>10}  SHARE  {:>9}  PREFIX", "BYTES", "KEYS")];
+        lines.extend(self.largest.iter().map(|((_, name), sum)| line(sum, &shown(name))));
+        if self.other_groups > 0 {
+            lines.push(line(&self.others, &format!("({})", counted(self.other_groups, "other"))));
+        }
+        lines.push(line(&self.total, "(total)"));
+        lines.join("\n")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn group_ends_with_the_first_delimiter_after_the_prefix() {
+        let groups = [0, 1, 2, 4, 5].map(|prefix| group_of(b"a/b/c", prefix, b"/"));
+        assert_eq!(groups, ["a/", "a/", "a/b/", "a/b/c", "a/b/c"].map(str::as_bytes));
+        assert_eq!(group_of(b"a::b::c", 2, b"::"), b"a::b::");
+    }
+
+    #[test]
+    fn only_the_largest_groups_are_kept_and_all_are_summed() {
+        let mut usage = Usage { limit: 2, ..Usage::default() };
+        for n in 0..1000 {
+            usage.add(format!("{n:03}/").as_bytes(), 2);
+            assert!(usage.largest.len() <= 2);
+        }
+        (0..3).for_each(|_| usage.add(b"\xff/", 1));
+        usage.end_group();
+        let groups = json!([
+            {"prefix": "\u{fffd}/", "prefix_base64": "/y8=", "keys": 3, "bytes": 3},
+            {"prefix": "000/", "keys": 1, "bytes": 2},
+        ]);
+        let others = json!({"groups": 999, "keys": 999, "bytes": 1998});
+        assert_eq!(
+            usage.json(),
+            json!({"keys": 1003, "bytes": 2003, "groups": groups, "others": others})
+        );
+    }
+}
