@@ -69,6 +69,7 @@ pub const METRIC_TABLES: &[&[Metric]] = &[
     server::metrics::METRICS,
     server::accept::METRICS,
     server::access::METRICS,
+    server::token_usage::METRICS,
     kv::watch::METRICS,
 ];
 

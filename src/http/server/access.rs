@@ -19,13 +19,14 @@ use axum::http::{Method, Request};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use http_body_util::{BodyStream, StreamBody};
+use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use hyper::body::{Frame, SizeHint};
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 
 use super::credentials::token_of;
 use super::sites::{is_browser, is_safe};
+use super::token_usage::{TokenCounters, TokenUsage};
 use crate::http::problem::{Code, Problem};
 use crate::http::request::key::{key_bytes, raw_key};
 use crate::http::request::parameter::PREFIX;
@@ -120,6 +121,7 @@ pub(in crate::http) struct AccessCheck {
     /// Whether requests without a token are allowed, too.
     is_optional: bool,
     without_token: Counter,
+    usage: TokenUsage,
     /// The tokens whose signature was checked, by the SHA-256 of their text. Searching for the text
     /// itself would take longer the more of it is right.
     verified: Mutex<BTreeMap<Vec<u8>, Arc<AccessToken>>>,
@@ -128,7 +130,14 @@ pub(in crate::http) struct AccessCheck {
 impl AccessCheck {
     pub(in crate::http) fn new(signer: TokenSigner, node: Arc<Node>, is_optional: bool) -> Self {
         let without_token = metrics::counter(WITHOUT_TOKEN, &[]);
-        Self { signer, node, is_optional, without_token, verified: Mutex::default() }
+        Self {
+            signer,
+            node,
+            is_optional,
+            without_token,
+            usage: TokenUsage::new(),
+            verified: Mutex::default(),
+        }
     }
 
     /// Returns the token in a text, if this cluster has signed it.
@@ -190,9 +199,33 @@ impl AccessCheck {
         request.extensions_mut().insert(holder.clone());
         if !request.body().is_end_stream() {
             let (body, node) = (std::mem::take(request.body_mut()), Arc::clone(&self.node));
-            *request.body_mut() = Body::new(CheckedBody { body, node, holder: holder.clone() });
+            let (counters, holder) = (self.usage.of(&holder.0.name), holder.clone());
+            *request.body_mut() = Body::new(CheckedBody { body, node, holder, counters });
         }
         Ok(())
+    }
+
+    /// Counts a request and the body of its response for the token's name.
+    pub(super) fn count(
+        &self,
+        holder: &TokenHolder,
+        method: &Method,
+        response: Response,
+    ) -> Response {
+        let counters = self.usage.of(&holder.0.name);
+        counters.requests.increment(1);
+        if *method == Method::HEAD {
+            return response;
+        }
+        if let Some(bytes) = response.body().size_hint().exact() {
+            counters.sent.increment(bytes);
+            return response;
+        }
+        let count = move |frame: Frame<Bytes>| {
+            counters.sent.increment(data_bytes(&frame));
+            frame
+        };
+        response.map(|body| Body::new(body.map_frame(count)))
     }
 
     /// Limits a response to the time in which the token of its client is valid.
@@ -224,12 +257,17 @@ impl AccessCheck {
     }
 }
 
+fn data_bytes(frame: &Frame<Bytes>) -> u64 {
+    frame.data_ref().map_or(0, |data| data.len() as u64)
+}
+
 /// The body of a request, which fails when the token of its client is no longer valid. Otherwise a
 /// client could send the head before a revocation, and decide afterwards what to write.
 struct CheckedBody {
     body: Body,
     node: Arc<Node>,
     holder: TokenHolder,
+    counters: Arc<TokenCounters>,
 }
 
 impl HttpBody for CheckedBody {
@@ -241,6 +279,9 @@ impl HttpBody for CheckedBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+        if let Some(Ok(frame)) = &frame {
+            self.counters.received.increment(data_bytes(frame));
+        }
         match self.node.access().check(&self.holder.0) {
             Ok(()) => Poll::Ready(frame),
             Err(why) => Poll::Ready(Some(Err(axum::Error::new(why)))),

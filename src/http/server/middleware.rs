@@ -247,6 +247,7 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
         Err(problem) => problem.into_response(),
     };
     if let (Some(access), Some(holder)) = (&middleware.access, holder) {
+        response = access.count(&holder, &method, response);
         response = access.limit(holder, response);
     }
     finish(&mut response, &method, &id, &middleware.metrics);

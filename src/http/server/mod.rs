@@ -11,3 +11,4 @@ pub(super) mod middleware;
 mod prefix;
 mod request_ids;
 pub(super) mod sites;
+pub(super) mod token_usage;
