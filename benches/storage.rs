@@ -232,6 +232,7 @@ fn options_in(dir: &Path) -> Options {
         cache_bytes_max: 0,
         memory: a3_types::memory::MemoryPlan::AMPLE,
         wal_bytes_max: 256 << 20,
+        watermarks: a3_types::PrefixRules::default(),
     }
 }
 

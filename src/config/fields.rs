@@ -5,11 +5,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use a3_protocol::topology::bootstrap::JoinMode;
-use a3_types::{Features, NodeNum, Ttl};
+use a3_types::{Features, NodeNum, PrefixRules, Ttl};
 
 use super::reader::{SettingReader, narrow};
 use super::table;
-use crate::http::PrefixRules;
 
 /// The guarantee for acknowledged writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,6 +77,8 @@ pub struct Config {
     /// At most [`VALUE_BYTES_CEILING`](a3_types::limits::VALUE_BYTES_CEILING).
     pub value_bytes_max: usize,
     pub value_limits: PrefixRules<usize>,
+    /// In percent, from 1 to 100.
+    pub watermarks: PrefixRules<u8>,
     pub default_ttls: PrefixRules<Option<Ttl>>,
     pub clock_skew_max: Duration,
     pub request_timeout: Duration,
@@ -101,6 +102,12 @@ impl Config {
     pub fn prefix_rules_hash(&self) -> u64 {
         let ttls = self.default_ttls.0.iter().map(|(prefix, ttl)| (prefix, ttl.map(Ttl::ms)));
         let rules = serde_json::json!([ttls.collect::<Vec<_>>(), self.value_limits.0]);
+        // Without watermarks, the hash is that of release 0.3.0.
+        let rules = if self.watermarks.0.is_empty() {
+            rules
+        } else {
+            serde_json::json!([rules, self.watermarks.0])
+        };
         xxhash_rust::xxh3::xxh3_64(rules.to_string().as_bytes())
     }
 
@@ -178,6 +185,7 @@ impl SettingReader<'_> {
             cache_bytes_max: self.stated_number(&table::CACHE_BYTES_MAX),
             value_bytes_max: narrow(self.number(&table::VALUE_BYTES_MAX)),
             value_limits: self.sizes(&table::PREFIX_BYTES_MAX),
+            watermarks: self.percentages(&table::PREFIX_DISK_MAX),
             default_ttls: self.ttls(&table::DEFAULT_TTL),
             clock_skew_max: self.duration(&table::CLOCK_SKEW_MAX),
             request_timeout: self.duration(&table::REQUEST_TIMEOUT),

@@ -71,6 +71,7 @@ fn text_of(value: &DeValue<'_>, kind: SettingKind) -> Option<String> {
                     | SettingKind::Hosts
                     | SettingKind::TtlRules
                     | SettingKind::SizeRules
+                    | SettingKind::PercentRules
             ) =>
         {
             let texts: Option<Vec<&str>> =

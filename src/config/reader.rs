@@ -3,14 +3,13 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use a3_types::Ttl;
 use a3_types::limits::{ADDRESS_BYTES_MAX, VALUE_BYTES_CEILING};
 use a3_types::units::{parse_bytes, parse_duration};
+use a3_types::{PrefixRules, Ttl};
 use tracing_subscriber::EnvFilter;
 
 use super::raw::{Origin, RawConfig, StatedSetting};
 use super::table::{self, Setting, SettingKind};
-use crate::http::PrefixRules;
 
 /// Most rules by prefix in one setting. Each write looks at all of them.
 const RULES_MAX: usize = 64;
@@ -25,6 +24,7 @@ pub(super) enum SettingValue {
     List(Vec<String>),
     Ttls(PrefixRules<Option<Ttl>>),
     Sizes(PrefixRules<usize>),
+    Percentages(PrefixRules<u8>),
 }
 
 /// Reads settings and collects their problems. After a problem, its methods return a placeholder.
@@ -137,6 +137,14 @@ impl SettingReader<'_> {
         }
     }
 
+    pub(super) fn percentages(&mut self, setting: &'static Setting) -> PrefixRules<u8> {
+        if let Some(SettingValue::Percentages(rules)) = self.value(setting) {
+            rules
+        } else {
+            PrefixRules::default()
+        }
+    }
+
     /// Returns `None` for a derived default, and after a problem.
     pub(super) fn value(&mut self, setting: &'static Setting) -> Option<SettingValue> {
         let StatedSetting { text, origin, .. } = self.raw.get(setting)?;
@@ -187,6 +195,7 @@ fn parse(kind: SettingKind, text: &str) -> Option<SettingValue> {
         SettingKind::Origins => list_of(text, is_origin),
         SettingKind::TtlRules => rules_of(text, ttl_rule).map(SettingValue::Ttls),
         SettingKind::SizeRules => rules_of(text, size_rule).map(SettingValue::Sizes),
+        SettingKind::PercentRules => rules_of(text, percent_rule).map(SettingValue::Percentages),
         SettingKind::LogFilter => {
             EnvFilter::builder().parse(text).ok().map(|_| SettingValue::Text(text.to_owned()))
         }
@@ -218,6 +227,10 @@ fn ttl_rule(text: &str) -> Option<Option<Ttl>> {
 
 fn size_rule(text: &str) -> Option<usize> {
     within(parse_bytes(text), 1, VALUE_BYTES_CEILING as u64).map(narrow)
+}
+
+fn percent_rule(text: &str) -> Option<u8> {
+    within(text.strip_suffix('%')?.trim_end().parse().ok(), 1, 100)
 }
 
 fn within<T: PartialOrd>(value: Option<T>, min: T, max: T) -> Option<T> {

@@ -46,6 +46,8 @@ pub enum SettingKind {
     TtlRules,
     /// `prefix=size`, separated by commas (in the file also a list).
     SizeRules,
+    /// `prefix=80%`, separated by commas (in the file also a list).
+    PercentRules,
     Path,
     /// Levels and `target=level` pairs, in the syntax of `tracing_subscriber`'s `EnvFilter`.
     LogFilter,
@@ -89,6 +91,9 @@ impl SettingKind {
             }
             SettingKind::SizeRules => {
                 "up to 64 rules such as cache/=16MiB, separated by commas, each prefix once and at most 64MiB"
+            }
+            SettingKind::PercentRules => {
+                "up to 64 rules such as cache/=80%, separated by commas, each prefix once and from 1% to 100%"
             }
             SettingKind::Path => "a path",
             SettingKind::LogFilter => "level or target=level, separated by commas",
@@ -214,6 +219,8 @@ settings! {
         SettingDefault::Text("1MiB"), "Maximum size of a value from a client. Longer values that are already stored stay, and are still repaired.";
     PREFIX_BYTES_MAX: SettingKind::SizeRules, SettingDefault::Text(""),
         "Maximum size of a value by the prefix of its key, instead of VALUE_BYTES_MAX, such as cache/=64MiB. The longest prefix counts.";
+    PREFIX_DISK_MAX: SettingKind::PercentRules, SettingDefault::Text(""),
+        "Fill level of the disk at which values are rejected, by the prefix of their key, such as cache/=80%. The rest stays for other keys. The longest prefix counts.";
     DEFAULT_TTL: SettingKind::TtlRules, SettingDefault::Text(""),
         "Time to live of values that are written without one, by the prefix of their key, such as cache/=7d,sessions/=30m. The longest prefix counts.";
     CLOCK_SKEW_MAX: SettingKind::Duration { min_ms: SECOND, max_ms: DAY },

@@ -45,6 +45,13 @@ fn rules_by_prefix_are_checked_and_compared_by_their_meaning() {
         assert!(refusal(&flags(&[("DEFAULT_TTL", text)])).contains("such as cache/=7d"), "{text}");
     }
     assert!(refusal(&flags(&[("PREFIX_BYTES_MAX", "a/=65MiB")])).contains("at most 64MiB"));
+    for text in ["a/", "a/=80", "a/=0%", "a/=101%", "a/=1GiB"] {
+        assert!(refusal(&flags(&[("PREFIX_DISK_MAX", text)])).contains("cache/=80%"), "{text}");
+    }
+    assert_ne!(
+        load(&flags(&[("PREFIX_DISK_MAX", "a/=80%")])).unwrap().prefix_rules_hash(),
+        hash("")
+    );
 }
 
 #[test]
@@ -73,6 +80,7 @@ fn other_than_default(setting: &Setting) -> &'static str {
         SettingKind::Number { .. } => "7",
         SettingKind::TtlRules => "a/=7d,a/b=none",
         SettingKind::SizeRules => "a/=7MiB",
+        SettingKind::PercentRules => "a/=70%",
         SettingKind::Switch => "true",
         SettingKind::Choice(words) => words.last().expect("a choice has words"),
         SettingKind::Duration { .. } => "7s",

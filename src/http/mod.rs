@@ -33,6 +33,7 @@ mod traces;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_types::PrefixRules;
 use axum::Router;
 use axum::body::HttpBody;
 use axum::extract::{Request, State};
@@ -46,7 +47,7 @@ use utoipa_axum::router::OpenApiRouter;
 
 pub use dev_clients::{DEV_LOG_TARGET, DEV_USER_AGENT};
 pub use openapi::openapi_json;
-pub use options::{DevPanel, DevPanelError, Options, PrefixRules, STATE_BYTES_MAX};
+pub use options::{DevPanel, DevPanelError, Options, STATE_BYTES_MAX};
 pub use probes::serve_idle;
 pub use problem::{About, problem_kinds};
 pub use server::accept::serve;

@@ -1,12 +1,11 @@
 //! The options of the REST interface, and its fixed limits.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use a3_types::memory::MemoryPlan;
-use a3_types::{Key, Ttl};
+use a3_types::{PrefixRules, Ttl};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde_json::Value;
@@ -105,24 +104,6 @@ impl Options {
     /// Returns the length of the longest value that some key may have.
     pub(super) fn largest_value_bytes(&self) -> usize {
         self.value_limits.0.values().copied().fold(self.value_bytes_max, usize::max)
-    }
-}
-
-/// Rules for the keys that begin with a prefix. The longest prefix of a key counts.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PrefixRules<T>(pub BTreeMap<String, T>);
-
-impl<T: Copy> PrefixRules<T> {
-    pub(super) fn of(&self, key: &Key) -> Option<T> {
-        // Longer prefixes of a key come after shorter ones.
-        let rule = self.0.iter().rfind(|(prefix, _)| key.as_bytes().starts_with(prefix.as_bytes()));
-        rule.map(|(_, rule)| *rule)
-    }
-}
-
-impl<T> FromIterator<(String, T)> for PrefixRules<T> {
-    fn from_iter<I: IntoIterator<Item = (String, T)>>(rules: I) -> Self {
-        Self(rules.into_iter().collect())
     }
 }
 

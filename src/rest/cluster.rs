@@ -80,7 +80,7 @@ struct MemberBody {
     latency_p99_ms: Option<f64>,
     /// The hints that the member stores for others.
     hints_kept: Option<Vec<HintsKeptBody>>,
-    /// A hash of the member's DEFAULT_TTL and PREFIX_BYTES_MAX. All members should have the same.
+    /// A hash of the member's rules by prefix, such as DEFAULT_TTL. All should have the same.
     #[serde(default)]
     prefix_rules: Option<String>,
 }

@@ -345,6 +345,7 @@ fn storage_options(config: &Config, memory: MemoryPlan) -> a3_storage::Options {
         cache_bytes_max: memory.cache_bytes as u64,
         memory,
         wal_bytes_max: WAL_BYTES_MAX,
+        watermarks: config.watermarks.clone(),
     }
 }
 

@@ -19,6 +19,7 @@ use std::time::Duration;
 use a3_ports::{
     CallKind, ReadValues, Refusal, ReplicaReply, ReplyTo, Reservation, StoreError, StoreFuture, log,
 };
+use a3_types::PrefixRules;
 use a3_types::limits::SMALL_VALUE_BYTES_MAX;
 use futures_util::FutureExt;
 use parking_lot::{Condvar, Mutex};
@@ -261,6 +262,7 @@ pub(crate) struct WriterThread {
     pub(crate) values: Arc<ReadValues>,
     pub(crate) status: Arc<StoreStatus>,
     pub(crate) checkpointer: Arc<Checkpointer>,
+    pub(crate) watermarks: PrefixRules<u8>,
 }
 
 impl WriterThread {
@@ -315,7 +317,10 @@ impl WriterThread {
         }
         for _ in 0..jobs.len() {
             let Some(job) = jobs.pop_front() else { break };
-            if allowance.admits(&job.change, job.kind, || self.engine.has_value_of(&job.change)) {
+            let is_stored = || self.engine.has_value_of(&job.change);
+            if allowance.is_prefix_full(&job.change, job.kind, &self.watermarks) && !is_stored() {
+                job.answer.refuse(Refusal::PrefixFull, &StoreError::DiskFull);
+            } else if allowance.admits(&job.change, job.kind, is_stored) {
                 jobs.push_back(job);
             } else {
                 job.answer.refuse(Refusal::DiskFull, &StoreError::DiskFull);

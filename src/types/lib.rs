@@ -15,6 +15,7 @@ mod level;
 pub mod limits;
 pub mod memory;
 mod messages;
+mod prefix_rules;
 mod record;
 pub mod text;
 mod topology;
@@ -54,6 +55,7 @@ pub use messages::replica::{
     ReplyError,
 };
 pub use messages::scan::{RecordInfo, ScanEntry, ScanPage, ScanRequest};
+pub use prefix_rules::PrefixRules;
 pub use record::{Content, ContentType, ContentTypeError, CopyOrder, Record};
 pub use topology::features::Features;
 pub use topology::{

@@ -205,6 +205,7 @@ fn open_store(place: &Place, dir: &Path) -> Arc<SqliteStore> {
         cache_bytes_max: 1024 * 1024,
         memory: a3_types::memory::MemoryPlan::AMPLE,
         wal_bytes_max: 64 * 1024 * 1024,
+        watermarks: a3_types::PrefixRules::default(),
     };
     SqliteStore::open(options, Arc::new(SystemClock), &SystemEntropy::seeded(next_seed())).unwrap()
 }

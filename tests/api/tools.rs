@@ -1,7 +1,6 @@
 //! The HTTP that other tools expect: ranges, digests, PROPFIND, rules by prefix, and Basic.
 
-use a3::http::PrefixRules;
-use a3_types::Ttl;
+use a3_types::{PrefixRules, Ttl};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;

@@ -121,6 +121,7 @@ fn value_name(kind: SettingKind) -> &'static str {
         SettingKind::Origins => "ORIGIN,...",
         SettingKind::TtlRules => "PREFIX=TIME,...",
         SettingKind::SizeRules => "PREFIX=SIZE,...",
+        SettingKind::PercentRules => "PREFIX=N%,...",
         SettingKind::Path => "DIR",
         SettingKind::LogFilter => "FILTER",
         SettingKind::Text { .. } => "TEXT",

@@ -23,7 +23,7 @@ use a3_node::kv::request::{
     ConditionalPut, Edit, Failure, Get, NewContent, Put, ReadPurpose, ReadResult, Receipt, Write,
 };
 use a3_types::limits::SMALL_VALUE_BYTES_MAX;
-use a3_types::{ContentType, Key, Level, Record, Ttl, Update};
+use a3_types::{ContentType, Key, Level, PrefixRules, Record, Ttl, Update};
 use axum::body::HttpBody as _;
 use axum::extract::{Request, State};
 use axum::http::header::{CONTENT_RANGE, CONTENT_TYPE, RANGE};
@@ -36,7 +36,6 @@ use tokio::time::Instant;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::options::PrefixRules;
 use super::problem::{Code, Problem};
 use super::request::body::check_unencoded;
 use super::request::conditions::{ReadConditions, WriteConditions, prefers_representation};

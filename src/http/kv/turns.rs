@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use a3_node::kv::batch::KEYS_AT_ONCE;
 use a3_types::limits::{SMALL_VALUE_BYTES_MAX, transfer_time};
-use a3_types::{Key, Level};
+use a3_types::{Key, Level, PrefixRules};
 use tokio::time::{Instant, timeout};
 
-use crate::http::options::{Options, PrefixRules, USUAL_VALUE_BYTES_MAX};
+use crate::http::options::{Options, USUAL_VALUE_BYTES_MAX};
 use crate::http::problem::{Code, Problem};
 use crate::http::request::parameter::TIMEOUT_MAX;
 use crate::http::request::shares::{Requester, Share, SharedLimit};

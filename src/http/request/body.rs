@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_protocol::access::TokenRejection;
-use a3_types::Key;
 use a3_types::limits::{HUGE_VALUE_BYTES_MIN, SMALL_VALUE_BYTES_MAX};
+use a3_types::{Key, PrefixRules};
 use axum::body::{Body, HttpBody};
 use axum::http::header::CONTENT_ENCODING;
 use axum::http::{HeaderMap, HeaderValue};
@@ -21,7 +21,7 @@ use http_body_util::BodyExt;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{Instant, timeout_at};
 
-use crate::http::options::{Options, PrefixRules, STATE_BYTES_MAX};
+use crate::http::options::{Options, STATE_BYTES_MAX};
 use crate::http::problem::{Code, Problem};
 use crate::http::request::digest::check_digests;
 use crate::http::request::shares::{Requester, Share, SharedLimit};

@@ -1,7 +1,7 @@
 //! Converts failures of the node to problems. The conversion is exhaustive.
 
 use a3_node::kv::request::{Failure, FailureKind, Outcome};
-use a3_types::{Level, NodeNum, PeerError, ReplyError, UpdateError, Version};
+use a3_types::{Level, NodeNum, PeerError, Refusal, ReplyError, UpdateError, Version};
 
 use crate::http::problem::{Code, Problem};
 
@@ -9,6 +9,10 @@ use crate::http::problem::{Code, Problem};
 const THREE_COPIES: &str = "Conditions, linearizable requests and requests with an Idempotency-Key \
     need three copies on three nodes to survive a dead node. When all nodes are up again, run: \
     a3 replication-factor 3";
+
+/// The way out if replicas reject only the values of a prefix.
+const PREFIX_FULL: &str = "The disks are as full as PREFIX_DISK_MAX permits for this key. Delete \
+    keys, or raise the setting. To see what takes the room, run: a3 du";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::http) enum FailedOperation {
@@ -114,6 +118,9 @@ fn shortage(failure: &Failure) -> String {
         && failing().any(|(_, why)| is_down.contains(why))
     {
         text.push_str(&format!(". {THREE_COPIES}"));
+    }
+    if failing().any(|(_, why)| *why == ReplyError::Refused(Refusal::PrefixFull)) {
+        text.push_str(&format!(". {PREFIX_FULL}"));
     }
     text
 }

@@ -4,7 +4,8 @@ use a3_ports::{PeerReply, PeerRequest};
 use a3_types::limits::{CONDITION_TAGS_MAX, MEMBERS_MAX, PROPOSAL_TIMEOUT_MS_MAX};
 use a3_types::{
     Addition, Condition, Content, Edit, EntityTags, IdempotentResult, MergePatch, NewContent,
-    NodeNum, Proposal, ReplyError, TraceStep, TraceStepKind, Ttl, Update, UpdateError, Verdict,
+    NodeNum, Proposal, Refusal, ReplyError, TraceStep, TraceStepKind, Ttl, Update, UpdateError,
+    Verdict,
 };
 
 use super::proto::{self, condition, propose_reply, propose_request};
@@ -196,16 +197,27 @@ impl WireValue<Option<propose_reply::UpdateError>> for UpdateError {
     }
 }
 
-impl WireValue<String> for ReplyError {
-    fn into_wire(self) -> String {
-        self.to_string()
+impl WireValue<propose_reply::shortfall::Failed> for (NodeNum, ReplyError) {
+    fn into_wire(self) -> propose_reply::shortfall::Failed {
+        let (node, why) = self;
+        let is_prefix_full = why == ReplyError::Refused(Refusal::PrefixFull);
+        // Releases up to 0.3.0 respond with 507 only to the text of a full disk.
+        let why = if is_prefix_full { ReplyError::Refused(Refusal::DiskFull) } else { why };
+        propose_reply::shortfall::Failed {
+            node: node.into_wire(),
+            reason: why.to_string(),
+            is_prefix_full,
+        }
     }
 
-    fn from_wire(text: String) -> Result<Self, Malformed> {
-        Ok(Self::from_text(text))
+    fn from_wire(wire: propose_reply::shortfall::Failed) -> Result<Self, Malformed> {
+        let why = match wire.is_prefix_full {
+            true => ReplyError::Refused(Refusal::PrefixFull),
+            false => ReplyError::from_text(wire.reason),
+        };
+        Ok((read("node", wire.node)?, why))
     }
 }
-message!(propose_reply::shortfall::Failed { node, reason } = (NodeNum, ReplyError): (node, reason));
 
 values! {
     Option<propose_reply::Verdict> = Box<Verdict>:

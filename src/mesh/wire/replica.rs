@@ -181,7 +181,8 @@ impl WireValue<proto::Refused> for Refusal {
         use refused::Reason;
         let (reason, amount) = match self {
             Refusal::ClockSkew { ahead_ms } => (Reason::ClockSkew, ahead_ms),
-            Refusal::DiskFull => (Reason::DiskFull, 0),
+            // Releases up to 0.3.0 take an unknown reason for a malformed reply.
+            Refusal::DiskFull | Refusal::PrefixFull => (Reason::DiskFull, 0),
             Refusal::NotWriting => (Reason::NotWriting, 0),
             Refusal::HintsFull => (Reason::HintsFull, 0),
             Refusal::Damaged => (Reason::Damaged, 0),
@@ -191,7 +192,11 @@ impl WireValue<proto::Refused> for Refusal {
             Refusal::NotReady => (Reason::NotReady, 0),
             Refusal::Overloaded => (Reason::Overloaded, 0),
         };
-        proto::Refused { reason: reason.into(), amount }
+        proto::Refused {
+            reason: reason.into(),
+            amount,
+            is_prefix_full: self == Refusal::PrefixFull,
+        }
     }
 
     fn from_wire(wire: proto::Refused) -> Result<Self, Malformed> {
@@ -199,6 +204,7 @@ impl WireValue<proto::Refused> for Refusal {
         Ok(match wire.reason() {
             Reason::Unspecified => return Err("the reason of the refusal is unknown".into()),
             Reason::ClockSkew => Refusal::ClockSkew { ahead_ms: wire.amount },
+            Reason::DiskFull if wire.is_prefix_full => Refusal::PrefixFull,
             Reason::DiskFull => Refusal::DiskFull,
             Reason::NotWriting => Refusal::NotWriting,
             Reason::HintsFull => Refusal::HintsFull,

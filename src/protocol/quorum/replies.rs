@@ -43,9 +43,19 @@ impl<T> Reply<T> {
         )
     }
 
+    fn lacks_room(&self) -> bool {
+        matches!(self, Reply::Failed(why) if why.lacks_room())
+    }
+
+    /// Whether the key's prefix has reached its watermark. The replica then gets no hint: that state
+    /// lasts, so its hints would take the room of all other hints.
+    pub(super) fn is_prefix_full(&self) -> bool {
+        matches!(self, Reply::Failed(ReplyError::Refused(Refusal::PrefixFull)))
+    }
+
     /// Whether a fallback may take the place of the replica.
     pub(super) fn needs_fallback(&self) -> bool {
-        matches!(self, Reply::Hung | Reply::Failed(_))
+        matches!(self, Reply::Hung | Reply::Failed(_)) && !self.is_prefix_full()
     }
 }
 
@@ -176,10 +186,7 @@ impl<T> Replies<T> {
             return Some(false);
         }
         let is_open = self.any(Reply::is_open);
-        let is_full = |reply: &Reply<T>| {
-            matches!(reply, Reply::Failed(ReplyError::Refused(Refusal::DiskFull)))
-        };
-        (!is_open || !self.any(is_full)).then_some(!is_open)
+        (!is_open || !self.any(Reply::lacks_room)).then_some(!is_open)
     }
 
     /// Whether no majority is left without the replicas that are slow.
@@ -236,10 +243,7 @@ impl<T> Replies<T> {
     pub(super) fn disks_full(&self, has_copy: impl Fn(&Reply<T>) -> bool) -> bool {
         let missing = self.iter().map(|(_, reply)| reply).filter(|reply| !has_copy(reply));
         let mut failed = missing.filter(|reply| !matches!(reply, Reply::Silent)).peekable();
-        let is_full = |reply: &Reply<T>| {
-            matches!(reply, Reply::Failed(ReplyError::Refused(Refusal::DiskFull)))
-        };
-        failed.peek().is_some() && failed.all(is_full)
+        failed.peek().is_some() && failed.all(Reply::lacks_room)
     }
 }
 

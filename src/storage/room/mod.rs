@@ -2,6 +2,9 @@
 //! makes room or keeps the node running: deletes, expiry, the purge, the clock, revocations.
 //! Deletes and expiry stop before its last quarter, which the purge needs to free their tombstones.
 //!
+//! A prefix may have a lower watermark. It depends on the size of the whole database, so no bytes
+//! are counted by prefix. A store that rejects only such values is not full.
+//!
 //! Caveats:
 //! - The file system does not report a quota. Only a failed write shows it, and it has no reserve.
 //! - Other programs may take the reserve. The spare file then leaves room for a start.
@@ -15,7 +18,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use a3_ports::CallKind;
-use a3_types::DiskFault;
+use a3_types::{DiskFault, PrefixRules};
 use rusqlite::Connection;
 use tokio::time::Instant;
 
@@ -69,6 +72,11 @@ impl DiskUsage {
         let unused = (self.allocated as i64 - self.live as i64).max(-(self.log as i64));
         // Free pages take new values, but the log needs free space.
         (free + unused - reserve).min(self.room_for_deletes() - reserve / 4)
+    }
+
+    /// Returns the bytes that the database can have. Files of other programs are not a part of it.
+    fn capacity(&self) -> i64 {
+        self.live as i64 + self.room()
     }
 
     /// Returns the bytes that are left for rows without a value. A log that took more could not be
@@ -176,6 +184,32 @@ impl Allowance {
             || self.measured.is_none_or(|at| at.elapsed() >= MEASURE_EVERY)
     }
 
+    /// Whether a value would pass the watermark of its prefix, on a disk that is not full. The
+    /// `watermarks` are in percent of the capacity.
+    pub(crate) fn is_prefix_full(
+        &self,
+        change: &Mutation,
+        kind: CallKind,
+        watermarks: &PrefixRules<u8>,
+    ) -> bool {
+        // A slot transfer has no such limit, as one prefix must not stop a topology change.
+        let (Mutation::Write { key, .. }
+        | Mutation::Hint { key, .. }
+        | Mutation::Accept { key, .. }) = change
+        else {
+            return false;
+        };
+        let Some(percent) = watermarks.of(key).filter(|percent| *percent < 100) else {
+            return false;
+        };
+        let for_others = self.usage.capacity() / 100 * i64::from(100 - percent);
+        // Replicas reach the watermark at different moments, so repair must pass it. Without any
+        // limit, repair would fill a small disk from a larger one.
+        let for_others = if kind == CallKind::Client { for_others } else { for_others / 2 };
+        let room = self.usage.room();
+        change.has_value() && room > 0 && room - self.spent - cost_of(change) < for_others
+    }
+
     /// Whether a mutation may be applied. If so, it counts as spent. `is_stored` tells whether the
     /// disk has its value already.
     pub(crate) fn admits(
@@ -187,8 +221,7 @@ impl Allowance {
         if change.adds_rows() && self.usage.room_for_deletes() <= self.spent {
             return false;
         }
-        // The contents go into the log and into the database, and may split a page.
-        let cost = 2 * change.content_bytes() as i64 + PAGE_BYTES as i64;
+        let cost = cost_of(change);
         let left = self.usage.room() - self.spent;
         // The last value may cross the watermark, so that the disk is then plainly full.
         let fits = left + self.usage.reserve() as i64 / 2 >= cost;
@@ -201,6 +234,11 @@ impl Allowance {
         }
         true
     }
+}
+
+/// The contents go into the log and into the database, and may split a page.
+fn cost_of(change: &Mutation) -> i64 {
+    2 * change.content_bytes() as i64 + PAGE_BYTES as i64
 }
 
 #[cfg(test)]
@@ -272,6 +310,30 @@ mod tests {
         let admitted = (0..9).filter(|_| allowance.admits(&value(1), Client, || false));
         assert_eq!(admitted.count(), 3);
         assert!(allowance.is_outdated());
+    }
+
+    fn is_prefix_full(usage: DiskUsage, change: &Mutation, kind: CallKind) -> bool {
+        let watermarks = [("k".to_owned(), 80)].into_iter().collect();
+        Allowance::new(usage).is_prefix_full(change, kind, &watermarks)
+    }
+
+    #[test]
+    fn prefix_stops_at_its_watermark_and_its_repair_halfway_to_a_full_disk() {
+        let stops =
+            |kind| [95, 85, 50, 45].map(|free| is_prefix_full(usage(free, 0), &value(1), kind));
+        assert_eq!(stops(Client), [false, true, true, true]);
+        assert_eq!([stops(Background), stops(ReadRepair)], [[false, false, false, true]; 2]);
+        assert!(is_prefix_full(usage(95, 0), &value(8), Client));
+    }
+
+    #[test]
+    fn watermark_of_a_prefix_ignores_deletes_and_the_files_of_others() {
+        assert!(!is_prefix_full(usage(20, 0), &write(Content::Tombstone), Client));
+        let shared = DiskUsage { live: MIB, allocated: MIB, ..usage(40, 0) };
+        let (unknown, full) = (DiskUsage::default(), usage(12, 0));
+        for usage in [shared, unknown, full] {
+            assert!(!is_prefix_full(usage, &value(1), Client), "{usage:?}");
+        }
     }
 
     #[test]

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use a3_ports::{Entropy, log};
 use a3_types::memory::MemoryPlan;
-use a3_types::{Identity, NodeNum, Renewal};
+use a3_types::{Identity, NodeNum, PrefixRules, Renewal};
 use rustix::fs::{FlockOperation, fcntl_lock};
 
 use super::database::connection::{self, Role, SyncMode};
@@ -42,6 +42,8 @@ pub struct Options {
     /// Limit of the write-ahead log, in bytes. The log exceeds it by up to one batch. It also grows
     /// while a backup copies pages, or while a person's `sqlite3` holds a snapshot.
     pub wal_bytes_max: u64,
+    /// The lower watermarks of prefixes, in percent of the size that the database can have.
+    pub watermarks: PrefixRules<u8>,
 }
 
 /// The result of the checks at the start.

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use a3_ports::{ChangeLog, Clock, Entropy, ReadValues, StoreFuture, log};
-use a3_types::{DiskFault, Identity, TokenSeed};
+use a3_types::{DiskFault, Identity, PrefixRules, TokenSeed};
 use parking_lot::Mutex;
 use rusqlite::{Connection, InterruptHandle};
 
@@ -128,7 +128,8 @@ impl SqliteStore {
             backups: Arc::default(),
             threads: Mutex::new(None),
         };
-        let threads = store.start(engine, conns, pool_thread, dir).map_err(io_error)?;
+        let threads =
+            store.start(engine, conns, pool_thread, dir, options.watermarks).map_err(io_error)?;
         *store.threads.lock() = Some(threads);
         Ok(Arc::new(store))
     }
@@ -139,6 +140,7 @@ impl SqliteStore {
         conns: Connections,
         pool: PoolThread,
         dir: Arc<DataDir>,
+        watermarks: PrefixRules<u8>,
     ) -> io::Result<Threads> {
         let status = &self.status;
         let mut readers = Vec::new();
@@ -176,6 +178,7 @@ impl SqliteStore {
             (conn, checkpointed)
         })?;
         let writer = WriterThread {
+            watermarks,
             engine,
             queue: self.writes.clone(),
             values: self.values.clone(),

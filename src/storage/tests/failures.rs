@@ -270,6 +270,7 @@ fn store_accepts_no_writes_after_a_failed_commit() {
     };
     // A batch ends at its limit of bytes or mutations. Here each run of the writer is one batch.
     let writer = |engine| WriterThread {
+        watermarks: a3_types::PrefixRules::default(),
         values: a3_ports::ReadValues::new(0),
         engine,
         queue: queue.clone(),
@@ -296,6 +297,7 @@ fn store_accepts_no_writes_after_a_failed_commit() {
     queue.close();
     let refused = Arc::new(status.clone());
     WriterThread {
+        watermarks: a3_types::PrefixRules::default(),
         values: a3_ports::ReadValues::new(0),
         engine: store_again,
         queue,

@@ -47,6 +47,7 @@ fn options(dir: &Path) -> Options {
         cache_bytes_max: 1 << 20,
         memory: a3_types::memory::MemoryPlan::AMPLE,
         wal_bytes_max: 256 << 20,
+        watermarks: a3_types::PrefixRules::default(),
     }
 }
 

@@ -145,6 +145,9 @@ pub enum Refusal {
     ClockSkew { ahead_ms: u64 },
     #[error("the disk is full")]
     DiskFull,
+    /// The replica still stores the values of other keys.
+    #[error("the disk has no more room for this prefix (PREFIX_DISK_MAX)")]
+    PrefixFull,
     #[error("the store has stopped writing")]
     NotWriting,
     #[error("the node has no room for more hints (HINT_BYTES_MAX)")]
@@ -245,6 +248,11 @@ impl ReplyError {
             Ok(_) => Self::WrongKind,
             Err(error) => Self::Peer(error.clone()),
         }
+    }
+
+    /// Whether the replica has no room on its disk for the value.
+    pub fn lacks_room(&self) -> bool {
+        matches!(self, Self::Refused(Refusal::DiskFull | Refusal::PrefixFull))
     }
 
     /// Returns the reason that another node sent as text. It knows those on which a response

@@ -93,7 +93,8 @@ class Recipe:
         self.page = page
         with Reader(folder / "pages", {"PATH": os.environ["PATH"]}) as reader:
             reader.follow(INDEX, "The nodes")
-            self.settings = {name: reader.must(f"printenv {name}").strip() for name in ("DEFAULT_TTL", "PREFIX_BYTES_MAX")}
+            names = ("DEFAULT_TTL", "PREFIX_BYTES_MAX", "PREFIX_DISK_MAX")
+            self.settings = {name: reader.must(f"printenv {name}").strip() for name in names}
             self.headings = [heading for heading, examples in reader.examples(page).items() if examples and heading not in states.LATER]
         assert self.headings, f"{page} has no commands"
         self.variables = install(folder / "bin", self.headings)

@@ -1,8 +1,8 @@
 """The cases of the check `faults`: functions whose first line of documentation says what they show."""
 
 from . import (
-    aging, ahead, backup, clocks, counting, crashes, crowds, deleted, disks, elastic, ends, healing, identity, limits, listing,
-    locks, moving, recovery, registers, repeats, room, shares, sick, stamps, streams, syncs, tombstones, watch, winners,
+    aging, ahead, backup, clocks, counting, crashes, crowds, deleted, disks, elastic, ends, healing, identity, jobs, limits,
+    listing, locks, moving, recovery, registers, repeats, room, shares, sick, stamps, streams, syncs, tombstones, watch, winners,
 )
 
 CASES = {
@@ -29,6 +29,10 @@ CASES = {
     "eio": disks.eio,
     "full": disks.full,
     "room": room.room,
+    "cache": jobs.cache,
+    "cache-uneven": jobs.uneven,
+    "cache-mixed": jobs.mixed,
+    "token-load": jobs.token_load,
     "sessions": registers.sessions,
     "rejected": registers.rejected,
     "overruled": registers.overruled,

@@ -242,7 +242,10 @@ fn differing_rules(members: &[MemberBody]) -> String {
     groups.sort();
     match groups.len() {
         0 | 1 => String::new(),
-        _ => format!("\nwarning: DEFAULT_TTL or PREFIX_BYTES_MAX differ: {}", groups.join(" / ")),
+        _ => format!(
+            "\nwarning: DEFAULT_TTL, PREFIX_BYTES_MAX or PREFIX_DISK_MAX differ: {}",
+            groups.join(" / ")
+        ),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use a3_node::kv::batch::BatchOperation;
 use a3_node::kv::request::{Edit, Get, NewContent, ReadPurpose};
-use a3_types::{Addition, Key, Level, Ttl, Update, Version};
+use a3_types::{Addition, Key, Level, PrefixRules, Ttl, Update, Version};
 use axum::http::header::{IF_MATCH, IF_NONE_MATCH};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method};
 use bytes::Bytes;
@@ -13,7 +13,6 @@ use utoipa::openapi::{ObjectBuilder, Schema, Type};
 
 use crate::http::kv::patch::{addition_of, merge_of};
 use crate::http::kv::{WriteKind, WriteRequest, put_edit};
-use crate::http::options::PrefixRules;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::body::BodyBudget;
 use crate::http::request::conditions::{ReadConditions, WriteConditions, idempotency_schema};

@@ -161,6 +161,7 @@ fn refusal() -> impl Strategy<Value = Refusal> {
         any::<u64>().prop_map(|bytes| Refusal::TooLarge { bytes }),
         prop::sample::select(vec![
             Refusal::DiskFull,
+            Refusal::PrefixFull,
             Refusal::NotWriting,
             Refusal::HintsFull,
             Refusal::Damaged,

@@ -60,7 +60,11 @@ fn nodes() -> impl Strategy<Value = Vec<NodeNum>> {
 }
 
 fn shortfall() -> impl Strategy<Value = (usize, Vec<NodeNum>, Vec<(NodeNum, ReplyError)>)> {
-    let known = [ReplyError::NoReply, ReplyError::Refused(Refusal::DiskFull)];
+    let known = [
+        ReplyError::NoReply,
+        ReplyError::Refused(Refusal::DiskFull),
+        ReplyError::Refused(Refusal::PrefixFull),
+    ];
     let why =
         prop_oneof![prop::sample::select(known.to_vec()), ".{0,9}".prop_map(ReplyError::Other)];
     let failed = prop::collection::vec((any::<u16>().prop_map(NodeNum), why), 0..5);
@@ -195,7 +199,7 @@ fn malformed_verdicts_are_rejected() {
     let shortfall = |acked: usize, failed: usize| Shortfall {
         required: 2,
         acked: vec![1; acked],
-        failed: vec![Failed { node: 1, reason: String::new() }; failed],
+        failed: vec![Failed { node: 1, reason: String::new(), is_prefix_full: false }; failed],
     };
     assert!(read(Some(Wire::Unknown(shortfall(MEMBERS_MAX, MEMBERS_MAX)))).is_ok());
     let broken = [

@@ -30,9 +30,7 @@ use std::time::Duration;
 use a3_ports::{PeerError, PeerReply};
 use a3_protocol::topology::ring::{Placement, Ring};
 use a3_types::limits::SMALL_VALUE_BYTES_MAX;
-use a3_types::{
-    Condition, Edit, Features, Level, OpId, Proposal, Refusal, ReplyError, Sickness, Verdict,
-};
+use a3_types::{Condition, Edit, Features, Level, OpId, Proposal, ReplyError, Sickness, Verdict};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -193,10 +191,9 @@ fn receipt_of(verdict: Verdict, placement: Arc<Placement>) -> Result<Receipt, Fa
         Verdict::Conflict => failure(FailureKind::Conflict),
         Verdict::Exhausted => failure(FailureKind::Exhausted),
         Verdict::Unavailable { required, acked, failed } => {
-            let full = ReplyError::Refused(Refusal::DiskFull);
             let reasons = failed.iter().map(|(_, why)| why);
             let mut reasons = reasons.filter(|why| **why != ReplyError::NoReply).peekable();
-            let disks_full = reasons.peek().is_some() && reasons.all(|why| *why == full);
+            let disks_full = reasons.peek().is_some() && reasons.all(ReplyError::lacks_room);
             let kind = if disks_full { FailureKind::DiskFull } else { FailureKind::Unavailable };
             let (placement, before) = (Some(placement), Failure::unsent(kind, level));
             Err(Failure { required, placement, acked, failed, ..before }.not_applied())

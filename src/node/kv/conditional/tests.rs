@@ -7,7 +7,7 @@ use a3_ports::{PeerRequest, ReplicaCall, ReplicaReply, ReplicaRequest, ReplyTo, 
 use a3_protocol::topology::ring::Ring;
 use a3_types::{
     Ballot, Condition, Content, EntityTags, Epoch, Hlc, IdempotencyId, Key, NodeNum, Record,
-    Topology, Version, Writer,
+    Refusal, Topology, Version, Writer,
 };
 use futures_util::future::join_all;
 use metrics_exporter_prometheus::PrometheusBuilder;

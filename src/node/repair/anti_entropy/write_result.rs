@@ -65,6 +65,7 @@ pub(super) fn fate(reply: ReplicaResult) -> Result<RepairWriteResult, RoundError
             Refusal::ClockSkew { .. }
             | Refusal::TooLarge { .. }
             | Refusal::Corrupt
+            | Refusal::PrefixFull
             | Refusal::DiskFull,
         )) => Ok(RepairWriteResult::Refused),
         Ok(ReplicaReply::Refused(Refusal::Overloaded)) | Err(PeerError::Overloaded) => {

@@ -257,6 +257,7 @@ pub(super) fn fate(reply: &ReplicaResult) -> HintWriteResult {
         // newer epoch, which will arrive here, too.
         Ok(ReplicaReply::Refused(
             Refusal::ClockSkew { .. }
+            | Refusal::PrefixFull
             | Refusal::Damaged
             | Refusal::TooLarge { .. }
             | Refusal::Corrupt

@@ -287,6 +287,7 @@ fn hint_is_deleted_only_after_its_home_replica_stored_it() {
     assert!(stop.into_iter().all(|e| fate(&Err(e)) == HintWriteResult::Stop));
     assert_eq!(fate(&Ok(ReplicaReply::Stored { replaced: None })), HintWriteResult::Delivered);
     assert_eq!(fate(&Ok(ReplicaReply::Hinted)), HintWriteResult::Stop);
+    assert_eq!(fate(&Ok(ReplicaReply::Refused(Refusal::PrefixFull))), HintWriteResult::Kept);
     assert_eq!(fate(&Ok(ReplicaReply::Refused(Refusal::DiskFull))), HintWriteResult::Stop);
     assert_eq!(fate(&Ok(ReplicaReply::Refused(Refusal::Corrupt))), HintWriteResult::Kept);
 }

@@ -357,7 +357,8 @@ impl WriteFold {
         let missing = self
             .homes
             .iter()
-            .filter(|(n, reply)| !matches!(reply, Reply::Given(_)) && has_no_hint(*n));
+            .filter(|(n, reply)| !matches!(reply, Reply::Given(_)) && has_no_hint(*n))
+            .filter(|(_, reply)| !reply.is_prefix_full());
         // Nearly every write ends here, without a look at the nodes' reachability.
         if missing.clone().next().is_none() {
             return SmallVec::new();

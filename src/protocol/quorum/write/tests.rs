@@ -230,6 +230,18 @@ fn write_rejected_by_all_replicas_is_stored_nowhere() {
 }
 
 #[test]
+fn replica_without_room_for_the_prefix_gets_no_hint() {
+    let refused: ReplicaResult = Ok(ReplicaReply::Refused(Refusal::PrefixFull));
+    let mut fold = fold(&[1, 2], &[3], Level::Quorum);
+    fold.start(&all_up);
+    assert!(fold.on_write(n(1), &refused, &all_up).is_empty());
+    assert!(fold.on_write(n(2), &refused, &all_up).is_empty());
+    assert_eq!(fold.state(), WriteState::Failed);
+    assert!(!fold.maybe_stored() && fold.disks_full());
+    assert!(fold.uncounted_hints(n(1), &all_up).is_empty());
+}
+
+#[test]
 fn hint_that_is_not_promoted_may_still_be_delivered() {
     let refused: ReplicaResult = Ok(ReplicaReply::Refused(Refusal::DiskFull));
     let mut fold = fold(&[1, 2, 3], &[4], Level::Quorum);
