@@ -15,10 +15,10 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::folder::{ClusterBackup, Manifest, surplus};
-use super::part_file::{PartFile, cannot};
 use super::{PIECE_TIMEOUT, RETRY_INTERVAL, cluster_at, with_retries};
 use crate::cli::CliError;
 use crate::cli::client::{Client, Host, credentials, download, innermost, piece_within};
+use crate::cli::output::part_file::{PartFile, cannot};
 use crate::cli::output::{self, Output};
 use crate::rest::records::{ErrorLine, ExportEndBody, ExportEndLine};
 use crate::system::SystemClock;

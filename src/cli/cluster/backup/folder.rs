@@ -21,9 +21,9 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use time::UtcDateTime;
 
-use super::part_file::{PartFile, cannot};
 use super::{hex, plain};
 use crate::cli::CliError;
+use crate::cli::output::part_file::{PartFile, cannot};
 
 const MANIFEST: &str = "manifest.json";
 const FORMAT: u32 = 1;

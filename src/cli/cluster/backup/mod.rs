@@ -5,7 +5,6 @@
 
 mod create;
 mod folder;
-mod part_file;
 pub(in crate::cli) mod restore;
 
 use std::num::NonZeroUsize;
@@ -27,10 +26,10 @@ use crate::cli::CliError;
 use crate::cli::client::{
     Client, Host, HostArgs, block_on, empty_body, fetch, innermost, open, piece_within,
 };
+use crate::cli::output::part_file::PartFile;
 use crate::cli::output::transfer::TransferProgressLine;
 use crate::cli::output::{self, Output};
 use crate::rest::cluster::ClusterBody;
-use part_file::PartFile;
 
 /// How long a node may copy and verify before its response begins.
 const START_TIMEOUT: Duration = Duration::from_secs(3600);

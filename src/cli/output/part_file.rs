@@ -17,7 +17,7 @@ use a3_storage::sync_directory;
 use crate::cli::CliError;
 
 /// An incomplete file. It is removed if it is dropped before it is complete.
-pub(super) struct PartFile {
+pub(in crate::cli) struct PartFile {
     file: File,
     part: PathBuf,
     path: PathBuf,
@@ -25,7 +25,7 @@ pub(super) struct PartFile {
 }
 
 impl PartFile {
-    pub(super) fn begin(path: &Path) -> Result<Self, CliError> {
+    pub(in crate::cli) fn begin(path: &Path) -> Result<Self, CliError> {
         if path.is_dir() {
             return Err(CliError::Usage(format!(
                 "{} is a directory; name a file in it",
@@ -59,12 +59,12 @@ impl PartFile {
         Ok(Self { file, part, path: path.to_owned(), named: false })
     }
 
-    pub(super) fn write(&mut self, bytes: &[u8]) -> Result<(), CliError> {
+    pub(in crate::cli) fn write(&mut self, bytes: &[u8]) -> Result<(), CliError> {
         self.file.write_all(bytes).map_err(|e| cannot(&self.part, &e))
     }
 
     /// Syncs the file, gives it its final name, and syncs the directory.
-    pub(super) fn finish(mut self) -> Result<PathBuf, CliError> {
+    pub(in crate::cli) fn finish(mut self) -> Result<PathBuf, CliError> {
         self.file.sync_all().map_err(|e| cannot(&self.part, &e))?;
         let failed = |e: io::Error| cannot(&self.path, &e);
         fs::rename(&self.part, &self.path).map_err(failed)?;
@@ -87,7 +87,7 @@ impl Drop for PartFile {
     }
 }
 
-pub(super) fn cannot(path: &Path, error: &io::Error) -> CliError {
+pub(in crate::cli) fn cannot(path: &Path, error: &io::Error) -> CliError {
     CliError::Failed(format!("cannot write {}: {error}", path.display()))
 }
 
