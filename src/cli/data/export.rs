@@ -6,7 +6,7 @@
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, BufWriter, IsTerminal as _, Write as _};
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use a3_storage::ExportError;
@@ -25,6 +25,7 @@ use super::lines::LineFormat;
 use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, key};
 use crate::cli::client::{HostArgs, RESPONSE_TIMEOUT, block_on, download, piece_within};
+use crate::cli::output::part_file::PartFile;
 use crate::cli::output::transfer::TransferProgressLine;
 use crate::cli::output::{self, Output};
 use crate::rest::records::{ErrorLine, ExportEndBody, ExportEndLine};
@@ -81,7 +82,7 @@ struct ExportReport<'a> {
 enum ExportWriter {
     Stdout,
     Straight { file: File, path: PathBuf },
-    File { file: File, part: PathBuf, path: PathBuf },
+    File(PartFile),
 }
 
 impl Export {
@@ -212,16 +213,15 @@ impl io::Write for ExportWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             ExportWriter::Stdout => io::stdout().lock().write(bytes),
-            ExportWriter::Straight { file, .. } | ExportWriter::File { file, .. } => {
-                file.write(bytes)
-            }
+            ExportWriter::Straight { file, .. } => file.write(bytes),
+            ExportWriter::File(part) => part.file().write(bytes),
         }
     }
 
     fn flush(&mut self) -> io::Result<()> {
         match self {
             ExportWriter::Stdout => io::stdout().lock().flush(),
-            ExportWriter::Straight { file, .. } | ExportWriter::File { file, .. } => file.flush(),
+            ExportWriter::Straight { .. } | ExportWriter::File(_) => Ok(()),
         }
     }
 }
@@ -264,20 +264,13 @@ impl ExportDestination {
             }
             ExportDestination::File(path) => path,
         };
-        let mut part = path.clone().into_os_string();
-        part.push(".part");
-        let part = PathBuf::from(part);
-        // The file contains values, so only its owner may read it, unless an existing file has
-        // another mode. The part may remain from an earlier attempt.
-        let existing = fs::metadata(&path).map(|metadata| metadata.permissions().mode() & 0o777);
-        let mut options = File::options();
-        options.write(true).create(true).truncate(true).mode(0o600);
-        let created = options.open(&part).and_then(|file| {
-            file.set_permissions(Permissions::from_mode(existing.unwrap_or(0o600)))?;
-            Ok(file)
-        });
-        let file = created.map_err(|e| CliError::of_file(&part, e))?;
-        Ok(ExportWriter::File { file, part, path })
+        let part = PartFile::begin(&path)?.kept();
+        // The mode of an existing file is the choice of its owner.
+        if let Ok(existing) = fs::metadata(&path) {
+            let mode = Permissions::from_mode(existing.permissions().mode() & 0o777);
+            part.file().set_permissions(mode).map_err(|e| CliError::of_file(part.part(), e))?;
+        }
+        Ok(ExportWriter::File(part))
     }
 }
 
@@ -295,7 +288,7 @@ impl ExportWriter {
                 Err(CliError::Failed(format!("cannot write to stdout: {e}")))
             }
             (Err(e), ExportWriter::Straight { path, .. }) => Err(CliError::of_file(path, e)),
-            (Err(e), ExportWriter::File { part, .. }) => Err(CliError::of_file(part, e)),
+            (Err(e), ExportWriter::File(part)) => Err(CliError::of_file(part.part(), e)),
         }
     }
 
@@ -309,10 +302,7 @@ impl ExportWriter {
                 _ => Ok(()),
             },
             ExportWriter::Straight { .. } => Ok(()),
-            ExportWriter::File { file, part, path } => {
-                let named = file.sync_all().and_then(|()| fs::rename(&*part, &*path));
-                named.map_err(|e| CliError::of_file(path, e))
-            }
+            ExportWriter::File(part) => part.finish().map(drop),
         }
     }
 
@@ -324,8 +314,8 @@ impl ExportWriter {
     fn left(&self) -> String {
         match self {
             ExportWriter::Stdout | ExportWriter::Straight { .. } => String::new(),
-            ExportWriter::File { part, .. } => {
-                format!("; the received part is in {}", part.display())
+            ExportWriter::File(part) => {
+                format!("; the received part is in {}", part.part().display())
             }
         }
     }
@@ -369,7 +359,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn existing_part_file_is_emptied_and_made_private() {
+    fn existing_part_file_is_emptied_made_private_and_locked() {
         let dir = tempfile::tempdir().unwrap();
         let (path, part) = (dir.path().join("kv"), dir.path().join("kv.part"));
         fs::write(&part, "of an earlier attempt").unwrap();
@@ -380,6 +370,8 @@ mod tests {
             .unwrap();
         let part = fs::metadata(&part).unwrap();
         assert_eq!((part.permissions().mode() & 0o777, part.len()), (0o600, 0));
+        let second = ExportDestination::of(Some(&path)).and_then(ExportDestination::target);
+        assert!(second.err().unwrap().to_string().contains("another a3 is writing"));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! A file of a backup while it is written.
+//! A backup or an export while it is written.
 //!
 //! Invariants:
 //! - The file with the final name is always complete. It is written as `FILE.part`, synced and
@@ -21,7 +21,7 @@ pub(in crate::cli) struct PartFile {
     file: File,
     part: PathBuf,
     path: PathBuf,
-    named: bool,
+    stays: bool,
 }
 
 impl PartFile {
@@ -36,8 +36,7 @@ impl PartFile {
         part.push(".part");
         let part = PathBuf::from(part);
         let failed = |e: io::Error| cannot(&part, &e);
-        let taken =
-            || CliError::Failed(format!("{}: another a3 backup is writing to it", part.display()));
+        let taken = || CliError::Failed(format!("{}: another a3 is writing to it", part.display()));
         let file =
             OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&part);
         let file = file.map_err(failed)?;
@@ -56,7 +55,21 @@ impl PartFile {
         file.set_len(0)
             .and_then(|()| file.set_permissions(Permissions::from_mode(0o600)))
             .map_err(failed)?;
-        Ok(Self { file, part, path: path.to_owned(), named: false })
+        Ok(Self { file, part, path: path.to_owned(), stays: false })
+    }
+
+    /// Leaves the incomplete file after a failure.
+    pub(in crate::cli) fn kept(mut self) -> Self {
+        self.stays = true;
+        self
+    }
+
+    pub(in crate::cli) fn file(&self) -> &File {
+        &self.file
+    }
+
+    pub(in crate::cli) fn part(&self) -> &Path {
+        &self.part
     }
 
     pub(in crate::cli) fn write(&mut self, bytes: &[u8]) -> Result<(), CliError> {
@@ -64,24 +77,24 @@ impl PartFile {
     }
 
     /// Syncs the file, gives it its final name, and syncs the directory.
-    pub(in crate::cli) fn finish(mut self) -> Result<PathBuf, CliError> {
+    pub(in crate::cli) fn finish(&mut self) -> Result<PathBuf, CliError> {
         self.file.sync_all().map_err(|e| cannot(&self.part, &e))?;
         let failed = |e: io::Error| cannot(&self.path, &e);
         fs::rename(&self.part, &self.path).map_err(failed)?;
-        self.named = true;
+        self.stays = true;
         let folder = self
             .path
             .parent()
             .filter(|folder| !folder.as_os_str().is_empty())
             .unwrap_or(Path::new("."));
         sync_directory(folder).map_err(|e| cannot(&self.path, &e))?;
-        Ok(std::mem::take(&mut self.path))
+        Ok(self.path.clone())
     }
 }
 
 impl Drop for PartFile {
     fn drop(&mut self) {
-        if !self.named {
+        if !self.stays {
             let _ = fs::remove_file(&self.part);
         }
     }
@@ -106,7 +119,7 @@ mod tests {
         fs::write(&path, "the one before").unwrap();
         let mut first = begin().unwrap();
         let refused = error(begin());
-        assert!(refused.contains("n.db.part: another a3 backup is writing to it"), "{refused}");
+        assert!(refused.contains("n.db.part: another a3 is writing to it"), "{refused}");
         assert!(part.exists());
         drop(first);
         assert!(!part.exists() && fs::read(&path).unwrap() == b"the one before");
