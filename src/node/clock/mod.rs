@@ -233,6 +233,8 @@ impl NodeClock {
             && let Some(topology) = self.routing.topology()
         {
             state.epoch = topology.epoch;
+            // Conditional writes build on this base, and would supersede a plain write below it.
+            topology.data_losses.iter().for_each(|loss| state.hybrid.observe(loss.base.hlc));
             let members = topology.members.iter().map(|member| member.node).collect();
             state.middle.set_members(members, self.monotonic_ms());
         }

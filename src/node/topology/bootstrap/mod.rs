@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use a3_ports::{Announcement, PeerError, PeerReply, PeerRequest, StoreError, log};
 use a3_protocol::topology::bootstrap::{self, BootstrapConflict, BootstrapFold, JoinMode};
-use a3_types::{ClusterId, Identity, NodeNum, Topology};
+use a3_types::{ClusterId, Hlc, Identity, NodeNum, Slot, Topology};
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
@@ -189,8 +189,22 @@ impl Bootstrap {
         self.discover(mode).await
     }
 
-    fn new_cluster(&self) -> ClusterId {
-        ClusterId::founded(self.parts.entropy.uuid(), self.parts.clock.wall_ms())
+    /// Returns the first topology of a new cluster, at a time that most founders have reached.
+    fn new_cluster(&self, founders: &[Announcement], now_ms: u64) -> Topology {
+        let id = ClusterId::founded(self.parts.entropy.uuid(), self.parts.clock.wall_ms());
+        let mut topology = bootstrap::first_topology(founders, id);
+        // It may replace a lost cluster, whose ETags and fences clients still have.
+        topology.record_loss(Slot::all().collect(), Hlc::from_ms(now_ms));
+        topology
+    }
+
+    /// Returns the latest time that the clocks of most founders have reached, if enough are known.
+    fn time_of_most(&self, founders: &[Announcement]) -> Option<u64> {
+        let others = founders.iter().filter(|founder| founder.node != self.me.node);
+        let known = others.filter_map(|other| self.parts.clock.ahead_of_ms(other.node));
+        let mut behind_ms: Vec<i64> = known.chain([0]).collect();
+        behind_ms.sort_unstable();
+        Some(self.parts.clock.wall_ms().saturating_sub_signed(*behind_ms.get(founders.len() / 2)?))
     }
 
     /// Bootstraps a cluster of this node alone. It has no seeds but itself.
@@ -207,8 +221,7 @@ impl Bootstrap {
             let members = bootstrap::list(topology.members.iter().map(|m| &m.node));
             return Err(BootstrapConflict::Promised { members }.into());
         }
-        let topology =
-            bootstrap::first_topology(std::slice::from_ref(&self.me), self.new_cluster());
+        let topology = self.new_cluster(std::slice::from_ref(&self.me), self.parts.clock.wall_ms());
         log::info!(cluster = %topology.cluster_id, "{} bootstraps a cluster of its own: SEEDS name no other node", self.me.node);
         self.commit(Arc::new(topology)).await
     }
@@ -276,14 +289,18 @@ impl Bootstrap {
         Ok(())
     }
 
-    /// Saves this node's own proposal. `None` if the node has accepted another one's.
+    /// Saves this node's own proposal. `None` if it has accepted another one's, or lacks the time.
     async fn accept_own(
         &self,
         founders: &[Announcement],
     ) -> Result<Option<Arc<Topology>>, BootstrapError> {
         let _deciding = self.deciding.lock().await;
         let accepted = self.state.lock().accepted.clone();
-        let proposal = bootstrap::first_topology(founders, self.new_cluster());
+        let Some(now_ms) = self.time_of_most(founders) else {
+            self.state.lock().unaccepted = Some("too few of them reply to this node".into());
+            return Ok(None);
+        };
+        let proposal = self.new_cluster(founders, now_ms);
         if let Some(accepted) = accepted {
             if accepted.members == proposal.members && accepted.rf == proposal.rf {
                 return Ok(Some(accepted));
