@@ -104,6 +104,12 @@ struct ImportBody {
     expired: u64,
     /// Lines that are invalid or cannot be written. `problems` has the reasons.
     refused: u64,
+    /// The `stored` lines that got a new version, and replaced a value.
+    #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
+    replaced: Option<u64>,
+    /// The `older` lines whose value the cluster does not have. Absent if there are none.
+    #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
+    left_out: Option<LeftOutKeys>,
     /// Whether the file is complete. False if an exported file has no `end` or has an `error`, if
     /// JSON is cut, or if a response of etcd has `more`.
     complete: bool,
@@ -124,6 +130,26 @@ struct ImportBody {
     /// With `dry_run`, the first ten valid lines.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     preview: Vec<LinePreview>,
+}
+
+/// The keys whose values an import has left out, by the reason.
+#[schema(as = LeftOutKeys)]
+struct LeftOutKeys {
+    /// Keys that have a newer value.
+    changed: SomeKeys,
+    /// Keys that were deleted later, or whose newer value has expired.
+    deleted: SomeKeys,
+    /// Keys that may have been deleted later: their slot has purged its tombstones.
+    purged: SomeKeys,
+}
+
+/// A number of keys, and the first ones.
+#[schema(as = SomeKeys)]
+struct SomeKeys {
+    /// The number of keys.
+    count: u64,
+    /// Up to a hundred of them. Bytes that are not UTF-8 show as U+FFFD.
+    keys: Vec<String>,
 }
 
 /// A line that an import without `dry_run` would write.
@@ -154,4 +180,28 @@ struct LineProblem {
     detail: String,
 }
 
+}
+
+impl SomeKeys {
+    const NAMED_MAX: usize = 100;
+
+    /// Returns the first keys for people.
+    pub fn names(&self) -> String {
+        let names: Vec<_> =
+            self.keys.iter().take(20).map(|key| key.escape_debug().to_string()).collect();
+        match self.count.saturating_sub(names.len() as u64) {
+            0 => names.join(", "),
+            more => format!("{} and {more} more", names.join(", ")),
+        }
+    }
+
+    pub fn push(&mut self, key: &[u8]) {
+        self.append(Self { count: 1, keys: vec![String::from_utf8_lossy(key).into_owned()] });
+    }
+
+    pub fn append(&mut self, other: Self) {
+        self.count += other.count;
+        self.keys.extend(other.keys);
+        self.keys.truncate(Self::NAMED_MAX);
+    }
 }

@@ -236,19 +236,19 @@ impl Client {
 
 /// Sends one request, and returns its result.
 pub(crate) async fn operation(world: &World, client: usize, at: usize, request: Request) -> Told {
+    recorded(world, client, at, request.clone(), unrecorded(world, at, request)).await
+}
+
+/// Does the same for a key that the history does not have.
+pub(crate) async fn unrecorded(world: &World, at: usize, request: Request) -> Told {
     let Some((node, life)) = world.places[at].node() else { return Told::Died };
-    let work = perform(node, request.clone()).boxed();
-    let answer = async {
-        let (tell, told) = oneshot::channel();
-        life.spawn(async move { drop(tell.send(work.await)) }.boxed());
-        match timeout(TIMEOUT + SLACK, told).await {
-            Ok(Ok(told)) => told,
-            Ok(Err(_)) => Told::Died,
-            Err(_) if life.was_suspended() => Told::Died,
-            Err(_) => Told::Stuck,
-        }
-    };
-    recorded(world, client, at, request, answer).await
+    let (work, (tell, told)) = (perform(node, request).boxed(), oneshot::channel());
+    life.spawn(async move { drop(tell.send(work.await)) }.boxed());
+    match timeout(TIMEOUT + SLACK, told).await {
+        Ok(Ok(told)) if life.is_alive() => told,
+        Err(_) if !life.was_suspended() => Told::Stuck,
+        _ => Told::Died,
+    }
 }
 
 /// Waits for the result of a request, and adds both to the history.

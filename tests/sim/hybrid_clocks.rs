@@ -117,7 +117,7 @@ async fn import_lines_ahead(world: Arc<World>, until: Instant) {
         let entry = ImportEntry::Exact { version, written, content };
         let line = ImportLine { number: 1, key: Key::new("ahead").unwrap(), entry };
         world.witness.may_be_taken_back(&line.key, version);
-        if let Some(Ok(LineResult::Refused(_))) = imports::import(&world, at, line, false).await {
+        if let Some(Ok(LineResult::Refused(_))) = imports::import(&world, at, line, None).await {
             world.history.count("clocks: a line ahead of the time was refused");
         }
     }

@@ -10,7 +10,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_node::kv::import::{ImportEntry, ImportError, ImportLine, LineResult, Options, PATIENCE};
+use a3_node::kv::import::{
+    ImportEntry, ImportError, ImportLine, LineResult, NewWrites, Options, PATIENCE,
+};
 use a3_node::kv::request::{NewContent, Outcome};
 use a3_node::listing::ListRequest;
 use a3_ports::{Clock, Entropy, Spawn};
@@ -129,7 +131,7 @@ pub(crate) async fn import(
     world: &World,
     at: usize,
     line: ImportLine,
-    restamp: bool,
+    restamp: Option<NewWrites>,
 ) -> Option<Result<LineResult, Told>> {
     let (node, life) = world.places[at].node()?;
     let (tell, told) = oneshot::channel();
@@ -138,7 +140,9 @@ pub(crate) async fn import(
     let work = async move {
         let became = Mutex::new(None);
         let lines = stream::iter([Ok::<_, ()>(line)]);
-        let options = Options { restamp, is_admin, attempt: ATTEMPT };
+        let new_writes = restamp.unwrap_or(NewWrites::Quorum);
+        let options =
+            Options { restamp: restamp.is_some(), new_writes, is_admin, attempt: ATTEMPT };
         let ended = node.import(lines, options, |_, result| *became.lock() = Some(result)).await;
         let answer = match (ended, became.into_inner()) {
             (Ok(()), Some(became)) => Ok(became),
@@ -169,7 +173,7 @@ pub(crate) async fn import_as_it_was(world: &World, at: usize, line: &Exported) 
     ));
     world.witness.may_be_taken_back(&key, version);
     let entry = ImportEntry::Exact { version, written, content };
-    let answer = import(world, at, ImportLine { number: 1, key: key.clone(), entry }, false).await;
+    let answer = import(world, at, ImportLine { number: 1, key: key.clone(), entry }, None).await;
     world.trace.note(format_args!("client {CLIENT} imported {key:?} {version:?}: {answer:?}"));
     let word = match answer {
         None => "died",
@@ -182,9 +186,9 @@ pub(crate) async fn import_as_it_was(world: &World, at: usize, line: &Exported) 
                 world.broken.lock().push(format!("{wrong}: {became:?}, {key:?} {version:?}"));
             }
             match became {
-                LineResult::Stored => "stored",
+                LineResult::Stored | LineResult::Replaced => "stored",
                 LineResult::Unchanged => "unchanged",
-                LineResult::Older => "older",
+                LineResult::Older(_) => "older",
                 LineResult::Expired => "expired",
                 LineResult::Refused(_) => "refused",
             }
@@ -205,11 +209,11 @@ fn is_wrong(
         return None;
     }
     match became {
-        LineResult::Stored | LineResult::Unchanged => {
+        LineResult::Stored | LineResult::Replaced | LineResult::Unchanged => {
             let missing = world.disks_with(key, version) < majority(world.replicas(key));
             missing.then_some("an imported record is on too few disks")
         }
-        LineResult::Older => {
+        LineResult::Older(_) => {
             let newer = Version { rmw: version.rmw + 1, ..version };
             let purged = world.floor(key) >= version;
             // A conditional write may be newer by time, though its version is smaller.
@@ -244,14 +248,19 @@ async fn import_as_new(
         ),
     };
     let line = ImportLine { number: 1, key: key.clone(), entry };
-    let request = Request::plain(key, Level::Quorum, Ask::Put(text));
+    // A restamped line is written as `a3 restore --overwrite` does.
+    let level = if restamped.is_some() { Level::Linearizable } else { Level::Quorum };
+    let request = Request::plain(key, level, Ask::Put(text));
     let import = async {
-        match import(world, at, line, restamped.is_some()).await {
+        match import(world, at, line, restamped.map(|_| NewWrites::Linearizable)).await {
             None => Told::Died,
             // A later attempt may find the record of an earlier one, or a newer one.
-            Some(Ok(LineResult::Stored | LineResult::Unchanged | LineResult::Older)) => {
-                Told::Imported
-            }
+            Some(Ok(
+                LineResult::Stored
+                | LineResult::Replaced
+                | LineResult::Unchanged
+                | LineResult::Older(_),
+            )) => Told::Imported,
             Some(Ok(_)) => Told::Stuck,
             Some(Err(told)) => told,
         }

@@ -32,6 +32,7 @@ mod names;
 mod network;
 mod operator;
 mod replaced_instance;
+mod restores;
 mod sickness;
 mod streams;
 mod tokens;
@@ -99,6 +100,7 @@ const MET: &[&str] = &[
     "counters: not upgraded",
     "counters: a repeat got the same answer",
     "counters: additions shared a ballot",
+    "restore: a client wrote the same key",
     "tokens: revoked",
     "tokens: a revocation failed",
     "tokens: a node waited for the list",
@@ -170,6 +172,7 @@ fn storm_of(world: &World) -> Range<u64> {
 
 async fn live(world: &Arc<World>) -> Result<(), String> {
     clocks::before_the_start(world);
+    let lost_at = restores::time_of_the_loss(world);
     world.found().await?;
     if operator::is_in(world.seed) {
         return operator::live(world).await;
@@ -202,6 +205,7 @@ async fn live(world: &Arc<World>) -> Result<(), String> {
     }
     if imports::is_in(world.seed) && world.clocks.is_none() {
         world.life.spawn(imports::client(world.clone(), until).boxed());
+        world.life.spawn(restores::client(world.clone(), lost_at, until).boxed());
     }
     if watch::is_in(world.seed) && world.clocks.is_none() {
         world.life.spawn(watch::client(world.clone()).boxed());

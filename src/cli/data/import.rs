@@ -22,13 +22,14 @@ use http_body_util::{BodyExt as _, StreamBody};
 use hyper::Method;
 use hyper::body::{Frame, Incoming};
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode, utf8_percent_encode};
 use serde_json::Value;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::{Instant, interval};
 
 use super::lines::LineFormat;
 use crate::cli::CliError;
+use crate::cli::arguments::{KeyArg, key};
 use crate::cli::client::{Host, HostArgs, RESPONSE_TIMEOUT, RequestBody, block_on, open, within};
 use crate::cli::output::transfer::TransferProgressLine;
 use crate::cli::output::{self, Output, read};
@@ -61,6 +62,12 @@ pub(in crate::cli) struct Import {
     /// key.
     #[arg(long)]
     restamp: bool,
+    /// Store a new version only if its key has no value.
+    #[arg(long)]
+    if_absent: bool,
+    /// Put this before each key, such as users/. Two tables then cannot replace each other's rows.
+    #[arg(long, value_parser = key())]
+    prefix: Option<KeyArg>,
     /// Check all lines, show the first ones, and store nothing.
     #[arg(long)]
     dry_run: bool,
@@ -125,7 +132,7 @@ impl Import {
             if is_asked && !matches!(result.read_as.as_str(), "" | USUAL_FORMAT) {
                 eprintln!("read as {}", result.read_as);
             }
-            output::line(&result.render())
+            output::line(&result.render()).map(|()| self.warn(&result))
         }?;
         result.verdict()?;
         if result.lines == 0 {
@@ -134,13 +141,38 @@ impl Import {
         Ok(())
     }
 
+    /// Uses stderr, as scripts read the last line of the table.
+    fn warn(&self, result: &ImportBody) {
+        if let Some(replaced) = result.replaced.filter(|_| !self.restamp) {
+            output::note(&format!(
+                "replaced {}; --prefix keeps tables apart, and --if-absent replaces nothing",
+                counted(replaced, "existing value")
+            ));
+        }
+        if let Some(keys) =
+            result.left_out.as_ref().map(|keys| &keys.purged).filter(|keys| keys.count > 0)
+        {
+            output::note(&format!(
+                "left out {} that may have been deleted since: {}\nTo store all missing keys, add --restamp --if-absent",
+                counted(keys.count, "key"),
+                keys.names()
+            ));
+        }
+    }
+
     fn path(&self, format: Option<LineFormat>) -> String {
         let format = format.map(|format| format!("format={}", format.name()));
         let restamp = self.restamp.then(|| "restamp=true".to_owned());
         let dry_run = self.dry_run.then(|| "dry_run=true".to_owned());
         let encoded = |names| utf8_percent_encode(names, NON_ALPHANUMERIC);
         let key = self.key_column.as_deref().map(|names| format!("key_column={}", encoded(names)));
-        let query: Vec<String> = [format, restamp, dry_run, key].into_iter().flatten().collect();
+        let if_absent = self.if_absent.then(|| "if_absent=true".to_owned());
+        let prefix = self
+            .prefix
+            .as_ref()
+            .map(|prefix| format!("prefix={}", percent_encode(&prefix.0, NON_ALPHANUMERIC)));
+        let query: Vec<String> =
+            [format, restamp, if_absent, prefix, dry_run, key].into_iter().flatten().collect();
         if query.is_empty() { "/import".to_owned() } else { format!("/import?{}", query.join("&")) }
     }
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use a3_node::Node;
 use a3_node::kv::import::{
-    BYTES_HELD_MAX, ImportEntry, ImportError, ImportLine, LineResult, Options,
+    BYTES_HELD_MAX, ImportEntry, ImportError, ImportLine, LineResult, NewWrites, Options,
 };
 use a3_node::kv::request::Outcome;
 use a3_types::Content;
@@ -22,6 +22,7 @@ use axum::Json;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::header::CONTENT_ENCODING;
+use bytes::Bytes;
 use futures_util::stream;
 use parking_lot::Mutex;
 use tokio::time::sleep;
@@ -33,7 +34,7 @@ use super::result::ImportTally;
 use super::{FORMAT, LINE_BYTES_MAX, TransferFormat, line_bytes_max};
 use crate::http::problem::{Code, Problem};
 use crate::http::request::body::BodyBudget;
-use crate::http::request::parameter::FLAG;
+use crate::http::request::parameter::{FLAG, PREFIX};
 use crate::http::request::query::parameters;
 use crate::http::request::sender::TokenHolder;
 use crate::http::request::shares::{Requester, Share};
@@ -53,6 +54,9 @@ parameters! {
         dry_run: bool = FLAG, "Checks all lines and writes nothing. The result counts the `valid` lines and has the first ten.";
         key_column: KeyColumns = KEY_COLUMNS, "Imports any table, as CSV or JSON: this column is the key, and the whole row is the value, as a JSON object. Several names with commas between them make a key with `/` between its parts. A row with the key of an earlier one is refused.";
         restamp: bool = FLAG, "Writes every line as a new version, newer than what the key has. Values with an expiry time keep the time that they had left.";
+        linearizable: bool = FLAG, "Writes the lines that get a new version at the level `linearizable`. Use it for keys that clients change with conditions.";
+        if_absent: bool = FLAG, "Writes a line that gets a new version only if its key has no value.";
+        prefix: Bytes = PREFIX, "Bytes to put before the key of each line, percent-encoded.";
     }
 }
 
@@ -121,6 +125,7 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
         body,
         records: BodyRecords::new(format, LINE_BYTES_MAX).with_key_columns(params.key_column),
         restamp,
+        prefix: params.prefix.unwrap_or_default(),
         api: &api,
         client,
         holder,
@@ -130,7 +135,12 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
         usual_bytes,
         long_line: None,
     };
-    let options = Options { restamp, is_admin, attempt: api.request_timeout };
+    let new_writes = match (params.if_absent, params.linearizable) {
+        (Some(true), _) => NewWrites::IfAbsent,
+        (_, Some(true)) => NewWrites::Linearizable,
+        _ => NewWrites::Quorum,
+    };
+    let options = Options { restamp, new_writes, is_admin, attempt: api.request_timeout };
     let result = if dry_run {
         Box::pin(source.preview(options)).await
     } else {
@@ -202,6 +212,7 @@ struct ImportSource<'a> {
     records: BodyRecords,
     /// Whether the lines are written as new versions.
     restamp: bool,
+    prefix: Bytes,
     api: &'a ApiState,
     client: Requester,
     /// `None` if clients need no token.
@@ -258,7 +269,8 @@ impl ImportSource<'_> {
         members: Result<LineFields, LineError>,
         bodies: &BodyBudget,
     ) -> Option<ImportLine> {
-        match members.and_then(|members| self.permitted(members.parse(self.restamp, bodies)?)) {
+        let parsed = members.and_then(|members| members.parse(&self.prefix, self.restamp, bodies));
+        match parsed.and_then(|line| self.permitted(line)) {
             Ok(ParsedLine::Entry { key, entry }) => {
                 let exported =
                     self.records.has_end_line() && matches!(entry, ImportEntry::Exact { .. });

@@ -107,13 +107,15 @@ impl LineFields {
     /// If the line is invalid.
     pub(super) fn parse(
         mut self,
+        prefix: &[u8],
         restamp: bool,
         bodies: &BodyBudget,
     ) -> Result<ParsedLine, LineError> {
         if self.end.is_some() || self.error.is_some() {
             return self.last();
         }
-        let key = key_of(self.key.as_deref(), self.key_base64.as_deref())?;
+        let in_file = key_of(self.key.as_deref(), self.key_base64.as_deref())?;
+        let key = key::key(Bytes::from([prefix, in_file.as_bytes()].concat()))?;
         let checksum = self.checksum.take();
         if let Some(encoded) =
             self.content_type.as_deref().and_then(|t| t.strip_prefix(ENCODED_TYPE))
@@ -123,8 +125,8 @@ impl LineFields {
             self.content_type = Some(String::from_utf8_lossy(&kind).into_owned());
         }
         let entry = self.entry(&key, bodies).and_then(|entry| {
-            let is_intact =
-                restamp || checksum.is_none_or(|checksum| has_checksum(&key, &entry, &checksum));
+            let is_intact = restamp
+                || checksum.is_none_or(|checksum| has_checksum(&in_file, &entry, &checksum));
             if is_intact { Ok(entry) } else { Err(LineError::bad(CHANGED_ROW)) }
         });
         match entry {

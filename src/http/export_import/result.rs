@@ -1,6 +1,6 @@
 //! Counts the results of an import.
 
-use a3_node::kv::import::{ImportEntry, ImportLine, LineRefusal, LineResult};
+use a3_node::kv::import::{ImportEntry, ImportLine, LeftOut, LineRefusal, LineResult};
 use a3_types::{Content, Key, NewContent};
 use bytes::Bytes;
 
@@ -93,7 +93,21 @@ impl ImportTally {
         let counter = match result {
             LineResult::Stored => &mut self.body.stored,
             LineResult::Unchanged => &mut self.body.unchanged,
-            LineResult::Older => &mut self.body.older,
+            LineResult::Replaced => {
+                *self.body.replaced.get_or_insert_default() += 1;
+                &mut self.body.stored
+            }
+            LineResult::Older(None) => &mut self.body.older,
+            LineResult::Older(Some(reason)) => {
+                let left_out = self.body.left_out.get_or_insert_default();
+                let keys = match reason {
+                    LeftOut::Changed => &mut left_out.changed,
+                    LeftOut::Deleted => &mut left_out.deleted,
+                    LeftOut::Purged => &mut left_out.purged,
+                };
+                keys.push(key.as_bytes());
+                &mut self.body.older
+            }
             LineResult::Expired => &mut self.body.expired,
             LineResult::Refused(refusal) => {
                 let code = match refusal {

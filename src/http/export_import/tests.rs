@@ -34,7 +34,7 @@ fn bodies() -> BodyBudget {
 fn json(line: &str) -> Result<ParsedLine, LineError> {
     let mut lines = NdjsonLines::new(100_000);
     lines.push(&Bytes::copy_from_slice(line.as_bytes()));
-    lines.next(true).unwrap().1.and_then(|members: LineFields| members.parse(false, &bodies()))
+    lines.next(true).unwrap().1.and_then(|members: LineFields| members.parse(b"", false, &bodies()))
 }
 
 fn entry(line: &str) -> ImportEntry {
@@ -192,7 +192,7 @@ fn large_values_of_escaped_characters_round_trip() {
         let mut lines = NdjsonLines::new(line_bytes_max(bodies.largest_value_bytes()));
         lines.push(&Bytes::from(line));
         assert_eq!(
-            exact_record(lines.next(true).unwrap().1.unwrap().parse(false, &bodies).unwrap()),
+            exact_record(lines.next(true).unwrap().1.unwrap().parse(b"", false, &bodies).unwrap()),
             (key, record)
         );
     }
@@ -217,7 +217,7 @@ fn imported_row(row: &str) -> Result<ParsedLine, LineError> {
     let body = Bytes::from([HEADER, row.as_bytes()].concat());
     let layout = CsvLayout::of_start(&body, true, None).unwrap().unwrap();
     let mut rows = CsvRows::new(layout, body, 100_000);
-    rows.next(true).unwrap().1.and_then(|members| members.parse(false, &bodies()))
+    rows.next(true).unwrap().1.and_then(|members| members.parse(b"", false, &bodies()))
 }
 
 #[test]
@@ -332,7 +332,7 @@ proptest! {
             read.push(&Bytes::copy_from_slice(piece));
             while let Some((number, members)) = read.next(false) {
                 prop_assert_eq!(number, found.len() as u64 + 1);
-                found.push(members.unwrap().parse(false, &bodies).unwrap());
+                found.push(members.unwrap().parse(b"", false, &bodies).unwrap());
             }
         }
         prop_assert_eq!(found.pop(), Some(ParsedLine::End));
@@ -344,7 +344,7 @@ proptest! {
         for piece in rows[HEADER.len()..].chunks(piece) {
             read.push(Bytes::copy_from_slice(piece));
             while let Some((_, members)) = read.next(false) {
-                found.push(exact_record(members.unwrap().parse(false, &bodies).unwrap()));
+                found.push(exact_record(members.unwrap().parse(b"", false, &bodies).unwrap()));
             }
         }
         prop_assert!(read.next(true).is_none());

@@ -4,6 +4,7 @@
 //! names in any letter case, and the separator of their language.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 
 use a3_types::text::counted;
 use csv_core::ReaderBuilder;
@@ -31,6 +32,9 @@ const SEPARATORS: &[u8] = b",;\t|";
 const HEADER_LINES_MAX: u64 = 20;
 /// The error of a body that is only a header, with unknown columns.
 const ONE_LINE: &str = "the body is a single line; `curl -d` removes line ends, so send the file with --data-binary or -T";
+/// The advice for names that a spreadsheet shows below the names of their groups.
+pub(super) const TWO_ROWS: &str =
+    "If the header has two rows, make them one, with a name of its own for each column";
 /// Maximum number of characters that an error quotes.
 const QUOTED_CHARS_MAX: usize = 64;
 
@@ -153,7 +157,7 @@ fn check_titles(titles: &[(u64, &[u8])], separator: u8, header: u64) -> Result<(
         |line| cells_of(line, separator).iter().filter(|cell| !cell.trim().is_empty()).count() > 1;
     match titles.iter().find(|(_, line)| is_row(line)) {
         Some((number, _)) => Err(bad_header(format!(
-            "line {header} names the columns, but line {number} above it has several cells; remove it, or put the names first"
+            "line {header} names the columns, but line {number} above it has several cells. {TWO_ROWS}. Otherwise remove that line, or put the names first"
         ))),
         None => Ok(()),
     }
@@ -174,7 +178,7 @@ fn columns(
             COLUMNS.into_iter().find(|column| *column == name).map(Cow::Borrowed)
         };
         let reason = if column.is_some() && columns.contains(&column) {
-            format!("given more than once in line {line}")
+            format!("given more than once in line {line}. {TWO_ROWS}")
         } else if column.is_none() && !name.is_empty() {
             format!(
                 "unknown column in line {line}; remove it, rename it to value, content_type or ttl, \
@@ -190,15 +194,37 @@ fn columns(
 }
 
 fn no_header(lines: &[(u64, &[u8])], key_columns: Option<&KeyColumns>) -> Problem {
-    let Some((number, line)) = lines.iter().find(|(_, line)| !line.trim_ascii().is_empty()) else {
+    let widest = |line| {
+        SEPARATORS
+            .iter()
+            .map(|separator| cells_of(line, *separator))
+            .max_by_key(Vec::len)
+            .unwrap_or_default()
+    };
+    let mut lines = lines.iter().filter(|(_, line)| !line.trim_ascii().is_empty());
+    let Some((number, line)) = lines.next() else {
         return bad_header("missing; the body has no text".to_owned());
     };
-    let rows = SEPARATORS.iter().map(|separator| cells_of(line, *separator));
-    let cells = rows.max_by_key(Vec::len).unwrap_or_default();
+    let cells = widest(line);
     let found = format!("line {number} is {:?}", quoted(&String::from_utf8_lossy(line)));
     if let Some(name) = key_columns.and_then(|key_columns| key_columns.missing_from(&cells)) {
         let reason = format!("column not found; {found}");
         return Problem::bad_members(vec![BadParameter { name: quoted(name), reason }]);
+    }
+    // A title, or the name of a group, stands above several columns.
+    let below = lines.next().map(|(_, line)| widest(line)).unwrap_or_default();
+    let names: BTreeSet<_> =
+        cells.iter().map(|cell| cell.trim()).filter(|name| !name.is_empty()).collect();
+    let is_used = |column: &usize| {
+        [&cells, &below]
+            .iter()
+            .any(|row| row.get(*column).is_some_and(|cell| !cell.trim().is_empty()))
+    };
+    if names.len() < (0..below.len()).filter(is_used).count() {
+        return bad_header(format!(
+            "column not found; {found}, which does not name each column. {TWO_ROWS}. Then choose \
+             the key with --key-column NAME (REST: ?key_column=NAME). Without a header, add the first line key,value"
+        ));
     }
     // People paste the option into a shell, so it has only a harmless name.
     let is_word = |cell: &&String| {
@@ -227,6 +253,16 @@ mod tests {
 
     fn layout(start: &str) -> CsvLayout {
         CsvLayout::of_start(start.as_bytes(), true, None).unwrap().unwrap()
+    }
+
+    #[test]
+    fn header_of_two_rows_is_named() {
+        for start in
+            ["Person,,Contact\nid,name,email\n", "id,Name,Name\n,first,last\n", "A,B\nkey,value\n"]
+        {
+            let problem = CsvLayout::of_start(start.as_bytes(), true, None).unwrap_err();
+            assert!(problem.detail().contains(TWO_ROWS), "{}", problem.detail());
+        }
     }
 
     #[test]

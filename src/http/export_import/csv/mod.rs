@@ -20,6 +20,7 @@ use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
 use serde_json::json;
 
 use a3_types::text::counted;
+use layout::TWO_ROWS;
 pub(super) use layout::CsvLayout;
 
 use super::line::{LineError, LineFields, NumberedLine};
@@ -200,7 +201,7 @@ impl CsvRows {
                     continue;
                 }
                 return Err(LineError::bad(format!(
-                    "cell {} has text, but its column has no name",
+                    "cell {} has text, but its column has no name. {TWO_ROWS}",
                     at + 1
                 )));
             };

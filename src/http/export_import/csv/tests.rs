@@ -141,7 +141,7 @@ fn file_of_a_spreadsheet_gives_the_records_of_the_clean_file() {
 #[test]
 fn cells_that_would_be_lost_are_refused() {
     let why = |body: &str| first_row(body.as_bytes()).unwrap_err().detail;
-    assert_eq!(why("key,value,\na,1,x\n"), "cell 3 has text, but its column has no name");
+    assert!(why("key,value,\na,1,x\n").starts_with("cell 3 has text, but its column has no name"));
     assert_eq!(why("key,value\na,1,x\n"), "the header names 2 columns, and the row has 3");
     assert_eq!(why("key,value\na\n"), "the header names 2 columns, and the row has 1");
     assert!(why("key,value,version,ttl\na,1,5\n").ends_with("and the row has 3"));

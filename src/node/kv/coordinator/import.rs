@@ -32,7 +32,7 @@ use a3_protocol::quorum::{
     ImportFold, ImportState, ImportTerms, ImportVerdict, WriteFold, WriteToSend,
 };
 use a3_protocol::topology::ring::Ring;
-use a3_types::{Content, Epoch, Hlc, Key, Level, Record};
+use a3_types::{Content, Epoch, Hlc, Key, Level, NewContent, Record, Version};
 use tokio::sync::{Mutex, oneshot};
 use tokio::time::Instant;
 
@@ -46,10 +46,23 @@ use crate::trace;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ImportOutcome {
     Done(ImportVerdict),
+    /// A new record is stored, and the key had a value before.
+    Replaced,
     /// The replicas reject the record.
     Refused(Refusal),
     /// The key has another content with the same version.
     Differs,
+}
+
+/// Why the cluster lacks the value of an older line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeftOut {
+    /// The key has another value.
+    Changed,
+    /// The key has a tombstone.
+    Deleted,
+    /// The slot has purged tombstones. Nobody knows whether one of them was of this key.
+    Purged,
 }
 
 /// A record that is being imported, with the state that its attempts share.
@@ -70,6 +83,8 @@ pub(crate) struct ActiveImport {
     /// The tombstone that must replace the record before the import returns a result, because some
     /// replicas have the record and others always reject it.
     pub(super) replacement: Option<Record>,
+    /// The reason by the last read, if the record turns out to be older.
+    left_out: Option<LeftOut>,
 }
 
 impl ActiveImport {
@@ -84,7 +99,31 @@ impl ActiveImport {
             absent: false,
             has_stored: false,
             replacement: None,
+            left_out: None,
         }
+    }
+
+    /// Explains the verdict `Older`. `None` if no value is missing because of it.
+    pub(crate) fn left_out(&self) -> Option<LeftOut> {
+        let reason = if self.replacement.is_some() { Some(LeftOut::Purged) } else { self.left_out };
+        reason.filter(|_| !self.record.is_tombstone())
+    }
+
+    fn compare(&mut self, existing: Option<&Record>, purged_up_to: Version) {
+        let line = &self.record;
+        self.left_out = match existing.map(|record| (record.version, &record.content)) {
+            None if line.version <= purged_up_to => Some(LeftOut::Purged),
+            // An earlier import has taken the line back.
+            Some((version, _)) if version == line.version.expiry() => Some(LeftOut::Purged),
+            Some((_, Content::Tombstone)) => Some(LeftOut::Deleted),
+            Some((version, Content::Value { bytes, .. }))
+                if version != line.version
+                    && matches!(&line.content, Content::Value { bytes: same, .. } if same == bytes) =>
+            {
+                None
+            }
+            _ => Some(LeftOut::Changed),
+        };
     }
 
     /// Returns the state for a record that an attempt may have stored already.
@@ -109,9 +148,15 @@ impl Coordinator {
             return self.import(of, put.deadline).await;
         }
         let (key, mut record) = (put.key.clone(), None);
+        let is_value = put.content != NewContent::Tombstone;
         let result = self.put_recorded(put, &mut record).await;
         *sent = record.map(|record| Arc::new(Mutex::new(ActiveImport::sent(key, record))));
-        result.map(|_| ImportOutcome::Done(ImportVerdict::Stored))
+        let replaces = !result?.created && is_value;
+        Ok(if replaces {
+            ImportOutcome::Replaced
+        } else {
+            ImportOutcome::Done(ImportVerdict::Stored)
+        })
     }
 
     /// Makes one attempt to write the record if the key has nothing newer. Attempts may be
@@ -170,6 +215,11 @@ impl Coordinator {
                 ImportOutcome::Done(ImportVerdict::Unchanged) if import.has_stored => {
                     return Ok(ImportOutcome::Done(ImportVerdict::Stored));
                 }
+                ImportOutcome::Done(ImportVerdict::Older { .. }) if import.tried => {
+                    // The key or its floor has changed since the read, so the reason is another one.
+                    self.find_existing(import, deadline).await?;
+                    return Ok(imported);
+                }
                 imported => return Ok(imported),
             }
         }
@@ -210,6 +260,7 @@ impl Coordinator {
             purpose: ReadPurpose::Value,
         };
         let ReadResult { record: existing, purged_up_to, .. } = self.read(get).await?;
+        import.compare(existing.as_ref(), purged_up_to);
         let found = |verdict| Ok(Some(ImportOutcome::Done(verdict)));
         if let Some(existing) = &existing {
             match existing.version.cmp(&import.record.version) {

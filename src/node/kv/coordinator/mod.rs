@@ -39,6 +39,7 @@ use crate::parts::NodeParts;
 use crate::trace;
 
 pub(crate) use broadcast::Broadcast;
+pub use import::LeftOut;
 pub(crate) use import::{ActiveImport, ImportOutcome};
 use late_replies::LateReplies;
 use metrics::Metrics;

@@ -7,14 +7,16 @@ use a3_ports::{Refusal, log};
 use a3_protocol::peers::middle_clock::MiddleTime;
 use a3_protocol::quorum::ImportVerdict;
 use a3_protocol::replica::too_far_ahead;
-use a3_types::{ClusterId, Content, Hlc, Level, Record, Ttl};
+use a3_types::{ClusterId, Condition, Content, Edit, EntityTags, Hlc, Key, Level, Record, Ttl};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{ImportEntry, ImportLine, LineRefusal, LineResult, Options, PATIENCE};
+use super::{
+    ImportEntry, ImportLine, LeftOut, LineRefusal, LineResult, NewWrites, Options, PATIENCE,
+};
 use crate::Node;
 use crate::kv::coordinator::{ActiveImport, ImportOutcome};
-use crate::kv::request::{Failure, NewContent, Put};
+use crate::kv::request::{ConditionalPut, Failure, FailureKind, NewContent, Put};
 use crate::shared::backoff::Backoff;
 
 /// Pause before the second attempt. It doubles with each further attempt.
@@ -59,7 +61,7 @@ impl Node {
                 return Ok(LineResult::Refused(refusal));
             }
             let deadline = (Instant::now() + options.attempt).min(until);
-            match self.import_once(line, &mut write, deadline).await {
+            match self.import_once(line, &mut write, options.new_writes, deadline).await {
                 Ok(result) => return Ok(result),
                 Err(failure) if Instant::now() + pause >= until || self.is_stopping() => {
                     return Err(failure);
@@ -77,13 +79,21 @@ impl Node {
         &self,
         line: &ImportLine,
         write: &mut LineWrite,
+        new_writes: NewWrites,
         deadline: Instant,
     ) -> Result<LineResult, Failure> {
         self.check_joined(Level::Quorum)?;
         let import = match write {
             LineWrite::New(content, sent) => {
                 let (key, content) = (line.key.clone(), content.clone());
-                let put = Put { key, content, level: Level::Quorum, deadline };
+                let level = match new_writes {
+                    NewWrites::Quorum => Level::Quorum,
+                    NewWrites::Linearizable => Level::Linearizable,
+                    NewWrites::IfAbsent => {
+                        return Box::pin(self.import_if_absent(key, content, deadline)).await;
+                    }
+                };
+                let put = Put { key, content, level, deadline };
                 self.coordinator.import_new(put, sent).await?
             }
             LineWrite::Exact(active_import) => {
@@ -99,7 +109,13 @@ impl Node {
         Ok(match import {
             ImportOutcome::Done(ImportVerdict::Stored) => LineResult::Stored,
             ImportOutcome::Done(ImportVerdict::Unchanged) => LineResult::Unchanged,
-            ImportOutcome::Done(ImportVerdict::Older { .. }) => LineResult::Older,
+            ImportOutcome::Done(ImportVerdict::Older { .. }) => LineResult::Older(match write {
+                LineWrite::Exact(import) | LineWrite::New(_, Some(import)) => {
+                    import.lock().await.left_out()
+                }
+                _ => None,
+            }),
+            ImportOutcome::Replaced => LineResult::Replaced,
             ImportOutcome::Differs => LineResult::Refused(LineRefusal::Differs),
             ImportOutcome::Refused(Refusal::ClockSkew { ahead_ms }) => {
                 LineResult::Refused(LineRefusal::Ahead { ahead_ms })
@@ -109,6 +125,25 @@ impl Node {
             }
             ImportOutcome::Refused(_) => LineResult::Refused(LineRefusal::Damaged),
         })
+    }
+
+    async fn import_if_absent(
+        &self,
+        key: Key,
+        content: NewContent,
+        deadline: Instant,
+    ) -> Result<LineResult, Failure> {
+        let condition = Condition { if_none_match: Some(EntityTags::Any), ..Condition::default() };
+        let edit = Edit::Write(content);
+        match self
+            .put_if(ConditionalPut { key, condition, edit, idempotency: None, deadline })
+            .await
+        {
+            Err(failure) if failure.kind == FailureKind::ConditionFailed => {
+                Ok(LineResult::Older(Some(LeftOut::Changed)))
+            }
+            written => written.map(|_| LineResult::Stored),
+        }
     }
 
     /// Returns the write for a line, by this node's clock.
@@ -221,7 +256,7 @@ fn new_content(
 
 #[cfg(test)]
 mod tests {
-    use a3_types::{Key, Version};
+    use a3_types::Version;
 
     use super::*;
 

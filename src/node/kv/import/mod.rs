@@ -25,6 +25,7 @@ use a3_types::{Content, Hlc, Key, Level, Version};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt};
 
+pub use super::coordinator::LeftOut;
 use super::request::{Failure, FailureKind, NewContent};
 use crate::Node;
 
@@ -65,10 +66,20 @@ impl ImportLine {
     }
 }
 
+/// How a line is written that gets a new version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NewWrites {
+    Quorum,
+    Linearizable,
+    /// Only if its key has no value.
+    IfAbsent,
+}
+
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
     /// Whether every line is written as a new record.
     pub restamp: bool,
+    pub new_writes: NewWrites,
     /// Whether the client is an administrator. The lines of others must not move the hybrid clock.
     pub is_admin: bool,
     /// Timeout of one attempt to write a line.
@@ -78,10 +89,12 @@ pub struct Options {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LineResult {
     Stored,
+    /// It was stored as a new version, in place of a value.
+    Replaced,
     /// The key already had this version.
     Unchanged,
     /// The key has a newer record, or was deleted and its tombstone purged.
-    Older,
+    Older(Option<LeftOut>),
     /// The value had expired. For a line with a version, the key has its expiry tombstone.
     Expired,
     Refused(LineRefusal),
@@ -155,9 +168,9 @@ impl Node {
         };
         let counted = |line, result: LineResult| {
             let counter = match result {
-                LineResult::Stored => &stored,
+                LineResult::Stored | LineResult::Replaced => &stored,
                 LineResult::Unchanged => &unchanged,
-                LineResult::Older => &older,
+                LineResult::Older(_) => &older,
                 LineResult::Expired => &expired,
                 LineResult::Refused(_) => &refused,
             };
