@@ -12,7 +12,7 @@ use serde_json::json;
 use super::settings::SettingFlags;
 use crate::cli::CliError;
 use crate::cli::client::{HostArgs, block_on};
-use crate::cli::cluster::backup;
+use crate::cli::cluster::backup::restore::RestoreArgs;
 use crate::cli::output::{self, Output};
 use crate::system::{SystemClock, SystemEntropy};
 
@@ -20,7 +20,8 @@ use crate::system::{SystemClock, SystemEntropy};
 ///
 /// A folder is from `a3 backup --cluster`. Its last complete backup is written to a running cluster
 /// of any size, with versions, expiry times and access tokens. Newer values stay. The same command
-/// continues an interrupted restore.
+/// continues an interrupted restore. It checks the backup first, and names the keys that it leaves
+/// out. To undo a mistake, use --prefix with --overwrite.
 ///
 /// A file becomes the data directory of a node, which must be empty. The command then takes the
 /// settings of `a3 serve`. The node is a new instance, which replaces the old one in the cluster.
@@ -30,9 +31,8 @@ pub(in crate::cli) struct Restore {
     /// The backup of a node, that of a cluster, or a folder with several of a cluster
     #[arg(value_name = "BACKUP")]
     file: PathBuf,
-    /// Restore only the keys of a cluster. Its access tokens then stay invalid.
-    #[arg(long)]
-    without_tokens: bool,
+    #[command(flatten)]
+    cluster: RestoreArgs,
     #[command(flatten)]
     asked: HostArgs,
     #[command(flatten)]
@@ -44,8 +44,13 @@ pub(in crate::cli) struct Restore {
 impl Restore {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
         if self.file.is_dir() {
-            let (with_tokens, host) = (!self.without_tokens, &self.asked.host);
-            return block_on(backup::restore::run(&self.file, with_tokens, host, self.output));
+            return block_on(self.cluster.run(&self.file, &self.asked.host, self.output));
+        }
+        if self.cluster.needs_folder() {
+            let file = self.file.display();
+            return Err(CliError::Usage(format!(
+                "{file} is no folder; these options need one from a3 backup --cluster"
+            )));
         }
         let (_, config) = self.settings.load()?;
         let options = RestoreOptions {

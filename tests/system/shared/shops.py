@@ -62,6 +62,10 @@ def decided(ports: Sequence[int], method: str, path: str, body: str | None = Non
     return wait_until(f"{method} {path}", attempt, 90)
 
 
+def log_in(ports: Sequence[int], name: str) -> dict[str, str]:
+    return {"Cookie": decided(ports, "POST", f"/login/{name}").headers["Set-Cookie"].split(";")[0]}
+
+
 class Customer(threading.Thread):
     """Buys mugs until it leaves, and sends each order twice."""
 
@@ -73,7 +77,7 @@ class Customer(threading.Thread):
         self.start()
 
     def run(self) -> None:
-        cookie = {"Cookie": decided(self.ports, "POST", f"/login/{self.name}").headers["Set-Cookie"].split(";")[0]}
+        cookie = log_in(self.ports, self.name)
         while not self.leaving.wait(0.5):
             order = uuid.uuid4()
             first, repeat = (decided(self.ports, "PUT", f"/orders/{order}", None, cookie, self.statuses) for _ in range(2))

@@ -14,7 +14,8 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::folder::{ClusterBackup, Manifest, surplus};
+use super::folder::{ClusterBackup, Manifest, TOKENS, part_name, surplus};
+use super::verify::Damage;
 use super::{PIECE_TIMEOUT, RETRY_INTERVAL, cluster_at, with_retries};
 use crate::cli::CliError;
 use crate::cli::client::{Client, Host, credentials, download, innermost, piece_within};
@@ -52,20 +53,44 @@ pub(super) async fn run(
     if is_secured {
         let tokens =
             with_retries(host, async || client.get(host, "/tokens").await?.success()).await?;
-        backup.manifest.tokens = Some(backup.write("tokens.json".to_owned(), &tokens.body)?);
+        backup.manifest.tokens = Some(backup.write(TOKENS.to_owned(), &tokens.body)?);
         backup.manifest.ca = credentials::cluster_ca()?.map(|ca| ca.id().to_owned());
     }
     backup.manifest.finished = true;
     backup.save(SystemClock.wall_ms())?;
+    if let Some(damage) = Damage::of(&backup).text() {
+        return Err(CliError::Failed(format!(
+            "the new backup is damaged, so no old one was deleted:\n  {damage}"
+        )));
+    }
     if let Some(keep) = keep {
-        // A wrong clock may have dated another one after this.
-        let (mut all, _) = ClusterBackup::all_in(folder)?;
-        all.sort_by_key(|other| other.path != backup.path);
-        for old in surplus(&all, &cluster_id, keep.get()) {
-            fs::remove_dir_all(&old.path).map_err(|e| CliError::of_file(&old.path, e))?;
-        }
+        delete_surplus(folder, &backup, keep.get(), output)?;
     }
     report(&backup, output)
+}
+
+fn delete_surplus(
+    folder: &Path,
+    new: &ClusterBackup,
+    keep: usize,
+    output: Output,
+) -> Result<(), CliError> {
+    let (mut all, _) = ClusterBackup::all_in(folder)?;
+    // A wrong clock may have dated another one after the new one.
+    all.sort_by_key(|other| other.path != new.path);
+    let is_intact = |backup: &ClusterBackup| {
+        let damage = (backup.path != new.path).then(|| Damage::of(backup).text()).flatten();
+        if let Some(damage) = damage.as_ref().filter(|_| !output.is_json()) {
+            output::note(&format!(
+                "a3: warning: a damaged backup does not count for --keep:\n  {damage}"
+            ));
+        }
+        damage.is_none()
+    };
+    for old in surplus(&all, &new.manifest.cluster_id, keep, is_intact) {
+        fs::remove_dir_all(&old.path).map_err(|e| CliError::of_file(&old.path, e))?;
+    }
+    Ok(())
 }
 
 fn continued_or_new(folder: &Path, cluster_id: &str) -> Result<ClusterBackup, CliError> {
@@ -78,7 +103,7 @@ fn continued_or_new(folder: &Path, cluster_id: &str) -> Result<ClusterBackup, Cl
 }
 
 fn add_part(backup: &mut ClusterBackup, lines: &[u8], end: ExportEndBody) -> Result<(), CliError> {
-    let name = format!("keys-{:06}.ndjson", backup.manifest.parts.len() + 1);
+    let name = part_name(backup.manifest.parts.len() + 1);
     let stored = backup.write(name, lines)?;
     let manifest = &mut backup.manifest;
     manifest.parts.push(stored);

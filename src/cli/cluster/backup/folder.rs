@@ -26,6 +26,7 @@ use crate::cli::CliError;
 use crate::cli::output::part_file::{PartFile, cannot};
 
 const MANIFEST: &str = "manifest.json";
+pub(super) const TOKENS: &str = "tokens.json";
 const FORMAT: u32 = 1;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -77,13 +78,26 @@ impl Manifest {
         self.parts.iter().fold(0, |sum, part| sum.saturating_add(part.bytes))
     }
 
-    fn name(&self) -> String {
+    pub(super) fn name(&self) -> String {
         let at = UtcDateTime::from_unix_timestamp((self.started_ms / 1000) as i64);
         let (at, ms) = (at.unwrap_or(UtcDateTime::MAX), self.started_ms % 1000);
         let (date, (hour, minute, second)) = (at.date().to_string().replace('-', ""), at.as_hms());
         format!("{date}T{hour:02}{minute:02}{second:02}{ms:03}Z")
     }
 }
+
+pub(super) fn part_name(number: usize) -> String {
+    format!("keys-{number:06}.ndjson")
+}
+
+/// Returns the name of a folder, if it has the form of [`Manifest::name`].
+pub(super) fn dated_name(path: &Path) -> Option<&str> {
+    let name = path.file_name()?.to_str()?;
+    (name.replace(|sign: char| sign.is_ascii_digit(), "0") == "00000000T000000000Z").then_some(name)
+}
+
+/// A backup without a usable manifest.
+pub(super) type Unreadable = (PathBuf, CliError);
 
 /// One backup of a cluster.
 #[derive(Clone, Debug)]
@@ -105,12 +119,18 @@ impl ClusterBackup {
         Ok(backup)
     }
 
-    /// Reads the backup at a path. `None` if the path has no manifest.
+    /// Reads the backup at a path. `None` if the path is no backup.
     pub(super) fn open(path: &Path) -> Result<Option<Self>, CliError> {
         let file = path.join(MANIFEST);
         let failed = |why: String| CliError::of_file(&file, why);
-        if !path.is_dir() || !file.try_exists().map_err(|e| failed(e.to_string()))? {
+        if !path.is_dir() {
             return Ok(None);
+        }
+        if !file.try_exists().map_err(|e| failed(e.to_string()))? {
+            let is_backup = dated_name(path).is_some() || path.join(part_name(1)).exists();
+            let why =
+                "it is missing, so this backup cannot be checked; a3 import still reads its parts";
+            return if is_backup { Err(failed(why.into())) } else { Ok(None) };
         }
         let text = fs::read(&file).map_err(|e| failed(e.to_string()))?;
         let manifest: Manifest = serde_json::from_slice(&text)
@@ -118,19 +138,22 @@ impl ClusterBackup {
         if manifest.format != FORMAT {
             return Err(failed("a newer a3 has written this backup: use that one".into()));
         }
+        if dated_name(path).is_some_and(|name| name != manifest.name()) {
+            return Err(failed("its time is not that in the name of its folder".into()));
+        }
         Ok(Some(Self { path: path.to_owned(), manifest }))
     }
 
     /// Returns the backups in a folder, the newest first, and the errors of those that cannot be
     /// read.
-    pub(super) fn all_in(folder: &Path) -> Result<(Vec<Self>, Vec<CliError>), CliError> {
+    pub(super) fn all_in(folder: &Path) -> Result<(Vec<Self>, Vec<Unreadable>), CliError> {
         let entries = fs::read_dir(folder).map_err(|e| CliError::of_file(folder, e))?;
         let (mut all, mut errors) = (Vec::new(), Vec::new());
         // Only root may enter this folder of a file system.
         for entry in entries.flatten().filter(|entry| entry.file_name() != "lost+found") {
             match Self::open(&entry.path()) {
                 Ok(backup) => all.extend(backup),
-                Err(error) => errors.push(error),
+                Err(error) => errors.push((entry.path(), error)),
             }
         }
         all.sort_by_key(|backup| std::cmp::Reverse(backup.manifest.started_ms));
@@ -154,7 +177,7 @@ impl ClusterBackup {
     }
 
     /// Returns the path of a file, if it exists with its length.
-    pub(super) fn find(&self, stored: &StoredFile) -> Result<PathBuf, CliError> {
+    fn find(&self, stored: &StoredFile) -> Result<PathBuf, CliError> {
         let name = plain(&stored.file);
         let name = name.ok_or_else(|| CliError::of_file(&self.path, "its manifest is damaged"))?;
         let path = self.path.join(name);
@@ -181,11 +204,12 @@ impl ClusterBackup {
 /// Returns the backups to delete, of those in `all`, the newest first. The last `keep` complete
 /// ones of the cluster stay, and as many incomplete ones that are newer. So do backups that a
 /// person has renamed, and those of other clusters: a new cluster must not delete what it is to
-/// restore.
+/// restore. A damaged backup displaces no other one.
 pub(super) fn surplus<'a>(
     all: &'a [ClusterBackup],
     cluster_id: &str,
     keep: usize,
+    mut is_intact: impl FnMut(&ClusterBackup) -> bool,
 ) -> Vec<&'a ClusterBackup> {
     let is_ours = |ClusterBackup { path, manifest }: &&ClusterBackup| {
         manifest.cluster_id == cluster_id && path.ends_with(manifest.name())
@@ -194,7 +218,7 @@ pub(super) fn surplus<'a>(
     let goes = |backup: &&ClusterBackup| {
         let is_outdated = !backup.manifest.complete && complete > 0;
         let count = if backup.manifest.complete { &mut complete } else { &mut incomplete };
-        *count += 1;
+        *count += usize::from(*count >= keep || is_outdated || is_intact(backup));
         *count > keep || is_outdated
     };
     all.iter().filter(is_ours).filter(goes).collect()
@@ -248,7 +272,13 @@ mod tests {
         let (whole, broken, other) = (("a", true, 1), ("a", false, 1), ("b", true, 1));
         let mut all = backups(&[broken, broken, broken, whole, broken, other, whole, whole, whole]);
         all[8].path = "before-the-upgrade".into();
-        assert_eq!(surplus(&all, "a", 2).into_iter().map(age).collect::<Vec<_>>(), [2, 4, 7]);
+        let deleted = |damaged| {
+            surplus(&all, "a", 2, |backup| age(backup) != damaged)
+                .into_iter()
+                .map(age)
+                .collect::<Vec<_>>()
+        };
+        assert_eq!([deleted(7), deleted(6)], [vec![2, 4, 7], vec![2, 4]]);
     }
 
     #[test]

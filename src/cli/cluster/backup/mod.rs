@@ -1,11 +1,15 @@
 //! `a3 backup`: writes the database of one node to a file, or all keys to a folder.
 //!
 //! A file is compared with the length and checksum from the node before it gets its name. A backup
-//! of the whole cluster is a `folder`: `create` writes it, and `restore` reads it.
+//! of the whole cluster is a `folder`: `create` writes it, `verify` checks it, `compare` finds how
+//! it differs from a cluster, and `restore` imports it.
 
+mod compare;
 mod create;
 mod folder;
 pub(in crate::cli) mod restore;
+mod restored;
+mod verify;
 
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
@@ -61,6 +65,9 @@ pub(in crate::cli) struct Backup {
     /// Then delete all but the last N backups of this cluster in the folder.
     #[arg(long, value_name = "N", requires = "cluster", conflicts_with = "file")]
     keep: Option<NonZeroUsize>,
+    /// Only check the backup of a cluster in this folder, or all below it. This needs no cluster.
+    #[arg(long, value_name = "FOLDER", conflicts_with_all = ["file", "cluster", "keep"])]
+    verify: Option<PathBuf>,
     #[command(flatten)]
     asked: HostArgs,
     #[command(flatten)]
@@ -76,6 +83,9 @@ struct WrittenFile {
 
 impl Backup {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
+        if let Some(folder) = &self.verify {
+            return verify::run(folder, self.output);
+        }
         if let Some(folder) = &self.cluster {
             return block_on(create::run(folder, self.keep, &self.asked.host, self.output));
         }

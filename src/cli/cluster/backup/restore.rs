@@ -1,7 +1,9 @@
 //! `a3 restore FOLDER`: imports the backup of a cluster into a running one, part by part.
 //!
-//! An import keeps versions, so any part may be sent again. A file in the backup notes how many
-//! parts a cluster has, only to save time after an interruption.
+//! Invariants:
+//! - Nothing is written before the whole backup is checked.
+//! - Any part may be sent again. A file in the backup notes how many parts a cluster has, only to
+//!   save time after an interruption.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,18 +11,23 @@ use std::time::Duration;
 
 use a3_types::text::counted;
 use bytes::Bytes;
+use clap::Args;
 use http_body_util::{BodyExt as _, Full};
 use hyper::Method;
 use hyper::header::HeaderMap;
-use serde::Serialize;
 use serde_json::json;
 use tokio::time::timeout;
 
-use super::folder::{ClusterBackup, StoredFile, newest};
+use super::compare::{Comparison, Difference, Differences, Prefixes};
+use super::folder::{ClusterBackup, dated_name, newest};
+use super::restored::Restored;
+use super::verify::Damage;
 use super::{cluster_at, with_retries};
 use crate::cli::CliError;
+use crate::cli::arguments::{KeyArg, key, shown};
 use crate::cli::client::{Client, Host, credentials, innermost, open};
-use crate::cli::output::{self, Output};
+use crate::cli::output::transfer::TransferProgressLine;
+use crate::cli::output::{self, Output, confirmed};
 use crate::rest::problem::{ImportBody, ProblemBody};
 use crate::rest::tokens::{RESTORED_MAX, TokensBody};
 use crate::security::ClusterCa;
@@ -28,117 +35,297 @@ use crate::security::ClusterCa;
 /// Timeout of the import of one part.
 const PART_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
-/// The counts of this run. They are the output of `--output json`.
-#[derive(Debug, Default, Serialize)]
-struct Restored {
-    folder: String,
-    /// The parts that an interrupted run had restored.
-    parts_skipped: usize,
-    stored: u64,
-    unchanged: u64,
-    older: u64,
-    expired: u64,
-    refused: u64,
-    tokens: usize,
-    revocations: usize,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    warning: Option<String>,
-    #[serde(skip)]
-    first_refusal: Option<String>,
+/// The options for the backup of a cluster.
+#[derive(Debug, Args)]
+pub(in crate::cli) struct RestoreArgs {
+    /// Restore only the keys with this prefix, and no access tokens. You can give several.
+    #[arg(long, value_parser = key())]
+    prefix: Vec<KeyArg>,
+    /// Bring deleted keys back, and replace newer values. It shows what would change, and asks.
+    #[arg(long, conflicts_with = "missing")]
+    overwrite: bool,
+    /// Bring deleted keys back in the same way, but replace no value.
+    #[arg(long)]
+    missing: bool,
+    /// Do not ask for confirmation.
+    #[arg(short, long)]
+    yes: bool,
+    /// List the keys that are missing or differ, and write nothing.
+    #[arg(long)]
+    dry_run: bool,
+    /// Restore the intact parts of a damaged backup. The exit code is still 1.
+    #[arg(long)]
+    skip_damaged: bool,
+    /// Restore only the keys of a cluster. Its access tokens then stay invalid.
+    #[arg(long)]
+    without_tokens: bool,
 }
 
-/// Restores the backup at a path, or the last one in that folder.
-pub(in crate::cli) async fn run(
-    path: &Path,
-    with_tokens: bool,
-    host: &Host,
+struct Restore<'a> {
+    args: &'a RestoreArgs,
+    client: Client,
+    host: &'a Host,
     output: Output,
-) -> Result<(), CliError> {
-    let client = Client::new();
-    let (cluster_id, is_secured) = cluster_at(&client, host).await?;
-    let backup = choose(path, &cluster_id)?;
-    let manifest = &backup.manifest;
-    manifest
-        .parts
-        .iter()
-        .chain(&manifest.tokens)
-        .try_for_each(|file| backup.find(file).map(drop))?;
-    let note = |text: &str| (!output.is_json()).then(|| output::note(text));
-    note(&format!("restoring {} from {}", counted(manifest.keys, "key"), backup.path.display()));
+    /// Its manifest has only the intact files.
+    backup: ClusterBackup,
+    prefixes: Prefixes,
+}
 
-    let progress = progress_file(&backup, &cluster_id);
-    let done = fs::read_to_string(&progress).ok().and_then(|text| text.parse().ok());
-    let (folder, parts) = (backup.path.display().to_string(), manifest.parts.len());
-    let parts_skipped = done.filter(|done| *done <= parts).unwrap_or(0);
-    let mut restored = Restored { folder, parts_skipped, ..Restored::default() };
-    // The backup may be read-only. An interrupted restore then starts again.
-    let note_progress = |parts: usize| drop(fs::write(&progress, parts.to_string()));
-    note_progress(parts_skipped);
-    for (part, number) in manifest.parts.iter().zip(1..).skip(parts_skipped) {
-        let lines = Bytes::from(backup.read(part)?);
-        restored.add(part, with_retries(host, async || import(host, lines.clone()).await).await?);
-        if restored.refused == 0 {
-            note_progress(number);
-        }
-        note(&format!("restored part {number} of {parts} ({}%)", number * 100 / parts));
+impl RestoreArgs {
+    pub(in crate::cli) fn needs_folder(&self) -> bool {
+        !self.prefix.is_empty() || self.gives_new_versions() || self.dry_run || self.skip_damaged
     }
-    // They come last, so that their clients do not see half of the keys.
-    if let Some(file) = manifest.tokens.as_ref().filter(|_| with_tokens && is_secured) {
-        let tokens = serde_json::from_slice(&backup.read(file)?);
-        let tokens = tokens.map_err(|e| CliError::of_file(&backup.path.join(&file.file), e))?;
-        (restored.tokens, restored.revocations) = restore_tokens(&client, host, tokens).await?;
+
+    fn gives_new_versions(&self) -> bool {
+        self.overwrite || self.missing
     }
-    let _ = fs::remove_file(&progress);
-    let ca = credentials::cluster_ca()?.map(ClusterCa::id);
-    restored.warning = match (&manifest.tokens, manifest.ca.as_deref().zip(ca)) {
-        (Some(_), _) if with_tokens && !is_secured => {
-            Some("The cluster has no CA, so it has no access tokens.".to_owned())
+
+    /// Restores the backup at a path, or the last one in that folder.
+    pub(in crate::cli) async fn run(
+        &self,
+        path: &Path,
+        host: &Host,
+        output: Output,
+    ) -> Result<(), CliError> {
+        let (client, prefixes) = (Client::new(), Prefixes::of(&self.prefix)?);
+        let (cluster_id, is_secured) = cluster_at(&client, host).await?;
+        let (mut backup, warning) = choose(path, &cluster_id)?;
+        let damage = Damage::of(&backup);
+        let mut restored = Restored::of(&backup, damage.text());
+        let parts = backup.manifest.parts.len();
+        damage.remove_from(&mut backup.manifest);
+        if let Some(damage) = damage.text().filter(|_| !self.skip_damaged) {
+            let intact = backup.manifest.parts.len();
+            return Err(CliError::Failed(format!(
+                "the backup is damaged, so nothing was written:\n  {damage}\n  Name the folder of \
+                 another backup, or restore the intact parts ({intact} of {parts}) with --skip-damaged"
+            )));
         }
-        (Some(_), Some((theirs, ours))) if with_tokens && theirs != ours => Some(format!(
-            "The tokens work only with the CA {theirs} of the backup, and this one is {ours}."
-        )),
-        _ => None,
-    };
-    if output.is_json() { output::json(&restored) } else { output::line(&restored.summary()) }?;
-    let gaps = manifest.gaps().map(|gaps| format!("the backup is incomplete: {gaps}"));
-    let refusals = restored.first_refusal.map(|first| {
-        format!(
-            "the cluster refused {}. The first one is {first}",
-            counted(restored.refused, "key")
-        )
-    });
-    let failures = gaps.into_iter().chain(refusals).reduce(|one, two| format!("{one}\n  {two}"));
-    failures.map_or(Ok(()), |failures| Err(CliError::Failed(failures)))
+        prefixes.check_found(&backup)?;
+        // Only the parts of a plain, whole restore are the same in each run.
+        let progress = (!self.needs_folder()).then(|| progress_file(&backup, &cluster_id));
+        let restore = Restore { args: self, client, host, output, backup, prefixes };
+        let ClusterBackup { path, manifest } = &restore.backup;
+        restore.note(&format!(
+            "{} has {} of {}",
+            path.display(),
+            counted(manifest.keys, "key"),
+            output::time(Some(manifest.started_ms))
+        ));
+        warning.iter().for_each(|warning| restore.note(warning));
+        restored.warning = warning.filter(|_| output.is_json());
+        if self.dry_run {
+            let differences = restore.preview().await?;
+            if output.is_json() {
+                output::json(
+                    &json!({ "folder": path.display().to_string(), "differences": differences }),
+                )?;
+            }
+            restore.note("nothing was written");
+            return restored.verdict(false);
+        }
+        if self.gives_new_versions() && !(self.yes && output.is_json()) {
+            self.confirm(&restore.preview().await?)?;
+        }
+        restore.keys(progress.as_deref(), &mut restored).await?;
+        // They come last, so that their clients do not see half of the keys.
+        if self.prefix.is_empty() && !self.without_tokens {
+            restore.tokens(is_secured, &mut restored).await?;
+        }
+        drop(progress.map(fs::remove_file));
+        if output.is_json() { output::json(&restored) } else { output::line(&restored.summary()) }?;
+        restored.verdict(!self.prefix.is_empty())
+    }
+
+    fn confirm(&self, differences: &Differences) -> Result<(), CliError> {
+        let missing = differences.missing.count;
+        let replaced = if self.overwrite { differences.different.count } else { 0 };
+        if self.yes {
+            return Ok(());
+        }
+        let what = format!(
+            "bring back {} and replace {}",
+            counted(missing, "key"),
+            counted(replaced, "value")
+        );
+        match confirmed(&format!("{what}?"))? {
+            Some(true) => Ok(()),
+            Some(false) => Err(CliError::Failed("nothing was written".into())),
+            None => Err(CliError::Usage(format!("nothing was written; to {what}, add --yes"))),
+        }
+    }
+}
+
+impl Restore<'_> {
+    fn note(&self, text: &str) {
+        if !self.output.is_json() {
+            output::note(text);
+        }
+    }
+
+    /// Shows how the cluster differs from the backup. A dry run also lists each such key.
+    async fn preview(&self) -> Result<Differences, CliError> {
+        let mut comparison = Comparison::new(&self.client, self.host, &self.prefixes);
+        let total = Some(self.backup.manifest.bytes());
+        let (mut progress, mut bytes) =
+            (TransferProgressLine::new("compared").with_total(total), 0);
+        for part in &self.backup.manifest.parts {
+            let mut listed = String::new();
+            for line in self.prefixes.lines(&self.backup.read(part)?) {
+                let (record, _) = line?;
+                match comparison.next(&record).await? {
+                    _ if !self.args.dry_run || self.output.is_json() => {}
+                    Difference::Missing => {
+                        listed += &format!("missing    {}\n", shown(&record.key))
+                    }
+                    Difference::Different => {
+                        listed += &format!("different  {}\n", shown(&record.key))
+                    }
+                    Difference::Same | Difference::Expired => {}
+                }
+            }
+            if !listed.is_empty() {
+                progress.clear();
+                output::write(listed.as_bytes())?;
+            }
+            bytes += part.bytes;
+            progress.show(bytes);
+        }
+        let differences = comparison.finish().await?;
+        progress.clear();
+        let effects = match (self.args.overwrite, self.args.missing) {
+            (true, _) => ["would return", "would be replaced"],
+            (_, true) => ["would return", "would stay"],
+            _ => ["would return, unless deleted here", "would stay, if newer"],
+        };
+        self.note(&differences.summary(effects));
+        Ok(differences)
+    }
+
+    async fn keys(&self, progress: Option<&Path>, restored: &mut Restored) -> Result<(), CliError> {
+        let (host, parts) = (self.host, &self.backup.manifest.parts);
+        let done = progress.and_then(|file| fs::read_to_string(file).ok()?.parse().ok());
+        restored.parts_skipped = done.filter(|done| *done <= parts.len()).unwrap_or(0);
+        // The backup may be read-only. An interrupted restore then starts again.
+        let note_progress =
+            |parts: usize| drop(progress.map(|file| fs::write(file, parts.to_string())));
+        note_progress(restored.parts_skipped);
+        let mut comparison = Comparison::new(&self.client, host, &self.prefixes);
+        for (part, number) in parts.iter().zip(1..).skip(restored.parts_skipped) {
+            let lines = self.backup.read(part)?;
+            // A retry compares again, so that it gives no key a second new version.
+            let attempt = async || {
+                let mut next = comparison.clone();
+                let lines = self.to_write(&lines, &mut next).await?;
+                let result = if lines.is_empty() {
+                    ImportBody::default()
+                } else {
+                    import(host, self.import_path(), lines).await?
+                };
+                Ok((result, next))
+            };
+            let (result, next) = with_retries(host, attempt).await?;
+            comparison = next;
+            restored.add(part, result);
+            // The next run must report the same keys.
+            if restored.lacks_nothing() {
+                note_progress(number);
+            }
+            self.note(&format!(
+                "restored part {number} of {} ({}%)",
+                parts.len(),
+                number * 100 / parts.len()
+            ));
+        }
+        restored.add_unsent(comparison.so_far(), self.args.overwrite);
+        Ok(())
+    }
+
+    /// Returns the lines of a part that the cluster must get.
+    async fn to_write(
+        &self,
+        part: &[u8],
+        comparison: &mut Comparison<'_>,
+    ) -> Result<Bytes, CliError> {
+        let mut lines = Vec::new();
+        for line in self.prefixes.lines(part) {
+            let (record, text) = line?;
+            let is_needed = !self.args.gives_new_versions()
+                || match comparison.next(&record).await? {
+                    Difference::Missing => true,
+                    Difference::Different => self.args.overwrite,
+                    Difference::Same | Difference::Expired => false,
+                };
+            if is_needed {
+                lines.extend_from_slice(text);
+            }
+        }
+        Ok(lines.into())
+    }
+
+    fn import_path(&self) -> &'static str {
+        match (self.args.overwrite, self.args.missing) {
+            (true, _) => "/import?format=ndjson&restamp=true&linearizable=true",
+            (_, true) => "/import?format=ndjson&restamp=true&if_absent=true",
+            _ => "/import?format=ndjson",
+        }
+    }
+
+    async fn tokens(&self, is_secured: bool, restored: &mut Restored) -> Result<(), CliError> {
+        let ClusterBackup { path, manifest } = &self.backup;
+        let Some(file) = &manifest.tokens else { return Ok(()) };
+        if !is_secured {
+            restored.warn("The cluster has no CA, so it has no access tokens.");
+            return Ok(());
+        }
+        let tokens = serde_json::from_slice(&self.backup.read(file)?);
+        let tokens = tokens.map_err(|e| CliError::of_file(&path.join(&file.file), e))?;
+        (restored.tokens, restored.revocations) =
+            restore_tokens(&self.client, self.host, tokens).await?;
+        let both = manifest.ca.as_deref().zip(credentials::cluster_ca()?.map(ClusterCa::id));
+        if let Some((theirs, ours)) = both.filter(|(theirs, ours)| theirs != ours) {
+            restored.warn(&format!(
+                "The tokens work only with the CA {theirs} of the backup, and this one is {ours}."
+            ));
+        }
+        Ok(())
+    }
 }
 
 fn progress_file(backup: &ClusterBackup, cluster_id: &str) -> PathBuf {
     backup.path.join(format!("restored-into-{cluster_id}"))
 }
 
-fn choose(path: &Path, cluster_id: &str) -> Result<ClusterBackup, CliError> {
+/// Returns the backup to restore, and a warning if a newer one is passed over.
+fn choose(path: &Path, cluster_id: &str) -> Result<(ClusterBackup, Option<String>), CliError> {
     if let Some(backup) = ClusterBackup::open(path)? {
-        return Ok(backup);
+        return Ok((backup, None));
     }
-    let (all, errors) = ClusterBackup::all_in(path)?;
-    if let Some(error) = errors.first() {
-        // That backup may be the last one.
-        return Err(CliError::Failed(format!(
-            "{error}\n  name the folder of the backup to restore"
-        )));
-    }
+    let (all, unreadable) = ClusterBackup::all_in(path)?;
     // A schedule may have backed up the cluster in the middle of an interrupted restore.
     let begun = all.iter().find(|backup| progress_file(backup, cluster_id).exists());
-    newest(&all)
-        .or_else(|why| begun.ok_or(why))
-        .cloned()
-        .map_err(|why| CliError::of_file(path, why))
+    let chosen = newest(&all).or_else(|why| begun.ok_or(why));
+    let name = chosen.as_ref().map(|backup| backup.manifest.name()).unwrap_or_default();
+    let may_be_newer = |path: &Path| dated_name(path).is_none_or(|other| *other > *name);
+    if let Some((_, error)) = unreadable.iter().find(|(path, _)| may_be_newer(path)) {
+        let other =
+            chosen.map(|backup| format!(", such as {}", backup.path.display())).unwrap_or_default();
+        return Err(CliError::Failed(format!(
+            "{error}\n  It may be the last backup, so nothing was written. Name the folder of the backup to restore{other}"
+        )));
+    }
+    let chosen = chosen.map_err(|why| CliError::of_file(path, why))?;
+    let mut newer = all.iter().take_while(|backup| backup.path != chosen.path);
+    let warning = newer.find_map(|ClusterBackup { path, manifest }| {
+        Some(format!("{} is newer, but incomplete: {}.", path.display(), manifest.gaps()?))
+    });
+    Ok((chosen.clone(), warning))
 }
 
-async fn import(host: &Host, lines: Bytes) -> Result<ImportBody, CliError> {
+async fn import(host: &Host, path: &str, lines: Bytes) -> Result<ImportBody, CliError> {
     let unanswered = |why: String| CliError::Unanswered(format!("{host}: {why}"));
     let body = Full::new(lines).map_err(|never| match never {}).boxed_unsync();
     let exchange = async {
-        let path = "/import?format=ndjson";
         let (head, body) =
             open(Method::POST, host, path, HeaderMap::new(), body).await?.into_parts();
         let body = body.collect().await.map_err(|e| unanswered(innermost(&e)))?.to_bytes();
@@ -172,35 +359,4 @@ async fn restore_tokens(
     }
     let revoked = tokens.iter().filter(|token| token.revoked).count();
     Ok((tokens.len() - revoked, revoked))
-}
-
-impl Restored {
-    fn add(&mut self, part: &StoredFile, result: ImportBody) {
-        self.stored += result.stored;
-        self.unchanged += result.unchanged;
-        self.older += result.older;
-        self.expired += result.expired;
-        self.refused += result.refused;
-        let first = result.problems.into_iter().next();
-        let first = first.map(|one| format!("line {} of {}: {}", one.line, part.file, one.detail));
-        self.first_refusal = self.first_refusal.take().or(first);
-    }
-
-    fn summary(&self) -> String {
-        let counts = [self.stored, self.unchanged, self.older, self.expired, self.refused];
-        let header = ["STORED", "UNCHANGED", "OLDER", "EXPIRED", "REFUSED"];
-        let mut text = output::rows(&header, &[counts.map(|count| count.to_string()).to_vec()]);
-        if self.parts_skipped > 0 {
-            text +=
-                &format!("\nAn earlier run had restored {}.", counted(self.parts_skipped, "part"));
-        }
-        if self.tokens + self.revocations > 0 {
-            text += &format!(
-                "\nRestored {} and {}. Revoke again the tokens that were revoked after the backup.",
-                counted(self.tokens, "access token"),
-                counted(self.revocations, "revocation")
-            );
-        }
-        self.warning.iter().fold(text, |text, warning| format!("{text}\n{warning}"))
-    }
 }
