@@ -107,7 +107,7 @@ struct ImportBody {
     /// The `stored` lines that got a new version, and replaced a value.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     replaced: Option<u64>,
-    /// The `older` lines whose value the cluster does not have. Absent if there are none.
+    /// The `older` lines whose value the cluster does not have. Absent if none is `older`.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     left_out: Option<LeftOutKeys>,
     /// Whether the file is complete. False if an exported file has no `end` or has an `error`, if

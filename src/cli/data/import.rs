@@ -62,7 +62,7 @@ pub(in crate::cli) struct Import {
     /// key.
     #[arg(long)]
     restamp: bool,
-    /// Store a new version only if its key has no value.
+    /// Store each line as a new version, but only if its key has no value.
     #[arg(long)]
     if_absent: bool,
     /// Put this before each key, such as users/. Two tables then cannot replace each other's rows.
@@ -153,7 +153,7 @@ impl Import {
             result.left_out.as_ref().map(|keys| &keys.purged).filter(|keys| keys.count > 0)
         {
             output::note(&format!(
-                "left out {} that may have been deleted since: {}\nTo store all missing keys, add --restamp --if-absent",
+                "left out {} that may have been deleted since: {}\nTo store all missing keys, add --if-absent",
                 counted(keys.count, "key"),
                 keys.names()
             ));

@@ -55,7 +55,7 @@ parameters! {
         key_column: KeyColumns = KEY_COLUMNS, "Imports any table, as CSV or JSON: this column is the key, and the whole row is the value, as a JSON object. Several names with commas between them make a key with `/` between its parts. A row with the key of an earlier one is refused.";
         restamp: bool = FLAG, "Writes every line as a new version, newer than what the key has. Values with an expiry time keep the time that they had left.";
         linearizable: bool = FLAG, "Writes the lines that get a new version at the level `linearizable`. Use it for keys that clients change with conditions.";
-        if_absent: bool = FLAG, "Writes a line that gets a new version only if its key has no value.";
+        if_absent: bool = FLAG, "Writes every line as a new version, but only if its key has no value.";
         prefix: Bytes = PREFIX, "Bytes to put before the key of each line, percent-encoded.";
     }
 }
@@ -118,7 +118,7 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
 
     let dry_run = params.dry_run.unwrap_or_default();
     let tally = Mutex::new(ImportTally::new(dry_run));
-    let restamp = params.restamp.unwrap_or_default();
+    let restamp = [params.restamp, params.if_absent].contains(&Some(true));
     let holder = TokenHolder::of(&parts.extensions);
     let is_admin = holder.as_ref().is_none_or(|TokenHolder(token)| token.grants.admin);
     let mut source = ImportSource {

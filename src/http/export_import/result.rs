@@ -135,6 +135,9 @@ impl ImportTally {
         if self.needs_end && !self.ended && self.body.why_incomplete.is_empty() {
             self.incomplete("an export has a last line with \"end\", and this file has none");
         }
+        if self.body.older > 0 {
+            self.body.left_out.get_or_insert_default();
+        }
         self.body.complete = self.body.why_incomplete.is_empty();
         self.body.problems.sort_by_key(|problem| problem.line);
         self.body

@@ -3,7 +3,6 @@
 
 use std::collections::VecDeque;
 
-use a3_ports::Clock as _;
 use a3_types::limits::LISTING_ITEMS_MAX;
 use a3_types::text::counted;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
@@ -16,7 +15,6 @@ use crate::cli::arguments::{KeyArg, shown};
 use crate::cli::client::{Client, Host, fetch};
 use crate::rest::key_bytes;
 use crate::rest::problem::SomeKeys;
-use crate::system::SystemClock;
 
 /// A new version gets the time that its value had left, so its expiry time moves a little. Within
 /// this many milliseconds, two expiry times count as the same.
@@ -200,12 +198,16 @@ impl<'a> Comparison<'a> {
     }
 
     /// Compares the next record of the backup.
-    pub(super) async fn next(&mut self, record: &ComparedRecord) -> Result<Difference, CliError> {
+    pub(super) async fn next(
+        &mut self,
+        record: &ComparedRecord,
+        now_ms: u64,
+    ) -> Result<Difference, CliError> {
         while let Some(new) = self.take_if(|key| *key < record.key).await? {
             self.differences.new.push(&new.key);
         }
         let current = self.take_if(|key| *key == record.key).await?;
-        let difference = record.difference(current.as_ref(), SystemClock.wall_ms());
+        let difference = record.difference(current.as_ref(), now_ms);
         match difference {
             Difference::Missing => self.differences.missing.push(&record.key),
             Difference::Different => self.differences.different.push(&record.key),

@@ -9,6 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use a3_ports::Clock as _;
 use a3_types::text::counted;
 use bytes::Bytes;
 use clap::Args;
@@ -31,6 +32,7 @@ use crate::cli::output::{self, Output, confirmed};
 use crate::rest::problem::{ImportBody, ProblemBody};
 use crate::rest::tokens::{RESTORED_MAX, TokensBody};
 use crate::security::ClusterCa;
+use crate::system::SystemClock;
 
 /// Timeout of the import of one part.
 const PART_TIMEOUT: Duration = Duration::from_secs(15 * 60);
@@ -76,6 +78,10 @@ impl RestoreArgs {
         !self.prefix.is_empty() || self.gives_new_versions() || self.dry_run || self.skip_damaged
     }
 
+    fn has_tokens(&self) -> bool {
+        self.prefix.is_empty() && !self.without_tokens
+    }
+
     fn gives_new_versions(&self) -> bool {
         self.overwrite || self.missing
     }
@@ -89,7 +95,7 @@ impl RestoreArgs {
     ) -> Result<(), CliError> {
         let (client, prefixes) = (Client::new(), Prefixes::of(&self.prefix)?);
         let (cluster_id, is_secured) = cluster_at(&client, host).await?;
-        let (mut backup, warning) = choose(path, &cluster_id)?;
+        let (mut backup, warning) = choose(path, &cluster_id, !self.needs_folder())?;
         let damage = Damage::of(&backup);
         let mut restored = Restored::of(&backup, damage.text());
         let parts = backup.manifest.parts.len();
@@ -107,7 +113,7 @@ impl RestoreArgs {
         let restore = Restore { args: self, client, host, output, backup, prefixes };
         let ClusterBackup { path, manifest } = &restore.backup;
         restore.note(&format!(
-            "{} has {} of {}",
+            "{} has {}, saved on {}",
             path.display(),
             counted(manifest.keys, "key"),
             output::time(Some(manifest.started_ms))
@@ -128,8 +134,11 @@ impl RestoreArgs {
             self.confirm(&restore.preview().await?)?;
         }
         restore.keys(progress.as_deref(), &mut restored).await?;
+        if restored.lacks_reasons {
+            restored.left_out.purged = restore.preview().await?.missing;
+        }
         // They come last, so that their clients do not see half of the keys.
-        if self.prefix.is_empty() && !self.without_tokens {
+        if self.has_tokens() {
             restore.tokens(is_secured, &mut restored).await?;
         }
         drop(progress.map(fs::remove_file));
@@ -173,7 +182,7 @@ impl Restore<'_> {
             let mut listed = String::new();
             for line in self.prefixes.lines(&self.backup.read(part)?) {
                 let (record, _) = line?;
-                match comparison.next(&record).await? {
+                match comparison.next(&record, SystemClock.wall_ms()).await? {
                     _ if !self.args.dry_run || self.output.is_json() => {}
                     Difference::Missing => {
                         listed += &format!("missing    {}\n", shown(&record.key))
@@ -199,6 +208,9 @@ impl Restore<'_> {
             _ => ["would return, unless deleted here", "would stay, if newer"],
         };
         self.note(&differences.summary(effects));
+        if self.args.has_tokens() && self.backup.manifest.tokens.is_some() {
+            self.note("The access tokens would return, too.");
+        }
         Ok(differences)
     }
 
@@ -213,7 +225,7 @@ impl Restore<'_> {
         let mut comparison = Comparison::new(&self.client, host, &self.prefixes);
         for (part, number) in parts.iter().zip(1..).skip(restored.parts_skipped) {
             let lines = self.backup.read(part)?;
-            // A retry compares again, so that it gives no key a second new version.
+            // A retry compares again, so that it need not write the whole part once more.
             let attempt = async || {
                 let mut next = comparison.clone();
                 let lines = self.to_write(&lines, &mut next).await?;
@@ -250,8 +262,9 @@ impl Restore<'_> {
         let mut lines = Vec::new();
         for line in self.prefixes.lines(part) {
             let (record, text) = line?;
+            // The clocks of the cluster decide what has expired, and not that of this machine.
             let is_needed = !self.args.gives_new_versions()
-                || match comparison.next(&record).await? {
+                || match comparison.next(&record, 0).await? {
                     Difference::Missing => true,
                     Difference::Different => self.args.overwrite,
                     Difference::Same | Difference::Expired => false,
@@ -297,13 +310,23 @@ fn progress_file(backup: &ClusterBackup, cluster_id: &str) -> PathBuf {
 }
 
 /// Returns the backup to restore, and a warning if a newer one is passed over.
-fn choose(path: &Path, cluster_id: &str) -> Result<(ClusterBackup, Option<String>), CliError> {
+fn choose(
+    path: &Path,
+    cluster_id: &str,
+    continues: bool,
+) -> Result<(ClusterBackup, Option<String>), CliError> {
     if let Some(backup) = ClusterBackup::open(path)? {
         return Ok((backup, None));
     }
-    let (all, unreadable) = ClusterBackup::all_in(path)?;
+    let (all, mut unreadable) = ClusterBackup::all_in(path)?;
+    // A backup without keys is passed over, so that number must be true.
+    for empty in all.iter().filter(|backup| backup.manifest.keys == 0) {
+        unreadable.extend(
+            Damage::of(empty).text().map(|why| (empty.path.clone(), CliError::Failed(why))),
+        );
+    }
     // A schedule may have backed up the cluster in the middle of an interrupted restore.
-    let begun = all.iter().find(|backup| progress_file(backup, cluster_id).exists());
+    let begun = all.iter().find(|backup| continues && progress_file(backup, cluster_id).exists());
     let chosen = newest(&all).or_else(|why| begun.ok_or(why));
     let name = chosen.as_ref().map(|backup| backup.manifest.name()).unwrap_or_default();
     let may_be_newer = |path: &Path| dated_name(path).is_none_or(|other| *other > *name);
@@ -316,8 +339,10 @@ fn choose(path: &Path, cluster_id: &str) -> Result<(ClusterBackup, Option<String
     }
     let chosen = chosen.map_err(|why| CliError::of_file(path, why))?;
     let mut newer = all.iter().take_while(|backup| backup.path != chosen.path);
-    let warning = newer.find_map(|ClusterBackup { path, manifest }| {
-        Some(format!("{} is newer, but incomplete: {}.", path.display(), manifest.gaps()?))
+    let warning = newer.next().map(|ClusterBackup { path, manifest }| {
+        let why =
+            manifest.gaps().unwrap_or_else(|| format!("it has {}", counted(manifest.keys, "key")));
+        format!("The newer backup {} is not used: {why}.", path.display())
     });
     Ok((chosen.clone(), warning))
 }

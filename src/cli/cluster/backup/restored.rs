@@ -20,7 +20,10 @@ pub(super) struct Restored {
     older: u64,
     expired: u64,
     refused: u64,
-    left_out: LeftOutKeys,
+    pub(super) left_out: LeftOutKeys,
+    /// Whether a node of version 0.3.0 has left keys out. It does not say why.
+    #[serde(skip)]
+    pub(super) lacks_reasons: bool,
     pub(super) tokens: usize,
     pub(super) revocations: usize,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -46,6 +49,7 @@ impl Restored {
         self.older += result.older;
         self.expired += result.expired;
         self.refused += result.refused;
+        self.lacks_reasons |= result.older > 0 && result.left_out.is_none();
         let LeftOutKeys { changed, deleted, purged } = result.left_out.unwrap_or_default();
         self.left_out.changed.append(changed);
         self.left_out.deleted.append(deleted);
@@ -60,7 +64,6 @@ impl Restored {
     /// Counts the lines that a comparison has kept from the import.
     pub(super) fn add_unsent(&mut self, differences: Differences, overwrites: bool) {
         self.unchanged += differences.same;
-        self.expired += differences.expired;
         if !overwrites {
             self.older += differences.different.count;
             self.left_out.changed.append(differences.different);
@@ -73,7 +76,7 @@ impl Restored {
 
     pub(super) fn lacks_nothing(&self) -> bool {
         let LeftOutKeys { changed, deleted, purged } = &self.left_out;
-        self.refused + changed.count + deleted.count + purged.count == 0
+        self.refused + changed.count + deleted.count + purged.count == 0 && !self.lacks_reasons
     }
 
     /// Fails if keys are missing. What clients did after the backup counts, unless the person has
@@ -89,7 +92,8 @@ impl Restored {
         let missing = purged.count + if are_keys_named { deleted.count } else { 0 };
         if missing > 0 {
             failures.push(format!(
-                "the cluster still lacks {}. To bring back all keys without a value, run the command again with --missing",
+                "the cluster still lacks {}. Run the command again with --missing. That also brings \
+                 back the keys that clients have deleted, so you may want a --prefix",
                 counted(missing, "key")
             ));
         }
@@ -103,15 +107,12 @@ impl Restored {
         let reasons = [
             (&self.left_out.changed, "with a newer value, such as a counter that began anew"),
             (&self.left_out.deleted, "deleted after the backup"),
-            (
-                &self.left_out.purged,
-                "that may have been deleted, as the cluster has purged tombstones",
-            ),
+            (&self.left_out.purged, "that may or may not have been deleted"),
         ];
         for (keys, why) in reasons.iter().filter(|(keys, _)| keys.count > 0) {
             text += &format!("\nLeft out {} {why}: {}", counted(keys.count, "key"), keys.names());
         }
-        if self.older > 0 {
+        if reasons.iter().any(|(keys, _)| keys.count > 0) {
             text += "\n--dry-run lists all keys that differ from the backup. --prefix with --overwrite sets some back.";
         }
         if self.parts_skipped > 0 {

@@ -67,13 +67,16 @@ pub(super) fn run(path: &Path, output: Output) -> Result<(), CliError> {
         None => ClusterBackup::all_in(path)?,
     };
     let mut failures: Vec<String> = unreadable.iter().map(|(_, why)| why.to_string()).collect();
-    failures.extend(match all.first() {
-        Some(last) => last
-            .manifest
-            .gaps()
-            .map(|gaps| format!("{} is incomplete: {gaps}", last.path.display())),
-        None => Some(format!("{} has no backup of a cluster", path.display())),
-    });
+    // The first one may be in progress.
+    failures.extend(
+        match all.iter().take(2).find(|backup| backup.manifest.finished).or(all.first()) {
+            Some(last) => last
+                .manifest
+                .gaps()
+                .map(|gaps| format!("{} is incomplete: {gaps}", last.path.display())),
+            None => Some(format!("{} has no backup of a cluster", path.display())),
+        },
+    );
     let mut backups = Vec::new();
     for backup in &all {
         let (folder, keys, damage) =

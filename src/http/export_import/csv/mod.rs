@@ -20,8 +20,8 @@ use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
 use serde_json::json;
 
 use a3_types::text::counted;
-use layout::TWO_ROWS;
 pub(super) use layout::CsvLayout;
+use layout::TWO_ROWS;
 
 use super::line::{LineError, LineFields, NumberedLine};
 use super::ndjson::too_long;

@@ -38,7 +38,7 @@ mod tests;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use a3_types::{Key, Level, Version};
+use a3_types::{Key, Level, TokenSeed, Version};
 
 use super::Verdict;
 use super::events::Event;
@@ -207,8 +207,10 @@ pub(super) fn all(world: &World, events: &[Event<'_>]) -> Verdict {
 // ------------------------------------------------------------------------------ building a history
 
 fn steps<'a>(world: &World, key: &Key, events: &[Event<'a>], seen: &Contents) -> Vec<Step<'a>> {
-    let base =
-        world.topology().map(|topology| Version::base_of(topology.cluster_id)).unwrap_or_default();
+    let base = world.topology().map_or_else(Version::default, |topology| {
+        let slot = key.token(TokenSeed::of(topology.cluster_id)).slot();
+        topology.base_after_loss(slot).max(Version::base_of(topology.cluster_id))
+    });
     let of_key = || events.iter().filter(|e| e.operation.key() == key);
     let step = |effect, began, ended, operation| Step { effect, began, ended, operation };
     let mut steps: Vec<Step<'a>> = of_key()
