@@ -402,7 +402,7 @@ async fn invalid_requests_are_rejected_before_any_write() {
     for query in ["format=xml", "limit=5", "prefix=%zz", "format=csv&format=csv"] {
         node.get(&format!("/export?{query}")).await.problem(400, "bad-parameters");
     }
-    for query in ["format=xml", "restamp=1", "prefix=a"] {
+    for query in ["format=xml", "restamp=1", "limit=5"] {
         let problem =
             node.post(&format!("/import?{query}"), "").await.problem(400, "bad-parameters");
         assert_eq!(problem["outcome"], "not_applied");

@@ -34,6 +34,8 @@ impl Host for Plugged {
         request: PeerRequest,
     ) -> BoxFuture<'static, Result<PeerReply, PeerError>> {
         let bootstrap = self.bootstrap.clone();
+        // This network passes no clocks in its replies.
+        bootstrap.parts.clock.observe_wall(from.node, FOUNDED_MS, Duration::ZERO);
         Box::pin(async move {
             match request {
                 // Members that can reach n1 reply like this.
