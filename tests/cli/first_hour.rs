@@ -162,7 +162,7 @@ fn nodes_that_started_alone_say_how_to_form_a_cluster() {
     first.until("CLUSTER_SIZE=2 has no effect");
     let (code, said) = start(2, &together).exit();
     let said = said.split_whitespace().collect::<Vec<_>>().join(" ");
-    assert!(code == 78 && said.contains("Delete data/node2"), "{said}");
+    assert!(code == 78 && said.contains("Move data/node2 aside"), "{said}");
     std::fs::remove_dir_all(home.path().join("data/node2")).unwrap();
     start(2, &together).until("n2 is a member of n1, n2");
 }

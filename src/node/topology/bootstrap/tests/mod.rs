@@ -260,7 +260,7 @@ async fn running_cluster_rejects_instances_that_are_not_members() {
     assert!(
         text.contains("is not a member")
             && text.contains("In epoch 1 ")
-            && text.contains("delete its data directory"),
+            && text.contains("move its data directory aside"),
         "{text}"
     );
     // The result is the same once its disk has the topology that removed it.
