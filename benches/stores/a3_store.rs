@@ -6,20 +6,29 @@ use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::{Client, Result, connect};
+use crate::{Client, Operation, Result, Version, connect};
 
 pub(crate) struct Http {
     stream: TcpStream,
     buffer: Vec<u8>,
+    /// The last `Idempotency-Key`: the run, the ports of the connection, and a count.
+    name: u128,
 }
 
 impl Http {
-    pub(crate) async fn connect(address: SocketAddr) -> Result<Self> {
-        Ok(Self { stream: connect(address).await?, buffer: Vec::with_capacity(4096) })
+    pub(crate) async fn connect(address: SocketAddr, run: u64) -> Result<Self> {
+        let stream = connect(address).await?;
+        let ports = u128::from(address.port()) << 16 | u128::from(stream.local_addr()?.port());
+        Ok(Self {
+            stream,
+            name: u128::from(run) << 64 | ports << 32,
+            buffer: Vec::with_capacity(4096),
+        })
     }
 
-    /// Sends the buffer, and returns what `read` makes of the response's body.
-    async fn exchange<T>(&mut self, read: impl FnOnce(&[u8]) -> T) -> Result<T> {
+    /// Sends the buffer, and returns what `read` makes of the ETag and the body.
+    /// A 404 has neither.
+    async fn exchange<T>(&mut self, read: impl FnOnce(&[u8], &[u8]) -> T) -> Result<T> {
         self.stream.write_all(&self.buffer).await?;
         self.buffer.clear();
         loop {
@@ -35,33 +44,64 @@ impl Http {
             if self.buffer.len() < head + length {
                 continue;
             }
-            if !matches!(response.code, Some(200 | 201)) {
-                return Err(String::from_utf8_lossy(&self.buffer).into());
-            }
-            let result = read(&self.buffer[head..]);
+            let etag = response.headers.iter().find(|header| header.name == "etag");
+            let result = match (response.code, etag) {
+                (Some(200 | 201), Some(etag)) => read(etag.value, &self.buffer[head..]),
+                (Some(404), _) => read(&[], &[]),
+                _ => return Err(String::from_utf8_lossy(&self.buffer).into()),
+            };
             self.buffer.clear();
             return Ok(result);
         }
     }
+
+    async fn put_with(
+        &mut self,
+        key: &str,
+        query: &str,
+        header: &str,
+        value: &[u8],
+    ) -> Result<Version> {
+        write!(self.buffer, "PUT /kv/{key}{query} HTTP/1.1\r\nHost: a3\r\n{header}")?;
+        write!(self.buffer, "Content-Length: {}\r\n\r\n", value.len())?;
+        self.buffer.extend_from_slice(value);
+        self.exchange(|etag, _| etag.to_vec()).await
+    }
 }
 
 impl Client for Http {
-    async fn put(&mut self, key: &str, value: &[u8]) -> Result<()> {
-        let (buffer, length) = (&mut self.buffer, value.len());
-        write!(buffer, "PUT /kv/{key} HTTP/1.1\r\nHost: a3\r\nContent-Length: {length}\r\n\r\n")?;
-        buffer.extend_from_slice(value);
-        self.exchange(|_| ()).await
+    async fn put(&mut self, key: &str, value: &[u8], kind: Operation) -> Result<()> {
+        self.name += 1;
+        let (query, header) = match kind {
+            Operation::OrderedPut => ("?consistency=linearizable", String::new()),
+            Operation::NamedPut => ("", format!("Idempotency-Key: {:x}\r\n", self.name)),
+            _ => ("", String::new()),
+        };
+        self.put_with(key, query, &header, value).await.map(drop)
+    }
+
+    async fn version(&mut self, key: &str) -> Result<Version> {
+        write!(self.buffer, "GET /kv/{key} HTTP/1.1\r\nHost: a3\r\n\r\n")?;
+        self.exchange(|etag, _| etag.to_vec()).await
+    }
+
+    async fn swap(&mut self, key: &str, version: &[u8], value: &[u8]) -> Result<Version> {
+        let header = match str::from_utf8(version)? {
+            "" => "If-None-Match: *\r\n".to_owned(),
+            etag => format!("If-Match: {etag}\r\n"),
+        };
+        self.put_with(key, "", &header, value).await
     }
 
     async fn get(&mut self, key: &str, is_safe: bool) -> Result<usize> {
-        let query = if is_safe { "" } else { "?consistency=one" };
+        let query = if is_safe { "?consistency=linearizable" } else { "?consistency=one" };
         write!(self.buffer, "GET /kv/{key}{query} HTTP/1.1\r\nHost: a3\r\n\r\n")?;
-        self.exchange(<[u8]>::len).await
+        self.exchange(|_, body| body.len()).await
     }
 
     async fn add(&mut self, key: &str) -> Result<u64> {
         write!(self.buffer, "PATCH /kv/{key}?add=1 HTTP/1.1\r\nHost: a3\r\n\r\n")?;
-        let receipt: serde_json::Value = self.exchange(|b| serde_json::from_slice(b)).await??;
+        let receipt: serde_json::Value = self.exchange(|_, b| serde_json::from_slice(b)).await??;
         Ok(receipt["value"].as_u64().ok_or("the receipt has no sum")?)
     }
 }

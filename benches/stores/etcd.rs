@@ -6,7 +6,7 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use h2::client::SendRequest;
 use prost::Message;
 
-use crate::{Client, Result, connect};
+use crate::{Client, Operation, Result, Version, connect};
 
 /// The length of the flag and the size that gRPC puts before a message.
 const PREFIX_BYTES: usize = 5;
@@ -47,8 +47,6 @@ struct TxnRequest {
     compare: Compare,
     #[prost(message, required, tag = "2")]
     success: RequestOp,
-    #[prost(message, required, tag = "3")]
-    failure: RequestOp,
 }
 
 /// True if the key was last changed at this revision.
@@ -64,8 +62,6 @@ struct Compare {
 
 #[derive(Message)]
 struct RequestOp {
-    #[prost(message, tag = "1")]
-    range: Option<KeyRequest>,
     #[prost(message, tag = "2")]
     put: Option<KeyRequest>,
 }
@@ -74,14 +70,14 @@ struct RequestOp {
 struct TxnResponse {
     #[prost(bool, tag = "2")]
     succeeded: bool,
-    #[prost(message, required, tag = "3")]
-    response: ResponseOp,
+    #[prost(message, required, tag = "1")]
+    header: ResponseHeader,
 }
 
 #[derive(Message)]
-struct ResponseOp {
-    #[prost(message, required, tag = "1")]
-    range: RangeResponse,
+struct ResponseHeader {
+    #[prost(int64, tag = "3")]
+    revision: i64,
 }
 
 /// A connection to one member. Its clones share it.
@@ -123,44 +119,44 @@ impl Grpc {
         reply.advance(PREFIX_BYTES);
         Ok(reply.freeze())
     }
+
+    /// A missing key has the revision 0, and an empty value.
+    async fn range(&mut self, key: &str, is_safe: bool) -> Result<KeyValue> {
+        let request = KeyRequest { key: key.into(), value: Vec::new(), serializable: !is_safe };
+        let reply = self.call("http://etcd/etcdserverpb.KV/Range", request).await?;
+        Ok(RangeResponse::decode(reply)?.kvs.pop().unwrap_or_default())
+    }
 }
 
 impl Client for Grpc {
-    async fn put(&mut self, key: &str, value: &[u8]) -> Result<()> {
+    async fn put(&mut self, key: &str, value: &[u8], _: Operation) -> Result<()> {
         let request = KeyRequest { key: key.into(), value: value.into(), serializable: false };
         self.call("http://etcd/etcdserverpb.KV/Put", request).await.map(drop)
     }
 
     async fn get(&mut self, key: &str, is_safe: bool) -> Result<usize> {
-        let request = KeyRequest { key: key.into(), value: Vec::new(), serializable: !is_safe };
-        let reply = self.call("http://etcd/etcdserverpb.KV/Range", request).await?;
-        Ok(RangeResponse::decode(reply)?.kvs.first().ok_or("a key is missing")?.value.len())
+        Ok(self.range(key, is_safe).await?.value.len())
     }
 
-    /// etcd cannot add, so this swaps until it is first. A failed swap returns the new value.
-    async fn add(&mut self, key: &str) -> Result<u64> {
-        let request = |value| KeyRequest { key: key.into(), value, serializable: false };
-        let reply = self.call("http://etcd/etcdserverpb.KV/Range", request(Vec::new())).await?;
-        let mut found = RangeResponse::decode(reply)?;
-        loop {
-            let (revision, sum) = match found.kvs.first() {
-                Some(old) => (old.mod_revision, str::from_utf8(&old.value)?.parse::<u64>()? + 1),
-                None => (0, 1),
-            };
-            let swap = TxnRequest {
-                compare: Compare {
-                    target: TARGET_MOD,
-                    key: key.into(),
-                    mod_revision: Some(revision),
-                },
-                success: RequestOp { range: None, put: Some(request(sum.to_string().into())) },
-                failure: RequestOp { range: Some(request(Vec::new())), put: None },
-            };
-            let reply = self.call("http://etcd/etcdserverpb.KV/Txn", swap).await?;
-            match TxnResponse::decode(reply)? {
-                TxnResponse { succeeded: true, .. } => return Ok(sum),
-                TxnResponse { response, .. } => found = response.range,
-            }
+    async fn version(&mut self, key: &str) -> Result<Version> {
+        Ok(self.range(key, true).await?.mod_revision.to_le_bytes().into())
+    }
+
+    async fn swap(&mut self, key: &str, version: &[u8], value: &[u8]) -> Result<Version> {
+        let mod_revision = Some(i64::from_le_bytes(version.try_into()?));
+        let put = Some(KeyRequest { key: key.into(), value: value.into(), serializable: false });
+        let compare = Compare { target: TARGET_MOD, key: key.into(), mod_revision };
+        let swap = TxnRequest { compare, success: RequestOp { put } };
+        match TxnResponse::decode(self.call("http://etcd/etcdserverpb.KV/Txn", swap).await?)? {
+            TxnResponse { succeeded: true, header } => Ok(header.revision.to_le_bytes().into()),
+            _ => Err(format!("{key} has another revision").into()),
         }
+    }
+
+    /// etcd cannot add, so this reads and swaps. The swap checks the read, so a cheap one will do.
+    async fn add(&mut self, key: &str) -> Result<u64> {
+        let KeyValue { mod_revision, value } = self.range(key, false).await?;
+        let sum = if value.is_empty() { 1 } else { str::from_utf8(&value)?.parse::<u64>()? + 1 };
+        self.swap(key, &mod_revision.to_le_bytes(), sum.to_string().as_bytes()).await.map(|_| sum)
     }
 }

@@ -15,15 +15,22 @@ use std::time::Duration;
 
 use clap::{Parser, ValueEnum};
 use futures_util::StreamExt as _;
+use futures_util::future::try_join_all;
 use futures_util::stream::FuturesUnordered;
 use hdrhistogram::Histogram;
 use rand::rngs::SmallRng;
+use rand::seq::IndexedMutRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
+/// What a store compares in a swap, also for a key without a value.
+type Version = Vec<u8>;
+
+/// The keys of swaps and additions. Each belongs to one client, so that no store has to retry.
+const OWN_KEYS_MAX: u64 = 10_000;
 /// Requests of this first time are not counted.
 const WARMUP: Duration = Duration::from_millis(500);
 
@@ -61,18 +68,29 @@ enum Operation {
     /// Stores every key once.
     Load,
     Put,
-    /// The default read of the store, which sees every acknowledged write.
+    /// The same at the level `linearizable`. The other stores have only one kind of PUT.
+    OrderedPut,
+    /// The same with an `Idempotency-Key`.
+    NamedPut,
+    /// A compare-and-swap with the version from the client's last write of the key.
+    Swap,
+    /// A linearizable read. Valkey has only that from its primary.
     SafeGet,
     /// The cheapest read of the store.
     CheapGet,
-    /// All clients add 1 to one key. The sum is checked at the end.
+    /// Adds 1 to a counter. Each sum is checked against the one before.
     Add,
 }
 
 /// One client of a store.
 trait Client {
     /// Returns when two disks have synced the value.
-    async fn put(&mut self, key: &str, value: &[u8]) -> Result<()>;
+    async fn put(&mut self, key: &str, value: &[u8], kind: Operation) -> Result<()>;
+
+    async fn version(&mut self, key: &str) -> Result<Version>;
+
+    /// Like `put`, but fails unless the key has this version. Returns the new one.
+    async fn swap(&mut self, key: &str, version: &[u8], value: &[u8]) -> Result<Version>;
 
     /// Returns the length of the value.
     async fn get(&mut self, key: &str, is_safe: bool) -> Result<usize>;
@@ -92,7 +110,9 @@ async fn main() -> Result<()> {
     let options = Options::parse();
     let addresses = &options.addresses;
     match options.store {
-        Store::A3 => run(&options, async |n| a3_store::Http::connect(addresses[n]).await).await,
+        Store::A3 => {
+            run(&options, async |n| a3_store::Http::connect(addresses[n], options.seed).await).await
+        }
         Store::Valkey => run(&options, async |n| valkey::Resp::connect(addresses[n]).await).await,
         Store::Etcd => {
             // etcd's own client shares one connection to each member, too.
@@ -105,32 +125,34 @@ async fn main() -> Result<()> {
     }
 }
 
-/// Runs all clients, and prints the result as JSON. `connect` gets the index of an address.
+/// Runs all clients, and prints the result as JSON, after a line at their start.
+/// `connect` gets the index of an address.
 async fn run<C: Client>(
     options: &Options,
     connect: impl AsyncFn(usize) -> Result<C>,
 ) -> Result<()> {
     let mut clients = Vec::new();
     for number in 0..options.clients {
-        clients.push(connect(number % options.addresses.len()).await?);
+        clients.push((number, connect(number % options.addresses.len()).await?));
     }
+    let clients = clients.into_iter().map(async |(number, mut client)| {
+        own_keys(&mut client, number as u64, options).await.map(|keys| (client, keys))
+    });
+    let clients = try_join_all(clients).await?;
+    println!("started");
     let run = Run {
         options,
         measured_from: Instant::now() + WARMUP,
         requests: Cell::new(0),
-        sum: Cell::new(0),
         latencies_us: RefCell::new(Histogram::new(3)?),
     };
     let mut seeds = SmallRng::seed_from_u64(options.seed);
     let mut running: FuturesUnordered<_> = clients
         .into_iter()
-        .map(|client| run.drive(client, SmallRng::from_rng(&mut seeds)))
+        .map(|(client, keys)| run.drive(client, keys, SmallRng::from_rng(&mut seeds)))
         .collect();
     while let Some(result) = running.next().await {
         result?;
-    }
-    if options.operation == Operation::Add && run.sum != run.requests {
-        return Err(format!("{:?} additions made {:?}", run.requests, run.sum).into());
     }
     let latencies_us = run.latencies_us.borrow();
     let result = serde_json::json!({
@@ -142,20 +164,42 @@ async fn run<C: Client>(
     Ok(())
 }
 
+/// A key that only one client changes.
+struct OwnKey {
+    name: String,
+    version: Version,
+    sum: Option<u64>,
+}
+
+async fn own_keys(client: &mut impl Client, number: u64, options: &Options) -> Result<Vec<OwnKey>> {
+    let (count, mut keys) =
+        (options.keys.min(OWN_KEYS_MAX).max(options.clients as u64), Vec::new());
+    for number in (number..count).step_by(options.clients) {
+        let is_swapped = options.operation == Operation::Swap;
+        let name = format!("{}-{number:010}", if is_swapped { "swap" } else { "sum" });
+        let version = if is_swapped { client.version(&name).await? } else { Version::new() };
+        keys.push(OwnKey { name, version, sum: None });
+    }
+    Ok(keys)
+}
+
 /// The state that the clients of a run share.
 struct Run<'a> {
     options: &'a Options,
     measured_from: Instant,
     /// All requests that have begun, with those of the warm-up.
     requests: Cell<u64>,
-    /// The greatest sum that an addition has returned.
-    sum: Cell<u64>,
     latencies_us: RefCell<Histogram<u64>>,
 }
 
 impl Run<'_> {
-    async fn drive(&self, mut client: impl Client, mut rng: SmallRng) -> Result<()> {
-        let Options { operation, keys, value_bytes, seconds, seed, .. } = *self.options;
+    async fn drive(
+        &self,
+        mut client: impl Client,
+        mut own_keys: Vec<OwnKey>,
+        mut rng: SmallRng,
+    ) -> Result<()> {
+        let Options { operation, keys, value_bytes, seconds, .. } = *self.options;
         let end = self.measured_from + Duration::from_secs_f64(seconds);
         let mut value = vec![0; value_bytes];
         rng.fill(value.as_mut_slice());
@@ -169,15 +213,25 @@ impl Run<'_> {
             };
             self.requests.set(number + 1);
             let key = format!("key-{key:010}");
-            if operation == Operation::Add {
-                let sum = client.add(&format!("counter-{seed}")).await?;
-                self.sum.update(|greatest| greatest.max(sum));
-            } else if matches!(operation, Operation::Load | Operation::Put) {
-                // No store may skip a write because the value is the same.
-                rng.fill(&mut value[..value_bytes.min(8)]);
-                client.put(&key, &value).await?;
-            } else if client.get(&key, operation == Operation::SafeGet).await? != value_bytes {
-                return Err(format!("{key} does not have the value that was stored").into());
+            let own = own_keys.choose_mut(&mut rng).ok_or("a client has no keys")?;
+            // No store may skip a write because the value is the same.
+            rng.fill(&mut value[..value_bytes.min(8)]);
+            match operation {
+                Operation::Add => {
+                    let sum = client.add(&own.name).await?;
+                    if own.sum.replace(sum).is_some_and(|before| sum != before + 1) {
+                        return Err(format!("{} has the wrong sum {sum}", own.name).into());
+                    }
+                }
+                Operation::Swap => {
+                    own.version = client.swap(&own.name, &own.version, &value).await?
+                }
+                Operation::SafeGet | Operation::CheapGet => {
+                    if client.get(&key, operation == Operation::SafeGet).await? != value_bytes {
+                        return Err(format!("{key} does not have the value that was stored").into());
+                    }
+                }
+                _ => client.put(&key, &value, operation).await?,
             }
             let now = Instant::now();
             if (self.measured_from..end).contains(&now) {

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 
-use crate::{Client, Result, connect};
+use crate::{Client, Operation, Result, Version, connect};
 
 /// Returns when the primary and one replica have synced. 0 means no timeout.
 const WAIT_FOR_DISKS: &[&[u8]] = &[b"WAITAOF", b"1", b"1", b"0"];
@@ -55,10 +55,24 @@ impl Resp {
 }
 
 impl Client for Resp {
-    async fn put(&mut self, key: &str, value: &[u8]) -> Result<()> {
+    async fn put(&mut self, key: &str, value: &[u8], _: Operation) -> Result<()> {
         self.send(&[&[b"SET", key.as_bytes(), value], WAIT_FOR_DISKS]).await?;
         self.expect("+OK").await?;
         self.expect_synced().await
+    }
+
+    /// Valkey compares the value itself.
+    async fn version(&mut self, key: &str) -> Result<Version> {
+        let length = self.get(key, true).await?;
+        Ok(self.buffer[..length].to_vec())
+    }
+
+    async fn swap(&mut self, key: &str, version: &[u8], value: &[u8]) -> Result<Version> {
+        let condition: &[&[u8]] = if version.is_empty() { &[b"NX"] } else { &[b"IFEQ", version] };
+        self.send(&[&[&[b"SET", key.as_bytes(), value], condition].concat(), WAIT_FOR_DISKS])
+            .await?;
+        self.expect("+OK").await?;
+        self.expect_synced().await.map(|()| value.to_vec())
     }
 
     async fn add(&mut self, key: &str) -> Result<u64> {
@@ -69,7 +83,10 @@ impl Client for Resp {
 
     async fn get(&mut self, key: &str, _: bool) -> Result<usize> {
         self.send(&[&[b"GET", key.as_bytes()]]).await?;
-        let length: usize = self.expect("$").await?.parse()?;
+        let length: usize = match self.expect("$").await? {
+            "-1" => return Ok(0),
+            length => length.parse()?,
+        };
         self.buffer.resize(length + 2, 0);
         self.stream.read_exact(&mut self.buffer).await?;
         Ok(length)
