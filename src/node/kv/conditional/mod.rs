@@ -64,7 +64,7 @@ impl ConditionalWrites {
             parts: parts.clone(),
             coordinator: Arc::clone(coordinator),
             queue: ProposalQueue::default(),
-            unused_ballots: UnusedBallots::default(),
+            unused_ballots: UnusedBallots::new(parts.options.memory.cache_bytes / 8),
             permits: Semaphore::new(PROPOSALS_MAX),
             retired: AtomicBool::new(false),
             metrics: Metrics::new(),

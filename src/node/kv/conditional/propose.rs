@@ -123,7 +123,7 @@ impl ConditionalWrites {
             };
             let Some(batch) = self.queue.next_batch(&key, limit, new_fold) else { return };
             let ProposalBatch { fold, deadline, context, replies } = batch;
-            let (ring, kept) = (Arc::clone(&ring), self.unused_ballots.take(&key));
+            let (ring, kept) = (Arc::clone(&ring), self.unused_ballots.take(ring.token(&key)));
             let batch = ActiveBatch {
                 key: &key,
                 fold: &fold,
@@ -157,7 +157,7 @@ impl ConditionalWrites {
         let failure = match decided {
             Ok(verdicts) => {
                 if let Some(ballot) = fold.unused_ballot() {
-                    self.unused_ballots.keep(batch.key, ballot);
+                    self.unused_ballots.keep(batch.ring.token(batch.key), ballot);
                 }
                 return verdicts.into_iter().map(Ok).collect();
             }
