@@ -375,6 +375,8 @@ impl PeerHandler for Node {
                 }
                 PeerRequest::Propose { proposal, timeout_ms, trace, wants_steps } => {
                     self.check_joined(Level::Linearizable).map_err(refused)?;
+                    self.conditional
+                        .check_recent(from.hlc.max(a3_types::Hlc::from_ms(from.wall_ms)))?;
                     let span = trace::span(trace.as_deref());
                     let trace = trace::within(&span, trace);
                     let answer =

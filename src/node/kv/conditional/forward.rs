@@ -7,8 +7,8 @@ use std::time::Duration;
 use a3_ports::{Destination, PeerError, PeerReply, PeerRequest, ReadPart, ReplicaRequest, log};
 use a3_protocol::topology::ring::Placement;
 use a3_types::limits::HUGE_VALUE_BYTES_MIN;
-use a3_types::{Level, NodeNum, Proposal, ReplyError, Verdict};
-use tokio::time::{Instant, timeout};
+use a3_types::{Features, Level, NodeNum, OpId, Proposal, ReplyError, Verdict};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{ConditionalWrites, steps};
 use crate::kv::request::Failure;
@@ -17,6 +17,8 @@ use crate::trace;
 /// Limit of the time that is reserved for the proposer's reply to arrive. The reserve is a tenth of
 /// the time until the client's deadline.
 const REPLY_MARGIN_MAX: Duration = Duration::from_millis(100);
+/// A proposer gets at least this long to answer a read. A second proposer would disturb a busy one.
+const HUNG_AFTER: Duration = Duration::from_millis(250);
 
 pub(super) enum ForwardResult {
     Verdict(Verdict),
@@ -26,11 +28,23 @@ pub(super) enum ForwardResult {
     Lost(PeerError),
 }
 
+/// Whether the register has this result under the `Idempotency-Key`. It then holds for all attempts.
+fn is_recorded(verdict: &Verdict) -> bool {
+    matches!(
+        verdict,
+        Verdict::Applied { .. }
+            | Verdict::ConditionFailed { .. }
+            | Verdict::FailedBefore { .. }
+            | Verdict::Unfit { .. }
+            | Verdict::KeyReused
+    )
+}
+
 impl ConditionalWrites {
     /// Returns the verdict of the key's proposer, and the replicas of the key.
     pub(super) async fn verdict(
         self: &Arc<Self>,
-        proposal: Proposal,
+        mut proposal: Proposal,
         deadline: Instant,
     ) -> Result<(Verdict, Arc<Placement>), Failure> {
         let ring = self.ring_for(&proposal)?;
@@ -40,21 +54,37 @@ impl ConditionalWrites {
             return Ok((self.propose(proposal, deadline).await?, placement));
         }
         let replicas = placement.home_replicas();
-        for to in self.proposers(&replicas).into_iter().take_while(|to| *to != self.parts.me) {
-            match self.forward(to, &proposal, deadline).await {
-                ForwardResult::Verdict(verdict) => return Ok((verdict, placement)),
+        // With fewer replicas, another proposer would wait for the same node.
+        let may_repeat = proposal.idempotency.is_some()
+            && ring.topology().features >= Features::RESULTS_BY_TIME
+            && replicas.len() > 2;
+        let mut proposers = self.proposers(&replicas).into_iter();
+        let mut lost = None;
+        let result = loop {
+            let Some(to) = proposers.next().filter(|to| *to != self.parts.me) else {
+                break Some(self.propose(proposal, deadline).await);
+            };
+            match self.forward(to, &proposal, deadline, may_repeat && lost.is_none()).await {
+                ForwardResult::Verdict(verdict) => break Some(Ok(verdict)),
                 ForwardResult::NotDone => {}
                 ForwardResult::Lost(error) => {
-                    let required = Level::Linearizable.required(replicas.len());
-                    let failed = vec![(to, ReplyError::Peer(error))];
-                    return Ok((
-                        Verdict::Unknown { required, acked: Vec::new(), failed },
-                        placement,
-                    ));
+                    let is_second = lost.replace((to, ReplyError::Peer(error))).is_some();
+                    if is_second || !may_repeat || Instant::now() >= deadline {
+                        break None;
+                    }
+                    // Two proposers must not take each other's state for their own.
+                    proposal.op = OpId(self.parts.entropy.uuid());
                 }
             }
-        }
-        Ok((self.propose(proposal, deadline).await?, placement))
+        };
+        let verdict = match result {
+            Some(result) if lost.is_none() || result.as_ref().is_ok_and(is_recorded) => result?,
+            _ => {
+                let required = Level::Linearizable.required(replicas.len());
+                Verdict::Unknown { required, acked: Vec::new(), failed: Vec::from_iter(lost) }
+            }
+        };
+        Ok((verdict, placement))
     }
 
     /// Returns the live home replicas in the order in which they should propose.
@@ -73,6 +103,7 @@ impl ConditionalWrites {
         to: NodeNum,
         proposal: &Proposal,
         deadline: Instant,
+        may_repeat: bool,
     ) -> ForwardResult {
         self.metrics.forwarded.increment(1);
         let left = deadline.saturating_duration_since(Instant::now());
@@ -89,7 +120,7 @@ impl ConditionalWrites {
         let mut call = self.parts.peers.call(Destination::Member(to), request, deadline);
         let reply = match timeout(self.parts.health.timeout(to), &mut call).await {
             Ok(reply) => reply,
-            Err(_) => self.await_late(to, proposal, deadline, call).await,
+            Err(_) => self.await_late(to, proposal, deadline, may_repeat, call).await,
         };
         if let Some((sent_us, recorder)) = recorded {
             steps::returned(&recorder, to, sent_us, &reply);
@@ -108,12 +139,13 @@ impl ConditionalWrites {
     }
 
     /// Waits for a slow proposer. A read shows whether the node is busy or hangs. If it hangs,
-    /// later requests are forwarded to another node.
+    /// later requests are forwarded to another node. So is this one, if it may be repeated.
     async fn await_late(
         &self,
         to: NodeNum,
         proposal: &Proposal,
         deadline: Instant,
+        may_repeat: bool,
         mut call: impl Future<Output = Result<PeerReply, PeerError>> + Unpin,
     ) -> Result<PeerReply, PeerError> {
         let probe = async {
@@ -128,6 +160,9 @@ impl ConditionalWrites {
             biased;
             reply = &mut call => return reply,
             () = probe => {}
+            () = sleep(self.parts.health.timeout(to).max(HUNG_AFTER)), if may_repeat => {
+                return Err(PeerError::TimedOut);
+            }
         }
         call.await
     }

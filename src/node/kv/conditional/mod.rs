@@ -7,8 +7,9 @@
 //! other until one backs off (`propose`).
 //!
 //! Invariants:
-//! - A forwarded request without a reply has an *unknown* outcome, and is never forwarded again. A
-//!   rejected request was not executed. It goes to the next home replica, so that all nodes still
+//! - A forwarded request without a reply has an *unknown* outcome, and is not forwarded again.
+//!   Only one with an `Idempotency-Key` goes to a second proposer, like a repeat of its client.
+//! - A rejected request was not executed. It goes to the next home replica, so that all nodes still
 //!   choose the same proposer.
 //! - The result is the verdict of the fold. Every verdict except *unknown* is definite.
 
@@ -30,7 +31,9 @@ use std::time::Duration;
 use a3_ports::{PeerError, PeerReply};
 use a3_protocol::topology::ring::{Placement, Ring};
 use a3_types::limits::SMALL_VALUE_BYTES_MAX;
-use a3_types::{Condition, Edit, Features, Level, OpId, Proposal, ReplyError, Sickness, Verdict};
+use a3_types::{
+    Condition, Edit, Features, Hlc, Level, OpId, Proposal, ReplyError, Sickness, Verdict,
+};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -116,6 +119,14 @@ impl ConditionalWrites {
             );
         }
         Ok(ring)
+    }
+
+    /// Rejects a proposal that has waited for this node while it was paused. Another proposer may
+    /// have applied it since, and that result is not kept for good.
+    pub(crate) fn check_recent(&self, sent: Hlc) -> Result<(), PeerError> {
+        let age = Duration::from_millis(self.parts.clock.present_ms().saturating_sub(sent.ms()));
+        let is_recent = age <= self.parts.options.results_kept / 2;
+        is_recent.then_some(()).ok_or_else(|| PeerError::Refused("the proposal is too old".into()))
     }
 
     /// Proposes an operation that another node forwarded.

@@ -69,7 +69,7 @@ impl ConditionalWrites {
         if at == self.parts.me {
             let _ = self.propose(proposal, deadline).await;
         } else {
-            self.forward(at, &proposal, deadline).await;
+            self.forward(at, &proposal, deadline, false).await;
         }
     }
 

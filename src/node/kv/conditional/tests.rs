@@ -317,6 +317,35 @@ async fn silent_proposer_leaves_writes_unknown_until_it_is_avoided() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn named_write_passes_a_silent_proposer_and_is_unknown_if_that_fails() {
+    for (third, outcome) in [(Mode::Up, None), (Mode::Crowded, Some(Outcome::Unknown))] {
+        let world = world(3);
+        world.set(1, Mode::Silent);
+        world.set(3, third);
+        let put = ConditionalPut {
+            key: world.key.clone(),
+            condition: absent(),
+            edit: Edit::Write(NewContent::value("a")),
+            idempotency: Some(IdempotencyId::of(b"name", &[])),
+            deadline: Instant::now() + Duration::from_millis(900),
+        };
+        assert_eq!(
+            world.nodes[1].1.put(put).await.map(drop).map_err(|f| f.outcome.unwrap()).err(),
+            outcome
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn proposal_is_rejected_long_before_its_result_could_be_forgotten() {
+    let world = world(3);
+    let is_taken = |minutes: u64| {
+        world.nodes[0].1.check_recent(Hlc::from_ms(NOW_MS - minutes * 60_000)).is_ok()
+    };
+    assert_eq!([1, 6].map(is_taken), [true, false]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn write_without_a_majority_is_not_applied() {
     let world = world(2);
     let second =
