@@ -4,7 +4,7 @@
 //! Repair, listings and watches have connections of their own, too. Repair can move much data for a
 //! long time, and the calls of watches wait.
 //!
-//! Proposals are more frequent and can be large, so they also have their own connections. A
+//! Proposals that cannot take the stream of a link may be large, and have their own connections. A
 //! proposal is sent once and never retried, neither here nor by tonic or hyper. After any reply,
 //! even an invalid one, the result never claims that the proposal was not executed.
 

@@ -21,9 +21,9 @@ use super::context::MeshContext;
 use super::metrics::Metrics;
 use super::pieces::Arrivals;
 use super::resolver::Resolver;
-use super::stream::link;
 use super::stream::peer::{Peer, PeerAddress};
 use super::stream::pending::PendingRequests;
+use super::stream::{forwards, link};
 
 /// How often deadlines are checked. A timeout may be reported this much too late.
 const SWEEP: Duration = Duration::from_millis(100);
@@ -111,7 +111,16 @@ impl Peers for MeshPeers {
                 return Box::pin(self.call_locally(request, deadline));
             }
             Destination::Member(node) => {
-                self.peer(node).map(|p| p.target()).map(|t| (t.address, Some(t.instance)))
+                let peer = self.peer(node);
+                if let Some(bytes) = forwards::size_on_stream(&request)
+                    && let Some(peer) = peer.as_ref().filter(|peer| peer.takes_proposals())
+                {
+                    let (peer, shared) = (Arc::clone(peer), Arc::clone(&self.shared));
+                    return Box::pin(async move {
+                        peer.forward(request, bytes, deadline, &shared.options).await
+                    });
+                }
+                peer.map(|p| p.target()).map(|t| (t.address, Some(t.instance)))
             }
             Destination::Address(address) => Some((address, None)),
         };

@@ -192,7 +192,7 @@ mod tests {
             Ok(ReplicaReply::Promised(Box::new(promise))),
             &mut LastTopology::default(),
         );
-        let message = proto::Replies { header: None, replies: vec![reply], piece: None };
+        let message = proto::Replies { header: None, replies: vec![reply], ..Default::default() };
         assert!((2 * VALUE_BYTES_CEILING..MESSAGE_BYTES_CEILING).contains(&message.encoded_len()));
     }
 }

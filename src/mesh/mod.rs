@@ -15,15 +15,16 @@
 //! 2. `stream::peer` adds the state of the connection, and `stream::link` is the task that
 //!    connects.
 //! 3. `server`, `stream::replies` and `stream::reply_queues` are the other side.
-//! 4. `calls` and `channels` send rare requests and proposals.
-//! 5. `wire` converts from and to protobuf.
+//! 4. `stream::forwards` adds small proposals to these messages, and `stream::verdicts` runs them.
+//! 5. `calls` and `channels` send rare requests and all other proposals.
+//! 6. `wire` converts from and to protobuf.
 //!
 //! Invariants:
 //! - Each request gets exactly one result, at most 0.1 s after its deadline. Background work
 //!   times out on silence instead: it gets the time that its bytes need on a slow link.
 //! - An attempt to connect that ends closes its connection.
 //! - [`Unreachable`](a3_ports::PeerError::Unreachable), `Overloaded`, `WrongRecipient` and
-//!   `ForeignCluster` mean that the request was never sent. A sent request without a reply fails
+//!   `ForeignCluster` mean that the request was never executed. Other requests without a reply fail
 //!   with `TimedOut` or `Lost`.
 //! - No request is sent before both sides have exchanged greetings. The peer is then the expected
 //!   instance and belongs to this cluster.
@@ -97,6 +98,9 @@ pub struct Options {
     /// Maximum number of unfinished requests from one peer. Above it, the peer's streams are not
     /// read.
     pub requests_in_flight_max: usize,
+    /// Maximum number of unfinished proposals on a link. Further ones fail with `Overloaded`. With
+    /// 0, each proposal is a call of its own.
+    pub proposals_in_flight_max: usize,
     /// Maximum number of open connections for rare requests. A new one replaces the least recently
     /// used one.
     pub channels_max: usize,
@@ -130,6 +134,7 @@ impl Default for Options {
             arriving_bytes_max: MemoryPlan::AMPLE.arriving_bytes,
             read_values: ReadValues::new(MemoryPlan::AMPLE.read_bytes),
             requests_in_flight_max: 16 * 1024,
+            proposals_in_flight_max: 1024,
             channels_max: 64,
             connections_max: 4 * MEMBERS_MAX,
             greeting_timeout: Duration::from_secs(5),

@@ -16,11 +16,13 @@ use super::accept::{CertifiedInstance, connections};
 use super::endpoint::{MESSAGE_BYTES_CEILING, STREAMS_MAX};
 use super::metrics::Metrics;
 use super::pieces::{Arrivals, PIECES, divide};
+use super::stream::forwards::PROPOSALS;
 use super::stream::link::{LANE, LINK, lane_name};
 use super::stream::link_registry::{LinkRegistry, StreamGuard};
 use super::stream::pending::Lane;
 use super::stream::replies::{ServedStream, StreamState};
 use super::stream::reply_queues::Bounds;
+use super::stream::verdicts::ServedProposals;
 use super::wire::proto::mesh_server::{Mesh, MeshServer};
 use super::wire::{self, CallMessage, Malformed, proto, status};
 
@@ -46,6 +48,7 @@ pub async fn serve(
             in_flight_max: options.requests_in_flight_max,
             bytes_max: options.bytes_in_flight_max,
         },
+        proposals_max: options.proposals_in_flight_max,
         metrics: Arc::new(Metrics::default()),
         stop: stop.clone(),
     };
@@ -78,6 +81,7 @@ struct MeshService {
     links: Arc<LinkRegistry>,
     arrivals: Arc<Arrivals>,
     bounds: Bounds,
+    proposals_max: usize,
     metrics: Arc<Metrics>,
     stop: CancellationToken,
 }
@@ -94,6 +98,8 @@ impl MeshService {
     /// Serves the requests of a stream.
     fn serve_stream(&self, request: Request<Streaming<proto::Requests>>) -> Response<ReplyStream> {
         let reads_pieces = request.metadata().contains_key(PIECES);
+        let proposals_max =
+            if request.metadata().contains_key(PROPOSALS) { self.proposals_max } else { 0 };
         let replies = ServedStream {
             guard: self.register_stream(request.metadata()),
             caller: CertifiedInstance::of(request.extensions()),
@@ -102,10 +108,14 @@ impl MeshService {
             metrics: self.metrics.clone(),
             stop: Box::pin(self.stop.clone().cancelled_owned()),
             state: StreamState::default(),
+            proposals: ServedProposals::new(proposals_max),
         };
         let replies = replies.map_ok(move |message| divide(message, reads_pieces).map(Ok));
         let mut response = Response::new(replies.try_flatten().boxed());
         response.metadata_mut().insert(PIECES, MetadataValue::from_static("1"));
+        if proposals_max > 0 {
+            response.metadata_mut().insert(PROPOSALS, MetadataValue::from_static("1"));
+        }
         response
     }
 

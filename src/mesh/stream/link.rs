@@ -18,6 +18,7 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
+use super::forwards::PROPOSALS;
 use super::peer::{Attempt, MatchedReply, Outbox, Peer};
 use super::pending::Lane;
 use crate::mesh::context::MeshContext;
@@ -25,7 +26,7 @@ use crate::mesh::endpoint;
 use crate::mesh::pieces::{PIECES, divide};
 use crate::mesh::progress::Progress;
 use crate::mesh::wire::replica::{self, LastTopology};
-use crate::mesh::wire::{proto, status};
+use crate::mesh::wire::{forward, proto, status};
 
 /// Maintains a link to the peer until the node is dropped.
 pub(in crate::mesh) async fn maintain(peer: Arc<Peer>, shared: Arc<MeshContext>) {
@@ -144,9 +145,16 @@ async fn greet(
     request.metadata_mut().insert(PIECES, MetadataValue::from_static("1"));
     request.metadata_mut().insert(LINK, link);
     request.metadata_mut().insert(LANE, MetadataValue::from_static(lane_name(lane)));
+    let offers_proposals = lane == Lane::Small && shared.options.proposals_in_flight_max > 0;
+    if offers_proposals {
+        request.metadata_mut().insert(PROPOSALS, MetadataValue::from_static("1"));
+    }
     let (sent_at, failed) = (Instant::now(), |status| never_up(status::error(&status)));
     let response = endpoint::client(channel).exchange(request).await.map_err(failed)?;
     reads_pieces.store(response.metadata().contains_key(PIECES), Ordering::Relaxed);
+    if offers_proposals && response.metadata().contains_key(PROPOSALS) {
+        peer.allow_proposals(attempt);
+    }
     let mut replies = response.into_inner();
     let greeting = replies.message().await.map_err(failed)?.ok_or(PeerError::Unreachable)?;
     shared.admit_reply(greeting.header, Some(attempt.target.instance), sent_at)?;
@@ -200,6 +208,10 @@ async fn read(
                     request: None,
                 }));
                 complete_requests(peer, shared, &header, &mut matched);
+                complete_forwards(peer, shared, &header, message.verdicts);
+                if message.is_last {
+                    peer.fail_unread_proposals(attempt);
+                }
             }
         }
     }
@@ -227,6 +239,27 @@ fn complete_requests(
             shared.metrics.failed(error);
         }
         request.reply_to.send(result.map(|reply| shared.options.read_values.hold(reply)));
+    }
+}
+
+/// Passes verdicts to the callers that still wait. A proposal takes several rounds, so its time is
+/// not recorded as that of a request.
+fn complete_forwards(
+    peer: &Peer,
+    shared: &MeshContext,
+    header: &Header,
+    verdicts: Vec<proto::Forwarded>,
+) {
+    let mut sent_at = None;
+    for verdict in verdicts {
+        let Some(pending) = peer.match_forward(verdict.id) else { continue };
+        sent_at = sent_at.max(Some(pending.queued_at));
+        pending.complete(forward::read_reply(verdict));
+    }
+    if let Some(sent_at) = sent_at
+        && let Some(handler) = shared.handler()
+    {
+        handler.hear_clock(header, sent_at);
     }
 }
 

@@ -9,16 +9,18 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use a3_ports::metrics::{self, AT_RUNTIME, Gauge};
-use a3_ports::{PeerError, ReplicaCall, ReplicaResult, ReplyTo};
+use a3_ports::{PeerError, PeerReply, PeerRequest, ReplicaCall, ReplicaResult, ReplyTo};
 use a3_types::{InstanceId, NodeNum};
 use futures_util::Stream;
-use parking_lot::Mutex;
-use tokio::sync::Notify;
-use tokio::time::Instant;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{Instant, timeout_at};
 
+use super::forwards::{PendingForward, PendingForwards};
 use super::pending::{Lane, OverdueRequests, PendingRequest, PendingRequests};
+use crate::mesh::Options;
 use crate::mesh::context::MeshContext;
-use crate::mesh::wire::{self, proto};
+use crate::mesh::wire::{self, CallMessage, proto};
 
 metrics::table! {
     MESH_CONNECTED: Gauge = "a3_mesh_peer_connected",
@@ -53,11 +55,51 @@ enum ConnectionState {
 #[derive(Debug)]
 struct PeerState {
     pending: PendingRequests,
+    forwards: PendingForwards,
+    /// The attempt in which the peer announced that its stream takes proposals.
+    proposals_attempt: Option<u64>,
     target: PeerAddress,
     attempt: u64,
     connection: ConnectionState,
     /// Wake the outgoing streams of the link, by lane, when requests arrive.
     wakers: [Option<Waker>; 2],
+}
+
+impl PeerState {
+    fn takes_proposals(&self) -> bool {
+        self.connection == ConnectionState::Up && self.proposals_attempt == Some(self.attempt)
+    }
+}
+
+/// Unlocks the state, and wakes the stream that carries proposals.
+fn wake_small_lane(mut state: MutexGuard<'_, PeerState>) {
+    let waker = state.wakers[Lane::Small.index()].take();
+    drop(state);
+    if let Some(waker) = waker {
+        waker.wake();
+    }
+}
+
+/// Abandons a proposal when its caller stops waiting.
+struct ForwardGuard<'a> {
+    peer: &'a Peer,
+    /// `None` once the proposal has its result.
+    id: Option<u64>,
+}
+
+impl ForwardGuard<'_> {
+    fn disarm(&mut self) {
+        self.id = None;
+    }
+}
+
+impl Drop for ForwardGuard<'_> {
+    fn drop(&mut self) {
+        let Some(id) = self.id else { return };
+        let mut state = self.peer.state.lock();
+        state.forwards.abandon(id);
+        wake_small_lane(state);
+    }
 }
 
 pub(in crate::mesh) struct Peer {
@@ -78,6 +120,8 @@ impl Peer {
         connected.set(0.0);
         let state = PeerState {
             pending,
+            forwards: PendingForwards::default(),
+            proposals_attempt: None,
             target,
             attempt: 0,
             connection: ConnectionState::Trying,
@@ -118,6 +162,58 @@ impl Peer {
         self.state.lock().target.clone()
     }
 
+    // ----------------------------------------------------------------------------------- proposals
+
+    pub(in crate::mesh) fn takes_proposals(&self) -> bool {
+        self.state.lock().takes_proposals()
+    }
+
+    /// Sends a proposal of this size on the stream, and returns the reply.
+    pub(in crate::mesh) async fn forward(
+        &self,
+        request: PeerRequest,
+        bytes: usize,
+        deadline: Instant,
+        options: &Options,
+    ) -> Result<PeerReply, PeerError> {
+        let (caller, mut result) = oneshot::channel();
+        let mut guard = {
+            let request = proto::ProposeRequest::write(request)?;
+            let mut state = self.state.lock();
+            if !state.takes_proposals() {
+                return Err(PeerError::Unreachable);
+            }
+            let id = state.forwards.push(request, bytes, caller, options)?;
+            wake_small_lane(state);
+            ForwardGuard { peer: self, id: Some(id) }
+        };
+        if let Ok(result) = timeout_at(deadline, &mut result).await {
+            guard.disarm();
+            return result.unwrap_or(Err(PeerError::Lost));
+        }
+        // This gives the result, which shows whether the proposal was sent.
+        drop(guard);
+        result.try_recv().unwrap_or(Err(PeerError::TimedOut))
+    }
+
+    pub(super) fn allow_proposals(&self, attempt: &Attempt) {
+        self.state.lock().proposals_attempt = Some(attempt.number);
+    }
+
+    /// Returns the proposal of a verdict, or `None` if it is not pending any more.
+    pub(super) fn match_forward(&self, id: u64) -> Option<PendingForward> {
+        self.state.lock().forwards.remove(id)
+    }
+
+    /// Fails the pending proposals as not executed, because the peer will never read them.
+    pub(super) fn fail_unread_proposals(&self, attempt: &Attempt) {
+        let mut state = self.state.lock();
+        if state.attempt == attempt.number {
+            state.proposals_attempt = None;
+            state.forwards.fail_all(&PeerError::Unreachable);
+        }
+    }
+
     // ---------------------------------------------------------------------------- life of the link
 
     /// Sets the current address and instance of the peer. If they changed, the old link ends, and
@@ -132,6 +228,7 @@ impl Peer {
         state.connection = ConnectionState::Trying;
         self.target_changed.notify_one();
         self.connected.set(0.0);
+        state.forwards.fail_all(&PeerError::Lost);
         state.pending.take_sent()
     }
 
@@ -166,13 +263,18 @@ impl Peer {
         }
         state.connection = ConnectionState::Down(error.clone());
         self.connected.set(0.0);
+        state.forwards.fail_queued();
         state.pending.take_queued()
     }
 
-    /// Returns the sent requests that will not get a reply any more.
+    /// Returns the sent requests that will not get a reply any more. Sent proposals are lost.
     pub(super) fn take_sent_requests(&self, attempt: &Attempt) -> Vec<ReplyTo> {
         let mut state = self.state.lock();
-        if state.attempt == attempt.number { state.pending.take_sent() } else { Vec::new() }
+        if state.attempt != attempt.number {
+            return Vec::new();
+        }
+        state.forwards.fail_all(&PeerError::Lost);
+        state.pending.take_sent()
     }
 
     /// Returns the requests whose deadline has passed, and whether the link is up.
@@ -197,12 +299,14 @@ impl Peer {
         attempt: &Attempt,
         lane: Lane,
         context: &Context<'_>,
-    ) -> Poll<Option<Vec<proto::Request>>> {
+    ) -> Poll<Option<proto::Requests>> {
         let mut state = self.state.lock();
         if state.attempt != attempt.number {
             return Poll::Ready(None);
         }
-        if state.connection != ConnectionState::Up || !state.pending.has_queued(lane) {
+        let has_forwards = lane == Lane::Small && state.forwards.has_queued();
+        let has_queued = has_forwards || state.pending.has_queued(lane);
+        if state.connection != ConnectionState::Up || !has_queued {
             idle_yield.on_idle();
             state.wakers[lane.index()] = Some(context.waker().clone());
             return Poll::Pending;
@@ -211,7 +315,12 @@ impl Peer {
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
-        Poll::Ready(Some(state.pending.message(lane, wire::replica::request)))
+        let requests = state.pending.message(lane, wire::replica::request);
+        let mut message = proto::Requests { requests, ..Default::default() };
+        if has_forwards {
+            state.forwards.fill(&mut message);
+        }
+        Poll::Ready(Some(message))
     }
 }
 
@@ -273,18 +382,20 @@ impl Stream for Outbox {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
-        let requests = if this.greeted {
+        let mut message = if this.greeted {
             match this.peer.poll_message(&mut this.idle_yield, &this.attempt, this.lane, context) {
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(None) => return Poll::Ready(None),
-                Poll::Ready(Some(requests)) => {
-                    this.shared.metrics.batch(requests.len());
-                    requests
+                Poll::Ready(Some(message)) => {
+                    if !message.requests.is_empty() {
+                        this.shared.metrics.batch(message.requests.len());
+                    }
+                    message
                 }
             }
         } else {
             this.greeted = true;
-            Vec::new()
+            proto::Requests::default()
         };
         // Without a handler the node has been dropped, and the stream ends.
         let Some(handler) = this.shared.handler() else { return Poll::Ready(None) };
@@ -292,7 +403,7 @@ impl Stream for Outbox {
             &handler.header(Some(this.attempt.target.instance)),
             Some(this.attempt.target.instance),
         );
-        let message = proto::Requests { header: Some(header), requests, piece: None };
+        message.header = Some(header);
         this.shared.metrics.sent(&message);
         Poll::Ready(Some(message))
     }

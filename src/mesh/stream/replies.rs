@@ -22,6 +22,7 @@ use tonic::Status;
 use super::link_registry::StreamGuard;
 use super::peer::IdleYield;
 use super::reply_queues::Outgoing;
+use super::verdicts::ServedProposals;
 use crate::mesh::accept::CertifiedInstance;
 use crate::mesh::metrics::Metrics;
 use crate::mesh::wire::replica::{self, LastTopology};
@@ -37,6 +38,7 @@ pub(in crate::mesh) struct ServedStream {
     pub(in crate::mesh) metrics: Arc<Metrics>,
     pub(in crate::mesh) stop: Pin<Box<WaitForCancellationFutureOwned>>,
     pub(in crate::mesh) state: StreamState,
+    pub(in crate::mesh) proposals: ServedProposals,
 }
 
 #[derive(Default)]
@@ -64,6 +66,8 @@ impl ServedStream {
             self.handler.deliver(header.node, Some(header.instance), Deliveries::new());
         }
         self.state.from = Some(header.instance);
+        self.proposals.abandon(&message.abandoned);
+        self.proposals.receive(&header, message.proposals);
         if message.requests.is_empty() {
             return Ok(());
         }
@@ -94,9 +98,17 @@ impl ServedStream {
             .map(|(id, result)| replica::reply(id, result, topologies))
             .collect();
         let header = wire::header(&self.handler.header(self.state.from), self.state.from);
-        let message = proto::Replies { header: Some(header), replies, piece: None };
+        let verdicts = self.proposals.take_verdicts();
+        let message =
+            proto::Replies { header: Some(header), replies, verdicts, ..Default::default() };
         self.metrics.sent(&message);
         message
+    }
+
+    /// Returns, once, the message that lets the peer take its unread proposals to another node.
+    fn last_message(&mut self) -> Option<proto::Replies> {
+        let is_due = self.proposals.close() && self.state.from.is_some();
+        is_due.then(|| proto::Replies { is_last: true, ..self.message(Vec::new()) })
     }
 }
 
@@ -116,14 +128,22 @@ impl Stream for ServedStream {
                 &mut this.state.idle_yield,
                 context,
             ) {
-                Outgoing::Batch(results) => return Poll::Ready(Some(Ok(this.message(results)))),
-                Outgoing::Soon | Outgoing::Full => return Poll::Pending,
-                Outgoing::Empty { idle: true } if this.state.ended => return Poll::Ready(None),
-                Outgoing::Empty { .. } if this.state.ended => return Poll::Pending,
+                Outgoing::Batch(results) => {
+                    this.proposals.advance(context);
+                    return Poll::Ready(Some(Ok(this.message(results))));
+                }
+                Outgoing::Soon => return Poll::Pending,
+                Outgoing::Full => break,
+                Outgoing::Empty { idle: true } if this.state.ended && this.proposals.is_idle() => {
+                    return Poll::Ready(this.last_message().map(Ok));
+                }
+                Outgoing::Empty { .. } if this.state.ended || this.proposals.has_verdicts() => {
+                    break;
+                }
                 Outgoing::Empty { .. } => {}
             }
             match Pin::new(&mut this.incoming).poll_next(context) {
-                Poll::Pending => return Poll::Pending,
+                Poll::Pending => break,
                 Poll::Ready(None) => this.state.ended = true,
                 Poll::Ready(Some(Ok(message))) => {
                     if let Err(status) = this.take(message) {
@@ -133,5 +153,13 @@ impl Stream for ServedStream {
                 Poll::Ready(Some(Err(status))) => return Poll::Ready(Some(Err(status))),
             }
         }
+        // Proposals start after all that can be read. A node that was paused thus learns first
+        // which of them were abandoned.
+        this.proposals.start(&this.handler);
+        this.proposals.advance(context);
+        if this.proposals.has_verdicts() {
+            return Poll::Ready(Some(Ok(this.message(Vec::new()))));
+        }
+        Poll::Pending
     }
 }

@@ -1,6 +1,7 @@
 //! Tests of the mesh on loopback sockets, with a handler whose replies each test sets.
 
 mod exchange;
+mod forwards;
 mod healing;
 mod members;
 mod propose;

@@ -9,9 +9,9 @@ use tokio::time::Instant;
 
 use super::*;
 
-const TWO: NodeNum = NodeNum(2);
+pub(super) const TWO: NodeNum = NodeNum(2);
 
-fn propose(value: usize) -> PeerRequest {
+pub(super) fn propose(value: usize) -> PeerRequest {
     let condition = Condition { if_none_match: Some(EntityTags::Any), ..Condition::default() };
     let key = Key::new("the-proposed-key").unwrap();
     let edit = Edit::Write(NewContent::value(vec![7; value]));
@@ -25,22 +25,25 @@ fn propose(value: usize) -> PeerRequest {
     }
 }
 
-fn proposed(verdict: Verdict) -> PeerReply {
+pub(super) fn proposed(verdict: Verdict) -> PeerReply {
     PeerReply::Proposed { verdict: Box::new(verdict), steps: Vec::new() }
 }
 
 /// Returns the mesh client of a node that knows node 2 at this address.
-fn peers_with_two(one: &Arc<Node>, address: &str, options: Options) -> Arc<MeshPeers> {
+pub(super) fn peers_with_two(one: &Arc<Node>, address: &str, options: Options) -> Arc<MeshPeers> {
     let peers = peers(one, options);
     peers.set_peer(TWO, instance(2), address);
     peers
 }
 
-async fn call_two(peers: &Arc<MeshPeers>, request: PeerRequest) -> Result<PeerReply, PeerError> {
+pub(super) async fn call_two(
+    peers: &Arc<MeshPeers>,
+    request: PeerRequest,
+) -> Result<PeerReply, PeerError> {
     peers.call(Destination::Member(TWO), request, Instant::now() + TIMEOUT).await
 }
 
-fn spawn_call_two(
+pub(super) fn spawn_call_two(
     peers: &Arc<MeshPeers>,
     request: PeerRequest,
 ) -> tokio::task::JoinHandle<Result<PeerReply, PeerError>> {
@@ -93,6 +96,7 @@ async fn broken_connection_loses_proposal_without_retry() {
     until("it arrived", || two.calls.lock().len() == 1).await;
     listening.kill();
     assert_eq!(pending_call.await.unwrap(), Err(PeerError::Lost));
+    until("the link is down", || !peers.is_connected(TWO)).await;
     assert_eq!(
         call_two(&peers, propose(3)).await,
         Err(PeerError::Unreachable),
@@ -213,8 +217,9 @@ async fn calls_over_stream_limit_fail_unsent() {
     let peers = peers_with_two(&one, &listening.text(), Options::default());
     two.mute.store(true, Ordering::SeqCst);
     let streams = super::super::endpoint::STREAMS_MAX as usize;
-    let _waiting: Vec<_> = (0..streams).map(|_| spawn_call_two(&peers, propose(3))).collect();
+    // These are too large for the stream of the link.
+    let _waiting: Vec<_> = (0..streams).map(|_| spawn_call_two(&peers, propose(17_000))).collect();
     until("all arrived", || two.calls.lock().len() == streams).await;
-    assert_eq!(call_two(&peers, propose(3)).await, Err(PeerError::Overloaded));
+    assert_eq!(call_two(&peers, propose(17_000)).await, Err(PeerError::Overloaded));
     assert_eq!(two.calls.lock().len(), streams);
 }

@@ -43,7 +43,7 @@ fn message(from: &Node, to: u128, requests: Vec<proto::Request>) -> proto::Reque
     proto::Requests {
         header: Some(header(&from.header, Some(instance(to)))),
         requests,
-        piece: None,
+        ..Default::default()
     }
 }
 
@@ -96,7 +96,7 @@ async fn rejected_message_ends_stream_with_reason() {
 async fn message_without_header_ends_stream() {
     let two = Node::new(2, 9);
     let listening = Listening::start(&two, None);
-    let bare = proto::Requests { header: None, requests: vec![get(1, b"k")], piece: None };
+    let bare = proto::Requests { header: None, requests: vec![get(1, b"k")], ..Default::default() };
     let refusal = next(&mut exchange(&listening, vec![bare]).await).await.unwrap_err();
     assert!(matches!(status::error(&refusal), PeerError::Protocol(_)));
     assert_eq!(two.requests.load(Ordering::SeqCst), 0);

@@ -8,6 +8,7 @@
 //! - Keys, values, content types and packets are not copied. They share the buffer of the message.
 
 mod changes;
+pub(super) mod forward;
 mod hashtree;
 mod peer;
 mod propose;

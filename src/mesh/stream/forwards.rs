@@ -1,0 +1,132 @@
+//! The proposals that this node forwards to one peer, in the messages of the small lane.
+//!
+//! Invariants:
+//! - A proposal is in at most one message, and never waits for another link.
+//! - Proposals have their own limits, so they take no room from requests to the replica.
+//! - If the caller stops waiting, a queued proposal is removed, and the peer is told of a sent one.
+
+use std::collections::BTreeMap;
+
+use a3_ports::{PeerError, PeerReply, PeerRequest};
+use a3_types::Condition;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::batcher::Batcher;
+use crate::mesh::wire::proto;
+use crate::mesh::{Options, message_size};
+
+/// The metadata with which each side shows that a stream can carry proposals.
+pub(in crate::mesh) const PROPOSALS: &str = "a3-proposals";
+/// A larger proposal is a call of its own, so that it does not delay small requests.
+const FORWARD_BYTES_MAX: usize = 16 * 1024;
+
+pub(super) type ProposerResult = Result<PeerReply, PeerError>;
+
+/// Returns the size of a request if it is a small proposal whose reply is small, too.
+pub(in crate::mesh) fn size_on_stream(request: &PeerRequest) -> Option<usize> {
+    let PeerRequest::Propose { proposal, trace, wants_steps: false, .. } = request else {
+        return None;
+    };
+    // The verdict of a read has the value, whatever its size.
+    let is_read = proposal.condition == Condition::never();
+    let bytes = message_size::of_proposal(proposal, trace.as_deref());
+    (!is_read && bytes <= FORWARD_BYTES_MAX).then_some(bytes)
+}
+
+/// A proposal that waits for its verdict.
+#[derive(Debug)]
+pub(super) struct PendingForward {
+    pub(super) queued_at: Instant,
+    caller: oneshot::Sender<ProposerResult>,
+    bytes: usize,
+}
+
+impl PendingForward {
+    pub(super) fn complete(self, result: ProposerResult) {
+        // The caller may have stopped waiting.
+        let _ = self.caller.send(result);
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct PendingForwards {
+    /// Queued and sent proposals. An id is used once.
+    by_id: BTreeMap<u64, PendingForward>,
+    next_id: u64,
+    bytes: usize,
+    queue: Batcher<proto::Forward>,
+    abandoned: Vec<u64>,
+}
+
+impl PendingForwards {
+    /// Queues a proposal and returns its id.
+    ///
+    /// # Errors
+    /// [`PeerError::Overloaded`] at a limit. Nothing was queued.
+    pub(super) fn push(
+        &mut self,
+        request: proto::ProposeRequest,
+        bytes: usize,
+        caller: oneshot::Sender<ProposerResult>,
+        options: &Options,
+    ) -> Result<u64, PeerError> {
+        if self.by_id.len() >= options.proposals_in_flight_max
+            || (self.bytes > 0 && self.bytes + bytes > options.bytes_in_flight_max)
+        {
+            return Err(PeerError::Overloaded);
+        }
+        let id = self.next_id;
+        self.next_id += 1;
+        self.bytes += bytes;
+        self.by_id.insert(id, PendingForward { queued_at: Instant::now(), caller, bytes });
+        self.queue.push(bytes, proto::Forward { id, request: Some(request) });
+        Ok(id)
+    }
+
+    pub(super) fn has_queued(&self) -> bool {
+        !self.queue.is_empty() || !self.abandoned.is_empty()
+    }
+
+    /// Moves queued proposals into a message. They count as sent from then on.
+    pub(super) fn fill(&mut self, message: &mut proto::Requests) {
+        message.proposals = self.queue.message().map(|(_, forward)| forward).collect();
+        message.abandoned = std::mem::take(&mut self.abandoned);
+    }
+
+    pub(super) fn remove(&mut self, id: u64) -> Option<PendingForward> {
+        let forward = self.by_id.remove(&id)?;
+        self.bytes -= forward.bytes;
+        Some(forward)
+    }
+
+    /// Ends a proposal whose caller waits no longer.
+    pub(super) fn abandon(&mut self, id: u64) {
+        let Some(forward) = self.remove(id) else { return };
+        if self.queue.remove(|queued| queued.id == id).is_empty() {
+            self.abandoned.push(id);
+            forward.complete(Err(PeerError::TimedOut));
+        } else {
+            forward.complete(Err(PeerError::Overloaded));
+        }
+    }
+
+    /// Fails the proposals that were never sent.
+    pub(super) fn fail_queued(&mut self) {
+        for (_, queued) in self.queue.remove(|_| true) {
+            if let Some(forward) = self.remove(queued.id) {
+                forward.complete(Err(PeerError::Unreachable));
+            }
+        }
+    }
+
+    /// Fails all proposals, the sent ones with this error.
+    pub(super) fn fail_all(&mut self, error: &PeerError) {
+        self.fail_queued();
+        self.abandoned.clear();
+        self.bytes = 0;
+        for forward in std::mem::take(&mut self.by_id).into_values() {
+            forward.complete(Err(error.clone()));
+        }
+    }
+}

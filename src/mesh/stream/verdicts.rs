@@ -1,0 +1,102 @@
+//! The proposals that a stream has received. They run in the task of the stream, and end with it.
+//!
+//! Invariants:
+//! - A proposal over the limit is refused, and the stream reads on. Otherwise proposals would block
+//!   the prepares behind them, and two nodes could wait for each other.
+//! - Each proposal gets one reply, unless its sender has abandoned it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use a3_ports::{Header, PeerError, PeerHandler, PeerRequest};
+use a3_types::limits::MESH_MESSAGE_BYTES_MAX;
+use futures_util::future::{AbortHandle, Abortable, BoxFuture, Join, Ready, join, ready};
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use prost::Message;
+
+use super::forwards::{ProposerResult, size_on_stream};
+use crate::mesh::wire::{forward, proto};
+
+/// The id of a proposal, and the handler's work on it.
+type RunningProposal = Join<Ready<u64>, Abortable<BoxFuture<'static, ProposerResult>>>;
+
+#[derive(Default)]
+pub(in crate::mesh) struct ServedProposals {
+    count_max: usize,
+    arrived: Vec<(u64, Header, PeerRequest)>,
+    running: FuturesUnordered<RunningProposal>,
+    aborts: BTreeMap<u64, AbortHandle>,
+    verdicts: Vec<proto::Forwarded>,
+}
+
+impl ServedProposals {
+    pub(in crate::mesh) fn new(count_max: usize) -> Self {
+        Self { count_max, ..Self::default() }
+    }
+
+    /// Takes the proposals of an admitted message. They wait for [`Self::start`].
+    pub(super) fn receive(&mut self, from: &Header, proposals: Vec<proto::Forward>) {
+        for proto::Forward { id, request } in proposals {
+            let has_room = self.arrived.len() + self.running.len() < self.count_max;
+            match forward::read_request(request) {
+                Ok(request) if has_room && size_on_stream(&request).is_some() => {
+                    self.arrived.push((id, *from, request));
+                }
+                Ok(_) => self.verdicts.push(forward::reply(id, Err(PeerError::Overloaded))),
+                Err(malformed) => self.verdicts.push(forward::reply(id, Err(malformed.into()))),
+            }
+        }
+    }
+
+    /// Drops proposals, as the reset of a call would.
+    pub(super) fn abandon(&mut self, ids: &[u64]) {
+        for id in ids {
+            match self.aborts.remove(id) {
+                Some(handle) => handle.abort(),
+                None => self.arrived.retain(|(arrived, ..)| arrived != id),
+            }
+        }
+    }
+
+    /// Passes the received proposals to the handler.
+    pub(super) fn start(&mut self, handler: &Arc<dyn PeerHandler>) {
+        for (id, from, request) in self.arrived.drain(..) {
+            let (handle, registration) = AbortHandle::new_pair();
+            let work = Arc::clone(handler).handle(from, request);
+            self.aborts.insert(id, handle);
+            self.running.push(join(ready(id), Abortable::new(work, registration)));
+        }
+    }
+
+    /// Runs the started proposals until they all wait, or their verdicts fill a message.
+    pub(super) fn advance(&mut self, context: &mut Context<'_>) {
+        let mut bytes = 0;
+        while bytes < MESH_MESSAGE_BYTES_MAX && !self.running.is_empty() {
+            let Poll::Ready(Some((id, result))) = self.running.poll_next_unpin(context) else {
+                return;
+            };
+            self.aborts.remove(&id);
+            let verdict = forward::reply(id, result.unwrap_or(Err(PeerError::Lost)));
+            bytes += verdict.encoded_len();
+            self.verdicts.push(verdict);
+        }
+    }
+
+    pub(super) fn has_verdicts(&self) -> bool {
+        !self.verdicts.is_empty()
+    }
+
+    pub(super) fn take_verdicts(&mut self) -> Vec<proto::Forwarded> {
+        std::mem::take(&mut self.verdicts)
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.arrived.is_empty() && self.running.is_empty() && self.verdicts.is_empty()
+    }
+
+    /// Takes no more proposals. Returns whether it took them until now.
+    pub(super) fn close(&mut self) -> bool {
+        std::mem::take(&mut self.count_max) > 0
+    }
+}

@@ -1,0 +1,99 @@
+//! Tests of proposals on the stream of a link.
+
+use a3_ports::Peers;
+use a3_types::Verdict;
+
+use super::propose::{TWO, call_two, peers_with_two, propose, proposed, spawn_call_two};
+use super::*;
+
+fn with_room_for(proposals_in_flight_max: usize) -> Options {
+    Options { proposals_in_flight_max, ..Options::default() }
+}
+
+/// When this returns, the link is up, and the peer has read all earlier messages.
+async fn read_from_two(peers: &MeshPeers) {
+    until("it is connected", || peers.is_connected(TWO)).await;
+    let replies = CollectedReplies::new();
+    peers.send(TWO, read("k"), replies.reply_to(0));
+    replies.wait_for(0).await.unwrap();
+}
+
+struct LinkedNodes {
+    _one: Arc<Node>,
+    two: Arc<Node>,
+    peers: Arc<MeshPeers>,
+}
+
+async fn linked(sender_room: usize, receiver_room: usize) -> (LinkedNodes, Listening) {
+    let (one, two) = (Node::new(1, 9), Node::new(2, 9));
+    *two.call_result.lock() = Ok(proposed(Verdict::Conflict));
+    let listening = Listening::with(&two, None, with_room_for(receiver_room));
+    let peers = peers_with_two(&one, &listening.text(), with_room_for(sender_room));
+    read_from_two(&peers).await;
+    (LinkedNodes { _one: one, two, peers }, listening)
+}
+
+#[tokio::test]
+async fn verdicts_and_errors_return_unchanged() {
+    let (nodes, _listening) = linked(1, 1).await;
+    let errors = [PeerError::Overloaded, PeerError::Refused("not ready".into()), PeerError::Lost];
+    for result in errors.into_iter().map(Err).chain([Ok(proposed(Verdict::Conflict))]) {
+        *nodes.two.call_result.lock() = result.clone();
+        assert_eq!(call_two(&nodes.peers, propose(3)).await, result);
+    }
+    *nodes.two.call_result.lock() = Ok(PeerReply::Done);
+    assert_eq!(call_two(&nodes.peers, propose(3)).await, Err(PeerError::Lost));
+}
+
+/// Only the stream has these limits, so the refusal also shows that proposals take it.
+#[tokio::test]
+async fn flood_of_proposals_leaves_requests_and_calls_free() {
+    for (sender_room, receiver_room) in [(8, 100), (100, 8)] {
+        let (nodes, _listening) = linked(sender_room, receiver_room).await;
+        let LinkedNodes { two, peers, .. } = &nodes;
+        two.mute.store(true, Ordering::SeqCst);
+        let _waiting: Vec<_> = (0..8).map(|_| spawn_call_two(peers, propose(3))).collect();
+        until("all arrived", || two.calls.lock().len() == 8).await;
+        assert_eq!(call_two(peers, propose(3)).await, Err(PeerError::Overloaded));
+        read_from_two(peers).await;
+        two.mute.store(false, Ordering::SeqCst);
+        assert_eq!(call_two(peers, propose(20_000)).await, Ok(proposed(Verdict::Conflict)));
+        assert_eq!(two.calls.lock().len(), 9);
+    }
+}
+
+#[tokio::test]
+async fn peer_that_announces_nothing_gets_calls() {
+    let (nodes, _listening) = linked(8, 0).await;
+    assert_eq!(call_two(&nodes.peers, propose(3)).await, Ok(proposed(Verdict::Conflict)));
+}
+
+#[tokio::test]
+async fn lost_link_loses_proposal_without_retry() {
+    let (nodes, listening) = linked(1, 1).await;
+    let (LinkedNodes { two, peers, .. }, address) = (&nodes, listening.address);
+    two.mute.store(true, Ordering::SeqCst);
+    let waiting = spawn_call_two(peers, propose(3));
+    until("it arrived", || two.calls.lock().len() == 1).await;
+    listening.kill();
+    assert_eq!(waiting.await.unwrap(), Err(PeerError::Lost));
+    two.mute.store(false, Ordering::SeqCst);
+    let _again = Listening::start(two, Some(address));
+    read_from_two(peers).await;
+    assert_eq!(call_two(peers, propose(4)).await, Ok(proposed(Verdict::Conflict)));
+    assert_eq!(*two.calls.lock(), [propose(3), propose(4)]);
+}
+
+#[tokio::test]
+async fn abandoned_proposal_frees_its_room_at_both_ends() {
+    let (nodes, _listening) = linked(1, 1).await;
+    let LinkedNodes { two, peers, .. } = &nodes;
+    two.mute.store(true, Ordering::SeqCst);
+    let waiting = spawn_call_two(peers, propose(3));
+    until("it arrived", || two.calls.lock().len() == 1).await;
+    waiting.abort();
+    assert!(waiting.await.is_err());
+    read_from_two(peers).await;
+    two.mute.store(false, Ordering::SeqCst);
+    assert_eq!(call_two(peers, propose(4)).await, Ok(proposed(Verdict::Conflict)));
+}

@@ -1,0 +1,36 @@
+//! Proposals on a stream. They have the messages and the status codes of the call.
+
+use a3_ports::{PeerError, PeerReply, PeerRequest};
+use tonic::{Code, Status};
+
+use super::{CallMessage, Malformed, proto, status};
+
+pub(in crate::mesh) fn read_request(
+    request: Option<proto::ProposeRequest>,
+) -> Result<PeerRequest, Malformed> {
+    request.ok_or("the proposal is missing")?.read()
+}
+
+pub(in crate::mesh) fn reply(id: u64, result: Result<PeerReply, PeerError>) -> proto::Forwarded {
+    match result.and_then(|reply| proto::ProposeReply::write(reply).map_err(lost)) {
+        Ok(reply) => proto::Forwarded { id, reply: Some(reply), code: 0, detail: String::new() },
+        Err(error) => {
+            let status = status::status(error);
+            let (code, detail) = (status.code() as i32, status.message().to_owned());
+            proto::Forwarded { id, reply: None, code, detail }
+        }
+    }
+}
+
+pub(in crate::mesh) fn read_reply(wire: proto::Forwarded) -> Result<PeerReply, PeerError> {
+    match wire.reply {
+        Some(reply) => reply.read().map_err(lost),
+        None => Err(status::error(&Status::new(Code::from_i32(wire.code), wire.detail))),
+    }
+}
+
+/// Even an invalid reply shows that the proposal was handled, so its outcome is unknown.
+fn lost(error: Malformed) -> PeerError {
+    tracing::warn!(%error, "the reply to a proposal is invalid");
+    PeerError::Lost
+}
