@@ -27,8 +27,9 @@ impl Http {
     }
 
     /// Sends the buffer, and returns what `read` makes of the ETag and the body.
-    /// A 404 has neither.
+    /// The 404 of a GET has neither.
     async fn exchange<T>(&mut self, read: impl FnOnce(&[u8], &[u8]) -> T) -> Result<T> {
+        let is_get = self.buffer.starts_with(b"GET");
         self.stream.write_all(&self.buffer).await?;
         self.buffer.clear();
         loop {
@@ -47,7 +48,7 @@ impl Http {
             let etag = response.headers.iter().find(|header| header.name == "etag");
             let result = match (response.code, etag) {
                 (Some(200 | 201), Some(etag)) => read(etag.value, &self.buffer[head..]),
-                (Some(404), _) => read(&[], &[]),
+                (Some(404), _) if is_get => read(&[], &[]),
                 _ => return Err(String::from_utf8_lossy(&self.buffer).into()),
             };
             self.buffer.clear();

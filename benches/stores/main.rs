@@ -29,7 +29,7 @@ type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 /// What a store compares in a swap, also for a key without a value.
 type Version = Vec<u8>;
 
-/// The keys of swaps and additions. Each belongs to one client, so that no store has to retry.
+/// The keys of swaps, additions and named PUTs. Each has one client, so that no store has to retry.
 const OWN_KEYS_MAX: u64 = 10_000;
 /// Requests of this first time are not counted.
 const WARMUP: Duration = Duration::from_millis(500);
@@ -176,7 +176,7 @@ async fn own_keys(client: &mut impl Client, number: u64, options: &Options) -> R
         (options.keys.min(OWN_KEYS_MAX).max(options.clients as u64), Vec::new());
     for number in (number..count).step_by(options.clients) {
         let is_swapped = options.operation == Operation::Swap;
-        let name = format!("{}-{number:010}", if is_swapped { "swap" } else { "sum" });
+        let name = format!("op{}-{number:010}", options.operation as u8);
         let version = if is_swapped { client.version(&name).await? } else { Version::new() };
         keys.push(OwnKey { name, version, sum: None });
     }
@@ -226,6 +226,7 @@ impl Run<'_> {
                 Operation::Swap => {
                     own.version = client.swap(&own.name, &own.version, &value).await?
                 }
+                Operation::NamedPut => client.put(&own.name, &value, operation).await?,
                 Operation::SafeGet | Operation::CheapGet => {
                     if client.get(&key, operation == Operation::SafeGet).await? != value_bytes {
                         return Err(format!("{key} does not have the value that was stored").into());
