@@ -36,7 +36,6 @@ fn is_recorded(verdict: &Verdict) -> bool {
             | Verdict::ConditionFailed { .. }
             | Verdict::FailedBefore { .. }
             | Verdict::Unfit { .. }
-            | Verdict::KeyReused
     )
 }
 
@@ -148,22 +147,25 @@ impl ConditionalWrites {
         may_repeat: bool,
         mut call: impl Future<Output = Result<PeerReply, PeerError>> + Unpin,
     ) -> Result<PeerReply, PeerError> {
-        let probe = async {
-            trace::note("probe", "the proposer takes long, and a read shows whether it hangs");
+        trace::note("probe", "the proposer takes long, and a read shows whether it hangs");
+        let probe = || async {
             if let Ok(ring) = self.parts.ring_for(Level::Linearizable) {
                 let (key, part) = (proposal.key.clone(), ReadPart::Version);
                 let request = ReplicaRequest::Read { key, part, hints: false };
                 self.coordinator.ask(&[to], ring.epoch(), &request, deadline).next().await;
             }
         };
-        tokio::select! {
-            biased;
-            reply = &mut call => return reply,
-            () = probe => {}
-            () = sleep(self.parts.health.timeout(to).max(HUNG_AFTER)), if may_repeat => {
-                return Err(PeerError::TimedOut);
+        let patience = self.parts.health.timeout(to).max(HUNG_AFTER);
+        loop {
+            tokio::select! {
+                biased;
+                reply = &mut call => return reply,
+                () = probe() => {}
+                () = sleep(patience), if may_repeat => return Err(PeerError::TimedOut),
+            }
+            if let Ok(reply) = timeout(patience, &mut call).await {
+                return reply;
             }
         }
-        call.await
     }
 }
