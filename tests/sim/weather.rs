@@ -15,6 +15,9 @@ pub(crate) struct Weather {
     pub(crate) late_ms: u64,
     /// How many of 1,000 requests of the hot path arrive once more, long after they were executed.
     pub(crate) haunting: u64,
+    /// Whether hints never do. A hint for a lost member waits until its slot moves, and the new
+    /// replica has no floor yet. Only `GC_GRACE` keeps a purged value out there.
+    pub(crate) spares_hints: bool,
 }
 
 impl Weather {
@@ -29,6 +32,7 @@ impl Weather {
             late: *random.pick(&[0, 20, 100]),
             late_ms: *random.pick(&[50, 300, 2_000]),
             haunting: purging.map_or(0, |purging| *purging.pick(&[0, 20, 200])),
+            spares_hints: false,
         };
         let late_ms = if wrong_clocks { clocks::RIGHT_WITHIN_MS } else { drawn.late_ms };
         Self { late_ms, ..drawn }

@@ -144,6 +144,7 @@ impl World {
         let mut places: Vec<Place> =
             numbers.map(|number| place(number, Socket::of(number), 0)).collect();
         let weather = Weather::drawn(&random, grace.map(|_| &*purging), clocks.is_some());
+        let weather = Weather { spares_hints: operator::is_in(seed), ..weather };
         let predecessor = predecessor(seed, nodes)
             .filter(|_| rf >= 3 && outsiders(seed) == 0 && clocks.is_none());
         // The offset gives the second instance a random stream of its own, though both have one

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use a3_ports::{
     Deliveries, Delivery, Entropy, Header, Inbox, PeerError, PeerHandler, PeerReply, PeerRequest,
-    ReplicaCall, ReplicaReply, ReplicaResult, ReplyTo, Spawn,
+    ReplicaCall, ReplicaReply, ReplicaRequest, ReplicaResult, ReplyTo, Spawn,
 };
 use a3_protocol::faults::{MessageFate, NetworkFaults};
 use a3_types::InstanceId;
@@ -185,8 +185,10 @@ impl Network {
             };
             self.wire.spawn(again.boxed());
         }
-        let haunting = self.state.lock().weather.haunting;
-        let haunts = (haunting > 0 && self.random.per_mille(haunting)).then(|| call.clone());
+        let Weather { haunting, spares_hints, .. } = self.state.lock().weather;
+        let is_spared = spares_hints && matches!(call.request, ReplicaRequest::Hint { .. });
+        let haunts =
+            (haunting > 0 && self.random.per_mille(haunting) && !is_spared).then(|| call.clone());
         let answer = self.once(from, way, call).await;
         if was_refused(answer.as_ref()) {
             refused.store(true, Ordering::SeqCst);
