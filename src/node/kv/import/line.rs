@@ -117,6 +117,12 @@ impl Node {
             }),
             ImportOutcome::Replaced => LineResult::Replaced,
             ImportOutcome::Differs => LineResult::Refused(LineRefusal::Differs),
+            // This node made the version, so the fault is in a clock, and not in the line.
+            ImportOutcome::Refused(Refusal::ClockSkew { .. })
+                if matches!(write, LineWrite::New(..)) =>
+            {
+                return Err(Failure::unsent(FailureKind::Unavailable, Level::Quorum));
+            }
             ImportOutcome::Refused(Refusal::ClockSkew { ahead_ms }) => {
                 LineResult::Refused(LineRefusal::Ahead { ahead_ms })
             }
