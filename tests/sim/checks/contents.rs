@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use a3_node::kv::request::FailureKind;
 use a3_types::{Level, Version};
 
 use super::{Verdict, none};
@@ -96,8 +97,8 @@ fn values_have_few_versions(history: &[Operation], seen: &Contents) -> Verdict {
 
 /// Checks that no disk has the value of a write without effect. Tombstones are skipped, because
 /// nothing distinguishes them. A request that was sent several times may have succeeded in another
-/// attempt. If a write ended with a failed condition, a minority may have accepted it before a
-/// higher ballot preempted it.
+/// attempt. If a write ended with a failed condition or a reused `Idempotency-Key`, a minority may
+/// have accepted it before a higher ballot preempted it.
 fn not_applied_is_nowhere(world: &World, history: &[Operation], seen: &Contents) -> Verdict {
     let stored: BTreeSet<&str> = seen.values().filter_map(|held| held.text.as_deref()).collect();
     let accepted = world.witness.ever_accepted();
@@ -105,8 +106,11 @@ fn not_applied_is_nowhere(world: &World, history: &[Operation], seen: &Contents)
         accepted.iter().filter_map(|(_, _, held)| held.text.as_deref()).collect();
     let maybe: BTreeSet<&str> =
         history.iter().filter(|o| !o.without_effect()).filter_map(|o| o.request.text()).collect();
+    let is_judged = |o: &&Operation| {
+        o.met().is_some() || o.failure().is_some_and(|f| f.kind == FailureKind::KeyReused)
+    };
     let refused: BTreeSet<&str> =
-        history.iter().filter(|o| o.met().is_some()).filter_map(|o| o.request.text()).collect();
+        history.iter().filter(is_judged).filter_map(|o| o.request.text()).collect();
     let lied = |o: &&Operation| {
         let text = o.request.text().filter(|text| !maybe.contains(text));
         let traces =
