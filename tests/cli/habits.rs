@@ -105,6 +105,7 @@ fn add_and_merge_change_the_value() {
     terminal.must(r#"a3 merge flags {"a":null}"#);
     assert_eq!(terminal.must("a3 get flags"), r#"{"b":2}"#);
     assert_ne!(terminal.run("a3 add flags").0, 0);
+    assert_eq!(terminal.must(r#"a3 merge huge {"n":1e999}"#).trim(), r#"{"n":1e999}"#);
 }
 
 #[test]

@@ -57,7 +57,7 @@ impl Add {
     }
 }
 
-/// Change members of a JSON value, and print the result.
+/// Change fields of a JSON value, and print the result.
 ///
 /// The argument is a merge patch (RFC 7396). A key without a value counts as {}.
 #[derive(Debug, Args)]

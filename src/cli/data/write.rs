@@ -62,8 +62,9 @@ impl WriteArgs {
         let trace = self.trace.of(host, &response);
         // From the text, so that its numbers are exact.
         let value = serde_json::from_slice(&response.body).ok().and_then(|r: ReceiptBody| r.value);
-        if value.is_some() && trace.is_none() && self.output.is_json() {
-            return output::line(&String::from_utf8_lossy(&response.body));
+        if let (Some(value), None) = (&value, &trace) {
+            let body = String::from_utf8_lossy(&response.body);
+            return output::line(if self.output.is_json() { &body } else { value.0.get() });
         }
         let receipt = response
             .success()
