@@ -51,7 +51,8 @@ fn examples_of_the_data_commands_work() {
     {
         let help = run(&[command, "--help"]).1;
         let (_, examples) = help.split_once("\nExamples:\n").expect(command);
-        for example in examples.lines().filter_map(|line| line.split('#').next()) {
+        assert!(!examples.contains('#'), "zsh takes a pasted comment for arguments: {examples}");
+        for example in examples.lines().filter(|line| line.starts_with("  ")) {
             // A watch would wait, so only its arguments are checked.
             let end = if command == "watch" { "--help" } else { "" };
             terminal.must(&format!("{example} {end}"));

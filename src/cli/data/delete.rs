@@ -16,7 +16,9 @@ use crate::cli::output::{self, confirmed};
 
 const EXAMPLES: &str = "Examples:
   a3 delete color
-  a3 delete --prefix session/  # asks first";
+
+Delete all keys with a prefix, after a question:
+  a3 delete --prefix session/";
 
 /// Delete a key, or all keys with a prefix.
 ///

@@ -22,8 +22,12 @@ use crate::rest::{key_bytes, key_texts};
 
 const EXAMPLES: &str = "Examples:
   a3 du
-  a3 du cache/         # one level deeper
-  a3 du --delimiter :  # for keys such as user:42";
+
+Look one level deeper:
+  a3 du cache/
+
+Group keys such as user:42 by their first part:
+  a3 du --delimiter :";
 
 /// Show which prefixes take the most room.
 ///

@@ -35,7 +35,9 @@ const LAST_BYTES_MAX: usize = 64 * 1024;
 
 const EXAMPLES: &str = "Examples:
   a3 export all.ndjson
-  a3 export sessions.csv --prefix session/  # for a spreadsheet";
+
+Export some keys for a spreadsheet:
+  a3 export sessions.csv --prefix session/";
 
 /// Export keys with their values, versions and expiry times.
 ///

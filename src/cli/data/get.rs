@@ -14,8 +14,12 @@ use crate::cli::output::{self, Output};
 
 const EXAMPLES: &str = "Examples:
   a3 get color
-  a3 get color -o json  # with its version and its copies
-  a3 get color --trace  # shows what each node did";
+
+Show its version and its copies:
+  a3 get color -o json
+
+Show what each node did:
+  a3 get color --trace";
 
 /// Print the value of a key, byte for byte.
 ///

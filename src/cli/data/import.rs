@@ -46,8 +46,12 @@ const USUAL_FORMAT: &str = "JSON lines, UTF-8";
 
 const EXAMPLES: &str = "Examples:
   a3 import all.ndjson
-  a3 import sessions.csv --dry-run     # shows what would be stored
-  a3 import users.csv --key-column id  # each row becomes a JSON object";
+
+Show what would be stored:
+  a3 import sessions.csv --dry-run
+
+Store each row as a JSON object:
+  a3 import users.csv --key-column id";
 
 /// Import CSV, JSON, or an export of a3, Consul or etcd.
 ///

@@ -30,8 +30,12 @@ const HEADER: [&str; 5] = ["BYTES", "VERSION", "TYPE", "EXPIRES", "KEY"];
 
 const EXAMPLES: &str = "Examples:
   a3 ls
-  a3 ls session/ --long  # with sizes, versions and expiry times
-  a3 ls --delimiter /    # like a directory";
+
+Show sizes, versions and expiry times:
+  a3 ls session/ --long
+
+List one level, like a directory:
+  a3 ls --delimiter /";
 
 /// List keys, sorted by their bytes.
 #[derive(Debug, Args)]

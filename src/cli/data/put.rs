@@ -12,9 +12,15 @@ use crate::cli::arguments::{KeyArg, key};
 
 const EXAMPLES: &str = "Examples:
   a3 put color blue
-  a3 put session/42 ada --ttl 1h30m  # expires by itself
-  a3 put lock ada --if-absent        # only one client succeeds
-  a3 put logo @logo.png              # the content of a file";
+
+Let the value expire:
+  a3 put session/42 ada --ttl 1h30m
+
+Let only the first client succeed:
+  a3 put lock ada --if-absent
+
+Store the content of a file:
+  a3 put logo @logo.png";
 
 /// Store a value under a key.
 #[derive(Debug, Args)]

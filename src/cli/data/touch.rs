@@ -10,8 +10,10 @@ use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, key};
 
 const EXAMPLES: &str = "Examples:
-  a3 touch session/42 15m   # expires 15 minutes from now
-  a3 touch session/42 none  # never expires";
+  a3 touch session/42 15m
+
+Never let it expire:
+  a3 touch session/42 none";
 
 /// Set or remove the expiry time of a value.
 #[derive(Debug, Args)]

@@ -14,12 +14,18 @@ use crate::rest::records::MERGE_PATCH;
 
 const ADD_EXAMPLES: &str = "Examples:
   a3 add visits
-  a3 add seats -1 --min 0               # never below 0
-  a3 add calls/ada --max 100 --ttl 60s  # at most 100 in a minute";
+
+Subtract, but never go below 0:
+  a3 add seats -1 --min 0
+
+Allow 100 calls in a minute:
+  a3 add calls/ada --max 100 --ttl 60s";
 
 const MERGE_EXAMPLES: &str = r#"Examples:
-  a3 merge flags '{"dark": true, "old": null}'  # null removes a member
-  a3 merge flags @patch.json"#;
+  a3 merge flags @patch.json
+
+Set one field, and remove another:
+  a3 merge flags '{"dark": true, "old": null}'"#;
 
 const TTL_HELP: &str =
     "Time until the value expires, such as 60s or 30d, or `none`. Only if this creates the key";

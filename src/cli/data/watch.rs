@@ -36,8 +36,10 @@ const TRIES: usize = 60;
 const EVENT_BYTES_MAX: usize = 1024 * 1024;
 
 const EXAMPLES: &str = "Examples:
-  a3 watch                     # all keys, until Ctrl-C
-  a3 watch session/ --limit 1  # waits for one change";
+  a3 watch
+
+Wait for one change below a prefix:
+  a3 watch session/ --limit 1";
 
 /// Print changes of keys as they happen.
 ///
