@@ -35,17 +35,19 @@ impl Terminal {
         let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
         fcntl_setfd(&master, FdFlags::CLOEXEC).unwrap();
         grantpt(&master).and_then(|()| unlockpt(&master)).unwrap();
-        let size = Winsize { ws_row: ROWS, ws_col: COLUMNS, ws_xpixel: 0, ws_ypixel: 0 };
-        tcsetwinsize(&master, size).unwrap();
         let name = ptsname(&master, Vec::new()).unwrap();
         let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
         let open = || rustix::fs::open(OsStr::from_bytes(name.as_bytes()), flags, Mode::empty());
+        // On macOS, a terminal has a size only while this end is open.
+        let input = open().unwrap();
+        let size = Winsize { ws_row: ROWS, ws_col: COLUMNS, ws_xpixel: 0, ws_ypixel: 0 };
+        tcsetwinsize(&input, size).unwrap();
         let programs = Path::new(env!("CARGO_BIN_EXE_a3")).parent().unwrap().display();
         let mut command = Command::new("/bin/sh");
         command.args(["-c", &format!("exec {line}")]).current_dir(home).env_clear();
         command.env("PATH", format!("{programs}:/usr/bin:/bin")).env("TMPDIR", home);
         command.env("NO_COLOR", "1").env("REQUEST_TIMEOUT", "10s");
-        command.stdin(open().unwrap()).stdout(open().unwrap()).stderr(open().unwrap());
+        command.stdin(input).stdout(open().unwrap()).stderr(open().unwrap());
         let (child, keyboard) = (command.spawn().unwrap(), File::from(master));
         let ((sender, output), mut screen) = (channel(), keyboard.try_clone().unwrap());
         std::thread::spawn(move || {

@@ -181,7 +181,8 @@ async fn misconfigured_nodes_exit_with_78() {
     }
 }
 
-/// The log of this node is on a full disk.
+/// The log of this node is on a full disk. Only Linux has a device for that.
+#[cfg(target_os = "linux")]
 #[tokio::test]
 async fn node_works_while_its_log_cannot_be_written() {
     let dir = tempfile::tempdir().unwrap();
@@ -201,8 +202,12 @@ async fn node_works_while_its_log_cannot_be_written() {
 async fn second_stop_signal_does_not_wait_for_clients() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(1, dir.path().join("node1"), &[]);
+    // Under `nohup`, the node would inherit that SIGHUP is ignored. A handler is not inherited.
+    let _handler = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup()).unwrap();
+    // Elsewhere, a node handles SIGHUP only on a terminal.
+    let hang_up = if cfg!(target_os = "linux") { Signal::HUP } else { Signal::TERM };
     for (first, then) in
-        [(Signal::TERM, &[Signal::TERM][..]), (Signal::HUP, &[Signal::INT]), (Signal::INT, &[])]
+        [(Signal::TERM, &[Signal::TERM][..]), (hang_up, &[Signal::INT]), (Signal::INT, &[])]
     {
         node.start();
         node.ready().await;

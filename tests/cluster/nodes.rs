@@ -67,9 +67,8 @@ impl Node {
 
     pub(crate) fn start(&mut self) {
         let log = File::options().append(true).create(true).open(&self.log).unwrap();
-        // A node keeps ignoring SIGHUP if it is started so, as `nohup cargo test` would do.
-        let mut command = Command::new("/usr/bin/env");
-        command.args(["--default-signal=HUP", env!("CARGO_BIN_EXE_a3"), "serve", "--parent-pipe"]);
+        let mut command = Command::new(env!("CARGO_BIN_EXE_a3"));
+        command.args(["serve", "--parent-pipe"]);
         command.env_clear().envs(self.settings.iter().cloned());
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log).kill_on_drop(true);
         self.process = Some(command.spawn().unwrap());
