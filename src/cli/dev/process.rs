@@ -2,7 +2,7 @@
 //!
 //! Invariant: nothing here waits for the pipe, because a paused node does not read.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::os::fd::OwnedFd;
@@ -165,11 +165,22 @@ pub(super) fn pid_of(id: u32) -> Option<Pid> {
     i32::try_from(id).ok().and_then(Pid::from_raw)
 }
 
-/// Whether a shell runs this program for the word `a3`.
+/// Whether the shell of another terminal runs this program for the word `a3`.
 pub(super) fn is_a3(program: &Path) -> bool {
-    let folders = std::env::var_os("PATH").unwrap_or_default();
-    let found = std::env::split_paths(&folders).find_map(|dir| dir.join("a3").canonicalize().ok());
-    found.is_some_and(|found| found == program)
+    is_installed(program, &std::env::var_os("PATH").unwrap_or_default())
+}
+
+fn is_installed(program: &Path, path: &OsStr) -> bool {
+    let mut folders = std::env::split_paths(path).filter(|dir| !is_of_one_terminal(dir));
+    let found = folders.find_map(|dir| dir.join("a3").canonicalize().ok());
+    found.is_some() && found == program.canonicalize().ok()
+}
+
+/// Whether this folder is in `PATH` only through `uvx`, `npx` or an activated environment.
+fn is_of_one_terminal(dir: &Path) -> bool {
+    dir.is_relative()
+        || dir.ends_with("node_modules/.bin")
+        || ["pyvenv.cfg", "conda-meta"].iter().any(|mark| dir.with_file_name(mark).exists())
 }
 
 #[cfg(test)]
@@ -177,6 +188,20 @@ mod tests {
     use std::io::Read as _;
 
     use super::*;
+
+    #[test]
+    fn program_of_a_virtual_environment_is_installed_only_with_a_link_outside() {
+        let home = tempfile::tempdir().unwrap();
+        let (bin, program) = (home.path().join("bin"), home.path().join("bin/a3"));
+        std::fs::create_dir(&bin).unwrap();
+        File::create(&program).unwrap();
+        let path = std::env::join_paths([bin.as_path(), home.path()]).unwrap();
+        assert!(is_installed(&program, &path));
+        File::create(home.path().join("pyvenv.cfg")).unwrap();
+        assert!(!is_installed(&program, &path));
+        std::os::unix::fs::symlink(&program, home.path().join("a3")).unwrap();
+        assert!(is_installed(&program, &path));
+    }
 
     #[test]
     fn full_pipe_never_blocks_and_later_gets_whole_lines_and_the_newest() {
