@@ -11,6 +11,7 @@ use a3_ports::{Clock as _, Entropy as _};
 use a3_types::{AccessId, AccessToken};
 use hyper::Uri;
 use hyper::header::HeaderValue;
+use parking_lot::Mutex;
 
 use super::host::HTTPS;
 use crate::cli::CliError;
@@ -21,6 +22,9 @@ use crate::system::{SystemClock, SystemEntropy};
 /// The CA in the directory of a secured development cluster. The cluster stays secured as long as
 /// it has this file.
 pub(in crate::cli) const DEV_CA_FILE: &str = "cluster.pem";
+/// The age at which a process signs its token again, in seconds. `a3 dev` and `a3 watch` may run
+/// for longer than a token is valid.
+const RENEW_AFTER_S: u64 = 3600;
 /// The CA of the development cluster that this process uses, if it uses one.
 static DEV_CA: OnceLock<Option<PathBuf>> = OnceLock::new();
 
@@ -89,13 +93,21 @@ fn variable(name: &str) -> Option<String> {
 ///
 /// # Errors
 /// The file in `CLUSTER_CA` is unusable.
-fn token() -> Result<Option<&'static str>, CliError> {
-    static TOKEN: OnceLock<Option<String>> = OnceLock::new();
-    let signed = cluster_ca()?.map(|ca| || ca.tokens().sign(&own_token()));
-    let token = TOKEN.get_or_init(|| {
-        given_token().map(|token| token.trim().to_owned()).or_else(|| signed.map(|sign| sign()))
-    });
-    Ok(token.as_deref())
+fn token() -> Result<Option<String>, CliError> {
+    static SIGNED: Mutex<SignedToken> = Mutex::new(SignedToken(None));
+    let (ca, now_s) = (cluster_ca()?, SystemClock.wall_ms() / 1000);
+    let signed = || ca.map(|ca| SIGNED.lock().at(now_s, || ca.tokens().sign(&own_token())));
+    Ok(given_token().map(|token| token.trim().to_owned()).or_else(signed))
+}
+
+/// The last token that this process has signed, and the second in which it did.
+struct SignedToken(Option<(String, u64)>);
+
+impl SignedToken {
+    fn at(&mut self, now_s: u64, sign: impl FnOnce() -> String) -> String {
+        self.0.take_if(|(_, signed_s)| now_s.abs_diff(*signed_s) >= RENEW_AFTER_S);
+        self.0.get_or_insert_with(|| (sign(), now_s)).0.clone()
+    }
 }
 
 fn given_token() -> Option<String> {
@@ -122,6 +134,14 @@ pub(in crate::cli) fn advice() -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn token_is_signed_again_before_it_expires() {
+        let (mut signed, AccessToken { created, expires, .. }) = (SignedToken(None), own_token());
+        assert_eq!(signed.at(created, || "first".into()), "first");
+        assert_eq!(signed.at(created + 1, || "second".into()), "first");
+        assert_eq!(signed.at(expires.unwrap() - 60, || "third".into()), "third");
+    }
 
     #[test]
     fn token_is_sent_only_where_nobody_can_read_it() {

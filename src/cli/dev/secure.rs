@@ -10,6 +10,10 @@ use crate::cli::CliError;
 use crate::cli::ca::{create, write_private};
 use crate::cli::client::credentials::{self, DEV_CA_FILE};
 
+/// How long the token in the files is valid, in seconds. Clients read it only once, so it must
+/// outlast a run of the cluster.
+const TOKEN_VALID_S: u64 = 365 * 24 * 3600;
+
 /// The files with which clients reach a secured cluster.
 #[derive(Debug)]
 pub(super) struct DevSecurity {
@@ -44,7 +48,9 @@ impl DevSecurity {
         let certificate = &files.certificate;
         // A token in a file can leak, so nodes treat it like that of any client.
         let (name, cluster) = ("dev".to_owned(), Some(AccessToken::ANY_CLUSTER));
-        let token = ca.tokens().sign(&AccessToken { name, cluster, ..credentials::own_token() });
+        let own = credentials::own_token();
+        let expires = Some(own.created + TOKEN_VALID_S);
+        let token = ca.tokens().sign(&AccessToken { name, cluster, expires, ..own });
         // In this format, a backslash and a quotation mark need a backslash.
         let path = certificate.display().to_string().replace('\\', r"\\").replace('"', r#"\""#);
         let curl = format!("cacert = \"{path}\"\nheader = \"Authorization: Bearer {token}\"\n");
