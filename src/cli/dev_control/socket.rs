@@ -9,9 +9,8 @@
 //! - Requests are handled one at a time and have at most [`REQUEST_BYTES_MAX`] bytes. A client that
 //!   takes longer than [`TIMEOUT`] to send one is disconnected.
 
-use std::fs::{File, Permissions};
+use std::fs::Permissions;
 use std::io;
-use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -31,6 +30,8 @@ use crate::system::SystemEntropy;
 
 /// The name of the socket in the cluster's directory.
 const SOCKET: &str = "dev.sock";
+/// Maximum length of the path of a socket on macOS, in bytes. Linux allows four more.
+const PATH_BYTES_MAX: usize = 103;
 /// The prefix of directories whose name was not chosen by the user.
 const PREFIX: &str = "a3-dev-";
 /// The same for the cluster of a command, which other commands must not find.
@@ -57,21 +58,33 @@ pub(in crate::cli) enum ControlReply {
     Missing(String),
 }
 
-/// The socket in a cluster's directory. The path of a socket is limited to 108 bytes, but that of a
-/// directory is not. The socket is therefore addressed through the open directory.
+/// The socket in a cluster's directory. If its path is too long for a socket, it is addressed
+/// through a short link to the directory, which exists as long as this value.
 #[derive(Debug)]
 struct Socket {
-    _dir: File,
     path: PathBuf,
+    link: Option<PathBuf>,
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        // A link that stays does no harm.
+        let _ = self.link.as_ref().map(std::fs::remove_file);
+    }
 }
 
 impl Socket {
     fn of(dir: &Path) -> io::Result<Self> {
-        let open = File::open(dir)?;
-        let folder = PathBuf::from(format!("/proc/self/fd/{}", open.as_raw_fd()));
-        // Only Linux has such paths. Elsewhere, the path of the cluster's directory must be short.
-        let folder = if folder.is_dir() { folder } else { dir.to_owned() };
-        Ok(Self { path: folder.join(SOCKET), _dir: open })
+        let path = dir.join(SOCKET);
+        if path.as_os_str().len() <= PATH_BYTES_MAX {
+            return Ok(Self { path, link: None });
+        }
+        // TMPDIR may be the reason why the path is long.
+        let link = PathBuf::from(format!("/tmp/a3-link-{:016x}", SystemEntropy::default().u64()));
+        std::os::unix::fs::symlink(std::path::absolute(dir)?, &link).map_err(|e| {
+            io::Error::other(format!("so long a path needs a link in /tmp, which failed: {e}"))
+        })?;
+        Ok(Self { path: link.join(SOCKET), link: Some(link) })
     }
 
     /// Whether a process listens on the socket.
@@ -98,7 +111,7 @@ impl Socket {
 #[derive(Debug)]
 pub(in crate::cli) struct Control {
     listener: UnixListener,
-    socket: Socket,
+    path: PathBuf,
 }
 
 impl Control {
@@ -116,7 +129,7 @@ impl Control {
             )));
         }
         let listener = socket.bind().map_err(cannot)?;
-        Ok(Self { listener, socket })
+        Ok(Self { listener, path: dir.join(SOCKET) })
     }
 
     /// Returns the next valid request and the connection for its reply. Invalid requests get an
@@ -140,7 +153,7 @@ impl Control {
 impl Drop for Control {
     fn drop(&mut self) {
         // If this fails, the next start replaces the stale socket.
-        let _ = std::fs::remove_file(&self.socket.path);
+        let _ = std::fs::remove_file(&self.path);
     }
 }
 
@@ -172,6 +185,8 @@ pub(in crate::cli) async fn ask_for<T: DeserializeOwned>(
         |e| CliError::Unavailable(format!("a3 dev is not running in {}: {e}", dir.display()));
     let socket = Socket::of(dir).map_err(none)?;
     let mut stream = UnixStream::connect(&socket.path).await.map_err(none)?;
+    // Ctrl-C during the wait would leave its link behind.
+    drop(socket);
     let exchange = async {
         let mut text = serde_json::to_vec(request)?;
         text.push(b'\n');
