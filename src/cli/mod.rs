@@ -138,6 +138,10 @@ impl Cli {
     /// Returns the [`CliError`] to print and exit with. For a write, its text says whether anything
     /// was written.
     fn run(self) -> Result<ExitCode, CliError> {
+        // The command of `a3 dev -- COMMAND` must inherit the limit of the user's shell.
+        if !matches!(&self.command, Command::Dev(dev) if dev.wraps_command()) {
+            crate::system::open_files_max();
+        }
         let done = match self.command {
             // These commands return their own exit code.
             Command::Serve(command) => return command.run(),

@@ -108,6 +108,10 @@ pub(super) struct Dev {
 }
 
 impl Dev {
+    pub(super) fn wraps_command(&self) -> bool {
+        !self.wrapped.is_empty()
+    }
+
     pub(super) fn run(mut self) -> Result<ExitCode, CliError> {
         if let [program, arguments @ ..] = &self.wrapped[..] {
             return client::block_on(wrapper::run(program, arguments));
