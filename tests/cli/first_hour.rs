@@ -134,7 +134,7 @@ fn output_of_commands_fits_the_terminal() {
     run("weight n4 2 --yes --wait");
     run("dev kill 2");
     let mut status = Terminal::start(home.path(), "a3 status --host n1");
-    assert!(status.finish().1.contains("a3 leave n2"));
+    assert!(status.finish().1.contains("a3 dev heal"));
     run("dev kill 3");
     run("dev kill 4");
     let mut refused = Terminal::start(home.path(), "a3 put k v --if-absent --host n1");

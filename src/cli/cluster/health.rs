@@ -78,10 +78,11 @@ impl Health {
             may_stop(&read(&value)?)
         } else {
             let facts: HealthBody = read(&value)?;
+            let text = summary(&facts, &[], is_dev_fault(client, host, &facts).await);
             if facts.status == HealthStatus::Unavailable {
-                return Err(CliError::Unavailable(summary(&facts, &[])));
+                return Err(CliError::Unavailable(text));
             }
-            summary(&facts, &[])
+            text
         };
         if self.output.is_json() { output::json(&value) } else { output::line(&line) }
     }
@@ -105,8 +106,14 @@ pub(in crate::cli) async fn ready(
     response.success().map(|_| ())
 }
 
+/// Whether members are down in a cluster of `a3 dev`. Only its nodes serve `/dev`.
+pub(super) async fn is_dev_fault(client: &Client, host: &Host, health: &HealthBody) -> bool {
+    let response = within(TIMEOUT, host, client.get(host, "/dev"));
+    !health.members_down.is_empty() && response.await.is_ok_and(|response| response.status == 200)
+}
+
 /// Formats the cluster's health: if nodes are down or sick, also what works, and what to do.
-pub(super) fn summary(health: &HealthBody, dead_zones: &[&str]) -> String {
+pub(super) fn summary(health: &HealthBody, dead_zones: &[&str], is_dev_fault: bool) -> String {
     let HealthBody { status, slots_total, slots_at_quorum, slots_unavailable, .. } = health;
     let hints = match health.hints_pending {
         0 => String::new(),
@@ -163,6 +170,7 @@ pub(super) fn summary(health: &HealthBody, dead_zones: &[&str]) -> String {
     );
     match &health.members_down[..] {
         [] => {}
+        _ if is_dev_fault => lines.push("to do: end all faults with a3 dev heal".to_owned()),
         [node] => lines.push(format!(
             "to do: start {node} again. If its disk is lost: a3 replace {node}. To go on without it: a3 leave {node}"
         )),
@@ -195,21 +203,21 @@ mod tests {
     #[test]
     fn healthy_cluster_takes_one_line() {
         let fine = health("healthy", 256, 0, &[]);
-        assert_eq!(summary(&fine, &[]), "healthy: every key has all its replicas");
+        assert_eq!(summary(&fine, &[], false), "healthy: every key has all its replicas");
         let hints = HealthBody { hints_pending: 7, ..fine };
-        assert!(summary(&hints, &[]).ends_with("; 7 hints to deliver"));
+        assert!(summary(&hints, &[], false).ends_with("; 7 hints to deliver"));
     }
 
     #[test]
     fn summary_says_what_works_what_fails_and_what_to_do() {
-        let text = summary(&health("degraded", 86, 0, &[2]), &[]);
+        let text = summary(&health("degraded", 86, 0, &[2]), &[], false);
         let lines: Vec<&str> = text.lines().map(str::trim).collect();
         assert_eq!(lines[0], "degraded: n2 is down or unreachable");
         assert_eq!(lines[1], "works: plain reads and writes of all keys");
         assert_eq!(lines[2], "fails: conditional and linearizable requests in 170 of 256 slots");
         assert!(lines[3].starts_with("to do: start n2 again"), "{text}");
 
-        let text = summary(&health("unavailable", 0, 86, &[2, 3]), &[]);
+        let text = summary(&health("unavailable", 0, 86, &[2, 3]), &[], false);
         assert!(text.starts_with("unavailable: n2, n3 are down or unreachable\n"), "{text}");
         for part in
             ["in 170 of 256 slots", "?consistency=one", "reads and writes in 86 of 256 slots"]
@@ -217,9 +225,9 @@ mod tests {
             assert!(text.contains(part), "{part}: {text}");
         }
         assert!(text.contains("start n2, n3 again") && text.ends_with("a3 recover"), "{text}");
-        let text = summary(&health("degraded", 256, 0, &[2, 3]), &["b"]);
+        let text = summary(&health("degraded", 256, 0, &[2, 3]), &["b"], false);
         assert!(text.starts_with("degraded: all of zone b is down; n2, n3 are down"), "{text}");
-        let nothing = summary(&health("unavailable", 0, 256, &[2, 3]), &[]);
+        let nothing = summary(&health("unavailable", 0, 256, &[2, 3]), &[], false);
         assert!(!nothing.contains("works: "), "{nothing}");
     }
 }

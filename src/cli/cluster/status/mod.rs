@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::health::{ready, summary};
+use super::health::{is_dev_fault, ready, summary};
 use super::node_report::{self, BEHIND_PROXY, NodeReport};
 use super::{ring, topology, zones};
 use crate::cli::CliError;
@@ -22,7 +22,7 @@ use crate::cli::client::{Client, Host, HostArgs, block_on, fetch, within};
 use crate::cli::output::{self, Output};
 use crate::rest::cluster::{ClusterBody, HealthBody, MemberBody, TombstonesBody};
 use crate::rest::repair::{ConvergenceBody, OperationsBody};
-use crate::rest::states::{CopyStatus, GossipState, OperationStatus, OwnState};
+use crate::rest::states::{CopyStatus, GossipState, HealthStatus, OperationStatus, OwnState};
 use crate::rest::topology::ChangeBody;
 
 /// Timeout of each response. The node itself may have to query the others, for copies and
@@ -52,6 +52,7 @@ pub(in crate::cli) struct Status {
 struct StatusReport {
     cluster: ClusterBody,
     health: HealthBody,
+    is_dev_fault: bool,
     convergence: Option<ConvergenceBody>,
     tombstones: Option<TombstonesBody>,
     operations: Option<OperationsBody>,
@@ -120,8 +121,10 @@ async fn ask(client: &Client, host: &Host) -> Result<(RawStatus, StatusReport), 
         async { fetch_value("/cluster/change").await.ok() },
         join_all(known.members.iter().map(|m| node_report::of(client, host, &m.http_address)))
     );
+    let known_health: HealthBody = read(Some(&health)).unwrap_or_default();
     let report = StatusReport {
-        health: read(Some(&health)).unwrap_or_default(),
+        is_dev_fault: Box::pin(is_dev_fault(client, host, &known_health)).await,
+        health: known_health,
         convergence: read(convergence.as_ref()),
         tombstones: read(tombstones.as_ref()),
         operations: read(operations.as_ref()),
@@ -139,7 +142,13 @@ fn read<T: DeserializeOwned>(value: Option<&Value>) -> Option<T> {
 fn render(report: &StatusReport, is_wide: bool) -> String {
     let StatusReport { cluster, health, facts, .. } = report;
     let members = if is_wide { all_columns } else { members };
-    let summary = summary(health, &zones::dead(&cluster.members));
+    let summary = match &failures(report)[..] {
+        // A member knows of its own failure before the node that was asked.
+        all @ [_, ..] if health.status == HealthStatus::Healthy && health.members_down.is_empty() => {
+            format!("degraded: {}", all.join("; "))
+        }
+        _ => summary(health, &zones::dead(&cluster.members), report.is_dev_fault),
+    };
     let about = [about(cluster, is_wide), summary, copies(report), tombstones(report)].join("\n");
     let mut text = format!(
         "{about}{}{}{}{}\n\n{}",

@@ -5,7 +5,8 @@ use super::*;
 fn report(cluster: Value, facts: Vec<NodeReport>) -> StatusReport {
     StatusReport {
         cluster: serde_json::from_value(cluster).unwrap(),
-        health: HealthBody::default(),
+        health: HealthBody { status: HealthStatus::Healthy, ..HealthBody::default() },
+        is_dev_fault: false,
         convergence: None,
         tombstones: None,
         operations: None,
@@ -62,6 +63,7 @@ fn failures_name_each_unhealthy_member() {
     assert_eq!(failures(&report), wanted);
     assert_eq!(damaged(&report), "\nn3 found 2 damaged rows since it started");
     let shown = render(&report, false);
+    assert!(!shown.contains("healthy"), "{shown}");
     assert!(shown.contains("\n\nnot ready:\nn3: storage: full\n\n"), "{shown}");
     assert!(
         shown.ends_with(
