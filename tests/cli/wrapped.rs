@@ -166,7 +166,7 @@ fn drop_loses_the_response_to_one_applied_write() {
     dev.a3("dev drop");
     dev.a3("dev load on");
     eventually_ok("a write of the load", || {
-        Some(dev.a3("ls")).filter(|keys| !keys.is_empty()).ok_or(String::new())
+        Some(dev.a3("ls")).filter(|keys| keys.contains("quorum")).ok_or(String::new())
     });
     dev.a3("dev load off");
     for (line, headers, body, status) in [

@@ -166,10 +166,10 @@ pub(super) enum DevCommand {
         /// Show the last refusal, old answer and lost addition of each way.
         #[arg(long, conflicts_with = "switch")]
         cases: bool,
-        /// With on: time between two additions of a client [default: 200ms].
+        /// With on: time between two additions of a client [default: 200ms; more on a slow disk].
         #[arg(long, value_name = "TIME", value_parser = milliseconds, requires = "switch")]
         interval: Option<u64>,
-        /// With on: timeout of each request [default: 1s].
+        /// With on: timeout of each request [default: 1s; more on a slow disk].
         #[arg(long, value_name = "TIME", value_parser = milliseconds, requires = "switch")]
         timeout: Option<u64>,
         #[command(flatten)]
@@ -349,6 +349,12 @@ pub(super) async fn apply(dir: &Path, request: &ControlRequest) -> Result<DevSta
     match request {
         // Until then, the outcome of a refused write is unknown.
         ControlRequest::Cut { .. } => sleep(DISCONNECTED_AFTER + POLL_INTERVAL).await,
+        ControlRequest::Load { .. } => {
+            while state.is_planning_load() {
+                sleep(POLL_INTERVAL).await;
+                state = ask(dir, &ControlRequest::Ls).await?;
+            }
+        }
         ControlRequest::Heal { .. } => {
             state = Settled::Ready.wait(dir, READY).await?;
             notice(dir, Settled::Connected).await;

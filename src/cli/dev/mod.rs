@@ -39,7 +39,7 @@ use crate::rest::cluster::ClusterBody;
 use crate::system::{StopSignals, SystemEntropy};
 use cluster::{DevCluster, POLL_INTERVAL, READY};
 use commands::DevCommand;
-use load::LoadPace;
+use load::GivenPace;
 use plan::{DevClusterPlan, DevNodePlan};
 use process::failed;
 use running::RunningCluster;
@@ -204,14 +204,17 @@ impl Dev {
         place: &DevPlace<'_>,
     ) -> Result<(), CliError> {
         let (began, seed) = (Instant::now(), self.chaos.flatten());
-        wait_ready(running.get_mut(), self.for_command).await?;
+        wait_ready(running.get_mut(), self.for_command || self.load).await?;
+        if self.load {
+            running.get_mut().start_load(GivenPace::default());
+            while running.get_mut().state().is_planning_load() {
+                sleep(POLL_INTERVAL).await;
+            }
+        }
         seed.inspect(|seed| output::note(&chaos::how_to_repeat(*seed)));
         match &running.get_mut().cluster {
             cluster if self.for_command => for_command::announce(cluster, place)?,
             cluster => greet(cluster, place, began).await?,
-        }
-        if self.load {
-            running.get_mut().start_load(LoadPace::USUAL);
         }
         tokio::select! {
             biased;

@@ -19,9 +19,10 @@ use tokio::time::Instant;
 use super::super::reference::glossary;
 use super::super::{CliError, output};
 use super::cluster::DevCluster;
-use super::load::{CountingLoad, LoadPace};
+use super::load::{CountingLoad, GivenPace};
 use super::logs::LogReader;
 use super::steps::ConsoleSteps;
+use crate::cli::client::Host;
 use crate::cli::dev::lessons::lesson::built_in;
 use crate::cli::dev_control::request::{ControlRequest, FaultKind};
 use crate::cli::dev_control::socket::ControlReply;
@@ -94,9 +95,10 @@ impl RunningCluster {
             .for_each(|line| output::note(&line.to_string()));
     }
 
-    /// Starts the clients from zero, at the next tick.
-    pub(super) fn start_load(&mut self, pace: LoadPace) {
-        self.load = Some(CountingLoad::new(pace));
+    /// Starts the clients from zero, as soon as their plan is made.
+    pub(super) fn start_load(&mut self, pace: GivenPace) {
+        let hosts = self.state().running().map(|row| Host::of(row.http.clone())).collect();
+        self.load = Some(CountingLoad::new(pace, hosts, &self.tasks));
     }
 
     pub(super) fn keep_informed(&mut self) -> Result<(), CliError> {
@@ -202,7 +204,7 @@ impl RunningCluster {
                 }
             }
             ControlRequest::Load { on: true, interval_ms, timeout_ms } => {
-                self.start_load(LoadPace::new(*interval_ms, *timeout_ms)?);
+                self.start_load(GivenPace::new(*interval_ms, *timeout_ms)?);
             }
             ControlRequest::Load { on: false, .. } => match &mut self.load {
                 Some(load) => load.stop(),
@@ -285,7 +287,7 @@ impl RunningCluster {
         }
     }
 
-    fn state(&self) -> DevState {
+    pub(super) fn state(&self) -> DevState {
         DevState {
             serial: self.serial,
             nodes: self.cluster.rows(),

@@ -2,6 +2,8 @@
 //!
 //! Seconds and milliseconds count from the start of the load.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -11,6 +13,12 @@ pub(crate) struct LoadReport {
     /// The second with which each list of [`PerSecond`] begins.
     pub(in crate::cli) first_second: u64,
     pub(in crate::cli) marks: Vec<FaultMark>,
+    /// The time between two additions of a client.
+    #[serde(default)]
+    pub(in crate::cli) interval_ms: u64,
+    #[serde(default)]
+    pub(in crate::cli) timeout_ms: u64,
+    /// Empty for a moment, until the keys and the pace are chosen.
     pub(in crate::cli) ways: Vec<CounterReport>,
 }
 
@@ -50,11 +58,14 @@ impl CountingWay {
     }
 }
 
-/// The figures of one counter.
+/// The figures of one counter, or the sums of all counters of a way.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::cli) struct CounterReport {
     pub(in crate::cli) way: CountingWay,
+    /// The first of `keys`. It is the only one if each node has a copy of every key.
     pub(in crate::cli) key: String,
+    #[serde(default)]
+    pub(in crate::cli) keys: Vec<String>,
     /// The number in the newest version that a client has read or written.
     pub(in crate::cli) counter: u64,
     /// The additions whose write succeeded.
@@ -77,6 +88,40 @@ pub(in crate::cli) struct CounterReport {
     /// The reads and writes of the lost addition, and of the one in its place.
     pub(in crate::cli) last_lost: Vec<CountingOperation>,
     pub(in crate::cli) per_second: PerSecond,
+}
+
+impl CounterReport {
+    /// Adds the figures of another counter, and keeps the later of each two cases.
+    pub(in crate::cli) fn plus(self, other: Self) -> Self {
+        let end = |case: &[CountingOperation]| case.iter().map(|one| one.end_ms).max();
+        let later = |a: Vec<_>, b: Vec<_>| if end(&a) < end(&b) { b } else { a };
+        let sums = |a: Vec<u32>, b: Vec<u32>| a.iter().zip(b).map(|(a, b)| a + b).collect();
+        let mut refused_at = BTreeMap::from_iter(self.refused_at);
+        for (node, count) in other.refused_at {
+            *refused_at.entry(node).or_default() += count;
+        }
+        Self {
+            way: self.way,
+            key: self.key,
+            keys: [self.keys, other.keys].concat(),
+            counter: self.counter + other.counter,
+            acknowledged: self.acknowledged + other.acknowledged,
+            conflicts: self.conflicts + other.conflicts,
+            refused: self.refused + other.refused,
+            unknown: self.unknown + other.unknown,
+            old: self.old + other.old,
+            lost: self.lost + other.lost,
+            refused_at: refused_at.into_iter().collect(),
+            last_refused: later(self.last_refused, other.last_refused),
+            last_old: later(self.last_old, other.last_old),
+            last_lost: later(self.last_lost, other.last_lost),
+            per_second: PerSecond {
+                answered: sums(self.per_second.answered, other.per_second.answered),
+                refused: sums(self.per_second.refused, other.per_second.refused),
+                old: sums(self.per_second.old, other.per_second.old),
+            },
+        }
+    }
 }
 
 /// The attempts that ended in each of the last whole seconds.

@@ -53,6 +53,11 @@ pub(in crate::cli) struct StepProgress {
 }
 
 impl DevState {
+    /// Whether the load still chooses its keys and its pace. That takes some seconds at most.
+    pub(in crate::cli) fn is_planning_load(&self) -> bool {
+        self.load.as_ref().is_some_and(|load| load.ways.is_empty())
+    }
+
     pub(in crate::cli) fn node(&self, node: u16) -> Result<&DevNodeRow, CliError> {
         let row = self.nodes.iter().find(|row| row.node == node);
         row.ok_or_else(|| no_such_node(node))

@@ -1,12 +1,11 @@
 //! The clients of the load. Each reads a counter at its node, adds one, and writes it back. In
 //! the last way, the store adds.
 
-use std::ops::RangeInclusive;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use a3_types::Version;
-use a3_types::units::show_duration;
 use bytes::Bytes;
 use hyper::Method;
 use hyper::header::{ETAG, HeaderMap, HeaderValue, IF_MATCH, IF_NONE_MATCH, USER_AGENT};
@@ -15,9 +14,10 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::judge::{CounterJudge, WriteEnding};
+use super::plan::{LoadPace, LoadPlan};
 use crate::cli::CliError;
 use crate::cli::client::{Client, Host, RestResponse, key_path};
-use crate::cli::dev_control::load_report::CountingWay;
+use crate::cli::dev_control::load_report::{CounterReport, CountingWay};
 use crate::http::DEV_USER_AGENT;
 use crate::rest::problem::ProblemBody;
 use crate::rest::records::ReceiptBody;
@@ -27,72 +27,60 @@ use crate::rest::states::WriteOutcome;
 /// the figures.
 const GRACE: Duration = Duration::from_millis(300);
 
-#[derive(Clone, Copy, Debug)]
-pub(in crate::cli::dev) struct LoadPace {
-    /// The time between two additions of a client.
-    interval: Duration,
-    /// The timeout that a node gets with each request.
-    timeout: Duration,
-}
-
-impl LoadPace {
-    pub(in crate::cli::dev) const USUAL: Self =
-        Self { interval: Duration::from_millis(200), timeout: Duration::from_secs(1) };
-    /// The range of both times. A shorter interval would need too much memory for the additions.
-    const ALLOWED: RangeInclusive<Duration> = Self::USUAL.interval..=Duration::from_secs(10);
-
-    /// Returns the usual pace, with the times that are given.
-    ///
-    /// # Errors
-    /// If a time is too short or too long.
-    pub(in crate::cli::dev) fn new(
-        interval_ms: Option<u64>,
-        timeout_ms: Option<u64>,
-    ) -> Result<Self, CliError> {
-        let interval = interval_ms.map_or(Self::USUAL.interval, Duration::from_millis);
-        let timeout = timeout_ms.map_or(Self::USUAL.timeout, Duration::from_millis);
-        if Self::ALLOWED.contains(&interval) && Self::ALLOWED.contains(&timeout) {
-            return Ok(Self { interval, timeout });
-        }
-        let [least, most] = [*Self::ALLOWED.start(), *Self::ALLOWED.end()].map(show_duration);
-        Err(CliError::Usage(format!(
-            "the interval and the timeout must be between {least} and {most}"
-        )))
-    }
-}
-
-/// One counter, which the clients at all nodes share.
+/// The counters of one way. The clients add to them in turn.
 #[derive(Debug)]
-pub(super) struct SharedCounter {
-    way: CountingWay,
-    /// The path of the key, with the parameters of the way.
-    path: String,
+pub(super) struct WayCounters {
     began: Instant,
-    pace: LoadPace,
-    pub(super) judge: Mutex<CounterJudge>,
+    pub(super) pace: LoadPace,
+    counters: Vec<SharedCounter>,
 }
 
-impl SharedCounter {
-    pub(super) fn new(way: CountingWay, key: String, began: Instant, pace: LoadPace) -> Self {
-        let parameter = match way {
-            CountingWay::Add => "add=1".to_owned(),
-            CountingWay::Conditional => "consistency=quorum".to_owned(),
-            level => format!("consistency={}", level.name()),
-        };
-        let (path, ms) = (key_path(key.as_bytes()), pace.timeout.as_millis());
-        let path = format!("{path}?{parameter}&timeout={ms}ms");
-        Self { way, path, began, pace, judge: Mutex::new(CounterJudge::new(way, key)) }
+impl WayCounters {
+    pub(super) fn new(way: CountingWay, plan: &LoadPlan, began: Instant) -> Self {
+        let counter = |key| SharedCounter::new(way, key, began, plan.pace.timeout);
+        Self { began, pace: plan.pace, counters: plan.keys(way).into_iter().map(counter).collect() }
     }
 
     /// Runs the client at one node. It finishes its addition before it stops.
     pub(super) async fn count(self: Arc<Self>, node: u16, host: Host, stop: CancellationToken) {
         let client = Client::new();
-        // All clients have the same ticks, so that their additions meet.
+        // All clients have the same ticks and turns, so that their additions meet.
         let mut ticks = interval_at(self.began, self.pace.interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        while stop.run_until_cancelled(ticks.tick()).await.is_some() {
-            Box::pin(self.add_one(&client, node, &host)).await;
+        while let Some(tick) = stop.run_until_cancelled(ticks.tick()).await {
+            let turn = (tick - self.began).div_duration_f64(self.pace.interval).round() as usize;
+            let counter = &self.counters[turn % self.counters.len()];
+            Box::pin(counter.add_one(&client, node, &host)).await;
         }
+    }
+
+    pub(super) fn report(&self, seconds: Range<u64>) -> CounterReport {
+        let each = self.counters.iter().map(|counter| counter.judge.lock().report(seconds.clone()));
+        each.reduce(CounterReport::plus).unwrap_or_default()
+    }
+}
+
+/// One counter, which the clients at all nodes share.
+#[derive(Debug)]
+struct SharedCounter {
+    way: CountingWay,
+    /// The path of the key, with the parameters of the way.
+    path: String,
+    began: Instant,
+    timeout: Duration,
+    judge: Mutex<CounterJudge>,
+}
+
+impl SharedCounter {
+    fn new(way: CountingWay, key: String, began: Instant, timeout: Duration) -> Self {
+        let parameter = match way {
+            CountingWay::Add => "add=1".to_owned(),
+            CountingWay::Conditional => "consistency=quorum".to_owned(),
+            level => format!("consistency={}", level.name()),
+        };
+        let (path, ms) = (key_path(key.as_bytes()), timeout.as_millis());
+        let path = format!("{path}?{parameter}&timeout={ms}ms");
+        Self { way, path, began, timeout, judge: Mutex::new(CounterJudge::new(way, key)) }
     }
 
     async fn add_one(&self, client: &Client, node: u16, host: &Host) {
@@ -100,7 +88,7 @@ impl SharedCounter {
             headers.insert(USER_AGENT, HeaderValue::from_static(DEV_USER_AGENT));
             let sent = client.send(method, host, &self.path, headers, body);
             let late = || CliError::Unanswered("no response in time".into());
-            timeout(self.pace.timeout + GRACE, sent).await.unwrap_or_else(|_| Err(late()))
+            timeout(self.timeout + GRACE, sent).await.unwrap_or_else(|_| Err(late()))
         };
         let read = self.judge.lock().begin_read(node, self.now_ms());
         if self.way == CountingWay::Add {

@@ -77,7 +77,7 @@ pub(super) struct CounterJudge {
 impl CounterJudge {
     pub(super) fn new(way: CountingWay, key: String) -> Self {
         Self {
-            totals: CounterReport { way, key, ..CounterReport::default() },
+            totals: CounterReport { way, keys: vec![key.clone()], key, ..CounterReport::default() },
             refused_at: BTreeMap::new(),
             additions: Vec::new(),
             newest: None,

@@ -3,10 +3,11 @@
 
 mod clients;
 mod judge;
+mod plan;
 pub(super) mod table;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use a3_ports::{Entropy as _, Spawn};
@@ -17,8 +18,9 @@ use crate::cli::client::Host;
 use crate::cli::dev_control::load_report::{CountingWay, FaultMark, LoadReport};
 use crate::cli::dev_control::state::DevNodeRow;
 use crate::system::SystemEntropy;
-pub(super) use clients::LoadPace;
-use clients::SharedCounter;
+use clients::WayCounters;
+pub(super) use plan::GivenPace;
+use plan::LoadPlan;
 
 /// The load stops by itself after this time, because it remembers every addition.
 const DURATION_MAX: Duration = Duration::from_secs(2 * 3600);
@@ -34,21 +36,25 @@ pub(super) struct CountingLoad {
     began: Instant,
     /// `None` while the clients run.
     lasted: Option<Duration>,
-    counters: Vec<Arc<SharedCounter>>,
+    /// Empty until the plan is made.
+    ways: Arc<OnceLock<Vec<Arc<WayCounters>>>>,
     /// Stops the clients at each node.
     clients: BTreeMap<u16, DropGuard>,
     marks: VecDeque<FaultMark>,
 }
 
 impl CountingLoad {
-    pub(super) fn new(pace: LoadPace) -> Self {
+    pub(super) fn new(pace: GivenPace, hosts: Vec<Host>, spawn: &dyn Spawn) -> Self {
         // Each run has keys of its own, so that no late write of an earlier run disturbs it.
         let (began, run) = (Instant::now(), SystemEntropy::default().u64() as u32);
-        let counter = |way: CountingWay| {
-            Arc::new(SharedCounter::new(way, format!("load/{run:08x}/{}", way.name()), began, pace))
-        };
-        let counters = CountingWay::ALL.map(counter).into();
-        Self { began, lasted: None, counters, clients: BTreeMap::new(), marks: VecDeque::new() }
+        let ways = Arc::new(OnceLock::new());
+        let planned = Arc::clone(&ways);
+        spawn.spawn(Box::pin(async move {
+            let plan = Box::pin(LoadPlan::new(&hosts, pace, run)).await;
+            let counters = |way| Arc::new(WayCounters::new(way, &plan, began));
+            planned.get_or_init(|| Vec::from(CountingWay::ALL.map(counters)));
+        }));
+        Self { began, lasted: None, ways, clients: BTreeMap::new(), marks: VecDeque::new() }
     }
 
     /// Gives each node its clients, also a dead one. A node that has left loses them.
@@ -56,14 +62,15 @@ impl CountingLoad {
         if self.lasted.is_some() || self.began.elapsed() >= DURATION_MAX {
             return self.stop();
         }
+        let Some(ways) = self.ways.get() else { return };
         for row in nodes {
             if row.left {
                 self.clients.remove(&row.node);
             } else if !self.clients.contains_key(&row.node) && self.clients.len() < NODES_MAX {
                 let stop = CancellationToken::new();
-                for counter in self.counters.iter().cloned() {
+                for way in ways.iter().cloned() {
                     let host = Host::of(row.http.clone());
-                    spawn.spawn(Box::pin(counter.count(row.node, host, stop.clone())));
+                    spawn.spawn(Box::pin(way.count(row.node, host, stop.clone())));
                 }
                 self.clients.insert(row.node, stop.drop_guard());
             }
@@ -88,14 +95,16 @@ impl CountingLoad {
     pub(super) fn report(&self) -> LoadReport {
         let seconds = self.lasted.unwrap_or_else(|| self.began.elapsed()).as_secs();
         let first_second = seconds.saturating_sub(SECONDS_SHOWN);
-        let report =
-            |counter: &Arc<SharedCounter>| counter.judge.lock().report(first_second..seconds);
+        let ways = self.ways.get().map(Vec::as_slice).unwrap_or_default();
+        let pace = ways.first().map(|way| way.pace).unwrap_or_default();
         LoadReport {
             running: self.lasted.is_none(),
             seconds,
             first_second,
             marks: self.marks.iter().cloned().collect(),
-            ways: self.counters.iter().map(report).collect(),
+            interval_ms: pace.interval.as_millis() as u64,
+            timeout_ms: pace.timeout.as_millis() as u64,
+            ways: ways.iter().map(|way| way.report(first_second..seconds)).collect(),
         }
     }
 }
