@@ -121,10 +121,11 @@ export interface Dev {
 export interface DevNode { node: number; pid: number | null; state: string; http: string; left: boolean }
 
 /** The clients of `a3 dev`. Seconds and milliseconds count from their start. */
-export interface Load { running: boolean; seconds: number; first_second: number; marks: { second: number; text: string }[]; ways: Way[] }
+export interface Load { running: boolean; seconds: number; first_second: number; interval_ms: number; marks: { second: number; text: string }[]; ways: Way[] }
 
 export interface Way {
   way: "one" | "quorum" | "linearizable" | "conditional" | "add";
+  keys: string[];
   counter: number;
   acknowledged: number;
   refused: number;

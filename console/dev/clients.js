@@ -7,13 +7,15 @@
 import { attribute, button, el, follow, panel, replace, svg, table, text } from "../dom.js";
 import { colour, count, duration, listed, say } from "../format.js";
 import { now, order } from "./control.js";
+import { needed } from "./setup.js";
 import { inline, term } from "./words.js";
 
 /** The time span of the chart. */
 const SECONDS = 60;
-/** A node counts as refusing for this many milliseconds after its last refusal. */
-const RECENT_MS = 1_800;
+/** A node counts as refusing for this many milliseconds after its last refusal, and a turn of the keys. */
+const RECENT_MS = 1_600;
 const WAYS = { one: "*one*", quorum: "*quorum*", linearizable: "*linearizable*", conditional: "quorum with a *condition*", add: "add" };
+const TWO_COPIES = "This cluster keeps two copies of each key. If a node fails, plain reads and writes go on. But *linearizable*, a *condition* and add need both copies, so they fail for the keys of that node. ";
 const CASES = {
   refused: ["refusal", "The node returned an error, or did not respond in time."],
   old: ["old answer", "The read began after the write was acknowledged, and still returned an older value."],
@@ -38,8 +40,13 @@ export function create() {
     replace(parts.case);
     order({ do: "load", on: !now.dev.load?.running });
   });
-  const about = el("p", { class: "quiet" }, "A client at each node reads a counter, adds one and writes it back, five times a second, in four ways. In the fifth, the store adds.");
-  const all = panel("Clients at work", parts.all, parts.toggle);
+  const about = el("p", { class: "quiet" }, "A client at each node reads a counter, adds one and writes it back, in four ways. In the fifth, the store adds.");
+  parts.three = button("Heal, and keep three copies", async () => {
+    const wasRunning = now.dev.load?.running;
+    parts.restarts = (await order({ do: "setup" })).ok && wasRunning;
+  });
+  parts.two = el("p", { class: "hint" }, ...inline(TWO_COPIES), parts.three, (parts.how = el("span", { role: "status" })));
+  const all = panel("Clients at work", [parts.all, parts.two], parts.toggle);
   parts.toggle.before(about);
   return all;
 }
@@ -48,11 +55,23 @@ export function draw() {
   const { load } = now.dev;
   text(parts.toggle, load?.running ? "Stop the clients" : "Start the clients");
   parts.toggle.classList.toggle("primary", !load?.running);
+  offerThirdCopy();
   parts.all.hidden = !load;
   if (!load) return;
   const marks = load.marks.map(mark => ({ ...mark, x: mark.second - load.first_second })).filter(({ x }) => x >= 0);
   follow(parts.rows, load.ways, way => way.way, line, (row, way) => refresh(row, way, load, marks));
   replace(parts.marks, ...labels(marks));
+}
+
+/** The setup of the lessons makes the third copy. It is not offered if it would also change the members. */
+function offerThirdCopy() {
+  const { running, changes, error } = needed() ?? {};
+  parts.two.hidden = !running && now.snapshot.cluster?.rf !== 2;
+  parts.three.hidden = changes?.length !== 1;
+  text(parts.how, running ? "Changing …" : parts.three.hidden ? "For three copies, run: a3 replication-factor 3" : ` ${error ?? ""}`);
+  if (running || !parts.restarts) return;
+  parts.restarts = false;
+  order({ do: "load", on: true });
 }
 
 /** Puts the labels on two lines, the newest first. A letter is about as wide as a second. */
@@ -76,11 +95,11 @@ function line({ way }) {
 
 /** @param {Element} row @param {Way} way @param {Load} load */
 function refresh(row, way, load, marks) {
-  const isRecent = way.last_refused[0]?.end_ms + RECENT_MS > 1000 * load.seconds;
+  const recent = RECENT_MS + way.keys.length * load.interval_ms, isRecent = way.last_refused[0]?.end_ms + recent > 1000 * load.seconds;
   const refusing = way.refused_at.filter(([node, total]) => {
     const key = `${way.key} ${node}`, known = refusals.get(key);
     if (known?.total !== total) refusals.set(key, { total, at: isRecent ? Date.now() : 0 });
-    return Date.now() - refusals.get(key).at < RECENT_MS;
+    return Date.now() - refusals.get(key).at < recent;
   }).map(([node]) => `n${node}`);
   say(row.children[1], ...(!load.running ? ["quiet", "stopped"] : refusing.length ? ["bad", `refused at ${listed(refusing)}`] : ["ok", "answered"]));
   for (const kind of Object.keys(CASES)) {

@@ -1,6 +1,6 @@
 """The console of an `a3 dev` cluster in a headless Chromium: faults, clients, a lesson and a trace.
 
-With `--picture docs/images`, it first makes learn.png there.
+With `--picture docs/images`, it first makes learn.png and console.png there.
 
 Installs what tests/system/run console installs. Leaves screenshots under target/scripts/.
 """
@@ -188,6 +188,26 @@ def setup(page: Page) -> None:
     page.locator("#tab-network").click()
 
 
+def two_copies(page: Page, dev: Dev) -> None:
+    say("Clients on a cluster with two copies")
+    start_clients(page)
+    press(card(page, 3), "Kill")
+    for name in ("linearizable", "conditional", "add"):
+        way(page, name).locator(".now", has_text="refused at n1, n2 and n3").wait_for()
+
+    def counts() -> list[int]:
+        return [one["acknowledged"] for one in dev.ask({"do": "ls"})["load"]["ways"]]
+
+    before = counts()
+    wait_until("all ways count on", lambda: all(now > then + 3 for now, then in zip(counts(), before, strict=True)), DEADLINE)
+    note("each way that needs both copies fails for some keys, and works for others")
+    screenshot(page, "learn-two-copies.png", full_page=True)
+    press(page, "Heal, and keep three copies")
+    page.get_by_text("This cluster keeps two copies of each key").wait_for(state="hidden")
+    way(page, "add").locator(".now", has_text="answered").wait_for()
+    note("the button makes the third copy, and the clients start again")
+
+
 def trace(page: Page) -> None:
     say("A trace")
     press(page, "Trace a write")
@@ -287,6 +307,13 @@ def plain_node(browser: Browser) -> None:
         page.context.close()
 
 
+def console_picture(page: Page, folder: str) -> None:
+    start_clients(page)
+    page.locator("#tab-cluster").click()
+    page.wait_for_timeout(45_000)
+    shutil.copy(screenshot(page, "console.png", clip={"x": 0, "y": 0, "width": 1280, "height": 850}), folder)
+
+
 def picture(page: Page, folder: str) -> None:
     """The pauses fill the chart."""
     start_clients(page)
@@ -308,6 +335,10 @@ def test_learn(options: argparse.Namespace) -> None:
         debian("fonts-roboto-unhinted", "/usr/share/fonts/truetype/roboto")
         with dev_cluster("--rf", str(NODES)) as dev, browsing() as browser:
             picture(opened(browser, dev.url(1)), options.picture)
+        with dev_cluster() as dev, browsing() as browser:
+            console_picture(opened(browser, dev.url(1)), options.picture)
+    with dev_cluster() as dev, browsing() as browser:
+        two_copies(opened(browser, dev.url(1)), dev)
     with browsing(refusing="/kv") as browser:
         with dev_cluster() as dev:
             page = opened(browser, dev.url(1))
