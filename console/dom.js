@@ -60,6 +60,9 @@ export function replace(node, ...children) {
  */
 export function follow(parent, items, key, create, update) {
   const known = new Map([...parent.children].map(node => [node.dataset.key, node]));
+  // A node that moves loses the focus, so the others must not have to pass one that goes.
+  const names = new Set(items.map(key));
+  for (const [name, node] of known) if (!names.has(name)) node.remove();
   let place = parent.firstElementChild;
   for (const item of items) {
     const name = key(item);
@@ -73,7 +76,6 @@ export function follow(parent, items, key, create, update) {
     else parent.insertBefore(node, place);
     update?.(node, item);
   }
-  for (const gone of known.values()) gone.remove();
 }
 
 /**

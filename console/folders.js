@@ -3,7 +3,7 @@
  * slash.
  */
 import * as api from "./api.js";
-import { attribute, button, el, empty, field, panel, replace, row, table } from "./dom.js";
+import { attribute, button, el, empty, field, follow, panel, row, table } from "./dom.js";
 import { bytes, duration, state } from "./format.js";
 import { SLASH, folderOf, nameOf, shown } from "./names.js";
 import * as removal from "./removal.js";
@@ -28,7 +28,7 @@ export function build({ open, create }) {
   parts.up = button("Up", () => enter(folderOf(prefix)), { "aria-label": "One folder up" });
   const { whole, body } = table("Folders and keys", ["Name", "#Size", "Type", "Expires in"]);
   Object.assign(parts, { whole, body, notes: el("div", { role: "status" }), question: el("div", {}) });
-  parts.more = button("More", () => list(parts.next));
+  parts.more = button("More", () => load(1, parts.pages));
   parts.remove = button("Delete all of these", () => removal.ask(parts.question, prefix, () => list()), { class: "danger" });
   const search = el("form", { class: "row", role: "search", onsubmit: event => {
     event.preventDefault();
@@ -59,24 +59,33 @@ export function select(name) {
   for (const key of parts.body.querySelectorAll("[data-name]")) attribute(key, "aria-current", key.dataset.name === name && "true");
 }
 
-/** Shows the first page, or adds the one at `cursor`. @param {string} [cursor] */
-export async function list(cursor) {
+/** Shows the first page. */
+export function list() {
   clearTimeout(parts.typing);
-  const mine = (parts.asked = Symbol()), isFirst = !cursor;
-  let answer;
+  return load(1);
+}
+
+/** Fetches the pages that are shown again, unless the user waits for others. */
+export const refresh = () => parts.isLoading || load(parts.pages?.length || 1);
+
+/** Shows some pages, and `count` more. @param {number} count @param {object[]} [kept] */
+async function load(count, kept = []) {
+  const mine = (parts.asked = Symbol()), pages = [...kept], wanted = prefix;
+  let answer, cursor = pages.at(-1)?.next;
+  parts.isLoading = true;
   do {
     answer = permitted() ?? await api.list({ prefix, delimiter: SLASH, limit: PAGE, partial: true, cursor });
-    if (parts.asked !== mine) return;
+    if (parts.asked !== mine || prefix !== wanted) return;
     cursor = answer.body?.next;
     // A page without keys is not the end: the node examines a limited number of keys for each.
-  } while (answer.ok && cursor && !answer.body.items.length && !answer.body.common_prefixes.length);
-  if (isFirst) replace(parts.body);
-  if (answer.ok) add(answer.body);
-  parts.next = cursor;
+    if (answer.ok && answer.body.items.length + answer.body.common_prefixes.length) pages.push(answer.body);
+  } while (cursor && pages.length < kept.length + count);
+  Object.assign(parts, { pages, isLoading: false });
+  draw(pages);
   parts.more.hidden = !cursor;
   parts.up.disabled = parts.remove.disabled = !prefix;
   parts.whole.hidden = !parts.body.childElementCount;
-  replace(parts.notes, ...notes(answer));
+  follow(parts.notes, notes(answer).filter(Boolean), note => note.textContent, note => note);
 }
 
 /** A page with the prefixes of the token below this folder, if the token may not list the folder itself. */
@@ -86,11 +95,15 @@ function permitted() {
   return { ok: true, body: { items: [], common_prefixes: below.map(text => ({ prefix: text })) } };
 }
 
-/** Folders are above the keys, whatever page they are on. */
-function add({ items, common_prefixes: folders }) {
-  const firstKey = parts.body.querySelector("[data-name]")?.closest("tr") ?? null;
-  for (const one of folders) parts.body.insertBefore(folderRow(nameOf(one.prefix, one.prefix_base64)), firstKey);
-  parts.body.append(...items.map(item => keyRow(nameOf(item.key, item.key_base64), item)));
+/** Folders are above the keys, whatever page they are on. A row keeps its button, which may have the focus. */
+function draw(pages) {
+  const all = [
+    ...pages.flatMap(page => page.common_prefixes).map(one => [nameOf(one.prefix, one.prefix_base64)]),
+    ...pages.flatMap(page => page.items).map(item => [nameOf(item.key, item.key_base64), item]),
+  ].map(([name, item]) => ({ id: `${folder()} ${name}`, made: item ? keyRow(name, item) : folderRow(name) }));
+  follow(parts.body, all, ({ id }) => id, ({ made }) => made, (old, { made }) => {
+    [...made.cells].forEach((cell, at) => at && !cell.isEqualNode(old.cells[at]) && old.cells[at].replaceWith(cell));
+  });
 }
 
 const folder = () => (prefix.endsWith(SLASH) ? prefix : folderOf(prefix));

@@ -5,16 +5,21 @@ import * as api from "./api.js";
 import { button, choice, el, empty, panel, replace } from "./dom.js";
 import * as folders from "./folders.js";
 import * as form from "./form.js";
-import { nameIn, shown } from "./names.js";
+import { nameIn, nameOf, shown } from "./names.js";
 import * as record from "./record.js";
 
 /** @typedef {import("./names.js").Name} Name */
 
 const LEVELS = [["", "quorum (default)"], ["one", "one"], ["all", "all"], ["linearizable", "linearizable"]];
+/** The pause between two refreshes: in milliseconds, and in durations of the last one, to spare a large cluster. */
+const PAUSE_MS = 1_500, PAUSE_FACTOR = 10;
 
 const parts = {};
 /** The key that is shown. @type {Name | undefined} */
 let current;
+/** The last read: its key, the version that it found, and the element that shows it. */
+let seen;
+let refreshAt = 0;
 
 export function build(root) {
   parts.level = choice(LEVELS, { id: "level", onchange: () => current && read(current) });
@@ -68,12 +73,12 @@ function open(name) {
 /** @param {Name} name @param {string} [level] */
 function read(name, level = parts.level.value) {
   return asking(name, () => api.record(name, level), ({ ok, status, body, problem }) => {
-    if (!ok) {
-      const isShort = status === 503 && level !== "one";
-      return record.refused(problem, shown(name), isShort && button("Read any copy (one)", () => read(name, "one")));
-    }
-    form.seen(name, body.version);
-    return record.found(body, { edit: () => edit(name, body), remove: () => remove(name) });
+    const isShort = status === 503 && level !== "one";
+    const view = ok ? record.found(body, { edit: () => edit(name, body), remove: () => remove(name) })
+      : record.refused(problem, shown(name), isShort && button("Read any copy (one)", () => read(name, "one")));
+    if (ok) form.seen(name, body.version);
+    if (ok || status === 404) seen = { name, version: ok ? body.version : undefined, view };
+    return view;
   });
 }
 
@@ -125,7 +130,22 @@ function written(name, receipt) {
   return record.receipt(receipt, receipt.message === "stored" && button("Show the record", () => open(name)));
 }
 
+/** Marks the open record if its key has changed. A read would fetch the whole value, and repair its copies. */
+async function markOutdated() {
+  const { name, version, view } = seen ?? {};
+  if (!view?.isConnected || view.querySelector(".outdated")) return;
+  const { ok, body } = await api.list({ prefix: name, limit: 1, partial: true });
+  if (!ok || body.unreachable_slots?.length || (body.next && !body.items.length)) return;
+  if (body.items.find(item => nameOf(item.key, item.key_base64) === name)?.version === version) return;
+  view.prepend(el("p", { class: "hint outdated" }, "This key has changed. ", button("Read it again", () => read(name))));
+}
+
 /** @param {import("./types").Snapshot} snapshot */
-export function update(snapshot) {
+export async function update(snapshot) {
   form.tick(snapshot.at_ms);
+  const began = performance.now();
+  if (began < refreshAt) return;
+  refreshAt = Infinity;
+  await Promise.all([folders.refresh(), markOutdated()]);
+  refreshAt = began + Math.max(PAUSE_MS, PAUSE_FACTOR * (performance.now() - began));
 }

@@ -126,6 +126,7 @@ def keys(page: Page, cluster: Cluster) -> None:
     get(page, "bytes")
     check(page.locator("pre.value").text_content().count("\n") == 15, "a value that is no text is shown as bytes")
     check(page.get_by_role("button", name="Edit", exact=True).is_disabled(), "and cannot be edited as text")
+    live(page, cluster.nodes[1])
     addresses(page)
     hostile(page)
     conditions(page, cluster)
@@ -136,6 +137,22 @@ def keys(page: Page, cluster: Cluster) -> None:
     check("no such key" in get(page, key), "the key is then reported as missing")
     page.locator("#result", has_text="Home replicas").wait_for()
     folders(page, cluster)
+
+
+def live(page: Page, other: Node) -> None:
+    for key in ("live/a", "live/b"):
+        other.put(key, b"old")
+    find(page, "live/")
+    answer(page, row(page, "b").get_by_role("button").click)
+    other.put("live/c", b"new")
+    row(page, "c").wait_for()
+    check(not page.locator(".outdated").count(), "the list shows the new key of another client")
+    other.ask("DELETE", "/kv/live/a")
+    other.put("live/b", b"newer")
+    row(page, "b").filter(has_text="5 B").wait_for()
+    row(page, "a").wait_for(state="detached")
+    check(page.evaluate("document.activeElement.textContent") == "b", "it follows changes and deletions, and the focus stays")
+    check("newer" in press(page, "Read it again"), "the open record is marked as changed")
 
 
 # What people type after `#keys/`, and the key that it names.
@@ -239,6 +256,11 @@ def folders(page: Page, cluster: Cluster) -> None:
     note("a key that is no text can be opened")
     page.get_by_role("button", name="many/", exact=True).click()
     row(page, "000000").wait_for()
+    page.get_by_role("button", name="More", exact=True).click()
+    row(page, "000150").wait_for()
+    cluster.nodes[1].put("many/000150", b"longer")
+    row(page, "000150").filter(has_text="6 B").wait_for()
+    note("a second page stays, and is live, too")
     wanted = f"{FOLDER - 1:06}"
     began = time.monotonic()
     find(page, f"many/{wanted[:-1]}")
