@@ -85,7 +85,7 @@ pub(super) fn base() -> OpenApi {
             .build()]))
         .tags(Some([
             tag("kv", "Read, write, list and watch keys."),
-            tag("moving", "Export and import all keys."),
+            tag("export-import", "Export and import all keys."),
             tag("tfstate", "Keep the state of Terraform and OpenTofu."),
             tag("cluster", "Read the state of the cluster, and change its topology."),
             tag("operations", "Repair copies, and follow the progress."),

@@ -61,7 +61,7 @@ parameters! {
 ///
 /// A node serves 64 exports and listing streams at a time.
 #[utoipa::path(
-    get, path = "/export", operation_id = "exportRecords", tag = "moving",
+    get, path = "/export", operation_id = "exportRecords", tag = "export-import",
     params(ExportParameters),
     responses((status = 200, description = "The records.", content((ExportLineBody = "application/x-ndjson"), (String = "text/csv")))),
 )]

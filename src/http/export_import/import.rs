@@ -85,7 +85,7 @@ parameters! {
 /// problem has the counts until then, and `stopped_at` the first line that was not written. A node
 /// runs 4 imports at a time.
 #[utoipa::path(
-    post, path = "/import", operation_id = "importRecords", tag = "moving",
+    post, path = "/import", operation_id = "importRecords", tag = "export-import",
     params(ImportParameters),
     request_body(content(
         (ImportLines = "application/x-ndjson"), (ImportLines = "application/jsonl"), (ImportLines = "text/csv")),

@@ -38,6 +38,9 @@ parameters! {
 
 /// Add to a counter, merge JSON, or change the expiry time
 ///
+/// Changes a value in one step: adds to a counter with `add`, merges the JSON in the body, or sets
+/// the expiry time with `ttl`.
+///
 /// Send one of these:
 /// - `add`, to change a counter. The receipt has the sum.
 /// - A JSON merge patch (RFC 7396) as the body. A key without a value counts as `{}`. The receipt

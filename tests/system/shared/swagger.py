@@ -80,6 +80,8 @@ def examples(page: Any, node: Node) -> None:
     for name in names:
         node.put("name", b"anas")
         with Operation(page, name) as operation:
+            if operation.block.locator(".opblock-description").first.inner_text().strip().endswith(":"):
+                raise Failed(f"the folded description of {name} ends before its list")
             if name == "watchKeys":
                 check("curl -N" in operation.block.inner_text() and not operation.button.count(), "the endless stream names curl")
             elif name in GUARDED:
