@@ -105,6 +105,8 @@ def lint(name, dashboard):
         "panels beside the grid": any(x >= 24 for x, _ in cells),
         "a title twice in a row": any(len(titles) != len(set(titles)) for titles in sections.values()),
         "no variable of the data source": variables.get("datasource") != "datasource",
+        "a link that passes All to the dashboard of one node":
+            name != "node" and any(link["includeVars"] and (link["tags"] or "a3-node" in link["url"]) for link in dashboard["links"]),
         "no description": not dashboard.get("description"),
         "a uid that is not its name": dashboard["uid"] != f"a3-{name}",
     }
