@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use super::cluster::DevCluster;
+use super::lessons::lesson::PAGES;
 use super::plan::{DevNodePlan, quoted, quoted_path};
 use super::process::is_a3;
 use super::secure::DevSecurity;
@@ -60,9 +61,10 @@ fn suggestions(first: &DevNodePlan, last: &DevNodePlan, security: Option<&DevSec
     let curl = security.map_or("curl http".to_owned(), secured);
     // A single node has no link to cut.
     let fault = if first.number == last.number { "kill" } else { "cut" };
+    let lessons = format!("{} lessons, three minutes each", PAGES.len());
     let rows = [
         ("See it", format!("{page}/"), "the console"),
-        ("Learn it", "a3 learn".into(), "11 lessons, three minutes each"),
+        ("Learn it", "a3 learn".into(), lessons.as_str()),
         ("Use it", format!("a3 put color blue --trace{host}"), ""),
         ("", format!("{curl}://{}/kv/color", last.http()), ""),
         ("Break it", format!("a3 dev {fault} {}", last.number), ""),

@@ -29,7 +29,7 @@ use dialog::{Dialog, LearnerProgress, TypedCommand};
 /// The maximum size of the file of a lesson, in bytes.
 const FILE_BYTES_MAX: usize = 256 << 10;
 
-/// Learn how a distributed store works, in eleven short lessons.
+/// Learn how a distributed store works, in short lessons.
 ///
 /// The lessons run on the `a3 dev` of this machine. If none runs, this command starts a cluster,
 /// and removes it at the end.

@@ -23,11 +23,11 @@ fn chosen(arguments: &[&str]) -> Result<String, CliError> {
 
 #[test]
 fn one_number_begins_there_and_several_run_alone() {
-    assert_eq!(chosen(&[]).unwrap(), "1 2 3 4 5 6 7 8 9 10 11");
-    assert_eq!(chosen(&["8"]).unwrap(), "8 9 10 11");
+    assert_eq!(chosen(&[]).unwrap(), "1 2 3 4 5 6 7 8 9 10 11 12 13 14");
+    assert_eq!(chosen(&["8"]).unwrap(), "8 9 10 11 12 13 14");
     assert_eq!(chosen(&["8", "--check"]).unwrap(), "8");
     assert_eq!(chosen(&["8", "2"]).unwrap(), "8 2");
-    for missing in ["0", "12"] {
+    for missing in ["0", "15"] {
         assert!(matches!(chosen(&[missing]), Err(CliError::NotFound(_))), "{missing}");
     }
 }
@@ -57,6 +57,8 @@ fn built_in_lessons_are_valid_listed_and_short() {
         assert!(index.contains(&format!("| {number} | [{}]({number:02}-", lesson.title)));
         assert!(lesson.steps.iter().any(|step| step.question.is_some()), "{number}");
         assert!(lesson.steps.iter().all(|step| !step.why.is_empty()), "{number}");
+        let mut commands = lesson.steps.iter().flat_map(|step| &step.commands);
+        assert!(commands.all(|command| !command.line.contains(" #")), "{number} fails in zsh");
         let words = lesson.texts().join(" ").split_whitespace().count();
         assert!(words <= 280, "lesson {number} has {words} words");
     }

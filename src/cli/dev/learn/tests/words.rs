@@ -74,8 +74,8 @@ fn every_word_is_plain_or_in_the_glossary() {
 
 #[test]
 fn unmarked_technical_word_is_caught() {
-    let text = "Ana's *hints* and Merkle trees need a ballot of n2, and `fsync` is monotonic.";
-    assert_eq!(Vec::from_iter(unexplained(text)), ["ballot", "monotonic"]);
+    let text = "Ana's *hints* and Merkle trees need a mutex of n2, and `fsync` is monotonic.";
+    assert_eq!(Vec::from_iter(unexplained(text)), ["monotonic", "mutex"]);
 }
 
 #[test]

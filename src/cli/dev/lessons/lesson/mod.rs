@@ -12,7 +12,7 @@ use crate::cli::CliError;
 pub(in crate::cli) use parser::parse;
 
 /// The pages of the built-in lessons, in their order.
-pub(in crate::cli) const PAGES: [&str; 11] = [
+pub(in crate::cli) const PAGES: [&str; 14] = [
     include_str!("../../../../../docs/learn/01-copies.md"),
     include_str!("../../../../../docs/learn/02-quorum.md"),
     include_str!("../../../../../docs/learn/03-hints.md"),
@@ -24,6 +24,9 @@ pub(in crate::cli) const PAGES: [&str; 11] = [
     include_str!("../../../../../docs/learn/09-tombstones.md"),
     include_str!("../../../../../docs/learn/10-members.md"),
     include_str!("../../../../../docs/learn/11-slow.md"),
+    include_str!("../../../../../docs/learn/12-gossip.md"),
+    include_str!("../../../../../docs/learn/13-ring.md"),
+    include_str!("../../../../../docs/learn/14-lost-response.md"),
 ];
 
 /// Returns the built-in lessons. A test ensures that each page is valid.
