@@ -144,7 +144,9 @@ fn render(report: &StatusReport, is_wide: bool) -> String {
     let members = if is_wide { all_columns } else { members };
     let summary = match &failures(report)[..] {
         // A member knows of its own failure before the node that was asked.
-        all @ [_, ..] if health.status == HealthStatus::Healthy && health.members_down.is_empty() => {
+        all @ [_, ..]
+            if health.status == HealthStatus::Healthy && health.members_down.is_empty() =>
+        {
             format!("degraded: {}", all.join("; "))
         }
         _ => summary(health, &zones::dead(&cluster.members), report.is_dev_fault),

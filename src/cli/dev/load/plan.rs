@@ -169,9 +169,11 @@ mod tests {
         let slots = [["n1", "n2"], ["n2", "n1"], ["n3", "n1"], ["n2", "n3"]];
         let ring = json!({ "slots": slots.map(|replicas| json!({ "replicas": replicas })) });
         let slots = spread(&serde_json::from_value(ring).unwrap());
-        let plan = LoadPlan { pace: LoadPace::default(), run: 7, seed: TokenSeed::default(), slots };
+        let plan =
+            LoadPlan { pace: LoadPace::default(), run: 7, seed: TokenSeed::default(), slots };
         for way in CountingWay::ALL {
-            let slots = plan.keys(way).into_iter().map(|key| plan.seed.token(key.as_bytes()).slot());
+            let slots =
+                plan.keys(way).into_iter().map(|key| plan.seed.token(key.as_bytes()).slot());
             assert_eq!(Vec::from_iter(slots), [1, 2, 3].map(Slot));
         }
     }
