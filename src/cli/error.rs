@@ -58,9 +58,8 @@ pub struct RefusedRequest {
     advice: String,
 }
 
-/// The last lines of the error if no node responded.
-const OTHER_NODES: &str = "to use another node: --host HOST:PORT, or --host n2 for a node of a3 dev\n  \
-                           to start a test cluster: a3 dev";
+/// The advice if no node responded.
+const OTHER_NODES: &str = "to use another node: --host HOST:PORT, or --host n2 for a node of a3 dev";
 
 const UNKNOWN: &str = "\n  outcome: unknown (the write may have been applied)";
 /// Problems that mean "not found". Other 404s are failures.
@@ -119,9 +118,10 @@ impl CliError {
     pub(super) fn report(&self, as_json: bool) -> ExitCode {
         let text = match self {
             _ if as_json => self.json(),
-            CliError::Unreachable(why) | CliError::Unanswered(why) => {
-                format!("a3: {why}\n  {OTHER_NODES}")
+            CliError::Unreachable(why) => {
+                format!("a3: {why}\n  {OTHER_NODES}\n  to start a test cluster: a3 dev")
             }
+            CliError::Unanswered(why) => format!("a3: {why}\n  {OTHER_NODES}"),
             CliError::Refused(refused) => match word_to_explain(&refused.problem) {
                 Some(word) => format!("a3: {self}\n  to learn more: a3 explain {word}"),
                 None => format!("a3: {self}"),
