@@ -59,7 +59,8 @@ pub struct RefusedRequest {
 }
 
 /// The advice if no node responded.
-const OTHER_NODES: &str = "to use another node: --host HOST:PORT, or --host n2 for a node of a3 dev";
+const OTHER_NODES: &str =
+    "to use another node: --host HOST:PORT, or --host n2 for a node of a3 dev";
 
 const UNKNOWN: &str = "\n  outcome: unknown (the write may have been applied)";
 /// Problems that mean "not found". Other 404s are failures.

@@ -359,6 +359,20 @@ fn bench_counts_completed_operations() {
 }
 
 #[test]
+fn bench_raises_its_limit_of_files_or_names_it() {
+    let node = fake_store("c", true);
+    for (limit, is_refused) in [("-Sn", false), ("-n", true)] {
+        let bench = "bench --op put --connections 40 --warmup 0 --seconds 0.2";
+        let line = format!("ulimit {limit} 32; \"$0\" {bench} --hosts {} 2>&1", node.address);
+        let mut shell = Command::new("/bin/sh");
+        shell.env_clear().args(["-c", &line, env!("CARGO_BIN_EXE_a3")]);
+        let (code, text, _) = code_and_output(shell.output().unwrap());
+        assert_eq!((code == 2, text.contains("ulimit -n")), (is_refused, is_refused), "{text}");
+        assert!(!text.contains("uncategorized"), "{text}");
+    }
+}
+
+#[test]
 fn bench_uses_etags_for_conditional_writes() {
     let node = fake_store("c", true);
     // The keys of an earlier run already exist. This is not an error.

@@ -25,6 +25,9 @@ use load::{Phase, Workload};
 use report::{BenchTally, Report};
 use requests::{Dialect, Shape};
 
+/// The number of files that the process has open beside its connections.
+const OTHER_FILES: u64 = 16;
+
 /// Measure the throughput and the latency of a cluster.
 #[derive(Debug, Args)]
 pub(super) struct Bench {
@@ -129,6 +132,13 @@ impl Bench {
 
     /// Checks the combinations of options that clap cannot check.
     fn check(&self) -> Result<(), CliError> {
+        let (connections, files) = (self.connections, crate::system::open_files_max());
+        if u64::from(connections) + OTHER_FILES > files {
+            return Err(CliError::Usage(format!(
+                "{connections} connections need more than {files} open files; use fewer \
+                 --connections, or raise the limit (ulimit -n)"
+            )));
+        }
         let is_conditional = matches!(self.op, BenchOperation::Cas | BenchOperation::CasHot);
         if is_conditional && self.etcd {
             return Err(CliError::Usage(
