@@ -182,6 +182,7 @@ def live_through(cluster, client):
     idle = moment_of(client, "count(count_over_time(a3_node_ready[10s]) > 2) == 3")
     with Load(cluster.nodes, keys=200, threads=3) as load, Everything(cluster.nodes[:2]):
         healthy = moment_of(client, f'sum(min_over_time(up{{job="a3"}}[4s])) == 3 and vector(time()) > {idle + 15}')
+        healthy -= 2  # A scrape that was still running may yet fail, and counts from its start.
         noise = ask(client, "/api/v1/query", query='ALERTS{alertstate="firing"}')["result"]
         check(not noise, f"no alert fires while all is well {noise or ''}".rstrip())
         victim.kill()
