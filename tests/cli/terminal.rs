@@ -114,7 +114,12 @@ impl Terminal {
         let (code, text) = self.exit();
         // A line of progress begins by erasing the last one.
         for line in text.lines().flat_map(|line| line.split("\x1b[K")) {
-            assert!(line.chars().count() <= COLUMNS.into(), "too long: {line}\n\n{text}");
+            // A path is never broken, and temporary ones are long on macOS.
+            let is_path = line.trim_start().starts_with('/') && !line.trim().contains(' ');
+            assert!(
+                is_path || line.chars().count() <= COLUMNS.into(),
+                "too long: {line}\n\n{text}"
+            );
         }
         (code, text)
     }
