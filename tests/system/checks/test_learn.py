@@ -12,7 +12,6 @@ import json
 import os
 import re
 import shutil
-import socket
 import subprocess
 import tempfile
 import time
@@ -20,7 +19,7 @@ from collections.abc import Iterator
 from typing import Any, TypeAlias
 
 from browser import Browser, browsing, screenshot
-from cluster import ROOT, SETTINGS, Client, Cluster, Failed, check, debian, free_ports, note, program, say, spawn, wait_until
+from cluster import ROOT, SETTINGS, Client, Cluster, Failed, adjacent_ports, check, debian, note, program, say, spawn, wait_until
 
 # Types of Playwright.
 Page: TypeAlias = Any
@@ -47,18 +46,6 @@ class Dev:
         with contextlib.closing(Client(self.port + node - 1, DEADLINE)) as client:
             answer = client.ask("POST", "/dev", json.dumps(request), {"Content-Type": "application/json"})
         return answer.json() if answer.ok else None
-
-
-def adjacent_ports(count: int, held: contextlib.ExitStack) -> int:
-    """Returns the first of several adjacent ports. They are reserved in the same way as by `free_ports`."""
-    while True:
-        first = free_ports(1)[0]
-        with contextlib.suppress(OSError):
-            for port in range(first + 1, first + count):
-                holder = held.enter_context(socket.socket())
-                holder.bind(("127.0.0.1", port))
-                holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            return first
 
 
 @contextlib.contextmanager

@@ -204,7 +204,7 @@ def npm_with(name, *packages):
     return home
 
 
-def conda(package: str) -> str:
+def conda(package: str, *more: str) -> str:
     """The folder with the programs of a package of conda-forge, under target/. Skips the script if micromamba is missing."""
     home = os.path.join(WORK, "conda-" + package.partition("=")[0])
     if not os.path.exists(os.path.join(home, "installed")):
@@ -212,7 +212,7 @@ def conda(package: str) -> str:
             raise Skipped(f"micromamba is missing, which installs {package} from conda-forge")
         say(f"Installing {package} (conda-forge) into target/")
         shutil.rmtree(home, ignore_errors=True)
-        download("micromamba", "create", "--yes", "--prefix", home, "--channel", "conda-forge", package)
+        download("micromamba", "create", "--yes", "--prefix", home, "--channel", "conda-forge", package, *more)
         open(os.path.join(home, "installed"), "w").close()
     return os.path.join(home, "bin")
 
@@ -295,6 +295,18 @@ def free_ports(count):
         _held.append(holder)
         found.append(port)
     return found
+
+
+def adjacent_ports(count: int, held: contextlib.ExitStack) -> int:
+    """Returns the first of several adjacent ports. They are reserved in the same way as by `free_ports`."""
+    while True:
+        first = free_ports(1)[0]
+        with contextlib.suppress(OSError):
+            for port in range(first + 1, first + count):
+                holder = held.enter_context(socket.socket())
+                holder.bind(("127.0.0.1", port))
+                holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            return first
 
 
 # --- asking ----------------------------------------------------------------------------------------------------------
