@@ -5,6 +5,7 @@ const { execFile, spawn } = require("node:child_process");
 const { once } = require("node:events");
 const { createInterface } = require("node:readline");
 const { connect } = require("./index.js");
+const { PACKAGE, findProgram } = require("./lib/program.js");
 
 const VARIABLES = ["A3_HOST", "A3_DEV_DIR", "A3_TOKEN", "A3_CA_FILE"];
 // The cluster lives as long as this command. Its input ends if the tests are killed, so no node outlives them.
@@ -28,7 +29,7 @@ const COMMAND_LIMITS = { timeout: 120_000, maxBuffer: 256 * 2 ** 20 };
 /** @typedef {{ after(hook: () => Promise<void>): void, diagnostic(message: string): void, passed?: boolean }} NodeContext */
 /** @typedef {{ onTestFinished(hook: () => Promise<void>): void, task: { result?: { state: string } } }} VitestContext */
 
-const program = () => process.env.A3_BINARY || "a3";
+const program = () => process.env.A3_BINARY || findProgram();
 const inherited = () => Object.fromEntries(Object.entries(process.env).filter(([name]) => !VARIABLES.includes(name)));
 
 /** Nodes count from 1, and durations are seconds. */
@@ -51,7 +52,7 @@ class Cluster {
     const child = spawn(program(), ["dev", ...options, "--", "/bin/sh", "-c", KEEPER],
       { env: { ...inherited(), ...settings }, detached: true });
     await once(child, "spawn").catch(cause => {
-      throw new Error(`the program ${program()} did not start. Put a3 on the PATH, or set A3_BINARY to its path`, { cause });
+      throw new Error(`the program ${program()} did not start. Install ${PACKAGE}, put a3 on the PATH, or set A3_BINARY to its path`, { cause });
     });
     let errors = "";
     child.stderr.on("data", text => errors = (errors + text).slice(-10_000));

@@ -5,7 +5,6 @@ import os
 import shutil
 import subprocess
 import sys
-import sysconfig
 import tempfile
 import time
 from collections.abc import Mapping
@@ -14,6 +13,7 @@ from datetime import timedelta
 from typing import Any
 
 import a3_store
+from a3_store._program import find_program
 
 __all__ = ["Cluster", "ClusterError", "Fault"]
 
@@ -175,8 +175,8 @@ def _milliseconds(duration: float | timedelta) -> int:
 
 
 def _find_program() -> str:
-    name = os.environ.get("A3_BINARY") or "a3"
-    # A package installs its programs beside Python's, which are not on the PATH unless the environment is activated.
-    if found := shutil.which(name, path=sysconfig.get_path("scripts")) or shutil.which(name):
+    name = os.environ.get("A3_BINARY")
+    if found := shutil.which(name) if name else find_program():
         return os.path.abspath(found)
-    raise ClusterError(f"the program {name} was not found. Put a3 on the PATH, or set A3_BINARY to its path")
+    raise ClusterError(f"the program {name or 'a3'} was not found. Install the wheel for this platform, put a3 on the PATH, "
+                       "or set A3_BINARY to its path")
