@@ -47,6 +47,6 @@ system *args:
 bench *args:
     benches/run {{args}}
 
-# The Debian package and the static archive
+# Packages, such as `just package wheel npm`; without a name, the Debian package and the archive
 package *args:
     packaging/build {{args}}
