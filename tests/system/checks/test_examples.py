@@ -45,6 +45,7 @@ TYPED_ELSEWHERE = {
     "a3 ca new": "this script, before the first node starts",
     "cargo test": ".ci/run",
     "LIBSQLITE3_FLAGS=": "tests/system/run install",
+    **dict.fromkeys(("packaging/build ", "pip install ", "uvx ", "npm install ", "npx "), "tests/system/run without-rust"),
     "docker ": "tests/system/run compose",
     **dict.fromkeys(("consul ", "etcdctl ", "redis-cli ", "gunzip "), "tests/system/run import, in its own form"),
 }

@@ -1,18 +1,16 @@
-"""Installs a3 in the ways that need no checkout, and tries `a3 dev` after each.
+"""`cargo install` from a git URL and from the packaged crate, and `a3 dev` after each.
 
-The ways are the static archive of `packaging/build`, and `cargo install` from a git URL and from the packaged crate. The command for the
-URL is that of docs/operations/install.md. cargo starts with an empty home.
+The command for the URL is that of docs/operations/install.md. cargo starts with an empty home.
 """
 
 import os
 import pathlib
 import shutil
 import signal
-import subprocess
 import tempfile
 
 import pytest
-from cluster import ROOT, WORK, Failed, Node, Skipped, check, debian, free_ports, run, say, spawn
+from cluster import ROOT, WORK, Failed, Node, check, free_ports, run, say, spawn
 from pages import command
 
 pytestmark = pytest.mark.no_program
@@ -42,7 +40,6 @@ class Cargo:
         run("cargo", *arguments, cwd=folder or self.folder, env=self.environment)
 
 
-
 def try_dev(program: pathlib.Path) -> None:
     with tempfile.TemporaryDirectory(prefix="a3-") as folder:
         port, mesh_port = free_ports(2)
@@ -59,24 +56,6 @@ def try_dev(program: pathlib.Path) -> None:
         node.send(signal.SIGINT)
         if code := node.exit_code():
             raise Failed(f"a3 dev ended with {code}:\n{node.tail()}")
-
-
-def test_archive(tmp_path: pathlib.Path) -> None:
-    """The static archive."""
-    os.environ.pop("A3_BINARY", None)  # That build is not static.
-    debian("musl-tools", "musl-gcc")
-    built = subprocess.run([os.path.join(ROOT, "packaging", "build"), "archive"], check=False, capture_output=True, text=True)
-    if built.returncode == 77:
-        raise Skipped(built.stderr.splitlines()[0])
-    if built.returncode:
-        raise Failed(f"packaging/build archive ended with {built.returncode}:\n{built.stderr[-4000:]}")
-    path = built.stdout.splitlines()[-1]
-    prefix = tmp_path / "local"
-    prefix.mkdir()
-    run("tar", "-xzf", path, "-C", str(prefix), "--strip-components=1")
-    program = prefix / "bin" / "a3"
-    check("INTERP" not in run("readelf", "--program-headers", program), f"{os.path.basename(path)}: the program needs no libraries")
-    try_dev(program)
 
 
 def test_sources(tmp_path: pathlib.Path) -> None:

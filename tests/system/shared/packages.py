@@ -2,12 +2,19 @@
 
 import pathlib
 import shutil
+import subprocess
 import sys
 import tempfile
 
 from cluster import ROOT, debian, download, python_with, run
 
 LEFT_BY_TOOLS = shutil.ignore_patterns("build", "*.egg-info", "node_modules", "package-lock.json", "__pycache__", ".*")
+
+
+def build(*arguments: str) -> list[pathlib.Path]:
+    """Runs `packaging/build`, and returns its packages."""
+    printed = subprocess.check_output([pathlib.Path(ROOT, "packaging", "build"), *arguments], text=True)
+    return [pathlib.Path(line) for line in printed.splitlines()]
 
 
 def python_app(folder: pathlib.Path, *packages: str) -> str:
