@@ -3,6 +3,7 @@
 Each case builds the workspace once more. A target that rustup has not installed comes from conda-forge. Needs root.
 """
 
+import contextlib
 import json
 import os
 import pathlib
@@ -11,7 +12,7 @@ import tarfile
 import zipfile
 
 import pytest
-from cluster import ROOT, Node, check, conda, debian, free_ports, note, program, run, spawn
+from cluster import ROOT, Node, adjacent_ports, check, conda, debian, free_ports, note, program, run, spawn
 from packages import build
 from programs import MACOS, STATIC, cargo_with_zig
 
@@ -60,9 +61,11 @@ def test_arm64(tmp_path: pathlib.Path) -> None:
         in_npm, manifest = tar.extractfile("package/bin/a3"), tar.extractfile("package/package.json")
         assert in_npm and manifest and json.load(manifest)["cpu"] == ["arm64"]
         check(in_wheel == in_npm.read() == pathlib.Path(a3).read_bytes(), "all three packages have the same program")
-    os.environ.update(QEMU, A3_BINARY=a3)
+    os.environ.update(QEMU, A3_BINARY=a3, REQUEST_TIMEOUT="10s")
     note(run(*EMULATED, a3, "dev", "--", a3, "smoke"))
-    note(run(*EMULATED, a3, "learn", "--check", "1")[-200:])
+    with contextlib.ExitStack() as held:
+        port = adjacent_ports(6, held)
+        note(run(*EMULATED, a3, "learn", "--check", "1", f"--base-port={port}", f"--mesh-base-port={port + 3}")[-200:])
     note(run(*EMULATED, sys.executable, os.path.join(ROOT, "tests", "system", "run"), "released", "directories")[-600:])
 
 
