@@ -7,7 +7,7 @@
 The examples below one heading are typed in their order, in a container of their own with systemd. It has the programs of this
 machine, but no data and no network. So the ports, addresses and directories are those of the page.
 
-- A command must succeed, or have an exit code that its block names.
+- A command must succeed, unless `<!-- may end with exit code 3 -->` stands above its block.
 - If the page shows output, the same must be printed. `...` stands for any text, and a response may have more headers. Ids, times,
   names of nodes and numbers of several digits vary. Later commands use the ids that were printed.
 - A command that goes on is ended with Ctrl-C when it has printed what the page shows.
@@ -141,11 +141,7 @@ class Machine:
         if SERVER.search(command):
             self.serve(command)
             return
-        deadline = time.monotonic() + SECONDS
         code, printed = self.type(command, example.output)
-        while code and "repeat until" in command and time.monotonic() < deadline:
-            time.sleep(0.5)
-            code, printed = self.type(command, example.output)
         if code not in (0, *example.exit_codes):
             raise Failed(f"{example.place}: {example.command}\nended with {code}:\n{printed}")
         if example.output and (place := difference(example.output, printed, self.ids)):

@@ -17,6 +17,7 @@ import tomllib
 
 import pytest
 from cluster import ROOT, WORK, Failed, conda, debian, npm_with, run
+from pages import unfit_to_paste
 
 pytestmark = pytest.mark.no_program
 
@@ -59,6 +60,16 @@ def test_python() -> None:
     run(*mypy, "--disallow-untyped-defs", "--follow-imports=silent", "--scripts-are-modules",
         *(file for file in files if not file.startswith(("clients/", "examples/"))), cwd=ROOT, env={**os.environ, "MYPYPATH": "tests/system/shared"})
     run(*mypy, "--strict", "--python-version", "3.10", "a3_store", "tests", "bench.py", cwd=CLIENTS / "python")
+
+
+def test_pages() -> None:
+    """Each command of a page can be pasted into zsh."""
+    unfit = ["a3 dev  # three nodes", "curl host/kv?limit=1", "pip install a[b]", 'echo "<!DOCTYPE html>"']
+    fit = ["curl 'host/kv?limit=1' -d '# !a'", "echo $? host/#cluster"]
+    assert unfit_to_paste("```console\n" + "".join(f"$ {line}\n" for line in unfit + fit) + "```") == unfit
+    pages = (name for name in sources() if name.endswith(".md"))
+    found = [f"{name}: {command}" for name in pages for command in unfit_to_paste(pathlib.Path(ROOT, name).read_text())]
+    assert not found, "move the comment into the text, or use single quotes:\n" + "\n".join(found)
 
 
 def test_javascript() -> None:

@@ -16,6 +16,8 @@ from cluster import ROOT, Failed
 BLOCK = re.compile(r"^```(?P<language>\w*)\n(?P<text>.*?)^```$|^<!-- \$ (?P<hidden>.*?) -->$", re.DOTALL | re.MULTILINE)
 # With this line, a page is one section.
 ONE_SHELL = "<!-- The examples of this page are typed into one shell. -->"
+# With this line above a block, its commands may fail in this way.
+MAY_FAIL = re.compile(r"<!-- may end with exit code (\d+) -->\n\Z")
 # The parts of a shown output that may differ in another run, and the forms of their values.
 GAP = r",?\.\.\.,?"
 VARIABLE = {
@@ -45,7 +47,7 @@ class Example(NamedTuple):
     place: str
     command: str
     output: str = ""
-    # The exit codes that its block names.
+    # The exit codes that the line above its block permits.
     exit_codes: tuple[int, ...] = ()
 
 
@@ -60,7 +62,7 @@ def sections(page: pathlib.Path) -> dict[str, list[Example]]:
         if block["hidden"]:
             examples.append(Example(f"{page.name}:{line}", block["hidden"]))
         elif block["language"] == "console":
-            examples += _examples(page.name, line + 1, block["text"])
+            examples += _examples(page.name, line + 1, block["text"], tuple(map(int, MAY_FAIL.findall(text[: block.start()]))))
         else:
             raise Failed(f"{page.name}:{line}: show this as a command with its output, so that it is tried")
     return found
@@ -71,9 +73,8 @@ def slug(heading: str) -> str:
     return "-".join(re.findall(r"\w+", heading.lower()))
 
 
-def _examples(page: str, number: int, block: str) -> Iterator[Example]:
+def _examples(page: str, number: int, block: str, exit_codes: tuple[int, ...]) -> Iterator[Example]:
     prompt, lines = block[:2], block.splitlines()  # The prompt is `$ `, or `# ` for root.
-    exit_codes = tuple(map(int, re.findall(r"exit code (\d+)", block)))
     while lines:
         place, command, output = f"{page}:{number}", lines.pop(0).removeprefix(prompt), ""
         while lines and _continues(command):
@@ -87,6 +88,23 @@ def _examples(page: str, number: int, block: str) -> Iterator[Example]:
 def _continues(command: str) -> bool:
     """Whether a shell waits for another line."""
     return command.endswith("\\") or subprocess.run(["bash", "-n", "-c", command], check=False, capture_output=True).returncode != 0
+
+
+def unfit_to_paste(text: str) -> list[str]:
+    """The commands of a page that work in a script of bash, but not at the prompt of zsh, which is the shell of a Mac."""
+    commands = re.findall(r"^ {4}\$ (.*)", text, re.MULTILINE)
+    for block in BLOCK.finditer(text):
+        if block["language"] == "console":
+            commands += (example.command for example in _examples("", 0, block["text"], ()))
+        elif block["language"] in ("sh", "bash"):
+            commands += block["text"].splitlines()
+    return [command for command in commands if _is_unfit(command)]
+
+
+def _is_unfit(command: str) -> bool:
+    """`#` begins no comment there, `?` and `[a]` must match a file, and `!` recalls a command even in double quotes."""
+    quoted = re.compile(r"""\\.|'[^']*'|("(?:\\.|[^"\\])*")""", re.DOTALL)
+    return bool(re.search(r"(^|\s)#|(?<!\$)\?|\w\[[a-z]", quoted.sub("x", command)) or re.search(r"!\w", quoted.sub(r"\1", command)))
 
 
 def difference(shown: str, printed: str, ids: dict[str, str]) -> str | None:
