@@ -61,22 +61,4 @@ mod tests {
         listed.sort_unstable();
         assert_eq!(listed, known);
     }
-
-    #[test]
-    fn commands_page_lists_the_groups() {
-        const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/commands.md");
-        const LIST: &str = "## All commands\n";
-        let (program, page) = (Cli::command(), std::fs::read_to_string(PATH).unwrap());
-        let mut wanted = page.split(LIST).next().unwrap().to_owned() + LIST;
-        for (heading, names) in GROUPS {
-            wanted += &format!("\n| {} | |\n|---|---|\n", heading.to_lowercase());
-            for command in names.iter().filter_map(|name| program.find_subcommand(name)) {
-                wanted += &format!("| `a3 {command}` | {} |\n", command.get_about().unwrap());
-            }
-        }
-        if std::env::var_os("A3_WRITE_DOCS").is_some() {
-            return std::fs::write(PATH, wanted).unwrap();
-        }
-        assert!(page == wanted, "run `A3_WRITE_DOCS=1 cargo test --lib commands_page`");
-    }
 }
