@@ -3,6 +3,7 @@
     tests/system/run examples                  all of them
     tests/system/run examples api/keys         those of a page
     tests/system/run examples api/keys:writes  those below a heading of the second level
+    tests/system/run examples README           the whole README, in bash and zsh
 
 The examples below one heading are typed in their order, in a container of their own with systemd. It has the programs of this
 machine, but no data and no network. So the ports, addresses and directories are those of the page.
@@ -16,29 +17,37 @@ machine, but no data and no network. So the ports, addresses and directories are
 Needs root.
 """
 
+import contextlib
 import fcntl
+import itertools
+import json
 import os
 import pathlib
 import pty
 import re
 import select
+import shutil
 import struct
 import subprocess
+import sys
+import tempfile
 import termios
 import time
+import tomllib
 from collections.abc import Iterator
 
 import pytest
-from cluster import ROOT, Failed, debian, program, run, say
+from cluster import ROOT, Failed, debian, download, program, run, say
 from container import PATH, Container
-from pages import Example, difference, sections, slug
+from packages import LEFT_BY_TOOLS
+from pages import Example, difference, save_files, sections, slug
 
 FOR_OPERATORS = "docs/operations/"
 FOLDERS = (FOR_OPERATORS, "docs/api/")
 PAGES = (
     # The check `kubernetes` types its own page.
     *(folder + page.name for folder in FOLDERS for page in sorted(pathlib.Path(ROOT, folder).glob("*.md")) if page.stem != "kubernetes"),
-    "README.md", "docs/commands.md", "docs/import.md",
+    "docs/commands.md", "docs/import.md",
 )
 # The examples that other scripts type, because they take minutes or need other programs.
 TYPED_ELSEWHERE = {
@@ -50,7 +59,7 @@ TYPED_ELSEWHERE = {
     **dict.fromkeys(("consul ", "etcdctl ", "redis-cli ", "gunzip "), "tests/system/run import, in its own form"),
 }
 # These serve until the end, while the reader continues in another terminal.
-SERVER = re.compile(r"\ba3 (dev|serve|join|replace)\b(?! (add|kill|ls|start|stop))")
+SERVER = re.compile(r"\ba3 (dev|serve|join|replace)\b(?! (add|heal|kill|ls|start|stop|-- ))")
 # The settings of one of the three machines of docs/operations/.
 SETTINGS = (
     "NODE_NUM={0} CLUSTER_SIZE=3 REPLICATION_FACTOR=3 SEEDS=10.0.0.1:50051,10.0.0.2:50052,10.0.0.3:50053 BIND_ADDR=0.0.0.0 "
@@ -62,7 +71,9 @@ MACHINE = SETTINGS + " DEBUG_LOG=true DATA_DIR=/data/n{0} a3 serve > node{0}.log
 SERVICE = 2
 EDITOR = f"#!/bin/sh\nprintf '%s\\n' {SETTINGS.format(SERVICE, '/etc/a3/' + CA)} >> \"$1\"\n"
 READY = " && ".join(f"a3 health --ready --wait 60s --host localhost:800{number}" for number in (1, 2, 3))
+PLACEMENT = "localhost:8001/cluster/placement?key="
 SECONDS = 90
+SHELLS = {"bash": "PS1='[exit $?]' PS2= exec bash --norc --noediting", "zsh": "PS1='[exit %?]' PS2= exec zsh -f -i +o zle +o promptsp"}
 PROMPT = re.compile(r"\[exit (\d+)\]$")
 # What a terminal does not show: lines that are erased again, such as those on progress, and the codes for bold text and links.
 UNSEEN = re.compile(r"[^\n]*\x1b\[K|\x1b\[[\d;]*m|\x1b\]8;;.*?\x1b\\|\r")
@@ -71,7 +82,7 @@ UNSEEN = re.compile(r"[^\n]*\x1b\[K|\x1b\[[\d;]*m|\x1b\]8;;.*?\x1b\\|\r")
 class Machine:
     """A shell on the terminal of a container."""
 
-    def __init__(self) -> None:
+    def __init__(self, shell: str = "bash") -> None:
         self.container = Container("--bind-ro", f"{program()}:/opt/a3")
         self.home = self.container.path("/reader")
         for path in ("/reader", "/reader/bin", "/data", "/backup"):
@@ -88,10 +99,10 @@ class Machine:
         self.screen, terminal = pty.openpty()
         fcntl.ioctl(terminal, termios.TIOCSWINSZ, struct.pack("HHHH", 50, 100, 0, 0))
         # Without `noflsh`, Ctrl-C can discard the prompt that follows it.
-        shell = "cd; stty -echo -opost noflsh; ip route add local 10.0.0.0/24 dev lo; PS1='[exit $?]' PS2= exec bash --norc --noediting"
+        start = "cd; stty -echo -opost noflsh; ip route add local 10.0.0.0/24 dev lo; " + SHELLS[shell]
         variables = ["HOME=/reader", f"PATH={PATH}:/reader/bin", "TERM=xterm", "SYSTEMD_PAGER=cat"]
         # A shell without job control starts programs that ignore Ctrl-C, and they pass this on.
-        command = self.container.command("env", "--default-signal=INT", *variables, "setsid", "--ctty", "sh", "-c", shell)
+        command = self.container.command("env", "--default-signal=INT", *variables, "setsid", "--ctty", "sh", "-c", start)
         self.process = subprocess.Popen(command, stdin=terminal, stdout=terminal, stderr=terminal, start_new_session=True)
         os.close(terminal)
         self.read()
@@ -200,8 +211,6 @@ class Reader:
                 machine.must("editor /etc/a3/a3.env && systemctl start a3")
             if len(missing) > 1:
                 machine.must(READY)
-        elif "cargo run -- dev" in typed:
-            machine.must("export REQUEST_TIMEOUT=10s")  # The gate may run a debug build on a busy machine.
         else:
             machine.serve("a3 dev")
 
@@ -212,7 +221,7 @@ def readers() -> Iterator[object]:
             # The check `upgrade` types the way back, with the released programs.
             if heading != "The way back" and not all(map(typed_elsewhere, examples)):
                 name = f"{page.removeprefix('docs/').removesuffix('.md')}:{slug(heading)}"
-                yield pytest.param(Reader(page, examples), id=name, marks=pytest.mark.gate if page == "README.md" else ())
+                yield pytest.param(Reader(page, examples), id=name)
 
 
 @pytest.mark.parametrize("reader", list(readers()))
@@ -223,3 +232,42 @@ def test_examples(reader: Reader) -> None:
         if any(re.search(use, example.command) for example in reader.examples):
             run(os.path.join(ROOT, "packaging", "build"), package, env={**os.environ, "A3_BINARY": program()}, cwd=ROOT)
     reader()
+
+
+def prepare_clone(machine: Machine) -> None:
+    """Makes the home a clone after its build. pip finds its packages in a folder, as the container has no network."""
+    (machine.home / "target" / "debug").mkdir(parents=True)
+    (machine.home / "bin" / "a3").rename(machine.home / "target" / "debug" / "a3")
+    client = shutil.copytree(pathlib.Path(ROOT, "clients", "python"), machine.home / "clients" / "python", ignore=LEFT_BY_TOOLS)
+    project = tomllib.loads((client / "pyproject.toml").read_text())
+    needed = (*project["build-system"]["requires"], *project["project"]["dependencies"], f"pytest=={pytest.__version__}")
+    with tempfile.TemporaryDirectory() as wheels:
+        download(sys.executable, "-m", "pip", "download", "--dest", wheels, *needed)
+        shutil.copytree(wheels, machine.home / "wheels")
+    machine.must("export PIP_NO_INDEX=1 PIP_FIND_LINKS=$PWD/wheels PIP_COMPILE=0 VIRTUAL_ENV_DISABLE_PROMPT=1")
+
+
+def key_at(machine: Machine, node: str) -> str:
+    """A key that this node stores. Each cluster places its keys differently."""
+    keys = ("name" + "s" * count for count in range(100))
+    return next(key for key in keys if node in json.loads(machine.type(f"curl -s '{PLACEMENT}{key}'")[1])["home_replicas"])
+
+
+@pytest.mark.parametrize(("shell", "killed"), [
+    pytest.param(shell, node, id=f"{shell}:{node}", marks=pytest.mark.gate if (shell, node) == ("zsh", "n1") else ())
+    for shell in SHELLS for node in ("n1", "n2", "n3")
+])
+def test_README(shell: str, killed: str) -> None:
+    """The README from top to bottom, whichever replica its reader kills."""
+    for package, command in ((shell, shell), ("iproute2", "ip"), ("curl", "curl"), ("python3-venv", "/usr/share/doc/python3-venv")):
+        debian(package, command)
+    with contextlib.closing(Machine(shell)) as machine:
+        start, *examples = itertools.chain(*save_files(pathlib.Path(ROOT, "README.md"), machine.home).values())
+        machine.must("export REQUEST_TIMEOUT=10s")  # The gate may run a debug build on a busy machine.
+        machine.follow(start)
+        prepare_clone(machine)
+        key = key_at(machine, killed)
+        for example in itertools.filterfalse(typed_elsewhere, examples):
+            command = example.command.replace("name", key).replace("kill n2", f"kill {killed}")
+            machine.follow(example._replace(command=command))
+            say(f"  ok  {example.place} {command}")

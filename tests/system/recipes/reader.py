@@ -8,7 +8,7 @@ import subprocess
 from typing import Self
 
 from cluster import ROOT, Failed
-from pages import BLOCK, Example, difference, sections
+from pages import Example, difference, save_files
 
 RECIPES = pathlib.Path(ROOT, "docs", "recipes")
 SECONDS = 180
@@ -51,19 +51,7 @@ class Reader:
         return printed
 
     def examples(self, page: str) -> dict[str, list[Example]]:
-        """Saves the files of a page, and returns its commands. A file is a block that has its name in a comment on the first line."""
-
-        def save(block: re.Match[str]) -> str:
-            if block["hidden"] or block["language"] == "console":
-                return block[0]
-            name = block["text"].split()[1]
-            if not name.startswith("examples/"):  # The check `shops` runs those.
-                (self.home / name).write_text(block["text"])
-            return "\n" * block[0].count("\n")
-
-        commands = self.home / page
-        commands.write_text(BLOCK.sub(save, (RECIPES / page).read_text()))
-        return sections(commands)
+        return save_files(RECIPES / page, self.home)
 
     def follow(self, page: str, heading: str) -> None:
         """Types the commands below a heading, and compares their output with the page."""

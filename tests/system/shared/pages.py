@@ -68,6 +68,22 @@ def sections(page: pathlib.Path) -> dict[str, list[Example]]:
     return found
 
 
+def save_files(page: pathlib.Path, folder: pathlib.Path) -> dict[str, list[Example]]:
+    """Saves the files of a page, and returns its commands. A file is a block that has its name in a comment on the first line."""
+
+    def save(block: re.Match[str]) -> str:
+        if block["hidden"] or block["language"] == "console":
+            return block[0]
+        name = block["text"].split()[1]
+        if block["language"] != "text" and not name.startswith("examples/"):  # The check `shops` runs those.
+            (folder / name).write_text(block["text"])
+        return "\n" * block[0].count("\n")
+
+    commands = folder / page.name
+    commands.write_text(BLOCK.sub(save, page.read_text()))
+    return sections(commands)
+
+
 def slug(heading: str) -> str:
     """A heading as one word of a command line."""
     return "-".join(re.findall(r"\w+", heading.lower()))
