@@ -80,9 +80,13 @@ async function load(count, kept = []) {
     // A page without keys is not the end: the node examines a limited number of keys for each.
     if (answer.ok && answer.body.items.length + answer.body.common_prefixes.length) pages.push(answer.body);
   } while (cursor && pages.length < kept.length + count);
-  Object.assign(parts, { pages, isLoading: false });
-  draw(pages);
-  parts.more.hidden = !cursor;
+  parts.isLoading = false;
+  // One failed refresh must not cost the user the pages that they have opened.
+  if (answer.ok || count === 1) {
+    parts.pages = pages;
+    draw(pages);
+    parts.more.hidden = !cursor;
+  }
   parts.up.disabled = parts.remove.disabled = !prefix;
   parts.whole.hidden = !parts.body.childElementCount;
   follow(parts.notes, notes(answer).filter(Boolean), note => note.textContent, note => note);
