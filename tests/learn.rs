@@ -71,7 +71,7 @@ fn all_lessons_hold_in_a_drawn_order() {
     assert!(!order.is_empty());
     order.shuffle(&mut SmallRng::seed_from_u64(next_seed()));
     // Lessons mostly wait, so several clusters share them.
-    let shares = order.chunks(3);
+    let shares = order.chunks(4);
     let start = |share: &[&str]| Learner::start(&[&["--check"], share].concat(), "");
     let learners: Vec<Learner> = shares.clone().map(start).collect();
     let results: Vec<_> = learners.into_iter().map(Learner::finish).collect();
