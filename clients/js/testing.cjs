@@ -5,7 +5,7 @@ const { execFile, spawn } = require("node:child_process");
 const { once } = require("node:events");
 const { createInterface } = require("node:readline");
 const { connect } = require("./index.js");
-const { PACKAGE, findProgram } = require("./lib/program.js");
+const { findProgram } = require("./lib/program.js");
 
 const VARIABLES = ["A3_HOST", "A3_DEV_DIR", "A3_TOKEN", "A3_CA_FILE"];
 // The cluster lives as long as this command. Its input ends if the tests are killed, so no node outlives them.
@@ -52,7 +52,7 @@ class Cluster {
     const child = spawn(program(), ["dev", ...options, "--", "/bin/sh", "-c", KEEPER],
       { env: { ...inherited(), ...settings }, detached: true });
     await once(child, "spawn").catch(cause => {
-      throw new Error(`the program ${program()} did not start. Install ${PACKAGE}, put a3 on the PATH, or set A3_BINARY to its path`, { cause });
+      throw new Error(`the program ${program()} did not start. Put a3 on the PATH, or set A3_BINARY to its path`, { cause });
     });
     let errors = "";
     child.stderr.on("data", text => errors = (errors + text).slice(-10_000));

@@ -4,7 +4,7 @@
 
 const { spawn } = require("node:child_process");
 const { constants } = require("node:os");
-const { PACKAGE, findProgram } = require("./program.js");
+const { findProgram } = require("./program.js");
 
 const SIGNALS = /** @type {const} */ (["SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT"]);
 const PARENT_POLL_MILLISECONDS = 100;
@@ -28,7 +28,7 @@ const child = spawn(program, process.argv.slice(2), { stdio: "inherit" });
 child.on("error", error => {
   const isMissing = program === "a3";
   console.error(isMissing
-    ? `a3-store: this package has only the client. Install its optional dependency ${PACKAGE}, or put a3 on the PATH`
+    ? "a3-store: this package has only the client. Install both files of `packaging/build npm`, or put a3 on the PATH"
     : `a3-store: cannot run the program: ${error.message}`);
   process.exitCode = isMissing ? 127 : 126;
 });

@@ -12,4 +12,4 @@ function findProgram() {
   }
 }
 
-module.exports = { PACKAGE, findProgram };
+module.exports = { findProgram };
