@@ -24,7 +24,12 @@ impl Weather {
     /// Draws the weather. `purging` is the random stream of worlds that purge tombstones: old
     /// messages return only there. With wrong clocks, messages are only a little late: a late reply
     /// makes a clock look slow.
-    pub(crate) fn drawn(random: &Seeded, purging: Option<&Seeded>, wrong_clocks: bool) -> Self {
+    pub(crate) fn drawn(
+        seed: u64,
+        random: &Seeded,
+        purging: Option<&Seeded>,
+        wrong_clocks: bool,
+    ) -> Self {
         let rough = random.per_mille(700);
         let drawn = Self {
             lost: if rough { *random.pick(&[0, 5, 30]) } else { 0 },
@@ -32,7 +37,7 @@ impl Weather {
             late: *random.pick(&[0, 20, 100]),
             late_ms: *random.pick(&[50, 300, 2_000]),
             haunting: purging.map_or(0, |purging| *purging.pick(&[0, 20, 200])),
-            spares_hints: false,
+            spares_hints: crate::operator::is_in(seed),
         };
         let late_ms = if wrong_clocks { clocks::RIGHT_WITHIN_MS } else { drawn.late_ms };
         Self { late_ms, ..drawn }

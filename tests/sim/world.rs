@@ -143,8 +143,7 @@ impl World {
         let numbers = (1..=nodes + outsiders(seed)).map(NodeNum);
         let mut places: Vec<Place> =
             numbers.map(|number| place(number, Socket::of(number), 0)).collect();
-        let weather = Weather::drawn(&random, grace.map(|_| &*purging), clocks.is_some());
-        let weather = Weather { spares_hints: operator::is_in(seed), ..weather };
+        let weather = Weather::drawn(seed, &random, grace.map(|_| &*purging), clocks.is_some());
         let predecessor = predecessor(seed, nodes)
             .filter(|_| rf >= 3 && outsiders(seed) == 0 && clocks.is_none());
         // The offset gives the second instance a random stream of its own, though both have one
