@@ -12,15 +12,14 @@ class Versions:
 
     def note(self, key, version, content):
         """This key had this content under this version (None: it was deleted)."""
-        stamp = version.rsplit("-", 1)[0]
+        stamp, sequence = version.rsplit("-", 1)
         with self.lock:
             first = self.contents.setdefault((key, version), content)
             if first != content:
                 self.wrong.append(f"{key} under {version} was {first!r} and is {content!r}")
-            # Each timestamp belongs to one key. A conditional write that creates a key may have the
-            # timestamp zero.
-            owner = self.owners.setdefault(stamp, key)
-            if owner != key and not stamp.startswith("0" * 16):
+            # The timestamp of a plain write belongs to one key. Conditional writes issue none, and
+            # all keys that they create share that of the cluster's founding.
+            if sequence == "0" and (owner := self.owners.setdefault(stamp, key)) != key:
                 self.wrong.append(f"the stamp {stamp} was issued for {owner} and for {key}")
 
     def note_read(self, key, answer):
