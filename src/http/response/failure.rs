@@ -14,6 +14,10 @@ const THREE_COPIES: &str = "Conditions, linearizable requests and requests with 
 const PREFIX_FULL: &str = "The disks are as full as PREFIX_DISK_MAX permits for this key. Delete \
     keys, or raise the setting. To see what takes the room, run: a3 du";
 
+/// The detail of a write whose outcome is unknown, though no replica has failed.
+const OVERTAKEN: &str = "another node wrote this key at the same moment, so it is unknown whether \
+    this write was applied. A write with an Idempotency-Key can be repeated safely";
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::http) enum FailedOperation {
     Read,
@@ -77,6 +81,10 @@ pub(in crate::http) fn unmet(version: Option<&Version>) -> Problem {
 fn shortage(failure: &Failure) -> String {
     let Failure { kind, level, required, acked, failed, placement, .. } = failure;
     let Some(placement) = placement else { return kind.to_string() };
+    let is_undecided = *level == Level::Linearizable && failure.outcome == Some(Outcome::Unknown);
+    if is_undecided && acked.is_empty() && failed.is_empty() {
+        return OVERTAKEN.to_owned();
+    }
     let may_reply = [ReplyError::NotAsked, ReplyError::NoReply];
     let is_down = [PeerError::Unreachable, PeerError::Lost].map(ReplyError::Peer);
     let failing =
@@ -208,7 +216,7 @@ mod tests {
         let (acked, failed): (Vec<_>, Vec<_>) = replies.partition(|(_, why)| why.is_empty());
         shortage(&Failure {
             kind,
-            outcome: None,
+            outcome: Some(Outcome::Unknown),
             level,
             required: placement.needed(level),
             placement: Some(placement.into()),
@@ -250,6 +258,13 @@ mod tests {
             detail(Unavailable, Level::Quorum, &[&[1, 2], &[2, 3]], &["", "", "unreachable"]),
             "1 of 2 new replicas can be reached, quorum needs 2 (a topology change is moving the key)"
         );
+    }
+
+    #[test]
+    fn overtaken_write_blames_no_replica() {
+        let of = |reasons| detail(FailureKind::TimedOut, Level::Linearizable, &[&[1, 2]], reasons);
+        assert_eq!(of(&[]), OVERTAKEN);
+        assert_eq!(of(&["timed out"]), "0 of 2 replicas replied in time, this request needs 2");
     }
 
     #[test]
