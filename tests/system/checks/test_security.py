@@ -242,6 +242,7 @@ def console(secured: Secured, browser: Browser) -> None:
     limited.locator("#view-keys").get_by_role("button", name="shop/").click()
     limited.locator("#view-keys [data-name='shop%2F1']").wait_for()
     note("with a token for a prefix, the console lists that prefix and its keys")
+    limited.close()  # Its list stays live, and later steps would count its requests.
     page.goto(f"https://127.0.0.1:{node.http}/swagger-ui/")
     page.get_by_role("button", name="Authorize").first.click()
     page.locator(".auth-container input").fill(secured.admin)
