@@ -206,7 +206,9 @@ pub fn drop_up_to(before: &Floor, grace_cutoff: Hlc) -> Hlc {
 
 #[cfg(test)]
 mod tests {
-    use a3_types::{Accepted, Content, IdempotencyHistory, Key, OpId, Writer};
+    use a3_types::{
+        Accepted, Content, IdempotencyId, IdempotencyRecord, IdempotentResult, Key, OpId, Writer,
+    };
 
     use super::*;
 
@@ -238,6 +240,24 @@ mod tests {
             may_drop_orphan(&floor(10, 8), Hlc(5), Ballot { hlc: Hlc(hlc), writer: Writer(3) })
         };
         assert_eq!([orphan(5), orphan(6), orphan(11)], [true, false, false]);
+    }
+
+    #[test]
+    fn register_stays_for_a_needed_result_or_a_recent_promise() {
+        let age = RegisterAge { now: Hlc::from_ms(1000), promised_up_to: Hlc(5) };
+        let [old, recent] = [5, 6].map(|hlc| Ballot { hlc: Hlc(hlc), writer: Writer(3) });
+        let [expired, needed] = [1000, 1001].map(|until_ms| {
+            IdempotencyHistory::new(vec![IdempotencyRecord {
+                request: IdempotencyId { key: 1, request: 1 },
+                answer: IdempotentResult::Replaced,
+                version: version(1),
+                until_ms,
+            }])
+        });
+        assert!(age.keeps(old, Some(&needed)));
+        assert!(age.keeps(recent, Some(&expired)));
+        assert!(!age.keeps(old, Some(&expired)));
+        assert!(!age.keeps(recent, None), "it has accepted nothing");
     }
 
     #[test]
