@@ -43,6 +43,13 @@ impl Condition {
         Self { if_match: Some(EntityTags::Of(Vec::new())), ..Self::default() }
     }
 
+    /// Returns a condition that is always false, and that makes the replicas accept the current
+    /// record again. This ends a write that only a replica outside the majority has accepted.
+    /// To a proposer of an older release, it is just a false condition.
+    pub fn settling() -> Self {
+        Self { if_none_match: Some(EntityTags::Any), ..Self::never() }
+    }
+
     /// Translates the date to a timestamp, with a function of the seconds since 1970.
     pub fn translate_date(&mut self, timestamp_at: impl Fn(u64) -> Hlc) {
         self.timestamp_then = self.if_unmodified_since.map_or(Hlc::ZERO, timestamp_at);

@@ -33,8 +33,8 @@ mod tests;
 use std::sync::Arc;
 
 use a3_types::{
-    Accepted, Ballot, Hlc, Key, Level, NodeNum, OpId, Promise, Proposal, Record, ReplicaReply,
-    ReplicaRequest, ReplicaResult, ReplyError, Verdict, Version,
+    Accepted, Ballot, Condition, Hlc, Key, Level, NodeNum, OpId, Promise, Proposal, Record,
+    ReplicaReply, ReplicaRequest, ReplicaResult, ReplyError, Verdict, Version,
 };
 use smallvec::SmallVec;
 use uuid::Uuid;
@@ -351,6 +351,7 @@ impl ProposerFold {
         let is_expiry_pending = |r: &Record| r.version.is_expiry() && !state.is_chosen(r);
         decision.has_written
             || self.proposals.iter().any(|proposal| proposal.idempotency.is_some())
+            || self.proposals.iter().any(|proposal| proposal.condition == Condition::settling())
             || self.may_have_written_any()
             || state.has_unwritten()
             || decision.current.as_ref().is_some_and(is_expiry_pending)

@@ -219,6 +219,22 @@ async fn chosen_write_stays_chosen_after_a_seal() {
     assert_eq!(ALL.map(|node| three.stored(node, "k")), [(); 3].map(|()| Some(decided.clone())));
 }
 
+/// Only the replica that always replies last has accepted the write, so no majority shows it.
+#[tokio::test(start_paused = true)]
+async fn write_accepted_by_the_slowest_replica_blocks_no_floor() {
+    let (three, first) = (three(), value("k", NOW_MS));
+    three.write_all("k", &first);
+    three.write_all(&three.beside(), &tombstone(&three.beside(), NOW_MS));
+    let unchosen = upon(first.version, "k", Hlc::from_ms(NOW_MS + 1));
+    let slowest = three.wire.ring.get().unwrap().placement(three.slot("k")).home_replicas()[2];
+    three.accept(slowest, "k", Ballot { hlc: unchosen.written, writer: Writer(2) }, &unchosen);
+    three.pass_grace_period().await;
+    assert_eq!(three.attempt_after(0).await, []);
+    assert_eq!(three.next_floor().await, []);
+    assert_eq!(three.tombstones_left(), [0, 0, 0]);
+    assert_eq!(ALL.map(|node| three.stored(node, "k")), [(); 3].map(|()| Some(first.clone())));
+}
+
 /// The request comes between the seal and the floor. One replica has the decided write in its row.
 #[tokio::test(start_paused = true)]
 async fn seal_hides_no_write_that_may_be_chosen() {
