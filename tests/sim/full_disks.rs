@@ -3,6 +3,7 @@
 //!
 //! - A write that every replica has rejected is `not_applied`.
 //! - A result that a repeat returns was chosen, also after a purge.
+//! - A record for which a condition failed is on a majority.
 
 use std::time::Duration;
 
@@ -38,6 +39,9 @@ pub(crate) async fn results_are_true(world: &World, corrected: Instant) -> Verdi
         let pause = Duration::from_secs(random.between(10, 45));
         client.overruled_result_is_not_returned(*random.pick(&homes), pause).await?;
     }
+    if homes.len() >= 3 {
+        client.failed_condition_stays_true(*random.pick(&homes)).await?;
+    }
     Ok(())
 }
 
@@ -70,12 +74,11 @@ impl Client<'_> {
         self.reject_values_at(|node| node != only);
         first().await;
         self.reject_values_at(|_| false);
-        let places = self.world.member_places();
-        let place = places.iter().find(|place| place.number == only).ok_or("no such member")?;
-        self.world.crash(place);
-        let taken = self.send(Ask::Put("full4".into()), terms(Wish::None, None)).await;
-        let released = self.send(Ask::Delete, terms(Wish::Some, None)).await;
-        self.world.start(place).await;
+        let take_and_release = async {
+            let taken = self.send(Ask::Put("full4".into()), terms(Wish::None, None)).await;
+            (taken, self.send(Ask::Delete, terms(Wish::Some, None)).await)
+        };
+        let (taken, released) = self.without(only, take_and_release).await?;
         let (Told::Wrote(_), Told::Wrote(released)) = (taken, released) else { return Ok(()) };
         sleep(pause).await;
         let Told::Wrote(repeat) = first().await else { return Ok(()) };
@@ -84,6 +87,28 @@ impl Client<'_> {
             return Err(format!("a repeat got a result that was never chosen: {repeat:?}"));
         }
         Ok(())
+    }
+
+    /// Only one replica stores a plain write, and a create may fail because of it. Without that
+    /// replica, the next create must fail for the same record. `checks::linear` verifies this.
+    async fn failed_condition_stays_true(&self, only: NodeNum) -> Verdict {
+        let create = |text: &str| self.send(Ask::Put(text.into()), terms(Wish::None, None));
+        self.reject_values_at(|node| node != only);
+        self.send(Ask::Put("full5".into()), None).await;
+        self.reject_values_at(|_| false);
+        create("full6").await;
+        self.without(only, create("full7")).await?;
+        Ok(())
+    }
+
+    /// Does the work while this member is down.
+    async fn without<T>(&self, node: NodeNum, work: impl Future<Output = T>) -> Result<T, String> {
+        let places = self.world.member_places();
+        let place = places.iter().find(|place| place.number == node).ok_or("no such member")?;
+        self.world.crash(place);
+        let result = work.await;
+        self.world.start(place).await;
+        Ok(result)
     }
 
     fn reject_values_at(&self, rejects: impl Fn(NodeNum) -> bool) {
