@@ -43,9 +43,8 @@ impl Condition {
         Self { if_match: Some(EntityTags::Of(Vec::new())), ..Self::default() }
     }
 
-    /// Returns a condition that is always false, and that makes the replicas accept the current
-    /// record again. This ends a write that only a replica outside the majority has accepted.
-    /// To a proposer of an older release, it is just a false condition.
+    /// Returns the false condition with which the purge settles a register. A proposer that finds
+    /// exactly this one waits for the promise of its own replica. Older releases do not wait.
     pub fn settling() -> Self {
         Self { if_none_match: Some(EntityTags::Any), ..Self::never() }
     }

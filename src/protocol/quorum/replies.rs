@@ -123,9 +123,14 @@ impl<T> Replies<T> {
         }
     }
 
+    /// Whether this node was asked, and has not replied yet.
+    pub fn awaits(&self, node: NodeNum) -> bool {
+        self.get(node).is_some_and(Reply::is_open)
+    }
+
     /// Records a replica's reply. Only its first reply counts.
     pub fn on_reply(&mut self, from: NodeNum, reply: Reply<T>) {
-        if self.get(from).is_some_and(Reply::is_open) {
+        if self.awaits(from) {
             self.set(from, reply);
         }
     }

@@ -120,6 +120,7 @@ impl ConditionalWrites {
                     base_version,
                     kept_ms,
                 )
+                .proposed_by(self.parts.me)
             };
             let Some(batch) = self.queue.next_batch(&key, limit, new_fold) else { return };
             let ProposalBatch { fold, deadline, context, replies } = batch;

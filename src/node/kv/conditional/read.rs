@@ -61,8 +61,9 @@ impl ConditionalWrites {
         }
     }
 
-    /// Makes one home replica find the current record of a key. All replicas then accept it again
-    /// and write it. There is no result: the replicas show whether it succeeded.
+    /// Makes one home replica find the current record of a key. A value that the register may have
+    /// chosen is accepted again and written. There is no result: the replicas show whether it
+    /// succeeded.
     pub(crate) async fn settle(self: &Arc<Self>, at: NodeNum, key: Key, deadline: Instant) {
         let proposal = Proposal { condition: Condition::settling(), ..self.question(key) };
         if at == self.parts.me {

@@ -92,6 +92,8 @@ pub struct ProposerFold {
     base_version: Version,
     /// Every write builds on this version, unless the key has a newer one.
     base_after_loss: Version,
+    /// The replica whose promise is awaited even after those of a majority.
+    awaited: Option<NodeNum>,
     ballot: Ballot,
     /// The ballot that replicas promise together with an accept, for the proposer's next operation.
     next: Ballot,
@@ -133,6 +135,7 @@ impl ProposerFold {
             results_kept_ms,
             base_version,
             base_after_loss: Version::default(),
+            awaited: None,
             ballot: Ballot::default(),
             next: Ballot::default(),
             is_kept: false,
@@ -146,6 +149,14 @@ impl ProposerFold {
             acked: Vec::new(),
             failed: Vec::new(),
         }
+    }
+
+    /// Names the proposing node. To settle its register, it waits for its own promise: with the
+    /// slowest disk, it would never be in the first majority.
+    #[must_use]
+    pub fn proposed_by(self, node: NodeNum) -> Self {
+        let settles = self.proposals.iter().any(|p| p.condition == Condition::settling());
+        Self { awaited: settles.then_some(node), ..self }
     }
 
     /// Sets the version above which writes continue, because earlier ones may be lost.
@@ -217,6 +228,9 @@ impl ProposerFold {
                     other => Reply::failed(&other),
                 };
                 replies.on_reply(from, promise);
+                if self.awaited.is_some_and(|node| replies.awaits(node)) {
+                    return ProposerStep::Wait;
+                }
                 (replies.state(), replies.needs_slow_replica())
             }
             ProposerPhase::Accept { replies, .. } => {
@@ -351,7 +365,6 @@ impl ProposerFold {
         let is_expiry_pending = |r: &Record| r.version.is_expiry() && !state.is_chosen(r);
         decision.has_written
             || self.proposals.iter().any(|proposal| proposal.idempotency.is_some())
-            || self.proposals.iter().any(|proposal| proposal.condition == Condition::settling())
             || self.may_have_written_any()
             || state.has_unwritten()
             || decision.current.as_ref().is_some_and(is_expiry_pending)

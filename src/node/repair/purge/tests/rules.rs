@@ -219,7 +219,7 @@ async fn chosen_write_stays_chosen_after_a_seal() {
     assert_eq!(ALL.map(|node| three.stored(node, "k")), [(); 3].map(|()| Some(decided.clone())));
 }
 
-/// Only the replica that always replies last has accepted the write, so no majority shows it.
+/// Only the replica that always replies last has accepted the write, so the first majority lacks it.
 #[tokio::test(start_paused = true)]
 async fn write_accepted_by_the_slowest_replica_blocks_no_floor() {
     let (three, first) = (three(), value("k", NOW_MS));
@@ -232,7 +232,7 @@ async fn write_accepted_by_the_slowest_replica_blocks_no_floor() {
     assert_eq!(three.attempt_after(0).await, []);
     assert_eq!(three.next_floor().await, []);
     assert_eq!(three.tombstones_left(), [0, 0, 0]);
-    assert_eq!(ALL.map(|node| three.stored(node, "k")), [(); 3].map(|()| Some(first.clone())));
+    assert_eq!(ALL.map(|node| three.stored(node, "k")), [(); 3].map(|()| Some(unchosen.clone())));
 }
 
 /// The request comes between the seal and the floor. One replica has the decided write in its row.
