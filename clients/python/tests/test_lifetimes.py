@@ -103,7 +103,9 @@ def test_async_work_is_cancelled_if_the_lock_is_lost(healthy: Cluster, key: str)
     asyncio.run(main())
     """], ids=["blocking", "async"])
 def test_ctrl_c_frees_the_locks(healthy: Cluster, key: str, program: str) -> None:
-    assert "KeyboardInterrupt" in run(healthy, key, program).stderr
+    # If the tests run in the background of a script, the program inherits an ignored SIGINT.
+    as_in_a_terminal = "signal.signal(signal.SIGINT, signal.default_int_handler)"
+    assert "KeyboardInterrupt" in run(healthy, key, as_in_a_terminal + textwrap.dedent(program)).stderr
     assert not list(healthy.connect().keys(key))
 
 
