@@ -1,7 +1,8 @@
 // A store for express-session.
 //
-// A request that began before a logout may save its session after it. A condition would prevent that, but fails with two copies
-// while a node is down. So a logout leaves a mark under a second key, and a session with a mark does not count.
+// A request that began before a logout may save its session after it. A condition would prevent
+// that, but fails with two copies while a node is down. So a logout leaves a mark under a second
+// key, and a session with a mark does not count.
 "use strict";
 
 const session = require("express-session");
@@ -15,11 +16,19 @@ const { now } = require("./lib/time.js");
 
 const DAY = 86_400;
 // The seconds that a response waits for a touch, and that no touch is tried after one has failed.
-const TOUCH_TIMEOUT = 0.8, TOUCH_PAUSE = 30;
+const TOUCH_TIMEOUT = 0.8,
+  TOUCH_PAUSE = 30;
 
-/** @template T @param {Callback<T> | undefined} callback @param {() => Promise<T>} work */
+/**
+ * @template T
+ * @param {Callback<T> | undefined} callback
+ * @param {() => Promise<T>} work
+ */
 function reply(callback, work) {
-  work().then(result => callback?.(null, result), error => callback?.(error));
+  work().then(
+    (result) => callback?.(null, result),
+    (error) => callback?.(error),
+  );
 }
 
 class SessionStore extends session.Store {
@@ -28,46 +37,71 @@ class SessionStore extends session.Store {
   #ttl;
   #touchFrom = 0;
 
-  /** @param {{store?: import("./index.js").Store, prefix?: string, ttl?: number}} options `ttl` is for cookies without `maxAge`. */
+  /**
+   * @param {{store?: import("./index.js").Store, prefix?: string, ttl?: number}} options `ttl` is
+   *   for cookies without `maxAge`.
+   */
   constructor(options = {}) {
     super();
-    const { store = connect(), prefix = "sessions/", ttl = DAY } = check.adapterOptions(options, "ttl");
+    const {
+      store = connect(),
+      prefix = "sessions/",
+      ttl = DAY,
+    } = check.adapterOptions(options, "ttl");
     this.#store = store;
     this.#prefix = prefix;
     this.#ttl = check.argument("this ttl", ttl);
   }
 
   // With exactly the inherited signature, tsc would leave this method out of the declarations.
-  /** @param {string} id @param {(error: Error | null, data?: SessionData | null) => void} callback */
+  /**
+   * @param {string} id
+   * @param {(error: Error | null, data?: SessionData | null) => void} callback
+   */
   get(id, callback) {
     reply(callback, async () => {
       const found = await this.#store.getMany([this.#key(id), this.#mark(id)]);
-      return found.has(this.#mark(id)) ? null : found.get(this.#key(id))?.json() ?? null;
+      return found.has(this.#mark(id)) ? null : (found.get(this.#key(id))?.json() ?? null);
     });
   }
 
-  /** @param {string} id @param {SessionData} data @param {Callback<void>} [callback] */
+  /**
+   * @param {string} id
+   * @param {SessionData} data
+   * @param {Callback<void>} [callback]
+   */
   set(id, data, callback) {
     reply(callback, () => this.#save(id, JSON.stringify(data), this.#ttlOf(data)));
   }
 
-  /** @param {string} id @param {SessionData} data @param {Callback<void>} [callback] */
+  /**
+   * @param {string} id
+   * @param {SessionData} data
+   * @param {Callback<void>} [callback]
+   */
   touch(id, data, callback) {
     reply(callback, async () => {
-      const key = this.#key(id), ttl = this.#ttlOf(data);
+      const key = this.#key(id),
+        ttl = this.#ttlOf(data);
       try {
-        if (now() >= this.#touchFrom) return void await this.#store.touch(key, ttl, { timeout: TOUCH_TIMEOUT });
+        if (now() >= this.#touchFrom)
+          return void (await this.#store.touch(key, ttl, { timeout: TOUCH_TIMEOUT }));
       } catch (error) {
         if (!isTransient(error)) throw error;
         this.#touchFrom = now() + TOUCH_PAUSE;
       }
-      // A touch needs a majority of the copies. A plain write may replace that of a parallel request, so it is done rarely.
+      // A touch needs a majority of the copies. A plain write may replace that of a parallel
+      // request, so it is done rarely.
       const entry = await this.#store.get(key);
-      if (entry && Number(entry.expiresAt) - Date.now() < 1000 * ttl * 0.9) await this.#save(id, entry.value, ttl);
+      if (entry && Number(entry.expiresAt) - Date.now() < 1000 * ttl * 0.9)
+        await this.#save(id, entry.value, ttl);
     });
   }
 
-  /** @param {string} id @param {Callback<void>} [callback] */
+  /**
+   * @param {string} id
+   * @param {Callback<void>} [callback]
+   */
   destroy(id, callback) {
     reply(callback, () => this.#end(id));
   }
@@ -101,10 +135,16 @@ class SessionStore extends session.Store {
 
   /** @param {SessionData} data */
   #ttlOf({ cookie }) {
-    return cookie?.expires ? Math.max(Number(new Date(cookie.expires)) - Date.now(), 1) / 1000 : this.#ttl;
+    return cookie?.expires
+      ? Math.max(Number(new Date(cookie.expires)) - Date.now(), 1) / 1000
+      : this.#ttl;
   }
 
-  /** @param {string} id @param {string | Uint8Array} json @param {number} ttl */
+  /**
+   * @param {string} id
+   * @param {string | Uint8Array} json
+   * @param {number} ttl
+   */
   async #save(id, json, ttl) {
     await this.#store.put(this.#key(id), json, { ttl, contentType: "application/json" });
     if (await this.#store.exists(this.#mark(id))) await this.#store.delete(this.#key(id));
@@ -114,15 +154,19 @@ class SessionStore extends session.Store {
   async #end(id) {
     // The mark outlasts the session of a process that dies between the two steps of `#save`.
     const maxAge = (await this.#store.get(this.#key(id)))?.json().cookie?.originalMaxAge;
-    await this.#store.put(this.#mark(id), "", { ttl: Math.min((maxAge > 0 ? maxAge / 1000 : this.#ttl) + DAY, 9999 * DAY) });
+    await this.#store.put(this.#mark(id), "", {
+      ttl: Math.min((maxAge > 0 ? maxAge / 1000 : this.#ttl) + DAY, 9999 * DAY),
+    });
     await this.#store.delete(this.#key(id));
   }
 
   /** @returns {Promise<[string, SessionData][]>} */
   async #sessions() {
     const found = new Map();
-    for await (const entry of this.#store.list(this.#prefix)) found.set(entry.key.slice(this.#prefix.length), entry);
-    return [...found].filter(([id]) => !id.includes("/") && !found.has(`${id}/ended`))
+    for await (const entry of this.#store.list(this.#prefix))
+      found.set(entry.key.slice(this.#prefix.length), entry);
+    return [...found]
+      .filter(([id]) => !id.includes("/") && !found.has(`${id}/ended`))
       .map(([id, entry]) => [decodeURIComponent(id), entry.json()]);
   }
 }

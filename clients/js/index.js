@@ -1,4 +1,5 @@
-// Client of a3.store. The package is CommonJS, so that `import`, `require` and Jest all get the same classes without a build.
+// Client of a3.store. The package is CommonJS, so that `import`, `require` and Jest all get the
+// same classes without a build.
 "use strict";
 
 const { ConditionFailed, LockLost, OutOfRange, StoreError } = require("./lib/errors.js");

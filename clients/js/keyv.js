@@ -28,15 +28,22 @@ class KeyvStore extends EventEmitter {
     return `${this.#prefix}${encodeURIComponent(this.namespace ?? "")}/`;
   }
 
-  /** @param {string} key @returns {Promise<any>} */
+  /**
+   * @param {string} key
+   * @returns {Promise<any>}
+   */
   async get(key) {
     return (await this.#store.get(this.#folder + key))?.text();
   }
 
-  /** @param {string[]} keys @returns {Promise<any[]>} */
+  /**
+   * @param {string[]} keys
+   * @returns {Promise<any[]>}
+   */
   async getMany(keys) {
-    const whole = keys.map(key => this.#folder + key), found = await this.#store.getMany(whole);
-    return whole.map(key => found.get(key)?.text());
+    const whole = keys.map((key) => this.#folder + key),
+      found = await this.#store.getMany(whole);
+    return whole.map((key) => found.get(key)?.text());
   }
 
   /** @param {string} key */
@@ -44,12 +51,22 @@ class KeyvStore extends EventEmitter {
     return this.#store.exists(this.#folder + key);
   }
 
-  /** @param {string} key @param {string} value @param {number} [ttl] */
+  /**
+   * @param {string} key
+   * @param {string} value
+   * @param {number} [ttl]
+   */
   async set(key, value, ttl) {
-    await this.#store.put(this.#folder + key, value, { ttl: ttl && ttl < Infinity ? Math.max(ttl, 1) / 1000 : undefined });
+    await this.#store.put(this.#folder + key, value, {
+      ttl: ttl && ttl < Infinity ? Math.max(ttl, 1) / 1000 : undefined,
+    });
   }
 
-  /** A condition would tell in one request whether the key had a value, but needs a majority of the copies. @param {string} key */
+  /**
+   * A condition would tell in one request whether the key had a value, but needs a majority of the
+   * copies.
+   * @param {string} key
+   */
   async delete(key) {
     const hadValue = await this.has(key);
     await this.#store.delete(this.#folder + key);
@@ -63,7 +80,8 @@ class KeyvStore extends EventEmitter {
   /** @returns {AsyncGenerator<string[], void>} */
   async *iterator() {
     const folder = this.#folder;
-    for await (const entry of this.#store.list(folder)) yield [entry.key.slice(folder.length), entry.text()];
+    for await (const entry of this.#store.list(folder))
+      yield [entry.key.slice(folder.length), entry.text()];
   }
 
   async disconnect() {

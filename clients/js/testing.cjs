@@ -8,8 +8,9 @@ const { connect } = require("./index.js");
 const { findProgram } = require("./lib/program.js");
 
 const VARIABLES = ["A3_HOST", "A3_DEV_DIR", "A3_TOKEN", "A3_CA_FILE"];
-// The cluster lives as long as this command. Its input ends if the tests are killed, so no node outlives them.
-const KEEPER = `printf '%s\\n' ${VARIABLES.map(name => `"$${name}"`).join(" ")}; read -r line; true`;
+// The cluster lives as long as this command. Its input ends if the tests are killed, so no node
+// outlives them.
+const KEEPER = `printf '%s\\n' ${VARIABLES.map((name) => `"$${name}"`).join(" ")}; read -r line; true`;
 const COMMAND_LIMITS = { timeout: 120_000, maxBuffer: 256 * 2 ** 20 };
 
 /**
@@ -21,16 +22,25 @@ const COMMAND_LIMITS = { timeout: 120_000, maxBuffer: 256 * 2 ** 20 };
  */
 
 /**
- * A fault is in effect once this is fulfilled. `during(work)` waits for that, runs the work, and heals the fault.
- * @typedef {Promise<{ heal(): Promise<void> }> & { during<T>(work: () => T): Promise<Awaited<T>> }} Fault
+ * A fault is in effect once this is fulfilled. `during(work)` waits for that, runs the work, and
+ * heals the fault.
+ * @typedef {Promise<{ heal(): Promise<void> }> & { during<T>(work: () => T): Promise<Awaited<T>> }}
+ *   Fault
  */
 
 /** @typedef {ReturnType<typeof connect>} Store */
-/** @typedef {{ after(hook: () => Promise<void>): void, diagnostic(message: string): void, passed?: boolean }} NodeContext */
-/** @typedef {{ onTestFinished(hook: () => Promise<void>): void, task: { result?: { state: string } } }} VitestContext */
+/**
+ * @typedef {{ after(hook: () => Promise<void>): void, diagnostic(message: string): void, passed?:
+ *   boolean }} NodeContext
+ */
+/**
+ * @typedef {{ onTestFinished(hook: () => Promise<void>): void, task: { result?: { state: string } }
+ *   }} VitestContext
+ */
 
 const program = () => process.env.A3_BINARY || findProgram();
-const inherited = () => Object.fromEntries(Object.entries(process.env).filter(([name]) => !VARIABLES.includes(name)));
+const inherited = () =>
+  Object.fromEntries(Object.entries(process.env).filter(([name]) => !VARIABLES.includes(name)));
 
 /** Nodes count from 1, and durations are seconds. */
 class Cluster {
@@ -46,16 +56,28 @@ class Cluster {
    * @param {ClusterOptions} [options]
    */
   static async start({ nodes = 3, copies = 3, secure = false, settings = {}, ...unknown } = {}) {
-    if (Object.keys(unknown).length) throw new TypeError(`expected nodes, copies, secure or settings, got ${Object.keys(unknown)}`);
-    const options = [`--nodes=${nodes}`, `--rf=${Math.min(copies, nodes)}`, ...secure ? ["--secure"] : []];
+    if (Object.keys(unknown).length)
+      throw new TypeError(
+        `expected nodes, copies, secure or settings, got ${Object.keys(unknown)}`,
+      );
+    const options = [
+      `--nodes=${nodes}`,
+      `--rf=${Math.min(copies, nodes)}`,
+      ...(secure ? ["--secure"] : []),
+    ];
     // Detached, the cluster still serves the cleanup that follows a Ctrl-C.
-    const child = spawn(program(), ["dev", ...options, "--", "/bin/sh", "-c", KEEPER],
-      { env: { ...inherited(), ...settings }, detached: true });
-    await once(child, "spawn").catch(cause => {
-      throw new Error(`the program ${program()} did not start. Put a3 on the PATH, or set A3_BINARY to its path`, { cause });
+    const child = spawn(program(), ["dev", ...options, "--", "/bin/sh", "-c", KEEPER], {
+      env: { ...inherited(), ...settings },
+      detached: true,
+    });
+    await once(child, "spawn").catch((cause) => {
+      throw new Error(
+        `the program ${program()} did not start. Put a3 on the PATH, or set A3_BINARY to its path`,
+        { cause },
+      );
     });
     let errors = "";
-    child.stderr.on("data", text => errors = (errors + text).slice(-10_000));
+    child.stderr.on("data", (text) => (errors = (errors + text).slice(-10_000)));
     const closed = once(child, "close");
     /** @type {[string, string][]} */
     const variables = [];
@@ -85,30 +107,45 @@ class Cluster {
 
   /** Closes the clients of `connect`, stops the nodes and deletes their data. */
   async close() {
-    await Promise.all(this.#stores.splice(0).map(store => store.close())).finally(this.#stop);
+    await Promise.all(this.#stores.splice(0).map((store) => store.close())).finally(this.#stop);
   }
 
   /**
-   * Returns a client of these `nodes`, or of all. The other options are those of the package's `connect`.
+   * Returns a client of these `nodes`, or of all. The other options are those of the package's
+   * `connect`.
    * @param {import("./index.js").Options & { nodes?: number[] }} [options]
    */
   connect(options = {}) {
     if (typeof options !== "object") throw new TypeError("expected options such as { nodes: [1] }");
-    const { nodes, ...rest } = options, addresses = nodes?.map(node => this.addresses[node - 1]) ?? this.addresses;
-    if (!addresses.every(Boolean)) throw new RangeError(`the nodes are numbered from 1 to ${this.addresses.length}, got ${nodes}`);
-    const store = connect(addresses, { token: this.env.A3_TOKEN, caFile: this.env.A3_CA_FILE, ...rest });
+    const { nodes, ...rest } = options,
+      addresses = nodes?.map((node) => this.addresses[node - 1]) ?? this.addresses;
+    if (!addresses.every(Boolean))
+      throw new RangeError(
+        `the nodes are numbered from 1 to ${this.addresses.length}, got ${nodes}`,
+      );
+    const store = connect(addresses, {
+      token: this.env.A3_TOKEN,
+      caFile: this.env.A3_CA_FILE,
+      ...rest,
+    });
     this.#stores.push(store);
     return store;
   }
 
   /** Kills the process, like `kill -9`. */
-  kill(/** @type {number} */ node) { return this.#fault("kill", [node]); }
+  kill(/** @type {number} */ node) {
+    return this.#fault("kill", [node]);
+  }
 
   /** Stops the process in good order. */
-  stop(/** @type {number} */ node) { return this.#fault("stop", [node]); }
+  stop(/** @type {number} */ node) {
+    return this.#fault("stop", [node]);
+  }
 
   /** Pauses the process. Clients can connect, and get no response. */
-  pause(/** @type {number} */ node) { return this.#fault("pause", [node]); }
+  pause(/** @type {number} */ node) {
+    return this.#fault("pause", [node]);
+  }
 
   /** Cuts the links to these other nodes, or to all. Clients still reach both sides. */
   cut(/** @type {number} */ node, /** @type {number[]} */ ...others) {
@@ -117,38 +154,60 @@ class Cluster {
   }
 
   /** Delays each message between the node and the other nodes. */
-  slow(/** @type {number} */ node, /** @type {number} */ seconds) { return this.#fault("slow", [node, `${Math.round(seconds * 1000)}ms`]); }
+  slow(/** @type {number} */ node, /** @type {number} */ seconds) {
+    return this.#fault("slow", [node, `${Math.round(seconds * 1000)}ms`]);
+  }
 
   /** Sets the clock ahead, or back with a negative time. */
   clock(/** @type {number} */ node, /** @type {number} */ seconds) {
-    return this.#fault("clock", [node, `${seconds < 0 ? "-" : "+"}${Math.round(Math.abs(seconds) * 1000)}ms`]);
+    return this.#fault("clock", [
+      node,
+      `${seconds < 0 ? "-" : "+"}${Math.round(Math.abs(seconds) * 1000)}ms`,
+    ]);
   }
 
   /** Fills the disk. The node rejects values, and takes deletes. */
-  fill(/** @type {number} */ node) { return this.#fault("fill", [node]); }
+  fill(/** @type {number} */ node) {
+    return this.#fault("fill", [node]);
+  }
 
   /** Freezes the disk. The node responds, but none of its writes ends. */
-  freeze(/** @type {number} */ node) { return this.#fault("freeze", [node]); }
+  freeze(/** @type {number} */ node) {
+    return this.#fault("freeze", [node]);
+  }
 
   /**
    * Applies the next write at this node, or at each node, and loses its response.
    * @param {number} [node]
    */
-  drop(node) { return this.#fault("drop", node === undefined ? [] : [node]); }
+  drop(node) {
+    return this.#fault("drop", node === undefined ? [] : [node]);
+  }
 
   /** Ends all faults. */
-  async heal() { await this.run("dev", "heal"); }
+  async heal() {
+    await this.run("dev", "heal");
+  }
 
-  /** Runs a command of `a3` against this cluster, such as `run("status")`, and returns its output. */
+  /**
+   * Runs a command of `a3` against this cluster, such as `run("status")`, and returns its output.
+   */
   run(/** @type {(string | number)[]} */ ...words) {
-    this.#commands.push(`${((performance.now() - this.#started) / 1000).toFixed(1).padStart(5)} s  a3 ${words.join(" ")}`);
+    this.#commands.push(
+      `${((performance.now() - this.#started) / 1000).toFixed(1).padStart(5)} s  a3 ${words.join(" ")}`,
+    );
     return this.#a3(words.map(String));
   }
 
   /** Returns the faults so far, and the last lines of the nodes' logs. */
   async report() {
     const logs = await this.#a3(["dev", "logs", "--no-follow"]).catch(String);
-    return ["Faults and commands:", this.#commands.join("\n") || "  none", "Last lines of the nodes:", logs].join("\n");
+    return [
+      "Faults and commands:",
+      this.#commands.join("\n") || "  none",
+      "Last lines of the nodes:",
+      logs,
+    ].join("\n");
   }
 
   /**
@@ -158,7 +217,9 @@ class Cluster {
   #a3(words) {
     return new Promise((resolve, reject) => {
       const options = { env: { ...inherited(), ...this.env }, ...COMMAND_LIMITS };
-      execFile(program(), words, options, (error, output) => error ? reject(error) : resolve(output)).stdin?.destroy();
+      execFile(program(), words, options, (error, output) =>
+        error ? reject(error) : resolve(output),
+      ).stdin?.destroy();
     });
   }
 
@@ -168,10 +229,10 @@ class Cluster {
    * @returns {Fault}
    */
   #fault(kind, words, cure = [...words.slice(0, 1), "--only", kind]) {
-    const heal = async () => void await this.run("dev", "heal", ...cure);
+    const heal = async () => void (await this.run("dev", "heal", ...cure));
     const begun = this.run("dev", kind, ...words).then(() => ({ heal }));
     /** @type {Fault["during"]} */
-    const during = async work => {
+    const during = async (work) => {
       await begun;
       try {
         return await work();
@@ -184,22 +245,33 @@ class Cluster {
 }
 
 /**
- * Starts a cluster that ends with this test of `node:test` or Vitest. If the test fails, it prints the cluster's report.
+ * Starts a cluster that ends with this test of `node:test` or Vitest. If the test fails, it prints
+ * the cluster's report.
  * @param {NodeContext | VitestContext} context The argument of the test's function.
  * @param {ClusterOptions} [options]
  */
 async function testCluster(context, options) {
-  if (!["after", "onTestFinished"].some(hook => hook in Object(context))) {
-    throw new TypeError("expected the argument of a test of node:test or Vitest. With other runners, use Cluster.start()");
+  if (!["after", "onTestFinished"].some((hook) => hook in Object(context))) {
+    throw new TypeError(
+      "expected the argument of a test of node:test or Vitest. With other runners, use Cluster.start()",
+    );
   }
   const starting = Cluster.start(options);
-  const finish = async (/** @type {boolean} */ hasFailed, /** @type {(report: string) => void} */ print) => {
+  const finish = async (
+    /** @type {boolean} */ hasFailed,
+    /** @type {(report: string) => void} */ print,
+  ) => {
     const cluster = await starting.catch(() => undefined); // The test has reported this error.
     if (cluster && hasFailed) print(await cluster.report());
     await cluster?.close();
   };
   // Before version 20.12, Node.js does not tell whether the test has passed.
-  if ("after" in context) context.after(() => finish(!context.passed, report => report.split("\n").forEach(line => context.diagnostic(line))));
+  if ("after" in context)
+    context.after(() =>
+      finish(!context.passed, (report) =>
+        report.split("\n").forEach((line) => context.diagnostic(line)),
+      ),
+    );
   else context.onTestFinished(() => finish(context.task.result?.state === "fail", console.error));
   return starting;
 }

@@ -3,8 +3,9 @@
 import { connect } from "a3-store";
 import { createShop } from "./shop.js";
 
-const store = connect(), port = Number(process.env.PORT ?? 8000);
-const server = (await createShop(store)).listen(port, "127.0.0.1", error => {
+const store = connect(),
+  port = Number(process.env.PORT ?? 8000);
+const server = (await createShop(store)).listen(port, "127.0.0.1", (error) => {
   if (error) throw error;
   console.log(`The shop is at http://127.0.0.1:${port}`);
 });

@@ -18,14 +18,19 @@ export async function createShop(store) {
   const secret = await initial(store, "secrets/cookies", randomUUID());
   const mirror = await store.mirror("flags/");
   const flags = () => ({ ...DEFAULT_FLAGS, ...mirror.get("flags/shop")?.json() });
-  const election = store.elect("leaders/shipping", lock => shipOrders(store, lock.signal));
+  const election = store.elect("leaders/shipping", (lock) => shipOrders(store, lock.signal));
 
   const app = express();
-  app.use(session({
-    store: new SessionStore({ store, prefix: "sessions/" }),
-    cookie: { maxAge: 30 * 60_000, sameSite: "lax" },
-    secret, rolling: true, resave: false, saveUninitialized: false,
-  }));
+  app.use(
+    session({
+      store: new SessionStore({ store, prefix: "sessions/" }),
+      cookie: { maxAge: 30 * 60_000, sameSite: "lax" },
+      secret,
+      rolling: true,
+      resave: false,
+      saveUninitialized: false,
+    }),
+  );
 
   app.get("/", async (_request, response) => {
     const stock = (await store.get("stock/mug"))?.json() ?? 0;
@@ -33,16 +38,17 @@ export async function createShop(store) {
   });
 
   app.post("/login/:user", (request, response, next) => {
-    if (!/^[a-z]{1,20}$/.test(request.params.user)) return response.status(422).json({ detail: "a name has 1 to 20 small letters" });
-    request.session.regenerate(error => {
+    if (!/^[a-z]{1,20}$/.test(request.params.user))
+      return response.status(422).json({ detail: "a name has 1 to 20 small letters" });
+    request.session.regenerate((error) => {
       if (error) return next(error);
       request.session.user = request.params.user;
-      request.session.save(error => error ? next(error) : response.sendStatus(204));
+      request.session.save((error) => (error ? next(error) : response.sendStatus(204)));
     });
   });
 
   app.post("/logout", (request, response, next) => {
-    request.session.destroy(error => error ? next(error) : response.sendStatus(204));
+    request.session.destroy((error) => (error ? next(error) : response.sendStatus(204)));
   });
 
   app.use("/orders", async ({ session: { user } }, response, next) => {
@@ -52,16 +58,20 @@ export async function createShop(store) {
     } catch (error) {
       if (!(error instanceof OutOfRange)) throw error;
       const seconds = Math.max(1, Math.ceil((Number(error.expiresAt ?? 0) - Date.now()) / 1000));
-      return response.status(429).set("Retry-After", `${seconds}`).json({ detail: "too many orders" });
+      return response
+        .status(429)
+        .set("Retry-After", `${seconds}`)
+        .json({ detail: "too many orders" });
     }
     next();
   });
 
   // The customer chooses the ID, and repeats the request after an error. Each step counts once.
   app.put("/orders/:id", async ({ session: { user }, params: { id } }, response) => {
-    if (!/^[\w-]{1,64}$/.test(id)) return response.status(422).json({ detail: "an ID has 1 to 64 letters, digits and dashes" });
+    if (!/^[\w-]{1,64}$/.test(id))
+      return response.status(422).json({ detail: "an ID has 1 to 64 letters, digits and dashes" });
     const order = `orders/${user}/${id}`;
-    if (!await store.exists(order)) {
+    if (!(await store.exists(order))) {
       try {
         await store.add("stock/mug", -1, { min: 0, idempotencyKey: order });
       } catch (error) {
@@ -79,7 +89,8 @@ export async function createShop(store) {
 }
 
 /**
- * Runs in the leader only. If the leader dies halfway, the next one repeats a step, which does no harm.
+ * Runs in the leader only. If the leader dies halfway, the next one repeats a step, which does no
+ * harm.
  * @param {Store} store
  * @param {AbortSignal} signal Aborts when this worker no longer leads.
  */

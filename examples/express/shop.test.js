@@ -17,17 +17,20 @@ async function open(t) {
   });
   await once(server, "listening");
   const url = `http://127.0.0.1:${server.address().port}`;
-  const [cookie] = (await fetch(`${url}/login/ada`, { method: "POST" })).headers.get("set-cookie").split(";");
+  const [cookie] = (await fetch(`${url}/login/ada`, { method: "POST" })).headers
+    .get("set-cookie")
+    .split(";");
   const send = (method, path) => fetch(url + path, { method, headers: { cookie } });
-  const order = async id => (await send("PUT", `/orders/${id}`)).status;
+  const order = async (id) => (await send("PUT", `/orders/${id}`)).status;
   return { cluster, store: cluster.connect(), send, order };
 }
 
 async function eventually(isTrue) {
-  for (const deadline = Date.now() + 30_000; !await isTrue(); await sleep(50)) assert.ok(Date.now() < deadline);
+  for (const deadline = Date.now() + 30_000; !(await isTrue()); await sleep(50))
+    assert.ok(Date.now() < deadline);
 }
 
-test("a session outlives a node, and ends with the logout", async t => {
+test("a session outlives a node, and ends with the logout", async (t) => {
   const { cluster, send, order } = await open(t);
   await cluster.kill(1).during(async () => {
     assert.equal(await order(1), 200);
@@ -36,14 +39,14 @@ test("a session outlives a node, and ends with the logout", async t => {
   assert.equal(await order(2), 401);
 });
 
-test("the stock is not oversold during a partition", async t => {
+test("the stock is not oversold during a partition", async (t) => {
   const { cluster, store, order } = await open(t);
   await store.add("stock/mug", -97);
   const statuses = await cluster.cut(1).during(() => Promise.all([1, 2, 3, 4, 5].map(order)));
   assert.deepEqual(statuses.sort(), [200, 200, 200, 409, 409]);
 });
 
-test("an order is charged once in spite of double clicks and lost responses", async t => {
+test("an order is charged once in spite of double clicks and lost responses", async (t) => {
   const { cluster, store, order } = await open(t);
   await cluster.drop();
   assert.deepEqual(await Promise.all([1, 1, 1].map(order)), [200, 200, 200]);
@@ -51,7 +54,7 @@ test("an order is charged once in spite of double clicks and lost responses", as
   assert.equal((await store.get("stock/mug")).json(), 99);
 });
 
-test("a flag lowers the limit while a node is dead", async t => {
+test("a flag lowers the limit while a node is dead", async (t) => {
   const { cluster, store, send, order } = await open(t);
   await cluster.kill(1);
   await store.merge("flags/shop", { banner: "One each", orders_a_minute: 1 });
@@ -59,7 +62,7 @@ test("a flag lowers the limit while a node is dead", async t => {
   assert.deepEqual([await order(1), await order(2)], [200, 429]);
 });
 
-test("the leader ships again after the majority was lost", async t => {
+test("the leader ships again after the majority was lost", async (t) => {
   const { cluster, store, order } = await open(t);
   await cluster.kill(1);
   await cluster.kill(2);

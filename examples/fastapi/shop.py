@@ -78,8 +78,12 @@ async def limit_orders(store: Store, flags: Flags, user: User) -> None:
 @app.get("/")
 async def front_page(request: Request, store: Store, flags: Flags) -> dict[str, Any]:
     stock = await store.get("stock/mug")
-    return {"banner": flags["banner"], "stock": stock.json() if stock else 0,
-            "worker": os.getpid(), "leads": request.state.election.is_leader}
+    return {
+        "banner": flags["banner"],
+        "stock": stock.json() if stock else 0,
+        "worker": os.getpid(),
+        "leads": request.state.election.is_leader,
+    }
 
 
 @app.post("/login/{user}", status_code=204)
@@ -96,7 +100,10 @@ async def log_out(store: Store, session: Session = "") -> None:
 
 @app.put("/orders/{order_id}", dependencies=[Depends(limit_orders)])
 async def place_order(order_id: OrderId, store: Store, user: User) -> Any:
-    """The customer chooses the ID, and repeats the request after an error. Each step counts once."""
+    """The customer chooses the ID, and repeats the request after an error.
+
+    Each step counts once.
+    """
     order = f"orders/{user}/{order_id}"
     if not await store.exists(order):
         try:
@@ -111,7 +118,10 @@ async def place_order(order_id: OrderId, store: Store, user: User) -> Any:
 
 
 async def ship_orders(store: AsyncStore, lock: a3_store.Lock) -> None:
-    """Runs in the leader only. If the leader dies halfway, the next one repeats a step, which does no harm."""
+    """Runs in the leader only.
+
+    If the leader dies halfway, the next one repeats a step, which does no harm.
+    """
     while lock.held:
         async for parcel in store.list("to-ship/"):
             await store.merge(parcel.text(), {"shipped": True})

@@ -1,4 +1,7 @@
-"""Why the shop lets the store subtract. To see the report of the failure, run `pytest --runxfail test_naive.py`."""
+"""Why the shop lets the store subtract.
+
+To see the report of the failure, run `pytest --runxfail test_naive.py`.
+"""
 
 from concurrent.futures import ThreadPoolExecutor
 

@@ -14,7 +14,11 @@ class StoreError extends Error {
   }
 
   get isTransient() {
-    return this.status >= 500 || [408, 429].includes(this.status) || ["unreachable", "conflict"].includes(this.code);
+    return (
+      this.status >= 500 ||
+      [408, 429].includes(this.status) ||
+      ["unreachable", "conflict"].includes(this.code)
+    );
   }
 }
 
@@ -35,7 +39,10 @@ class LockLost extends StoreError {}
 
 const closedError = () => new StoreError("the client was closed", 0, "closed");
 
-/** @param {unknown} error @returns {error is StoreError} */
-const isTransient = error => error instanceof StoreError && error.isTransient;
+/**
+ * @param {unknown} error
+ * @returns {error is StoreError}
+ */
+const isTransient = (error) => error instanceof StoreError && error.isTransient;
 
 module.exports = { ConditionFailed, LockLost, OutOfRange, StoreError, closedError, isTransient };

@@ -5,8 +5,14 @@ const { randomUUID } = require("node:crypto");
 const { readFileSync } = require("node:fs");
 const { Pool, buildConnector } = require("undici");
 
-/** @typedef {{method: string, path: string, headers: Record<string, string>, body?: string | Uint8Array, signal: AbortSignal}} Outgoing */
-/** @typedef {{statusCode: number, headers: Record<string, any>, body: AsyncIterable<Uint8Array>, bytes(): Promise<Buffer>}} Incoming */
+/**
+ * @typedef {{method: string, path: string, headers: Record<string, string>, body?: string |
+ *   Uint8Array, signal: AbortSignal}} Outgoing
+ */
+/**
+ * @typedef {{statusCode: number, headers: Record<string, any>, body: AsyncIterable<Uint8Array>,
+ *   bytes(): Promise<Buffer>}} Incoming
+ */
 
 /** The connections to one node. Idle ones do not keep a process alive. */
 class Connections {
@@ -15,15 +21,28 @@ class Connections {
   /** @type {Pool | undefined} */
   #pool;
 
-  /** @param {string} origin @param {string | undefined} caFile @param {number} timeout */
+  /**
+   * @param {string} origin
+   * @param {string | undefined} caFile
+   * @param {number} timeout
+   */
   constructor(origin, caFile, timeout) {
     this.#origin = origin;
-    this.#connect = buildConnector({ ca: caFile ? readFileSync(caFile) : undefined, timeout: Math.ceil(1000 * timeout) });
+    this.#connect = buildConnector({
+      ca: caFile ? readFileSync(caFile) : undefined,
+      timeout: Math.ceil(1000 * timeout),
+    });
   }
 
-  /** Unlike `fetch`, a pool leaves `.` and `..` in a path. @param {Outgoing} request @returns {Promise<Incoming>} */
+  /**
+   * Unlike `fetch`, a pool leaves `.` and `..` in a path.
+   * @param {Outgoing} request
+   * @returns {Promise<Incoming>}
+   */
   async send(request) {
-    const { statusCode, headers, body } = await (this.#pool ??= this.#open()).request(/** @type {any} */ (request));
+    const { statusCode, headers, body } = await (this.#pool ??= this.#open()).request(
+      /** @type {any} */ (request),
+    );
     return { statusCode, headers, body, bytes: async () => Buffer.from(await body.arrayBuffer()) };
   }
 
@@ -38,7 +57,8 @@ class Connections {
     const pool = new Pool(this.#origin, {
       headersTimeout: 0,
       bodyTimeout: 0,
-      // undici connects once more for a request that was aborted. That must neither burden a silent node nor delay an exit.
+      // undici connects once more for a request that was aborted. That must neither burden a silent
+      // node nor delay an exit.
       connect: (options, done) => {
         if (pool.closed) done(new Error("the connection was closed"), null);
         else /** @type {any} */ (this.#connect(options, done))?.unref();
@@ -48,17 +68,24 @@ class Connections {
   }
 }
 
-/** Returns a copy. @param {string | Uint8Array} value @returns {Buffer} */
-const toBytes = value => Buffer.from(value);
+/**
+ * Returns a copy.
+ * @param {string | Uint8Array} value
+ * @returns {Buffer}
+ */
+const toBytes = (value) => Buffer.from(value);
 /** @param {Buffer} bytes */
-const toText = bytes => bytes.toString();
+const toText = (bytes) => bytes.toString();
 /** @param {Uint8Array} bytes */
-const toBase64 = bytes => Buffer.from(bytes).toString("base64");
-/** @param {string} text @returns {Buffer} */
-const fromBase64 = text => Buffer.from(text, "base64");
+const toBase64 = (bytes) => Buffer.from(bytes).toString("base64");
+/**
+ * @param {string} text
+ * @returns {Buffer}
+ */
+const fromBase64 = (text) => Buffer.from(text, "base64");
 /** @returns {string} */
 const randomId = () => randomUUID();
 /** @param {string} name */
-const variable = name => process.env[name] || undefined;
+const variable = (name) => process.env[name] || undefined;
 
 module.exports = { Connections, fromBase64, randomId, toBase64, toBytes, toText, variable };

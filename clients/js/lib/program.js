@@ -1,4 +1,5 @@
-// Finds the program `a3`. It comes in an optional dependency for each platform, which `packaging/build` adds.
+// Finds the program `a3`. It comes in an optional dependency for each platform, which
+// `packaging/build` adds.
 "use strict";
 
 const PACKAGE = `@a3-store/${process.platform}-${process.arch}`;

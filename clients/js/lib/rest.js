@@ -6,7 +6,10 @@ const { ConditionFailed, OutOfRange, StoreError } = require("./errors.js");
 const { fromBase64, randomId, toBytes, toText } = require("./platform.js");
 
 /** @import { Consistency, Entry, PutOptions, ReadOptions, Ttl } from "./shapes.js" */
-/** @typedef {{status: number, headers: Record<string, string | undefined>, body: Buffer, node: number}} Response */
+/**
+ * @typedef {{status: number, headers: Record<string, string | undefined>, body: Buffer, node:
+ *   number}} Response
+ */
 /**
  * @typedef {object} Request
  * @property {string} method
@@ -15,29 +18,47 @@ const { fromBase64, randomId, toBytes, toText } = require("./platform.js");
  * @property {string | Uint8Array} [body]
  * @property {boolean} [isWrite]
  * @property {string} [route] Requests with the same route have the same home replica.
- * @property {(response: Response) => void} [inspect] Throws if a response with the status 200 is a failure all the same.
+ * @property {(response: Response) => void} [inspect] Throws if a response with the status 200 is a
+ *   failure all the same.
  */
 /**
  * The state of a key. Without an entry, the version is that of a tombstone, or empty.
  * @typedef {{key: string, version: string, entry?: Entry}} Found
  */
 
-/** Returns a text that is greater for a newer version. @param {string} version */
-const sortable = version => version.split("-").map(part => part.padStart(16, "0")).join("-");
+/**
+ * Returns a text that is greater for a newer version.
+ * @param {string} version
+ */
+const sortable = (version) =>
+  version
+    .split("-")
+    .map((part) => part.padStart(16, "0"))
+    .join("-");
 
 /** @param {Ttl | undefined} ttl */
-const duration = ttl => typeof ttl === "number" ? `${Math.ceil(ttl * 1000)}ms` : ttl;
+const duration = (ttl) => (typeof ttl === "number" ? `${Math.ceil(ttl * 1000)}ms` : ttl);
 
-/** @param {string} path @param {Record<string, string | number | undefined>} query */
+/**
+ * @param {string} path
+ * @param {Record<string, string | number | undefined>} query
+ */
 function target(path, query) {
   let text = "";
   for (const [name, value] of Object.entries(query)) {
-    if (value !== undefined && value !== "") text += `${text ? "&" : "?"}${name}=${encodeURIComponent(value)}`;
+    if (value !== undefined && value !== "")
+      text += `${text ? "&" : "?"}${name}=${encodeURIComponent(value)}`;
   }
   return path + text;
 }
 
-/** @param {string} method @param {string} key @param {ReadOptions} options @param {Parameters<typeof target>[1]} query @returns {Request} */
+/**
+ * @param {string} method
+ * @param {string} key
+ * @param {ReadOptions} options
+ * @param {Parameters<typeof target>[1]} query
+ * @returns {Request}
+ */
 function forKey(method, key, { onTrace }, query) {
   const path = `/kv/${encodeURIComponent(check.key(key))}`;
   // At the level `one`, a client reads its own writes only at one node.
@@ -45,27 +66,46 @@ function forKey(method, key, { onTrace }, query) {
   return { method, path: target(path, onTrace ? { ...query, trace: "true" } : query), route };
 }
 
-/** @param {string} key @param {ReadOptions} options @param {Consistency} [usual] The client's level. */
-const read = (key, options, usual) => forKey("GET", key, options, { consistency: options.consistency ?? usual });
+/**
+ * @param {string} key
+ * @param {ReadOptions} options
+ * @param {Consistency} [usual] The client's level.
+ */
+const read = (key, options, usual) =>
+  forKey("GET", key, options, { consistency: options.consistency ?? usual });
 
 /**
- * A write has either a level, or an idempotency key, which makes it linearizable and its retries safe.
- * @param {PutOptions} options @param {Consistency | undefined} usual
+ * A write has either a level, or an idempotency key, which makes it linearizable and its retries
+ * safe.
+ * @param {PutOptions} options
+ * @param {Consistency | undefined} usual
  */
-function levelOfWrite({ consistency, ttl, ifMatch, ifAbsent, ifExists, idempotencyKey }, usual, isUpdate = false) {
-  const isDecided = isUpdate || ttl === "keep" || ifMatch || ifAbsent || ifExists || idempotencyKey, level = consistency ?? usual;
-  if (isDecided) check.level("an update or a conditional write", consistency, "linearizable", "quorum");
-  return isDecided || level === "linearizable" ? { idempotency_key: idempotencyKey ?? randomId() } : { consistency: level };
+function levelOfWrite(
+  { consistency, ttl, ifMatch, ifAbsent, ifExists, idempotencyKey },
+  usual,
+  isUpdate = false,
+) {
+  const isDecided = isUpdate || ttl === "keep" || ifMatch || ifAbsent || ifExists || idempotencyKey,
+    level = consistency ?? usual;
+  if (isDecided)
+    check.level("an update or a conditional write", consistency, "linearizable", "quorum");
+  return isDecided || level === "linearizable"
+    ? { idempotency_key: idempotencyKey ?? randomId() }
+    : { consistency: level };
 }
 
 /**
- * @param {"PUT" | "PATCH" | "DELETE"} method @param {string} key
- * @param {PutOptions & {value?: string | Uint8Array, add?: number, min?: number, max?: number}} options @param {Consistency} [usual]
+ * @param {"PUT" | "PATCH" | "DELETE"} method
+ * @param {string} key
+ * @param {PutOptions & {value?: string | Uint8Array, add?: number, min?: number, max?: number}}
+ *   options
+ * @param {Consistency} [usual]
  * @returns {Request}
  */
 function write(method, key, options, usual) {
   const { ttl, contentType, ifMatch, ifAbsent, ifExists, value, add, min, max } = options;
-  if (ifAbsent && (ifMatch || ifExists)) throw new TypeError("ifAbsent excludes ifMatch and ifExists");
+  if (ifAbsent && (ifMatch || ifExists))
+    throw new TypeError("ifAbsent excludes ifMatch and ifExists");
   const { consistency, idempotency_key } = levelOfWrite(options, usual, method === "PATCH");
   /** @type {Record<string, string>} */
   const headers = {};
@@ -74,32 +114,82 @@ function write(method, key, options, usual) {
   if (contentType) headers["Content-Type"] = contentType;
   if (idempotency_key) headers["Idempotency-Key"] = idempotency_key;
   const request = forKey(method, key, options, { ttl: duration(ttl), consistency, add, min, max });
-  return Object.assign(request, { headers, body: value === undefined ? undefined : toBytes(value), isWrite: true });
+  return Object.assign(request, {
+    headers,
+    body: value === undefined ? undefined : toBytes(value),
+    isWrite: true,
+  });
 }
 
-/** They are not enumerable, so an entry compares and prints as plain data. @type {Record<string, {value(this: Entry): unknown}>} */
+/**
+ * They are not enumerable, so an entry compares and prints as plain data.
+ * @type {Record<string, {value(this: Entry): unknown}>}
+ */
 const ENTRY_METHODS = {
-  text: { value() { return toText(this.value); } },
-  json: { value() { return JSON.parse(this.text()); } },
+  text: {
+    value() {
+      return toText(this.value);
+    },
+  },
+  json: {
+    value() {
+      return JSON.parse(this.text());
+    },
+  },
 };
 
-/** @param {string} key @param {Buffer} value @param {string} version @param {string} contentType @param {string | number} [expiry] */
+/**
+ * @param {string} key
+ * @param {Buffer} value
+ * @param {string} version
+ * @param {string} contentType
+ * @param {string | number} [expiry]
+ */
 function entry(key, value, version, contentType, expiry) {
-  const data = { key, value, version, contentType, expiresAt: expiry ? new Date(expiry) : undefined };
+  const data = {
+    key,
+    value,
+    version,
+    contentType,
+    expiresAt: expiry ? new Date(expiry) : undefined,
+  };
   return /** @type {Entry} */ (Object.defineProperties(data, ENTRY_METHODS));
 }
 
-/** @param {string} key @param {Response} response */
+/**
+ * @param {string} key
+ * @param {Response} response
+ */
 const entryOfResponse = (key, { status, headers, body }) =>
-  status === 404 ? undefined : entry(key, body, headers["a3-version"] ?? "", headers["content-type"] ?? "", headers["a3-expires-at"]);
+  status === 404
+    ? undefined
+    : entry(
+        key,
+        body,
+        headers["a3-version"] ?? "",
+        headers["content-type"] ?? "",
+        headers["a3-expires-at"],
+      );
 
-/** Decodes an item of a listing or a batch. That of a damaged copy has no value. @param {any} item */
+/**
+ * Decodes an item of a listing or a batch. That of a damaged copy has no value.
+ * @param {any} item
+ */
 function entryOfItem(item) {
-  const value = "value_base64" in item ? fromBase64(item.value_base64) : "value" in item ? toBytes(item.value) : undefined;
+  const value =
+    "value_base64" in item
+      ? fromBase64(item.value_base64)
+      : "value" in item
+        ? toBytes(item.value)
+        : undefined;
   return value && entry(item.key, value, item.version, item.content_type, item.expires_at_ms);
 }
 
-/** Returns undefined for other text, such as the page of a proxy. @param {Response} response @returns {any} */
+/**
+ * Returns undefined for other text, such as the page of a proxy.
+ * @param {Response} response
+ * @returns {any}
+ */
 function jsonOf({ body }) {
   try {
     return JSON.parse(toText(body));
@@ -108,63 +198,104 @@ function jsonOf({ body }) {
   }
 }
 
-/** @param {number} status @param {any} problem @param {Response["headers"]} headers */
+/**
+ * @param {number} status
+ * @param {any} problem
+ * @param {Response["headers"]} headers
+ */
 function errorOfProblem(status, { code = "unknown", detail, outcome, parameters }, headers = {}) {
-  const more = parameters?.length > 1 ? ` ${JSON.stringify(parameters)}` : ""; // The detail then only counts them.
+  // The detail then only counts them.
+  const more = parameters?.length > 1 ? ` ${JSON.stringify(parameters)}` : "";
   const Kind = status === 412 ? ConditionFailed : code === "out-of-range" ? OutOfRange : StoreError;
-  const error = new Kind(`${status} ${code}: ${detail}${more}`, status, code), expiry = headers["a3-expires-at"];
+  const error = new Kind(`${status} ${code}: ${detail}${more}`, status, code),
+    expiry = headers["a3-expires-at"];
   error.mayBeApplied = status >= 500 && outcome !== "not_applied";
   if (error instanceof OutOfRange && expiry) error.expiresAt = new Date(expiry);
   if (error instanceof ConditionFailed) error.version = headers["a3-version"];
   return error;
 }
 
-/** @param {URL} address @param {number} status */
+/**
+ * @param {URL} address
+ * @param {number} status
+ */
 const wrongAddress = (address, status) =>
-  new StoreError(`${address} is not the API of a3.store (status ${status}): check its scheme, port and path`, status, "wrong-address");
+  new StoreError(
+    `${address} is not the API of a3.store (status ${status}): check its scheme, port and path`,
+    status,
+    "wrong-address",
+  );
 
-/** @param {URL} address @param {Response} response */
+/**
+ * @param {URL} address
+ * @param {Response} response
+ */
 function errorOfResponse(address, response) {
-  const { status, headers, body } = response, problem = jsonOf(response);
-  const isStray = problem?.code ? problem.code === "no-such-page" : [404, 405, 501].includes(status);
+  const { status, headers, body } = response,
+    problem = jsonOf(response);
+  const isStray = problem?.code
+    ? problem.code === "no-such-page"
+    : [404, 405, 501].includes(status);
   if (status < 400 || isStray) return wrongAddress(address, status);
   return errorOfProblem(status, { detail: toText(body.subarray(0, 200)), ...problem }, headers);
 }
 
 /**
- * Whether the response is the store's word on the request. The 200 or 404 of another server says nothing about a key.
- * @param {Request} request @param {Response} response
+ * Whether the response is the store's word on the request. The 200 or 404 of another server says
+ * nothing about a key.
+ * @param {Request} request
+ * @param {Response} response
  */
 function isResult({ path }, response) {
   const { status, headers } = response;
-  if (!path.startsWith("/kv/")) return status === 200 && Boolean(headers["content-type"]?.startsWith("application/json"));
+  if (!path.startsWith("/kv/"))
+    return status === 200 && Boolean(headers["content-type"]?.startsWith("application/json"));
   if (status < 300 || status === 304) return "a3-version" in headers;
-  return status === 412 || (status === 404 && jsonOf(response)?.code === "no-such-key") || jsonOf(response)?.code === "out-of-range";
+  return (
+    status === 412 ||
+    (status === 404 && jsonOf(response)?.code === "no-such-key") ||
+    jsonOf(response)?.code === "out-of-range"
+  );
 }
 
 /** @param {any} cause */
-const isRefusal = cause => ["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN"].includes(cause?.code);
+const isRefusal = (cause) => ["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN"].includes(cause?.code);
 
-/** @param {URL} address @param {any} cause */
+/**
+ * @param {URL} address
+ * @param {any} cause
+ */
 function errorOfNetwork(address, cause) {
-  let code = /CERT|UNABLE_TO_VERIFY/.test(cause.code) ? "untrusted" : "unreachable", reason = cause.message || cause.code;
+  let code = /CERT|UNABLE_TO_VERIFY/.test(cause.code) ? "untrusted" : "unreachable",
+    reason = cause.message || cause.code;
   if (/SSL_(WRONG_VERSION|PACKET_LENGTH)|HPE_INVALID_CONSTANT/.test(cause.code)) {
     [code, reason] = ["wrong-address", `this port does not speak ${address.protocol}//`];
   }
   const mayBeApplied = code === "unreachable" && !isRefusal(cause);
-  return Object.assign(new StoreError(`${address.host}: ${reason}`, 0, code), { cause, mayBeApplied });
+  return Object.assign(new StoreError(`${address.host}: ${reason}`, 0, code), {
+    cause,
+    mayBeApplied,
+  });
 }
 
-/** Returns a function that takes the next bytes of a watch, and returns the events that they complete. */
+/**
+ * Returns a function that takes the next bytes of a watch, and returns the events that they
+ * complete.
+ */
 function eventReader() {
   const decoder = new TextDecoder();
   let rest = "";
-  /** @param {Uint8Array} part @returns {{name: string, data: any, id?: string}[]} */
-  return part => {
+  /**
+   * @param {Uint8Array} part
+   * @returns {{name: string, data: any, id?: string}[]}
+   */
+  return (part) => {
     const blocks = (rest + decoder.decode(part, { stream: true })).split("\n\n");
     rest = blocks.pop() ?? "";
-    return blocks.flatMap(block => {
-      const { event, data, id } = Object.fromEntries(block.split("\n").map(line => line.split(/: ?(.*)/s)));
+    return blocks.flatMap((block) => {
+      const { event, data, id } = Object.fromEntries(
+        block.split("\n").map((line) => line.split(/: ?(.*)/s)),
+      );
       if (event === "gone") throw new StoreError("the watch cannot continue", 410, "watch-gone");
       return data ? { name: event, data: JSON.parse(data), id } : [];
     });
@@ -172,6 +303,19 @@ function eventReader() {
 }
 
 module.exports = {
-  duration, entryOfItem, entryOfResponse, errorOfNetwork, errorOfProblem, errorOfResponse, eventReader, isRefusal, isResult, jsonOf,
-  levelOfWrite, read, sortable, target, write,
+  duration,
+  entryOfItem,
+  entryOfResponse,
+  errorOfNetwork,
+  errorOfProblem,
+  errorOfResponse,
+  eventReader,
+  isRefusal,
+  isResult,
+  jsonOf,
+  levelOfWrite,
+  read,
+  sortable,
+  target,
+  write,
 };

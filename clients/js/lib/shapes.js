@@ -5,12 +5,13 @@
 /** @typedef {number | "keep" | "none"} Ttl */
 /**
  * In a browser, `value` is a plain Uint8Array.
- * @typedef {{key: string, value: Buffer, version: string, contentType: string, expiresAt?: Date, text(): string, json(): any}} Entry
+ * @typedef {{key: string, value: Buffer, version: string, contentType: string, expiresAt?: Date,
+ *   text(): string, json(): any}} Entry
  */
 /**
  * An event of a watch. `synced` follows the events that report the current state.
- * @typedef {{kind: "put", key: string, value: Buffer, version: string} | {kind: "delete", key: string, version: string}
- *   | {kind: "synced"}} Change
+ * @typedef {{kind: "put", key: string, value: Buffer, version: string} | {kind: "delete", key:
+ *   string, version: string} | {kind: "synced"}} Change
  */
 /**
  * @typedef {object} Lock
@@ -18,11 +19,17 @@
  * @property {boolean} held
  * @property {AbortSignal} signal Aborts when the lock is lost, or the client is closed.
  */
-/** @typedef {{readonly isLeader: boolean, readonly fence: string | undefined, close(): Promise<void>}} Election */
-/** @typedef {ReadonlyMap<string, Entry> & {readonly stale: boolean, close(): Promise<void>}} Mirror */
 /**
- * @typedef {{key: string, version: string, consistency: Consistency, replicas: string[], acked: string[],
- *   hinted: Record<string, string>, strict: boolean, expires_at_ms?: number, value?: any}} Receipt
+ * @typedef {{readonly isLeader: boolean, readonly fence: string | undefined, close():
+ *   Promise<void>}} Election
+ */
+/**
+ * @typedef {ReadonlyMap<string, Entry> & {readonly stale: boolean, close(): Promise<void>}} Mirror
+ */
+/**
+ * @typedef {{key: string, version: string, consistency: Consistency, replicas: string[], acked:
+ *   string[], hinted: Record<string, string>, strict: boolean, expires_at_ms?: number, value?:
+ *   any}} Receipt
  */
 /**
  * @typedef {object} Options
@@ -30,13 +37,17 @@
  * @property {string} [caFile]
  * @property {number} [timeout] The limit of a request with its retries.
  * @property {number} [attemptTimeout] The limit of one attempt.
- * @property {Consistency} [consistency] The level of reads and plain writes. Below `linearizable`, a retried write may be applied twice.
+ * @property {Consistency} [consistency] The level of reads and plain writes. Below `linearizable`,
+ *   a retried write may be applied twice.
  * @property {(message: string) => void} [onWarning] Replaces `console.warn`.
  */
 /** @typedef {{consistency?: Consistency}} Level */
 /** @typedef {Level & {timeout?: number, onTrace?: (trace: any) => void}} ReadOptions */
 /** @typedef {{onReceipt?: (receipt: Receipt) => void}} Receipts */
-/** @typedef {ReadOptions & Receipts & {ifMatch?: string, ifAbsent?: boolean, ifExists?: boolean, idempotencyKey?: string}} WriteOptions */
+/**
+ * @typedef {ReadOptions & Receipts & {ifMatch?: string, ifAbsent?: boolean, ifExists?: boolean,
+ *   idempotencyKey?: string}} WriteOptions
+ */
 /** @typedef {WriteOptions & {ttl?: Ttl, contentType?: string}} PutOptions */
 
 module.exports = {};

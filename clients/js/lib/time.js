@@ -4,12 +4,17 @@
 /** A clock that never goes back. */
 const now = () => performance.now() / 1000;
 
-/** @param {number} seconds @param {() => void} action */
-const after = (seconds, action) => setTimeout(action, Math.min(Math.max(1000 * seconds, 0), 2 ** 31 - 1));
+/**
+ * @param {number} seconds
+ * @param {() => void} action
+ */
+const after = (seconds, action) =>
+  setTimeout(action, Math.min(Math.max(1000 * seconds, 0), 2 ** 31 - 1));
 
 /**
  * Also acts if the signal has aborted already. Returns a function that stops listening.
- * @param {AbortSignal | undefined} signal @param {() => void} action
+ * @param {AbortSignal | undefined} signal
+ * @param {() => void} action
  */
 function onAbort(signal, action) {
   if (signal?.aborted) action();
@@ -19,11 +24,13 @@ function onAbort(signal, action) {
 
 /**
  * Returns early if the signal aborts.
- * @param {number} seconds @param {AbortSignal} [signal]
+ * @param {number} seconds
+ * @param {AbortSignal} [signal]
  */
 async function sleep(seconds, signal) {
-  let timer, forget = () => {};
-  await new Promise(resolve => {
+  let timer,
+    forget = () => {};
+  await new Promise((resolve) => {
     timer = after(seconds, () => resolve(undefined));
     forget = onAbort(signal, () => resolve(undefined));
   });
@@ -33,8 +40,10 @@ async function sleep(seconds, signal) {
 
 /**
  * Waits longer after each attempt, and for a random time, so that clients do not retry together.
- * @param {number} attempt @param {AbortSignal} [signal]
+ * @param {number} attempt
+ * @param {AbortSignal} [signal]
  */
-const pause = (attempt, signal) => sleep((0.5 + Math.random() / 2) * Math.min(0.01 * 2 ** attempt, 0.3), signal);
+const pause = (attempt, signal) =>
+  sleep((0.5 + Math.random() / 2) * Math.min(0.01 * 2 ** attempt, 0.3), signal);
 
 module.exports = { after, now, onAbort, pause, sleep };

@@ -14,20 +14,30 @@ const { SILENCE_MAX } = require("./transport.js");
 // Limits the values that are in memory at a time.
 const READS_MAX = 200;
 
-/** FNV-1a. After a restore, a version may come again with another value. @param {Uint8Array} bytes */
-const checksum = bytes => bytes.reduce((sum, byte) => Math.imul(sum ^ byte, 16777619), 2166136261);
+/**
+ * FNV-1a. After a restore, a version may come again with another value.
+ * @param {Uint8Array} bytes
+ */
+const checksum = (bytes) =>
+  bytes.reduce((sum, byte) => Math.imul(sum ^ byte, 16777619), 2166136261);
 
 class Watch {
   #transport;
   #prefix;
   #stop = new AbortController();
-  /** Reads go to the node of the stream, or to the last one that has responded in its place. @type {Manner} */
-  #manner = { signal: this.#stop.signal, onResponse: ({ node }) => this.#manner.first = node };
+  /**
+   * Reads go to the node of the stream, or to the last one that has responded in its place.
+   * @type {Manner}
+   */
+  #manner = { signal: this.#stop.signal, onResponse: ({ node }) => (this.#manner.first = node) };
   /** What has been reported. @type {Map<string, {version: string, sum: number}>} */
   #known = new Map();
   #freshUntil = 0;
 
-  /** @param {Transport} transport @param {string} prefix */
+  /**
+   * @param {Transport} transport
+   * @param {string} prefix
+   */
   constructor(transport, prefix) {
     this.#transport = transport;
     this.#prefix = prefix;
@@ -42,31 +52,43 @@ class Watch {
     this.#stop.abort();
   }
 
-  /** Once it has yielded `synced`, it retries without a timeout. @returns {AsyncGenerator<Found | "synced">} */
+  /**
+   * Once it has yielded `synced`, it retries without a timeout.
+   * @returns {AsyncGenerator<Found | "synced">}
+   */
   async *changes() {
-    const { signal } = this, { nodes } = this.#transport, manner = this.#manner;
-    let cursor, hasBegun = false;
+    const { signal } = this,
+      { nodes } = this.#transport,
+      manner = this.#manner;
+    let cursor,
+      hasBegun = false;
     for (let attempt = 0; !signal.aborted; await pause(attempt++, signal)) {
-      let streamNode = manner.first ??= nodes.current;
+      let streamNode = (manner.first ??= nodes.current);
       try {
         let isSynced = cursor !== undefined;
-        for await (const { node, events } of this.#transport.events(target("/watch", { prefix: this.#prefix, cursor }), manner)) {
+        for await (const { node, events } of this.#transport.events(
+          target("/watch", { prefix: this.#prefix, cursor }),
+          manner,
+        )) {
           streamNode = manner.first = node;
           if (!events.length) continue;
-          if (!isSynced) { // The watch has begun, so it reports all that the listing misses.
+          if (!isSynced) {
+            // The watch has begun, so it reports all that the listing misses.
             yield* this.#list();
             isSynced = hasBegun = true;
             this.#refresh();
             yield "synced";
           }
-          for (let at = 0; at < events.length; at += READS_MAX) yield* this.#follow(events.slice(at, at + READS_MAX));
+          for (let at = 0; at < events.length; at += READS_MAX)
+            yield* this.#follow(events.slice(at, at + READS_MAX));
           for (const { id } of events) cursor = id ?? cursor;
           this.#refresh();
           if (manner.first !== node) break; // A node that cannot read is late with its events, too.
         }
         // The stream has ended. The next one has a second to take over.
         this.#freshUntil = Math.min(this.#freshUntil, now() + 1);
-        if (!hasBegun && attempt >= nodes.count) throw new StoreError("the watch sends no event: does a proxy buffer it?");
+        if (!hasBegun && attempt >= nodes.count)
+          throw new StoreError("the watch sends no event: does a proxy buffer it?");
       } catch (error) {
         this.#freshUntil = 0;
         if (signal.aborted) return;
@@ -81,9 +103,13 @@ class Watch {
     this.#freshUntil = now() + SILENCE_MAX + 1;
   }
 
-  /** Yields the state of a key, if it differs from the reported one. @param {Found} found */
+  /**
+   * Yields the state of a key, if it differs from the reported one.
+   * @param {Found} found
+   */
   *#report(found) {
-    const { key, entry } = found, before = this.#known.get(key);
+    const { key, entry } = found,
+      before = this.#known.get(key);
     const state = entry && { version: sortable(entry.version), sum: checksum(entry.value) };
     if (state) this.#known.set(key, state);
     else this.#known.delete(key);
@@ -102,37 +128,59 @@ class Watch {
       missing.delete(entry.key);
       yield* this.#report({ key: entry.key, version: entry.version, entry });
     }
-    for (const found of await readMany(this.#transport, [...missing], "quorum", this.#manner)) yield* this.#report(found);
+    for (const found of await readMany(this.#transport, [...missing], "quorum", this.#manner))
+      yield* this.#report(found);
   }
 
   /** @param {{name: string, data: any}[]} events */
   async *#follow(events) {
-    let open = events.filter(({ name, data }) => ["put", "delete", "expire"].includes(name) && !data.key_base64 && this.#isNew(data));
-    // An event may come before a majority has its write. If the write fails, no read ever returns it.
+    let open = events.filter(
+      ({ name, data }) =>
+        ["put", "delete", "expire"].includes(name) && !data.key_base64 && this.#isNew(data),
+    );
+    // An event may come before a majority has its write. If the write fails, no read ever returns
+    // it.
     const deadline = now() + Math.max(this.#transport.attemptTimeout, 3);
     for (let attempt = 0; open.length; attempt++) {
       if (attempt) await pause(attempt - 1, this.signal);
-      const isLast = now() >= deadline, keys = [...new Set(open.map(({ data }) => data.key))];
+      const isLast = now() >= deadline,
+        keys = [...new Set(open.map(({ data }) => data.key))];
       for (const found of await readMany(this.#transport, keys, "quorum", this.#manner)) {
         const isAhead = (/** @type {typeof events[0]} */ { name, data }) =>
-          !isLast && sortable(data.version) > sortable(found.version) && (name === "put" || found.entry);
-        open = open.filter(event => event.data.key !== found.key || isAhead(event));
-        if (found.version ? this.#isNew(found) : !open.some(({ data }) => data.key === found.key)) yield* this.#report(found);
+          !isLast &&
+          sortable(data.version) > sortable(found.version) &&
+          (name === "put" || found.entry);
+        open = open.filter((event) => event.data.key !== found.key || isAhead(event));
+        if (found.version ? this.#isNew(found) : !open.some(({ data }) => data.key === found.key))
+          yield* this.#report(found);
       }
     }
   }
 }
 
 /**
- * Returns a map once the watch has filled it. After that, no error ends it: it is stale until the watch works again.
- * @param {Watch} watch @param {(error: unknown) => void} onError @returns {Promise<Mirror>}
+ * Returns a map once the watch has filled it. After that, no error ends it: it is stale until the
+ * watch works again.
+ * @param {Watch} watch
+ * @param {(error: unknown) => void} onError
+ * @returns {Promise<Mirror>}
  */
 function mirror(watch, onError) {
-  const refusal = { value() { throw new TypeError("a mirror is read-only: write to the store"); } };
+  const refusal = {
+    value() {
+      throw new TypeError("a mirror is read-only: write to the store");
+    },
+  };
   /** @type {Map<string, Entry>} */
-  const map = new Map(), set = map.set.bind(map), remove = map.delete.bind(map);
+  const map = new Map(),
+    set = map.set.bind(map),
+    remove = map.delete.bind(map);
   const members = {
-    set: refusal, delete: refusal, clear: refusal, stale: { get: () => watch.isStale }, close: { value: async () => watch.close() },
+    set: refusal,
+    delete: refusal,
+    clear: refusal,
+    stale: { get: () => watch.isStale },
+    close: { value: async () => watch.close() },
   };
   const view = /** @type {Map<string, Entry> & Mirror} */ (Object.defineProperties(map, members));
   let isFilled = false;
@@ -155,7 +203,12 @@ function mirror(watch, onError) {
     }
     if (!isFilled) throw closedError();
   }
-  return new Promise((resolve, reject) => void follow(resolve).finally(() => watch.close()).catch(reject));
+  return new Promise(
+    (resolve, reject) =>
+      void follow(resolve)
+        .finally(() => watch.close())
+        .catch(reject),
+  );
 }
 
 module.exports = { Watch, mirror };

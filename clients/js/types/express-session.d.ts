@@ -1,18 +1,35 @@
 export type Callback<T> = (error: any, result?: T) => void;
 export class SessionStore extends session.Store {
-    /** @param {{store?: import("./index.js").Store, prefix?: string, ttl?: number}} options `ttl` is for cookies without `maxAge`. */
+    /**
+     * @param {{store?: import("./index.js").Store, prefix?: string, ttl?: number}} options `ttl` is
+     *   for cookies without `maxAge`.
+     */
     constructor(options?: {
         store?: import("./index.js").Store;
         prefix?: string;
         ttl?: number;
     });
-    /** @param {string} id @param {(error: Error | null, data?: SessionData | null) => void} callback */
+    /**
+     * @param {string} id
+     * @param {(error: Error | null, data?: SessionData | null) => void} callback
+     */
     get(id: string, callback: (error: Error | null, data?: session.SessionData | null) => void): void;
-    /** @param {string} id @param {SessionData} data @param {Callback<void>} [callback] */
+    /**
+     * @param {string} id
+     * @param {SessionData} data
+     * @param {Callback<void>} [callback]
+     */
     set(id: string, data: session.SessionData, callback?: Callback<void>): void;
-    /** @param {string} id @param {SessionData} data @param {Callback<void>} [callback] */
+    /**
+     * @param {string} id
+     * @param {SessionData} data
+     * @param {Callback<void>} [callback]
+     */
     touch(id: string, data: session.SessionData, callback?: Callback<void>): void;
-    /** @param {string} id @param {Callback<void>} [callback] */
+    /**
+     * @param {string} id
+     * @param {Callback<void>} [callback]
+     */
     destroy(id: string, callback?: Callback<void>): void;
     /** @param {Callback<Record<string, SessionData>>} callback */
     all(callback: Callback<Record<string, session.SessionData>>): void;

@@ -11,15 +11,29 @@ export class KeyvStore extends EventEmitter<[never]> {
     };
     /** Keyv sets this. @type {string | undefined} */
     namespace: string | undefined;
-    /** @param {string} key @returns {Promise<any>} */
+    /**
+     * @param {string} key
+     * @returns {Promise<any>}
+     */
     get(key: string): Promise<any>;
-    /** @param {string[]} keys @returns {Promise<any[]>} */
+    /**
+     * @param {string[]} keys
+     * @returns {Promise<any[]>}
+     */
     getMany(keys: string[]): Promise<any[]>;
     /** @param {string} key */
     has(key: string): Promise<boolean>;
-    /** @param {string} key @param {string} value @param {number} [ttl] */
+    /**
+     * @param {string} key
+     * @param {string} value
+     * @param {number} [ttl]
+     */
     set(key: string, value: string, ttl?: number): Promise<void>;
-    /** A condition would tell in one request whether the key had a value, but needs a majority of the copies. @param {string} key */
+    /**
+     * A condition would tell in one request whether the key had a value, but needs a majority of the
+     * copies.
+     * @param {string} key
+     */
     delete(key: string): Promise<boolean>;
     clear(): Promise<void>;
     /** @returns {AsyncGenerator<string[], void>} */

@@ -17,7 +17,8 @@ export type ClusterOptions = {
     settings?: Record<string, string> | undefined;
 };
 /**
- * A fault is in effect once this is fulfilled. `during(work)` waits for that, runs the work, and heals the fault.
+ * A fault is in effect once this is fulfilled. `during(work)` waits for that, runs the work, and
+ * heals the fault.
  */
 export type Fault = Promise<{
     heal(): Promise<void>;
@@ -57,7 +58,8 @@ export class Cluster {
     /** Closes the clients of `connect`, stops the nodes and deletes their data. */
     close(): Promise<void>;
     /**
-     * Returns a client of these `nodes`, or of all. The other options are those of the package's `connect`.
+     * Returns a client of these `nodes`, or of all. The other options are those of the package's
+     * `connect`.
      * @param {import("./index.js").Options & { nodes?: number[] }} [options]
      */
     connect(options?: import("./index.js").Options & {
@@ -86,14 +88,17 @@ export class Cluster {
     drop(node?: number): Fault;
     /** Ends all faults. */
     heal(): Promise<void>;
-    /** Runs a command of `a3` against this cluster, such as `run("status")`, and returns its output. */
+    /**
+     * Runs a command of `a3` against this cluster, such as `run("status")`, and returns its output.
+     */
     run(...words: (string | number)[]): Promise<string>;
     /** Returns the faults so far, and the last lines of the nodes' logs. */
     report(): Promise<string>;
     #private;
 }
 /**
- * Starts a cluster that ends with this test of `node:test` or Vitest. If the test fails, it prints the cluster's report.
+ * Starts a cluster that ends with this test of `node:test` or Vitest. If the test fails, it prints
+ * the cluster's report.
  * @param {NodeContext | VitestContext} context The argument of the test's function.
  * @param {ClusterOptions} [options]
  */

@@ -7,5 +7,19 @@ from ._responses import Entry
 from ._store import Election, Store, connect
 from ._watches import Change, Mirror
 
-__all__ = ["AsyncElection", "AsyncStore", "Change", "ConditionFailed", "Election", "Entry", "Lock", "LockLost", "Mirror", "OutOfRange",
-           "Store", "StoreError", "connect", "connect_async"]
+__all__ = [
+    "AsyncElection",
+    "AsyncStore",
+    "Change",
+    "ConditionFailed",
+    "Election",
+    "Entry",
+    "Lock",
+    "LockLost",
+    "Mirror",
+    "OutOfRange",
+    "Store",
+    "StoreError",
+    "connect",
+    "connect_async",
+]

@@ -34,8 +34,12 @@ class Events:
         self.reply.close()
 
 
-async def _send_once(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
-    """Keeps aiohttp from repeating a PUT by itself, which would hide that the first one may have been applied."""
+async def _send_once(
+    request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
+) -> aiohttp.ClientResponse:
+    """Keeps aiohttp from repeating a PUT by itself, which would hide that the first one may have
+    been applied.
+    """
     try:
         return await send(request)
     except aiohttp.ClientConnectorError:
@@ -46,7 +50,8 @@ async def _send_once(request: aiohttp.ClientRequest, send: aiohttp.ClientHandler
 
 class AsyncIo:
     def __init__(self) -> None:
-        # By process and loop. Streams have their own session, so that they cannot use up the connections of requests.
+        # By process and loop. Streams have their own session, so that they cannot use up the
+        # connections of requests.
         self.sessions: dict[tuple[int, asyncio.AbstractEventLoop, bool], aiohttp.ClientSession] = {}
         # A loop has only weak references to its tasks.
         self.tasks: set[asyncio.Task[Any]] = set()
@@ -59,18 +64,30 @@ class AsyncIo:
         return turns.release
 
     async def send(self, address: Address, request: Request, timeout: float) -> Response:
-        url = URL(address.url + request.target, encoded=True)  # Otherwise the keys `.` and `..` would be folded.
+        # Otherwise the keys `.` and `..` would be folded.
+        url = URL(address.url + request.target, encoded=True)
         headers, tls = address.headers | request.headers, address.tls or True
         session = await self.session(request.is_stream)
         try:
             if request.is_stream:
-                reply = await asyncio.wait_for(session.get(url, headers=headers, ssl=tls, allow_redirects=False), timeout)
+                reply = await asyncio.wait_for(
+                    session.get(url, headers=headers, ssl=tls, allow_redirects=False), timeout
+                )
                 if reply.content_type == "text/event-stream":
                     return Response(reply.status, reply.headers, b"", Events(reply))
-                return Response(reply.status, reply.headers, await asyncio.wait_for(reply.read(), timeout))
-            async with session.request(request.method, url, data=request.body, headers=headers, ssl=tls, allow_redirects=False,
-                                       skip_auto_headers=("Content-Type",) if request.method == "PATCH" else None,
-                                       timeout=aiohttp.ClientTimeout(timeout, ceil_threshold=math.inf)) as reply:
+                return Response(
+                    reply.status, reply.headers, await asyncio.wait_for(reply.read(), timeout)
+                )
+            async with session.request(
+                request.method,
+                url,
+                data=request.body,
+                headers=headers,
+                ssl=tls,
+                allow_redirects=False,
+                skip_auto_headers=("Content-Type",) if request.method == "PATCH" else None,
+                timeout=aiohttp.ClientTimeout(timeout, ceil_threshold=math.inf),
+            ) as reply:
                 return Response(reply.status, reply.headers, await reply.read())
         except aiohttp.ClientConnectorError as error:
             raise address.error(error.__cause__ or error, was_sent=False) from error
@@ -82,9 +99,15 @@ class AsyncIo:
         if owner not in self.sessions:
             await self.close_sessions(None)
         if owner not in self.sessions:
-            connector = aiohttp.TCPConnector(limit=0, limit_per_host=0 if is_stream else CONNECTIONS_MAX)
-            self.sessions[owner] = aiohttp.ClientSession(connector=connector, cookie_jar=aiohttp.DummyCookieJar(),
-                                                         timeout=aiohttp.ClientTimeout(), middlewares=[_send_once])
+            connector = aiohttp.TCPConnector(
+                limit=0, limit_per_host=0 if is_stream else CONNECTIONS_MAX
+            )
+            self.sessions[owner] = aiohttp.ClientSession(
+                connector=connector,
+                cookie_jar=aiohttp.DummyCookieJar(),
+                timeout=aiohttp.ClientTimeout(),
+                middlewares=[_send_once],
+            )
         return self.sessions[owner]
 
     async def wait(self, *signals: Signal, timeout: float = math.inf) -> None:
@@ -115,6 +138,10 @@ class AsyncIo:
     async def close_sessions(self, loop: asyncio.AbstractEventLoop | None) -> None:
         """Closes the sessions of this loop, and those of loops that have ended."""
         for owner in self.sessions.copy():
-            if owner[0] == os.getpid() and (owner[1] is loop or owner[1].is_closed()) and (session := self.sessions.pop(owner, None)):
+            if (
+                owner[0] == os.getpid()
+                and (owner[1] is loop or owner[1].is_closed())
+                and (session := self.sessions.pop(owner, None))
+            ):
                 self.turns.pop(owner[1], None)
                 await session.close()

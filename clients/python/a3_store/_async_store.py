@@ -15,7 +15,9 @@ from ._transport import Transport
 from ._watches import Change, Watch
 
 
-async def _flatten(next_page: Callable[[], Steps[Iterable[T] | None]], stop: Signal | None = None) -> AsyncGenerator[T, None]:
+async def _flatten(
+    next_page: Callable[[], Steps[Iterable[T] | None]], stop: Signal | None = None
+) -> AsyncGenerator[T, None]:
     try:
         while (page := await next_page()) is not None:
             for item in page:
@@ -48,27 +50,59 @@ class AsyncStore(Calls):
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    def list(self, prefix: str = "", *, limit: int | None = None, consistency: Consistency | None = None) -> AsyncIterator[Entry]:
-        """Yields the entries whose keys begin with the prefix, in byte order. A listing is no snapshot."""
+    def list(
+        self, prefix: str = "", *, limit: int | None = None, consistency: Consistency | None = None
+    ) -> AsyncIterator[Entry]:
+        """Yields the entries whose keys begin with the prefix, in byte order.
+
+        A listing is no snapshot.
+        """
         return _flatten(Listing(self._transport, prefix, limit, consistency).entries)
 
-    def keys(self, prefix: str = "", *, limit: int | None = None, consistency: Consistency | None = None) -> AsyncIterator[str]:
+    def keys(
+        self, prefix: str = "", *, limit: int | None = None, consistency: Consistency | None = None
+    ) -> AsyncIterator[str]:
         """Like `list`, without the values."""
         return _flatten(Listing(self._transport, prefix, limit, consistency).keys)
 
-    def watch(self, prefix: str = "", *, consistency: Consistency | None = None) -> AsyncGenerator[Change, None]:
-        """Yields the current keys, `synced`, and then the changes. After a gap, it yields the differences and `synced` again."""
+    def watch(
+        self, prefix: str = "", *, consistency: Consistency | None = None
+    ) -> AsyncGenerator[Change, None]:
+        """Yields the current keys, `synced`, and then the changes.
+
+        After a gap, it yields the differences and `synced` again.
+        """
         watch = Watch(self._transport, prefix, consistency)
         return _flatten(watch.changes, watch.stop)
 
-    def lock(self, key: str, *, ttl: Duration = 30, wait: Duration = math.inf, holder: str = "locked",
-             consistency: Consistency | None = None) -> contextlib.AbstractAsyncContextManager[Lock]:
-        """Waits for a lock, and renews it until the block ends. Raises TimeoutError after `wait`, and `LockLost` at the end."""
+    def lock(
+        self,
+        key: str,
+        *,
+        ttl: Duration = 30,
+        wait: Duration = math.inf,
+        holder: str = "locked",
+        consistency: Consistency | None = None,
+    ) -> contextlib.AbstractAsyncContextManager[Lock]:
+        """Waits for a lock, and renews it until the block ends.
+
+        Raises TimeoutError after `wait`, and `LockLost` at the end.
+        """
         return self._hold(Terms(key, ttl, holder, consistency, wait))
 
-    def elect(self, key: str, work: Callable[[Lock], Awaitable[object]] | None = None, *, ttl: Duration = 15, holder: str = "leader",
-              consistency: Consistency | None = None) -> AsyncElection:
-        """Campaigns in the running event loop. A task runs `work(lock)` for each term, and is cancelled when the term ends."""
+    def elect(
+        self,
+        key: str,
+        work: Callable[[Lock], Awaitable[object]] | None = None,
+        *,
+        ttl: Duration = 15,
+        holder: str = "leader",
+        consistency: Consistency | None = None,
+    ) -> AsyncElection:
+        """Campaigns in the running event loop.
+
+        A task runs `work(lock)` for each term, and is cancelled when the term ends.
+        """
         return AsyncElection(self._transport, Terms(key, ttl, holder, consistency), work)
 
     @contextlib.asynccontextmanager
@@ -82,9 +116,23 @@ class AsyncStore(Calls):
         await claim.leave()
 
 
-def connect_async(addresses: str | Sequence[str] | None = None, *, token: str | None = None, ca_file: str | None = None,
-                  timeout: Duration = 4, attempt_timeout: Duration | None = None, consistency: Consistency | None = None) -> AsyncStore:
+def connect_async(
+    addresses: str | Sequence[str] | None = None,
+    *,
+    token: str | None = None,
+    ca_file: str | None = None,
+    timeout: Duration = 4,
+    attempt_timeout: Duration | None = None,
+    consistency: Consistency | None = None,
+) -> AsyncStore:
     """Like `connect()`, for asyncio. It is no coroutine, and needs no running event loop."""
     from ._aiohttp import AsyncIo  # A program imports only the library that it uses.
 
-    return AsyncStore(Transport(Settings(addresses, token, ca_file, timeout, attempt_timeout, consistency, is_like_curl=True), AsyncIo()))
+    return AsyncStore(
+        Transport(
+            Settings(
+                addresses, token, ca_file, timeout, attempt_timeout, consistency, is_like_curl=True
+            ),
+            AsyncIo(),
+        )
+    )

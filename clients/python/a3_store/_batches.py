@@ -18,17 +18,35 @@ BYTES_MAX = 2 << 20
 
 def operation(name: str, key: str) -> Json:
     raw = key_bytes(key)
-    return {"op": name, "key": key} if key.isascii() else {"op": name, "key_base64": base64.b64encode(raw).decode()}
+    return (
+        {"op": name, "key": key}
+        if key.isascii()
+        else {"op": name, "key_base64": base64.b64encode(raw).decode()}
+    )
 
 
-async def run(transport: Transport, operations: dict[str, Json], level: Consistency | None, stop: Signal | None = None) -> dict[str, Json]:
-    """Returns the result for each key. Retries failed operations. The timeout begins again whenever one succeeds."""
+async def run(
+    transport: Transport,
+    operations: dict[str, Json],
+    level: Consistency | None,
+    stop: Signal | None = None,
+) -> dict[str, Json]:
+    """Returns the result for each key.
+
+    Retries failed operations. The timeout begins again whenever one succeeds.
+    """
     is_write = any(op["op"] != "get" for op in operations.values())
     if is_write and level == "linearizable":
         operations = {key: op | {"idempotency_key": new_id()} for key, op in operations.items()}
     # The node must report its partial results before the client leaves it.
     timeout = f"{min(max(round(transport.settings.attempt_timeout * 700), 50), 60_000)}ms"
-    request = Request("POST", target("/batch", consistency=level, timeout=timeout), None, {"Content-Type": "application/json"}, is_write)
+    request = Request(
+        "POST",
+        target("/batch", consistency=level, timeout=timeout),
+        None,
+        {"Content-Type": "application/json"},
+        is_write,
+    )
     waiting, results = collections.deque(operations), {}
     batch: list[Json] = []
     limit = OPERATIONS_MAX
@@ -45,7 +63,10 @@ async def run(transport: Transport, operations: dict[str, Json], level: Consiste
 
     while waiting:
         fill()
-        outcomes, failure = await transport.request(request, _decode, stop=stop, on_slow=shrink), None
+        outcomes, failure = (
+            await transport.request(request, _decode, stop=stop, on_slow=shrink),
+            None,
+        )
         for key, result in zip([waiting.popleft() for _ in batch], outcomes, strict=True):
             if isinstance(result, StoreError):
                 waiting.appendleft(key)
@@ -68,8 +89,12 @@ def _fitting(operations: Iterable[Json]) -> Iterator[Json]:
 
 def _decode(response: Response) -> list[Json | StoreError]:
     """Raises if no operation has succeeded."""
-    results = [result if result["status"] in (200, 201, 404) or result["problem"]["code"] == "batch-answer-full"
-               else error_of(result["status"], result["problem"]) for result in response.json_with("results")["results"]]
+    results = [
+        result
+        if result["status"] in (200, 201, 404) or result["problem"]["code"] == "batch-answer-full"
+        else error_of(result["status"], result["problem"])
+        for result in response.json_with("results")["results"]
+    ]
     errors = [result for result in results if isinstance(result, StoreError)]
     if len(errors) == len(results):
         error = min(errors, key=lambda error: error.is_transient)

@@ -6,7 +6,11 @@ log = logging.getLogger("a3_store")
 
 
 class StoreError(Exception):
-    """A failed request. `code` is the code of the node's problem, or `unreachable`, `untrusted` or `closed` with the status 0."""
+    """A failed request.
+
+    `code` is the code of the node's problem, or `unreachable`, `untrusted` or `closed` with the
+    status 0.
+    """
 
     def __init__(self, message: str, status: int = 0, code: str = "unreachable") -> None:
         super().__init__(message)
@@ -16,7 +20,11 @@ class StoreError(Exception):
 
     @property
     def is_transient(self) -> bool:
-        return self.status >= 500 or self.status in (408, 429) or self.code in ("unreachable", "conflict")
+        return (
+            self.status >= 500
+            or self.status in (408, 429)
+            or self.code in ("unreachable", "conflict")
+        )
 
 
 class OutOfRange(StoreError):
@@ -38,7 +46,10 @@ class LockLost(StoreError):
 
 
 class WrongAddress(StoreError):
-    """The scheme, the path or the certificate of an address is wrong. Only another address can help."""
+    """The scheme, the path or the certificate of an address is wrong.
+
+    Only another address can help.
+    """
 
 
 class TooFewCopies(StoreError):

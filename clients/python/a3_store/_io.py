@@ -1,7 +1,7 @@
 """All that the shared code needs of the outside: requests, waits and background jobs.
 
-The shared code consists of coroutines that await only an `Io`. The `Io` of the blocking client blocks and never suspends, so
-`finish` runs the same coroutines without an event loop.
+The shared code consists of coroutines that await only an `Io`. The `Io` of the blocking client
+blocks and never suspends, so `finish` runs the same coroutines without an event loop.
 """
 
 import contextlib
@@ -18,16 +18,20 @@ from ._settings import Address
 T = TypeVar("T")
 Steps = Coroutine[Any, Any, T]
 
-# A node sends an event every 3 to 4 s. One of version 0.3.0 takes 10 s, and the watch then continues from its cursor.
+# A node sends an event every 3 to 4 s. One of version 0.3.0 takes 10 s, and the watch then
+# continues from its cursor.
 SILENCE_MAX = 7
 # The size of the pool of each node.
 CONNECTIONS_MAX = 256
 
 
 class Signal:
-    """A flag that is set once, at the latest with its parent. It takes no lock, so a signal handler may set it.
+    """A flag that is set once, at the latest with its parent.
 
-    After a fork, the child sees it as set, and calls no listener. So a child neither continues nor ends the work of its parent.
+    It takes no lock, so a signal handler may set it.
+
+    After a fork, the child sees it as set, and calls no listener. So a child neither continues nor
+    ends the work of its parent.
     """
 
     def __init__(self, parent: "Signal | None" = None) -> None:
@@ -77,7 +81,10 @@ class Job(Signal, Generic[T]):
 
 class Io(Protocol):
     async def take_turn(self) -> Callable[[], None] | None:
-        """Waits while too many calls make their first attempt. Returns the function that ends the turn."""
+        """Waits while too many calls make their first attempt.
+
+        Returns the function that ends the turn.
+        """
 
     async def send(self, address: Address, request: Request, timeout: float) -> Response:
         """Makes one attempt. Raises `StoreError` if there is no response."""

@@ -15,7 +15,8 @@ from ._requests import Consistency, Duration, Request
 from ._responses import sortable
 from ._transport import Transport, backoff
 
-# In seconds: how long `close()` takes at most, and how much of that a leader's work gets to end before its lock is released.
+# In seconds: how long `close()` takes at most, and how much of that a leader's work gets to end
+# before its lock is released.
 CLOSE_TIMEOUT = 1.5
 WORK_TIMEOUT = 0.3
 # The pause before a candidate campaigns again, in which another one can win.
@@ -38,7 +39,10 @@ class Lock:
         return self._claim.left > 0
 
     def sleep(self, seconds: Duration) -> bool:
-        """Blocks the thread for this long, or until the lock is lost. Returns `held`. A task uses `asyncio.sleep` instead."""
+        """Blocks the thread for this long, or until the lock is lost.
+
+        Returns `held`. A task uses `asyncio.sleep` instead.
+        """
         end = time.monotonic() + requests.seconds("seconds", seconds)
         while (left := min(end - time.monotonic(), self._claim.left)) > 0:
             block(self._claim.ended, timeout=left)
@@ -62,7 +66,14 @@ class LockCopy(NamedTuple):
 class Terms:
     """The checked arguments of a lock."""
 
-    def __init__(self, key: str, ttl: Duration, holder: str, level: Consistency | None, wait: Duration = math.inf) -> None:
+    def __init__(
+        self,
+        key: str,
+        ttl: Duration,
+        holder: str,
+        level: Consistency | None,
+        wait: Duration = math.inf,
+    ) -> None:
         requests.key_bytes(key)
         requests.ttl_text(ttl)
         requests.level_of(level, requests.CONDITIONAL)
@@ -78,7 +89,8 @@ class Claim:
         self.ended, self.released = Signal(stop), Signal()
         self.version, self.deadline, self.was_taken = "", -math.inf, False
         self.work: Job[None] | None = None
-        # The write whose result is unknown, and when it was first sent. Only its repeat shows the version of the lock.
+        # The write whose result is unknown, and when it was first sent. Only its repeat shows the
+        # version of the lock.
         self._pending: tuple[Request, float] | None = None
         self._first_release = threading.Lock()
 
@@ -88,16 +100,22 @@ class Claim:
         return 0 if self.ended.is_set else self.deadline - time.monotonic()
 
     async def acquire(self, *, is_patient: bool = False) -> Lock:
-        """The first request may fail like any call. After a response, or if it `is_patient`, the wait outlasts an outage."""
+        """The first request may fail like any call.
+
+        After a response, or if it `is_patient`, the wait outlasts an outage.
+        """
         _claims.add(self)
         terms, timeout = self.terms, self.transport.settings.timeout
         deadline, attempt = time.monotonic() + terms.wait, 0
         failure: StoreError | None = None
         while True:
             try:
-                await self._write(min(timeout, max(deadline - time.monotonic(), 1)) if attempt else timeout)
+                await self._write(
+                    min(timeout, max(deadline - time.monotonic(), 1)) if attempt else timeout
+                )
                 is_patient, failure = True, None
-                if self.version and self.left < terms.ttl * 2 / 3:  # Retries have used up much of the ttl.
+                # Retries have used up much of the ttl.
+                if self.version and self.left < terms.ttl * 2 / 3:
                     await self._write(timeout)
                 if self.left > 0:
                     lock = Lock(self)
@@ -107,7 +125,9 @@ class Claim:
                 if not (is_patient and error.is_transient):
                     raise
                 if not failure:
-                    log.warning("the wait for the lock %r continues after an error: %s", terms.key, error)
+                    log.warning(
+                        "the wait for the lock %r continues after an error: %s", terms.key, error
+                    )
                 failure = error
             if time.monotonic() >= deadline:
                 raise TimeoutError(f"another client has the lock {terms.key!r}") from failure
@@ -124,11 +144,18 @@ class Claim:
         was_held = self.left > 0
         await self.release(math.inf if was_held else CLOSE_TIMEOUT)
         if (self.was_taken or not was_held) and not self.ended.is_inherited:
-            raise LockLost(f"the lock {self.terms.key!r} was lost before the work was done", code="lock-lost")
+            raise LockLost(
+                f"the lock {self.terms.key!r} was lost before the work was done", code="lock-lost"
+            )
 
     async def abandon(self, error: BaseException) -> None:
-        """Releases the lock after an error. Ctrl-C, a cancellation and a failed wait must not take long."""
-        await self.release(math.inf if self.left > 0 and isinstance(error, Exception) else CLOSE_TIMEOUT / 2)
+        """Releases the lock after an error.
+
+        Ctrl-C, a cancellation and a failed wait must not take long.
+        """
+        await self.release(
+            math.inf if self.left > 0 and isinstance(error, Exception) else CLOSE_TIMEOUT / 2
+        )
 
     async def release(self, timeout: float) -> None:
         """The release continues in the background after the timeout."""
@@ -154,7 +181,9 @@ class Claim:
             if not (request.may_be_applied or self.ended.is_set):
                 self._pending = None
             raise
-        self.version, self.deadline = (response.version, begin + ttl) if response.status < 300 else ("", -math.inf)
+        self.version, self.deadline = (
+            (response.version, begin + ttl) if response.status < 300 else ("", -math.inf)
+        )
         self._pending = None
         self.transport.warn_of_two_copies(response.json())
 
@@ -175,13 +204,20 @@ class Claim:
     async def _delete(self) -> None:
         if self.work:
             await self.io.wait(self.work, timeout=WORK_TIMEOUT)
-        pending, version, timeout = self._pending, self.version, min(self.terms.ttl, self.transport.settings.timeout)
+        pending, version, timeout = (
+            self._pending,
+            self.version,
+            min(self.terms.ttl, self.transport.settings.timeout),
+        )
         with contextlib.suppress(StoreError):  # The lock then expires.
             if pending:
                 response = await self.transport.urgent(pending[0], self.released, timeout)
                 version = response.version if response.status < 300 else ""
             request = requests.write("DELETE", self.terms.key, {"if_match": version})
-            self.was_taken = not version or (await self.transport.urgent(request, self.released, timeout)).status == 412
+            self.was_taken = (
+                not version
+                or (await self.transport.urgent(request, self.released, timeout)).status == 412
+            )
 
 
 def claims_of(transport: Transport) -> list[Claim]:
@@ -201,9 +237,16 @@ async def release_soon(claims: Sequence[Claim]) -> None:
 class Campaign:
     """The part of an election that both clients share."""
 
-    def __init__(self, transport: Transport, terms: Terms, work: Callable[[Lock], object] | None) -> None:
+    def __init__(
+        self, transport: Transport, terms: Terms, work: Callable[[Lock], object] | None
+    ) -> None:
         requests.check_callback("work", work)
-        self._transport, self._terms, self._work, self._stop = transport, terms, work, Signal(transport.closing)
+        self._transport, self._terms, self._work, self._stop = (
+            transport,
+            terms,
+            work,
+            Signal(transport.closing),
+        )
         self._claim = Claim(transport, terms, self._stop)
         self._lock: Lock | None = None
         transport.io.spawn(self._run(), self._stop)
@@ -233,7 +276,11 @@ class Campaign:
                     await io.wait(claim.ended, timeout=claim.left)
             except StoreError as error:
                 if error.code not in ("closed", last_code):
-                    log.error("the campaign for %r has failed, and begins again: %s", self._terms.key, error)
+                    log.error(
+                        "the campaign for %r has failed, and begins again: %s",
+                        self._terms.key,
+                        error,
+                    )
                 last_code = error.code
             finally:
                 await claim.release(CLOSE_TIMEOUT)
@@ -249,5 +296,7 @@ class Campaign:
                 await result
         except Exception as error:  # noqa: BLE001 (It is logged.)
             if not (isinstance(error, StoreError) and error.code == "closed"):
-                log.exception("the work of the leader of %r has failed, so it resigns", self._terms.key)
+                log.exception(
+                    "the work of the leader of %r has failed, so it resigns", self._terms.key
+                )
             lock._claim.ended.set()

@@ -10,7 +10,9 @@ import sysconfig
 
 
 def find_program() -> str | None:
-    """Prefers the program of this package, which is not on the PATH unless its environment is activated."""
+    """Prefers the program of this package, which is not on the PATH unless its environment is
+    activated.
+    """
     # Only the installer's record knows the place after `pip install --user` or `uv run --with`.
     with contextlib.suppress(importlib.metadata.PackageNotFoundError):
         for file in importlib.metadata.files("a3-store") or ():
@@ -23,7 +25,10 @@ def main() -> None:
     """The command `a3-store`. uvx and pipx look for a command with the name of the package."""
     program = find_program()
     if not program:
-        print("a3-store: this package has only the client. Install the wheel for this platform, or put a3 on the PATH", file=sys.stderr)
+        print(
+            "a3-store: this package has only the client. Install the wheel for this platform, or put a3 on the PATH",
+            file=sys.stderr,
+        )
         sys.exit(127)
     # Python ignores these signals, and the program would inherit that.
     for ignored in (signal.SIGPIPE, signal.SIGXFSZ):

@@ -7,17 +7,26 @@ import pytest
 
 from .testing import VARIABLES, Cluster
 
-# pytest loads this module in every project that uses the client. So it needs nothing that old releases of pytest lack.
+# pytest loads this module in every project that uses the client. So it needs nothing that old
+# releases of pytest lack.
 _running: dict[str, Cluster] = {}
 
 
 def pytest_configure(config: "pytest.Config") -> None:
-    config.addinivalue_line("markers", "a3_cluster(nodes=3, copies=3, secure=False, settings={}): the options of the fixture a3_cluster")
+    config.addinivalue_line(
+        "markers",
+        "a3_cluster(nodes=3, copies=3, secure=False, settings={}): the options of the fixture a3_cluster",
+    )
 
 
 @pytest.fixture
-def a3_cluster(request: "pytest.FixtureRequest", monkeypatch: "pytest.MonkeyPatch") -> Iterator[Cluster]:
-    """A new cluster of a3.store. During the test, `a3_store.connect()` and child processes find it by A3_HOST."""
+def a3_cluster(
+    request: "pytest.FixtureRequest", monkeypatch: "pytest.MonkeyPatch"
+) -> Iterator[Cluster]:
+    """A new cluster of a3.store.
+
+    During the test, `a3_store.connect()` and child processes find it by A3_HOST.
+    """
     marker = request.node.get_closest_marker("a3_cluster")
     with Cluster(*marker.args, **marker.kwargs) if marker else Cluster() as cluster:
         for name in VARIABLES:

@@ -5,20 +5,42 @@ from collections.abc import Iterable
 
 from . import _batches
 from ._io import Signal
-from ._requests import LISTED, Callback, Consistency, Request, expect, integer, key_path, level_of, target
+from ._requests import (
+    LISTED,
+    Callback,
+    Consistency,
+    Request,
+    expect,
+    integer,
+    key_path,
+    level_of,
+    target,
+)
 from ._responses import Entry, Found, Json, entry_of, key_of
 from ._transport import Transport
 
 
-async def read(transport: Transport, key: str, level: Consistency | None, on_trace: Callback = None, stop: Signal | None = None) -> Found:
-    response = await transport.of_key(Request("GET", target(key_path(key), consistency=level)), on_trace, stop)
+async def read(
+    transport: Transport,
+    key: str,
+    level: Consistency | None,
+    on_trace: Callback = None,
+    stop: Signal | None = None,
+) -> Found:
+    response = await transport.of_key(
+        Request("GET", target(key_path(key), consistency=level)), on_trace, stop
+    )
     version = response.version
     if response.status == 404:
         return None, version
-    return Entry(key, response.body, version, response.headers.get("Content-Type", ""), response.expires_at), version
+    return Entry(
+        key, response.body, version, response.headers.get("Content-Type", ""), response.expires_at
+    ), version
 
 
-async def read_many(transport: Transport, keys: Iterable[str], level: Consistency | None, stop: Signal | None = None) -> dict[str, Found]:
+async def read_many(
+    transport: Transport, keys: Iterable[str], level: Consistency | None, stop: Signal | None = None
+) -> dict[str, Found]:
     operations = {key: _batches.operation("get", key) for key in keys}
     results = await _batches.run(transport, operations, level, stop)
     found: dict[str, Found] = {}
@@ -34,10 +56,19 @@ async def read_many(transport: Transport, keys: Iterable[str], level: Consistenc
 
 
 class Listing:
-    """The pages of a prefix. Each call returns the next page, which may be empty, or None after the last one."""
+    """The pages of a prefix.
 
-    def __init__(self, transport: Transport, prefix: str, limit: int | None = None, level: Consistency | None = None,
-                 stop: Signal | None = None) -> None:
+    Each call returns the next page, which may be empty, or None after the last one.
+    """
+
+    def __init__(
+        self,
+        transport: Transport,
+        prefix: str,
+        limit: int | None = None,
+        level: Consistency | None = None,
+        stop: Signal | None = None,
+    ) -> None:
         expect("the prefix", prefix, str)
         level_of(level, LISTED)
         self.transport, self.prefix, self.stop, self.cursor = transport, prefix, stop, None
@@ -55,13 +86,25 @@ class Listing:
         for item in await self._page("true"):
             if "value" in item or "value_base64" in item:
                 entries.append(entry_of(item))
-            elif entry := (await read(self.transport, key_of(item), "quorum", stop=self.stop))[0]:  # The listing has met a damaged copy.
+            elif entry := (await read(self.transport, key_of(item), "quorum", stop=self.stop))[0]:
+                # The listing has met a damaged copy.
                 entries.append(entry)
         return entries
 
     async def _page(self, values: str | None) -> list[Json]:
-        request = Request("GET", target("/kv", prefix=self.prefix or None, values=values, limit=min(self.left, 1000), cursor=self.cursor))
-        page = await self.transport.request(request, lambda response: response.json_with("items"), stop=self.stop)
+        request = Request(
+            "GET",
+            target(
+                "/kv",
+                prefix=self.prefix or None,
+                values=values,
+                limit=min(self.left, 1000),
+                cursor=self.cursor,
+            ),
+        )
+        page = await self.transport.request(
+            request, lambda response: response.json_with("items"), stop=self.stop
+        )
         self.cursor = page["next"]
         self.left = self.left - len(page["items"]) if self.cursor else 0
         return list(page["items"])

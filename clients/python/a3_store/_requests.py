@@ -67,8 +67,17 @@ def key_path(key: str) -> str:
     return "/kv/" + quote(key_bytes(key), safe="")
 
 
-def write(method: str, key: str, options: WriteOptions, body: bytes | None = None, content_type: str | None = None, *,
-          usual: Consistency | None = None, ttl: Ttl = None, **query: object) -> Request:
+def write(
+    method: str,
+    key: str,
+    options: WriteOptions,
+    body: bytes | None = None,
+    content_type: str | None = None,
+    *,
+    usual: Consistency | None = None,
+    ttl: Ttl = None,
+    **query: object,
+) -> Request:
     """Returns a write of one key. `usual` is the level of a plain write whose options have none."""
     check_options(options, WriteOptions.__optional_keys__)
     headers, level = conditions(options), options.get("consistency")
@@ -81,11 +90,17 @@ def write(method: str, key: str, options: WriteOptions, body: bytes | None = Non
         query["consistency"] = level_of(level) or usual
     if content_type:
         headers["Content-Type"] = header("content_type", content_type)
-    return Request(method, target(key_path(key), ttl=ttl_text(ttl), **query), body, headers, is_write=True)
+    return Request(
+        method, target(key_path(key), ttl=ttl_text(ttl), **query), body, headers, is_write=True
+    )
 
 
 def conditions(options: WriteOptions) -> dict[str, str]:
-    version, if_absent, if_exists = options.get("if_match"), options.get("if_absent", False), options.get("if_exists", False)
+    version, if_absent, if_exists = (
+        options.get("if_match"),
+        options.get("if_absent", False),
+        options.get("if_exists", False),
+    )
     expect("if_absent", if_absent, bool)
     expect("if_exists", if_exists, bool)
     if if_absent and (if_exists or version is not None):
@@ -117,9 +132,13 @@ def check_callback(name: str, function: object) -> None:
         raise TypeError(f"{name} must be a function, not {type(function).__name__}")
 
 
-def level_of(level: Consistency | None, possible: tuple[Consistency, ...] = LEVELS) -> Consistency | None:
+def level_of(
+    level: Consistency | None, possible: tuple[Consistency, ...] = LEVELS
+) -> Consistency | None:
     if level is not None and level not in possible:
-        raise ValueError(f"consistency must be {' or '.join(possible)} for this call, not {level!r}")
+        raise ValueError(
+            f"consistency must be {' or '.join(possible)} for this call, not {level!r}"
+        )
     return level
 
 
@@ -134,7 +153,10 @@ def key_bytes(key: str) -> bytes:
     expect("the key", key, str)
     raw = key.encode(errors="surrogateescape")
     if not 0 < len(raw) <= KEY_BYTES_MAX:
-        raise BadValue(f"a key has 1 to {KEY_BYTES_MAX} bytes, not {len(raw)}", *((414, "key-too-long") if raw else (400, "bad-key")))
+        raise BadValue(
+            f"a key has 1 to {KEY_BYTES_MAX} bytes, not {len(raw)}",
+            *((414, "key-too-long") if raw else (400, "bad-key")),
+        )
     return raw
 
 
@@ -142,7 +164,9 @@ def value_bytes(value: bytes | str) -> bytes:
     try:
         return value.encode() if isinstance(value, str) else bytes(memoryview(value))
     except TypeError:
-        raise TypeError(f"a value must be bytes or a str, not {type(value).__name__}. For JSON, use put(key, json=...)") from None
+        raise TypeError(
+            f"a value must be bytes or a str, not {type(value).__name__}. For JSON, use put(key, json=...)"
+        ) from None
 
 
 def json_bytes(data: object) -> bytes:
@@ -153,7 +177,8 @@ def json_bytes(data: object) -> bytes:
 
 
 def integer(name: str, number: int | str) -> int:
-    if isinstance(number, str):  # Programs for version 0.3.0 may pass a limit as they read it from the environment.
+    # Programs for version 0.3.0 may pass a limit as they read it from the environment.
+    if isinstance(number, str):
         return int(number)
     if isinstance(number, bool) or not hasattr(number, "__index__"):
         raise TypeError(f"{name} must be an int, not {type(number).__name__}")
@@ -163,7 +188,11 @@ def integer(name: str, number: int | str) -> int:
 def seconds(name: str, duration: Duration) -> float:
     if isinstance(duration, timedelta):
         return duration.total_seconds()
-    if isinstance(duration, bool) or not isinstance(duration, (int, float, SupportsFloat)) or math.isnan(duration):
+    if (
+        isinstance(duration, bool)
+        or not isinstance(duration, (int, float, SupportsFloat))
+        or math.isnan(duration)
+    ):
         raise TypeError(f"{name} must be seconds or a timedelta, not {duration!r}")
     return float(duration)
 
@@ -172,5 +201,7 @@ def ttl_text(ttl: Ttl) -> str | None:
     if ttl is None or isinstance(ttl, str):
         return ttl
     if not 0 < (duration := seconds("ttl", ttl)) <= TTL_MAX:
-        raise BadValue(f"ttl must be positive and at most 9,999 days, not {ttl!r}", 400, "bad-parameters")
+        raise BadValue(
+            f"ttl must be positive and at most 9,999 days, not {ttl!r}", 400, "bad-parameters"
+        )
     return f"{math.ceil(duration * 1000)}ms"

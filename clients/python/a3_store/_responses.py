@@ -73,11 +73,16 @@ class Response:
         return error
 
     def of_key(self) -> "Response":
-        """Raises unless this is a node's result for a key. The 200 or 404 of a wrong address says nothing about the key."""
+        """Raises unless this is a node's result for a key.
+
+        The 200 or 404 of a wrong address says nothing about the key.
+        """
         if self.status == 404:
             is_result = "A3-Strict" in self.headers or self.json().get("code") == "no-such-key"
         else:
-            is_result = self.status in (304, 412) or (self.status < 300 and "A3-Version" in self.headers)
+            is_result = self.status in (304, 412) or (
+                self.status < 300 and "A3-Version" in self.headers
+            )
         if not is_result:
             raise self.error()
         return self
@@ -104,7 +109,8 @@ def error_of(status: int, problem: Json) -> StoreError:
         kind = OutOfRange
     elif status < 400 or status in (404, 405, 421):
         kind = WrongAddress
-    elif status >= 503 and re.search(" of 2 replicas .*, this request needs 2", message):  # No member has the number of copies.
+    elif status >= 503 and re.search(" of 2 replicas .*, this request needs 2", message):
+        # No member has the number of copies.
         kind = TooFewCopies
     error = kind(message, status, code)
     error.may_be_applied = status >= 500 and problem.get("outcome") != "not_applied"
@@ -112,12 +118,18 @@ def error_of(status: int, problem: Json) -> StoreError:
 
 
 def key_of(item: Json) -> str:
-    return base64.b64decode(item["key_base64"]).decode(errors="surrogateescape") if "key_base64" in item else str(item["key"])
+    return (
+        base64.b64decode(item["key_base64"]).decode(errors="surrogateescape")
+        if "key_base64" in item
+        else str(item["key"])
+    )
 
 
 def entry_of(item: Json) -> Entry:
     """Decodes an item of a listing, or a record of a batch."""
-    value = base64.b64decode(item["value_base64"]) if "value_base64" in item else item["value"].encode()
+    value = (
+        base64.b64decode(item["value_base64"]) if "value_base64" in item else item["value"].encode()
+    )
     expires_at = item["expires_at_ms"] / 1000 if "expires_at_ms" in item else None
     return Entry(key_of(item), value, item["version"], item["content_type"], expires_at)
 
@@ -129,5 +141,8 @@ def sortable(version: str) -> str:
 def split_events(received: bytes) -> tuple[list[dict[str, str]], bytes]:
     """Returns the fields of each complete Server-Sent Event, and the remaining bytes."""
     *blocks, rest = received.replace(b"\r\n", b"\n").split(b"\n\n")
-    events = ((line.partition(":") for line in block.decode(errors="replace").split("\n")) for block in blocks)
+    events = (
+        (line.partition(":") for line in block.decode(errors="replace").split("\n"))
+        for block in blocks
+    )
     return [{name: text.strip() for name, _, text in fields} for fields in events], rest

@@ -5,7 +5,8 @@ import time
 from ._errors import StoreError, WrongAddress
 from ._responses import Response
 
-# How many routes a client remembers, and for how many seconds it routes nothing to a node that has failed.
+# How many routes a client remembers, and for how many seconds it routes nothing to a node that has
+# failed.
 ROUTES_MAX = 20_000
 ROUTE_PAUSE = 300
 # For how many seconds retries pass over a node that has not responded.
@@ -13,7 +14,10 @@ RETRY_PAUSE = 2
 
 
 class Routes:
-    """Knows the home replicas that nodes have named, as a request that goes there saves a hop. Nodes are indexes of addresses."""
+    """Knows the home replicas that nodes have named, as a request that goes there saves a hop.
+
+    Nodes are indexes of addresses.
+    """
 
     def __init__(self, nodes: int) -> None:
         self.usual = 0
@@ -23,7 +27,10 @@ class Routes:
         self.paused_until, self.down_until = [0.0] * nodes, [0.0] * nodes
 
     def choose(self, route: str) -> int:
-        """Returns the home replica. If no address is known to be that node, returns one that is not known at all."""
+        """Returns the home replica.
+
+        If no address is known to be that node, returns one that is not known at all.
+        """
         if home := self.homes.get(route):
             wanted = home if home in self.names else None
             for node, name in enumerate(self.names):

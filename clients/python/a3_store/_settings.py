@@ -10,7 +10,8 @@ from urllib.parse import urlsplit
 from ._errors import StoreError, WrongAddress
 from ._requests import Consistency, Duration, expect, header, level_of, seconds
 
-# A node keeps the result of an Idempotency-Key for ten minutes. A later retry could be applied again.
+# A node keeps the result of an Idempotency-Key for ten minutes. A later retry could be applied
+# again.
 TIMEOUT_MAX = 540
 DEV_NODES = "127.0.0.1:8001,127.0.0.1:8002,127.0.0.1:8003"
 
@@ -20,34 +21,67 @@ class Address:
 
     def __init__(self, url: str, token: str | None, tls: ssl.SSLContext | None) -> None:
         parts = urlsplit(url)
-        if parts.scheme not in ("http", "https") or not parts.hostname or parts.port == 0 or re.search(r"[\s@,]", parts.netloc):
-            raise ValueError(f"expected an address such as host:8001 or https://host:8001, got {url!r}")
+        if (
+            parts.scheme not in ("http", "https")
+            or not parts.hostname
+            or parts.port == 0
+            or re.search(r"[\s@,]", parts.netloc)
+        ):
+            raise ValueError(
+                f"expected an address such as host:8001 or https://host:8001, got {url!r}"
+            )
         self.tls = tls if parts.scheme == "https" else None
-        self.host, self.port, self.path = parts.hostname, parts.port or (443 if self.tls else 80), parts.path.rstrip("/")
+        self.host, self.port, self.path = (
+            parts.hostname,
+            parts.port or (443 if self.tls else 80),
+            parts.path.rstrip("/"),
+        )
         self.url = f"{parts.scheme}://{parts.netloc}{self.path}"
-        self.headers = {"Authorization": f"Bearer {header('token', token.strip())}"} if token else {}
+        self.headers = (
+            {"Authorization": f"Bearer {header('token', token.strip())}"} if token else {}
+        )
 
     def error(self, cause: BaseException, was_sent: bool) -> StoreError:
         """Returns the error for an attempt without a response."""
         if isinstance(cause, ssl.SSLCertVerificationError):
             return WrongAddress(str(cause), code="untrusted")
-        if isinstance(cause, ssl.SSLError) and re.search("WRONG_VERSION_NUMBER|RECORD_LAYER_FAILURE|record layer failure", str(cause)):
+        if isinstance(cause, ssl.SSLError) and re.search(
+            "WRONG_VERSION_NUMBER|RECORD_LAYER_FAILURE|record layer failure", str(cause)
+        ):
             error: StoreError = WrongAddress("it does not speak TLS. Try http://")
         else:
-            reason = "connection refused" if isinstance(cause, ConnectionRefusedError) else str(cause) or "timed out"
+            reason = (
+                "connection refused"
+                if isinstance(cause, ConnectionRefusedError)
+                else str(cause) or "timed out"
+            )
             error = StoreError(f"{self.url}: {reason}")
         error.may_be_applied = was_sent
         return error
 
 
 class Settings:
-    """The checked arguments of a client. `is_like_curl` marks those of `connect()`, which the environment completes."""
+    """The checked arguments of a client.
 
-    def __init__(self, addresses: str | Sequence[str] | None, token: str | None, ca_file: str | None, timeout: Duration,
-                 attempt_timeout: Duration | None, consistency: Consistency | None, *, is_like_curl: bool) -> None:
+    `is_like_curl` marks those of `connect()`, which the environment completes.
+    """
+
+    def __init__(
+        self,
+        addresses: str | Sequence[str] | None,
+        token: str | None,
+        ca_file: str | None,
+        timeout: Duration,
+        attempt_timeout: Duration | None,
+        consistency: Consistency | None,
+        *,
+        is_like_curl: bool,
+    ) -> None:
         variables = dict(os.environ) if is_like_curl else {}
         if addresses is None and is_like_curl:
-            addresses = [_expand(address) for address in _split(variables.get("A3_HOST") or DEV_NODES)]
+            addresses = [
+                _expand(address) for address in _split(variables.get("A3_HOST") or DEV_NODES)
+            ]
         expect("token", token or "", str)
         ca_file = ca_file or variables.get("A3_CA_FILE") or variables.get("CLUSTER_CA") or None
         found_token = variables.get("A3_TOKEN") if token is None else None
@@ -59,7 +93,9 @@ class Settings:
             if has_tls := urlsplit(url).scheme == "https":
                 tls = tls or ssl.create_default_context(cafile=ca_file)
             # Like the commands, a client never lets A3_TOKEN leave this machine without TLS.
-            self.addresses.append(Address(url, token or (found_token if has_tls or _is_local(url) else None), tls))
+            self.addresses.append(
+                Address(url, token or (found_token if has_tls or _is_local(url) else None), tls)
+            )
         if not self.addresses:
             raise ValueError("expected addresses such as host:8001 or https://host:8001, got none")
         self.timeout = seconds("timeout", timeout)
@@ -84,7 +120,9 @@ def _expand(address: str) -> str:
     """Expands the short forms of A3_HOST: a port, or a node of the default `a3 dev`."""
     if node := re.fullmatch(r"n?([1-5]?\d)", address):
         if os.environ.get("A3_DEV_DIR"):
-            raise ValueError(f"A3_HOST has {address!r}, whose port depends on A3_DEV_DIR. Use the address that `a3 dev ls` prints")
+            raise ValueError(
+                f"A3_HOST has {address!r}, whose port depends on A3_DEV_DIR. Use the address that `a3 dev ls` prints"
+            )
         return f"127.0.0.1:{8000 + int(node[1])}"
     return re.sub(r"^(https?://)?:?(\d+)$", r"\g<1>127.0.0.1:\2", address)
 

@@ -32,19 +32,24 @@ class _CallsWithOwnSwap(Calls):
         return self._store.swap(*arguments, **options)
 
 
-def _blocking(call: Callable[Concatenate[Calls, P], Steps[T]],
-              calls_of: Callable[["Store"], Calls] = lambda store: store._calls) -> Callable[Concatenate["Store", P], T]:
+def _blocking(
+    call: Callable[Concatenate[Calls, P], Steps[T]],
+    calls_of: Callable[["Store"], Calls] = lambda store: store._calls,
+) -> Callable[Concatenate["Store", P], T]:
     @functools.wraps(call)
     def method(self: "Store", /, *arguments: P.args, **options: P.kwargs) -> T:
         return finish(call(calls_of(self), *arguments, **options))
 
     # `unittest.mock` would follow `__wrapped__`, and take the method for an async one.
     vars(method)["__signature__"] = inspect.signature(vars(method).pop("__wrapped__"))
-    call.__qualname__ = call.__name__  # Python puts this name into the TypeError of a wrong argument.
+    # Python puts this name into the TypeError of a wrong argument.
+    call.__qualname__ = call.__name__
     return method
 
 
-def _flatten(next_page: Callable[[], Steps[Iterable[T] | None]], stop: Signal | None = None) -> Generator[T, None, None]:
+def _flatten(
+    next_page: Callable[[], Steps[Iterable[T] | None]], stop: Signal | None = None
+) -> Generator[T, None, None]:
     try:
         while (page := finish(next_page())) is not None:
             yield from page
@@ -56,7 +61,9 @@ def _flatten(next_page: Callable[[], Steps[Iterable[T] | None]], stop: Signal | 
 class Election(Campaign):
     """A candidate that campaigns until it is closed, or until the program exits."""
 
-    def __init__(self, transport: Transport, terms: Terms, work: Callable[[Lock], object] | None) -> None:
+    def __init__(
+        self, transport: Transport, terms: Terms, work: Callable[[Lock], object] | None
+    ) -> None:
         if inspect.iscoroutinefunction(work):
             raise TypeError("async work needs connect_async()")
         super().__init__(transport, terms, work)
@@ -77,15 +84,29 @@ class Election(Campaign):
 class Store:
     """A client of one cluster. Threads may share it. Durations are seconds, or a `timedelta`.
 
-    Most programs get it from `connect()`. This constructor ignores the environment, waits longer, and is linearizable.
+    Most programs get it from `connect()`. This constructor ignores the environment, waits longer,
+    and is linearizable.
 
-    An address without a scheme uses HTTPS if there is a `token` or a `ca_file`. `timeout` limits a request with its retries.
-    `consistency` is the level of plain reads and writes. Below `linearizable`, a retried write may be applied twice.
+    An address without a scheme uses HTTPS if there is a `token` or a `ca_file`. `timeout` limits a
+    request with its retries. `consistency` is the level of plain reads and writes. Below
+    `linearizable`, a retried write may be applied twice.
     """
 
-    def __init__(self, addresses: str | Sequence[str], *, token: str | None = None, ca_file: str | None = None, timeout: Duration = 30,
-                 attempt_timeout: Duration | None = None, consistency: Consistency | None = "linearizable") -> None:
-        self._open(Settings(addresses, token, ca_file, timeout, attempt_timeout, consistency, is_like_curl=False))
+    def __init__(
+        self,
+        addresses: str | Sequence[str],
+        *,
+        token: str | None = None,
+        ca_file: str | None = None,
+        timeout: Duration = 30,
+        attempt_timeout: Duration | None = None,
+        consistency: Consistency | None = "linearizable",
+    ) -> None:
+        self._open(
+            Settings(
+                addresses, token, ca_file, timeout, attempt_timeout, consistency, is_like_curl=False
+            )
+        )
 
     def _open(self, settings: Settings) -> None:
         from ._urllib3 import BlockingIo  # A program imports only the library that it uses.
@@ -114,27 +135,59 @@ class Store:
     delete_prefix = _blocking(Calls.delete_prefix)
     mirror = _blocking(Calls.mirror)
 
-    def list(self, prefix: str = "", *, limit: int | None = None, consistency: Consistency | None = None) -> Iterator[Entry]:
-        """Yields the entries whose keys begin with the prefix, in byte order. A listing is no snapshot."""
+    def list(
+        self, prefix: str = "", *, limit: int | None = None, consistency: Consistency | None = None
+    ) -> Iterator[Entry]:
+        """Yields the entries whose keys begin with the prefix, in byte order.
+
+        A listing is no snapshot.
+        """
         return _flatten(Listing(self._transport, prefix, limit, consistency).entries)
 
-    def keys(self, prefix: str = "", *, limit: int | None = None, consistency: Consistency | None = None) -> Iterator[str]:
+    def keys(
+        self, prefix: str = "", *, limit: int | None = None, consistency: Consistency | None = None
+    ) -> Iterator[str]:
         """Like `list`, without the values."""
         return _flatten(Listing(self._transport, prefix, limit, consistency).keys)
 
-    def watch(self, prefix: str = "", *, consistency: Consistency | None = None) -> Generator[Change, None, None]:
-        """Yields the current keys, `synced`, and then the changes. After a gap, it yields the differences and `synced` again."""
+    def watch(
+        self, prefix: str = "", *, consistency: Consistency | None = None
+    ) -> Generator[Change, None, None]:
+        """Yields the current keys, `synced`, and then the changes.
+
+        After a gap, it yields the differences and `synced` again.
+        """
         watch = Watch(self._transport, prefix, consistency)
         return _flatten(watch.changes, watch.stop)
 
-    def lock(self, key: str, *, ttl: Duration = 30, wait: Duration = math.inf, holder: str = "locked",
-             consistency: Consistency | None = None) -> "contextlib._GeneratorContextManager[Lock]":
-        """Waits for a lock, and renews it until the block ends. Raises TimeoutError after `wait`, and `LockLost` at the end."""
+    def lock(
+        self,
+        key: str,
+        *,
+        ttl: Duration = 30,
+        wait: Duration = math.inf,
+        holder: str = "locked",
+        consistency: Consistency | None = None,
+    ) -> "contextlib._GeneratorContextManager[Lock]":
+        """Waits for a lock, and renews it until the block ends.
+
+        Raises TimeoutError after `wait`, and `LockLost` at the end.
+        """
         return self._hold(Terms(key, ttl, holder, consistency, wait))
 
-    def elect(self, key: str, work: Callable[[Lock], object] | None = None, *, ttl: Duration = 15, holder: str = "leader",
-              consistency: Consistency | None = None) -> Election:
-        """Campaigns in the background. A thread runs `work(lock)` for each term. It must return once `lock.held` is false."""
+    def elect(
+        self,
+        key: str,
+        work: Callable[[Lock], object] | None = None,
+        *,
+        ttl: Duration = 15,
+        holder: str = "leader",
+        consistency: Consistency | None = None,
+    ) -> Election:
+        """Campaigns in the background.
+
+        A thread runs `work(lock)` for each term. It must return once `lock.held` is false.
+        """
         return Election(self._transport, Terms(key, ttl, holder, consistency), work)
 
     @contextlib.contextmanager
@@ -143,7 +196,8 @@ class Store:
         claim = Claim(self._transport, terms, closing)
         try:
             lock = finish(claim.acquire())
-            # Programs for version 0.3.0 may close the client while their block still needs the lock.
+            # Programs for version 0.3.0 may close the client while their block still needs the
+            # lock.
             if not self._transport.settings.is_like_curl:
                 claim.outlast(closing)
             yield lock
@@ -153,9 +207,23 @@ class Store:
         finish(claim.leave())
 
 
-def connect(addresses: str | Sequence[str] | None = None, *, token: str | None = None, ca_file: str | None = None, timeout: Duration = 4,
-            attempt_timeout: Duration | None = None, consistency: Consistency | None = None) -> Store:
-    """Returns a client of the nodes in `A3_HOST`, or else of `a3 dev`. It uses the nodes' default level, and sends nothing yet."""
+def connect(
+    addresses: str | Sequence[str] | None = None,
+    *,
+    token: str | None = None,
+    ca_file: str | None = None,
+    timeout: Duration = 4,
+    attempt_timeout: Duration | None = None,
+    consistency: Consistency | None = None,
+) -> Store:
+    """Returns a client of the nodes in `A3_HOST`, or else of `a3 dev`.
+
+    It uses the nodes' default level, and sends nothing yet.
+    """
     store = Store.__new__(Store)
-    store._open(Settings(addresses, token, ca_file, timeout, attempt_timeout, consistency, is_like_curl=True))
+    store._open(
+        Settings(
+            addresses, token, ca_file, timeout, attempt_timeout, consistency, is_like_curl=True
+        )
+    )
     return store

@@ -14,7 +14,8 @@ from ._responses import Json, Response
 from ._routes import Routes
 from ._settings import Settings
 
-# An urgent request without a response is sent again after this many seconds, and this often at most.
+# An urgent request without a response is sent again after this many seconds, and this often at
+# most.
 HEDGE_DELAY = 0.15
 HEDGES_MAX = 9
 TRACE_TIMEOUT = 2
@@ -27,8 +28,19 @@ def backoff(attempt: int) -> float:
 
 
 def _weight(error: StoreError) -> int:
-    """How much an error explains. A node's advice is worth more than the refused connection of its neighbor."""
-    return 1 if isinstance(error, WrongAddress) else 3 if isinstance(error, TooFewCopies) else 2 if error.status else 0
+    """How much an error explains.
+
+    A node's advice is worth more than the refused connection of its neighbor.
+    """
+    return (
+        1
+        if isinstance(error, WrongAddress)
+        else 3
+        if isinstance(error, TooFewCopies)
+        else 2
+        if error.status
+        else 0
+    )
 
 
 class Transport:
@@ -49,18 +61,29 @@ class Transport:
             self._closing = Signal()
         return self._closing
 
-    async def request(self, request: Request, decode: Callable[[Response], T], *, stop: Signal | None = None,
-                      timeout: float | None = None, node: int | None = None, on_slow: Callable[[], None] | None = None) -> T:
+    async def request(
+        self,
+        request: Request,
+        decode: Callable[[Response], T],
+        *,
+        stop: Signal | None = None,
+        timeout: float | None = None,
+        node: int | None = None,
+        on_slow: Callable[[], None] | None = None,
+    ) -> T:
         """Retries until `decode` accepts a response, the error is permanent, or the time is over.
 
-        `node` is the first to ask. `on_slow` may change the request after an attempt that took long to fail.
+        `node` is the first to ask. `on_slow` may change the request after an attempt that took long
+        to fail.
         """
         settings, routes = self.settings, self.routes
         called_at, is_call = time.monotonic(), stop is None
         stop = stop or (self.closing if settings.is_like_curl else Signal())
         # Locks and watches need no turn. The wait for one counts only since the last success.
         end_turn = await self.io.take_turn() if is_call else None
-        deadline = max(called_at, self._succeeded_at) + (settings.timeout if timeout is None else timeout)
+        deadline = max(called_at, self._succeeded_at) + (
+            settings.timeout if timeout is None else timeout
+        )
         route, usual = self._route(request), routes.usual
         if node is None:
             node = routes.choose(route)
@@ -82,7 +105,9 @@ class Transport:
                 request.may_be_applied |= request.is_write and error.may_be_applied
                 error.may_be_applied = request.may_be_applied
                 # Any error but those about the data may be the fault of the route's address.
-                is_misled = not attempt and node != usual and error.status not in (409, 410, 413, 422)
+                is_misled = (
+                    not attempt and node != usual and error.status not in (409, 410, 413, 422)
+                )
                 if isinstance(error, WrongAddress):
                     error.args = (f"check the address {settings.addresses[node].url}: {error}",)
                 elif isinstance(error, self.final_errors) or not (error.is_transient or is_misled):
@@ -106,10 +131,18 @@ class Transport:
         raise self._explained(closed(), {}, request)
 
     async def urgent(self, request: Request, stop: Signal, timeout: float) -> Response:
-        """Sends a write with an Idempotency-Key to further nodes while the first is silent. Returns at once if `stop` is set."""
-        done, deadline, count = Signal(stop), time.monotonic() + timeout, len(self.settings.addresses)
+        """Sends a write with an Idempotency-Key to further nodes while the first is silent.
+
+        Returns at once if `stop` is set.
+        """
+        done, deadline, count = (
+            Signal(stop),
+            time.monotonic() + timeout,
+            len(self.settings.addresses),
+        )
         first = self.routes.choose(self._route(request))
-        # A node may forward the write to the silent one. It then avoids that node, so a second request there succeeds.
+        # A node may forward the write to the silent one. It then avoids that node, so a second
+        # request there succeeds.
         others = itertools.cycle([node for node in range(count) if node != first] or [first])
         jobs: list[Job[Response]] = []
         request.answered_by = None
@@ -123,19 +156,34 @@ class Transport:
                     return jobs[0].result()
                 if not jobs or (len(jobs) < HEDGES_MAX and request.answered_by is None):
                     node, left = next(others) if jobs else first, deadline - time.monotonic()
-                    jobs.append(self.io.spawn(self.request(request, Response.of_key, stop=done, timeout=left, node=node), done))
+                    jobs.append(
+                        self.io.spawn(
+                            self.request(
+                                request, Response.of_key, stop=done, timeout=left, node=node
+                            ),
+                            done,
+                        )
+                    )
                     running.append(jobs[-1])
                 await self.io.wait(stop, *running, timeout=HEDGE_DELAY)
             raise closed()
         finally:
             done.set()
 
-    async def of_key(self, request: Request, on_trace: Callback = None, stop: Signal | None = None) -> Response:
-        """Sends a request for one key. `on_trace` also gets the trace of a request that a node has rejected."""
+    async def of_key(
+        self, request: Request, on_trace: Callback = None, stop: Signal | None = None
+    ) -> Response:
+        """Sends a request for one key.
+
+        `on_trace` also gets the trace of a request that a node has rejected.
+        """
         if on_trace is None:
             return await self.request(request, Response.of_key, stop=stop)
         check_callback("on_trace", on_trace)
-        request.target, request.headers["X-Request-Id"] = target(request.target, trace="true"), new_id()
+        request.target, request.headers["X-Request-Id"] = (
+            target(request.target, trace="true"),
+            new_id(),
+        )
         try:
             response = await self.request(request, Response.of_key, stop=stop)
         except StoreError:
@@ -147,13 +195,19 @@ class Transport:
     def warn_of_two_copies(self, receipt: Json) -> None:
         if not self._has_warned and len(receipt.get("replicas", ())) == 2:
             self._has_warned = True
-            log.warning("a3.store keeps two copies of each key, so counters, merges and locks will not survive a dead node. "
-                        "Run `a3 replication-factor 3`, or start with `a3 dev --rf 3`")
+            log.warning(
+                "a3.store keeps two copies of each key, so counters, merges and locks will not survive a dead node. "
+                "Run `a3 replication-factor 3`, or start with `a3 dev --rf 3`"
+            )
 
     def _route(self, request: Request) -> str:
-        # A route may lead to a silent node. At the level `one`, a client reads its own writes only at one node.
+        # A route may lead to a silent node. At the level `one`, a client reads its own writes only
+        # at one node.
         path, _, query = request.target.partition("?")
-        may_route = self.settings.timeout > 2 * self.settings.attempt_timeout and "consistency=one" not in query
+        may_route = (
+            self.settings.timeout > 2 * self.settings.attempt_timeout
+            and "consistency=one" not in query
+        )
         return request.method + path if may_route and path.startswith("/kv/") else ""
 
     def _is_hopeless(self, best: StoreError, errors: dict[int, StoreError]) -> bool:
@@ -163,9 +217,15 @@ class Transport:
         refused = sum(str(error).endswith("connection refused") for error in errors.values())
         return self.settings.is_like_curl and not self._has_connected and refused == count
 
-    def _explained(self, best: StoreError, errors: dict[int, StoreError], request: Request) -> StoreError:
+    def _explained(
+        self, best: StoreError, errors: dict[int, StoreError], request: Request
+    ) -> StoreError:
         if errors and not _weight(best):
-            advice = "" if self._has_connected else ". Start a cluster with `a3 dev`, or check the addresses (A3_HOST)"
+            advice = (
+                ""
+                if self._has_connected
+                else ". Start a cluster with `a3 dev`, or check the addresses (A3_HOST)"
+            )
             best.args = (f"no node responds ({'; '.join(map(str, errors.values()))}){advice}",)
         best.may_be_applied = request.may_be_applied
         return best
@@ -174,12 +234,20 @@ class Transport:
         if error.status != 409 and time.monotonic() >= self._logged_at + LOG_PAUSE:
             self._logged_at = time.monotonic()
             level = logging.INFO if self.settings.is_like_curl else logging.WARNING
-            log.log(level, "a request to a3.store failed, and is retried for up to %g s: %s", self.settings.timeout, error)
+            log.log(
+                level,
+                "a request to a3.store failed, and is retried for up to %g s: %s",
+                self.settings.timeout,
+                error,
+            )
 
     async def _report_trace(self, request: Request, on_trace: Callable[[Json], object]) -> None:
         if request.answered_by is None:
             return
-        address, deadline = self.settings.addresses[request.answered_by], time.monotonic() + TRACE_TIMEOUT
+        address, deadline = (
+            self.settings.addresses[request.answered_by],
+            time.monotonic() + TRACE_TIMEOUT,
+        )
         question = Request("GET", "/traces/" + request.headers["X-Request-Id"])
         while True:
             try:

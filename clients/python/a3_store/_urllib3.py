@@ -25,7 +25,9 @@ class TlsConnection(HTTPSConnection):
     def connect(self) -> None:
         try:
             super().connect()
-        except OSError as cause:  # urllib3 reports a failed handshake like a failure after the request was sent.
+        except (
+            OSError
+        ) as cause:  # urllib3 reports a failed handshake like a failure after the request was sent.
             raise ConnectTimeoutError from cause
 
     def request(self, *arguments: Any, **options: Any) -> None:
@@ -55,8 +57,12 @@ class Events:
     def close(self) -> None:
         with contextlib.suppress(OSError):
             self.socket.shutdown(socket.SHUT_RDWR)
-        # http.client raises the last two if the reading thread closes the response at the same time.
-        with contextlib.suppress(OSError, AttributeError, ValueError), contextlib.closing(self.connection):
+        # http.client raises the last two if the reading thread closes the response at the same
+        # time.
+        with (
+            contextlib.suppress(OSError, AttributeError, ValueError),
+            contextlib.closing(self.connection),
+        ):
             self.reply.close()
 
 
@@ -69,17 +75,32 @@ class BlockingIo:
         """The number of threads is the limit."""
 
     async def send(self, address: Address, request: Request, timeout: float) -> Response:
-        path, headers, owner = address.path + request.target, address.headers | request.headers, (os.getpid(), address)
+        path, headers, owner = (
+            address.path + request.target,
+            address.headers | request.headers,
+            (os.getpid(), address),
+        )
         try:
             if request.is_stream:
                 return _open_stream(address, path, headers, timeout)
             pool = self.pools.get(owner) or self.pools.setdefault(owner, _new_pool(address))
-            reply = pool.urlopen(request.method, path, request.body, headers, retries=False, redirect=False, assert_same_host=False,
-                                 timeout=timeout)
+            reply = pool.urlopen(
+                request.method,
+                path,
+                request.body,
+                headers,
+                retries=False,
+                redirect=False,
+                assert_same_host=False,
+                timeout=timeout,
+            )
             return Response(reply.status, reply.headers, reply.data)
         except NETWORK_ERRORS as error:
-            self.pools.pop(owner, None)  # Its other connections may be dead, too. urllib3 closes them with the last reference.
-            raise address.error(error.__cause__ or error, was_sent=not isinstance(error, ConnectTimeoutError)) from error
+            # Its other connections may be dead, too. urllib3 closes them with the last reference.
+            self.pools.pop(owner, None)
+            raise address.error(
+                error.__cause__ or error, was_sent=not isinstance(error, ConnectTimeoutError)
+            ) from error
 
     async def wait(self, *signals: Signal, timeout: float = math.inf) -> None:
         block(*signals, timeout=timeout)
@@ -103,8 +124,11 @@ class BlockingIo:
         return job
 
     async def close(self) -> None:
-        # Requests in progress keep their pool. The pools of a parent stay: one of its threads may have held their lock at the fork.
-        self.pools = {owner: pool for owner, pool in self.pools.copy().items() if owner[0] != os.getpid()}
+        # Requests in progress keep their pool. The pools of a parent stay: one of its threads may
+        # have held their lock at the fork.
+        self.pools = {
+            owner: pool for owner, pool in self.pools.copy().items() if owner[0] != os.getpid()
+        }
 
 
 def _new_pool(address: Address) -> urllib3.HTTPConnectionPool:
@@ -115,7 +139,11 @@ def _new_pool(address: Address) -> urllib3.HTTPConnectionPool:
 
 def _open_stream(address: Address, path: str, headers: dict[str, str], timeout: float) -> Response:
     host, port, tls = address.host, address.port, address.tls
-    connection = TlsConnection(host, port, timeout=timeout, ssl_context=tls) if tls else HTTPConnection(host, port, timeout=timeout)
+    connection = (
+        TlsConnection(host, port, timeout=timeout, ssl_context=tls)
+        if tls
+        else HTTPConnection(host, port, timeout=timeout)
+    )
     with contextlib.ExitStack() as cleanup:
         cleanup.callback(connection.close)
         connection.request("GET", path, headers=headers, preload_content=False)

@@ -14,7 +14,8 @@ from ._requests import LISTED, Consistency, Request, expect, level_of, target
 from ._responses import Entry, Found, Response, Stream, key_of, sortable, split_events
 from ._transport import Transport, backoff
 
-# An event may come before a majority has its write. If the write fails, no read ever returns it. Reads end after these seconds.
+# An event may come before a majority has its write. If the write fails, no read ever returns it.
+# Reads end after these seconds.
 ANNOUNCED_TIMEOUT = 10
 # How many seconds a watch may take to reconnect before it counts as stale.
 RECONNECT_TIME = 2
@@ -24,7 +25,10 @@ SINGLE_READS_MAX = 8
 
 @dataclass(frozen=True)
 class Change:
-    """An event of a watch. `synced` has no key: it follows the events that report the current state."""
+    """An event of a watch.
+
+    `synced` has no key: it follows the events that report the current state.
+    """
 
     kind: Literal["put", "delete", "synced"]
     key: str = ""
@@ -49,10 +53,17 @@ class Watch:
     def __init__(self, transport: Transport, prefix: str, level: Consistency | None = None) -> None:
         expect("the prefix", prefix, str)
         level_of(level, LISTED)
-        self.transport, self.io, self.prefix, self.stop = transport, transport.io, prefix, Signal(transport.closing)
+        self.transport, self.io, self.prefix, self.stop = (
+            transport,
+            transport.io,
+            prefix,
+            Signal(transport.closing),
+        )
         self.fresh_until = -math.inf
         self.known: dict[str, tuple[str, int]] = {}
-        """The version of each reported key, and the hash of its value: after a restore, a version can repeat."""
+        """The version of each reported key, and the hash of its value: after a restore, a version
+        can repeat.
+        """
         self._announced: dict[str, Announced] = {}
         self._cursor: str | None = None
         self._has_begun, self._failures, self._node = False, 0, transport.routes.usual
@@ -67,7 +78,9 @@ class Watch:
     async def changes(self) -> Iterator[Change] | None:
         """Waits for changes. Returns None once the watch is stopped."""
         updates = await self.updates()
-        return None if updates is None else (change for change, _ in updates if not self.stop.is_set)
+        return (
+            None if updates is None else (change for change, _ in updates if not self.stop.is_set)
+        )
 
     async def current(self) -> dict[str, Entry]:
         """Returns the entries up to the first `synced`."""
@@ -83,7 +96,8 @@ class Watch:
         return entries
 
     async def updates(self) -> Updates | None:
-        job = self.io.spawn(self._advance(), self.stop)  # A job, so that a silent node cannot delay the stop.
+        # A job, so that a silent node cannot delay the stop.
+        job = self.io.spawn(self._advance(), self.stop)
         await self.io.wait(job, self.stop)
         return None if self.stop.is_set else job.result()
 
@@ -110,12 +124,24 @@ class Watch:
         if self._failures:
             await self.io.wait(self.stop, timeout=backoff(self._failures))
         path = target("/watch", prefix=self.prefix or None, cursor=self._cursor)
-        request = Request("GET", path, None, {"Accept": "text/event-stream", "Accept-Encoding": "identity"}, is_stream=True)
-        self._stream = await self.transport.request(request, Response.events, stop=self.stop, node=self._node)
+        request = Request(
+            "GET",
+            path,
+            None,
+            {"Accept": "text/event-stream", "Accept-Encoding": "identity"},
+            is_stream=True,
+        )
+        self._stream = await self.transport.request(
+            request, Response.events, stop=self.stop, node=self._node
+        )
         self._hang_up, self._node = Signal(self.stop), request.answered_by or 0
         self._hang_up.listen(self._stream.close)
         if self._cursor is None:  # The watch has begun, so it reports all that the listing misses.
-            self._listing, self._missing, self._announced = Listing(self.transport, self.prefix, stop=self.stop), set(self.known), {}
+            self._listing, self._missing, self._announced = (
+                Listing(self.transport, self.prefix, stop=self.stop),
+                set(self.known),
+                {},
+            )
 
     def _disconnect(self) -> None:
         self._hang_up.set()
@@ -124,12 +150,18 @@ class Watch:
         self.fresh_until = min(self.fresh_until, time.monotonic() + RECONNECT_TIME)
 
     async def _list(self, listing: Listing) -> Updates:
-        """Believes the listing even if its versions are older than the known ones: the cluster may be restored, or new."""
+        """Believes the listing even if its versions are older than the known ones: the cluster may
+        be restored, or new.
+        """
         if (entries := await listing.entries()) is not None:
             self._missing.difference_update(entry.key for entry in entries)
             return self._record({entry.key: (entry, entry.version) for entry in entries})
         updates = self._record(await self._read(sorted(self._missing)))
-        self._listing, self._has_begun, self.fresh_until = None, True, time.monotonic() + SILENCE_MAX
+        self._listing, self._has_begun, self.fresh_until = (
+            None,
+            True,
+            time.monotonic() + SILENCE_MAX,
+        )
         return [*updates, (Change("synced"), None)]
 
     async def _receive(self, stream: Stream) -> None:
@@ -151,21 +183,39 @@ class Watch:
                 key, version = key_of(data), sortable(data["version"])
                 if self._is_news(key, version):
                     new = Announced(version, event["event"] == "put", time.monotonic())
-                    newest = self._announced[key] = max(new, self._announced.get(key, new), key=lambda event: event.version)
+                    newest = self._announced[key] = max(
+                        new, self._announced.get(key, new), key=lambda event: event.version
+                    )
                     newest.received_at, newest.read_at = new.received_at, 0
             self._cursor = event.get("id") or self._cursor
-        self._reading, self._failures, self.fresh_until = None, 0, time.monotonic() + SILENCE_MAX + RECONNECT_TIME
+        self._reading, self._failures, self.fresh_until = (
+            None,
+            0,
+            time.monotonic() + SILENCE_MAX + RECONNECT_TIME,
+        )
 
     async def _read_announced(self) -> Updates:
         now = time.monotonic()
-        found = await self._read([key for key, event in self._announced.items() if event.read_at <= now])
+        found = await self._read(
+            [key for key, event in self._announced.items() if event.read_at <= now]
+        )
         for key, (entry, version) in found.items():
             event = self._announced[key]
             age = now - event.received_at
-            if sortable(version) >= event.version or not (event.is_put or entry) or age > ANNOUNCED_TIMEOUT:
+            if (
+                sortable(version) >= event.version
+                or not (event.is_put or entry)
+                or age > ANNOUNCED_TIMEOUT
+            ):
                 del self._announced[key]
             event.read_at = time.monotonic() + min(0.005 + age / 2, 1)
-        return self._record({key: result for key, result in found.items() if not result[1] or self._is_news(key, sortable(result[1]))})
+        return self._record(
+            {
+                key: result
+                for key, result in found.items()
+                if not result[1] or self._is_news(key, sortable(result[1]))
+            }
+        )
 
     async def _read(self, keys: list[str]) -> dict[str, Found]:
         if len(keys) > SINGLE_READS_MAX:
@@ -212,7 +262,10 @@ class Mirror(Mapping[str, Entry]):
 
     @property
     def stale(self) -> bool:
-        """Whether the map is closed or has lost contact with the cluster. It then keeps its last entries."""
+        """Whether the map is closed or has lost contact with the cluster.
+
+        It then keeps its last entries.
+        """
         self._current()
         return self._is_closed or time.monotonic() >= self._watch.fresh_until
 
@@ -244,7 +297,8 @@ class Mirror(Mapping[str, Entry]):
         return self._current().copy().values()
 
     def _current(self) -> dict[str, Entry]:
-        # A server may fork its workers after it has made the mirror. Of a worker's threads, only one gets True from `forget`.
+        # A server may fork its workers after it has made the mirror. Of a worker's threads, only
+        # one gets True from `forget`.
         old = self._watch
         if old.stop.is_inherited and not self._is_closed and old.stop.forget(self._end):
             watch = Watch(old.transport, old.prefix)

@@ -18,7 +18,10 @@ SESSION_PREFIX = "django.contrib.sessions.cache"
 
 @functools.cache
 def _shared_store(addresses: str | None, **options: Any) -> Store:
-    """Django makes a cache for each thread or task. All share the connections, and the knowledge of dead nodes."""
+    """Django makes a cache for each thread or task.
+
+    All share the connections, and the knowledge of dead nodes.
+    """
     store = connect(addresses, **options)
     store._transport.final_errors = (TooFewCopies,)
     return store
@@ -42,17 +45,24 @@ def _decode(value: bytes) -> Any:
 
 
 class Cache(BaseCache):
-    """`LOCATION` has the addresses, and `OPTIONS` has `prefix` and the options of `connect()`. Both are optional.
+    """`LOCATION` has the addresses, and `OPTIONS` has `prefix` and the options of `connect()`.
+
+    Both are optional.
 
     `close()` does nothing, as Django calls it after each request.
     """
 
     def __init__(self, location: str | Iterable[str], params: dict[str, Any]) -> None:
         super().__init__(params)
-        options = {name.lower(): value for name, value in params.get("OPTIONS", {}).items()
-                   if name not in ("MAX_ENTRIES", "CULL_FREQUENCY")}
+        options = {
+            name.lower(): value
+            for name, value in params.get("OPTIONS", {}).items()
+            if name not in ("MAX_ENTRIES", "CULL_FREQUENCY")
+        }
         self._prefix: str = options.pop("prefix", "django/")
-        self._store = _shared_store((location if isinstance(location, str) else ",".join(location)) or None, **options)
+        self._store = _shared_store(
+            (location if isinstance(location, str) else ",".join(location)) or None, **options
+        )
 
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
         entry = self._store.get(self._key(key, version))
@@ -61,32 +71,45 @@ class Cache(BaseCache):
     def has_key(self, key: Any, version: int | None = None) -> bool:
         return self._store.exists(self._key(key, version))
 
-    def set(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> None:
+    def set(
+        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> None:
         if (ttl := self._ttl(timeout)) == 0:
             self.delete(key, version)
         else:
-            _write(lambda level: self._store.put(self._key(key, version), _encode(value), ttl=ttl, consistency=level))
+            _write(
+                lambda level: self._store.put(
+                    self._key(key, version), _encode(value), ttl=ttl, consistency=level
+                )
+            )
 
-    def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
+    def add(
+        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> bool:
         name, ttl = self._key(key, version), self._ttl(timeout)
         if ttl == 0:
             return not self._store.exists(name)
         try:
             return self._store.swap(name, None, _encode(value), ttl=ttl) is not None
         except TooFewCopies:
-            # Applications use `add` as a lock, so it must stay atomic. But nobody competes for the random key of a new session.
+            # Applications use `add` as a lock, so it must stay atomic. But nobody competes for the
+            # random key of a new session.
             if not str(key).startswith(SESSION_PREFIX):
                 raise
         if is_new := not self._store.exists(name):
             self._store.put(name, _encode(value), ttl=ttl, consistency="quorum")
         return is_new
 
-    def get_or_set(self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Any:
+    def get_or_set(
+        self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> Any:
         if entry := self._store.get(self._key(key, version)):
             return _decode(entry.value)
         value = default() if callable(default) else default
         try:
-            return value if self.add(key, value, timeout, version) else self.get(key, value, version)
+            return (
+                value if self.add(key, value, timeout, version) else self.get(key, value, version)
+            )
         except TooFewCopies:
             self.set(key, value, timeout, version)
             return value
@@ -116,9 +139,13 @@ class Cache(BaseCache):
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         names = {self._key(key, version): key for key in keys}
-        return {names[name]: _decode(entry.value) for name, entry in self._store.get_many(names).items()}
+        return {
+            names[name]: _decode(entry.value) for name, entry in self._store.get_many(names).items()
+        }
 
-    def set_many(self, data: dict[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> list[Any]:
+    def set_many(
+        self, data: dict[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> list[Any]:
         if (ttl := self._ttl(timeout)) == 0:
             self.delete_many(data, version)
         else:
@@ -133,13 +160,17 @@ class Cache(BaseCache):
     async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         return await sync_to_async(self.incr)(key, delta, version)
 
-    async def aget_or_set(self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Any:
+    async def aget_or_set(
+        self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> Any:
         return await sync_to_async(self.get_or_set)(key, default, timeout, version)
 
     async def aget_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         return await sync_to_async(self.get_many)(keys, version)
 
-    async def aset_many(self, data: dict[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> list[Any]:
+    async def aset_many(
+        self, data: dict[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> list[Any]:
         return await sync_to_async(self.set_many)(data, timeout, version)
 
     def _key(self, key: Any, version: int | None) -> str:

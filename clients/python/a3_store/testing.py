@@ -18,7 +18,8 @@ from a3_store._program import find_program
 __all__ = ["Cluster", "ClusterError", "Fault"]
 
 VARIABLES = ("A3_HOST", "A3_DEV_DIR", "A3_TOKEN", "A3_CA_FILE")
-# The cluster lives as long as this command. Its input ends if the tests are killed, so no node outlives them.
+# The cluster lives as long as this command. Its input ends if the tests are killed, so no node
+# outlives them.
 _KEEPER = "printf '%s\\n' " + " ".join(f'"${name}"' for name in VARIABLES) + "; read -r line; true"
 _COMMAND_SECONDS = 120
 
@@ -45,24 +46,48 @@ class Fault:
 
 
 class Cluster:
-    """Starts an empty cluster on free ports. Nodes count from 1, and each gets the `settings`, such as `DEFAULT_TTL`."""
+    """Starts an empty cluster on free ports.
 
-    def __init__(self, nodes: int = 3, copies: int = 3, *, secure: bool = False, settings: Mapping[str, str] | None = None) -> None:
+    Nodes count from 1, and each gets the `settings`, such as `DEFAULT_TTL`.
+    """
+
+    def __init__(
+        self,
+        nodes: int = 3,
+        copies: int = 3,
+        *,
+        secure: bool = False,
+        settings: Mapping[str, str] | None = None,
+    ) -> None:
         self._program = _find_program()
-        self._inherited = {name: value for name, value in os.environ.items() if name not in VARIABLES}
-        options = [f"--nodes={nodes}", f"--rf={min(copies, nodes)}", *(["--secure"] if secure else [])]
+        self._inherited = {
+            name: value for name, value in os.environ.items() if name not in VARIABLES
+        }
+        options = [
+            f"--nodes={nodes}",
+            f"--rf={min(copies, nodes)}",
+            *(["--secure"] if secure else []),
+        ]
         with tempfile.TemporaryFile() as errors:
             # In a session of its own, the cluster still serves the cleanup that follows a Ctrl-C.
-            self._process = subprocess.Popen([self._program, "dev", *options, "--", "/bin/sh", "-c", _KEEPER], text=True,
-                                             env={**self._inherited, **(settings or {})}, start_new_session=True,
-                                             stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors)
+            self._process = subprocess.Popen(
+                [self._program, "dev", *options, "--", "/bin/sh", "-c", _KEEPER],
+                text=True,
+                env={**self._inherited, **(settings or {})},
+                start_new_session=True,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=errors,
+            )
             lines = (line.rstrip("\n") for line in self._process.stdout or ())
             self.env = {name: value for name, value in zip(VARIABLES, lines, strict=False) if value}
             """The variables that lead another process to this cluster."""
             if "A3_HOST" not in self.env:
                 self._process.communicate()
                 errors.seek(0)
-                raise ClusterError(f"{self._program} started no cluster:\n{errors.read().decode(errors='replace')}")
+                raise ClusterError(
+                    f"{self._program} started no cluster:\n{errors.read().decode(errors='replace')}"
+                )
         self.addresses = self.env["A3_HOST"].split(",")
         self._started = time.monotonic()
         self._commands: list[str] = []
@@ -87,13 +112,19 @@ class Cluster:
                 stack.callback(self._stores.pop().close)
 
     def connect(self, *nodes: int, **options: Any) -> "a3_store.Store":
-        """Returns a client of these nodes, or of all. The options are those of `a3_store.connect`."""
+        """Returns a client of these nodes, or of all.
+
+        The options are those of `a3_store.connect`.
+        """
         store = a3_store.connect(self._addresses_of(nodes), **self._with_credentials(options))
         self._stores.append(store)
         return store
 
     def connect_async(self, *nodes: int, **options: Any) -> "a3_store.AsyncStore":
-        """Like `connect`. Use the client in an `async with`, as only its event loop can close it."""
+        """Like `connect`.
+
+        Use the client in an `async with`, as only its event loop can close it.
+        """
         return a3_store.connect_async(self._addresses_of(nodes), **self._with_credentials(options))
 
     def kill(self, node: int) -> Fault:
@@ -141,8 +172,12 @@ class Cluster:
         self.run("dev", "heal")
 
     def run(self, *arguments: object) -> str:
-        """Runs a command of `a3` against this cluster, such as `run("status")`, and returns its output."""
-        self._commands.append(f"{time.monotonic() - self._started:5.1f} s  a3 {' '.join(map(str, arguments))}")
+        """Runs a command of `a3` against this cluster, such as `run("status")`, and returns its
+        output.
+        """
+        self._commands.append(
+            f"{time.monotonic() - self._started:5.1f} s  a3 {' '.join(map(str, arguments))}"
+        )
         done = self._a3(*arguments)
         if done.returncode:
             raise ClusterError(done.stderr.strip() or done.stdout)
@@ -151,11 +186,26 @@ class Cluster:
     def report(self) -> str:
         """Returns the faults so far, and the last lines of the nodes' logs."""
         logs = self._a3("dev", "logs", "--no-follow")
-        return "\n".join(["Faults and commands:", *(self._commands or ["  none"]), "Last lines of the nodes:", logs.stdout + logs.stderr])
+        return "\n".join(
+            [
+                "Faults and commands:",
+                *(self._commands or ["  none"]),
+                "Last lines of the nodes:",
+                logs.stdout + logs.stderr,
+            ]
+        )
 
     def _a3(self, *arguments: object) -> "subprocess.CompletedProcess[str]":
-        return subprocess.run([self._program, *map(str, arguments)], env={**self._inherited, **self.env}, stdin=subprocess.DEVNULL,
-                              capture_output=True, encoding="utf-8", errors="replace", timeout=_COMMAND_SECONDS, check=False)
+        return subprocess.run(
+            [self._program, *map(str, arguments)],
+            env={**self._inherited, **self.env},
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            encoding="utf-8",
+            errors="replace",
+            timeout=_COMMAND_SECONDS,
+            check=False,
+        )
 
     def _fault(self, kind: str, *node_and_size: object) -> Fault:
         self.run("dev", kind, *node_and_size)
@@ -171,12 +221,19 @@ class Cluster:
 
 
 def _milliseconds(duration: float | timedelta) -> int:
-    return round((duration if isinstance(duration, timedelta) else timedelta(seconds=duration)).total_seconds() * 1000)
+    return round(
+        (
+            duration if isinstance(duration, timedelta) else timedelta(seconds=duration)
+        ).total_seconds()
+        * 1000
+    )
 
 
 def _find_program() -> str:
     name = os.environ.get("A3_BINARY")
     if found := shutil.which(name) if name else find_program():
         return os.path.abspath(found)
-    raise ClusterError(f"the program {name or 'a3'} was not found. Install the wheel for this platform, put a3 on the PATH, "
-                       "or set A3_BINARY to its path")
+    raise ClusterError(
+        f"the program {name or 'a3'} was not found. Install the wheel for this platform, put a3 on the PATH, "
+        "or set A3_BINARY to its path"
+    )

@@ -9,6 +9,7 @@ With `--write-types`, it first writes `clients/js/types` from the JSDoc of the p
 import argparse
 import os
 import pathlib
+import re
 import shutil
 import subprocess
 import sys
@@ -54,12 +55,21 @@ def scripts(suffix: str, interpreter: bytes) -> list[str]:
 def test_python() -> None:
     """ruff and mypy. The check `shops` has the types of the examples."""
     files = scripts(".py", b"python3")
-    run(sys.executable, "-m", "ruff", "check", "--line-length", "140", "--cache-dir", os.path.join(WORK, "ruff"), *files, cwd=ROOT)
+    run(sys.executable, "-m", "ruff", "check", "--cache-dir", os.path.join(WORK, "ruff"), *files, cwd=ROOT)
     mypy = (sys.executable, "-m", "mypy", "--cache-dir", os.path.join(WORK, "mypy"))
     # Older modules have no annotations. Everything imported from them has the type Any.
     run(*mypy, "--disallow-untyped-defs", "--follow-imports=silent", "--scripts-are-modules",
         *(file for file in files if not file.startswith(("clients/", "examples/"))), cwd=ROOT, env={**os.environ, "MYPYPATH": "tests/system/shared"})
     run(*mypy, "--strict", "--python-version", "3.10", "a3_store", "tests", "bench.py", cwd=CLIENTS / "python")
+
+
+def test_format() -> None:
+    """ruff format and Prettier, for the clients and examples. Released tests and generated types stay as they are."""
+    files = [name for name in sources() if re.match(r"examples/|clients/\w+/(?!tests/|types/)", name)]
+    python = [name for name in files if name.endswith(".py")]
+    run(sys.executable, "-m", "ruff", "format", "--diff", "--no-cache", *python, cwd=ROOT)
+    prettier = os.path.join(npm_with("format", "prettier@3.10.3"), "node_modules", ".bin", "prettier")
+    run(prettier, "--check", *(name for name in files if name.endswith((".js", ".mjs", ".cjs", ".ts"))), cwd=ROOT)
 
 
 def test_pages() -> None:

@@ -22,5 +22,8 @@ export class StoreError extends Error {
     get isTransient(): boolean;
 }
 export function closedError(): StoreError;
-/** @param {unknown} error @returns {error is StoreError} */
+/**
+ * @param {unknown} error
+ * @returns {error is StoreError}
+ */
 export function isTransient(error: unknown): error is StoreError;

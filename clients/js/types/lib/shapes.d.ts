@@ -70,7 +70,8 @@ export type Options = {
      */
     attemptTimeout?: number | undefined;
     /**
-     * The level of reads and plain writes. Below `linearizable`, a retried write may be applied twice.
+     * The level of reads and plain writes. Below `linearizable`,
+     * a retried write may be applied twice.
      */
     consistency?: Consistency | undefined;
     /**

@@ -1,41 +1,61 @@
 /** A client of one cluster. All durations are seconds. */
 export class Store {
     /**
-     * Unlike `connect`, this is linearizable by default, and retries for 30 s.
-     * An address without a scheme uses HTTPS if there is a `token` or a `caFile`.
-     * @param {string | string[]} addresses @param {Options} options
+     * Unlike `connect`, this is linearizable by default, and retries for 30 s. An address without a
+     * scheme uses HTTPS if there is a `token` or a `caFile`.
+     * @param {string | string[]} addresses
+     * @param {Options} options
      */
     constructor(addresses: string | string[], options?: Options);
-    /** Ends watches, mirrors, waits and elections, releases locks, and closes the connections. A later call opens new ones. */
+    /**
+     * Ends watches, mirrors, waits and elections, releases locks, and closes the connections. A later
+     * call opens new ones.
+     */
     close(): Promise<void>;
     /**
      * Returns undefined if the key has no value.
-     * @param {string} key @param {ReadOptions} options @returns {Promise<Entry | undefined>}
+     * @param {string} key
+     * @param {ReadOptions} options
+     * @returns {Promise<Entry | undefined>}
      */
     get(key: string, options?: ReadOptions): Promise<Entry | undefined>;
-    /** @param {string} key @param {ReadOptions} options */
+    /**
+     * @param {string} key
+     * @param {ReadOptions} options
+     */
     exists(key: string, options?: ReadOptions): Promise<boolean>;
     /**
      * Returns the new version.
-     * @param {string} key @param {string | Uint8Array} value @param {PutOptions} options
+     * @param {string} key
+     * @param {string | Uint8Array} value
+     * @param {PutOptions} options
      */
     put(key: string, value: string | Uint8Array, options?: PutOptions): Promise<string>;
     /**
      * Stores data as JSON, and returns the new version.
-     * @param {string} key @param {unknown} data @param {PutOptions} options
+     * @param {string} key
+     * @param {unknown} data
+     * @param {PutOptions} options
      */
     putJson(key: string, data: unknown, options?: PutOptions): Promise<string>;
-    /** @param {string} key @param {WriteOptions} options */
+    /**
+     * @param {string} key
+     * @param {WriteOptions} options
+     */
     delete(key: string, options?: WriteOptions): Promise<void>;
     /**
      * Changes the expiry time. Returns the new version, or undefined if the key has no value.
-     * @param {string} key @param {number | "none"} ttl @param {WriteOptions} options
+     * @param {string} key
+     * @param {number | "none"} ttl
+     * @param {WriteOptions} options
      */
     touch(key: string, ttl: number | "none", options?: WriteOptions): Promise<string | undefined>;
     /**
-     * Adds to a counter once, and returns the sum. Throws `OutOfRange`. The `ttl` counts only if this creates the key.
-     * The default limits keep the sum exact as a number.
-     * @param {string} key @param {number} amount @param {WriteOptions & {min?: number, max?: number, ttl?: number | "none"}} options
+     * Adds to a counter once, and returns the sum. Throws `OutOfRange`. The `ttl` counts only if this
+     * creates the key. The default limits keep the sum exact as a number.
+     * @param {string} key
+     * @param {number} amount
+     * @param {WriteOptions & {min?: number, max?: number, ttl?: number | "none"}} options
      * @returns {Promise<number>}
      */
     add(key: string, amount?: number, options?: WriteOptions & {
@@ -44,24 +64,33 @@ export class Store {
         ttl?: number | "none";
     }): Promise<number>;
     /**
-     * Applies a JSON merge patch once, and returns the new JSON. After a retry, the JSON may include later changes.
-     * The `ttl` counts only if this creates the key, which `ifExists` prevents.
-     * @param {string} key @param {object} patch @param {WriteOptions & {ttl?: number | "none"}} options @returns {Promise<any>}
+     * Applies a JSON merge patch once, and returns the new JSON. After a retry, the JSON may include
+     * later changes. The `ttl` counts only if this creates the key, which `ifExists` prevents.
+     * @param {string} key
+     * @param {object} patch
+     * @param {WriteOptions & {ttl?: number | "none"}} options
+     * @returns {Promise<any>}
      */
     merge(key: string, patch: object, options?: WriteOptions & {
         ttl?: number | "none";
     }): Promise<any>;
     /**
-     * Writes only if the key has this version, or with the version undefined, if it has no value. The value null deletes.
-     * Returns the new version, or undefined if the condition is false.
-     * @param {string} key @param {string | undefined} version @param {string | Uint8Array | null} value
+     * Writes only if the key has this version, or with the version undefined, if it has no value. The
+     * value null deletes. Returns the new version, or undefined if the condition is false.
+     * @param {string} key
+     * @param {string | undefined} version
+     * @param {string | Uint8Array | null} value
      * @param {Omit<PutOptions, "ifMatch" | "ifAbsent" | "ifExists">} options
      */
     swap(key: string, version: string | undefined, value: string | Uint8Array | null, options?: Omit<PutOptions, "ifMatch" | "ifAbsent" | "ifExists">): Promise<string | undefined>;
     /**
-     * Stores `change(value)` and returns it. Calls `change` again if another client has written meanwhile.
-     * @param {string} key @param {(value: Buffer | undefined) => string | Uint8Array | Promise<string | Uint8Array>} change
-     * @param {ReadOptions & Receipts & {ttl?: Ttl, ifExists?: boolean}} options @returns {Promise<Buffer>}
+     * Stores `change(value)` and returns it. Calls `change` again if another client has written
+     * meanwhile.
+     * @param {string} key
+     * @param {(value: Buffer | undefined) => string | Uint8Array | Promise<string | Uint8Array>}
+     *   change
+     * @param {ReadOptions & Receipts & {ttl?: Ttl, ifExists?: boolean}} options
+     * @returns {Promise<Buffer>}
      */
     update(key: string, change: (value: Buffer | undefined) => string | Uint8Array | Promise<string | Uint8Array>, options?: ReadOptions & Receipts & {
         ttl?: Ttl;
@@ -69,41 +98,55 @@ export class Store {
     }): Promise<Buffer>;
     /**
      * Returns the entries of those keys that have a value.
-     * @param {Iterable<string>} keys @param {Level} options @returns {Promise<Map<string, Entry>>}
+     * @param {Iterable<string>} keys
+     * @param {Level} options
+     * @returns {Promise<Map<string, Entry>>}
      */
     getMany(keys: Iterable<string>, options?: Level): Promise<Map<string, Entry>>;
     /**
-     * Returns the new version of each key. It is not atomic: after an error, some values may be stored.
-     * @param {Iterable<readonly [string, string | Uint8Array]> | Record<string, string | Uint8Array>} values
-     * @param {Level & Receipts & {ttl?: Ttl, contentType?: string}} options @returns {Promise<Map<string, string>>}
+     * Returns the new version of each key. It is not atomic: after an error, some values may be
+     * stored.
+     * @param {Iterable<readonly [string, string | Uint8Array]> | Record<string, string | Uint8Array>}
+     *   values
+     * @param {Level & Receipts & {ttl?: Ttl, contentType?: string}} options
+     * @returns {Promise<Map<string, string>>}
      */
     putMany(values: Iterable<readonly [string, string | Uint8Array]> | Record<string, string | Uint8Array>, options?: Level & Receipts & {
         ttl?: Ttl;
         contentType?: string;
     }): Promise<Map<string, string>>;
     /**
-     * Yields the entries whose keys begin with the prefix and are UTF-8, in byte order. A listing is no snapshot.
-     * @param {string} prefix @param {Level & {limit?: number}} options @returns {AsyncGenerator<Entry>}
+     * Yields the entries whose keys begin with the prefix and are UTF-8, in byte order. A listing is
+     * no snapshot.
+     * @param {string} prefix
+     * @param {Level & {limit?: number}} options
+     * @returns {AsyncGenerator<Entry>}
      */
     list(prefix?: string, options?: Level & {
         limit?: number;
     }): AsyncGenerator<Entry>;
     /**
      * Like `list`, without the values.
-     * @param {string} prefix @param {Level & {limit?: number}} options @returns {AsyncGenerator<string>}
+     * @param {string} prefix
+     * @param {Level & {limit?: number}} options
+     * @returns {AsyncGenerator<string>}
      */
     keys(prefix?: string, options?: Level & {
         limit?: number;
     }): AsyncGenerator<string>;
     /**
      * Deletes the keys that a listing finds, and returns their number.
-     * @param {string} prefix @param {Level & Receipts} options
+     * @param {string} prefix
+     * @param {Level & Receipts} options
      */
     deletePrefix(prefix: string, options?: Level & Receipts): Promise<number>;
     /**
-     * Waits for a lock, and renews it until `work` ends. Throws a `TimeoutError` after `wait`, and `LockLost` at the end.
+     * Waits for a lock, and renews it until `work` ends. Throws a `TimeoutError` after `wait`, and
+     * `LockLost` at the end.
      * @template T
-     * @param {string} key @param {(lock: Lock) => T | Promise<T>} work @param {Level & {ttl?: number, wait?: number, holder?: string}} options
+     * @param {string} key
+     * @param {(lock: Lock) => T | Promise<T>} work
+     * @param {Level & {ttl?: number, wait?: number, holder?: string}} options
      * @returns {Promise<T>}
      */
     lock<T>(key: string, work: (lock: Lock) => T | Promise<T>, options?: Level & {
@@ -112,9 +155,12 @@ export class Store {
         holder?: string;
     }): Promise<T>;
     /**
-     * Campaigns until it is closed. `work` runs for each term, and must end when `lock.signal` aborts.
-     * If it returns, the term continues. If it throws, this client resigns and campaigns again.
-     * @param {string} key @param {(lock: Lock) => unknown} [work] @param {Level & {ttl?: number, holder?: string}} options
+     * Campaigns until it is closed. `work` runs for each term, and must end when `lock.signal`
+     * aborts. If it returns, the term continues. If it throws, this client resigns and campaigns
+     * again.
+     * @param {string} key
+     * @param {(lock: Lock) => unknown} [work]
+     * @param {Level & {ttl?: number, holder?: string}} options
      * @returns {Election}
      */
     elect(key: string, work?: (lock: Lock) => unknown, options?: Level & {
@@ -122,24 +168,31 @@ export class Store {
         holder?: string;
     }): Election;
     /**
-     * Yields the current keys, `synced`, and then the changes. After a gap, it yields the differences and `synced` again.
-     * @param {string} prefix @param {Level & {signal?: AbortSignal}} options The signal ends the watch.
+     * Yields the current keys, `synced`, and then the changes. After a gap, it yields the differences
+     * and `synced` again.
+     * @param {string} prefix
+     * @param {Level & {signal?: AbortSignal}} options The signal ends the watch.
      * @returns {AsyncGenerator<Change>}
      */
     watch(prefix?: string, options?: Level & {
         signal?: AbortSignal;
     }): AsyncGenerator<Change>;
     /**
-     * Returns a read-only map of the entries with this prefix, which follows the store until it is closed.
-     * @param {string} prefix @param {Level} options @returns {Promise<Mirror>}
+     * Returns a read-only map of the entries with this prefix, which follows the store until it is
+     * closed.
+     * @param {string} prefix
+     * @param {Level} options
+     * @returns {Promise<Mirror>}
      */
     mirror(prefix: string, options?: Level): Promise<Mirror>;
     #private;
 }
 /**
- * Returns a client that uses the nodes' default level, and fails within seconds. It sends nothing yet.
- * The addresses are by default those of `A3_HOST`, or else the nodes of `a3 dev`.
- * @param {string | string[] | Options} [addresses] @param {Options} [options] @returns {Store}
+ * Returns a client that uses the nodes' default level, and fails within seconds. It sends nothing
+ * yet. The addresses are by default those of `A3_HOST`, or else the nodes of `a3 dev`.
+ * @param {string | string[] | Options} [addresses]
+ * @param {Options} [options]
+ * @returns {Store}
  */
 export function connect(addresses?: string | string[] | Options, options?: Options): Store;
 import type { ReadOptions } from "./shapes.js";
