@@ -38,7 +38,7 @@ This page is generated from `src/config/table.rs`.
 const TAIL: &str = "
 Client commands such as `a3 get` need only the node that they query. Set it with `--host` or the
 environment variable `A3_HOST`. The default is `http://127.0.0.1:8001`: see [commands](commands.md).
-In a secured cluster they also use `CLUSTER_CA`, or `A3_TOKEN` and `SSL_CERT_FILE`: see
+In a secured cluster they also use `CLUSTER_CA`, or `A3_TOKEN` and `A3_CA_FILE`: see
 [security](security.md).
 ";
 

@@ -59,6 +59,7 @@ use a3_ports::metrics::Metric;
 use crate::security::TokenSigner;
 use dev_clients::DevClients;
 use request::body::BodyBudget;
+use request::deadline::{A3_DEADLINE, A3_TIME};
 use request::shares::SharedLimit;
 use response::room::ResponseRoom;
 use server::accept::Handler;
@@ -121,12 +122,16 @@ impl Handler for Service {
     async fn handle(&self, request: Request) -> Response {
         let is_http_1 = request.version() <= Version::HTTP_11;
         let question = kv::route::RouteQuestion::of(&request);
+        let has_deadline = request.headers().contains_key(&A3_DEADLINE);
         let dev = self.dev.as_ref().and_then(|dev| Some((dev, dev.on_request(&request)?)));
         let mut response = self.route(request).await;
         if let Some((dev, request)) = dev {
             dev.on_response(request, &mut response).await;
         }
         question.inspect(|question| question.answer(&self.api.node, &mut response));
+        if has_deadline {
+            response.headers_mut().insert(A3_TIME.clone(), self.api.node.cluster_time_ms().into());
+        }
         if is_http_1 && self.api.node.is_draining() {
             // A load balancer chooses another node only for a new connection.
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));

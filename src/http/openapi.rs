@@ -169,6 +169,8 @@ const TOO_LARGE: (u16, &str) = (413, "The value is too long. `detail` has the li
 const BATCH_TOO_LARGE: (u16, &str) =
     (413, "The batch is longer than 16 MiB. No operation was started.");
 const BODY_TIMEOUT: (u16, &str) = (408, "The body did not arrive before the timeout.");
+const LATE: (u16, &str) =
+    (408, "The body did not arrive in time, or the request missed its A3-Deadline.");
 const STALLED: (u16, &str) = (
     408,
     "No data arrived for 30 s. `import` has the counts until then. You can import the same file again.",
@@ -195,19 +197,12 @@ fn problems_of(operation: &str) -> Vec<(u16, &'static str)> {
             DISK_FULL,
         ],
         "deleteState" => &[LOCK_LOST, STATE_UNMET, LOCKED, TIMED_OUT, DISK_FULL],
-        "putValue" => &[
-            BODY_TIMEOUT,
-            CONFLICT,
-            WRITE_UNMET,
-            TOO_LARGE,
-            ENCODED,
-            KEY_REUSED,
-            TIMED_OUT,
-            DISK_FULL,
-        ],
+        "putValue" => {
+            &[LATE, CONFLICT, WRITE_UNMET, TOO_LARGE, ENCODED, KEY_REUSED, TIMED_OUT, DISK_FULL]
+        }
         "touchValue" => &[
             NO_VALUE,
-            BODY_TIMEOUT,
+            LATE,
             UPDATE_UNFIT,
             WRITE_UNMET,
             TOO_LARGE,
@@ -216,8 +211,8 @@ fn problems_of(operation: &str) -> Vec<(u16, &'static str)> {
             TIMED_OUT,
             DISK_FULL,
         ],
-        "deleteValue" => &[CONFLICT, WRITE_UNMET, KEY_REUSED, TIMED_OUT, DISK_FULL],
-        "batch" => &[BODY_TIMEOUT, BATCH_TOO_LARGE],
+        "deleteValue" => &[LATE, CONFLICT, WRITE_UNMET, KEY_REUSED, TIMED_OUT, DISK_FULL],
+        "batch" => &[LATE, BATCH_TOO_LARGE],
         "importRecords" => &[STALLED, ENCODED, TIMED_OUT, DISK_FULL],
         "createToken" | "restoreTokens" => &[BODY_TIMEOUT, TOO_LARGE, NO_CA],
         "revokeToken" => &[NO_TOKEN, NO_CA],
@@ -331,6 +326,9 @@ fn describe_parts(operation: &mut Operation, bodies: bool) {
         }
         operation.responses.responses.insert(status.to_string(), RefOr::T(response));
     }
+    if problems_of(&id).contains(&LATE) {
+        describe_deadline(operation);
+    }
     for response in operation.responses.responses.values_mut() {
         if let RefOr::T(response) = response {
             response.headers.insert(
@@ -341,15 +339,39 @@ fn describe_parts(operation: &mut Operation, bodies: bool) {
     }
 }
 
+fn add_request_header(operation: &mut Operation, name: &str, schema: Object, help: &str) {
+    let parameter = ParameterBuilder::new()
+        .parameter_in(ParameterIn::Header)
+        .name(name)
+        .required(Required::False)
+        .schema(Some(schema))
+        .description(Some(help));
+    operation.parameters.get_or_insert_default().push(RefOr::T(parameter.build()));
+}
+
+/// Describes the headers that keep an abandoned attempt from being applied late.
+fn describe_deadline(operation: &mut Operation) {
+    let headers = [
+        (
+            "A3-Deadline",
+            "The write is rejected after this time on the cluster's clock, in Unix milliseconds. The response reports that clock in the header A3-Time.",
+        ),
+        ("A3-Not-Before", "With A3-Deadline: the write is rejected before this time."),
+    ];
+    for (name, help) in headers {
+        let time = Object::builder().schema_type(Type::String).pattern(Some("^[0-9]{1,19}$"));
+        add_request_header(operation, name, time.build(), help);
+    }
+}
+
 /// Describes the headers that lead a client to a home replica of its key.
 fn describe_route(operation: &mut Operation) {
-    let question = ParameterBuilder::new()
-        .parameter_in(ParameterIn::Header)
-        .name("A3-Route")
-        .required(Required::False)
-        .schema(Some(Object::with_type(Type::String)))
-        .description(Some("`true`: the response has the headers A3-Node and A3-Home."));
-    operation.parameters.get_or_insert_default().push(RefOr::T(question.build()));
+    add_request_header(
+        operation,
+        "A3-Route",
+        Object::with_type(Type::String),
+        "`true`: the response has the headers A3-Node and A3-Home.",
+    );
     for (status, response) in &mut operation.responses.responses {
         if let RefOr::T(response) = response
             && status.parse().is_ok_and(is_decided)

@@ -4,6 +4,8 @@
 //! middleware renders it, because only it knows the request id. It also renders errors of the
 //! router.
 
+use std::time::Duration;
+
 use a3_node::kv::request::Outcome;
 use a3_node::report::Check;
 use axum::http::header::{
@@ -106,6 +108,8 @@ codes! {
         "The header Allow lists the methods that the path supports.";
     BodyTimeout = "body-timeout", REQUEST_TIMEOUT, true, "The body did not arrive in time",
         "The body was not complete before the timeout, or an import received no data for too long. Nothing was written, except what the member `import` reports.";
+    Mistimed = "mistimed", REQUEST_TIMEOUT, true, "The write arrived outside its time window",
+        "The cluster's clock is past the A3-Deadline of the request, or has not reached its A3-Not-Before. Nothing was written. Retry with a new deadline, computed from the A3-Time header of this response.";
     Conflict = "conflict", CONFLICT, true, "Too many competing writes",
         "Other conditional writes of this key were chosen first, until the timeout. Your write was not applied and never will be. Read the key, then send the write again with a condition on the current version.";
     VersionConflict = "version-conflict", CONFLICT, false, "This version has a different value",
@@ -302,6 +306,13 @@ impl Problem {
         self.0.body.required = Some(required);
         self.0.body.acked = Some(names(acked));
         self.0.body.failed = Some(failed.iter().map(FailedReplica::from).collect());
+        self
+    }
+
+    /// Marks a request that needs both of two replicas. `down_for` is the outage of the missing one.
+    pub(in crate::http) fn needing_third_copy(mut self, down_for: Option<Duration>) -> Self {
+        self.0.body.needs_third_copy = Some(true);
+        self.0.body.down_for_ms = down_for.map(|time| time.as_millis() as u64);
         self
     }
 

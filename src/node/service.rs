@@ -50,7 +50,11 @@ impl Node {
         begin_wait: impl FnOnce() -> Instant,
     ) -> Result<ReadResult, Failure> {
         let read = |deadline| self.get_once(Get { deadline, ..get.clone() });
-        self.coordinator.crowding.read(read, get.deadline, begin_wait).await
+        self.coordinator
+            .crowding
+            .read(read, get.deadline, begin_wait)
+            .await
+            .map_err(|failure| self.with_outage(failure))
     }
 
     async fn get_once(&self, get: Get) -> Result<ReadResult, Failure> {
@@ -69,7 +73,7 @@ impl Node {
     /// would stay.
     pub async fn put(&self, put: Put) -> Result<Receipt, Failure> {
         self.check_joined(put.level)?;
-        self.coordinator.put(put).await
+        self.coordinator.put(put).await.map_err(|failure| self.with_outage(failure))
     }
 
     /// Writes a key if a condition is true, or once for an `Idempotency-Key`; see
@@ -79,7 +83,7 @@ impl Node {
     /// As there, and [`FailureKind::NotReady`] as for [`Self::put`].
     pub async fn put_if(&self, put: ConditionalPut) -> Result<Receipt, Failure> {
         self.check_joined(Level::Linearizable)?;
-        self.conditional.put(put).await
+        self.conditional.put(put).await.map_err(|failure| self.with_outage(failure))
     }
 
     /// Returns this node, and the home replica that serves such a request with the fewest hops: the
@@ -232,6 +236,14 @@ impl Node {
         given_up: &BTreeSet<InstanceId>,
     ) -> Result<Arc<Topology>, RecoveryFailure> {
         self.consensus.recover(epoch, given_up).await
+    }
+
+    /// Adds how long the failed replicas have been down, so that a client can tell a restart from
+    /// an outage that is not worth waiting for.
+    fn with_outage(&self, failure: Failure) -> Failure {
+        let outages =
+            failure.failed.iter().filter_map(|(node, _)| self.parts.health.down_for(*node));
+        Failure { down_for: outages.max(), ..failure }
     }
 
     /// Rejects a write before the node's clock was compared with the other members' clocks.

@@ -43,6 +43,12 @@ struct ProblemBody {
     /// The replicas that failed.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     failed: Option<Vec<FailedReplica>>,
+    /// True if a linearizable request failed because the key has two replicas, and it needs both.
+    #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
+    needs_third_copy: Option<bool>,
+    /// With `needs_third_copy`, how long the missing replica has been down, if it is known to be.
+    #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
+    down_for_ms: Option<u64>,
     /// All invalid query parameters or members of the body.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     parameters: Vec<BadParameter>,

@@ -28,17 +28,39 @@ pub use rest::{CLUSTER_NAME, RestTls};
 pub use stream::TlsStream;
 pub use tokens::TokenSigner;
 
+use std::io;
+use std::path::Path;
+
 use rustls::crypto::ring::cipher_suite::{
     TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256,
 };
 use rustls::crypto::ring::kx_group::{SECP256R1, SECP384R1, X25519};
 use rustls::crypto::{CryptoProvider, ring};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::{ClientConfig, RootCertStore};
 
 /// Returns the ASCII text of a PEM file. Editors and shells on Windows add a byte order mark, or
 /// write UTF-16.
 fn pem_text(mut file: Vec<u8>) -> Vec<u8> {
     file.retain(|byte| byte.is_ascii() && *byte != 0);
     file
+}
+
+/// Returns the TLS configuration of a client that trusts only the certificates in a PEM file.
+///
+/// # Errors
+/// The file cannot be read, or contains no certificate.
+pub fn client_trusting(file: &Path) -> io::Result<ClientConfig> {
+    let text = pem_text(std::fs::read(file)?);
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(CertificateDer::pem_slice_iter(&text).map_while(Result::ok));
+    if roots.is_empty() {
+        return Err(io::Error::other("it contains no certificate"));
+    }
+    let builder = ClientConfig::builder_with_provider(provider().into());
+    let builder = builder.with_safe_default_protocol_versions().map_err(io::Error::other)?;
+    Ok(builder.with_root_certificates(roots).with_no_client_auth())
 }
 
 /// Returns the cryptography of the commands. They keep P-384, because a proxy may require it.

@@ -314,3 +314,29 @@ async fn route_names_a_home_replica_only_to_clients_that_ask() {
         }
     }
 }
+
+#[tokio::test]
+async fn write_is_applied_only_within_its_time_window() {
+    let cluster = Cluster::of_three().await;
+    let node = cluster.at(1);
+    let first = node.ask("PUT", "/kv/k", &[("a3-deadline", "0")], "1").await;
+    let now: u64 = first.header("a3-time").unwrap().parse().unwrap();
+    let [past, future] = [now - 60_000, u64::MAX].map(|ms| ms.to_string());
+    let window = |from, until| [("a3-not-before", from), ("a3-deadline", until)];
+    assert_eq!(node.ask("PUT", "/kv/k", &window(&past[..], &future[..]), "2").await.status, 201);
+
+    let batch = r#"{"ops":[{"op":"delete","key":"k"}]}"#;
+    for (method, path, body) in [
+        ("PUT", "/kv/k", "3"),
+        ("PATCH", "/kv/k?add=1", ""),
+        ("DELETE", "/kv/k", ""),
+        ("POST", "/batch", batch),
+    ] {
+        for headers in [window("0", &past), window("99999999999999", &future)] {
+            let problem = node.ask(method, path, &headers, body).await.json();
+            assert_eq!([&problem["code"], &problem["outcome"]], ["mistimed", "not_applied"]);
+        }
+        assert_eq!(node.ask(method, path, &window("0", "soon"), body).await.status, 400);
+    }
+    assert_eq!(node.get("/kv/k").await.json(), 2);
+}

@@ -106,7 +106,7 @@ fn command_gets_a_ready_cluster_that_others_do_not_find() {
 
 #[test]
 fn secured_cluster_gives_the_command_its_token_and_certificate() {
-    let script = "ready; a3 add k && unset CLUSTER_CA && SSL_CERT_FILE=$A3_CA_FILE a3 add k";
+    let script = "ready; a3 add k && unset CLUSTER_CA && a3 add k";
     let dev = Wrapped::start(&["--nodes=1", "--secure"], &[("A3_TOKEN", "x")], script);
     assert_eq!(dev.finish(), (0, "1\n2\n".into(), String::new()));
 }

@@ -13,9 +13,9 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tower::{BoxError, Service};
 
-use super::credentials::cluster_ca;
+use super::credentials::{ca_file, cluster_ca};
 use crate::mesh::Resolver;
-use crate::security::{CLUSTER_NAME, provider};
+use crate::security::{CLUSTER_NAME, client_trusting, provider};
 
 const CONNECT: Duration = Duration::from_secs(3);
 /// The idle time before TCP keepalive probes a connection, and the maximum number of probes. A
@@ -61,7 +61,7 @@ impl Service<Uri> for Connector {
     }
 }
 
-/// Returns a connector that trusts the CA in `CLUSTER_CA`, or else the CAs of this machine.
+/// Returns a connector that trusts `CLUSTER_CA`, or else `A3_CA_FILE`, or else the CAs of this machine.
 fn trusted() -> Result<HttpsConnectorBuilder<WantsProtocols1>, BoxError> {
     let builder = HttpsConnectorBuilder::new();
     Ok(match cluster_ca()? {
@@ -72,6 +72,14 @@ fn trusted() -> Result<HttpsConnectorBuilder<WantsProtocols1>, BoxError> {
                 .https_only()
                 .with_server_name_resolver(name)
         }
-        None => builder.with_provider_and_native_roots(provider())?.https_only(),
+        None => match ca_file() {
+            Some(file) => {
+                let unusable = |error| format!("cannot use {file} as A3_CA_FILE: {error}");
+                builder
+                    .with_tls_config(client_trusting(file.as_ref()).map_err(unusable)?)
+                    .https_only()
+            }
+            None => builder.with_provider_and_native_roots(provider())?.https_only(),
+        },
     })
 }

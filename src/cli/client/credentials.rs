@@ -41,11 +41,18 @@ pub(in crate::cli) fn use_dev_cluster(dir: &Path) {
 /// # Errors
 /// The file in `CLUSTER_CA` is unusable.
 pub(in crate::cli) fn url(address: &str) -> Result<String, CliError> {
-    Ok(match cluster_ca()? {
+    let plain = format!("http://{address}");
+    let needs_tls = cluster_ca()?.is_some() || (ca_file().is_some() && !is_on_this_machine(&plain));
+    Ok(match needs_tls {
         _ if address.starts_with(HTTPS) => address.to_owned(),
-        Some(_) => format!("{HTTPS}{address}"),
-        None => format!("http://{address}"),
+        true => format!("{HTTPS}{address}"),
+        false => plain,
     })
+}
+
+/// Returns the path of the CA's certificate, from the variable that the client packages also read.
+pub(super) fn ca_file() -> Option<String> {
+    variable("A3_CA_FILE")
 }
 
 /// Returns the value of `Authorization` for a request to this URL. `None` if there is no token, or

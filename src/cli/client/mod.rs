@@ -357,7 +357,7 @@ fn failed(address: &str, error: &hyper_util::client::legacy::Error) -> CliError 
     if inner.contains("UnknownIssuer") {
         inner.push_str(match credentials::cluster_ca() {
             Ok(Some(_)) => "; the node's CA is not the one in CLUSTER_CA",
-            _ => "; set SSL_CERT_FILE to the output of `a3 ca cert` on a node",
+            _ => "; set SSL_CERT_FILE or A3_CA_FILE to a file with the output of `a3 ca cert`",
         });
     }
     if inner.contains("corrupt message") {

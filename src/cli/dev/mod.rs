@@ -46,6 +46,8 @@ use running::RunningCluster;
 use secure::DevSecurity;
 use welcome::{DevPlace, welcome};
 
+const TWO_COPIES: &str = "With 2 copies, locks, counters and conditions fail while a node is down.\n\
+    For an application that uses them, start a new cluster with: a3 dev --rf 3\n";
 /// The replication factor without `--rf`.
 const COPIES: u8 = 2;
 /// The same with `--load`, `--chaos` or a command. With two copies, a condition needs both, and a
@@ -229,9 +231,13 @@ async fn greet(cluster: &DevCluster, place: &DevPlace<'_>, began: Instant) -> Re
     let count = cluster.nodes().count();
     let nodes = if count == 1 { "1 node".to_owned() } else { format!("{count} nodes") };
     // A node that is added later gets the other copies.
-    let copies = ring::copies(replication_factor(cluster).await?, count);
+    let rf = replication_factor(cluster).await?;
+    let copies = ring::copies(rf, count);
     let seconds = began.elapsed().as_secs_f64();
     output::line(&format!("a3.store: {nodes}, {copies}, ready in {seconds:.1} s\n"))?;
+    if rf == 2 && count > 1 {
+        output::line(TWO_COPIES)?;
+    }
     output::verbatim(&welcome(cluster, place))
 }
 

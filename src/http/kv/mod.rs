@@ -39,6 +39,7 @@ use utoipa_axum::routes;
 use super::problem::{Code, Problem};
 use super::request::body::check_unencoded;
 use super::request::conditions::{ReadConditions, WriteConditions, prefers_representation};
+use super::request::deadline::attempt_deadline;
 use super::request::digest::check_digests;
 use super::request::key::{KeyInPath, key_of_path};
 use super::request::parameter::{
@@ -372,7 +373,12 @@ impl WriteRequest<'_> {
             (self.key.clone(), WriteKind::of(&self.edit), level.unwrap_or_default());
         let client = Requester::of(&parts.extensions);
         let turn = api.turns.write(&client, (&key, self.edit.size(), level), timeout).await?;
-        let write = self.into_write(&api.default_ttls, level, turn.deadline);
+        let deadline = attempt_deadline(&api.node, &parts.headers, turn.deadline)?;
+        let mut write = self.into_write(&api.default_ttls, level, turn.deadline);
+        // A conditional write that has begun may finish, because a retry can then use its result.
+        if let Write::Plain(put) = &mut write {
+            put.deadline = deadline;
+        }
         match turn.run(api.node.write(write)).await {
             Ok(receipt) => {
                 Ok(response::receipt(kind.status(&receipt), &key, &receipt, kind.message()))

@@ -4,6 +4,7 @@ pub(super) mod accept;
 pub(super) mod body;
 pub(super) mod conditions;
 pub(super) mod cursor;
+pub(super) mod deadline;
 pub(super) mod digest;
 pub(super) mod etag;
 pub(super) mod json;

@@ -58,11 +58,22 @@ pub(in crate::http) fn problem_of(operation: FailedOperation, failure: Failure) 
         FailureKind::KeyReused => return refused(Code::KeyReused, &failure),
         FailureKind::Exhausted => return refused(Code::Exhausted, &failure),
     };
-    let problem = problem.with_replies(failure.required, &failure.acked, &failure.failed);
+    let mut problem = problem.with_replies(failure.required, &failure.acked, &failure.failed);
+    if needs_third_copy(&failure) {
+        problem = problem.needing_third_copy(failure.down_for);
+    }
     match operation {
         FailedOperation::Read => problem,
         FailedOperation::Write => problem.with_outcome(failure.outcome.unwrap_or(Outcome::Unknown)),
     }
+}
+
+/// Whether a linearizable request lacks one of two replicas, old or new ones if the slot is moving.
+fn needs_third_copy(failure: &Failure) -> bool {
+    let has_failed = |node: &NodeNum| failure.failed.iter().any(|(failed, _)| failed == node);
+    let mut sets = failure.placement.iter().flat_map(|placement| &placement.write_sets);
+    failure.level == Level::Linearizable
+        && sets.any(|set| set.len() == 2 && set.iter().any(has_failed))
 }
 
 /// Returns the problem of a condition that is false for this version, or for a missing value.
@@ -113,6 +124,7 @@ fn shortage(failure: &Failure) -> String {
         _ => "can serve the request",
     };
     let needed = level.required(total);
+    // The Python client of 0.4.0 matches this sentence.
     let mut text = format!("{count} of {total} {which}replicas {state}, {name} needs {needed}");
     for (fallback, why) in failed.iter().filter(|(node, _)| !placement.is_home(*node)) {
         if let ReplyError::Refused(refusal) = why {
@@ -162,6 +174,7 @@ mod tests {
             acked: vec![NodeNum(1)],
             failed: vec![(NodeNum(2), ReplyError::Peer(PeerError::Unreachable))],
             failed_condition: None,
+            down_for: None,
         };
         serde_json::from_slice(&problem_of(operation, failure).body("r")).unwrap()
     }
@@ -226,6 +239,7 @@ mod tests {
                 .map(|(node, why)| (node, ReplyError::from_text(why)))
                 .collect(),
             failed_condition: None,
+            down_for: None,
         })
     }
 

@@ -33,7 +33,7 @@ static A3_EXPIRES_AT: HeaderName = HeaderName::from_static("a3-expires-at");
 static PREFERENCE_APPLIED: HeaderName = HeaderName::from_static("preference-applied");
 
 /// The response headers that a page of an allowed origin may read.
-pub(super) static EXPOSED_HEADERS: [HeaderName; 14] = [
+pub(super) static EXPOSED_HEADERS: [HeaderName; 15] = [
     ACCEPT_RANGES,
     CONTENT_RANGE,
     ETAG,
@@ -45,6 +45,7 @@ pub(super) static EXPOSED_HEADERS: [HeaderName; 14] = [
     HeaderName::from_static("a3-expires-at"),
     HeaderName::from_static("a3-node"),
     HeaderName::from_static("a3-home"),
+    HeaderName::from_static("a3-time"),
     HeaderName::from_static("preference-applied"),
     HeaderName::from_static("www-authenticate"),
     HeaderName::from_static("x-request-id"),
@@ -314,6 +315,7 @@ mod tests {
             placement: None,
             acked: vec![NodeNum(1), NodeNum(2)],
             failed: Vec::new(),
+            down_for: None,
             failed_condition: Some(Box::new(FailedCondition { version, record })),
         }
     }

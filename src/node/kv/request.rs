@@ -2,6 +2,7 @@
 //! happened.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use a3_ports::{PeerError, RecordSummary, Refusal};
 use a3_protocol::topology::ring::Placement;
@@ -196,6 +197,8 @@ pub struct Failure {
     pub placement: Option<Arc<Placement>>,
     pub acked: Vec<NodeNum>,
     pub failed: Vec<(NodeNum, ReplyError)>,
+    /// The longest outage among the `failed` nodes that gossip reports as down.
+    pub down_for: Option<Duration>,
     /// For [`FailureKind::ConditionFailed`] only.
     pub failed_condition: Option<Box<FailedCondition>>,
 }
@@ -234,6 +237,7 @@ impl Failure {
             acked: Vec::new(),
             failed: Vec::new(),
             failed_condition: None,
+            down_for: None,
         }
     }
 

@@ -50,6 +50,10 @@ impl NodeParts {
                 reserved.map_err(|_| FailureKind::TimedOut)?.ok_or(FailureKind::NotReady)?
             }
         };
+        // After the deadline, the client may have written again. This timestamp would undo that.
+        if Instant::now() > deadline {
+            return Err(FailureKind::TimedOut);
+        }
         Ok(Version::plain(hlc, writer))
     }
 }

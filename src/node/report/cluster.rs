@@ -192,6 +192,11 @@ impl Node {
         self.parts.clock.wall_ms()
     }
 
+    /// Returns the median of the members' clocks, in Unix milliseconds.
+    pub fn cluster_time_ms(&self) -> u64 {
+        self.parts.clock.middle().later.ms()
+    }
+
     /// Returns a time that has surely come, in Unix milliseconds.
     pub fn present_ms(&self) -> u64 {
         self.parts.clock.present_ms()

@@ -47,6 +47,8 @@ struct PeerEntry {
     health: PeerHealth,
     /// `None` until gossip reports the peer.
     liveness: Option<Liveness>,
+    /// When gossip stopped reporting the peer as alive.
+    missing_since: Option<Instant>,
 }
 
 impl PeerHealthTable {
@@ -200,6 +202,8 @@ impl PeerHealthTable {
         let mut known = self.known.lock();
         let entry = known.entry(node).or_default();
         entry.liveness = Some(liveness);
+        entry.missing_since =
+            (liveness != Liveness::Alive).then(|| entry.missing_since.unwrap_or_else(Instant::now));
         let has_returned = entry.health.set_down(is_down);
         drop(known);
         if has_returned {
@@ -213,6 +217,13 @@ impl PeerHealthTable {
             return Liveness::Alive;
         }
         self.known.lock().get(&node).and_then(|k| k.liveness).unwrap_or(Liveness::Suspect)
+    }
+
+    /// Returns how long the node has been missing, if gossip reports it as down.
+    pub fn down_for(&self, node: NodeNum) -> Option<Duration> {
+        let known = self.known.lock();
+        let entry = known.get(&node).filter(|entry| entry.liveness == Some(Liveness::Down))?;
+        entry.missing_since.map(|since| since.elapsed())
     }
 
     /// Returns how often each node has become reachable again. The follower wakes at each return.

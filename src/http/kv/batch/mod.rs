@@ -24,6 +24,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::http::problem::{Code, Problem};
+use crate::http::request::deadline::attempt_deadline;
 use crate::http::request::digest::check_digests;
 use crate::http::request::json::JsonFields;
 use crate::http::request::parameter::{LEVEL, TIMEOUT, TIMEOUT_MAX};
@@ -84,7 +85,8 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
     let usual_timeout = (api.request_timeout * TIMEOUTS).min(TIMEOUT_MAX);
     let turn =
         api.turns.batch(&sender, buffered.bytes.len(), params.timeout, usual_timeout).await?;
-    let (values, deadline) = (operations(&buffered.bytes)?, turn.deadline);
+    let values = operations(&buffered.bytes)?;
+    let deadline = attempt_deadline(&api.node, &parts.headers, turn.deadline)?;
     let defaults = Defaults {
         level: params.consistency,
         deadline,
