@@ -6,6 +6,7 @@
 "use strict";
 
 const session = require("express-session");
+const { fittingName, fittingTtl } = require("./lib/adapters.js");
 const check = require("./lib/check.js");
 const { isTransient } = require("./lib/errors.js");
 const { connect } = require("./lib/store.js");
@@ -20,15 +21,22 @@ const TOUCH_TIMEOUT = 0.8,
   TOUCH_PAUSE = 30;
 
 /**
+ * Reports to the callback if there is one, and otherwise through the promise.
  * @template T
  * @param {Callback<T> | undefined} callback
  * @param {() => Promise<T>} work
+ * @returns {Promise<T | undefined>}
  */
 function reply(callback, work) {
-  work().then(
-    (result) => callback?.(null, result),
-    (error) => callback?.(error),
-  );
+  const result = work();
+  if (callback)
+    return result.then(
+      (value) => void callback(null, value),
+      (error) => void callback(error),
+    );
+  // `request.session.destroy()` ignores the promise, and a failure must not end the process.
+  result.catch(() => {});
+  return result;
 }
 
 class SessionStore extends session.Store {
@@ -36,6 +44,8 @@ class SessionStore extends session.Store {
   #prefix;
   #ttl;
   #touchFrom = 0;
+  /** The saves and logouts in progress, by session ID. @type {Map<string, Promise<unknown>>} */
+  #writes = new Map();
 
   /**
    * @param {{store?: import("./index.js").Store, prefix?: string, ttl?: number}} options `ttl` is
@@ -53,13 +63,15 @@ class SessionStore extends session.Store {
     this.#ttl = check.argument("this ttl", ttl);
   }
 
-  // With exactly the inherited signature, tsc would leave this method out of the declarations.
   /**
    * @param {string} id
-   * @param {(error: Error | null, data?: SessionData | null) => void} callback
+   * @param {(error: Error | null, data?: SessionData | null) => void} [callback]
    */
   get(id, callback) {
-    reply(callback, async () => {
+    return reply(callback, async () => {
+      // express-session sends the headers before it saves, and a browser follows a redirect at
+      // once.
+      await this.#writes.get(id);
       const found = await this.#store.getMany([this.#key(id), this.#mark(id)]);
       return found.has(this.#mark(id)) ? null : (found.get(this.#key(id))?.json() ?? null);
     });
@@ -71,7 +83,9 @@ class SessionStore extends session.Store {
    * @param {Callback<void>} [callback]
    */
   set(id, data, callback) {
-    reply(callback, () => this.#save(id, JSON.stringify(data), this.#ttlOf(data)));
+    return reply(callback, async () =>
+      this.#track(id, this.#save(id, JSON.stringify(data), this.#ttlOf(data))),
+    );
   }
 
   /**
@@ -80,7 +94,7 @@ class SessionStore extends session.Store {
    * @param {Callback<void>} [callback]
    */
   touch(id, data, callback) {
-    reply(callback, async () => {
+    return reply(callback, async () => {
       const key = this.#key(id),
         ttl = this.#ttlOf(data);
       try {
@@ -103,29 +117,41 @@ class SessionStore extends session.Store {
    * @param {Callback<void>} [callback]
    */
   destroy(id, callback) {
-    reply(callback, () => this.#end(id));
+    return reply(callback, async () => this.#track(id, this.#end(id)));
   }
 
-  /** @param {Callback<Record<string, SessionData>>} callback */
+  /** @param {Callback<Record<string, SessionData>>} [callback] */
   all(callback) {
-    reply(callback, async () => Object.fromEntries(await this.#sessions()));
+    return reply(callback, async () => Object.fromEntries(await this.#sessions()));
   }
 
-  /** @param {Callback<number>} callback */
+  /** @param {Callback<number>} [callback] */
   length(callback) {
-    reply(callback, async () => (await this.#sessions()).length);
+    return reply(callback, async () => (await this.#sessions()).length);
   }
 
   /** @param {Callback<void>} [callback] */
   clear(callback) {
-    reply(callback, async () => {
+    return reply(callback, async () => {
       for (const [id] of await this.#sessions()) await this.#end(id);
     });
   }
 
+  /**
+   * @param {string} id
+   * @param {Promise<void>} write
+   */
+  #track(id, write) {
+    const all = Promise.allSettled([this.#writes.get(id), write]).then(() => {
+      if (this.#writes.get(id) === all) this.#writes.delete(id);
+    });
+    this.#writes.set(id, all);
+    return write;
+  }
+
   /** @param {string} id */
   #key(id) {
-    return this.#prefix + encodeURIComponent(check.key(id));
+    return this.#prefix + fittingName(encodeURIComponent(check.key(id)), `${this.#prefix}/ended`);
   }
 
   /** @param {string} id */
@@ -135,9 +161,9 @@ class SessionStore extends session.Store {
 
   /** @param {SessionData} data */
   #ttlOf({ cookie }) {
-    return cookie?.expires
-      ? Math.max(Number(new Date(cookie.expires)) - Date.now(), 1) / 1000
-      : this.#ttl;
+    return fittingTtl(
+      cookie?.expires ? (Number(new Date(cookie.expires)) - Date.now()) / 1000 : this.#ttl,
+    );
   }
 
   /**
@@ -155,7 +181,7 @@ class SessionStore extends session.Store {
     // The mark outlasts the session of a process that dies between the two steps of `#save`.
     const maxAge = (await this.#store.get(this.#key(id)))?.json().cookie?.originalMaxAge;
     await this.#store.put(this.#mark(id), "", {
-      ttl: Math.min((maxAge > 0 ? maxAge / 1000 : this.#ttl) + DAY, 9999 * DAY),
+      ttl: fittingTtl((maxAge > 0 ? maxAge / 1000 : this.#ttl) + DAY),
     });
     await this.#store.delete(this.#key(id));
   }

@@ -2,14 +2,25 @@
 "use strict";
 
 const { EventEmitter } = require("node:events");
+const { fittingName, fittingTtl } = require("./lib/adapters.js");
 const check = require("./lib/check.js");
+const { StoreError } = require("./lib/errors.js");
 const { connect } = require("./lib/store.js");
+const { transports } = require("./lib/transport.js");
+
+// The value of a hashed key is `[key, value]` with this type, so that `iterator` can return the
+// key.
+const PAIR = "application/vnd.a3.keyv-pair+json";
+
+/** @param {import("./index.js").Entry | undefined} entry */
+const valueOf = (entry) => (entry?.contentType === PAIR ? entry.json()[1] : entry?.text());
 
 class KeyvStore extends EventEmitter {
   /** Keyv offers `iterator()` only for the dialects on a list of its own. */
   opts = { dialect: "etcd", url: "" };
-  /** Keyv sets this. @type {string | undefined} */
-  namespace;
+  /** @type {string | undefined} */
+  #namespace;
+  #namespaces = new Set();
   #store;
   #prefix;
   #ownsStore;
@@ -23,6 +34,16 @@ class KeyvStore extends EventEmitter {
     this.#ownsStore = !options.store;
   }
 
+  /** Keyv sets this. */
+  get namespace() {
+    return this.#namespace;
+  }
+
+  set namespace(namespace) {
+    this.#namespace = namespace;
+    this.#namespaces.add(namespace);
+  }
+
   /** With `useKeyPrefix: false`, Keyv leaves it to the adapter to keep namespaces apart. */
   get #folder() {
     return `${this.#prefix}${encodeURIComponent(this.namespace ?? "")}/`;
@@ -33,7 +54,7 @@ class KeyvStore extends EventEmitter {
    * @returns {Promise<any>}
    */
   async get(key) {
-    return (await this.#store.get(this.#folder + key))?.text();
+    return valueOf(await this.#store.get(this.#key(key)));
   }
 
   /**
@@ -41,14 +62,14 @@ class KeyvStore extends EventEmitter {
    * @returns {Promise<any[]>}
    */
   async getMany(keys) {
-    const whole = keys.map((key) => this.#folder + key),
+    const whole = keys.map((key) => this.#key(key)),
       found = await this.#store.getMany(whole);
-    return whole.map((key) => found.get(key)?.text());
+    return whole.map((key) => valueOf(found.get(key)));
   }
 
   /** @param {string} key */
   has(key) {
-    return this.#store.exists(this.#folder + key);
+    return this.#store.exists(this.#key(key));
   }
 
   /**
@@ -57,9 +78,18 @@ class KeyvStore extends EventEmitter {
    * @param {number} [ttl]
    */
   async set(key, value, ttl) {
-    await this.#store.put(this.#folder + key, value, {
-      ttl: ttl && ttl < Infinity ? Math.max(ttl, 1) / 1000 : undefined,
-    });
+    const name = this.#key(key);
+    const options = { ttl: ttl && ttl < Infinity ? fittingTtl(ttl / 1000) : undefined };
+    try {
+      if (name === this.#folder + key) await this.#store.put(name, value, options);
+      else await this.#store.putJson(name, [key, String(value)], { ...options, contentType: PAIR });
+      return true;
+    } catch (error) {
+      if (!(error instanceof StoreError && error.status === 413)) throw error;
+      this.#warn(`a value is too large, so it is not cached: ${error.message}`);
+      await this.#store.delete(name); // Otherwise reads would return the outdated value.
+      return false;
+    }
   }
 
   /**
@@ -69,11 +99,18 @@ class KeyvStore extends EventEmitter {
    */
   async delete(key) {
     const hadValue = await this.has(key);
-    await this.#store.delete(this.#folder + key);
+    await this.#store.delete(this.#key(key));
     return hadValue;
   }
 
   async clear() {
+    // Each Keyv listens for errors, so a second listener tells sharing from a renamed namespace.
+    if (this.#namespaces.size > 1 && this.listenerCount("error") > 1) {
+      const message =
+        "clear() would also erase another namespace: give each Keyv its own KeyvStore";
+      this.#warn(message); // Keyv swallows errors by default.
+      throw new Error(message);
+    }
     await this.#store.deletePrefix(this.#folder);
   }
 
@@ -81,11 +118,23 @@ class KeyvStore extends EventEmitter {
   async *iterator() {
     const folder = this.#folder;
     for await (const entry of this.#store.list(folder))
-      yield [entry.key.slice(folder.length), entry.text()];
+      yield entry.contentType === PAIR
+        ? entry.json()
+        : [entry.key.slice(folder.length), entry.text()];
   }
 
   async disconnect() {
     if (this.#ownsStore) await this.#store.close();
+  }
+
+  /** @param {string} key */
+  #key(key) {
+    return this.#folder + fittingName(String(key), this.#folder);
+  }
+
+  /** @param {string} message */
+  #warn(message) {
+    transports.get(this.#store)?.warn("keyv", message);
   }
 }
 

@@ -6,11 +6,14 @@ const { once } = require("node:events");
 const { createInterface } = require("node:readline");
 const { connect } = require("./index.js");
 const { findProgram } = require("./lib/program.js");
+const redirects = require("./lib/redirects.js");
+const { onAbort } = require("./lib/time.js");
 
 const VARIABLES = ["A3_HOST", "A3_DEV_DIR", "A3_TOKEN", "A3_CA_FILE"];
 // The cluster lives as long as this command. Its input ends if the tests are killed, so no node
 // outlives them.
-const KEEPER = `printf '%s\\n' ${VARIABLES.map((name) => `"$${name}"`).join(" ")}; read -r line; true`;
+const QUOTED = VARIABLES.map((name) => `"$${name}"`).join(" ");
+const KEEPER = `printf '%s\\n' ${QUOTED}; read -r line; true`;
 const COMMAND_LIMITS = { timeout: 120_000, maxBuffer: 256 * 2 ** 20 };
 
 /**
@@ -30,8 +33,8 @@ const COMMAND_LIMITS = { timeout: 120_000, maxBuffer: 256 * 2 ** 20 };
 
 /** @typedef {ReturnType<typeof connect>} Store */
 /**
- * @typedef {{ after(hook: () => Promise<void>): void, diagnostic(message: string): void, passed?:
- *   boolean }} NodeContext
+ * @typedef {{ after(hook: () => Promise<void>): void, diagnostic(message: string): void, signal?:
+ *   AbortSignal, passed?: boolean }} NodeContext
  */
 /**
  * @typedef {{ onTestFinished(hook: () => Promise<void>): void, task: { result?: { state: string } }
@@ -102,7 +105,11 @@ class Cluster {
     /** The variables that lead another process to this cluster. */
     this.env = env;
     this.addresses = env.A3_HOST.split(",");
-    this.#stop = stop;
+    const endRedirect = redirects.begin(env);
+    this.#stop = () => {
+      endRedirect();
+      return stop();
+    };
   }
 
   /** Closes the clients of `connect`, stops the nodes and deletes their data. */
@@ -184,18 +191,20 @@ class Cluster {
     return this.#fault("drop", node === undefined ? [] : [node]);
   }
 
-  /** Ends all faults. */
-  async heal() {
-    await this.run("dev", "heal");
+  /**
+   * Ends the faults of this node, or all faults.
+   * @param {number} [node]
+   */
+  async heal(node) {
+    await this.run("dev", "heal", ...(typeof node === "number" ? [node] : []));
   }
 
   /**
    * Runs a command of `a3` against this cluster, such as `run("status")`, and returns its output.
    */
   run(/** @type {(string | number)[]} */ ...words) {
-    this.#commands.push(
-      `${((performance.now() - this.#started) / 1000).toFixed(1).padStart(5)} s  a3 ${words.join(" ")}`,
-    );
+    const seconds = (performance.now() - this.#started) / 1000;
+    this.#commands.push(`${seconds.toFixed(1).padStart(5)} s  a3 ${words.join(" ")}`);
     return this.#a3(words.map(String));
   }
 
@@ -217,9 +226,13 @@ class Cluster {
   #a3(words) {
     return new Promise((resolve, reject) => {
       const options = { env: { ...inherited(), ...this.env }, ...COMMAND_LIMITS };
-      execFile(program(), words, options, (error, output) =>
-        error ? reject(error) : resolve(output),
-      ).stdin?.destroy();
+      execFile(program(), words, options, (error, stdout, stderr) => {
+        if (error) return reject(Object.assign(error, { message: error.message + stdout }));
+        // The CLI draws a trace on stderr, so that it stays out of a pipe.
+        if (words.includes("--trace")) return resolve(stderr + stdout);
+        process.stderr.write(stderr);
+        resolve(stdout);
+      }).stdin?.destroy();
     });
   }
 
@@ -253,7 +266,8 @@ class Cluster {
 async function testCluster(context, options) {
   if (!["after", "onTestFinished"].some((hook) => hook in Object(context))) {
     throw new TypeError(
-      "expected the argument of a test of node:test or Vitest. With other runners, use Cluster.start()",
+      "expected the argument of a test of node:test or Vitest. " +
+        "With other runners, use Cluster.start()",
     );
   }
   const starting = Cluster.start(options);
@@ -264,6 +278,9 @@ async function testCluster(context, options) {
     const cluster = await starting.catch(() => undefined); // The test has reported this error.
     if (cluster && hasFailed) print(await cluster.report());
     await cluster?.close();
+    // node:test runs the test's own `after` hooks later. They must fail rather than hit real data.
+    if (cluster && "after" in context && context.signal)
+      onAbort(context.signal, redirects.begin(cluster.env));
   };
   // Before version 20.12, Node.js does not tell whether the test has passed.
   if ("after" in context)

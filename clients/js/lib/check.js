@@ -75,6 +75,8 @@ const RULES = {
   holder: VALUE,
   version: VERSION,
   ifMatch: VERSION,
+  failFast: BOOLEAN,
+  cancelOnClose: BOOLEAN,
   ifAbsent: BOOLEAN,
   ifExists: BOOLEAN,
   amount: INTEGER,
@@ -82,6 +84,7 @@ const RULES = {
   max: INTEGER,
   change: FUNCTION,
   work: FUNCTION,
+  onChange: FUNCTION,
   onReceipt: FUNCTION,
   onTrace: FUNCTION,
   onWarning: FUNCTION,
@@ -223,6 +226,7 @@ function addresses(given, isSecured) {
 }
 
 module.exports = {
+  KEY_BYTES_MAX,
   TIMEOUT_MAX,
   adapterOptions,
   addresses,

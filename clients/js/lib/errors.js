@@ -4,11 +4,16 @@
 class StoreError extends Error {
   /** Whether the write may have happened in spite of the error. */
   mayBeApplied = false;
+  /**
+   * If the request needs both of two replicas, for how many seconds one has been down.
+   * @type {number | undefined}
+   */
+  downFor;
 
   /** @param {string} message */
   constructor(message, status = 0, code = "unreachable") {
     super(message);
-    this.name = new.target.name;
+    this.name = NAMES.get(new.target) ?? new.target.name;
     this.status = status;
     this.code = code;
   }
@@ -34,8 +39,16 @@ class ConditionFailed extends StoreError {
   version;
 }
 
-/** The lock expired, was deleted, or was released by `close()` before the work was done. */
+/** The lock expired or was deleted, or its client was closed, before the work was done. */
 class LockLost extends StoreError {}
+
+/** A minifier renames classes, but not properties. @type {Map<Function, string>} */
+const NAMES = new Map(
+  Object.entries({ StoreError, OutOfRange, ConditionFailed, LockLost }).map(([name, kind]) => [
+    kind,
+    name,
+  ]),
+);
 
 const closedError = () => new StoreError("the client was closed", 0, "closed");
 

@@ -35,7 +35,8 @@ child.on("error", (error) => {
   const isMissing = program === "a3";
   console.error(
     isMissing
-      ? "a3-store: this package has only the client. Install both files of `packaging/build npm`, or put a3 on the PATH"
+      ? "a3-store: this package has only the client. " +
+          "Install both files of `packaging/build npm`, or put a3 on the PATH"
       : `a3-store: cannot run the program: ${error.message}`,
   );
   process.exitCode = isMissing ? 127 : 126;

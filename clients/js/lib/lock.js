@@ -4,15 +4,16 @@
 const { TIMEOUT_MAX } = require("./check.js");
 const { LockLost, StoreError, closedError, isTransient } = require("./errors.js");
 const rest = require("./rest.js");
-const { after, now, onAbort, pause, sleep } = require("./time.js");
+const { countdown, now, onAbort, pause, sleep } = require("./time.js");
 
 /** @import { Election, Lock } from "./shapes.js" */
 /** @import { Transport } from "./transport.js" */
 
-// The seconds that `close()` takes at most, and how many of them it waits for the work to end. An
-// unreleased lock expires.
-const CLOSE_TIMEOUT = 1.2,
-  WORK_TIMEOUT = 0.3;
+// The seconds that `close()` waits for the work to stop, and then for the release.
+const WORK_TIMEOUT = 0.7;
+const RELEASE_TIMEOUT = 1.2;
+// Timers stop while the machine sleeps, so a holder looks at the clocks this often.
+const CLOCK_CHECK = 0.25;
 
 /** One wait for a lock, and the time in which it is held. */
 class Lease {
@@ -22,17 +23,17 @@ class Lease {
   #holder;
   /** The version of the key, if it may still be ours. @type {string | undefined} */
   #version;
-  #deadline = -Infinity;
+  /** For how many seconds the lock is certain to be held. */
+  #left = () => 0;
   /**
    * A write without a result. Only a repeat can tell whether it was applied.
-   * @type {{request: rest.Request, begin: number} | undefined}
+   * @type {{request: rest.Request, left: () => number} | undefined}
    */
   #pending;
   /** Aborts the wait and the renewals. */
   #ended = new AbortController();
   #lost = new AbortController();
   #closed = new AbortController();
-  #closeBy = 0;
   /** Aborts when the work has ended. @type {AbortController | undefined} */
   #working;
   /** @type {Promise<boolean> | undefined} */
@@ -54,14 +55,13 @@ class Lease {
   /**
    * @template T
    * @param {(lock: Lock) => T | Promise<T>} work
-   * @param {number} wait
-   * @param {boolean} isPatient
+   * @param {{wait: number, outlastsOutage?: boolean}} options
    */
-  async run(work, wait, isPatient) {
-    const isHeld = () => !this.#ended.signal.aborted && now() < this.#deadline;
+  async run(work, { wait, outlastsOutage = false }) {
+    const isHeld = () => this.#isHeld();
     let result, wasHeld;
     try {
-      await this.#acquire(now() + wait, isPatient);
+      await this.#acquire(now() + wait, outlastsOutage);
       if (this.#ended.signal.aborted) throw closedError();
     } catch (error) {
       await this.close();
@@ -70,6 +70,7 @@ class Lease {
     try {
       this.#working = new AbortController();
       void this.#keep();
+      void this.#guard();
       result = await work({
         fence: rest.sortable(this.#version ?? ""),
         signal: this.#lost.signal,
@@ -87,10 +88,11 @@ class Lease {
   }
 
   async close() {
-    this.#closeBy ||= now() + CLOSE_TIMEOUT;
     this.#closed.abort();
     this.#lose();
     if (this.#working) await sleep(WORK_TIMEOUT, this.#working.signal);
+    // The next holder must not overlap with running work. `run` releases the lock when it stops.
+    if (this.#working && !this.#working.signal.aborted) return;
     await (this.#released ??= this.#release());
   }
 
@@ -114,14 +116,16 @@ class Lease {
    */
   async #write(request, timeout) {
     const isRepeat = Boolean(this.#pending),
-      pending = (this.#pending ??= { request, begin: now() });
+      pending = (this.#pending ??= { request, left: countdown(this.#ttl) });
     try {
       const response = await this.#transport.request(pending.request, {
         timeout,
         signal: this.#ended.signal,
+        // A renewal is retried for as long as the lock lasts.
+        ...(this.#version && { failFast: false }),
       });
       this.#settle(response);
-      this.#deadline = this.#version ? pending.begin + this.#ttl : -Infinity;
+      this.#left = this.#version ? pending.left : () => 0;
       this.#transport.checkCopies(rest.jsonOf(response));
     } catch (error) {
       if (!isRepeat && error instanceof StoreError && !error.mayBeApplied)
@@ -145,12 +149,12 @@ class Lease {
   }
 
   /**
-   * Unless it is patient, the first request fails like any call. A client that waits for a holder
-   * outlasts failures.
+   * Without `outlastsOutage`, the first request fails like any call. A client that waits for a
+   * holder outlasts failures.
    * @param {number} deadline
-   * @param {boolean} isPatient
+   * @param {boolean} outlastsOutage
    */
-  async #acquire(deadline, isPatient) {
+  async #acquire(deadline, outlastsOutage) {
     const ttl = this.#ttl,
       usual = this.#transport.timeout;
     for (let attempt = 0; ; await pause(attempt++, this.#ended.signal)) {
@@ -165,10 +169,10 @@ class Lease {
             timeout,
           );
         // Retries have used up much of the ttl.
-        if (this.#version && this.#deadline - now() < (ttl * 2) / 3) await this.#renew(timeout);
-        if (now() < this.#deadline) return;
+        if (this.#version && this.#left() < (ttl * 2) / 3) await this.#renew(timeout);
+        if (this.#left() > 0) return;
       } catch (error) {
-        if (!isTransient(error) || !(attempt || isPatient) || now() >= deadline) throw error;
+        if (!isTransient(error) || !(attempt || outlastsOutage) || now() >= deadline) throw error;
         this.#transport.warn(
           "lock",
           `the wait for the lock "${this.#key}" continues after an error: ${error.message}`,
@@ -183,20 +187,31 @@ class Lease {
   async #keep() {
     const { signal } = this.#ended;
     while (!signal.aborted) {
-      await sleep(this.#deadline - now() - (this.#ttl * 2) / 3, signal);
-      if (signal.aborted) return;
-      const left = this.#deadline - now();
+      const left = this.#left();
+      const pause = left - (this.#ttl * 2) / 3;
       if (left <= 0) return this.#lose();
-      const timer = after(left, () => this.#lose());
-      await this.#renew(Math.min(left, TIMEOUT_MAX)).catch(
-        (error) => isTransient(error) || signal.aborted || this.#lose(),
-      );
-      clearTimeout(timer);
+      if (pause > 0) await sleep(Math.min(pause, CLOCK_CHECK), signal);
+      else
+        await this.#renew(Math.min(left, TIMEOUT_MAX)).catch(
+          (error) => isTransient(error) || signal.aborted || this.#lose(),
+        );
     }
+  }
+
+  /** Reports the loss on time, even while a renewal is in progress. */
+  async #guard() {
+    const { signal } = this.#ended;
+    while (this.#isHeld()) await sleep(Math.min(this.#left(), CLOCK_CHECK), signal);
+  }
+
+  #isHeld() {
+    if (!this.#ended.signal.aborted && this.#left() <= 0) this.#lose();
+    return !this.#ended.signal.aborted;
   }
 
   /** Returns false if the lock was not ours any more. */
   async #release() {
+    let closeBy = 0;
     this.#ended.abort();
     const transport = this.#transport,
       { signal } = this.#closed,
@@ -206,7 +221,9 @@ class Lease {
       transport
         .request(request, { timeout, signal })
         .catch((error) =>
-          signal.aborted ? transport.hurry(request, this.#closeBy) : Promise.reject(error),
+          signal.aborted
+            ? transport.hurry(request, (closeBy ||= now() + RELEASE_TIMEOUT))
+            : Promise.reject(error),
         );
     try {
       if (this.#pending) this.#settle(await send(this.#pending.request));
@@ -250,7 +267,9 @@ function elect(newLease, work, onError, onClosed) {
     // The pause gives other candidates their turn.
     for (; !stop.signal.aborted; await sleep(1, stop.signal)) {
       lease = newLease();
-      await lease.run(lead, Infinity, true).catch((error) => stop.signal.aborted || onError(error));
+      await lease
+        .run(lead, { wait: Infinity, outlastsOutage: true })
+        .catch((error) => stop.signal.aborted || onError(error));
     }
   }
 

@@ -18,7 +18,7 @@ const isDone = (result) => !result.problem || result.problem.code === "no-such-k
  * Returns the result of each operation, and repeats those that fail. The timeout counts from the
  * last progress.
  * @param {Transport} transport
- * @param {{op: string}[]} operations
+ * @param {{op: string, key?: string}[]} operations
  * @param {Manner} [manner]
  * @returns {Promise<any[]>}
  */
@@ -39,7 +39,6 @@ async function batch(transport, operations, manner) {
     method: "POST",
     path,
     headers: { "Content-Type": "application/json" },
-    isWrite,
     inspect,
   };
 
@@ -50,6 +49,8 @@ async function batch(transport, operations, manner) {
       sent < Math.min(most, open.length) && (length += texts[open[sent]].length) <= LENGTH_MAX;
     )
       sent++;
+    if (isWrite)
+      request.writtenKeys = open.slice(0, sent).flatMap((index) => operations[index].key ?? []);
     request.body = `{"ops":[${open.slice(0, sent).map((index) => texts[index])}]}`;
   }
 

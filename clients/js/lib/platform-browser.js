@@ -1,52 +1,30 @@
 // Connections and bytes in a browser: the equal of platform.js.
 "use strict";
 
+const { FetchConnections } = require("./fetch.js");
+
+const TIMED_OUT =
+  "timed out. If the node is up, you may have hit the browser's limit of six connections to it, " +
+  "which all tabs share: each watch or mirror takes one";
+
 /**
- * Safari cannot iterate over a stream.
- * @param {Response} response
+ * @param {string} url
+ * @param {RequestInit} options
  */
-async function* parts(response) {
-  const reader = response.body?.getReader();
-  for (let part; (part = (await reader?.read())?.value);) yield part;
-}
-
-class Connections {
-  #origin;
-
-  /**
-   * @param {string} origin
-   * @param {string | undefined} caFile
-   */
-  constructor(origin, caFile) {
-    if (caFile) throw new TypeError("a page cannot use caFile: add the CA to the browser");
-    this.#origin = origin;
-  }
-
-  /** @param {import("./platform.js").Outgoing} request */
-  async send({ path, ...request }) {
-    if (/\/\.\.?(\?|$)/.test(path))
-      throw new RangeError(
-        'browsers remove the keys "." and ".." from a URL: use getMany or putMany',
-      );
-    const response = await fetch(this.#origin + path, {
-      .../** @type {RequestInit} */ (request),
-      cache: "no-store",
-    }).catch((cause) => {
-      throw new Error(`the node is down, or its CORS_ORIGINS does not list ${globalThis.origin}`, {
-        cause,
-      });
+const send = (url, options) =>
+  fetch(url, { ...options, cache: "no-store" }).catch((cause) => {
+    throw new Error(`the node is down, or its CORS_ORIGINS does not list ${globalThis.origin}`, {
+      cause,
     });
-    const bytes = async () => new Uint8Array(await response.arrayBuffer());
-    return {
-      statusCode: response.status,
-      headers: Object.fromEntries(response.headers),
-      body: parts(response),
-      bytes,
-    };
-  }
+  });
 
-  /** The browser manages its connections. */
-  reset() {}
+/**
+ * @param {string} origin
+ * @param {string | undefined} caFile
+ */
+function connectionsTo(origin, caFile) {
+  if (caFile) throw new TypeError("a page cannot use caFile: add the CA to the browser");
+  return new FetchConnections(origin, send, (content) => new Uint8Array(content));
 }
 
 /** @param {string | Uint8Array} value */
@@ -62,4 +40,13 @@ const fromBase64 = (text) => Uint8Array.from(atob(text), (letter) => letter.char
 const randomId = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
 const variable = () => undefined;
 
-module.exports = { Connections, fromBase64, randomId, toBase64, toBytes, toText, variable };
+module.exports = {
+  TIMED_OUT,
+  connectionsTo,
+  fromBase64,
+  randomId,
+  toBase64,
+  toBytes,
+  toText,
+  variable,
+};

@@ -1,9 +1,11 @@
-// Connections and bytes in Node.js. For a browser, bundlers take platform-browser.js instead.
+// Connections and bytes in Node.js and Bun. For a browser, bundlers take platform-browser.js
+// instead.
 "use strict";
 
 const { randomUUID } = require("node:crypto");
 const { readFileSync } = require("node:fs");
-const { Pool, buildConnector } = require("undici");
+const { FetchConnections } = require("./fetch.js");
+const { UndiciConnections } = require("./undici.js");
 
 /**
  * @typedef {{method: string, path: string, headers: Record<string, string>, body?: string |
@@ -14,58 +16,21 @@ const { Pool, buildConnector } = require("undici");
  *   bytes(): Promise<Buffer>}} Incoming
  */
 
-/** The connections to one node. Idle ones do not keep a process alive. */
-class Connections {
-  #origin;
-  #connect;
-  /** @type {Pool | undefined} */
-  #pool;
+const TIMED_OUT = "timed out";
 
-  /**
-   * @param {string} origin
-   * @param {string | undefined} caFile
-   * @param {number} timeout
-   */
-  constructor(origin, caFile, timeout) {
-    this.#origin = origin;
-    this.#connect = buildConnector({
-      ca: caFile ? readFileSync(caFile) : undefined,
-      timeout: Math.ceil(1000 * timeout),
-    });
-  }
-
-  /**
-   * Unlike `fetch`, a pool leaves `.` and `..` in a path.
-   * @param {Outgoing} request
-   * @returns {Promise<Incoming>}
-   */
-  async send(request) {
-    const { statusCode, headers, body } = await (this.#pool ??= this.#open()).request(
-      /** @type {any} */ (request),
-    );
-    return { statusCode, headers, body, bytes: async () => Buffer.from(await body.arrayBuffer()) };
-  }
-
-  /** Later requests get new connections. Those in progress may finish. */
-  reset() {
-    this.#pool?.close(() => {});
-    this.#pool = undefined;
-  }
-
-  #open() {
-    /** @type {Pool} */
-    const pool = new Pool(this.#origin, {
-      headersTimeout: 0,
-      bodyTimeout: 0,
-      // undici connects once more for a request that was aborted. That must neither burden a silent
-      // node nor delay an exit.
-      connect: (options, done) => {
-        if (pool.closed) done(new Error("the connection was closed"), null);
-        else /** @type {any} */ (this.#connect(options, done))?.unref();
-      },
-    });
-    return pool;
-  }
+/**
+ * @param {string} origin
+ * @param {string | undefined} caFile
+ */
+function connectionsTo(origin, caFile) {
+  const ca = caFile ? readFileSync(caFile) : undefined;
+  if (!process.versions.bun) return new UndiciConnections(origin, ca);
+  // Bun replaces undici with a stub, but its `fetch` accepts a CA.
+  return new FetchConnections(
+    origin,
+    (url, options) => fetch(url, { ...options, redirect: "manual", ...(ca && { tls: { ca } }) }),
+    (content) => Buffer.from(content),
+  );
 }
 
 /**
@@ -88,4 +53,13 @@ const randomId = () => randomUUID();
 /** @param {string} name */
 const variable = (name) => process.env[name] || undefined;
 
-module.exports = { Connections, fromBase64, randomId, toBase64, toBytes, toText, variable };
+module.exports = {
+  TIMED_OUT,
+  connectionsTo,
+  fromBase64,
+  randomId,
+  toBase64,
+  toBytes,
+  toText,
+  variable,
+};

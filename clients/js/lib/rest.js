@@ -16,7 +16,7 @@ const { fromBase64, randomId, toBytes, toText } = require("./platform.js");
  * @property {string} path
  * @property {Record<string, string>} [headers]
  * @property {string | Uint8Array} [body]
- * @property {boolean} [isWrite]
+ * @property {string[]} [writtenKeys] Only a write has them.
  * @property {string} [route] Requests with the same route have the same home replica.
  * @property {(response: Response) => void} [inspect] Throws if a response with the status 200 is a
  *   failure all the same.
@@ -117,7 +117,7 @@ function write(method, key, options, usual) {
   return Object.assign(request, {
     headers,
     body: value === undefined ? undefined : toBytes(value),
-    isWrite: true,
+    writtenKeys: [check.key(key)],
   });
 }
 
@@ -203,13 +203,18 @@ function jsonOf({ body }) {
  * @param {any} problem
  * @param {Response["headers"]} headers
  */
-function errorOfProblem(status, { code = "unknown", detail, outcome, parameters }, headers = {}) {
+function errorOfProblem(
+  status,
+  { code = "unknown", detail, outcome, parameters, down_for_ms },
+  headers = {},
+) {
   // The detail then only counts them.
   const more = parameters?.length > 1 ? ` ${JSON.stringify(parameters)}` : "";
   const Kind = status === 412 ? ConditionFailed : code === "out-of-range" ? OutOfRange : StoreError;
   const error = new Kind(`${status} ${code}: ${detail}${more}`, status, code),
     expiry = headers["a3-expires-at"];
   error.mayBeApplied = status >= 500 && outcome !== "not_applied";
+  if (down_for_ms) error.downFor = down_for_ms / 1000;
   if (error instanceof OutOfRange && expiry) error.expiresAt = new Date(expiry);
   if (error instanceof ConditionFailed) error.version = headers["a3-version"];
   return error;
@@ -259,7 +264,8 @@ function isResult({ path }, response) {
 }
 
 /** @param {any} cause */
-const isRefusal = (cause) => ["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN"].includes(cause?.code);
+const isRefusal = (cause) =>
+  ["ECONNREFUSED", "ConnectionRefused", "ENOTFOUND", "EAI_AGAIN"].includes(cause?.code);
 
 /**
  * @param {URL} address

@@ -2,9 +2,8 @@
 // of its address.
 "use strict";
 
+const { StoreError } = require("./errors.js");
 const { isRefusal } = require("./rest.js");
-
-/** @import { StoreError } from "./errors.js" */
 
 const ROUTES_MAX = 20_000;
 // For how many seconds a node that has failed gets no routed request, and one without a response is
@@ -102,9 +101,15 @@ class Attempts {
   #nodes;
   #deadline;
   #limit;
-  #isPatient;
+  #failFast;
   #isRouted;
-  #mayBeApplied = false;
+  #timeout;
+  mayBeApplied = false;
+  isClockCorrected = false;
+  /** The nodes that have refused the connection. @type {number[]} */
+  #refusing = [];
+  /** The nodes that have reported a long outage of a replica. @type {number[]} */
+  #reporting = [];
   /** @type {number[]} */
   #failures = [];
   /** The nodes that are not worth a wait. @type {number[]} */
@@ -113,17 +118,19 @@ class Attempts {
   #best;
 
   /**
-   * A patient request also waits for a cluster that it has never reached.
+   * With `failFast`, it does not wait for a cluster that it has never reached, or for a replica
+   * that has long been down.
    * @param {Nodes} nodes
    * @param {number} now
-   * @param {{timeout: number, attemptTimeout: number, isPatient: boolean, route?: string, first?:
+   * @param {{timeout: number, attemptTimeout: number, failFast: boolean, route?: string, first?:
    *   number}} options
    */
-  constructor(nodes, now, { timeout, attemptTimeout, isPatient, route, first }) {
+  constructor(nodes, now, { timeout, attemptTimeout, failFast, route, first }) {
     this.#nodes = nodes;
+    this.#timeout = timeout;
     this.#deadline = now + timeout;
     this.#limit = Math.min(attemptTimeout, nodes.count > 1 ? timeout / 2 : timeout);
-    this.#isPatient = isPatient;
+    this.#failFast = failFast;
     // A route may lead to a silent node, so it needs time to spare.
     this.node =
       first ??
@@ -146,9 +153,13 @@ class Attempts {
    * @param {number} now
    */
   failed(error, now) {
+    if (error.code === "mistimed" && !this.isClockCorrected) {
+      this.isClockCorrected = true;
+      return;
+    }
     const nodes = this.#nodes,
       { node } = this,
-      mayBeApplied = (this.#mayBeApplied ||= error.mayBeApplied);
+      mayBeApplied = (this.mayBeApplied ||= error.mayBeApplied);
     // The address of a route may lead to another cluster, or have a host name that its node
     // rejects.
     const isMisled =
@@ -159,14 +170,36 @@ class Attempts {
       throw Object.assign(error, { mayBeApplied });
     nodes.failed(node, error, now);
     if (!this.#best || worth(error) >= worth(this.#best)) this.#best = error;
-    const isAbsent = isRefusal(error.cause) && !nodes.hasResponded && !this.#isPatient;
+    const isAbsent = isRefusal(error.cause) && !nodes.hasResponded && this.#failFast;
     if ((isAbsent || isWrongAddress(error)) && !this.#hopeless.includes(node))
       this.#hopeless.push(node);
-    if (now >= this.#deadline || this.#hopeless.length === nodes.count)
+    if (now >= this.#deadline || this.#hopeless.length === nodes.count || this.#isLongOutage(error))
       throw Object.assign(this.#best, { mayBeApplied });
     this.#failures[node] = (this.#failures[node] ?? 0) + (error.status ? 1 : 2);
     this.node = this.#isRouted ? nodes.current : nodes.next(node, now, this.#failures);
     this.#isRouted = false;
+  }
+
+  /**
+   * Throws if the request has used up its time while it waited for a permit.
+   * @param {number} now
+   */
+  checkTime(now) {
+    if (now < this.#deadline) return;
+    const error = this.#best ?? new StoreError("timed out while earlier calls got no response");
+    throw Object.assign(error, { mayBeApplied: this.mayBeApplied });
+  }
+
+  /**
+   * A replica that has been down for longer than we would wait is not just restarting. One report
+   * is not enough, because its node may be the one that is cut off.
+   * @param {StoreError} error
+   */
+  #isLongOutage(error) {
+    if (isRefusal(error.cause)) this.#refusing.push(this.node);
+    if ((error.downFor ?? 0) >= this.#timeout) this.#reporting.push(this.node);
+    const listening = this.#nodes.count - new Set(this.#refusing).size;
+    return this.#failFast && 2 * new Set(this.#reporting).size > listening;
   }
 }
 

@@ -15,7 +15,8 @@ function expand(address) {
   if (!number) return address;
   if (!variable("A3_DEV_DIR")) return String(8000 + Number(number));
   throw new RangeError(
-    `A3_HOST has "${address}", whose port depends on A3_DEV_DIR. Use the address that \`a3 dev ls\` prints`,
+    `A3_HOST has "${address}", whose port depends on A3_DEV_DIR. ` +
+      "Use the address that `a3 dev ls` prints",
   );
 }
 

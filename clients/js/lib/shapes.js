@@ -39,6 +39,9 @@
  * @property {number} [attemptTimeout] The limit of one attempt.
  * @property {Consistency} [consistency] The level of reads and plain writes. Below `linearizable`,
  *   a retried write may be applied twice.
+ * @property {boolean} [failFast] Whether a call fails at once if no cluster is running, or if a
+ *   replica that it needs has long been down.
+ * @property {boolean} [cancelOnClose] Whether `close()` also stops retries and the work of `lock`.
  * @property {(message: string) => void} [onWarning] Replaces `console.warn`.
  */
 /** @typedef {{consistency?: Consistency}} Level */

@@ -6,11 +6,12 @@ const { ConditionFailed, StoreError } = require("./errors.js");
 const { Lease, elect } = require("./lock.js");
 const { batch, entries, pages, readMany } = require("./many.js");
 const { toBase64, toBytes } = require("./platform.js");
+const { Follower } = require("./redirects.js");
 const rest = require("./rest.js");
 const { withVariables } = require("./settings.js");
 const { now, onAbort, pause } = require("./time.js");
-const { Transport } = require("./transport.js");
-const { Watch, mirror } = require("./watch.js");
+const { Transport, transports } = require("./transport.js");
+const { Watch, changeOf, mirror } = require("./watch.js");
 
 /**
  * @import { Change, Election, Entry, Level, Lock, Mirror, Options, PutOptions, ReadOptions,
@@ -18,12 +19,19 @@ const { Watch, mirror } = require("./watch.js");
  */
 
 // The names of options.
-const CLIENT = ["token", "caFile", "timeout", "attemptTimeout", "consistency", "onWarning"];
+const CLIENT = [
+  "token",
+  "caFile",
+  "timeout",
+  "attemptTimeout",
+  "consistency",
+  "failFast",
+  "cancelOnClose",
+  "onWarning",
+];
 const READ = ["consistency", "timeout", "onTrace"];
 const WRITE = ["ifMatch", "ifAbsent", "ifExists", "idempotencyKey", "onReceipt", ...READ];
 const PUT = ["ttl", "contentType", ...WRITE];
-// Marks the options of `connect`, whose defaults differ from those of the constructor.
-const QUICK = Symbol("quick");
 
 /**
  * `keys.map(store.get, store)` passes an index as the options.
@@ -53,13 +61,11 @@ function checkListing(prefix, options, ...names) {
 class Store {
   #transport;
   #consistency;
-  #isPatient;
   /** What `close` must end. @type {Set<{close(): unknown}>} */
   #running = new Set();
 
   /**
-   * Unlike `connect`, this is linearizable by default, and retries for 30 s. An address without a
-   * scheme uses HTTPS if there is a `token` or a `caFile`.
+   * Prefer `connect`. This constructor has other defaults, and ignores the environment.
    * @param {string | string[]} addresses
    * @param {Options} options
    */
@@ -73,9 +79,9 @@ class Store {
       ),
       CLIENT,
     );
-    const isPatient = (this.#isPatient = !(QUICK in options));
-    this.#transport = new Transport(addresses, options, isPatient);
-    this.#consistency = options.consistency ?? (isPatient ? "linearizable" : undefined);
+    this.#transport = new Transport(addresses, options);
+    transports.set(this, this.#transport);
+    this.#consistency = options.consistency ?? "linearizable";
   }
 
   /**
@@ -410,12 +416,10 @@ class Store {
     return lease
       .run(
         (lock) => {
-          // Programs for version 0.3.0 may close the client while their work still needs the lock.
-          if (this.#isPatient) this.#running.delete(lease);
+          if (!this.#transport.cancelOnClose) this.#running.delete(lease);
           return work(lock);
         },
-        wait,
-        false,
+        { wait },
       )
       .finally(() => this.#running.delete(lease));
   }
@@ -440,7 +444,8 @@ class Store {
     const warn = (error) =>
       this.#transport.warn(
         `election ${key}`,
-        `campaigning for "${key}" again after ${error instanceof StoreError ? error : (error?.stack ?? error)}`,
+        `campaigning for "${key}" again after ` +
+          (error instanceof StoreError ? error : (error?.stack ?? error)),
       );
     const election = elect(this.#leases(key, ttl, holder, consistency), work, warn, () =>
       this.#running.delete(election),
@@ -465,15 +470,7 @@ class Store {
         try {
           for await (const found of watch.changes()) {
             if (watch.signal.aborted) return;
-            if (found === "synced") yield { kind: "synced" };
-            else if (found.entry)
-              yield {
-                kind: "put",
-                key: found.key,
-                value: found.entry.value,
-                version: found.version,
-              };
-            else yield { kind: "delete", key: found.key, version: found.version };
+            yield changeOf(found);
           }
         } finally {
           forget();
@@ -487,14 +484,24 @@ class Store {
    * Returns a read-only map of the entries with this prefix, which follows the store until it is
    * closed.
    * @param {string} prefix
-   * @param {Level} options
+   * @param {Level & {onChange?: (change: Change) => unknown}} options `onChange` runs after each
+   *   later change of the map.
    * @returns {Promise<Mirror>}
    */
   async mirror(prefix, options = {}) {
-    checkListing(prefix, options);
-    return mirror(this.#watch(prefix), (error) =>
-      this.#transport.warn("mirror", `the mirror of "${prefix}" is stale: ${error}`),
+    const { onChange } = checkListing(prefix, options, "onChange");
+    return mirror(this.#watch(prefix), onChange, (problem) =>
+      this.#transport.warn("mirror", `the mirror of "${prefix}" ${problem}`),
     );
+  }
+
+  static {
+    // Not a method, so that it stays out of the type declarations.
+    Object.defineProperty(this.prototype, Symbol.for("nodejs.util.inspect.custom"), {
+      value() {
+        return `Store of ${transports.get(this)?.link.addresses.join(", ")}`;
+      },
+    });
   }
 
   /** @param {string} prefix */
@@ -580,11 +587,11 @@ function connect(addresses, options) {
     if (options) throw new TypeError("expected connect(options) or connect(addresses, options)");
     return connect(undefined, check.options(addresses, CLIENT));
   }
-  const { urls, ...all } = {
-    ...withVariables(addresses, check.options(options ?? {}, CLIENT)),
-    [QUICK]: true,
-  };
-  return new Store(urls, all);
+  const { urls, ...given } = withVariables(addresses, check.options(options ?? {}, CLIENT));
+  const { timeout = 4, consistency = "quorum", failFast = true, cancelOnClose = true } = given;
+  const store = new Store(urls, { ...given, timeout, consistency, failFast, cancelOnClose });
+  if (addresses === undefined) transports.get(store)?.followTests(new Follower(), options?.token);
+  return store;
 }
 
 module.exports = { Store, connect };

@@ -46,4 +46,15 @@ async function sleep(seconds, signal) {
 const pause = (attempt, signal) =>
   sleep((0.5 + Math.random() / 2) * Math.min(0.01 * 2 ** attempt, 0.3), signal);
 
-module.exports = { after, now, onAbort, pause, sleep };
+/**
+ * Returns a function that tells how many of these seconds are left. It reads two clocks, because
+ * the monotonic one stops during sleep, and the wall clock can go back.
+ * @param {number} seconds
+ */
+function countdown(seconds) {
+  const monotonic = now();
+  const wall = Date.now();
+  return () => seconds - Math.max(now() - monotonic, (Date.now() - wall) / 1000);
+}
+
+module.exports = { after, countdown, now, onAbort, pause, sleep };

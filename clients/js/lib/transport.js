@@ -1,17 +1,22 @@
 // Sends requests to a cluster, as retries.js decides.
 "use strict";
 
-const check = require("./check.js");
+const { abandon, timeToSettle } = require("./deadlines.js");
 const { StoreError, closedError } = require("./errors.js");
-const { Connections } = require("./platform.js");
+const { Link } = require("./link.js");
+const { TIMED_OUT } = require("./platform.js");
 const rest = require("./rest.js");
-const { Attempts, Nodes } = require("./retries.js");
+const { Attempts } = require("./retries.js");
+const { Semaphore } = require("./semaphore.js");
 const { after, now, onAbort, pause, sleep } = require("./time.js");
 
+/** @import { Attempt } from "./link.js" */
+/** @import { Follower, Redirect } from "./redirects.js" */
 /** @import { Request, Response } from "./rest.js" */
 /**
  * @typedef {object} Manner
  * @property {number} [timeout]
+ * @property {boolean} [failFast]
  * @property {AbortSignal} [signal]
  * @property {number} [first] The node of the first attempt.
  * @property {(response: Response) => void} [onResponse] Gets each response, errors included.
@@ -28,44 +33,75 @@ const WARNING_PAUSE = 10;
 const HURRY_STEP = 0.15,
   HURRY_MAX = 8;
 
+// Without a limit, the calls of a large `Promise.all` would delay each other until all time out.
+// Retries have their own, so that calls that keep failing do not block the others.
+const PERMITS_MAX = 64;
+
 class Transport {
-  #addresses;
-  #connections;
-  #headers;
-  #isPatient;
+  #ownLink;
+  /** @type {{follower: Follower, token?: string} | undefined} */
+  #following;
+  /** @type {{redirect: Redirect, link: Link} | undefined} */
+  #redirected;
+  #failFast;
   #onWarning;
   #closes = 0;
+  #firstAttempts = new Semaphore(PERMITS_MAX);
+  #retries = new Semaphore(PERMITS_MAX);
+  #succeededAt = 0;
   /** @type {Map<string, number>} */
   #quietUntil = new Map();
 
   /**
    * @param {string | string[]} addresses
    * @param {import("./shapes.js").Options} options
-   * @param {boolean} isPatient
    */
-  constructor(addresses, { token, caFile, timeout, attemptTimeout, onWarning }, isPatient) {
-    this.timeout = timeout ?? (isPatient ? 30 : 4);
-    this.#addresses = check.addresses(addresses, Boolean(token || caFile));
+  constructor(addresses, options) {
+    const {
+      timeout = 30,
+      attemptTimeout,
+      failFast = false,
+      cancelOnClose = false,
+      onWarning,
+    } = options;
+    this.#ownLink = new Link(addresses, options);
+    this.timeout = timeout;
     // A silent node must leave time for the others.
-    this.attemptTimeout = Math.min(
-      attemptTimeout ?? (this.#addresses.length > 1 ? Math.min(3, 0.4 * this.timeout) : 3),
-      this.timeout,
-    );
-    this.#connections = this.#addresses.map(
-      ({ origin }) => new Connections(origin, caFile, this.attemptTimeout),
-    );
-    this.nodes = new Nodes(this.#addresses.length);
-    this.#headers = {
-      ...(token && { Authorization: `Bearer ${token.trim()}` }),
-      ...(this.nodes.count > 1 && { "A3-Route": "true" }),
-    };
-    this.#isPatient = isPatient;
+    const usual = this.#ownLink.nodes.count > 1 ? Math.min(3, 0.4 * timeout) : 3;
+    this.attemptTimeout = Math.min(attemptTimeout ?? usual, timeout);
+    this.#failFast = failFast;
+    this.cancelOnClose = cancelOnClose;
     this.#onWarning = onWarning ?? ((message) => console.warn(`a3-store: ${message}`));
+  }
+
+  /**
+   * @param {Follower} follower
+   * @param {string} [token] The token that the caller has passed.
+   */
+  followTests(follower, token) {
+    this.#following = { follower, token };
+  }
+
+  /** The cluster to use: the client's own, or that of a running test. */
+  get link() {
+    const redirect = this.#following?.follower.redirect;
+    if (!this.#following || !redirect) return this.#ownLink;
+    if (this.#redirected?.redirect !== redirect) {
+      const { A3_HOST, A3_TOKEN, A3_CA_FILE } = redirect.variables;
+      const { follower, token = A3_TOKEN } = this.#following;
+      const credentials = {
+        token: follower.wasCreatedDuring(redirect) ? token : A3_TOKEN,
+        caFile: A3_CA_FILE,
+      };
+      this.#redirected = { redirect, link: new Link(A3_HOST, credentials) };
+    }
+    return this.#redirected.link;
   }
 
   close() {
     this.#closes++;
-    for (const connections of this.#connections) connections.reset();
+    this.#ownLink.dropIdleConnections();
+    this.#redirected?.link.dropIdleConnections();
   }
 
   /**
@@ -86,8 +122,9 @@ class Transport {
     if (receipt?.replicas?.length !== 2) return;
     this.warn(
       "copies",
-      "a3.store keeps two copies of each key, so counters, merges and locks will not survive a dead node. " +
-        "Run `a3 replication-factor 3`, or start with `a3 dev --rf 3`",
+      "a3.store keeps two copies of each key, so counters, merges and locks will not " +
+        "survive a dead node. Start with `a3 dev --rf 3`, or run `a3 replication-factor 3` " +
+        "while all nodes are up",
       Infinity,
     );
   }
@@ -99,8 +136,9 @@ class Transport {
    * @returns {Promise<Response>}
    */
   request(request, manner = {}) {
-    return this.#retry(request, manner, async (node, abort) => {
-      const incoming = await this.#send(node, request, abort);
+    return this.#retry(request, manner, async (attempt) => {
+      const { link, node, abort } = attempt;
+      const incoming = await link.send(request, attempt);
       const response = {
         status: incoming.statusCode,
         headers: incoming.headers,
@@ -109,11 +147,12 @@ class Transport {
       };
       // The next attempt may have changed the request.
       if (abort.signal.aborted) throw abort.signal.reason;
+      link.clock.learn(response.headers);
       manner.onResponse?.(response);
       if (!rest.isResult(request, response))
-        throw rest.errorOfResponse(this.#addresses[node], response);
+        throw rest.errorOfResponse(link.addresses[node], response);
       request.inspect?.(response);
-      this.nodes.succeeded(node, request.route, response.headers);
+      link.nodes.succeeded(node, request.route, response.headers);
       return response;
     });
   }
@@ -146,7 +185,7 @@ class Transport {
    * @param {number} deadline
    */
   async hurry(request, deadline) {
-    const { current, count } = this.nodes,
+    const { current, count } = this.link.nodes,
       done = new AbortController(),
       { signal } = done;
     const timer = after(deadline - now(), () => done.abort());
@@ -175,11 +214,12 @@ class Transport {
   async *events(path, manner) {
     const request = { method: "GET", path, headers: { Accept: "text/event-stream" } },
       read = rest.eventReader();
-    const { node, abort, body } = await this.#retry(request, manner, async (node, abort) => {
-      const { statusCode: status, headers, body, bytes } = await this.#send(node, request, abort);
+    const { node, abort, body } = await this.#retry(request, manner, async (attempt) => {
+      const { link, node, abort } = attempt;
+      const { statusCode: status, headers, body, bytes } = await link.send(request, attempt);
       if (status === 200 && headers["content-type"]?.startsWith("text/event-stream"))
         return { node, abort, body };
-      throw rest.errorOfResponse(this.#addresses[node], {
+      throw rest.errorOfResponse(link.addresses[node], {
         status,
         headers,
         body: await bytes(),
@@ -206,70 +246,94 @@ class Transport {
   }
 
   /**
-   * @param {number} node
-   * @param {Request} request
-   * @param {AbortController} abort
-   */
-  #send(node, { method, path, headers, body }, { signal }) {
-    const base = this.#addresses[node].pathname.replace(/\/$/, "");
-    return this.#connections[node].send({
-      method,
-      path: base + path,
-      headers: { ...this.#headers, ...headers },
-      body,
-      signal,
-    });
-  }
-
-  /**
    * @template T
    * @param {Request} request
    * @param {Manner} manner
-   * @param {(node: number, abort: AbortController) => Promise<T>} attempt
+   * @param {(attempt: Attempt) => Promise<T>} send
    */
-  async #retry(
-    { route, isWrite = false },
-    { timeout = this.timeout, signal, first, onRetry },
-    attempt,
-  ) {
-    const attempts = new Attempts(this.nodes, now(), {
-      timeout,
-      attemptTimeout: this.attemptTimeout,
-      isPatient: this.#isPatient,
-      route,
-      first,
-    });
-    for (let count = 0, closes = this.#closes; !signal?.aborted; await pause(count++, signal)) {
-      const { node } = attempts,
-        begin = now();
-      try {
-        return await limited(attempts.limit(begin), signal, (abort) => attempt(node, abort));
-      } catch (cause) {
-        if (signal?.aborted) break;
-        if (cause instanceof RangeError) throw cause; // The platform cannot send this request.
-        const error =
-          cause instanceof StoreError ? cause : rest.errorOfNetwork(this.#addresses[node], cause);
-        error.mayBeApplied &&= isWrite;
-        // The node's other connections are likely dead, too. Each would cost an attempt.
-        if (!error.status) this.#connections[node].reset();
-        if (rest.isRefusal(cause) && !this.nodes.hasResponded) {
-          error.message += `. Start a cluster with \`a3 dev\`, or check the addresses (A3_HOST): ${this.#addresses.join(", ")}`;
-        }
-        attempts.failed(error, now());
-        // Retries would delay the exit. But a call of `new Store()` has always outlived `close()`.
-        if (closes !== this.#closes && !this.#isPatient && !signal) break;
-        if (this.#isPatient && error.status !== 409) {
-          this.warn(
-            `retry ${error.status}`,
-            `a request failed, and is retried for up to ${Math.ceil(timeout)} s: ${error.message}`,
+  async #retry(request, manner, send) {
+    const { timeout = this.timeout, failFast = this.#failFast, signal, first, onRetry } = manner;
+    const { route, writtenKeys } = request;
+    const { link, attemptTimeout } = this;
+    this.#following?.follower.checkUnambiguous();
+    // Locks and watches bring their own signal, and nothing may hold them up.
+    const isCall = !signal;
+    const closes = this.#closes;
+    const delay = isCall && writtenKeys ? timeToSettle(writtenKeys) : 0;
+    if (delay > 0) await sleep(delay);
+    const calledAt = now();
+    let attempts;
+    let abandonedUntil = 0;
+    try {
+      for (let count = 0; !signal?.aborted; await pause(count++, signal)) {
+        const permits = count ? this.#retries : this.#firstAttempts;
+        const waiting = isCall && permits.acquire();
+        if (waiting) await waiting;
+        try {
+          // The wait for the first permit counts only since the last success.
+          attempts ??= new Attempts(link.nodes, Math.max(calledAt, this.#succeededAt), {
+            timeout,
+            attemptTimeout,
+            failFast,
+            route,
+            first,
+          });
+          if (waiting) attempts.checkTime(now());
+          const begin = now();
+          const limit = attempts.limit(begin);
+          const { node, isClockCorrected } = attempts;
+          const window = writtenKeys && link.clock.window(limit, isClockCorrected);
+          const outcome = await limited(limit, signal, (abort) =>
+            send({ link, node, abort, window }),
           );
+          if ("result" in outcome) {
+            this.#succeededAt = now();
+            // A late attempt would only repeat this result.
+            if (request.headers?.["Idempotency-Key"]) abandonedUntil = 0;
+            return outcome.result;
+          }
+          const { cause } = outcome;
+          if (signal?.aborted) break;
+          if (cause instanceof RangeError) throw cause; // The platform cannot send this request.
+          const error = cause instanceof StoreError ? cause : link.failed(node, cause);
+          error.mayBeApplied &&= Boolean(writtenKeys);
+          if (mayArriveLate(error)) abandonedUntil = begin + limit;
+          attempts.failed(error, now());
+          if (error.code === "mistimed") continue;
+          // Retries would delay the exit.
+          if (isCall && this.cancelOnClose && closes !== this.#closes) break;
+          this.#warnOfRetry(error, timeout);
+          onRetry?.(now() - begin);
+        } finally {
+          if (isCall) permits.release();
         }
-        onRetry?.(now() - begin);
       }
+    } finally {
+      if (isCall && writtenKeys && abandonedUntil) abandon(writtenKeys, abandonedUntil);
     }
-    throw Object.assign(closedError(), { mayBeApplied: isWrite });
+    throw Object.assign(closedError(), { mayBeApplied: Boolean(writtenKeys) });
+  }
+
+  /**
+   * A client that waits for long says why.
+   * @param {StoreError} error
+   * @param {number} timeout
+   */
+  #warnOfRetry({ status, message }, timeout) {
+    if (this.#failFast || status === 409) return;
+    this.warn(
+      `retry ${status}`,
+      `a request failed, and is retried for up to ${Math.ceil(timeout)} s: ${message}`,
+    );
   }
 }
+
+/**
+ * Even a proxy that reports an error may still deliver the request.
+ * @param {StoreError} error
+ */
+const mayArriveLate = (error) =>
+  error.mayBeApplied && ["unreachable", "unknown"].includes(error.code);
 
 /**
  * Fails on time even if the work ignores the abort, as undici does while it connects.
@@ -277,10 +341,10 @@ class Transport {
  * @param {number} seconds
  * @param {AbortSignal | undefined} signal
  * @param {(abort: AbortController) => Promise<T>} work
- * @returns {Promise<T>}
+ * @returns {Promise<{result: T} | {cause: unknown}>}
  */
 function limited(seconds, signal, work) {
-  return new Promise((resolve, reject) => {
+  return new Promise((resolve) => {
     const abort = new AbortController(),
       timer = after(seconds, stop),
       forget = onAbort(signal, stop);
@@ -290,11 +354,22 @@ function limited(seconds, signal, work) {
     }
     function stop() {
       tidy();
-      reject(new Error("timed out"));
+      resolve({ cause: new Error(TIMED_OUT) });
       abort.abort();
     }
-    work(abort).then(resolve, reject).then(tidy);
+    work(abort)
+      .then(
+        (result) => resolve({ result }),
+        (cause) => resolve({ cause }),
+      )
+      .then(tidy);
   });
 }
 
-module.exports = { SILENCE_MAX, Transport };
+/**
+ * The transport of each client, for the other modules of this package.
+ * @type {WeakMap<object, Transport>}
+ */
+const transports = new WeakMap();
+
+module.exports = { SILENCE_MAX, Transport, transports };

@@ -3,12 +3,13 @@
 
 const { StoreError, closedError, isTransient } = require("./errors.js");
 const { entries, readMany } = require("./many.js");
+const redirects = require("./redirects.js");
 const { sortable, target } = require("./rest.js");
 const { now, pause, sleep } = require("./time.js");
 const { SILENCE_MAX } = require("./transport.js");
 
 /** @import { Found } from "./rest.js" */
-/** @import { Entry, Mirror } from "./shapes.js" */
+/** @import { Change, Entry, Mirror } from "./shapes.js" */
 /** @import { Manner, Transport } from "./transport.js" */
 
 // Limits the values that are in memory at a time.
@@ -24,12 +25,17 @@ const checksum = (bytes) =>
 class Watch {
   #transport;
   #prefix;
+  #link;
   #stop = new AbortController();
   /**
    * Reads go to the node of the stream, or to the last one that has responded in its place.
    * @type {Manner}
    */
-  #manner = { signal: this.#stop.signal, onResponse: ({ node }) => (this.#manner.first = node) };
+  #manner = {};
+  /** Aborts the requests to the current cluster. */
+  #leave = new AbortController();
+  /** Runs when the watch moves to the cluster of a test, or back. */
+  onRedirect = () => {};
   /** What has been reported. @type {Map<string, {version: string, sum: number}>} */
   #known = new Map();
   #freshUntil = 0;
@@ -42,6 +48,21 @@ class Watch {
     this.#transport = transport;
     this.#prefix = prefix;
     this.signal = this.#stop.signal;
+    this.#link = transport.link;
+    redirects.listeners.add(this.#followRedirect);
+  }
+
+  #followRedirect = () => {
+    if (this.#link === this.#transport.link) return;
+    this.#link = this.#transport.link;
+    this.#freshUntil = 0;
+    this.#leave.abort();
+    this.onRedirect();
+  };
+
+  /** Makes the next listing report every key. */
+  forget() {
+    this.#known.clear();
   }
 
   get isStale() {
@@ -49,7 +70,9 @@ class Watch {
   }
 
   close() {
+    redirects.listeners.delete(this.#followRedirect);
     this.#stop.abort();
+    this.#leave.abort();
   }
 
   /**
@@ -57,11 +80,23 @@ class Watch {
    * @returns {AsyncGenerator<Found | "synced">}
    */
   async *changes() {
-    const { signal } = this,
-      { nodes } = this.#transport,
-      manner = this.#manner;
-    let cursor,
-      hasBegun = false;
+    for (let hasMoved = false; !this.signal.aborted; hasMoved = true) {
+      const { signal } = (this.#leave = new AbortController());
+      yield* this.#changesAt(this.#link.nodes, signal, hasMoved);
+    }
+  }
+
+  /**
+   * @param {import("./retries.js").Nodes} nodes
+   * @param {AbortSignal} signal
+   * @param {boolean} hasBegun
+   * @returns {AsyncGenerator<Found | "synced">}
+   */
+  async *#changesAt(nodes, signal, hasBegun) {
+    /** @type {Manner} */
+    const manner = { signal, onResponse: ({ node }) => (manner.first = node) };
+    this.#manner = manner;
+    let cursor;
     for (let attempt = 0; !signal.aborted; await pause(attempt++, signal)) {
       let streamNode = (manner.first ??= nodes.current);
       try {
@@ -108,6 +143,7 @@ class Watch {
    * @param {Found} found
    */
   *#report(found) {
+    if (this.#leave.signal.aborted) return;
     const { key, entry } = found,
       before = this.#known.get(key);
     const state = entry && { version: sortable(entry.version), sum: checksum(entry.value) };
@@ -162,10 +198,11 @@ class Watch {
  * Returns a map once the watch has filled it. After that, no error ends it: it is stale until the
  * watch works again.
  * @param {Watch} watch
- * @param {(error: unknown) => void} onError
+ * @param {((change: Change) => unknown) | undefined} onChange
+ * @param {(problem: string) => void} warn
  * @returns {Promise<Mirror>}
  */
-function mirror(watch, onError) {
+function mirror(watch, onChange, warn) {
   const refusal = {
     value() {
       throw new TypeError("a mirror is read-only: write to the store");
@@ -185,6 +222,21 @@ function mirror(watch, onError) {
   const view = /** @type {Map<string, Entry> & Mirror} */ (Object.defineProperties(map, members));
   let isFilled = false;
 
+  /** @param {Found} found */
+  function apply(found) {
+    if (found.entry) set(found.key, found.entry);
+    else remove(found.key);
+    if (!isFilled || !onChange) return;
+    const notify = async () => onChange(changeOf(found));
+    notify().catch((error) => warn(`got an error from onChange: ${error?.stack ?? error}`));
+  }
+
+  // A test must not see the entries of another cluster.
+  watch.onRedirect = () => {
+    watch.forget();
+    for (const key of [...map.keys()]) apply({ key, version: "" });
+  };
+
   /** @param {(view: Mirror) => void} onFilled */
   async function follow(onFilled) {
     for (; !watch.signal.aborted; await sleep(1, watch.signal)) {
@@ -193,12 +245,11 @@ function mirror(watch, onError) {
           if (found === "synced") {
             isFilled = true;
             onFilled(view);
-          } else if (found.entry) set(found.key, found.entry);
-          else remove(found.key);
+          } else apply(found);
         }
       } catch (error) {
         if (!isFilled) throw error;
-        onError(error);
+        warn(`is stale: ${error}`);
       }
     }
     if (!isFilled) throw closedError();
@@ -211,4 +262,16 @@ function mirror(watch, onError) {
   );
 }
 
-module.exports = { Watch, mirror };
+/**
+ * @param {Found | "synced"} found
+ * @returns {Change}
+ */
+function changeOf(found) {
+  if (found === "synced") return { kind: "synced" };
+  const { key, entry, version } = found;
+  return entry
+    ? { kind: "put", key, value: entry.value, version }
+    : { kind: "delete", key, version };
+}
+
+module.exports = { Watch, changeOf, mirror };

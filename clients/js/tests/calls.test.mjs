@@ -139,8 +139,9 @@ test("close ends watches and waits, frees locks, and leaves the client usable", 
     const waiter = assert.rejects(client.lock("closed", () => assert.fail()), { code: "closed" });
     await Promise.all([client.close(), waiter, watch]);
     assert.deepEqual([lock.held, lock.signal.aborted], [false, true]);
-    await eventually(async () => !await client.exists("closed"), 10);
+    assert.ok(await client.exists("closed"));
   }), LockLost);
+  await eventually(async () => !await client.exists("closed"), 10);
   assert.ok(await client.lock("closed", lock => lock.held));
 });
 

@@ -9,8 +9,9 @@ export class KeyvStore extends EventEmitter<[never]> {
         dialect: string;
         url: string;
     };
-    /** Keyv sets this. @type {string | undefined} */
-    namespace: string | undefined;
+    set namespace(namespace: string | undefined);
+    /** Keyv sets this. */
+    get namespace(): string | undefined;
     /**
      * @param {string} key
      * @returns {Promise<any>}
@@ -28,7 +29,7 @@ export class KeyvStore extends EventEmitter<[never]> {
      * @param {string} value
      * @param {number} [ttl]
      */
-    set(key: string, value: string, ttl?: number): Promise<void>;
+    set(key: string, value: string, ttl?: number): Promise<boolean>;
     /**
      * A condition would tell in one request whether the key had a value, but needs a majority of the
      * copies.

@@ -29,6 +29,7 @@ export type Store = ReturnType<typeof connect>;
 export type NodeContext = {
     after(hook: () => Promise<void>): void;
     diagnostic(message: string): void;
+    signal?: AbortSignal;
     passed?: boolean;
 };
 export type VitestContext = {
@@ -86,8 +87,11 @@ export class Cluster {
      * @param {number} [node]
      */
     drop(node?: number): Fault;
-    /** Ends all faults. */
-    heal(): Promise<void>;
+    /**
+     * Ends the faults of this node, or all faults.
+     * @param {number} [node]
+     */
+    heal(node?: number): Promise<void>;
     /**
      * Runs a command of `a3` against this cluster, such as `run("status")`, and returns its output.
      */

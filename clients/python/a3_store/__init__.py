@@ -1,5 +1,6 @@
 """Client of a3.store. Begin with `connect()` or `connect_async()`. The README is the reference."""
 
+from . import testing
 from ._async_store import AsyncElection, AsyncStore, connect_async
 from ._errors import ConditionFailed, LockLost, OutOfRange, StoreError
 from ._locks import Lock
@@ -22,4 +23,5 @@ __all__ = [
     "StoreError",
     "connect",
     "connect_async",
+    "testing",
 ]

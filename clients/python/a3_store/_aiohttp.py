@@ -1,23 +1,25 @@
 """The `Io` of the async client: aiohttp and tasks."""
 
 import asyncio
+import contextlib
 import math
 import os
 from collections.abc import Callable
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import aiohttp
 from yarl import URL
 
 from ._errors import closed
-from ._io import CONNECTIONS_MAX, SILENCE_MAX, Job, Signal, Steps, T, listening
+from ._io import CONNECTIONS_MAX, SILENCE_MAX, Job, Signal, Steps, T, listening, reset_on_close
 from ._requests import Request
 from ._responses import Response
 from ._settings import Address
 
 NETWORK_ERRORS = (aiohttp.ClientError, OSError, asyncio.TimeoutError)
 # Without this limit, the calls of a large `gather` would delay each other until all time out.
-TURNS_MAX = 64
+PERMITS_MAX = 64
 
 
 class Events:
@@ -34,34 +36,71 @@ class Events:
         self.reply.close()
 
 
-async def _send_once(
-    request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
-) -> aiohttp.ClientResponse:
-    """Keeps aiohttp from repeating a PUT by itself, which would hide that the first one may have
-    been applied.
-    """
-    try:
-        return await send(request)
-    except aiohttp.ClientConnectorError:
-        raise
-    except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as cause:
-        raise aiohttp.ClientConnectionError(str(cause)) from cause
+class Connector(aiohttp.TCPConnector):
+    """A pool that can discard its idle connections, and resets those of abandoned requests."""
+
+    def __init__(self, limit_per_host: int) -> None:
+        super().__init__(limit=0, limit_per_host=limit_per_host)
+        self.generation = 0
+        """Connections from an earlier generation are not reused."""
+        self._generations: WeakKeyDictionary[object, int] = WeakKeyDictionary()
+        self._in_use: dict[aiohttp.ClientRequest, asyncio.Transport | None] = {}
+
+    async def connect(self, req: aiohttp.ClientRequest, *arguments: Any, **options: Any) -> Any:
+        while True:
+            connection = await super().connect(req, *arguments, **options)
+            if (
+                self._generations.setdefault(connection.protocol, self.generation)
+                == self.generation
+            ):
+                self._in_use[req] = connection.transport
+                return connection
+            connection.close()
+
+    async def send_once(
+        self, request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
+    ) -> aiohttp.ClientResponse:
+        try:
+            return await send(request)
+        except aiohttp.ClientConnectorError:
+            raise
+        except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as cause:
+            # aiohttp would retry a PUT by itself, and hide that the first one may have been
+            # applied.
+            raise aiohttp.ClientConnectionError(str(cause)) from cause
+        except (asyncio.TimeoutError, asyncio.CancelledError):
+            if transport := self._in_use.get(request):
+                with contextlib.suppress(AttributeError):  # A TLS transport that is already gone.
+                    reset_on_close(transport.get_extra_info("socket"))
+                    transport.abort()
+            raise
+        finally:
+            self._in_use.pop(request, None)
 
 
 class AsyncIo:
+    is_blocking = False
+
     def __init__(self) -> None:
         # By process and loop. Streams have their own session, so that they cannot use up the
         # connections of requests.
         self.sessions: dict[tuple[int, asyncio.AbstractEventLoop, bool], aiohttp.ClientSession] = {}
         # A loop has only weak references to its tasks.
         self.tasks: set[asyncio.Task[Any]] = set()
-        self.turns: dict[asyncio.AbstractEventLoop, asyncio.Semaphore] = {}
+        self.permits: dict[asyncio.AbstractEventLoop, asyncio.Semaphore] = {}
 
-    async def take_turn(self) -> Callable[[], None]:
+    async def acquire_permit(self) -> Callable[[], None]:
         loop = asyncio.get_running_loop()
-        turns = self.turns.get(loop) or self.turns.setdefault(loop, asyncio.Semaphore(TURNS_MAX))
-        await turns.acquire()
-        return turns.release
+        permits = self.permits.get(loop) or self.permits.setdefault(
+            loop, asyncio.Semaphore(PERMITS_MAX)
+        )
+        await permits.acquire()
+        return permits.release
+
+    def drop_idle_connections(self) -> None:
+        for session in self.sessions.copy().values():
+            if isinstance(session.connector, Connector):
+                session.connector.generation += 1
 
     async def send(self, address: Address, request: Request, timeout: float) -> Response:
         # Otherwise the keys `.` and `..` would be folded.
@@ -99,20 +138,24 @@ class AsyncIo:
         if owner not in self.sessions:
             await self.close_sessions(None)
         if owner not in self.sessions:
-            connector = aiohttp.TCPConnector(
-                limit=0, limit_per_host=0 if is_stream else CONNECTIONS_MAX
-            )
+            connector = Connector(0 if is_stream else CONNECTIONS_MAX)
             self.sessions[owner] = aiohttp.ClientSession(
                 connector=connector,
                 cookie_jar=aiohttp.DummyCookieJar(),
                 timeout=aiohttp.ClientTimeout(),
-                middlewares=[_send_once],
+                middlewares=[connector.send_once],
             )
         return self.sessions[owner]
 
     async def wait(self, *signals: Signal, timeout: float = math.inf) -> None:
-        woken = asyncio.get_running_loop().create_future()
-        with listening(signals, woken.cancel):
+        loop = asyncio.get_running_loop()
+        woken = loop.create_future()
+
+        def wake() -> None:
+            with contextlib.suppress(RuntimeError):  # The loop is closed.
+                loop.call_soon_threadsafe(woken.cancel)
+
+        with listening(signals, wake):
             await asyncio.wait([woken], timeout=None if timeout == math.inf else timeout)
 
     def spawn(self, steps: Steps[T], stop: Signal) -> Job[T]:
@@ -143,5 +186,5 @@ class AsyncIo:
                 and (owner[1] is loop or owner[1].is_closed())
                 and (session := self.sessions.pop(owner, None))
             ):
-                self.turns.pop(owner[1], None)
+                self.permits.pop(owner[1], None)
                 await session.close()

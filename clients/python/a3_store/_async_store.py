@@ -2,15 +2,17 @@
 
 import contextlib
 import math
+import os
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
 
 from ._calls import Calls
 from ._io import Signal, Steps, T
 from ._locks import Campaign, Claim, Lock, Terms
 from ._reads import Listing
+from ._redirects import environment
 from ._requests import Consistency, Duration
 from ._responses import Entry
-from ._settings import Settings
+from ._settings import Settings, find_addresses
 from ._transport import Transport
 from ._watches import Change, Watch
 
@@ -43,6 +45,9 @@ class AsyncElection(Campaign):
 
 class AsyncStore(Calls):
     """The result of `connect_async()`. It has the calls of `Store`. Tasks may share it."""
+
+    def __repr__(self) -> str:
+        return f"<AsyncStore of {self._transport}>"
 
     async def __aenter__(self) -> "AsyncStore":
         return self
@@ -107,7 +112,7 @@ class AsyncStore(Calls):
 
     @contextlib.asynccontextmanager
     async def _hold(self, terms: Terms) -> AsyncIterator[Lock]:
-        claim = Claim(self._transport, terms, self._transport.closing)
+        claim = Claim(self._transport, terms)
         try:
             yield await claim.acquire()
         except BaseException as error:
@@ -124,15 +129,14 @@ def connect_async(
     timeout: Duration = 4,
     attempt_timeout: Duration | None = None,
     consistency: Consistency | None = None,
+    fail_fast: bool = True,
+    cancel_on_close: bool = True,
 ) -> AsyncStore:
     """Like `connect()`, for asyncio. It is no coroutine, and needs no running event loop."""
     from ._aiohttp import AsyncIo  # A program imports only the library that it uses.
 
-    return AsyncStore(
-        Transport(
-            Settings(
-                addresses, token, ca_file, timeout, attempt_timeout, consistency, is_like_curl=True
-            ),
-            AsyncIo(),
-        )
+    found = find_addresses(
+        addresses, token, ca_file, environment() if addresses is None else os.environ
     )
+    settings = Settings(found, timeout, attempt_timeout, consistency, fail_fast, cancel_on_close)
+    return AsyncStore(Transport(settings, AsyncIo(), follows_tests=addresses is None))

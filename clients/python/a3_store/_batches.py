@@ -54,6 +54,7 @@ async def run(
     def fill() -> None:
         batch[:] = _fitting(operations[key] for key in itertools.islice(waiting, limit))
         request.body = json_bytes({"ops": batch})
+        request.keys = list(itertools.islice(waiting, len(batch))) if is_write else ()
 
     def shrink() -> None:
         """Large values or a slow network would let each attempt of the same size fail."""

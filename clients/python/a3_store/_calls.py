@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import inspect
 import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
@@ -22,8 +23,9 @@ from ._requests import (
     WriteOptions,
 )
 from ._responses import Entry, Json, Response
-from ._transport import Transport, backoff
-from ._watches import Mirror, Watch
+from ._retries import backoff
+from ._transport import Transport
+from ._watches import Change, Mirror, Watch
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -43,6 +45,8 @@ class Calls:
         try:
             await _locks.release_soon(claims)
         finally:
+            for claim in claims:
+                claim.is_overdue = True  # A later release closes the connections that it opens.
             await self._transport.io.close()
 
     async def get(
@@ -300,22 +304,28 @@ class Calls:
             raise ValueError("delete_prefix needs a prefix: an empty one would delete all keys")
         try:
             while (keys := await listing.keys()) is not None:
-                count += len(
-                    await self._write_many(
-                        {key: _batches.operation("delete", key) for key in keys}, level, on_receipt
-                    )
-                )
+                await self._delete_many(keys, level, on_receipt)
+                count += len(keys)
         except StoreError as error:
             error.may_be_applied |= count > 0
             raise
         return count
 
-    async def mirror(self, prefix: str = "", *, consistency: Consistency | None = None) -> Mirror:
+    async def mirror(
+        self,
+        prefix: str = "",
+        *,
+        consistency: Consistency | None = None,
+        on_change: Callable[[Change], object] | None = None,
+    ) -> Mirror:
         """Returns a filled map of the keys with the prefix, which follows the store until it is
         closed.
         """
+        requests.check_callback("on_change", on_change)
+        if inspect.iscoroutinefunction(on_change):
+            raise TypeError("on_change must not be async. To await changes, use watch()")
         watch = Watch(self._transport, prefix, consistency)
-        return Mirror(watch, await watch.current())
+        return Mirror(watch, await watch.current(), on_change)
 
     def _level(self, consistency: Consistency | None) -> Consistency | None:
         return requests.level_of(consistency) or self._usual
@@ -334,6 +344,12 @@ class Calls:
         receipt = (await self._write(request, options)).json()
         self._transport.warn_of_two_copies(receipt)
         return receipt
+
+    async def _delete_many(
+        self, keys: Iterable[str], level: Consistency | None, on_receipt: Callback = None
+    ) -> None:
+        operations = {key: _batches.operation("delete", key) for key in keys}
+        await self._write_many(operations, level, on_receipt)
 
     async def _write_many(
         self, operations: dict[str, Json], level: Consistency | None, on_receipt: Callback

@@ -55,6 +55,9 @@ class WrongAddress(StoreError):
 class TooFewCopies(StoreError):
     """The request needs both of two copies, and one fails."""
 
+    down_for = 0.0
+    """For how many seconds that replica is known to have been down."""
+
 
 class BadValue(StoreError, ValueError):
     """An argument that a node would reject, with the status and the code that the node would send."""

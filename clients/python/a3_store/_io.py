@@ -8,6 +8,8 @@ import contextlib
 import math
 import os
 import queue
+import socket
+import struct
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from typing import Any, Generic, Protocol, TypeVar, cast
 
@@ -80,11 +82,13 @@ class Job(Signal, Generic[T]):
 
 
 class Io(Protocol):
-    async def take_turn(self) -> Callable[[], None] | None:
-        """Waits while too many calls make their first attempt.
+    is_blocking: bool
 
-        Returns the function that ends the turn.
-        """
+    async def acquire_permit(self) -> Callable[[], None] | None:
+        """Waits while too many calls make their first attempt. Returns the release function."""
+
+    def drop_idle_connections(self) -> None:
+        """Makes the next request to each node open a new connection."""
 
     async def send(self, address: Address, request: Request, timeout: float) -> Response:
         """Makes one attempt. Raises `StoreError` if there is no response."""
@@ -115,6 +119,13 @@ def block(*signals: Signal, timeout: float) -> None:
     woken: queue.SimpleQueue[None] = queue.SimpleQueue()
     with listening(signals, lambda: woken.put(None)), contextlib.suppress(queue.Empty):
         woken.get(timeout=None if timeout == math.inf else max(timeout, 0))
+
+
+def reset_on_close(connection: socket.socket | None) -> None:
+    """After an ordinary close, the kernel would keep retransmitting an abandoned request."""
+    if connection:
+        with contextlib.suppress(OSError):
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
 
 def finish(steps: Steps[T]) -> T:

@@ -10,20 +10,39 @@ from typing import NamedTuple
 
 from . import _requests as requests
 from ._errors import LockLost, StoreError, closed, log
-from ._io import Job, Signal, block
+from ._io import Signal, block
 from ._requests import Consistency, Duration, Request
 from ._responses import sortable
-from ._transport import Transport, backoff
+from ._retries import backoff
+from ._transport import Transport
 
-# In seconds: how long `close()` takes at most, and how much of that a leader's work gets to end
-# before its lock is released.
+# In seconds: how long `close()` waits at most for work to stop and its lock to be released.
 CLOSE_TIMEOUT = 1.5
-WORK_TIMEOUT = 0.3
+# Timers stop while the machine sleeps, so a holder looks at the clocks this often.
+CLOCK_CHECK = 0.25
 # The pause before a candidate campaigns again, in which another one can win.
 CAMPAIGN_PAUSE = 1
 
 # The claims of all clients, from their first request to their release.
 _claims: set["Claim"] = set()
+
+
+class Expiry(NamedTuple):
+    """A moment on two clocks: the monotonic one stops during sleep, and the wall clock can go back."""
+
+    monotonic: float
+    wall: float
+
+    @classmethod
+    def after(cls, seconds: float) -> "Expiry":
+        return cls(time.monotonic() + seconds, time.time() + seconds)
+
+    @property
+    def left(self) -> float:
+        return min(self.monotonic - time.monotonic(), self.wall - time.time())
+
+
+EXPIRED = Expiry(-math.inf, -math.inf)
 
 
 class Lock:
@@ -45,22 +64,25 @@ class Lock:
         """
         end = time.monotonic() + requests.seconds("seconds", seconds)
         while (left := min(end - time.monotonic(), self._claim.left)) > 0:
-            block(self._claim.ended, timeout=left)
+            block(self._claim.ended, timeout=min(left, CLOCK_CHECK))
         return self.held
 
+    def __repr__(self) -> str:
+        return f"<Lock {self._claim.terms.key!r} held={self.held} fence={self.fence!r}>"
+
     def __reduce__(self) -> tuple[object, ...]:
-        return LockCopy, (self.fence, time.monotonic() + self._claim.left)
+        return LockCopy, (self.fence, Expiry.after(self._claim.left))
 
 
 class LockCopy(NamedTuple):
     """A lock as a worker of a process pool receives it. It learns of no renewal."""
 
     fence: str
-    deadline: float
+    expiry: Expiry
 
     @property
     def held(self) -> bool:
-        return time.monotonic() < self.deadline
+        return self.expiry.left > 0
 
 
 class Terms:
@@ -84,25 +106,36 @@ class Terms:
 class Claim:
     """One wait for a lock, its renewals, and its release."""
 
-    def __init__(self, transport: Transport, terms: Terms, stop: Signal) -> None:
+    def __init__(self, transport: Transport, terms: Terms, campaign: Signal | None = None) -> None:
         self.transport, self.io, self.terms = transport, transport.io, terms
-        self.ended, self.released = Signal(stop), Signal()
-        self.version, self.deadline, self.was_taken = "", -math.inf, False
-        self.work: Job[None] | None = None
-        # The write whose result is unknown, and when it was first sent. Only its repeat shows the
-        # version of the lock.
-        self._pending: tuple[Request, float] | None = None
+        self._stop = campaign or transport.closing
+        self._outlasts_close = not (campaign or transport.settings.cancel_on_close)
+        self.ended, self.released = Signal(self._stop), Signal()
+        self.version, self.expiry, self.was_taken = "", EXPIRED, False
+        self.work_done = Signal()
+        self._was_acquired = False
+        self.thread: threading.Thread | None = None
+        """The thread of a blocking `with`."""
+        self.is_overdue = False
+        """Whether the client was closed before the work had stopped."""
+        # The write whose result is unknown, and the expiry that it would give. Only a retry shows
+        # the version of the lock.
+        self._pending: tuple[Request, Expiry] | None = None
         self._first_release = threading.Lock()
 
     @property
     def left(self) -> float:
         """For how many seconds the lock is certain to be held."""
-        return 0 if self.ended.is_set else self.deadline - time.monotonic()
+        return 0 if self.ended.is_set else self.expiry.left
 
-    async def acquire(self, *, is_patient: bool = False) -> Lock:
+    @property
+    def is_working(self) -> bool:
+        return self._was_acquired and not self.work_done.is_set
+
+    async def acquire(self, *, outlasts_outage: bool = False) -> Lock:
         """The first request may fail like any call.
 
-        After a response, or if it `is_patient`, the wait outlasts an outage.
+        After a response, the wait outlasts an outage.
         """
         _claims.add(self)
         terms, timeout = self.terms, self.transport.settings.timeout
@@ -113,16 +146,21 @@ class Claim:
                 await self._write(
                     min(timeout, max(deadline - time.monotonic(), 1)) if attempt else timeout
                 )
-                is_patient, failure = True, None
+                outlasts_outage, failure = True, None
                 # Retries have used up much of the ttl.
                 if self.version and self.left < terms.ttl * 2 / 3:
                     await self._write(timeout)
+                # Set before the check, so that a concurrent `close()` cannot miss the work.
+                self._was_acquired = self.expiry.left > 0
                 if self.left > 0:
+                    if self._outlasts_close:
+                        self._stop.forget(self.ended.set)
+                        _claims.discard(self)
                     lock = Lock(self)
                     self.io.spawn(self._renew(), self.ended)
                     return lock
             except StoreError as error:
-                if not (is_patient and error.is_transient):
+                if not (outlasts_outage and error.is_transient):
                     raise
                 if not failure:
                     log.warning(
@@ -134,14 +172,10 @@ class Claim:
             await self.io.wait(self.ended, timeout=backoff(attempt))
             attempt += 1
 
-    def outlast(self, closing: Signal) -> None:
-        """Keeps the lock if the client is closed."""
-        closing.forget(self.ended.set)
-        _claims.discard(self)
-
     async def leave(self) -> None:
         """Releases the lock after work that has succeeded. Raises `LockLost`."""
         was_held = self.left > 0
+        self.work_done.set()
         await self.release(math.inf if was_held else CLOSE_TIMEOUT)
         if (self.was_taken or not was_held) and not self.ended.is_inherited:
             raise LockLost(
@@ -153,12 +187,13 @@ class Claim:
 
         Ctrl-C, a cancellation and a failed wait must not take long.
         """
+        self.work_done.set()
         await self.release(
             math.inf if self.left > 0 and isinstance(error, Exception) else CLOSE_TIMEOUT / 2
         )
 
     async def release(self, timeout: float) -> None:
-        """The release continues in the background after the timeout."""
+        """Releases the lock once the work has stopped. That continues after the timeout."""
         self.ended.set()
         if not self.released.is_set and self._first_release.acquire(blocking=False):
             self.released.listen(lambda: _claims.discard(self))
@@ -172,28 +207,31 @@ class Claim:
             raise closed()
         if self.version:
             request = requests.write("PATCH", key, {"if_match": self.version}, ttl=ttl)
+            request.is_renewal = True
         else:
             request = requests.write("PUT", key, {"if_absent": True}, self.terms.holder, ttl=ttl)
-        request, begin = self._pending = self._pending or (request, time.monotonic())
+        request, expiry = self._pending = self._pending or (request, Expiry.after(ttl))
         try:
             response = await self.transport.urgent(request, self.ended, timeout)
         except StoreError:
             if not (request.may_be_applied or self.ended.is_set):
                 self._pending = None
             raise
-        self.version, self.deadline = (
-            (response.version, begin + ttl) if response.status < 300 else ("", -math.inf)
+        self.version, self.expiry = (
+            (response.version, expiry) if response.status < 300 else ("", EXPIRED)
         )
         self._pending = None
         self.transport.warn_of_two_copies(response.json())
 
     async def _renew(self) -> None:
         try:
-            while self.left > 0:
-                await self.io.wait(self.ended, timeout=self.left - self.terms.ttl * 2 / 3)
-                deadline = self.deadline
-                await self._write(self.left)
-                if time.monotonic() >= deadline:  # The holder may have seen that `held` is false.
+            while (left := self.left) > 0:
+                if (pause := left - self.terms.ttl * 2 / 3) > 0:
+                    await self.io.wait(self.ended, timeout=min(pause, CLOCK_CHECK))
+                    continue
+                expiry = self.expiry
+                await self._write(left)
+                if expiry.left <= 0:  # The holder may have seen that `held` is false.
                     break
         except StoreError as error:
             if not self.ended.is_set:
@@ -202,8 +240,10 @@ class Claim:
             self.ended.set()
 
     async def _delete(self) -> None:
-        if self.work:
-            await self.io.wait(self.work, timeout=WORK_TIMEOUT)
+        if self.is_working:
+            await self.io.wait(self.work_done, timeout=max(self.expiry.left, 0))
+        if self.is_working:
+            return  # The lock has expired by itself.
         pending, version, timeout = (
             self._pending,
             self.version,
@@ -219,6 +259,9 @@ class Claim:
                 or (await self.transport.urgent(request, self.released, timeout)).status == 412
             )
 
+        if self.is_overdue:
+            await self.io.close()
+
 
 def claims_of(transport: Transport) -> list[Claim]:
     return [claim for claim in _claims.copy() if claim.transport is transport]
@@ -230,8 +273,11 @@ async def release_soon(claims: Sequence[Claim]) -> None:
     for claim in claims:
         await claim.release(0)
     for claim in claims:
-        await claim.release(deadline - time.monotonic())
-        claim.released.set()
+        # A signal handler cannot wait for the block that it has interrupted.
+        if claim.thread is not threading.current_thread():
+            await claim.release(deadline - time.monotonic())
+        if not claim.is_working:
+            claim.released.set()
 
 
 class Campaign:
@@ -251,6 +297,9 @@ class Campaign:
         self._lock: Lock | None = None
         transport.io.spawn(self._run(), self._stop)
 
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self._terms.key!r} is_leader={self.is_leader}>"
+
     @property
     def is_leader(self) -> bool:
         return self.fence is not None
@@ -269,11 +318,13 @@ class Campaign:
         io, last_code = self._transport.io, None
         while not self._stop.is_set:
             claim = self._claim
+            work = None
             try:
-                self._lock, last_code = await claim.acquire(is_patient=True), None
-                claim.work = io.spawn(self._lead(self._lock), claim.ended)
+                self._lock, last_code = await claim.acquire(outlasts_outage=True), None
+                work = io.spawn(self._lead(self._lock), claim.ended)
+                work.listen(claim.work_done.set)
                 while claim.left > 0:
-                    await io.wait(claim.ended, timeout=claim.left)
+                    await io.wait(claim.ended, timeout=min(claim.left, CLOCK_CHECK))
             except StoreError as error:
                 if error.code not in ("closed", last_code):
                     log.error(
@@ -283,9 +334,10 @@ class Campaign:
                     )
                 last_code = error.code
             finally:
+                if not work:
+                    claim.work_done.set()
                 await claim.release(CLOSE_TIMEOUT)
-            if claim.work:  # The work of two terms must not overlap.
-                await io.wait(claim.work, self._stop)
+            await io.wait(claim.work_done, self._stop)  # The work of two terms must not overlap.
             await io.wait(self._stop, timeout=CAMPAIGN_PAUSE)
             if not self._stop.is_set:
                 self._claim = Claim(self._transport, self._terms, self._stop)

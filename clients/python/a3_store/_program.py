@@ -26,7 +26,8 @@ def main() -> None:
     program = find_program()
     if not program:
         print(
-            "a3-store: this package has only the client. Install the wheel for this platform, or put a3 on the PATH",
+            "a3-store: this package has only the client. "
+            "Install the wheel for this platform, or put a3 on the PATH",
             file=sys.stderr,
         )
         sys.exit(127)

@@ -15,7 +15,8 @@ _running: dict[str, Cluster] = {}
 def pytest_configure(config: "pytest.Config") -> None:
     config.addinivalue_line(
         "markers",
-        "a3_cluster(nodes=3, copies=3, secure=False, settings={}): the options of the fixture a3_cluster",
+        "a3_cluster(nodes=3, copies=3, secure=False, settings={}): "
+        "the options of the fixture a3_cluster",
     )
 
 
@@ -25,7 +26,7 @@ def a3_cluster(
 ) -> Iterator[Cluster]:
     """A new cluster of a3.store.
 
-    During the test, `a3_store.connect()` and child processes find it by A3_HOST.
+    During the test, child processes and all clients without explicit addresses use it.
     """
     marker = request.node.get_closest_marker("a3_cluster")
     with Cluster(*marker.args, **marker.kwargs) if marker else Cluster() as cluster:
@@ -36,6 +37,13 @@ def a3_cluster(
         _running[request.node.nodeid] = cluster
         yield cluster
         del _running[request.node.nodeid]
+
+
+@pytest.fixture(autouse=True)
+def _a3_cluster_first(request: "pytest.FixtureRequest") -> None:
+    """Makes the cluster outlast the test's other fixtures, whose cleanup must not hit real data."""
+    if "a3_cluster" in request.fixturenames:
+        request.getfixturevalue("a3_cluster")
 
 
 @pytest.hookimpl(hookwrapper=True)

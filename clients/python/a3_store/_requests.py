@@ -4,7 +4,7 @@ import json
 import math
 import operator
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Literal, SupportsFloat, TypedDict, get_args
@@ -52,14 +52,21 @@ class Request:
     headers: dict[str, str] = field(default_factory=dict)
     is_write: bool = False
     is_stream: bool = False
+    is_renewal: bool = False
+    """The renewal of a lock is retried for as long as the lock lasts."""
     may_be_applied: bool = False
     answered_by: int | None = None
+    keys: Sequence[str] = ()
+    """The keys that it writes."""
+    abandoned_until: float | None = None
+    """The deadline of the last attempt that may still be in transit."""
 
 
 def target(path: str, **query: object) -> str:
     for name, value in query.items():
         if value is not None:
-            path += f"{'&' if '?' in path else '?'}{name}={quote(str(value), safe='', errors='surrogateescape')}"
+            text = quote(str(value), safe="", errors="surrogateescape")
+            path += f"{'&' if '?' in path else '?'}{name}={text}"
     return path
 
 
@@ -91,7 +98,12 @@ def write(
     if content_type:
         headers["Content-Type"] = header("content_type", content_type)
     return Request(
-        method, target(key_path(key), ttl=ttl_text(ttl), **query), body, headers, is_write=True
+        method,
+        target(key_path(key), ttl=ttl_text(ttl), **query),
+        body,
+        headers,
+        is_write=True,
+        keys=(key,),
     )
 
 
@@ -165,7 +177,8 @@ def value_bytes(value: bytes | str) -> bytes:
         return value.encode() if isinstance(value, str) else bytes(memoryview(value))
     except TypeError:
         raise TypeError(
-            f"a value must be bytes or a str, not {type(value).__name__}. For JSON, use put(key, json=...)"
+            f"a value must be bytes or a str, not {type(value).__name__}. "
+            "For JSON, use put(key, json=...)"
         ) from None
 
 

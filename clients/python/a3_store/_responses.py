@@ -12,6 +12,9 @@ from ._errors import ConditionFailed, OutOfRange, StoreError, TooFewCopies, Wron
 
 Json = dict[str, Any]
 
+# Nodes up to version 0.4.0 do not send `needs_third_copy`.
+TWO_COPIES_TEXT = re.compile(" of 2 (old |new )?replicas .*, this request needs 2")
+
 
 @dataclass(frozen=True)
 class Entry:
@@ -109,10 +112,11 @@ def error_of(status: int, problem: Json) -> StoreError:
         kind = OutOfRange
     elif status < 400 or status in (404, 405, 421):
         kind = WrongAddress
-    elif status >= 503 and re.search(" of 2 replicas .*, this request needs 2", message):
-        # No member has the number of copies.
+    elif problem.get("needs_third_copy") or (status >= 503 and TWO_COPIES_TEXT.search(message)):
         kind = TooFewCopies
     error = kind(message, status, code)
+    if isinstance(error, TooFewCopies):
+        error.down_for = problem.get("down_for_ms", 0) / 1000
     error.may_be_applied = status >= 500 and problem.get("outcome") != "not_applied"
     return error
 

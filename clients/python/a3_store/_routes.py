@@ -2,8 +2,10 @@
 
 import time
 
+from ._deadlines import ClusterClock
 from ._errors import StoreError, WrongAddress
 from ._responses import Response
+from ._settings import Address
 
 # How many routes a client remembers, and for how many seconds it routes nothing to a node that has
 # failed.
@@ -14,12 +16,19 @@ RETRY_PAUSE = 2
 
 
 class Routes:
-    """Knows the home replicas that nodes have named, as a request that goes there saves a hop.
+    """What a client knows about one cluster. Nodes are indexes of addresses.
 
-    Nodes are indexes of addresses.
+    It remembers the home replicas that nodes have named, because a request there saves a hop.
     """
 
-    def __init__(self, nodes: int) -> None:
+    def __init__(self, addresses: list[Address]) -> None:
+        nodes = len(addresses)
+        if nodes > 1:
+            for address in addresses:
+                address.headers["A3-Route"] = "true"
+        self.addresses = addresses
+        self.clock = ClusterClock()
+        self.has_connected = False
         self.usual = 0
         """The node for requests without a route, until it fails."""
         self.homes: dict[str, str] = {}

@@ -4,7 +4,7 @@ import ipaddress
 import os
 import re
 import ssl
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from urllib.parse import urlsplit
 
 from ._errors import StoreError, WrongAddress
@@ -60,56 +60,62 @@ class Address:
         return error
 
 
-class Settings:
-    """The checked arguments of a client.
+def find_addresses(
+    given: str | Sequence[str] | None,
+    token: str | None,
+    ca_file: str | None,
+    variables: Mapping[str, str],
+) -> list[Address]:
+    """Completes the arguments of a client from these environment variables."""
+    if given is None:
+        given = [_expand(address) for address in _split(variables.get("A3_HOST") or DEV_NODES)]
+    expect("token", token or "", str)
+    ca_file = ca_file or variables.get("A3_CA_FILE") or variables.get("CLUSTER_CA") or None
+    found_token = variables.get("A3_TOKEN") if token is None else None
+    addresses = []
+    tls = None
+    for url in _split(given):
+        if "://" not in url:
+            is_secured = token or ca_file or (found_token and not _is_local("//" + url))
+            url = f"{'https' if is_secured else 'http'}://{url}"
+        if has_tls := urlsplit(url).scheme == "https":
+            tls = tls or ssl.create_default_context(cafile=ca_file)
+        # Like the CLI, a client never lets A3_TOKEN leave this machine without TLS.
+        addresses.append(
+            Address(url, token or (found_token if has_tls or _is_local(url) else None), tls)
+        )
+    if not addresses:
+        raise ValueError("expected addresses such as host:8001 or https://host:8001, got none")
+    return addresses
 
-    `is_like_curl` marks those of `connect()`, which the environment completes.
-    """
+
+class Settings:
+    """The checked options of a client."""
 
     def __init__(
         self,
-        addresses: str | Sequence[str] | None,
-        token: str | None,
-        ca_file: str | None,
+        addresses: list[Address],
         timeout: Duration,
         attempt_timeout: Duration | None,
         consistency: Consistency | None,
-        *,
-        is_like_curl: bool,
+        fail_fast: bool,
+        cancel_on_close: bool,
     ) -> None:
-        variables = dict(os.environ) if is_like_curl else {}
-        if addresses is None and is_like_curl:
-            addresses = [
-                _expand(address) for address in _split(variables.get("A3_HOST") or DEV_NODES)
-            ]
-        expect("token", token or "", str)
-        ca_file = ca_file or variables.get("A3_CA_FILE") or variables.get("CLUSTER_CA") or None
-        found_token = variables.get("A3_TOKEN") if token is None else None
-        self.addresses: list[Address] = []
-        tls = None
-        for url in _split(addresses):
-            if "://" not in url:
-                url = f"{'https' if token or ca_file or (found_token and not _is_local('//' + url)) else 'http'}://{url}"
-            if has_tls := urlsplit(url).scheme == "https":
-                tls = tls or ssl.create_default_context(cafile=ca_file)
-            # Like the commands, a client never lets A3_TOKEN leave this machine without TLS.
-            self.addresses.append(
-                Address(url, token or (found_token if has_tls or _is_local(url) else None), tls)
-            )
-        if not self.addresses:
-            raise ValueError("expected addresses such as host:8001 or https://host:8001, got none")
+        self.addresses = addresses
         self.timeout = seconds("timeout", timeout)
         if attempt_timeout is None:  # A silent node must leave time for the others.
-            attempt_timeout = min(3, 0.4 * self.timeout) if len(self.addresses) > 1 else 3
+            attempt_timeout = min(3, 0.4 * self.timeout) if len(addresses) > 1 else 3
         self.attempt_timeout = min(seconds("attempt_timeout", attempt_timeout), self.timeout)
         if not 0 < self.timeout <= TIMEOUT_MAX or self.attempt_timeout <= 0:
             raise ValueError(f"timeouts must be positive, and timeout at most {TIMEOUT_MAX} s")
-        self.consistency, self.is_like_curl = level_of(consistency), is_like_curl
+        self.consistency = level_of(consistency)
+        expect("fail_fast", fail_fast, bool)
+        expect("cancel_on_close", cancel_on_close, bool)
+        self.fail_fast = fail_fast
+        self.cancel_on_close = cancel_on_close
 
 
-def _split(addresses: str | Sequence[str] | None) -> list[str]:
-    if addresses is None:
-        raise TypeError("Store needs addresses. connect() finds them by itself")
+def _split(addresses: str | Sequence[str]) -> list[str]:
     listed = addresses.split(",") if isinstance(addresses, str) else list(addresses)
     for address in listed:
         expect("an address", address, str)
@@ -121,7 +127,8 @@ def _expand(address: str) -> str:
     if node := re.fullmatch(r"n?([1-5]?\d)", address):
         if os.environ.get("A3_DEV_DIR"):
             raise ValueError(
-                f"A3_HOST has {address!r}, whose port depends on A3_DEV_DIR. Use the address that `a3 dev ls` prints"
+                f"A3_HOST has {address!r}, whose port depends on A3_DEV_DIR. "
+                "Use the address that `a3 dev ls` prints"
             )
         return f"127.0.0.1:{8000 + int(node[1])}"
     return re.sub(r"^(https?://)?:?(\d+)$", r"\g<1>127.0.0.1:\2", address)

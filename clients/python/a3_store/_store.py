@@ -5,6 +5,8 @@ import contextlib
 import functools
 import inspect
 import math
+import os
+import threading
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import Any, Concatenate, ParamSpec
 
@@ -12,9 +14,10 @@ from ._calls import Calls
 from ._io import Signal, Steps, T, finish
 from ._locks import Campaign, Claim, Lock, Terms
 from ._reads import Listing
+from ._redirects import environment
 from ._requests import Consistency, Duration
 from ._responses import Entry
-from ._settings import Settings
+from ._settings import Settings, find_addresses
 from ._transport import Transport
 from ._watches import Change, Watch
 
@@ -84,12 +87,7 @@ class Election(Campaign):
 class Store:
     """A client of one cluster. Threads may share it. Durations are seconds, or a `timedelta`.
 
-    Most programs get it from `connect()`. This constructor ignores the environment, waits longer,
-    and is linearizable.
-
-    An address without a scheme uses HTTPS if there is a `token` or a `ca_file`. `timeout` limits a
-    request with its retries. `consistency` is the level of plain reads and writes. Below
-    `linearizable`, a retried write may be applied twice.
+    Get one from `connect()`. This constructor has other defaults, and ignores the environment.
     """
 
     def __init__(
@@ -101,18 +99,24 @@ class Store:
         timeout: Duration = 30,
         attempt_timeout: Duration | None = None,
         consistency: Consistency | None = "linearizable",
+        fail_fast: bool = False,
+        cancel_on_close: bool = False,
     ) -> None:
+        if addresses is None:
+            raise TypeError("Store needs addresses. connect() finds them by itself")
+        found = find_addresses(addresses, token, ca_file, {})
         self._open(
-            Settings(
-                addresses, token, ca_file, timeout, attempt_timeout, consistency, is_like_curl=False
-            )
+            Settings(found, timeout, attempt_timeout, consistency, fail_fast, cancel_on_close)
         )
 
-    def _open(self, settings: Settings) -> None:
+    def _open(self, settings: Settings, *, follows_tests: bool = False) -> None:
         from ._urllib3 import BlockingIo  # A program imports only the library that it uses.
 
-        self._transport = Transport(settings, BlockingIo())
+        self._transport = Transport(settings, BlockingIo(), follows_tests=follows_tests)
         self._calls: Calls = Calls(self._transport)
+
+    def __repr__(self) -> str:
+        return f"<Store of {self._transport}>"
 
     def __enter__(self) -> "Store":
         return self
@@ -192,14 +196,10 @@ class Store:
 
     @contextlib.contextmanager
     def _hold(self, terms: Terms) -> Iterator[Lock]:
-        closing = self._transport.closing
-        claim = Claim(self._transport, terms, closing)
+        claim = Claim(self._transport, terms)
         try:
             lock = finish(claim.acquire())
-            # Programs for version 0.3.0 may close the client while their block still needs the
-            # lock.
-            if not self._transport.settings.is_like_curl:
-                claim.outlast(closing)
+            claim.thread = threading.current_thread()
             yield lock
         except BaseException as error:
             finish(claim.abandon(error))
@@ -215,15 +215,17 @@ def connect(
     timeout: Duration = 4,
     attempt_timeout: Duration | None = None,
     consistency: Consistency | None = None,
+    fail_fast: bool = True,
+    cancel_on_close: bool = True,
 ) -> Store:
     """Returns a client of the nodes in `A3_HOST`, or else of `a3 dev`.
 
     It uses the nodes' default level, and sends nothing yet.
     """
-    store = Store.__new__(Store)
-    store._open(
-        Settings(
-            addresses, token, ca_file, timeout, attempt_timeout, consistency, is_like_curl=True
-        )
+    found = find_addresses(
+        addresses, token, ca_file, environment() if addresses is None else os.environ
     )
+    settings = Settings(found, timeout, attempt_timeout, consistency, fail_fast, cancel_on_close)
+    store = Store.__new__(Store)
+    store._open(settings, follows_tests=addresses is None)
     return store

@@ -3,16 +3,17 @@
 import itertools
 import logging
 import math
-import random
 import time
 from collections.abc import Callable
 
-from ._errors import StoreError, TooFewCopies, WrongAddress, closed, log
+from . import _deadlines, _redirects
+from ._errors import StoreError, closed, log
 from ._io import Io, Job, Signal, T
 from ._requests import Callback, Request, check_callback, new_id, target
 from ._responses import Json, Response
+from ._retries import Attempts
 from ._routes import Routes
-from ._settings import Settings
+from ._settings import Settings, find_addresses
 
 # An urgent request without a response is sent again after this many seconds, and this often at
 # most.
@@ -22,37 +23,33 @@ TRACE_TIMEOUT = 2
 LOG_PAUSE = 10
 
 
-def backoff(attempt: int) -> float:
-    """The pause grows with each attempt, and is random, so that clients do not retry together."""
-    return random.uniform(0.5, 1) * min(0.01 * 2.0 ** min(attempt, 10), 0.3)
-
-
-def _weight(error: StoreError) -> int:
-    """How much an error explains.
-
-    A node's advice is worth more than the refused connection of its neighbor.
-    """
-    return (
-        1
-        if isinstance(error, WrongAddress)
-        else 3
-        if isinstance(error, TooFewCopies)
-        else 2
-        if error.status
-        else 0
-    )
-
-
 class Transport:
-    def __init__(self, settings: Settings, io: Io) -> None:
-        self.settings, self.io, self.routes = settings, io, Routes(len(settings.addresses))
+    def __init__(self, settings: Settings, io: Io, *, follows_tests: bool = False) -> None:
+        self.settings = settings
+        self.io = io
+        self._own_routes = Routes(settings.addresses)
+        self._follows_tests = follows_tests
+        self._earlier_redirects = _redirects.active
+        self._redirected: tuple[_redirects.Redirect, Routes] | None = None
         self.final_errors: tuple[type[StoreError], ...] = ()
         """The transient errors that are not retried, because the caller has another way."""
-        self._closing, self._has_connected, self._has_warned = Signal(), False, False
+        self._closing = Signal()
+        self._has_warned = False
         self._logged_at = self._succeeded_at = -math.inf
-        if len(settings.addresses) > 1:
-            for address in settings.addresses:
-                address.headers["A3-Route"] = "true"
+
+    def __str__(self) -> str:
+        return ", ".join(address.url for address in self.routes.addresses)
+
+    @property
+    def routes(self) -> Routes:
+        """The cluster to use: the client's own, or that of a test that has started since."""
+        active = _redirects.active
+        if not (active and self._follows_tests) or active[-1] in self._earlier_redirects:
+            return self._own_routes
+        if not self._redirected or self._redirected[0] is not active[-1]:
+            addresses = find_addresses(None, None, None, active[-1].variables)
+            self._redirected = active[-1], Routes(addresses)
+        return self._redirected[1]
 
     @property
     def closing(self) -> Signal:
@@ -77,58 +74,82 @@ class Transport:
         to fail.
         """
         settings, routes = self.settings, self.routes
-        called_at, is_call = time.monotonic(), stop is None
-        stop = stop or (self.closing if settings.is_like_curl else Signal())
-        # Locks and watches need no turn. The wait for one counts only since the last success.
-        end_turn = await self.io.take_turn() if is_call else None
+        # Locks and watches bring their own signal, and nothing may hold them up.
+        is_call = stop is None
+        stop = stop or (self.closing if settings.cancel_on_close else Signal())
+        if is_call and (delay := _deadlines.time_to_settle(request.keys)) > 0:
+            await self.io.wait(stop, timeout=delay)
+        called_at = time.monotonic()
+        release = await self.io.acquire_permit() if is_call else None
+        # The wait for a permit counts only since the last success.
         deadline = max(called_at, self._succeeded_at) + (
             settings.timeout if timeout is None else timeout
         )
-        route, usual = self._route(request), routes.usual
-        if node is None:
-            node = routes.choose(route)
-        errors: dict[int, StoreError] = {}
-        attempt = 0
-        while True:
-            begin = time.monotonic()
-            limit = max(min(settings.attempt_timeout, deadline - begin), 0.05)
-            try:
-                if stop.is_set:
-                    break
-                response = await self.io.send(settings.addresses[node], request, limit)
-                request.answered_by, self._has_connected = node, True
-                result, self._succeeded_at = decode(response), time.monotonic()
-                if route:
-                    routes.learn(route, node, response)
-                return result
-            except StoreError as error:
-                request.may_be_applied |= request.is_write and error.may_be_applied
-                error.may_be_applied = request.may_be_applied
-                # Any error but those about the data may be the fault of the route's address.
-                is_misled = (
-                    not attempt and node != usual and error.status not in (409, 410, 413, 422)
-                )
-                if isinstance(error, WrongAddress):
-                    error.args = (f"check the address {settings.addresses[node].url}: {error}",)
-                elif isinstance(error, self.final_errors) or not (error.is_transient or is_misled):
-                    raise
-                routes.avoid(node, error)
-                if error.is_transient or isinstance(error, WrongAddress):
-                    errors[node] = max(error, errors.get(node, error), key=_weight)
-                best = max(errors.values(), key=_weight, default=error)
-            finally:
-                if end_turn and not attempt:
-                    end_turn()
-            if time.monotonic() >= deadline or self._is_hopeless(best, errors):
-                raise self._explained(best, errors, request)
-            self._log_retry(best)
-            if on_slow and time.monotonic() - begin > limit / 2:
-                on_slow()
-            node = routes.usual if is_misled else routes.after(node)
-            if node in errors:
-                await self.io.wait(stop, timeout=min(backoff(attempt), deadline - time.monotonic()))
-            attempt += 1
-        raise self._explained(closed(), {}, request)
+        route = self._route(request)
+        first = routes.choose(route) if node is None else node % len(routes.addresses)
+        fail_fast = settings.fail_fast and not request.is_renewal
+        attempts = Attempts(settings, routes, first, deadline, fail_fast=fail_fast)
+        keys = request.keys  # `on_slow` may drop some.
+        try:
+            while not stop.is_set:
+                begin, limit = time.monotonic(), attempts.limit()
+                try:
+                    response = await self._attempt(request, attempts, limit)
+                    result, self._succeeded_at = decode(response), time.monotonic()
+                except StoreError as error:
+                    request.may_be_applied |= request.is_write and error.may_be_applied
+                    if isinstance(error, self.final_errors) or routes is not self.routes:
+                        raise
+                    pause = attempts.failed(error)
+                    self._log_retry(error)
+                else:
+                    if route:
+                        routes.learn(route, attempts.node, response)
+                    if "Idempotency-Key" in request.headers:
+                        request.abandoned_until = None  # A late attempt only repeats this result.
+                    return result
+                if release:  # Calls that keep failing must not block the others.
+                    release()
+                    release = None
+                if on_slow and time.monotonic() - begin > limit / 2:
+                    on_slow()
+                if pause:
+                    await self.io.wait(stop, timeout=pause)
+            raise closed()
+        except StoreError as error:
+            error.may_be_applied = request.may_be_applied
+            raise
+        finally:
+            if release:
+                release()
+            if is_call and request.abandoned_until:
+                _deadlines.abandon(keys, request.abandoned_until)
+                request.abandoned_until = None
+
+    async def _attempt(self, request: Request, attempts: Attempts, limit: float) -> Response:
+        routes = attempts.routes
+        if request.is_write:
+            request.headers = request.headers | routes.clock.window(
+                limit, attempts.is_clock_corrected
+            )
+        deadline = time.monotonic() + limit
+        may_arrive_late = True  # Also if the call is cancelled.
+        try:
+            response = await self.io.send(routes.addresses[attempts.node], request, limit)
+            # A proxy that reports an error may still deliver the request.
+            may_arrive_late = response.status >= 500 and "code" not in response.json()
+        except StoreError as error:
+            if may_arrive_late := error.may_be_applied:
+                # What broke this connection may have broken all, and each would cost an attempt.
+                self.io.drop_idle_connections()
+            raise
+        finally:
+            if may_arrive_late and request.is_write:
+                request.abandoned_until = deadline
+        if request.is_write:
+            routes.clock.learn(response)
+        request.answered_by, routes.has_connected = attempts.node, True
+        return response
 
     async def urgent(self, request: Request, stop: Signal, timeout: float) -> Response:
         """Sends a write with an Idempotency-Key to further nodes while the first is silent.
@@ -138,7 +159,7 @@ class Transport:
         done, deadline, count = (
             Signal(stop),
             time.monotonic() + timeout,
-            len(self.settings.addresses),
+            len(self.routes.addresses),
         )
         first = self.routes.choose(self._route(request))
         # A node may forward the write to the silent one. It then avoids that node, so a second
@@ -196,8 +217,9 @@ class Transport:
         if not self._has_warned and len(receipt.get("replicas", ())) == 2:
             self._has_warned = True
             log.warning(
-                "a3.store keeps two copies of each key, so counters, merges and locks will not survive a dead node. "
-                "Run `a3 replication-factor 3`, or start with `a3 dev --rf 3`"
+                "a3.store keeps two copies of each key, so counters, merges and locks will not "
+                "survive a dead node. Start with `a3 dev --rf 3`, or run `a3 replication-factor 3` "
+                "while all nodes are up"
             )
 
     def _route(self, request: Request) -> str:
@@ -210,30 +232,11 @@ class Transport:
         )
         return request.method + path if may_route and path.startswith("/kv/") else ""
 
-    def _is_hopeless(self, best: StoreError, errors: dict[int, StoreError]) -> bool:
-        count = len(self.settings.addresses)
-        if isinstance(best, WrongAddress):
-            return all(node in errors or self.routes.is_down(node) for node in range(count))
-        refused = sum(str(error).endswith("connection refused") for error in errors.values())
-        return self.settings.is_like_curl and not self._has_connected and refused == count
-
-    def _explained(
-        self, best: StoreError, errors: dict[int, StoreError], request: Request
-    ) -> StoreError:
-        if errors and not _weight(best):
-            advice = (
-                ""
-                if self._has_connected
-                else ". Start a cluster with `a3 dev`, or check the addresses (A3_HOST)"
-            )
-            best.args = (f"no node responds ({'; '.join(map(str, errors.values()))}){advice}",)
-        best.may_be_applied = request.may_be_applied
-        return best
-
     def _log_retry(self, error: StoreError) -> None:
-        if error.status != 409 and time.monotonic() >= self._logged_at + LOG_PAUSE:
+        is_routine = error.status == 409 or error.code == "mistimed"
+        if not is_routine and time.monotonic() >= self._logged_at + LOG_PAUSE:
             self._logged_at = time.monotonic()
-            level = logging.INFO if self.settings.is_like_curl else logging.WARNING
+            level = logging.INFO if self.settings.fail_fast else logging.WARNING
             log.log(
                 level,
                 "a request to a3.store failed, and is retried for up to %g s: %s",
@@ -245,7 +248,7 @@ class Transport:
         if request.answered_by is None:
             return
         address, deadline = (
-            self.settings.addresses[request.answered_by],
+            self.routes.addresses[request.answered_by],
             time.monotonic() + TRACE_TIMEOUT,
         )
         question = Request("GET", "/traces/" + request.headers["X-Request-Id"])

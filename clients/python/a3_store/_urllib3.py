@@ -13,7 +13,7 @@ import urllib3
 from urllib3.connection import HTTPConnection, HTTPSConnection
 from urllib3.exceptions import ConnectTimeoutError, HTTPError
 
-from ._io import CONNECTIONS_MAX, SILENCE_MAX, Job, Signal, Steps, T, block, finish
+from ._io import CONNECTIONS_MAX, SILENCE_MAX, Job, Signal, Steps, T, block, finish, reset_on_close
 from ._requests import Request
 from ._responses import Response
 from ._settings import Address
@@ -21,7 +21,31 @@ from ._settings import Address
 NETWORK_ERRORS = (HTTPError, OSError, http.client.HTTPException)
 
 
-class TlsConnection(HTTPSConnection):
+class Connection(HTTPConnection):
+    """A connection that is reset if it closes while a request awaits its response."""
+
+    _is_waiting = False
+
+    def request(self, *arguments: Any, **options: Any) -> None:
+        self._is_waiting = True
+        super().request(*arguments, **options)
+
+    def getresponse(self) -> Any:
+        response = super().getresponse()
+        self._is_waiting = False
+        return response
+
+    def close(self) -> None:
+        if self._is_waiting:
+            reset_on_close(self.sock)
+        super().close()
+
+
+class Pool(urllib3.HTTPConnectionPool):
+    ConnectionCls = Connection
+
+
+class TlsConnection(Connection, HTTPSConnection):
     def connect(self) -> None:
         try:
             super().connect()
@@ -67,11 +91,13 @@ class Events:
 
 
 class BlockingIo:
+    is_blocking = True
+
     def __init__(self) -> None:
         # By process, as a forked process must not use the sockets of its parent.
         self.pools: dict[tuple[int, Address], urllib3.HTTPConnectionPool] = {}
 
-    async def take_turn(self) -> None:
+    async def acquire_permit(self) -> None:
         """The number of threads is the limit."""
 
     async def send(self, address: Address, request: Request, timeout: float) -> Response:
@@ -96,8 +122,6 @@ class BlockingIo:
             )
             return Response(reply.status, reply.headers, reply.data)
         except NETWORK_ERRORS as error:
-            # Its other connections may be dead, too. urllib3 closes them with the last reference.
-            self.pools.pop(owner, None)
             raise address.error(
                 error.__cause__ or error, was_sent=not isinstance(error, ConnectTimeoutError)
             ) from error
@@ -124,8 +148,11 @@ class BlockingIo:
         return job
 
     async def close(self) -> None:
-        # Requests in progress keep their pool. The pools of a parent stay: one of its threads may
-        # have held their lock at the fork.
+        self.drop_idle_connections()
+
+    def drop_idle_connections(self) -> None:
+        # urllib3 closes a pool with its last reference, so requests in progress can finish. The
+        # pools of a parent stay: one of its threads may have held their lock at the fork.
         self.pools = {
             owner: pool for owner, pool in self.pools.copy().items() if owner[0] != os.getpid()
         }
@@ -134,7 +161,7 @@ class BlockingIo:
 def _new_pool(address: Address) -> urllib3.HTTPConnectionPool:
     if address.tls:
         return TlsPool(address.host, address.port, maxsize=CONNECTIONS_MAX, ssl_context=address.tls)
-    return urllib3.HTTPConnectionPool(address.host, address.port, maxsize=CONNECTIONS_MAX)
+    return Pool(address.host, address.port, maxsize=CONNECTIONS_MAX)
 
 
 def _open_stream(address: Address, path: str, headers: dict[str, str], timeout: float) -> Response:

@@ -2,17 +2,20 @@
 
 import json
 import math
+import os
 import time
-from collections.abc import Generator, ItemsView, Iterator, Mapping, ValuesView
+from collections.abc import Callable, Generator, ItemsView, Iterator, Mapping, ValuesView
 from dataclasses import dataclass
 from typing import Literal
 
+from . import _redirects
 from ._errors import StoreError, closed, log
 from ._io import SILENCE_MAX, Job, Signal
 from ._reads import Listing, read, read_many
 from ._requests import LISTED, Consistency, Request, expect, level_of, target
 from ._responses import Entry, Found, Response, Stream, key_of, sortable, split_events
-from ._transport import Transport, backoff
+from ._retries import backoff
+from ._transport import Transport
 
 # An event may come before a majority has its write. If the write fails, no read ever returns it.
 # Reads end after these seconds.
@@ -60,6 +63,8 @@ class Watch:
             Signal(transport.closing),
         )
         self.fresh_until = -math.inf
+        self.routes = transport.routes
+        """The cluster that is being watched."""
         self.known: dict[str, tuple[str, int]] = {}
         """The version of each reported key, and the hash of its value: after a restore, a version
         can repeat.
@@ -104,19 +109,25 @@ class Watch:
     async def _advance(self) -> Updates:
         updates: Updates = []
         while not (updates or self.stop.is_set):
+            redirected = _redirects.next_change()
+            if self.routes is not self.transport.routes:
+                self._disconnect()
+                self.routes, self._cursor, self._failures = self.transport.routes, None, 0
             try:
                 if not self._stream:
                     await self._connect()
                 elif self._listing:
                     updates = await self._list(self._listing)
                 elif not (updates := await self._read_announced()):
-                    await self._receive(self._stream)
+                    await self._receive(self._stream, redirected)
             except StoreError as error:
                 self.fresh_until = -math.inf
                 self._disconnect()
                 if error.status == 410:
                     self._cursor = None
-                elif not (error.is_transient and self._has_begun):
+                elif self.routes is self.transport.routes and not (
+                    error.is_transient and self._has_begun
+                ):
                     raise
         return updates
 
@@ -164,11 +175,11 @@ class Watch:
         )
         return [*updates, (Change("synced"), None)]
 
-    async def _receive(self, stream: Stream) -> None:
+    async def _receive(self, stream: Stream, redirected: Signal) -> None:
         """Waits for events, but only until the next read is due."""
         reading = self._reading = self._reading or self.io.spawn(stream.read(), self._hang_up)
         due = min((event.read_at for event in self._announced.values()), default=math.inf)
-        await self.io.wait(reading, self.stop, timeout=due - time.monotonic())
+        await self.io.wait(reading, self.stop, redirected, timeout=due - time.monotonic())
         if not reading.is_set:
             return
         if reading.error or not reading.value:
@@ -229,13 +240,17 @@ class Watch:
         """Returns the differences from the known state, and records them."""
         updates: Updates = []
         for key, (entry, version) in found.items():
-            if entry and self.known.get(key) != (state := (sortable(version), hash(entry.value))):
+            if entry and self.known.get(key) != (state := _state_of(entry)):
                 self.known[key] = state
                 updates.append((Change("put", key, entry.value, version), entry))
             elif not entry and key in self.known:
                 del self.known[key]
                 updates.append((Change("delete", key, version=version), None))
         return updates
+
+
+def _state_of(entry: Entry) -> tuple[str, int]:
+    return sortable(entry.version), hash(entry.value)
 
 
 def _apply(updates: Updates, entries: dict[str, Entry]) -> None:
@@ -249,6 +264,9 @@ def _apply(updates: Updates, entries: dict[str, Entry]) -> None:
 class Done:
     """The result of a call that has nothing to wait for. Async code may await it nevertheless."""
 
+    def __repr__(self) -> str:
+        return "<done>"
+
     def __await__(self) -> Generator[None, None, None]:
         yield from ()
 
@@ -256,9 +274,20 @@ class Done:
 class Mirror(Mapping[str, Entry]):
     """A read-only map of whole keys to entries, which follows a prefix. A read sends no request."""
 
-    def __init__(self, watch: Watch, entries: dict[str, Entry]) -> None:
+    def __init__(
+        self, watch: Watch, entries: dict[str, Entry], on_change: Callable[[Change], object] | None
+    ) -> None:
         self._entries, self._is_closed = entries, False
+        self._on_change = on_change
+        self._unreported: list[Change] = []
+        # The cluster and the process of the last complete listing.
+        self._routes, self._pid = watch.routes, os.getpid()
+        # Until when the reads of a forked process wait for its first listing.
+        self._fork_deadlines: dict[int, float] = {}
         self._start(watch)
+
+    def __repr__(self) -> str:
+        return f"<Mirror {self._watch.prefix!r} keys={len(self)} stale={self.stale}>"
 
     @property
     def stale(self) -> bool:
@@ -266,8 +295,8 @@ class Mirror(Mapping[str, Entry]):
 
         It then keeps its last entries.
         """
-        self._current()
-        return self._is_closed or time.monotonic() >= self._watch.fresh_until
+        is_hidden = self._current() is not self._entries
+        return is_hidden or self._is_closed or time.monotonic() >= self._watch.fresh_until
 
     def close(self) -> Done:
         self._is_closed = True
@@ -297,14 +326,25 @@ class Mirror(Mapping[str, Entry]):
         return self._current().copy().values()
 
     def _current(self) -> dict[str, Entry]:
-        # A server may fork its workers after it has made the mirror. Of a worker's threads, only
-        # one gets True from `forget`.
-        old = self._watch
-        if old.stop.is_inherited and not self._is_closed and old.stop.forget(self._end):
+        if self._is_closed:
+            return self._entries
+        if self._pid != os.getpid():
+            self._catch_up_after_fork()
+        # A test must not see the entries of another cluster.
+        return self._entries if self._routes is self._watch.transport.routes else {}
+
+    def _catch_up_after_fork(self) -> None:
+        """A server may fork its workers long before they first read the mirror."""
+        old, pid = self._watch, os.getpid()
+        # Of a worker's threads, only one gets True from `forget`.
+        if old.stop.is_inherited and old.stop.forget(self._end):
             watch = Watch(old.transport, old.prefix)
-            watch.known = dict.fromkeys(self._entries, ("", 0))
+            watch.known = {key: _state_of(entry) for key, entry in self._entries.items()}
             self._start(watch)
-        return self._entries
+        timeout = old.transport.settings.timeout if old.io.is_blocking else 0
+        deadline = self._fork_deadlines.setdefault(pid, time.monotonic() + timeout)
+        while self._pid != pid and time.monotonic() < deadline:
+            time.sleep(0.002)
 
     def _start(self, watch: Watch) -> None:
         self._watch = watch
@@ -318,10 +358,26 @@ class Mirror(Mapping[str, Entry]):
         last_code = None
         while not watch.stop.is_set:
             try:
-                _apply(await watch.updates() or [], self._entries)
+                self._update(watch, await watch.updates() or [])
                 last_code = None
             except StoreError as error:
                 if error.code != last_code:
                     log.error("the mirror of %r is stale, and tries again: %s", watch.prefix, error)
                 last_code = error.code
                 await watch.io.wait(watch.stop, timeout=1)
+
+    def _update(self, watch: Watch, updates: Updates) -> None:
+        _apply(updates, self._entries)
+        for change, _ in updates:
+            if change.kind == "synced":
+                self._routes, self._pid = watch.routes, os.getpid()
+            elif self._on_change:
+                self._unreported.append(change)
+        # The callback may read the map, so it runs only once the map is readable.
+        if self._on_change and (self._routes, self._pid) == (watch.routes, os.getpid()):
+            changes, self._unreported = self._unreported, []
+            for change in changes:
+                try:
+                    self._on_change(change)
+                except Exception:  # noqa: BLE001 (It is logged.)
+                    log.exception("on_change of the mirror of %r has failed", watch.prefix)

@@ -9,11 +9,13 @@ from typing import Any
 from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
-from ._errors import ConditionFailed, TooFewCopies
+from ._errors import ConditionFailed, StoreError, TooFewCopies, log
+from ._io import finish
 from ._requests import KEY_BYTES_MAX, TTL_MAX, Consistency
 from ._store import Store, connect
 
 SESSION_PREFIX = "django.contrib.sessions.cache"
+DATABASE_SESSION_PREFIX = "django.contrib.sessions.cached_db"
 
 
 @functools.cache
@@ -33,6 +35,16 @@ def _write(write: Callable[[Consistency], object]) -> None:
         write("linearizable")
     except TooFewCopies:
         write("quorum")
+
+
+def _skip_if_too_large(key: object, error: StoreError) -> None:
+    """A cache may drop a value, but not a session that is stored nowhere else. Raises otherwise."""
+    is_only_copy = str(key).startswith(SESSION_PREFIX) and not str(key).startswith(
+        DATABASE_SESSION_PREFIX
+    )
+    if error.status != 413 or is_only_copy:
+        raise error
+    log.warning("a value is too large for a3.store, so it is not cached: %s", error)
 
 
 def _encode(value: object) -> bytes:
@@ -77,11 +89,17 @@ class Cache(BaseCache):
         if (ttl := self._ttl(timeout)) == 0:
             self.delete(key, version)
         else:
-            _write(
-                lambda level: self._store.put(
-                    self._key(key, version), _encode(value), ttl=ttl, consistency=level
-                )
-            )
+            self._put(key, value, ttl, version)
+
+    def _put(self, key: Any, value: Any, ttl: float | None, version: int | None) -> bool:
+        name, encoded = self._key(key, version), _encode(value)
+        try:
+            _write(lambda level: self._store.put(name, encoded, ttl=ttl, consistency=level))
+        except StoreError as error:
+            _skip_if_too_large(key, error)
+            self.delete(key, version)  # Otherwise reads would return the outdated value.
+            return False
+        return True
 
     def add(
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -96,6 +114,9 @@ class Cache(BaseCache):
             # random key of a new session.
             if not str(key).startswith(SESSION_PREFIX):
                 raise
+        except StoreError as error:
+            _skip_if_too_large(key, error)
+            return False
         if is_new := not self._store.exists(name):
             self._store.put(name, _encode(value), ttl=ttl, consistency="quorum")
         return is_new
@@ -150,8 +171,19 @@ class Cache(BaseCache):
             self.delete_many(data, version)
         else:
             values = {self._key(key, version): _encode(value) for key, value in data.items()}
-            _write(lambda level: self._store.put_many(values, ttl=ttl, consistency=level))
+            try:
+                _write(lambda level: self._store.put_many(values, ttl=ttl, consistency=level))
+            except StoreError as error:
+                if error.status != 413:
+                    raise
+                return [
+                    key for key, value in data.items() if not self._put(key, value, ttl, version)
+                ]
         return []
+
+    def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
+        names = [self._key(key, version) for key in keys]
+        _write(lambda level: finish(self._store._calls._delete_many(names, level)))
 
     def clear(self) -> None:
         _write(lambda level: self._store.delete_prefix(self._prefix, consistency=level))
@@ -172,6 +204,9 @@ class Cache(BaseCache):
         self, data: dict[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
         return await sync_to_async(self.set_many)(data, timeout, version)
+
+    async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
+        await sync_to_async(self.delete_many)(keys, version)
 
     def _key(self, key: Any, version: int | None) -> str:
         name = self._prefix + self.make_and_validate_key(key, version)

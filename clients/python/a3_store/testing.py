@@ -14,6 +14,7 @@ from typing import Any
 
 import a3_store
 from a3_store._program import find_program
+from a3_store._redirects import Redirect
 
 __all__ = ["Cluster", "ClusterError", "Fault"]
 
@@ -28,12 +29,23 @@ class ClusterError(Exception):
     """The cluster did not start, or a command failed."""
 
 
+class _Output(str):
+    """Text that a notebook displays without quotes and escapes."""
+
+    def _repr_pretty_(self, printer: Any, _cycle: bool) -> None:
+        printer.text(self)
+
+
 @dataclass(frozen=True)
 class Fault:
     """A fault that is in effect. It ends with `heal()`, or at the end of a `with`."""
 
     _cluster: "Cluster"
+    _cause: tuple[object, ...]
     _cure: tuple[object, ...]
+
+    def __repr__(self) -> str:
+        return f"<Fault: {' '.join(map(str, self._cause))}>"
 
     def heal(self) -> None:
         self._cluster.run("dev", "heal", *self._cure)
@@ -92,6 +104,11 @@ class Cluster:
         self._started = time.monotonic()
         self._commands: list[str] = []
         self._stores: list[a3_store.Store] = []
+        self._redirect = Redirect(self.env)
+
+    def __repr__(self) -> str:
+        state = "running" if self._process.poll() is None else "closed"
+        return f"<Cluster at {', '.join(self.addresses)}, {state}>"
 
     def __enter__(self) -> "Cluster":
         return self
@@ -108,6 +125,7 @@ class Cluster:
         with contextlib.ExitStack() as stack:
             if self._process.returncode is None:
                 stack.callback(self._process.communicate, "\n", _COMMAND_SECONDS)
+            stack.callback(self._redirect.end)
             while self._stores:
                 stack.callback(self._stores.pop().close)
 
@@ -145,7 +163,7 @@ class Cluster:
             return self._fault("cut", node)
         links = (node, ",".join(map(str, others)))
         self.run("dev", "cut", *links)
-        return Fault(self, links)
+        return Fault(self, ("cut", *links), links)
 
     def slow(self, node: int, seconds: float | timedelta) -> Fault:
         """Delays each message between the node and the other nodes."""
@@ -167,9 +185,9 @@ class Cluster:
         """Applies the next write at this node, or at each node, and loses its response."""
         return self._fault("drop") if node is None else self._fault("drop", node)
 
-    def heal(self) -> None:
-        """Ends all faults."""
-        self.run("dev", "heal")
+    def heal(self, node: int | None = None) -> None:
+        """Ends the faults of this node, or all faults."""
+        self.run("dev", "heal", *([] if node is None else [node]))
 
     def run(self, *arguments: object) -> str:
         """Runs a command of `a3` against this cluster, such as `run("status")`, and returns its
@@ -180,8 +198,12 @@ class Cluster:
         )
         done = self._a3(*arguments)
         if done.returncode:
-            raise ClusterError(done.stderr.strip() or done.stdout)
-        return done.stdout
+            raise ClusterError((done.stdout + done.stderr).strip())
+        # The CLI draws a trace on stderr, so that it stays out of a pipe.
+        if "--trace" in arguments:
+            return _Output(done.stderr + done.stdout)
+        sys.stderr.write(done.stderr)
+        return _Output(done.stdout)
 
     def report(self) -> str:
         """Returns the faults so far, and the last lines of the nodes' logs."""
@@ -209,7 +231,7 @@ class Cluster:
 
     def _fault(self, kind: str, *node_and_size: object) -> Fault:
         self.run("dev", kind, *node_and_size)
-        return Fault(self, (*node_and_size[:1], "--only", kind))
+        return Fault(self, (kind, *node_and_size), (*node_and_size[:1], "--only", kind))
 
     def _addresses_of(self, nodes: tuple[int, ...]) -> list[str]:
         if any(node not in range(1, len(self.addresses) + 1) for node in nodes):
@@ -234,6 +256,6 @@ def _find_program() -> str:
     if found := shutil.which(name) if name else find_program():
         return os.path.abspath(found)
     raise ClusterError(
-        f"the program {name or 'a3'} was not found. Install the wheel for this platform, put a3 on the PATH, "
-        "or set A3_BINARY to its path"
+        f"the program {name or 'a3'} was not found. Install the wheel for this platform, "
+        "put a3 on the PATH, or set A3_BINARY to its path"
     )

@@ -38,7 +38,8 @@ def test_close_ends_watches_and_waits_and_releases_locks(healthy: Cluster, store
         rest, waiter = pool.submit(lambda: list(watch)), pool.submit(store.lock(key + "theirs").__enter__)
         with pytest.raises(LockLost), store.lock(key) as lock:
             store.close()
-            assert not lock.held and not store.exists(key)
+            assert not lock.held and store.exists(key)
+        until(lambda: not store.exists(key), 10)
         assert rest.result(10) == []
         with pytest.raises(StoreError, match="closed"):
             waiter.result(10)

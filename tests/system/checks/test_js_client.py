@@ -10,7 +10,7 @@ import threading
 
 import pytest
 from browser import browsing
-from cluster import ROOT, Cluster, check, conda, program, run, say
+from cluster import ROOT, Cluster, check, conda, download, program, run, say
 from packages import node_app
 
 PACKAGE = pathlib.Path(ROOT, "clients", "js")
@@ -35,9 +35,9 @@ def beside_cluster(*command: str) -> str:
 @pytest.mark.gate
 def test_calls() -> None:
     """Arguments, errors, conditions, batches, mirrors, elections, `close` and sessions."""
-    install(SESSIONS)
-    beside_cluster("node", "--test-reporter=spec", "calls.test.mjs")
-    beside_cluster("node", "--test-reporter=spec", "released.test.mjs")
+    install(SESSIONS, KEYV)
+    for name in ("calls", "released", "applications"):
+        beside_cluster("node", "--test-reporter=spec", f"{name}.test.mjs")
 
 
 def test_oldest_node() -> None:
@@ -53,8 +53,9 @@ def test_faults() -> None:
 
 
 def test_readme() -> None:
-    """The code of the README runs as one program, which ends without `close`."""
-    install(SESSIONS, KEYV)
+    """The code of the README runs as one program, which ends without `close`. A later `npm install` leaves the package intact."""
+    install(SESSIONS)
+    download("npm", "install", KEYV)
     pathlib.Path("first.mjs").write_text("".join(re.findall(r"```js\n(.*?)```", (PACKAGE / "README.md").read_text(), re.DOTALL)))
     check("visit 1" in beside_cluster("node", "first.mjs"), "the program counts its visit")
 
@@ -72,6 +73,14 @@ def test_jest() -> None:
     beside_cluster("node_modules/.bin/jest", "tour.test.js")
 
 
+def test_bun() -> None:
+    """The package works in Bun, with and without TLS."""
+    install("bun@1.5.0")
+    bun = min(pathlib.Path("node_modules", "@oven").glob("*/bin/bun"), key=lambda path: len(str(path)))
+    for options in ([], ["--secure"]):
+        run(program(), "dev", *options, "--", str(bun), "-e", 'await require("./tour.js")()', timeout=300)
+
+
 def test_chromium() -> None:
     """A bundle works in a page of a listed origin. A page of another one learns about CORS_ORIGINS."""
     install("esbuild@0.25.12")
@@ -85,6 +94,19 @@ def test_chromium() -> None:
         page.evaluate("addresses => tour(addresses)", addresses)
         page.goto(other)
         check("CORS_ORIGINS" in page.evaluate("addresses => tour(addresses).catch(String)", addresses), "the error names the setting")
+
+
+def test_connection_limit() -> None:
+    """In a minified bundle, the seventh mirror of one node fails with a StoreError that names the browser's limit."""
+    install("esbuild@0.25.12")
+    run("node_modules/.bin/esbuild", "a3-store", "--bundle", "--minify", "--global-name=a3", "--outfile=site/a3.js")
+    pathlib.Path("site", "index.html").write_text('<script src="a3.js"></script>')
+    origin = serve("site")
+    with Cluster(1, rf=1, CORS_ORIGINS=origin) as cluster, browsing() as browser:
+        page = browser.page()
+        page.goto(origin)
+        error = page.evaluate("url => Promise.all([...'1234567'].map(n => a3.connect(url).mirror(n))).catch(String)", cluster.nodes[0].url)
+        check(error.startswith("StoreError") and "six connections" in error, error)
 
 
 def serve(folder: str) -> str:

@@ -21,9 +21,10 @@ def run_tests(folder: pathlib.Path, *chosen: str) -> None:
 @pytest.mark.gate
 def test_calls(tmp_path: pathlib.Path) -> None:
     """The calls of the blocking and the async client, close, fork, and the cache for Django."""
-    run_tests(tmp_path, "test_calls.py", "test_lifetimes.py", "test_released.py", "test_django.py", "-k", "not new_project")
+    run_tests(tmp_path, "test_calls.py", "test_lifetimes.py", "test_released.py", "test_django.py", "test_applications.py",
+              "-k", "not new_project and not topology_change")
 
 
 def test_faults(tmp_path: pathlib.Path) -> None:
     """Calls, locks and mirrors of both clients under each fault of `a3 dev`, and the login to a new Django project."""
-    run_tests(tmp_path, "test_faults.py", "test_django.py")
+    run_tests(tmp_path, "test_faults.py", "test_django.py", "test_applications.py")

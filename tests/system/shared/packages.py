@@ -8,6 +8,7 @@ import tempfile
 
 from cluster import ROOT, debian, download, python_with, run
 
+CLIENTS = pathlib.Path(ROOT, "clients")
 LEFT_BY_TOOLS = shutil.ignore_patterns("build", "*.egg-info", "node_modules", "package-lock.json", "__pycache__", ".*")
 
 
@@ -17,25 +18,25 @@ def build(*arguments: str) -> list[pathlib.Path]:
     return [pathlib.Path(line) for line in printed.splitlines()]
 
 
-def python_app(folder: pathlib.Path, *packages: str) -> str:
+def python_app(folder: pathlib.Path, *packages: str, clients: pathlib.Path = CLIENTS) -> str:
     """Returns the Python of a new environment that has the client, and these packages of PyPI."""
     builder = python_with("build", "build==1.6.1", "setuptools==84.2.1")
     python = str(folder.resolve() / "venv" / "bin" / "python")
     run(sys.executable, "-m", "venv", "--without-pip", str(folder / "venv"))
     with tempfile.TemporaryDirectory() as work:
-        sources = shutil.copytree(pathlib.Path(ROOT, "clients", "python"), pathlib.Path(work, "sources"), ignore=LEFT_BY_TOOLS)
+        sources = shutil.copytree(clients / "python", pathlib.Path(work, "sources"), ignore=LEFT_BY_TOOLS)
         run(builder, "-m", "build", "--no-isolation", "--outdir", work, str(sources))
         wheel, = pathlib.Path(work).glob("*.whl")
         download(builder, "-m", "pip", "--python", python, "install", "--no-compile", str(wheel), *packages)
     return python
 
 
-def node_app(folder: pathlib.Path, *packages: str) -> None:
+def node_app(folder: pathlib.Path, *packages: str, clients: pathlib.Path = CLIENTS) -> None:
     """Installs the client, and these packages of npm. Their install scripts do not run."""
     debian("nodejs", "node")
     debian("npm", "npm")
     folder.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory() as work:
-        sources = shutil.copytree(pathlib.Path(ROOT, "clients", "js"), pathlib.Path(work, "sources"), ignore=LEFT_BY_TOOLS)
-        download("npm", "install", "--prefix", str(folder), "--install-links", "--ignore-scripts", "--prefer-offline", "--no-audit",
-                 "--no-fund", str(sources), *packages)
+    run("npm", "pack", str(clients / "js"), cwd=folder)
+    archive, = folder.resolve().glob("a3-store-*.tgz")
+    download("npm", "install", "--prefix", str(folder), "--ignore-scripts", "--prefer-offline", "--no-audit", "--no-fund",
+             str(archive), *packages)

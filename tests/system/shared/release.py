@@ -48,6 +48,12 @@ class Release:
             answers = json.load(file)
         return {bytes.fromhex(key): gone if (answer["expires"] or "9") <= now else answer for key, answer in answers.items()}
 
+    def clients(self) -> pathlib.Path:
+        """Unpacks the sources and tests of the client packages from git."""
+        run("git", "archive", "--output", self.path("clients.tar"), COMMITS[self.version], "clients", cwd=ROOT)
+        run("tar", "-xf", "clients.tar", cwd=self.folder)
+        return self.folder / "clients"
+
     @functools.cached_property
     def program(self) -> str:
         """The file `a3-COMMIT` or `a3-COMMIT.xz` below the folder A3_RELEASES. Without that variable, the commit is built."""

@@ -3,7 +3,7 @@ export class ConditionFailed extends StoreError {
     /** The current version, if the key has a value. @type {string | undefined} */
     version: string | undefined;
 }
-/** The lock expired, was deleted, or was released by `close()` before the work was done. */
+/** The lock expired or was deleted, or its client was closed, before the work was done. */
 export class LockLost extends StoreError {
 }
 /** An addition that would pass `min` or `max`. Nothing was written. */
@@ -17,6 +17,11 @@ export class StoreError extends Error {
     constructor(message: string, status?: number, code?: string);
     /** Whether the write may have happened in spite of the error. */
     mayBeApplied: boolean;
+    /**
+     * If the request needs both of two replicas, for how many seconds one has been down.
+     * @type {number | undefined}
+     */
+    downFor: number | undefined;
     status: number;
     code: string;
     get isTransient(): boolean;

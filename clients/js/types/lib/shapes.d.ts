@@ -75,6 +75,15 @@ export type Options = {
      */
     consistency?: Consistency | undefined;
     /**
+     * Whether a call fails at once if no cluster is running, or if a
+     * replica that it needs has long been down.
+     */
+    failFast?: boolean | undefined;
+    /**
+     * Whether `close()` also stops retries and the work of `lock`.
+     */
+    cancelOnClose?: boolean | undefined;
+    /**
      * Replaces `console.warn`.
      */
     onWarning?: ((message: string) => void) | undefined;

@@ -1,8 +1,7 @@
 /** A client of one cluster. All durations are seconds. */
 export class Store {
     /**
-     * Unlike `connect`, this is linearizable by default, and retries for 30 s. An address without a
-     * scheme uses HTTPS if there is a `token` or a `caFile`.
+     * Prefer `connect`. This constructor has other defaults, and ignores the environment.
      * @param {string | string[]} addresses
      * @param {Options} options
      */
@@ -181,10 +180,13 @@ export class Store {
      * Returns a read-only map of the entries with this prefix, which follows the store until it is
      * closed.
      * @param {string} prefix
-     * @param {Level} options
+     * @param {Level & {onChange?: (change: Change) => unknown}} options `onChange` runs after each
+     *   later change of the map.
      * @returns {Promise<Mirror>}
      */
-    mirror(prefix: string, options?: Level): Promise<Mirror>;
+    mirror(prefix: string, options?: Level & {
+        onChange?: (change: Change) => unknown;
+    }): Promise<Mirror>;
     #private;
 }
 /**

@@ -1,0 +1,52 @@
+// Connections in browsers and in Bun.
+"use strict";
+
+/**
+ * Safari cannot iterate over a stream.
+ * @param {Response} response
+ */
+async function* parts(response) {
+  const reader = response.body?.getReader();
+  for (let part; (part = (await reader?.read())?.value);) yield part;
+}
+
+class FetchConnections {
+  #origin;
+  #fetch;
+  #toBytes;
+
+  /**
+   * @param {string} origin
+   * @param {(url: string, options: RequestInit) => Promise<Response>} fetch
+   * @param {(content: ArrayBuffer) => any} toBytes
+   */
+  constructor(origin, fetch, toBytes) {
+    this.#origin = origin;
+    this.#fetch = fetch;
+    this.#toBytes = toBytes;
+  }
+
+  /**
+   * @param {import("./platform.js").Outgoing} request
+   * @returns {Promise<import("./platform.js").Incoming>}
+   */
+  async send({ path, ...request }) {
+    if (/\/\.\.?(\?|$)/.test(path))
+      throw new RangeError(
+        'fetch removes the keys "." and ".." from a URL: use getMany or putMany',
+      );
+    const response = await this.#fetch(this.#origin + path, /** @type {RequestInit} */ (request));
+    const bytes = async () => this.#toBytes(await response.arrayBuffer());
+    return {
+      statusCode: response.status,
+      headers: Object.fromEntries(response.headers),
+      body: parts(response),
+      bytes,
+    };
+  }
+
+  /** The runtime manages its connections. */
+  dropIdle() {}
+}
+
+module.exports = { FetchConnections };

@@ -1,0 +1,99 @@
+// Connections in Node.js.
+"use strict";
+
+const net = require("node:net");
+const { Client, buildConnector } = require("undici");
+
+/** @import { Incoming, Outgoing } from "./platform.js" */
+
+/** One connection. undici's own pool would not reveal which socket an abandoned request is on. */
+class Connection {
+  /** @type {net.Socket | undefined} */
+  #socket;
+
+  /**
+   * @param {string} origin
+   * @param {buildConnector.connector} startTls
+   */
+  constructor(origin, startTls) {
+    this.client = new Client(origin, {
+      headersTimeout: 0,
+      bodyTimeout: 0,
+      connect: (options, done) => {
+        const hasTls = options.protocol === "https:";
+        const port = Number(options.port) || (hasTls ? 443 : 80);
+        const socket = (this.#socket = net.connect({
+          host: options.hostname,
+          port,
+          noDelay: true,
+        }));
+        const fail = (/** @type {Error} */ error) => done(error, null);
+        socket.once("error", fail).once("connect", () => {
+          socket.off("error", fail);
+          if (hasTls) startTls({ ...options, httpSocket: socket }, done);
+          else done(null, socket);
+        });
+      },
+    });
+  }
+
+  /** After an ordinary close, the kernel would keep retransmitting an abandoned request. */
+  reset() {
+    if (this.#socket?.readyState === "open") this.#socket.resetAndDestroy();
+    else this.#socket?.destroy();
+    this.close();
+  }
+
+  close() {
+    this.client.destroy(() => {});
+  }
+}
+
+/** The connections to one node. Idle ones do not keep a process alive. */
+class UndiciConnections {
+  #origin;
+  #startTls;
+  /** @type {Connection[]} */
+  #idle = [];
+
+  /**
+   * @param {string} origin
+   * @param {Buffer | undefined} ca
+   */
+  constructor(origin, ca) {
+    this.#origin = origin;
+    this.#startTls = buildConnector({ ca, timeout: 0 });
+  }
+
+  /**
+   * Unlike `fetch`, this leaves `.` and `..` in a path.
+   * @param {Outgoing} request
+   * @returns {Promise<Incoming>}
+   */
+  async send({ signal, ...request }) {
+    const idle = this.#idle;
+    const connection = idle.pop() ?? new Connection(this.#origin, this.#startTls);
+    const reset = () => connection.reset();
+    signal.addEventListener("abort", reset);
+    const { statusCode, headers, body } = await connection.client.request(
+      /** @type {any} */ (request),
+    );
+    body.on("error", () => {}); // A stream may be reset before anyone reads it.
+    const bytes = async () => {
+      const content = Buffer.from(await body.arrayBuffer());
+      signal.removeEventListener("abort", reset);
+      if (idle === this.#idle && !signal.aborted) idle.push(connection);
+      else connection.close();
+      return content;
+    };
+    return { statusCode, headers, body, bytes };
+  }
+
+  /** Later requests get new connections. Those in progress may finish. */
+  dropIdle() {
+    for (const connection of this.#idle) connection.close();
+    this.#idle = [];
+  }
+}
+
+module.exports = { UndiciConnections };

@@ -1,0 +1,37 @@
+// Runs each call on stdin with a default client, for the check `client-links`.
+
+import { appendFileSync } from "node:fs";
+import { createInterface } from "node:readline";
+import { setTimeout as sleep } from "node:timers/promises";
+import { StoreError, connect } from "a3-store";
+
+const wallClock = Date.now;
+Date.now = () => wallClock() + 1000 * (process.env.CLOCK_AHEAD ?? 0);
+const store = connect();
+
+const calls = {
+  get: async key => (await store.get(key))?.json(),
+  put: async (key, value) => void await store.put(key, `${value}`),
+  put_many: async (key, value) => void await store.putMany({ [key]: `${value}` }),
+  delete: key => store.delete(key),
+  add: (key, value) => store.add(key, value),
+  create: async (key, value) => Boolean(await store.swap(key, undefined, `${value}`)),
+  burst: async (prefix, length) => (await Promise.all(Array.from({ length }, (_, n) => store.put(prefix + n, "1")))).length,
+  // The leader works in steps that cannot be interrupted, and writes its process ID all the while.
+  lead: (journal, seconds) => void store.elect("leader", async lock => {
+    while (lock.held) {
+      for (const end = Date.now() + 1000 * seconds; Date.now() < end; await sleep(10)) appendFileSync(journal, `${process.pid}\n`);
+    }
+  }, { ttl: 6 }),
+};
+
+process.once("SIGTERM", () => store.close().then(() => process.stdin.unref()));
+for await (const line of createInterface(process.stdin)) {
+  const [name, ...rest] = JSON.parse(line);
+  try {
+    console.log(JSON.stringify({ result: await calls[name](...rest) ?? null }));
+  } catch (error) {
+    if (!(error instanceof StoreError)) throw error;
+    console.log(JSON.stringify({ error: error.message, may_be_applied: error.mayBeApplied }));
+  }
+}

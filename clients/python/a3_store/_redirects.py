@@ -1,0 +1,40 @@
+"""Sends clients without explicit addresses to a test's cluster, and so away from real data."""
+
+import os
+from collections.abc import Mapping
+
+from ._io import Signal
+
+active: tuple["Redirect", ...] = ()
+"""One for each running test cluster. The newest one applies."""
+_change = Signal()
+
+
+class Redirect:
+    def __init__(self, variables: Mapping[str, str]) -> None:
+        self.variables = variables
+        self.replaced_host = os.environ.get("A3_HOST")
+        _publish((*active, self))
+
+    def end(self) -> None:
+        _publish(tuple(other for other in active if other is not self))
+
+
+def environment() -> Mapping[str, str]:
+    """Returns the variables for a new client. If the test itself has set A3_HOST, that wins."""
+    if active and active[-1].replaced_host == os.environ.get("A3_HOST"):
+        return active[-1].variables
+    return os.environ
+
+
+def next_change() -> Signal:
+    global _change
+    if _change.is_set:
+        _change = Signal()
+    return _change
+
+
+def _publish(redirects: tuple[Redirect, ...]) -> None:
+    global active
+    active = redirects
+    _change.set()

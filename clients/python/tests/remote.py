@@ -1,0 +1,69 @@
+"""Runs each call on stdin with a default client, for the check `client-links`. The argument is `blocking` or `async`."""
+
+import asyncio
+import json
+import os
+import signal
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+from both import Blocking, running_loop
+
+import a3_store
+
+IS_ASYNC = sys.argv[1] == "async"
+wall_clock = time.time
+time.time = lambda: wall_clock() + float(os.environ.get("CLOCK_AHEAD", "0"))
+
+
+def burst(store: Any, prefix: str, count: int) -> int:
+    keys = [f"{prefix}{n}" for n in range(count)]
+    if IS_ASYNC:
+        return len(store.run(lambda: asyncio.gather(*(store.inner.put(key, "1") for key in keys))))
+    with ThreadPoolExecutor(64) as pool:
+        return len(list(pool.map(lambda key: store.put(key, "1"), keys)))
+
+
+def lead(store: Any, journal: str, seconds: float) -> None:
+    """The leader works in steps that cannot be interrupted, and writes its process ID all the while."""
+    def step() -> None:
+        end = time.monotonic() + seconds
+        with open(journal, "a") as file:
+            while time.monotonic() < end:
+                print(os.getpid(), file=file, flush=True)
+                time.sleep(0.01)
+
+    def work(lock: a3_store.Lock) -> None:
+        while lock.held:
+            step()
+
+    async def async_work(lock: a3_store.Lock) -> None:
+        running = asyncio.create_task(asyncio.to_thread(work, lock))
+        try:
+            await asyncio.shield(running)
+        finally:
+            await running
+
+    store.elect("leader", async_work if IS_ASYNC else work, ttl=6)
+
+
+CALLS: dict[str, Any] = {
+    "get": lambda store, key, _: (entry := store.get(key)) and entry.json(),
+    "put": lambda store, key, value: store.put(key, str(value)) and None,
+    "put_many": lambda store, key, value: store.put_many({key: str(value)}) and None,
+    "delete": lambda store, key, _: store.delete(key),
+    "add": lambda store, key, value: store.add(key, value),
+    "create": lambda store, key, value: bool(store.swap(key, None, str(value))),
+    "burst": burst,
+    "lead": lead,
+}
+
+signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+with running_loop() as loop, Blocking(a3_store.connect_async(), loop) if IS_ASYNC else a3_store.connect() as client:
+    for name, *arguments in map(json.loads, sys.stdin):
+        try:
+            print(json.dumps({"result": CALLS[name](client, *arguments)}), flush=True)
+        except a3_store.StoreError as error:
+            print(json.dumps({"error": str(error), "may_be_applied": error.may_be_applied}), flush=True)

@@ -1,0 +1,192 @@
+"""The same scenarios for all three clients with their defaults, mostly with a bad link between client and node."""
+
+import argparse
+import contextlib
+import itertools
+import os
+import pathlib
+import random
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
+from typing import TypeVar
+
+import pytest
+from apps.bad_link import BadLink, Fate
+from apps.model import Model
+from apps.remote import KINDS, Project, Raised, Remote
+from cluster import Cluster, aim, check, create_token, note, program, run, wait_until
+from faults.network import Network
+from release import Release
+
+T = TypeVar("T")
+LATE = [Fate("held", "silence"), Fate("held", "reset"), Fate("held", "502")]
+FATES = [*LATE, *LATE, Fate("delayed"), Fate("never", "silence"), Fate("never", "reset"), Fate("now", "silence"), Fate("now", "reset")]
+CALLS = ["put", "put", "put_many", "delete", "delete", "add", "create"]
+
+
+@pytest.fixture
+def project(tmp_path: pathlib.Path) -> Project:
+    return Project(tmp_path)
+
+
+def with_each(scenario: Callable[[str], T]) -> list[T]:
+    with ThreadPoolExecutor() as pool:
+        return list(pool.map(scenario, KINDS))
+
+
+def urls(cluster: Cluster) -> list[str]:
+    return [node.url for node in cluster.nodes]
+
+
+@contextlib.contextmanager
+def behind_link(project: Project, kind: str, cluster: Cluster, **variables: str) -> Iterator[tuple[Remote, BadLink]]:
+    link = BadLink([node.http for node in cluster.nodes])
+    with project.client(kind, link.addresses, **variables) as client:
+        yield client, link
+
+
+def random_program(project: Project, kind: str, cluster: Cluster, seed: int, steps: int) -> str | None:
+    """Returns the history if a result contradicts the model."""
+    draw = random.Random(seed)
+    models = {f"{kind}/{seed}/{n}": Model() for n in range(2)}
+    history: list[str] = []
+    with behind_link(project, kind, cluster) as (client, link):
+        def agrees(name: str, key: str, value: int = 0) -> bool:
+            history.append(f"{name} {key} {value} {[' '.join(fate) for fate in link.fates]}")
+            try:
+                result = client(name, key, value)
+            except Raised as raised:
+                history[-1] += f" raised {raised.error}"
+                if raised.may_be_applied:
+                    models[key].raised((name, value))
+                return True
+            history[-1] += f" -> {result}"
+            return models[key].allows((name, value), result)
+
+        for step in range(1, steps + 1):
+            link.fates = draw.choices(FATES, k=draw.choice([0, 0, 0, 0, 0, 1, 1, 1, 2, 5]))
+            is_right = agrees(draw.choice([*CALLS, "get"]), draw.choice(list(models)), step)
+            link.fates = []
+            if draw.random() < 0.4 or step == steps:
+                link.deliver_held()
+            if not (is_right and all(agrees("get", key) for key in models)):
+                return "\n".join(history)
+    raised_calls = sum(" raised " in line for line in history)
+    check(raised_calls < steps / 2, f"{kind}, seed {seed}: {len(history)} calls agree with the model; {raised_calls} raised")
+    return None
+
+
+@pytest.mark.parametrize("copies", [pytest.param(2, marks=pytest.mark.gate), 3])
+def test_model(project: Project, options: argparse.Namespace, copies: int) -> None:
+    """Random sequential programs agree with a model, while the link drops, delays, resets and delivers late."""
+    seeds, steps = ([options.seed], 20) if options.ci else (range(options.seed, options.seed + 4), 80)
+    with Cluster(rf=copies) as cluster, ThreadPoolExecutor(12) as pool:
+        for running in [pool.submit(random_program, project, kind, cluster, seed, steps) for kind in KINDS for seed in seeds]:
+            assert not running.result(), running.result()
+
+
+def test_model_can_fail(tmp_path: pathlib.Path) -> None:
+    """The program of the gate exposes each client of 0.4.0, which lets late attempts undo writes."""
+    project = Project(tmp_path, Release("0.4.0", tmp_path).clients())
+    with Cluster() as cluster:
+        assert all(with_each(lambda kind: random_program(project, kind, cluster, 1, 20)))
+
+
+def test_wrong_clock(project: Project) -> None:
+    """Even the first write of a client whose clock is an hour off cannot come back."""
+    def scenario(kind: str) -> None:
+        for ahead, fates in itertools.product(("3600", "-3600"), ([LATE[1]], [Fate(), LATE[1]])):
+            with behind_link(project, kind, cluster, CLOCK_AHEAD=ahead) as (client, link):
+                link.fates = list(fates)
+                client("put", kind, 1)
+                assert client("get", kind) == 1 and link.held
+                client("delete", kind)
+                link.deliver_held()
+                assert client("get", kind) is None
+
+    with Cluster() as cluster:
+        with_each(scenario)
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+def test_packet_loss(project: Project, scheme: str) -> None:
+    """An abandoned request leaves nothing for TCP to retransmit. Nodes of 0.4.0 show it, as they ignore deadlines."""
+    cluster = Cluster(executable=Release("0.4.0", project.folder).program)
+    with Network() as network, contextlib.closing(cluster):
+        ca = cluster.start_for_load(is_secured=scheme == "https")
+        port, variables = cluster.nodes[0].http, {}
+        if ca:
+            (project.folder / "ca.pem").write_text(run(program(), "ca", "cert", ca))
+            variables = {"A3_CA_FILE": "ca.pem", "A3_TOKEN": create_token(cluster.nodes[0], ca, "app", "--admin")}
+        for kind in KINDS:
+            with project.client(kind, [url.replace("http", scheme) for url in urls(cluster)], **variables) as client:
+                client("get", kind)
+                network.firewall(f"table inet loss {{ chain in {{ type filter hook input priority 0; tcp dport {port} drop; }}; }}")
+                client("put", kind, 1)
+                client("delete", kind)
+                unsent = [line for line in run("ss", "-Htn", f"dport = {port}").splitlines() if line.split()[2] != "0"]
+                network.firewall("delete table inet loss")
+                assert not unsent and client("get", kind) is None, (kind, unsent)
+
+
+def test_dead_connections(project: Project) -> None:
+    """The next call succeeds after all pooled connections have died silently."""
+    def scenario(kind: str) -> None:
+        with behind_link(project, kind, cluster) as (client, link):
+            for _ in range(3):  # Routes lead the later rounds to all nodes.
+                client("burst", kind, 30)
+            link.dead_before = time.monotonic()
+            assert [client("get", f"{kind}{n}") for n in range(30)] == [1] * 30
+
+    with Cluster() as cluster:
+        with_each(scenario)
+
+
+def test_burst(project: Project) -> None:
+    """10,000 concurrent calls succeed on a bounded number of connections."""
+    with Cluster() as cluster, ThreadPoolExecutor() as pool:
+        for kind in KINDS:
+            with project.client(kind, urls(cluster)) as client:
+                burst, most = pool.submit(client, "burst", kind, 10_000), 0
+                while not wait([burst], 0.05).done:
+                    most = max(most, len(os.listdir(f"/proc/{client.process.pid}/fd")))
+                check(burst.result() == 10_000 and most < 3 * 128 + 30, f"{kind}: at most {most} open files")
+
+
+def test_long_outage(project: Project) -> None:
+    """With two copies and a node that has long been dead, a counter fails at once with advice."""
+    with Cluster() as cluster:
+        first, second, third = cluster.nodes
+        key = next(key for key in map(str, range(99)) if "n3" in first.put(key, b"0").json()["replicas"])
+        third.kill()
+        wait_until("the outage is long", lambda: all(
+            node.ask("PATCH", f"/kv/{key}?add=1").json().get("down_for_ms", 0) > 4000 for node in (first, second)), 60)
+        for kind in KINDS:
+            with behind_link(project, kind, cluster) as (client, link):
+                client("get", key)
+                link.fates, begin = [Fate()] * 100, time.monotonic()
+                assert "replication-factor 3" in pytest.raises(Raised, client, "add", key, 1).value.error
+                assert 100 - len(link.fates) <= 4
+                aim((took := time.monotonic() - begin) < 0.5, f"{kind}: the error came after {took:.2f} s")
+
+
+def test_leaders(project: Project, options: argparse.Namespace) -> None:
+    """In 20 restarts by SIGTERM, the work of two leaders never overlaps."""
+    def scenario(kind: str) -> None:
+        journal = project.folder / f"{kind}.journal"
+        journal.touch()
+        with Cluster(rf=3) as cluster, contextlib.ExitStack() as stack:
+            workers: list[Remote] = []
+            for restart in range(5 if options.ci else 21):
+                workers.append(stack.enter_context(project.client(kind, urls(cluster))))
+                workers[-1]("lead", str(journal), (0.5, 3)[restart % 2])
+                if restart:
+                    workers[-2].process.terminate()
+                    workers[-2].process.wait(30)
+                wait_until("the standby leads", lambda: str(workers[-1].process.pid) in journal.read_text().split(), 30)
+        terms = [int(pid) for pid, _ in itertools.groupby(journal.read_text().split())]
+        assert terms == [worker.process.pid for worker in workers]
+        note(f"{kind}: {len(terms)} terms without overlap")
+
+    with_each(scenario)

@@ -1,0 +1,139 @@
+"""Web projects with a module-level client, and the packages with the previous release."""
+
+import os
+import pathlib
+import shutil
+import subprocess
+
+import pytest
+from browser import browsing
+from cluster import Cluster, check, program, run
+from packages import CLIENTS, node_app, python_app
+from release import Release
+
+EXPRESS = ("express@5.3.0", "express-session@1.19.0")
+FLASK_TEST = """
+import a3_store, flask, pytest
+store, app = a3_store.connect(), flask.Flask("shop")
+flags = store.mirror("django/")
+app.post("/")(lambda: {"deleted": store.delete_prefix("django/"), "flags": len(flags)})
+
+@pytest.fixture(autouse=True)
+def clean_up():
+    yield
+    store.delete_prefix("django/")
+
+@pytest.mark.a3_cluster(secure=True)
+def test_alive(a3_cluster):
+    assert app.test_client().post("/").json == {"deleted": 0, "flags": 0}
+
+@pytest.mark.a3_cluster(nodes=1)
+def test_dead(a3_cluster):
+    with a3_cluster.kill(1):
+        assert app.test_client().post("/").status_code == 200
+"""
+DJANGO_TEST = """
+import pytest
+from django.conf import settings
+from django.core.cache import cache
+settings.configure(CACHES={"default": {"BACKEND": "a3_store.django.Cache"}})
+cache.get("used at import")
+
+def test_alive(a3_cluster):
+    cache.clear()
+    cache.set("a", 1)
+    assert list(a3_cluster.connect().keys()) == ["django/:1:a"]
+
+@pytest.mark.a3_cluster(nodes=1)
+def test_dead(a3_cluster):
+    a3_cluster.kill(1)
+    cache.clear()
+"""
+EXPRESS_TEST = """
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import test, { after } from "node:test";
+import { connect } from "a3-store";
+import { testCluster } from "a3-store/testing";
+import express from "express";
+const store = connect({ timeout: 2 }), flags = await store.mirror("django/");
+const server = express().get("/", async (_, res) => res.json([await store.deletePrefix("django/"), flags.size])).listen(0, "127.0.0.1");
+await once(server, "listening");
+const visit = () => fetch(`http://127.0.0.1:${server.address().port}`);
+after(() => server.close() && store.close());
+
+test("alive", async t => {
+  await testCluster(t, { secure: true });
+  t.after(() => assert.rejects(store.deletePrefix("django/")));
+  assert.deepEqual(await (await visit()).json(), [0, 0]);
+});
+test("without a cluster", async () => assert.ok(await store.exists("django/mine")));
+test("dead", async t => {
+  await (await testCluster(t, { nodes: 1 })).kill(1);
+  assert.ok((await visit()).ok);
+});
+"""
+LOGIN = """
+const { SessionStore } = require("a3-store/express-session");
+const server = require("express")()
+  .use(require("express-session")({ store: new SessionStore(), secret: "secret", resave: false, saveUninitialized: false }))
+  .get("/login/:user", (request, response) => { request.session.user = request.params.user; response.redirect("/"); })
+  .get("/", (request, response) => response.type("text").send(request.session.user ?? "nobody"))
+  .listen(0, "127.0.0.1", () => console.log(server.address().port));
+"""
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path: pathlib.Path) -> None:
+    os.environ["A3_BINARY"] = os.path.abspath(program())
+    os.chdir(tmp_path)
+
+
+@pytest.mark.parametrize("framework", ["flask", "django", "express"])
+def test_isolation(tmp_path: pathlib.Path, framework: str) -> None:
+    """The tests leave the developer's cluster untouched, and fail when their own nodes are dead."""
+    if framework == "express":
+        node_app(tmp_path, *EXPRESS)
+        pathlib.Path("app.mjs").write_text(EXPRESS_TEST)
+        command, expected = ["node", "--test-reporter=tap", "app.mjs"], ["not ok 3 - dead", "# pass 2"]
+    else:
+        python = python_app(tmp_path, "pytest==9.2.0", "flask==3.1.2" if framework == "flask" else "django==5.2.20")
+        pathlib.Path("test_app.py").write_text(FLASK_TEST if framework == "flask" else DJANGO_TEST)
+        command, expected = [python, "-m", "pytest", "test_app.py"], ["FAILED test_app.py::test_dead", "1 failed, 1 passed in"]
+    with Cluster() as own:
+        node = own.nodes[0]
+        assert node.put("django/mine", b"precious").ok
+        before = node.ask("GET", "/kv").json()["items"]
+        done = subprocess.run(command, env={**os.environ, "A3_HOST": node.url}, capture_output=True, text=True, timeout=120, check=False)
+        assert node.ask("GET", "/kv").json()["items"] == before
+        assert all(text in done.stdout for text in expected), done.stdout
+
+
+def test_logins(tmp_path: pathlib.Path) -> None:
+    """In Chromium, the page after a login's redirect knows the user."""
+    node_app(tmp_path, *EXPRESS)
+    command = [program(), "dev", "--rf", "2", "--", "node", "-e", LOGIN]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as server, browsing() as browser:
+        try:
+            assert server.stdout
+            port, page, known = int(server.stdout.readline()), browser.page(), 0
+            for user in map(str, range(300)):
+                page.context.clear_cookies()
+                known += page.goto(f"http://127.0.0.1:{port}/login/{user}").text() == user
+            check(known == 300, f"{known} of 300 logins succeed")
+        finally:
+            server.terminate()
+
+
+@pytest.mark.parametrize("older", ["clients", "server"])
+def test_previous_release(tmp_path: pathlib.Path, older: str) -> None:
+    """The clients of 0.4.0 pass their tests with this server, and these clients with the server of 0.4.0."""
+    release = Release("0.4.0", tmp_path)
+    clients, server = (release.clients(), program()) if older == "clients" else (CLIENTS, release.program)
+    os.environ["A3_BINARY"] = server
+    for language in ("js", "python"):
+        shutil.copytree(clients / language / "tests", tmp_path, dirs_exist_ok=True)
+    node_app(tmp_path, *EXPRESS, clients=clients)
+    run(server, "dev", "--rf", "2", "--", "node", "calls.test.mjs")
+    python = python_app(tmp_path, "pytest==9.2.0", "django==5.2.20", clients=clients)
+    run(python, "-m", "pytest", "test_calls.py", "test_lifetimes.py", "test_django.py")
