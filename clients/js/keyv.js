@@ -104,13 +104,7 @@ class KeyvStore extends EventEmitter {
   }
 
   async clear() {
-    // Each Keyv listens for errors, so a second listener tells sharing from a renamed namespace.
-    if (this.#namespaces.size > 1 && this.listenerCount("error") > 1) {
-      const message =
-        "clear() would also erase another namespace: give each Keyv its own KeyvStore";
-      this.#warn(message); // Keyv swallows errors by default.
-      throw new Error(message);
-    }
+    this.#refuseIfShared();
     await this.#store.deletePrefix(this.#folder);
   }
 
@@ -129,7 +123,17 @@ class KeyvStore extends EventEmitter {
 
   /** @param {string} key */
   #key(key) {
+    if (![...this.#namespaces].some((name) => String(key).startsWith(`${name}:`)))
+      this.#refuseIfShared();
     return this.#folder + fittingName(String(key), this.#folder);
+  }
+
+  /** Each Keyv listens for errors, so a second listener tells sharing from a renamed namespace. */
+  #refuseIfShared() {
+    if (this.#namespaces.size < 2 || this.listenerCount("error") < 2) return;
+    const message = "this call would reach another namespace: give each Keyv its own KeyvStore";
+    this.#warn(message); // Keyv swallows errors by default.
+    throw new Error(message);
   }
 
   /** @param {string} message */

@@ -48,6 +48,7 @@ const inherited = () =>
 /** Nodes count from 1, and durations are seconds. */
 class Cluster {
   #stop;
+  #endRedirect;
   #started = performance.now();
   /** @type {string[]} */
   #commands = [];
@@ -105,15 +106,13 @@ class Cluster {
     /** The variables that lead another process to this cluster. */
     this.env = env;
     this.addresses = env.A3_HOST.split(",");
-    const endRedirect = redirects.begin(env);
-    this.#stop = () => {
-      endRedirect();
-      return stop();
-    };
+    this.#endRedirect = redirects.begin(env);
+    this.#stop = stop;
   }
 
   /** Closes the clients of `connect`, stops the nodes and deletes their data. */
   async close() {
+    this.#endRedirect();
     await Promise.all(this.#stores.splice(0).map((store) => store.close())).finally(this.#stop);
   }
 
@@ -277,10 +276,9 @@ async function testCluster(context, options) {
   ) => {
     const cluster = await starting.catch(() => undefined); // The test has reported this error.
     if (cluster && hasFailed) print(await cluster.report());
-    await cluster?.close();
-    // node:test runs the test's own `after` hooks later. They must fail rather than hit real data.
-    if (cluster && "after" in context && context.signal)
-      onAbort(context.signal, redirects.begin(cluster.env));
+    // node:test runs the test's own `after` hooks later, and then aborts the signal.
+    if ("passed" in context && context.signal) onAbort(context.signal, () => void cluster?.close());
+    else await cluster?.close();
   };
   // Before version 20.12, Node.js does not tell whether the test has passed.
   if ("after" in context)

@@ -18,6 +18,8 @@ const CLOCK_CHECK = 0.25;
 /** One wait for a lock, and the time in which it is held. */
 class Lease {
   #transport;
+  /** The lock is void once the client has switched to the cluster of a test, or back. */
+  #link;
   #key;
   #ttl;
   #holder;
@@ -47,6 +49,7 @@ class Lease {
    */
   constructor(transport, key, ttl, holder) {
     this.#transport = transport;
+    this.#link = transport.link;
     this.#key = key;
     this.#ttl = ttl;
     this.#holder = holder;
@@ -115,6 +118,7 @@ class Lease {
    * @param {number} timeout
    */
   async #write(request, timeout) {
+    if (this.#link !== this.#transport.link) throw closedError();
     const isRepeat = Boolean(this.#pending),
       pending = (this.#pending ??= { request, left: countdown(this.#ttl) });
     try {
@@ -205,7 +209,8 @@ class Lease {
   }
 
   #isHeld() {
-    if (!this.#ended.signal.aborted && this.#left() <= 0) this.#lose();
+    if (!this.#ended.signal.aborted && (this.#left() <= 0 || this.#link !== this.#transport.link))
+      this.#lose();
     return !this.#ended.signal.aborted;
   }
 
@@ -226,6 +231,7 @@ class Lease {
             : Promise.reject(error),
         );
     try {
+      if (this.#link !== transport.link) return false;
       if (this.#pending) this.#settle(await send(this.#pending.request));
       return (
         Boolean(this.#version) &&

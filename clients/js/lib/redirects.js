@@ -37,8 +37,11 @@ class Follower {
     return active.filter((redirect) => !this.#ignored.includes(redirect));
   }
 
+  /** A client that a test has created never falls back to real data. */
+  #home = this.#candidates().at(-1);
+
   get redirect() {
-    return active.length ? this.#candidates().at(-1) : undefined;
+    return (active.length ? this.#candidates().at(-1) : undefined) ?? this.#home;
   }
 
   /**

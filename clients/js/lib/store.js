@@ -6,7 +6,7 @@ const { ConditionFailed, StoreError } = require("./errors.js");
 const { Lease, elect } = require("./lock.js");
 const { batch, entries, pages, readMany } = require("./many.js");
 const { toBase64, toBytes } = require("./platform.js");
-const { Follower } = require("./redirects.js");
+const { Follower, listeners } = require("./redirects.js");
 const rest = require("./rest.js");
 const { withVariables } = require("./settings.js");
 const { now, onAbort, pause } = require("./time.js");
@@ -447,9 +447,11 @@ class Store {
         `campaigning for "${key}" again after ` +
           (error instanceof StoreError ? error : (error?.stack ?? error)),
       );
-    const election = elect(this.#leases(key, ttl, holder, consistency), work, warn, () =>
-      this.#running.delete(election),
-    );
+    const election = elect(this.#leases(key, ttl, holder, consistency), work, warn, () => {
+      this.#running.delete(election);
+      forget();
+    });
+    const forget = this.#endWithTest(election);
     this.#running.add(election);
     return election;
   }
@@ -464,6 +466,7 @@ class Store {
   watch(prefix = "", options = {}) {
     const { signal } = checkListing(prefix, options, "signal"),
       watch = this.#watch(prefix);
+    onAbort(watch.signal, this.#endWithTest(watch));
     return (
       /** @returns {AsyncGenerator<Change>} */ async function* () {
         const forget = onAbort(signal, () => watch.close());
@@ -502,6 +505,19 @@ class Store {
         return `Store of ${transports.get(this)?.link.addresses.join(", ")}`;
       },
     });
+  }
+
+  /**
+   * Closes a task that a test has begun before it can reach real data. Returns a function that
+   * cancels this.
+   * @param {{close(): unknown}} task
+   * @returns {() => void}
+   */
+  #endWithTest(task) {
+    const { link } = this.#transport;
+    const end = () => this.#transport.hasLeftTest(link) && task.close();
+    listeners.add(end);
+    return () => listeners.delete(end);
   }
 
   /** @param {string} prefix */

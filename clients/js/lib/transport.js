@@ -98,6 +98,14 @@ class Transport {
     return this.#redirected.link;
   }
 
+  /**
+   * Whether work that began on a test's cluster, over this link, would now reach real data.
+   * @param {Link} link
+   */
+  hasLeftTest(link) {
+    return link !== this.#ownLink && this.link === this.#ownLink;
+  }
+
   close() {
     this.#closes++;
     this.#ownLink.dropIdleConnections();
@@ -260,7 +268,11 @@ class Transport {
     const isCall = !signal;
     const closes = this.#closes;
     const delay = isCall && writtenKeys ? timeToSettle(writtenKeys) : 0;
-    if (delay > 0) await sleep(delay);
+    const isClosed = () => isCall && this.cancelOnClose && closes !== this.#closes;
+    if (delay > (manner.timeout ?? Infinity))
+      throw new StoreError("timed out: an earlier write of this key may still be in transit");
+    for (const end = now() + delay; delay > 0 && now() < end; await sleep(0.02))
+      if (isClosed()) throw closedError();
     const calledAt = now();
     let attempts;
     let abandonedUntil = 0;
@@ -301,7 +313,7 @@ class Transport {
           attempts.failed(error, now());
           if (error.code === "mistimed") continue;
           // Retries would delay the exit.
-          if (isCall && this.cancelOnClose && closes !== this.#closes) break;
+          if (isClosed()) break;
           this.#warnOfRetry(error, timeout);
           onRetry?.(now() - begin);
         } finally {

@@ -20,10 +20,14 @@ test("a client and its mirror follow one test cluster, but not two", async t => 
   assert.deepEqual([flags.size, await store.exists("follow")], [0, false]);
   await cluster.connect().put("follow", "test");
   await eventually(() => flags.get("follow")?.text() === "test");
-  const second = await Cluster.start({ nodes: 1 });
-  await assert.rejects(store.delete("follow"), /several test clusters/).finally(() => second.close());
+  const election = store.elect("of a test", undefined, { ttl: 600 }), changes = collect(store.watch("follow"));
+  await eventually(() => election.isLeader);
+  
   await cluster.close();
+  assert.ok(!election.isLeader && (await changes).every(({ value }) => String(value) !== "real"));
   await eventually(() => flags.get("follow")?.text() === "real");
+  const two = await Promise.all([1, 1].map(nodes => Cluster.start({ nodes })));
+  await assert.rejects(store.delete("follow"), /several test clusters/).finally(() => Promise.all(two.map(one => one.close())));
 });
 
 test("close releases the lock only after the work", async () => {

@@ -14,6 +14,7 @@ from ._io import Signal, block
 from ._requests import Consistency, Duration, Request
 from ._responses import sortable
 from ._retries import backoff
+from ._routes import Routes
 from ._transport import Transport
 
 # In seconds: how long `close()` waits at most for work to stop and its lock to be released.
@@ -108,6 +109,7 @@ class Claim:
 
     def __init__(self, transport: Transport, terms: Terms, campaign: Signal | None = None) -> None:
         self.transport, self.io, self.terms = transport, transport.io, terms
+        self._routes = transport.routes
         self._stop = campaign or transport.closing
         self._outlasts_close = not (campaign or transport.settings.cancel_on_close)
         self.ended, self.released = Signal(self._stop), Signal()
@@ -126,7 +128,8 @@ class Claim:
     @property
     def left(self) -> float:
         """For how many seconds the lock is certain to be held."""
-        return 0 if self.ended.is_set else self.expiry.left
+        is_void = self.ended.is_set or self._routes is not self.transport.routes
+        return 0 if is_void else self.expiry.left
 
     @property
     def is_working(self) -> bool:
@@ -203,7 +206,7 @@ class Claim:
     async def _write(self, timeout: float) -> None:
         """Tries to acquire the lock, or renews it."""
         key, ttl = self.terms.key, self.terms.ttl
-        if self.ended.is_set:
+        if self.ended.is_set or self._routes is not self.transport.routes:
             raise closed()
         if self.version:
             request = requests.write("PATCH", key, {"if_match": self.version}, ttl=ttl)
@@ -242,8 +245,8 @@ class Claim:
     async def _delete(self) -> None:
         if self.is_working:
             await self.io.wait(self.work_done, timeout=max(self.expiry.left, 0))
-        if self.is_working:
-            return  # The lock has expired by itself.
+        if self.is_working or self._routes is not self.transport.routes:
+            return  # The lock expires by itself.
         pending, version, timeout = (
             self._pending,
             self.version,
@@ -295,7 +298,7 @@ class Campaign:
         )
         self._claim = Claim(transport, terms, self._stop)
         self._lock: Lock | None = None
-        transport.io.spawn(self._run(), self._stop)
+        transport.io.spawn(self._run(transport.routes), self._stop)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._terms.key!r} is_leader={self.is_leader}>"
@@ -314,7 +317,7 @@ class Campaign:
         self._stop.set()
         await release_soon([self._claim])
 
-    async def _run(self) -> None:
+    async def _run(self, first_routes: Routes) -> None:
         io, last_code = self._transport.io, None
         while not self._stop.is_set:
             claim = self._claim
@@ -339,6 +342,8 @@ class Campaign:
                 await claim.release(CLOSE_TIMEOUT)
             await io.wait(claim.work_done, self._stop)  # The work of two terms must not overlap.
             await io.wait(self._stop, timeout=CAMPAIGN_PAUSE)
+            if self._transport.has_left_test(first_routes):
+                self._stop.set()
             if not self._stop.is_set:
                 self._claim = Claim(self._transport, self._terms, self._stop)
 

@@ -1,10 +1,12 @@
 """The fixture `a3_cluster`. pytest finds it as soon as this package is installed."""
 
-from collections.abc import Generator, Iterator
+import os
+from collections.abc import Generator
 from typing import Any
 
 import pytest
 
+from ._program import find_program
 from .testing import VARIABLES, Cluster
 
 # pytest loads this module in every project that uses the client. So it needs nothing that old
@@ -21,28 +23,25 @@ def pytest_configure(config: "pytest.Config") -> None:
 
 
 @pytest.fixture
-def a3_cluster(
-    request: "pytest.FixtureRequest", monkeypatch: "pytest.MonkeyPatch"
-) -> Iterator[Cluster]:
+def a3_cluster(request: "pytest.FixtureRequest", monkeypatch: "pytest.MonkeyPatch") -> Cluster:
     """A new cluster of a3.store.
 
     During the test, child processes and all clients without explicit addresses use it.
     """
     marker = request.node.get_closest_marker("a3_cluster")
-    with Cluster(*marker.args, **marker.kwargs) if marker else Cluster() as cluster:
-        for name in VARIABLES:
-            monkeypatch.delenv(name, raising=False)
-        for name, value in cluster.env.items():
-            monkeypatch.setenv(name, value)
-        _running[request.node.nodeid] = cluster
-        yield cluster
-        del _running[request.node.nodeid]
+    cluster = Cluster(*marker.args, **marker.kwargs) if marker else Cluster()
+    _running[request.node.nodeid] = cluster
+    for name in VARIABLES:
+        monkeypatch.delenv(name, raising=False)
+    for name, value in cluster.env.items():
+        monkeypatch.setenv(name, value)
+    return cluster
 
 
 @pytest.fixture(autouse=True)
 def _a3_cluster_first(request: "pytest.FixtureRequest") -> None:
-    """Makes the cluster outlast the test's other fixtures, whose cleanup must not hit real data."""
-    if "a3_cluster" in request.fixturenames:
+    """Starts the cluster before the test's other fixtures, unless one must first set A3_BINARY."""
+    if "a3_cluster" in request.fixturenames and (os.environ.get("A3_BINARY") or find_program()):
         request.getfixturevalue("a3_cluster")
 
 
@@ -51,3 +50,13 @@ def pytest_runtest_makereport(item: "pytest.Item") -> Generator[None, Any, None]
     report = (yield).get_result()
     if report.failed and (cluster := _running.get(item.nodeid)):
         report.sections.append(("a3 cluster", cluster.report()))
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_teardown(item: "pytest.Item") -> Generator[None, Any, None]:
+    """Stops the cluster after all fixtures that end with the test, so that none cleans up real
+    data.
+    """
+    yield
+    if cluster := _running.pop(item.nodeid, None):
+        cluster.close()

@@ -51,6 +51,12 @@ class Transport:
             self._redirected = active[-1], Routes(addresses)
         return self._redirected[1]
 
+    def has_left_test(self, routes: Routes) -> bool:
+        """Whether work that began on a test's cluster, with these routes, would now reach real
+        data.
+        """
+        return routes is not self._own_routes and self.routes is self._own_routes
+
     @property
     def closing(self) -> Signal:
         """The signal that the next `close()` of this process sets."""

@@ -63,7 +63,7 @@ class Watch:
             Signal(transport.closing),
         )
         self.fresh_until = -math.inf
-        self.routes = transport.routes
+        self.routes = self._first_routes = transport.routes
         """The cluster that is being watched."""
         self.known: dict[str, tuple[str, int]] = {}
         """The version of each reported key, and the hash of its value: after a restore, a version
@@ -83,6 +83,8 @@ class Watch:
     async def changes(self) -> Iterator[Change] | None:
         """Waits for changes. Returns None once the watch is stopped."""
         updates = await self.updates()
+        if self.transport.has_left_test(self._first_routes):
+            self.stop.set()
         return (
             None if updates is None else (change for change, _ in updates if not self.stop.is_set)
         )

@@ -26,6 +26,16 @@ def test_client_and_mirror_follow_a_test_cluster(healthy: Cluster, connect: Conn
     assert flags[key].text() == "real"
 
 
+def test_work_that_a_test_began_does_not_move_to_real_data(healthy: Cluster, connect: Connect, key: str) -> None:
+    store = connect()
+    store.put(key, "real")
+    with Cluster(nodes=1):
+        election, watch = store.elect("leader", ttl=600), store.watch(key)
+        assert next(watch).kind == "synced"
+        until(lambda: election.is_leader)
+    assert not election.is_leader and not list(watch)
+
+
 def test_close_releases_the_lock_only_after_the_work(healthy: Cluster, key: str) -> None:
     store, step = healthy.connect(), threading.Barrier(2, timeout=30)
     store.elect(key, lambda _: [step.wait(), step.wait()], ttl=600)

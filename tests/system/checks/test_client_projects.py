@@ -37,7 +37,7 @@ import pytest
 from django.conf import settings
 from django.core.cache import cache
 settings.configure(CACHES={"default": {"BACKEND": "a3_store.django.Cache"}})
-cache.get("used at import")
+cache.get("used-at-import")
 
 def test_alive(a3_cluster):
     cache.clear()
@@ -52,7 +52,7 @@ def test_dead(a3_cluster):
 EXPRESS_TEST = """
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import test, { after } from "node:test";
+import test from "node:test";
 import { connect } from "a3-store";
 import { testCluster } from "a3-store/testing";
 import express from "express";
@@ -60,11 +60,10 @@ const store = connect({ timeout: 2 }), flags = await store.mirror("django/");
 const server = express().get("/", async (_, res) => res.json([await store.deletePrefix("django/"), flags.size])).listen(0, "127.0.0.1");
 await once(server, "listening");
 const visit = () => fetch(`http://127.0.0.1:${server.address().port}`);
-after(() => server.close() && store.close());
 
 test("alive", async t => {
   await testCluster(t, { secure: true });
-  t.after(() => assert.rejects(store.deletePrefix("django/")));
+  t.after(() => store.deletePrefix("django/"));
   assert.deepEqual(await (await visit()).json(), [0, 0]);
 });
 test("without a cluster", async () => assert.ok(await store.exists("django/mine")));
@@ -72,6 +71,7 @@ test("dead", async t => {
   await (await testCluster(t, { nodes: 1 })).kill(1);
   assert.ok((await visit()).ok);
 });
+test("shutdown", () => server.close() && store.close());
 """
 LOGIN = """
 const { SessionStore } = require("a3-store/express-session");
@@ -95,7 +95,7 @@ def test_isolation(tmp_path: pathlib.Path, framework: str) -> None:
     if framework == "express":
         node_app(tmp_path, *EXPRESS)
         pathlib.Path("app.mjs").write_text(EXPRESS_TEST)
-        command, expected = ["node", "--test-reporter=tap", "app.mjs"], ["not ok 3 - dead", "# pass 2"]
+        command, expected = ["node", "--test-reporter=tap", "app.mjs"], ["not ok 3 - dead", "# pass 3"]
     else:
         python = python_app(tmp_path, "pytest==9.2.0", "flask==3.1.2" if framework == "flask" else "django==5.2.20")
         pathlib.Path("test_app.py").write_text(FLASK_TEST if framework == "flask" else DJANGO_TEST)
