@@ -22,13 +22,15 @@ const NEXT_OLD: &str = "SELECT slot, key, ifnull(large_bytes, 0) FROM registers 
      WHERE (slot, key) > (?1, ?2) ORDER BY slot, key LIMIT 1";
 
 impl Engine {
-    /// Whether the value of a write is in the key's register, or that of an accept in its row. The
+    /// Whether the value of a write is in the key's row or register, or that of an accept in its row. The
     /// mutation then needs no room for it.
     pub(crate) fn has_value_of(&self, change: &Mutation) -> bool {
         match change {
             Mutation::Write { token, key, record } => {
                 let head = register::find_head(&self.conn, token.slot(), key).ok().flatten();
-                head.and_then(|head| head.accepted?.checksum) == Some(record.checksum)
+                let row = row::unverified_version(&self.conn, token.slot(), key).ok().flatten();
+                row == Some((record.version, record.checksum))
+                    || head.and_then(|head| head.accepted?.checksum) == Some(record.checksum)
             }
             Mutation::Accept { slot, key, accepted, .. } => {
                 let row = row::unverified_version(&self.conn, *slot, key).ok().flatten();

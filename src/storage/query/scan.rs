@@ -10,8 +10,8 @@
 //!   or the row before the start of a range is damaged.
 //! - Rows out of order fail the whole scan, as they fail every walk.
 //!
-//! A scan may leave out tombstones, unless the node has hints: one of them may be older than the
-//! tombstone. The scan verifies only the order of these rows.
+//! A scan may leave out tombstones, and then verifies only their order. A hint may be older than
+//! such a tombstone, so its key is looked up.
 //!
 //! Caveat: a large value is read only if values are requested. Otherwise its row is returned as its
 //! columns say, and verified only by the slot of its key.
@@ -107,11 +107,7 @@ impl<'a> ScanMerge<'a> {
             chunk,
             rows_before: 0,
             omitted: 0,
-            omitted_max: if targets.is_empty() {
-                OMITTED_MAX.min(scan.omitted_max as usize)
-            } else {
-                0
-            },
+            omitted_max: OMITTED_MAX.min(scan.omitted_max as usize),
         };
         let records = scan.slots.iter().map(|slot| range(slot, None, expected + 1));
         let hints = targets
@@ -134,10 +130,11 @@ impl<'a> ScanMerge<'a> {
             self.start_range(number)?;
         }
         let mut builder = ScanPageBuilder::new(self.scan);
-        let omits = self.ranges.iter().any(|range| range.omitted_max > 0);
-        while let Some((key, copy)) = self.next()? {
+        while let Some((key, copy, has_row)) = self.next()? {
             // A slot has left out all that it may, so the scan has come as far as it should.
-            let is_last = omits && copy.as_ref().is_some_and(|copy| copy.tombstone);
+            let is_last = self.scan.omitted_max > 0
+                && has_row
+                && copy.as_ref().is_some_and(|copy| copy.tombstone);
             let next = is_last.then(|| behind(&key));
             match builder.tell(key, copy) {
                 ScanStep::On if is_last => {
@@ -153,26 +150,33 @@ impl<'a> ScanMerge<'a> {
         Ok(ScanPage { doubtful: self.doubtful, has_omitted, ..builder.finish() })
     }
 
-    /// Returns the next key with its newest copy.
-    fn next(&mut self) -> rusqlite::Result<Option<(Key, ScannedCopy)>> {
+    /// Returns the next key with its newest copy, and whether a range of records had the key.
+    fn next(&mut self) -> rusqlite::Result<Option<(Key, ScannedCopy, bool)>> {
         let Some(Reverse((key, first))) = self.heads.pop() else { return Ok(None) };
         let slot = self.ranges[first].slot;
+        // Of equal keys, that of the records comes first.
+        let has_row = self.ranges[first].hints_of.is_none();
         let mut newest = self.take(first)?;
+        let mut merge = |copy: Option<(RecordInfo, _)>| {
+            let both = newest.take().zip(copy);
+            newest =
+                both.map(|(newest, copy)| if copy.0.supersedes(&newest.0) { copy } else { newest });
+        };
         while self.heads.peek().is_some_and(|Reverse((next, _))| *next == key) {
             let Some(Reverse((_, number))) = self.heads.pop() else { break };
-            let copy = self.take(number)?;
-            newest = match (newest, copy) {
-                (Some(newest), Some(copy)) => {
-                    Some(if copy.0.supersedes(&newest.0) { copy } else { newest })
-                }
-                _ => None,
-            };
+            merge(self.take(number)?);
+        }
+        if !has_row
+            && self.scan.omitted_max > 0
+            && let Some(omitted) = record::load(self.conn, slot, &key)?
+        {
+            merge(omitted.record().map(|record| (RecordInfo::of(record, true), None)));
         }
         let copy = match newest {
             Some((info, hints_of)) => self.with_value(info, (slot, &key), hints_of)?,
             None => None,
         };
-        Ok(Some((key, copy)))
+        Ok(Some((key, copy, has_row)))
     }
 
     /// Returns the first copy of a range, and puts the range's next key among the heads.

@@ -94,13 +94,17 @@ pub(crate) struct Disk {
     pub(crate) database: PathBuf,
     wal: PathBuf,
     wal_bytes_max: u64,
+    /// The files that SQLite has open, with their inodes.
+    opened: Vec<(PathBuf, u64)>,
     /// The limit of the log by the last measurement. It falls with the free space.
     log_limit: AtomicU64,
 }
 
 impl Disk {
     pub(crate) fn new(database: PathBuf, wal: PathBuf, wal_bytes_max: u64) -> Self {
-        Self { database, wal, wal_bytes_max, log_limit: AtomicU64::new(wal_bytes_max) }
+        let with_inode = |path: &PathBuf| Some((path.clone(), fs::metadata(path).ok()?.ino()));
+        let opened = [&database, &wal].into_iter().filter_map(with_inode).collect();
+        Self { database, wal, wal_bytes_max, opened, log_limit: AtomicU64::new(wal_bytes_max) }
     }
 
     pub(crate) fn log_limit(&self) -> u64 {
@@ -116,8 +120,28 @@ impl Disk {
         DiskUsage { total, free, length, allocated, live: length, log, waiting: 0 }
     }
 
+    /// Stops the store if one of its files was deleted or replaced. Writes to the open file would
+    /// still succeed, and would be lost at the next start.
+    fn check_files(&self, status: &StoreStatus) {
+        for (path, inode) in &self.opened {
+            let is_gone = match fs::metadata(path) {
+                Ok(file) => file.ino() != *inode,
+                Err(error) => {
+                    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
+                }
+            };
+            if is_gone {
+                status.fail(format!(
+                    "{} was deleted or replaced while the node was running",
+                    path.display()
+                ));
+            }
+        }
+    }
+
     /// Returns all sizes, and tells the status whether values fit.
     pub(crate) fn measure(&self, conn: &Connection, status: &StoreStatus) -> DiskUsage {
+        self.check_files(status);
         let mut usage = self.files();
         usage.live = live_bytes(conn).unwrap_or(usage.live);
         usage.waiting =
@@ -203,11 +227,12 @@ impl Allowance {
             return false;
         };
         let for_others = self.usage.capacity() / 100 * i64::from(100 - percent);
-        // Replicas reach the watermark at different moments, so repair must pass it. Without any
-        // limit, repair would fill a small disk from a larger one.
-        let for_others = if kind == CallKind::Client { for_others } else { for_others / 2 };
         let room = self.usage.room();
-        change.has_value() && room > 0 && room - self.spent - cost_of(change) < for_others
+        // Only clients are limited: replicas reach the watermark at different moments, and must converge.
+        kind == CallKind::Client
+            && change.has_value()
+            && room > 0
+            && room - self.spent - cost_of(change) < for_others
     }
 
     /// Whether a mutation may be applied. If so, it counts as spent. `is_stored` tells whether the
@@ -318,11 +343,11 @@ mod tests {
     }
 
     #[test]
-    fn prefix_stops_at_its_watermark_and_its_repair_halfway_to_a_full_disk() {
+    fn prefix_stops_at_its_watermark_for_clients_but_not_for_repair() {
         let stops =
             |kind| [95, 85, 50, 45].map(|free| is_prefix_full(usage(free, 0), &value(1), kind));
         assert_eq!(stops(Client), [false, true, true, true]);
-        assert_eq!([stops(Background), stops(ReadRepair)], [[false, false, false, true]; 2]);
+        assert_eq!([stops(Background), stops(ReadRepair)], [[false; 4]; 2]);
         assert!(is_prefix_full(usage(95, 0), &value(8), Client));
     }
 
