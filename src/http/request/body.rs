@@ -58,7 +58,7 @@ impl BodyBudget {
             largest_value_bytes: options.largest_value_bytes(),
             batch_bytes_max: options.batch_bytes_max,
             timeout: options.body_timeout,
-            memory: SharedLimit::new(options.memory.body_bytes),
+            memory: SharedLimit::of_bytes(options.memory.body_bytes),
             overdraft: Arc::default(),
         }
     }
@@ -191,6 +191,8 @@ impl BodyBudget {
             if length > counted {
                 // In steps, so that tiny pieces do not each get a share.
                 let (step, began) = (length + SMALL_VALUE_BYTES_MAX - counted, Instant::now());
+                let is_bulk = self.memory.is_bulk(length + body.size_hint().lower() as usize);
+                let client = if is_bulk { &client.in_bulk() } else { client };
                 Box::pin(self.count(&mut read, client, step)).await?;
                 (counted, until) = (counted + step, until + began.elapsed());
             }
@@ -231,7 +233,7 @@ impl BodyBudget {
                 overdraft = overdraft => body.overdraft = Some(overdraft),
             }
         }
-        body.shares.push(self.memory.force(client, bytes));
+        body.shares.push(self.memory.force(&client.in_bulk(), bytes));
         Ok(())
     }
 

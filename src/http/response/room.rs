@@ -38,7 +38,7 @@ impl ResponseRoom {
     pub(in crate::http) fn new(memory: &MemoryPlan) -> Self {
         Self {
             small: SharedLimit::new(memory.small_response_bytes),
-            large: SharedLimit::new(memory.response_bytes),
+            large: SharedLimit::of_bytes(memory.response_bytes),
         }
     }
 
