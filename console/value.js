@@ -33,7 +33,7 @@ export function viewer(record) {
   const json = parsed(record.value);
   const views = {
     Text: record.value === undefined ? null : whole => shortened(record.value, whole),
-    JSON: json === undefined ? null : whole => shortened(JSON.stringify(json, null, 2), whole),
+    JSON: json === undefined ? null : whole => shortened(indented(record.value), whole),
     Hex: whole => hex(whole ? raw : raw.subarray(0, SHOWN_MAX)),
   };
   const body = el("pre", { class: "value", tabindex: 0, "aria-label": "Value" }), more = el("div", {});
@@ -48,6 +48,19 @@ export function viewer(record) {
 
   show(json !== undefined && /json/i.test(record.content_type) ? "JSON" : views.Text ? "Text" : "Hex");
   return el("div", {}, el("div", { class: "choices", role: "group", "aria-label": "View of the value" }, ...buttons), body, more);
+}
+
+/** Indents valid JSON token by token, because parsing would round large numbers. @param {string} json */
+function indented(json) {
+  let depth = 0;
+  const newLine = () => `\n${"  ".repeat(Math.min(depth, 40))}`;
+  return json.replace(/"[^"\\]*(?:\\.[^"\\]*)*"|\{\s*\}|\[\s*\]|[{}[\],:]|\s+/g, token => {
+    if (token === "{" || token === "[") depth++;
+    if (token === "}" || token === "]") depth--;
+    if ([",", "{", "["].includes(token)) return token + newLine();
+    if (["}", "]"].includes(token)) return newLine() + token;
+    return token === ":" ? ": " : token.trim();
+  });
 }
 
 function parsed(value) {

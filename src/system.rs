@@ -210,6 +210,20 @@ fn abstract_address(_: &[u8]) -> io::Result<SocketAddr> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
+/// Returns the path of this binary. If it was started as `ld-linux.so a3`, the kernel reports the
+/// loader instead, which passes our path as the first argument.
+///
+/// # Errors
+/// The system does not know the path.
+pub fn own_binary() -> io::Result<std::path::PathBuf> {
+    let reported = std::env::current_exe()?;
+    let name = reported.file_name().unwrap_or_default().to_string_lossy();
+    match std::env::args_os().next() {
+        Some(path) if name.starts_with("ld-") && name.contains(".so") => std::path::absolute(path),
+        _ => Ok(reported),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

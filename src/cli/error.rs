@@ -173,7 +173,20 @@ impl CliError {
         if let CliError::Refused(refused) = &mut self
             && LACKS_REPLICAS.contains(&refused.problem.code.as_str())
         {
-            refused.advice = STRICT_ADVICE.to_owned();
+            refused.advice = format!("{STRICT_ADVICE}{START_MEMBERS}");
+        }
+        self
+    }
+
+    /// Adds how to list the slots that are still reachable.
+    pub(super) fn of_listing(mut self) -> Self {
+        if let CliError::Refused(refused) = &mut self {
+            let reachable = Slot::COUNT.saturating_sub(refused.problem.unreachable_slots.len());
+            if (1..Slot::COUNT).contains(&reachable) {
+                refused.advice = format!(
+                    "\n  a3 ls --partial (REST: /kv?partial=true) lists the keys of the other {reachable} of 256 slots"
+                );
+            }
         }
         self
     }
@@ -223,6 +236,9 @@ impl From<ConfigError> for CliError {
         CliError::Configuration(error.to_string())
     }
 }
+
+pub(super) const START_MEMBERS: &str =
+    "\n  a3 status shows which members to start or repair, and what still works";
 
 /// Formats a problem for people.
 fn readable(status: u16, problem: &ProblemBody) -> String {
@@ -285,10 +301,13 @@ fn advice(problem: &ProblemBody) -> String {
     if problem.code == "needs-token" {
         return format!("\n  {}", super::client::credentials::advice());
     }
+    if problem.code == "not-ok-to-stop" {
+        return START_MEMBERS.to_owned();
+    }
     let replied = problem.acked.iter().flatten();
     // Replicas are not asked if too many others are down. One of them would reply.
     let failed = problem.failed.iter().flatten();
-    let connected = failed.filter(|failed| failed.reason.starts_with("not asked"));
+    let connected = failed.filter(|failed| failed.was_skipped());
     let nodes: Vec<_> = replied.chain(connected.map(|failed| &failed.node)).cloned().collect();
     let is_read = problem.outcome.is_none();
     if LACKS_REPLICAS.contains(&problem.code.as_str()) && is_read && !nodes.is_empty() {
@@ -297,13 +316,9 @@ fn advice(problem: &ProblemBody) -> String {
             "\n  --consistency one (REST: ?consistency=one) returns what {nodes} has, which may be old"
         );
     }
-    let reachable = Slot::COUNT.saturating_sub(problem.unreachable_slots.len());
-    if (1..Slot::COUNT).contains(&reachable) {
-        return format!(
-            "\n  a3 ls --partial (REST: /kv?partial=true) lists the keys of the other {reachable} of 256 slots"
-        );
-    }
-    String::new()
+    let lacks_nodes = LACKS_REPLICAS.contains(&problem.code.as_str())
+        && problem.failed.iter().flatten().next().is_some();
+    if lacks_nodes { START_MEMBERS.to_owned() } else { String::new() }
 }
 
 #[cfg(test)]

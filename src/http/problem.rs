@@ -305,7 +305,11 @@ impl Problem {
     ) -> Self {
         self.0.body.required = Some(required);
         self.0.body.acked = Some(names(acked));
-        self.0.body.failed = Some(failed.iter().map(FailedReplica::from).collect());
+        let typed = |one: &(NodeNum, ReplyError)| FailedReplica {
+            skipped: (one.1 == ReplyError::NotAsked).then_some(true),
+            ..one.into()
+        };
+        self.0.body.failed = Some(failed.iter().map(typed).collect());
         self
     }
 
@@ -425,7 +429,7 @@ impl Problem {
 
 impl<Reason: ToString> From<&(NodeNum, Reason)> for FailedReplica {
     fn from((node, reason): &(NodeNum, Reason)) -> Self {
-        Self { node: (*node).into(), reason: reason.to_string() }
+        Self { node: (*node).into(), reason: reason.to_string(), skipped: None }
     }
 }
 
@@ -461,7 +465,7 @@ mod tests {
             .with_replies(
                 2,
                 &[NodeNum(1)],
-                &[(NodeNum(2), ReplyError::from_text("unreachable".into()))],
+                &[(NodeNum(2), ReplyError::Peer(a3_types::PeerError::Unreachable))],
             );
         let body: serde_json::Value = serde_json::from_slice(&problem.body("r-1")).unwrap();
         assert_eq!(

@@ -201,7 +201,7 @@ mod tests {
         fn proposals_fit_computed_size(proposal in proposal(), timeout_ms: u64, trace in trace()) {
             let size = of_proposal(&proposal, trace.as_deref());
             let (proposal, wants_steps) = (Box::new(proposal), true);
-            let request = PeerRequest::Propose { proposal, timeout_ms, trace, wants_steps };
+            let request = PeerRequest::Propose { proposal, timeout_ms, trace, wants_steps, followers: Vec::new() };
             prop_assert!(sent::<proto::ProposeRequest>(request) <= size);
         }
     }

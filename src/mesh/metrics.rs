@@ -61,7 +61,7 @@ fn reason(error: &PeerError) -> usize {
         PeerError::WrongRecipient => 4,
         PeerError::ForeignCluster(_) => 5,
         PeerError::Protocol(_) => 6,
-        PeerError::Refused(_) => 7,
+        PeerError::Refused(_) | PeerError::NumberInUse(_) => 7,
         PeerError::Untrusted(_) => 8,
     }
 }

@@ -373,14 +373,17 @@ impl PeerHandler for Node {
                 PeerRequest::NodeInfo { digest } => {
                     Ok(self.gossip.answer_node_info(from.node, &digest))
                 }
-                PeerRequest::Propose { proposal, timeout_ms, trace, wants_steps } => {
+                PeerRequest::Propose { proposal, timeout_ms, trace, wants_steps, followers } => {
                     self.check_joined(Level::Linearizable).map_err(refused)?;
                     self.conditional
                         .check_recent(from.hlc.max(a3_types::Hlc::from_ms(from.wall_ms)))?;
                     let span = trace::span(trace.as_deref());
                     let trace = trace::within(&span, trace);
-                    let answer =
-                        self.conditional.answer(*proposal, Duration::from_millis(timeout_ms));
+                    let answer = self.conditional.answer(
+                        *proposal,
+                        followers,
+                        Duration::from_millis(timeout_ms),
+                    );
                     let recorder = wants_steps.then(|| trace::Recorder::new(self.parts.me));
                     trace::recorded(trace, recorder, answer).instrument(span).await
                 }

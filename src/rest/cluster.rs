@@ -119,6 +119,14 @@ struct HealthBody {
     /// The number of slots that serve no conditional writes, because members are down or sick.
     #[serde(default)]
     slots_without_conditions: usize,
+    /// The number of slots whose reachable replicas may lack a strict write. Watches and backups
+    /// fail unless it is 0.
+    #[serde(default)]
+    slots_uncovered: usize,
+    /// While members are down, the command that continues without their disks: `leave` (or
+    /// `replace`), `replace` or `recover`.
+    #[serde(default, skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
+    if_lost: Option<String>,
     /// The members that are reachable, but cannot do all of their work.
     #[serde(default)]
     sick: Vec<SicknessBody>,

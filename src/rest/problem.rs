@@ -73,6 +73,9 @@ struct BadParameter {
 struct FailedReplica {
     node: NodeName,
     reason: String,
+    /// True if the replica is connected, but was not asked because too many others are down.
+    #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
+    skipped: Option<bool>,
 }
 
 /// A condition of readiness.
@@ -186,6 +189,13 @@ struct LineProblem {
     detail: String,
 }
 
+}
+
+impl FailedReplica {
+    /// Nodes up to 0.4.0 say this only in the reason.
+    pub fn was_skipped(&self) -> bool {
+        self.skipped.unwrap_or_else(|| self.reason.starts_with("not asked"))
+    }
 }
 
 impl SomeKeys {

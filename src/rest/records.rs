@@ -101,6 +101,10 @@ struct ExportEndBody {
     damaged: u64,
     /// False if a fallback was counted. The export may then miss writes.
     strict: bool,
+    /// Present if `strict` is false: whether the replicas that replied have every strict write anyway.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    covered: Option<bool>,
     /// With `partial=true`, the slots that had no majority at some time. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     unreachable_slots: Vec<String>,
@@ -185,6 +189,10 @@ pub struct PageBody<'a> {
     pub next: Option<String>,
     /// False if a fallback was counted. The page may then miss writes.
     pub strict: bool,
+    /// Present if `strict` is false: whether the replicas that replied have every strict write anyway.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub covered: Option<bool>,
     /// With `partial=true`, the slots without a majority, named as in `/cluster/ring`. Their keys
     /// are not listed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -392,4 +400,11 @@ pub struct ResultBody<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false, example = "018f3c5a1b2c0000-1-0")]
     pub version: Option<String>,
+}
+
+impl ExportEndBody {
+    /// Whether the export has every write that a majority of home replicas has acknowledged.
+    pub fn is_covered(&self) -> bool {
+        self.covered.unwrap_or(self.strict)
+    }
 }

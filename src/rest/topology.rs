@@ -38,7 +38,7 @@ struct PlanBody {
     /// The number of slots whose copies would be in fewer zones than possible.
     slots_in_fewer_zones: usize,
     members: Vec<PlanMemberBody>,
-    /// Warnings about the ring after the change.
+    /// Warnings about the ring after the change, and about members that would delay it.
     warnings: Vec<String>,
 }
 

@@ -29,8 +29,13 @@ pub(crate) fn missing_variables(config: &Config) -> Vec<(&'static str, &'static 
 }
 
 fn bytes(config: &Config) -> u64 {
+    config.memory_bytes_max.unwrap_or_else(|| shared_by(1))
+}
+
+/// Returns the memory of each of this many nodes that share a machine or a container.
+pub(crate) fn shared_by(nodes: usize) -> u64 {
     let read = |path: &Path| std::fs::read_to_string(path).ok();
-    config.memory_bytes_max.unwrap_or_else(|| of_system(&read))
+    (of_system(&read) / nodes.max(1) as u64).max(MEMORY_BYTES_MIN)
 }
 
 /// Divides the memory of this node, and reports it if that is too little.

@@ -39,6 +39,7 @@ use std::time::Duration;
 use a3_node::topology::bootstrap::BootstrapError;
 use a3_node::{Node, Ports};
 use a3_ports::{Entropy, PeerHandler, Spawn, StoreError};
+use a3_protocol::topology::bootstrap::BootstrapConflict;
 use a3_storage::{OpenError, SqliteStore};
 use a3_types::Features;
 use a3_types::limits::RESULTS_KEPT_MS;
@@ -103,6 +104,14 @@ pub enum Ended {
 }
 
 impl ServeError {
+    /// Whether the node has stopped because it is no longer a member of its cluster.
+    pub fn is_removal(&self) -> bool {
+        matches!(
+            self,
+            ServeError::Founding(BootstrapError::Stop(BootstrapConflict::Removed { .. }))
+        )
+    }
+
     /// Whether a person has to change a setting before the next start can succeed.
     pub fn is_configuration(&self) -> bool {
         matches!(

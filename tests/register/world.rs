@@ -226,7 +226,7 @@ pub(crate) struct World {
 impl World {
     fn placement() -> Arc<Placement> {
         let set = (0..REPLICAS).map(NodeNum).collect();
-        Arc::new(Placement { write_sets: [set].into_iter().collect(), fallbacks: Vec::new() })
+        Arc::new(Placement { write_sets: [set].into_iter().collect(), ..Placement::default() })
     }
 
     pub(crate) fn begin(&self) -> State {

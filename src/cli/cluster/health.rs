@@ -162,25 +162,42 @@ pub(super) fn summary(health: &HealthBody, dead_zones: &[&str], is_dev_fault: bo
             "{fails}: conditional and linearizable requests in {no_majority} of {slots_total} slots"
         ));
     }
+    if *slots_unavailable > 0 {
+        lines.push("fails: listings and exports; a3 ls --partial lists the other slots".to_owned());
+    }
+    if health.slots_uncovered > 0 {
+        lines.push("fails: prefix watches, and backups of the cluster".to_owned());
+    } else if *slots_unavailable > 0 {
+        lines.push("fails: backups of the cluster".to_owned());
+    }
     lines.extend(health.sick.iter().map(|sickness| format!("to do: {}", sickness.advice)));
     lines.extend(
         dead_zones
             .iter()
             .map(|zone| format!("to do: check the power and the network of zone {zone}")),
     );
-    match &health.members_down[..] {
-        [] => {}
-        _ if is_dev_fault => lines.push("to do: end all faults with a3 dev heal".to_owned()),
-        [node] => lines.push(format!(
-            "to do: start {node} again. If its disk is lost: a3 replace {node}. To go on without it: a3 leave {node}"
-        )),
-        // The other commands need a majority of the members.
-        many => lines.push(format!(
-            "to do: start {} again. If the disks of half of the members or more are lost: a3 recover",
-            many.join(", ")
-        )),
+    if is_dev_fault {
+        lines.push("to do: end all faults with a3 dev heal".to_owned());
+    }
+    if !is_dev_fault || health.if_lost.as_deref() == Some("recover") {
+        lines.extend(way_out(health));
     }
     lines.join("\n  ")
+}
+
+/// Says what to do about the members that are down. Nodes up to 0.4.0 do not report `if_lost`.
+fn way_out(health: &HealthBody) -> Option<String> {
+    let if_lost = match (&health.members_down[..], health.if_lost.as_deref()) {
+        ([], _) => return None,
+        ([_], Some("recover")) => "If its disk is lost: a3 recover".to_owned(),
+        ([node], Some("replace")) => format!("If its disk is lost: a3 replace {node}"),
+        ([node], _) => {
+            format!("If its disk is lost: a3 replace {node}. To go on without it: a3 leave {node}")
+        }
+        (_, Some("replace")) => "If their disks are lost: a3 replace, for each one".to_owned(),
+        _ => "If their disks are lost: a3 recover".to_owned(),
+    };
+    Some(format!("to do: start {} again. {if_lost}", health.members_down.join(", ")))
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use crate::cli::CliError;
 use crate::cli::arguments::{duration, wait_for};
 use crate::cli::client::{Client, Host, HostArgs, RestResponse, block_on};
+use crate::cli::error::START_MEMBERS;
 use crate::cli::output::terminal::progress;
 use crate::cli::output::{self, Output, read};
 use crate::rest::repair::{OperationBody, RepairBody};
@@ -62,7 +63,7 @@ impl Repair {
             }?;
             match operation.state {
                 OperationStatus::Failed => Err(CliError::Failed(format!(
-                    "the repair failed: {}",
+                    "the repair failed: {}{START_MEMBERS}",
                     operation.reason.unwrap_or_default()
                 ))),
                 OperationStatus::Aborted => Err(CliError::Failed("the repair was aborted".into())),

@@ -28,7 +28,9 @@ fn render(report: &TombstonesBody) -> String {
     let about = match (report.tombstones, waiting.is_empty()) {
         (0, true) => "none".to_owned(),
         (_, true) => {
-            "no member delays the purge: tombstones are purged after the grace period".to_owned()
+            "no member delays the purge: tombstones are purged after the grace period (GC_GRACE).\n\
+             By default that takes up to 45 minutes more, or about 30 minutes after a restart"
+                .to_owned()
         }
         (_, false) => format!("waiting for {}", waiting.join(", ")),
     };

@@ -192,12 +192,12 @@ fn report(
     if output.is_json() && !is_stdout {
         output::json(&ExportReport { bytes, end })?;
     }
-    let Some(ExportEndBody { keys, damaged, strict, .. }) = end else { return Ok(()) };
+    let Some(ExportEndBody { keys, damaged, strict, covered, .. }) = end else { return Ok(()) };
     if !output.is_json() {
         if !is_stdout {
             eprintln!("{}, {}", counted(keys, "key"), about_bytes(bytes));
         }
-        if !strict {
+        if !covered.unwrap_or(*strict) {
             eprintln!("fallbacks answered for a home replica: strict writes may be missing");
         }
     }

@@ -70,7 +70,7 @@ pub(in crate::cli) struct Ls {
 
 impl Ls {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
-        block_on(self.list())
+        block_on(self.list()).map_err(CliError::of_listing)
     }
 
     async fn list(&self) -> Result<(), CliError> {

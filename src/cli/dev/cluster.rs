@@ -15,10 +15,10 @@ use tokio::time::{Instant, timeout_at};
 
 use super::super::{CliError, output};
 use super::plan::{DevClusterPlan, DevNodePlan, SavedDevNode, quoted_path};
-use super::process::{DevProcess, exit_text, failed, has_left, is_a3};
+use super::process::{DevProcess, exit_text, failed, is_a3};
 use crate::cli::dev_control::socket::is_found;
 use crate::cli::dev_control::state::{
-    DevNodeRow, LEFT, PAUSED, RUNNING, STOPPED, STOPPING, no_such_node,
+    DevNodeRow, LEFT, PAUSED, RUNNING, STOPPED, STOPPING, left_marker, no_such_node,
 };
 use crate::system::StopSignals;
 
@@ -104,7 +104,8 @@ impl DevCluster {
         self.plan.claim_ports(node, &all)?;
         all[at] = node.clone();
         let arguments = self.plan.arguments(node, saved, &all);
-        let started = DevProcess::start(&self.program, &arguments, &node.log, &self.plan.dir);
+        let started =
+            DevProcess::start(&self.program, &arguments, &node.log, &self.plan.dir, all.len());
         let process =
             started.map_err(|e| CliError::Failed(format!("cannot start {}: {e}", node.name)))?;
         Ok(running.insert(process).pid)
@@ -157,7 +158,8 @@ impl DevCluster {
         for at in 0..self.members.len() {
             let Some((process, status)) = self.members[at].try_wait()? else { continue };
             let DevNodePlan { name, number, log, .. } = &self.members[at].node;
-            let (pid, has_left) = (process.pid, has_left(status, log));
+            let pid = process.pid;
+            let has_left = std::fs::remove_file(left_marker(&self.plan.dir, pid)).is_ok();
             if process.stopping {
                 output::line(&format!("{name} (pid {pid}) has stopped"))?;
             } else if has_left {

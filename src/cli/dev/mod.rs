@@ -149,7 +149,7 @@ impl Dev {
     }
 
     fn run_cluster(self) -> Result<(), CliError> {
-        let program = std::env::current_exe()
+        let program = crate::system::own_binary()
             .map_err(|e| CliError::Failed(format!("cannot find this program's own path: {e}")))?;
         let temporary = self.dir.is_none() && !self.keep;
         let has_parent = self.for_parent.is_some() || self.for_command;

@@ -20,10 +20,6 @@ use super::logs::tail;
 
 /// The number of log lines that are shown when a node fails.
 const TAIL_LINES: usize = 20;
-/// The exit code of a node that would exit again with the same settings and directory.
-const EXIT_CONFIGURATION: i32 = 78;
-/// The words with which such a node reports that it was removed from its cluster.
-const REMOVED: &str = "is not a member of cluster";
 /// Settings that would contradict the plan. The nodes inherit all others from the environment.
 const NOT_INHERITED: &[&str] = &[
     "BIND_ADDR",
@@ -59,6 +55,7 @@ impl DevProcess {
         arguments: &[OsString],
         log: &Path,
         dir: &Path,
+        nodes: usize,
     ) -> io::Result<Self> {
         let log = File::options().create(true).append(true).open(log)?;
         let mut command = Command::new(program);
@@ -69,6 +66,9 @@ impl DevProcess {
         if std::env::var_os("LOG_FORMAT").is_none() {
             // People read these logs.
             command.env("LOG_FORMAT", "text");
+        }
+        if std::env::var_os("MEMORY_BYTES_MAX").is_none() {
+            command.env("MEMORY_BYTES_MAX", crate::server::memory::shared_by(nodes).to_string());
         }
         command.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log);
         let mut child = command.process_group(0).kill_on_drop(true).spawn()?;
@@ -147,12 +147,6 @@ pub(super) fn exit_text(status: ExitStatus) -> String {
         (None, Some(code)) => format!("exited with code {code}"),
         (None, None) => "exited".to_owned(),
     }
-}
-
-/// Whether a node has exited because it has left the cluster. Other causes, such as a missing
-/// database, have the same exit code.
-pub(super) fn has_left(status: ExitStatus, log: &Path) -> bool {
-    status.code() == Some(EXIT_CONFIGURATION) && tail(log, 1).concat().contains(REMOVED)
 }
 
 /// Returns an error with the end of the node's log.

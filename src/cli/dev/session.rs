@@ -43,7 +43,7 @@ impl DevSession {
     pub(super) async fn start(options: &[String]) -> Result<Self, CliError> {
         let cannot = |e| CliError::Failed(format!("cannot start a3 dev: {e}"));
         let dir = new_dir();
-        let mut command = Command::new(std::env::current_exe().map_err(cannot)?);
+        let mut command = Command::new(crate::system::own_binary().map_err(cannot)?);
         command.args(["dev", "--rf", "3", "--for-parent"]).arg(&dir).args(options);
         // Ctrl-C must reach only this process, which may still need the cluster.
         command.stdin(Stdio::piped()).stdout(Stdio::null()).process_group(0);

@@ -1,8 +1,9 @@
 //! The state of a running `a3 dev`. Commands get it as a reply, and nodes through their pipe. The
 //! console sees it as the member `dev` of each snapshot.
 
+use std::path::{Path, PathBuf};
+
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 
 use a3_protocol::faults::FaultSet;
 use serde::{Deserialize, Serialize};
@@ -85,4 +86,10 @@ pub(in crate::cli) struct DevNodeRow {
     pub(in crate::cli) log: PathBuf,
     /// Whether the node has left the cluster.
     pub(in crate::cli) left: bool,
+}
+
+/// Returns the file that a node creates if it exits because it has left the cluster. Other causes,
+/// such as a missing database, have the same exit code.
+pub(in crate::cli) fn left_marker(dir: &Path, pid: u32) -> PathBuf {
+    dir.join(format!("{pid}.left"))
 }

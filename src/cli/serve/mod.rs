@@ -15,6 +15,7 @@ use clap::Args;
 use rustix::process::{Signal, getpid, kill_process};
 
 use super::{CliError, output};
+use crate::cli::dev_control::state::left_marker;
 use crate::config::Config;
 use crate::server::{Ended, ServeError, logging};
 use crate::system;
@@ -121,7 +122,7 @@ fn alone(config: &Config) -> String {
 fn start_again(variables: &[(&str, &str)]) -> io::Error {
     let mut arguments = std::env::args_os();
     let name = arguments.next().unwrap_or_default();
-    match std::env::current_exe() {
+    match system::own_binary() {
         Ok(program) => {
             Command::new(program).arg0(name).args(arguments).envs(variables.iter().copied()).exec()
         }
@@ -142,12 +143,21 @@ impl From<ServeError> for CliError {
 /// Runs the node until it stops, or its parent process ends.
 async fn serve_for_parent(config: Config, dev_dir: Option<PathBuf>) -> Result<Ended, CliError> {
     let cannot = |e| CliError::Failed(format!("cannot read the pipe on stdin: {e}"));
+    let left_marker = dev_dir.as_ref().map(|dir| left_marker(dir, std::process::id()));
     let mut parent = ParentPipe::open(dev_dir, config.node).map_err(cannot)?;
     let dev = parent.dev_hooks().await.map_err(cannot)?;
     let mut serving = Box::pin(crate::server::serve(config, dev));
     tokio::select! {
         biased;
-        done = &mut serving => return Ok(done?),
+        done = &mut serving => {
+            if let Some(left_marker) = left_marker
+                && done.as_ref().is_err_and(ServeError::is_removal)
+            {
+                // Without the marker, `a3 dev` reports an ordinary exit.
+                let _ = std::fs::write(left_marker, "");
+            }
+            return Ok(done?);
+        }
         gone = parent.follow() => gone.map_err(cannot)?,
     }
     tracing::info!("the process that started this node has ended; the node stops");

@@ -60,6 +60,12 @@ impl From<HealthView> for HealthBody {
             ClusterHealth::Degraded => HealthStatus::Degraded,
             ClusterHealth::Unavailable => HealthStatus::Unavailable,
         };
+        let if_lost = match view.members_down.len() {
+            0 => None,
+            _ if view.needs_recovery => Some("recover"),
+            1 if view.can_shrink => Some("leave"),
+            _ => Some("replace"),
+        };
         let sickness = |&(node, sickness): &(NodeNum, Sickness)| SicknessBody {
             node: node.into(),
             cause: sickness.as_str().to_owned(),
@@ -76,6 +82,8 @@ impl From<HealthView> for HealthBody {
         Self {
             sick: view.picture.sick().iter().map(sickness).collect(),
             slots_without_writes: view.slots_without_writes,
+            slots_uncovered: view.slots_uncovered,
+            if_lost: if_lost.map(str::to_owned),
             slots_without_conditions: view.slots_without_conditions,
             status,
             slots_full: view.slots_full,

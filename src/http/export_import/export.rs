@@ -121,6 +121,9 @@ struct RecordWriter {
 impl PageWriter for RecordWriter {
     fn write_page(&mut self, page: &KeyPage, lines: &mut Vec<u8>) -> Result<(), Problem> {
         lines.extend_from_slice(std::mem::take(&mut self.header));
+        if !page.strict {
+            self.end.covered = Some(self.end.is_covered() && page.covered);
+        }
         self.end.strict &= page.strict;
         for item in &page.items {
             if item.outline.is_some() {

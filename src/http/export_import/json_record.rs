@@ -8,7 +8,8 @@ use crate::http::request::parameter::BASE64;
 
 /// The error of an object that has other members, but no key.
 const NO_KEY: &str = "the object has no \"key\". To store each member under its name, run \
-    `jq -c 'to_entries[]' FILE | a3 import`. To store the whole object, name the member that is \
+    `jq -c 'to_entries[]' FILE | a3 import` (jq before 1.7 rounds large integers). \
+    To store the whole object, name the member that is \
     its key with --key-column NAME (REST: ?key_column=NAME)";
 
 /// A record of `consul kv export` (lower case) or of Consul's HTTP API. Its value is in base64.

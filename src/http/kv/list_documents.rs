@@ -57,6 +57,7 @@ impl<'a> PageBody<'a> {
             common_prefixes: page.common_prefixes.iter().map(CommonPrefixBody::from).collect(),
             next,
             strict: page.strict,
+            covered: (!page.strict).then_some(page.covered),
             unreachable_slots: names_of(page.missing),
         }
     }
@@ -142,6 +143,7 @@ mod tests {
             common_prefixes: vec![Bytes::from_static(b"a/"), Bytes::from_static(b"z/")],
             next: None,
             strict: true,
+            covered: true,
             missing: SlotSet::NONE,
         };
         let (mut lines, mut end) =

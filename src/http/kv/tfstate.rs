@@ -69,7 +69,7 @@ const LOCK_ID: ParameterKind<String> =
 #[utoipa::path(
     get, path = "/tfstate/{*key}", operation_id = "getState", tag = "tfstate",
     params(KeyInPath),
-    responses((status = 200, description = "The state.", content((ValueBytes = "application/octet-stream"), (ValueBytes = "*/*")))),
+    responses((status = 200, description = "The state.", content((Object = "application/json"), (ValueBytes = "application/octet-stream"), (ValueBytes = "*/*")))),
 )]
 async fn get_state(State(api): Api, parts: Parts) -> Result<Response, Problem> {
     Query::new(parts.uri.query(), &[]).finish()?;

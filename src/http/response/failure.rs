@@ -224,7 +224,20 @@ mod tests {
     /// n1 on. An empty reason is an acknowledgement.
     fn detail(kind: FailureKind, level: Level, sets: &[&[u16]], reasons: &[&str]) -> String {
         let write_sets = sets.iter().map(|set| set.iter().copied().map(NodeNum).collect());
-        let placement = Placement { write_sets: write_sets.collect(), fallbacks: Vec::new() };
+        let placement = Placement { write_sets: write_sets.collect(), ..Placement::default() };
+        let known = [
+            ReplyError::NotAsked,
+            ReplyError::NoReply,
+            ReplyError::Peer(PeerError::Unreachable),
+            ReplyError::Peer(PeerError::Lost),
+        ];
+        let reason = |text| {
+            known
+                .iter()
+                .find(|why| why.to_string() == text)
+                .cloned()
+                .unwrap_or(ReplyError::Other(text))
+        };
         let replies = (1..).map(NodeNum).zip(reasons.iter().map(|why| (*why).to_owned()));
         let (acked, failed): (Vec<_>, Vec<_>) = replies.partition(|(_, why)| why.is_empty());
         shortage(&Failure {
@@ -234,10 +247,7 @@ mod tests {
             required: placement.needed(level),
             placement: Some(placement.into()),
             acked: acked.into_iter().map(|(node, _)| node).collect(),
-            failed: failed
-                .into_iter()
-                .map(|(node, why)| (node, ReplyError::from_text(why)))
-                .collect(),
+            failed: failed.into_iter().map(|(node, why)| (node, reason(why))).collect(),
             failed_condition: None,
             down_for: None,
         })

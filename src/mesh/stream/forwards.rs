@@ -25,13 +25,14 @@ pub(super) type ProposerResult = Result<PeerReply, PeerError>;
 
 /// Returns the size of a request if it is a small proposal whose reply is small, too.
 pub(in crate::mesh) fn size_on_stream(request: &PeerRequest) -> Option<usize> {
-    let PeerRequest::Propose { proposal, trace, wants_steps: false, .. } = request else {
+    let PeerRequest::Propose { proposal, trace, wants_steps: false, followers, .. } = request
+    else {
         return None;
     };
     // The verdict of a read has the value, whatever its size.
     let is_read = proposal.condition == Condition::never();
     let bytes = message_size::of_proposal(proposal, trace.as_deref());
-    (!is_read && bytes <= FORWARD_BYTES_MAX).then_some(bytes)
+    (!is_read && followers.is_empty() && bytes <= FORWARD_BYTES_MAX).then_some(bytes)
 }
 
 /// A proposal that waits for its verdict.

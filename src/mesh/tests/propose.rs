@@ -22,11 +22,12 @@ pub(super) fn propose(value: usize) -> PeerRequest {
         timeout_ms: 900,
         trace: None,
         wants_steps: false,
+        followers: Vec::new(),
     }
 }
 
 pub(super) fn proposed(verdict: Verdict) -> PeerReply {
-    PeerReply::Proposed { verdict: Box::new(verdict), steps: Vec::new() }
+    PeerReply::Proposed { verdict: Box::new(verdict), steps: Vec::new(), followers: Vec::new() }
 }
 
 /// Returns the mesh client of a node that knows node 2 at this address.
@@ -80,6 +81,7 @@ async fn unsent_and_rejected_proposals_are_not_executed() {
         timeout_ms: PROPOSAL_TIMEOUT_MS_MAX + 1,
         trace: None,
         wants_steps: false,
+        followers: Vec::new(),
     };
     assert!(matches!(call_two(&peers, late).await, Err(PeerError::Protocol(_))));
     assert!(other.calls.lock().is_empty());

@@ -1,6 +1,6 @@
 //! Messages of proposals: a conditional write to its proposer, and the verdict back.
 
-use a3_ports::{PeerReply, PeerRequest};
+use a3_ports::{PeerError, PeerReply, PeerRequest};
 use a3_types::limits::{CONDITION_TAGS_MAX, MEMBERS_MAX, PROPOSAL_TIMEOUT_MS_MAX};
 use a3_types::{
     Addition, Condition, Content, Edit, EntityTags, IdempotentResult, MergePatch, NewContent,
@@ -8,6 +8,7 @@ use a3_types::{
     Verdict,
 };
 
+use super::proto::propose_reply::shortfall::Cause;
 use super::proto::{self, condition, propose_reply, propose_request};
 use super::value::{
     CallMessage, WireValue, calls, convert, message, oneof, other_call, read, values,
@@ -20,7 +21,8 @@ impl CallMessage for proto::ProposeRequest {
     type Value = PeerRequest;
 
     fn write(request: PeerRequest) -> Result<Self, Malformed> {
-        let PeerRequest::Propose { proposal, timeout_ms, trace, wants_steps } = request else {
+        let PeerRequest::Propose { proposal, timeout_ms, trace, wants_steps, followers } = request
+        else {
             return Err(other_call(&request));
         };
         let Proposal { key, condition, edit, op, idempotency } = *proposal;
@@ -43,6 +45,7 @@ impl CallMessage for proto::ProposeRequest {
             ttl_ms: ttl.map_or(0, Ttl::ms),
             trace: trace.as_deref().map(replica::trace),
             wants_steps,
+            followers: followers.into_iter().map(write_follower).collect::<Result<_, _>>()?,
             update: update.into_wire(),
         })
     }
@@ -65,8 +68,29 @@ impl CallMessage for proto::ProposeRequest {
         };
         let (timeout_ms, trace) = (self.timeout_ms, replica::read_trace(self.trace));
         let wants_steps = self.wants_steps;
-        Ok(PeerRequest::Propose { proposal: Box::new(proposal), timeout_ms, trace, wants_steps })
+        let read_follower = |wire: Self| match wire.read()? {
+            PeerRequest::Propose { proposal: next, .. } if next.key == proposal.key => Ok(*next),
+            _ => Err(Malformed::from("a follower has another key")),
+        };
+        let followers = self.followers.into_iter().map(read_follower).collect::<Result<_, _>>()?;
+        Ok(PeerRequest::Propose {
+            proposal: Box::new(proposal),
+            timeout_ms,
+            trace,
+            wants_steps,
+            followers,
+        })
     }
+}
+
+fn write_follower(proposal: Proposal) -> Result<proto::ProposeRequest, Malformed> {
+    proto::ProposeRequest::write(PeerRequest::Propose {
+        proposal: Box::new(proposal),
+        timeout_ms: 0,
+        trace: None,
+        wants_steps: false,
+        followers: Vec::new(),
+    })
 }
 
 fn read_edit(
@@ -197,23 +221,43 @@ impl WireValue<Option<propose_reply::UpdateError>> for UpdateError {
     }
 }
 
+/// The reasons on which a response depends, with the texts that nodes up to 0.4.0 send and match.
+static CAUSES: [(Cause, ReplyError, &str); 7] = [
+    (Cause::NotAsked, ReplyError::NotAsked, "not asked: the level cannot be met"),
+    (Cause::NoReply, ReplyError::NoReply, "no reply yet"),
+    (Cause::DiskFull, ReplyError::Refused(Refusal::DiskFull), "the disk is full"),
+    (Cause::Unreachable, ReplyError::Peer(PeerError::Unreachable), "unreachable"),
+    (Cause::Lost, ReplyError::Peer(PeerError::Lost), "connection lost"),
+    (Cause::LinkOverloaded, ReplyError::Peer(PeerError::Overloaded), "overloaded"),
+    (
+        Cause::ReplicaOverloaded,
+        ReplyError::Refused(Refusal::Overloaded),
+        "the node has too many requests in progress",
+    ),
+];
+
 impl WireValue<propose_reply::shortfall::Failed> for (NodeNum, ReplyError) {
     fn into_wire(self) -> propose_reply::shortfall::Failed {
         let (node, why) = self;
         let is_prefix_full = why == ReplyError::Refused(Refusal::PrefixFull);
         // Releases up to 0.3.0 respond with 507 only to the text of a full disk.
         let why = if is_prefix_full { ReplyError::Refused(Refusal::DiskFull) } else { why };
+        let known = CAUSES.iter().find(|(_, known, _)| *known == why);
         propose_reply::shortfall::Failed {
             node: node.into_wire(),
-            reason: why.to_string(),
+            reason: known.map_or_else(|| why.to_string(), |(.., text)| (*text).to_owned()),
+            cause: known.map_or(Cause::Unspecified, |(cause, ..)| *cause).into(),
             is_prefix_full,
         }
     }
 
     fn from_wire(wire: propose_reply::shortfall::Failed) -> Result<Self, Malformed> {
-        let why = match wire.is_prefix_full {
-            true => ReplyError::Refused(Refusal::PrefixFull),
-            false => ReplyError::from_text(wire.reason),
+        let known =
+            CAUSES.iter().find(|(cause, _, text)| *cause == wire.cause() || *text == wire.reason);
+        let why = match known {
+            _ if wire.is_prefix_full => ReplyError::Refused(Refusal::PrefixFull),
+            Some((_, why, _)) => why.clone(),
+            None => ReplyError::Other(wire.reason),
         };
         Ok((read("node", wire.node)?, why))
     }
@@ -222,11 +266,16 @@ impl WireValue<propose_reply::shortfall::Failed> for (NodeNum, ReplyError) {
 values! {
     Option<propose_reply::Verdict> = Box<Verdict>:
         |verdict: Box<Verdict>| (*verdict).into_wire(), read_verdict;
+    proto::ProposeReply = Verdict:
+        |verdict: Verdict| proto::ProposeReply { verdict: verdict.into_wire(), ..Default::default() },
+        |wire: proto::ProposeReply| read_verdict(wire.verdict).map(|verdict| *verdict);
     String = TraceStepKind: |kind: TraceStepKind| kind.as_str().to_owned(),
         |name: String| Ok(TraceStepKind::named(&name));
 }
 message!(proto::TraceStep { at_us, node, kind, peer, label, detail } = TraceStep);
-calls! { ProposeReply { verdict, steps } = PeerReply::Proposed { verdict, steps }; }
+calls! {
+    ProposeReply { verdict, steps, followers } = PeerReply::Proposed { verdict, steps, followers };
+}
 
 fn read_verdict(wire: Option<propose_reply::Verdict>) -> Result<Box<Verdict>, Malformed> {
     let verdict = Verdict::from_wire(wire)?;

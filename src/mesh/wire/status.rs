@@ -27,6 +27,9 @@ const CLUSTER: &str = "a3-cluster";
 const WRONG_RECIPIENT: &str = "wrong-recipient";
 const FOREIGN_CLUSTER: &str = "foreign-cluster";
 const REFUSED: &str = "refused";
+const NUMBER_IN_USE: &str = "number-in-use";
+/// Nodes up to 0.4.0 mark and recognize that refusal only by these words.
+const NUMBER_IN_USE_TEXT: &str = "lives as instance";
 
 /// Returns the status that a server sends for an error.
 pub(in crate::mesh) fn status(error: PeerError) -> Status {
@@ -41,6 +44,7 @@ pub(in crate::mesh) fn status(error: PeerError) -> Status {
             status
         }
         PeerError::Refused(reason) => refusal(REFUSED, reason),
+        PeerError::NumberInUse(reason) => refusal(NUMBER_IN_USE, reason),
         PeerError::Protocol(detail) => Status::invalid_argument(detail),
         PeerError::Overloaded => Status::resource_exhausted(error.to_string()),
         PeerError::TimedOut => Status::deadline_exceeded(error.to_string()),
@@ -79,6 +83,11 @@ pub(in crate::mesh) fn error(status: &Status) -> PeerError {
     let cluster = || text(CLUSTER).and_then(|c| c.parse::<ClusterId>().ok());
     match text(REFUSAL) {
         Some(WRONG_RECIPIENT) => return PeerError::WrongRecipient,
+        Some(reason)
+            if reason == NUMBER_IN_USE || status.message().contains(NUMBER_IN_USE_TEXT) =>
+        {
+            return PeerError::NumberInUse(status.message().to_owned());
+        }
         Some(reason) => {
             let foreign =
                 cluster().filter(|_| reason == FOREIGN_CLUSTER).map(PeerError::ForeignCluster);

@@ -12,15 +12,18 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use a3_types::Key;
+use a3_types::limits::SMALL_VALUE_BYTES_MAX;
+use a3_types::{Key, Level};
 use futures_util::stream::{self, StreamExt};
 use tokio::time::Instant;
 
-use super::request::{Failure, Get, ReadResult, Receipt, Write};
+use super::request::{ConditionalPut, Failure, Get, ReadResult, Receipt, Write};
 use crate::Node;
 
 /// Number of keys with an operation in progress.
 pub const KEYS_AT_ONCE: usize = 64;
+/// The conditional writes of one key that share a message. Each verdict may contain a small value.
+const SEQUENCE_MAX: usize = 32;
 /// Limit of value bytes that one batch reads. No read starts once they are reached, so a batch has
 /// at most this and [`KEYS_AT_ONCE`] more values in memory.
 const VALUE_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -70,14 +73,27 @@ impl Node {
     ) -> Vec<Result<BatchResult, NotExecuted>> {
         let bytes_read = AtomicUsize::new(0);
         let by_key = by_key(operations).into_iter().map(|group| async {
-            let mut results = Vec::with_capacity(group.len());
-            for (index, operation) in group {
-                results.push((
-                    index,
+            let (indexes, operations): (Vec<_>, Vec<_>) = group.into_iter().unzip();
+            let mut operations = operations.into_iter();
+            let mut results = Vec::with_capacity(indexes.len());
+            // Each sequence follows a single operation, which finds out whether the proposer is well.
+            while let Some(operation) = operations.next() {
+                results.push(
                     self.execute_operation(operation, deadline, &bytes_read, &find_room).await,
-                ));
+                );
+                let sequence = leading_sequence(operations.as_slice());
+                if sequence.len() > 1
+                    && Instant::now() < deadline
+                    && self.check_joined(Level::Linearizable).is_ok()
+                {
+                    for result in Box::pin(self.conditional.put_sequence(&sequence, deadline)).await
+                    {
+                        results.push(result.map(BatchResult::Wrote).map_err(NotExecuted::Failed));
+                        operations.next();
+                    }
+                }
             }
-            results
+            indexes.into_iter().zip(results)
         });
         let results: Vec<_> = stream::iter(by_key).buffer_unordered(KEYS_AT_ONCE).collect().await;
         let mut results: Vec<_> = results.into_iter().flatten().collect();
@@ -112,6 +128,17 @@ impl Node {
     }
 }
 
+/// Returns the conditional writes at the start of these operations that fit into one message.
+fn leading_sequence(operations: &[BatchOperation]) -> Vec<ConditionalPut> {
+    let mut bytes = 0;
+    let fitting = |operation: &BatchOperation| {
+        let BatchOperation::Write(Write::Conditional(put)) = operation else { return None };
+        bytes += put.edit.size();
+        (bytes <= SMALL_VALUE_BYTES_MAX).then(|| put.clone())
+    };
+    operations.iter().take(SEQUENCE_MAX).map_while(fitting).collect()
+}
+
 /// Groups the operations by key, each with its index in the batch. Keys keep the order of their
 /// first operation.
 fn by_key(operations: Vec<BatchOperation>) -> Vec<Vec<(usize, BatchOperation)>> {
@@ -129,7 +156,7 @@ fn by_key(operations: Vec<BatchOperation>) -> Vec<Vec<(usize, BatchOperation)>> 
 
 #[cfg(test)]
 mod tests {
-    use a3_types::{Level, NewContent};
+    use a3_types::NewContent;
 
     use super::*;
     use crate::kv::request::Put;

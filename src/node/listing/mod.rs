@@ -25,11 +25,11 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
 use super::kv::coordinator::Coordinator;
-use super::kv::request::{Failure, FailureKind, Get, ReadPurpose};
+use super::kv::request::{Failure, FailureKind, Get, ReadPurpose, ReadResult};
 use super::topology::consensus::TopologyConsensus;
 use crate::parts::NodeParts;
+use a3_protocol::listing::{Coverage, ListingFold, ListingState, ScanToSend};
 pub use a3_protocol::listing::{KeyPage, ListRequest, ListedKey};
-use a3_protocol::listing::{ListingFold, ListingState, ScanToSend};
 use a3_types::{Key, Level, NodeNum, RecordInfo, Refusal, ReplyError, SlotSet};
 
 use metrics::Metrics;
@@ -141,6 +141,7 @@ impl Lister {
         let outline = match self.coordinator.crowding.read(read, deadline, || deadline).await {
             Ok(found) => {
                 page.strict &= found.strict;
+                page.covered &= self.coverage_of(&key, &found) >= Coverage::Covered;
                 let Some(record) = found.record.filter(|_| found.live) else { return Ok(()) };
                 Some(RecordInfo::of(&record, true))
             }
@@ -229,12 +230,28 @@ impl Lister {
         }
     }
 
-    /// Reads a key whose copy is damaged or left out. The read repairs it. Also returns whether
-    /// the read was strict.
-    async fn read(&self, key: Key, deadline: Instant) -> Result<(Option<RecordInfo>, bool), ()> {
-        let get = Get { key, level: Level::Quorum, deadline, purpose: ReadPurpose::Value };
+    /// Reads a key whose copy is damaged or left out. The read repairs it.
+    async fn read(
+        &self,
+        key: Key,
+        deadline: Instant,
+    ) -> Result<(Option<RecordInfo>, Coverage), ()> {
+        let get =
+            Get { key: key.clone(), level: Level::Quorum, deadline, purpose: ReadPurpose::Value };
         let found = self.coordinator.read(get).await.map_err(|_| ())?;
-        Ok((found.record.map(|record| RecordInfo::of(&record, true)), found.strict))
+        let coverage = self.coverage_of(&key, &found);
+        Ok((found.record.map(|record| RecordInfo::of(&record, true)), coverage))
+    }
+
+    fn coverage_of(&self, key: &Key, found: &ReadResult) -> Coverage {
+        let replied = |node| found.copies.iter().any(|(replica, _)| *replica == node);
+        match self.parts.routing.ring() {
+            _ if found.strict => Coverage::Strict,
+            Some(ring) if ring.placement(ring.token(key).slot()).is_covered_by(replied) => {
+                Coverage::Covered
+            }
+            _ => Coverage::Partial,
+        }
     }
 }
 

@@ -6,6 +6,7 @@ use a3_ports::NodeState;
 use a3_protocol::peers::picture::HealthPicture;
 use a3_protocol::peers::service::{Ability, takes_conditions, takes_writes};
 use a3_protocol::topology::bootstrap::list;
+use a3_protocol::topology::recovery;
 use a3_protocol::topology::ring::{Ring, SlotHealth};
 use a3_types::{Hlc, Key, Member, NodeNum, Sickness, Slot};
 
@@ -120,17 +121,23 @@ impl Node {
         } else {
             ClusterHealth::Unavailable
         };
+        let members_down: Vec<_> =
+            members.iter().map(|m| m.node).filter(|n| !reachable.contains(n)).collect();
+        let copies = usize::from(ring.topology().rf);
         Some(HealthView {
             health,
             slots_full: full,
             slots_at_quorum: quorum,
             slots_unavailable: lost,
             slots_total: Slot::COUNT,
-            members_down: members
-                .iter()
-                .map(|m| m.node)
-                .filter(|n| !reachable.contains(n))
-                .collect(),
+            slots_uncovered: placements()
+                .filter(|p| !p.is_covered_by(|n| reachable.contains(&n)))
+                .count(),
+            needs_recovery: recovery::is_needed_without(ring.topology(), &members_down),
+            can_shrink: copies > 1
+                && ring.topology().slot_owners().filter(|m| reachable.contains(&m.node)).count()
+                    >= copies,
+            members_down,
             hints_pending: self.hints_pending(members),
             slots_without_writes,
             slots_without_conditions,

@@ -81,6 +81,12 @@ pub struct HealthView {
     /// Slots that serve no plain writes of values, because members are down or sick.
     pub slots_without_writes: usize,
     pub slots_without_conditions: usize,
+    /// Slots whose reachable replicas may lack a strict write, so that watches and backups fail.
+    pub slots_uncovered: usize,
+    /// Whether only a recovery helps if the members that are down never return.
+    pub needs_recovery: bool,
+    /// Whether the other members are enough for all copies if those that are down leave.
+    pub can_shrink: bool,
     pub picture: Arc<HealthPicture>,
 }
 

@@ -25,7 +25,7 @@ use a3_types::{Hlc, Key, NodeNum, RecordInfo, ScanPage, ScanRequest, Slot, SlotS
 use bytes::Bytes;
 
 use super::sources::ScanSources;
-use super::{behind, common, prefix_end};
+use super::{Coverage, behind, common, prefix_end};
 use crate::peers::picture::HealthPicture;
 use crate::quorum::ReachabilityOf;
 use crate::topology::ring::Ring;
@@ -95,6 +95,8 @@ pub struct KeyPage {
     pub next: Option<Bytes>,
     /// Whether only home replicas were counted.
     pub strict: bool,
+    /// Whether the page has every strict write, even if fallbacks were counted.
+    pub covered: bool,
     /// The unavailable slots. Their keys are not on the page.
     pub missing: SlotSet,
 }
@@ -126,7 +128,7 @@ pub struct ListingFold {
     /// The reads of keys that are left for this page. Without any, it ends before an unsure key.
     checks_left: usize,
     /// False once a read, or a scan under an earlier topology, has counted a fallback.
-    is_strict: bool,
+    coverage: Coverage,
     bytes: usize,
 }
 
@@ -151,7 +153,7 @@ impl ListingFold {
             examined: 0,
             has_seen_lag: false,
             checks_left: CHECKS_MAX,
-            is_strict: true,
+            coverage: Coverage::Strict,
             bytes: 0,
         }
     }
@@ -169,7 +171,9 @@ impl ListingFold {
         ring: Arc<Ring>,
         reachability: ReachabilityOf<'_>,
     ) -> Vec<ScanToSend> {
-        self.is_strict &= self.sources.is_strict() || !self.has_advanced();
+        if self.has_advanced() {
+            self.coverage = self.coverage.min(self.sources.coverage());
+        }
         (self.ring, self.sources, self.unsure) =
             (ring, ScanSources::new(self.sources.picture()), None);
         self.start(reachability)
@@ -222,9 +226,12 @@ impl ListingFold {
         self.next_requests()
     }
 
-    /// Handles the quorum read of an unsure key: its record, and whether the read was strict. `Err`
+    /// Handles the quorum read of an unsure key: its record, and the coverage of the read. `Err`
     /// if the read failed.
-    pub fn on_read(&mut self, found: Result<(Option<RecordInfo>, bool), ()>) -> Vec<ScanToSend> {
+    pub fn on_read(
+        &mut self,
+        found: Result<(Option<RecordInfo>, Coverage), ()>,
+    ) -> Vec<ScanToSend> {
         let Some(unsure) = self.unsure.take_if(|unsure| unsure.is_damaged || found.is_ok()) else {
             self.checks_left = 0;
             return Vec::new();
@@ -234,8 +241,8 @@ impl ListingFold {
         let as_asked =
             |info: RecordInfo| RecordInfo { value: info.value.filter(|_| values), ..info };
         match found {
-            Ok((newest, is_strict)) => {
-                self.is_strict &= is_strict;
+            Ok((newest, coverage)) => {
+                self.coverage = self.coverage.min(coverage);
                 self.settle(key, newest.map(as_asked).map(Some), &skippers);
             }
             Err(()) => self.settle(key, Some(None), &skippers),
@@ -272,11 +279,13 @@ impl ListingFold {
 
     /// Returns the page up to the position of the walk.
     pub fn into_page(self) -> KeyPage {
+        let coverage = self.coverage.min(self.sources.coverage());
         let is_complete =
             self.sources.live().all(|source| source.next.is_none() && source.entries.is_empty());
         let is_complete = is_complete && !self.is_failed();
         KeyPage {
-            strict: self.is_strict && self.sources.is_strict(),
+            strict: coverage == Coverage::Strict,
+            covered: coverage >= Coverage::Covered,
             missing: if self.request.partial { self.sources.missing() } else { SlotSet::NONE },
             next: self.at.filter(|_| !is_complete || self.unsure.is_some()),
             items: self.items,

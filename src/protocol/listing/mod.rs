@@ -17,8 +17,33 @@ mod tombstone_tests;
 pub use fold::{KeyPage, ListRequest, ListedKey, ListingFold, ListingState, ScanToSend};
 pub use scan_page::{ScanPageBuilder, ScanStep, tell_all};
 
-use a3_types::Key;
+use a3_types::{Key, Level, NodeNum};
 use bytes::Bytes;
+
+use crate::topology::ring::Placement;
+
+/// What the replicas that were asked can vouch for, from least to most.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Coverage {
+    /// A strict write may be only on replicas that were not asked.
+    Partial,
+    /// Fallbacks were counted, but the home replicas that replied have every strict write.
+    Covered,
+    /// A majority of the home replicas replied.
+    Strict,
+}
+
+impl Coverage {
+    pub fn of(placement: &Placement, replied: impl Fn(NodeNum) -> bool) -> Self {
+        if placement.meets(Level::Quorum, &replied) {
+            Self::Strict
+        } else if placement.is_covered_by(replied) {
+            Self::Covered
+        } else {
+            Self::Partial
+        }
+    }
+}
 
 /// Returns the first position after a key.
 pub fn behind(key: &Key) -> Bytes {

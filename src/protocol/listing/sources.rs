@@ -11,11 +11,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use a3_types::{Key, NodeNum, ScanEntry, ScanPage, Slot, SlotSet};
+use a3_types::{Key, Level, NodeNum, ScanEntry, ScanPage, Slot, SlotSet};
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::behind;
+use super::{Coverage, behind};
 use crate::peers::picture::HealthPicture;
 use crate::quorum::{Reachability, ReachabilityOf};
 use crate::topology::ring::{Placement, Ring};
@@ -116,7 +116,7 @@ pub(super) struct ScanSources {
     all: Vec<ScanSource>,
     slots: Vec<CountedNodes>,
     missing: SlotSet,
-    used_fallback: bool,
+    coverage: Coverage,
     failed: BTreeMap<NodeNum, String>,
 }
 
@@ -127,7 +127,7 @@ impl ScanSources {
             all: Vec::new(),
             slots: vec![CountedNodes::default(); Slot::COUNT],
             missing: SlotSet::NONE,
-            used_fallback: false,
+            coverage: Coverage::Strict,
             failed: BTreeMap::new(),
         }
     }
@@ -157,8 +157,8 @@ impl ScanSources {
         self.missing
     }
 
-    pub(super) fn is_strict(&self) -> bool {
-        !self.used_fallback
+    pub(super) fn coverage(&self) -> Coverage {
+        self.coverage
     }
 
     pub(super) fn failed(&self) -> Vec<(NodeNum, String)> {
@@ -245,11 +245,12 @@ impl ScanSources {
                 continue;
             };
             for node in more {
-                self.used_fallback |= !placement.is_home(node);
                 self.slots[slot.index()].nodes.push(node);
                 added.entry(node).or_default().insert(slot);
                 busy.insert(node);
             }
+            let is_counted = |node| self.slots[slot.index()].nodes.contains(&node);
+            self.coverage = self.coverage.min(Coverage::of(placement, is_counted));
         }
         self.all.extend(added.into_iter().map(|(node, slots)| ScanSource {
             node,
@@ -288,14 +289,16 @@ fn choose(
             .copied()
             .filter(move |node| (state_of(node) == Reachability::Reachable) == reachable)
     };
-    let order = ready.into_iter().chain(fallbacks(true)).chain(slow).chain(fallbacks(false));
+    let order = ready.iter().copied().chain(fallbacks(true)).chain(slow).chain(fallbacks(false));
     let is_met = |nodes: &Nodes| placement.can_read(|node| nodes.contains(&node));
     let mut nodes = counted.nodes.clone();
     let before = nodes.len();
     for node in order.filter(|node| {
         state_of(node) != Reachability::Disconnected && !counted.failed.contains(node)
     }) {
-        if is_met(&nodes) {
+        // As long as a home replica is at hand, no other node takes its place.
+        let is_strict = placement.meets(Level::Quorum, |node| nodes.contains(&node));
+        if is_strict || !ready.contains(&node) && is_met(&nodes) {
             break;
         }
         if !nodes.contains(&node) {

@@ -174,7 +174,7 @@ impl World {
                 ListingState::Met => return Ok(fold.into_page()),
                 ListingState::Failed => return Err(fold.missing().iter().collect()),
                 ListingState::Unsure(key) => {
-                    fold.on_read(Ok((self.truth.get(&key).cloned(), true)))
+                    fold.on_read(Ok((self.truth.get(&key).cloned(), Coverage::Strict)))
                 }
                 ListingState::Waiting => {
                     assert!(!under_way.is_empty(), "the fold waits, but no scan is in progress");
@@ -208,7 +208,7 @@ impl World {
             for item in &page.items {
                 let outline = item.outline.as_ref().unwrap();
                 assert!(
-                    !page.strict || Some(outline) == self.truth.get(&item.key),
+                    !page.covered || Some(outline) == self.truth.get(&item.key),
                     "the newest copy"
                 );
             }

@@ -1,9 +1,12 @@
 //! Which requests a slot can serve with the members as they are, and whether one more may stop.
 
+use std::collections::BTreeSet;
+
 use a3_types::{Level, NodeNum, Sickness, Slot};
 
 use super::picture::HealthPicture;
 use crate::topology::ring::{Placement, Ring, WriteSet};
+use crate::topology::slot_sources::SlotSources;
 
 /// The work that a member can do. Each case includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,8 +38,8 @@ impl Ability {
 
 /// Whether a plain write of a value meets `quorum`, if necessary with hints.
 pub fn takes_writes(placement: &Placement, ability: impl Fn(NodeNum) -> Ability) -> bool {
-    let takes_hints = |node: &&NodeNum| ability(**node) == Ability::Hints;
-    let fallbacks = |_: &WriteSet| placement.fallbacks.iter().filter(takes_hints).count();
+    let takes_hints = |node: &NodeNum| ability(*node) == Ability::Hints;
+    let fallbacks = |set: &WriteSet| placement.fallbacks_of(set).filter(takes_hints).count();
     placement.can_read(|node| ability(node) >= Ability::Reads)
         && placement.meets_with(Level::Quorum, |node| ability(node) >= Ability::Writes, fallbacks)
 }
@@ -81,6 +84,44 @@ impl StopCost {
     }
 }
 
+/// What a topology change would cost while members are down.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ChangeCost {
+    /// Slots that would lose a kind of request that they serve now.
+    pub stopped_slots: usize,
+    /// The members that must return before the change can finish.
+    pub waits_for: BTreeSet<NodeNum>,
+}
+
+impl ChangeCost {
+    pub fn of(before: &Ring, during: &Ring, down: &[NodeNum]) -> Self {
+        let ability = |node| if down.contains(&node) { Ability::Nothing } else { Ability::Hints };
+        let topology = during.topology();
+        let up = topology.members.iter().map(|m| m.node).filter(|n| !down.contains(n)).collect();
+        let gone = topology.leaving_member().filter(|node| down.contains(node));
+        let mut cost = Self::default();
+        for slot in topology.moving_slots() {
+            let old = before.placement(slot);
+            let new = during.placement(slot);
+            let stops_writes = takes_writes(old, ability) && !takes_writes(new, ability);
+            let stops_conditions =
+                takes_conditions(old, ability) && !takes_conditions(new, ability);
+            cost.stopped_slots += usize::from(stops_writes || stops_conditions);
+
+            let lacks_sources = topology
+                .home_replicas(slot)
+                .iter()
+                .any(|node| !SlotSources::to_catch_up(new, *node).is_satisfied(&up, gone));
+            let is_needed = |node: &&NodeNum| {
+                new.remains_home(**node)
+                    || lacks_sources && new.kept(**node) && Some(**node) != gone
+            };
+            cost.waits_for.extend(down.iter().filter(is_needed));
+        }
+        cost
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -92,6 +133,27 @@ mod tests {
         let ring = Ring::new(Arc::new(founded(members, copies)));
         let ability = |node| if node == NodeNum(2) { n2 } else { Ability::Hints };
         StopCost::of(&ring, NodeNum(1), ability).is_acceptable()
+    }
+
+    #[test]
+    fn change_with_a_dead_member_stops_slots_only_if_it_relies_on_that_member() {
+        use crate::topology::change::{TopologyRequest as Request, begin};
+        let [n1, n3] = [1, 3].map(NodeNum);
+        for (copies, request, stops, waits) in [
+            (2, Request::ReplicationFactor(3), false, true),
+            (2, Request::Leave(n3), false, false),
+            (2, Request::Leave(n1), true, true),
+            (3, Request::ReplicationFactor(2), true, true),
+        ] {
+            let before = Ring::new(Arc::new(founded(3, copies)));
+            let during = Ring::new(Arc::new(begin(before.topology(), &request).unwrap()));
+            let cost = ChangeCost::of(&before, &during, &[n3]);
+            assert_eq!(
+                (cost.stopped_slots > 0, cost.waits_for.contains(&n3)),
+                (stops, waits),
+                "{request:?}"
+            );
+        }
     }
 
     #[test]

@@ -68,7 +68,8 @@ impl WriteHints {
     ) -> usize {
         let mut disks: SmallVec<[NodeNum; 4]> = SmallVec::new();
         for hint in self.sent.iter().filter(|hint| set.contains(&hint.target) && counts(hint)) {
-            if !has_copy(hint.target) && !has_copy(hint.holder) && !disks.contains(&hint.holder) {
+            let is_counted = set.contains(&hint.holder) && has_copy(hint.holder);
+            if !has_copy(hint.target) && !is_counted && !disks.contains(&hint.holder) {
                 disks.push(hint.holder);
             }
         }

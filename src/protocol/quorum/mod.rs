@@ -53,7 +53,7 @@ pub(super) mod testing {
             .iter()
             .map(|set| set.iter().copied().map(NodeNum).collect())
             .collect::<SmallVec<_>>();
-        Arc::new(Placement { write_sets, fallbacks: nodes(fallbacks) })
+        Arc::new(Placement { write_sets, fallbacks: nodes(fallbacks), ..Placement::default() })
     }
 
     pub(crate) fn all_up(_: NodeNum) -> Reachability {

@@ -47,6 +47,14 @@ pub enum InvalidChange {
         "{0} is down and has the only copy of some slots: start it again, or replace it without its data (a3 replace {0}) and then let it leave"
     )]
     OnlyCopy(NodeNum),
+    #[error(
+        "the change would stop requests in {slots} of 256 slots while members are down: start {down} first, or see a3 status"
+    )]
+    StopsSlots { slots: usize, down: String },
+    #[error(
+        "the change cannot finish while {0} are down: start them again. If their disks are lost: a3 recover"
+    )]
+    NeedsRecovery(String),
     #[error("{what} must be between {low} and {high}")]
     OutOfRange { what: &'static str, low: u64, high: u64 },
     #[error("the cluster already has {MEMBERS_MAX} members, which is the maximum")]

@@ -127,6 +127,17 @@ pub fn is_needed(topology: &Topology, conditions: &Conditions) -> bool {
         .any(|node| Slot::all().any(|slot| is_stuck(node, slot)))
 }
 
+/// Whether the cluster needs a recovery if these members never return.
+pub fn is_needed_without(topology: &Topology, down: &[NodeNum]) -> bool {
+    let condition =
+        |node| if down.contains(&node) { MemberCondition::Lost } else { MemberCondition::Whole };
+    !down.is_empty()
+        && is_needed(
+            topology,
+            &topology.members.iter().map(|m| (m.node, condition(m.node))).collect(),
+        )
+}
+
 /// Returns the members whose rows of a slot count from the start of the recovery. All others start
 /// the slot from nothing.
 fn sources(topology: &Topology, conditions: &Conditions, slot: Slot) -> Vec<NodeNum> {

@@ -7,19 +7,22 @@
 
 use std::sync::Arc;
 
-use a3_types::{Epoch, Key, Level, NodeNum, Slot, Token, TokenSeed, Topology};
+use a3_types::{Epoch, Key, Level, NodeNum, Slot, Token, TokenSeed, Topology, majority};
 use smallvec::SmallVec;
 
 /// Home replicas of which a write needs a quorum. While a slot moves, it has two write sets.
 pub type WriteSet = SmallVec<[NodeNum; 4]>;
 
 /// The write sets and the fallbacks of one slot.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Placement {
     /// A request must meet its consistency level in each write set.
     pub write_sets: SmallVec<[WriteSet; 1]>,
     /// The other members, in the order in which they take writes for home replicas that are down.
     pub fallbacks: Vec<NodeNum>,
+    /// The members that gain the slot in a pending change. They were its fallbacks until then, and
+    /// remain so for the old write set, because a small cluster has no others.
+    pub gaining: WriteSet,
 }
 
 impl Placement {
@@ -75,8 +78,23 @@ impl Placement {
     /// in place of home replicas. One home replica of each set is required, because a fallback
     /// cannot prove that a key is absent.
     pub(crate) fn can_read(&self, counts: impl Fn(NodeNum) -> bool) -> bool {
-        let fallbacks = |_: &WriteSet| self.fallbacks.iter().filter(|node| counts(**node)).count();
+        let fallbacks =
+            |set: &WriteSet| self.fallbacks_of(set).filter(|node| counts(*node)).count();
         self.meets(Level::One, &counts) && self.meets_with(Level::Quorum, &counts, fallbacks)
+    }
+
+    /// Returns the nodes that may replace home replicas of this write set.
+    pub(crate) fn fallbacks_of(&self, set: &WriteSet) -> impl Iterator<Item = NodeNum> {
+        self.fallbacks.iter().chain(&self.gaining).copied().filter(|node| !set.contains(node))
+    }
+
+    /// Whether these nodes together have every strict write, because each majority of the home
+    /// replicas includes one of them (R + W > N). With two replicas, either one is enough.
+    pub fn is_covered_by(&self, counts: impl Fn(NodeNum) -> bool) -> bool {
+        // While the slot moves, only its old replicas have the earlier writes.
+        self.write_sets.first().is_some_and(|set| {
+            set.iter().filter(|node| counts(**node)).count() + majority(set.len()) > set.len()
+        })
     }
 
     /// Returns how available the slot is with these nodes.
@@ -148,9 +166,11 @@ fn place(topology: &Topology, slot: Slot, nearest: &[NodeNum]) -> Placement {
     // The write set from before the change comes first: its replicas have everything.
     let before = topology.previous_replicas(slot).map(set);
     let write_sets = before.into_iter().chain([set(topology.home_replicas(slot))]).collect();
-    let mut placement = Placement { write_sets, fallbacks: Vec::new() };
+    let mut placement = Placement { write_sets, ..Placement::default() };
     let others = nearest.iter().copied().filter(|node| !placement.is_home(*node));
     placement.fallbacks = others.collect();
+    let gains = |node: &NodeNum| placement.remains_home(*node) && !placement.kept(*node);
+    placement.gaining = nearest.iter().copied().filter(gains).collect();
     placement
 }
 

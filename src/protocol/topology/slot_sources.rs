@@ -131,7 +131,7 @@ mod tests {
     fn placement(sets: &[&[u16]]) -> Placement {
         let write_sets =
             sets.iter().map(|set| set.iter().copied().map(NodeNum).collect()).collect();
-        Placement { write_sets, fallbacks: Vec::new() }
+        Placement { write_sets, ..Placement::default() }
     }
 
     fn is_enough(sources: &SlotSources, nodes: &[u16]) -> bool {

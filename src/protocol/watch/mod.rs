@@ -63,9 +63,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use a3_types::{
-    ChangesPage, Epoch, KeyChange, LogPosition, NodeNum, Slot, SlotSet, Topology, majority,
-};
+use a3_types::{ChangesPage, Epoch, KeyChange, LogPosition, NodeNum, Slot, SlotSet, Topology};
 pub use cursor::{Cursor, CursorError};
 
 use super::topology::consensus;
@@ -230,11 +228,7 @@ impl WatchFold {
     /// They are enough for a new watch, but some have lost changes that only the others could
     /// report. No member could resume this watch, perhaps for ever.
     pub fn can_continue_with(&self, replies: impl Fn(NodeNum) -> bool) -> Result<bool, WatchGone> {
-        let are_enough = |slot| {
-            let homes = covering(&self.ring, slot);
-            homes.iter().filter(|node| replies(**node)).count() + majority(homes.len())
-                > homes.len()
-        };
+        let are_enough = |slot| self.ring.placement(slot).is_covered_by(&replies);
         if !self.slots.iter().all(are_enough) {
             return Ok(false);
         }
@@ -405,8 +399,7 @@ impl WatchFold {
                     }
             })
         };
-        let followed = homes.iter().filter(|node| follows(node)).count();
-        followed + majority(homes.len()) > homes.len()
+        self.ring.placement(slot).is_covered_by(|node| follows(&node))
     }
 }
 

@@ -54,6 +54,8 @@ pub enum PeerRequest {
         timeout_ms: u64,
         trace: Option<Arc<Trace>>,
         wants_steps: bool,
+        /// Further writes of the key, to be decided in order. Nodes up to 0.4.0 ignore them.
+        followers: Vec<Proposal>,
     },
     /// Requests the digests of the sixteen parts of each span. They are summed over the slots that
     /// both nodes share under this epoch, without `left_out`. All spans have the same number of
@@ -207,6 +209,7 @@ pub enum PeerReply {
     Proposed {
         verdict: Box<Verdict>,
         steps: Vec<TraceStep>,
+        followers: Vec<Verdict>,
     },
     ChunkHashes(ChunkHashes),
     Convergence(Box<PairConvergence>),

@@ -196,6 +196,9 @@ pub enum PeerError {
     /// The peer understood the request and rejects it. Nothing was done.
     #[error("refused: {0}")]
     Refused(String),
+    /// A node may not join, because a live member has its number. Nothing was done.
+    #[error("refused: {0}")]
+    NumberInUse(String),
 }
 
 impl PeerError {
@@ -208,6 +211,7 @@ impl PeerError {
 /// Why a reply does not count.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum ReplyError {
+    // The CLI up to 0.4.0 matches the first two words.
     #[error("not asked: the level cannot be met")]
     NotAsked,
     #[error("no reply yet")]
@@ -253,19 +257,6 @@ impl ReplyError {
     /// Whether the replica has no room on its disk for the value.
     pub fn lacks_room(&self) -> bool {
         matches!(self, Self::Refused(Refusal::DiskFull | Refusal::PrefixFull))
-    }
-
-    /// Returns the reason that another node sent as text. It knows those on which a response
-    /// depends.
-    pub fn from_text(text: String) -> Self {
-        let known = [
-            Self::NotAsked,
-            Self::NoReply,
-            Self::Refused(Refusal::DiskFull),
-            Self::Peer(PeerError::Unreachable),
-            Self::Peer(PeerError::Lost),
-        ];
-        known.into_iter().find(|reason| reason.to_string() == text).unwrap_or(Self::Other(text))
     }
 }
 

@@ -168,6 +168,7 @@ struct ComparedPage {
     items: VecDeque<ComparedRecord>,
     next: Option<String>,
     strict: bool,
+    covered: Option<bool>,
 }
 
 #[derive(Clone)]
@@ -255,8 +256,12 @@ impl<'a> Comparison<'a> {
         );
         let page: ComparedPage = fetch(self.client, self.host, &path).await?;
         // Such a page may still show a value that was deleted.
-        let why = "a restore needs a majority of the copies of each key; see a3 status";
-        if page.strict { Ok(page) } else { Err(CliError::Unavailable(why.into())) }
+        let why = "too many replicas are down to compare the keys; start the members that a3 status lists";
+        if page.covered.unwrap_or(page.strict) {
+            Ok(page)
+        } else {
+            Err(CliError::Unavailable(why.into()))
+        }
     }
 }
 

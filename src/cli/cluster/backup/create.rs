@@ -16,9 +16,11 @@ use tokio::time::{Instant, sleep};
 
 use super::folder::{ClusterBackup, Manifest, TOKENS, part_name, surplus};
 use super::verify::Damage;
-use super::{PIECE_TIMEOUT, RETRY_INTERVAL, cluster_at, with_retries};
+use super::{
+    GAP_TIMEOUT, PIECE_TIMEOUT, RETRY_INTERVAL, cluster_at, members_to_start, with_retries,
+};
 use crate::cli::CliError;
-use crate::cli::client::{Client, Host, credentials, download, innermost, piece_within};
+use crate::cli::client::{Client, Host, credentials, download, fetch, innermost, piece_within};
 use crate::cli::output::part_file::{PartFile, cannot};
 use crate::cli::output::{self, Output};
 use crate::rest::records::{ErrorLine, ExportEndBody, ExportEndLine};
@@ -27,8 +29,6 @@ use crate::system::SystemClock;
 /// An interrupted backup is continued within this time, in milliseconds. Later its first keys would
 /// be much older than its last ones.
 const CONTINUED_WITHIN_MS: u64 = 3_600_000;
-/// How long a part is read again while it lacks slots. A restarting member is usually back by then.
-const GAP_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn run(
     folder: &Path,
@@ -66,7 +66,13 @@ pub(super) async fn run(
     if let Some(keep) = keep {
         delete_surplus(folder, &backup, keep.get(), output)?;
     }
-    report(&backup, output)
+    report(&backup, output)?;
+    let Some(gaps) = backup.manifest.gaps() else { return Ok(()) };
+    let health = fetch(&client, host, "/cluster/health").await.unwrap_or_default();
+    Err(CliError::Failed(format!(
+        "the backup is incomplete: {gaps}; {}",
+        members_to_start(&health)
+    )))
 }
 
 fn delete_surplus(
@@ -109,7 +115,7 @@ fn add_part(backup: &mut ClusterBackup, lines: &[u8], end: ExportEndBody) -> Res
     manifest.parts.push(stored);
     manifest.keys += end.keys;
     manifest.damaged += end.damaged;
-    manifest.strict &= end.strict;
+    manifest.strict &= end.is_covered();
     manifest.missing_slots.extend(end.unreachable_slots);
     manifest.missing_slots.sort();
     manifest.missing_slots.dedup();
@@ -126,7 +132,7 @@ async fn next_part(manifest: &Manifest, host: &Host) -> Result<(Vec<u8>, ExportE
     let until = Instant::now() + if has_gaps { Duration::ZERO } else { GAP_TIMEOUT };
     loop {
         let (lines, end) = with_retries(host, async || read_part(host, &path).await).await?;
-        if end.strict && end.unreachable_slots.is_empty() || Instant::now() >= until {
+        if end.is_covered() && end.unreachable_slots.is_empty() || Instant::now() >= until {
             return Ok((lines, end));
         }
         sleep(RETRY_INTERVAL).await;
@@ -168,7 +174,5 @@ fn report(
         let state = if manifest.complete { "every slot is covered" } else { "incomplete" };
         output::line(&format!("{folder}\n{}: {state}", contents(manifest)))?;
     }
-    manifest.gaps().map_or(Ok(()), |gaps| {
-        Err(CliError::Failed(format!("the backup is incomplete: {gaps}; see a3 status")))
-    })
+    Ok(())
 }

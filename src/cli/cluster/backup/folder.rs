@@ -42,7 +42,7 @@ pub(super) struct Manifest {
     pub(super) complete: bool,
     /// The slots that had no majority at some time. Some of their keys may be missing.
     pub(super) missing_slots: Vec<String>,
-    /// False if fallbacks answered for home replicas. Writes may then be missing.
+    /// False if a majority of the home replicas of some slot was down. Writes may then be missing.
     pub(super) strict: bool,
     pub(super) keys: u64,
     /// The keys of which every copy was damaged.
@@ -67,7 +67,7 @@ impl Manifest {
         let gaps = [
             (!self.finished).then(|| "it was interrupted".to_owned()),
             (slots > 0).then(|| format!("{slots} of {} slots had no majority", Slot::COUNT)),
-            (!self.strict).then(|| "fallbacks answered for members that were down".to_owned()),
+            (!self.strict).then(|| "some writes may be only on members that were down".to_owned()),
             (self.damaged > 0)
                 .then(|| format!("it lacks {}", counted(self.damaged, "damaged key"))),
         ];

@@ -33,7 +33,7 @@ use crate::cli::client::{
 use crate::cli::output::part_file::PartFile;
 use crate::cli::output::transfer::TransferProgressLine;
 use crate::cli::output::{self, Output};
-use crate::rest::cluster::ClusterBody;
+use crate::rest::cluster::{ClusterBody, HealthBody};
 
 /// How long a node may copy and verify before its response begins.
 const START_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -42,6 +42,8 @@ const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a step of a cluster's backup or restore is repeated, and the pause in between.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a backup or restore waits for missing slots. A restarting member is usually back by then.
+const GAP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a problem, in bytes.
 const PROBLEM_BYTES_MAX: usize = 64 * 1024;
 
@@ -138,6 +140,14 @@ async fn with_retries<T>(
         }
         host.set_in_use(None);
         sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Says which members to start, if the node knows of any that are down.
+fn members_to_start(health: &HealthBody) -> String {
+    match &health.members_down[..] {
+        [] => "see a3 status".to_owned(),
+        down => format!("start {} and try again, or see a3 status", down.join(", ")),
     }
 }
 

@@ -18,17 +18,19 @@ use hyper::Method;
 use hyper::header::HeaderMap;
 use serde_json::json;
 use tokio::time::timeout;
+use tokio::time::{Instant, sleep};
 
 use super::compare::{Comparison, Difference, Differences, Prefixes};
 use super::folder::{ClusterBackup, dated_name, newest};
 use super::restored::Restored;
 use super::verify::Damage;
-use super::{cluster_at, with_retries};
+use super::{GAP_TIMEOUT, RETRY_INTERVAL, cluster_at, members_to_start, with_retries};
 use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, key, shown};
-use crate::cli::client::{Client, Host, credentials, innermost, open};
+use crate::cli::client::{Client, Host, credentials, fetch, innermost, open};
 use crate::cli::output::transfer::TransferProgressLine;
 use crate::cli::output::{self, Output, confirmed};
+use crate::rest::cluster::HealthBody;
 use crate::rest::problem::{ImportBody, ProblemBody};
 use crate::rest::tokens::{RESTORED_MAX, TokensBody};
 use crate::security::ClusterCa;
@@ -119,12 +121,13 @@ impl RestoreArgs {
             output::time(Some(manifest.started_ms))
         ));
         warning.iter().for_each(|warning| restore.note(warning));
-        restored.warning = warning.filter(|_| output.is_json());
+        restored.warning = warning;
+        restore.check_reachable().await?;
         if self.dry_run {
             let differences = restore.preview().await?;
             if output.is_json() {
                 output::json(
-                    &json!({ "folder": path.display().to_string(), "differences": differences }),
+                    &json!({ "folder": path.display().to_string(), "differences": differences, "warning": restored.warning }),
                 )?;
             }
             restore.note("nothing was written");
@@ -169,6 +172,29 @@ impl Restore<'_> {
     fn note(&self, text: &str) {
         if !self.output.is_json() {
             output::note(text);
+        }
+    }
+
+    /// Fails before the first write if too many members are down for the restore to finish.
+    async fn check_reachable(&self) -> Result<(), CliError> {
+        let compares = self.args.dry_run || self.args.gives_new_versions();
+        let until = Instant::now() + GAP_TIMEOUT;
+        loop {
+            // If the health is unknown, the restore itself finds out.
+            let health: HealthBody =
+                fetch(&self.client, self.host, "/cluster/health").await.unwrap_or_default();
+            let slots =
+                health.slots_unavailable.max(if compares { health.slots_uncovered } else { 0 });
+            if slots == 0 {
+                return Ok(());
+            }
+            if Instant::now() >= until {
+                return Err(CliError::Unavailable(format!(
+                    "{slots} of 256 slots have too few replicas, so nothing was written; {}",
+                    members_to_start(&health)
+                )));
+            }
+            sleep(RETRY_INTERVAL).await;
         }
     }
 

@@ -61,7 +61,7 @@ pub(in crate::cli) struct LessonRunner {
 impl LessonRunner {
     /// Creates a runner for the cluster in this directory.
     pub(in crate::cli) fn new(dir: &Path) -> Result<Self, CliError> {
-        let program = std::env::current_exe()
+        let program = crate::system::own_binary()
             .map_err(|e| CliError::Failed(format!("cannot find this program's own path: {e}")))?;
         Ok(Self { shell: LessonShell::new(program, dir), is_disturbed: false })
     }

@@ -31,6 +31,9 @@ fn member(change: &TopologyChange) -> Option<NodeName> {
 
 impl From<PlanView> for PlanBody {
     fn from(view: PlanView) -> Self {
+        let waits = view.waits_for.iter().map(|node| {
+            format!("{node} is down: the change will not finish until you start it again")
+        });
         let parts = view.transfer.parts.iter().zip(&view.bytes);
         // Every member of the current topology is also a member of the planned one. A leaving
         // member stays until the change is complete.
@@ -59,7 +62,7 @@ impl From<PlanView> for PlanBody {
             even: view.spread.even,
             slots_in_fewer_zones: view.spread.narrow,
             members: members.collect(),
-            warnings: view.spread.warnings,
+            warnings: view.spread.warnings.into_iter().chain(waits).collect(),
         }
     }
 }

@@ -117,8 +117,17 @@ pub(super) fn exchange() -> impl Strategy<Value = (PeerRequest, PeerReply)> {
     (proposal(), 0..=PROPOSAL_TIMEOUT_MS_MAX, trace(), verdict(), steps).prop_map(
         |(proposal, timeout_ms, trace, verdict, steps)| {
             let (proposal, wants_steps) = (Box::new(proposal), !steps.is_empty());
-            let request = PeerRequest::Propose { proposal, timeout_ms, trace, wants_steps };
-            (request, PeerReply::Proposed { verdict: Box::new(verdict), steps })
+            let request = PeerRequest::Propose {
+                proposal,
+                timeout_ms,
+                trace,
+                wants_steps,
+                followers: Vec::new(),
+            };
+            (
+                request,
+                PeerReply::Proposed { verdict: Box::new(verdict), steps, followers: Vec::new() },
+            )
         },
     )
 }
@@ -136,6 +145,7 @@ fn sound() -> proto::ProposeRequest {
         ttl_ms: TTL_MS_MAX,
         trace: None,
         wants_steps: false,
+        followers: Vec::new(),
     }
 }
 
@@ -147,7 +157,11 @@ fn proposal_without_steps_has_no_byte_for_them() {
     let request = proto::ProposeRequest::decode(&sent[..]).unwrap().read().unwrap();
     assert!(matches!(request, PeerRequest::Propose { wants_steps: false, .. }));
     assert_eq!(proto::ProposeRequest::write(request).unwrap().encode_to_vec(), sent);
-    let reply = PeerReply::Proposed { verdict: Box::new(Verdict::Conflict), steps: Vec::new() };
+    let reply = PeerReply::Proposed {
+        verdict: Box::new(Verdict::Conflict),
+        steps: Vec::new(),
+        followers: Vec::new(),
+    };
     assert_eq!(proto::ProposeReply::write(reply).unwrap().encode_to_vec(), b"\x28\x02");
 }
 
@@ -199,7 +213,10 @@ fn malformed_verdicts_are_rejected() {
     let shortfall = |acked: usize, failed: usize| Shortfall {
         required: 2,
         acked: vec![1; acked],
-        failed: vec![Failed { node: 1, reason: String::new(), is_prefix_full: false }; failed],
+        failed: vec![
+            Failed { node: 1, reason: String::new(), is_prefix_full: false, cause: 0 };
+            failed
+        ],
     };
     assert!(read(Some(Wire::Unknown(shortfall(MEMBERS_MAX, MEMBERS_MAX)))).is_ok());
     let broken = [

@@ -39,6 +39,13 @@ fn is_recorded(verdict: &Verdict) -> bool {
     )
 }
 
+/// Returns the time that a proposer gets, so that its reply arrives before the deadline.
+pub(super) fn proposer_timeout_ms(deadline: Instant) -> u64 {
+    let left = deadline.saturating_duration_since(Instant::now());
+    let margin = (left / 10).min(REPLY_MARGIN_MAX);
+    u64::try_from((left - margin).as_millis()).unwrap_or(u64::MAX)
+}
+
 impl ConditionalWrites {
     /// Returns the verdict of the key's proposer, and the replicas of the key.
     pub(super) async fn verdict(
@@ -105,9 +112,7 @@ impl ConditionalWrites {
         may_repeat: bool,
     ) -> ForwardResult {
         self.metrics.forwarded.increment(1);
-        let left = deadline.saturating_duration_since(Instant::now());
-        let margin = (left / 10).min(REPLY_MARGIN_MAX);
-        let timeout_ms = u64::try_from((left - margin).as_millis()).unwrap_or(u64::MAX);
+        let timeout_ms = proposer_timeout_ms(deadline);
         let recorded =
             trace::recorder().map(|recorder| (steps::forwarded(&recorder, to), recorder));
         let request = PeerRequest::Propose {
@@ -115,6 +120,7 @@ impl ConditionalWrites {
             timeout_ms,
             trace: trace::current(),
             wants_steps: recorded.is_some(),
+            followers: Vec::new(),
         };
         let mut call = self.parts.peers.call(Destination::Member(to), request, deadline);
         let reply = match timeout(self.parts.health.timeout(to), &mut call).await {

@@ -18,6 +18,7 @@ pub(crate) mod metrics;
 mod propose;
 mod queue;
 mod read;
+mod sequence;
 mod steps;
 mod unused_ballots;
 
@@ -99,13 +100,16 @@ impl ConditionalWrites {
     }
 
     async fn submit(self: &Arc<Self>, put: ConditionalPut) -> Result<Receipt, Failure> {
-        let ConditionalPut { key, condition, edit, idempotency, deadline } = put;
-        let proposal =
-            Proposal { key, condition, edit, op: OpId(self.parts.entropy.uuid()), idempotency };
-        let (verdict, placement) = self.verdict(proposal, deadline).await?;
+        let deadline = put.deadline;
+        let (verdict, placement) = self.verdict(self.proposal_of(put), deadline).await?;
         self.metrics.verdict(&verdict);
         steps::verdict(&verdict);
         receipt_of(verdict, placement)
+    }
+
+    fn proposal_of(&self, put: ConditionalPut) -> Proposal {
+        let ConditionalPut { key, condition, edit, idempotency, .. } = put;
+        Proposal { key, condition, edit, op: OpId(self.parts.entropy.uuid()), idempotency }
     }
 
     /// Returns the ring, if its members understand the proposal. Older ones would misread an
@@ -136,6 +140,7 @@ impl ConditionalWrites {
     pub async fn answer(
         self: &Arc<Self>,
         proposal: Proposal,
+        followers: Vec<Proposal>,
         timeout: Duration,
     ) -> Result<PeerReply, PeerError> {
         if self.retired.load(Ordering::Relaxed) {
@@ -144,12 +149,20 @@ impl ConditionalWrites {
         if self.parts.health.is_frozen() {
             return Err(PeerError::Refused(Sickness::DiskFrozen.describe(self.parts.me)));
         }
+        if !followers.is_empty() {
+            return Box::pin(self.answer_sequence(proposal, followers, Instant::now() + timeout))
+                .await;
+        }
         let is_read = proposal.condition == Condition::never();
         let verdict = self.propose(proposal, Instant::now() + timeout).await;
         let verdict = verdict.map_err(|failure| PeerError::Refused(failure.kind.to_string()))?;
         let verdict = if is_read { verdict } else { without_large_value(verdict) };
         let steps = trace::recorder().map(|recorder| recorder.recording().read().steps);
-        Ok(PeerReply::Proposed { verdict: Box::new(verdict), steps: steps.unwrap_or_default() })
+        Ok(PeerReply::Proposed {
+            verdict: Box::new(verdict),
+            steps: steps.unwrap_or_default(),
+            followers: Vec::new(),
+        })
     }
 }
 

@@ -16,7 +16,7 @@ use a3_types::{
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
-use super::queue::{ProposalBatch, ProposalResult};
+use super::queue::{ProposalBatch, ProposalResult, QueueTicket};
 use super::{ConditionalWrites, steps};
 use crate::kv::coordinator::Broadcast;
 use crate::kv::request::{Failure, FailureKind};
@@ -45,6 +45,16 @@ impl ActiveBatch<'_> {
     }
 }
 
+pub(super) fn required(ring: &Ring, key: &Key) -> usize {
+    ring.placement(ring.token(key).slot()).needed(Level::Linearizable)
+}
+
+/// Returns the verdict of an operation whose proposer did not report back.
+pub(super) fn lost(ring: &Ring, key: &Key, proposer: NodeNum, why: PeerError) -> Verdict {
+    let failed = vec![(proposer, ReplyError::Peer(why))];
+    Verdict::Unknown { required: required(ring, key), acked: Vec::new(), failed }
+}
+
 impl ConditionalWrites {
     /// Proposes from this node, together with the other operations that wait for the key.
     ///
@@ -67,20 +77,14 @@ impl ConditionalWrites {
                 return Ok(Verdict::Unavailable { required, acked, failed });
             }
         }
-        proposal.condition.translate_date(|second| self.parts.clock.timestamp_at(second));
-        let required = ring.placement(ring.token(&proposal.key).slot()).needed(level);
-        let failed = |why: PeerError| vec![(self.parts.me, ReplyError::Peer(why))];
-        let Some(mut ticket) = self.queue.enqueue(proposal.clone(), deadline) else {
-            let failed = failed(PeerError::Overloaded);
-            return Ok(Verdict::Unavailable { required, acked: Vec::new(), failed });
+        let mut ticket = match self.enqueue(&mut proposal, &ring, deadline) {
+            Ok(ticket) => ticket,
+            Err(overloaded) => return Ok(*overloaded),
         };
-        if ticket.needs_task {
-            let task = Arc::clone(self).decide_batches(proposal.key.clone(), ring);
-            self.parts.spawn.spawn(Box::pin(task));
-        }
-        let lost =
-            || Verdict::Unknown { required, acked: Vec::new(), failed: failed(PeerError::Lost) };
-        let verdict = ticket.result().await.unwrap_or_else(|| Ok(lost()))?;
+        let verdict = ticket
+            .result()
+            .await
+            .unwrap_or_else(|| Ok(lost(&ring, &proposal.key, self.parts.me, PeerError::Lost)))?;
         let is_read = proposal.condition == Condition::never();
         if is_read || !matches!(verdict, Verdict::ConditionFailed { .. }) {
             return Ok(verdict);
@@ -88,6 +92,27 @@ impl ConditionalWrites {
         // The client may try again with the version in the verdict, so that must be a recent one.
         let last_known = ticket.pause_as_loser().await;
         Ok(self.rejection(&proposal, last_known).unwrap_or(verdict))
+    }
+
+    /// Queues a proposal, and starts the task of its key if there is none.
+    pub(super) fn enqueue(
+        self: &Arc<Self>,
+        proposal: &mut Proposal,
+        ring: &Arc<Ring>,
+        deadline: Instant,
+    ) -> Result<QueueTicket<'_>, Box<Verdict>> {
+        proposal.condition.translate_date(|second| self.parts.clock.timestamp_at(second));
+        let ticket =
+            self.queue.enqueue(proposal.clone(), deadline).ok_or_else(|| Verdict::Unavailable {
+                required: required(ring, &proposal.key),
+                acked: Vec::new(),
+                failed: vec![(self.parts.me, ReplyError::Peer(PeerError::Overloaded))],
+            })?;
+        if ticket.needs_task {
+            let task = Arc::clone(self).decide_batches(proposal.key.clone(), Arc::clone(ring));
+            self.parts.spawn.spawn(Box::pin(task));
+        }
+        Ok(ticket)
     }
 
     /// Returns the verdict if the record that a later batch found makes the condition false, too.

@@ -242,7 +242,7 @@ mod tests {
 
     fn next_batch(queue: &ProposalQueue) -> Option<ProposalBatch> {
         let write_sets = [[NodeNum(1)].into_iter().collect()].into_iter().collect();
-        let placement = Arc::new(Placement { write_sets, fallbacks: Vec::new() });
+        let placement = Arc::new(Placement { write_sets, ..Placement::default() });
         let fold = |all| ProposerFold::new(placement, key(), all, Version::default(), None);
         queue.next_batch(&key(), 3, fold)
     }

@@ -41,6 +41,8 @@ use ages::PassedTimestamps;
 
 /// The limits of the interval between two attempts, which is an eighth of `GC_GRACE`.
 const LOOK_EVERY: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(600)];
+/// The interval after a start, and while tombstones are overdue. A purge takes several attempts.
+const CATCH_UP_EVERY: Duration = Duration::from_secs(60);
 /// Timeout of a step on one replica.
 const ASK_DEADLINE: Duration = Duration::from_secs(20);
 /// The delay of the attempt after a missing member returns, so that handoff goes first.
@@ -102,8 +104,11 @@ impl Purge {
     /// Makes an attempt at each interval. Runs for the node's life.
     pub async fn run(self: Arc<Self>) {
         let mut returns = self.parts.health.returns();
+        let mut is_behind = true;
         loop {
-            let next = Instant::now() + self.parts.jittered(self.look_every());
+            let interval =
+                if is_behind { self.look_every().min(CATCH_UP_EVERY) } else { self.look_every() };
+            let next = Instant::now() + self.parts.jittered(interval);
             tokio::select! {
                 biased;
                 () = sleep_until(next) => {}
@@ -112,7 +117,16 @@ impl Purge {
                 }
             }
             self.run_once().await;
+            is_behind = self.is_overdue();
         }
+    }
+
+    /// Whether a tombstone should long be gone, although no member blocks the purge.
+    fn is_overdue(&self) -> bool {
+        let usual_delay_ms = 2 * self.look_every().as_millis() as u64;
+        let due_ms = self.older_than(self.grace_ms().saturating_add(usual_delay_ms)).ms();
+        let status = self.status.lock();
+        status.waiting_for.is_empty() && (1..due_ms).contains(&status.oldest_ms)
     }
 
     /// Waits until a missing member becomes reachable.

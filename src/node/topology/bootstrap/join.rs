@@ -8,14 +8,13 @@
 
 use std::sync::Arc;
 
-use a3_ports::{PeerReply, PeerRequest, log};
+use a3_ports::{PeerError, PeerReply, PeerRequest, log};
 use a3_protocol::topology::bootstrap::{BootstrapConflict, JoinMode, may_serve};
 use a3_types::{ClusterId, Identity, Topology, majority};
 use futures_util::StreamExt as _;
 use tokio::time::Instant;
 
 use super::{Bootstrap, BootstrapError};
-use crate::topology::consensus::LIVES;
 
 /// Timeout of the request for a place. The member needs several rounds of votes to decide it.
 const DECIDES_WITHIN: std::time::Duration = std::time::Duration::from_secs(10);
@@ -207,7 +206,7 @@ impl Bootstrap {
                         Some(format!("{address} has not decided yet, or the topology changed"))
                 }
                 // Other refusals are temporary: not ready yet, or another change is pending.
-                Err(error) if error.to_string().contains(LIVES) => {
+                Err(error @ PeerError::NumberInUse(_)) => {
                     lives = Some(format!("{address}: {error}"))
                 }
                 Err(error) => not_yet = Some(format!("{address}: {error}")),

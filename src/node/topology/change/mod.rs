@@ -23,7 +23,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::{PeerError, PeerReply, PeerRequest, log};
+use a3_protocol::peers::service::ChangeCost;
+use a3_protocol::quorum::Reachability;
+use a3_protocol::topology::bootstrap::list;
 use a3_protocol::topology::change::{self, InvalidChange, TopologyRequest};
+use a3_protocol::topology::recovery;
 use a3_protocol::topology::ring::Ring;
 use a3_types::{CatchUpStatus, NodeNum, Topology};
 use futures_util::future::join_all;
@@ -203,12 +207,36 @@ impl ChangeDriver {
         topology: &Topology,
         request: &TopologyRequest,
     ) -> Result<Topology, InvalidChange> {
-        match request {
-            TopologyRequest::Leave(node) if self.is_down(*node) => {
-                change::begin_without(topology, *node)
+        let down = self.members_down(topology);
+        let next = match request {
+            TopologyRequest::Leave(node) if self.is_down(*node) || down.contains(node) => {
+                let next = change::begin_without(topology, *node)?;
+                if down.len() > 1 && recovery::is_needed_without(topology, &down) {
+                    return Err(InvalidChange::NeedsRecovery(list(&down)));
+                }
+                next
             }
-            _ => change::begin(topology, request),
+            _ => change::begin(topology, request)?,
+        };
+        match self.cost(topology, &next).stopped_slots {
+            0 => Ok(next),
+            slots => Err(InvalidChange::StopsSlots { slots, down: list(&down) }),
         }
+    }
+
+    fn cost(&self, before: &Topology, during: &Topology) -> ChangeCost {
+        let ring = |topology: &Topology| Ring::new(Arc::new(topology.clone()));
+        ChangeCost::of(&ring(before), &ring(during), &self.members_down(before))
+    }
+
+    /// A few late replies do not make a member count, unless gossip suspects it too.
+    fn members_down(&self, topology: &Topology) -> Vec<NodeNum> {
+        let is_down = |node: &NodeNum| match self.parts.health.reachability(*node) {
+            Reachability::Disconnected => true,
+            Reachability::LastResort => self.is_down(*node),
+            Reachability::Reachable | Reachability::Slow => false,
+        };
+        topology.members.iter().map(|member| member.node).filter(is_down).collect()
     }
 
     fn is_down(&self, node: NodeNum) -> bool {

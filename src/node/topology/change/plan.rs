@@ -41,6 +41,7 @@ impl ChangeDriver {
             bytes: transfer.parts.iter().map(|part| bytes(&part.gained)).collect(),
             transfer,
             spread: Spread::of(&after),
+            waits_for: self.cost(before, &after).waits_for.into_iter().collect(),
         })
     }
 

@@ -36,8 +36,6 @@ use crate::shared::event_log::EventKind;
 
 /// How long a member must be down before it counts as dead, if nothing else proves it.
 pub const DOWN_FOR: Duration = Duration::from_secs(60);
-/// Part of the message that rejects a new instance because the member with its number is alive.
-pub(super) const LIVES: &str = "lives as instance";
 /// Timeout of a request to a member.
 const WITHIN: Duration = Duration::from_secs(1);
 /// How often this node checks the members and its own vote.

@@ -11,7 +11,7 @@ use a3_types::{Ballot, Epoch, Hlc, InstanceId, Member, NodeNum, Slot, Topology};
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
-use super::{DOWN_FOR, LIVES, TopologyConsensus};
+use super::{DOWN_FOR, TopologyConsensus};
 
 /// How many ballots one step gets before the proposer gives up.
 const BALLOTS_MAX: usize = 5;
@@ -97,11 +97,14 @@ impl TopologyConsensus {
     /// Whether a member counts as dead. `false` if it has not been down for long enough.
     ///
     /// # Errors
-    /// `Refused` if the member is alive.
+    /// `NumberInUse` if the member is alive.
     async fn is_gone(&self, listed: &Member) -> Result<bool, PeerError> {
         if self.ask(listed.node, PeerRequest::Topology).await.is_ok() {
             let (node, instance, there) = (listed.node, listed.instance, &listed.mesh_address);
-            return Err(PeerError::Refused(format!("{node} {LIVES} {instance} at {there}")));
+            // Nodes up to 0.4.0 match the words "lives as instance".
+            return Err(PeerError::NumberInUse(format!(
+                "{node} lives as instance {instance} at {there}"
+            )));
         }
         Ok(self.down_for(listed.instance) >= DOWN_FOR)
     }

@@ -28,7 +28,7 @@ use smallvec::SmallVec;
 use crate::peers::picture::HealthPicture;
 use crate::quorum::replies::{QuorumState, Replies, Reply};
 use crate::quorum::{Reachability, ReachabilityOf};
-use crate::topology::ring::Placement;
+use crate::topology::ring::{Placement, WriteSet};
 
 /// A read request that the driver must send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -287,7 +287,20 @@ impl ReadFold {
             .iter()
             .filter(|(n, reply)| counts(reply) && !self.placement().is_home(*n))
             .count();
-        self.replies.meets_with(self.level, &counts, |_| fallbacks + more)
+        // A gaining replica replaces an old one only once that has failed, so that reads stay strict.
+        let has_failed = |node: &&NodeNum| match self.replies.get(**node) {
+            Some(reply) => reply.needs_fallback(),
+            None => self.unreachable.contains(node),
+        };
+        let gaining = |set: &WriteSet| {
+            let others = self.placement().gaining.iter().filter(|node| !set.contains(node));
+            let replied = others.filter(|node| self.replies.get(**node).is_some_and(&counts));
+            match self.level {
+                Level::Quorum => replied.zip(set.iter().filter(has_failed)).count(),
+                _ => 0,
+            }
+        };
+        self.replies.meets_with(self.level, &counts, |set| fallbacks + gaining(set) + more)
     }
 
     /// Returns the next node to ask, and whether it is a home replica. Reachable home replicas come

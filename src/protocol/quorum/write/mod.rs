@@ -490,8 +490,19 @@ impl WriteFold {
                         })
                         .next()
                     };
-                    let Some(to) =
-                        free.or_else(last_resort).or_else(|| self.fallbacks(reachability).next())
+                    let gaining = || {
+                        let is_free = |n: &NodeNum| {
+                            !busy(*n)
+                                && !self.hints.has_refused(*n)
+                                && reachability(*n) == Reachability::Reachable
+                        };
+                        let is_needed = counted && self.placement().kept(target);
+                        self.placement().gaining.iter().copied().find(is_free).filter(|_| is_needed)
+                    };
+                    let Some(to) = free
+                        .or_else(gaining)
+                        .or_else(last_resort)
+                        .or_else(|| self.fallbacks(reachability).next())
                     else {
                         continue;
                     };

@@ -1,6 +1,7 @@
 //! A watch of simulated replicas. They store writes, restart, become unreachable, and learn of
 //! topology changes one by one.
 
+use a3_types::majority;
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;

@@ -13,7 +13,6 @@ use crate::shared::routing::Routing;
 use crate::testing::fakes::{Disk, FakeClock, FakeStore, new_disk};
 use crate::testing::parts::{new_parts, options};
 use crate::testing::world::{Host, Network, NetworkPeers, Seeded};
-use crate::topology::consensus::LIVES;
 
 /// The time of each node's clock.
 pub(super) const FOUNDED_MS: u64 = 1_700_000_000_000;
@@ -40,7 +39,7 @@ impl Host for Plugged {
             match request {
                 // Members that can reach n1 reply like this.
                 PeerRequest::Replace { newcomer, .. } if newcomer.node == NodeNum(1) => {
-                    Err(PeerError::Refused(format!("n1 {LIVES} 1 at {}", at(1))))
+                    Err(PeerError::NumberInUse(format!("n1 lives as instance 1 at {}", at(1))))
                 }
                 request => bootstrap.answer(from, request).await,
             }

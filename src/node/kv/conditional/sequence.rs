@@ -1,0 +1,126 @@
+//! Conditional writes of one key that must be decided in order, as a batch requires.
+//!
+//! One after the other, each would take several round trips. Instead they reach the proposer in one
+//! message and enter its queue together, so they share a ballot.
+
+use std::sync::Arc;
+
+use a3_ports::{Destination, PeerError, PeerReply, PeerRequest};
+use a3_protocol::topology::ring::Ring;
+use a3_types::{Level, NodeNum, Proposal, ReplyError, Verdict};
+use tokio::time::Instant;
+
+use super::forward::proposer_timeout_ms;
+use super::propose::{lost, required};
+use super::{ConditionalWrites, receipt_of, without_large_value};
+use crate::kv::request::{ConditionalPut, Failure, Receipt};
+use crate::trace;
+
+impl ConditionalWrites {
+    /// Returns the results of the first writes, usually of all. The others have had no effect, and
+    /// the caller may run them one by one.
+    pub(crate) async fn put_sequence(
+        self: &Arc<Self>,
+        puts: &[ConditionalPut],
+        deadline: Instant,
+    ) -> Vec<Result<Receipt, Failure>> {
+        let began = self.coordinator.begin();
+        let proposals: Vec<_> = puts.iter().map(|put| self.proposal_of(put.clone())).collect();
+        let Some(ring) = self.ring_for_all(&proposals) else { return Vec::new() };
+        let placement = ring.placement(ring.token(&proposals[0].key).slot());
+        let verdicts = match self.proposers(&placement.home_replicas()).first() {
+            Some(&to) if to != self.parts.me => {
+                self.forward_sequence(to, &ring, proposals, deadline).await
+            }
+            _ => self.propose_sequence(proposals, deadline).await,
+        };
+        let finish = |(verdict, put): (Verdict, &ConditionalPut)| {
+            self.metrics.verdict(&verdict);
+            let result = receipt_of(verdict, Arc::clone(placement));
+            self.coordinator.record_write(put.edit.deletes(), Level::Linearizable, began, &result);
+            result
+        };
+        verdicts.into_iter().zip(puts).map(finish).collect()
+    }
+
+    pub(super) async fn answer_sequence(
+        self: &Arc<Self>,
+        first: Proposal,
+        mut proposals: Vec<Proposal>,
+        deadline: Instant,
+    ) -> Result<PeerReply, PeerError> {
+        proposals.insert(0, first);
+        let mut verdicts =
+            self.propose_sequence(proposals, deadline).await.into_iter().map(without_large_value);
+        let first = verdicts
+            .next()
+            .ok_or_else(|| PeerError::Refused("the node cannot propose now".into()))?;
+        Ok(PeerReply::Proposed {
+            verdict: Box::new(first),
+            steps: Vec::new(),
+            followers: verdicts.collect(),
+        })
+    }
+
+    /// `None` if there is no proposal, or the members do not understand one.
+    fn ring_for_all(&self, proposals: &[Proposal]) -> Option<Arc<Ring>> {
+        proposals.iter().map(|proposal| self.ring_for(proposal).ok()).reduce(Option::and)?
+    }
+
+    async fn forward_sequence(
+        &self,
+        to: NodeNum,
+        ring: &Ring,
+        proposals: Vec<Proposal>,
+        deadline: Instant,
+    ) -> Vec<Verdict> {
+        let Some((first, followers)) = proposals.split_first() else { return Vec::new() };
+        self.metrics.forwarded.increment(proposals.len() as u64);
+        let request = PeerRequest::Propose {
+            proposal: Box::new(first.clone()),
+            timeout_ms: proposer_timeout_ms(deadline),
+            trace: trace::current(),
+            wants_steps: false,
+            followers: followers.to_vec(),
+        };
+        match self.parts.peers.call(Destination::Member(to), request, deadline).await {
+            Ok(PeerReply::Proposed { verdict, followers, .. }) => {
+                [vec![*verdict], followers].concat()
+            }
+            Err(error) if !error.may_have_executed() => Vec::new(),
+            other => vec![
+                lost(ring, &first.key, to, other.err().unwrap_or(PeerError::Lost));
+                proposals.len()
+            ],
+        }
+    }
+
+    async fn propose_sequence(
+        self: &Arc<Self>,
+        mut proposals: Vec<Proposal>,
+        deadline: Instant,
+    ) -> Vec<Verdict> {
+        let Some(ring) = self.ring_for_all(&proposals) else { return Vec::new() };
+        let key = proposals[0].key.clone();
+        if self.coordinator.check_clock(&ring, &key, Level::Linearizable, deadline).await.is_err() {
+            return Vec::new();
+        }
+        let tickets: Vec<_> = proposals
+            .iter_mut()
+            .map_while(|next| self.enqueue(next, &ring, deadline).ok())
+            .collect();
+        let mut verdicts = Vec::new();
+        for mut ticket in tickets {
+            verdicts.push(match ticket.result().await {
+                Some(Ok(verdict)) => verdict,
+                Some(Err(failure)) => Verdict::Unavailable {
+                    required: required(&ring, &key),
+                    acked: Vec::new(),
+                    failed: vec![(self.parts.me, ReplyError::Other(failure.kind.to_string()))],
+                },
+                None => lost(&ring, &key, self.parts.me, PeerError::Lost),
+            });
+        }
+        verdicts
+    }
+}
