@@ -20,17 +20,20 @@ RUN mkdir benches && touch benches/storage.rs benches/stores.rs tests/sim/main.r
     && for test in api architecture cli cluster learn register; do touch tests/$test.rs; done \
     && for crate in src src/*/; do touch $crate/lib.rs; done \
     && echo 'fn main() {}' | tee build.rs > src/main.rs && cargo build --release --locked && rm -r src
+RUN cargo install --debug --locked cargo-bundle-licenses --version 5.0.0
 COPY build.rs ./
 COPY console console
 COPY docs docs
 COPY proto proto
 COPY src src
 RUN find build.rs src -name '*.rs' -exec touch {} + && cargo build --release --locked
+RUN cargo bundle-licenses --format yaml --output THIRD-PARTY-LICENSES.yml
 
 FROM debian:bookworm-slim
 RUN useradd --system --uid 10001 --user-group --home-dir /var/lib/a3 --no-create-home a3 \
     && install --directory --owner a3 --group a3 /var/lib/a3
 COPY --from=build /src/target/release/a3 /usr/local/bin/a3
+COPY --from=build /src/THIRD-PARTY-LICENSES.yml /usr/share/doc/a3/
 USER a3
 ENV DATA_DIR=/var/lib/a3
 VOLUME /var/lib/a3

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import io
 import json
 import pathlib
@@ -14,6 +15,8 @@ from programs import GLIBC_MINOR, MACOS, ROOT, TOOLS, Program, python_tools, run
 MANIFEST = json.loads((ROOT / "clients" / "js" / "package.json").read_text())
 VERSION = MANIFEST["version"]
 CARGO_DEB = "3.8.0"
+BUNDLE_LICENSES = "5.0.0"
+NOTICES = "THIRD-PARTY-LICENSES.yml"
 # The release workflow builds an npm package for each of these.
 NPM_PLATFORMS = ("darwin-arm64", "linux-arm64", "linux-x64")
 # The folders are those of /usr/local and ~/.local, so the archive can be unpacked there.
@@ -23,6 +26,20 @@ DOCUMENTS = {
     "a3.zsh": "share/zsh/site-functions/_a3",
     "a3.fish": "share/fish/vendor_completions.d/a3.fish",
 }
+
+
+def cargo_tool(name: str, version: str) -> pathlib.Path:
+    """cargo does nothing if this version is already installed."""
+    run("cargo", "install", "--quiet", "--debug", "--locked", "--root", TOOLS, name, "--version", version)
+    return TOOLS / "bin" / name
+
+
+@functools.cache
+def notices() -> pathlib.Path:
+    """Returns a file with the licenses of all dependencies, which each package with the binary must include."""
+    file = ROOT / "target" / NOTICES
+    run(cargo_tool("cargo-bundle-licenses", BUNDLE_LICENSES), "--format", "yaml", "--output", file, RUST_LOG="error")
+    return file
 
 
 def copy_client(language: str, work: pathlib.Path) -> pathlib.Path:
@@ -53,6 +70,7 @@ def wheel(program: Program | None, work: pathlib.Path) -> None:
     run(python, "-m", "wheel", "unpack", "--dest", work, pure)
     pure.unlink()
     place(program, tree / f"{name}.data" / "scripts")
+    shutil.copy(notices(), tree / f"{name}.dist-info" / "licenses")
     info = tree / f"{name}.dist-info" / "WHEEL"
     tags = "\n".join(f"Tag: py3-none-{platform}" for platform in wheel_platforms(program))
     info.write_text(info.read_text().replace("Tag: py3-none-any", tags).replace("Purelib: true", "Purelib: false"))
@@ -72,6 +90,7 @@ def npm_program(program: Program, work: pathlib.Path) -> str:
     folder = work / f"{system}-{processor}"
     place(program, folder / "bin")
     shutil.copy(ROOT / "LICENSE", folder)
+    shutil.copy(notices(), folder)
     npm_pack(folder, {
         "name": f"@a3-store/{folder.name}",
         "version": VERSION,
@@ -96,6 +115,7 @@ def npm_pack(folder: pathlib.Path, manifest: dict[str, object]) -> None:
 def archive(program: Program, work: pathlib.Path) -> None:
     name = f"a3-{VERSION}-{'macos' if program.is_for_mac else 'linux'}-{program.machine}"
     files = {"bin/a3": program.path.read_bytes(), "share/doc/a3/LICENSE": (ROOT / "LICENSE").read_bytes()}
+    files[f"share/doc/a3/{NOTICES}"] = notices().read_bytes()
     files |= {DOCUMENTS[document]: text.encode() for document, text in program.documents().items()}
     # The archive has no entries for folders. Otherwise tar would change the mode of /usr/local/bin.
     with tarfile.open(work / f"{name}.tar.gz", "w:gz", compresslevel=6) as tar:
@@ -107,9 +127,8 @@ def archive(program: Program, work: pathlib.Path) -> None:
 
 def deb(program: Program, work: pathlib.Path, options: list[str]) -> None:
     """The content is listed in Cargo.toml."""
-    tool = TOOLS / "bin" / "cargo-deb"
-    if not tool.exists() or CARGO_DEB not in run(tool, "--version").split():
-        run("cargo", "install", "--debug", "--locked", "--root", TOOLS, "cargo-deb", "--version", CARGO_DEB)
+    tool = cargo_tool("cargo-deb", CARGO_DEB)
+    shutil.copy(notices(), ROOT / "target" / "package")
     for name, text in program.documents().items():
         (ROOT / "target" / "package" / name).write_text(text, encoding="utf-8")
     place(program, work / "release")
