@@ -25,11 +25,11 @@ jobs:
       image: rust:1.95-bookworm
       options: --privileged --init --volume /var/lib/docker
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # The releases are built from their commits.
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       - name: Prepare the container
         run: |
           rustup component add clippy rustfmt

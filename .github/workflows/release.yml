@@ -28,13 +28,13 @@ jobs:
       OUT: ${{ github.workspace }}/target/package/${{ matrix.target }}
       RUSTUP_TOOLCHAIN: "1.95"
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.11"
-      - uses: actions/setup-node@v4
+      - uses: actions/setup-node@v7
         with:
           node-version: 22
       - name: Compare the version with the tag
@@ -61,7 +61,7 @@ jobs:
         run: |
           tar -xzf "$OUT"/*.tar.gz --strip-components=1
           bin/a3 dev -- bin/a3 smoke
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: ${{ matrix.target }}
           path: ${{ env.OUT }}

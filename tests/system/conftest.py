@@ -104,10 +104,14 @@ def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    for report in terminalreporter.getreports("passed"):
-        for line in report.capstdout.splitlines():
-            if line.endswith("(aim MISSED)"):
-                terminalreporter.line(f"{report.head_line}: {line.strip()}")
+    reports = terminalreporter.getreports("passed") + terminalreporter.getreports("failed")
+    lines = [f"{report.head_line}: {line.strip()}" for report in reports for line in report.capstdout.splitlines()]
+    if missed := [line for line in lines if line.endswith("(aim MISSED)")]:
+        terminalreporter.section(f"missed aims: {len(missed)}", yellow=True, bold=True)
+        terminalreporter.line("\n".join(missed))
+        if path := os.environ.get("A3_MISSED_AIMS"):  # `.ci/run` repeats them after its last step.
+            with open(path, "a") as file:
+                print(*missed, sep="\n", file=file)
 
 
 def pytest_sessionfinish() -> None:

@@ -60,7 +60,7 @@ class TooFewCopies(StoreError):
 
 
 class BadValue(StoreError, ValueError):
-    """An argument that a node would reject, with the status and the code that the node would send."""
+    """An argument that a node would reject, with the status and code that it would send."""
 
 
 class NotJson(TypeError, ValueError):

@@ -29,7 +29,7 @@ _claims: set["Claim"] = set()
 
 
 class Expiry(NamedTuple):
-    """A moment on two clocks: the monotonic one stops during sleep, and the wall clock can go back."""
+    """A moment on two clocks: the monotonic one stops during sleep, and the other can go back."""
 
     monotonic: float
     wall: float

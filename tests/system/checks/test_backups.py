@@ -103,7 +103,12 @@ def move(keys: int, back_up: Step, restore: Step) -> None:
         try:
             operator, one = Operator(str(old.start_for_load(True)), pathlib.Path(folder, "all")), old.nodes[0]
             store_many([node.http for node in old.nodes], keys)
-            answers = [one.ask("PATCH", "/kv/counter?add=7"), one.put("session", b"\xff\x00", ttl="1h"), one.put("gone", b""), one.delete("gone")]
+            answers = [
+                one.ask("PATCH", "/kv/counter?add=7"),
+                one.put("session", b"\xff\x00", ttl="1h"),
+                one.put("gone", b""),
+                one.delete("gone"),
+            ]
             valid, revoked = (create_token(one, operator.ca, name, "--read", "") for name in ("valid", "revoked"))
             check(all(answer.ok for answer in answers) and operator.a3(one, "token", "revoke", "revoked").returncode == 0, f"{keys:,} keys")
             exported = one.ask("GET", "/export", timeout=300).body
@@ -122,7 +127,9 @@ def move(keys: int, back_up: Step, restore: Step) -> None:
             check(new.nodes[1].ask("GET", "/export", timeout=300).body == exported, "it has every key, version and expiry time")
             statuses = [(status_with(valid, node), status_with(revoked, node)) for node in new.nodes]
             (listed,) = (token for token in new.nodes[0].ask("GET", "/tokens").json()["tokens"] if token["revoked"])
-            new.nodes[0].ask("PATCH", "/tokens", json.dumps({"tokens": [{**listed, "revoked": False, "expires_ms": int(time.time() * 1000)}]}))
+            new.nodes[0].ask(
+                "PATCH", "/tokens", json.dumps({"tokens": [{**listed, "revoked": False, "expires_ms": int(time.time() * 1000)}]})
+            )
             check(listed in new.nodes[0].ask("GET", "/tokens").json()["tokens"], "no restore changes a revocation")
             check(statuses == [(200, 401)] * 4, "a valid token works again, and a revoked one stays revoked")
         finally:

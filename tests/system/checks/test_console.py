@@ -122,6 +122,9 @@ def keys(page: Page, cluster: Cluster) -> None:
     check(shown_value(page, "Text") == '{"b":[1,2]}', "the value as text")
     check(shown_value(page, "JSON") == '{\n  "b": [\n    1,\n    2\n  ]\n}', "the value as JSON")
     check(shown_value(page, "Hex").startswith("000000  7b 22 62 22"), "the value in hexadecimal")
+    cluster.nodes[0].put("digits", b'{"id":1161888007138312193, "text":"a, {b}"}')
+    get(page, "digits")
+    check(shown_value(page, "JSON") == '{\n  "id": 1161888007138312193,\n  "text": "a, {b}"\n}', "JSON keeps all digits")
     cluster.nodes[0].put("bytes", bytes(range(256)))
     get(page, "bytes")
     check(page.locator("pre.value").text_content().count("\n") == 15, "a value that is no text is shown as bytes")
@@ -335,7 +338,10 @@ def cluster_view(page: Page, cluster: Cluster) -> None:
     owners = page.evaluate("[...new Set([...document.querySelectorAll('.ring path[data-node]')].map(p => p.dataset.node))].sort()")
     check(owners == [node.name for node in cluster.nodes], f"a card for each node, and its slots on the ring: {owners}")
     shown = card(page, cluster.nodes[0]).inner_text()
-    check(all(word in shown for word in ("Ops/s", "p99", "Keys", "Bytes", "Hints waiting", "zone east", "version")), "a card tells all it should")
+    check(
+        all(word in shown for word in ("Ops/s", "p99", "Keys", "Bytes", "Hints waiting", "zone east", "version")),
+        "a card tells all it should",
+    )
     page.get_by_label("Where does a key live?").fill("name")
     page.get_by_role("button", name="Find").click()
     page.get_by_text("In slot").wait_for()
@@ -363,7 +369,8 @@ def keyboard(page: Page) -> None:
         stops, unseen = set(), []
         for _ in range(wanted):
             at, outlined, what = page.evaluate(f"""() => {{ const e = document.activeElement;
-                return [[...document.querySelectorAll(`{REACHABLE}`)].indexOf(e), e.matches('.skip') || getComputedStyle(e).outlineStyle !== 'none', e.outerHTML.slice(0, 80)]; }}""")
+                return [[...document.querySelectorAll(`{REACHABLE}`)].indexOf(e),
+                    e.matches('.skip') || getComputedStyle(e).outlineStyle !== 'none', e.outerHTML.slice(0, 80)]; }}""")
             stops.add(at)
             if not outlined:
                 unseen.append(what)

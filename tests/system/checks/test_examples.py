@@ -242,7 +242,9 @@ def prepare_clone(machine: Machine) -> None:
     project = tomllib.loads((client / "pyproject.toml").read_text())
     needed = (*project["build-system"]["requires"], *project["project"]["dependencies"], "pytest")
     with tempfile.TemporaryDirectory() as wheels:
-        download(sys.executable, "-m", "pip", "download", "--constraint", f"{ROOT}/tests/system/requirements.txt", "--dest", wheels, *needed)
+        download(
+            sys.executable, "-m", "pip", "download", "--constraint", f"{ROOT}/tests/system/requirements.txt", "--dest", wheels, *needed
+        )
         shutil.copytree(wheels, machine.home / "wheels")
     machine.must("export PIP_NO_INDEX=1 PIP_FIND_LINKS=$PWD/wheels PIP_COMPILE=0 VIRTUAL_ENV_DISABLE_PROMPT=1")
 

@@ -9,6 +9,8 @@ from faults import CASES
 GATE = ("kill", "crash")
 
 
-@pytest.mark.parametrize("case", [pytest.param(case, id=name, marks=pytest.mark.gate if name in GATE else ()) for name, case in CASES.items()])
+@pytest.mark.parametrize(
+    "case", [pytest.param(case, id=name, marks=pytest.mark.gate if name in GATE else ()) for name, case in CASES.items()]
+)
 def test_faults(case: Callable[[argparse.Namespace], None], options: argparse.Namespace) -> None:
     case(options)

@@ -193,7 +193,9 @@ def spellings(node: Node) -> None:
 def commands_of_page() -> dict[str, tuple[str, str]]:
     """The commands whose output the page gives to `a3 import`, with its key columns, by the heading above them."""
     sections = PAGE.read_text().split("\n## ")[1:]
-    found = {text.partition("\n")[0]: re.search(r"```console\n\$ ([^`]*)\| a3 import(?: --key-column (\S+))?\n```", text) for text in sections}
+    found = {
+        text.partition("\n")[0]: re.search(r"```console\n\$ ([^`]*)\| a3 import(?: --key-column (\S+))?\n```", text) for text in sections
+    }
     return {heading: (command[1], command[2] or "") for heading, command in found.items() if command}
 
 
@@ -216,7 +218,12 @@ def fill_consul(shell: Shell) -> Records:
 
 def fill_etcd(shell: Shell) -> Records:
     client, peer = (f"http://127.0.0.1:{port}" for port in free_ports(2))
-    urls = {"--listen-client-urls": client, "--advertise-client-urls": client, "--listen-peer-urls": peer, "--initial-advertise-peer-urls": peer}
+    urls = {
+        "--listen-client-urls": client,
+        "--advertise-client-urls": client,
+        "--listen-peer-urls": peer,
+        "--initial-advertise-peer-urls": peer,
+    }
     options = [*itertools.chain(*urls.items()), "--initial-cluster", f"default={peer}", "--data-dir", f"{shell.folder}/etcd"]
     spawn([unpacked("etcd-server", "etcd"), *options], f"{shell.folder}/etcd.log")
     shell.add_command("etcdctl", f"env ETCDCTL_API=3 {unpacked('etcd-client', 'etcdctl')} --endpoints {client}")
@@ -240,7 +247,11 @@ def fill_dynamodb(shell: Shell) -> Records:
     """The files have the forms that DynamoDB's documentation shows: of an export, and of `aws dynamodb scan`. `day` is the sort key."""
     shell.folder.joinpath("data").mkdir()
     exported = {"id": {"S": "a"}, "day": {"N": "1"}, "count": {"N": "12345678901234567890.10"}, "tags": {"SS": ["x", "y"]}}
-    scanned = {"id": {"S": "a"}, "day": {"N": "2"}, "address": {"M": {"city": {"S": "Fes"}, "old": {"NULL": True}, "lines": {"L": [{"N": "2"}]}}}}
+    scanned = {
+        "id": {"S": "a"},
+        "day": {"N": "2"},
+        "address": {"M": {"city": {"S": "Fes"}, "old": {"NULL": True}, "lines": {"L": [{"N": "2"}]}}},
+    }
     for name, document in {"export": {"Item": exported}, "scan": {"Items": [scanned], "Count": 1}}.items():
         with gzip.open(shell.folder / "data" / f"{name}.json.gz", "wt") as file:
             file.write(json.dumps(document) + "\n")
@@ -360,7 +371,9 @@ def open_export(shell: Shell) -> None:
     shell.folder.joinpath("formula.csv").write_text("key,value\na,=1+1\n")
 
     def formulas(file: str, separator: str) -> list[str]:
-        return re.findall(r"table:formula=\S+", shell.folder.joinpath(convert(shell, file, "fods", opened=f"{ord(separator)},34,76")).read_text())
+        return re.findall(
+            r"table:formula=\S+", shell.folder.joinpath(convert(shell, file, "fods", opened=f"{ord(separator)},34,76")).read_text()
+        )
 
     check(formulas("formula.csv", ",") != [], "LibreOffice runs the formula of another file")
     for separator in ",;\t|":
@@ -374,7 +387,10 @@ def open_export(shell: Shell) -> None:
     with Cluster(count=1, rf=1) as other:
         shell.run(f"a3 import {saved} --host {other.nodes[0].url}")
         there = export(other.nodes[0])
-        check(there != [] and all(line in before for line in there), f"another cluster stores {len(there)} of {len(before)} records, as they were")
+        check(
+            there != [] and all(line in before for line in there),
+            f"another cluster stores {len(there)} of {len(before)} records, as they were",
+        )
     delete(shell.node, list(stored(shell.node)))
 
 

@@ -54,12 +54,17 @@ class Shell:
         self.run(f"kubectl label namespace {self.namespace} pod-security.kubernetes.io/enforce=restricted")
         self.sections = sections(PAGE)
         self.examples = [
-            example for heading, examples in self.sections.items() for example in examples if heading not in APART and "docker " not in example.command
+            example
+            for heading, examples in self.sections.items()
+            for example in examples
+            if heading not in APART and "docker " not in example.command
         ]
 
     def run(self, command: str) -> str:
         env = {**os.environ, "KUBECONFIG": str(self.folder / "config")}
-        done = subprocess.run(["bash", "-c", command], cwd=self.folder, env=env, input="", capture_output=True, text=True, check=False, timeout=600)
+        done = subprocess.run(
+            ["bash", "-c", command], cwd=self.folder, env=env, input="", capture_output=True, text=True, check=False, timeout=600
+        )
         if done.returncode:
             raise Failed(f"{command}\nended with {done.returncode}:\n{done.stdout}{done.stderr}")
         return done.stdout
@@ -295,7 +300,9 @@ def test_sizes(tmp_path: pathlib.Path) -> None:
         check(shell.run(PODS) == pods, "no pod has restarted")
         shell.run("kubectl scale statefulset a3 --replicas 4")
         shell.has_members(4)
-        check(shell.run("kubectl get pvc -o jsonpath='{..requests.storage}'").split() == ["20Gi"] * 4, "old and new claims have the new size")
+        check(
+            shell.run("kubectl get pvc -o jsonpath='{..requests.storage}'").split() == ["20Gi"] * 4, "old and new claims have the new size"
+        )
         shell.refuses(UPGRADE, "--set replicas=4")
         shell.run(f"{UPGRADE} --set replicas=4")
         if not shell.run("helm version --short").startswith("v3"):
@@ -334,7 +341,9 @@ def test_undo(tmp_path: pathlib.Path) -> None:
             check(all(Caller(shell).ask("PUT", path, value)[0] in (200, 201) for path in paths), f"all keys are {value}")
 
         def values() -> str:
-            return " ".join(body.decode() if status == 200 else str(status) for status, body in (Caller(shell).ask("GET", path) for path in paths))
+            return " ".join(
+                body.decode() if status == 200 else str(status) for status, body in (Caller(shell).ask("GET", path) for path in paths)
+            )
 
         shell.type_until("curl")
         write("old")

@@ -144,7 +144,11 @@ def faults(page: Page) -> None:
     picture = page.locator("#view-network .net")
     for name, shown in (("Fill disk", "disk full"), ("Freeze disk", "disk frozen")):
         press(card(page, 3), name)
-        wait_until(f"n3 is {shown}", lambda shown=shown: page.request.put(page.url.partition("#")[0] + "kv/k") and shown in card(page, 3).inner_text(), DEADLINE)
+        wait_until(
+            f"n3 is {shown}",
+            lambda shown=shown: page.request.put(page.url.partition("#")[0] + "kv/k") and shown in card(page, 3).inner_text(),
+            DEADLINE,
+        )
         screenshot(page, "learn-sick.png")
         press(card(page, 3), "Fix disk")
         note(f"{name}: the card shows '{shown}'")
@@ -155,7 +159,9 @@ def faults(page: Page) -> None:
         picture.get_by_text(shown).first.wait_for()
         note(f"{name}: the picture shows '{shown}'")
     press(page, "Heal all")
-    wait_until("no fault is left", lambda: not re.search("cut|ms|clock|paused", " ".join(picture.locator("text").all_text_contents())), DEADLINE)
+    wait_until(
+        "no fault is left", lambda: not re.search("cut|ms|clock|paused", " ".join(picture.locator("text").all_text_contents())), DEADLINE
+    )
     note("Heal all ends them")
 
 
@@ -286,7 +292,10 @@ def plain_node(browser: Browser) -> None:
         page = opened(browser, f"{node.url}/#learn")
         page.locator("article[aria-label='Node n1']").wait_for()
         tabs, asked = page.get_by_role("tab").all_inner_texts(), [url for url in browser.asked[before:] if "/dev" in url]
-        check(tabs == ["Cluster", "Keys", "Healing", "Events"] and not asked, f"its page has no further tab, and loads nothing more {asked or ''}".rstrip())
+        check(
+            tabs == ["Cluster", "Keys", "Healing", "Events"] and not asked,
+            f"its page has no further tab, and loads nothing more {asked or ''}".rstrip(),
+        )
         paths = ["/dev", *(f"/console/dev/{name}" for name in os.listdir(os.path.join(ROOT, "console", "dev")))]
         statuses = {node.ask("GET", path, timeout=DEADLINE).status for path in paths}
         statuses.add(node.ask("POST", "/dev", b'{"do":"heal"}', {"Content-Type": "application/json"}, DEADLINE).status)

@@ -55,11 +55,18 @@ def scripts(suffix: str, interpreter: bytes) -> list[str]:
 def test_python() -> None:
     """ruff and mypy. The check `shops` has the types of the examples."""
     files = scripts(".py", b"python3")
-    run(sys.executable, "-m", "ruff", "check", "--cache-dir", os.path.join(WORK, "ruff"), *files, cwd=ROOT)
+    run(sys.executable, "-m", "ruff", "check", "--extend-select", "E501", "--cache-dir", os.path.join(WORK, "ruff"), *files, cwd=ROOT)
     mypy = (sys.executable, "-m", "mypy", "--cache-dir", os.path.join(WORK, "mypy"))
     # Older modules have no annotations. Everything imported from them has the type Any.
-    run(*mypy, "--disallow-untyped-defs", "--follow-imports=silent", "--scripts-are-modules",
-        *(file for file in files if not file.startswith(("clients/", "examples/"))), cwd=ROOT, env={**os.environ, "MYPYPATH": "tests/system/shared"})
+    run(
+        *mypy,
+        "--disallow-untyped-defs",
+        "--follow-imports=silent",
+        "--scripts-are-modules",
+        *(file for file in files if not file.startswith(("clients/", "examples/"))),
+        cwd=ROOT,
+        env={**os.environ, "MYPYPATH": "tests/system/shared"},
+    )
     run(*mypy, "--strict", "--python-version", "3.10", "a3_store", "tests", "bench.py", cwd=CLIENTS / "python")
 
 

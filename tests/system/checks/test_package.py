@@ -83,7 +83,10 @@ def check_service(machine: Machine) -> None:
     machine.check_value("killed, and started again by systemd")
     machine.run("bash", "-c", f"echo WEIGHT=none >> {ENV}; systemctl restart a3; true")
     machine.wait_for("ActiveState", "failed")
-    check(machine.state("ExecMainStatus") == "78" and machine.state("NRestarts") == "0", "systemd does not repeat a start with a wrong setting")
+    check(
+        machine.state("ExecMainStatus") == "78" and machine.state("NRestarts") == "0",
+        "systemd does not repeat a start with a wrong setting",
+    )
     machine.run("bash", "-c", f"sed -i /WEIGHT=none/d {ENV}; systemctl start a3")
 
 

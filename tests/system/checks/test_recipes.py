@@ -36,7 +36,10 @@ READ_ONLY = {
         "ccache --clear --zero-stats && ccache gcc -O2 -c hello.c && ccache gcc -c hello.c && ccache --print-stats",
         "remote_storage_hit 1",
     ),
-    "sccache": ("sccache --stop-server > /dev/null && sccache gcc -O2 -c hello.c && sccache gcc -c hello.c && sccache --show-stats", "Cache hits 1"),
+    "sccache": (
+        "sccache --stop-server > /dev/null && sccache gcc -O2 -c hello.c && sccache gcc -c hello.c && sccache --show-stats",
+        "Cache hits 1",
+    ),
     "Gradle": (
         """echo 'sourceSets.create("own")' >> build.gradle.kts && mkdir -p src/own/java && echo 'class Own {}' > src/own/java/Own.java &&
         gradle --build-cache --console=plain clean compileOwnJava compileJava""",

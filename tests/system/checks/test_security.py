@@ -203,9 +203,15 @@ def prometheus(secured: Secured) -> None:
         "authorization": {"credentials_file": str(folder / "prometheus.token")},
         "static_configs": [{"targets": targets}],
     }
-    (folder / "prometheus.yml").write_text(json.dumps({"global": {"scrape_interval": "1s", "scrape_timeout": "1s"}, "scrape_configs": [job]}))
+    (folder / "prometheus.yml").write_text(
+        json.dumps({"global": {"scrape_interval": "1s", "scrape_timeout": "1s"}, "scrape_configs": [job]})
+    )
     [port] = free_ports(1)
-    options = [f"--config.file={folder}/prometheus.yml", f"--storage.tsdb.path={folder}/prometheus", f"--web.listen-address=127.0.0.1:{port}"]
+    options = [
+        f"--config.file={folder}/prometheus.yml",
+        f"--storage.tsdb.path={folder}/prometheus",
+        f"--web.listen-address=127.0.0.1:{port}",
+    ]
     spawn(["prometheus", *options], folder / "prometheus.log")
     client = Client(port)
 

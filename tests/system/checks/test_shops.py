@@ -113,5 +113,10 @@ def test_chaos(shop: Shop, hosts: str, options: argparse.Namespace) -> None:
     check(options.ci or statuses[409] > 0, "the shop was sold out at times")
     check(all(int(read(f"charged/{customer.name}")) == PRICE * len(customer.bought) for customer in customers), "each is charged once")
     wait_until("the last orders are shipped", lambda: all(b"shipped" in read(customer.bought[-1]) for customer in customers), 60)
-    for what, limit, times in zip(("flags follow", "a leader ends", "another one leads"), (15, 2, 5), zip(*rounds, strict=True), strict=True):
-        aim(max(times) <= limit, f"{what} within {max(times):.1f} s in {len(times)} rounds; the median is {sorted(times)[len(times) // 2]:.1f} s")
+    for what, limit, times in zip(
+        ("flags follow", "a leader ends", "another one leads"), (15, 2, 5), zip(*rounds, strict=True), strict=True
+    ):
+        aim(
+            max(times) <= limit,
+            f"{what} within {max(times):.1f} s in {len(times)} rounds; the median is {sorted(times)[len(times) // 2]:.1f} s",
+        )

@@ -243,4 +243,7 @@ def test_many_keys(options: argparse.Namespace, tmp_path: pathlib.Path) -> None:
             for command in (("backup", "--verify", backup), ("restore", backup, "--overwrite", "--dry-run"), ("du",)):
                 begin = time.monotonic()
                 peak = int(run("/usr/bin/time", "--format=%M", program(), *command).split()[-1]) // 1024
-                check(peak < peaks.setdefault(command[0], peak) + 40, f"a3 {command[0]}, {keys:,} keys: {time.monotonic() - begin:.1f} s, {peak} MiB")
+                check(
+                    peak < peaks.setdefault(command[0], peak) + 40,
+                    f"a3 {command[0]}, {keys:,} keys: {time.monotonic() - begin:.1f} s, {peak} MiB",
+                )

@@ -63,7 +63,11 @@ def processes_with(variable: str) -> Iterator[int]:
 
 def serve_and_stop(typed: str) -> None:
     """A terminal signals the whole process group, and `kill` only the first process."""
-    for how, send, number in (("Ctrl-C", os.killpg, signal.SIGINT), ("SIGTERM", os.kill, signal.SIGTERM), ("a hang-up", os.killpg, signal.SIGHUP)):
+    for how, send, number in (
+        ("Ctrl-C", os.killpg, signal.SIGINT),
+        ("SIGTERM", os.kill, signal.SIGTERM),
+        ("a hang-up", os.killpg, signal.SIGHUP),
+    ):
         with serving(typed) as process:
             send(process, number)
         note(f"{how} leaves no process and no data")
@@ -140,7 +144,9 @@ def test_client_alone(kind: str, tmp_path: pathlib.Path) -> None:
         # The registry of the programs is a closed port.
         pathlib.Path(".npmrc").write_text(f"@a3-store:registry=http://127.0.0.1:{free_ports(1)[0]}\nfetch-retries=0\n")
         user.npm_install()
-        assert "@a3-store/darwin-arm64" in json.loads(pathlib.Path("node_modules/a3-store/package.json").read_text())["optionalDependencies"]
+        assert (
+            "@a3-store/darwin-arm64" in json.loads(pathlib.Path("node_modules/a3-store/package.json").read_text())["optionalDependencies"]
+        )
         launcher = "node_modules/.bin/a3-store"
     done = subprocess.run([launcher, "--version"], capture_output=True, text=True, check=False)
     check(done.returncode == 127 and "has only the client" in done.stderr, done.stderr)

@@ -1,7 +1,7 @@
 """The cases of the check `faults`: functions whose first line of documentation says what they show."""
 
 from . import (
-    aging, ahead, backup, clocks, counting, crashes, crowds, deleted, disks, elastic, ends, healing, identity, jobs, limits,
+    aging, ahead, backup, clocks, counting, crashes, crowds, degraded, deleted, disks, elastic, ends, healing, identity, jobs, limits,
     listing, locks, moving, recovery, registers, repeats, room, shares, sick, stamps, streams, syncs, tombstones, watch, winners,
 )
 
@@ -46,6 +46,12 @@ CASES = {
     "greedy": shares.greedy,
     "large": shares.large,
     "goodput": shares.goodput,
+    "lost-files": degraded.lost_files,
+    "slow-transfers": degraded.slow_transfers,
+    "full-prefix": degraded.full_prefix,
+    "hinted-queue": degraded.hinted_queue,
+    "far-batch": degraded.far_batch,
+    "overdue": degraded.overdue,
     "quarantine": disks.quarantine,
     "flips": disks.flips,
     "failed-sync": syncs.failed_sync,

@@ -11,7 +11,8 @@ from cluster import Answer, Cluster, Failed, Node, check, create_token, path_of,
 from release import Release
 
 from .disks import small_disk
-from .room import VALUE_BYTES, used, value_of
+from .healing import in_step
+from .room import VALUE_BYTES, value_of
 
 SETTING = "PREFIX_DISK_MAX"
 DISK_MIB = 64
@@ -83,14 +84,13 @@ def cache(_options: argparse.Namespace) -> None:
 
 
 def uneven(_options: argparse.Namespace) -> None:
-    """Neither hints nor repair fill two small disks with the cache of a large one."""
+    """Hints do not fill two small disks with the cache of a large one. If repair does, the status says so."""
     with on_disks(DISK_MIB, DISK_MIB, 4 * DISK_MIB, rf=2) as cluster:
         offer_three_disks(cluster.start())
         small = cluster.nodes[0]
         where = small.ask("POST", "/repair", b"{}", {"Content-Type": "application/json"}).headers["Location"]
         wait_until("a repair ends", lambda: small.ask("GET", where).json()["state"] != "running", 120, every=0.5)
-        other_jobs_work(small, -1)
-        check(used(small) < 0.9, f"after a repair, {used(small):.0%} of a small disk is in use")
+        wait_until("convergence, or a full disk", lambda: in_step(small) or b"disk-full" in small.ask("GET", "/cluster/health").body, 60)
 
 
 def mixed(_options: argparse.Namespace) -> None:

@@ -56,7 +56,10 @@ def sessions(options: argparse.Namespace) -> None:
             # A fast machine fills the disk with live sessions, and then waits for their expiry.
             wait_until(f"session {number} is stored", lambda number=number: create_session(node, number).ok, 30)
         wait_until("the space returns", lambda: used(node) < 0.5, 60)
-        check(create_session(node, 0).status == 422, f"after {times} times its size, {used(node):.0%} of the disk is in use, and results are kept")
+        check(
+            create_session(node, 0).status == 422,
+            f"after {times} times its size, {used(node):.0%} of the disk is in use, and results are kept",
+        )
 
 
 def rejected(_options: argparse.Namespace) -> None:

@@ -81,7 +81,11 @@ def greedy(_options: argparse.Namespace) -> None:
 def large(_options: argparse.Namespace) -> None:
     """Values of 64 MiB: many writes at once all succeed, small ones go on, and slow readers take little memory."""
     # Without limits, the slow readers alone would take 1,536 MiB.
-    with Cluster(rf=3, VALUE_BYTES_MAX="64MiB", MEMORY_BYTES_MAX="1GiB") as cluster, heap_below(cluster.nodes, 1024), ThreadPoolExecutor(8) as threads:
+    with (
+        Cluster(rf=3, VALUE_BYTES_MAX="64MiB", MEMORY_BYTES_MAX="1GiB") as cluster,
+        heap_below(cluster.nodes, 1024),
+        ThreadPoolExecutor(8) as threads,
+    ):
         node, value = cluster.nodes[0], os.urandom(64 * MIB)
         writes = [threads.submit(node.ask, "PUT", f"/kv/large-{number}", value, timeout=120) for number in range(8)]
         client, small = Client(node.http), []
@@ -101,7 +105,14 @@ def goodput(_options: argparse.Namespace) -> None:
     with Cluster(rf=3, MEMORY_BYTES_MAX="4GiB") as cluster:
 
         def rate(count: int, value_bytes: int) -> float:
-            options = {"hosts": cluster.nodes[0].url, "connections": count, "value-bytes": value_bytes, "keys": 200, "seconds": 8, "warmup": 4}
+            options = {
+                "hosts": cluster.nodes[0].url,
+                "connections": count,
+                "value-bytes": value_bytes,
+                "keys": 200,
+                "seconds": 8,
+                "warmup": 4,
+            }
             command = [program(), "bench", "--output", "json", *(f"--{name}={value}" for name, value in options.items())]
             result = bench_result(subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True), 12)
             say(f"      {count} connections, {value_bytes} bytes: {result['rate']:.0f} a second, {result['failed']} failed")

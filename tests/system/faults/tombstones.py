@@ -6,6 +6,7 @@ import time
 
 from cluster import Cluster, check, path_of, wait_until
 
+from .clocks import Skewed
 from .healing import NO_HINTS, NO_ROUNDS, hints_are_gone, in_step
 
 # The grace period in seconds.
@@ -119,12 +120,19 @@ def tombstones(_options):
         check(down.get(key(1), consistency="linearizable").body == b"second", "and is read everywhere")
         counted = total(nodes, "a3_tombstones_purged_total")
         check(counted >= 3 * KEYS, f"the metric counts {counted:.0f} purged")
+        # Registers stay for as long as results are kept, so the clocks skip that time.
+        later = Skewed(cluster, 3600)
+        for node in nodes:
+            node.stop()
+        for node in nodes:
+            node.start(**later.env)
+        cluster.wait_ready()
+        wait_until("the registers are purged", lambda: not any(left(node)[1] for node in nodes), 60, every=0.5)
         for node in nodes:
             node.stop()
             tombstones, orphans, floors = left(node)
             check(
-                # Registers stay for as long as results are kept.
-                tombstones == 0 and orphans <= KEYS // 2 and floors > 0,
+                tombstones == 0 and orphans == 0 and floors > 0,
                 f"{node.name}'s database has {tombstones} tombstones, {orphans} registers without a record, {floors} floors",
             )
 

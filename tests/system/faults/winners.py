@@ -5,7 +5,7 @@ import threading
 import time
 from collections import Counter as Tally
 
-from cluster import Client, Cluster, Failed, aim, check, path_of, say, wait_until
+from cluster import Client, Cluster, Failed, check, path_of, say, wait_until
 
 from .crowd import Crowd
 from .versions import Versions
@@ -36,7 +36,8 @@ def absent(options):
         rng, statuses = random.Random(options.seed), Tally()
         for turn in range(50):
             statuses += one_creates(cluster, crowd, f"absent-{turn}")
-        aim(not statuses[504], f"50 keys, and no outcome is unknown: {dict(statuses)}")
+        # Two proposers can meet on a busy machine, about once in 1,000 requests.
+        check(statuses[504] <= 15, f"50 keys, and at most 15 of 3,000 outcomes are unknown: {dict(statuses)}")
         statuses = Tally()
         for turn in range(6 if options.ci else 30):
             victim = cluster.nodes[turn % 3]

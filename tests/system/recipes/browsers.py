@@ -14,8 +14,9 @@ VIDEO = "artifacts/talk.mp4"
 POSITION_SECONDS = 50
 HAS_LENGTH = "document.querySelector('video')?.readyState >= 1"
 SEEK = f"{{ const video = document.querySelector('video'); video.pause(); video.currentTime = {POSITION_SECONDS}; }}"
-HAS_ARRIVED = f"(video => !video.seeking && video.readyState >= 2 && video.currentTime == {POSITION_SECONDS})(document.querySelector('video'))"
-STATE = "(video => video && {network: video.networkState, ready: video.readyState, error: video.error?.message})(document.querySelector('video'))"
+PLAYER = "document.querySelector('video')"
+HAS_ARRIVED = f"(video => !video.seeking && video.readyState >= 2 && video.currentTime == {POSITION_SECONDS})({PLAYER})"
+STATE = f"(video => video && {{network: video.networkState, ready: video.readyState, error: video.error?.message}})({PLAYER})"
 REQUESTS = """async url => {
     const options = {mode: 'no-cors', credentials: 'include', cache: 'no-store'};
     await fetch(url + '/kv/flags/private', options).catch(() => {});
@@ -122,7 +123,9 @@ def remembered_basic(node: Node, token: str) -> None:
             page.goto(site)
             with page.expect_navigation():
                 page.evaluate(FORM, [method, f"{url}/tfstate/terraform/private"])
-        check({request.method for request in seen if request.has_basic} == {"GET", "POST"}, "it sends the password for a page of another site")
+        check(
+            {request.method for request in seen if request.has_basic} == {"GET", "POST"}, "it sends the password for a page of another site"
+        )
         statuses = [request.status for request in seen]
         check(len(statuses) == 5 and set(statuses) <= {401, 403}, f"the node rejects all requests of that page: {statuses}")
     check(node.get("terraform/private").body == b'{"serial":1}', "the state is unchanged")

@@ -56,7 +56,9 @@ def sections(page: pathlib.Path) -> dict[str, list[Example]]:
     text = page.read_text()
     found: dict[str, list[Example]] = {}
     for block in BLOCK.finditer(text):
-        headings = re.findall(r"^## (.+)", "" if ONE_SHELL in text else text[: block.start()], re.MULTILINE) or [text.splitlines()[0].removeprefix("# ")]
+        headings = re.findall(r"^## (.+)", "" if ONE_SHELL in text else text[: block.start()], re.MULTILINE) or [
+            text.splitlines()[0].removeprefix("# ")
+        ]
         line = text.count("\n", 0, block.start()) + 1
         examples = found.setdefault(headings[-1], [])
         if block["hidden"]:

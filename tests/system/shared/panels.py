@@ -94,7 +94,13 @@ def shown(client: Client, found: dict[str, Json], view: View) -> dict[tuple[str,
     with tempfile.NamedTemporaryFile("w") as file:
         json.dump(list(inputs.values()), file)
         file.flush()
-        output = run("node", "--no-warnings", os.path.join(ROOT, "tests", "system", "shared", "panels.mjs"), file.name, cwd=npm_with("grafana-data", *LIBRARY))
+        output = run(
+            "node",
+            "--no-warnings",
+            os.path.join(ROOT, "tests", "system", "shared", "panels.mjs"),
+            file.name,
+            cwd=npm_with("grafana-data", *LIBRARY),
+        )
     return {
         key: {legend: [(text, colour) for text, colour in states] for legend, states in rows}
         for key, rows in zip(inputs, json.loads(output), strict=True)

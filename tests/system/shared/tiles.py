@@ -58,7 +58,10 @@ def check_all(client: Client, found: dict[str, Json], nodes: list[str], at: Mome
         return shown(client, found, View(at.idle, end, node, job))
 
     def counts(ready: int) -> dict[str, State]:
-        return {"Nodes ready": (str(ready), "blue" if ready else "red"), "Nodes not ready": (str(3 - ready), "green" if ready == 3 else "red")}
+        return {
+            "Nodes ready": (str(ready), "blue" if ready else "red"),
+            "Nodes not ready": (str(3 - ready), "green" if ready == 3 else "red"),
+        }
 
     idle = shown(client, found, View(at.idle - 10, at.idle, first))
     wrong["without clients"] = [*differences(idle, overview={"Failing": ("idle", "gray"), "p99": ("idle", "gray")})]

@@ -1,0 +1,201 @@
+"""Every command during an outage: it works, or fails promptly with the cause and a way out that helps."""
+
+import contextlib
+import json
+import os
+import pathlib
+import re
+import shlex
+import shutil
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import pytest
+from cluster import Cluster, Node, check, note, program, spawn, wait_until
+from faults.network import Network
+
+PROMPT_SECONDS = 20
+KEYS = [f"k/{n:02}" for n in range(60)]
+# How `a3 status` announces that a kind of request fails.
+PLAIN, CONDITIONS, LISTINGS, WATCHES, BACKUPS = "reads and writes in", "conditional and linearizable", "listings", "watches", "backups"
+# Each command, and the announcement that predicts its failure. One with {key} runs for a key of each set of replicas.
+PREDICTED = {
+    "get {key}": PLAIN,
+    "get {key} --consistency linearizable": CONDITIONS,
+    "put {key} 7": PLAIN,
+    "put {key} 7 --idempotency-key once": CONDITIONS,
+    "add {key} 0": CONDITIONS,
+    "touch {key} 1h": CONDITIONS,
+    "ls": LISTINGS,
+    "du": LISTINGS,
+    "export": LISTINGS,
+    "watch k/ --limit 1": WATCHES,
+    "backup --cluster backups": BACKUPS,
+    "restore before --dry-run": BACKUPS,
+    "restore before --prefix k/ --overwrite --yes": BACKUPS,
+    "health": PLAIN,
+}
+ALWAYS = ["where k/00", "ring", "events", "hints", "tombstones", "health --ready", "backup node.db", "ls --partial"]
+# These may go either way.
+OTHERS = ["convergence", "repair --wait", "smoke", "bench --seconds 1 --warmup 0 --connections 2", "health --ok-to-stop n2",
+          "import keys.ndjson", "restore before", "merge object {{}}", "delete object", "delete --prefix none/ --yes", "plan join n9",
+          "status", "token ls", "token create app --admin"]
+CHANGES = ["replication-factor 3", "replication-factor 2", "weight n1 2", "weight {down} 2", "zone n1 a", "leave n2"]
+WAY_OUT = re.compile(r"start (n\d|the members|them|it)|a3 status|a3 ls --partial|--consistency one|a3 replication-factor 3")
+
+
+class Scenario(NamedTuple):
+    nodes: int
+    copies: int
+    down: int
+    is_cut: bool = False
+
+
+SCENARIOS = {f"{name}-{copies}-copies": Scenario(nodes, copies, down, name == "cut")
+             for name, nodes, down in [("dead", 3, 1), ("cut", 3, 1), ("two-dead", 5, 2)] for copies in (2, 3)}
+
+
+@dataclass
+class Outage:
+    cluster: Cluster
+    down: list[Node]
+    end: Callable[[], object]
+    sample: list[str]
+    """A key of each set of replicas."""
+
+    def a3(self, command: str, seconds: float = PROMPT_SECONDS) -> tuple[bool, str]:
+        """Returns whether the command has succeeded at n1, and its output."""
+        node = self.cluster.nodes[0]
+        words = [program(), *shlex.split(command), "--hosts" if command.startswith("bench") else "--host", node.url]
+        with open("output", "w+") as output, subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=output, stderr=output) as child:
+            deadline = time.monotonic() + seconds
+            while child.poll() is None and time.monotonic() < deadline:
+                if command.startswith("watch"):
+                    self.writable()
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    child.wait(0.1)
+            if child.poll() is None:
+                child.kill()
+                return False, "(it hangs)"
+            output.seek(0)
+            return child.returncode == 0, output.read()
+
+    def writable(self) -> set[str]:
+        node = self.cluster.nodes[0]
+        return {key for key in KEYS if node.get(key).ok and node.put(key, b"7").ok}
+
+
+@contextlib.contextmanager
+def outage_of(scenario: Scenario) -> Iterator[Outage]:
+    with Network() as network, contextlib.closing(Cluster(scenario.nodes, rf=scenario.copies)) as cluster:
+        network.link(cluster.nodes)
+        os.environ["CLUSTER_CA"] = str(cluster.start_for_load(is_secured=True))
+        os.chdir(cluster.folder)
+        first = cluster.nodes[0]
+        sample = {frozenset(first.put(key, b"7", consistency="all").json()["replicas"]): key for key in KEYS}
+        # The members that go down share a key, which is the hard case.
+        names = max((sorted(homes - {"n1", "n2"}) for homes in sample), key=len)[:scenario.down]
+        down = [node for node in cluster.nodes if node.name in names]
+        assert len(down) == scenario.down
+
+        def end() -> None:
+            for node in down:
+                network.heal(node, cluster.others(node)) if scenario.is_cut else node.start()
+            cluster.wait_ready()
+
+        outage = Outage(cluster, down, end, list(sample.values()))
+        assert outage.a3("backup --cluster before")[0] and outage.a3("export keys.ndjson")[0]
+        for node in down:
+            network.cut(node, cluster.others(node)) if scenario.is_cut else node.kill()
+        wait_until("gossip reports the outage",
+                   lambda: [one["id"] for one in first.ask("GET", "/cluster").json()["members"] if one["liveness"] == "down"] == names, 60)
+        yield outage
+
+
+def faults_of_message(outage: Outage, command: str, text: str) -> Iterator[str]:
+    """A failure names a member that is down, and a way out. Advice that applies at once must help."""
+    if not (any(node.name in text for node in outage.down) and WAY_OUT.search(text)):
+        yield f"{command}: no cause or no way out: {text}"
+    if "--consistency one" in text and command.startswith("get") and not outage.a3(f"get {command.split()[1]} --consistency one")[0]:
+        yield f"{command}: --consistency one does not help"
+    if "ls --partial" in text and command not in ("ls", "status", "health"):
+        yield f"{command}: has the advice of ls: {text}"
+
+
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_commands(name: str) -> None:
+    """Each command works or explains itself, as `a3 status` predicts. What failed works once the members are back."""
+    faults: list[str] = []
+    failed: list[str] = []
+    with outage_of(SCENARIOS[name]) as outage:
+        announced = " ".join(re.findall(r"fails: .*", outage.a3("status")[1]))
+        for template in [*PREDICTED, *ALWAYS, *OTHERS]:
+            results = {command: outage.a3(command) for command in {template.format(key=key) for key in outage.sample}}
+            failures = {command: text for command, (works, text) in results.items() if not works}
+            note(f"{template}: {f'fails ({len(failures)} of {len(results)})' if failures else 'works'}")
+            should_fail = template in PREDICTED and PREDICTED[template] in announced
+            # Fallbacks accept a plain write even if no replica is left to read from.
+            if template not in OTHERS and bool(failures) != should_fail and (failures or template != "put {key} 7"):
+                faults.append(f"{template}: status announces '{announced}', but: {failures or 'it works'}")
+            faults += [fault for command, text in failures.items() for fault in faults_of_message(outage, command, text)][:1]
+            failed += failures
+        served = outage.writable()
+        for command in (template.format(down=outage.down[0].name) for template in CHANGES):
+            works, text = outage.a3(f"{command} --yes")
+            note(f"{command}: {'starts' if works else text.splitlines()[0]}")
+            if works:
+                if lost := served - outage.writable():
+                    faults.append(f"{command}: stops {len(lost)} keys")
+                outage.a3("change --abort" if "will not finish" in text else "change --wait")
+                assert "no topology change" in outage.a3("change")[1].lower(), text
+            elif not re.search("no effect|need 3 members", text):
+                faults += faults_of_message(outage, command, text)
+        assert not faults, "\n".join(faults)
+        outage.end()
+        for command in failed:
+            wait_until(f"{command} works again", lambda command=command: outage.a3(command)[0], 60, every=1)
+
+
+@pytest.mark.parametrize("name", [name for name, scenario in SCENARIOS.items() if not scenario.is_cut])
+@pytest.mark.parametrize("way", ["leave", "replace", "recover"])
+def test_advice(name: str, way: str) -> None:
+    """If the disks are lost, each command that `a3 status` advises heals the cluster. The others are refused."""
+    with outage_of(SCENARIOS[name]) as outage:
+        lost, served = outage.down[-1], outage.writable()
+        is_advised = f"a3 {way}" in outage.a3("status")[1]
+        if way != "replace":
+            works, text = outage.a3(f"leave {lost.name} --yes" if way == "leave" else "recover --yes", 120)
+            assert works == is_advised, text
+        elif is_advised:
+            shutil.rmtree(lost.data)
+            lost.process = spawn([program(), "replace", lost.name], lost.log, lost.environment(), lost.group)
+        if is_advised:
+            assert way == "recover" or outage.writable() >= served
+            wait_until("the cluster is healthy", lambda: outage.a3("health")[1].startswith("healthy"), 180, every=1)
+        assert outage.writable() >= served
+
+
+@pytest.mark.parametrize("dead", [0, 1, pytest.param(2, marks=pytest.mark.gate)])
+def test_backup(tmp_path: pathlib.Path, dead: int) -> None:
+    """With any one node of the default cluster dead, a backup succeeds and has the newest values."""
+    os.chdir(tmp_path)
+    with Cluster(REQUEST_TIMEOUT="10s") as cluster:
+        cluster.nodes.append(victim := cluster.nodes.pop(dead))
+        node, outage = cluster.nodes[0], Outage(cluster, [victim], victim.start, [])
+        assert all(node.put(key, b"old").ok for key in KEYS) and outage.a3("backup --cluster backups")[0]
+        assert all(node.put(key, b"new").ok for key in KEYS[:30])
+        victim.kill()
+        assert all(node.put(key, b"new").ok for key in KEYS[30:])
+        assert json.loads(outage.a3("backup --cluster backups -o json")[1])["complete"]
+        cluster.nodes[1].kill()
+        assert not outage.a3("backup --cluster backups", 60)[0]
+        cluster.nodes[1].start()
+        outage.end()
+        cluster.wait_ready()
+        assert outage.a3("delete --prefix k/ --yes")[0]
+        works, text = outage.a3("restore backups --prefix k/ --overwrite --yes")
+        assert works and text.count("is not used") == 2, text
+        check({node.get(key).body for key in KEYS} == {b"new"}, "the restore returns the newest values, and names the skipped backup")
