@@ -1,26 +1,32 @@
-//! a3.store by HTTP/1.1, with one connection for each client.
+//! a3.store by HTTP/1.1, with one connection for each client, or one to each node if it follows routes.
 
+use std::collections::HashMap;
 use std::io::Write as _;
 use std::net::SocketAddr;
 
+use futures_util::future::try_join_all;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::{Client, Operation, Result, Version, connect};
+use crate::{Client, LOCK_TTL_SECONDS, Operation, Result, Version, connect};
 
 pub(crate) struct Http {
-    stream: TcpStream,
+    streams: Vec<TcpStream>,
+    /// The stream to the proposer of each key.
+    routes: HashMap<String, usize>,
     buffer: Vec<u8>,
     /// The last `Idempotency-Key`: the run, the ports of the connection, and a count.
     name: u128,
 }
 
 impl Http {
-    pub(crate) async fn connect(address: SocketAddr, run: u64) -> Result<Self> {
-        let stream = connect(address).await?;
-        let ports = u128::from(address.port()) << 16 | u128::from(stream.local_addr()?.port());
+    pub(crate) async fn connect(addresses: &[SocketAddr], run: u64) -> Result<Self> {
+        let streams = try_join_all(addresses.iter().copied().map(connect)).await?;
+        let ports =
+            u128::from(addresses[0].port()) << 16 | u128::from(streams[0].local_addr()?.port());
         Ok(Self {
-            stream,
+            streams,
+            routes: HashMap::new(),
             name: u128::from(run) << 64 | ports << 32,
             buffer: Vec::with_capacity(4096),
         })
@@ -28,12 +34,13 @@ impl Http {
 
     /// Sends the buffer, and returns what `read` makes of the ETag and the body.
     /// The 404 of a GET has neither.
-    async fn exchange<T>(&mut self, read: impl FnOnce(&[u8], &[u8]) -> T) -> Result<T> {
+    async fn exchange<T>(&mut self, key: &str, read: impl FnOnce(&[u8], &[u8]) -> T) -> Result<T> {
         let is_get = self.buffer.starts_with(b"GET");
-        self.stream.write_all(&self.buffer).await?;
+        let stream = &mut self.streams[self.routes.get(key).copied().unwrap_or(0)];
+        stream.write_all(&self.buffer).await?;
         self.buffer.clear();
         loop {
-            if self.stream.read_buf(&mut self.buffer).await? == 0 {
+            if stream.read_buf(&mut self.buffer).await? == 0 {
                 return Err("the node closed the connection".into());
             }
             let mut headers = [httparse::EMPTY_HEADER; 24];
@@ -44,6 +51,10 @@ impl Http {
                 str::from_utf8(length.ok_or("no Content-Length")?.value)?.parse()?;
             if self.buffer.len() < head + length {
                 continue;
+            }
+            if let Some(home) = response.headers.iter().find(|header| header.name == "a3-home") {
+                let number: usize = str::from_utf8(&home.value[1..])?.parse()?;
+                self.routes.insert(key.to_owned(), number - 1);
             }
             let etag = response.headers.iter().find(|header| header.name == "etag");
             let result = match (response.code, etag) {
@@ -56,6 +67,13 @@ impl Http {
         }
     }
 
+    /// Returns the headers that the client packages add to a conditional write.
+    fn package_headers(&mut self) -> String {
+        self.name += 1;
+        let route = if self.streams.len() > 1 { "A3-Route: true\r\n" } else { "" };
+        format!("Idempotency-Key: {:x}\r\nA3-Deadline: {}\r\n{route}", self.name, i64::MAX)
+    }
+
     async fn put_with(
         &mut self,
         key: &str,
@@ -66,7 +84,7 @@ impl Http {
         write!(self.buffer, "PUT /kv/{key}{query} HTTP/1.1\r\nHost: a3\r\n{header}")?;
         write!(self.buffer, "Content-Length: {}\r\n\r\n", value.len())?;
         self.buffer.extend_from_slice(value);
-        self.exchange(|etag, _| etag.to_vec()).await
+        self.exchange(key, |etag, _| etag.to_vec()).await
     }
 }
 
@@ -83,7 +101,7 @@ impl Client for Http {
 
     async fn version(&mut self, key: &str) -> Result<Version> {
         write!(self.buffer, "GET /kv/{key} HTTP/1.1\r\nHost: a3\r\n\r\n")?;
-        self.exchange(|etag, _| etag.to_vec()).await
+        self.exchange(key, |etag, _| etag.to_vec()).await
     }
 
     async fn swap(&mut self, key: &str, version: &[u8], value: &[u8]) -> Result<Version> {
@@ -97,12 +115,24 @@ impl Client for Http {
     async fn get(&mut self, key: &str, is_safe: bool) -> Result<usize> {
         let query = if is_safe { "?consistency=linearizable" } else { "?consistency=one" };
         write!(self.buffer, "GET /kv/{key}{query} HTTP/1.1\r\nHost: a3\r\n\r\n")?;
-        self.exchange(|_, body| body.len()).await
+        self.exchange(key, |_, body| body.len()).await
     }
 
-    async fn add(&mut self, key: &str) -> Result<u64> {
-        write!(self.buffer, "PATCH /kv/{key}?add=1 HTTP/1.1\r\nHost: a3\r\n\r\n")?;
-        let receipt: serde_json::Value = self.exchange(|_, b| serde_json::from_slice(b)).await??;
+    async fn lock_cycle(&mut self, key: &str, holder: &[u8]) -> Result<()> {
+        let headers = self.package_headers() + "If-None-Match: *\r\n";
+        let etag =
+            self.put_with(key, &format!("?ttl={LOCK_TTL_SECONDS}s"), &headers, holder).await?;
+        let headers = self.package_headers() + "If-Match: " + str::from_utf8(&etag)?;
+        write!(self.buffer, "DELETE /kv/{key} HTTP/1.1\r\nHost: a3\r\n{headers}\r\n\r\n")?;
+        self.exchange(key, |_, _| ()).await
+    }
+
+    async fn add(&mut self, key: &str, kind: Operation) -> Result<u64> {
+        let headers =
+            if kind == Operation::BusyAdd { self.package_headers() } else { String::new() };
+        write!(self.buffer, "PATCH /kv/{key}?add=1 HTTP/1.1\r\nHost: a3\r\n{headers}\r\n")?;
+        let receipt: serde_json::Value =
+            self.exchange(key, |_, b| serde_json::from_slice(b)).await??;
         Ok(receipt["value"].as_u64().ok_or("the receipt has no sum")?)
     }
 }

@@ -6,7 +6,7 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use h2::client::SendRequest;
 use prost::Message;
 
-use crate::{Client, Operation, Result, Version, connect};
+use crate::{Client, LOCK_TTL_SECONDS, Operation, Result, Version, connect};
 
 /// The length of the flag and the size that gRPC puts before a message.
 const PREFIX_BYTES: usize = 5;
@@ -22,6 +22,9 @@ struct KeyRequest {
     /// The value of a Put. In a Range this is the end of the range, which stays empty.
     #[prost(bytes = "vec", tag = "2")]
     value: Vec<u8>,
+    /// Only in a Put.
+    #[prost(int64, tag = "3")]
+    lease: i64,
     /// Only in a Range.
     #[prost(bool, tag = "7")]
     serializable: bool,
@@ -80,9 +83,25 @@ struct ResponseHeader {
     revision: i64,
 }
 
+#[derive(Message)]
+struct LeaseGrantRequest {
+    #[prost(int64, tag = "1")]
+    ttl: i64,
+}
+
+#[derive(Message)]
+struct LeaseGrantResponse {
+    #[prost(int64, tag = "2")]
+    id: i64,
+}
+
 /// A connection to one member. Its clones share it.
 #[derive(Clone)]
-pub(crate) struct Grpc(SendRequest<Bytes>);
+pub(crate) struct Grpc {
+    sender: SendRequest<Bytes>,
+    /// The lease of all locks of a client, as in a session of etcd's own library. 0 until the first.
+    lease: i64,
+}
 
 impl Grpc {
     pub(crate) async fn connect(address: SocketAddr) -> Result<Self> {
@@ -92,7 +111,7 @@ impl Grpc {
             .handshake(connect(address).await?)
             .await?;
         tokio::spawn(connection);
-        Ok(Self(sender))
+        Ok(Self { sender, lease: 0 })
     }
 
     async fn call(&mut self, method: &'static str, message: impl Message) -> Result<Bytes> {
@@ -103,8 +122,8 @@ impl Grpc {
         let request = http::Request::post(http::Uri::from_static(method))
             .header("content-type", "application/grpc")
             .header("te", "trailers");
-        std::future::poll_fn(|context| self.0.poll_ready(context)).await?;
-        let (response, mut stream) = self.0.send_request(request.body(())?, false)?;
+        std::future::poll_fn(|context| self.sender.poll_ready(context)).await?;
+        let (response, mut stream) = self.sender.send_request(request.body(())?, false)?;
         stream.send_data(frame.freeze(), true)?;
         let (head, mut body) = response.await?.into_parts();
         let mut reply = BytesMut::new();
@@ -122,7 +141,8 @@ impl Grpc {
 
     /// A missing key has the revision 0, and an empty value.
     async fn range(&mut self, key: &str, is_safe: bool) -> Result<KeyValue> {
-        let request = KeyRequest { key: key.into(), value: Vec::new(), serializable: !is_safe };
+        let request =
+            KeyRequest { key: key.into(), serializable: !is_safe, ..KeyRequest::default() };
         let reply = self.call("http://etcd/etcdserverpb.KV/Range", request).await?;
         Ok(RangeResponse::decode(reply)?.kvs.pop().unwrap_or_default())
     }
@@ -130,7 +150,7 @@ impl Grpc {
 
 impl Client for Grpc {
     async fn put(&mut self, key: &str, value: &[u8], _: Operation) -> Result<()> {
-        let request = KeyRequest { key: key.into(), value: value.into(), serializable: false };
+        let request = KeyRequest { key: key.into(), value: value.into(), ..KeyRequest::default() };
         self.call("http://etcd/etcdserverpb.KV/Put", request).await.map(drop)
     }
 
@@ -144,7 +164,12 @@ impl Client for Grpc {
 
     async fn swap(&mut self, key: &str, version: &[u8], value: &[u8]) -> Result<Version> {
         let mod_revision = Some(i64::from_le_bytes(version.try_into()?));
-        let put = Some(KeyRequest { key: key.into(), value: value.into(), serializable: false });
+        let put = Some(KeyRequest {
+            key: key.into(),
+            value: value.into(),
+            lease: self.lease,
+            ..KeyRequest::default()
+        });
         let compare = Compare { target: TARGET_MOD, key: key.into(), mod_revision };
         let swap = TxnRequest { compare, success: RequestOp { put } };
         match TxnResponse::decode(self.call("http://etcd/etcdserverpb.KV/Txn", swap).await?)? {
@@ -153,8 +178,21 @@ impl Client for Grpc {
         }
     }
 
+    /// Like etcd's `Mutex` without contention: a Txn that creates the key, and a plain delete.
+    async fn lock_cycle(&mut self, key: &str, holder: &[u8]) -> Result<()> {
+        if self.lease == 0 {
+            // Long enough for any run, so that no keep-alive is needed.
+            let grant = LeaseGrantRequest { ttl: 100 * LOCK_TTL_SECONDS };
+            let reply = self.call("http://etcd/etcdserverpb.Lease/LeaseGrant", grant).await?;
+            self.lease = LeaseGrantResponse::decode(reply)?.id;
+        }
+        self.swap(key, &0_i64.to_le_bytes(), holder).await?;
+        let delete = KeyRequest { key: key.into(), ..KeyRequest::default() };
+        self.call("http://etcd/etcdserverpb.KV/DeleteRange", delete).await.map(drop)
+    }
+
     /// etcd cannot add, so this reads and swaps. The swap checks the read, so a cheap one will do.
-    async fn add(&mut self, key: &str) -> Result<u64> {
+    async fn add(&mut self, key: &str, _: Operation) -> Result<u64> {
         let KeyValue { mod_revision, value } = self.range(key, false).await?;
         let sum = if value.is_empty() { 1 } else { str::from_utf8(&value)?.parse::<u64>()? + 1 };
         self.swap(key, &mod_revision.to_le_bytes(), sum.to_string().as_bytes()).await.map(|_| sum)

@@ -31,6 +31,9 @@ type Version = Vec<u8>;
 
 /// The keys of swaps, additions and named PUTs. Each has one client, so that no store has to retry.
 const OWN_KEYS_MAX: u64 = 10_000;
+/// The keys of locks and busy counters. Each has more results than fit into its register.
+const BUSY_KEYS: u64 = 256;
+const LOCK_TTL_SECONDS: i64 = 30;
 /// Requests of this first time are not counted.
 const WARMUP: Duration = Duration::from_millis(500);
 
@@ -51,6 +54,9 @@ struct Options {
     seconds: f64,
     #[arg(long)]
     seed: u64,
+    /// Ask a3.store at the node that `A3-Route` names. The addresses must be those of n1, n2 and so on.
+    #[arg(long)]
+    routed: bool,
     /// Cargo passes this to every benchmark.
     #[arg(long, hide = true)]
     bench: bool,
@@ -80,6 +86,10 @@ enum Operation {
     CheapGet,
     /// Adds 1 to a counter. Each sum is checked against the one before.
     Add,
+    /// The same for a busy counter, with an `Idempotency-Key` as the client packages send it.
+    BusyAdd,
+    /// Acquires and releases a lock.
+    Lock,
 }
 
 /// One client of a store.
@@ -96,7 +106,9 @@ trait Client {
     async fn get(&mut self, key: &str, is_safe: bool) -> Result<usize>;
 
     /// Adds 1, and returns the sum when two disks have synced it.
-    async fn add(&mut self, key: &str) -> Result<u64>;
+    async fn add(&mut self, key: &str, kind: Operation) -> Result<u64>;
+    /// Creates a key that expires, and deletes it if it is still ours.
+    async fn lock_cycle(&mut self, key: &str, holder: &[u8]) -> Result<()>;
 }
 
 async fn connect(address: SocketAddr) -> Result<TcpStream> {
@@ -111,7 +123,8 @@ async fn main() -> Result<()> {
     let addresses = &options.addresses;
     match options.store {
         Store::A3 => {
-            run(&options, async |n| a3_store::Http::connect(addresses[n], options.seed).await).await
+            let nodes = |n: usize| if options.routed { &addresses[..] } else { &addresses[n..=n] };
+            run(&options, async |n| a3_store::Http::connect(nodes(n), options.seed).await).await
         }
         Store::Valkey => run(&options, async |n| valkey::Resp::connect(addresses[n]).await).await,
         Store::Etcd => {
@@ -172,8 +185,12 @@ struct OwnKey {
 }
 
 async fn own_keys(client: &mut impl Client, number: u64, options: &Options) -> Result<Vec<OwnKey>> {
-    let (count, mut keys) =
-        (options.keys.min(OWN_KEYS_MAX).max(options.clients as u64), Vec::new());
+    let is_busy = matches!(options.operation, Operation::BusyAdd | Operation::Lock);
+    let count = options
+        .keys
+        .min(if is_busy { BUSY_KEYS } else { OWN_KEYS_MAX })
+        .max(options.clients as u64);
+    let mut keys = Vec::new();
     for number in (number..count).step_by(options.clients) {
         let is_swapped = options.operation == Operation::Swap;
         let name = format!("op{}-{number:010}", options.operation as u8);
@@ -217,8 +234,11 @@ impl Run<'_> {
             // No store may skip a write because the value is the same.
             rng.fill(&mut value[..value_bytes.min(8)]);
             match operation {
-                Operation::Add => {
-                    let sum = client.add(&own.name).await?;
+                Operation::Lock => {
+                    client.lock_cycle(&own.name, &value[..value_bytes.min(8)]).await?
+                }
+                Operation::Add | Operation::BusyAdd => {
+                    let sum = client.add(&own.name, operation).await?;
                     if own.sum.replace(sum).is_some_and(|before| sum != before + 1) {
                         return Err(format!("{} has the wrong sum {sum}", own.name).into());
                     }

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 
-use crate::{Client, Operation, Result, Version, connect};
+use crate::{Client, LOCK_TTL_SECONDS, Operation, Result, Version, connect};
 
 /// Returns when the primary and one replica have synced. 0 means no timeout.
 const WAIT_FOR_DISKS: &[&[u8]] = &[b"WAITAOF", b"1", b"1", b"0"];
@@ -75,7 +75,21 @@ impl Client for Resp {
         self.expect_synced().await.map(|()| value.to_vec())
     }
 
-    async fn add(&mut self, key: &str) -> Result<u64> {
+    async fn lock_cycle(&mut self, key: &str, holder: &[u8]) -> Result<()> {
+        let ttl = LOCK_TTL_SECONDS.to_string();
+        self.send(&[
+            &[b"SET", key.as_bytes(), holder, b"NX", b"EX", ttl.as_bytes()],
+            WAIT_FOR_DISKS,
+        ])
+        .await?;
+        self.expect("+OK").await?;
+        self.expect_synced().await?;
+        self.send(&[&[b"DELIFEQ", key.as_bytes(), holder], WAIT_FOR_DISKS]).await?;
+        self.expect(":1").await?;
+        self.expect_synced().await
+    }
+
+    async fn add(&mut self, key: &str, _: Operation) -> Result<u64> {
         self.send(&[&[b"INCR", key.as_bytes()], WAIT_FOR_DISKS]).await?;
         let sum = self.expect(":").await?.parse()?;
         self.expect_synced().await.map(|()| sum)
