@@ -356,7 +356,8 @@ mod tests {
                {"node":"n2","reason":"unreachable"}]"#,
         );
         assert!(known_down.contains("?consistency=one) returns what n1 has"), "{known_down}");
-        let listing = text(r#""unreachable_slots":["00","0f"]"#);
+        let problem = br#"{"title":"T","code":"unavailable","unreachable_slots":["00","0f"]}"#;
+        let listing = CliError::from_response(503, problem).of_listing().to_string();
         assert!(listing.contains("the other 254 of 256 slots"), "{listing}");
     }
 
@@ -367,7 +368,7 @@ mod tests {
             let error = CliError::from_response(503, problem.as_bytes()).of_strict_request();
             error.to_string()
         };
-        assert!(strict("unavailable").ends_with("Plain reads and writes may still work"));
+        assert!(strict("unavailable").contains("Plain reads and writes may still work"));
         assert!(strict("not-ready").ends_with("(nothing was written)"));
     }
 

@@ -160,15 +160,16 @@ async fn change_completes_on_every_node() {
 
 #[tokio::test]
 async fn blocked_change_is_shown_in_the_ring_and_can_be_aborted() {
-    let mut cluster = Cluster::of_three().await;
+    let mut cluster = Cluster::start(4, Setup { rf: 3, ..Setup::default() }).await;
+    cluster.all_reachable().await;
     cluster.stop(3).await;
     let node = cluster.at(1);
-    let begun = eventually("two of three members start the change", async || {
-        let begun = node.put("/cluster/members/n2", r#"{"weight":2}"#).await;
+    let begun = eventually("three of four members start the change", async || {
+        let begun = node.put("/cluster/members/n3", r#"{"weight":2}"#).await;
         (begun.status == 202).then(|| begun.json())
     })
     .await;
-    assert_eq!(begun["member"], "n2");
+    assert_eq!(begun["member"], "n3");
     let since = &begun["since"];
     let waits = eventually("the change reports that it waits for n3", async || {
         let change = node.get("/cluster/change").await.json();
@@ -184,24 +185,24 @@ async fn blocked_change_is_shown_in_the_ring_and_can_be_aborted() {
     let second = plan(&node, json!({"change": "leave", "node": "n1"}))
         .await
         .problem(409, "change-under-way");
-    assert!(second["detail"].as_str().unwrap().contains("n2 gets another weight"), "{second}");
+    assert!(second["detail"].as_str().unwrap().contains("n3 gets another weight"), "{second}");
 
     let ring = node.get("/cluster/ring").await.json();
     let (moving, slots) = (&ring["moving"], ring["slots"].as_array().unwrap());
-    assert_eq!((&moving["since"], &moving["text"]), (since, &"n2 gets another weight".into()));
+    assert_eq!((&moving["since"], &moving["text"]), (since, &"n3 gets another weight".into()));
     let moves: Vec<&Value> = slots.iter().filter(|slot| slot.get("before").is_some()).collect();
     assert_eq!(moving["slots"], moves.len());
     assert!(
         moves
             .iter()
-            .all(|slot| names(&slot["before"]).len() == 2 && slot["before"] != slot["replicas"])
+            .all(|slot| names(&slot["before"]).len() == 3 && slot["before"] != slot["replicas"])
     );
 
     let back = node.delete("/cluster/change").await;
     assert_eq!((back.status, &back.json()["since"]), (200, since), "{back:?}");
     node.delete("/cluster/change").await.problem(404, "no-such-change");
     let ring = node.get("/cluster/ring").await.json();
-    assert_eq!((&ring["members"][1]["weight"], &ring["moving"]), (&1.into(), &Value::Null));
+    assert_eq!((&ring["members"][2]["weight"], &ring["moving"]), (&1.into(), &Value::Null));
 }
 
 #[tokio::test]

@@ -333,10 +333,10 @@ async fn write_is_applied_only_within_its_time_window() {
         ("POST", "/batch", batch),
     ] {
         for headers in [window("0", &past), window("99999999999999", &future)] {
-            let problem = node.ask(method, path, &headers, body).await.json();
-            assert_eq!([&problem["code"], &problem["outcome"]], ["mistimed", "not_applied"]);
+            let problem = node.ask(method, path, &headers, body).await.problem(408, "mistimed");
+            assert_eq!(problem["outcome"], "not_applied");
         }
         assert_eq!(node.ask(method, path, &window("0", "soon"), body).await.status, 400);
     }
-    assert_eq!(node.get("/kv/k").await.json(), 2);
+    assert_eq!(node.get("/kv/k").await.body, "2");
 }

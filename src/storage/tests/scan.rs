@@ -37,7 +37,7 @@ fn model(held: &BTreeMap<Key, Record>, scan: &ScanRequest) -> ScanPage {
 }
 
 #[test]
-fn scan_leaves_out_tombstones_unless_the_node_has_hints() {
+fn scan_leaves_out_tombstones_unless_they_hide_a_hint() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let write = |name: &str, content| ReplicaRequest::Write {
@@ -55,7 +55,8 @@ fn scan_leaves_out_tombstones_unless_the_node_has_hints() {
     let (key, record) = (key("a0"), record(&key("a0"), 1, Content::value("old")));
     ask_all(&*store, vec![ReplicaRequest::Hint { target: NodeNum(2), key, record, counted: true }]);
     let page = wait(store.scan(scan));
-    assert!(!page.has_omitted && page.entries[0].copy.as_ref().unwrap().tombstone);
+    assert_eq!(page.entries[0].key.as_bytes(), b"a0");
+    assert!(page.has_omitted && page.entries[0].copy.as_ref().unwrap().tombstone);
 }
 
 #[test]

@@ -75,7 +75,7 @@ impl Wiring for Net {
         let proposer = Arc::clone(&self.proposers.lock()[&to]);
         match self.mode(to) {
             Mode::Up | Mode::Crowded => {
-                proposer.answer(*proposal, Duration::from_millis(timeout_ms)).await
+                proposer.answer(*proposal, Vec::new(), Duration::from_millis(timeout_ms)).await
             }
             Mode::Down => Err(PeerError::Unreachable),
             Mode::NoProposer => Err(PeerError::Refused("not now".into())),

@@ -83,7 +83,10 @@ impl Wiring for Wire {
                 driver.anti_entropy.answer_fetch_range(exchange).await
             }
             PeerRequest::Propose { proposal, timeout_ms, .. } => {
-                driver.conditional.answer(*proposal, Duration::from_millis(timeout_ms)).await
+                driver
+                    .conditional
+                    .answer(*proposal, Vec::new(), Duration::from_millis(timeout_ms))
+                    .await
             }
             _ => Err(PeerError::Unreachable),
         }
