@@ -43,6 +43,8 @@ pub struct MemoryPlan {
     pub watch_bytes: usize,
     /// Records that were read lately, unless `CACHE_BYTES_MAX` is set.
     pub cache_bytes: usize,
+    /// The index of recent results of writes with an idempotency key.
+    pub result_index_bytes: usize,
 }
 
 impl MemoryPlan {
@@ -72,6 +74,7 @@ impl MemoryPlan {
             small_response_bytes: up_to(spare / 32, 128 * MIB),
             watch_bytes: up_to(memory / 16, 256 * MIB),
             cache_bytes: up_to(memory / 32, 32 * MIB),
+            result_index_bytes: up_to(spare / 16, 64 * MIB),
         }
     }
 }

@@ -19,6 +19,7 @@ const MIGRATIONS: &[&str] = &[
     include_str!("../schema/0007.sql"),
     include_str!("../schema/0008.sql"),
     include_str!("../schema/0009.sql"),
+    include_str!("../schema/0010.sql"),
 ];
 
 /// The schema that this program writes.

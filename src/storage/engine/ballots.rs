@@ -12,8 +12,8 @@ use a3_protocol::register::{self as rules, stub};
 use a3_types::{Accepted, Ballot, Key, Promise, Register, ResultId, Slot};
 
 use super::{Batch, MutationOutcome};
+use crate::tables::record;
 use crate::tables::register::{self, RegisterHead, RegisterReadError};
-use crate::tables::{record, results};
 
 impl Batch<'_> {
     /// Promises the ballot, and returns the accepted state and the record. Changes nothing if the
@@ -100,11 +100,9 @@ impl Batch<'_> {
                 ));
             }
         }
-        let find = |name| match results::find(conn, slot, ResultId::of(key, name))? {
-            Some(None) => Err(RegisterReadError::Damaged("checksum of a stored result")),
-            found => Ok(found.flatten().map(|(_, result)| result)),
-        };
-        let results = rules::found_results(results_of, accepted.as_ref(), self.results, find)?;
+        let find = |name| self.find_result(slot, ResultId::of(key, name));
+        let results =
+            rules::found_results(results_of, accepted.as_ref(), self.result_count(), find)?;
         if ballot > promised {
             register::put_promise(conn, slot, key, ballot, state.as_ref())?;
         }

@@ -36,6 +36,7 @@ use super::database::files::lacks_quota;
 use super::index::cache::RecordCache;
 use super::index::counters::{CounterChanges, Counters, HintCounters};
 use super::index::hashtree::HashTreeChange;
+use super::index::result_log::ResultLog;
 use super::index::saved_counters;
 use super::metrics::Metrics;
 use super::tables::floors::FloorTable;
@@ -56,6 +57,9 @@ pub struct Engine {
     hint_bytes_max: u64,
     /// The number of rows in the table of results.
     pub(crate) results: Cell<u64>,
+    pub(crate) result_log: Arc<ResultLog>,
+    /// Further results go to the sorted table.
+    pub(crate) logged_results_max: usize,
     pub(crate) metrics: Metrics,
 }
 
@@ -79,6 +83,8 @@ impl Engine {
         saved_counters::restore(&conn, &counters, durability).map_err(sqlite)?;
         Ok(Self {
             results: Cell::new(crate::tables::results::count(&conn).map_err(sqlite)? as u64),
+            result_log: Arc::new(ResultLog::load(&conn).map_err(sqlite)?),
+            logged_results_max: 0,
             conn,
             counters,
             floors,
@@ -241,7 +247,8 @@ pub(crate) struct Batch<'e> {
     put: CachedStatement<'e>,
     pub(crate) hints_stored: u64,
     /// The number of rows in the table of results, with the changes of this batch.
-    results: u64,
+    table_results: u64,
+    log: results::LogChanges,
     /// Floors that this batch raised or deleted.
     pub(crate) raised: BTreeMap<Slot, SlotFloor>,
     /// Targets that lost a hint: their oldest one may have changed.
@@ -262,7 +269,8 @@ impl<'e> Batch<'e> {
             metrics: &engine.metrics,
             put: conn.prepare_cached(row::PUT_RECORD)?,
             hints_stored: 0,
-            results: engine.results.get(),
+            table_results: engine.results.get(),
+            log: results::LogChanges::default(),
             raised: BTreeMap::new(),
             reduced_targets: BTreeSet::new(),
             changes: Vec::new(),
@@ -425,7 +433,8 @@ impl<'e> Batch<'e> {
         self.engine.counters.apply(self.counter_changes);
         self.engine.floors.set(self.raised.into_iter());
         self.engine.cache.committed(&self.cached_rows);
-        self.engine.results.set(self.results);
+        self.engine.results.set(self.table_results);
+        self.engine.result_log.committed(self.log.added, &self.log.removed);
         self.engine.changes.add(self.changes);
         self.metrics.hints_stored.increment(self.hints_stored);
         Ok(())

@@ -1,12 +1,58 @@
-//! The results of requests within a transaction.
+//! The results of requests within a transaction: in the log, or else in the sorted table.
 
-use a3_types::{Hlc, Slot, StoredResult};
+use a3_types::limits::RESULTS_KEPT_MS;
+use a3_types::{Hlc, IdempotencyRecord, ResultId, Slot, StoredResult};
 use rusqlite::params;
 
 use super::Batch;
-use crate::tables::results::{DELETE_DUE, INSERT, UPDATE, checksum, encode};
+use crate::index::result_log::{self, LogEntries, entry_of, fingerprint, position_at};
+use crate::tables::register::RegisterReadError;
+use crate::tables::results::{self, DELETE_DUE, INSERT, UPDATE, checksum, encode};
+
+const LAST_POSITION: &str = "SELECT ifnull(max(position), 0) FROM result_log";
+const APPEND: &str = "INSERT INTO result_log VALUES (?1, ?2, ?3, ?4, ?5)";
+const DUE: &str =
+    "SELECT slot, id, position FROM result_log WHERE position < ?1 ORDER BY position LIMIT ?2";
+const DELETE_UP_TO: &str = "DELETE FROM result_log WHERE position <= ?1";
+
+/// What a transaction has done to the log. The index follows after the commit.
+#[derive(Default)]
+pub(super) struct LogChanges {
+    pub(super) added: LogEntries,
+    pub(super) removed: LogEntries,
+    last_position: Option<i64>,
+}
 
 impl Batch<'_> {
+    /// Returns the latest result with this ID.
+    pub(super) fn find_result(
+        &self,
+        slot: Slot,
+        id: ResultId,
+    ) -> Result<Option<IdempotencyRecord>, RegisterReadError> {
+        let conn = &self.engine.conn;
+        let mut rows = Vec::new();
+        if self.table_results > 0 {
+            rows.extend(results::find(conn, slot, id)?);
+        }
+        for position in self.engine.result_log.positions(slot, id, &self.log.added) {
+            rows.extend(result_log::read(conn, slot, position)?);
+        }
+        if rows.contains(&None) {
+            return Err(RegisterReadError::Damaged("checksum of a stored result"));
+        }
+        let same = rows.into_iter().flatten().filter(|(found, _)| *found == id);
+        Ok(same.map(|(_, result)| result).max_by_key(|result| result.until_ms))
+    }
+
+    pub(super) fn result_count(&self) -> u64 {
+        self.table_results + self.logged_results() as u64
+    }
+
+    fn logged_results(&self) -> usize {
+        (self.engine.result_log.len() + self.log.added.len()).saturating_sub(self.log.removed.len())
+    }
+
     pub(crate) fn store_results(
         &mut self,
         slot: Slot,
@@ -14,23 +60,64 @@ impl Batch<'_> {
     ) -> rusqlite::Result<()> {
         let conn = &self.engine.conn;
         for (id, result) in results {
-            let (id, mut bytes) = (id.0.to_be_bytes(), Vec::new());
+            let known = self.find_result(slot, *id).ok().flatten();
+            if known.is_some_and(|known| known.until_ms >= result.until_ms) {
+                continue;
+            }
+            let id_bytes = id.0.to_be_bytes();
+            let mut bytes = Vec::new();
             encode(result, &mut bytes);
-            let row =
-                params![slot.0, id, result.until_ms as i64, bytes, checksum(slot, &id, &bytes)];
+            let checksum = checksum(slot, &id_bytes, &bytes);
+            if let Some(position) = self.next_position(result)? {
+                conn.prepare_cached(APPEND)?
+                    .execute(params![position, slot.0, id_bytes, bytes, checksum])?;
+                self.log.added.insert((fingerprint(slot, *id), position));
+                continue;
+            }
+            let row = params![slot.0, id_bytes, result.until_ms as i64, bytes, checksum];
             match conn.prepare_cached(INSERT)?.execute(row)? {
                 0 => drop(conn.prepare_cached(UPDATE)?.execute(row)?),
-                _ => self.results += 1,
+                _ => self.table_results += 1,
             }
         }
         Ok(())
     }
 
+    /// Returns the position at the end of the log, or `None` if the result belongs in the table.
+    fn next_position(&mut self, result: &IdempotencyRecord) -> rusqlite::Result<Option<i64>> {
+        if self.logged_results() >= self.engine.logged_results_max {
+            return Ok(None);
+        }
+        let last = match self.log.last_position {
+            Some(last) => last,
+            None => {
+                self.engine.conn.prepare_cached(LAST_POSITION)?.query_row([], |row| row.get(0))?
+            }
+        };
+        let next = last.saturating_add(1).max(position_at(result.until_ms));
+        // After a wrong clock, the end of the log may be far ahead. Results must not pile up there.
+        let is_timely = next < position_at(result.until_ms.saturating_add(RESULTS_KEPT_MS));
+        self.log.last_position = Some(if is_timely { next } else { last });
+        Ok(is_timely.then_some(next))
+    }
+
     /// Returns the number of deleted results.
     pub(crate) fn expire_results(&mut self, now: Hlc, limit: usize) -> rusqlite::Result<u64> {
-        let mut delete = self.engine.conn.prepare_cached(DELETE_DUE)?;
-        let deleted = delete.execute([now.ms() as i64, limit as i64])? as u64;
-        self.results = self.results.saturating_sub(deleted);
-        Ok(deleted)
+        let conn = &self.engine.conn;
+        let mut select = conn.prepare_cached(DUE)?;
+        let due = select.query_map([position_at(now.ms() + 1), limit as i64], entry_of)?;
+        let due = due.collect::<Result<Vec<_>, _>>()?;
+        if let Some((_, last)) = due.last() {
+            conn.prepare_cached(DELETE_UP_TO)?.execute([last])?;
+        }
+        for entry in &due {
+            if !self.log.added.remove(entry) {
+                self.log.removed.insert(*entry);
+            }
+        }
+        let left = (limit - due.len()) as i64;
+        let deleted = conn.prepare_cached(DELETE_DUE)?.execute([now.ms() as i64, left])? as u64;
+        self.table_results = self.table_results.saturating_sub(deleted);
+        Ok(deleted + due.len() as u64)
     }
 }

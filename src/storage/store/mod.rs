@@ -26,6 +26,7 @@ use super::engine::{Engine, Mutation, MutationOutcome};
 use super::index::cache::RecordCache;
 use super::index::counters::Counters;
 use super::index::recount;
+use super::index::result_log::{self, ResultLog};
 use super::pool::{PoolThread, ReadPool};
 use super::reader::{ReadQueue, ReaderThread};
 use super::room::Disk;
@@ -57,6 +58,7 @@ pub struct SqliteStore {
     pub(crate) counters: Arc<Counters>,
     pub(crate) floors: Arc<FloorTable>,
     pub(crate) cache: Arc<RecordCache>,
+    result_log: Arc<ResultLog>,
     changes: Arc<ChangeLog>,
     identity: Arc<Mutex<Identity>>,
     checkpointer: Arc<Checkpointer>,
@@ -92,6 +94,7 @@ impl SqliteStore {
         let database = dir.database();
         let (identity, engine, pages) = startup::open(&dir, &options, clock.wall_ms(), entropy)?;
         let mut engine = engine.with_cache(options.cache_bytes_max);
+        engine.logged_results_max = options.memory.result_index_bytes / result_log::ENTRY_BYTES;
         let failed = |e| OpenError::migration(&database, e);
         let connect = |role| connection::open(&database, role).map_err(failed);
         let conns = Connections {
@@ -122,6 +125,7 @@ impl SqliteStore {
             counters,
             floors,
             cache: engine.cache.clone(),
+            result_log: engine.result_log.clone(),
             changes,
             identity: Arc::new(Mutex::new(identity)),
             checkpointer: Arc::new(checkpointer),

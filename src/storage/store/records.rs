@@ -16,10 +16,10 @@ use crate::backup::BackupSource;
 use crate::database::files;
 use crate::engine::expiry::any_due;
 use crate::engine::{Mutation, MutationOutcome, mutation_of};
+use crate::index::result_log;
 use crate::metrics::damaged;
 use crate::query::scan;
 use crate::reader::{PointRead, reply_from_cache};
-use crate::tables::results;
 use crate::writer::{MutationJob, MutationReplyTo, change_through, dropped};
 
 /// Limit of queued mutations, and of queued reads. More are rejected as `Overloaded`.
@@ -86,7 +86,7 @@ impl RecordStore for SqliteStore {
     fn expire_results(&self, now: Hlc, limit: usize) -> StoreFuture<u64> {
         // Usually none is due, which a read finds out without the writer.
         let is_due = self.pool.read(move |conn, metrics| {
-            results::any_due(conn, now).map_err(|error| damaged(metrics, error))
+            result_log::any_due(conn, now).map_err(|error| damaged(metrics, error))
         });
         let writes = self.writes.clone();
         async move {

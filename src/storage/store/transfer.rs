@@ -11,7 +11,6 @@ use futures_util::future::join_all;
 use super::{SqliteStore, seed_of};
 use crate::engine::{Mutation, MutationOutcome, slot_transfer};
 use crate::metrics::damaged;
-use crate::tables::results;
 use crate::writer::{WriteQueue, change_through, done, dropped};
 
 /// Limit of slots that are dropped at a time.
@@ -64,8 +63,9 @@ impl TransferStore for SqliteStore {
         after: Option<ResultId>,
         limit: usize,
     ) -> StoreFuture<Vec<StoredResult>> {
+        let log = self.result_log.clone();
         self.pool.read(move |conn, metrics| {
-            results::page(conn, slot, after, limit).map_err(|error| damaged(metrics, error))
+            log.page(conn, slot, after, limit).map_err(|error| damaged(metrics, error))
         })
     }
 

@@ -1,4 +1,5 @@
-//! The table of results, and the bytes of one result. `protocol::register::results` has the rules.
+//! The sorted table of results, and the bytes of one result. `protocol::register::results` has the
+//! rules, and [`crate::index::result_log`] has most of the results.
 //!
 //! A result is little-endian: the hashes of key and request (16 bytes each), the answer (1) and the
 //! version (8, 4, 4). If the answer has the bit [`HAS_TIME`], the time follows (8). With the bit
@@ -62,7 +63,7 @@ pub(crate) fn find(
 }
 
 /// Returns `None` if the row is damaged.
-fn intact(slot: Slot, row: &Row<'_>) -> Option<StoredResult> {
+pub(crate) fn intact(slot: Slot, row: &Row<'_>) -> Option<StoredResult> {
     let (id, mut bytes) = (row.get(0).ok()?, row.get_ref(1).ok()?.as_blob().ok()?);
     if row.get::<_, i64>(2).ok()? != checksum(slot, &id, bytes) {
         return None;

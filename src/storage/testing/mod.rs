@@ -14,11 +14,11 @@ use a3_types::{
 };
 
 use crate::engine::{expiry, slot_transfer};
+use crate::index::result_log;
 use crate::query::scan;
 use crate::query::tombstones::{
     GreatestTombstoneScan, HintedSlotsScan, PurgeCandidateScan, SurveyScan, UnsettledScan,
 };
-use crate::tables::results;
 use crate::{BatchTime, Engine, Mutation, MutationOutcome, mutation_of, reader};
 use a3_ports::testing::Rows;
 
@@ -140,7 +140,7 @@ impl Rows for SqlRows {
     }
 
     fn results(&self, slot: Slot, after: Option<ResultId>, limit: usize) -> Vec<StoredResult> {
-        results::page(&self.0.conn, slot, after, limit).expect(INTACT)
+        self.0.result_log.page(&self.0.conn, slot, after, limit).expect(INTACT)
     }
 
     fn merge_results(&mut self, slot: Slot, results: Vec<StoredResult>) {
@@ -148,7 +148,7 @@ impl Rows for SqlRows {
     }
 
     fn any_result_due(&self, now: Hlc) -> bool {
-        results::any_due(&self.0.conn, now).expect(INTACT)
+        result_log::any_due(&self.0.conn, now).expect(INTACT)
     }
 
     fn expire_results(&mut self, now: Hlc) -> u64 {

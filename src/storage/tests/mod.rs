@@ -13,6 +13,7 @@ mod reads;
 mod register;
 mod renewal;
 mod restore;
+mod result_log;
 mod scan;
 mod space;
 pub(crate) mod system;

@@ -380,6 +380,7 @@ fn tombstone_list_is_added_to_an_older_database() {
     let conn = rusqlite::Connection::open(dir.path().join("a3.db")).unwrap();
     conn.execute_batch(
         "DROP TABLE tombstones; DROP TABLE results; DROP TABLE tokens; DROP TABLE old_copies; \
+         DROP TABLE result_log; \
          PRAGMA user_version = 5",
     )
     .unwrap();

@@ -499,7 +499,9 @@ fn copies_of_an_older_release_go_unless_they_are_newer_than_their_rows() {
         let (slot, state) = (key(&text).token(seed()).slot(), state_of(&text));
         put_accepted(&old.conn, slot, &key(&text), &state, ballot(7), None).unwrap();
     }
-    old.conn.execute_batch("DROP TABLE old_copies; PRAGMA user_version = 8").unwrap();
+    old.conn
+        .execute_batch("DROP TABLE old_copies; DROP TABLE result_log; PRAGMA user_version = 8")
+        .unwrap();
     drop(old);
     let mut engine = engine(dir.path());
     while engine.has_old_copies() {

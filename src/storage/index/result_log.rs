@@ -1,0 +1,127 @@
+//! The log of recent results, and its index in memory.
+//!
+//! Result IDs are random, so in a sorted table each new result dirties a page of its own, and
+//! another one when it expires. In a log, all results of a commit share a page, and expiry deletes
+//! a range. The price is an index in memory, which is rebuilt at startup. Once that is full,
+//! further results go to the sorted table, so none is forgotten.
+//!
+//! Invariants:
+//! - The index changes only after a commit.
+//! - A row's position is at or after the time when its result expires.
+
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+
+use a3_types::{Hlc, ResultId, Slot, StoredResult};
+use parking_lot::RwLock;
+use rusqlite::{Connection, OptionalExtension as _, Row};
+
+use crate::tables::results::{self, intact};
+
+/// The memory of an entry, including its share of the B-tree.
+pub(crate) const ENTRY_BYTES: usize = 32;
+const POSITIONS_PER_MS: i64 = 1 << 16;
+
+/// A slot and the first bytes of an ID, in the order of the IDs. Two results may share them.
+pub(crate) type Fingerprint = u64;
+/// Each fingerprint with the position of its row.
+pub(crate) type LogEntries = BTreeSet<(Fingerprint, i64)>;
+
+#[derive(Debug)]
+pub(crate) struct ResultLog(RwLock<LogEntries>);
+
+impl ResultLog {
+    pub(crate) fn load(conn: &Connection) -> rusqlite::Result<Self> {
+        let mut select = conn.prepare("SELECT slot, id, position FROM result_log")?;
+        let entries = select.query_map([], entry_of)?.collect::<Result<_, _>>()?;
+        Ok(Self(RwLock::new(entries)))
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.0.read().len()
+    }
+
+    pub(crate) fn committed(&self, added: LogEntries, removed: &LogEntries) {
+        let mut entries = self.0.write();
+        for entry in removed {
+            entries.remove(entry);
+        }
+        entries.extend(added);
+    }
+
+    /// Returns the rows that may have this ID, including those that a transaction has `added`.
+    pub(crate) fn positions(&self, slot: Slot, id: ResultId, added: &LogEntries) -> Vec<i64> {
+        let range = between(slot, id, id);
+        self.0.read().range(range.clone()).chain(added.range(range)).map(|entry| entry.1).collect()
+    }
+
+    /// Returns at most `limit` intact results of a slot in order, from the log and the table.
+    pub(crate) fn page(
+        &self,
+        conn: &Connection,
+        slot: Slot,
+        after: Option<ResultId>,
+        limit: usize,
+    ) -> rusqlite::Result<Vec<StoredResult>> {
+        let range = between(slot, after.unwrap_or(ResultId(0)), ResultId(u128::MAX));
+        let entries: Vec<_> = self.0.read().range(range).copied().collect();
+        let mut found = Vec::new();
+        let mut fingerprints = 0;
+        for equal in entries.chunk_by(|a, b| a.0 == b.0) {
+            let before = found.len();
+            for (_, position) in equal {
+                found.extend(
+                    read(conn, slot, *position)?.flatten().filter(|(id, _)| Some(*id) > after),
+                );
+            }
+            fingerprints += usize::from(found.len() > before);
+            if fingerprints >= limit {
+                break;
+            }
+        }
+        found.extend(results::page(conn, slot, after, limit)?);
+        // An idempotency key may run again after its time. The later result then counts.
+        found.sort_by_key(|(id, result)| (*id, std::cmp::Reverse(result.until_ms)));
+        found.dedup_by_key(|(id, _)| *id);
+        found.truncate(limit);
+        Ok(found)
+    }
+}
+
+pub(crate) fn fingerprint(slot: Slot, id: ResultId) -> Fingerprint {
+    u64::from(slot.0) << 56 | (id.0 >> 72) as u64
+}
+
+fn between(slot: Slot, first: ResultId, last: ResultId) -> RangeInclusive<(Fingerprint, i64)> {
+    (fingerprint(slot, first), i64::MIN)..=(fingerprint(slot, last), i64::MAX)
+}
+
+/// Reads the columns `slot, id, position`. A damaged row gets an entry that no lookup finds.
+pub(crate) fn entry_of(row: &Row<'_>) -> rusqlite::Result<(Fingerprint, i64)> {
+    let id = ResultId(u128::from_be_bytes(row.get(1).unwrap_or_default()));
+    Ok((fingerprint(Slot(row.get(0).unwrap_or_default()), id), row.get(2)?))
+}
+
+/// Returns the first position of results that expire in this millisecond.
+pub(crate) fn position_at(ms: u64) -> i64 {
+    (ms as i64).saturating_mul(POSITIONS_PER_MS)
+}
+
+/// Returns the row at a position, which is `None` inside if it is damaged.
+pub(crate) fn read(
+    conn: &Connection,
+    slot: Slot,
+    position: i64,
+) -> rusqlite::Result<Option<Option<StoredResult>>> {
+    // An index entry may outlive its row for a moment, and another row may take the position.
+    let mut select = conn.prepare_cached(
+        "SELECT id, result, checksum FROM result_log WHERE position = ?1 AND slot = ?2",
+    )?;
+    select.query_row([position, slot.0.into()], |row| Ok(intact(slot, row))).optional()
+}
+
+/// Whether the log or the table has a result to delete.
+pub(crate) fn any_due(conn: &Connection, now: Hlc) -> rusqlite::Result<bool> {
+    let mut select = conn.prepare_cached("SELECT 1 FROM result_log WHERE position < ?1")?;
+    Ok(select.exists([position_at(now.ms() + 1)])? || results::any_due(conn, now)?)
+}
