@@ -21,6 +21,7 @@
 //! in `server`. Four modules stand beside the layers. [`config`] has the table of all settings.
 //! [`rest`] has the JSON documents that `http` writes and `cli` reads. [`system`] has the real
 //! clock, randomness and tasks. [`security`] has the CA of the cluster and its certificates.
+//! The crate [`a3_timeline`] records and draws what happens to each key in `a3 dev`.
 //!
 //! # Reading order
 //!

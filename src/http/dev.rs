@@ -22,7 +22,7 @@ use super::server::sites::is_allowed;
 use super::{Api, ApiState};
 
 /// Maximum length of a request, in bytes.
-const BODY_BYTES_MAX: usize = 2 << 10;
+const BODY_BYTES_MAX: usize = 8 << 10;
 
 pub(super) fn routes() -> Router<Arc<ApiState>> {
     Router::new().route("/dev", routing::get(state).post(ask))

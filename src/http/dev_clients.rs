@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use super::kv::batch::WithoutWrites;
 use super::options::{DevPanel, Options};
+use super::request::key::key_of_path;
 use super::server::accept::LostResponse;
 use super::server::audit::without_token;
 use super::server::sites::{is_from_other_site, is_safe};
@@ -85,7 +86,15 @@ impl DevClients {
         if is_applied && self.panel.take_drop().await {
             tracing::info!("a3 dev drop: a write was applied, and its response is lost");
             response.extensions_mut().insert(LostResponse);
+            self.record_drop(&uri, response);
         }
+    }
+
+    fn record_drop(&self, uri: &Uri, response: &Response) -> Option<()> {
+        let key = key_of_path(uri.path()).ok()?;
+        let etag = response.headers().get(ETAG)?.to_str().ok()?;
+        self.panel.recorder()?.response_dropped(&key, etag.trim_matches('"').parse().ok()?);
+        Some(())
     }
 
     fn may_log(&self) -> bool {

@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_timeline::recording::Recorder;
 use a3_types::memory::MemoryPlan;
 use a3_types::{PrefixRules, Ttl};
 use bytes::Bytes;
@@ -117,6 +118,8 @@ pub trait DevPanel: fmt::Debug + Send + Sync {
 
     /// Whether the response to a write is to be lost. True once for each `a3 dev drop`.
     fn take_drop(&self) -> BoxFuture<'_, bool>;
+
+    fn recorder(&self) -> Option<&Recorder>;
 }
 
 /// The reason why a request to `a3 dev` has no result.

@@ -15,6 +15,7 @@
 
 mod backup;
 mod change_log;
+mod commit_observer;
 pub mod log;
 pub mod metrics;
 mod peers;
@@ -29,6 +30,7 @@ use uuid::Uuid;
 
 pub use backup::{Backup, BackupError};
 pub use change_log::{CHANGES_MAX, ChangeLog};
+pub use commit_observer::{CommitObserver, DiskChange, DiskChangeReason};
 pub use peers::{
     CallKind, Deliveries, Delivery, Destination, Header, PeerHandler, Peers, ReplicaCall,
 };

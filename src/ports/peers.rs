@@ -36,11 +36,13 @@ pub enum CallKind {
     ReadRepair,
     /// No client waits for it, so other requests go first.
     Background,
+    /// Background work that delivers a hint. Only the sender tells the two apart.
+    Handoff,
 }
 
 impl CallKind {
     pub fn is_background(self) -> bool {
-        self == Self::Background
+        matches!(self, Self::Background | Self::Handoff)
     }
 }
 

@@ -19,6 +19,7 @@
 
 use a3_ports::{NodeStateStore, RecordStore};
 mod alone;
+mod dev_hooks;
 mod faults;
 mod log_queue;
 pub(crate) mod logging;
@@ -38,7 +39,7 @@ use std::time::Duration;
 
 use a3_node::topology::bootstrap::BootstrapError;
 use a3_node::{Node, Ports};
-use a3_ports::{Entropy, PeerHandler, Spawn, StoreError};
+use a3_ports::{Entropy, Spawn, StoreError};
 use a3_protocol::topology::bootstrap::BootstrapConflict;
 use a3_storage::{OpenError, SqliteStore};
 use a3_types::Features;
@@ -53,6 +54,7 @@ use crate::system::{
     StopSignals, SystemClock, SystemEntropy, Tasks, machine_name, open_files_max, tell_manager,
 };
 use crate::{http, mesh};
+pub use dev_hooks::DevHooks;
 pub use faults::InjectedFaults;
 use security::SecurityFiles;
 
@@ -132,28 +134,22 @@ impl ServeError {
     }
 }
 
-/// The connection of a node to the `a3 dev` that started it.
-pub struct DevHooks {
-    pub faults: Arc<InjectedFaults>,
-    pub panel: Arc<dyn http::DevPanel>,
-}
-
 /// Runs one node until SIGTERM, Ctrl-C or the end of its terminal.
 ///
 /// # Errors
 /// If the node cannot start, or has to stop by itself.
 pub async fn serve(config: Config, dev: Option<DevHooks>) -> Result<Ended, ServeError> {
-    let (faults, dev) = dev.map(|dev| (dev.faults, dev.panel)).unzip();
+    let dev = dev.unwrap_or_default();
     let recorder = metrics::install()?;
     // Installed before the store is opened, which may take long. Process 1 of a container ignores
     // signals that it does not handle.
     let asked = StopRequests::follow()?;
     let entropy: Arc<dyn Entropy> = Arc::new(SystemEntropy::default());
-    let clock = faults::clock(faults.as_ref());
+    let clock = dev.clock();
     let files = SecurityFiles::load(&config).map_err(ServeError::Security)?;
     let memory = memory::plan(&config);
     let store = SqliteStore::open(storage_options(&config, memory), clock.clone(), &*entropy)?;
-    faults.iter().for_each(|faults| faults.set_store(&store));
+    dev.attach(&store);
     let http_listener = listen("REST", config.http_listen()).await?;
     let mesh_listener = listen("mesh", config.mesh_listen()).await?;
     mesh::Resolver::shared().look_up_seeds(&config.seeds).await;
@@ -164,26 +160,30 @@ pub async fn serve(config: Config, dev: Option<DevHooks>) -> Result<Ended, Serve
     let mesh_options = mesh_options(&config, memory, files.ca.as_ref(), &store)?;
     let peers = mesh::MeshPeers::new(me, spawn.clone(), entropy.clone(), mesh_options.clone());
     let ports = Ports {
-        peers: faults::peers(faults.as_ref(), peers.clone(), &spawn),
+        peers: dev.peers(me, peers.clone(), &spawn),
         store: store.clone(),
         clock,
         entropy: Arc::clone(&entropy),
         spawn: Arc::clone(&spawn),
     };
     let node = Node::start(node_options(&config, memory), ports).await?;
-    let handler: Arc<dyn PeerHandler> = node.clone();
+    let handler = dev.handler(node.clone());
     peers.bind(Arc::downgrade(&handler));
 
     let (stop_http, stop_mesh) = (CancellationToken::new(), CancellationToken::new());
     files.start_tasks(&config, &node, &*spawn);
-    let http_options =
-        http::Options { dev, ..http_options(&config, memory, open_files_max(), files) };
+    let mut http_options = http_options(&config, memory, open_files_max(), files);
+    http_options.dev = dev.panel.clone();
     let render = metrics::render(recorder.clone(), node.clone());
     let service = http::service(node.clone(), &*entropy, &http_options, render);
     let rest =
         http::serve(http_listener, service, &http_options, stop_http.clone().cancelled_owned());
-    let mesh =
-        mesh::serve(mesh_listener, handler, mesh_options, stop_mesh.clone().cancelled_owned());
+    let mesh = mesh::serve(
+        mesh_listener,
+        handler.clone(),
+        mesh_options,
+        stop_mesh.clone().cancelled_owned(),
+    );
     let upkeep = metrics::upkeep(recorder, node.clone(), store.clone(), config.data_dir.clone());
     spawn.spawn(Box::pin(upkeep));
 

@@ -15,7 +15,7 @@ use circles::{circles, folder_circles};
 use code::{code_of, module_of, paths, product_length, tokens};
 
 /// The folders of `src/` that are crates. Their manifests say what they may use.
-const CRATES: &[&str] = &["types", "protocol", "ports", "node", "storage"];
+const CRATES: &[&str] = &["types", "protocol", "ports", "node", "storage", "timeline"];
 
 /// Each module of the root crate, and the other ones that it may use.
 const LAYERS: &[(&str, &[&str])] = &[
@@ -36,6 +36,7 @@ const ADAPTERS: &[&str] = &["mesh", "http"];
 const OWNED: &[(&str, &[&str])] = &[
     ("a3_storage", &["config", "server", "cli"]),
     ("a3_node", &["http", "config", "server", "cli"]),
+    ("a3_timeline", &["http", "server", "cli"]),
     ("tonic", &["mesh"]),
     ("tonic_prost", &["mesh"]),
     ("prost", &["mesh"]),

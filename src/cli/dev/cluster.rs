@@ -9,6 +9,8 @@ use std::path::PathBuf;
 use std::process::ExitStatus;
 use std::time::Duration;
 
+use a3_timeline::recording::Collector;
+use a3_types::NodeNum;
 use a3_types::limits::{MEMBERS_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
 use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
@@ -45,6 +47,7 @@ struct DevNode {
 
 pub(super) struct DevCluster {
     pub(super) program: PathBuf,
+    pub(super) collector: Collector,
     plan: DevClusterPlan,
     members: Vec<DevNode>,
 }
@@ -78,7 +81,7 @@ impl DevCluster {
             let all_left = members.iter().all(|m| m.saved.left);
             members.iter_mut().for_each(|m| m.saved.stopped = m.saved.left && !all_left);
         }
-        Ok(Self { program, plan, members })
+        Ok(Self { program, collector: Collector::default(), plan, members })
     }
 
     /// Starts all nodes, except those that are saved as stopped. If all are, it starts all. If a
@@ -104,8 +107,11 @@ impl DevCluster {
         self.plan.claim_ports(node, &all)?;
         all[at] = node.clone();
         let arguments = self.plan.arguments(node, saved, &all);
-        let started =
-            DevProcess::start(&self.program, &arguments, &node.log, &self.plan.dir, all.len());
+        let has_data = node.data_dir.read_dir().is_ok_and(|mut files| files.next().is_some());
+        let started = self.collector.connect(NodeNum(node.number), has_data).and_then(|events| {
+            let dir = &self.plan.dir;
+            DevProcess::start(&self.program, &arguments, &node.log, dir, all.len(), events.into())
+        });
         let process =
             started.map_err(|e| CliError::Failed(format!("cannot start {}: {e}", node.name)))?;
         Ok(running.insert(process).pid)

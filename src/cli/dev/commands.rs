@@ -22,6 +22,7 @@ use super::load::table::render;
 use super::logs::LogsArgs;
 use super::process::failed;
 use super::settle::Settled;
+use super::timeline::TimelineArgs;
 use crate::cli::client::credentials::use_dev_cluster;
 use crate::cli::dev_control::request::{ControlRequest, FaultKind};
 use crate::cli::dev_control::socket::{ask, find};
@@ -150,6 +151,8 @@ pub(super) enum DevCommand {
         #[command(flatten)]
         asked: DevClusterArgs,
     },
+    /// Show what happened to a key: its requests, its messages, and each disk's value.
+    Timeline(TimelineArgs),
     /// Print the last lines of the nodes' logs, and follow them.
     Logs {
         /// Node, such as n2 [default: all].
@@ -237,6 +240,7 @@ impl DevCommand {
                 Self::Logs { node, logs, asked } => {
                     return logs.run(&asked.dir().await?, node, asked.output).await;
                 }
+                Self::Timeline(args) => return args.run().await,
                 Self::Add { zone, weight, asked } => return add(&asked, zone, weight).await,
                 Self::Start { node, asked } => return start(&asked, node).await,
                 Self::Stop { node, kill, asked } => {

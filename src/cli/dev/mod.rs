@@ -17,6 +17,7 @@ mod secure;
 mod session;
 mod settle;
 mod steps;
+mod timeline;
 mod welcome;
 mod wrapper;
 
@@ -290,7 +291,10 @@ async fn serve_control(running: &Mutex<RunningCluster>, control: &Control) -> Re
         let next = control.next().await;
         let (request, stream) =
             next.map_err(|e| CliError::Failed(format!("cannot receive requests: {e}")))?;
-        let reply = running.lock().handle(request);
+        let collector = running.lock().cluster.collector.clone();
+        let awaited = timeline::service::nodes_to_await(&request, &running.lock().state());
+        let caught_up = collector.catch_up(&awaited).await;
+        let reply = running.lock().handle(request, caught_up);
         socket::send_reply(stream, &reply).await;
     }
 }

@@ -56,6 +56,7 @@ impl DevProcess {
         log: &Path,
         dir: &Path,
         nodes: usize,
+        events: OwnedFd,
     ) -> io::Result<Self> {
         let log = File::options().create(true).append(true).open(log)?;
         let mut command = Command::new(program);
@@ -70,7 +71,7 @@ impl DevProcess {
         if std::env::var_os("MEMORY_BYTES_MAX").is_none() {
             command.env("MEMORY_BYTES_MAX", crate::server::memory::shared_by(nodes).to_string());
         }
-        command.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log);
+        command.stdin(Stdio::piped()).stdout(events).stderr(log);
         let mut child = command.process_group(0).kill_on_drop(true).spawn()?;
         let (Some(pid), Some(stdin)) = (child.id(), child.stdin.take()) else {
             return Err(io::Error::other("it exited at once"));

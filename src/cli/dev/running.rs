@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use a3_ports::Clock as _;
 use a3_protocol::faults::FaultSet;
+use a3_timeline::recording::Moment;
 use a3_types::units::show_duration;
 use a3_types::{DiskFault, NodeNum};
 use serde::Serialize;
@@ -22,6 +23,7 @@ use super::cluster::DevCluster;
 use super::load::{CountingLoad, GivenPace};
 use super::logs::LogReader;
 use super::steps::ConsoleSteps;
+use super::timeline::service as timeline;
 use crate::cli::client::Host;
 use crate::cli::dev::lessons::lesson::built_in;
 use crate::cli::dev_control::request::{ControlRequest, FaultKind};
@@ -78,12 +80,27 @@ impl RunningCluster {
 
     /// Reports the nodes that have ended, and keeps the others informed.
     pub(super) fn tick(&mut self) -> Result<(), CliError> {
-        self.cluster.report_ended()?;
+        self.report_ended()?;
         self.show_logs();
         if let Some(load) = &mut self.load {
             load.follow(&self.cluster.rows(), &self.tasks);
         }
         self.keep_informed()
+    }
+
+    fn report_ended(&mut self) -> Result<(), CliError> {
+        self.cluster.report_ended()?;
+        self.record_faults();
+        Ok(())
+    }
+
+    fn record_faults(&self) {
+        let state = DevState {
+            nodes: self.cluster.rows(),
+            faults: self.faults.clone(),
+            ..DevState::default()
+        };
+        self.cluster.collector.set_faults(timeline::active_faults(&state));
     }
 
     /// Prints the new log lines that are meant for the terminal.
@@ -109,17 +126,26 @@ impl RunningCluster {
         Ok(())
     }
 
-    pub(super) fn handle(&mut self, request: ControlRequest) -> ControlReply {
+    /// A timeline ends at `caught_up`.
+    pub(super) fn handle(&mut self, request: ControlRequest, caught_up: Moment) -> ControlReply {
         // A node that has just ended counts as stopped.
-        match self.cluster.report_ended().and_then(|()| self.reply(request)) {
+        match self.report_ended().and_then(|()| self.reply(request, caught_up)) {
             Ok(document) => ControlReply::Done(document),
             Err(CliError::NotFound(why)) => ControlReply::Missing(why),
             Err(error) => ControlReply::Refused(error.to_string()),
         }
     }
 
-    fn reply(&mut self, request: ControlRequest) -> Result<Value, CliError> {
+    fn reply(&mut self, request: ControlRequest, caught_up: Moment) -> Result<Value, CliError> {
+        let collector = &self.cluster.collector;
         match request {
+            ControlRequest::Timeline { key, since_ms } => {
+                return document(&timeline::timeline(collector, &key, since_ms, caught_up)?);
+            }
+            ControlRequest::Keys => return document(&timeline::recent_keys(collector)),
+            ControlRequest::Send(sent) => {
+                return document(&timeline::send(&sent, &self.state(), &self.tasks)?);
+            }
             ControlRequest::Ls => return document(&self.state()),
             ControlRequest::Lessons => return document(&built_in()),
             ControlRequest::Words => return document(&glossary::words()),
@@ -164,6 +190,9 @@ impl RunningCluster {
             ControlRequest::Ls
             | ControlRequest::Lessons
             | ControlRequest::Words
+            | ControlRequest::Timeline { .. }
+            | ControlRequest::Keys
+            | ControlRequest::Send(_)
             | ControlRequest::TakeDrop { .. }
             | ControlRequest::StepResult => return Ok(()),
             ControlRequest::Step { lesson, step } => {
@@ -301,6 +330,7 @@ impl RunningCluster {
 
     /// Sends the state to the nodes. Paused nodes get only changes, so that their pipes keep room.
     fn send_state(&mut self, is_change: bool) -> Result<(), CliError> {
+        self.record_faults();
         self.serial += 1;
         let line = format!("{}\n", document(&self.state())?);
         self.cluster.send(&line.into(), is_change);

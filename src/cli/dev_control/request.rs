@@ -84,6 +84,27 @@ pub(in crate::cli) enum ControlRequest {
     Setup,
     /// Returns the last step that was started, with its result once it has ended.
     StepResult,
+    /// Returns the timeline of a percent-encoded key, and its picture.
+    Timeline { key: String, since_ms: Option<u64> },
+    /// Returns the most recently used keys.
+    Keys,
+    /// Starts a client's request, and returns null.
+    Send(ConsoleRequest),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(in crate::cli) struct ConsoleRequest {
+    pub(in crate::cli) node: u16,
+    pub(in crate::cli) method: String,
+    /// Percent-encoded.
+    pub(in crate::cli) key: String,
+    pub(in crate::cli) level: Option<String>,
+    pub(in crate::cli) value: Option<String>,
+    pub(in crate::cli) if_match: Option<String>,
+    #[serde(default)]
+    pub(in crate::cli) if_absent: bool,
+    pub(in crate::cli) ttl: Option<String>,
 }
 
 impl ControlRequest {
@@ -120,11 +141,13 @@ impl ControlRequest {
     pub(in crate::cli) fn effect(&self) -> String {
         let time = |ms: u64| show_duration(Duration::from_millis(ms));
         let names = |nodes: &[u16]| {
-            nodes.iter().map(|node| format!("n{node}")).collect::<Vec<_>>().join(" and ")
+            let all = nodes.iter().map(|node| format!("n{node}")).collect::<Vec<_>>().join(" and ");
+            all.replacen(" and ", ", ", nodes.len().saturating_sub(2))
         };
         let one_or_each = |node: &Option<u16>| node.map_or("each node".into(), |n| names(&[n]));
         match self {
             Self::Ls | Self::Lessons | Self::Words | Self::StepResult => String::new(),
+            Self::Timeline { .. } | Self::Keys | Self::Send(_) => String::new(),
             Self::Step { lesson, step } => {
                 format!("running step {} of lesson {lesson}", step.saturating_add(1))
             }

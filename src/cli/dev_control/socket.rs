@@ -39,9 +39,9 @@ const UNLISTED_PREFIX: &str = "a3-run-";
 /// The variable that names the directory of the cluster, for commands without `--dir`.
 pub(in crate::cli) const DIR_VARIABLE: &str = "A3_DEV_DIR";
 /// Maximum size of a request, in bytes.
-const REQUEST_BYTES_MAX: u64 = 4 << 10;
-/// Maximum size of a reply, in bytes. It fits a row for each possible node.
-pub(in crate::cli) const REPLY_BYTES_MAX: u64 = 1 << 20;
+const REQUEST_BYTES_MAX: u64 = 16 << 10;
+/// Maximum size of a reply, in bytes. It fits the longest timeline.
+pub(in crate::cli) const REPLY_BYTES_MAX: u64 = 16 << 20;
 /// Timeout of sending or receiving a line.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of waiting connections.

@@ -1,5 +1,5 @@
 //! The pipe on stdin, which the parent process keeps open. `a3 dev` also writes the state of its
-//! cluster there, as one line of JSON each time.
+//! cluster there, as one line of JSON each time, and receives the timeline's events on stdout.
 
 use std::io;
 use std::os::fd::AsFd as _;
@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use a3_timeline::recording::Recorder;
 use a3_types::NodeNum;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -35,7 +36,11 @@ impl ParentPipe {
         let stdin = pipe::Receiver::from_owned_fd(io::stdin().as_fd().try_clone_to_owned()?)?;
         let dev = dev_dir.map(|dir| {
             let faults = Arc::new(InjectedFaults::new(me));
+            // An older `a3 dev` provides no socket.
+            let stdout = io::stdout().as_fd().try_clone_to_owned();
+            let recorder = stdout.and_then(|socket| Recorder::start(socket.into())).ok();
             Arc::new(DevParent {
+                recorder,
                 dir,
                 me,
                 faults,
@@ -52,7 +57,11 @@ impl ParentPipe {
         let Some(dev) = self.dev.clone() else { return Ok(None) };
         let has_state = || dev.state.lock().is_some();
         while !has_state() && self.read_line().await? {}
-        Ok(Some(DevHooks { faults: Arc::clone(&dev.faults), panel: dev }))
+        Ok(Some(DevHooks {
+            faults: Some(Arc::clone(&dev.faults)),
+            recorder: dev.recorder.clone(),
+            panel: Some(dev),
+        }))
     }
 
     /// Follows the state until the other end of the pipe is closed, even by `kill -9`.
@@ -79,6 +88,7 @@ struct DevParent {
     dir: PathBuf,
     me: NodeNum,
     faults: Arc<InjectedFaults>,
+    recorder: Option<Arc<Recorder>>,
     /// Whether a drop may wait for a write. `a3 dev` decides, because a state may be old.
     has_drop: AtomicBool,
     state: Mutex<Option<Arc<RawValue>>>,
@@ -100,6 +110,10 @@ impl DevParent {
 impl DevPanel for DevParent {
     fn state(&self) -> Arc<RawValue> {
         self.state.lock().clone().unwrap_or_else(|| Box::<RawValue>::default().into())
+    }
+
+    fn recorder(&self) -> Option<&Recorder> {
+        self.recorder.as_deref()
     }
 
     fn take_drop(&self) -> BoxFuture<'_, bool> {

@@ -10,6 +10,7 @@ pub(super) mod list_documents;
 mod list_pages;
 pub(super) mod list_stream;
 mod patch;
+mod recording;
 pub(super) mod route;
 pub(super) mod tfstate;
 pub(super) mod turns;
@@ -54,6 +55,7 @@ use super::traces::TRACE_HELP;
 use super::{Api, ApiState, response};
 use crate::http::request::shares::Requester;
 use crate::rest::records::{ReceiptBody, RecordBody};
+use recording::RecordedOperation;
 use turns::LARGE_WAIT;
 use watch::WatchPermit;
 
@@ -172,9 +174,12 @@ async fn read_value(
             let (_permit, now) = (WatchPermit::new("long_poll", permit), Instant::now());
             let timeout = params.timeout.unwrap_or(api.turns.timeout(Some(&key)));
             let is_change = |found: &ReadResult| conditions.is_change(found);
+            let recorded = RecordedOperation::read(api, &get(now));
             // Boxed, so that the futures of other reads need no memory for it.
             let changed = api.node.get_new(get(now + timeout), timeout, is_change, now + wait);
-            Box::pin(changed).await.map_err(|failure| problem_of(FailedOperation::Read, failure))?
+            let found = Box::pin(changed).await;
+            recorded.end_read(found.as_ref());
+            found.map_err(|failure| problem_of(FailedOperation::Read, failure))?
         }
     };
     let bytes_of = |found: &ReadResult| match (record_view, is_head) {
@@ -224,7 +229,9 @@ async fn read_in_turn(
         drop(turn);
         until
     };
+    let recorded = RecordedOperation::read(api, &get);
     let found = api.node.get_waiting(get, begin_wait).await;
+    recorded.end_read(found.as_ref());
     found.map_err(|failure| problem_of(FailedOperation::Read, failure))
 }
 
@@ -350,6 +357,13 @@ pub(super) async fn delete(State(api): Api, request: Request) -> Result<Response
     write.respond(&api, &parts, params.consistency, params.timeout).await
 }
 
+async fn execute_write(api: &ApiState, write: Write) -> Result<Receipt, Failure> {
+    let recorded = RecordedOperation::write(api, &write);
+    let result = api.node.write(write).await;
+    recorded.end_write(result.as_ref());
+    result
+}
+
 /// A write as its client sent it, alone or in a batch.
 struct WriteRequest<'a> {
     key: Key,
@@ -379,7 +393,7 @@ impl WriteRequest<'_> {
         if let Write::Plain(put) = &mut write {
             put.deadline = deadline;
         }
-        match turn.run(api.node.write(write)).await {
+        match turn.run(execute_write(api, write)).await {
             Ok(receipt) => {
                 Ok(response::receipt(kind.status(&receipt), &key, &receipt, kind.message()))
             }

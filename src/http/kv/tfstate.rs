@@ -230,7 +230,7 @@ impl<'a> TerraformState<'a> {
         let turn = self.api.turns.write(&self.client, size, STEP_TIMEOUT).await?;
         let put =
             ConditionalPut { key, condition, edit, idempotency: None, deadline: turn.deadline };
-        match Box::pin(turn.run(self.api.node.write(Write::Conditional(put)))).await {
+        match Box::pin(turn.run(super::execute_write(self.api, Write::Conditional(put)))).await {
             Ok(receipt) => Ok(Some(receipt)),
             Err(Failure { kind: FailureKind::ConditionFailed, .. }) => Ok(None),
             Err(failure) => Err(problem_of(FailedOperation::Write, failure)),

@@ -55,6 +55,7 @@ impl Batch<'_> {
                     params![target.0, slot.0, key.as_bytes(), counted, kept_at_ms],
                 )?;
                 self.hints_stored += 1;
+                self.observe(key, Some(target), Some(record));
                 self.changes.push(KeyChange::of(key, record));
             }
         }
@@ -122,6 +123,7 @@ impl Batch<'_> {
             .execute(params![target.0, slot.0, key.as_bytes()])?;
         hint.row.large().map_or(Ok(()), |id| row::forget_large(conn, id))?;
         self.subtract_hint(target, &hint);
+        self.observe(key, Some(target), None);
         Ok(true)
     }
 

@@ -23,9 +23,12 @@ mod tombstones;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
-use a3_ports::{ChangeLog, RecordSummary, Refusal, ReplicaReply, log};
+use a3_ports::{
+    ChangeLog, CommitObserver, DiskChange, DiskChangeReason, RecordSummary, Refusal, ReplicaReply,
+    log,
+};
 use a3_protocol::replica::{self, WriteRule};
 use a3_types::{Floor, Key, KeyChange, NodeNum, Record, Slot, SlotFloor, Token};
 use rusqlite::{CachedStatement, Connection, params};
@@ -52,6 +55,7 @@ pub struct Engine {
     pub(crate) floors: Arc<FloorTable>,
     pub(crate) cache: Arc<RecordCache>,
     changes: Arc<ChangeLog>,
+    pub(crate) observer: Arc<OnceLock<Arc<dyn CommitObserver>>>,
     node: NodeNum,
     durability: SyncMode,
     hint_bytes_max: u64,
@@ -90,6 +94,7 @@ impl Engine {
             floors,
             cache: Arc::new(RecordCache::new(0)),
             changes: Arc::default(),
+            observer: Arc::default(),
             node,
             durability,
             hint_bytes_max,
@@ -256,6 +261,10 @@ pub(crate) struct Batch<'e> {
     pub(crate) changes: Vec<KeyChange>,
     /// The new rows of the keys that this batch has hidden in the cache.
     cached_rows: Vec<(Key, Option<Record>)>,
+    /// Stays empty without an observer.
+    observed: Vec<DiskChange>,
+    /// The reason for the mutation that is being applied.
+    reason: DiskChangeReason,
 }
 
 impl<'e> Batch<'e> {
@@ -275,12 +284,15 @@ impl<'e> Batch<'e> {
             reduced_targets: BTreeSet::new(),
             changes: Vec::new(),
             cached_rows: Vec::new(),
+            observed: Vec::new(),
+            reason: DiskChangeReason::Request,
         })
     }
 
     fn apply(&mut self, change: &Mutation) -> rusqlite::Result<MutationOutcome> {
         use MutationOutcome::{Done, Dropped, Purged, Reply};
         let (conn, done) = (&self.engine.conn, |()| Done);
+        self.reason = change.reason();
         match change {
             Mutation::Write { token, key, record } => self.write(*token, key, record).map(Reply),
             Mutation::Hint { target, slot, key, record, counted } => {
@@ -417,6 +429,7 @@ impl<'e> Batch<'e> {
         new: Option<&Record>,
     ) -> rusqlite::Result<()> {
         let stored = old.and_then(LoadedRow::record);
+        self.observe(key, None, new);
         self.update_expiry(token, key, stored, new)?;
         self.update_tombstones(token, key, stored, new)?;
         self.counter_changes.rows.push(HashTreeChange::new(token, key, old, new));
@@ -426,10 +439,25 @@ impl<'e> Batch<'e> {
         Ok(())
     }
 
+    fn observe(&mut self, key: &Key, hint_for: Option<NodeNum>, record: Option<&Record>) {
+        if self.engine.observer.get().is_some() {
+            let record = record.cloned();
+            self.observed.push(DiskChange {
+                key: key.clone(),
+                hint_for,
+                record,
+                reason: self.reason,
+            });
+        }
+    }
+
     /// Commits the transaction, then updates what follows it in memory.
     fn commit(mut self) -> Result<(), rusqlite::Error> {
         self.update_oldest_hints()?;
+        let observer = self.engine.observer.get().filter(|_| !self.observed.is_empty());
+        observer.inspect(|observer| observer.before_commit(&self.observed));
         self.engine.conn.prepare_cached("COMMIT")?.execute([])?;
+        observer.inspect(|observer| observer.after_commit());
         self.engine.counters.apply(self.counter_changes);
         self.engine.floors.set(self.raised.into_iter());
         self.engine.cache.committed(&self.cached_rows);

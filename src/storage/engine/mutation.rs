@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use a3_ports::{ReplicaReply, ReplicaRequest, SlotEntry};
+use a3_ports::{DiskChangeReason, ReplicaReply, ReplicaRequest, SlotEntry};
 use a3_protocol::access::ListedToken;
 use a3_protocol::repair::purge::RegisterAge;
 use a3_types::{
@@ -102,6 +102,16 @@ pub enum Mutation {
 }
 
 impl Mutation {
+    pub(super) fn reason(&self) -> DiskChangeReason {
+        match self {
+            Self::ExpireDue { .. } | Self::DropHints { .. } => DiskChangeReason::Expiry,
+            Self::MergeEntries(_) => DiskChangeReason::Transfer,
+            Self::Purge { .. } | Self::DropCovered { .. } => DiskChangeReason::Purge,
+            Self::DropSlot { .. } => DiskChangeReason::SlotDropped,
+            _ => DiskChangeReason::Request,
+        }
+    }
+
     /// Returns the bytes of values and content types.
     pub(crate) fn content_bytes(&self) -> usize {
         match self {

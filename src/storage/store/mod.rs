@@ -10,10 +10,10 @@ mod transfer;
 
 use std::fs::File;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 
-use a3_ports::{ChangeLog, Clock, Entropy, ReadValues, StoreFuture, log};
+use a3_ports::{ChangeLog, Clock, CommitObserver, Entropy, ReadValues, StoreFuture, log};
 use a3_types::{DiskFault, Identity, PrefixRules, TokenSeed};
 use parking_lot::Mutex;
 use rusqlite::{Connection, InterruptHandle};
@@ -60,6 +60,7 @@ pub struct SqliteStore {
     pub(crate) cache: Arc<RecordCache>,
     result_log: Arc<ResultLog>,
     changes: Arc<ChangeLog>,
+    observer: Arc<OnceLock<Arc<dyn CommitObserver>>>,
     identity: Arc<Mutex<Identity>>,
     checkpointer: Arc<Checkpointer>,
     backups: Arc<Backups>,
@@ -126,6 +127,7 @@ impl SqliteStore {
             floors,
             cache: engine.cache.clone(),
             result_log: engine.result_log.clone(),
+            observer: engine.observer.clone(),
             changes,
             identity: Arc::new(Mutex::new(identity)),
             checkpointer: Arc::new(checkpointer),
@@ -250,6 +252,11 @@ impl SqliteStore {
     /// Gives the disk a fault of `a3 dev`, or ends it.
     pub fn set_fault(&self, fault: Option<DiskFault>) {
         self.status.set_fault(fault);
+    }
+
+    /// Reports all further changes of records and hints. Only the first call has an effect.
+    pub fn observe(&self, observer: Arc<dyn CommitObserver>) {
+        self.observer.get_or_init(|| observer);
     }
 
     pub(crate) fn change(&self, change: Mutation) -> StoreFuture<MutationOutcome> {

@@ -23,6 +23,7 @@ use serde_json::value::RawValue;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use crate::http::kv::recording::RecordedOperation;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::deadline::attempt_deadline;
 use crate::http::request::digest::check_digests;
@@ -104,12 +105,14 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
         .map(|value| ParsedOperation::of(value, &defaults))
         .map(permitted)
         .collect();
-    let operations = items.iter().flatten().map(|item| item.operation.clone()).collect();
+    let operations: Vec<_> = items.iter().flatten().map(|item| item.operation.clone()).collect();
     // A batch cannot wait for room and run again, as a single read does.
     let room = Mutex::new(Room::default());
     let find_room =
         |value: &[u8]| api.responses.try_grow(&sender, &mut room.lock(), json_bytes_max(value));
+    let recorded = RecordedOperation::batch(&api, &operations);
     let results = turn.run(api.node.batch(operations, deadline, find_room)).await;
+    recorded.into_iter().zip(&results).for_each(|(one, result)| one.end_in_batch(result));
     let body = json(
         &BatchBody::of(&items, &results),
         room.lock().bytes + items.len() * document_bytes(b""),

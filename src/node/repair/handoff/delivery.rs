@@ -163,7 +163,7 @@ impl<'a> HintDelivery<'a> {
                     epoch: self.ring.epoch(),
                     request,
                     deadline,
-                    kind: CallKind::Background,
+                    kind: CallKind::Handoff,
                     trace: None,
                 };
                 self.parts.peers.send(

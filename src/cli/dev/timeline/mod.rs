@@ -1,0 +1,111 @@
+//! `a3 dev timeline`: prints what a running `a3 dev` has recorded about a key.
+
+pub(super) mod service;
+
+use std::path::{Path, PathBuf};
+
+use a3_timeline::{EventKind, Timeline, draw};
+use clap::{Args, ValueEnum};
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+
+use crate::cli::arguments::{KeyArg, key};
+use crate::cli::dev_control::request::ControlRequest;
+use crate::cli::dev_control::socket::{ask_for, find};
+use crate::cli::{CliError, output};
+use service::{DrawnTimeline, RecentKeyRow};
+
+#[derive(Debug, Args)]
+pub(super) struct TimelineArgs {
+    /// Key to show [default: list the most recently used keys].
+    #[arg(value_parser = key(), required_if_eq("output", "svg"))]
+    key: Option<KeyArg>,
+    /// Start at this Unix time, in milliseconds.
+    #[arg(long, value_name = "MS")]
+    since: Option<u64>,
+    /// Directory of the cluster [default: A3_DEV_DIR, or that of the cluster that runs without
+    /// --dir].
+    #[arg(long)]
+    dir: Option<PathBuf>,
+    /// Output format: one sentence per event, JSON, or a picture.
+    #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
+    output: TimelineFormat,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+enum TimelineFormat {
+    #[default]
+    #[value(aliases = ["table", "wide"])]
+    Text,
+    Json,
+    Svg,
+}
+
+impl TimelineArgs {
+    pub(super) async fn run(&self) -> Result<(), CliError> {
+        self.print().await.map_err(|error| match error {
+            CliError::Unavailable(why) => CliError::Unavailable(format!(
+                "{why}\n  Only a3 dev records timelines. On other clusters, a3 get --trace shows a single request"
+            )),
+            error => error,
+        })
+    }
+
+    async fn print(&self) -> Result<(), CliError> {
+        let dir = match &self.dir {
+            Some(dir) => dir.clone(),
+            None => find().await?,
+        };
+        let Some(KeyArg(key)) = &self.key else { return self.print_keys(&dir).await };
+        let timeline = fetch(&dir, key, self.since).await?;
+        match self.output {
+            TimelineFormat::Text => output::write(sentences(&timeline).as_bytes()),
+            TimelineFormat::Json => output::json(&timeline),
+            TimelineFormat::Svg => output::write(draw(&timeline).as_bytes()),
+        }
+    }
+
+    async fn print_keys(&self, dir: &Path) -> Result<(), CliError> {
+        let mut keys: Vec<RecentKeyRow> = ask_for(dir, &ControlRequest::Keys).await?;
+        keys.retain(|row| Some(row.at_ms) >= self.since);
+        if self.output == TimelineFormat::Json {
+            return output::json(&keys);
+        }
+        if keys.is_empty() {
+            return output::line("no key has been used yet; try a3 put color blue");
+        }
+        let rows: Vec<_> =
+            keys.into_iter().map(|row| vec![row.key, row.requests.to_string()]).collect();
+        output::line(&output::rows(&["KEY", "REQUESTS"], &rows))
+    }
+}
+
+/// # Errors
+/// [`CliError::NotFound`] if nothing is recorded about the key.
+pub(super) async fn fetch(
+    dir: &Path,
+    key: &[u8],
+    since_ms: Option<u64>,
+) -> Result<Timeline, CliError> {
+    a3_types::Key::new(key.to_vec()).map_err(|error| CliError::Usage(error.to_string()))?;
+    let key = percent_encode(key, NON_ALPHANUMERIC).to_string();
+    let drawn: DrawnTimeline = ask_for(dir, &ControlRequest::Timeline { key, since_ms }).await?;
+    Ok(drawn.timeline)
+}
+
+/// Indents the work of the nodes, so that the clients' view stands out.
+fn sentences(timeline: &Timeline) -> String {
+    let start_ms = timeline.events.first().map_or(0, |event| event.at_ms);
+    let mut text = String::new();
+    for event in &timeline.events {
+        let indent = match event.kind {
+            EventKind::Request | EventKind::Response => "",
+            EventKind::Fault | EventKind::Healed | EventKind::Gap => "-- ",
+            EventKind::Stored | EventKind::Hinted | EventKind::HintRemoved => "  * ",
+            _ => "    ",
+        };
+        let seconds = event.at_ms.saturating_sub(start_ms) as f64 / 1000.0;
+        text += &format!("{seconds:8.3}s  {indent}{}\n", event.text);
+        text.extend(event.remark().map(|remark| format!("{:11}!! {remark}\n", "")));
+    }
+    text
+}

@@ -1,0 +1,171 @@
+//! Reports the operations of clients to the timeline, on a node of `a3 dev`.
+
+use a3_node::kv::batch::{BatchOperation, BatchResult, NotExecuted};
+use a3_node::kv::request::{Edit, Failure, Get, NewContent, ReadResult, Receipt, Write};
+use a3_timeline::recording::{
+    ClientRequest, ClientResponse, Excerpt, Moment, Precondition, Recorder, RequestAction,
+};
+use a3_types::{Condition, EntityTags, Key, Level, Ttl, Update};
+
+use super::WriteKind;
+use crate::http::ApiState;
+use crate::http::problem::Code;
+use crate::http::response::failure::{FailedOperation, problem_of};
+
+/// An operation whose request was recorded. On any other node, it does nothing.
+pub(super) struct RecordedOperation<'a> {
+    request: Option<(&'a Recorder, Key, Moment)>,
+    kind: Option<WriteKind>,
+}
+
+impl<'a> RecordedOperation<'a> {
+    pub(super) fn read(api: &'a ApiState, get: &Get) -> Self {
+        Self::begin(api, &get.key, || request(RequestAction::Get, get.level, None))
+    }
+
+    pub(super) fn write(api: &'a ApiState, write: &Write) -> Self {
+        match write {
+            Write::Plain(put) => {
+                let is_delete = put.content == NewContent::Tombstone;
+                let kind = Some(if is_delete { WriteKind::Delete } else { WriteKind::Put });
+                Self {
+                    kind,
+                    ..Self::begin(api, &put.key, || plain_request(&put.content, put.level))
+                }
+            }
+            Write::Conditional(put) => {
+                let describe = || ClientRequest {
+                    condition: precondition(&put.condition),
+                    has_idempotency_key: put.idempotency.is_some(),
+                    ..edit_request(&put.edit)
+                };
+                Self {
+                    kind: Some(WriteKind::of(&put.edit)),
+                    ..Self::begin(api, &put.key, describe)
+                }
+            }
+        }
+    }
+
+    pub(super) fn batch(api: &'a ApiState, operations: &[BatchOperation]) -> Vec<Self> {
+        let begin = |operation: &BatchOperation| match operation {
+            BatchOperation::Get(get) => Self::read(api, get),
+            BatchOperation::Write(write) => Self::write(api, write),
+        };
+        operations.iter().take_while(|_| api.dev.is_some()).map(begin).collect()
+    }
+
+    fn begin<'r>(
+        api: &'a ApiState,
+        key: &Key,
+        describe: impl FnOnce() -> ClientRequest<'r>,
+    ) -> Self {
+        let recorder = api.dev.as_ref().and_then(|dev| dev.recorder());
+        let request = recorder.map(|to| (to, key.clone(), to.request(key, describe())));
+        Self { request, kind: None }
+    }
+
+    pub(super) fn end_read(self, result: Result<&ReadResult, &Failure>) {
+        self.end(|| {
+            result.map_or_else(failed, |found| ClientResponse {
+                status: if found.live { 200 } else { 404 },
+                version: found.record.as_ref().map(|record| record.version),
+                value: found.live.then(|| Excerpt::of(found.value())),
+                strict: Some(found.strict),
+                purged_up_to: found.record.is_none().then_some(found.purged_up_to),
+                problem: None,
+            })
+        });
+    }
+
+    pub(super) fn end_write(self, result: Result<&Receipt, &Failure>) {
+        let kind = self.kind.unwrap_or(WriteKind::Put);
+        self.end(|| match result {
+            Ok(receipt) => ClientResponse {
+                status: kind.status(receipt).as_u16(),
+                version: Some(receipt.version),
+                strict: Some(receipt.strict),
+                ..ClientResponse::default()
+            },
+            Err(failure) if kind.lacks_value(failure) => refused(Code::NoSuchKey),
+            Err(failure) => failed(failure),
+        });
+    }
+
+    pub(super) fn end_in_batch(self, result: &Result<BatchResult, NotExecuted>) {
+        match result {
+            Ok(BatchResult::Found(found)) => self.end_read(Ok(found)),
+            Ok(BatchResult::Wrote(receipt)) => self.end_write(Ok(receipt)),
+            Err(NotExecuted::Failed(failure)) => self.end_write(Err(failure)),
+            Err(NotExecuted::Late) => self.end(|| refused(Code::TimedOut)),
+            Err(NotExecuted::Full) => self.end(|| refused(Code::BatchFull)),
+        }
+    }
+
+    fn end<'r>(self, describe: impl FnOnce() -> ClientResponse<'r>) {
+        if let Some((recorder, key, request)) = self.request {
+            recorder.response(&key, request, describe());
+        }
+    }
+}
+
+fn request(action: RequestAction<'_>, level: Level, ttl: Option<Ttl>) -> ClientRequest<'_> {
+    let ttl_ms = ttl.map(Ttl::ms);
+    ClientRequest {
+        action,
+        level: level.as_str(),
+        condition: None,
+        ttl_ms,
+        has_idempotency_key: false,
+    }
+}
+
+fn plain_request(content: &NewContent, level: Level) -> ClientRequest<'_> {
+    match content {
+        NewContent::Value { bytes, ttl, .. } => {
+            request(RequestAction::Put(Excerpt::of(bytes)), level, *ttl)
+        }
+        NewContent::Tombstone => request(RequestAction::Delete, level, None),
+    }
+}
+
+fn edit_request(edit: &Edit) -> ClientRequest<'_> {
+    match edit {
+        Edit::Write(content) => plain_request(content, Level::Linearizable),
+        Edit::Touch { ttl } => request(RequestAction::Touch, Level::Linearizable, *ttl),
+        Edit::Update { update, ttl } => {
+            let action = match update {
+                Update::Replace { bytes, .. } => RequestAction::Put(Excerpt::of(bytes)),
+                Update::Add(addition) => RequestAction::Add(addition.amount),
+                Update::Merge { patch, .. } => RequestAction::Merge(Excerpt::of(patch.bytes())),
+            };
+            request(action, Level::Linearizable, *ttl)
+        }
+    }
+}
+
+fn precondition(condition: &Condition) -> Option<Precondition> {
+    (!condition.is_empty()).then(|| match (&condition.if_match, &condition.if_none_match) {
+        (None, Some(EntityTags::Any)) => Precondition::Absent,
+        (Some(EntityTags::Any), None) => Precondition::Present,
+        (Some(EntityTags::Of(tags)), None) if tags.len() == 1 => Precondition::Version(tags[0]),
+        _ => Precondition::Other,
+    })
+}
+
+fn failed<'r>(failure: &Failure) -> ClientResponse<'r> {
+    let version = failure.failed_condition.as_ref().and_then(|current| current.version);
+    ClientResponse {
+        version,
+        ..refused(problem_of(FailedOperation::Write, failure.clone()).code())
+    }
+}
+
+fn refused<'r>(code: Code) -> ClientResponse<'r> {
+    let about = code.about();
+    ClientResponse {
+        status: about.status.as_u16(),
+        problem: Some(about.name),
+        ..ClientResponse::default()
+    }
+}

@@ -1,0 +1,53 @@
+//! Wraps the ports of a node that `a3 dev` started, to inject faults and to record timelines. Any
+//! other node uses the real ports directly.
+
+use std::sync::Arc;
+
+use a3_ports::{Clock, PeerHandler, Peers, Spawn};
+use a3_storage::SqliteStore;
+use a3_timeline::recording::{RecordedHandler, RecordedPeers, Recorder};
+use a3_types::NodeNum;
+
+use super::faults::{self, InjectedFaults};
+use crate::http::DevPanel;
+
+/// The connection of a node to the `a3 dev` that started it. The default has none.
+#[derive(Default)]
+pub struct DevHooks {
+    pub faults: Option<Arc<InjectedFaults>>,
+    pub recorder: Option<Arc<Recorder>>,
+    pub panel: Option<Arc<dyn DevPanel>>,
+}
+
+impl DevHooks {
+    pub(super) fn clock(&self) -> Arc<dyn Clock> {
+        faults::clock(self.faults.as_ref())
+    }
+
+    pub(super) fn attach(&self, store: &Arc<SqliteStore>) {
+        self.faults.iter().for_each(|faults| faults.set_store(store));
+        self.recorder.iter().for_each(|recorder| store.observe(recorder.clone()));
+    }
+
+    pub(super) fn peers(
+        &self,
+        me: NodeNum,
+        real: Arc<dyn Peers>,
+        spawn: &Arc<dyn Spawn>,
+    ) -> Arc<dyn Peers> {
+        let inner = faults::peers(self.faults.as_ref(), real, spawn);
+        let Some(recorder) = self.recorder.clone() else { return inner };
+        Arc::new(RecordedPeers { me, inner, recorder })
+    }
+
+    pub(super) fn handler(&self, inner: Arc<dyn PeerHandler>) -> Arc<dyn PeerHandler> {
+        let Some(recorder) = self.recorder.clone() else { return inner };
+        Arc::new(RecordedHandler { inner, recorder })
+    }
+}
+
+impl Drop for DevHooks {
+    fn drop(&mut self) {
+        self.recorder.iter().for_each(|recorder| recorder.close());
+    }
+}

@@ -1,0 +1,71 @@
+//! The short texts in the picture. The layout reserves room for them before they are drawn.
+
+use super::canvas::Font;
+use crate::{EventKind, MessageKind, TimelineEvent};
+
+const VALUE_CHARS_MAX: usize = 24;
+
+/// Keeps both ends, because similar values and keys tend to differ at the end.
+pub(super) fn shortened(text: &str, chars_max: usize) -> String {
+    let chars: Vec<char> = text.chars().collect();
+    if chars.len() <= chars_max {
+        return text.to_owned();
+    }
+    let tail = chars.len() - chars_max * 2 / 3;
+    chars[..chars_max / 3].iter().chain(&['…']).chain(&chars[tail..]).collect()
+}
+
+/// Returns the label of an event, with its value shortened.
+pub(super) fn label(event: &TimelineEvent) -> String {
+    match &event.value {
+        Some(value) => event.label.replacen(value, &shortened(value, VALUE_CHARS_MAX), 1),
+        None => event.label.clone(),
+    }
+}
+
+/// Returns the text on a band or on the stripe of a hint.
+pub(super) fn contents(event: &TimelineEvent) -> String {
+    let value =
+        event.value.as_ref().map_or("tombstone".into(), |value| shortened(value, VALUE_CHARS_MAX));
+    match (event.kind, event.rank, &event.peer) {
+        (EventKind::Gap, ..) => event.label.clone(),
+        (EventKind::Hinted, _, Some(target)) => format!("hint for {target}: {value}"),
+        (_, Some(_), _) => value,
+        _ => String::new(),
+    }
+}
+
+pub(super) fn rank(event: &TimelineEvent) -> String {
+    event.rank.map(|rank| format!("v{rank}")).unwrap_or_default()
+}
+
+pub(super) fn level<'a>(request: &'a TimelineEvent, response: Option<&TimelineEvent>) -> &'a str {
+    match request.level.as_deref().unwrap_or_default() {
+        "quorum" if response.is_some_and(|response| response.strict == Some(false)) => {
+            "sloppy quorum"
+        }
+        level => level,
+    }
+}
+
+pub(super) fn result(response: Option<&TimelineEvent>) -> String {
+    response.map_or("no response".to_owned(), |response| format!("→ {}", label(response)))
+}
+
+/// Returns the least width of the box of a client's operation.
+pub(super) fn operation_width(request: &TimelineEvent, response: Option<&TimelineEvent>) -> f32 {
+    let second_line =
+        Font::SMALL.width(level(request, response)) + 4.0 + Font::TAG.width(&result(response));
+    Font::STRONG.width(&label(request)).max(second_line).max(76.0)
+}
+
+/// Whether an event is an acceptor's vote, which is drawn as a badge on its band.
+pub(super) fn is_vote(event: &TimelineEvent) -> bool {
+    event.kind == EventKind::Received
+        && matches!(event.message, Some(MessageKind::Prepare | MessageKind::Accept))
+}
+
+pub(super) fn is_repair(event: &TimelineEvent) -> bool {
+    use MessageKind::{AntiEntropy, Handoff, ReadRepair};
+    matches!(event.message, Some(Handoff | ReadRepair | AntiEntropy))
+}

@@ -1,0 +1,100 @@
+//! Draws what surrounds the lanes: the title, their names, the footnotes and the legend.
+
+use super::canvas::{Area, Depth, Font, Paint};
+use super::layout::{LEFT, TOP};
+use super::messages::{MESSAGE, REPAIR, REPLY};
+use super::{Figure, labels};
+use crate::EventKind;
+
+const LINE_HEIGHT: f32 = 18.0;
+const TEXT_WIDTH_MAX: f32 = 900.0;
+
+impl Figure<'_> {
+    /// Returns the height of the whole picture.
+    pub(super) fn margins(&mut self, title: &str) -> f32 {
+        self.canvas.text(Depth::Labels, (12.0, 22.0), title, Font::TITLE, Paint::INK);
+        let mut y = self.geometry.bottom + 16.0;
+        for (number, note) in (1..).zip(std::mem::take(&mut self.notes)) {
+            y = self.paragraph(y, &format!("({number}) {note}."), Paint::ALERT);
+        }
+        let mut gaps = self.events.iter().filter(|event| event.kind == EventKind::Gap);
+        if let Some(gap) = gaps.next_back() {
+            y = self.paragraph(y, &format!("Gap: {}.", gap.text), Paint::MUTED);
+        }
+        let hidden = self.geometry.is_drawn.iter().filter(|is_drawn| !**is_drawn).count();
+        if hidden > 0 {
+            let text = format!("{hidden} routine messages and older events are not drawn.");
+            y = self.paragraph(y, &text, Paint::MUTED);
+        }
+        let bottom = self.legend(y + 4.0);
+        self.names();
+        bottom + LINE_HEIGHT
+    }
+
+    fn names(&mut self) {
+        let height = self.geometry.bottom - TOP;
+        self.canvas.markup(Depth::Front, r#"<g class="names">"#);
+        self.canvas.fill(
+            Depth::Front,
+            Area { left: 0.0, right: LEFT, y: TOP + height / 2.0, height },
+            Paint::PAPER,
+        );
+        let clients_y =
+            self.geometry.lane_y.values().copied().fold(self.geometry.nodes_top - 28.0, f32::min);
+        self.canvas.text(Depth::Front, (12.0, clients_y), "clients", Font::PLAIN, Paint::MUTED);
+        for (node, y) in &self.geometry.band_y {
+            self.canvas.text(Depth::Front, (12.0, *y), node, Font::TITLE, Paint::INK);
+        }
+        self.canvas.markup(Depth::Front, "</g>");
+    }
+
+    /// Writes wrapped text, and returns the position of the next line.
+    fn paragraph(&mut self, mut y: f32, text: &str, paint: Paint) -> f32 {
+        let width_max = TEXT_WIDTH_MAX.min(self.geometry.right - LEFT);
+        let mut words = text.split_inclusive(' ').peekable();
+        while let Some(first) = words.next() {
+            let mut line = first.to_owned();
+            while let Some(word) =
+                words.next_if(|word| Font::PLAIN.width(&line) + Font::PLAIN.width(word) < width_max)
+            {
+                line.push_str(word);
+            }
+            self.canvas.text(Depth::Labels, (LEFT, y), &line, Font::PLAIN, paint);
+            y += LINE_HEIGHT;
+        }
+        y
+    }
+
+    fn legend(&mut self, mut y: f32) -> f32 {
+        let mut x = LEFT;
+        for (name, stroke) in [
+            ("message", Some(MESSAGE)),
+            ("reply", Some(REPLY)),
+            ("repair", Some(REPAIR)),
+            ("lost", None),
+        ] {
+            match stroke {
+                Some(stroke) => self.canvas.arrow((x, y), (x + 22.0, y), stroke),
+                None => self.canvas.dead_end((x, y), (x + 18.0, y)),
+            }
+            x = self.legend_text(x + 27.0, y, name);
+        }
+        self.legend_text(x, y, "A band is the value on a disk. The higher version wins.");
+        if self.events.iter().any(labels::is_vote) {
+            x = LEFT;
+            y += LINE_HEIGHT + 4.0;
+            for (badge, name) in
+                [("P1", "promises ballot 1"), ("A1", "accepts it"), ("×1", "rejects it")]
+            {
+                self.badge((x + 11.0, y), badge, badge == "A1", badge == "×1");
+                x = self.legend_text(x + 27.0, y, name);
+            }
+        }
+        y
+    }
+
+    fn legend_text(&mut self, x: f32, y: f32, text: &str) -> f32 {
+        self.canvas.text(Depth::Labels, (x, y), text, Font::SMALL, Paint::MUTED);
+        x + Font::SMALL.width(text) + 16.0
+    }
+}

@@ -1,0 +1,167 @@
+//! Draws what moves: the operations of clients, and the messages between nodes.
+
+use super::canvas::{Area, Depth, Font, Paint, Point, Stroke};
+use super::layout::{BAND_HEIGHT, OPERATION_HEIGHT};
+use super::{Figure, labels};
+use crate::{Anomaly, Cause, EventKind, MessageKind, TimelineEvent};
+
+const CLIENT: Stroke = Stroke::solid(Paint::INK, 1.3);
+pub(super) const MESSAGE: Stroke = Stroke::solid(Paint::MUTED, 1.1);
+pub(super) const REPLY: Stroke = Stroke::dashed(Paint::MUTED);
+pub(super) const REPAIR: Stroke = Stroke::solid(Paint::REPAIR, 2.0);
+
+impl Figure<'_> {
+    /// Draws a box that lasts from a request to its response.
+    pub(super) fn operation(&mut self, index: usize) {
+        let Some(&y) = self.geometry.lane_y.get(&index) else { return };
+        let request = &self.events[index];
+        let response = self.geometry.end.get(&index).map(|end| &self.events[*end]);
+        let start = self.geometry.x[index];
+        let end = self.geometry.end_x(index, request);
+        let area = Area { left: start - 7.0, right: end + 7.0, y, height: OPERATION_HEIGHT };
+        let box_bottom = y + OPERATION_HEIGHT / 2.0;
+        let (_, band_top) = self.port(index, y);
+        self.canvas.arrow((start, box_bottom), (start, band_top), CLIENT);
+        match response {
+            Some(response) if response.failed => {
+                self.canvas.dead_end((end, band_top), (end, box_bottom + 12.0))
+            }
+            Some(_) => self.canvas.arrow((end, band_top), (end, box_bottom), CLIENT),
+            None => {}
+        }
+        let success = response.filter(|response| matches!(response.status, Some(..400 | 404)));
+        let paint = if success.is_some() { Paint::ON_VALUE } else { Paint::INK };
+        let background = success.map_or(Paint::PAPER, |response| self.palette.paint(response));
+        self.canvas.fill(Depth::Labels, area, background);
+        if success.is_none() {
+            self.canvas.outline(
+                Depth::Labels,
+                area,
+                if response.is_some() { MESSAGE } else { REPLY },
+            );
+        }
+        let result = labels::result(response);
+        self.canvas.text(
+            Depth::Labels,
+            (start, y - 7.0),
+            &labels::label(request),
+            Font::STRONG,
+            paint,
+        );
+        self.canvas.text(
+            Depth::Labels,
+            (start, y + 8.5),
+            labels::level(request, response),
+            Font::SMALL,
+            paint,
+        );
+        self.canvas.text(
+            Depth::Labels,
+            (end - Font::TAG.width(&result), y + 8.5),
+            &result,
+            Font::TAG,
+            paint,
+        );
+        if let Some(response) = response {
+            self.mark(response, area);
+        }
+    }
+
+    /// Highlights a response that has a note, and refers to the footnote.
+    fn mark(&mut self, response: &TimelineEvent, area: Area) {
+        let Some(remark) = response.remark() else { return };
+        let known = self.notes.iter().position(|note| *note == remark);
+        let number = known.unwrap_or(self.notes.len()) + 1;
+        self.notes.extend(known.is_none().then_some(remark));
+        let tag = format!("{} ({number})", response.anomaly.map_or("lost update?", Anomaly::name));
+        self.canvas.outline(Depth::Labels, area, Stroke::solid(Paint::ALERT, 2.2));
+        let above = (area.left + 2.0, area.y - OPERATION_HEIGHT / 2.0 - 9.0);
+        self.canvas.label(above, &tag, Font::TAG, Paint::ALERT, Paint::PAPER);
+    }
+
+    /// Returns the point on the edge of an event's band that faces `toward_y`.
+    fn port(&self, index: usize, toward_y: f32) -> Point {
+        let node = &self.events[index].node;
+        let y = self.band_y(node);
+        let is_state = |event: &&TimelineEvent| {
+            matches!(event.kind, EventKind::Stored | EventKind::Gap)
+                && (event.node == *node || event.node.is_none())
+        };
+        let state = self.events[..=index].iter().rfind(is_state);
+        let has_band =
+            state.is_some_and(|state| state.kind == EventKind::Gap || state.version.is_some());
+        let offset =
+            if has_band || labels::is_vote(&self.events[index]) { BAND_HEIGHT / 2.0 } else { 2.0 };
+        (self.geometry.x[index], y + offset.copysign(toward_y - y))
+    }
+
+    /// Draws the arrow that ends at an event, and the event's label.
+    pub(super) fn message(&mut self, index: usize) {
+        let event = &self.events[index];
+        let x = self.geometry.x[index];
+        let y = self.band_y(&event.node);
+        match (event.kind, event.follows) {
+            (EventKind::Response | EventKind::Healed, _) => {}
+            (_, Some(cause)) if !self.geometry.is_drawn[cause] => {}
+            (EventKind::Lost, cause) => self.loss(event, cause.unwrap_or(index)),
+            (_, Some(cause)) if self.events[cause].node != event.node => {
+                let stroke = match event.kind {
+                    EventKind::Reply => REPLY,
+                    _ if event.message == Some(MessageKind::Verdict) => REPLY,
+                    _ if labels::is_repair(&self.events[cause]) => REPAIR,
+                    _ => MESSAGE,
+                };
+                let from = self.port(cause, y);
+                self.canvas.arrow(from, self.port(index, from.1), stroke);
+            }
+            // The node has pulled the record, so only its arrival was observed.
+            (_, None) if event.cause == Some(Cause::AntiEntropy) && event.peer.is_some() => {
+                let peer_y = self.band_y(&event.peer);
+                let from = (x - 8.0, peer_y + (BAND_HEIGHT / 2.0).copysign(y - peer_y));
+                self.canvas.arrow(from, self.port(index, peer_y), REPAIR);
+            }
+            _ => {}
+        }
+        if labels::is_vote(event) {
+            let is_accepted = event.message == Some(MessageKind::Accept) && !event.failed;
+            self.badge((x, y), &event.label, is_accepted, event.failed);
+        } else if self.geometry.captions.contains(&index) {
+            let (font, paint) = match event.kind {
+                EventKind::Stored => (Font::TAG, Paint::REPAIR),
+                EventKind::Received => (Font::TAG, Paint::ALERT),
+                _ => (Font::SMALL, Paint::INK),
+            };
+            self.canvas.label(
+                (x + 7.0, y - BAND_HEIGHT / 2.0 - 9.0),
+                &event.label,
+                font,
+                paint,
+                Paint::PAPER,
+            );
+        }
+    }
+
+    /// Draws a lost message or reply at the last point that it is known to have reached.
+    fn loss(&mut self, event: &TimelineEvent, last_seen: usize) {
+        if self.geometry.end.contains_key(&last_seen) {
+            // It was only late, and its arrival has an arrow.
+            return;
+        }
+        let is_reply = self.events[last_seen].node != event.node;
+        let target_y = self.band_y(if is_reply { &event.node } else { &event.peer });
+        let from = self.port(last_seen, target_y);
+        let short_of_target = target_y - (BAND_HEIGHT / 2.0 + 12.0).copysign(target_y - from.1);
+        self.canvas.dead_end(from, (from.0 + 7.0, short_of_target));
+    }
+
+    pub(super) fn badge(&mut self, (x, y): Point, text: &str, is_filled: bool, is_rejection: bool) {
+        let half = Font::TAG.width(text) / 2.0;
+        let area = Area { left: x - half - 3.5, right: x + half + 3.5, y, height: 17.0 };
+        let paint = if is_rejection { Paint::ALERT } else { Paint::INK };
+        let (background, ink) =
+            if is_filled { (paint, Paint::PAPER) } else { (Paint::PAPER, paint) };
+        self.canvas.fill(Depth::Labels, area, background);
+        self.canvas.outline(Depth::Labels, area, Stroke::solid(paint, 1.0));
+        self.canvas.text(Depth::Labels, (x - half, y), text, Font::TAG, ink);
+    }
+}

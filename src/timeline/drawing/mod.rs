@@ -1,0 +1,74 @@
+//! Draws a timeline as SVG: clients at the top, then one band per node, then faults and notes.
+//! Color is never the only signal, so the picture also works in gray.
+
+mod canvas;
+mod disks;
+mod labels;
+mod layout;
+mod margins;
+mod messages;
+mod palette;
+
+use crate::{EventKind, Timeline, TimelineEvent};
+use canvas::{Canvas, Depth, escape};
+use layout::{Geometry, TOP};
+use palette::Palette;
+
+pub fn draw(timeline: &Timeline) -> String {
+    let events = &timeline.events;
+    let geometry = &Geometry::of(timeline);
+    let mut figure = Figure {
+        events,
+        geometry,
+        palette: Palette::of(events),
+        canvas: Canvas::default(),
+        notes: Vec::new(),
+    };
+    figure.bands();
+    figure.hints();
+    for (index, event) in events.iter().enumerate() {
+        match event.kind {
+            EventKind::Fault => figure.fault(index),
+            EventKind::Request => figure.operation(index),
+            _ if geometry.is_drawn[index] => figure.message(index),
+            _ => {}
+        }
+        if geometry.is_drawn[index] {
+            figure.tooltip(index);
+        }
+    }
+    let title = format!("Timeline of {}", labels::shortened(&timeline.key, 36));
+    let height = figure.margins(&title);
+    let lanes = format!(r#"data-top="{TOP}" data-bottom="{}""#, geometry.bottom);
+    figure.canvas.finish((geometry.right + 16.0, height), &title, &lanes)
+}
+
+struct Figure<'a> {
+    events: &'a [TimelineEvent],
+    geometry: &'a Geometry<'a>,
+    palette: Palette<'a>,
+    canvas: Canvas,
+    /// The footnotes, which are numbered from 1.
+    notes: Vec<String>,
+}
+
+impl Figure<'_> {
+    fn band_y(&self, node: &Option<String>) -> f32 {
+        let y = node.as_deref().and_then(|node| self.geometry.band_y.get(node));
+        y.copied().unwrap_or(self.geometry.nodes_top)
+    }
+
+    /// Adds the sentence of an event. The console also finds its position here.
+    fn tooltip(&mut self, index: usize) {
+        let event = &self.events[index];
+        let x = self.geometry.x[index];
+        let spot = format!(
+            r#"<circle cx="{x:.1}" cy="{}" r="9" fill-opacity="0"/>"#,
+            self.band_y(&event.node)
+        );
+        let text = escape(&event.text);
+        let group =
+            format!(r#"<g data-event="{index}" data-x="{x:.1}"><title>{text}</title>{spot}</g>"#);
+        self.canvas.markup(Depth::Front, &group);
+    }
+}

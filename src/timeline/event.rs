@@ -1,0 +1,141 @@
+//! The event model, which is also the JSON of `a3 dev timeline`. All its text is printable.
+
+use std::ops::Not;
+
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Timeline {
+    pub key: String,
+    pub nodes: Vec<String>,
+    /// In real-time order, so a cause always precedes its effects.
+    pub events: Vec<TimelineEvent>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TimelineEvent {
+    pub kind: EventKind,
+    /// `None` for a gap that affects all nodes.
+    pub node: Option<String>,
+    /// Unix time on the machine's clock, which injected clock faults do not affect.
+    pub at_ms: u64,
+    /// One plain sentence.
+    pub text: String,
+    /// A few words for the picture.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub label: String,
+    /// The other end of a message, or the node that a hint is meant for.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub peer: Option<String>,
+    /// The index of the event that led to this one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub follows: Option<usize>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub message: Option<MessageKind>,
+    /// Shortened if it is long.
+    pub value: Option<String>,
+    #[serde(skip_serializing_if = "Not::not")]
+    pub tombstone: bool,
+    pub version: Option<String>,
+    /// The position of the version among those of this timeline, from 1.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rank: Option<usize>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cause: Option<Cause>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub level: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub status: Option<u16>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub strict: Option<bool>,
+    /// Whether a replica rejected the message, or a response never reached its client.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub failed: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub anomaly: Option<Anomaly>,
+    /// Why this response deserves attention.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub note: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum EventKind {
+    Request,
+    Response,
+    Sent,
+    /// A node has handled a message that changed neither its record nor its hints.
+    Received,
+    /// A reply has reached the sender of a message.
+    Reply,
+    /// The sender has given up on a message.
+    Lost,
+    /// The record on a disk has changed. Without a version, it was removed.
+    Stored,
+    Hinted,
+    HintRemoved,
+    Fault,
+    Healed,
+    /// Events are missing, so a disk's contents are unknown until its next `Stored`.
+    #[default]
+    Gap,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum MessageKind {
+    Read,
+    Write,
+    Hint,
+    Handoff,
+    ReadRepair,
+    AntiEntropy,
+    Prepare,
+    Accept,
+    /// Passes a conditional write to the key's proposer.
+    Forward,
+    Verdict,
+}
+
+/// Why a record changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Cause {
+    Write,
+    Hint,
+    ReadRepair,
+    AntiEntropy,
+    Expiry,
+    Transfer,
+    Purge,
+    Drop,
+    /// The message that caused the change is not part of this timeline.
+    Unknown,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Anomaly {
+    /// A newer write was acknowledged before this read began.
+    StaleRead,
+    /// This write was acknowledged, but lost to one that was acknowledged before it began.
+    LostWrite,
+}
+
+impl Anomaly {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::StaleRead => "STALE READ",
+            Self::LostWrite => "LOST WRITE",
+        }
+    }
+}
+
+impl TimelineEvent {
+    /// Returns the note, preceded by the name of the anomaly.
+    pub fn remark(&self) -> Option<String> {
+        let note = self.note.as_ref()?;
+        Some(self.anomaly.map_or(note.clone(), |anomaly| format!("{}: {note}", anomaly.name())))
+    }
+}

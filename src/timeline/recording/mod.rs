@@ -1,0 +1,33 @@
+//! Nodes report what they observe to `a3 dev`, which keeps it in bounded memory.
+//!
+//! All nodes of `a3 dev` run on one machine. Its monotonic clock therefore orders their
+//! observations causally, whatever their wall clocks say.
+
+mod collector;
+pub(crate) mod frame;
+pub(crate) mod history;
+mod network;
+pub(crate) mod observation;
+mod recorder;
+
+use rustix::time::{ClockId, clock_gettime};
+
+pub use collector::Collector;
+pub use history::{ActiveFault, RecentKey};
+pub use network::{RecordedHandler, RecordedPeers};
+pub use observation::{ClientRequest, ClientResponse, Excerpt, Precondition, RequestAction};
+pub use recorder::Recorder;
+
+/// Nanoseconds on the machine's monotonic clock. No two observations of a node have the same
+/// moment, so it also identifies a request or a message.
+pub type Moment = u64;
+
+fn now() -> Moment {
+    let time = clock_gettime(ClockId::Monotonic);
+    time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
+}
+
+#[expect(clippy::disallowed_methods, reason = "the recording is not part of the simulation")]
+fn spawn(work: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
+    std::thread::Builder::new().name("a3-timeline".into()).spawn(work).map(drop)
+}

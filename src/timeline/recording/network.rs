@@ -1,0 +1,216 @@
+//! Wrappers around both ends of a node's network, which record the messages about keys.
+
+use std::sync::Arc;
+
+use a3_ports::{
+    CallKind, Deliveries, Delivery, Destination, Header, Inbox, PeerError, PeerHandler, PeerReply,
+    PeerRequest, Peers, ReplicaCall, ReplicaReply, ReplicaRequest, ReplicaResult, ReplyTo,
+};
+use a3_types::{InstanceId, Key, NodeNum, ReplyError};
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::Recorder;
+use super::observation::{Loss, Observation, Reaction, RecordExcerpt, Subject, SubjectId};
+use crate::MessageKind;
+
+type PeerFuture = BoxFuture<'static, Result<PeerReply, PeerError>>;
+
+/// The sending end. It wraps the injected faults, so it also sees the messages that they lose.
+pub struct RecordedPeers {
+    pub me: NodeNum,
+    pub inner: Arc<dyn Peers>,
+    pub recorder: Arc<Recorder>,
+}
+
+impl Peers for RecordedPeers {
+    fn send(&self, to: NodeNum, call: ReplicaCall, mut reply_to: ReplyTo) {
+        let is_local = to == self.me;
+        if let Some((kind, subject)) = describe(&call, is_local) {
+            let sent =
+                self.recorder.record(call.request.key(), &Observation::Sent { to, kind, subject });
+            if !is_local {
+                let key = call.request.key().clone();
+                let recorder = Arc::clone(&self.recorder);
+                reply_to = tapped(reply_to, move |result| {
+                    recorder.record(&key, &Observation::Answered { sent, result });
+                });
+            }
+        }
+        self.inner.send(to, call, reply_to);
+    }
+
+    fn call(&self, to: Destination, request: PeerRequest, deadline: Instant) -> PeerFuture {
+        let Destination::Member(peer) = to else { return self.inner.call(to, request, deadline) };
+        let recorder = Arc::clone(&self.recorder);
+        let forwarded = proposal_of(&request).map(|(key, op)| {
+            let sent =
+                recorder.record(&key, &sent(peer, MessageKind::Forward, SubjectId::Forward(op)));
+            (key, op, sent)
+        });
+        Box::pin(self.inner.call(to, request, deadline).inspect(move |result| {
+            match (forwarded, result) {
+                (Some((key, op, _)), Ok(_)) => {
+                    recorder.record(&key, &received(peer, SubjectId::Verdict(op)));
+                }
+                (Some((key, _, sent)), Err(error)) => {
+                    recorder
+                        .record(&key, &Observation::Answered { sent, result: Err(loss(error)) });
+                }
+                (None, Ok(PeerReply::Differences(difference))) => {
+                    for (key, record) in &difference.records {
+                        recorder.record(
+                            key,
+                            &Observation::Fetched { from: peer, version: record.version },
+                        );
+                    }
+                }
+                (None, _) => {}
+            }
+        }))
+    }
+
+    fn set_peer(&self, node: NodeNum, instance: InstanceId, mesh_address: &str) {
+        self.inner.set_peer(node, instance, mesh_address);
+    }
+
+    fn is_connected(&self, to: NodeNum) -> bool {
+        self.inner.is_connected(to)
+    }
+
+    fn addresses_of(&self, seed: &str) -> Vec<String> {
+        self.inner.addresses_of(seed)
+    }
+}
+
+/// The receiving end.
+pub struct RecordedHandler {
+    pub inner: Arc<dyn PeerHandler>,
+    pub recorder: Arc<Recorder>,
+}
+
+impl PeerHandler for RecordedHandler {
+    fn deliver(&self, from: NodeNum, instance: Option<InstanceId>, batch: Deliveries) {
+        let tap = |Delivery { call, mut reply_to }| {
+            if let Some((_, Subject { id: subject, .. })) = describe(&call, instance.is_none()) {
+                let key = call.request.key().clone();
+                let recorder = Arc::clone(&self.recorder);
+                reply_to = tapped(reply_to, move |result| {
+                    if let Ok(reply) = result {
+                        recorder.record(&key, &Observation::Handled { from, subject, reply });
+                    }
+                });
+            }
+            Delivery { call, reply_to }
+        };
+        self.inner.deliver(from, instance, batch.into_iter().map(tap).collect());
+    }
+
+    fn handle(self: Arc<Self>, from: Header, request: PeerRequest) -> PeerFuture {
+        let inner = Arc::clone(&self.inner);
+        let Some((key, op)) = proposal_of(&request) else { return inner.handle(from, request) };
+        self.recorder.record(&key, &received(from.node, SubjectId::Forward(op)));
+        Box::pin(inner.handle(from, request).inspect(move |result| {
+            if result.is_ok() {
+                self.recorder
+                    .record(&key, &sent(from.node, MessageKind::Verdict, SubjectId::Verdict(op)));
+            }
+        }))
+    }
+
+    fn header(&self, to: Option<InstanceId>) -> Header {
+        self.inner.header(to)
+    }
+
+    fn admit(&self, from: &Header, to: Option<InstanceId>) -> Result<(), PeerError> {
+        self.inner.admit(from, to)
+    }
+
+    fn hear_clock(&self, from: &Header, asked: Instant) {
+        self.inner.hear_clock(from, asked);
+    }
+}
+
+/// Returns `None` for bookkeeping, and for a node's reads of its own disk, which its band shows.
+fn describe(call: &ReplicaCall, is_local: bool) -> Option<(MessageKind, Subject<'_>)> {
+    let mut proposed = None;
+    let (kind, id) = match &call.request {
+        ReplicaRequest::Read { .. } if is_local => return None,
+        ReplicaRequest::Remember { .. } => return None,
+        ReplicaRequest::Read { .. } => (MessageKind::Read, SubjectId::Read),
+        ReplicaRequest::Write { record, .. } => {
+            let kind = match call.kind {
+                CallKind::Client => MessageKind::Write,
+                CallKind::ReadRepair => MessageKind::ReadRepair,
+                CallKind::Handoff => MessageKind::Handoff,
+                CallKind::Background => MessageKind::AntiEntropy,
+            };
+            (kind, SubjectId::Write(record.version))
+        }
+        ReplicaRequest::Hint { target, record, .. } => {
+            (MessageKind::Hint, SubjectId::Hint(*target, record.version))
+        }
+        ReplicaRequest::Prepare { ballot, .. } => {
+            (MessageKind::Prepare, SubjectId::Prepare(*ballot))
+        }
+        ReplicaRequest::Accept { accepted, .. } => {
+            proposed = accepted.record.as_ref().map(RecordExcerpt::of);
+            (MessageKind::Accept, SubjectId::Accept(accepted.ballot))
+        }
+    };
+    Some((kind, Subject { id, proposed }))
+}
+
+fn proposal_of(request: &PeerRequest) -> Option<(Key, u64)> {
+    let PeerRequest::Propose { proposal, .. } = request else { return None };
+    Some((proposal.key.clone(), proposal.op.0.as_u64_pair().1))
+}
+
+fn sent(to: NodeNum, kind: MessageKind, id: SubjectId) -> Observation<'static> {
+    Observation::Sent { to, kind, subject: Subject { id, proposed: None } }
+}
+
+fn received(from: NodeNum, subject: SubjectId) -> Observation<'static> {
+    Observation::Handled { from, subject, reply: Reaction::Done }
+}
+
+fn loss(error: &PeerError) -> Loss {
+    if error.may_have_executed() { Loss::NoReply } else { Loss::NotSent }
+}
+
+/// Shows a reply to `observe` before passing it on.
+fn tapped(
+    reply_to: ReplyTo,
+    observe: impl FnOnce(Result<Reaction<'_>, Loss>) + Send + 'static,
+) -> ReplyTo {
+    ReplyTo::new(Arc::new(ReplyTap(Mutex::new(Some((reply_to, observe))))), 0)
+}
+
+struct ReplyTap<F>(Mutex<Option<(ReplyTo, F)>>);
+
+impl<F: FnOnce(Result<Reaction<'_>, Loss>) + Send> Inbox for ReplyTap<F> {
+    fn deliver(&self, _: u64, answer: ReplicaResult) {
+        use ReplicaReply as Reply;
+        let Some((reply_to, observe)) = self.0.lock().take() else { return };
+        let reason;
+        observe(match &answer {
+            Ok(Reply::Record { record, .. }) => {
+                Ok(Reaction::Has(record.as_ref().map(|r| r.version)))
+            }
+            Ok(Reply::Version { seen, .. }) => Ok(Reaction::Has(seen.map(|seen| seen.version))),
+            Ok(Reply::Stored { .. } | Reply::Hinted | Reply::Promised(_) | Reply::Accepted) => {
+                Ok(Reaction::Done)
+            }
+            Ok(Reply::Superseded { by }) => Ok(Reaction::Kept(by.version)),
+            Ok(Reply::Preempted { promised }) => Ok(Reaction::Preempted(*promised)),
+            Ok(Reply::BelowFloor { .. } | Reply::WrongEpoch { .. } | Reply::Refused(_)) => {
+                reason = ReplyError::of(&answer).to_string();
+                Ok(Reaction::Refused(&reason))
+            }
+            Err(error) => Err(loss(error)),
+        });
+        reply_to.send(answer);
+    }
+}

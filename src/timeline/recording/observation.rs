@@ -1,0 +1,186 @@
+//! What a node observes about a key. These types borrow their data, so recording never copies more
+//! than the start of a value.
+
+use a3_types::{Ballot, Content, NodeNum, Record, Version};
+use serde::{Deserialize, Serialize};
+
+use super::Moment;
+use crate::{Cause, MessageKind};
+
+const EXCERPT_BYTES_MAX: usize = 64;
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Observation<'a> {
+    Request(#[serde(borrow)] ClientRequest<'a>),
+    Response {
+        request: Moment,
+        response: ClientResponse<'a>,
+    },
+    /// `a3 dev drop` has discarded the response to the write with this version.
+    ResponseDropped(Version),
+    Sent {
+        to: NodeNum,
+        kind: MessageKind,
+        subject: Subject<'a>,
+    },
+    /// The receiver's side of a message.
+    Handled {
+        from: NodeNum,
+        subject: SubjectId,
+        reply: Reaction<'a>,
+    },
+    /// The sender's side of a reply.
+    Answered {
+        sent: Moment,
+        result: Result<Reaction<'a>, Loss>,
+    },
+    /// Anti-entropy has found this newer version at a peer.
+    Fetched {
+        from: NodeNum,
+        version: Version,
+    },
+    /// The cause is unknown to the disk if it was a message.
+    Row {
+        copy: Option<RecordExcerpt<'a>>,
+        cause: Cause,
+    },
+    Hint {
+        target: NodeNum,
+        copy: Option<RecordExcerpt<'a>>,
+        cause: Cause,
+    },
+    Fault {
+        label: &'a str,
+        text: &'a str,
+    },
+    Healed {
+        fault: Moment,
+        label: &'a str,
+    },
+    Gap(GapReason),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum GapReason {
+    /// Old events were dropped to limit memory.
+    Trimmed,
+    /// The node could not report its events.
+    Overflow,
+    /// The node began to commit a change, and never reported the end.
+    UnfinishedCommit,
+    /// The node started with a disk whose history was not recorded.
+    OtherDisk,
+}
+
+/// The start of a value, and its full length.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Excerpt<'a> {
+    #[serde(serialize_with = "super::frame::as_bytes")]
+    pub(crate) start: &'a [u8],
+    pub(crate) length: usize,
+}
+
+impl<'a> Excerpt<'a> {
+    pub fn of(value: &'a [u8]) -> Self {
+        Self { start: &value[..value.len().min(EXCERPT_BYTES_MAX)], length: value.len() }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct RecordExcerpt<'a> {
+    pub(crate) version: Version,
+    /// `None` for a tombstone.
+    #[serde(borrow)]
+    pub(crate) value: Option<Excerpt<'a>>,
+}
+
+impl<'a> RecordExcerpt<'a> {
+    pub(super) fn of(record: &'a Record) -> Self {
+        let value = match &record.content {
+            Content::Value { bytes, .. } => Some(Excerpt::of(bytes)),
+            Content::Tombstone => None,
+        };
+        Self { version: record.version, value }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ClientRequest<'a> {
+    pub action: RequestAction<'a>,
+    pub level: &'a str,
+    pub condition: Option<Precondition>,
+    pub ttl_ms: Option<u64>,
+    pub has_idempotency_key: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub enum RequestAction<'a> {
+    Get,
+    Put(#[serde(borrow)] Excerpt<'a>),
+    Delete,
+    Add(i64),
+    Merge(Excerpt<'a>),
+    Touch,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Precondition {
+    Absent,
+    Present,
+    Version(Version),
+    Other,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct ClientResponse<'a> {
+    pub status: u16,
+    /// The version that was read or written, or that failed the condition.
+    pub version: Option<Version>,
+    /// The value that was read.
+    pub value: Option<Excerpt<'a>>,
+    pub strict: Option<bool>,
+    /// For a read without a record: a tombstone up to this version may have been purged.
+    pub purged_up_to: Option<Version>,
+    /// The code of the problem, if the request failed.
+    pub problem: Option<&'a str>,
+}
+
+/// What a message is about.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Subject<'a> {
+    pub(crate) id: SubjectId,
+    /// The record of an accept. Competing proposals share a version, so that cannot identify it.
+    #[serde(borrow)]
+    pub(crate) proposed: Option<RecordExcerpt<'a>>,
+}
+
+/// The part of a message that both of its ends know, by which their observations are matched.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum SubjectId {
+    Read,
+    Write(Version),
+    Hint(NodeNum, Version),
+    Prepare(Ballot),
+    Accept(Ballot),
+    /// These two carry a part of the operation's id.
+    Forward(u64),
+    Verdict(u64),
+}
+
+/// What the receiver did with a message.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Reaction<'a> {
+    /// It did what the message asked.
+    Done,
+    Has(Option<Version>),
+    /// It kept this version, which is at least as new.
+    Kept(Version),
+    Preempted(Ballot),
+    Refused(&'a str),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Loss {
+    NotSent,
+    NoReply,
+}

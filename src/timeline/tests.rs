@@ -1,0 +1,203 @@
+use std::sync::Arc;
+
+use a3_ports::{CommitObserver as _, DiskChange, DiskChangeReason};
+use a3_types::{Content, Hlc, Key, NodeNum, Record, Version, Writer};
+
+use crate::recording::history::{HISTORY_BYTES_MAX, KeyHistories, LogEntry};
+use crate::recording::observation::{GapReason, Loss, Observation, Reaction, Subject, SubjectId};
+use crate::recording::*;
+use crate::*;
+
+const N1: NodeNum = NodeNum(1);
+const N2: NodeNum = NodeNum(2);
+const PUT: RequestAction = RequestAction::Put(Excerpt { start: b"v", length: 1 });
+
+fn key() -> Key {
+    Key::new("<k>").unwrap()
+}
+
+fn version(number: u64) -> Version {
+    Version::plain(Hlc(number), Writer(1))
+}
+
+fn change(number: u64, value: &[u8]) -> [DiskChange; 1] {
+    let record = Record::seal(&key(), version(number), Hlc(number), Content::value(value.to_vec()));
+    [DiskChange {
+        key: key(),
+        hint_for: None,
+        record: Some(record),
+        reason: DiskChangeReason::Request,
+    }]
+}
+
+/// Two recorders and their collector. Clients use n1.
+struct Recording {
+    collector: Collector,
+    n1: Arc<Recorder>,
+    n2: Arc<Recorder>,
+}
+
+impl Recording {
+    fn new() -> Self {
+        let collector = Collector::default();
+        let [n1, n2] =
+            [N1, N2].map(|node| Recorder::start(collector.connect(node, false).unwrap()).unwrap());
+        Self { collector, n1, n2 }
+    }
+
+    fn begin(&self, action: RequestAction, has_idempotency_key: bool) -> Moment {
+        let request = ClientRequest {
+            action,
+            level: "one",
+            condition: None,
+            ttl_ms: None,
+            has_idempotency_key,
+        };
+        self.n1.request(&key(), request)
+    }
+
+    fn end(&self, request: Moment, number: u64) {
+        let response =
+            ClientResponse { status: 200, version: Some(version(number)), ..Default::default() };
+        self.n1.response(&key(), request, response);
+    }
+
+    fn run(&self, action: RequestAction, number: u64) {
+        self.end(self.begin(action, false), number);
+    }
+
+    fn store(&self, number: u64, value: &[u8]) {
+        self.n2.before_commit(&change(number, value));
+        self.n2.after_commit();
+    }
+
+    async fn timeline(&self) -> Timeline {
+        let until = self.collector.catch_up(&[N1, N2]).await;
+        self.collector.timeline(key().as_bytes(), 0, until, u64::MAX / 2).unwrap()
+    }
+
+    async fn anomalies(&self) -> Vec<Anomaly> {
+        self.timeline().await.events.iter().filter_map(|event| event.anomaly).collect()
+    }
+}
+
+#[tokio::test]
+async fn old_version_is_an_anomaly_only_if_the_newer_write_was_acknowledged_first() {
+    for (action, anomaly) in [(RequestAction::Get, Anomaly::StaleRead), (PUT, Anomaly::LostWrite)] {
+        let recording = Recording::new();
+        let concurrent = recording.begin(action, false);
+        recording.run(PUT, 2);
+        recording.end(concurrent, 1);
+        assert_eq!(recording.anomalies().await, []);
+        recording.run(action, 1);
+        assert_eq!(recording.anomalies().await, [anomaly]);
+    }
+}
+
+#[tokio::test]
+async fn retries_and_dropped_responses_prove_nothing() {
+    let recording = Recording::new();
+    recording.run(PUT, 2);
+    recording.end(recording.begin(PUT, true), 1);
+    recording.run(PUT, 3);
+    recording.n1.response_dropped(&key(), version(3));
+    recording.run(RequestAction::Get, 2);
+    assert_eq!(recording.anomalies().await, []);
+}
+
+#[tokio::test]
+async fn overwriting_one_read_version_twice_gets_a_note() {
+    let recording = Recording::new();
+    let get = RequestAction::Get;
+    for (action, number) in [(get, 1), (PUT, 2), (get, 2), (get, 2), (PUT, 3), (PUT, 4)] {
+        recording.run(action, number);
+    }
+    let notes: Vec<_> =
+        recording.timeline().await.events.iter().filter_map(TimelineEvent::remark).collect();
+    assert!(
+        matches!(&notes[..], [note] if note.starts_with("2 reads returned v2, and 2 writes")),
+        "{notes:?}"
+    );
+}
+
+#[tokio::test]
+async fn change_is_attributed_to_the_message_that_arrived() {
+    let recording = Recording::new();
+    let id = SubjectId::Write(version(1));
+    let send = |kind| {
+        recording.n1.record(
+            &key(),
+            &Observation::Sent { to: N2, kind, subject: Subject { id, proposed: None } },
+        )
+    };
+    let [lost, handoff, _] =
+        [MessageKind::Write, MessageKind::Handoff, MessageKind::AntiEntropy].map(send);
+    recording.store(1, b"green");
+    recording
+        .n2
+        .record(&key(), &Observation::Handled { from: N1, subject: id, reply: Reaction::Done });
+    recording
+        .n1
+        .record(&key(), &Observation::Answered { sent: handoff, result: Ok(Reaction::Done) });
+    recording.n1.record(&key(), &Observation::Answered { sent: lost, result: Err(Loss::NoReply) });
+    let events = recording.timeline().await.events;
+    assert_eq!(events[3].text, "n2 stores green (v1), from the hint that n1 kept");
+    assert_eq!(events.iter().filter_map(|event| event.follows).collect::<Vec<_>>(), [1, 3, 0]);
+}
+
+#[tokio::test]
+async fn commit_that_never_finishes_is_a_gap() {
+    let recording = Recording::new();
+    recording.store(1, b"blue");
+    recording.n2.before_commit(&change(2, b"green"));
+    assert_eq!(recording.timeline().await.events.len(), 1);
+    recording.n2.close();
+    let kinds: Vec<_> = recording.timeline().await.events.iter().map(|event| event.kind).collect();
+    assert_eq!(kinds, [EventKind::Stored, EventKind::Gap]);
+}
+
+#[tokio::test]
+async fn trimmed_log_shows_a_gap_and_keeps_the_state_of_each_disk() {
+    let recording = Recording::new();
+    recording.store(1, b"blue");
+    (0..5000).for_each(|_| recording.run(RequestAction::Get, 1));
+    let timeline = recording.timeline().await;
+    assert_eq!(
+        (timeline.events[0].kind, timeline.events[1].value.as_deref()),
+        (EventKind::Gap, Some("blue"))
+    );
+    assert!(timeline.events.len() < 10_000 && draw(&timeline).contains(">blue<"));
+}
+
+#[test]
+fn busy_keys_do_not_push_out_a_quiet_one_and_memory_is_bounded() {
+    let mut encoded = postcard::to_stdvec(&Observation::ResponseDropped(version(1))).unwrap();
+    encoded.resize(1000, 0);
+    let entry = |at| LogEntry { at, node: N1, topic: frame::Topic::Other, encoded: &encoded };
+    let mut history = KeyHistories::default();
+    history.add(b"quiet", entry(1));
+    for (keys, is_kept) in [(500, true), (50_000, false)] {
+        for at in 2..50_000_u64 {
+            history.add(&(at % keys).to_le_bytes(), entry(keys + at));
+            assert!(history.memory <= HISTORY_BYTES_MAX);
+        }
+        assert_eq!(history.of(b"quiet", 0, u64::MAX).is_some(), is_kept);
+    }
+    history.add(b"quiet", entry(200_000));
+    assert_eq!(
+        history.of(b"quiet", 0, u64::MAX).unwrap()[0].what,
+        Observation::Gap(GapReason::Trimmed)
+    );
+}
+
+#[tokio::test]
+async fn keys_and_values_stay_short_harmless_text() {
+    let recording = Recording::new();
+    recording.store(1, b"<b>\x1b\0\xff");
+    recording.store(2, "€".repeat(1 << 20).as_bytes());
+    let timeline = recording.timeline().await;
+    assert_eq!(timeline.events[0].value.as_deref(), Some(r"<b>\u{1b}\u{0}\xff"));
+    assert_eq!(timeline.events[1].value, Some("€".repeat(21) + "… (3145728 bytes)"));
+    let svg = draw(&timeline);
+    assert!(svg.contains("&lt;b&gt;") && !svg.contains("<b>") && !svg.contains("<k>"));
+}
