@@ -1,0 +1,60 @@
+"""A retry gets its first result, wherever the result has been in the meantime."""
+
+import contextlib
+import pathlib
+import sqlite3
+import time
+
+from cluster import Cluster, Node, aim, check, free_ports, program, run, wait_until
+from release import Release
+
+ROWS = "WITH RECURSIVE n(i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM n LIMIT :count)"
+# Ten minutes at 2,000 writes per second, and then almost as many as a node accepts.
+FILLERS = {
+    1_200_000: "INSERT INTO result_log SELECT (:until << 16) + i, i % 256, randomblob(16), zeroblob(65), 0 FROM n",
+    8_700_000: "INSERT INTO results SELECT i * 256 / :count, CAST(printf('%016d', i) AS BLOB), :until, zeroblob(65), 0 FROM n",
+}
+
+
+def test_retries(options, tmp_path):
+    """After a rolling upgrade, kill -9 and a slot transfer, and beside millions of results in 256 MiB."""
+    first_results = {}
+
+    def write_and_retry(node, stage):
+        """A register keeps only the last eight results of its key, so most of these are in the log or the table."""
+        for name in [*first_results, *(f"{stage}-{n:03}" for n in range(120))]:
+            def add(name=name):
+                answer = node.ask("PATCH", f"/kv/k{int(name[-3:]) % 4}?add=1", None, {"Idempotency-Key": name})
+                return answer.ok and answer.version
+
+            version = wait_until(f"{name} has a result", add, 30)
+            assert first_results.setdefault(name, version) == version, name
+        total = sum(int(node.get(f"k{n}").body) for n in range(4))
+        check(total == len(first_results), f"{stage}: each of {total} additions counts once")
+
+    with Cluster(1, rf=1, executable=Release("0.4.0", tmp_path).program, MEMORY_BYTES_MAX="256MiB") as cluster:
+        old = cluster.nodes[0]
+        write_and_retry(old, "released")
+        new = Node(2, *free_ports(2), cluster.folder, {"SEEDS": f"127.0.0.1:{old.grpc}", "MEMORY_BYTES_MAX": "256MiB"}, program())
+        cluster.nodes.append(new)
+        new.start().wait_ready()
+        run(program(), "change", "--wait", "--host", new.url)
+        write_and_retry(new, "mixed")
+        old.executable = program()
+        for stage in ("upgraded", "killed"):
+            old.kill()
+            old.start().wait_ready()
+            write_and_retry(old, stage)
+        cluster.settle()
+        run(program(), "leave", "n1", "--yes", "--wait", "--host", new.url)
+        write_and_retry(new, "transferred")
+        for count, insert in list(FILLERS.items())[:1 if options.ci else 2]:
+            new.stop()
+            with contextlib.closing(sqlite3.connect(next(pathlib.Path(new.data).glob("*.db")))) as database, database:
+                database.execute(f"{ROWS} {insert}", {"count": count, "until": int(time.time() + 600) * 1000})
+            began = time.monotonic()
+            new.start().wait_ready()
+            seconds = time.monotonic() - began
+            aim(seconds <= 2, f"ready after {seconds:.1f} s with {count:,} more results")
+            write_and_retry(new, f"filled-{count}")
+            check(new.rss_mib() < 256, f"the node uses {new.rss_mib():.0f} MiB")
