@@ -11,6 +11,7 @@ use serde::Serialize;
 
 use crate::cli::CliError;
 use crate::cli::client::{Client, Host, HostArgs, RestResponse, block_on, fetch, key_path};
+use crate::cli::error::START_MEMBERS;
 use crate::cli::output::{self, Output, read};
 use crate::rest::NodeName;
 use crate::rest::cluster::ClusterBody;
@@ -65,8 +66,8 @@ impl Smoke {
             match check.done.iter().filter(|check| !check.ok).count() {
                 0 if is_json => Ok(()),
                 0 => output::line("all is well"),
-                1 => Err(CliError::Failed("1 check failed".into())),
-                n => Err(CliError::Failed(format!("{n} checks failed"))),
+                1 => Err(CliError::Failed(format!("1 check failed{START_MEMBERS}"))),
+                n => Err(CliError::Failed(format!("{n} checks failed{START_MEMBERS}"))),
             }
         })
     }

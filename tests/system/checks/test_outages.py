@@ -117,7 +117,7 @@ def outage_of(scenario: Scenario) -> Iterator[Outage]:
 
 def faults_of_message(outage: Outage, command: str, text: str) -> Iterator[str]:
     """A failure names a member that is down, and a way out. Advice that applies at once must help."""
-    if not (any(node.name in text for node in outage.down) and WAY_OUT.search(text)):
+    if not (any(node.name in text or f":{node.http}" in text for node in outage.down) and WAY_OUT.search(text)):
         yield f"{command}: no cause or no way out: {text}"
     if "--consistency one" in text and command.startswith("get") and not outage.a3(f"get {command.split()[1]} --consistency one")[0]:
         yield f"{command}: --consistency one does not help"
