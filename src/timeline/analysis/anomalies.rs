@@ -19,7 +19,8 @@ pub(super) struct Remark {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct AcknowledgedWrite {
     version: Version,
-    is_delete: bool,
+    /// Whether the key may rightly be absent afterward: it was deleted, or given a `ttl`.
+    allows_absence: bool,
 }
 
 /// What clients had been told at some moment.
@@ -27,6 +28,8 @@ struct AcknowledgedWrite {
 struct ClientKnowledge {
     newest_write: Option<AcknowledgedWrite>,
     newest_read: Option<Version>,
+    /// How many reads have returned that version.
+    readers: usize,
 }
 
 impl Narrator<'_> {
@@ -35,8 +38,8 @@ impl Narrator<'_> {
         let mut remarks = BTreeMap::new();
         let mut known = ClientKnowledge::default();
         let mut known_at_request = BTreeMap::new();
-        let mut reads: BTreeMap<Version, usize> = BTreeMap::new();
-        let mut overwrites: BTreeMap<Version, Vec<usize>> = BTreeMap::new();
+
+        let mut overwrites: BTreeMap<Version, Vec<(usize, usize)>> = BTreeMap::new();
         for (index, one) in self.all.iter().enumerate() {
             if let Observation::Request(request) = one.what {
                 known_at_request.insert(index, (request, known));
@@ -52,22 +55,27 @@ impl Narrator<'_> {
             remarks.extend(anomaly.map(|remark| (index, remark)));
             let version = response.version.unwrap_or_default();
             if request.action == RequestAction::Get {
-                known.newest_read = known.newest_read.max(Some(version));
-                *reads.entry(version).or_default() += 1;
+                if known.newest_read < Some(version) {
+                    known.newest_read = Some(version);
+                    known.readers = 0;
+                }
+                known.readers += usize::from(known.newest_read == Some(version));
                 continue;
             }
-            let is_delete = request.action == RequestAction::Delete;
+            let allows_absence =
+                request.action == RequestAction::Delete || request.ttl_ms.is_some();
             known.newest_write =
-                known.newest_write.max(Some(AcknowledgedWrite { version, is_delete }));
+                known.newest_write.max(Some(AcknowledgedWrite { version, allows_absence }));
             if let (RequestAction::Put(_), None, Some(read)) =
                 (request.action, request.condition, before.newest_read)
             {
-                overwrites.entry(read).or_default().push(index);
+                overwrites.entry(read).or_default().push((index, before.readers));
             }
         }
         // The recording cannot tell which client sent a request, so this is only a note.
         for (version, writes) in overwrites {
-            if let (readers @ 2.., [_, .., last]) = (reads[&version], &writes[..]) {
+            let readers = writes.iter().map(|(_, readers)| *readers).max().unwrap_or(0);
+            if let (2.., [_, .., (last, _)]) = (readers, &writes[..]) {
                 let read = if version == Version::default() {
                     "no value".into()
                 } else {
@@ -99,7 +107,7 @@ impl Narrator<'_> {
         let (anomaly, note) = match request.action {
             // One absence is as good as another.
             RequestAction::Get | RequestAction::Delete
-                if earlier.is_delete && response.value.is_none() =>
+                if earlier.allows_absence && response.value.is_none() =>
             {
                 return None;
             }

@@ -75,10 +75,10 @@ impl Narrator<'_> {
             }
             (Some(code), None, _) => (status.to_string(), code.to_owned()),
             (None, Some(record), Some(value)) => {
-                (format!("{} v{rank}", names::value(value)), record)
+                (format!("{} (v{rank})", names::value(value)), record)
             }
             (None, Some(record), None) if request.action != RequestAction::Get => {
-                (format!("{status} v{rank}"), format!("{record} is written"))
+                (format!("{status} (v{rank})"), format!("{record} is written"))
             }
             (None, ..) => (status.to_string(), "the key has no value".to_owned()),
         };

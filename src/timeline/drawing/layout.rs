@@ -80,7 +80,13 @@ impl<'a> Geometry<'a> {
             let is_repeated = event.kind == EventKind::Sent
                 && last_sent.insert(node, &event.label) == Some(&event.label);
             let needs = if is_repeated { Vec::new() } else { room_needed(event) };
-            x += step(event);
+            let is_fault =
+                |one: &TimelineEvent| matches!(one.kind, EventKind::Fault | EventKind::Healed);
+            let previous = events[..index].last().filter(|previous| is_fault(previous));
+            // One command can end a fault and begin another, with no healthy moment in between.
+            if !(is_fault(event) && previous.is_some_and(|one| one.at_ms == event.at_ms)) {
+                x += step(event);
+            }
             if let Some(cause) = event.follows.filter(|cause| *cause < index) {
                 x = x.max(self.x[cause] + least_width(&events[cause], Some(event)));
             }
@@ -150,12 +156,18 @@ impl<'a> Geometry<'a> {
             let is_node = |name: &Option<String>| name.as_ref() == Some(node);
             self.band_y.insert(node, y + BAND_HEIGHT / 2.0);
             y += BAND_HEIGHT;
+            let has_band = timeline.events.iter().any(|event| {
+                matches!(event.kind, EventKind::Stored | EventKind::Gap)
+                    && (is_node(&event.node) || event.node.is_none())
+            });
+            // The hints of a fallback hang directly from its line.
+            let offset = if has_band { 3.0 } else { 1.0 - BAND_HEIGHT / 2.0 };
             let hints = timeline
                 .events
                 .iter()
                 .filter(|event| event.kind == EventKind::Hinted && is_node(&event.node));
             for target in hints.filter_map(|event| event.peer.as_deref()).collect::<BTreeSet<_>>() {
-                self.hint_y.insert((node, target), y + 3.0 + HINT_HEIGHT / 2.0);
+                self.hint_y.insert((node, target), y + offset + HINT_HEIGHT / 2.0);
                 y += HINT_HEIGHT + 3.0;
             }
             y += spacing;
@@ -166,14 +178,13 @@ impl<'a> Geometry<'a> {
 
 fn choose_events(events: &[TimelineEvent]) -> Vec<bool> {
     use EventKind::{Lost, Received, Reply, Request, Sent};
-    let detailed_from = match events.len() {
-        ..=DETAILED_EVENTS_MAX => 0,
-        _ => events.iter().rposition(|event| event.kind == Request).unwrap_or(0),
-    };
+    let recent = events.len().saturating_sub(DETAILED_EVENTS_MAX);
+    let starts_detail = |index: &usize| *index == 0 || events[*index].kind == Request;
+    let detailed_from = (recent..events.len()).find(starts_detail).unwrap_or(recent);
     let mut is_drawn = vec![false; events.len()];
     let wanted = events.iter().enumerate().rev().filter(|(index, event)| {
         let is_message = matches!(event.kind, Sent | Received | Reply | Lost);
-        *index >= detailed_from || !is_message || labels::is_repair(event)
+        *index >= detailed_from || !is_message || event.failed || labels::is_repair(event)
     });
     wanted.take(DRAWN_EVENTS_MAX).for_each(|(index, _)| is_drawn[index] = true);
     is_drawn
@@ -182,12 +193,12 @@ fn choose_events(events: &[TimelineEvent]) -> Vec<bool> {
 /// Returns the distance from the previous event.
 fn step(event: &TimelineEvent) -> f32 {
     match event.kind {
-        EventKind::Request => 22.0,
+        EventKind::Request => 26.0,
         EventKind::Fault | EventKind::Healed => 14.0,
         EventKind::Sent if labels::is_repair(event) => 12.0,
         EventKind::Sent | EventKind::HintRemoved => 5.0,
         EventKind::Gap => 1.0,
-        _ => 9.0,
+        _ => 11.0,
     }
 }
 
@@ -196,7 +207,7 @@ fn least_width(event: &TimelineEvent, end: Option<&TimelineEvent>) -> f32 {
     match event.kind {
         EventKind::Request => labels::operation_width(event, end),
         EventKind::Fault => Font::TAG.width(&event.text) + 14.0,
-        _ => 12.0,
+        _ => 16.0,
     }
 }
 
@@ -211,6 +222,7 @@ fn room_needed(event: &TimelineEvent) -> Vec<(Track<'_>, f32)> {
     match event.kind {
         EventKind::Stored => [band].into_iter().chain(caption).collect(),
         EventKind::Gap => vec![band],
+        EventKind::Fault | EventKind::Healed => vec![(Track::Band, 0.0)],
         EventKind::Hinted | EventKind::HintRemoved => {
             vec![(Track::Hint(event.peer.as_deref()), Font::SMALL.width(&contents) + 14.0)]
         }

@@ -14,8 +14,8 @@ impl Figure<'_> {
     pub(super) fn margins(&mut self, title: &str) -> f32 {
         self.canvas.text(Depth::Labels, (12.0, 22.0), title, Font::TITLE, Paint::INK);
         let mut y = self.geometry.bottom + 16.0;
-        for (number, note) in (1..).zip(std::mem::take(&mut self.notes)) {
-            y = self.paragraph(y, &format!("({number}) {note}."), Paint::ALERT);
+        for (number, (note, paint)) in (1..).zip(std::mem::take(&mut self.notes)) {
+            y = self.paragraph(y, &format!("({number}) {note}."), paint);
         }
         let mut gaps = self.events.iter().filter(|event| event.kind == EventKind::Gap);
         if let Some(gap) = gaps.next_back() {

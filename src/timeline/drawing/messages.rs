@@ -22,6 +22,7 @@ impl Figure<'_> {
         let box_bottom = y + OPERATION_HEIGHT / 2.0;
         let (_, band_top) = self.port(index, y);
         self.canvas.arrow((start, box_bottom), (start, band_top), CLIENT);
+        let (_, band_top) = self.port(*self.geometry.end.get(&index).unwrap_or(&index), y);
         match response {
             Some(response) if response.failed => {
                 self.canvas.dead_end((end, band_top), (end, box_bottom + 12.0))
@@ -70,13 +71,14 @@ impl Figure<'_> {
     /// Highlights a response that has a note, and refers to the footnote.
     fn mark(&mut self, response: &TimelineEvent, area: Area) {
         let Some(remark) = response.remark() else { return };
-        let known = self.notes.iter().position(|note| *note == remark);
+        let paint = if response.anomaly.is_some() { Paint::ALERT } else { Paint::INK };
+        let known = self.notes.iter().position(|(note, _)| *note == remark);
         let number = known.unwrap_or(self.notes.len()) + 1;
-        self.notes.extend(known.is_none().then_some(remark));
+        self.notes.extend(known.is_none().then_some((remark, paint)));
         let tag = format!("{} ({number})", response.anomaly.map_or("lost update?", Anomaly::name));
-        self.canvas.outline(Depth::Labels, area, Stroke::solid(Paint::ALERT, 2.2));
+        self.canvas.outline(Depth::Labels, area, Stroke::solid(paint, 2.2));
         let above = (area.left + 2.0, area.y - OPERATION_HEIGHT / 2.0 - 9.0);
-        self.canvas.label(above, &tag, Font::TAG, Paint::ALERT, Paint::PAPER);
+        self.canvas.label(above, &tag, Font::TAG, paint, Paint::PAPER);
     }
 
     /// Returns the point on the edge of an event's band that faces `toward_y`.

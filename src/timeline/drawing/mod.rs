@@ -10,7 +10,7 @@ mod messages;
 mod palette;
 
 use crate::{EventKind, Timeline, TimelineEvent};
-use canvas::{Canvas, Depth, escape};
+use canvas::{Canvas, Depth, Paint, escape};
 use layout::{Geometry, TOP};
 use palette::Palette;
 
@@ -49,7 +49,7 @@ struct Figure<'a> {
     palette: Palette<'a>,
     canvas: Canvas,
     /// The footnotes, which are numbered from 1.
-    notes: Vec<String>,
+    notes: Vec<(String, Paint)>,
 }
 
 impl Figure<'_> {

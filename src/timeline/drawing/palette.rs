@@ -32,7 +32,7 @@ pub(super) struct Palette<'a>(BTreeMap<&'a str, Paint>);
 
 impl<'a> Palette<'a> {
     pub(super) fn of(events: &'a [TimelineEvent]) -> Self {
-        let values = || events.iter().filter_map(|event| event.value.as_deref());
+        let values = || events.iter().filter_map(identity);
         let mut paints: BTreeMap<_, _> =
             values().filter_map(|value| Some((value, named(value)?))).collect();
         let all = COLORS[..10].iter().map(|(_, color)| Paint::fixed(color));
@@ -46,8 +46,14 @@ impl<'a> Palette<'a> {
     }
 
     pub(super) fn paint(&self, event: &TimelineEvent) -> Paint {
-        event.value.as_deref().and_then(|value| self.0.get(value)).copied().unwrap_or(NEUTRAL)
+        identity(event).and_then(|value| self.0.get(value)).copied().unwrap_or(NEUTRAL)
     }
+}
+
+/// Shortened values may look the same although they differ, so their versions get the colors.
+fn identity(event: &TimelineEvent) -> Option<&str> {
+    let value = event.value.as_deref()?;
+    if value.contains('…') { event.version.as_deref() } else { Some(value) }
 }
 
 fn named(value: &str) -> Option<Paint> {

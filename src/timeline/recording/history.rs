@@ -159,7 +159,13 @@ impl KeyHistories {
         let mut busy: Vec<_> =
             self.logs.values_mut().filter(|log| log.bytes.len() > QUIET_LOG_BYTES).collect();
         busy.sort_unstable_by_key(|log| Reverse(log.bytes.len()));
+        let mut busy_bytes: usize = busy.iter().map(|log| log.bytes.capacity()).sum();
         for log in busy {
+            // Otherwise a flood of new keys would erase the few logs that somebody is watching.
+            if busy_bytes < HISTORY_BYTES_MAX / 8 {
+                break;
+            }
+            busy_bytes -= log.bytes.capacity();
             self.memory -= log.bytes.capacity();
             log.trim();
             self.memory += log.bytes.capacity();
@@ -230,7 +236,16 @@ impl KeyHistories {
         all.sort_by_key(|observed| observed.at);
         let first = *all.first()?;
         let faults = self.faults_during(&all, from.max(first.at));
-        all.extend(faults.into_iter().chain(self.gaps.iter().copied()));
+        let is_outdated = |gap: &Observed<'_>| {
+            let mut state = all.iter().take_while(|one| one.at < from);
+            state.any(|one| {
+                one.node == gap.node
+                    && one.at > gap.at
+                    && matches!(one.what, Observation::Row { .. })
+            })
+        };
+        let gaps: Vec<_> = self.gaps.iter().copied().filter(|gap| !is_outdated(gap)).collect();
+        all.extend(faults.into_iter().chain(gaps));
         all.sort_by_key(|observed| observed.at);
         if log.complete_from > 0 {
             all.insert(0, Observed { what: Observation::Gap(GapReason::Trimmed), ..all[0] });

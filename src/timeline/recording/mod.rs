@@ -23,6 +23,10 @@ pub use recorder::Recorder;
 pub type Moment = u64;
 
 fn now() -> Moment {
+    // Both keep counting while the machine sleeps, so their distance from Unix time is constant.
+    #[cfg(target_os = "linux")]
+    let time = clock_gettime(ClockId::Boottime);
+    #[cfg(not(target_os = "linux"))]
     let time = clock_gettime(ClockId::Monotonic);
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
