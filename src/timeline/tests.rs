@@ -115,7 +115,7 @@ async fn overwriting_one_read_version_twice_gets_a_note() {
     let notes: Vec<_> =
         recording.timeline().await.events.iter().filter_map(TimelineEvent::remark).collect();
     assert!(
-        matches!(&notes[..], [note] if note.starts_with("2 reads returned v2, and 2 writes")),
+        matches!(&notes[..], [note] if note.contains("v2, was read 2 times and then overwritten 2 times")),
         "{notes:?}"
     );
 }

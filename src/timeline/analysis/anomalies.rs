@@ -82,8 +82,8 @@ impl Narrator<'_> {
                     self.names.record(version)
                 };
                 let note = format!(
-                    "{readers} reads returned {read}, and {} writes then replaced it without a \
-                     condition. If they built on those reads, only one of the updates survives",
+                    "The same version, {read}, was read {readers} times and then overwritten {} times without a \
+                     condition. If the writes built on those reads, only one of the updates survives",
                     writes.len()
                 );
                 remarks.entry(*last).or_insert(Remark { anomaly: None, note });

@@ -74,8 +74,8 @@ impl Narrator<'_> {
             Observation::Hint { target, copy, cause } => Some(self.hint(node, target, copy, cause)),
             Observation::ResponseDropped(_) | Observation::Fetched { .. } => None,
             Observation::Fault { label, text } => plain(EventKind::Fault, label, text.to_owned()),
-            Observation::Healed { label, .. } => {
-                plain(EventKind::Healed, label, format!("the fault \"{label}\" ends"))
+            Observation::Healed { label, text, .. } => {
+                plain(EventKind::Healed, label, format!("a fault is healed ({text})"))
             }
             Observation::Gap(reason) => {
                 plain(EventKind::Gap, "not recorded", gap_text(node, reason))

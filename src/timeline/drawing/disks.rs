@@ -109,10 +109,13 @@ impl<'a> Figure<'a> {
             y,
             height: 18.0,
         };
-        let height = y + bar.height / 2.0 - self.geometry.nodes_top;
-        let column = Area { y: self.geometry.nodes_top + height / 2.0, height, ..bar };
         let node = Area { y: self.band_y(&event.node), height: BAND_HEIGHT + 6.0, ..bar };
-        self.canvas.tint(Depth::Shading, column, Paint::ALERT, 0.045);
+        // Concurrent faults share one shading, which would otherwise grow dark.
+        let height = self.geometry.bottom - self.geometry.nodes_top;
+        let left = bar.left.max(self.shaded_to);
+        let column = Area { left, y: self.geometry.nodes_top + height / 2.0, height, ..bar };
+        self.shaded_to = self.shaded_to.max(bar.right);
+        self.canvas.tint(Depth::Shading, column, Paint::ALERT, 0.06);
         self.canvas.tint(Depth::Shading, bar, Paint::ALERT, 0.08);
         self.canvas.outline(Depth::Bands, node, Stroke::dashed(Paint::ALERT));
         self.canvas.text(Depth::Labels, (bar.left + 7.0, y), &event.text, Font::TAG, Paint::ALERT);

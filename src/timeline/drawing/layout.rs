@@ -77,6 +77,9 @@ impl<'a> Geometry<'a> {
             }
             let node = event.node.as_deref();
             // The messages of one broadcast share a caption.
+            if matches!(event.kind, EventKind::Request | EventKind::Response) {
+                last_sent.remove(&node);
+            }
             let is_repeated = event.kind == EventKind::Sent
                 && last_sent.insert(node, &event.label) == Some(&event.label);
             let needs = if is_repeated { Vec::new() } else { room_needed(event) };

@@ -22,6 +22,7 @@ pub fn draw(timeline: &Timeline) -> String {
         geometry,
         palette: Palette::of(events),
         canvas: Canvas::default(),
+        shaded_to: 0.0,
         notes: Vec::new(),
     };
     figure.bands();
@@ -48,6 +49,7 @@ struct Figure<'a> {
     geometry: &'a Geometry<'a>,
     palette: Palette<'a>,
     canvas: Canvas,
+    shaded_to: f32,
     /// The footnotes, which are numbered from 1.
     notes: Vec<(String, Paint)>,
 }

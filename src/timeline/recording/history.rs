@@ -267,7 +267,7 @@ impl KeyHistories {
                     node: *node,
                     what: Observation::Fault { label, text },
                 });
-                let what = Observation::Healed { fault: *began, label };
+                let what = Observation::Healed { fault: *began, label, text };
                 shown.extend(ended.map(|at| Observed { at, node: *node, what }));
             }
         }

@@ -56,6 +56,7 @@ pub(crate) enum Observation<'a> {
     Healed {
         fault: Moment,
         label: &'a str,
+        text: &'a str,
     },
     Gap(GapReason),
 }
