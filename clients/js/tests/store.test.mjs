@@ -103,7 +103,7 @@ test("watch begins with the current state and ends with its signal", async () =>
 });
 
 test("silent node is skipped or times out", async () => {
-  const server = createServer(socket => socket.unref()).listen(0, "127.0.0.1").unref();
+  const server = createServer(socket => socket.unref().on("error", () => {})).listen(0, "127.0.0.1").unref();
   await once(server, "listening");
   const silent = `127.0.0.1:${/** @type {import("node:net").AddressInfo} */ (server.address()).port}`;
   await connect({ attemptTimeout: 1 }, `${silent},${nodes}`).put(newKey(), "a");
