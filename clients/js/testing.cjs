@@ -3,6 +3,9 @@
 
 const { execFile, spawn } = require("node:child_process");
 const { once } = require("node:events");
+const { mkdtemp, writeFile } = require("node:fs/promises");
+const { tmpdir } = require("node:os");
+const { join } = require("node:path");
 const { createInterface } = require("node:readline");
 const { connect } = require("./index.js");
 const { findProgram } = require("./lib/program.js");
@@ -15,6 +18,7 @@ const VARIABLES = ["A3_HOST", "A3_DEV_DIR", "A3_TOKEN", "A3_CA_FILE"];
 const QUOTED = VARIABLES.map((name) => `"$${name}"`).join(" ");
 const KEEPER = `printf '%s\\n' ${QUOTED}; read -r line; true`;
 const COMMAND_LIMITS = { timeout: 120_000, maxBuffer: 256 * 2 ** 20 };
+const REPORTED_KEYS = 5;
 
 /**
  * @typedef {object} ClusterOptions
@@ -44,6 +48,39 @@ const COMMAND_LIMITS = { timeout: 120_000, maxBuffer: 256 * 2 ** 20 };
 const program = () => process.env.A3_BINARY || findProgram();
 const inherited = () =>
   Object.fromEntries(Object.entries(process.env).filter(([name]) => !VARIABLES.includes(name)));
+
+/** Stands in for a part of a report, whose error must not hide the failure of the test. */
+const reason = (/** @type {Error & { stderr?: string }} */ error) =>
+  `  not available: ${(error.stderr || error.message).split("\n")[0]}`;
+
+/**
+ * @typedef {{ kind: string, node: string | null, at_ms: number, text: string, value?: string,
+ *   version?: string, cause?: string, anomaly?: string, [field: string]: unknown }} TimelineEvent
+ */
+
+/** What has happened to a key. */
+class Timeline {
+  /**
+   * @param {TimelineEvent[]} events
+   * @param {string} svg
+   */
+  constructor(events, svg) {
+    /** In causal order, as in `a3 dev timeline KEY -o json`. */
+    this.events = events;
+    /** One sentence per event. */
+    this.sentences = events.map((event) => event.text);
+    this.svg = svg;
+  }
+
+  /** Writes the picture to an SVG file. */
+  save(/** @type {string} */ path) {
+    return writeFile(path, this.svg);
+  }
+
+  toString() {
+    return this.sentences.join("\n");
+  }
+}
 
 /** Nodes count from 1, and durations are seconds. */
 class Cluster {
@@ -207,15 +244,45 @@ class Cluster {
     return this.#a3(words.map(String));
   }
 
-  /** Returns the faults so far, and the last lines of the nodes' logs. */
+  /** Returns the requests, messages and disk writes of this key so far, from any client. */
+  async timeline(/** @type {string} */ key) {
+    const svg = await this.#timeline("svg", key); // First, because its errors are plain text.
+    return new Timeline(JSON.parse(await this.#timeline("json", key)).events, svg);
+  }
+
+  /**
+   * Returns the faults so far, and the last lines of the nodes' logs. It also saves the timelines
+   * of the most recently used keys in a new temporary directory, and lists their paths.
+   */
   async report() {
-    const logs = await this.#a3(["dev", "logs", "--no-follow"]).catch(String);
+    const logs = await this.#a3(["dev", "logs", "--no-follow"]).catch(reason);
     return [
       "Faults and commands:",
       this.#commands.join("\n") || "  none",
       "Last lines of the nodes:",
       logs,
+      "Timelines of the most recently used keys:",
+      await this.#saveTimelines().catch(reason),
     ].join("\n");
+  }
+
+  async #saveTimelines() {
+    /** @type {{ key: string }[]} */
+    const recent = JSON.parse(await this.#timeline("json")).slice(0, REPORTED_KEYS);
+    if (!recent.length) return "  none";
+    const directory = await mkdtemp(join(tmpdir(), "a3-timelines-"));
+    const saving = recent.map(async ({ key }, index) => {
+      // The number keeps keys apart that differ only in what a file name cannot contain.
+      const name = `${index + 1}-${key.replace(/[^A-Za-z0-9]+/g, "-").slice(0, 60)}.svg`;
+      const path = join(directory, name);
+      await writeFile(path, await this.#timeline("svg", key));
+      return `  ${path}`;
+    });
+    return (await Promise.all(saving.map((line) => line.catch(reason)))).join("\n");
+  }
+
+  #timeline(/** @type {string} */ output, /** @type {string[]} */ ...key) {
+    return this.#a3(["dev", "timeline", "-o", output, "--", ...key]);
   }
 
   /**
@@ -226,7 +293,7 @@ class Cluster {
     return new Promise((resolve, reject) => {
       const options = { env: { ...inherited(), ...this.env }, ...COMMAND_LIMITS };
       execFile(program(), words, options, (error, stdout, stderr) => {
-        if (error) return reject(Object.assign(error, { message: error.message + stdout }));
+        if (error) return reject(Object.assign(error, { message: error.message + stdout, stderr }));
         // The CLI draws a trace on stderr, so that it stays out of a pipe.
         if (words.includes("--trace")) return resolve(stderr + stdout);
         process.stderr.write(stderr);
@@ -291,4 +358,4 @@ async function testCluster(context, options) {
   return starting;
 }
 
-module.exports = { Cluster, testCluster };
+module.exports = { Cluster, Timeline, testCluster };

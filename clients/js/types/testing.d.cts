@@ -40,6 +40,17 @@ export type VitestContext = {
         };
     };
 };
+export type TimelineEvent = {
+    kind: string;
+    node: string | null;
+    at_ms: number;
+    text: string;
+    value?: string;
+    version?: string;
+    cause?: string;
+    anomaly?: string;
+    [field: string]: unknown;
+};
 /** Nodes count from 1, and durations are seconds. */
 export class Cluster {
     /**
@@ -96,9 +107,34 @@ export class Cluster {
      * Runs a command of `a3` against this cluster, such as `run("status")`, and returns its output.
      */
     run(...words: (string | number)[]): Promise<string>;
-    /** Returns the faults so far, and the last lines of the nodes' logs. */
+    /** Returns the requests, messages and disk writes of this key so far, from any client. */
+    timeline(key: string): Promise<Timeline>;
+    /**
+     * Returns the faults so far, and the last lines of the nodes' logs. It also saves the timelines
+     * of the most recently used keys in a new temporary directory, and lists their paths.
+     */
     report(): Promise<string>;
     #private;
+}
+/**
+ * @typedef {{ kind: string, node: string | null, at_ms: number, text: string, value?: string,
+ *   version?: string, cause?: string, anomaly?: string, [field: string]: unknown }} TimelineEvent
+ */
+/** What has happened to a key. */
+export class Timeline {
+    /**
+     * @param {TimelineEvent[]} events
+     * @param {string} svg
+     */
+    constructor(events: TimelineEvent[], svg: string);
+    /** In causal order, as in `a3 dev timeline KEY -o json`. */
+    events: TimelineEvent[];
+    /** One sentence per event. */
+    sentences: string[];
+    svg: string;
+    /** Writes the picture to an SVG file. */
+    save(path: string): Promise<void>;
+    toString(): string;
 }
 /**
  * Starts a cluster that ends with this test of `node:test` or Vitest. If the test fails, it prints

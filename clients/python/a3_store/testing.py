@@ -1,28 +1,32 @@
 """A real cluster for tests, which breaks on command. With pytest, use the fixture `a3_cluster`."""
 
 import contextlib
+import json
 import os
+import re
 import shutil
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
 import a3_store
 from a3_store._program import find_program
 from a3_store._redirects import Redirect
 
-__all__ = ["Cluster", "ClusterError", "Fault"]
+__all__ = ["Cluster", "ClusterError", "Fault", "Timeline"]
 
 VARIABLES = ("A3_HOST", "A3_DEV_DIR", "A3_TOKEN", "A3_CA_FILE")
 # The cluster lives as long as this command. Its input ends if the tests are killed, so no node
 # outlives them.
 _KEEPER = "printf '%s\\n' " + " ".join(f'"${name}"' for name in VARIABLES) + "; read -r line; true"
 _COMMAND_SECONDS = 120
+_REPORTED_KEYS = 5
 
 
 class ClusterError(Exception):
@@ -55,6 +59,33 @@ class Fault:
 
     def __exit__(self, *_: object) -> None:
         self.heal()
+
+
+@dataclass(frozen=True)
+class Timeline:
+    """What has happened to a key. It prints as sentences, and a notebook draws it."""
+
+    events: list[dict[str, Any]]
+    """In causal order, as in `a3 dev timeline KEY -o json`."""
+    svg: str
+
+    @property
+    def sentences(self) -> list[str]:
+        """One sentence per event."""
+        return [event["text"] for event in self.events]
+
+    def save(self, path: str | os.PathLike[str]) -> None:
+        """Writes the picture to an SVG file."""
+        Path(path).write_text(self.svg, encoding="utf-8")
+
+    def __str__(self) -> str:
+        return "\n".join(self.sentences)
+
+    def __repr__(self) -> str:
+        return f"<Timeline of {len(self.events)} events>"
+
+    def _repr_svg_(self) -> str:
+        return self.svg
 
 
 class Cluster:
@@ -205,17 +236,50 @@ class Cluster:
         sys.stderr.write(done.stderr)
         return _Output(done.stdout)
 
+    def timeline(self, key: str) -> Timeline:
+        """Returns the requests, messages and disk writes of this key so far, from any client."""
+        svg = self._timeline("svg", key)  # First, because its errors are plain text.
+        return Timeline(json.loads(self._timeline("json", key))["events"], svg)
+
     def report(self) -> str:
-        """Returns the faults so far, and the last lines of the nodes' logs."""
-        logs = self._a3("dev", "logs", "--no-follow")
+        """Returns the faults so far, and the last lines of the nodes' logs.
+
+        It also saves the timelines of the most recently used keys in a new temporary directory,
+        and lists their paths.
+        """
         return "\n".join(
             [
                 "Faults and commands:",
                 *(self._commands or ["  none"]),
                 "Last lines of the nodes:",
-                logs.stdout + logs.stderr,
+                _or_reason(self._output, "dev", "logs", "--no-follow"),
+                "Timelines of the most recently used keys:",
+                _or_reason(self._save_timelines),
             ]
         )
+
+    def _save_timelines(self) -> str:
+        recent = json.loads(self._timeline("json"))[:_REPORTED_KEYS]
+        if not recent:
+            return "  none"
+        directory = tempfile.mkdtemp(prefix="a3-timelines-")
+
+        def save(number: int, key: str) -> str:
+            # The number keeps keys apart that differ only in what a file name cannot contain.
+            path = Path(directory, f"{number}-{re.sub('[^A-Za-z0-9]+', '-', key)[:60]}.svg")
+            path.write_text(self._timeline("svg", key), encoding="utf-8")
+            return f"  {path}"
+
+        return "\n".join(_or_reason(save, n, used["key"]) for n, used in enumerate(recent, 1))
+
+    def _timeline(self, output: str, *key: str) -> str:
+        return self._output("dev", "timeline", "-o", output, "--", *key)
+
+    def _output(self, *arguments: str) -> str:
+        done = self._a3(*arguments)
+        if done.returncode:
+            raise ClusterError(done.stderr.strip())
+        return done.stdout
 
     def _a3(self, *arguments: object) -> "subprocess.CompletedProcess[str]":
         return subprocess.run(
@@ -240,6 +304,14 @@ class Cluster:
 
     def _with_credentials(self, options: dict[str, Any]) -> dict[str, Any]:
         return {"token": self.env.get("A3_TOKEN"), "ca_file": self.env.get("A3_CA_FILE"), **options}
+
+
+def _or_reason(part: Callable[..., str], *arguments: object) -> str:
+    """Returns a part of a report. An error in it must not hide the failure of the test."""
+    try:
+        return part(*arguments)
+    except Exception as error:  # noqa: BLE001
+        return "  not available: " + str(error).partition("\n")[0]
 
 
 def _milliseconds(duration: float | timedelta) -> int:

@@ -4,6 +4,7 @@ import contextlib
 import os
 import pathlib
 import re
+import shutil
 import signal
 import subprocess
 
@@ -19,6 +20,16 @@ def test_waits(a3_cluster):
     a3_cluster.pause(1), a3_cluster.freeze(2)
     pathlib.Path("ready").symlink_to(a3_cluster.env["A3_DEV_DIR"])
     signal.pause()
+"""
+RUNS_A_CELL = """
+import sys, nbclient, nbformat
+cell = nbformat.v4.new_code_cell(sys.argv[1])
+notebook = nbclient.execute(nbformat.v4.new_notebook(cells=[cell]), kernel_name="python3")
+print(notebook.cells[0].outputs[-1].data["image/svg+xml"])
+"""
+WITHOUT_TIMELINES = """#!/bin/sh
+if [ "$2" = timeline ]; then echo "error: unrecognized subcommand" >&2; exit 2; fi
+exec "$REAL_BINARY" "$@"
 """
 WAITS_IN_JAVASCRIPT = """
 const { Cluster } = require("a3-store/testing");
@@ -43,6 +54,16 @@ def failure_of(*command: str) -> str:
     done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=300, check=False)
     assert done.returncode == 1, done.stdout
     return done.stdout
+
+
+def picture_in(report: str, key: str) -> str:
+    """Returns the picture whose path a failed test has printed, and deletes it."""
+    found = re.search(rf"/\S+/a3-timelines-\w+/1-{key}\.svg", report)
+    assert found, report
+    path = pathlib.Path(found[0])
+    picture = path.read_text()
+    shutil.rmtree(path.parent)
+    return picture
 
 
 def processes_with(mark: str) -> list[str]:
@@ -77,6 +98,7 @@ def test_pytest(tmp_path: pathlib.Path) -> None:
     report = failure_of(*runner, "--runxfail", "naive.py", "-k", "read_then_write")
     assert "AssertionError: customers have bought the same mug" in report and "a3 dev slow 1 100ms" in report, report
     assert all(report.count(f"{method} /kv/stock 200") >= 3 for method in ("GET", "PUT")), report
+    assert "stores 2" in picture_in(report, "stock")
 
     pathlib.Path("waits.py").write_text(WAITS_IN_PYTHON)
     kill_runner(*runner, "waits.py")
@@ -94,14 +116,46 @@ def test_javascript(tmp_path: pathlib.Path, runner: str) -> None:
     pathlib.Path("orders.test.mjs").write_text(code.replace("cut(1)", "drop(1)").replace('"orders"', '"orders", 2'))
     report = failure_of(*command)
     assert "a3 dev drop 1" in report and "PATCH /kv/orders" in report.partition("Last lines of the nodes")[2], report
+    assert "stores 2" in picture_in(report, "orders")
     kill_runner("node", "-e", WAITS_IN_JAVASCRIPT)
+
+
+def run_tests_of_packages(directory: pathlib.Path, topic: str) -> None:
+    node_app(directory)
+    for name in (f"python/tests/test_{topic}.py", f"js/tests/{topic}.test.mjs"):
+        shutil.copy(pathlib.Path(ROOT, "clients", name), directory)
+    run("node", "--test", f"{topic}.test.mjs")
+    run(python_app(directory, *PYTEST), "-m", "pytest", f"test_{topic}.py")
 
 
 def test_faults(tmp_path: pathlib.Path) -> None:
     """Each fault of both packages takes effect, and heals alone."""
+    run_tests_of_packages(tmp_path, "testing")
+
+
+def test_timelines(tmp_path: pathlib.Path) -> None:
+    """Both packages return timelines, and save those of any key under a safe name."""
+    run_tests_of_packages(tmp_path, "timeline")
+
+
+def test_notebook(tmp_path: pathlib.Path) -> None:
+    """The cell of the page draws its timeline in a Jupyter kernel."""
+    cell = re.findall(r"## Timelines.*?```python\n(.*?)```", PAGE.read_text(), re.DOTALL)[0]
+    picture = run(python_app(tmp_path, "ipykernel==6.29.5", "nbclient==0.10.2"), "-c", RUNS_A_CELL, cell)
+    assert "<svg" in picture and "stale read" in picture.lower(), picture
+
+
+def test_older_binary(tmp_path: pathlib.Path) -> None:
+    """A test shows its own failure, even if the binary has no timelines."""
+    older = tmp_path / "a3"
+    older.write_text(WITHOUT_TIMELINES)
+    older.chmod(0o755)
+    os.environ.update(REAL_BINARY=os.environ["A3_BINARY"], A3_BINARY=str(older))
     node_app(tmp_path)
-    for name in ("python/tests/test_testing.py", "js/tests/testing.test.mjs"):
-        source = pathlib.Path(ROOT, "clients", name)
-        pathlib.Path(source.name).write_text(source.read_text())
-    run("node", "--test", "testing.test.mjs")
-    run(python_app(tmp_path, *PYTEST), "-m", "pytest", "test_testing.py")
+    for language, name, runner in (
+        ("python", "test_orders.py", (python_app(tmp_path, *PYTEST), "-m", "pytest")),
+        ("js", "orders.test.mjs", ("node", "--test")),
+    ):
+        pathlib.Path(name).write_text(first_test(language).replace('"orders"', '"orders", 2'))
+        report = failure_of(*runner, name)
+        assert re.search("2 !?== 1", report) and "not available: error: unrecognized subcommand" in report, report
