@@ -80,11 +80,10 @@ export function update(snapshot) {
   remember(cluster.members);
   const gone = new Set(cluster.members.filter(member => !member.reachable).map(member => member.id));
   parts.cards.classList.toggle("few", cluster.members.length <= FEW);
-  const copies = cluster.members.reduce((all, member) => all + member.slots, 0);
   const shown = cluster.members.length < MANY ? parts.cards : parts.rows;
   if (!shown.parentNode) replace(parts.nodes, shown);
   if (shown === parts.rows) follow(parts.table.body, cluster.members, member => member.id, line, refreshLine);
-  else follow(parts.cards, cluster.members, member => member.id, card, (node, member) => refresh(node, member, snapshot, copies));
+  else follow(parts.cards, cluster.members, member => member.id, card, (node, member) => refresh(node, member, snapshot));
   if (drawn !== cluster.epoch) redraw(cluster.epoch, gone);
   parts.ring.gone(gone);
   parts.ring.rest(counted(cluster.members.length, "node"), `${counted(cluster.rf, "copy", "copies")} of each key`);
@@ -105,7 +104,8 @@ async function redraw(epoch, gone) {
 function hero(cluster, health) {
   const short = health.slots_total - health.slots_full;
   const kind = { healthy: "ok", degraded: "warn", unavailable: "bad" }[health.status];
-  const works = health.slots_without_writes ? `Writes fail or are late in ${counted(health.slots_without_writes, "slot")} of ${health.slots_total}.` : "Everything can be read and written.";
+  const failing = (what, slots) => (slots ? `${what} fail or are delayed in ${count(slots)} of ${health.slots_total} slots.` : "");
+  const works = [failing("Plain writes", health.slots_without_writes) || "Plain reads and writes work.", failing("Conditional and linearizable writes", health.slots_without_conditions)].join(" ").trim();
   const missing = short ? ` ${counted(short, "slot")} of ${health.slots_total} ${short === 1 ? "is" : "are"} missing a copy while ${names(health)} cannot be reached.` : "";
   const sick = health.sick.map(one => `${one.text[0] === "n" ? one.text : capital(one.text)}: ${one.advice}. `).join("");
   const said = {
@@ -171,11 +171,8 @@ function card(member) {
     el("footer", {}, el("span", { class: "facts" }), el("a", {})));
 }
 
-/**
- * @param {Element} node @param {Member} member @param {Snapshot} snapshot
- * @param {number} copies of all nodes
- */
-function refresh(node, member, snapshot, copies) {
+/** @param {Element} node @param {Member} member @param {Snapshot} snapshot */
+function refresh(node, member, snapshot) {
   const [kind, word] = condition(member);
   say(node.querySelector(".is"), kind, word);
   node.dataset.state = word;
@@ -187,7 +184,7 @@ function refresh(node, member, snapshot, copies) {
     ["p99", now(duration(member.latency_p99_ms))],
     ["Keys", count(member.keys)],
     ["Bytes", bytes(member.bytes)],
-    ["Slots", `${count(member.slots)} (${count((100 * member.slots) / copies)}%)`],
+    ["Slots", `${count(member.slots)} of ${snapshot.health.slots_total}`],
     ["Hints waiting", count(member.hints_owed)],
   ]);
   node.querySelector("dl").lastChild.classList.toggle("owed", member.hints_owed > 0);

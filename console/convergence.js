@@ -5,7 +5,7 @@
 import * as api from "./api.js";
 import { nameOf } from "./names.js";
 import { button, el, empty, panel, replace, table } from "./dom.js";
-import { chip, count, counted, moment, state } from "./format.js";
+import { chip, counted, listed, moment, state } from "./format.js";
 
 const CHUNKS = 16;
 /** Milliseconds between two refreshes of the visible map. */
@@ -16,7 +16,7 @@ const KEYS_MAX = 200;
 const SIGNS = { equal: "=", differs: "≠", unknown: "?" };
 
 const parts = {};
-let asked = 0, busy = false;
+let asked = 0, busy = false, drawn;
 
 export function create() {
   parts.map = el("div", {}, el("p", { class: "quiet" }, "Asking every pair of nodes …"));
@@ -38,13 +38,17 @@ export function refresh() {
 
 /** Compares the copies. With `keys`, it lists the keys that differ. @param {boolean} keys */
 async function compare(keys) {
-  if (busy) return;
+  if (busy && !keys) return;
   busy = true;
   asked = Date.now();
   if (keys) replace(parts.keys, el("p", { class: "quiet" }, "Comparing key by key …"));
   const answer = await api.convergence(keys);
   busy = false;
   asked = Date.now();
+  // A list of keys describes one moment, so it is removed once the map contradicts it.
+  const summary = answer.body?.pairs?.map(pair => pair.status).join();
+  if (!answer.ok || summary !== drawn) replace(parts.keys);
+  drawn = summary;
   if (!answer.ok) {
     replace(parts.said, state("bad", "unknown"));
     return replace(parts.map, empty(answer.problem.title, answer.problem.detail));
@@ -91,9 +95,11 @@ function inShort(pair) {
 
 function named(pairs) {
   const differing = pairs.filter(pair => pair.keys?.length);
-  if (!differing.length) return replace(parts.keys, el("p", {}, state("ok", "no key differs"), " (writes of the last five seconds are not compared)."));
+  const skipped = pairs.filter(pair => pair.reason || !pair.keys).map(pair => pair.nodes.join("–"));
+  const caveat = skipped.length > 0 && el("p", {}, state("warn", "incomplete"), ` ${listed(skipped)} could not be compared, so their keys may differ.`);
+  if (!differing.length) return replace(parts.keys, caveat || el("p", {}, state("ok", "no key differs"), " (writes of the last five seconds are not compared)."));
   const link = ({ key, key_base64 }) => el("li", {}, el("a", { class: "mono", href: `#keys/${nameOf(key, key_base64)}` }, key));
-  replace(parts.keys, ...differing.flatMap(pair => [
-    el("h3", {}, chip(pair.nodes[0]), " and ", chip(pair.nodes[1]), `: ${count(pair.differing)} differ`),
+  replace(parts.keys, caveat, ...differing.flatMap(pair => [
+    el("h3", {}, chip(pair.nodes[0]), " and ", chip(pair.nodes[1]), `: ${counted(pair.differing, "key differs", "keys differ")}`),
     el("ul", { class: "recent" }, ...pair.keys.slice(0, KEYS_MAX).map(link))]));
 }

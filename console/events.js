@@ -14,11 +14,11 @@ const hidden = new Set();
 let kept = 0;
 
 export function build(root) {
-  parts.list = el("ol", { class: "log", role: "log", "aria-live": "polite", "aria-label": "Events, the newest first" });
+  parts.list = el("ol", { class: "log" });
   parts.none = el("div", {}, empty("Nothing has happened yet", "Events appear here when nodes start or stop, and when copies are repaired."));
   parts.count = el("span", { class: "quiet" });
   const filters = el("div", { class: "filters", role: "group", "aria-label": "Kinds of events" }, ...KINDS.map(filter));
-  root.append(panel("Events", [filters, parts.none, parts.list], parts.count));
+  root.append(panel("Events", [filters, parts.none, el("div", { role: "log", "aria-label": "Events, the newest first" }, parts.list)], parts.count));
 }
 
 function filter(kind) {

@@ -35,6 +35,7 @@ export interface Health {
   slots_unavailable: number;
   slots_total: number;
   slots_without_writes: number;
+  slots_without_conditions: number;
   members_down: string[];
   sick: { text: string; advice: string }[];
   hints_pending: number;
@@ -132,16 +133,26 @@ export interface Way {
   refused_at: [number, number][];
   old: number;
   lost: number;
+  latency_ms: number | null;
   last_refused: ClientOperation[];
   last_old: ClientOperation[];
   last_lost: ClientOperation[];
   per_second: { answered: number[]; refused: number[]; old: number[] };
 }
 
-export interface ClientOperation { node: number; kind: "read" | "write"; begin_ms: number; end_ms: number; text: string }
+export interface ClientOperation { node: number; kind: "read" | "write"; value: number | null; begin_ms: number; end_ms: number; text: string }
 
 /** Texts have paragraphs, `code` and *words of the glossary*. `words` has the glossary's entry for each of these. */
-export interface Lesson { number: number; title: string; words: Record<string, string>; steps: Step[]; end: string }
+export interface Lesson {
+  number: number;
+  title: string;
+  words: Record<string, string>;
+  steps: Step[];
+  end: string;
+  key: string | null;
+  own: boolean;
+  challenge: { goal: string; hints: string[] } | null;
+}
 
 export interface Step {
   text: string;
@@ -156,13 +167,24 @@ export interface StepRun {
   lesson: number;
   step: number;
   running: boolean;
-  result: { passed: boolean; commands: { line: string; output: string; missing: string | null }[] } | null;
+  result: { passed: boolean; commands: CommandRun[]; verdict: string | null } | null;
+  since_ms: number | null;
   error: string | null;
-  trace: Trace | null;
 }
+
+export interface CommandRun { output: string; missing: string | null; earlier: { output: string; tries: number }[]; elapsed_ms: number }
 
 export interface Word { word: string; text: string; also: string[]; dynamo: string | null }
 
-export interface Trace { id: string; node: string; method: string; key: string; complete: boolean; nodes: string[]; steps: TraceStep[] }
-
-export interface TraceStep { at_us: number; node: string; kind: string; peer: string | null; label: string; detail: string }
+/** An event of a key's timeline. docs/timeline.md lists all fields. */
+export interface TimelineEvent {
+  kind: string;
+  node: string | null;
+  text: string;
+  value: string | null;
+  tombstone?: boolean;
+  version: string | null;
+  rank?: number;
+  anomaly?: "stale-read" | "lost-write";
+  note?: string;
+}

@@ -5,7 +5,7 @@
  * @typedef {import("../types").Way} Way @typedef {import("../types").Load} Load
  */
 import { attribute, button, el, follow, panel, replace, svg, table, text } from "../dom.js";
-import { colour, count, duration, listed, say } from "../format.js";
+import { count, duration, listed, say } from "../format.js";
 import { now, order } from "./control.js";
 import { needed } from "./setup.js";
 import { inline, term } from "./words.js";
@@ -15,11 +15,11 @@ const SECONDS = 60;
 /** A node counts as refusing for this many milliseconds after its last refusal, and a turn of the keys. */
 const RECENT_MS = 1_600;
 const WAYS = { one: "*one*", quorum: "*quorum*", linearizable: "*linearizable*", conditional: "quorum with a *condition*", add: "add" };
-const TWO_COPIES = "This cluster keeps two copies of each key. If a node fails, plain reads and writes go on. But *linearizable*, a *condition* and add need both copies, so they fail for the keys of that node. ";
+const TWO_COPIES = "This cluster keeps two copies of each key. If a node fails, plain reads and writes continue. However, *linearizable*, a *condition* and add need both copies, so they fail for the keys of that node. ";
 const CASES = {
   refused: ["refusal", "The node returned an error, or did not respond in time."],
-  old: ["old answer", "The read began after the write was acknowledged, and still returned an older value."],
-  lost: ["lost addition", "Two clients read the same number, and both stored the next one. Two additions count as one."],
+  old: ["stale read", "The read began after the write was acknowledged, and still returned an older value."],
+  lost: ["lost addition", "The addition was acknowledged, but a write that did not include it won."],
 };
 
 const parts = {};
@@ -27,20 +27,20 @@ const parts = {};
 const refusals = new Map();
 
 export function create() {
-  const { whole, body } = table("Answers of the clients", ["Level", "Now", "#Refused", "#", "#", ""]);
-  const [, , , old, lost, chart] = whole.querySelectorAll("th");
-  old.append(term("Old answers", "stale read"));
+  const { whole, body } = table("Results of the clients", ["Level", "Now", "#Latency", "#Refused", "#", "#", ""]);
+  const [, , , , old, lost, chart] = whole.querySelectorAll("th");
+  old.append(term("Stale reads", "stale read"));
   lost.append(term("Lost additions", "lost update"));
-  chart.append((parts.marks = svg("svg", { class: "marks", role: "img", "aria-label": "Faults in the last minute" })));
+  chart.append(el("span", { class: "hidden" }, "History"), (parts.marks = svg("svg", { class: "marks", role: "img", "aria-label": "Faults in the last minute" })));
   parts.rows = body;
   parts.case = el("div", { class: "case", role: "status" });
-  parts.all = el("div", { class: "clients" }, whole, el("p", { class: "legend" }, "Click a number to see its last case.",
-    el("span", {}, "Each second:", ...["answered", "old", "refused"].map(kind => el("span", { class: kind }, kind)))), parts.case);
+  parts.all = el("div", { class: "clients" }, whole, el("p", { class: "legend" }, "Click a count to see its latest example. Latency is the mean time per attempt over the last 10 s.",
+    el("span", {}, "Per second:", ...["answered", "old", "refused"].map(kind => el("span", { class: kind }, kind === "old" ? "stale" : kind)))), parts.case);
   parts.toggle = button("", () => {
     replace(parts.case);
     order({ do: "load", on: !now.dev.load?.running });
   });
-  const about = el("p", { class: "quiet" }, "A client at each node reads a counter, adds one and writes it back, in four ways. In the fifth, the store adds.");
+  const about = el("p", { class: "quiet" }, "A client at each node increments counters: by reading and writing them in four ways, and with the atomic add.");
   parts.three = button("Heal, and keep three copies", async () => {
     const wasRunning = now.dev.load?.running;
     parts.restarts = (await order({ do: "setup" })).ok && wasRunning;
@@ -88,8 +88,8 @@ function labels(marks) {
 
 /** @param {Way} way */
 function line({ way }) {
-  return el("tr", {}, el("th", { scope: "row" }, ...inline(WAYS[way])), el("td", { class: "now" }),
-    ...Object.keys(CASES).map(kind => el("td", { class: "number" }, button("", () => showCase(way, kind), { class: `link ${kind}`, title: `Show the last ${CASES[kind][0]}` }))),
+  return el("tr", {}, el("th", { scope: "row" }, ...inline(WAYS[way])), el("td", { class: "now" }), el("td", { class: "number latency", "data-label": "Latency" }),
+    ...Object.keys(CASES).map(kind => el("td", { class: "number", "data-label": `${CASES[kind][0]}s` }, button("", () => showCase(way, kind), { class: `link ${kind}`, title: `Show the last ${CASES[kind][0]}` }))),
     el("td", {}, svg("svg", { viewBox: `0 0 ${SECONDS} 1`, preserveAspectRatio: "none", "aria-hidden": "true" }, ...["answered", "old", "refused", "fault"].map(kind => svg("path", { class: kind })))));
 }
 
@@ -97,11 +97,12 @@ function line({ way }) {
 function refresh(row, way, load, marks) {
   const recent = RECENT_MS + way.keys.length * load.interval_ms, isRecent = way.last_refused[0]?.end_ms + recent > 1000 * load.seconds;
   const refusing = way.refused_at.filter(([node, total]) => {
-    const key = `${way.key} ${node}`, known = refusals.get(key);
+    const key = `${way.way} ${node}`, known = refusals.get(key);
     if (known?.total !== total) refusals.set(key, { total, at: isRecent ? Date.now() : 0 });
     return Date.now() - refusals.get(key).at < recent;
   }).map(([node]) => `n${node}`);
   say(row.children[1], ...(!load.running ? ["quiet", "stopped"] : refusing.length ? ["bad", `refused at ${listed(refusing)}`] : ["ok", "answered"]));
+  text(row.querySelector(".latency"), duration(way.latency_ms));
   for (const kind of Object.keys(CASES)) {
     const figure = row.querySelector(`button.${kind}`);
     text(figure, count(way[kind]));
@@ -118,10 +119,13 @@ function refresh(row, way, load, marks) {
 function showCase(name, kind) {
   const all = now.dev.load.ways.find(({ way }) => way === name)[`last_${kind}`].toSorted((a, b) => a.begin_ms - b.begin_ms);
   const begin = all[0]?.begin_ms, span = Math.max(1, ...all.map(one => one.end_ms - begin)), share = ms => `${(99 * ms) / span}%`;
+  const [first, second] = all.filter(one => one.kind === "read").map(one => one.value);
+  const race = kind === "lost" && Number.isInteger(first) && first === second ? `Both reads returned ${first}. ` : "";
   replace(parts.case,
     el("div", { class: "head" }, el("h3", {}, `The last ${CASES[kind][0]} at ${WAYS[name].replaceAll("*", "")}`), button("Close", () => replace(parts.case), { class: "link" })),
-    el("p", {}, all.length ? CASES[kind][1] : "The clients have no example of it yet."),
-    ...all.map(one => el("div", { class: `operation ${colour(`n${one.node}`)}` }, el("span", {}, one.text),
+    el("p", {}, all.length ? race + CASES[kind][1] : "The clients have no example of it yet."),
+    ...all.map(one => el("div", { class: "operation" }, el("span", {}, one.text),
       svg("svg", { "aria-hidden": "true" }, svg("rect", { x: share(one.begin_ms - begin), width: share(one.end_ms - one.begin_ms + span / 99), height: 12, rx: 3 })),
-      el("small", {}, `${count(one.begin_ms - begin)} to ${duration(one.end_ms - begin)}`))));
+      el("small", {}, `${count(one.begin_ms - begin)} to ${count(one.end_ms - begin)} ms`))));
+  parts.case.scrollIntoView({ block: "nearest" });
 }

@@ -4,7 +4,7 @@
  * @typedef {import("../types").Snapshot} Snapshot @typedef {import("../types").Dev} Dev
  */
 import { ask } from "../api.js";
-import { el, text } from "../dom.js";
+import { el, follow, text } from "../dom.js";
 
 /** For this many milliseconds, a snapshot may be older than a response. */
 const LAG_MS = 2_000;
@@ -13,7 +13,7 @@ const TOAST_MS = 8_000;
 /** @type {{ snapshot: Snapshot, dev: Dev, own: number, redraw: () => void }} */
 export const now = { redraw() {} };
 export const toast = el("p", { class: "notice toast", role: "alert" });
-let received = 0, timer, isMoving = false;
+let received = 0, timer, isMoving = false, selection;
 
 /** @param {Snapshot} snapshot */
 export function receive(snapshot) {
@@ -29,6 +29,21 @@ export const life = row => (!row.pid ? "dead" : row.state);
 export const amount = (fault, node) => new Map(now.dev.faults[fault]).get(node) ?? 0;
 /** @param {number} a @param {number} b */
 export const isCut = (a, b) => now.dev.faults.cuts.some(pair => a !== b && pair.includes(a) && pair.includes(b));
+
+/** The node that the fault buttons apply to. At first it is the last, which rarely serves the page. */
+export const selected = () => nodes().find(row => row.node === selection) ?? nodes().at(-1);
+
+/** @param {number} node */
+export function select(node) {
+  selection = node;
+  now.redraw();
+}
+
+/** A drop-down list of the nodes. @param {import("../dom.js").Props} props */
+export function nodePicker(props) {
+  const root = el("select", props);
+  return { root, draw: () => follow(root, nodes(), ({ node }) => String(node), ({ node }) => el("option", { value: node }, `n${node}`)) };
+}
 
 /** The request continues if the page moves. @param {object} request */
 export const send = request => ask("POST", "/dev", { body: JSON.stringify(request), headers: { "Content-Type": "application/json" }, keepalive: true });

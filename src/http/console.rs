@@ -30,9 +30,9 @@ use super::request::accept::prefers;
 use super::request::query::NoParameters;
 
 /// The page may load its own files and send requests to its own node. Trusted types keep its
-/// scripts from turning text into markup.
+/// scripts from turning text into markup, except for the picture that `dev/stage.js` shows.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
-    base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
+    base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types timeline";
 
 #[derive(Debug)]
 struct Asset {
@@ -85,7 +85,11 @@ const DEV_ASSETS: &[Asset] = assets! {
     "dev/network.js": MODULE;
     "dev/picture.js": MODULE;
     "dev/clients.js": MODULE;
-    "dev/trace.js": MODULE;
+    "dev/faults.js": MODULE;
+    "dev/timeline.js": MODULE;
+    "dev/workbench.js": MODULE;
+    "dev/player.js": MODULE;
+    "dev/stage.js": MODULE;
     "dev/learn.js": MODULE;
     "dev/setup.js": MODULE;
 };
@@ -179,7 +183,7 @@ mod tests {
     /// Maximum size of all files together, uncompressed, in bytes.
     const BYTES_MAX: usize = 110_000;
     /// The same for the files of `a3 dev`.
-    const DEV_BYTES_MAX: usize = 45_000;
+    const DEV_BYTES_MAX: usize = 75_000;
 
     fn all_assets() -> impl Iterator<Item = &'static Asset> {
         ASSETS.iter().chain(DEV_ASSETS)

@@ -1,6 +1,6 @@
 """The console in a headless Chromium, at node 1 of three: its views, its keys, a node that dies and comes back.
 
-Installs Debian's chromium. Leaves screenshots under target/scripts/: light, dark, and
+Installs Debian's chromium and axe-core (npm). Leaves screenshots under target/scripts/: light, dark, and
 360 pixels wide.
 """
 
@@ -13,7 +13,7 @@ from typing import Any, TypeAlias
 
 import nginx
 import pytest
-from browser import Browser, browsing, screenshot
+from browser import Browser, browsing, check_accessible, screenshot
 from cluster import Cluster, Node, check, note, say, wait_until
 from load import Load
 
@@ -378,12 +378,6 @@ def keyboard(page: Page) -> None:
         check(len(stops) == wanted and not unseen, f"{view}: {len(stops)} of {wanted} stops by Tab, each seen {unseen or ''}".rstrip())
 
 
-def unnamed(page: Page) -> list[str]:
-    """What can be used and has no name for who hears the page."""
-    return page.evaluate(f"""[...document.querySelectorAll(`{REACHABLE}`)].filter(e => e.checkVisibility()
-        && !(e.textContent.trim() || e.getAttribute('aria-label') || e.labels?.length)).map(e => e.outerHTML.slice(0, 80))""")
-
-
 # --- a node dies -----------------------------------------------------------------------------------------------------
 
 
@@ -398,6 +392,7 @@ def death_and_return(page: Page, cluster: Cluster) -> None:
     page.locator(".word", has_text="Degraded").wait_for(timeout=DEAD_WITHIN * 1000)
     wait_until("it is down", lambda: state_of(page, victim) == "down", 20)
     check("(1 down)" in page.title(), "the page's title says so, too")
+    page.get_by_text("Conditional and linearizable writes fail").wait_for()
     hinted = [f"hinted/{n}" for n in range(40)]
     check(all(cluster.nodes[0].put(key, b"v").ok for key in hinted), "writes go on")
     wait_until("hints are owed", lambda: int(card(page, victim).locator(".owed").inner_text().split()[-1]) > 0, 15)
@@ -413,6 +408,10 @@ def death_and_return(page: Page, cluster: Cluster) -> None:
     page.locator("#view-healing tbody tr", has_text="n3").first.wait_for()
     page.get_by_text("not fully compared").first.wait_for(timeout=20_000)
     check(page.locator(".map .cell.unknown").count() == 32, "the map says what is not known")
+    page.get_by_role("button", name="List the keys that differ").click()
+    page.get_by_text("n1–n3 and n2–n3 could not be compared").wait_for()
+    check(page.get_by_text("no key differs").count() == 0, "pairs that were not compared do not count as equal")
+    check_accessible(page, "healing with a dead node")
     screenshot(page, "console-healing-down.png", full_page=True)
     victim.start()
     go(page, "cluster")
@@ -464,9 +463,7 @@ def pictures(browser: Browser, node: Node) -> None:
                 page.locator(".map").wait_for()
             page.evaluate("scrollTo(0, 0)")
             screenshot(page, f"console-{view}-{name}.png", full_page=width < 1000)
-            wide = page.evaluate("document.documentElement.scrollWidth")
-            check(wide <= width, f"{view}, {name}: nothing sticks out ({wide} of {width} pixels)")
-            check(not unnamed(page), f"{view}, {name}: all that can be used has a name {unnamed(page) or ''}".rstrip())
+            check_accessible(page, f"{view}, {name}")
         page.context.close()
 
 

@@ -1,6 +1,6 @@
-"""The console of an `a3 dev` cluster in a headless Chromium: faults, clients, a lesson and a trace.
+"""The console of an `a3 dev` cluster in a headless Chromium: timelines, faults, clients, lessons and challenges.
 
-With `--picture docs/images`, it first makes learn.png and console.png there.
+With `--picture docs/images`, the case `views` first makes learn.png, console.png and console-timeline.png there.
 
 Installs what tests/system/run console installs. Leaves screenshots under target/scripts/.
 """
@@ -10,15 +10,17 @@ import contextlib
 import functools
 import json
 import os
+import pathlib
 import re
 import shutil
 import subprocess
 import tempfile
 import time
+import urllib.parse
 from collections.abc import Iterator
 from typing import Any, TypeAlias
 
-from browser import Browser, browsing, screenshot
+from browser import Browser, browsing, check_accessible, screenshot
 from cluster import ROOT, SETTINGS, Client, Cluster, Failed, adjacent_ports, check, debian, note, program, say, spawn, wait_until
 
 # Types of Playwright.
@@ -30,6 +32,20 @@ NODES = 3
 DEADLINE = 120
 # A short lesson with a fault and a question.
 LESSON = 4
+LAPTOP = {"width": 1366, "height": 768}
+PHONE = {"width": 360, "height": 740}
+HOSTILE = "</text><img src=x onerror=window.hurt=1><style>*{display:none}</style>&\"'"
+RESPONSE = r"n\d responds \d"
+OWN_LESSON = """# My lesson
+
+Another client changes the value.
+
+    $ a3 put mine blue
+    $ a3 get mine
+    ~ green
+
+Now it is green.
+"""
 
 
 class Dev:
@@ -49,11 +65,12 @@ class Dev:
 
 
 @contextlib.contextmanager
-def dev_cluster(*copies: str) -> Iterator[Dev]:
+def dev_cluster(*flags: str, nodes: int = NODES) -> Iterator[Dev]:
     with contextlib.ExitStack() as held:
         folder = held.enter_context(tempfile.TemporaryDirectory(prefix="a3-", ignore_cleanup_errors=True))
-        port, log = adjacent_ports(2 * NODES, held), os.path.join(folder, "dev.log")
-        options = [*copies, "--dir", os.path.join(folder, "cluster"), "--base-port", str(port), "--mesh-base-port", str(port + NODES)]
+        port, log = adjacent_ports(2 * nodes, held), os.path.join(folder, "dev.log")
+        ports = ["--base-port", str(port), "--mesh-base-port", str(port + nodes)]
+        options = [*flags, "--nodes", str(nodes), "--dir", os.path.join(folder, "cluster"), *ports]
         env = {name: value for name, value in os.environ.items() if name not in SETTINGS}
         process = spawn([program(), "dev", *options], log, {**env, "REQUEST_TIMEOUT": "10s"})
         dev = Dev(port)
@@ -72,7 +89,7 @@ def dev_cluster(*copies: str) -> Iterator[Dev]:
 
 
 def opened(browser: Browser, url: str, **options: Any) -> Page:
-    page = browser.page(**options)
+    page = browser.page(**{"viewport": LAPTOP, **options})
     page.set_default_timeout(DEADLINE * 1000)
     page.goto(url)
     page.locator("#connection", has_text="live").wait_for()
@@ -87,8 +104,58 @@ def line(page: Page, verb: str, a: int, b: int) -> Locator:
     return page.get_by_role("button", name=f"{verb} the link between n{a} and n{b}")
 
 
+def go(page: Page, view: str) -> None:
+    page.locator(f"#tab-{view}").click()
+    page.locator(f"#view-{view}").wait_for()
+
+
 def card(page: Page, node: int) -> Locator:
-    return page.locator(f"article[aria-label='Faults of n{node}']")
+    return page.locator(f".views li[data-key='{node}']")
+
+
+def inject(page: Page, node: int, fault: str) -> None:
+    page.get_by_role("combobox", name="Selected node").select_option(str(node))
+    press(page, fault)
+
+
+def healed(page: Page) -> None:
+    press(page, "Heal all")
+    wait_until("no fault is left", lambda: page.locator(".faulty:visible, .line.cut:visible").count() == 0, DEADLINE)
+
+
+def cut_off(page: Page, node: int) -> None:
+    inject(page, node, "Cut off")
+    page.get_by_role("button", name="Reconnect").wait_for()
+
+
+def drawn(page: Page, sentence: str) -> Locator:
+    """The events in the picture whose sentence matches this pattern."""
+    return page.locator(".stage:visible [data-event] > title", has_text=re.compile(sentence))
+
+
+def request(page: Page, method: str, node: int = 1, level: str = "quorum") -> None:
+    """Sends a request with the form, and waits until its response is drawn."""
+    before = drawn(page, RESPONSE).count()
+    page.get_by_role("combobox", name="To node").select_option(str(node))
+    page.get_by_role("combobox", name="Level").select_option(level)
+    page.get_by_role("button", name=method, exact=True).press("Enter")
+    drawn(page, RESPONSE).nth(before).wait_for(state="attached")
+
+
+def legible(page: Page, name: str) -> None:
+    """Checks the visible view on a phone and a laptop, dark and light."""
+    for size in (PHONE, LAPTOP):
+        page.set_viewport_size(size)
+        for scheme in ("dark", "light"):
+            page.emulate_media(color_scheme=scheme)
+            page.evaluate("scrollTo(0, 0)")
+            screenshot(page, f"learn-{name}-{size['width']}-{scheme}.png", full_page=size is PHONE)
+            check_accessible(page, f"{name}, {scheme}")
+
+
+def fits(page: Page, selector: str) -> None:
+    box = page.locator(f"{selector}:visible").bounding_box()
+    check(box["y"] + box["height"] <= LAPTOP["height"], f"{selector} is visible without scrolling")
 
 
 def way(page: Page, name: str) -> Locator:
@@ -101,9 +168,9 @@ def seconds_until(shown: Locator, began: float) -> float:
 
 
 def start_clients(page: Page) -> None:
+    go(page, "network")
     press(page, "Start the clients")
     way(page, "one").locator("path.answered[d*='M1 ']").wait_for(state="attached")
-    way(page, "quorum").locator(".now", has_text="answered").wait_for()
 
 
 def has_case(page: Page, kind: str, operations: int) -> bool:
@@ -114,6 +181,7 @@ def has_case(page: Page, kind: str, operations: int) -> bool:
 def clients(page: Page) -> None:
     say("A cut, and its end")
     start_clients(page)
+    way(page, "quorum").locator(".now", has_text="answered").wait_for()
     began = time.monotonic()
     line(page, "Cut", 1, 3).click()
     took = seconds_until(page.locator(".marks text", has_text="cut"), began)
@@ -127,14 +195,14 @@ def clients(page: Page) -> None:
     for kind, operations in (("old", 2), ("lost", 4)):
         wait_until(f"the last case of '{kind}'", functools.partial(has_case, page, kind, operations), DEADLINE)
     note("a click on a number shows its last case")
-    page.evaluate("scrollTo(0, 0)")
-    screenshot(page, "learn-network.png", full_page=True)
+    way(page, "quorum").locator(".latency", has_text=re.compile(r"\d m?s")).wait_for()
+    legible(page, "network")
     began = time.monotonic()
     line(page, "Restore", 1, 3).click()
     took = seconds_until(way(page, "quorum").locator(".now", has_text="answered"), began)
     note(f"a click restores a link, and the table shows answers after {took:.1f} s")
     zeros = [way(page, "quorum").locator("button.old").inner_text(), way(page, "conditional").locator("button.lost").inner_text()]
-    check(zeros == ["0", "0"], f"quorum had no old answer, and a condition lost no addition {zeros}")
+    check(zeros == ["0", "0"], f"quorum had no stale read, and a condition lost no addition {zeros}")
     check(way(page, "add").locator("button.lost").inner_text() == "0", "the store lost no addition of its own")
     press(page, "Stop the clients")
 
@@ -143,25 +211,23 @@ def faults(page: Page) -> None:
     say("Other faults")
     picture = page.locator("#view-network .net")
     for name, shown in (("Fill disk", "disk full"), ("Freeze disk", "disk frozen")):
-        press(card(page, 3), name)
+        inject(page, 3, name)
         wait_until(
             f"n3 is {shown}",
             lambda shown=shown: page.request.put(page.url.partition("#")[0] + "kv/k") and shown in card(page, 3).inner_text(),
             DEADLINE,
         )
+        picture.get_by_text(shown).wait_for()
         screenshot(page, "learn-sick.png")
-        press(card(page, 3), "Fix disk")
+        inject(page, 3, "Fix disk")
         note(f"{name}: the card shows '{shown}'")
     for name in ("Drop response", "Keep response"):
-        press(card(page, 3), name)
-    for name, shown in (("Slow down", "+200 ms"), ("Wrong clock", "clock +90 s"), ("Pause", "paused")):
-        press(card(page, 2), name)
+        inject(page, 3, name)
+    for name, shown in (("Slow down", "+200 ms"), ("Clock ahead", "clock +90 s"), ("Pause", "paused")):
+        inject(page, 2, name)
         picture.get_by_text(shown).first.wait_for()
         note(f"{name}: the picture shows '{shown}'")
-    press(page, "Heal all")
-    wait_until(
-        "no fault is left", lambda: not re.search("cut|ms|clock|paused", " ".join(picture.locator("text").all_text_contents())), DEADLINE
-    )
+    healed(page)
     note("Heal all ends them")
 
 
@@ -184,7 +250,7 @@ def setup(page: Page) -> None:
 def two_copies(page: Page, dev: Dev) -> None:
     say("Clients on a cluster with two copies")
     start_clients(page)
-    press(card(page, 3), "Kill")
+    inject(page, 3, "Kill")
     for name in ("linearizable", "conditional", "add"):
         way(page, name).locator(".now", has_text="refused at n1, n2 and n3").wait_for()
 
@@ -201,16 +267,65 @@ def two_copies(page: Page, dev: Dev) -> None:
     note("the button makes the third copy, and the clients start again")
 
 
-def trace(page: Page) -> None:
-    say("A trace")
-    press(page, "Trace a write")
-    page.locator("#view-network .trace .response .arrow").wait_for(state="attached")
-    lanes = page.locator("#view-network .lane").all_text_contents()
-    check(lanes[:2] == ["client", "n1"] and len(lanes) == 1 + NODES, f"a write is drawn as arrows between lanes {lanes}")
-    hostile = "<img src=x onerror=window.hurt=1>"
-    page.evaluate("key => fetch(`/kv/${encodeURIComponent(key)}?trace=true`).then(() => {})", hostile)
-    page.locator("#view-network .trace", has_text=hostile).wait_for()
-    check(page.locator("main img").count() == 0, "a key of markup stays text")
+def stale_read(page: Page) -> None:
+    request(page, "Put", level="all")
+    cut_off(page, 3)
+    request(page, "Put")
+    drawn(page, "as a hint for n3").first.wait_for(state="attached")
+    request(page, "Get")
+    request(page, "Get", 3, "one")
+
+
+def handoff(page: Page) -> None:
+    healed(page)
+    drawn(page, "n3 stores green").wait_for(state="attached")
+
+
+def stepping(page: Page, dev: Dev) -> None:
+    say("Stepping through a timeline")
+    events = dev.ask({"do": "timeline", "key": "color"})["timeline"]["events"]
+    stale = next(at for at, event in enumerate(events) if event.get("anomaly") == "stale-read")
+    sentence = page.locator(".sentences [aria-current]:visible")
+    page.locator(".stage:visible").press("Home")
+    for event in events[: stale + 1]:
+        assert event["text"] in sentence.inner_text()
+        page.keyboard.press("ArrowRight")
+    page.keyboard.press("ArrowLeft")
+    check("stale read" in sentence.inner_text().lower(), "the arrow keys show each sentence, and the stale read is marked")
+    legible(page, "stepping")
+    page.keyboard.press("End")
+    page.get_by_role("button", name="Live", pressed=True).wait_for()
+
+
+def conditions(page: Page) -> None:
+    say("Conditions, and a delete")
+    condition = page.get_by_role("combobox", name="Condition")
+    for label, status in (("if absent", "412"), ("if still green (v2)", "200"), ("if still green (v2)", "412")):
+        condition.select_option(label=label)
+        request(page, "Put")
+        check(status in page.locator(".response:visible").inner_text(), f"{label}: {status}")
+    condition.select_option("")
+    request(page, "Delete")
+    drawn(page, "tombstone").first.wait_for(state="attached")
+    with page.expect_download() as saved:
+        press(page, "Save as SVG")
+    check("<svg" in saved.value.path().read_text(), "the picture can be saved")
+
+
+def hostile(page: Page, dev: Dev) -> None:
+    say("Hostile keys and values")
+    values = (HOSTILE.encode(), b"<style>", bytes(range(256)), "\x1b\u202e\uffff".encode(), b"x" * 2**20)
+    for key in (HOSTILE.encode(), b"\xff\x01/%", b"k" * 1000):
+        path = urllib.parse.quote(key, safe="")
+        check(all(page.request.put(f"{dev.url(1)}/kv/{path}", data=value).ok for value in values), "another client writes")
+        page.get_by_label("Recent keys").select_option(dev.ask({"do": "keys"})[0]["path"])
+        wait_until("its writes are drawn", lambda: drawn(page, RESPONSE).count() == len(values), DEADLINE)
+        request(page, "Get")
+        check(page.locator("main :is(img, style, parsererror)").count() == 0 and not page.evaluate("window.hurt"), "they stay text")
+        check_accessible(page, "a hostile key")
+    page.get_by_role("textbox", name="Key", exact=True).fill("unknown")
+    page.keyboard.press("Enter")
+    page.locator("#view-timeline").get_by_text("Nothing is recorded yet").wait_for()
 
 
 def glossary(page: Page, dev: Dev) -> None:
@@ -251,26 +366,17 @@ def lesson(page: Page, dev: Dev) -> None:
             check(is_marked and "Not quite" in slide.inner_text(), "a wrong guess is corrected")
             screenshot(page, "learn-lesson.png", full_page=True)
         if number < len(text["steps"]):
-            press(slide, "Next")
+            page.keyboard.press("Enter")
+            check(page.evaluate("!!document.activeElement.closest('.slide')"), "Next keeps the focus in the lesson")
+    drawn(page, "stores").first.wait_for(state="attached")
+    legible(page, "lesson")
     check(any(step["question"] for step in text["steps"]), f"lesson {LESSON} ran with its question")
-
-
-def small_and_dark(page: Page) -> None:
-    say("Dark, and 360 pixels wide")
-    page.emulate_media(color_scheme="dark")
-    page.set_viewport_size({"width": 360, "height": 740})
-    for view in ("learn", "network"):
-        page.locator(f"#tab-{view}").click()
-        page.locator(f"#view-{view}").wait_for()
-        screenshot(page, f"learn-{view}-360-dark.png", full_page=True)
-        wide = page.evaluate("document.documentElement.scrollWidth")
-        check(wide <= 360, f"{view}: nothing sticks out ({wide} pixels)")
-    page.set_viewport_size({"width": 1280, "height": 900})
 
 
 def own_node(page: Page, dev: Dev) -> None:
     say("The page's own node ends")
-    press(card(page, 1), "Kill")
+    go(page, "network")
+    inject(page, 1, "Kill")
     page.wait_for_url(f"{dev.url(2)}/#network")
     page.locator("#view-network .host.dead", has_text="n1").wait_for()
     note("the button kills n1, and the page continues on n2")
@@ -278,9 +384,9 @@ def own_node(page: Page, dev: Dev) -> None:
     page.wait_for_url(f"{dev.url(3)}/#network")
     page.locator("#view-network .host.dead", has_text="n2").wait_for()
     note("another client kills n2, and the page continues on n3")
-    press(card(page, 3), "Kill")
+    inject(page, 3, "Kill")
     page.get_by_text("n3 is the last node").wait_for()
-    press(card(page, 1), "Start")
+    inject(page, 1, "Start")
     page.locator("#view-network .host.running", has_text="n1").wait_for()
     note("the page does not kill its last node, and starts another")
 
@@ -307,45 +413,115 @@ def console_picture(page: Page, folder: str) -> None:
     start_clients(page)
     page.locator("#tab-cluster").click()
     page.wait_for_timeout(45_000)
-    shutil.copy(screenshot(page, "console.png", clip={"x": 0, "y": 0, "width": 1280, "height": 850}), folder)
+    shutil.copy(screenshot(page, "console.png", clip={"x": 0, "y": 0, "width": LAPTOP["width"], "height": 768}), folder)
 
 
 def picture(page: Page, folder: str) -> None:
     """The pauses fill the chart."""
     start_clients(page)
     page.wait_for_timeout(12_000)
-    press(card(page, 3), "Cut off")
+    inject(page, 3, "Cut off")
     page.wait_for_timeout(13_000)
     press(page, "Heal all")
     page.wait_for_timeout(17_000)
-    press(card(page, 3), "Cut off")
+    inject(page, 3, "Cut off")
     page.mouse.move(0, 0)
     page.wait_for_timeout(16_000)
     box = page.locator(".panel", has=page.locator(".clients")).bounding_box()
-    clip = {"x": 0, "y": 0, "width": 1280, "height": box["y"] + box["height"] + 15}
+    clip = {"x": 0, "y": 0, "width": LAPTOP["width"], "height": box["y"] + box["height"] + 15}
     shutil.copy(screenshot(page, "learn.png", clip=clip, full_page=True), folder)
 
 
-def test_learn(options: argparse.Namespace) -> None:
+def test_views(options: argparse.Namespace) -> None:
+    """Faults, clients and a lesson, and the move of the page to another node."""
     if options.picture:
         debian("fonts-roboto-unhinted", "/usr/share/fonts/truetype/roboto")
         with dev_cluster("--rf", str(NODES)) as dev, browsing() as browser:
-            picture(opened(browser, dev.url(1)), options.picture)
+            page = opened(browser, dev.url(1))
+            stale_read(page)
+            handoff(page)
+            shutil.copy(screenshot(page, "console-timeline.png"), options.picture)
+            picture(page, options.picture)
         with dev_cluster() as dev, browsing() as browser:
             console_picture(opened(browser, dev.url(1)), options.picture)
     with dev_cluster() as dev, browsing() as browser:
         two_copies(opened(browser, dev.url(1)), dev)
-    with browsing(refusing="/kv") as browser:
+    with browsing(refusing="/dev") as browser:
         with dev_cluster() as dev:
             page = opened(browser, dev.url(1))
             setup(page)
-            trace(page)
             clients(page)
             glossary(page, dev)
             faults(page)
             lesson(page, dev)
-            small_and_dark(page)
             browser.check_quiet(dev.url(1))
             own_node(page, dev)
             page.context.close()
         plain_node(browser)
+
+
+def test_timeline() -> None:
+    """The main view: requests, faults, stepping, and hostile keys."""
+    with dev_cluster("--rf", str(NODES)) as dev, browsing(refusing="/dev") as browser:
+        page = opened(browser, dev.url(1))
+        page.get_by_text("Home replicas: ").wait_for()
+        legible(page, "empty")
+        stale_read(page)
+        handoff(page)
+        legible(page, "timeline")
+        fits(page, ".workbench")
+        stepping(page, dev)
+        conditions(page)
+        hostile(page, dev)
+        browser.check_quiet(dev.url(1))
+
+
+def test_seven_nodes() -> None:
+    """The views stay legible, and their results fit into the window of a laptop."""
+    with dev_cluster("--rf", "5", nodes=7) as dev, browsing(refusing="/dev") as browser:
+        page = opened(browser, dev.url(1))
+        request(page, "Put")
+        for node, fault in ((2, "Slow down"), (2, "Clock behind"), (5, "Kill")):
+            inject(page, node, fault)
+        cut_off(page, 3)
+        for method, node in (("Put", 4), ("Get", 6), ("Get", 7)):
+            request(page, method, node)
+        legible(page, "timeline-7")
+        fits(page, ".sentences [aria-current]")
+        start_clients(page)
+        legible(page, "network-7")
+        fits(page, ".clients table")
+        browser.check_quiet(dev.url(1))
+
+
+def test_challenge(tmp_path: pathlib.Path) -> None:
+    """A user's own lesson runs, and a challenge is solved by clicking."""
+    (tmp_path / "own.md").write_text(OWN_LESSON)
+    with dev_cluster("--rf", str(NODES), "--lesson", str(tmp_path / "own.md")) as dev, browsing(refusing="/dev") as browser:
+        page = opened(browser, f"{dev.url(1)}/#learn")
+        slide = page.locator(".slide")
+        page.get_by_role("link", name="My lesson").wait_for()
+        legible(page, "contents")
+        page.get_by_role("link", name="My lesson").click()
+        press(slide, "Run")
+        slide.get_by_text("trying again").wait_for()
+        page.request.put(f"{dev.url(1)}/kv/mine", data="green")
+        slide.get_by_role("button", name="All lessons").wait_for()
+        check(re.search(r"tr(y|ies):\nblue\n# after .*\ngreen", slide.inner_text()), "all tries of a waiting command are shown")
+        drawn(page, "stores green").first.wait_for(state="attached")
+        press(slide, "All lessons")
+        page.get_by_role("link", name=next(one["title"] for one in dev.ask({"do": "lessons"}) if one["challenge"])).click()
+        check(passes(slide), "the challenge is set up")
+        for name in ("Next", "Check"):
+            press(slide, name)
+        slide.get_by_text("The last check failed.").wait_for()
+        page.reload()
+        slide.get_by_text("The last check failed.").wait_for()
+        press(slide, "Hint")
+        check(slide.locator(".hint").count() == 1, "an empty attempt fails, and hints come one at a time")
+        drawn(page, RESPONSE).first.wait_for(state="attached")
+        stale_read(page)
+        legible(page, "challenge")
+        press(slide, "Check")
+        slide.get_by_text("Check passed.").wait_for()
+        browser.check_quiet(dev.url(1))

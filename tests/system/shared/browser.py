@@ -9,7 +9,7 @@ import urllib.parse
 
 from playwright.sync_api import Error, sync_playwright
 
-from cluster import ROOT, WORK, Failed, check, debian, say
+from cluster import ROOT, WORK, Failed, check, debian, npm_with, say
 
 # Chromium would contact Google for updates and components at every start. These flags prevent that,
 # and every other name lookup fails at once. One invented name leads to this machine, inside the
@@ -27,6 +27,7 @@ def install_chromium():
     """A case that leaves the network calls this first."""
     debian("chromium", "/usr/bin/chromium")
     debian("fonts-dejavu-core", "/usr/share/fonts/truetype/dejavu")
+    debian("fonts-liberation", "/usr/share/fonts/truetype/liberation")
 
 
 class Browser:
@@ -73,6 +74,18 @@ def browsing(refusing=None):
             raise Failed(f"{type(problem).__name__}: {problem}") from None
         finally:
             chromium.close()
+
+
+def check_accessible(page, what):
+    """axe-core finds nothing in what the page shows, and nothing sticks out of the window."""
+    if not page.evaluate("'axe' in window"):
+        with open(os.path.join(npm_with("axe", "axe-core@4.14.1"), "node_modules", "axe-core", "axe.min.js")) as source:
+            page.evaluate(source.read())
+    rules = page.evaluate("axe.run({preload: false}).then(result => result.violations)")
+    found = [f"{rule['id']}: {node['html'][:120]}" for rule in rules for node in rule["nodes"]]
+    check(not found, f"{what}: axe-core finds nothing {found or ''}".rstrip())
+    wide, width = page.evaluate("document.documentElement.scrollWidth"), page.viewport_size["width"]
+    check(wide <= width, f"{what}: nothing sticks out ({wide} of {width} pixels)")
 
 
 def screenshot(page, name, **options):

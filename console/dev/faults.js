@@ -1,0 +1,54 @@
+/**
+ * The row of buttons that inject faults into the selected node, or heal them.
+ */
+import { button, el, text } from "../dom.js";
+import { amount, isCut, life, move, nodePicker, nodes, now, order, refuge, select, selected, warn } from "./control.js";
+
+const SLOW_MS = 200, CLOCK_MS = 90_000;
+
+export const healAll = () => button("Heal all", () => order({ do: "heal" }));
+
+export function create() {
+  const picker = nodePicker({ "aria-label": "Selected node", onchange: ({ target }) => select(Number(target.value)) });
+  const buttons = actions(selected()).map((_, at) => button("", () => press(at)));
+  const draw = () => {
+    picker.draw();
+    if (Number(picker.root.value) !== selected().node) picker.root.value = selected().node;
+    actions(selected()).forEach(([label, request, isOn], at) => {
+      text(buttons[at], label);
+      buttons[at].disabled = !request;
+      buttons[at].classList.toggle("on", !!isOn);
+    });
+  };
+  return { root: el("div", { class: "faults", role: "group", "aria-label": "Faults" }, ...buttons), picker: picker.root, draw };
+}
+
+/** The label and the request of each button of a node. @param {import("../types").DevNode} row */
+function actions(row) {
+  const { node } = row, from = nodes().map(other => other.node).filter(other => other !== node);
+  const isAlone = from.length && from.every(other => isCut(node, other));
+  const slow = amount("slow_ms", node), clock = amount("clock_ms", node), disk = new Map(now.dev.faults.disks).get(node);
+  const drops = now.dev.drops.includes(node);
+  const ofDisk = (fault, label) => [disk === fault ? "Fix disk" : label, { do: "disk", node, fault: disk === fault ? null : fault }, disk === fault];
+  const ofClock = (ms, label) => (clock * ms > 0 ? ["Fix clock", { do: "clock", node, ms: 0 }, true] : [label, { do: "clock", node, ms }]);
+  return [
+    row.pid ? ["Kill", { do: "kill", node }] : ["Start", { do: "start", node }, true],
+    life(row) === "paused" ? ["Resume", { do: "start", node }, true] : ["Pause", row.pid && { do: "pause", node }],
+    isAlone ? ["Reconnect", { do: "heal", node, from }, true] : ["Cut off", from.length && { do: "cut", node }],
+    [slow ? "Speed up" : "Slow down", { do: "slow", node, ms: slow ? 0 : SLOW_MS }, slow],
+    ofClock(CLOCK_MS, "Clock ahead"),
+    ofClock(-CLOCK_MS, "Clock behind"),
+    ofDisk("full", "Fill disk"),
+    ofDisk("frozen", "Freeze disk"),
+    drops ? ["Keep response", { do: "heal", node, only: "drop" }, true] : ["Drop response", { do: "drop", node }],
+  ];
+}
+
+/** @param {number} at the index of the button */
+function press(at) {
+  const [, request] = actions(selected())[at], { node } = request;
+  const stopsOwn = node === now.own && ["kill", "pause"].includes(request.do);
+  if (stopsOwn && !refuge([node])) return warn(`n${node} is the last node that serves this page. Start another node first.`);
+  order(request);
+  if (stopsOwn) move([node]);
+}

@@ -1,0 +1,93 @@
+/**
+ * The scrolling picture of a timeline, with a cursor. `a3 dev` draws the picture. The stage scales it
+ * to the window, and keeps its names, values and legend readable while it scrolls.
+ *
+ * @typedef {import("../types").TimelineEvent} TimelineEvent
+ */
+import { attribute, el, replace, svg } from "../dom.js";
+
+const SCALE_MIN = 0.8, SCALE_MAX = 1.3;
+/** The pixels of the window's height that the buttons and the sentences need below the picture. */
+const RESERVED = 155;
+/** In the picture's units: the width of the names, and the cursor's distance from the edges. */
+const NAMES = 64, MARGIN = 110;
+const STYLE = /<style>(.*?)<\/style>/s;
+
+/** The picture is the only markup that the console parses. Its renderer escapes keys and values. */
+const markup = globalThis.trustedTypes?.createPolicy("timeline", { createHTML: source => source });
+const sheet = new CSSStyleSheet();
+document.adoptedStyleSheets = [sheet];
+
+/** The content security policy forbids inline styles, so they move to a style sheet. @param {string} source */
+function parse(source) {
+  sheet.replaceSync(STYLE.exec(source)?.[1] ?? "");
+  const rest = source.replace(STYLE, "");
+  return new DOMParser().parseFromString(markup?.createHTML(rest) ?? rest, "image/svg+xml").documentElement;
+}
+
+/** What a disk holds after an event, short enough to fit below its name. @param {TimelineEvent} event */
+function held({ version, tombstone, value, rank }) {
+  if (!version) return "";
+  return tombstone ? "deleted" : value?.length <= 6 ? `${value} v${rank}` : `v${rank}`;
+}
+
+export class Stage {
+  /** The drawn events, in order. @type {(TimelineEvent & { index: number, x: number, y: number })[]} */
+  #marks = [];
+  #scale = 1;
+  #veil = svg("rect", { class: "veil", x: 10, width: "100%", height: "100%" });
+  #cursor = svg("g", { class: "cursor" }, svg("path", {}), svg("circle", { r: 7 }));
+  #values = svg("g", { class: "held" });
+  #legend = svg("g", {});
+
+  /** @param {(index: number) => void} picked gets the event that is nearest to a click */
+  constructor(picked) {
+    const onclick = ({ target, clientX }) => {
+      const x = (clientX - this.root.firstChild.getBoundingClientRect().left) / this.#scale;
+      const [nearest] = this.#marks.toSorted((a, b) => Math.abs(a.x - x) - Math.abs(b.x - x));
+      if (target !== this.root && nearest) picked(Number(target.closest("[data-event]")?.dataset.event ?? nearest.index));
+    };
+    this.root = el("div", { class: "stage", tabindex: 0, role: "group", "aria-label": "Timeline. Use the arrow keys to step through it.", onclick, onscroll: () => this.#pin() });
+  }
+
+  /** @param {string} source the picture @param {TimelineEvent[]} events */
+  load(source, events) {
+    const picture = parse(source), { top, bottom } = picture.dataset, { width, height } = picture.viewBox.baseVal;
+    this.#marks = [...picture.querySelectorAll("[data-event]")].map(({ dataset: { event, x }, lastChild: spot }) =>
+      ({ ...events[event], index: Number(event), x: Number(x), y: Number(spot.getAttribute("cy")) }));
+    // The panel has a heading of its own, so the picture's title is cropped.
+    attribute(picture, "viewBox", `0 ${top} ${width} ${height - top}`);
+    attribute(this.#veil, "y", top);
+    attribute(this.#cursor.firstChild, "d", `M0 ${top}V${bottom}l5 7h-10l5 -7`);
+    this.root.replaceChildren(picture);
+    this.#legend.replaceChildren(...[...picture.children].filter(part => part.getBBox?.().y > bottom));
+    const names = picture.querySelector(".names");
+    names.before(this.#veil, this.#cursor, this.#legend);
+    names.append(this.#values);
+  }
+
+  /** Moves the cursor to an event, and scrolls there. @param {number} at @param {boolean} isLive */
+  show(at, isLive) {
+    const { root } = this, picture = root.firstChild, { width, height } = picture.viewBox.baseVal;
+    const scale = (this.#scale = Math.max(SCALE_MIN, Math.min(SCALE_MAX, root.clientWidth / width, (innerHeight - root.offsetTop - RESERVED) / height)));
+    attribute(picture, "width", Math.floor(width * scale));
+    attribute(picture, "height", Math.ceil(height * scale));
+    // A long timeline leaves routine messages out, so the cursor waits at the last drawn event.
+    const { x = 0, y, index } = this.#marks.findLast(mark => mark.index <= at) ?? {};
+    for (const part of [this.#veil, this.#cursor]) attribute(part, "transform", `translate(${x})`);
+    attribute(this.#cursor.lastChild, "cy", index === at && y);
+    const least = (x + MARGIN) * scale - root.clientWidth;
+    root.scrollLeft = isLive ? least + NAMES : Math.min((x - MARGIN) * scale, Math.max(root.scrollLeft, least));
+    this.#pin();
+  }
+
+  #pin() {
+    const left = this.root.scrollLeft / this.#scale, { x, width } = this.#legend.getBBox();
+    attribute(this.#values.parentNode, "transform", `translate(${left})`);
+    attribute(this.#legend, "transform", `translate(${Math.min(left, this.root.firstChild.viewBox.baseVal.width - x - width)})`);
+    // Once the label of a band has scrolled away, only its color would tell the value.
+    const passed = this.#marks.filter(mark => mark.x < left + NAMES && ["stored", "gap"].includes(mark.kind));
+    const known = passed.slice(passed.findLastIndex(mark => !mark.node) + 1);
+    replace(this.#values, ...[...new Map(known.map(mark => [mark.y, mark]))].map(([y, mark]) => svg("text", { x: 12, y: y + 20 }, held(mark))));
+  }
+}
