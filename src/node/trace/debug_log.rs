@@ -7,14 +7,15 @@ use std::fmt;
 use std::sync::Arc;
 
 use a3_ports::{Inbox, ReplicaCall, ReplicaReply, ReplicaRequest, ReplicaResult, ReplyTo};
-use a3_types::{Key, NodeNum, Trace, Version};
+use a3_types::{Key, NodeNum, Record, Trace, Version};
 use parking_lot::Mutex;
 
 use crate::trace;
 
 /// Logs that a coordinator starts a write.
-pub(crate) fn write(node: NodeNum, key: &Key, version: Version, replicas: &[NodeNum]) {
-    tracing::debug!(target: "a3::events", %node, %key, %version, "write to {}", NodeList(replicas));
+pub(crate) fn write(node: NodeNum, key: &Key, record: &Record, replicas: &[NodeNum]) {
+    let (version, delete) = (record.version, record.is_tombstone());
+    tracing::debug!(target: "a3::events", %node, %key, %version, delete, "write to {}", NodeList(replicas));
 }
 
 /// Logs that a coordinator sent a record, or to a fallback a hint for `target`.

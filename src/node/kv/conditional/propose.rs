@@ -299,7 +299,7 @@ impl ConditionalWrites {
         self.parts.clock.observe(record.written);
         let (key, epoch) = (batch.key.clone(), batch.ring.epoch());
         if trace::wanted() {
-            debug_log::write(self.parts.me, &key, record.version, &batch.fold.lock().replicas());
+            debug_log::write(self.parts.me, &key, &record, &batch.fold.lock().replicas());
         }
         let placement = Arc::clone(&batch.placement);
         let fold = WriteFold::write_back(placement, Level::Linearizable, &record, have);

@@ -109,7 +109,12 @@ impl Coordinator {
             trace: trace::current(),
         });
         if trace::wanted() {
-            debug_log::write(self.parts.me, &writing.key, version, &writing.fold.replicas());
+            debug_log::write(
+                self.parts.me,
+                &writing.key,
+                &writing.record,
+                &writing.fold.replicas(),
+            );
         }
         let asks = writing.fold.start(&self.asking());
         let end = self.drive(&mut writing, asks).await;
