@@ -21,6 +21,8 @@ Show its version and its copies:
 Show what each node did:
   a3 get color --trace";
 
+const SLOPPY: &str = "a3: this read is not strict and may be stale (see: a3 explain strict)";
+
 /// Print the value of a key, byte for byte.
 ///
 /// With `-o json`, print the record instead. It has the version for `--if-match`, the expiry time,
@@ -50,6 +52,10 @@ impl Get {
         let response =
             block_on(Client::new().send(Method::GET, host, &path, headers, Bytes::new()))?;
         let trace = self.trace.of(host, &response);
+        if response.header("a3-strict") == Some("false") && !self.output.is_json() {
+            // The note comes first, because a value need not end its line.
+            output::note(SLOPPY);
+        }
         let response = response
             .success()
             .map_err(|e| if self.request.is_strict() { e.of_strict_request() } else { e });
