@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct LoadReport {
     pub(in crate::cli) running: bool,
     pub(in crate::cli) seconds: u64,
@@ -59,7 +59,7 @@ impl CountingWay {
 }
 
 /// The figures of one counter, or the sums of all counters of a way.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(in crate::cli) struct CounterReport {
     pub(in crate::cli) way: CountingWay,
     /// The first of `keys`. It is the only one if each node has a copy of every key.
@@ -82,6 +82,8 @@ pub(in crate::cli) struct CounterReport {
     pub(in crate::cli) old: u64,
     /// The acknowledged additions that `counter` does not contain.
     pub(in crate::cli) lost: u64,
+    /// The mean duration of the recent attempts to add that had no error, if there were any.
+    pub(in crate::cli) latency_ms: Option<f64>,
     pub(in crate::cli) last_refused: Vec<CountingOperation>,
     /// The write, and the read that missed it.
     pub(in crate::cli) last_old: Vec<CountingOperation>,
@@ -111,6 +113,8 @@ impl CounterReport {
             unknown: self.unknown + other.unknown,
             old: self.old + other.old,
             lost: self.lost + other.lost,
+            // It is measured for a whole way.
+            latency_ms: None,
             refused_at: refused_at.into_iter().collect(),
             last_refused: later(self.last_refused, other.last_refused),
             last_old: later(self.last_old, other.last_old),

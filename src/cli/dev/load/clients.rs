@@ -14,6 +14,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::judge::{CounterJudge, WriteEnding};
+use super::latency::AttemptLatency;
 use super::plan::{LoadPace, LoadPlan};
 use crate::cli::CliError;
 use crate::cli::client::{Client, Host, RestResponse, key_path};
@@ -33,12 +34,18 @@ pub(super) struct WayCounters {
     began: Instant,
     pub(super) pace: LoadPace,
     counters: Vec<SharedCounter>,
+    latency: Mutex<AttemptLatency>,
 }
 
 impl WayCounters {
     pub(super) fn new(way: CountingWay, plan: &LoadPlan, began: Instant) -> Self {
         let counter = |key| SharedCounter::new(way, key, began, plan.pace.timeout);
-        Self { began, pace: plan.pace, counters: plan.keys(way).into_iter().map(counter).collect() }
+        Self {
+            began,
+            pace: plan.pace,
+            counters: plan.keys(way).into_iter().map(counter).collect(),
+            latency: Mutex::default(),
+        }
     }
 
     /// Runs the client at one node. It finishes its addition before it stops.
@@ -50,13 +57,17 @@ impl WayCounters {
         while let Some(tick) = stop.run_until_cancelled(ticks.tick()).await {
             let turn = (tick - self.began).div_duration_f64(self.pace.interval).round() as usize;
             let counter = &self.counters[turn % self.counters.len()];
-            Box::pin(counter.add_one(&client, node, &host)).await;
+            let sent = Instant::now();
+            if Box::pin(counter.add_one(&client, node, &host)).await {
+                self.latency.lock().record(self.began.elapsed().as_secs(), sent.elapsed());
+            }
         }
     }
 
     pub(super) fn report(&self, seconds: Range<u64>) -> CounterReport {
         let each = self.counters.iter().map(|counter| counter.judge.lock().report(seconds.clone()));
-        each.reduce(CounterReport::plus).unwrap_or_default()
+        let latency_ms = self.latency.lock().mean_ms(seconds.end);
+        CounterReport { latency_ms, ..each.reduce(CounterReport::plus).unwrap_or_default() }
     }
 }
 
@@ -83,7 +94,8 @@ impl SharedCounter {
         Self { way, path, began, timeout, judge: Mutex::new(CounterJudge::new(way, key)) }
     }
 
-    async fn add_one(&self, client: &Client, node: u16, host: &Host) {
+    /// Returns whether the attempt was answered without an error.
+    async fn add_one(&self, client: &Client, node: u16, host: &Host) -> bool {
         let send = |method, mut headers: HeaderMap, body| async move {
             headers.insert(USER_AGENT, HeaderValue::from_static(DEV_USER_AGENT));
             let sent = client.send(method, host, &self.path, headers, body);
@@ -94,13 +106,15 @@ impl SharedCounter {
         if self.way == CountingWay::Add {
             let added = send(Method::PATCH, HeaderMap::new(), Bytes::new()).await;
             let sum = added.as_ref().ok().and_then(|added| added.json().ok()?["value"].as_u64());
-            return self.judge.lock().on_added(read, ending(added), sum, self.now_ms());
+            self.judge.lock().on_added(read, ending(added), sum, self.now_ms());
+            return sum.is_some();
         }
         let found = match send(Method::GET, HeaderMap::new(), Bytes::new()).await {
             Ok(found) if found.status == 200 || problem(&found).code == "no-such-key" => found,
             failed => {
                 let why = failed.map_or_else(|error| reason(&error), |found| title(&found));
-                return self.judge.lock().on_refused_read(read, &why, self.now_ms());
+                self.judge.lock().on_refused_read(read, &why, self.now_ms());
+                return false;
             }
         };
         let version = found.header("a3-version").and_then(|text| text.parse().ok());
@@ -112,7 +126,11 @@ impl SharedCounter {
         };
         let headers = (self.way == CountingWay::Conditional).then_some(condition);
         let written = send(Method::PUT, HeaderMap::from_iter(headers), value.into()).await;
-        self.judge.lock().on_write(number, ending(written), self.now_ms());
+        let ending = ending(written);
+        let is_answered =
+            matches!(ending, WriteEnding::Acknowledged(_) | WriteEnding::ConditionFalse);
+        self.judge.lock().on_write(number, ending, self.now_ms());
+        is_answered
     }
 
     fn now_ms(&self) -> u64 {

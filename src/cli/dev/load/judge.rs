@@ -1,4 +1,4 @@
-//! Finds the old answers and lost additions of one counter. Pure: times are arguments.
+//! Finds the stale reads and lost additions of one counter. Pure: times are arguments.
 //!
 //! Each write stores the count and the number of its addition: `17 (addition 40)`. A read thus
 //! shows which addition it builds on, and the additions form a tree. The counter *contains* the
@@ -6,7 +6,7 @@
 //!
 //! - An addition is **lost** if it was acknowledged, and the counter does not contain it. A write
 //!   with an unknown outcome is never lost. If it was applied, it hides no loss either.
-//! - An answer is **old** if its version is below one that was acknowledged before the read began.
+//! - A read is **stale** (`old`) if it misses a version that was acknowledged before it began.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -357,7 +357,7 @@ mod tests {
             self.end(addition, WriteEnding::Acknowledged(version(number)));
         }
 
-        /// Returns the counter, the acknowledged and the lost additions, and the old answers.
+        /// Returns the counter, the acknowledged and the lost additions, and the stale reads.
         fn figures(&self) -> [u64; 4] {
             let report = self.judge.report(0..0);
             [report.counter, report.acknowledged, report.lost, report.old]

@@ -3,6 +3,7 @@
 
 mod clients;
 mod judge;
+mod latency;
 mod plan;
 pub(super) mod table;
 

@@ -7,7 +7,7 @@ use crate::cli::output;
 
 /// Formats the table, and with `has_cases` the last case behind each number.
 pub(in crate::cli::dev) fn render(report: &LoadReport, has_cases: bool) -> String {
-    let header = ["WAY", "REFUSED", "OLD ANSWERS", "LOST ADDITIONS"];
+    let header = ["WAY", "REFUSED", "STALE READS", "LOST ADDITIONS", "LATENCY"];
     let rows: Vec<Vec<String>> = report.ways.iter().map(row).collect();
     let state = if report.running { "have been counting" } else { "have stopped; they counted" };
     let mut parts =
@@ -19,7 +19,7 @@ pub(in crate::cli::dev) fn render(report: &LoadReport, has_cases: bool) -> Strin
     for counter in report.ways.iter().filter(|_| has_cases) {
         let cases = [
             ("refusal", &counter.last_refused),
-            ("old answer", &counter.last_old),
+            ("stale read", &counter.last_old),
             ("lost addition", &counter.last_lost),
         ];
         for (what, operations) in cases.into_iter().filter(|(_, case)| !case.is_empty()) {
@@ -46,6 +46,7 @@ fn row(counter: &CounterReport) -> Vec<String> {
         refused,
         counter.old.to_string(),
         format!("{} of {}", counter.lost, counter.acknowledged),
+        counter.latency_ms.map_or_else(|| "-".to_owned(), |ms| format!("{ms:.1} ms")),
     ]
 }
 
