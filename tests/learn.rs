@@ -83,6 +83,42 @@ fn all_lessons_hold_in_a_drawn_order() {
     }
 }
 
+/// The test above runs the solutions of the pages. These differ, so that one cut serves each.
+#[test]
+fn challenges_reject_an_empty_and_a_nearly_right_attempt() {
+    let attempts = [
+        (
+            "a3 put color green; a3 get color --host n3 --consistency one; a3 get color",
+            "no earlier read had returned",
+            "a3 get color --host n3 --consistency one",
+        ),
+        (
+            "a3 put color red --host n3 --consistency one; a3 put color gold",
+            "every acknowledged write",
+            "a3 dev clock 3 -90s; a3 put color gray; a3 put color pink --host n3 --consistency one",
+        ),
+        (
+            "a3 put color green; a3 get color --host n3 --consistency one; a3 get color --host n3",
+            "but not at `quorum`",
+            "a3 put color red --host n3 --consistency one; a3 get color",
+        ),
+    ];
+    let mut learner = Learner::start(&["18"], "");
+    for (nearly, _, right) in attempts {
+        learner.type_in(&format!("\ncheck\nhint\na3 dev cut 3; {nearly}\ncheck\n{right}\n\n"));
+    }
+    let (code, output) = learner.finish();
+    let words = output.split_whitespace().collect::<Vec<_>>().join(" ");
+    let mut rest = words.as_str();
+    for (nearly, why, right) in attempts {
+        for wanted in ["Not yet:", "Hint 1 of 3", nearly, "Not yet:", why, right, "Solved:"] {
+            rest = rest.split_once(wanted).unwrap_or_else(|| panic!("no {wanted:?}:\n{output}")).1;
+        }
+    }
+    assert!(words.contains("n1 blue -> green; holds a hint for n3"), "{output}");
+    assert_eq!(code, Some(0), "{output}");
+}
+
 #[test]
 fn failed_check_names_its_line_and_shows_the_output() {
     let lesson = "\u{feff}# Mine\r\n\r\n    $ V=blue\r\n    $ echo $V\r\n    > green\r\n";

@@ -260,6 +260,40 @@ fn console_lists_lessons_and_gets_the_result_of_a_step_at_another_node() {
 }
 
 #[test]
+fn console_runs_an_own_lesson_and_checks_a_challenge_after_a_cut_of_groups() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "# Mine\n\n    $ N=$((N + 1)); echo $((N / 3))\n    ~ 1\n").unwrap();
+    let own = ["--lesson", file.path().to_str().unwrap()];
+    let cluster = Cluster::start(&[&THREE_NODES[..], &own].concat());
+    let run = |lesson: u8, step: u8| {
+        let request = json!({"do": "step", "lesson": lesson, "step": step});
+        assert_eq!(post(cluster.port, "", &request.to_string()).0, 200);
+        eventually_ok("the step ends", || {
+            let (_, report) = post(cluster.port, "", r#"{"do":"step-result"}"#);
+            if report["running"] == false { Ok(report) } else { Err(report.to_string()) }
+        })
+    };
+    assert_eq!(
+        run(21, 0)["result"]["commands"][0]["earlier"],
+        json!([{"output": "0", "tries": 2}])
+    );
+    assert!(run(20, 1)["error"].is_string(), "the challenge has not begun");
+    assert!(run(20, 0)["since_ms"].is_u64());
+    for wrong in ["1,2 2,3", "1,9 3", "1,2,3"] {
+        assert_ne!(cluster.run(&format!("dev cut {wrong}")).0, 0);
+    }
+    assert!(!cluster.must("dev ls").contains("faults"));
+    cluster.must("dev cut 1,2");
+    cluster.until("put color red --host n3 --consistency one");
+    assert_eq!(run(20, 1)["result"]["passed"], false);
+    cluster.until("get color --host n1");
+    assert_eq!(run(20, 1)["result"]["passed"], true);
+    cluster.must("dev heal");
+    run(20, 0);
+    assert_eq!(run(20, 1)["result"]["passed"], false, "an earlier attempt does not count");
+}
+
+#[test]
 fn secured_console_needs_the_token_of_an_administrator() {
     let cluster = Cluster::start(&[&ONE_NODE[..], &["--secure"]].concat());
     let admin = std::fs::read_to_string(cluster.dir.path().join("admin.token")).unwrap();

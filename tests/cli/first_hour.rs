@@ -63,6 +63,7 @@ fn learn_until_two_nodes_are_dead(home: &Path) {
     learner.until("You guessed right.");
     learner.answer(" >", "next");
     learner.answer("Your guess", "1");
+    assert!(learner.answer("Enter continues >", "").contains("On the disks"));
     learner.until("Does n1 accept a write?");
     learner.answer("Your guess", "2");
     learner.until("1 of 3 replicas can be reached, quorum needs 2");

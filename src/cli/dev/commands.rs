@@ -1,6 +1,7 @@
 //! `a3 dev add`, `cut` and the like: change a cluster that another `a3 dev` runs. Each command
 //! returns when the nodes show its effect.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -80,11 +81,11 @@ pub(super) enum DevCommand {
         #[command(flatten)]
         asked: DevClusterArgs,
     },
-    /// Cut the links between a node and others. Clients still reach all nodes.
+    /// Cut the links between two groups of nodes. Clients still reach all nodes.
     Cut {
-        /// Node, such as n2.
-        #[arg(value_parser = member)]
-        node: u16,
+        /// Node or group, such as n2 or n2,n4.
+        #[arg(value_parser = group)]
+        node: BTreeSet<u16>,
         /// Other nodes, such as n1,n3 [default: all].
         #[arg(value_parser = member, value_delimiter = ',')]
         from: Vec<u16>,
@@ -152,6 +153,7 @@ pub(super) enum DevCommand {
         asked: DevClusterArgs,
     },
     /// Show what happened to a key: its requests, its messages, and each disk's value.
+    #[command(mut_arg("since", |since| since.env("A3_TIMELINE_SINCE")))]
     Timeline(TimelineArgs),
     /// Print the last lines of the nodes' logs, and follow them.
     Logs {
@@ -166,7 +168,7 @@ pub(super) enum DevCommand {
     /// Show the figures of clients that count in five ways, or switch them on or off.
     Load {
         switch: Option<LoadSwitch>,
-        /// Show the last refusal, old answer and lost addition of each way.
+        /// Show the last refusal, stale read and lost addition of each way.
         #[arg(long, conflicts_with = "switch")]
         cases: bool,
         /// With on: time between two additions of a client [default: 200ms; more on a slow disk].
@@ -210,6 +212,10 @@ fn member(text: &str) -> Result<u16, String> {
     let NodeArg(number) = text.parse()?;
     let is_possible = usize::from(number) <= MEMBERS_MAX;
     is_possible.then_some(number).ok_or_else(|| format!("the highest node number is {MEMBERS_MAX}"))
+}
+
+fn group(text: &str) -> Result<BTreeSet<u16>, String> {
+    text.split(',').map(member).collect()
 }
 
 fn zone(text: &str) -> Result<String, String> {
@@ -257,7 +263,7 @@ impl DevCommand {
                     (asked, ControlRequest::Load { on, interval_ms: interval, timeout_ms: timeout })
                 }
                 Self::Pause { node, asked } => (asked, ControlRequest::Pause { node }),
-                Self::Cut { node, from, asked } => (asked, ControlRequest::Cut { node, from }),
+                Self::Cut { node, from, asked } => return cut(&asked, &node, from).await,
                 Self::Slow { node, delay: ms, asked } => (asked, ControlRequest::Slow { node, ms }),
                 Self::Clock { node, offset, asked } => {
                     (asked, ControlRequest::Clock { node, ms: offset })
@@ -344,6 +350,38 @@ impl DevClusterArgs {
 async fn change(args: &DevClusterArgs, request: &ControlRequest) -> Result<(), CliError> {
     let state = apply(&args.dir().await?, request).await?;
     if args.output.is_json() { output::json(&state) } else { line(&request.effect()) }
+}
+
+/// Cuts each node of a group off from the others. The links within the group stay up.
+async fn cut(
+    args: &DevClusterArgs,
+    group: &BTreeSet<u16>,
+    mut from: Vec<u16>,
+) -> Result<(), CliError> {
+    let dir = args.dir().await?;
+    if group.len() > 1 {
+        // A wrong argument must not leave half of a partition behind.
+        let state = ask(&dir, &ControlRequest::Ls).await?;
+        group.iter().try_for_each(|node| state.node(*node).map(drop))?;
+        if from.is_empty() {
+            let others = state.nodes.iter().filter(|row| !row.left && !group.contains(&row.node));
+            from.extend(others.map(|row| row.node));
+        }
+        if from.is_empty() || from.iter().any(|node| group.contains(node)) {
+            return Err(CliError::Usage(
+                "a cut needs two sides with no node in common, such as 1,2 3".into(),
+            ));
+        }
+    }
+    let requests =
+        Vec::from_iter(group.iter().map(|&node| ControlRequest::Cut { node, from: from.clone() }));
+    let Some((last, others)) = requests.split_last() else { return Ok(()) };
+    for request in others {
+        ask(&dir, request).await?;
+    }
+    let state = apply(&dir, last).await?;
+    let effects = Vec::from_iter(requests.iter().map(ControlRequest::effect));
+    if args.output.is_json() { output::json(&state) } else { line(&effects.join("\n")) }
 }
 
 /// Orders or heals a fault, and waits until the nodes show the effect.

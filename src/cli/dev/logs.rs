@@ -28,10 +28,43 @@ pub(super) struct LogLine {
 }
 
 impl LogLine {
-    /// Whether the terminal of `a3 dev` shows this line: advice, or an event of `DEBUG_LOG`.
-    pub(super) fn is_for_terminal(&self) -> bool {
+    /// Returns what the terminal of `a3 dev` shows of this line: advice, or an event of `DEBUG_LOG`.
+    pub(super) fn for_terminal(&self) -> Option<String> {
         let has = |part| self.text.contains(part);
-        has(DEV_LOG_TARGET) || has("DEBUG") && has("a3::events")
+        let is_shown = has(DEV_LOG_TARGET) || has("DEBUG") && has("a3::events");
+        is_shown.then(|| self.short_event().unwrap_or_else(|| self.to_string()))
+    }
+
+    /// Formats an event as `[TOPIC] node: message`. The log keeps the time and the other fields.
+    fn short_event(&self) -> Option<String> {
+        let (node, (_, event)) = (self.node, self.text.split_once(" a3::events: ")?);
+        let topic = match event.split(' ').next()? {
+            "write" => "WRITE",
+            "replicate" => "REPLICATE",
+            "member" => "GOSSIP",
+            "anti-entropy" => "ANTI-ENTROPY",
+            "tombstones" => "PURGE",
+            _ if event.contains("hint") => "HINT",
+            _ => "EVENT",
+        };
+        let Some((message, fields)) = event.split_once(" key=") else {
+            return Some(format!(
+                "[{topic}] n{node}: {}",
+                event.trim_start_matches("anti-entropy ")
+            ));
+        };
+        // A key can contain anything, so its end is searched from the right.
+        let (key, rest) = fields.rsplit_once(" version=")?;
+        let message = message.split(" node=").next()?.trim_start_matches("replicate ");
+        let Some(replicas) = message.strip_prefix("write to ") else {
+            return Some(format!("[{topic}] n{node}: key={key} {message}"));
+        };
+        let verb = if rest.ends_with("delete=true") { "delete" } else { "put" };
+        let version = rest.split(' ').next()?;
+        Some(format!(
+            "[{topic}] n{node}: {verb} key={key} version={version}\n\
+             [REPLICAS] n{node}: key={key} goes to {replicas}"
+        ))
     }
 }
 
@@ -139,6 +172,24 @@ impl LogsArgs {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn events_are_short_and_begin_with_their_topic() {
+        for (event, short) in [
+            (
+                "write to n2, n1 node=n1 key=a version=b version=7 delete=true",
+                "[WRITE] n1: delete key=a version=b version=7\n\
+                 [REPLICAS] n1: key=a version=b goes to n2, n1",
+            ),
+            ("replicate sent to n2 key=hint version=7", "[REPLICATE] n1: key=hint sent to n2"),
+            ("member down node=n3", "[GOSSIP] n1: member down node=n3"),
+            ("anti-entropy with n2: in sync", "[ANTI-ENTROPY] n1: with n2: in sync"),
+            ("2 hints delivered to n3", "[HINT] n1: 2 hints delivered to n3"),
+        ] {
+            let text = format!("2026-01-01T00:00:00Z DEBUG request{{id=1}}: a3::events: {event}");
+            assert_eq!(LogLine { node: 1, text }.for_terminal().unwrap(), short);
+        }
+    }
 
     #[test]
     fn line_is_returned_once_and_only_when_it_is_whole() {

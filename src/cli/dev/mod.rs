@@ -45,6 +45,7 @@ use plan::{DevClusterPlan, DevNodePlan};
 use process::failed;
 use running::RunningCluster;
 use secure::DevSecurity;
+pub(super) use timeline::TimelineFormat;
 use welcome::{DevPlace, welcome};
 
 const TWO_COPIES: &str = "With 2 copies, locks, counters and conditions fail while a node is down.\n\
@@ -98,6 +99,9 @@ pub(super) struct Dev {
     /// [default: a random seed].
     #[arg(long, value_name = "SEED")]
     chaos: Option<Option<u64>>,
+    /// Offer your own lesson in the console, whose users can then run its commands. Repeatable.
+    #[arg(long, value_name = "FILE")]
+    lesson: Vec<PathBuf>,
     /// Run this command with a cluster of its own, and exit with its code. It finds the cluster in
     /// A3_HOST and A3_DEV_DIR.
     #[arg(last = true, value_name = "COMMAND")]
@@ -154,6 +158,8 @@ impl Dev {
             .map_err(|e| CliError::Failed(format!("cannot find this program's own path: {e}")))?;
         let temporary = self.dir.is_none() && !self.keep;
         let has_parent = self.for_parent.is_some() || self.for_command;
+        let lessons = self.lesson.iter().map(|file| lessons::lesson::read(file));
+        let lessons = lessons.collect::<Result<_, _>>()?;
         let plan = self.plan()?;
         let dir = plan.dir.clone();
         let cluster = DevCluster::new(program, plan)?;
@@ -167,7 +173,7 @@ impl Dev {
                 output::note(&format!("starting in {}", dir.display()));
             }
             let cluster = cluster.start(security.as_ref().map(|files| files.ca.clone()))?;
-            let mut running = Mutex::new(RunningCluster::new(cluster, &dir)?);
+            let mut running = Mutex::new(RunningCluster::new(cluster, &dir, lessons)?);
             let place = DevPlace { dir: &dir, temporary, security };
             let result = tokio::select! {
                 biased;

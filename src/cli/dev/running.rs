@@ -21,11 +21,11 @@ use super::super::reference::glossary;
 use super::super::{CliError, output};
 use super::cluster::DevCluster;
 use super::load::{CountingLoad, GivenPace};
-use super::logs::LogReader;
+use super::logs::{LogLine, LogReader};
 use super::steps::ConsoleSteps;
 use super::timeline::service as timeline;
 use crate::cli::client::Host;
-use crate::cli::dev::lessons::lesson::built_in;
+use crate::cli::dev::lessons::lesson::Lesson;
 use crate::cli::dev_control::request::{ControlRequest, FaultKind};
 use crate::cli::dev_control::socket::ControlReply;
 use crate::cli::dev_control::state::{DevState, PAUSED};
@@ -59,7 +59,11 @@ pub(super) struct RunningCluster {
 
 impl RunningCluster {
     /// Lets the nodes begin.
-    pub(super) fn new(cluster: DevCluster, dir: &Path) -> Result<Self, CliError> {
+    pub(super) fn new(
+        cluster: DevCluster,
+        dir: &Path,
+        own_lessons: Vec<Lesson>,
+    ) -> Result<Self, CliError> {
         let mut running = Self {
             cluster,
             tasks: Tasks::default(),
@@ -68,7 +72,7 @@ impl RunningCluster {
             history: VecDeque::new(),
             logs: LogReader::default(),
             load: None,
-            steps: ConsoleSteps::new(dir)?,
+            steps: ConsoleSteps::new(dir, own_lessons)?,
             serial: 0,
             sent: Instant::now(),
         };
@@ -106,10 +110,7 @@ impl RunningCluster {
     /// Prints the new log lines that are meant for the terminal.
     pub(super) fn show_logs(&mut self) {
         let lines = self.logs.read(&self.cluster.rows(), usize::MAX);
-        lines
-            .iter()
-            .filter(|line| line.is_for_terminal())
-            .for_each(|line| output::note(&line.to_string()));
+        lines.iter().filter_map(LogLine::for_terminal).for_each(|text| output::note(&text));
     }
 
     /// Starts the clients from zero, as soon as their plan is made.
@@ -147,7 +148,7 @@ impl RunningCluster {
                 return document(&timeline::send(&sent, &self.state(), &self.tasks)?);
             }
             ControlRequest::Ls => return document(&self.state()),
-            ControlRequest::Lessons => return document(&built_in()),
+            ControlRequest::Lessons => return document(&self.steps.lessons),
             ControlRequest::Words => return document(&glossary::words()),
             ControlRequest::StepResult => return document(&self.steps.report()),
             ControlRequest::TakeDrop { node } => return self.take_drop(node).map(Value::Bool),

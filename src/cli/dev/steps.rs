@@ -1,43 +1,37 @@
-//! Runs steps of the built-in lessons for the console, one at a time, and prepares the cluster.
+//! Runs steps of lessons for the console, one at a time, and prepares the cluster.
 //!
 //! A request only starts a step, and `a3 dev` keeps the result. The step may kill the node whose
 //! page has asked for it, and the page then fetches the result at another node.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use a3_ports::Spawn;
 use parking_lot::Mutex;
 use serde::Serialize;
-use serde_json::Value;
 use tokio::sync::OwnedMutexGuard;
 
 use super::super::CliError;
-use super::super::client::{Client, Host, fetch, within};
-use crate::cli::dev::lessons::lesson::built_in_step;
+use crate::cli::dev::lessons::lesson::{Lesson, built_in};
 use crate::cli::dev::lessons::runner::{LessonRunner, StepResult};
-use crate::cli::dev_control::request::ControlRequest;
-use crate::cli::dev_control::socket::ask;
 use crate::cli::dev_control::state::{SetupProgress, StepProgress};
-
-/// How long a node may take to return its traces.
-const TRACES_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The last step that was started.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct StepReport {
     #[serde(flatten)]
     pub(super) progress: StepProgress,
+    /// While the step runs, it contains the commands so far.
     result: Option<StepResult>,
     /// Why the step has no result.
     error: Option<String>,
-    /// The newest trace that the step has made. A page can ask only its own node for traces.
-    trace: Option<Value>,
+    /// When the lesson began, in Unix milliseconds. `None` if its first step has not run.
+    since_ms: Option<u64>,
 }
 
 pub(super) struct ConsoleSteps {
-    dir: PathBuf,
+    /// The built-in lessons, followed by those of `a3 dev --lesson`.
+    pub(super) lessons: Vec<Lesson>,
     /// Keeps the variables of a lesson between its steps.
     runner: Arc<tokio::sync::Mutex<LessonRunner>>,
     last: Arc<Mutex<Option<StepReport>>>,
@@ -45,9 +39,11 @@ pub(super) struct ConsoleSteps {
 }
 
 impl ConsoleSteps {
-    pub(super) fn new(dir: &Path) -> Result<Self, CliError> {
+    pub(super) fn new(dir: &Path, own: Vec<Lesson>) -> Result<Self, CliError> {
         let runner = Arc::new(LessonRunner::new(dir)?.into());
-        Ok(Self { dir: dir.to_owned(), runner, last: Arc::default(), setup: Arc::default() })
+        let lessons = (1..).zip(built_in().iter().cloned().chain(own));
+        let lessons = lessons.map(|(n, lesson)| Lesson { number: Some(n), ..lesson }).collect();
+        Ok(Self { lessons, runner, last: Arc::default(), setup: Arc::default() })
     }
 
     pub(super) fn progress(&self) -> Option<StepProgress> {
@@ -81,7 +77,8 @@ impl ConsoleSteps {
         Ok(())
     }
 
-    /// Starts a step. Lessons count from 1, and steps from 0.
+    /// Starts a step. Lessons count from 1, and steps from 0. In a challenge, the step after the
+    /// last one checks the goal.
     ///
     /// # Errors
     /// If there is no such step, or another one still runs.
@@ -91,38 +88,57 @@ impl ConsoleSteps {
         step: usize,
         spawn: &dyn Spawn,
     ) -> Result<(), CliError> {
-        let found = built_in_step(lesson, step)?;
-        let is_traced = found.commands.iter().any(|command| command.line.contains("--trace"));
+        let has_step =
+            |found: &&Lesson| step < found.steps.len() + usize::from(found.challenge.is_some());
+        let found = self.lessons.iter().find(|found| found.number == Some(lesson)).filter(has_step);
+        let missing = || CliError::NotFound(format!("there is no step {step} in lesson {lesson}"));
+        let found = found.ok_or_else(missing)?.clone();
         let mut runner = self.idle_runner()?;
         let run = self.progress().map_or(0, |before| before.run) + 1;
-        let progress = StepProgress { run, lesson, step, running: true };
-        *self.last.lock() = Some(StepReport { progress, result: None, error: None, trace: None });
-        let (dir, last) = (self.dir.clone(), Arc::clone(&self.last));
+        let continued = self.report().filter(|before| step > 0 && before.progress.lesson == lesson);
+        let mut report = StepReport {
+            progress: StepProgress { run, lesson, step, running: true },
+            result: None,
+            error: None,
+            since_ms: continued.and_then(|before| before.since_ms),
+        };
+        let last = Arc::clone(&self.last);
+        *last.lock() = Some(report.clone());
         spawn.spawn(Box::pin(async move {
-            let before = if is_traced { newest_traces(&dir).await } else { Vec::new() };
-            let result = runner.run_built_in(lesson, step).await;
-            let after = if is_traced { newest_traces(&dir).await } else { Vec::new() };
-            let is_new = |trace: &Value| before.iter().all(|old| old["id"] != trace["id"]);
-            let made = after.into_iter().filter(is_new);
-            *last.lock() = Some(StepReport {
-                progress: StepProgress { running: false, ..progress },
-                error: result.as_ref().err().map(ToString::to_string),
-                result: result.ok(),
-                trace: made.max_by_key(|trace| trace["started_ms"].as_u64()),
-            });
+            let result = Box::pin(run_step(&mut runner, &found, &mut report, &last)).await;
+            report.progress.running = false;
+            let error = result.as_ref().err().map(ToString::to_string);
+            *last.lock() = Some(StepReport { result: result.ok(), error, ..report });
         }));
         Ok(())
     }
 }
 
-/// Returns the newest trace of each node that responds.
-async fn newest_traces(dir: &Path) -> Vec<Value> {
-    let state = ask(dir, &ControlRequest::Ls).await.unwrap_or_default();
-    let hosts: Vec<Host> = state.running().map(|row| Host::of(row.http.clone())).collect();
-    let (client, mut newest) = (Client::new(), Vec::new());
-    for host in hosts {
-        let listed = within(TRACES_TIMEOUT, &host, fetch::<Value>(&client, &host, "/traces")).await;
-        newest.extend(listed.ok().and_then(|listed| listed["traces"].get(0).cloned()));
+/// Runs the step that a report names, and publishes its progress in `last`.
+async fn run_step(
+    runner: &mut LessonRunner,
+    lesson: &Lesson,
+    report: &mut StepReport,
+    last: &Mutex<Option<StepReport>>,
+) -> Result<StepResult, CliError> {
+    if report.progress.step == 0 {
+        runner.begin_lesson().await?;
+        report.since_ms = Some(runner.shell.since_ms);
     }
-    newest
+    let publish = |commands| {
+        let result = Some(StepResult { commands, ..StepResult::default() });
+        *last.lock() = Some(StepReport { result, ..report.clone() });
+    };
+    match (lesson.steps.get(report.progress.step), &lesson.challenge) {
+        (Some(step), _) => runner.run_step(&step.commands, publish).await,
+        (None, Some(challenge)) if report.since_ms.is_some() => {
+            let verdict = runner.judge(lesson, challenge).await?;
+            Ok(StepResult {
+                passed: verdict.is_solved,
+                commands: Vec::new(),
+                verdict: Some(verdict.text),
+            })
+        }
+        _ => Err(CliError::Failed("this challenge has not begun; run its first step".into())),
+    }
 }

@@ -61,7 +61,7 @@ fn suggestions(first: &DevNodePlan, last: &DevNodePlan, security: Option<&DevSec
     let curl = security.map_or("curl http".to_owned(), secured);
     // A single node has no link to cut.
     let fault = if first.number == last.number { "kill" } else { "cut" };
-    let lessons = format!("{} lessons, three minutes each", PAGES.len());
+    let lessons = format!("{} lessons and challenges", PAGES.len());
     let rows = [
         ("See it", format!("{page}/"), "the console"),
         ("Learn it", "a3 learn".into(), lessons.as_str()),

@@ -74,11 +74,11 @@ pub(in crate::cli) enum ControlRequest {
     },
     /// Starts the clients from zero, or stops them.
     Load { on: bool, interval_ms: Option<u64>, timeout_ms: Option<u64> },
-    /// Returns the built-in lessons.
+    /// Returns the built-in lessons, and those of `a3 dev --lesson`.
     Lessons,
     /// Returns the glossary.
     Words,
-    /// Starts a step of a built-in lesson. Lessons count from 1, and steps from 0.
+    /// Starts a step of one of these lessons. Lessons count from 1, and steps from 0.
     Step { lesson: usize, step: usize },
     /// Starts to change the cluster into the one that lessons need.
     Setup,

@@ -3,7 +3,7 @@
 use tokio::time::Instant;
 
 use super::ChosenLesson;
-use crate::cli::dev::lessons::lesson::Lesson;
+use crate::cli::dev::lessons::lesson::{Lesson, LessonCommand};
 use crate::cli::dev::lessons::runner::{CommandResult, LessonRunner};
 use crate::cli::{CliError, output};
 
@@ -11,10 +11,8 @@ use crate::cli::{CliError, output};
 const ATTEMPTS_MAX: u32 = 3;
 
 struct FailedCheck {
-    /// The commands of the lesson up to the failed one, with their output.
-    transcript: String,
     line_number: usize,
-    missing: String,
+    reason: String,
 }
 
 /// Runs the lessons in their order, up to the first one that fails.
@@ -25,9 +23,9 @@ pub(super) async fn check(
     for ChosenLesson { lesson, source } in lessons {
         let (began, heading) = (Instant::now(), lesson.heading());
         for attempt in 1.. {
-            let Some(failed) = run(runner, lesson).await? else { break };
-            let FailedCheck { transcript, line_number, missing } = failed;
-            let reason = format!("{source}:{line_number}: the output does not contain {missing:?}");
+            let mut transcript = String::new();
+            let Some(failed) = run(runner, lesson, &mut transcript).await? else { break };
+            let reason = format!("{source}:{}: {}", failed.line_number, failed.reason);
             if !runner.is_disturbed || attempt == ATTEMPTS_MAX {
                 output::line(&format!("FAILED  {heading}\n{transcript}"))?;
                 return Err(CliError::Failed(reason));
@@ -39,21 +37,43 @@ pub(super) async fn check(
     Ok(())
 }
 
-async fn run(runner: &mut LessonRunner, lesson: &Lesson) -> Result<Option<FailedCheck>, CliError> {
+/// Runs a lesson. A challenge must be unsolved before its solution, and solved after it.
+async fn run(
+    runner: &mut LessonRunner,
+    lesson: &Lesson,
+    transcript: &mut String,
+) -> Result<Option<FailedCheck>, CliError> {
     runner.begin_lesson().await?;
-    let mut transcript = String::new();
     for step in &lesson.steps {
-        let results = runner.run_step(step).await?.commands;
-        for (command, result) in step.commands.iter().zip(results) {
-            let CommandResult { line, output, missing, .. } = result;
-            transcript.push_str(format!("\n$ {line}\n{output}").trim_end());
-            if let Some(missing) = missing {
-                return Ok(Some(FailedCheck {
-                    transcript,
-                    line_number: command.line_number,
-                    missing,
-                }));
-            }
+        if let Some(failed) = run_step(runner, &step.commands, transcript).await? {
+            return Ok(Some(failed));
+        }
+    }
+    let Some(challenge) = &lesson.challenge else { return Ok(None) };
+    let failed = |reason| FailedCheck { line_number: challenge.line_number, reason };
+    if runner.judge(lesson, challenge).await?.is_solved {
+        return Ok(Some(failed("the goal is reached without the solution".into())));
+    }
+    if let Some(failed) = run_step(runner, &challenge.solution, transcript).await? {
+        return Ok(Some(failed));
+    }
+    let verdict = runner.judge(lesson, challenge).await?;
+    Ok((!verdict.is_solved)
+        .then(|| failed(format!("the solution misses the goal. {}", verdict.text))))
+}
+
+/// Runs commands up to the first failed check, and adds them and their output to the transcript.
+async fn run_step(
+    runner: &mut LessonRunner,
+    step: &[LessonCommand],
+    transcript: &mut String,
+) -> Result<Option<FailedCheck>, CliError> {
+    for (command, result) in step.iter().zip(runner.run_step(step, drop).await?.commands) {
+        let CommandResult { line, output, missing, .. } = result;
+        transcript.push_str(format!("\n$ {line}\n{output}").trim_end());
+        if let Some(missing) = missing {
+            let reason = format!("the output does not contain {missing:?}");
+            return Ok(Some(FailedCheck { line_number: command.line_number, reason }));
         }
     }
     Ok(None)

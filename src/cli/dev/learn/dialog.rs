@@ -7,11 +7,12 @@ use std::cell::Cell;
 use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
 
 use tokio::sync::{Notify, oneshot};
-use tokio::time::Instant;
 
-use super::ChosenLesson;
-use crate::cli::dev::lessons::lesson::{Lesson, LessonCommand, LessonQuestion, LessonStep};
-use crate::cli::dev::lessons::runner::LessonRunner;
+use super::{ChosenLesson, disks};
+use crate::cli::dev::lessons::lesson::{
+    Challenge, Lesson, LessonCommand, LessonQuestion, LessonStep,
+};
+use crate::cli::dev::lessons::runner::{CommandResult, LessonRunner};
 use crate::cli::dev::lessons::setup::{NEEDS, SetupChange, listed};
 use crate::cli::output::terminal::TerminalSize;
 use crate::cli::reference::glossary::normalized;
@@ -142,7 +143,10 @@ impl<'a> Dialog<'a> {
         output::line(&format!("\n\n{}\n{rule}", self.screen.bold(&heading)))?;
         self.page = Page::default();
         for step in &lesson.steps {
-            self.run_step(step).await?;
+            self.run_step(lesson, step).await?;
+        }
+        if let Some(challenge) = &lesson.challenge {
+            self.run_challenge(lesson, challenge).await?;
         }
         self.show_after(0, &self.paragraphs(&[&lesson.end])).await?;
         let prompt = next.map(|next| format!("Enter begins \"{}\"", next.heading()));
@@ -169,7 +173,50 @@ impl<'a> Dialog<'a> {
         Ok(())
     }
 
-    async fn run_step(&mut self, step: &LessonStep) -> Result<(), LessonExit> {
+    /// Runs the learner's commands until the timeline proves the goal.
+    async fn run_challenge(
+        &mut self,
+        lesson: &Lesson,
+        challenge: &Challenge,
+    ) -> Result<(), LessonExit> {
+        self.show_after(0, &self.paragraphs(&[&challenge.goal])).await?;
+        let mut hints = (1..).zip(&challenge.hints).cycle();
+        loop {
+            let line = self.prompt("Type a command or \"hint\", or Enter to check").await?;
+            if line == "hint" {
+                let count = challenge.hints.len();
+                let hint = hints.next().map(|(n, hint)| format!("*Hint {n} of {count}:* {hint}"));
+                self.paragraph(hint.as_deref().unwrap_or("This challenge has no hints."))?;
+                continue;
+            }
+            let is_check = line.is_empty() || line == "check" || is_yes(&line);
+            if !is_check {
+                self.run_typed(&line).await?;
+            }
+            let verdict = self.runner.judge(lesson, challenge).await?;
+            if is_check || verdict.is_solved {
+                self.page = Page::default();
+                let text = self.disks(lesson).await? + &self.paragraphs(&[&verdict.text]);
+                self.show_after(0, &text).await?;
+            }
+            if verdict.is_solved {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Formats what each node has stored during the lesson, as whole lines after an empty one.
+    async fn disks(&self, lesson: &Lesson) -> Result<String, CliError> {
+        let Some(timeline) = self.runner.timeline(lesson).await? else { return Ok(String::new()) };
+        let heading = format!("On the disks (details: a3 dev timeline {})", timeline.key);
+        Ok(format!(
+            "\n{}\n{}",
+            self.screen.faint(&heading),
+            disks::render(&timeline, self.runner.shell.since_ms)
+        ))
+    }
+
+    async fn run_step(&mut self, lesson: &Lesson, step: &LessonStep) -> Result<(), LessonExit> {
         self.show_after(0, &self.introduction(step)).await?;
         let mut verdict = String::new();
         match &step.question {
@@ -196,7 +243,8 @@ impl<'a> Dialog<'a> {
                 last_command = self.page.rows;
             }
         }
-        self.show_after(last_command, &self.paragraphs(&[&verdict, &step.why])).await
+        let result = self.disks(lesson).await? + &self.paragraphs(&[&verdict, &step.why]);
+        self.show_after(last_command, &result).await
     }
 
     /// Formats the text, the commands and the question of a step.
@@ -227,15 +275,20 @@ impl<'a> Dialog<'a> {
 
     /// Runs a command and shows its output. Returns the text that the output should have had.
     async fn run_command(&mut self, command: &LessonCommand) -> Result<Option<String>, CliError> {
-        let (screen, page, began) = (self.screen, &mut self.page, Instant::now());
+        let (screen, page) = (self.screen, &mut self.page);
         page.show(&screen.bold(&format!("$ {}", command.line)))?;
-        let on_repeat = |first: &str| {
-            page.show_output(first)?;
+        let on_repeat = |tried: &CommandResult| {
+            if tried.tries > 1 {
+                return Ok(());
+            }
+            page.show_output(&tried.output)?;
             page.show(&screen.faint("(not yet: trying again)"))
         };
         let result = self.runner.run_command(command, on_repeat).await?;
         if result.tries > 1 {
-            page.show(&screen.faint(&format!("(after {:.1} s)", began.elapsed().as_secs_f64())))?;
+            page.show(
+                &screen.faint(&format!("(after {:.1} s)", result.elapsed_ms as f64 / 1000.0)),
+            )?;
         }
         page.show_output(&result.output)?;
         Ok(result.missing)

@@ -5,12 +5,11 @@
 
 mod check;
 mod dialog;
+mod disks;
 
 #[cfg(test)]
 mod tests;
 
-use std::fs::File;
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -26,10 +25,7 @@ use crate::cli::{CliError, output};
 use crate::system::StopSignals;
 use dialog::{Dialog, LearnerProgress, TypedCommand};
 
-/// The maximum size of the file of a lesson, in bytes.
-const FILE_BYTES_MAX: usize = 256 << 10;
-
-/// Learn how a distributed store works, in short lessons.
+/// Learn how a distributed store works, in short lessons and challenges.
 ///
 /// The lessons run on the `a3 dev` of this machine. If none runs, this command starts a cluster,
 /// and removes it at the end.
@@ -205,19 +201,5 @@ fn numbered(number: usize) -> Result<ChosenLesson, CliError> {
 }
 
 fn read(path: &Path) -> Result<ChosenLesson, CliError> {
-    let (source, mut bytes) = (path.display().to_string(), Vec::new());
-    let file = File::open(path).map(|file| file.take(FILE_BYTES_MAX as u64 + 1));
-    file.and_then(|mut file| file.read_to_end(&mut bytes))
-        .map_err(|e| CliError::Usage(format!("{source}: {e}; name a lesson by number or file")))?;
-    if bytes.len() > FILE_BYTES_MAX {
-        let limit = FILE_BYTES_MAX >> 10;
-        return Err(CliError::Usage(format!("{source}: a lesson can have at most {limit} KiB")));
-    }
-    let text = std::str::from_utf8(&bytes).map_err(|e| {
-        let line = bytes[..e.valid_up_to()].split(|byte| *byte == b'\n').count();
-        CliError::Usage(format!("{source}:{line}: the line is not UTF-8; save the file as UTF-8"))
-    })?;
-    let lesson = lesson::parse(text)
-        .map_err(|e| CliError::Usage(format!("{source}:{}: {}", e.line, e.reason)))?;
-    Ok(ChosenLesson { lesson, source })
+    Ok(ChosenLesson { lesson: lesson::read(path)?, source: path.display().to_string() })
 }

@@ -1,21 +1,26 @@
 //! Runs the steps of lessons on a cluster of `a3 dev`, for the terminal and for the console.
 //!
-//! The runner reaches the cluster only through commands, as a learner does.
+//! The runner changes the cluster only through commands, as a learner does.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use a3_ports::Clock as _;
+use a3_timeline::Timeline;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
-use super::lesson::{LessonCommand, LessonStep, built_in_step, contains_words};
+use super::goal::GoalVerdict;
+use super::lesson::{Challenge, Lesson, LessonCommand, contains_words};
 use super::setup::{self, NEEDS, NODES, SetupChange, listed};
 use super::shell::{LessonShell, ShellResult};
 use crate::cli::CliError;
+use crate::cli::dev::timeline;
 use crate::cli::dev_control::state::DevNodeRow;
 use crate::rest::cluster::{HealthBody, RingBody};
 use crate::rest::states::HealthStatus;
+use crate::system::SystemClock;
 
 /// How long a `~` check waits. It covers two periodic rounds of anti-entropy.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
@@ -27,31 +32,62 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How often a command with a `>` check runs at most, if it gets no result.
 const TRIES_MAX: u32 = 5;
+/// The maximum number of different outputs that are kept of the earlier tries of a command.
+const EARLIER_MAX: usize = 8;
 /// The exit code of a command that got no response, or too few replies.
 const EXIT_UNAVAILABLE: i32 = 69;
 /// The exit codes of a wrong command line, and of a command that the shell does not find.
 const EXITS_MISTYPED: [i32; 2] = [2, 127];
 
 /// The result of a step, up to its first command that failed a check.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub(in crate::cli) struct StepResult {
     pub(in crate::cli) passed: bool,
     pub(in crate::cli) commands: Vec<CommandResult>,
+    /// What the check of a challenge has found.
+    pub(in crate::cli) verdict: Option<String>,
 }
 
 /// The result of the last try of a command.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub(in crate::cli) struct CommandResult {
     pub(in crate::cli) line: String,
     pub(in crate::cli) output: String,
     /// The text of a check that the output does not contain.
     pub(in crate::cli) missing: Option<String>,
     pub(in crate::cli) tries: u32,
+    pub(in crate::cli) elapsed_ms: u64,
+    /// The tries before the last one, oldest first.
+    earlier: Vec<EarlierTries>,
+}
+
+/// Consecutive tries with the same output.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+struct EarlierTries {
+    output: String,
+    tries: u32,
+}
+
+impl CommandResult {
+    fn add_try(&mut self, output: String) {
+        let output = std::mem::replace(&mut self.output, output);
+        match self.earlier.last_mut() {
+            Some(last) if last.output == output => last.tries += 1,
+            _ if self.tries > 0 => self.earlier.push(EarlierTries { output, tries: 1 }),
+            _ => {}
+        }
+        if self.earlier.len() > EARLIER_MAX {
+            // The first output stays, because it shows the state before the wait.
+            self.earlier.remove(1);
+        }
+        self.tries += 1;
+    }
 }
 
 /// Runs lessons, and keeps the variables of the current one.
 #[derive(Debug)]
 pub(in crate::cli) struct LessonRunner {
+    dir: PathBuf,
     pub(in crate::cli) shell: LessonShell,
     /// Whether a command of this lesson was unavailable against its checks. A write may then have
     /// been applied without a receipt, and the cluster may differ from what the lesson expects.
@@ -63,24 +99,29 @@ impl LessonRunner {
     pub(in crate::cli) fn new(dir: &Path) -> Result<Self, CliError> {
         let program = crate::system::own_binary()
             .map_err(|e| CliError::Failed(format!("cannot find this program's own path: {e}")))?;
-        Ok(Self { shell: LessonShell::new(program, dir), is_disturbed: false })
+        Ok(Self { dir: dir.to_owned(), shell: LessonShell::new(program, dir), is_disturbed: false })
     }
 
-    /// Runs a step of a built-in lesson. Lessons count from 1, and steps from 0. The first step
-    /// begins the lesson.
-    ///
-    /// # Errors
-    /// If there is no such step, or the lesson cannot begin on this cluster.
-    pub(in crate::cli) async fn run_built_in(
-        &mut self,
-        lesson: usize,
-        step: usize,
-    ) -> Result<StepResult, CliError> {
-        let found = built_in_step(lesson, step)?;
-        if step == 0 {
-            self.begin_lesson().await?;
+    /// Returns the timeline of a lesson's key since the lesson began, if anything is recorded.
+    pub(in crate::cli) async fn timeline(
+        &self,
+        lesson: &Lesson,
+    ) -> Result<Option<Timeline>, CliError> {
+        let Some(key) = &lesson.key else { return Ok(None) };
+        match timeline::fetch(&self.dir, key.as_bytes(), Some(self.shell.since_ms)).await {
+            Err(CliError::NotFound(_)) => Ok(None),
+            result => result.map(Some),
         }
-        self.run_step(found).await
+    }
+
+    /// Checks whether the timeline proves the goal of a lesson's challenge.
+    pub(in crate::cli) async fn judge(
+        &self,
+        lesson: &Lesson,
+        challenge: &Challenge,
+    ) -> Result<GoalVerdict, CliError> {
+        let events = self.timeline(lesson).await?.map(|timeline| timeline.events);
+        Ok(challenge.check.judge(&events.unwrap_or_default()))
     }
 
     /// Ends the load and all faults, and waits until the cluster has settled.
@@ -104,6 +145,8 @@ impl LessonRunner {
             // A lesson also holds on an unsettled cluster. Its output is only less clear there.
             self.poll(&format!("a3 health --host n{node}"), SETTLE_TIMEOUT, is_settled).await?;
         }
+        self.shell.forget_variables();
+        self.shell.since_ms = SystemClock.wall_ms();
         Ok(())
     }
 
@@ -171,50 +214,57 @@ impl LessonRunner {
         }
     }
 
+    /// Runs the commands of a step. After each try, `on_progress` gets the results so far.
     pub(in crate::cli) async fn run_step(
         &mut self,
-        step: &LessonStep,
+        step: &[LessonCommand],
+        mut on_progress: impl FnMut(Vec<CommandResult>),
     ) -> Result<StepResult, CliError> {
-        let mut result = StepResult { passed: true, commands: Vec::new() };
-        for command in &step.commands {
-            let ran = self.run_command(command, |_| Ok(())).await?;
+        let mut result = StepResult::default();
+        for command in step {
+            let on_repeat = |tried: &CommandResult| {
+                on_progress(result.commands.iter().chain([tried]).cloned().collect());
+                Ok(())
+            };
+            let ran = self.run_command(command, on_repeat).await?;
             result.passed = ran.missing.is_none();
             result.commands.push(ran);
             if !result.passed {
                 break;
             }
+            on_progress(result.commands.clone());
         }
         Ok(result)
     }
 
-    /// Runs a command, and repeats it if its checks ask for that. If it does, it first passes the
-    /// output of the first try to `on_repeat`.
+    /// Runs a command, and repeats it if its checks ask for that. Before each repetition,
+    /// `on_repeat` gets the result so far.
     pub(in crate::cli) async fn run_command(
         &mut self,
         command: &LessonCommand,
-        mut on_repeat: impl FnMut(&str) -> Result<(), CliError>,
+        mut on_repeat: impl FnMut(&CommandResult) -> Result<(), CliError>,
     ) -> Result<CommandResult, CliError> {
-        let (deadline, mut tries) = (Instant::now() + WAIT_TIMEOUT, 0);
+        let began = Instant::now();
+        let mut result = CommandResult { line: command.line.clone(), ..CommandResult::default() };
         loop {
             let ShellResult { output, exit_code } = self.shell.capture(&command.line).await?;
             if command.checks.is_empty() && exit_code.is_some_and(|c| EXITS_MISTYPED.contains(&c)) {
                 let (number, line) = (command.line_number, &command.line);
                 return Err(CliError::Failed(format!("line {number} is wrong: {line}\n{output}")));
             }
-            tries += 1;
             let mut missing: Vec<_> = command.checks.iter().collect();
             missing.retain(|check| !contains_words(&output, &check.text));
             let is_expected = missing.is_empty() && !command.checks.is_empty();
             let has_no_result = exit_code == Some(EXIT_UNAVAILABLE) && !is_expected;
             self.is_disturbed |= has_no_result;
-            let waits = missing.iter().all(|check| check.waits) && Instant::now() < deadline;
-            if missing.is_empty() || !(waits || has_no_result && tries < TRIES_MAX) {
-                let missing = missing.first().map(|check| check.text.clone());
-                return Ok(CommandResult { line: command.line.clone(), output, missing, tries });
+            result.add_try(output);
+            result.missing = missing.first().map(|check| check.text.clone());
+            result.elapsed_ms = began.elapsed().as_millis() as u64;
+            let waits = missing.iter().all(|check| check.waits) && began.elapsed() < WAIT_TIMEOUT;
+            if missing.is_empty() || !(waits || has_no_result && result.tries < TRIES_MAX) {
+                return Ok(result);
             }
-            if tries == 1 {
-                on_repeat(&output)?;
-            }
+            on_repeat(&result)?;
             sleep(RETRY_INTERVAL).await;
         }
     }

@@ -53,6 +53,8 @@ pub(in crate::cli) struct LessonShell {
     dir: OsString,
     /// The commands that restore the variables of the last line.
     variables: Vec<u8>,
+    /// When the current lesson began, in Unix milliseconds. `a3 dev timeline` begins there.
+    pub(in crate::cli) since_ms: u64,
 }
 
 /// Kills a process group when it is dropped.
@@ -67,7 +69,7 @@ impl Drop for ProcessGroup {
 
 impl LessonShell {
     pub(in crate::cli) fn new(program: PathBuf, dir: &Path) -> Self {
-        Self { program, dir: dir.into(), variables: FIRST_VARIABLES.into() }
+        Self { program, dir: dir.into(), variables: FIRST_VARIABLES.into(), since_ms: 0 }
     }
 
     pub(in crate::cli) fn forget_variables(&mut self) {
@@ -110,6 +112,7 @@ impl LessonShell {
         let mut command = Command::new("/bin/sh");
         command.args(["-c", SCRIPT, "sh", line]);
         command.env("A3_PROGRAM", &self.program).env("A3_DEV_DIR", &self.dir).env("A3_HOST", "n1");
+        command.env("A3_TIMELINE_SINCE", self.since_ms.to_string());
         command.stdin(Stdio::piped()).stdout(stdout).stderr(Stdio::piped());
         let mut child = command.process_group(0).spawn()?;
         let group = ProcessGroup(child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)));

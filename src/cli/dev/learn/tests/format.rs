@@ -11,7 +11,7 @@ use crate::cli::reference::markup::Screen;
 #[test]
 fn example_of_the_docs_has_all_parts_of_a_lesson() {
     let page = include_str!("../../../../../docs/learn/README.md");
-    let example = page.split("```markdown\n").nth(1).unwrap().split("```").next().unwrap();
+    let example = page.split("```markdown\n").nth(1).unwrap().split("````").next().unwrap();
     let json = serde_json::to_value(parse(example).unwrap()).unwrap();
     assert_eq!(json["words"], serde_json::json!({"quorum": "quorum", "replicas": "replica"}));
     let step = &json["steps"][0];
@@ -29,15 +29,20 @@ fn malformed_lesson_names_the_line_and_the_reason() {
         ("# T\nText\n", 1, "has no command"),
         ("# T\n\n    > blue\n", 3, "must follow a `$` command"),
         ("# T\n    $ a\nText\n    ~ b\n", 4, "must follow a `$` command"),
-        ("# T\n    $ a\n    blue\n", 3, "an indented line must be"),
-        ("# T\n    $ a\n    >\n", 3, "an indented line must be"),
+        ("# T\n    $ a\n    blue\n", 3, "a code block must be"),
+        ("# T\n    $ a\n    >\n", 3, "a code block must be"),
         ("# T\n    $ a \\\n", 2, "on one line"),
         ("# T\n  $ a\n", 2, "by four spaces"),
         ("# T\n    $ a\n> b\n", 3, "by four spaces"),
         ("# T\n    $ a\n>b\n", 3, "by four spaces"),
         ("# T\n$a3 get color\n", 2, "by four spaces"),
         ("# T\n    $ a\n---\n    $ b\n", 4, "would never run"),
-        ("# T\n```sh\n", 2, "by four spaces"),
+        ("# T\n```sh\n$ a\n", 2, "never closed"),
+        ("# T\n```\na3 get color\n```\n", 3, "a code block must be"),
+        ("# T\n```$ a```\n", 2, "a line of its own"),
+        ("# T\n    $ a\n<!-- check: luck -->\n", 3, "lost-write"),
+        ("# T\n    $ a\n<!-- check: lost-write -->\nGoal\n", 3, "a challenge needs"),
+        ("# T\n    $ a\n<!-- check: lost-write -->\n    $ b\n", 4, "commands must follow"),
         ("# T\n    $ a \x1b[2K b\n", 2, "control character"),
         ("# T\n    $ a\rb\n", 2, "control character"),
         ("# T\n? Q\n- a\n    $ c\n    > a\n", 2, "2 to 9 options"),
@@ -78,14 +83,16 @@ fn step() -> impl Strategy<Value = LessonStep> {
     })
 }
 
-/// Writes a lesson as a page, and gives each command the number of its line.
+/// Writes a lesson as a page, with fences if there is no indent, and numbers its commands.
 fn write(lesson: &mut Lesson, indent: &str) -> String {
+    let fence = if indent.is_empty() { "```\n" } else { "" };
     let mut page = format!("# {}\n\n", lesson.heading());
     for LessonStep { text, question, commands, why } in &mut lesson.steps {
         page += &format!("{text}\n\n");
         if let Some(LessonQuestion { text, options, .. }) = question {
             page += &format!("? {text}\n- {}\n\n", options.join("\n- "));
         }
+        page += fence;
         for command in commands {
             command.line_number = page.matches('\n').count() + 1;
             page += &format!("{indent}$ {}\n", command.line);
@@ -93,7 +100,7 @@ fn write(lesson: &mut Lesson, indent: &str) -> String {
                 page += &format!("{indent}{} {text}\n", if *waits { '~' } else { '>' });
             }
         }
-        page += &format!("\n{why}\n\n");
+        page += &format!("{fence}\n{why}\n\n");
     }
     page + &lesson.end + "\n\n---\n    only for readers\n"
 }
@@ -108,7 +115,7 @@ proptest! {
     fn written_lesson_is_read_back_with_any_line_end(
         (number, title) in (proptest::option::of(0..99_usize), sentence()),
         (steps, end) in (vec(step(), 1..4), paragraphs()),
-        (start, line_end, indent) in ("\u{feff}?", " ?\r?\n", "\t| {4,6}"),
+        (start, line_end, indent) in ("\u{feff}?", " ?\r?\n", "|\t| {4,6}"),
     ) {
         let mut lesson = Lesson { number, title, steps, end, ..Lesson::default() };
         let page = start + &write(&mut lesson, &indent).replace('\n', &line_end);

@@ -4,10 +4,11 @@ mod format;
 mod words;
 
 use clap::Parser;
+use pulldown_cmark::{Event, Tag};
 
 use super::dialog::chosen_option;
 use super::*;
-use crate::cli::dev::lessons::lesson::{PAGES, contains_words, parse};
+use crate::cli::dev::lessons::lesson::{FILE_BYTES_MAX, PAGES, contains_words, parse};
 
 #[derive(Parser)]
 struct Line {
@@ -23,11 +24,11 @@ fn chosen(arguments: &[&str]) -> Result<String, CliError> {
 
 #[test]
 fn one_number_begins_there_and_several_run_alone() {
-    assert_eq!(chosen(&[]).unwrap(), "1 2 3 4 5 6 7 8 9 10 11 12 13 14");
-    assert_eq!(chosen(&["8"]).unwrap(), "8 9 10 11 12 13 14");
+    assert_eq!(chosen(&[]).unwrap(), "1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20");
+    assert_eq!(chosen(&["18"]).unwrap(), "18 19 20");
     assert_eq!(chosen(&["8", "--check"]).unwrap(), "8");
     assert_eq!(chosen(&["8", "2"]).unwrap(), "8 2");
-    for missing in ["0", "15"] {
+    for missing in ["0", "21"] {
         assert!(matches!(chosen(&[missing]), Err(CliError::NotFound(_))), "{missing}");
     }
 }
@@ -55,12 +56,41 @@ fn built_in_lessons_are_valid_listed_and_short() {
         let lesson = parse(page).unwrap_or_else(|error| panic!("lesson {number}: {error:?}"));
         assert_eq!(lesson.number, Some(number));
         assert!(index.contains(&format!("| {number} | [{}]({number:02}-", lesson.title)));
-        assert!(lesson.steps.iter().any(|step| step.question.is_some()), "{number}");
+        let has_question = lesson.steps.iter().any(|step| step.question.is_some());
+        assert!(lesson.key.is_some() && (has_question || lesson.challenge.is_some()), "{number}");
         assert!(lesson.steps.iter().all(|step| !step.why.is_empty()), "{number}");
         let mut commands = lesson.steps.iter().flat_map(|step| &step.commands);
         assert!(commands.all(|command| !command.line.contains(" #")), "{number} fails in zsh");
         let words = lesson.texts().join(" ").split_whitespace().count();
         assert!(words <= 280, "lesson {number} has {words} words");
+    }
+}
+
+#[test]
+fn rendered_pages_have_commands_as_code_a_figure_and_links_to_the_source() {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/learn");
+    for (page, lesson) in PAGES.iter().zip(built_in()) {
+        let (mut code, mut targets) = (Vec::new(), Vec::new());
+        for (event, range) in pulldown_cmark::Parser::new(page).into_offset_iter() {
+            match event {
+                Event::Start(Tag::CodeBlock(_)) => {
+                    code.extend(page[range].lines().filter_map(|line| line.strip_prefix("$ ")))
+                }
+                Event::Start(Tag::Link { dest_url, .. } | Tag::Image { dest_url, .. }) => {
+                    targets.push(dest_url.into_string())
+                }
+                _ => {}
+            }
+        }
+        let solution = lesson.challenge.iter().flat_map(|challenge| &challenge.solution);
+        let commands = lesson.steps.iter().flat_map(|step| &step.commands).chain(solution);
+        assert_eq!(code, Vec::from_iter(commands.map(|command| command.line.as_str())));
+        for wanted in ["../images/", "../../src/"] {
+            assert!(targets.iter().any(|target| target.starts_with(wanted)), "{}", lesson.title);
+        }
+        for target in targets {
+            assert!(dir.join(&target).exists(), "{}: {target}", lesson.title);
+        }
     }
 }
 

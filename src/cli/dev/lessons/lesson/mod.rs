@@ -4,15 +4,22 @@
 mod parser;
 
 use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Read as _;
+use std::path::Path;
 use std::sync::LazyLock;
 
 use serde::Serialize;
 
+use super::goal::GoalCheck;
 use crate::cli::CliError;
 pub(in crate::cli) use parser::parse;
 
-/// The pages of the built-in lessons, in their order.
-pub(in crate::cli) const PAGES: [&str; 14] = [
+/// The maximum size of the file of a lesson, in bytes.
+pub(in crate::cli) const FILE_BYTES_MAX: usize = 256 << 10;
+
+/// The pages of the built-in lessons and challenges, in their order.
+pub(in crate::cli) const PAGES: [&str; 20] = [
     include_str!("../../../../../docs/learn/01-copies.md"),
     include_str!("../../../../../docs/learn/02-quorum.md"),
     include_str!("../../../../../docs/learn/03-hints.md"),
@@ -27,6 +34,12 @@ pub(in crate::cli) const PAGES: [&str; 14] = [
     include_str!("../../../../../docs/learn/12-gossip.md"),
     include_str!("../../../../../docs/learn/13-ring.md"),
     include_str!("../../../../../docs/learn/14-lost-response.md"),
+    include_str!("../../../../../docs/learn/15-sloppy-quorum.md"),
+    include_str!("../../../../../docs/learn/16-linearizability.md"),
+    include_str!("../../../../../docs/learn/17-paxos.md"),
+    include_str!("../../../../../docs/learn/18-back-in-time.md"),
+    include_str!("../../../../../docs/learn/19-lost-write.md"),
+    include_str!("../../../../../docs/learn/20-stale-quorum.md"),
 ];
 
 /// Returns the built-in lessons. A test ensures that each page is valid.
@@ -36,14 +49,23 @@ pub(in crate::cli) fn built_in() -> &'static [Lesson] {
     &LESSONS
 }
 
-/// Returns a step of a built-in lesson. Lessons count from 1, and steps from 0.
-pub(in crate::cli) fn built_in_step(
-    lesson: usize,
-    step: usize,
-) -> Result<&'static LessonStep, CliError> {
-    let found = built_in().iter().find(|found| found.number == Some(lesson));
-    let missing = || CliError::NotFound(format!("there is no step {step} in lesson {lesson}"));
-    found.and_then(|found| found.steps.get(step)).ok_or_else(missing)
+/// Reads a user's own lesson.
+pub(in crate::cli) fn read(path: &Path) -> Result<Lesson, CliError> {
+    let (source, mut bytes) = (path.display().to_string(), Vec::new());
+    let file = File::open(path).map(|file| file.take(FILE_BYTES_MAX as u64 + 1));
+    file.and_then(|mut file| file.read_to_end(&mut bytes))
+        .map_err(|e| CliError::Usage(format!("{source}: {e}; expected the file of a lesson")))?;
+    if bytes.len() > FILE_BYTES_MAX {
+        let limit = FILE_BYTES_MAX >> 10;
+        return Err(CliError::Usage(format!("{source}: a lesson can have at most {limit} KiB")));
+    }
+    let text = std::str::from_utf8(&bytes).map_err(|e| {
+        let line = bytes[..e.valid_up_to()].split(|byte| *byte == b'\n').count();
+        CliError::Usage(format!("{source}:{line}: the line is not UTF-8; save the file as UTF-8"))
+    })?;
+    let lesson =
+        parse(text).map_err(|e| CliError::Usage(format!("{source}:{}: {}", e.line, e.reason)))?;
+    Ok(Lesson { own: true, ..lesson })
 }
 
 /// A lesson. Its texts are paragraphs with the marks of [`crate::cli::reference::markup`].
@@ -52,12 +74,32 @@ pub(in crate::cli) struct Lesson {
     /// The number before the title, if the heading has one.
     pub(in crate::cli) number: Option<usize>,
     pub(in crate::cli) title: String,
+    /// Whether it comes from a user's file.
+    pub(in crate::cli) own: bool,
+    /// The key whose timeline accompanies the lesson.
+    pub(in crate::cli) key: Option<String>,
     /// The marked words that the glossary has, each with the word of its entry.
     pub(in crate::cli) words: BTreeMap<String, String>,
     /// At least one step.
     pub(in crate::cli) steps: Vec<LessonStep>,
-    /// The text after the last step.
+    pub(in crate::cli) challenge: Option<Challenge>,
+    /// The text after the last step, or after the challenge is solved.
     pub(in crate::cli) end: String,
+}
+
+/// A problem that the learner solves after the steps of a lesson.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub(in crate::cli) struct Challenge {
+    pub(in crate::cli) goal: String,
+    pub(in crate::cli) hints: Vec<String>,
+    #[serde(skip)]
+    pub(in crate::cli) check: GoalCheck,
+    /// The commands with which `a3 learn --check` reaches the goal. At least one.
+    #[serde(skip)]
+    pub(in crate::cli) solution: Vec<LessonCommand>,
+    /// The line of the check in the file, counted from 1.
+    #[serde(skip)]
+    pub(in crate::cli) line_number: usize,
 }
 
 /// Commands that run together, with the text around them.
@@ -113,6 +155,9 @@ impl Lesson {
                 texts.extend(std::iter::once(text).chain(options).map(String::as_str));
             }
             texts.push(why);
+        }
+        if let Some(Challenge { goal, hints, .. }) = &self.challenge {
+            texts.extend(std::iter::once(goal).chain(hints).map(String::as_str));
         }
         texts.push(&self.end);
         texts

@@ -3,7 +3,10 @@
 //! Invariant: a line that looks like a command or a check either runs or is an error. A teacher
 //! must not believe that `--check` tests a line that is only text.
 
-use super::{Lesson, LessonCommand, LessonQuestion, LessonStep, OutputCheck, contains_words};
+use super::{
+    Challenge, Lesson, LessonCommand, LessonQuestion, LessonStep, OutputCheck, contains_words,
+};
+use crate::cli::dev::lessons::goal::GoalCheck;
 use crate::cli::reference::glossary;
 use crate::cli::reference::markup::{Markup, marked, without_links};
 
@@ -11,6 +14,9 @@ use crate::cli::reference::markup::{Markup, marked, without_links};
 const OPTIONS_MAX: usize = 9;
 /// The line after which a page has only text for readers of the file, such as links.
 const END: &str = "---";
+/// The lines that begin the parts of a challenge which a rendered page folds away.
+const HINT: &str = "<details><summary>Hint</summary>";
+const SOLUTION: &str = "<details><summary>Solution</summary>";
 
 /// The reason why a text is no lesson.
 #[derive(Debug, PartialEq, Eq)]
@@ -47,8 +53,21 @@ fn check_characters(number: usize, line: &str) -> Result<(), LessonError> {
     }
 }
 
+/// The part of a page that is being read. Only a challenge has more than steps.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum PageSection {
+    #[default]
+    Steps,
+    Goal,
+    Hint,
+    Solution,
+}
+
 #[derive(Default)]
 struct LessonParser {
+    section: PageSection,
+    /// The number of the line that opened the current fenced block.
+    fence: Option<usize>,
     lesson: Lesson,
     /// The paragraphs since the last step.
     paragraphs: Vec<String>,
@@ -80,18 +99,66 @@ impl LessonParser {
         if text.is_empty() {
             return Ok(());
         }
-        if is_indented {
+        if !is_indented && (text.starts_with("```") || text.starts_with("~~~")) {
+            if text.contains("$ ") {
+                return error(number, "a fence must be on a line of its own");
+            }
+            self.fence = self.fence.xor(Some(number));
+            return Ok(());
+        }
+        if is_indented || self.fence.is_some() {
             return self.read_transcript(number, text);
         }
-        let is_unindented_check = !self.commands.is_empty() && text.starts_with('>');
-        if is_unindented_check
-            || ["$ ", "$a3 ", "~ ", "```", "~~~"].iter().any(|s| text.starts_with(s))
-        {
-            return error(number, "indent commands and checks by four spaces, without ``` lines");
+        let is_stray_check = !self.commands.is_empty() && text.starts_with('>');
+        if is_stray_check || ["$ ", "$a3 ", "~ "].iter().any(|s| text.starts_with(s)) {
+            let advice = "put commands and checks between ``` lines, or indent them by four spaces";
+            return error(number, advice);
         }
         self.end_step()?;
+        if self.read_directive(number, text)? {
+            return Ok(());
+        }
         self.is_in_paragraph = true;
         self.read_text(number, text, continues)
+    }
+
+    /// Reads a line that the learner does not see. Returns false for any other line.
+    fn read_directive(&mut self, number: usize, line: &str) -> Result<bool, LessonError> {
+        let comment = line.strip_prefix("<!--").and_then(|rest| rest.strip_suffix("-->"));
+        let is_challenge = self.lesson.challenge.is_some();
+        match (comment.and_then(|text| text.trim().split_once(": ")), line) {
+            (Some(("timeline", key)), _) => self.lesson.key = Some(key.to_owned()),
+            (Some(("check", _)), _) if is_challenge => {
+                return error(number, "a challenge can have only one check");
+            }
+            (Some(("check", name)), _) => {
+                self.lesson.challenge = Some(Challenge {
+                    check: GoalCheck::named(name).or_else(|reason| error(number, reason))?,
+                    goal: String::new(),
+                    hints: Vec::new(),
+                    solution: Vec::new(),
+                    line_number: number,
+                });
+                self.paragraphs = vec![self.take_text()];
+                self.section = PageSection::Goal;
+            }
+            (_, HINT | SOLUTION) if is_challenge => {
+                self.end_section();
+                self.section = if line == HINT { PageSection::Hint } else { PageSection::Solution };
+            }
+            (_, "</details>") if is_challenge => {}
+            _ => return Ok(comment.is_some() || line.starts_with("![") && line.ends_with(')')),
+        }
+        Ok(true)
+    }
+
+    fn end_section(&mut self) {
+        let text = self.take_text();
+        match (self.section, &mut self.lesson.challenge) {
+            (PageSection::Goal, Some(challenge)) => text.trim().clone_into(&mut challenge.goal),
+            (PageSection::Hint, Some(challenge)) => challenge.hints.push(text),
+            _ => self.lesson.end = text,
+        }
     }
 
     fn read_transcript(&mut self, line_number: usize, line: &str) -> Result<(), LessonError> {
@@ -109,7 +176,7 @@ impl LessonParser {
             }
             (">" | "~", None) => return error(line_number, "a check must follow a `$` command"),
             _ => {
-                let forms = "an indented line must be `$ COMMAND`, `> OUTPUT` or `~ OUTPUT`";
+                let forms = "a line of a code block must be `$ COMMAND`, `> OUTPUT` or `~ OUTPUT`";
                 return error(line_number, forms);
             }
         }
@@ -142,7 +209,9 @@ impl LessonParser {
     /// Returns the text since the last step. Its first paragraph goes to that step, as its why.
     fn take_text(&mut self) -> String {
         let mut paragraphs = self.paragraphs.drain(..).map(|text| without_links(&text));
-        if let Some(step) = self.lesson.steps.last_mut() {
+        if let Some(step) =
+            self.lesson.steps.last_mut().filter(|_| self.section == PageSection::Steps)
+        {
             step.why = paragraphs.next().unwrap_or_default();
         }
         paragraphs.collect::<Vec<_>>().join("\n\n")
@@ -151,6 +220,15 @@ impl LessonParser {
     /// Completes the step whose commands have been read, if there is one.
     fn end_step(&mut self) -> Result<(), LessonError> {
         if self.commands.is_empty() {
+            return Ok(());
+        }
+        if let Some(challenge) = &mut self.lesson.challenge {
+            if self.section != PageSection::Solution {
+                let reason =
+                    format!("after the check of a challenge, commands must follow {SOLUTION}");
+                return error(self.commands[0].line_number, reason);
+            }
+            challenge.solution.append(&mut self.commands);
             return Ok(());
         }
         let (text, commands) = (self.take_text(), std::mem::take(&mut self.commands));
@@ -164,14 +242,23 @@ impl LessonParser {
     }
 
     fn finish(mut self, first: usize) -> Result<Lesson, LessonError> {
+        if let Some(number) = self.fence {
+            return error(number, "this code block is never closed");
+        }
         self.end_step()?;
         if let Some((number, _)) = self.question {
             return error(number, "commands must follow the options of a question");
         }
         if self.lesson.steps.is_empty() {
-            return error(first, "the lesson has no command: indent `$ COMMAND` by four spaces");
+            return error(first, "the lesson has no command: put `$ COMMAND` in a code block");
         }
-        self.lesson.end = self.take_text();
+        self.end_section();
+        if let Some(Challenge { goal, solution, line_number, .. }) = &self.lesson.challenge
+            && (self.lesson.key.is_none() || goal.is_empty() || solution.is_empty())
+        {
+            let parts = "a challenge needs `<!-- timeline: KEY -->`, a goal and a solution";
+            return error(*line_number, parts);
+        }
         let words = self.lesson.texts().into_iter().flat_map(|text| marked(text, Markup::Word));
         let words = words.filter_map(|w| Some((w.to_owned(), glossary::find(w)?.word.clone())));
         Ok(Lesson { words: words.collect(), ..self.lesson })
