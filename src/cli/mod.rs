@@ -68,6 +68,7 @@ fn is_json(matches: &ArgMatches) -> bool {
     // The name of the field in `Output`. Some commands have no output to format.
     let format = command.try_get_one::<OutputFormat>("format");
     format.is_ok_and(|format| format == Some(&OutputFormat::Json))
+        || matches!(command.try_get_one("format"), Ok(Some(dev::TimelineFormat::Json)))
 }
 
 /// Run and query nodes of a3.store, a distributed key-value store.

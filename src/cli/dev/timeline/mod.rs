@@ -17,7 +17,7 @@ use service::{DrawnTimeline, RecentKeyRow};
 #[derive(Debug, Args)]
 pub(super) struct TimelineArgs {
     /// Key to show [default: list the most recently used keys].
-    #[arg(value_parser = key(), required_if_eq("output", "svg"))]
+    #[arg(value_parser = key(), required_if_eq("format", "svg"))]
     key: Option<KeyArg>,
     /// Start at this Unix time, in milliseconds.
     #[arg(long, value_name = "MS")]
@@ -27,12 +27,12 @@ pub(super) struct TimelineArgs {
     #[arg(long)]
     dir: Option<PathBuf>,
     /// Output format: one sentence per event, JSON, or a picture.
-    #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
-    output: TimelineFormat,
+    #[arg(short = 'o', long = "output", value_enum, default_value_t, value_name = "FORMAT")]
+    format: TimelineFormat,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-enum TimelineFormat {
+pub(in crate::cli) enum TimelineFormat {
     #[default]
     #[value(aliases = ["table", "wide"])]
     Text,
@@ -57,7 +57,7 @@ impl TimelineArgs {
         };
         let Some(KeyArg(key)) = &self.key else { return self.print_keys(&dir).await };
         let timeline = fetch(&dir, key, self.since).await?;
-        match self.output {
+        match self.format {
             TimelineFormat::Text => output::write(sentences(&timeline).as_bytes()),
             TimelineFormat::Json => output::json(&timeline),
             TimelineFormat::Svg => output::write(draw(&timeline).as_bytes()),
@@ -67,7 +67,7 @@ impl TimelineArgs {
     async fn print_keys(&self, dir: &Path) -> Result<(), CliError> {
         let mut keys: Vec<RecentKeyRow> = ask_for(dir, &ControlRequest::Keys).await?;
         keys.retain(|row| Some(row.at_ms) >= self.since);
-        if self.output == TimelineFormat::Json {
+        if self.format == TimelineFormat::Json {
             return output::json(&keys);
         }
         if keys.is_empty() {
