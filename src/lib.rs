@@ -40,8 +40,8 @@
 //!
 //! - **A query parameter:** the `parameters!` of its handler, such as `http/kv/mod.rs`. Its kind of
 //!   value is in `http/request/parameter.rs`. Then `a3 openapi > openapi/openapi.json`.
-//! - **A consistency level:** `types/level.rs`, the folds in `protocol/quorum/`, their drivers in
-//!   `node/kv/coordinator/`, and `node/service.rs`. `http/request/parameter.rs` and
+//! - **A consistency level:** `types/level.rs`, the state machines in `protocol/quorum/`, their
+//!   drivers in `node/kv/coordinator/`, and `node/service.rs`. `http/request/parameter.rs` and
 //!   `console/keys.js` list the levels.
 //! - **A column of a record:** `types/record.rs`, `storage/tables/row.rs`, a migration in
 //!   `storage/schema/` (listed in `storage/database/migrations.rs`), and `mesh/wire/record.rs` with

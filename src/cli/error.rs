@@ -200,7 +200,7 @@ impl CliError {
     }
 
     /// Adds how to get the result of a write with this idempotency key, if its outcome is unknown.
-    pub(super) fn of_named_write(mut self, name: &str) -> Self {
+    pub(super) fn with_idempotency_key(mut self, name: &str) -> Self {
         let advice = format!(
             "\n  to apply it only once, repeat the command within ten minutes with --idempotency-key {name}"
         );

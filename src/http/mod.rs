@@ -61,7 +61,7 @@ use dev_clients::DevClients;
 use request::body::BodyBudget;
 use request::deadline::{A3_DEADLINE, A3_TIME};
 use request::shares::SharedLimit;
-use response::room::ResponseRoom;
+use response::budget::ResponseBudget;
 use server::accept::Handler;
 use server::access::AccessCheck;
 use server::middleware::{Middleware, handle};
@@ -83,8 +83,8 @@ struct ApiState {
     node: Arc<Node>,
     bodies: BodyBudget,
     default_ttls: PrefixRules<Option<a3_types::Ttl>>,
-    turns: kv::turns::Turns,
-    responses: ResponseRoom,
+    admission: kv::admission::AdmissionControl,
+    responses: ResponseBudget,
     request_timeout: Duration,
     render_metrics: RenderMetrics,
     streams: Arc<SharedLimit>,
@@ -208,8 +208,8 @@ pub fn service(
         node,
         bodies: BodyBudget::new(options),
         default_ttls: options.default_ttls.clone(),
-        turns: kv::turns::Turns::new(options),
-        responses: ResponseRoom::new(&options.memory),
+        admission: kv::admission::AdmissionControl::new(options),
+        responses: ResponseBudget::new(&options.memory),
         request_timeout: options.request_timeout,
         render_metrics,
         streams: SharedLimit::new(cluster::events::STREAMS_MAX),

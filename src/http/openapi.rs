@@ -164,7 +164,8 @@ const LOCKED: (u16, &str) = (423, "Another run holds the lock. The body is its J
 const KEY_REUSED: (u16, &str) =
     (422, "The Idempotency-Key belongs to another request. Nothing was written.");
 const DISK_FULL: (u16, &str) = (507, "The disks of the replicas are full.");
-const NO_ROOM: (u16, &str) = (507, "The disk of the node has no room for a copy of the database.");
+const NO_DISK_SPACE: (u16, &str) =
+    (507, "The disk of the node has no room for a copy of the database.");
 const TOO_LARGE: (u16, &str) = (413, "The value is too long. `detail` has the limit.");
 const BATCH_TOO_LARGE: (u16, &str) =
     (413, "The batch is longer than 16 MiB. No operation was started.");
@@ -216,7 +217,7 @@ fn problems_of(operation: &str) -> Vec<(u16, &'static str)> {
         "importRecords" => &[STALLED, ENCODED, TIMED_OUT, DISK_FULL],
         "createToken" | "restoreTokens" => &[BODY_TIMEOUT, TOO_LARGE, NO_CA],
         "revokeToken" => &[NO_TOKEN, NO_CA],
-        "createBackup" => &[NO_ROOM],
+        "createBackup" => &[NO_DISK_SPACE],
         "repair" => &[BODY_TIMEOUT, TOO_LARGE],
         "planChange" => &[NO_MEMBER, BODY_TIMEOUT, UNFIT, TOO_LARGE],
         "leaveCluster" => &[NO_MEMBER, UNFIT, UNDECIDED],

@@ -1,4 +1,4 @@
-//! The drivers: async code that sends requests and waits for replies. The folds in
+//! The drivers: async code that sends requests and waits for replies. The state machines in
 //! [`a3_protocol`] decide.
 //!
 //! [`Node`] connects the drivers. Clients use it through `service` and the views of `report`. Peers

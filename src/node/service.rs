@@ -39,8 +39,8 @@ impl Node {
         self.get_waiting(get, || deadline).await
     }
 
-    /// Like [`Self::get`]. If replicas have no room for the value, it calls `begin_wait` for a new
-    /// deadline. A caller can thus let other operations go first.
+    /// Like [`Self::get`]. If replicas have no memory for the value, it calls `begin_wait` for a
+    /// new deadline. A caller can thus let other operations go first.
     ///
     /// # Errors
     /// As [`Self::get`].
@@ -51,7 +51,7 @@ impl Node {
     ) -> Result<ReadResult, Failure> {
         let read = |deadline| self.get_once(Get { deadline, ..get.clone() });
         self.coordinator
-            .crowding
+            .backpressure
             .read(read, get.deadline, begin_wait)
             .await
             .map_err(|failure| self.with_outage(failure))
@@ -94,7 +94,7 @@ impl Node {
         let homes = if is_read {
             let mut live = replicas.to_vec();
             live.retain(|node| health.is_reachable(*node));
-            health.picture().order_for_reads(&mut live);
+            health.view().order_for_reads(&mut live);
             live
         } else {
             self.conditional.proposers(&replicas)

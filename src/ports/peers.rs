@@ -27,7 +27,7 @@ pub struct Header {
     pub known_mark: Option<u64>,
 }
 
-/// The purpose of a request. It decides the order in queues, and the room on a full disk.
+/// The purpose of a request. It decides the order in queues, and the space on a full disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallKind {
     Client,

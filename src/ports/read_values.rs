@@ -1,8 +1,8 @@
 //! The large values that a node has read from its disk or from peers, and their limit.
 //!
 //! The size of a value is unknown when a request is admitted, so the store and the mesh count it
-//! here. Without room, the reply becomes [`Refusal::Overloaded`], and its coordinator waits. Equal
-//! values share their memory, so the promises of a majority take no more than one.
+//! here. Without memory, the reply becomes [`Refusal::Overloaded`], and its coordinator waits.
+//! Equal values share their memory, so the promises of a majority take no more than one.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -41,7 +41,7 @@ impl ReadValues {
         Arc::new(Self { bytes_max, bytes: AtomicUsize::new(0), by_checksum: Mutex::default() })
     }
 
-    /// Returns room for a value, if it fits or is the only one.
+    /// Returns memory for a value, if it fits or is the only one.
     pub fn reserve(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
         let add = |used| (used == 0 || used + bytes <= self.bytes_max).then_some(used + bytes);
         self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;

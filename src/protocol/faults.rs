@@ -123,12 +123,12 @@ impl FaultSet {
     }
 
     pub fn set_disk(&mut self, node: NodeNum, fault: Option<DiskFault>) {
-        self.disks.retain(|(sick, _)| *sick != node);
+        self.disks.retain(|(degraded, _)| *degraded != node);
         self.disks.extend(fault.map(|fault| (node, fault)));
     }
 
     pub fn disk(&self, node: NodeNum) -> Option<DiskFault> {
-        self.disks.iter().find(|(sick, _)| *sick == node).map(|(_, fault)| *fault)
+        self.disks.iter().find(|(degraded, _)| *degraded == node).map(|(_, fault)| *fault)
     }
 
     pub fn heal_link(&mut self, one: NodeNum, other: NodeNum) {

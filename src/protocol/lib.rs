@@ -1,8 +1,8 @@
-//! Every decision, as a pure function or a fold: no clock, no randomness, no I/O.
+//! Every decision, as a pure function or a state machine: no clock, no randomness, no I/O.
 //!
-//! A fold receives each event, such as a reply or a timeout. It returns its state and the requests
-//! to send. The drivers in `a3_node` send them. Random numbers are arguments, and all collections
-//! are ordered, so a simulation can be replayed.
+//! A state machine receives each event, such as a reply or a timeout. It returns its state and the
+//! requests to send. The drivers in `a3_node` send them. Random numbers are arguments, and all
+//! collections are ordered, so a simulation can be replayed.
 //!
 //! Read in this order:
 //! 1. [`replica`] and [`quorum`]: how a replica handles a write, and when a write has succeeded.

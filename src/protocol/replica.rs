@@ -54,19 +54,19 @@ pub enum HintRule {
     Full,
 }
 
-/// Returns what a `Hint` of this version does. `bytes` is its size. `room` is the space left for
-/// hints in bytes, with the space of the hint that it would replace.
+/// Returns what a `Hint` of this version does. `bytes` is its size. `space_left` is the space left
+/// for hints in bytes, with the space of the hint that it would replace.
 pub fn hint(
     kept: Option<(Version, bool)>,
     version: Version,
     counted: bool,
     bytes: u64,
-    room: u64,
+    space_left: u64,
 ) -> HintRule {
     match kept {
         Some((v, c)) if v >= version && counted && !c => HintRule::Promote,
         Some((v, _)) if v >= version => HintRule::Kept,
-        _ if bytes > room => HintRule::Full,
+        _ if bytes > space_left => HintRule::Full,
         _ => HintRule::Keep { counted: counted || kept.is_some_and(|(_, c)| c) },
     }
 }

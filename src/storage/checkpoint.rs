@@ -22,9 +22,9 @@ use super::database::connection;
 use super::database::files::lacks_quota;
 use super::database::migrations::KNOWN;
 use super::database::wal::{CheckpointMode, WalStatus, checkpoint};
+use super::disk_space::free_pages::Reclaim;
+use super::disk_space::{Disk, DiskUsage};
 use super::index::counters::Counters;
-use super::room::free_pages::Reclaim;
-use super::room::{Disk, DiskUsage};
 use super::status::StoreStatus;
 use super::threads;
 

@@ -19,7 +19,7 @@
 //! - Registers are verified, too. A damaged one is never treated as missing: its promises are
 //!   unknown, so all requests for it are rejected.
 //! - A failed write or sync stops all writing until the next start. A disk that is almost full
-//!   rejects values, and keeps a reserve for all else (`room`).
+//!   rejects values, and keeps a reserve for all else (`disk_space`).
 //! - Only one process uses the directory.
 //! - A database that is damaged outside of its rows is set aside if other members have its records.
 //!   The directory then belongs to a new instance (`startup`).
@@ -33,13 +33,13 @@
 mod backup;
 mod checkpoint;
 mod database;
+mod disk_space;
 mod engine;
 mod index;
 mod metrics;
 mod pool;
 mod query;
 mod reader;
-mod room;
 mod startup;
 mod status;
 mod store;

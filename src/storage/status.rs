@@ -178,7 +178,7 @@ impl StoreStatus {
 
     pub(crate) fn set_watermark(&self, is_reached: bool) {
         if self.set_full(WATERMARK, is_reached) && !is_reached {
-            // There may be no write that could show the new room.
+            // There may be no write that could show the new space.
             self.set_full(FAILED_WRITE, false);
         }
     }

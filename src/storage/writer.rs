@@ -30,8 +30,8 @@ use tokio::time::Instant;
 use super::checkpoint::Checkpointer;
 use super::database::batch_error::BatchError;
 use super::database::connection;
+use super::disk_space::Allowance;
 use super::engine::{Engine, Mutation, MutationOutcome};
-use super::room::Allowance;
 use super::status::StoreStatus;
 use super::tables::row;
 
@@ -272,7 +272,7 @@ impl WriterThread {
         let mut old_copies = self.drop_old_copies();
         while let Some((tasks, mut jobs)) = self.queue.take(&mut others_wrote) {
             tasks.into_iter().for_each(|task| task());
-            self.reject_without_room(&mut jobs, &mut allowance);
+            self.reject_without_space(&mut jobs, &mut allowance);
             while !jobs.is_empty() {
                 let memory =
                     fill(&self.engine.conn, &self.values, &mut jobs, &mut changes, &mut receivers);
@@ -310,7 +310,7 @@ impl WriterThread {
         })
     }
 
-    fn reject_without_room(&self, jobs: &mut VecDeque<MutationJob>, allowance: &mut Allowance) {
+    fn reject_without_space(&self, jobs: &mut VecDeque<MutationJob>, allowance: &mut Allowance) {
         if allowance.is_outdated() || self.status.is_full() {
             let disk = &self.checkpointer.disk;
             *allowance = Allowance::new(disk.measure(&self.engine.conn, &self.status));

@@ -35,7 +35,7 @@ pub use messages::changes::{
     ChangeKind, ChangesPage, ChangesRequest, KeyChange, LogPosition, WatchFilter,
 };
 pub use messages::hashtree::{Digest, HashSum, Leaf, LeafEntry, LeafSet, SlotSet, Span};
-pub use messages::health::{DiskFault, HealthReport, PeerDistance, Sickness, Vitals};
+pub use messages::health::{Degradation, DiskFault, HealthReport, PeerDistance, Vitals};
 pub use messages::peer::{
     Agreement, Announcement, CatchUpStatus, ChunkHashes, ChunkState, CompareDepth, DiskReport,
     InfoVersion, LeafComparison, LeafDifference, NodeInfo, NodeState, PairConvergence, PeerReply,
@@ -66,3 +66,7 @@ pub use version::{Ballot, Hlc, HybridClock, Version, VersionParseError};
 pub use write::merge::{MergePatch, MergePatchError};
 pub use write::update::{Addition, Update, UpdateError, read_counter};
 pub use write::{Edit, NewContent, Ttl};
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use Degradation as Sickness;

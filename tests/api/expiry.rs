@@ -41,7 +41,7 @@ async fn value_has_its_expiry_time_at_every_node() {
     let before_ms = SystemClock.wall_ms();
     let put = cluster.at(1).put("/kv/k?ttl=1h", "long").await;
     let written_ms = put.receipt(201, "stored")["expires_at_ms"].as_u64().unwrap() - 3_600_000;
-    // The expiry time counts from the members' middle wall clock, which a node can only estimate.
+    // The expiry time counts from the members' median wall clock, which a node can only estimate.
     let during = before_ms - 1_000..SystemClock.wall_ms() + 1_000;
     assert!(during.contains(&written_ms), "{written_ms} is not in {during:?}");
     let expires_at = put.header("a3-expires-at").unwrap();
@@ -60,7 +60,7 @@ async fn value_expires_at_every_node_and_level() {
     let node = cluster.at(1);
     let receipt = node.put("/kv/k?ttl=500ms&consistency=all", "short").await.receipt(201, "stored");
     let version = receipt["version"].as_str().unwrap();
-    // The margin is for the nodes' estimates of the middle wall clock.
+    // The margin is for the nodes' estimates of the median wall clock.
     let expired_ms = receipt["expires_at_ms"].as_u64().unwrap() + 1_000;
     eventually("the expiry time passes", async || {
         (SystemClock.wall_ms() > expired_ms).then_some(())

@@ -8,7 +8,7 @@ mod faults;
 mod first_hour;
 mod habits;
 mod membership;
-mod repeats;
+mod retries;
 mod several_nodes;
 mod terminal;
 #[path = "../waiting/mod.rs"]

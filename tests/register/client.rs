@@ -1,14 +1,14 @@
-//! A client and its coordinator. They drive the production folds, and only send requests and handle
-//! replies.
+//! A client and its coordinator. They drive the production state machines, and only send requests
+//! and handle replies.
 
 use std::sync::Arc;
 
-use a3_protocol::peers::middle_clock::MiddleTime;
-use a3_protocol::peers::picture::HealthPicture;
+use a3_protocol::peers::health_view::ClusterHealthView;
+use a3_protocol::peers::median_clock::MedianTime;
 use a3_protocol::quorum::{
-    QuorumState, Reachability, ReadFold, ReadToSend, WriteFold, WriteState, WriteToSend,
+    QuorumState, Reachability, ReadMachine, ReadToSend, WriteMachine, WriteState, WriteToSend,
 };
-use a3_protocol::register::{ProposerFold, ProposerStep};
+use a3_protocol::register::{ProposerMachine, ProposerStep};
 use a3_protocol::topology::ring::Placement;
 use a3_types::{
     Addition, Ballot, Condition, Content, Edit, EntityTags, Hlc, IdempotencyId, Key, Level,
@@ -30,15 +30,15 @@ pub(crate) type Message = (NodeNum, ReplicaRequest);
 enum Doing {
     /// The client is idle, or it has finished all its operations.
     Nothing,
-    Proposing(Box<ProposerFold>),
+    Proposing(Box<ProposerMachine>),
     /// Writes the accepted state to the rows, where reads see it.
-    Committing(Box<ProposerFold>, Box<WriteFold>),
+    Committing(Box<ProposerMachine>, Box<WriteMachine>),
     /// Waits between two ballots.
-    Pausing(Box<ProposerFold>),
+    Pausing(Box<ProposerMachine>),
     /// Reads for a read, or for the first round of a write.
-    Reading(Box<ReadFold>, Op),
+    Reading(Box<ReadMachine>, Op),
     /// Writes for a read repair, or for the second round of a write. Then it returns this result.
-    Writing(Box<WriteFold>, Said),
+    Writing(Box<WriteMachine>, Said),
 }
 
 /// The result of a step.
@@ -142,8 +142,9 @@ impl Client {
     pub(crate) fn may_lose_patience(&self) -> bool {
         match &self.doing {
             Doing::Proposing(_) | Doing::Committing(..) => true,
-            Doing::Reading(fold, _) => {
-                fold.copies().len() + fold.failed().len() < self.placement.home_replicas().len()
+            Doing::Reading(machine, _) => {
+                machine.copies().len() + machine.failed().len()
+                    < self.placement.home_replicas().len()
             }
             _ => false,
         }
@@ -178,19 +179,21 @@ impl Client {
             Op::Propose(write) => vec![self.proposal(write)],
             Op::Both(first, second) => vec![self.proposal(first), self.proposal(second)],
             Op::Read | Op::Write(_) => {
-                let mut fold =
-                    ReadFold::new(Arc::clone(&self.placement), Level::Linearizable, NOW, false);
-                let asks = fold
-                    .start(&HealthPicture::new(NodeNum(self.me % 3)), &|_| Reachability::Reachable);
-                self.doing = Doing::Reading(Box::new(fold), op);
+                let mut machine =
+                    ReadMachine::new(Arc::clone(&self.placement), Level::Linearizable, NOW, false);
+                let asks = machine.start(&ClusterHealthView::new(NodeNum(self.me % 3)), &|_| {
+                    Reachability::Reachable
+                });
+                self.doing = Doing::Reading(Box::new(machine), op);
                 self.fresh = true;
                 self.read(&asks);
                 return Came::Nothing;
             }
         };
         let placement = Arc::clone(&self.placement);
-        let fold = ProposerFold::new(placement, key(), proposals, Version::default(), Some(1));
-        self.doing = Doing::Pausing(Box::new(fold));
+        let machine =
+            ProposerMachine::new(placement, key(), proposals, Version::default(), Some(1));
+        self.doing = Doing::Pausing(Box::new(machine));
         self.prepare(clock)
     }
 
@@ -220,16 +223,16 @@ impl Client {
 
     /// Starts the next ballot.
     pub(crate) fn prepare(&mut self, clock: &mut Hlc) -> Came {
-        let Doing::Pausing(mut fold) = self.end_round() else { panic!("it does not pause") };
+        let Doing::Pausing(mut machine) = self.end_round() else { panic!("it does not pause") };
         self.ballots_left -= 1;
         let mut new = || Ballot { hlc: tick(clock), writer: Writer(self.me.into()) };
         let reachable = |_| Reachability::Reachable;
         let first = new();
         let step = match self.unused_ballot.take() {
-            Some(kept) => fold.prepare_kept(kept, first, &reachable),
-            None => fold.prepare(first, new(), &reachable),
+            Some(kept) => machine.prepare_kept(kept, first, &reachable),
+            None => machine.prepare(first, new(), &reachable),
         };
-        self.step(fold, step)
+        self.step(machine, step)
     }
 
     /// Handles a reply of the current round.
@@ -241,26 +244,28 @@ impl Client {
     ) -> Came {
         self.fresh = false;
         match std::mem::replace(&mut self.doing, Doing::Nothing) {
-            Doing::Proposing(mut fold) => {
-                let step =
-                    fold.on_answer(from, answer, MiddleTime { earlier: NOW, later: NOW }, &|_| {
-                        Reachability::Reachable
-                    });
-                self.step(fold, step)
+            Doing::Proposing(mut machine) => {
+                let step = machine.on_answer(
+                    from,
+                    answer,
+                    MedianTime { earlier: NOW, later: NOW },
+                    &|_| Reachability::Reachable,
+                );
+                self.step(machine, step)
             }
-            Doing::Committing(fold, mut write) => {
+            Doing::Committing(machine, mut write) => {
                 write.on_write(from, &answer, &|_| Reachability::Reachable);
-                self.commit(fold, write)
+                self.commit(machine, write)
             }
-            Doing::Reading(mut fold, op) => {
-                let asks = fold.on_answer(from, answer, &|_| Reachability::Reachable);
-                self.doing = Doing::Reading(fold, op);
+            Doing::Reading(mut machine, op) => {
+                let asks = machine.on_answer(from, answer, &|_| Reachability::Reachable);
+                self.doing = Doing::Reading(machine, op);
                 self.read(&asks);
                 self.found(clock)
             }
-            Doing::Writing(mut fold, said) => {
-                fold.on_write(from, &answer, &|_| Reachability::Reachable);
-                self.written(fold, said)
+            Doing::Writing(mut machine, said) => {
+                machine.on_write(from, &answer, &|_| Reachability::Reachable);
+                self.written(machine, said)
             }
             Doing::Nothing | Doing::Pausing(_) => panic!("nothing was asked"),
         }
@@ -268,9 +273,9 @@ impl Client {
 
     /// Handles a timeout. The round of a register operation fails, and a read asks other replicas.
     pub(crate) fn lose_patience(&mut self, clock: &mut Hlc) -> Came {
-        if let Doing::Reading(fold, _) = &mut self.doing {
+        if let Doing::Reading(machine, _) = &mut self.doing {
             let silent: Vec<_> = self.open.iter().map(|(n, _)| *n).collect();
-            let asks = fold.on_silence(&silent, &|_| Reachability::Reachable);
+            let asks = machine.on_silence(&silent, &|_| Reachability::Reachable);
             self.read(&asks);
             return self.found(clock);
         }
@@ -288,8 +293,8 @@ impl Client {
 
     /// Ends the operation at its deadline.
     pub(crate) fn give_up(&mut self) -> Came {
-        let Doing::Pausing(fold) = self.end_round() else { panic!("it does not pause") };
-        self.conclude(fold.give_up())
+        let Doing::Pausing(machine) = self.end_round() else { panic!("it does not pause") };
+        self.conclude(machine.give_up())
     }
 
     // ----------------------------------------------------------------------------------- internals
@@ -304,35 +309,35 @@ impl Client {
         std::mem::replace(&mut self.doing, Doing::Nothing)
     }
 
-    fn step(&mut self, fold: Box<ProposerFold>, step: ProposerStep) -> Came {
+    fn step(&mut self, machine: Box<ProposerMachine>, step: ProposerStep) -> Came {
         if step != ProposerStep::Wait {
             self.end_round();
         }
         match step {
-            ProposerStep::Wait => self.doing = Doing::Proposing(fold),
+            ProposerStep::Wait => self.doing = Doing::Proposing(machine),
             ProposerStep::Send { to, request } => {
                 self.open = to.iter().map(|n| (*n, request.clone())).collect();
                 self.fresh = true;
-                self.doing = Doing::Proposing(fold);
+                self.doing = Doing::Proposing(machine);
             }
             ProposerStep::Write { record, have } => {
                 let write = self.send_write(record, &have);
-                return self.commit(fold, write);
+                return self.commit(machine, write);
             }
             ProposerStep::Remember { .. } => panic!("so few results stay in the register"),
-            ProposerStep::BackOff { .. } => self.doing = Doing::Pausing(fold),
+            ProposerStep::BackOff { .. } => self.doing = Doing::Pausing(machine),
             ProposerStep::Done(verdicts) => {
-                self.unused_ballot = fold.unused_ballot();
+                self.unused_ballot = machine.unused_ballot();
                 return self.conclude(verdicts);
             }
         }
         Came::Nothing
     }
 
-    fn send_write(&mut self, record: Record, have: &[NodeNum]) -> Box<WriteFold> {
+    fn send_write(&mut self, record: Record, have: &[NodeNum]) -> Box<WriteMachine> {
         let level = Level::Linearizable;
         self.fresh = true;
-        let mut write = WriteFold::write_back(Arc::clone(&self.placement), level, &record, have);
+        let mut write = WriteMachine::write_back(Arc::clone(&self.placement), level, &record, have);
         for ask in write.start(&|_| Reachability::Reachable) {
             if let WriteToSend::Write { to } = ask {
                 self.open.push((to, ReplicaRequest::Write { key: key(), record: record.clone() }));
@@ -341,17 +346,17 @@ impl Client {
         Box::new(write)
     }
 
-    fn commit(&mut self, mut fold: Box<ProposerFold>, write: Box<WriteFold>) -> Came {
+    fn commit(&mut self, mut machine: Box<ProposerMachine>, write: Box<WriteMachine>) -> Came {
         let written = match write.state() {
             WriteState::Met => Ok(write.acked().collect()),
             WriteState::Failed => Err(write.failed()),
             WriteState::Waiting | WriteState::Restamp { .. } => {
-                self.doing = Doing::Committing(fold, write);
+                self.doing = Doing::Committing(machine, write);
                 return Came::Nothing;
             }
         };
-        let step = fold.on_written(written);
-        self.step(fold, step)
+        let step = machine.on_written(written);
+        self.step(machine, step)
     }
 
     fn read(&mut self, asks: &[ReadToSend]) {
@@ -364,31 +369,31 @@ impl Client {
     /// Continues once a read has enough replies. A read repairs copies that differ, and a write
     /// takes a version above the one that it found.
     fn found(&mut self, clock: &mut Hlc) -> Came {
-        let Doing::Reading(fold, op) = &self.doing else { panic!("it does not read") };
-        if fold.state() == QuorumState::Waiting {
+        let Doing::Reading(machine, op) = &self.doing else { panic!("it does not read") };
+        if machine.state() == QuorumState::Waiting {
             return Came::Nothing;
         }
-        let (fold, op) = (fold.clone(), *op);
+        let (machine, op) = (machine.clone(), *op);
         self.end_round();
-        match (op, fold.state()) {
+        match (op, machine.state()) {
             (_, QuorumState::Failed) => Came::Unknown,
             (Op::Write(value), _) => {
                 let version = Version::plain(tick(clock), Writer(self.me.into()));
                 assert!(
-                    fold.record().is_none_or(|r| r.version < version),
+                    machine.record().is_none_or(|r| r.version < version),
                     "the clock observes what it reads"
                 );
                 let write = self.send_write(record(version, Some(value)), &[]);
                 self.written(write, Said::Written)
             }
             _ => {
-                let found = fold.record().cloned();
+                let found = machine.record().cloned();
                 let value = value_of(found.as_ref());
                 self.note(found.as_ref());
-                match found.filter(|_| fold.needs_repair()) {
+                match found.filter(|_| machine.needs_repair()) {
                     None => Came::Said(Said::Found(value)),
                     Some(record) => {
-                        let write = self.send_write(record, &fold.up_to_date());
+                        let write = self.send_write(record, &machine.up_to_date());
                         self.written(write, Said::Found(value))
                     }
                 }
@@ -396,15 +401,15 @@ impl Client {
         }
     }
 
-    fn written(&mut self, fold: Box<WriteFold>, said: Said) -> Came {
-        match fold.state() {
+    fn written(&mut self, machine: Box<WriteMachine>, said: Said) -> Came {
+        match machine.state() {
             WriteState::Met => {
                 self.end_round();
                 Came::Said(said)
             }
             WriteState::Failed => Came::Unknown,
             WriteState::Waiting | WriteState::Restamp { .. } => {
-                self.doing = Doing::Writing(fold, said);
+                self.doing = Doing::Writing(machine, said);
                 Came::Nothing
             }
         }

@@ -1,4 +1,5 @@
-//! Tests of the register's production folds and of the replica's rules, without storage or network.
+//! Tests of the register's production state machines and of the replica's rules, without storage or
+//! network.
 //!
 //! [`world`] simulates three replicas, a few clients, and every message in flight. [`spec`] is the
 //! sequential register that clients expect. [`exhaustive`] searches every state of small cases, and

@@ -96,7 +96,7 @@ impl Requests<'_> {
         self.everywhere("one member down").await
     }
 
-    /// Moves slots away from some members and back. Meanwhile it reads all keys, and repeats
+    /// Moves slots away from some members and back. Meanwhile it reads all keys, and retries
     /// requests with an `Idempotency-Key`. The values are older than the purge floors of their
     /// slots, and a member that gets a slot back must accept them again.
     async fn while_slots_move(&mut self) -> Verdict {
@@ -115,11 +115,11 @@ impl Requests<'_> {
                     return Err(format!("not within {PATIENCE:?}: slots have moved"));
                 }
                 for key in self.world.keys() {
-                    // A read and a repeat each hide what the other would find, so each round sends
-                    // one of them. A repeat gives the register a new ballot, so it waits until the
+                    // A read and a retry each hide what the other would find, so each round sends
+                    // one of them. A retry gives the register a new ballot, so it waits until the
                     // slots return.
                     if step == 1 && self.random.below(2) == 0 {
-                        self.repeat(key).await;
+                        self.retry(key).await;
                     } else {
                         self.succeeds(self.any_member(), key, Ask::Get, "slots moving").await?;
                     }
@@ -166,14 +166,14 @@ impl Requests<'_> {
                     terms: Some(terms),
                 });
             }
-            self.repeat(key).await;
+            self.retry(key).await;
             let put = Request::plain(key.clone(), Level::Quorum, Ask::Put(self.text()));
             operation(self.world, CLIENT, self.any_member(), put).await;
         }
     }
 
-    /// Repeats a request with an `Idempotency-Key`. `checks::repeats` verifies the result.
-    async fn repeat(&self, key: &Key) {
+    /// Retries a request with an `Idempotency-Key`. `checks::retries` verifies the result.
+    async fn retry(&self, key: &Key) {
         let named = self.world.repeatable(key);
         if !named.is_empty() {
             let request = self.random.pick(&named).clone();

@@ -83,7 +83,7 @@ impl Answer {
         }
     }
 
-    /// Whether every repeat must get this answer.
+    /// Whether every retry must get this answer.
     pub(crate) fn is_final(&self) -> bool {
         matches!(self, Answer::Applied { .. } | Answer::Unfit(_))
     }

@@ -231,5 +231,5 @@ pub(crate) async fn cut(
     world.network.cut(links);
     meanwhile.await;
     names.iter().for_each(|name| world.trace.note(format_args!("healed: {name}")));
-    world.network.mend(links);
+    world.network.heal(links);
 }

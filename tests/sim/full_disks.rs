@@ -2,7 +2,7 @@
 //! values. So a test can choose the replicas that accept a state.
 //!
 //! - A write that every replica has rejected is `not_applied`.
-//! - A result that a repeat returns was chosen, also after a purge.
+//! - A result that a retry returns was chosen, also after a purge.
 //! - A record for which a condition failed is on a majority.
 
 use std::time::Duration;
@@ -67,7 +67,7 @@ impl Client<'_> {
     }
 
     /// Only one replica accepts the request for a lock. Without it, another client takes the lock
-    /// and releases it. After the pause, in which the purge runs, the first client repeats.
+    /// and releases it. After the pause, in which the purge runs, the first client retries.
     async fn overruled_result_is_not_returned(&self, only: NodeNum, pause: Duration) -> Verdict {
         let first = || self.send(Ask::Put("full3".into()), terms(Wish::None, Some("overruled")));
         self.send(Ask::Delete, terms(Wish::Some, None)).await;

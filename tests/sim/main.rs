@@ -18,6 +18,7 @@ mod checks;
 mod clients;
 mod clocks;
 mod counters;
+mod degradation;
 mod disk;
 mod faults;
 mod full_disks;
@@ -33,7 +34,6 @@ mod network;
 mod operator;
 mod replaced_instance;
 mod restores;
-mod sickness;
 mod streams;
 mod tokens;
 mod watch;
@@ -220,8 +220,8 @@ async fn live(world: &Arc<World>) -> Result<(), String> {
     if let Some(counters) = counters {
         checks::counters::all(world, &counters).await?;
     }
-    if sickness::is_in(world.seed) {
-        sickness::costs_no_more_than_death(world, corrected).await?;
+    if degradation::is_in(world.seed) {
+        degradation::costs_no_more_than_death(world, corrected).await?;
         judge(world).await?;
     }
     if full_disks::is_in(world) {
@@ -268,7 +268,7 @@ fn only() -> fn(u64) -> bool {
         Ok("full") => |seed| full_disks::is_in(&World::new(seed, false)),
         Ok("purges") => |seed| World::new(seed, false).grace.is_some(),
         Ok("rivals") => |seed| faults::are_rivals(&World::new(seed, false)),
-        Ok("sickness") => sickness::is_in,
+        Ok("sickness") => degradation::is_in,
         Ok("imports") => imports::is_in,
         Ok("operator") => operator::is_in,
         Ok("tokens") => tokens::is_in,

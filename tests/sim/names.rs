@@ -1,4 +1,4 @@
-//! Requests with an `Idempotency-Key`, which any client may repeat while their result must be kept.
+//! Requests with an `Idempotency-Key`, which any client may retry while their result must be kept.
 //!
 //! Some worlds have a *crowd*: many clients that send such requests to one key. Others begin with
 //! nodes that have no features, and upgrade each one when it starts again.
@@ -18,7 +18,7 @@ use crate::world::World;
 
 /// How long results are kept in worlds that purge. Their purge waits for this.
 const KEPT_BRIEFLY: Duration = Duration::from_secs(24);
-/// A repeat takes time, and clocks may step meanwhile.
+/// A retry takes time, and clocks may step meanwhile.
 const MARGIN: Duration = Duration::from_secs(8);
 
 /// The requests of each key, in the order of their names, and when each was made.

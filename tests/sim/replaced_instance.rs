@@ -91,15 +91,15 @@ pub(crate) async fn succeed(world: Arc<World>, until: Instant) {
         1 => links.iter().copied().filter(|(_, to)| *to == old.socket).collect(),
         _ => BTreeSet::new(),
     };
-    let mended = Notify::new();
+    let healed = Notify::new();
     let one_way_for = Duration::from_millis(random.below(2_000));
     let cuts = cut(&world, &one_way, async {
         cut(&world, &links, replaced(&world, new, &random, until)).await;
-        mended.notify_one();
+        healed.notify_one();
         sleep(one_way_for).await;
     });
     tokio::join!(cuts, async {
-        mended.notified().await;
+        healed.notified().await;
         both(&world, old, random.clone()).await;
     });
 }

@@ -1,7 +1,7 @@
 //! The REST client of the commands. It sends a request and returns the whole response.
 //!
 //! - If a command has several addresses, it uses the first one whose node is ready and not cut off.
-//!   [`repeat`] decides whether a request that has failed is sent again.
+//!   [`retry`] decides whether a request that has failed is sent again.
 //! - A node that hangs accepts connections, but does not respond. While a response takes long, the
 //!   client therefore also requests `/livez`, which every working node returns at once.
 
@@ -10,7 +10,7 @@ pub(in crate::cli) mod connector;
 pub(in crate::cli) mod credentials;
 pub(in crate::cli) mod dev_nodes;
 pub(in crate::cli) mod host;
-mod repeat;
+mod retry;
 
 use std::future::Future;
 use std::io;
@@ -37,7 +37,7 @@ use super::arguments::KeyArg;
 use crate::rest::problem::A3_MAJORITY;
 use connector::Connector;
 pub(super) use host::{Host, HostArgs};
-pub(super) use repeat::IDEMPOTENCY_KEY;
+pub(super) use retry::IDEMPOTENCY_KEY;
 
 /// Timeout of a response. It exceeds the longest `?timeout=`, so that the node reports a timeout
 /// first.

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use a3_types::Sickness;
+use a3_types::Degradation;
 use clap::Args;
 use tokio::time::{Instant, sleep};
 
@@ -142,7 +142,8 @@ pub(super) fn summary(health: &HealthBody, dead_zones: &[&str], is_dev_fault: bo
     } else if served > 0 {
         lines.push(format!("works: plain reads and writes in {served} of {slots_total} slots"));
     }
-    let is_slow = health.sick.iter().any(|sickness| sickness.cause == Sickness::Slow.as_str());
+    let is_slow =
+        health.sick.iter().any(|degradation| degradation.cause == Degradation::Slow.as_str());
     let fails = if is_slow { "late or fails" } else { "fails" };
     if read_only > 0 {
         lines.push(format!("{fails}: writes in {read_only} of {slots_total} slots"));
@@ -170,7 +171,7 @@ pub(super) fn summary(health: &HealthBody, dead_zones: &[&str], is_dev_fault: bo
     } else if *slots_unavailable > 0 {
         lines.push("fails: backups of the cluster".to_owned());
     }
-    lines.extend(health.sick.iter().map(|sickness| format!("to do: {}", sickness.advice)));
+    lines.extend(health.sick.iter().map(|degradation| format!("to do: {}", degradation.advice)));
     lines.extend(
         dead_zones
             .iter()

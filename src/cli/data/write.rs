@@ -52,7 +52,7 @@ impl WriteArgs {
         headers.extend(name.clone().map(|name| (IDEMPOTENCY_KEY, name)));
         let is_strict = self.request.is_strict() || name.is_some();
         let of_write = |error: CliError| match name.as_ref().and_then(|name| name.to_str().ok()) {
-            Some(name) => error.of_write().of_named_write(name),
+            Some(name) => error.of_write().with_idempotency_key(name),
             None => error.of_write(),
         };
         let path = self.request.path(key, self.trace.parameters(parameter));

@@ -4,7 +4,7 @@ use a3_node::report::{
     ClusterHealth, ClusterView, HealthView, HintsView, MemberView, PlacementView, RingView,
 };
 use a3_protocol::topology::spread::MemberShare;
-use a3_types::{NodeNum, Sickness, Slot, Topology};
+use a3_types::{Degradation, NodeNum, Slot, Topology};
 
 use super::change::kind;
 use crate::rest::cluster::{
@@ -37,7 +37,11 @@ impl From<MemberView> for MemberBody {
             liveness: view.liveness.as_str().into(),
             reachable: view.reachable,
             round_trip_ms: view.round_trip_ms,
-            sick: view.sicknesses.iter().map(|sickness| sickness.as_str().to_owned()).collect(),
+            sick: view
+                .sicknesses
+                .iter()
+                .map(|degradation| degradation.as_str().to_owned())
+                .collect(),
             slots: view.slots,
             hints_owed: view.hints_owed,
             mesh_address: view.mesh_address,
@@ -66,21 +70,21 @@ impl From<HealthView> for HealthBody {
             1 if view.can_shrink => Some("leave"),
             _ => Some("replace"),
         };
-        let sickness = |&(node, sickness): &(NodeNum, Sickness)| SicknessBody {
+        let degradation = |&(node, degradation): &(NodeNum, Degradation)| SicknessBody {
             node: node.into(),
-            cause: sickness.as_str().to_owned(),
-            text: match sickness {
-                Sickness::Slow => format!(
+            cause: degradation.as_str().to_owned(),
+            text: match degradation {
+                Degradation::Slow => format!(
                     "{}: a round trip takes {} ms",
-                    sickness.describe(node),
+                    degradation.describe(node),
                     view.picture.slowness_ms(node)
                 ),
-                _ => sickness.describe(node),
+                _ => degradation.describe(node),
             },
-            advice: sickness.advice(node),
+            advice: degradation.advice(node),
         };
         Self {
-            sick: view.picture.sick().iter().map(sickness).collect(),
+            sick: view.picture.degraded().iter().map(degradation).collect(),
             slots_without_writes: view.slots_without_writes,
             slots_uncovered: view.slots_uncovered,
             if_lost: if_lost.map(str::to_owned),

@@ -26,7 +26,7 @@ use crate::http::request::cursor::{self, CursorKind};
 use crate::http::request::parameter::{FLAG, PREFIX, ParameterKind, TIMEOUT, custom, text};
 use crate::http::request::query::parameters;
 use crate::http::request::shares::Requester;
-use crate::http::response::room::json;
+use crate::http::response::budget::json;
 use crate::http::{Api, ApiState};
 use crate::rest::records::{ListingEndBody, ListingEndLine, ListingLineBody, PageBody};
 
@@ -120,9 +120,9 @@ async fn list(
         return stream_pages(&api, &client, request, timeouts, NDJSON, writer).await;
     }
     let reader = PageReader { api, client, request, timeout };
-    let (page, room) = reader.read(timeout).await?;
-    let response = page_response(&reader.request, &page, room.bytes);
-    Ok(room.attach_to(response).await)
+    let (page, memory) = reader.read(timeout).await?;
+    let response = page_response(&reader.request, &page, memory.bytes);
+    Ok(memory.attach_to(response).await)
 }
 
 fn page_response(request: &ListRequest, page: &KeyPage, bytes: usize) -> Response {

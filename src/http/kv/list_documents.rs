@@ -10,7 +10,7 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use serde::Serialize;
 
-use super::turns::no_turn;
+use super::admission::no_permit;
 use crate::http::problem::{Code, Problem};
 use crate::rest::key_texts;
 use crate::rest::records::{CommonPrefixBody, ItemBody, ListingEndBody, PageBody};
@@ -84,7 +84,7 @@ pub(super) fn problem_of(failure: ListingFailure) -> Problem {
     let code = match kind {
         FailureKind::NotReady => return Problem::new(Code::NotReady, kind.to_string()),
         FailureKind::TimedOut => Code::TimedOut,
-        _ if slots.is_empty() => return no_turn(),
+        _ if slots.is_empty() => return no_permit(),
         _ => Code::Unavailable,
     };
     let slots = names_of(slots);

@@ -12,8 +12,8 @@ use super::list_documents::problem_of;
 use crate::http::ApiState;
 use crate::http::problem::Problem;
 use crate::http::request::shares::Requester;
+use crate::http::response::budget::{ResponseMemory, document_bytes};
 use crate::http::response::failure::{self, FailedOperation};
-use crate::http::response::room::{Room, document_bytes};
 
 pub(super) struct PageReader {
     pub(super) api: Arc<ApiState>,
@@ -25,7 +25,7 @@ pub(super) struct PageReader {
 
 impl PageReader {
     /// Returns the page of the request. It waits for memory at most this long.
-    pub(super) async fn read(&self, wait: Duration) -> Result<(KeyPage, Room), Problem> {
+    pub(super) async fn read(&self, wait: Duration) -> Result<(KeyPage, ResponseMemory), Problem> {
         let (node, until) = (&self.api.node, Instant::now() + wait);
         let read = || async {
             node.list(self.request.clone(), Instant::now() + self.timeout).await.map_err(problem_of)
@@ -34,14 +34,14 @@ impl PageReader {
             let prefixes = page.common_prefixes.iter().map(|prefix| document_bytes(prefix));
             page.items.iter().map(|item| self.bytes_of(item)).chain(prefixes).sum()
         };
-        let (mut page, room) =
+        let (mut page, memory) =
             self.api.responses.fit(&self.client, (read().await?, read), bytes_of, until).await?;
         if self.request.values {
-            let deadline = until.max(Instant::now() + self.timeout + transfer_time(room.bytes));
+            let deadline = until.max(Instant::now() + self.timeout + transfer_time(memory.bytes));
             let completed = Box::pin(node.complete_page(&mut page, deadline)).await;
             completed.map_err(|why| failure::problem_of(FailedOperation::Read, why))?;
         }
-        Ok((page, room))
+        Ok((page, memory))
     }
 
     fn bytes_of(&self, item: &ListedKey) -> usize {

@@ -19,13 +19,13 @@ use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use tokio::time::{Instant, sleep};
 
+use super::admission::LARGE_WAIT;
 use super::list_documents::write_line;
 use super::list_pages::PageReader;
-use super::turns::LARGE_WAIT;
 use crate::http::ApiState;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::shares::{Requester, Share};
-use crate::http::response::room::Room;
+use crate::http::response::budget::ResponseMemory;
 use crate::http::server::middleware::RequestName;
 use crate::rest::records::ErrorLine;
 
@@ -95,12 +95,13 @@ pub(in crate::http) async fn stream_pages(
     let pages = RemainingPages { reader, retry, writer, name: name.clone(), _permit: permit };
     let parts = stream::unfold(Some((pages, Some(first))), |state| async {
         let (mut pages, page) = state?;
-        let (mut lines, mut room) = Default::default();
-        let has_more = pages.next(page, &mut lines, &mut room).await;
+        let (mut lines, mut memory) = Default::default();
+        let has_more = pages.next(page, &mut lines, &mut memory).await;
         let rest = matches!(has_more, Ok(true)).then_some((pages, None));
-        Some((has_more.map(|_| room.attach(lines.into())), rest))
+        Some((has_more.map(|_| memory.attach(lines.into())), rest))
     });
-    // The compression layer keeps a part until it gets the next one, which may need the same room.
+    // The compression layer keeps a part until it gets the next one, which may need the same
+    // memory.
     let parts = parts.flat_map(|part| stream::iter([part, Ok(Bytes::new())]));
     let headers = [(CONTENT_TYPE, content_type), (VARY, "accept")];
     // Fused, because the compression layer polls once more after the end.
@@ -122,9 +123,9 @@ impl<W: PageWriter> RemainingPages<W> {
     /// Adds the lines of the next page with any keys. Returns whether there are more pages.
     async fn next(
         &mut self,
-        first: Option<(KeyPage, Room)>,
+        first: Option<(KeyPage, ResponseMemory)>,
         lines: &mut Vec<u8>,
-        room: &mut Room,
+        memory: &mut ResponseMemory,
     ) -> io::Result<bool> {
         let mut read = first.map(Ok);
         loop {
@@ -134,7 +135,7 @@ impl<W: PageWriter> RemainingPages<W> {
             };
             let written = page.and_then(|(page, taken)| {
                 lines.reserve(taken.bytes);
-                *room = taken;
+                *memory = taken;
                 self.writer.write_page(&page, lines)?;
                 Ok(page.next.filter(|_| !self.writer.is_full()))
             });
@@ -157,7 +158,7 @@ impl<W: PageWriter> RemainingPages<W> {
         }
     }
 
-    async fn read_with_retries(&self) -> Result<(KeyPage, Room), Problem> {
+    async fn read_with_retries(&self) -> Result<(KeyPage, ResponseMemory), Problem> {
         let (node, deadline) = (&self.reader.api.node, Instant::now() + self.retry);
         loop {
             check_running(node)?;

@@ -4,6 +4,7 @@
 //! builds on the current value ([`Write::Conditional`]). Any other write goes directly to the
 //! replicas ([`Write::Plain`]).
 
+pub(super) mod admission;
 pub(super) mod batch;
 pub(super) mod list;
 pub(super) mod list_documents;
@@ -13,7 +14,6 @@ mod patch;
 mod recording;
 pub(super) mod route;
 pub(super) mod tfstate;
-pub(super) mod turns;
 pub(super) mod watch;
 pub(super) mod webdav;
 
@@ -47,16 +47,16 @@ use super::request::parameter::{
     FLAG, LEVEL, PUT_TTL, ParameterKind, PutTtl, REGISTER_LEVEL, TIMEOUT, VALUE_TYPE, words,
 };
 use super::request::query::parameters;
+use super::response::budget::{ResponseMemory, document_bytes};
 use super::response::documents::ValueBytes;
 use super::response::failure::{FailedOperation, problem_of};
-use super::response::room::{Room, document_bytes};
 use super::server::access::LongPolled;
 use super::traces::TRACE_HELP;
 use super::{Api, ApiState, response};
 use crate::http::request::shares::Requester;
 use crate::rest::records::{ReceiptBody, RecordBody};
+use admission::LARGE_WAIT;
 use recording::RecordedOperation;
-use turns::LARGE_WAIT;
 use watch::WatchPermit;
 
 /// Maximum number of concurrent long polls. More requests get a 503.
@@ -164,7 +164,7 @@ async fn read_value(
     let get = |deadline| Get { key: key.clone(), level, deadline, purpose };
     let until =
         Instant::now() + params.wait.unwrap_or_default() + params.timeout.unwrap_or(LARGE_WAIT);
-    let read = || read_in_turn(api, &client, get(until), params.timeout);
+    let read = || read_with_permit(api, &client, get(until), params.timeout);
     let found = match params.wait {
         None => read().await?,
         Some(wait) => {
@@ -172,7 +172,7 @@ async fn read_value(
             let permit = permit
                 .ok_or_else(|| Problem::new(Code::Overloaded, "too many long polls are open"))?;
             let (_permit, now) = (WatchPermit::new("long_poll", permit), Instant::now());
-            let timeout = params.timeout.unwrap_or(api.turns.timeout(Some(&key)));
+            let timeout = params.timeout.unwrap_or(api.admission.timeout(Some(&key)));
             let is_change = |found: &ReadResult| conditions.is_change(found);
             let recorded = RecordedOperation::read(api, &get(now));
             // Boxed, so that the futures of other reads need no memory for it.
@@ -187,15 +187,15 @@ async fn read_value(
         (false, true) => 0,
         (false, false) => found.value().len(),
     };
-    let (found, mut room) = api.responses.fit(&client, (found, read), bytes_of, until).await?;
+    let (found, mut memory) = api.responses.fit(&client, (found, read), bytes_of, until).await?;
     let mut response =
         response::found(&key, &found, &conditions, record_view, api.node.present_ms());
     let is_ranged = purpose == ReadPurpose::Part && !is_head && response.status() == StatusCode::OK;
     if let Some(record) = found.record.as_ref().filter(|_| is_ranged) {
         response = response::ranged(response, record, &parts.headers);
-        room = api.responses.exact(&client, response.body().size_hint().lower() as usize);
+        memory = api.responses.exact(&client, response.body().size_hint().lower() as usize);
     }
-    response = room.attach_to(response).await;
+    response = memory.attach_to(response).await;
     if params.wait.is_some() {
         response.extensions_mut().insert(LongPolled);
     }
@@ -212,21 +212,21 @@ async fn look_up(
 ) -> Result<ReadResult, Problem> {
     let deadline = Instant::now() + timeout.unwrap_or(LARGE_WAIT);
     let get = Get { key: key.clone(), level, deadline, purpose: ReadPurpose::Part };
-    Box::pin(read_in_turn(api, client, get, timeout)).await
+    Box::pin(read_with_permit(api, client, get, timeout)).await
 }
 
-/// Reads a key within the timeout of its turn. If replicas have no room for the value, the read
-/// gives up its turn, and has time until the deadline of `get`.
-async fn read_in_turn(
+/// Reads a key within the timeout of its permit. If replicas have no memory for the value, the read
+/// gives up its permit, and has time until the deadline of `get`.
+async fn read_with_permit(
     api: &ApiState,
     client: &Requester,
     get: Get,
     timeout: Option<Duration>,
 ) -> Result<ReadResult, Problem> {
-    let (turn, until) = (api.turns.read(client, &get.key, timeout).await?, get.deadline);
-    let get = Get { deadline: turn.deadline, ..get };
+    let (permit, until) = (api.admission.read(client, &get.key, timeout).await?, get.deadline);
+    let get = Get { deadline: permit.deadline, ..get };
     let begin_wait = || {
-        drop(turn);
+        drop(permit);
         until
     };
     let recorded = RecordedOperation::read(api, &get);
@@ -235,14 +235,20 @@ async fn read_in_turn(
     found.map_err(|failure| problem_of(FailedOperation::Read, failure))
 }
 
-/// Gives a false condition the current value if there is room for it, and takes it away otherwise.
-async fn represent(api: &ApiState, client: &Requester, key: &Key, failure: &mut Failure) -> Room {
-    let mut room = Room::default();
-    let Some(current) = &mut failure.failed_condition else { return room };
+/// Gives a false condition the current value if there is memory for it, and takes it away
+/// otherwise.
+async fn represent(
+    api: &ApiState,
+    client: &Requester,
+    key: &Key,
+    failure: &mut Failure,
+) -> ResponseMemory {
+    let mut memory = ResponseMemory::default();
+    let Some(current) = &mut failure.failed_condition else { return memory };
     if let (None, Some(version)) = (&current.record, current.version) {
         // A proposer sends no large value to another node.
         let found =
-            look_up(api, client, key, Level::Quorum, Some(api.turns.timeout(Some(key)))).await;
+            look_up(api, client, key, Level::Quorum, Some(api.admission.timeout(Some(key)))).await;
         let was_left_out = |record: &Record| {
             record.version == version && record.content_bytes() > SMALL_VALUE_BYTES_MAX
         };
@@ -250,8 +256,8 @@ async fn represent(api: &ApiState, client: &Requester, key: &Key, failure: &mut 
     }
     current
         .record
-        .take_if(|record| !api.responses.try_grow(client, &mut room, record.content_bytes()));
-    room
+        .take_if(|record| !api.responses.try_grow(client, &mut memory, record.content_bytes()));
+    memory
 }
 
 /// Read the headers of a value
@@ -375,7 +381,7 @@ struct WriteRequest<'a> {
 }
 
 impl WriteRequest<'_> {
-    /// Waits for the turn of the write, and runs it.
+    /// Waits for the permit of the write, and runs it.
     async fn respond(
         self,
         api: &ApiState,
@@ -386,22 +392,22 @@ impl WriteRequest<'_> {
         let (key, kind, level) =
             (self.key.clone(), WriteKind::of(&self.edit), level.unwrap_or_default());
         let client = Requester::of(&parts.extensions);
-        let turn = api.turns.write(&client, (&key, self.edit.size(), level), timeout).await?;
-        let deadline = attempt_deadline(&api.node, &parts.headers, turn.deadline)?;
-        let mut write = self.into_write(&api.default_ttls, level, turn.deadline);
+        let permit = api.admission.write(&client, (&key, self.edit.size(), level), timeout).await?;
+        let deadline = attempt_deadline(&api.node, &parts.headers, permit.deadline)?;
+        let mut write = self.into_write(&api.default_ttls, level, permit.deadline);
         // A conditional write that has begun may finish, because a retry can then use its result.
         if let Write::Plain(put) = &mut write {
             put.deadline = deadline;
         }
-        match turn.run(execute_write(api, write)).await {
+        match permit.run(execute_write(api, write)).await {
             Ok(receipt) => {
                 Ok(response::receipt(kind.status(&receipt), &key, &receipt, kind.message()))
             }
             Err(failure) if kind.lacks_value(&failure) => Err(response::no_value(&key, None)),
             Err(mut failure) if prefers_representation(&parts.headers) => {
-                let room = Box::pin(represent(api, &client, &key, &mut failure)).await;
+                let memory = Box::pin(represent(api, &client, &key, &mut failure)).await;
                 let refusal = response::refusal(&parts.headers, failure, api.node.present_ms());
-                Ok(room.attach_to(refusal).await)
+                Ok(memory.attach_to(refusal).await)
             }
             Err(failure) => Ok(response::refusal(&parts.headers, failure, api.node.present_ms())),
         }

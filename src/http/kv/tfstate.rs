@@ -227,10 +227,10 @@ impl<'a> TerraformState<'a> {
     ) -> Result<Option<Receipt>, Problem> {
         let (key, edit) = (key.clone(), Edit::Write(content));
         let size = (&key, edit.size(), Level::Linearizable);
-        let turn = self.api.turns.write(&self.client, size, STEP_TIMEOUT).await?;
+        let permit = self.api.admission.write(&self.client, size, STEP_TIMEOUT).await?;
         let put =
-            ConditionalPut { key, condition, edit, idempotency: None, deadline: turn.deadline };
-        match Box::pin(turn.run(super::execute_write(self.api, Write::Conditional(put)))).await {
+            ConditionalPut { key, condition, edit, idempotency: None, deadline: permit.deadline };
+        match Box::pin(permit.run(super::execute_write(self.api, Write::Conditional(put)))).await {
             Ok(receipt) => Ok(Some(receipt)),
             Err(Failure { kind: FailureKind::ConditionFailed, .. }) => Ok(None),
             Err(failure) => Err(problem_of(FailedOperation::Write, failure)),

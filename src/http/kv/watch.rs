@@ -46,7 +46,7 @@ use crate::rest::records::KeyChangeBody;
 pub(in crate::http) const WATCHES_MAX: usize = 10_000;
 /// How long a watch waits for others that start. They all resume at once when a member dies, and a
 /// browser never retries after a 503.
-const TURN_WAIT: Duration = Duration::from_secs(15);
+const ADMISSION_WAIT: Duration = Duration::from_secs(15);
 /// How often a stream without changes sends its cursor. Only by this does a client notice a node
 /// that is paused.
 const HEARTBEAT: Duration = Duration::from_secs(3);
@@ -123,7 +123,7 @@ async fn watch(
     let permit =
         permit.ok_or_else(|| Problem::new(Code::Overloaded, "too many watches are open"))?;
     let (name, until) =
-        (format!("{:?}", client.name()), Instant::now() + params.timeout.unwrap_or(TURN_WAIT));
+        (format!("{:?}", client.name()), Instant::now() + params.timeout.unwrap_or(ADMISSION_WAIT));
     let watch = loop {
         let deadline = Instant::now() + params.timeout.unwrap_or(api.request_timeout);
         match api.node.watch(&name, prefix.clone(), cursor.as_ref(), deadline).await {
@@ -215,7 +215,7 @@ struct WatchStream {
 /// would otherwise queue ten times as much.
 struct Unsent {
     text: Bytes,
-    _turn: OwnedMutexGuard<()>,
+    _permit: OwnedMutexGuard<()>,
 }
 
 impl AsRef<[u8]> for Unsent {
@@ -226,10 +226,10 @@ impl AsRef<[u8]> for Unsent {
 
 fn events_after(watch: WatchStream) -> impl Stream<Item = Result<Bytes, Infallible>> {
     stream::unfold(Some((watch, Arc::new(Mutex::new(())))), async |state| {
-        let (mut watch, turn) = state?;
-        let _turn = Arc::clone(&turn).lock_owned().await;
+        let (mut watch, permit) = state?;
+        let _permit = Arc::clone(&permit).lock_owned().await;
         let (text, has_more) = watch.next().await?;
-        Some((Ok(Bytes::from_owner(Unsent { text, _turn })), has_more.then_some((watch, turn))))
+        Some((Ok(Bytes::from_owner(Unsent { text, _permit })), has_more.then_some((watch, permit))))
     })
 }
 

@@ -1,10 +1,10 @@
 //! Responses to requests for a key: a value, a receipt, or a problem.
 
+pub(super) mod budget;
 pub(super) mod date;
 pub(super) mod documents;
 pub(super) mod event_stream;
 pub(super) mod failure;
-pub(super) mod room;
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -102,7 +102,7 @@ pub(super) fn found(
         ReadDecision::NotModified if !record_view => StatusCode::NOT_MODIFIED.into_response(),
         _ if record_view => {
             let body = RecordBody::of(key, record, found)
-                .map(|body| room::json(&body, room::document_bytes(found.value())))
+                .map(|body| budget::json(&body, budget::document_bytes(found.value())))
                 .unwrap_or_default();
             with_type(body.into(), HeaderValue::from_static("application/json"))
         }

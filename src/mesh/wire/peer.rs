@@ -5,8 +5,8 @@ use a3_types::limits::{
     ADDRESS_BYTES_MAX, GOSSIP_PACKET_BYTES_MAX, MEMBERS_MAX, WEIGHT_MAX, ZONE_BYTES_MAX,
 };
 use a3_types::{
-    CatchUpStatus, DiskReport, Epoch, HealthReport, Hlc, InstanceId, NodeNum, PeerDistance,
-    Sickness, Slot,
+    CatchUpStatus, Degradation, DiskReport, Epoch, HealthReport, Hlc, InstanceId, NodeNum,
+    PeerDistance, Slot,
 };
 
 use super::Malformed;
@@ -56,7 +56,8 @@ message!(proto::health::Distance { node, ms, is_slow } = PeerDistance);
 
 impl WireValue<Option<proto::Health>> for HealthReport {
     fn into_wire(self) -> Option<proto::Health> {
-        let sicknesses = self.sicknesses.iter().map(|sickness| sickness.as_str().into()).collect();
+        let sicknesses =
+            self.sicknesses.iter().map(|degradation| degradation.as_str().into()).collect();
         Some(proto::Health { sicknesses, distances: self.distances.into_wire() })
     }
 
@@ -65,8 +66,8 @@ impl WireValue<Option<proto::Health>> for HealthReport {
         if distances.len() > MEMBERS_MAX {
             return Err("there are more distances than members".into());
         }
-        let is_named = |known: &Sickness| sicknesses.iter().any(|name| name == known.as_str());
-        let sicknesses = Sickness::ALL.into_iter().filter(is_named).collect();
+        let is_named = |known: &Degradation| sicknesses.iter().any(|name| name == known.as_str());
+        let sicknesses = Degradation::ALL.into_iter().filter(is_named).collect();
         Ok(Self { sicknesses, distances: read("distances", distances)? })
     }
 }

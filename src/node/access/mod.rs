@@ -164,7 +164,7 @@ impl AccessTokens {
         self.confirm(creator).await?;
         token.creator = (!creator.is_of_command()).then(|| creator.id.clone());
         let now_ms = self.parts.clock.wall_ms();
-        self.state.lock().list.check_room(&token, now_ms).map_err(AccessError::Full)?;
+        self.state.lock().list.check_capacity(&token, now_ms).map_err(AccessError::Full)?;
         self.merge(AccessEntries::of(token.clone(), false));
         let informed = self.spread(self.entry(&token.id)).await;
         if informed.members.is_empty() { Err(AccessError::NotListed(informed)) } else { Ok(token) }
@@ -185,7 +185,11 @@ impl AccessTokens {
         self.compare_with_all().await;
         let entries = self.state.lock().list.as_known(entries);
         let now_ms = self.parts.clock.wall_ms();
-        self.state.lock().list.check_room_for_all(&entries, now_ms).map_err(AccessError::Full)?;
+        self.state
+            .lock()
+            .list
+            .check_capacity_for_all(&entries, now_ms)
+            .map_err(AccessError::Full)?;
         self.merge(entries.clone());
         let merged = self.state.lock().list.only(entries.0.keys());
         let informed = self.spread(merged.clone()).await;
@@ -244,10 +248,10 @@ impl AccessTokens {
         }
     }
 
-    /// Drops expired tokens by the middle clock, so that one wrong clock ends no revocation.
+    /// Drops expired tokens by the median clock, so that one wrong clock ends no revocation.
     fn drop_expired(&self) {
         if self.parts.clock.is_compared() {
-            let now_ms = self.parts.clock.middle().earlier.ms();
+            let now_ms = self.parts.clock.median_time().earlier.ms();
             let mut state = self.state.lock();
             let dropped = state.list.drop_expired(now_ms);
             state.unsaved.extend(dropped);

@@ -1,4 +1,4 @@
-//! The node's clocks. They issue timestamps, none of them twice, and show the time by the middle
+//! The node's clocks. They issue timestamps, none of them twice, and show the time by the median
 //! clock.
 //!
 //! Invariants:
@@ -7,7 +7,7 @@
 //!   only above the reservation that it found there.
 //! - A new timestamp is above every timestamp that this clock has issued or accepted.
 //! - The clocks of all members decide whether a value has expired, and when a `ttl` starts
-//!   ([`NodeClock::middle`]). The hybrid clock does not count, as it may be ahead of them.
+//!   ([`NodeClock::median_time`]). The hybrid clock does not count, as it may be ahead of them.
 //! - The hybrid clock follows the hybrid clock of every member whose wall clock is right, however
 //!   far ahead it is. So replicas accept the writes of a node whose wall clock was ahead and has
 //!   been corrected. Any other timestamp more than `CLOCK_SKEW_MAX` ahead is ignored, so a wrong
@@ -31,7 +31,7 @@ use std::time::Duration;
 
 use a3_ports::Clock;
 use a3_ports::metrics::{self, Gauge};
-use a3_protocol::peers::middle_clock::{Median, MiddleClock, MiddleTime, WALL_MS_CEILING};
+use a3_protocol::peers::median_clock::{Median, MedianClock, MedianTime, WALL_MS_CEILING};
 use a3_protocol::peers::timeline::Timeline;
 use a3_protocol::replica::too_far_ahead;
 use a3_types::{Epoch, Hlc, HybridClock, NodeNum};
@@ -69,10 +69,10 @@ pub struct NodeClock {
 
 struct ClockState {
     hybrid: HybridClock,
-    middle: MiddleClock,
-    /// The hybrid clock at the end of each second of the middle clock, if it was ahead.
+    median_clock: MedianClock,
+    /// The hybrid clock at the end of each second of the median clock, if it was ahead.
     timeline: Timeline,
-    /// Epoch of the topology whose members `middle` has.
+    /// Epoch of the topology whose members `median_clock` has.
     epoch: Epoch,
     /// The reservation on disk. Timestamps may be issued up to it.
     reserved: Hlc,
@@ -90,7 +90,7 @@ struct ClockState {
 /// The times that the node's clocks show at one moment.
 #[derive(Clone, Copy, Debug)]
 pub struct Reading {
-    pub middle: MiddleTime,
+    pub middle: MedianTime,
     /// The hybrid clock, or the median of the known clocks if that is later. Timestamps of other
     /// nodes are compared with this.
     pub latest: Hlc,
@@ -125,7 +125,7 @@ impl NodeClock {
             started: Instant::now(),
             state: Mutex::new(ClockState {
                 hybrid: HybridClock::starting_above(reserved),
-                middle: MiddleClock::default(),
+                median_clock: MedianClock::default(),
                 timeline: Timeline::default(),
                 epoch: Epoch::default(),
                 reserved,
@@ -144,7 +144,7 @@ impl NodeClock {
     #[cfg(test)]
     pub fn new(wall: Arc<dyn Clock>, skew_max: Duration, reserved: Hlc) -> Arc<Self> {
         let clock = Self::among(Arc::default(), wall, skew_max, reserved);
-        clock.state.lock().middle.set_members([NodeNum(1)].into(), 0);
+        clock.state.lock().median_clock.set_members([NodeNum(1)].into(), 0);
         clock
     }
 
@@ -180,7 +180,7 @@ impl NodeClock {
         self.member_clocks(state).confirms(wall_ms.saturating_sub(self.skew_max_ms), now_ms)
     }
 
-    /// Returns a time that has surely come: the wall clock, or the middle clock if that is earlier.
+    /// Returns a time that has surely come: the wall clock, or the median clock if that is earlier.
     pub fn present_ms(&self) -> u64 {
         let (wall_ms, now_ms) = (self.wall_ms(), self.monotonic_ms());
         self.member_clocks(&mut self.state.lock()).time(wall_ms, now_ms).later.ms().min(wall_ms)
@@ -211,7 +211,7 @@ impl NodeClock {
     }
 
     /// Returns the times by which values expire and from which a `ttl` counts.
-    pub fn middle(&self) -> MiddleTime {
+    pub fn median_time(&self) -> MedianTime {
         self.read().middle
     }
 
@@ -228,7 +228,7 @@ impl NodeClock {
     }
 
     /// Returns the clocks of the members of the current topology.
-    fn member_clocks<'a>(&self, state: &'a mut ClockState) -> &'a mut MiddleClock {
+    fn member_clocks<'a>(&self, state: &'a mut ClockState) -> &'a mut MedianClock {
         if self.routing.epoch() != state.epoch
             && let Some(topology) = self.routing.topology()
         {
@@ -236,9 +236,9 @@ impl NodeClock {
             // Conditional writes build on this base, and would supersede a plain write below it.
             topology.data_losses.iter().for_each(|loss| state.hybrid.observe(loss.base.hlc));
             let members = topology.members.iter().map(|member| member.node).collect();
-            state.middle.set_members(members, self.monotonic_ms());
+            state.median_clock.set_members(members, self.monotonic_ms());
         }
-        &mut state.middle
+        &mut state.median_clock
     }
 
     /// Whether a timestamp of another node is too far ahead to be accepted.
@@ -367,3 +367,11 @@ impl NodeClock {
 
 #[cfg(test)]
 mod tests;
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+impl NodeClock {
+    pub fn middle(&self) -> MedianTime {
+        self.median_time()
+    }
+}

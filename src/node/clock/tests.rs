@@ -134,8 +134,8 @@ async fn failed_reservation_ends_the_wait_and_is_retried() {
     assert!(clock.issue_reserved(Hlc::ZERO).await.is_some());
 }
 
-fn both(wall_ms: u64) -> MiddleTime {
-    MiddleTime { earlier: Hlc::from_ms(wall_ms), later: Hlc::from_ms(wall_ms) }
+fn both(wall_ms: u64) -> MedianTime {
+    MedianTime { earlier: Hlc::from_ms(wall_ms), later: Hlc::from_ms(wall_ms) }
 }
 
 /// Reports the clocks of the other two members, which are right.
@@ -154,7 +154,7 @@ async fn wall_clock_far_ahead_issues_no_timestamp_until_corrected() {
     assert!(clock.is_compared());
     assert_eq!(clock.skewed_by_ms(), Some(HOUR_MS as i64 - 20));
     assert_eq!(clock.issue_reserved(Hlc::ZERO).await, None);
-    assert_eq!(clock.middle(), both(WALL + 20), "values expire by the other clocks");
+    assert_eq!(clock.median_time(), both(WALL + 20), "values expire by the other clocks");
     world.wall.set(WALL);
     assert_eq!(clock.skewed_by_ms(), None);
     let stamp = clock.issue_reserved(Hlc::ZERO).await.unwrap();
@@ -170,7 +170,7 @@ async fn node_keeps_writing_after_its_clock_is_set_back_an_hour() {
     world.wall.set(WALL);
     let last = clock.issue_reserved(Hlc::ZERO).await.unwrap();
     assert!(clock.skewed_by_ms().is_none() && last > ahead);
-    assert_eq!(clock.middle(), both(WALL), "its values expire in time");
+    assert_eq!(clock.median_time(), both(WALL), "its values expire in time");
     driver.abort();
     let (clock, _driver) = world.start().await;
     assert!(
@@ -325,7 +325,7 @@ async fn date_translates_to_the_last_timestamp_of_its_second() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn present_is_ahead_of_neither_the_wall_clock_nor_the_middle_clock() {
+async fn present_is_ahead_of_neither_the_wall_clock_nor_the_median_clock() {
     let world = World::of_three();
     let (clock, _driver) = world.start().await;
     hear_others(&clock);

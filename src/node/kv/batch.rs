@@ -58,18 +58,18 @@ pub enum NotExecuted {
     Failed(Failure),
     /// The deadline of the batch passed before the operation could start.
     Late,
-    /// The response has no room for the value of this read.
+    /// The response has no memory for the value of this read.
     Full,
 }
 
 impl Node {
     /// Executes the operations and returns their results in the same order. No operation starts
-    /// after the deadline. `find_room` returns whether the response can take a value.
+    /// after the deadline. `reserve_memory` returns whether the response can take a value.
     pub async fn batch(
         &self,
         operations: Vec<BatchOperation>,
         deadline: Instant,
-        find_room: impl Fn(&[u8]) -> bool,
+        reserve_memory: impl Fn(&[u8]) -> bool,
     ) -> Vec<Result<BatchResult, NotExecuted>> {
         let bytes_read = AtomicUsize::new(0);
         let by_key = by_key(operations).into_iter().map(|group| async {
@@ -79,7 +79,7 @@ impl Node {
             // Each sequence follows a single operation, which finds out whether the proposer is well.
             while let Some(operation) = operations.next() {
                 results.push(
-                    self.execute_operation(operation, deadline, &bytes_read, &find_room).await,
+                    self.execute_operation(operation, deadline, &bytes_read, &reserve_memory).await,
                 );
                 let sequence = leading_sequence(operations.as_slice());
                 if sequence.len() > 1
@@ -106,7 +106,7 @@ impl Node {
         operation: BatchOperation,
         deadline: Instant,
         bytes_read: &AtomicUsize,
-        find_room: &impl Fn(&[u8]) -> bool,
+        reserve_memory: &impl Fn(&[u8]) -> bool,
     ) -> Result<BatchResult, NotExecuted> {
         if Instant::now() >= deadline {
             return Err(NotExecuted::Late);
@@ -118,7 +118,7 @@ impl Node {
             BatchOperation::Get(get) => {
                 let found = self.get(get).await.map_err(NotExecuted::Failed)?;
                 bytes_read.fetch_add(found.value().len(), Ordering::Relaxed);
-                let fits = find_room(found.value());
+                let fits = reserve_memory(found.value());
                 if fits { Ok(BatchResult::Found(found)) } else { Err(NotExecuted::Full) }
             }
             BatchOperation::Write(write) => {

@@ -1,9 +1,9 @@
 //! Reads and writes of keys, from the client's request to the replicas.
 
+pub(crate) mod backpressure;
 pub mod batch;
 pub mod conditional;
 pub mod coordinator;
-pub(crate) mod crowding;
 mod epoch_wait;
 pub mod import;
 pub mod replica;

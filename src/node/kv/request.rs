@@ -214,16 +214,16 @@ pub struct FailedCondition {
 }
 
 impl Failure {
-    /// Whether the operation has failed without effect, and a replica had no room for it. A full
-    /// link counts only for a large value. Repeats of small ones would add to the load.
-    pub(crate) fn is_crowded(&self, sent_bytes: usize) -> bool {
-        let lacks_room = |(_, error): &(_, ReplyError)| match error {
+    /// Whether the operation has failed without effect, and a replica had no memory for it. A full
+    /// link counts only for a large value. Retries of small ones would add to the load.
+    pub(crate) fn is_overloaded(&self, sent_bytes: usize) -> bool {
+        let lacks_space = |(_, error): &(_, ReplyError)| match error {
             ReplyError::Peer(PeerError::Overloaded) => sent_bytes > SMALL_VALUE_BYTES_MAX,
             error => *error == ReplyError::Refused(Refusal::Overloaded),
         };
         self.kind == FailureKind::Unavailable
             && matches!(self.outcome, None | Some(Outcome::NotApplied))
-            && self.failed.iter().any(lacks_room)
+            && self.failed.iter().any(lacks_space)
     }
 
     /// Returns a failure of an operation that had sent nothing yet.

@@ -4,8 +4,8 @@
 //! between pages, so a slow client uses no memory here.
 //!
 //! Invariants:
-//! - A page has only keys that the fold has settled. At the deadline the settled keys are the page,
-//!   even if it is short.
+//! - A page has only keys that the state machine has settled. At the deadline the settled keys are
+//!   the page, even if it is short.
 //! - The memory of the node limits the pages that are built at a time; further requests wait.
 
 mod metrics;
@@ -28,7 +28,7 @@ use super::kv::coordinator::Coordinator;
 use super::kv::request::{Failure, FailureKind, Get, ReadPurpose, ReadResult};
 use super::topology::consensus::TopologyConsensus;
 use crate::parts::NodeParts;
-use a3_protocol::listing::{Coverage, ListingFold, ListingState, ScanToSend};
+use a3_protocol::listing::{Coverage, ListingMachine, ListingState, ScanToSend};
 pub use a3_protocol::listing::{KeyPage, ListRequest, ListedKey};
 use a3_types::{Key, Level, NodeNum, RecordInfo, Refusal, ReplyError, SlotSet};
 
@@ -88,7 +88,8 @@ impl ScansInFlight {
                 self.until.remove(&number);
                 ScanArrival::Silence(number)
             }
-            // No scan is open. This does not happen, as the fold has then reported a failure.
+            // No scan is open. This does not happen, as the state machine has then reported a
+            // failure.
             (Ok(None) | Err(_), _) => ScanArrival::Deadline,
         }
     }
@@ -164,24 +165,24 @@ impl Lister {
         };
         let ring = self.parts.routing.ring().ok_or_else(|| failure(FailureKind::NotReady))?;
         let mut epoch = ring.epoch();
-        let mut fold = ListingFold::new(
+        let mut machine = ListingMachine::new(
             request,
-            self.parts.health.picture(),
+            self.parts.health.view(),
             ring,
-            self.parts.clock.middle().earlier,
+            self.parts.clock.median_time().earlier,
         );
         let asking = |node| self.parts.health.reachability(node);
         let mut flight = ScansInFlight::default();
-        let mut to_send = fold.start(&asking);
+        let mut to_send = machine.start(&asking);
         loop {
             self.send(&mut flight, std::mem::take(&mut to_send), epoch, deadline);
-            match fold.state() {
-                ListingState::Met => return Ok(fold.into_page()),
+            match machine.state() {
+                ListingState::Met => return Ok(machine.into_page()),
                 // At the deadline, the open scans fail with timeouts.
-                ListingState::Failed if Instant::now() >= deadline => return settled_page(fold),
-                ListingState::Failed => return Err(failed(&fold, FailureKind::Unavailable)),
+                ListingState::Failed if Instant::now() >= deadline => return settled_page(machine),
+                ListingState::Failed => return Err(failed(&machine, FailureKind::Unavailable)),
                 ListingState::Unsure(key) => {
-                    to_send = fold.on_read(self.read(key, deadline).await);
+                    to_send = machine.on_read(self.read(key, deadline).await);
                     continue;
                 }
                 ListingState::Waiting => {}
@@ -192,10 +193,10 @@ impl Lister {
                 {
                     self.consensus.fetch_from(node).await;
                     let ring = self.parts.routing.ring().filter(|ring| ring.epoch() > epoch);
-                    let ring = ring.ok_or_else(|| failed(&fold, FailureKind::NotReady))?;
+                    let ring = ring.ok_or_else(|| failed(&machine, FailureKind::NotReady))?;
                     epoch = ring.epoch();
                     flight = ScansInFlight::default();
-                    fold.restart(ring, &asking)
+                    machine.restart(ring, &asking)
                 }
                 ScanArrival::Answer((number, _, reply)) => {
                     let reply = match reply {
@@ -203,10 +204,10 @@ impl Lister {
                         Ok(_) => Err("sent a reply of the wrong kind".to_owned()),
                         Err(error) => Err(error.to_string()),
                     };
-                    fold.on_answer(number, reply, &asking)
+                    machine.on_answer(number, reply, &asking)
                 }
-                ScanArrival::Silence(number) => fold.on_silence(number, &asking),
-                ScanArrival::Deadline => return settled_page(fold),
+                ScanArrival::Silence(number) => machine.on_silence(number, &asking),
+                ScanArrival::Deadline => return settled_page(machine),
             };
         }
     }
@@ -256,11 +257,12 @@ impl Lister {
 }
 
 /// Returns the settled part of the page at the deadline, or a failure if there is none.
-fn settled_page(fold: ListingFold) -> Result<KeyPage, ListingFailure> {
-    let failure = ListingFailure { slots: SlotSet::NONE, ..failed(&fold, FailureKind::TimedOut) };
-    if fold.has_advanced() { Ok(fold.into_page()) } else { Err(failure) }
+fn settled_page(machine: ListingMachine) -> Result<KeyPage, ListingFailure> {
+    let failure =
+        ListingFailure { slots: SlotSet::NONE, ..failed(&machine, FailureKind::TimedOut) };
+    if machine.has_advanced() { Ok(machine.into_page()) } else { Err(failure) }
 }
 
-fn failed(fold: &ListingFold, kind: FailureKind) -> ListingFailure {
-    ListingFailure { kind, slots: fold.missing(), failed: fold.failed() }
+fn failed(machine: &ListingMachine, kind: FailureKind) -> ListingFailure {
+    ListingFailure { kind, slots: machine.missing(), failed: machine.failed() }
 }

@@ -1,5 +1,5 @@
 //! The monitor: four times a second, it collects this node's measurements and the reports of the
-//! members into the picture of health (`protocol::peers::picture`).
+//! members into the health view (`protocol::peers::health_view`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,8 +7,8 @@ use std::time::Duration;
 use a3_ports::log;
 use a3_ports::metrics::{self, Gauge};
 use a3_protocol::peers::diagnosis::{Diagnosis, Measures, PeerMeasure};
-use a3_protocol::peers::picture::HealthPicture;
-use a3_types::{Member, NodeNum, Sickness};
+use a3_protocol::peers::health_view::ClusterHealthView;
+use a3_types::{Degradation, Member, NodeNum};
 use tokio::time::{Instant, sleep};
 
 use crate::parts::NodeParts;
@@ -18,8 +18,8 @@ const EVERY: Duration = Duration::from_millis(250);
 /// A node that others can reach gets a call in each interval of gossip. This many may be lost.
 const INTERVALS_WITHOUT_CALL: u32 = 3;
 
-const CAUSES: [&str; Sickness::ALL.len()] = {
-    let [a, b, c, d, e, f] = Sickness::ALL;
+const CAUSES: [&str; Degradation::ALL.len()] = {
+    let [a, b, c, d, e, f] = Degradation::ALL;
     [a.as_str(), b.as_str(), c.as_str(), d.as_str(), e.as_str(), f.as_str()]
 };
 
@@ -36,7 +36,7 @@ metrics::table! {
 /// Runs for the node's life.
 pub(crate) async fn run(parts: NodeParts) {
     let (started, mut diagnosis) = (Instant::now(), Diagnosis::default());
-    let own = Sickness::ALL.map(|s| (s, metrics::gauge(SICK, &[("cause", s.as_str())])));
+    let own = Degradation::ALL.map(|s| (s, metrics::gauge(SICK, &[("cause", s.as_str())])));
     let mut of_peers: BTreeMap<NodeNum, [Gauge; 2]> = BTreeMap::new();
     loop {
         sleep(EVERY).await;
@@ -48,18 +48,18 @@ pub(crate) async fn run(parts: NodeParts) {
         let reported = |node: &NodeNum| Some((*node, parts.directory.info(*node)?.health.clone()));
         let mut reports: BTreeMap<_, _> = reachable.iter().filter_map(reported).collect();
         reports.insert(parts.me, diagnosis.report(&measures, started.elapsed()));
-        let picture = HealthPicture::of(parts.me, reports);
-        report_changes(&parts, &parts.health.picture(), &picture);
-        for (sickness, gauge) in &own {
-            gauge.set(f64::from(picture.has(parts.me, *sickness)));
+        let health_view = ClusterHealthView::of(parts.me, reports);
+        report_changes(&parts, &parts.health.view(), &health_view);
+        for (degradation, gauge) in &own {
+            gauge.set(f64::from(health_view.has(parts.me, *degradation)));
         }
         for node in others() {
             let gauge = |metric| metrics::gauge(metric, &[("peer", &node.to_string())]);
             let gauges = of_peers.entry(node).or_insert_with(|| [ROUND_TRIP, PEER_SLOW].map(gauge));
             gauges[0].set(f64::from(parts.health.round_trip(node).ms().unwrap_or(0)) / 1000.0);
-            gauges[1].set(f64::from(picture.has(node, Sickness::Slow)));
+            gauges[1].set(f64::from(health_view.has(node, Degradation::Slow)));
         }
-        parts.health.set_picture(picture, &reachable);
+        parts.health.set_view(health_view, &reachable);
     }
 }
 
@@ -80,16 +80,16 @@ fn measure(parts: &NodeParts, members: &[Member]) -> Measures {
     }
 }
 
-fn report_changes(parts: &NodeParts, before: &HealthPicture, now: &HealthPicture) {
-    for (node, sickness) in now.sick().iter().filter(|(node, s)| !before.has(*node, *s)) {
-        let cause = sickness.describe(*node);
-        log::warn!("{cause}: {}", sickness.advice(*node));
+fn report_changes(parts: &NodeParts, before: &ClusterHealthView, now: &ClusterHealthView) {
+    for (node, degradation) in now.degraded().iter().filter(|(node, s)| !before.has(*node, *s)) {
+        let cause = degradation.describe(*node);
+        log::warn!("{cause}: {}", degradation.advice(*node));
         parts.events.note(*node, EventKind::Membership, format!("is sick: {cause}"));
     }
-    for (node, sickness) in before.sick().iter().filter(|(node, s)| !now.has(*node, *s)) {
+    for (node, degradation) in before.degraded().iter().filter(|(node, s)| !now.has(*node, *s)) {
         if parts.health.is_reachable(*node) {
-            log::info!(%node, cause = sickness.as_str(), "a member has recovered");
-            let text = format!("has recovered ({})", sickness.as_str());
+            log::info!(%node, cause = degradation.as_str(), "a member has recovered");
+            let text = format!("has recovered ({})", degradation.as_str());
             parts.events.note(*node, EventKind::Membership, text);
         }
     }

@@ -1,8 +1,8 @@
 //! Replaces expired values with tombstones, on each node in its own rows.
 //!
-//! Reads do not depend on it: they compare the expiry time with the middle clock. It frees space
+//! Reads do not depend on it: they compare the expiry time with the median clock. It frees space
 //! and keeps copies in sync. Every replica writes the same tombstone by itself, so nothing has to
-//! be sent. To write the same ones, replicas expire values up to the last full second of the middle
+//! be sent. To write the same ones, replicas expire values up to the last full second of the median
 //! clock. Anti-entropy runs this step before it lists differences.
 //!
 //! A member that receives no replies from other members writes no expiry tombstones: its own clock
@@ -31,7 +31,7 @@ pub(crate) async fn run(parts: NodeParts, has_joined: impl Fn() -> bool) {
     let mut failing = false;
     loop {
         sleep(Duration::from_millis(
-            LOOK_EVERY_MS - parts.clock.middle().earlier.ms() % LOOK_EVERY_MS,
+            LOOK_EVERY_MS - parts.clock.median_time().earlier.ms() % LOOK_EVERY_MS,
         ))
         .await;
         // Before the node has joined, its clock was not compared with others.
@@ -51,7 +51,9 @@ pub(crate) async fn run(parts: NodeParts, has_joined: impl Fn() -> bool) {
 /// Deletes the stored results whose time has passed.
 async fn expire_results(parts: &NodeParts) -> Result<(), StoreError> {
     let NodeParts { store, clock, .. } = parts;
-    while clock.is_compared() && store.expire_results(clock.middle().earlier, STEP).await? > 0 {}
+    while clock.is_compared() && store.expire_results(clock.median_time().earlier, STEP).await? > 0
+    {
+    }
     Ok(())
 }
 
@@ -66,7 +68,7 @@ pub(super) async fn reap(parts: &NodeParts) -> Result<(), StoreError> {
     }
     loop {
         let began = Instant::now();
-        let now_ms = clock.middle().earlier.ms();
+        let now_ms = clock.median_time().earlier.ms();
         let expired = store.expire_due(Hlc::from_ms(now_ms - now_ms % LOOK_EVERY_MS), STEP).await?;
         if !expired.is_empty() {
             metrics::counter(EXPIRED, &[]).increment(expired.len() as u64);

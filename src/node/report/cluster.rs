@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use a3_ports::NodeState;
-use a3_protocol::peers::picture::HealthPicture;
+use a3_protocol::peers::health_view::ClusterHealthView;
 use a3_protocol::peers::service::{Ability, takes_conditions, takes_writes};
 use a3_protocol::topology::bootstrap::list;
 use a3_protocol::topology::recovery;
 use a3_protocol::topology::ring::{Ring, SlotHealth};
-use a3_types::{Hlc, Key, Member, NodeNum, Sickness, Slot};
+use a3_types::{Degradation, Hlc, Key, Member, NodeNum, Slot};
 
 use crate::Node;
 use crate::report::{
@@ -70,7 +70,7 @@ impl Node {
             liveness: self.parts.health.liveness(node),
             reachable: self.parts.health.is_reachable(node),
             round_trip_ms: self.parts.health.round_trip(node).ms(),
-            sicknesses: self.parts.health.picture().sicknesses(node).collect(),
+            sicknesses: self.parts.health.view().degradations(node).collect(),
             slots,
             mesh_address: info
                 .as_ref()
@@ -102,11 +102,15 @@ impl Node {
                 SlotHealth::Lost => lost += 1,
             }
         }
-        let picture = self.parts.health.picture();
-        let of_reachable = |ability: fn(NodeNum, &HealthPicture) -> Ability| {
-            let (reachable, picture) = (&reachable, &picture);
+        let health_view = self.parts.health.view();
+        let of_reachable = |ability: fn(NodeNum, &ClusterHealthView) -> Ability| {
+            let (reachable, health_view) = (&reachable, &health_view);
             move |node| {
-                if reachable.contains(&node) { ability(node, picture) } else { Ability::Nothing }
+                if reachable.contains(&node) {
+                    ability(node, health_view)
+                } else {
+                    Ability::Nothing
+                }
             }
         };
         let (at_all, in_time) = (of_reachable(Ability::of), of_reachable(Ability::in_time));
@@ -114,7 +118,7 @@ impl Node {
         let slots_without_writes = placements().filter(|p| !takes_writes(p, in_time)).count();
         let slots_without_conditions =
             placements().filter(|p| !takes_conditions(p, in_time)).count();
-        let health = if full == Slot::COUNT && picture.sick().is_empty() {
+        let health = if full == Slot::COUNT && health_view.degraded().is_empty() {
             ClusterHealth::Healthy
         } else if placements().all(|placement| takes_writes(placement, at_all)) {
             ClusterHealth::Degraded
@@ -141,7 +145,7 @@ impl Node {
             hints_pending: self.hints_pending(members),
             slots_without_writes,
             slots_without_conditions,
-            picture,
+            picture: health_view,
         })
     }
 
@@ -201,7 +205,7 @@ impl Node {
 
     /// Returns the median of the members' clocks, in Unix milliseconds.
     pub fn cluster_time_ms(&self) -> u64 {
-        self.parts.clock.middle().later.ms()
+        self.parts.clock.median_time().later.ms()
     }
 
     /// Returns a time that has surely come, in Unix milliseconds.
@@ -245,7 +249,7 @@ impl Node {
             match (totals.writable, self.parts.health.is_frozen()) {
                 (true, false) => check("storage", true, "accepts writes".into()),
                 (true, true) => {
-                    check("storage", false, Sickness::DiskFrozen.describe(self.parts.me))
+                    check("storage", false, Degradation::DiskFrozen.describe(self.parts.me))
                 }
                 (false, _) => check("storage", false, "accepts no writes".into()),
             },

@@ -1,6 +1,6 @@
 //! The check for load balancers: whether this node is cut off from most members.
 //!
-//! It asks the members, because the picture of health needs seconds to show a cut. For the same
+//! It asks the members, because the health view needs seconds to show a cut. For the same
 //! reason, it waits for a commit of this node that is late.
 
 use std::time::Duration;

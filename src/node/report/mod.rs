@@ -9,10 +9,10 @@ pub mod stop;
 use std::sync::Arc;
 
 use a3_ports::{HintTotals, NodeInfo};
-use a3_protocol::peers::picture::HealthPicture;
+use a3_protocol::peers::health_view::ClusterHealthView;
 use a3_protocol::topology::spread::Spread;
 use a3_types::{
-    ClusterId, Epoch, Features, InstanceId, Key, NodeNum, Sickness, Slot, Token, Topology,
+    ClusterId, Degradation, Epoch, Features, InstanceId, Key, NodeNum, Slot, Token, Topology,
 };
 
 use super::shared::directory::Liveness;
@@ -27,7 +27,7 @@ pub struct MemberView {
     pub reachable: bool,
     /// The round trip from here, unless it is this node or does not reply.
     pub round_trip_ms: Option<u32>,
-    pub sicknesses: Vec<Sickness>,
+    pub sicknesses: Vec<Degradation>,
     /// The number of slots of which it is a home replica.
     pub slots: usize,
     /// The current address, or that of the topology.
@@ -57,7 +57,7 @@ pub struct ClusterView {
 /// Whether the cluster can serve reads and writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterHealth {
-    /// Every home replica of every slot is reachable, and no member is sick.
+    /// Every home replica of every slot is reachable, and no member is degraded.
     Healthy,
     /// Every slot can be read and written at quorum, if necessary with fallbacks.
     Degraded,
@@ -78,7 +78,7 @@ pub struct HealthView {
     pub members_down: Vec<NodeNum>,
     /// Hints on all nodes, as far as the nodes have reported them.
     pub hints_pending: u64,
-    /// Slots that serve no plain writes of values, because members are down or sick.
+    /// Slots that serve no plain writes of values, because members are down or degraded.
     pub slots_without_writes: usize,
     pub slots_without_conditions: usize,
     /// Slots whose reachable replicas may lack a strict write, so that watches and backups fail.
@@ -87,7 +87,7 @@ pub struct HealthView {
     pub needs_recovery: bool,
     /// Whether the other members are enough for all copies if those that are down leave.
     pub can_shrink: bool,
-    pub picture: Arc<HealthPicture>,
+    pub picture: Arc<ClusterHealthView>,
 }
 
 /// The replicas of a key.

@@ -114,7 +114,7 @@ impl SelfReport {
             hints: hints.into_iter().map(|(n, t)| (n, t.count, t.bytes)).collect(),
             requests_per_second: self.requests_per_second.load(Ordering::Relaxed),
             p99_us: self.latency.lock().p99_us,
-            health: self.parts.health.picture().own_report(),
+            health: self.parts.health.view().own_report(),
             prefix_rules: Some(self.parts.options.prefix_rules),
         }
     }

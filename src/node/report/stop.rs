@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use a3_ports::{NodeInfo, NodeState, PeerReply, PeerRequest};
-use a3_protocol::peers::picture::HealthPicture;
+use a3_protocol::peers::health_view::ClusterHealthView;
 use a3_protocol::peers::service::{Ability, StopCost};
 use a3_types::text::counted;
-use a3_types::{NodeNum, Sickness};
+use a3_types::{Degradation, NodeNum};
 use futures_util::future::join_all;
 
 use crate::Node;
@@ -35,16 +35,18 @@ impl Node {
         let infos: BTreeMap<NodeNum, NodeInfo> =
             join_all(asked).await.into_iter().flatten().map(|i| (i.stamp.node, i)).collect();
         let reports = infos.iter().map(|(node, info)| (*node, info.health.clone()));
-        let picture = HealthPicture::of(self.parts.me, reports.collect());
+        let health_view = ClusterHealthView::of(self.parts.me, reports.collect());
         let trouble = |node: NodeNum| match infos.get(&node) {
             None => Some(format!("{node} does not reply")),
             Some(info) if info.state != NodeState::Serving => Some(format!("{node} is not ready")),
-            Some(_) => picture.sicknesses(node).next().map(|sickness| sickness.describe(node)),
+            Some(_) => {
+                health_view.degradations(node).next().map(|degradation| degradation.describe(node))
+            }
         };
         let ability = |node| {
             let serves = infos.get(&node).is_some_and(|info| info.state == NodeState::Serving);
-            match serves && !picture.has(node, Sickness::Unreached) {
-                true => Ability::in_time(node, &picture),
+            match serves && !health_view.has(node, Degradation::Unreached) {
+                true => Ability::in_time(node, &health_view),
                 false => Ability::Nothing,
             }
         };

@@ -15,9 +15,9 @@ use tokio::time::{Instant, sleep};
 use crate::shared::directory::Liveness;
 use crate::shared::event_log::{EventKind, EventLog};
 use crate::shared::latest::{Follower, Latest};
-use a3_protocol::peers::picture::HealthPicture;
+use a3_protocol::peers::health_view::ClusterHealthView;
 use a3_protocol::peers::round_trip::RoundTrip;
-use a3_types::{NodeNum, Sickness};
+use a3_types::{Degradation, NodeNum};
 
 /// Users select these lines by this name, which releases have had.
 const LOG_TARGET: &str = "a3::node::peers::health";
@@ -33,8 +33,8 @@ pub struct PeerHealthTable {
     started: Instant,
     known: Mutex<BTreeMap<NodeNum, PeerEntry>>,
     returned: Latest<BTreeMap<NodeNum, u64>>,
-    picture: RwLock<Arc<HealthPicture>>,
-    /// Whether the disk of this node is frozen. Every write looks at this part of the picture.
+    view: RwLock<Arc<ClusterHealthView>>,
+    /// Whether the disk of this node is frozen. Every write looks at this part of the health view.
     is_frozen: AtomicBool,
     /// The shortest timeout of all other members, in microseconds.
     least_timeout_us: AtomicU64,
@@ -61,7 +61,7 @@ impl PeerHealthTable {
             started,
             known: Mutex::default(),
             returned,
-            picture: RwLock::new(Arc::new(HealthPicture::new(me))),
+            view: RwLock::new(Arc::new(ClusterHealthView::new(me))),
             is_frozen: AtomicBool::new(false),
             least_timeout_us: AtomicU64::new(PeerHealth::default().timeout().as_micros() as u64),
             last_call_us: AtomicU64::new(0),
@@ -112,8 +112,8 @@ impl PeerHealthTable {
     }
 
     /// Returns the health of all members, as of the last look of the monitor.
-    pub fn picture(&self) -> Arc<HealthPicture> {
-        Arc::clone(&self.picture.read())
+    pub fn view(&self) -> Arc<ClusterHealthView> {
+        Arc::clone(&self.view.read())
     }
 
     /// Whether the disk of this node does not finish its writes.
@@ -121,16 +121,16 @@ impl PeerHealthTable {
         self.is_frozen.load(Ordering::Relaxed)
     }
 
-    /// Replaces the picture. `peers` are the other members that are reachable.
-    pub(crate) fn set_picture(&self, picture: HealthPicture, peers: &[NodeNum]) {
+    /// Replaces the health view. `peers` are the other members that are reachable.
+    pub(crate) fn set_view(&self, view: ClusterHealthView, peers: &[NodeNum]) {
         for (node, entry) in self.known.lock().iter_mut() {
-            entry.health.set_slow(picture.has(*node, Sickness::Slow));
+            entry.health.set_slow(view.has(*node, Degradation::Slow));
         }
         if let Some(least) = peers.iter().map(|node| self.timeout(*node)).min() {
             self.least_timeout_us.store(least.as_micros() as u64, Ordering::Relaxed);
         }
-        self.is_frozen.store(picture.has(self.me, Sickness::DiskFrozen), Ordering::Relaxed);
-        *self.picture.write() = Arc::new(picture);
+        self.is_frozen.store(view.has(self.me, Degradation::DiskFrozen), Ordering::Relaxed);
+        *self.view.write() = Arc::new(view);
     }
 
     pub fn round_trip(&self, node: NodeNum) -> RoundTrip {
@@ -198,7 +198,7 @@ impl PeerHealthTable {
     pub fn gossip(&self, node: NodeNum, liveness: Liveness) {
         // A node that gets no calls receives no gossip. Only replies show which peers are down.
         let is_down =
-            liveness == Liveness::Down && !self.picture().has(self.me, Sickness::Unreached);
+            liveness == Liveness::Down && !self.view().has(self.me, Degradation::Unreached);
         let mut known = self.known.lock();
         let entry = known.entry(node).or_default();
         entry.liveness = Some(liveness);
@@ -237,6 +237,14 @@ impl PeerHealthTable {
 
     fn now_us(&self) -> u64 {
         self.started.elapsed().as_micros() as u64
+    }
+}
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+impl PeerHealthTable {
+    pub fn picture(&self) -> Arc<ClusterHealthView> {
+        self.view()
     }
 }
 

@@ -89,7 +89,7 @@ impl OwnReader {
         let wait = if watches.should_share() { SHORT_WAIT } else { WAIT };
         let watched = (WatchFilter::Prefix(prefix.clone()), wait);
         let reader = LogReader::begin(watches, watched, cursor, deadline).await?;
-        let began_at = cursor.cloned().unwrap_or_else(|| reader.fold.cursor());
+        let began_at = cursor.cloned().unwrap_or_else(|| reader.machine.cursor());
         let (watches, prefix) = (Arc::clone(watches), prefix.clone());
         Ok(Self { watches, prefix, reader, memory, began_at, next: None })
     }
@@ -102,7 +102,7 @@ impl OwnReader {
     ) -> impl Future<Output = ()> {
         // The first update of the watch has these changes, even if the task has not run yet.
         let early = self.reader.take_early_changes();
-        feed.publish(&[], &early, Progress::at(self.reader.fold.cursor()));
+        feed.publish(&[], &early, Progress::at(self.reader.machine.cursor()));
         async move {
             match self.follow(&feed).await {
                 Ok(subscription) => self.move_to(subscription, &feed, moved).await,
@@ -115,7 +115,7 @@ impl OwnReader {
     async fn follow(&mut self, feed: &Feed) -> Result<Subscription, FeedEnd> {
         let mut lag = Duration::ZERO;
         loop {
-            self.memory.fit(self.reader.fold.reported_mut());
+            self.memory.fit(self.reader.machine.reported_mut());
             self.wait_for_client(feed, &mut lag).await?;
             if let Some(subscription) = self.try_to_share() {
                 return Ok(subscription);
@@ -127,7 +127,7 @@ impl OwnReader {
                 changes = self.reader.next(asked + WAIT) => changes.map_err(FeedEnd::Final)?,
             };
             lag = lag.saturating_sub(asked.elapsed());
-            feed.publish(&[], &changes, Progress::at(self.reader.fold.cursor()));
+            feed.publish(&[], &changes, Progress::at(self.reader.machine.cursor()));
         }
     }
 
@@ -165,11 +165,11 @@ impl OwnReader {
             let is_due = now_ms >= SUBSCRIBED_AFTER_MS || feed.cursor().has_passed(&self.began_at);
             self.next = is_due.then(|| (feed.subscribe(&self.prefix), now_ms));
         }
-        let fold = &self.reader.fold;
+        let machine = &self.reader.machine;
         let has_caught_up = |(next, since_ms): &mut (Subscription, u64)| {
             let Progress { cursor, busy_members: busy, .. } = &next.began_at;
-            cursor.epoch == fold.epoch()
-                && (fold.has_passed(cursor, busy) || fold.has_caught_up(*since_ms, busy))
+            cursor.epoch == machine.epoch()
+                && (machine.has_passed(cursor, busy) || machine.has_caught_up(*since_ms, busy))
         };
         self.next.take_if(has_caught_up).map(|(subscription, _)| subscription)
     }
@@ -179,7 +179,8 @@ impl OwnReader {
     /// nothing of the versions from before its start.
     async fn move_to(self, subscription: Subscription, own: &Feed, moved: oneshot::Sender<Move>) {
         let Self { watches, mut reader, mut memory, .. } = self;
-        let (cursor, reported) = (reader.fold.cursor(), std::mem::take(reader.fold.reported_mut()));
+        let (cursor, reported) =
+            (reader.machine.cursor(), std::mem::take(reader.machine.reported_mut()));
         drop(reader);
         memory.keep_only(&reported);
         let overlap = Arc::new(Overlap { reported, cursor, is_passed: AtomicBool::new(false) });

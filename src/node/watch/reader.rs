@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use a3_ports::{Destination, PeerError, PeerReply, PeerRequest};
 use a3_protocol::topology::ring::Ring;
-use a3_protocol::watch::WatchFold;
+use a3_protocol::watch::WatchMachine;
 use a3_types::{ChangesRequest, KeyChange, NodeNum, Slot, SlotSet, WatchFilter};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -38,7 +38,7 @@ const START_WAIT: Duration = Duration::from_millis(250);
 pub(super) struct LogReader {
     watches: Arc<Watches>,
     watched: WatchFilter,
-    pub(super) fold: WatchFold,
+    pub(super) machine: WatchMachine,
     requests: FuturesUnordered<BoxFuture<'static, ChangesAnswer>>,
     /// The start of the watch. Its times are relative to this moment.
     since: Instant,
@@ -73,7 +73,7 @@ impl LogReader {
         let reader = Self {
             watches: Arc::clone(watches),
             watched,
-            fold: WatchFold::new(ring, slots, cursor)?,
+            machine: WatchMachine::new(ring, slots, cursor)?,
             requests: FuturesUnordered::new(),
             since: Instant::now(),
             wait: WAIT,
@@ -82,7 +82,7 @@ impl LogReader {
             heard: BTreeMap::new(),
             paused: Some(Vec::new()),
         };
-        reader.fold.members().for_each(|node| reader.ask(node, Duration::ZERO, Duration::ZERO));
+        reader.machine.members().for_each(|node| reader.ask(node, Duration::ZERO, Duration::ZERO));
         Ok(reader)
     }
 
@@ -114,7 +114,7 @@ impl LogReader {
     /// The watch may have missed a change, or would not learn of one.
     pub(super) async fn next(&mut self, until: Instant) -> Result<Vec<KeyChange>, WatchEnd> {
         if self.has_silent_member()
-            && !self.fold.can_continue_with(|node| self.hears(node)).map_err(WatchEnd::Gone)?
+            && !self.machine.can_continue_with(|node| self.hears(node)).map_err(WatchEnd::Gone)?
         {
             return Err(WatchEnd::Stalled);
         }
@@ -127,7 +127,7 @@ impl LogReader {
     }
 
     pub(super) fn has_silent_member(&self) -> bool {
-        !self.fold.members().all(|node| self.hears(node))
+        !self.machine.members().all(|node| self.hears(node))
     }
 
     fn hears(&self, node: NodeNum) -> bool {
@@ -138,8 +138,8 @@ impl LogReader {
     /// for the other reachable members, too, as its cursor needs their positions.
     async fn activate(&mut self, resumes: bool, deadline: Instant) -> Result<(), WatchError> {
         let (mut failed, mut until) = (BTreeMap::new(), deadline);
-        while self.fold.has_pending_members() {
-            if self.fold.is_covered() {
+        while self.machine.has_pending_members() {
+            if self.machine.is_covered() {
                 if resumes || !self.expects_member() {
                     break;
                 }
@@ -152,17 +152,17 @@ impl LogReader {
             let changes = self.take(answered).map_err(WatchError::Gone)?;
             self.early_changes.extend(changes);
         }
-        if !self.fold.is_covered() {
+        if !self.machine.is_covered() {
             if !self.expects_member() {
                 let has_replied = |node| self.heard.contains_key(&node);
-                self.fold.can_continue_with(has_replied).map_err(WatchError::Gone)?;
+                self.machine.can_continue_with(has_replied).map_err(WatchError::Gone)?;
             }
             let kind =
                 if failed.is_empty() { FailureKind::TimedOut } else { FailureKind::Unavailable };
-            let slots = self.fold.uncovered();
+            let slots = self.machine.uncovered();
             return Err(WatchError::Failed { kind, slots, failed: failed.into_iter().collect() });
         }
-        self.fold.activate();
+        self.machine.activate();
         for node in self.paused.take().unwrap_or_default() {
             self.ask(node, Duration::ZERO, self.wait);
         }
@@ -172,7 +172,9 @@ impl LogReader {
     /// Whether a reachable member has sent no page yet.
     fn expects_member(&self) -> bool {
         let health = &self.watches.parts.health;
-        self.fold.members().any(|node| !self.heard.contains_key(&node) && health.is_reachable(node))
+        self.machine
+            .members()
+            .any(|node| !self.heard.contains_key(&node) && health.is_reachable(node))
     }
 
     /// Processes a reply, and asks the member again.
@@ -183,14 +185,14 @@ impl LogReader {
         let (changes, pause) = match reply {
             Ok(PeerReply::Changed(page)) => {
                 self.heard.insert(node, self.listened);
-                (self.fold.on_page(node, page, (asked_ms, self.now_ms()))?, Duration::ZERO)
+                (self.machine.on_page(node, page, (asked_ms, self.now_ms()))?, Duration::ZERO)
             }
             _ => (Vec::new(), PAUSE),
         };
         if let Some(ring) =
-            self.watches.parts.routing.ring().filter(|ring| ring.epoch() != self.fold.epoch())
+            self.watches.parts.routing.ring().filter(|ring| ring.epoch() != self.machine.epoch())
         {
-            self.fold.move_to(ring)?;
+            self.machine.move_to(ring)?;
         }
         match &mut self.paused {
             Some(paused) if self.heard.contains_key(&node) => paused.push(node),
@@ -202,11 +204,14 @@ impl LogReader {
     /// Asks a member, after a pause, for the changes after its last position. The member may wait
     /// for a change as long as `wait`.
     fn ask(&self, node: NodeNum, pause: Duration, wait: Duration) {
-        let (watches, epoch, since) = (Arc::clone(&self.watches), self.fold.epoch(), self.since);
+        let (watches, epoch, since) = (Arc::clone(&self.watches), self.machine.epoch(), self.since);
         // `wait` is at most `WAIT`, so it fits.
         let wait_ms = wait.as_millis() as u32;
-        let ask =
-            ChangesRequest { watched: self.watched.clone(), from: self.fold.place(node), wait_ms };
+        let ask = ChangesRequest {
+            watched: self.watched.clone(),
+            from: self.machine.place(node),
+            wait_ms,
+        };
         self.requests.push(Box::pin(async move {
             if !pause.is_zero() {
                 sleep(pause).await;

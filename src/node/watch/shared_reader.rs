@@ -49,7 +49,7 @@ impl Watches {
         let everything = (WatchFilter::Prefix(Bytes::new()), WAIT);
         let deadline = Instant::now() + START_TIMEOUT;
         if let Ok(mut reader) = LogReader::begin(&self, everything, None, deadline).await {
-            reader.fold.keep_repeats();
+            reader.machine.keep_repeats();
             let feed = Feed::new(progress(&reader), Some(self.memory.feed_bytes(self.members())));
             *self.shared.lock() = SharedReader::Running(Arc::clone(&feed));
             feed.end(match follow(reader, &feed).await {
@@ -69,7 +69,7 @@ async fn follow(mut reader: LogReader, feed: &Feed) -> Result<(), WatchEnd> {
     while used.elapsed() < UNUSED_FOR {
         let until = if changes.is_empty() { Instant::now() + WAIT } else { next_batch };
         changes.extend(reader.next(until).await?);
-        repeats.extend(reader.fold.take_repeats());
+        repeats.extend(reader.machine.take_repeats());
         let gathered = changes.iter().chain(repeats.iter().map(|(change, _)| change));
         let key_bytes: usize = gathered.map(|change| change.key.as_bytes().len()).sum();
         let is_full = key_bytes >= CHANGES_BYTES_MAX || changes.len() >= CHANGES_PAGE_MAX;
@@ -90,8 +90,8 @@ async fn follow(mut reader: LogReader, feed: &Feed) -> Result<(), WatchEnd> {
 
 fn progress(reader: &LogReader) -> Progress {
     Progress {
-        cursor: Arc::new(reader.fold.cursor()),
-        busy_members: reader.fold.busy_members(reader.now_ms()),
-        reports: reader.fold.reports(),
+        cursor: Arc::new(reader.machine.cursor()),
+        busy_members: reader.machine.busy_members(reader.now_ms()),
+        reports: reader.machine.reports(),
     }
 }

@@ -96,9 +96,9 @@ impl MapRows {
         let at = (hint.target, hint.slot, hint.key.clone());
         let kept = self.hints.get(&at);
         let used = || self.hints.values().map(bytes_of).sum::<u64>() - kept.map_or(0, bytes_of);
-        let room = self.hint_bytes_max.map_or(u64::MAX, |max| max - used());
+        let space_left = self.hint_bytes_max.map_or(u64::MAX, |max| max - used());
         let kept = kept.map(|h| (h.record.version, h.counted));
-        match replica::hint(kept, hint.record.version, hint.counted, bytes_of(&hint), room) {
+        match replica::hint(kept, hint.record.version, hint.counted, bytes_of(&hint), space_left) {
             HintRule::Keep { counted } => drop(self.hints.insert(at, Hint { counted, ..hint })),
             HintRule::Promote => drop(self.hints.get_mut(&at).map(|h| h.counted = true)),
             HintRule::Kept => {}

@@ -165,7 +165,7 @@ impl AccessList {
     ///
     /// # Errors
     /// The limit, and what to do.
-    pub fn check_room(&self, token: &AccessToken, now_ms: u64) -> Result<(), String> {
+    pub fn check_capacity(&self, token: &AccessToken, now_ms: u64) -> Result<(), String> {
         let all = || self.entries.0.values();
         if all().filter(|one| !one.revoked && !one.is_expired(now_ms)).count() >= ACCESS_TOKENS_MAX
         {
@@ -200,12 +200,16 @@ impl AccessList {
     /// a limit once, by their number.
     ///
     /// # Errors
-    /// As [`Self::check_room`].
-    pub fn check_room_for_all(&self, entries: &AccessEntries, now_ms: u64) -> Result<(), String> {
+    /// As [`Self::check_capacity`].
+    pub fn check_capacity_for_all(
+        &self,
+        entries: &AccessEntries,
+        now_ms: u64,
+    ) -> Result<(), String> {
         let new = entries.0.iter().filter(|(id, _)| self.get(id).is_none());
         let tokens = new.filter_map(|(_, listed)| listed.token.as_ref());
         let kinds: BTreeMap<bool, _> = tokens.map(|one| (one.expires.is_some(), one)).collect();
-        kinds.values().try_for_each(|token| self.check_room(token, now_ms))
+        kinds.values().try_for_each(|token| self.check_capacity(token, now_ms))
     }
 
     /// Adds entries, and returns the ids of those that changed.
@@ -241,5 +245,17 @@ impl AccessList {
         };
         self.digest ^= self.entries.0.remove(&id).iter().chain(&listed).fold(0, |a, b| a ^ hash(b));
         self.entries.0.extend(listed.map(|listed| (id, listed)));
+    }
+}
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+impl AccessList {
+    pub fn check_room(&self, token: &AccessToken, now_ms: u64) -> Result<(), String> {
+        self.check_capacity(token, now_ms)
+    }
+
+    pub fn check_room_for_all(&self, entries: &AccessEntries, now_ms: u64) -> Result<(), String> {
+        self.check_capacity_for_all(entries, now_ms)
     }
 }

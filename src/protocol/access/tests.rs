@@ -83,10 +83,10 @@ fn revocation_stays_until_the_token_has_expired_everywhere() {
 fn revoked_and_expired_tokens_make_room() {
     let mut list = list_of((0..ACCESS_TOKENS_MAX).map(|n| (token(n, Some(NOW_S + 1)), false)));
     let next = token(ACCESS_TOKENS_MAX, None);
-    assert!(list.check_room(&next, NOW_MS).is_err());
-    assert_eq!(list.check_room(&next, NOW_MS + 1000), Ok(()));
+    assert!(list.check_capacity(&next, NOW_MS).is_err());
+    assert_eq!(list.check_capacity(&next, NOW_MS + 1000), Ok(()));
     list.merge(AccessEntries::of(token(0, Some(NOW_S + 1)), true));
-    assert_eq!(list.check_room(&next, NOW_MS), Ok(()));
+    assert_eq!(list.check_capacity(&next, NOW_MS), Ok(()));
 }
 
 #[test]
@@ -94,8 +94,8 @@ fn list_full_of_lasting_revocations_has_room_for_tokens_with_a_ttl() {
     let mut list = AccessList::default();
     let revoked = |n: usize| (AccessId(n.to_string()), ListedToken { token: None, revoked: true });
     list.entries.0.extend((0..ACCESS_LIST_MAX).map(revoked));
-    assert!(list.check_room(&token(1, None), NOW_MS).unwrap_err().contains("with a ttl"));
-    assert_eq!(list.check_room(&token(1, Some(NOW_S + 1)), NOW_MS), Ok(()));
+    assert!(list.check_capacity(&token(1, None), NOW_MS).unwrap_err().contains("with a ttl"));
+    assert_eq!(list.check_capacity(&token(1, Some(NOW_S + 1)), NOW_MS), Ok(()));
 }
 
 #[test]

@@ -1,11 +1,11 @@
 //! Pages of keys: the replicas that each needs, and the merge of their replies.
 //!
-//! [`ScanPageBuilder`] selects the keys that one replica returns. [`ListingFold`] merges the
+//! [`ScanPageBuilder`] selects the keys that one replica returns. [`ListingMachine`] merges the
 //! replies of many replicas into one page. Both process keys in order, from a *position* on. A
 //! position is a byte string that need not be a key, and may be one byte longer than a key. All
 //! keys at or after it are still to come.
 
-mod fold;
+mod machine;
 mod scan_page;
 mod sources;
 
@@ -14,7 +14,7 @@ mod tests;
 #[cfg(test)]
 mod tombstone_tests;
 
-pub use fold::{KeyPage, ListRequest, ListedKey, ListingFold, ListingState, ScanToSend};
+pub use machine::{KeyPage, ListRequest, ListedKey, ListingMachine, ListingState, ScanToSend};
 pub use scan_page::{ScanPageBuilder, ScanStep, tell_all};
 
 use a3_types::{Key, Level, NodeNum};
@@ -66,6 +66,10 @@ pub fn common<'a>(prefix: &[u8], delimiter: &[u8], key: &'a Key) -> Option<&'a [
     let at = rest.windows(delimiter.len()).position(|window| window == delimiter)?;
     key.as_bytes().get(..prefix.len() + at + delimiter.len())
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use ListingMachine as ListingFold;
 
 #[cfg(test)]
 mod position_tests {

@@ -2,8 +2,8 @@
 //!
 //! With a delimiter, one live key is enough to show its common prefix. So the replica skips the
 //! other keys of the prefix, in all slots. Other replicas may have a newer copy, in which the key
-//! is not live. The fold then asks again from the position after the key, for more keys of the
-//! prefix.
+//! is not live. The state machine then asks again from the position after the key, for more keys of
+//! the prefix.
 
 use a3_types::limits::{SCAN_BYTES_MAX, SCAN_ROWS_MAX};
 use a3_types::{Key, RecordInfo, ScanEntry, ScanPage, ScanRequest};

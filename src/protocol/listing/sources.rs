@@ -16,7 +16,7 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::{Coverage, behind};
-use crate::peers::picture::HealthPicture;
+use crate::peers::health_view::ClusterHealthView;
 use crate::quorum::{Reachability, ReachabilityOf};
 use crate::topology::ring::{Placement, Ring};
 
@@ -112,7 +112,7 @@ struct CountedNodes {
 
 #[derive(Debug)]
 pub(super) struct ScanSources {
-    picture: Arc<HealthPicture>,
+    health_view: Arc<ClusterHealthView>,
     all: Vec<ScanSource>,
     slots: Vec<CountedNodes>,
     missing: SlotSet,
@@ -121,9 +121,9 @@ pub(super) struct ScanSources {
 }
 
 impl ScanSources {
-    pub(super) fn new(picture: Arc<HealthPicture>) -> Self {
+    pub(super) fn new(health_view: Arc<ClusterHealthView>) -> Self {
         Self {
-            picture,
+            health_view,
             all: Vec::new(),
             slots: vec![CountedNodes::default(); Slot::COUNT],
             missing: SlotSet::NONE,
@@ -132,8 +132,8 @@ impl ScanSources {
         }
     }
 
-    pub(super) fn picture(&self) -> Arc<HealthPicture> {
-        Arc::clone(&self.picture)
+    pub(super) fn health_view(&self) -> Arc<ClusterHealthView> {
+        Arc::clone(&self.health_view)
     }
 
     pub(super) fn get(&self, number: usize) -> Option<&ScanSource> {
@@ -234,7 +234,7 @@ impl ScanSources {
         for slot in slots.iter() {
             let placement = ring.placement(slot);
             let Some(more) =
-                choose(placement, &self.slots[slot.index()], &self.picture, &states, &busy)
+                choose(placement, &self.slots[slot.index()], &self.health_view, &states, &busy)
             else {
                 lost.insert(slot);
                 for node in placement.home_replicas() {
@@ -272,14 +272,14 @@ impl ScanSources {
 fn choose(
     placement: &Placement,
     counted: &CountedNodes,
-    picture: &HealthPicture,
+    health_view: &ClusterHealthView,
     states: &BTreeMap<NodeNum, Reachability>,
     busy: &BTreeSet<NodeNum>,
 ) -> Option<Nodes> {
     let state_of = |node: &NodeNum| states.get(node).copied().unwrap_or(Reachability::Disconnected);
     let mut homes = placement.home_replicas();
     homes.sort_by_key(|node| !busy.contains(node));
-    picture.order_for_reads(&mut homes);
+    health_view.order_for_reads(&mut homes);
     let (ready, slow): (Nodes, Nodes) =
         homes.into_iter().partition(|node| state_of(node) == Reachability::Reachable);
     let fallbacks = |reachable: bool| {

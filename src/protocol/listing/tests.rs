@@ -10,7 +10,7 @@ use a3_types::{
 use proptest::prelude::*;
 
 use super::*;
-use crate::peers::picture::HealthPicture;
+use crate::peers::health_view::ClusterHealthView;
 use crate::quorum::Reachability;
 use crate::topology::ring::Ring;
 use crate::topology::testing::topology;
@@ -162,19 +162,19 @@ impl World {
         let asking = |node| {
             if down.contains(&node) { Reachability::Disconnected } else { Reachability::Reachable }
         };
-        let mut fold = ListingFold::new(
+        let mut machine = ListingMachine::new(
             question,
-            HealthPicture::new(NodeNum(1)).into(),
+            ClusterHealthView::new(NodeNum(1)).into(),
             Arc::clone(&self.ring),
             Hlc::from_ms(NOW),
         );
-        let mut under_way = fold.start(&asking);
+        let mut under_way = machine.start(&asking);
         loop {
-            let more = match fold.state() {
-                ListingState::Met => return Ok(fold.into_page()),
-                ListingState::Failed => return Err(fold.missing().iter().collect()),
+            let more = match machine.state() {
+                ListingState::Met => return Ok(machine.into_page()),
+                ListingState::Failed => return Err(machine.missing().iter().collect()),
                 ListingState::Unsure(key) => {
-                    fold.on_read(Ok((self.truth.get(&key).cloned(), Coverage::Strict)))
+                    machine.on_read(Ok((self.truth.get(&key).cloned(), Coverage::Strict)))
                 }
                 ListingState::Waiting => {
                     assert!(!under_way.is_empty(), "the fold waits, but no scan is in progress");
@@ -183,12 +183,12 @@ impl World {
                     self.scans += 1;
                     if pick % 16 == 15 {
                         // The source times out first. Its reply may still arrive later.
-                        let more = fold.on_silence(ask.number, &asking);
+                        let more = machine.on_silence(ask.number, &asking);
                         under_way.push(ask);
                         more
                     } else {
                         let answer = self.answer(&ask);
-                        fold.on_answer(ask.number, answer, &asking)
+                        machine.on_answer(ask.number, answer, &asking)
                     }
                 }
             };
@@ -407,24 +407,24 @@ fn failed_page_keeps_only_keys_settled_before_the_failure() {
     let mut world = world(2, 2, names(3000), Vec::new());
     // One source returns 100 of 1,000 keys and then fails. No other node is left.
     let ring = Arc::clone(&world.ring);
-    let mut fold = ListingFold::new(
+    let mut machine = ListingMachine::new(
         question("", "", 1000),
-        HealthPicture::new(NodeNum(1)).into(),
+        ClusterHealthView::new(NodeNum(1)).into(),
         ring,
         Hlc::from_ms(NOW),
     );
-    let asks = fold.start(&|_| Reachability::Reachable);
+    let asks = machine.start(&|_| Reachability::Reachable);
     let first = world.answer(&asks[0]).unwrap();
-    fold.on_answer(asks[0].number, Ok(first), &|_| Reachability::Reachable);
+    machine.on_answer(asks[0].number, Ok(first), &|_| Reachability::Reachable);
     let mut short = asks[1].clone();
     short.scan.limit = 100;
     let short_page = world.answer(&short).unwrap();
-    let more = fold.on_answer(asks[1].number, Ok(short_page), &|_| Reachability::Reachable);
-    assert_eq!((fold.state(), more.len()), (ListingState::Waiting, 1));
-    fold.on_answer(more[0].number, Err("gone".into()), &|_| Reachability::Reachable);
-    assert_eq!(fold.state(), ListingState::Failed);
-    assert!(fold.has_advanced());
-    let page = fold.into_page();
+    let more = machine.on_answer(asks[1].number, Ok(short_page), &|_| Reachability::Reachable);
+    assert_eq!((machine.state(), more.len()), (ListingState::Waiting, 1));
+    machine.on_answer(more[0].number, Err("gone".into()), &|_| Reachability::Reachable);
+    assert_eq!(machine.state(), ListingState::Failed);
+    assert!(machine.has_advanced());
+    let page = machine.into_page();
     assert_eq!((page.items.len(), page.next.as_deref()), (100, Some(&b"k0099\0"[..])));
 }
 
@@ -490,25 +490,25 @@ fn listing_of_moving_slots_needs_both_write_sets() {
 fn page_keeps_settled_keys_after_a_topology_change() {
     let mut world = world(3, 1, names(30), vec![]);
     let yes = |_| Reachability::Reachable;
-    let mut fold = ListingFold::new(
+    let mut machine = ListingMachine::new(
         question("", "", 30),
-        HealthPicture::new(NodeNum(1)).into(),
+        ClusterHealthView::new(NodeNum(1)).into(),
         Arc::clone(&world.ring),
         Hlc::from_ms(NOW),
     );
-    for ask in fold.start(&yes) {
+    for ask in machine.start(&yes) {
         // The limit is so small that no reply has all keys.
         let few = ScanToSend { scan: ScanRequest { limit: 6, ..ask.scan.clone() }, ..ask };
-        fold.on_answer(few.number, world.answer(&few), &yes);
+        machine.on_answer(few.number, world.answer(&few), &yes);
     }
-    assert!(fold.has_advanced() && fold.state() == ListingState::Waiting);
+    assert!(machine.has_advanced() && machine.state() == ListingState::Waiting);
     world.ring = moving(3, 1);
-    let mut under_way = fold.restart(Arc::clone(&world.ring), &yes);
+    let mut under_way = machine.restart(Arc::clone(&world.ring), &yes);
     assert!(under_way.iter().all(|ask| ask.scan.from > Bytes::new()), "not from the beginning");
-    while fold.state() == ListingState::Waiting {
+    while machine.state() == ListingState::Waiting {
         let ask = under_way.pop().unwrap();
-        under_way.extend(fold.on_answer(ask.number, world.answer(&ask), &yes));
+        under_way.extend(machine.on_answer(ask.number, world.answer(&ask), &yes));
     }
-    let listed: Vec<Key> = fold.into_page().items.into_iter().map(|item| item.key).collect();
+    let listed: Vec<Key> = machine.into_page().items.into_iter().map(|item| item.key).collect();
     assert_eq!(listed, world.truth.keys().cloned().collect::<Vec<_>>(), "each key once, in order");
 }

@@ -1,7 +1,8 @@
-//! Turns a node's measurements into its report: its own sicknesses, and the slow peers.
+//! Turns a node's measurements into its report: its own degradations, and the slow peers.
 //!
 //! A peer is *slow* if its round trip is far above that of the other peers. A peer in another zone
-//! may be *far* instead, so it is also compared with its own best round trip. Far is no sickness.
+//! may be *far* instead, so it is also compared with its own best round trip. Distance is not a
+//! degradation.
 //!
 //! A stall of this process looks like one of its disk or of all peers. So such a finding counts
 //! only after it has lasted.
@@ -9,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use a3_types::{HealthReport, NodeNum, PeerDistance, Sickness, Vitals};
+use a3_types::{Degradation, HealthReport, NodeNum, PeerDistance, Vitals};
 
 /// A commit that takes this long is stuck. Busy disks need up to a second.
 const COMMIT_STUCK: Duration = Duration::from_secs(2);
@@ -38,7 +39,7 @@ pub struct Measures {
 #[derive(Debug, Default)]
 pub struct Diagnosis {
     /// Since when each finding holds. It names a peer, or `None` for this node.
-    since: BTreeMap<(Option<NodeNum>, Sickness), Duration>,
+    since: BTreeMap<(Option<NodeNum>, Degradation), Duration>,
 }
 
 impl Diagnosis {
@@ -46,38 +47,40 @@ impl Diagnosis {
     pub fn report(&mut self, measures: &Measures, now: Duration) -> HealthReport {
         let Measures { vitals, peers, gets_no_calls } = measures;
         let before = std::mem::take(&mut self.since);
-        let mut has_lasted = |of: Option<NodeNum>, sickness: Sickness| {
-            let since = before.get(&(of, sickness)).copied().unwrap_or(now);
-            self.since.insert((of, sickness), since);
-            now.saturating_sub(since) >= must_last(sickness)
+        let mut has_lasted = |of: Option<NodeNum>, degradation: Degradation| {
+            let since = before.get(&(of, degradation)).copied().unwrap_or(now);
+            self.since.insert((of, degradation), since);
+            now.saturating_sub(since) >= must_last(degradation)
         };
-        let is_found = |sickness: Sickness| match sickness {
-            Sickness::DiskFrozen => vitals.commit_delay >= COMMIT_STUCK,
-            Sickness::DiskFull => vitals.is_full,
-            Sickness::Unreached => *gets_no_calls && !peers.is_empty(),
-            Sickness::Slow => false,
-            Sickness::HintsFull => vitals.has_full_hints,
-            Sickness::FewDescriptors => vitals.has_few_descriptors,
+        let is_found = |degradation: Degradation| match degradation {
+            Degradation::DiskFrozen => vitals.commit_delay >= COMMIT_STUCK,
+            Degradation::DiskFull => vitals.is_full,
+            Degradation::Unreached => *gets_no_calls && !peers.is_empty(),
+            Degradation::Slow => false,
+            Degradation::HintsFull => vitals.has_full_hints,
+            Degradation::FewDescriptors => vitals.has_few_descriptors,
         };
-        let own = Sickness::ALL.into_iter().filter(|s| is_found(*s) && has_lasted(None, *s));
+        let own = Degradation::ALL.into_iter().filter(|s| is_found(*s) && has_lasted(None, *s));
         let sicknesses = own.collect();
         let distance = |peer: &PeerMeasure| PeerDistance {
             node: peer.node,
             ms: peer.ms,
-            is_slow: is_slow(peer, peers) && has_lasted(Some(peer.node), Sickness::Slow),
+            is_slow: is_slow(peer, peers) && has_lasted(Some(peer.node), Degradation::Slow),
         };
         let distances = peers.iter().filter(|peer| peer.ms >= NEAR_MS).map(distance).collect();
         HealthReport { sicknesses, distances }
     }
 }
 
-fn must_last(sickness: Sickness) -> Duration {
-    match sickness {
-        Sickness::DiskFrozen => Duration::from_millis(200),
-        Sickness::Slow => Duration::from_secs(2),
+fn must_last(degradation: Degradation) -> Duration {
+    match degradation {
+        Degradation::DiskFrozen => Duration::from_millis(200),
+        Degradation::Slow => Duration::from_secs(2),
         // Members that have just returned reply before they gossip.
-        Sickness::Unreached => Duration::from_secs(3),
-        Sickness::DiskFull | Sickness::HintsFull | Sickness::FewDescriptors => Duration::ZERO,
+        Degradation::Unreached => Duration::from_secs(3),
+        Degradation::DiskFull | Degradation::HintsFull | Degradation::FewDescriptors => {
+            Duration::ZERO
+        }
     }
 }
 
@@ -146,7 +149,7 @@ mod tests {
     #[test]
     fn node_without_calls_is_unreached_only_if_others_reply_to_it() {
         let without_calls = |measures| lasting(&Measures { gets_no_calls: true, ..measures });
-        assert_eq!(without_calls(peers(&[(1, 1, false)])).sicknesses, [Sickness::Unreached]);
+        assert_eq!(without_calls(peers(&[(1, 1, false)])).sicknesses, [Degradation::Unreached]);
         assert_eq!(without_calls(peers(&[])), HealthReport::default());
     }
 
@@ -155,6 +158,6 @@ mod tests {
         let vitals = Vitals { commit_delay: COMMIT_STUCK, ..Vitals::default() };
         let measures = Measures { vitals, ..Measures::default() };
         assert!(Diagnosis::default().report(&measures, Duration::ZERO).sicknesses.is_empty());
-        assert_eq!(lasting(&measures).sicknesses, [Sickness::DiskFrozen]);
+        assert_eq!(lasting(&measures).sicknesses, [Degradation::DiskFrozen]);
     }
 }

@@ -3,10 +3,14 @@
 pub mod diagnosis;
 pub mod gossip;
 pub mod health;
+pub mod health_view;
 pub mod latency;
-pub mod middle_clock;
-pub mod picture;
+pub mod median_clock;
 pub mod reached;
 pub mod round_trip;
 pub mod service;
 pub mod timeline;
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use {health_view as picture, median_clock as middle_clock};

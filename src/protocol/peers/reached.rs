@@ -7,7 +7,7 @@ use std::time::Duration;
 use a3_types::NodeNum;
 
 /// After this time, half of the living members are enough. The fault is then likely to be with the
-/// others, and one sick member must not keep every restarted node from serving.
+/// others, and one degraded member must not keep every restarted node from serving.
 const ALL_WITHIN: Duration = Duration::from_secs(60);
 
 /// Returns the members that a node still waits for. `living` are those that it reaches, and

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use a3_types::{Level, NodeNum, Sickness, Slot};
+use a3_types::{Degradation, Level, NodeNum, Slot};
 
-use super::picture::HealthPicture;
+use super::health_view::ClusterHealthView;
 use crate::topology::ring::{Placement, Ring, WriteSet};
 use crate::topology::slot_sources::SlotSources;
 
@@ -19,11 +19,11 @@ pub enum Ability {
 
 impl Ability {
     /// Returns the ability of a member that is reachable.
-    pub fn of(node: NodeNum, picture: &HealthPicture) -> Self {
-        let has = |sickness| picture.has(node, sickness);
-        if has(Sickness::DiskFrozen) || has(Sickness::DiskFull) {
+    pub fn of(node: NodeNum, health_view: &ClusterHealthView) -> Self {
+        let has = |degradation| health_view.has(node, degradation);
+        if has(Degradation::DiskFrozen) || has(Degradation::DiskFull) {
             Self::Reads
-        } else if has(Sickness::HintsFull) {
+        } else if has(Degradation::HintsFull) {
             Self::Writes
         } else {
             Self::Hints
@@ -31,8 +31,12 @@ impl Ability {
     }
 
     /// Returns what a reachable member does in time. Nothing can be promised of a slow one.
-    pub fn in_time(node: NodeNum, picture: &HealthPicture) -> Self {
-        if picture.has(node, Sickness::Slow) { Self::Nothing } else { Self::of(node, picture) }
+    pub fn in_time(node: NodeNum, health_view: &ClusterHealthView) -> Self {
+        if health_view.has(node, Degradation::Slow) {
+            Self::Nothing
+        } else {
+            Self::of(node, health_view)
+        }
     }
 }
 

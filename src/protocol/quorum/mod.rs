@@ -1,9 +1,9 @@
 //! Reads, writes and imports: the replies that each needs, and the result.
 //!
-//! The drivers in `a3_node::kv::coordinator` pass each event to a fold: a reply (`on_answer`,
-//! `on_write`, `on_hint`), a peer's timeout (`on_silence`) or the deadline. The fold returns the
-//! requests to send next. It uses no clock and no randomness. It counts replies for each write set
-//! ([`Replies`]), and a slot that moves has two of them.
+//! The drivers in `a3_node::kv::coordinator` pass each event to a state machine: a reply
+//! (`on_answer`, `on_write`, `on_hint`), a peer's timeout (`on_silence`) or the deadline. The state
+//! machine returns the requests to send next. It uses no clock and no randomness. It counts replies
+//! for each write set ([`Replies`]), and a slot that moves has two of them.
 //!
 //! The design follows the get and put state machines of Riak KV. Fallbacks and hints follow
 //! DeCandia et al., "Dynamo" (SOSP 2007). Unlike Dynamo, each receipt lists the copies that were
@@ -15,19 +15,27 @@ mod read;
 mod replies;
 mod write;
 
-pub use import::{ImportFold, ImportState, ImportTerms, ImportVerdict};
-pub use read::{ReadFold, ReadToSend};
+pub use import::{ImportMachine, ImportState, ImportTerms, ImportVerdict};
+pub use read::{ReadMachine, ReadToSend};
 pub use replies::{QuorumState, Replies, Reply};
-pub use write::{WriteFold, WriteState, WriteToSend};
+pub use write::{WriteMachine, WriteState, WriteToSend};
 
 pub use crate::peers::health::Reachability;
 use a3_types::NodeNum;
 
 pub type ReachabilityOf<'a> = &'a dyn Fn(NodeNum) -> Reachability;
 
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use ImportMachine as ImportFold;
+#[doc(hidden)]
+pub use ReadMachine as ReadFold;
+#[doc(hidden)]
+pub use WriteMachine as WriteFold;
+
 #[cfg(test)]
 pub(super) mod testing {
-    //! Short names for nodes, placements and replies, shared by the tests of all folds.
+    //! Short names for nodes, placements and replies, shared by the tests of all state machines.
 
     use std::sync::Arc;
 

@@ -43,8 +43,8 @@ impl<T> Reply<T> {
         )
     }
 
-    fn lacks_room(&self) -> bool {
-        matches!(self, Reply::Failed(why) if why.lacks_room())
+    fn lacks_space(&self) -> bool {
+        matches!(self, Reply::Failed(why) if why.lacks_space())
     }
 
     /// Whether the key's prefix has reached its watermark. The replica then gets no hint: that state
@@ -191,7 +191,7 @@ impl<T> Replies<T> {
             return Some(false);
         }
         let is_open = self.any(Reply::is_open);
-        (!is_open || !self.any(Reply::lacks_room)).then_some(!is_open)
+        (!is_open || !self.any(Reply::lacks_space)).then_some(!is_open)
     }
 
     /// Whether no majority is left without the replicas that are slow.
@@ -248,7 +248,7 @@ impl<T> Replies<T> {
     pub(super) fn disks_full(&self, has_copy: impl Fn(&Reply<T>) -> bool) -> bool {
         let missing = self.iter().map(|(_, reply)| reply).filter(|reply| !has_copy(reply));
         let mut failed = missing.filter(|reply| !matches!(reply, Reply::Silent)).peekable();
-        failed.peek().is_some() && failed.all(Reply::lacks_room)
+        failed.peek().is_some() && failed.all(Reply::lacks_space)
     }
 }
 

@@ -5,22 +5,22 @@ use a3_types::{
     Register, Ttl, Version,
 };
 
-use super::proposer::ProposerFold;
+use super::proposer::ProposerMachine;
 use super::testing::*;
 
 const EVERYWHERE: [&[u16]; 3] = [ALL, ALL, ALL];
 
-fn fold(op: u8, condition: Condition, edit: Edit) -> ProposerFold {
+fn machine(op: u8, condition: Condition, edit: Edit) -> ProposerMachine {
     let proposal = Proposal { key: key(), condition, edit, op: op_id(op), idempotency: None };
-    fold_of(placement(&[ALL], &[]), proposal, Version::default())
+    machine_of(placement(&[ALL], &[]), proposal, Version::default())
 }
 
-fn write(op: u8, condition: Condition) -> ProposerFold {
-    fold(op, condition, Edit::Write(NewContent::value("new")))
+fn write(op: u8, condition: Condition) -> ProposerMachine {
+    machine(op, condition, Edit::Write(NewContent::value("new")))
 }
 
-fn touch(op: u8, condition: Condition, ttl_ms: u64) -> ProposerFold {
-    fold(op, condition, Edit::Touch { ttl: Ttl::from_ms(ttl_ms) })
+fn touch(op: u8, condition: Condition, ttl_ms: u64) -> ProposerMachine {
+    machine(op, condition, Edit::Touch { ttl: Ttl::from_ms(ttl_ms) })
 }
 
 /// Returns a value that expires ten milliseconds after 1970.
@@ -44,11 +44,11 @@ fn tombstone() -> Record {
 
 fn result_of(
     replicas: &mut Replicas,
-    mut fold: ProposerFold,
+    mut machine: ProposerMachine,
     ballot: u64,
     heard: [&[u16]; 3],
 ) -> String {
-    outcome(&replicas.run(&mut fold, b(ballot), heard))
+    outcome(&replicas.run(&mut machine, b(ballot), heard))
 }
 
 #[test]
@@ -192,7 +192,7 @@ fn touch_changes_only_the_expiry_and_needs_a_live_value() {
 #[test]
 fn operation_does_not_repeat_its_own_expired_write() {
     let mut replicas = Replicas::new(3);
-    let mut mine = fold(
+    let mut mine = machine(
         1,
         create(),
         Edit::Write(NewContent::Value {

@@ -2,9 +2,9 @@
 //!
 //! Plain writes are ordered by timestamps alone and need no consensus (`quorum`). A conditional
 //! write must know what it replaces, so proposers agree on it. `acceptor` has the rules by which
-//! a replica promises and accepts. `proposer` is the fold of the operations that wait for a key,
-//! from prepare and accept to the write that makes them visible. `results` lets a client repeat
-//! a request, and `stub` lets a replica store a value once.
+//! a replica promises and accepts. `proposer` is the state machine of the operations that wait for
+//! a key, from prepare and accept to the write that makes them visible. `results` lets a client
+//! retry a request, and `stub` lets a replica store a value once.
 //!
 //! The version connects both kinds of writes. A conditional write takes the next even count *on top
 //! of the version that its condition was judged on*. So it never supersedes a plain write that it
@@ -35,5 +35,9 @@ mod end_tests;
 mod testing;
 
 pub use acceptor::{accept, prepare};
-pub use proposer::{ProposerFold, ProposerStep};
+pub use proposer::{ProposerMachine, ProposerStep};
 pub use results::found_results;
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use ProposerMachine as ProposerFold;

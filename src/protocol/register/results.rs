@@ -1,4 +1,4 @@
-//! The results of requests with an `Idempotency-Key`: a repeat gets the result of the first.
+//! The results of requests with an `Idempotency-Key`: a retry gets the result of the first.
 //!
 //! A result is chosen together with its write, as part of the register's state. The state keeps
 //! the last [`LAST_RESULTS`]. Older ones, its *overflow*, move into a table on each replica:
@@ -17,7 +17,7 @@
 //!
 //! Until the cluster has [`Features::RESULTS_BY_TIME`](a3_types::Features::RESULTS_BY_TIME),
 //! results get no time, and older nodes accept no overflow. Failed conditions are then forgotten
-//! first, because a repeat of one writes nothing twice.
+//! first, because a retry of one writes nothing twice.
 
 use a3_types::limits::{LAST_RESULTS, REGISTER_RESULTS_MAX, STORED_RESULTS_MAX};
 use a3_types::{
@@ -67,7 +67,7 @@ impl<'s, 'a> NextResults<'s, 'a> {
     }
 
     /// Returns how many more results the state can take.
-    pub(super) fn room(&self) -> usize {
+    pub(super) fn capacity_left(&self) -> usize {
         let is_full = self.promises().any(|promise| promise.results.is_full);
         let limit = if is_full { LAST_RESULTS } else { REGISTER_RESULTS_MAX - LAST_RESULTS };
         let entries = self.state.recent().entries().iter();

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use uuid::Uuid;
 
-use super::proposer::{ProposerFold, ProposerStep};
+use super::proposer::{ProposerMachine, ProposerStep};
 use super::{accept, found_results, prepare};
-use crate::peers::middle_clock::MiddleTime;
+use crate::peers::median_clock::MedianTime;
 use crate::quorum::Reachability;
 pub(super) use crate::quorum::testing::{nodes, placement};
 use a3_types::{
@@ -21,11 +21,11 @@ use crate::replica::{WriteRule, write};
 use crate::topology::ring::Placement;
 
 pub(super) const ALL: &[u16] = &[1, 2, 3];
-pub(super) const NOW: MiddleTime = MiddleTime { earlier: Hlc::ZERO, later: Hlc::ZERO };
+pub(super) const NOW: MedianTime = MedianTime { earlier: Hlc::ZERO, later: Hlc::ZERO };
 
 /// Returns this many milliseconds after 1970, for both middle clocks.
-pub(super) fn at(ms: u64) -> MiddleTime {
-    MiddleTime { earlier: Hlc::from_ms(ms), later: Hlc::from_ms(ms) }
+pub(super) fn at(ms: u64) -> MedianTime {
+    MedianTime { earlier: Hlc::from_ms(ms), later: Hlc::from_ms(ms) }
 }
 
 #[derive(Clone, Default)]
@@ -43,7 +43,7 @@ pub(super) struct Replicas {
     pub(super) cells: Vec<Cell>,
     pub(super) transcript: String,
     /// The time at which proposers check values for expiry.
-    pub(super) now: MiddleTime,
+    pub(super) now: MedianTime,
     /// The number of results of other keys in each table.
     pub(super) other_results: u64,
 }
@@ -135,11 +135,11 @@ impl Replicas {
     /// write. The others time out.
     pub(super) fn run(
         &mut self,
-        fold: &mut ProposerFold,
+        machine: &mut ProposerMachine,
         ballot: Ballot,
         heard: [&[u16]; 3],
     ) -> ProposerStep {
-        let mut step = fold.prepare(ballot, ballot, &|_| Reachability::Reachable);
+        let mut step = machine.prepare(ballot, ballot, &|_| Reachability::Reachable);
         loop {
             match step {
                 ProposerStep::Send { to, request } => {
@@ -161,7 +161,8 @@ impl Replicas {
                         } else {
                             Err(PeerError::TimedOut)
                         };
-                        step = fold.on_answer(node, answer, self.now, &|_| Reachability::Reachable);
+                        step =
+                            machine.on_answer(node, answer, self.now, &|_| Reachability::Reachable);
                         if step != ProposerStep::Wait {
                             break;
                         }
@@ -169,7 +170,7 @@ impl Replicas {
                 }
                 ProposerStep::Remember { request, .. } => {
                     heard[2].iter().for_each(|n| drop(self.ask(*n, &request)));
-                    step = fold.write();
+                    step = machine.write();
                 }
                 ProposerStep::Write { record, have } => {
                     writeln!(
@@ -182,7 +183,7 @@ impl Replicas {
                     let acked = nodes(heard[2]).into_iter().chain(have);
                     let acked: std::collections::BTreeSet<NodeNum> = acked.collect();
                     let enough = acked.len() >= majority(self.cells.len());
-                    step = fold.on_written(if enough {
+                    step = machine.on_written(if enough {
                         Ok(acked.into_iter().collect())
                     } else {
                         Err(Vec::new())
@@ -198,13 +199,13 @@ impl Replicas {
     }
 }
 
-/// Returns the fold of one operation, in a cluster that keeps only the last results.
-pub(super) fn fold_of(
+/// Returns the state machine of one operation, in a cluster that keeps only the last results.
+pub(super) fn machine_of(
     placement: Arc<Placement>,
     proposal: Proposal,
     base: Version,
-) -> ProposerFold {
-    ProposerFold::new(placement, key(), vec![proposal], base, None)
+) -> ProposerMachine {
+    ProposerMachine::new(placement, key(), vec![proposal], base, None)
 }
 
 pub(super) fn describe_accept(accepted: &Accepted) -> String {
@@ -224,7 +225,7 @@ pub(super) fn outcome(step: &ProposerStep) -> String {
     }
 }
 
-/// Returns the verdict of a fold with one operation.
+/// Returns the verdict of a state machine with one operation.
 pub(super) fn only(step: ProposerStep) -> Verdict {
     let ProposerStep::Done(mut verdicts) = step else { panic!("{step:?}") };
     verdicts.remove(0)

@@ -23,7 +23,7 @@
 //!    dropped.
 //! 6. *Drop*: replicas drop tombstones written up to the *previous* G. A tombstone stays if its
 //!    register promised a ballot above L. The register of a key without a record goes, too, once
-//!    no repeat can need it ([`RegisterAge`]).
+//!    no retry can need it ([`RegisterAge`]).
 //!
 //! Why the previous G: a conditional write may have been judged on a base that is older than the
 //! tombstone. Its ballot is from before the previous floor was complete, and so below the next
@@ -88,10 +88,10 @@ pub fn may_drop_orphan(floor: &Floor, up_to: Hlc, promised: Ballot) -> bool {
     promised <= floor.ballot && promised.hlc <= up_to
 }
 
-/// The age from which no repeat of a request can need an accepted state.
+/// The age from which no retry of a request can need an accepted state.
 ///
 /// A state must outlive those that it overruled. Another replica may still have one of them, with a
-/// result that was never chosen. Without the later state, a repeat would get that result. A replica
+/// result that was never chosen. Without the later state, a retry would get that result. A replica
 /// cannot know what its state overruled, so every state stays for as long as such a result counts.
 #[derive(Clone, Copy, Debug)]
 pub struct RegisterAge {

@@ -19,8 +19,8 @@
 //! committed topology from any node.
 //!
 //! Caveat: if the proposer is permanently lost between acceptance and commit, the others wait,
-//! since no node can know whether it committed. [`BootstrapFold::waiting`] then reports a missing
-//! node. No data was stored by then, so the data directories may be deleted.
+//! since no node can know whether it committed. [`BootstrapMachine::waiting`] then reports a
+//! missing node. No data was stored by then, so the data directories may be deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -97,9 +97,10 @@ struct HeardNode {
     lists: Option<(Duration, BTreeSet<NodeInstance>)>,
 }
 
-/// The fold over announcements and the replies to ours. `now` is the time since the start.
+/// The state machine that processes announcements and the replies to ours. `now` is the time since
+/// the start.
 #[derive(Debug)]
-pub struct BootstrapFold {
+pub struct BootstrapMachine {
     me: Announcement,
     nodes: BTreeMap<NodeInstance, HeardNode>,
     /// Addresses that other nodes reported, and when they last did.
@@ -113,7 +114,7 @@ pub struct BootstrapFold {
     has_heard_member: bool,
 }
 
-impl BootstrapFold {
+impl BootstrapMachine {
     pub fn new(me: Announcement) -> Self {
         let own = BTreeSet::from([me.mesh_address.clone()]);
         Self {
@@ -479,3 +480,7 @@ pub fn may_serve(
         }
     }
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use BootstrapMachine as BootstrapFold;

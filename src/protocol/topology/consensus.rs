@@ -136,7 +136,7 @@ pub fn vote(
     Ok(vote)
 }
 
-/// The fold over the votes on one prepare or one accept.
+/// The state machine that processes the votes on one prepare or one accept.
 #[derive(Debug)]
 pub struct VoteRound {
     ballot: Ballot,

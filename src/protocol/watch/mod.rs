@@ -1,8 +1,8 @@
 //! One stream of changes from the logs of all replicas, without a gap.
 //!
-//! Each replica keeps its latest changes in a log, and loses this log at a restart. The fold
-//! follows the logs of the members that own the watched slots. It reports a version of a key if it
-//! is newer than the last one that it reported.
+//! Each replica keeps its latest changes in a log, and loses this log at a restart. The state
+//! machine follows the logs of the members that own the watched slots. It reports a version of a
+//! key if it is newer than the last one that it reported.
 //!
 //! **Guarantee.** A watch reports every write that a majority of home replicas acknowledged and
 //! that began after the watch. It reports this version or a later one, or it ends with
@@ -118,7 +118,7 @@ struct FollowedLog {
 
 /// The state of one watch.
 #[derive(Debug)]
-pub struct WatchFold {
+pub struct WatchMachine {
     ring: Arc<Ring>,
     slots: SlotSet,
     members: BTreeMap<NodeNum, FollowedLog>,
@@ -130,7 +130,7 @@ pub struct WatchFold {
     active: bool,
 }
 
-impl WatchFold {
+impl WatchMachine {
     /// Creates a watch of the keys in these slots, from now on or from a cursor.
     ///
     /// # Errors
@@ -291,7 +291,7 @@ impl WatchFold {
         Ok(news)
     }
 
-    /// Makes this the fold of a feed.
+    /// Makes this the state machine of a feed.
     pub fn keep_repeats(&mut self) {
         self.repeats = Some(Vec::new());
     }
@@ -414,3 +414,7 @@ fn begins_after(topology: &Topology, epoch: Epoch) -> bool {
     let began = topology.moving.as_ref().is_some_and(|moving| moving.since == topology.epoch);
     began && topology.epoch.0 == epoch.0 + 1
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use WatchMachine as WatchFold;

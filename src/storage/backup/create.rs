@@ -1,14 +1,14 @@
 //! Creates a backup of a database that is in use.
 //!
 //! A connection of the pool copies the database (`VACUUM INTO`). A thread of the backup verifies
-//! and hashes the copy, and sends it in chunks. Without room for a copy, the thread does the same
+//! and hashes the copy, and sends it in chunks. Without space for a copy, the thread does the same
 //! with the database itself (`in_place`).
 //!
 //! Invariants:
 //! - The copy's name is deleted before its first byte is sent, so nothing remains if this process
 //!   or the client dies. The next start deletes a copy that a crash left (`startup::data_dir`).
 //! - A backup is aborted if its client is gone, or if the store closes.
-//! - A copy never takes the last room for values.
+//! - A copy never takes the last space for values.
 //! - Only one backup runs at a time, until its last chunk was read.
 //!
 //! Caveat: one snapshot is held while pages are copied, and without a copy until they are sent. So
@@ -40,8 +40,8 @@ use crate::database::batch_error::is_damage;
 use crate::database::connection::{self, Role};
 use crate::database::files::lacks_quota;
 use crate::database::migrations::KNOWN;
+use crate::disk_space;
 use crate::pool::ReadPool;
-use crate::room;
 use crate::startup::data_dir::sweep;
 use crate::startup::page_check;
 use crate::status::StoreStatus;
@@ -266,7 +266,7 @@ impl BackupJob {
     }
 
     fn with_copy(&self) -> Result<(BackupAbout, Digest, Contents), BackupError> {
-        self.check_room()?;
+        self.check_capacity()?;
         self.copy()?;
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let conn = Connection::open_with_flags(&self.source.copy, flags).map_err(sqlite)?;
@@ -309,13 +309,13 @@ impl BackupJob {
         self.source.checkpointer.disk.files().reserve() + RESERVE_BYTES
     }
 
-    fn check_room(&self) -> Result<(), BackupError> {
+    fn check_capacity(&self) -> Result<(), BackupError> {
         if self.is_full {
             return Err(BackupError::DiskFull("the disk is full".into()));
         }
-        let live = self.source.pool.read_detached(room::live_bytes).map_err(of_store)?;
+        let live = self.source.pool.read_detached(disk_space::live_bytes).map_err(of_store)?;
         let needed = live.map_err(sqlite)? + self.free_bytes_min();
-        let (_, free) = room::space(self.database()).map_err(failed)?;
+        let (_, free) = disk_space::space(self.database()).map_err(failed)?;
         if free < needed {
             let reason = format!("a copy needs {needed} free bytes, but only {free} are free");
             return Err(BackupError::DiskFull(reason));
@@ -329,9 +329,9 @@ impl BackupJob {
         let full = Arc::new(AtomicBool::new(false));
         let found_full = Arc::clone(&full);
         let should_stop = move || {
-            let lacks_room = room::space(&database).is_ok_and(|(_, free)| free < free_min);
-            found_full.fetch_or(lacks_room, Ordering::Relaxed);
-            lacks_room || cancellation.is_cancelled()
+            let lacks_space = disk_space::space(&database).is_ok_and(|(_, free)| free < free_min);
+            found_full.fetch_or(lacks_space, Ordering::Relaxed);
+            lacks_space || cancellation.is_cancelled()
         };
         let copy = self.source.copy.to_str().ok_or_else(|| failed("DATA_DIR is not UTF-8"))?;
         let copy = copy.to_owned();

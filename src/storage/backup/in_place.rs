@@ -1,4 +1,4 @@
-//! A backup without a copy, for a disk that has no room for one: the database file itself.
+//! A backup without a copy, for a disk that has no space for one: the database file itself.
 //!
 //! The file does not change while a snapshot is open that began after a complete checkpoint. New
 //! writes stay in the log meanwhile. The description cannot be a table, so it is one more page.
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use rusqlite::Connection;
 
 use crate::database::connection::PAGE_BYTES;
-use crate::room::free_pages::FreePages;
+use crate::disk_space::free_pages::FreePages;
 
 /// The bytes of the header that say whether a database has a write-ahead log, and their value
 /// without one. A reader then needs no files beside the backup.

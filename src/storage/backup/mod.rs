@@ -5,8 +5,8 @@
 //!
 //! A backup is the whole database, as `VACUUM INTO` writes it, with one more table, `backup`. Its
 //! only row has a description of the backup ([`BackupAbout`], as JSON) and a checksum. No live
-//! database has this table, since its schema is compared word for word. If the disk has no room for
-//! a copy, the description follows the last page instead ([`in_place`]).
+//! database has this table, since its schema is compared word for word. If the disk has no space
+//! for a copy, the description follows the last page instead ([`in_place`]).
 //!
 //! Invariants:
 //! - A node sends a backup only after the copy was verified: SQLite checked all pages, and every

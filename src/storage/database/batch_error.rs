@@ -25,20 +25,20 @@ impl BatchError {
     pub(crate) fn of(error: &rusqlite::Error) -> Self {
         match error.sqlite_error_code() {
             Some(ErrorCode::DiskFull) => BatchError::Full,
-            _ if lacks_room_for_index(error) => BatchError::Full,
+            _ if lacks_space_for_index(error) => BatchError::Full,
             Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked) => BatchError::Busy,
             _ => BatchError::Failed(error.to_string()),
         }
     }
 
     pub(crate) fn of_commit(error: &rusqlite::Error) -> Self {
-        if lacks_room_for_index(error) { BatchError::FullInCommit } else { BatchError::of(error) }
+        if lacks_space_for_index(error) { BatchError::FullInCommit } else { BatchError::of(error) }
     }
 }
 
 /// Whether SQLite could not enlarge the log's index because the disk is full. A commit syncs the
 /// log before it extends the index (`sqlite3WalFrames`).
-fn lacks_room_for_index(error: &rusqlite::Error) -> bool {
+fn lacks_space_for_index(error: &rusqlite::Error) -> bool {
     error.sqlite_error().is_some_and(|e| e.extended_code == ffi::SQLITE_IOERR_SHMSIZE)
 }
 

@@ -9,8 +9,8 @@ use rusqlite::ffi;
 use rustix::io::{Errno, fcntl_dupfd_cloexec};
 use rustix::process::{Resource, getrlimit};
 
-/// Room that every write fits in: a batch, or one value of the maximum size.
-const ROOM_BYTES: usize = 96 * 1024 * 1024;
+/// Space that every write fits in: a batch, or one value of the maximum size.
+const PROBE_BYTES: usize = 96 * 1024 * 1024;
 const CHUNK_BYTES: usize = 1024 * 1024;
 
 /// Syncs the names in a directory. Some network and FUSE file systems do not support this, and some
@@ -31,9 +31,9 @@ fn is_unsupported(error: &io::Error) -> bool {
     Errno::from_io_error(error).is_some_and(|errno| unsupported.contains(&errno))
 }
 
-/// Whether a write failed because there is no room for it: on the disk, in the quota, or within the
-/// limit of a file's size.
-pub(crate) fn is_out_of_room(error: &io::Error) -> bool {
+/// Whether a write failed because there is no space for it: on the disk, in the quota, or within
+/// the limit of a file's size.
+pub(crate) fn is_out_of_space(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge
@@ -46,19 +46,19 @@ pub(crate) fn is_out_of_room(error: &io::Error) -> bool {
 pub(crate) fn lacks_quota(error: &rusqlite::Error, database: &Path) -> bool {
     let extended_code = error.sqlite_error().map(|error| error.extended_code);
     extended_code == Some(ffi::SQLITE_IOERR_WRITE)
-        && write_room(&database.with_extension("room")).is_err_and(|error| is_out_of_room(&error))
+        && write_space(&database.with_extension("room")).is_err_and(|error| is_out_of_space(&error))
 }
 
-fn write_room(path: &Path) -> io::Result<()> {
+fn write_space(path: &Path) -> io::Result<()> {
     let mut file = File::create(path)?;
-    // The open file keeps its room, and a crash leaves nothing. Another thread may be writing the
+    // The open file keeps its space, and a crash leaves nothing. Another thread may be writing the
     // same file, and have removed its name.
     match fs::remove_file(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
         _ => {}
     }
     let chunk = vec![1; CHUNK_BYTES];
-    (0..ROOM_BYTES / CHUNK_BYTES).try_for_each(|_| file.write_all(&chunk))
+    (0..PROBE_BYTES / CHUNK_BYTES).try_for_each(|_| file.write_all(&chunk))
 }
 
 /// Whether nine tenths of the files that the process may open are open. A new file gets the lowest
@@ -92,7 +92,7 @@ mod tests {
 
     #[test]
     fn exhausted_quota_counts_as_a_full_disk() {
-        let of = |errno: Errno| is_out_of_room(&errno.into());
+        let of = |errno: Errno| is_out_of_space(&errno.into());
         assert_eq!(
             [Errno::NOSPC, Errno::DQUOT, Errno::FBIG, Errno::IO].map(of),
             [true, true, true, false]

@@ -29,10 +29,10 @@ impl Batch<'_> {
         }
         let old_bytes = found.as_ref().map_or(0, |hint| hint.row.weight.bytes);
         let bytes = (key.as_bytes().len() + record.content_bytes()) as u64;
-        let room =
+        let headroom =
             (self.engine.hint_bytes_max + old_bytes).saturating_sub(self.hint_counters().bytes());
         let kept = found.as_ref().zip(stored).map(|(hint, stored)| (stored.version, hint.counted));
-        match replica::hint(kept, record.version, counted, bytes, room) {
+        match replica::hint(kept, record.version, counted, bytes, headroom) {
             HintRule::Full => {
                 let kept_bytes = self.hint_counters().bytes();
                 self.engine.counters.reject_hint(kept_bytes);

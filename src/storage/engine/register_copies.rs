@@ -23,7 +23,7 @@ const NEXT_OLD: &str = "SELECT slot, key, ifnull(large_bytes, 0) FROM registers 
 
 impl Engine {
     /// Whether the value of a write is in the key's row or register, or that of an accept in its row. The
-    /// mutation then needs no room for it.
+    /// mutation then needs no space for it.
     pub(crate) fn has_value_of(&self, change: &Mutation) -> bool {
         match change {
             Mutation::Write { token, key, record } => {

@@ -145,7 +145,7 @@ pub(crate) struct Counters {
     due: Condvar,
     hints: Mutex<HintCounters>,
     hints_kept: AtomicU64,
-    /// The bytes of all hints when one was last rejected for lack of room, or 0.
+    /// The bytes of all hints when one was last rejected for lack of space, or 0.
     hints_full_at: AtomicU64,
     file_bytes: AtomicU64,
     wal_bytes: AtomicU64,

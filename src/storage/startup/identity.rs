@@ -9,7 +9,7 @@ use a3_types::Identity;
 use parking_lot::Mutex;
 
 use super::data_dir::DataDir;
-use crate::database::files::is_out_of_room;
+use crate::database::files::is_out_of_space;
 use crate::status::StoreStatus;
 
 /// Applies the update and saves the identity. Runs on the writer thread, so that each
@@ -34,7 +34,7 @@ pub(crate) fn update(
             *current.lock() = identity;
             Ok(())
         }
-        Err(e) if is_out_of_room(&e) => Err(StoreError::DiskFull),
+        Err(e) if is_out_of_space(&e) => Err(StoreError::DiskFull),
         Err(e) => Err(status.fail(format!("identity: {e}"))),
     }
 }

@@ -17,7 +17,7 @@ use a3_types::{Identity, NodeNum, PrefixRules, Renewal};
 use rustix::fs::{FlockOperation, fcntl_lock};
 
 use super::database::connection::{self, Role, SyncMode};
-use super::database::files::{is_out_of_room, sync_directory};
+use super::database::files::{is_out_of_space, sync_directory};
 use super::database::migrations::KNOWN;
 use super::database::open_error::OpenError;
 use super::engine::Engine;
@@ -192,7 +192,7 @@ fn rewrite_log(path: &Path, database: &Path) -> io::Result<()> {
         Err(error) => {
             // The new file may not exist.
             let _ = std::fs::remove_file(&new);
-            if is_out_of_room(&error) { copy_synced(&old, &old) } else { Err(error) }
+            if is_out_of_space(&error) { copy_synced(&old, &old) } else { Err(error) }
         }
     }
 }

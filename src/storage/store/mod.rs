@@ -22,6 +22,7 @@ use super::backup::Backups;
 use super::checkpoint::Checkpointer;
 use super::database::connection::{self, Role};
 use super::database::open_error::OpenError;
+use super::disk_space::Disk;
 use super::engine::{Engine, Mutation, MutationOutcome};
 use super::index::cache::RecordCache;
 use super::index::counters::Counters;
@@ -29,7 +30,6 @@ use super::index::recount;
 use super::index::result_log::{self, ResultLog};
 use super::pool::{PoolThread, ReadPool};
 use super::reader::{ReadQueue, ReaderThread};
-use super::room::Disk;
 use super::startup::data_dir::DataDir;
 use super::startup::{self, Options, page_check};
 use super::status::StoreStatus;
@@ -76,7 +76,7 @@ struct Threads {
     walker: Option<(InterruptHandle, JoinHandle<()>)>,
     /// Returns the last connection, and whether the database has everything that is in the log.
     checkpointer: JoinHandle<(Connection, bool)>,
-    /// The database. It is closed after the last connection: see `room::free_pages`.
+    /// The database. It is closed after the last connection: see `disk_space::free_pages`.
     file: Arc<File>,
     /// Unlocked last.
     dir: Arc<DataDir>,

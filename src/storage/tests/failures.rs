@@ -150,12 +150,12 @@ fn damaged_row_rejects_older_records_only() {
 
 #[test]
 fn full_disk_during_a_commit_leaves_the_outcome_unknown() {
-    let no_room = rusqlite::Error::SqliteFailure(
+    let no_space = rusqlite::Error::SqliteFailure(
         rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_IOERR_SHMSIZE),
         None,
     );
     assert_eq!(
-        (BatchError::of(&no_room), BatchError::of_commit(&no_room)),
+        (BatchError::of(&no_space), BatchError::of_commit(&no_space)),
         (BatchError::Full, BatchError::FullInCommit)
     );
 }
@@ -250,7 +250,7 @@ fn store_accepts_no_writes_after_a_failed_commit() {
     let checkpointer = Arc::new(Checkpointer::new(
         status.clone(),
         engine.counters.clone(),
-        room::Disk::new(database, wal, 1 << 28),
+        disk_space::Disk::new(database, wal, 1 << 28),
     ));
     let queue = Arc::new(WriteQueue::new(usize::MAX));
     let (sender, answers) = mpsc::channel();

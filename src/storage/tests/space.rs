@@ -1,4 +1,4 @@
-//! Tests of the room on the disk: the watermark, and space that returns.
+//! Tests of the disk space: the watermark, and space that returns.
 
 use std::os::unix::fs::MetadataExt as _;
 

@@ -1,4 +1,4 @@
-//! A node's measurements of itself and of its peers. `a3_protocol::peers::picture` judges it.
+//! A node's measurements of itself and of its peers. `a3_protocol::peers::health_view` judges it.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use crate::id::NodeNum;
 
 /// Why a node that is alive cannot do all of its work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Sickness {
+pub enum Degradation {
     DiskFrozen,
     DiskFull,
     /// The node reaches the others, and they do not reach it.
@@ -19,7 +19,7 @@ pub enum Sickness {
     FewDescriptors,
 }
 
-impl Sickness {
+impl Degradation {
     pub const ALL: [Self; 6] = [
         Self::DiskFrozen,
         Self::DiskFull,
@@ -83,7 +83,7 @@ pub enum DiskFault {
 /// The measurements of a node's store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Vitals {
-    /// Whether the store rejects values for lack of room.
+    /// Whether the store rejects values for lack of space.
     pub is_full: bool,
     /// Whether it has rejected a hint, and few were delivered since.
     pub has_full_hints: bool,
@@ -95,7 +95,7 @@ pub struct Vitals {
 /// The report of a node to the others. It is empty if all is well and near.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HealthReport {
-    pub sicknesses: Vec<Sickness>,
+    pub sicknesses: Vec<Degradation>,
     /// The peers that are not near, in order.
     pub distances: Vec<PeerDistance>,
 }

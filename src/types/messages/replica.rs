@@ -254,10 +254,18 @@ impl ReplyError {
         }
     }
 
-    /// Whether the replica has no room on its disk for the value.
-    pub fn lacks_room(&self) -> bool {
+    /// Whether the replica has no space on its disk for the value.
+    pub fn lacks_space(&self) -> bool {
         matches!(self, Self::Refused(Refusal::DiskFull | Refusal::PrefixFull))
     }
 }
 
 pub type ReplicaResult = Result<ReplicaReply, PeerError>;
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+impl ReplyError {
+    pub fn lacks_room(&self) -> bool {
+        self.lacks_space()
+    }
+}

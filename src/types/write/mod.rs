@@ -1,6 +1,6 @@
 //! The write of a client: a value with or without a time to live, a tombstone, a new expiry time
 //! for the current value, or an update of it. A time to live counts from the moment of the write,
-//! by the middle clock.
+//! by the median clock.
 
 pub(crate) mod merge;
 pub(crate) mod update;

@@ -68,7 +68,7 @@ fn requests<'a>(
         let mut finals = of_name.iter().filter(|attempt| attempt.answer.is_final());
         let told = *finals.next().unwrap_or(&of_name[0]);
         for again in finals {
-            if !is_repeat(&told.answer, &again.answer) {
+            if !is_retry(&told.answer, &again.answer) {
                 return Err(format!("a repeat was told something else:\n  {told:?}\n  {again:?}"));
             }
             world.history.count("counters: a repeat got the same answer");
@@ -78,8 +78,8 @@ fn requests<'a>(
     Ok(requests)
 }
 
-/// The object of a merge is not kept for repeats. A sum is.
-fn is_repeat(first: &Answer, again: &Answer) -> bool {
+/// The object of a merge is not kept for retries. A sum is.
+fn is_retry(first: &Answer, again: &Answer) -> bool {
     match (first, again) {
         (Answer::Applied { version, value: Some(text) }, _) if text.starts_with('{') => {
             *again == Answer::Applied { version: *version, value: None }

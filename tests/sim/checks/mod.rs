@@ -8,7 +8,7 @@
 //! - [`ends`]: a value expires once, with the same tombstone everywhere.
 //! - [`locks`]: even with wrong clocks, a lock has one holder until it expires, and is free soon
 //!   after.
-//! - [`repeats`]: a request with an `Idempotency-Key` runs once, and returns the same result each
+//! - [`retries`]: a request with an `Idempotency-Key` runs once, and returns the same result each
 //!   time.
 //! - [`linear`]: the history of each key is linearizable.
 //! - [`counters`]: additions and merges take effect once, in order, and within their bounds.
@@ -26,7 +26,7 @@ mod linear;
 mod listing;
 mod locks;
 mod order;
-mod repeats;
+mod retries;
 mod search;
 pub(crate) mod watch;
 
@@ -44,7 +44,7 @@ pub(crate) async fn all(world: &World) -> Verdict {
     disks::acknowledged_is_kept(world, &history)?;
     disks::sums_are_of_rows(world)?;
     disks::bytes_follow_live_values(world)?;
-    repeats::all(&history)?;
+    retries::all(&history)?;
     ends::all(world, &history)?;
     locks::all(world)?;
     let events = events::of(&history);
@@ -71,7 +71,7 @@ pub(crate) async fn of_operator(world: &World) -> Verdict {
     if !world.operator.has_lost_data() {
         contents::all(world, &history)?;
         disks::acknowledged_is_kept(world, &history)?;
-        repeats::all(&history)?;
+        retries::all(&history)?;
         order::all(&history, &events)?;
     }
     for key in world.keys() {

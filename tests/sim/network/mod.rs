@@ -98,7 +98,7 @@ impl Network {
         links.iter().for_each(|(from, to)| state.faults.cut(*from, *to, self.began.elapsed()));
     }
 
-    pub(crate) fn mend(&self, links: &BTreeSet<(Socket, Socket)>) {
+    pub(crate) fn heal(&self, links: &BTreeSet<(Socket, Socket)>) {
         let mut state = self.state.lock();
         links.iter().for_each(|(from, to)| state.faults.heal(*from, *to));
     }

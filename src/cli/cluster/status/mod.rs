@@ -286,9 +286,9 @@ fn failures(report: &StatusReport) -> Vec<String> {
         members.filter(|(m, _)| !m.zone.as_deref().is_some_and(|z| dead_zones.contains(&z)));
     let dead_zones = dead_zones.iter().map(|zone| format!("zone {zone} is down or unreachable"));
     let mut problems: Vec<String> = dead_zones.chain(others.filter_map(of)).collect();
-    for sickness in &report.health.sick {
-        if !problems.iter().any(|problem| problem.contains(&sickness.text)) {
-            problems.push(sickness.text.clone());
+    for degradation in &report.health.sick {
+        if !problems.iter().any(|problem| problem.contains(&degradation.text)) {
+            problems.push(degradation.text.clone());
         }
     }
     if report.health.slots_unavailable > 0 {

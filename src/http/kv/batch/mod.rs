@@ -32,7 +32,7 @@ use crate::http::request::parameter::{LEVEL, TIMEOUT, TIMEOUT_MAX};
 use crate::http::request::query::parameters;
 use crate::http::request::sender::TokenHolder;
 use crate::http::request::shares::Requester;
-use crate::http::response::room::{Room, document_bytes, json};
+use crate::http::response::budget::{ResponseMemory, document_bytes, json};
 use crate::http::server::access::RefusedInPart;
 use crate::http::{Api, ApiState};
 use crate::rest::records::BatchBody;
@@ -84,10 +84,10 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
     let buffered = api.bodies.read_batch(&sender, body).await?;
     check_digests(&parts.headers, &buffered.bytes).await?;
     let usual_timeout = (api.request_timeout * TIMEOUTS).min(TIMEOUT_MAX);
-    let turn =
-        api.turns.batch(&sender, buffered.bytes.len(), params.timeout, usual_timeout).await?;
+    let permit =
+        api.admission.batch(&sender, buffered.bytes.len(), params.timeout, usual_timeout).await?;
     let values = operations(&buffered.bytes)?;
-    let deadline = attempt_deadline(&api.node, &parts.headers, turn.deadline)?;
+    let deadline = attempt_deadline(&api.node, &parts.headers, permit.deadline)?;
     let defaults = Defaults {
         level: params.consistency,
         deadline,
@@ -106,16 +106,16 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
         .map(permitted)
         .collect();
     let operations: Vec<_> = items.iter().flatten().map(|item| item.operation.clone()).collect();
-    // A batch cannot wait for room and run again, as a single read does.
-    let room = Mutex::new(Room::default());
-    let find_room =
-        |value: &[u8]| api.responses.try_grow(&sender, &mut room.lock(), json_bytes_max(value));
+    // A batch cannot wait for memory and run again, as a single read does.
+    let memory = Mutex::new(ResponseMemory::default());
+    let reserve_memory =
+        |value: &[u8]| api.responses.try_grow(&sender, &mut memory.lock(), json_bytes_max(value));
     let recorded = RecordedOperation::batch(&api, &operations);
-    let results = turn.run(api.node.batch(operations, deadline, find_room)).await;
+    let results = permit.run(api.node.batch(operations, deadline, reserve_memory)).await;
     recorded.into_iter().zip(&results).for_each(|(one, result)| one.end_in_batch(result));
     let body = json(
         &BatchBody::of(&items, &results),
-        room.lock().bytes + items.len() * document_bytes(b""),
+        memory.lock().bytes + items.len() * document_bytes(b""),
     );
     let body = api.responses.exact(&sender, body.len()).attach(body.into());
     let mut response = Response::new(body.into());

@@ -3,7 +3,7 @@
 use a3_ports::{Announcement, InfoVersion, NodeInfo, NodeState};
 use a3_types::limits::{GOSSIP_PACKET_BYTES_MAX, WEIGHT_MAX};
 use a3_types::{
-    CatchUpStatus, DiskReport, Features, HealthReport, Hlc, PeerDistance, Sickness, Slot, Vote,
+    CatchUpStatus, Degradation, DiskReport, Features, HealthReport, Hlc, PeerDistance, Slot, Vote,
 };
 use bytes::Bytes;
 
@@ -51,7 +51,7 @@ fn node_info() -> impl Strategy<Value = NodeInfo> {
         ms,
         is_slow,
     });
-    let sicknesses = prop::sample::subsequence(Sickness::ALL.to_vec(), 0..3);
+    let sicknesses = prop::sample::subsequence(Degradation::ALL.to_vec(), 0..3);
     let health = (sicknesses, prop::collection::vec(distance, 0..3))
         .prop_map(|(sicknesses, distances)| HealthReport { sicknesses, distances });
     (parts, any::<[u64; 3]>(), any::<Option<u64>>(), health).prop_map(

@@ -61,7 +61,7 @@ impl ConditionalWrites {
         }
         let replicas = placement.home_replicas();
         // With fewer replicas, another proposer would wait for the same node.
-        let may_repeat = proposal.idempotency.is_some()
+        let may_retry = proposal.idempotency.is_some()
             && ring.topology().features >= Features::RESULTS_BY_TIME
             && replicas.len() > 2;
         let mut proposers = self.proposers(&replicas).into_iter();
@@ -70,12 +70,12 @@ impl ConditionalWrites {
             let Some(to) = proposers.next().filter(|to| *to != self.parts.me) else {
                 break Some(self.propose(proposal, deadline).await);
             };
-            match self.forward(to, &proposal, deadline, may_repeat && lost.is_none()).await {
+            match self.forward(to, &proposal, deadline, may_retry && lost.is_none()).await {
                 ForwardResult::Verdict(verdict) => break Some(Ok(verdict)),
                 ForwardResult::NotDone => {}
                 ForwardResult::Lost(error) => {
                     let is_second = lost.replace((to, ReplyError::Peer(error))).is_some();
-                    if is_second || !may_repeat || Instant::now() >= deadline {
+                    if is_second || !may_retry || Instant::now() >= deadline {
                         break None;
                     }
                     // Two proposers must not take each other's state for their own.
@@ -97,7 +97,7 @@ impl ConditionalWrites {
     pub(crate) fn proposers(&self, replicas: &[NodeNum]) -> Vec<NodeNum> {
         let mut live = replicas.to_vec();
         live.retain(|node| self.parts.health.is_reachable(*node));
-        self.parts.health.picture().order_for_proposals(&mut live, replicas.len());
+        self.parts.health.view().order_for_proposals(&mut live, replicas.len());
         if self.retired.load(Ordering::Relaxed) {
             live.retain(|node| *node != self.parts.me);
         }
@@ -109,7 +109,7 @@ impl ConditionalWrites {
         to: NodeNum,
         proposal: &Proposal,
         deadline: Instant,
-        may_repeat: bool,
+        may_retry: bool,
     ) -> ForwardResult {
         self.metrics.forwarded.increment(1);
         let timeout_ms = proposer_timeout_ms(deadline);
@@ -125,7 +125,7 @@ impl ConditionalWrites {
         let mut call = self.parts.peers.call(Destination::Member(to), request, deadline);
         let reply = match timeout(self.parts.health.timeout(to), &mut call).await {
             Ok(reply) => reply,
-            Err(_) => self.await_late(to, proposal, deadline, may_repeat, call).await,
+            Err(_) => self.await_late(to, proposal, deadline, may_retry, call).await,
         };
         if let Some((sent_us, recorder)) = recorded {
             steps::returned(&recorder, to, sent_us, &reply);
@@ -150,7 +150,7 @@ impl ConditionalWrites {
         to: NodeNum,
         proposal: &Proposal,
         deadline: Instant,
-        may_repeat: bool,
+        may_retry: bool,
         mut call: impl Future<Output = Result<PeerReply, PeerError>> + Unpin,
     ) -> Result<PeerReply, PeerError> {
         trace::note("probe", "the proposer takes long, and a read shows whether it hangs");
@@ -167,7 +167,7 @@ impl ConditionalWrites {
                 biased;
                 reply = &mut call => return reply,
                 () = probe() => {}
-                () = sleep(patience), if may_repeat => return Err(PeerError::TimedOut),
+                () = sleep(patience), if may_retry => return Err(PeerError::TimedOut),
             }
             if let Ok(reply) = timeout(patience, &mut call).await {
                 return reply;

@@ -8,10 +8,10 @@
 //!
 //! Invariants:
 //! - A forwarded request without a reply has an *unknown* outcome, and is not forwarded again.
-//!   Only one with an `Idempotency-Key` goes to a second proposer, like a repeat of its client.
+//!   Only one with an `Idempotency-Key` goes to a second proposer, like a retry of its client.
 //! - A rejected request was not executed. It goes to the next home replica, so that all nodes still
 //!   choose the same proposer.
-//! - The result is the verdict of the fold. Every verdict except *unknown* is definite.
+//! - The result is the verdict of the state machine. Every verdict except *unknown* is definite.
 
 mod forward;
 pub(crate) mod metrics;
@@ -33,7 +33,7 @@ use a3_ports::{PeerError, PeerReply};
 use a3_protocol::topology::ring::{Placement, Ring};
 use a3_types::limits::SMALL_VALUE_BYTES_MAX;
 use a3_types::{
-    Condition, Edit, Features, Hlc, Level, OpId, Proposal, ReplyError, Sickness, Verdict,
+    Condition, Degradation, Edit, Features, Hlc, Level, OpId, Proposal, ReplyError, Verdict,
 };
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -87,11 +87,11 @@ impl ConditionalWrites {
     /// The outcome of [`FailureKind::TimedOut`] is unknown. After all others, nothing was written.
     pub async fn put(self: &Arc<Self>, put: ConditionalPut) -> Result<Receipt, Failure> {
         let (deletes, began) = (put.edit.deletes(), self.coordinator.begin());
-        let (crowding, mut turn) = (&self.coordinator.crowding, None);
+        let (backpressure, mut permit) = (&self.coordinator.backpressure, None);
         let result = loop {
             let result = Box::pin(self.submit(put.clone())).await;
-            let is_crowded = result.as_ref().is_err_and(|f| f.is_crowded(put.edit.size()));
-            if !(is_crowded && crowding.wait(&mut turn, put.deadline).await) {
+            let is_overloaded = result.as_ref().is_err_and(|f| f.is_overloaded(put.edit.size()));
+            if !(is_overloaded && backpressure.wait(&mut permit, put.deadline).await) {
                 break result;
             }
         };
@@ -147,7 +147,7 @@ impl ConditionalWrites {
             return Err(PeerError::Refused("the node is stopping".into()));
         }
         if self.parts.health.is_frozen() {
-            return Err(PeerError::Refused(Sickness::DiskFrozen.describe(self.parts.me)));
+            return Err(PeerError::Refused(Degradation::DiskFrozen.describe(self.parts.me)));
         }
         if !followers.is_empty() {
             return Box::pin(self.answer_sequence(proposal, followers, Instant::now() + timeout))
@@ -217,7 +217,7 @@ fn receipt_of(verdict: Verdict, placement: Arc<Placement>) -> Result<Receipt, Fa
         Verdict::Unavailable { required, acked, failed } => {
             let reasons = failed.iter().map(|(_, why)| why);
             let mut reasons = reasons.filter(|why| **why != ReplyError::NoReply).peekable();
-            let disks_full = reasons.peek().is_some() && reasons.all(ReplyError::lacks_room);
+            let disks_full = reasons.peek().is_some() && reasons.all(ReplyError::lacks_space);
             let kind = if disks_full { FailureKind::DiskFull } else { FailureKind::Unavailable };
             let (placement, before) = (Some(placement), Failure::unsent(kind, level));
             Err(Failure { required, placement, acked, failed, ..before }.not_applied())

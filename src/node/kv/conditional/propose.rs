@@ -1,12 +1,12 @@
-//! Drives the fold of the proposer: sends the requests that it returns, and passes the replies to
-//! it.
+//! Drives the state machine of the proposer: sends the requests that it returns, and passes the
+//! replies to it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::{CallKind, Refusal, ReplicaReply};
-use a3_protocol::quorum::WriteFold;
-use a3_protocol::register::{ProposerFold, ProposerStep, stub};
+use a3_protocol::quorum::WriteMachine;
+use a3_protocol::register::{ProposerMachine, ProposerStep, stub};
 use a3_protocol::topology::ring::{Placement, Ring};
 use a3_types::limits::{LAST_RESULTS, PROPOSALS_PER_BALLOT_MAX};
 use a3_types::{
@@ -29,7 +29,7 @@ const PAUSES: Backoff =
 
 struct ActiveBatch<'a> {
     key: &'a Key,
-    fold: &'a Mutex<ProposerFold>,
+    machine: &'a Mutex<ProposerMachine>,
     ring: Arc<Ring>,
     placement: Arc<Placement>,
     round: Option<Broadcast<'a>>,
@@ -41,7 +41,7 @@ struct ActiveBatch<'a> {
 impl ActiveBatch<'_> {
     /// A value of this batch stays a new one, however many ballots it takes.
     fn call_kind(&self) -> CallKind {
-        if self.fold.lock().has_made_record() { CallKind::Client } else { CallKind::ReadRepair }
+        if self.machine.lock().has_made_record() { CallKind::Client } else { CallKind::ReadRepair }
     }
 }
 
@@ -120,7 +120,9 @@ impl ConditionalWrites {
         let current = found?;
         let is_rejected = proposal.idempotency.is_none()
             && !proposal.applies_to(current.as_ref().filter(|record| !record.is_tombstone()))
-            && !current.as_ref().is_some_and(|r| r.is_expired(self.parts.clock.middle().earlier));
+            && !current
+                .as_ref()
+                .is_some_and(|r| r.is_expired(self.parts.clock.median_time().earlier));
         is_rejected.then_some(Verdict::ConditionFailed { current })
     }
 
@@ -137,8 +139,8 @@ impl ConditionalWrites {
             let limit = if kept_ms.is_some() { PROPOSALS_PER_BALLOT_MAX } else { LAST_RESULTS };
             let placement = Arc::clone(ring.placement(ring.token(&key).slot()));
             let base_version = Version::base_of(topology.cluster_id);
-            let new_fold = |proposals| {
-                ProposerFold::new(
+            let new_machine = |proposals| {
+                ProposerMachine::new(
                     Arc::clone(&placement),
                     key.clone(),
                     proposals,
@@ -147,12 +149,12 @@ impl ConditionalWrites {
                 )
                 .proposed_by(self.parts.me)
             };
-            let Some(batch) = self.queue.next_batch(&key, limit, new_fold) else { return };
-            let ProposalBatch { fold, deadline, context, replies } = batch;
+            let Some(batch) = self.queue.next_batch(&key, limit, new_machine) else { return };
+            let ProposalBatch { machine, deadline, context, replies } = batch;
             let (ring, kept) = (Arc::clone(&ring), self.unused_ballots.take(ring.token(&key)));
             let batch = ActiveBatch {
                 key: &key,
-                fold: &fold,
+                machine: &machine,
                 ring,
                 placement,
                 round: None,
@@ -177,12 +179,12 @@ impl ConditionalWrites {
             )
         };
         let is_chosen = decided.as_ref().is_ok_and(|verdicts| verdicts.iter().any(is_definite));
-        let current = batch.fold.lock().current().filter(|_| is_chosen).cloned();
+        let current = batch.machine.lock().current().filter(|_| is_chosen).cloned();
         self.queue.publish(batch.key, current);
-        let fold = batch.fold.lock();
+        let machine = batch.machine.lock();
         let failure = match decided {
             Ok(verdicts) => {
-                if let Some(ballot) = fold.unused_ballot() {
+                if let Some(ballot) = machine.unused_ballot() {
                     self.unused_ballots.keep(batch.ring.token(batch.key), ballot);
                 }
                 return verdicts.into_iter().map(Ok).collect();
@@ -190,12 +192,12 @@ impl ConditionalWrites {
             Err(failure) => failure.not_applied(),
         };
         // Without a verdict, the node that forwarded an operation tries the next replica.
-        let passes_on = failure.kind == FailureKind::NotReady || fold.ballots() == 0;
-        let result = |(index, verdict)| match passes_on && !fold.may_have_written(index) {
+        let passes_on = failure.kind == FailureKind::NotReady || machine.ballots() == 0;
+        let result = |(index, verdict)| match passes_on && !machine.may_have_written(index) {
             true => Err(failure.clone()),
             false => Ok(verdict),
         };
-        fold.give_up().into_iter().enumerate().map(result).collect()
+        machine.give_up().into_iter().enumerate().map(result).collect()
     }
 
     async fn run_ballots<'a>(
@@ -216,13 +218,13 @@ impl ConditionalWrites {
                 }
                 ProposerStep::Remember { to, request } => {
                     self.coordinator.ask(&to, epoch, &request, deadline);
-                    batch.fold.lock().write()
+                    batch.machine.lock().write()
                 }
                 ProposerStep::Wait => self.next_reply(batch).await?,
                 ProposerStep::Write { record, have } => self.write(batch, record, &have).await,
                 ProposerStep::BackOff { above } => match self.pause(batch).await {
                     true => self.ballot(batch, above).await?,
-                    false => ProposerStep::Done(batch.fold.lock().give_up()),
+                    false => ProposerStep::Done(batch.machine.lock().give_up()),
                 },
             };
         }
@@ -237,13 +239,13 @@ impl ConditionalWrites {
         let first = self.new_ballot(batch, above).await?;
         self.metrics.ballots.increment(1);
         let slot = batch.ring.token(batch.key).slot();
-        batch.fold.lock().continue_above(batch.ring.topology().base_after_loss(slot));
+        batch.machine.lock().continue_above(batch.ring.topology().base_after_loss(slot));
         if let Some(kept) = batch.kept {
             let asking = self.coordinator.asking();
-            return Ok(batch.fold.lock().prepare_kept(kept, first, &asking));
+            return Ok(batch.machine.lock().prepare_kept(kept, first, &asking));
         }
         let next = self.new_ballot(batch, first.hlc).await?;
-        Ok(batch.fold.lock().prepare(first, next, &self.coordinator.asking()))
+        Ok(batch.machine.lock().prepare(first, next, &self.coordinator.asking()))
     }
 
     async fn new_ballot(&self, batch: &ActiveBatch<'_>, above: Hlc) -> Result<Ballot, Failure> {
@@ -253,7 +255,7 @@ impl ConditionalWrites {
         Ok(Ballot { hlc: stamp.hlc, writer: stamp.writer })
     }
 
-    /// Waits for the next reply of the current round, and passes it to the fold.
+    /// Waits for the next reply of the current round, and passes it to the state machine.
     async fn next_reply(&self, batch: &mut ActiveBatch<'_>) -> Result<ProposerStep, Failure> {
         let received = match &mut batch.round {
             Some(round) => round.next().await,
@@ -263,26 +265,31 @@ impl ConditionalWrites {
             round.trace_count(*from, reply, &batch.placement);
         }
         Ok(match received {
-            None => ProposerStep::Done(batch.fold.lock().give_up()),
+            None => ProposerStep::Done(batch.machine.lock().give_up()),
             Some((_, Ok(ReplicaReply::WrongEpoch { topology }))) => {
                 // The operation starts again with a prepare, at the replicas of the newer topology.
                 let deadline = batch.deadline;
                 let ring = self.parts.adopt_for(topology, Level::Linearizable, deadline).await?;
                 batch.placement = Arc::clone(ring.placement(ring.token(batch.key).slot()));
                 batch.ring = ring;
-                batch.fold.lock().move_to(Arc::clone(&batch.placement));
+                batch.machine.lock().move_to(Arc::clone(&batch.placement));
                 ProposerStep::BackOff { above: Hlc::ZERO }
             }
             Some((from, Ok(_))) if from != self.parts.me && !self.parts.clock.is_compared() => {
                 // This process was suspended. Only replies to a new ballot can show the current
                 // time.
-                batch.fold.lock().move_to(Arc::clone(&batch.placement));
+                batch.machine.lock().move_to(Arc::clone(&batch.placement));
                 ProposerStep::BackOff { above: Hlc::ZERO }
             }
             Some((from, answer)) => {
                 let answer = answer.and_then(|reply| check_intact(batch.key, reply));
                 let asking = self.coordinator.asking();
-                batch.fold.lock().on_answer(from, answer, self.parts.clock.middle(), &asking)
+                batch.machine.lock().on_answer(
+                    from,
+                    answer,
+                    self.parts.clock.median_time(),
+                    &asking,
+                )
             }
         })
     }
@@ -299,22 +306,24 @@ impl ConditionalWrites {
         self.parts.clock.observe(record.written);
         let (key, epoch) = (batch.key.clone(), batch.ring.epoch());
         if trace::wanted() {
-            debug_log::write(self.parts.me, &key, record.version, &batch.fold.lock().replicas());
+            debug_log::write(self.parts.me, &key, record.version, &batch.machine.lock().replicas());
         }
         let placement = Arc::clone(&batch.placement);
-        let fold = WriteFold::write_back(placement, Level::Linearizable, &record, have);
+        let machine = WriteMachine::write_back(placement, Level::Linearizable, &record, have);
         let (kind, deadline) = (batch.call_kind(), batch.deadline);
-        let written = self.coordinator.write_back(fold, key, record, kind, epoch, deadline).await;
-        batch.fold.lock().on_written(written.map_err(|failure| failure.failed))
+        let written =
+            self.coordinator.write_back(machine, key, record, kind, epoch, deadline).await;
+        batch.machine.lock().on_written(written.map_err(|failure| failure.failed))
     }
 
     /// Waits until another proposer may have finished. Returns whether there is time for the next
     /// ballot.
     async fn pause(&self, batch: &mut ActiveBatch<'_>) -> bool {
         batch.round = None;
-        let pauses = batch.fold.lock().ballots().saturating_sub(1);
+        let pauses = batch.machine.lock().ballots().saturating_sub(1);
         // That a kept ballot is outdated does not mean that another proposer is active now.
-        let is_outdated = batch.kept.take().is_some() && !batch.fold.lock().may_have_written_any();
+        let is_outdated =
+            batch.kept.take().is_some() && !batch.machine.lock().may_have_written_any();
         let longest = if is_outdated { Duration::ZERO } else { PAUSES.after(pauses) };
         let pause = Duration::from_micros(self.parts.entropy.below(longest.as_micros() as u64));
         let until = Instant::now() + pause;

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_protocol::register::ProposerFold;
+use a3_protocol::register::ProposerMachine;
 use a3_types::limits::MESH_MESSAGE_BYTES_MAX;
 use a3_types::{Key, Proposal, Record, Verdict};
 use parking_lot::Mutex;
@@ -50,8 +50,8 @@ struct Keys {
 #[derive(Debug, Default)]
 struct KeyQueue {
     waiting: VecDeque<WaitingOperation>,
-    /// The numbers of the tickets that the task decides now, and their fold.
-    running: Option<(Vec<u64>, Arc<Mutex<ProposerFold>>)>,
+    /// The numbers of the tickets that the task decides now, and their state machine.
+    running: Option<(Vec<u64>, Arc<Mutex<ProposerMachine>>)>,
     has_task: bool,
     tickets: usize,
     /// When the last loser returns.
@@ -71,8 +71,8 @@ struct WaitingOperation {
 
 /// Operations of one key that are decided together.
 pub(super) struct ProposalBatch {
-    /// An operation whose deadline passes leaves the fold by itself.
-    pub(super) fold: Arc<Mutex<ProposerFold>>,
+    /// An operation whose deadline passes leaves the state machine by itself.
+    pub(super) machine: Arc<Mutex<ProposerMachine>>,
     /// The latest deadline of an operation.
     pub(super) deadline: Instant,
     /// The trace of the first operation. No other one records its steps.
@@ -115,7 +115,7 @@ impl ProposalQueue {
         &self,
         key: &Key,
         limit: usize,
-        new_fold: impl FnOnce(Vec<Proposal>) -> ProposerFold,
+        new_machine: impl FnOnce(Vec<Proposal>) -> ProposerMachine,
     ) -> Option<ProposalBatch> {
         let mut keys = self.keys.lock();
         let queue = keys.queues.get_mut(key)?;
@@ -136,9 +136,9 @@ impl ProposalQueue {
             .drain(..count)
             .map(|next| (next.number, next.proposal, next.reply))
             .collect();
-        let fold = Arc::new(Mutex::new(new_fold(proposals)));
-        queue.running = Some((numbers, Arc::clone(&fold)));
-        Some(ProposalBatch { fold, deadline, context, replies })
+        let machine = Arc::new(Mutex::new(new_machine(proposals)));
+        queue.running = Some((numbers, Arc::clone(&machine)));
+        Some(ProposalBatch { machine, deadline, context, replies })
     }
 
     /// Publishes what a batch found or wrote, before its operations get their verdicts.
@@ -165,9 +165,9 @@ impl QueueTicket<'_> {
         if queue.remove_waiting(self.number) {
             return Some(Verdict::Conflict);
         }
-        let (numbers, fold) = queue.running.as_ref()?;
+        let (numbers, machine) = queue.running.as_ref()?;
         let index = numbers.iter().position(|number| *number == self.number)?;
-        Some(fold.lock().withdraw(index))
+        Some(machine.lock().withdraw(index))
     }
 
     /// Pauses until the earlier losers have returned. The first loser does not pause, and no pause
@@ -243,8 +243,8 @@ mod tests {
     fn next_batch(queue: &ProposalQueue) -> Option<ProposalBatch> {
         let write_sets = [[NodeNum(1)].into_iter().collect()].into_iter().collect();
         let placement = Arc::new(Placement { write_sets, ..Placement::default() });
-        let fold = |all| ProposerFold::new(placement, key(), all, Version::default(), None);
-        queue.next_batch(&key(), 3, fold)
+        let machine = |all| ProposerMachine::new(placement, key(), all, Version::default(), None);
+        queue.next_batch(&key(), 3, machine)
     }
 
     #[tokio::test(start_paused = true)]

@@ -9,7 +9,7 @@ use a3_types::{NodeNum, TraceStepKind, Verdict};
 use crate::kv::coordinator::Coordinator;
 use crate::trace::{self, Recorder};
 
-/// Records the next step of the fold. `has_asked` says whether a round is open.
+/// Records the next step of the state machine. `has_asked` says whether a round is open.
 pub(super) fn proposer(
     coordinator: &Coordinator,
     placement: &Placement,

@@ -32,7 +32,7 @@ enum Mode {
     /// Works as a replica, but rejects proposals.
     NoProposer,
     /// Proposes, but has no memory as a replica.
-    Crowded,
+    Overloaded,
 }
 
 struct Net {
@@ -61,7 +61,7 @@ impl Wiring for Net {
             Mode::Up | Mode::NoProposer => {
                 reply_to.send(Ok(self.disks[&to].apply(call.request)));
             }
-            Mode::Crowded => reply_to.send(Ok(ReplicaReply::Refused(Refusal::Overloaded))),
+            Mode::Overloaded => reply_to.send(Ok(ReplicaReply::Refused(Refusal::Overloaded))),
             Mode::Down => reply_to.send(Err(PeerError::Unreachable)),
             Mode::Silent => self.silenced.lock().push(reply_to),
         }
@@ -74,7 +74,7 @@ impl Wiring for Net {
         self.forwarded.lock().push(to);
         let proposer = Arc::clone(&self.proposers.lock()[&to]);
         match self.mode(to) {
-            Mode::Up | Mode::Crowded => {
+            Mode::Up | Mode::Overloaded => {
                 proposer.answer(*proposal, Vec::new(), Duration::from_millis(timeout_ms)).await
             }
             Mode::Down => Err(PeerError::Unreachable),
@@ -318,7 +318,7 @@ async fn silent_proposer_leaves_writes_unknown_until_it_is_avoided() {
 
 #[tokio::test(start_paused = true)]
 async fn named_write_passes_a_silent_proposer_and_is_unknown_if_that_fails() {
-    for (third, outcome) in [(Mode::Up, None), (Mode::Crowded, Some(Outcome::Unknown))] {
+    for (third, outcome) in [(Mode::Up, None), (Mode::Overloaded, Some(Outcome::Unknown))] {
         let world = world(3);
         world.set(1, Mode::Silent);
         world.set(3, third);
@@ -362,11 +362,11 @@ async fn write_without_a_majority_is_not_applied() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn writes_and_reads_wait_for_crowded_replicas() {
+async fn writes_and_reads_wait_for_overloaded_replicas() {
     let world = world(3);
     let set_all = |mode| (1..=3).for_each(|node| world.set(node, mode));
     let first = world.put(2, absent(), "a").await.unwrap();
-    set_all(Mode::Crowded);
+    set_all(Mode::Overloaded);
     let failure = world.put(2, is(first.version), "b").await.unwrap_err();
     assert_eq!(
         (failure.kind, failure.outcome),
@@ -374,8 +374,11 @@ async fn writes_and_reads_wait_for_crowded_replicas() {
     );
 
     let (coordinator, get) = (&world.nodes[2].0, world.get());
-    let read =
-        coordinator.crowding.read(|_| coordinator.get(get.clone()), get.deadline, || get.deadline);
+    let read = coordinator.backpressure.read(
+        |_| coordinator.get(get.clone()),
+        get.deadline,
+        || get.deadline,
+    );
     let making_room = async {
         sleep(Duration::from_millis(250)).await;
         set_all(Mode::Up);

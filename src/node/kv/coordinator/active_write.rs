@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use a3_ports::{CallKind, Peers, ReplicaCall, ReplicaRequest, ReplicaResult};
-use a3_protocol::quorum::{ReachabilityOf, WriteFold, WriteToSend};
+use a3_protocol::quorum::{ReachabilityOf, WriteMachine, WriteToSend};
 use a3_types::{Epoch, Key, NodeNum, Record, Trace};
 use smallvec::SmallVec;
 use tokio::time::Instant;
@@ -13,9 +13,10 @@ use super::steps;
 use crate::shared::reply_inbox::ReplyInbox;
 use crate::trace::debug_log;
 
-/// A write in progress: the fold that decides, and the data for the requests that it asks for.
+/// A write in progress: the state machine that decides, and the data for the requests that it asks
+/// for.
 pub(super) struct ActiveWrite {
-    pub(super) fold: WriteFold,
+    pub(super) machine: WriteMachine,
     pub(super) key: Key,
     pub(super) record: Record,
     pub(super) kind: CallKind,
@@ -37,25 +38,25 @@ impl ActiveWrite {
         peers.send(to, call, reply_to);
     }
 
-    /// Passes a reply to the fold. Replies to an earlier round are ignored: they are about another
-    /// version or topology.
+    /// Passes a reply to the state machine. Replies to an earlier round are ignored: they are about
+    /// another version or topology.
     pub(super) fn on_answer(
         &mut self,
         tag: RequestTag,
         reply: &ReplicaResult,
         asking: ReachabilityOf<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
-        debug_log::answered(tag.from(), tag.target(), &self.key, self.fold.version(), reply);
+        debug_log::answered(tag.from(), tag.target(), &self.key, self.machine.version(), reply);
         let asks = match tag {
             RequestTag::Write { from, round } if round == self.round => {
-                self.fold.on_write(from, reply, asking)
+                self.machine.on_write(from, reply, asking)
             }
             RequestTag::Hint { from, target, counted, round } if round == self.round => {
-                self.fold.on_hint(from, target, counted, reply, asking)
+                self.machine.on_hint(from, target, counted, reply, asking)
             }
             _ => return SmallVec::new(),
         };
-        steps::count_write(&self.inbox, &self.fold, tag, reply);
+        steps::count_write(&self.inbox, &self.machine, tag, reply);
         asks
     }
 }

@@ -11,7 +11,7 @@
 use std::sync::Arc;
 
 use a3_ports::{ReadPart, ReplicaRequest};
-use a3_protocol::quorum::{Reachability, WriteFold, WriteState};
+use a3_protocol::quorum::{Reachability, WriteMachine, WriteState};
 use a3_protocol::topology::ring::{Placement, Ring};
 use a3_types::{Key, Level, NodeNum, ReplyError, Version};
 use tokio::time::Instant;
@@ -111,11 +111,11 @@ impl Coordinator {
         level: Level,
         takes_part: impl Fn(NodeNum) -> bool,
     ) -> Option<Vec<(NodeNum, ReplyError)>> {
-        let mut fold = WriteFold::plain(Arc::clone(placement), level, Version::default());
-        fold.start(&|node| match takes_part(node) {
+        let mut machine = WriteMachine::plain(Arc::clone(placement), level, Version::default());
+        machine.start(&|node| match takes_part(node) {
             true => self.parts.health.reachability(node),
             false => Reachability::Disconnected,
         });
-        (fold.state() == WriteState::Failed).then(|| fold.failed())
+        (machine.state() == WriteState::Failed).then(|| machine.failed())
     }
 }

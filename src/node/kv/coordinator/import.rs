@@ -1,6 +1,6 @@
 //! Writes a record of an import, with the version that it already has or with a new one. One record
-//! may need several attempts. The fold in `protocol::quorum::import` decides what the replies mean,
-//! and keeps purged keys from coming back.
+//! may need several attempts. The state machine in `protocol::quorum::import` decides what the
+//! replies mean, and keeps purged keys from coming back.
 //!
 //! Invariants:
 //! - Every attempt begins with a quorum read. It sends nothing if a majority has this version or a
@@ -29,7 +29,7 @@ use std::sync::Arc;
 
 use a3_ports::{CallKind, Refusal, ReplicaReply};
 use a3_protocol::quorum::{
-    ImportFold, ImportState, ImportTerms, ImportVerdict, WriteFold, WriteToSend,
+    ImportMachine, ImportState, ImportTerms, ImportVerdict, WriteMachine, WriteToSend,
 };
 use a3_protocol::topology::ring::Ring;
 use a3_types::{Content, Epoch, Hlc, Key, Level, NewContent, Record, Version};
@@ -225,10 +225,10 @@ impl Coordinator {
         }
         if let Some(replacement) = import.replacement.clone() {
             let placement = ring.placement(ring.token(&import.key).slot());
-            let fold =
-                WriteFold::write_back(Arc::clone(placement), Level::Quorum, &replacement, &[]);
+            let machine =
+                WriteMachine::write_back(Arc::clone(placement), Level::Quorum, &replacement, &[]);
             self.write_back(
-                fold,
+                machine,
                 import.key.clone(),
                 replacement,
                 CallKind::ReadRepair,
@@ -315,33 +315,35 @@ impl Coordinator {
                 ImportTerms::at(import.record.written, self.parts.clock.wall_ms(), planted);
             // While the hybrid clock is ahead, old records look recent.
             terms.hints &= self.parts.clock.hybrid_ahead_ms().is_none();
-            let mut fold = ImportFold::new(Arc::clone(placement), &import.record, terms);
+            let mut machine = ImportMachine::new(Arc::clone(placement), &import.record, terms);
             let (inbox, mut flight) = (ReplyInbox::new(), RequestsInFlight::default());
             let reachability = |n| self.parts.health.reachability(n);
-            let mut asks = fold.start(&self.asking());
+            let mut asks = machine.start(&self.asking());
             let newer = loop {
                 self.send_import(import, &inbox, &mut flight, (ring.epoch(), deadline), &asks);
-                import.has_stored |= fold.has_stored();
-                match fold.state() {
+                import.has_stored |= machine.has_stored();
+                match machine.state() {
                     ImportState::Waiting => {}
                     ImportState::Decided(imported) => return Ok(ImportOutcome::Done(imported)),
                     ImportState::Refused(refusal) => return Ok(ImportOutcome::Refused(refusal)),
                     ImportState::Differs => return Ok(ImportOutcome::Differs),
-                    ImportState::Failed if fold.disks_full() => {
-                        return Err(failure(&fold, FailureKind::DiskFull));
+                    ImportState::Failed if machine.disks_full() => {
+                        return Err(failure(&machine, FailureKind::DiskFull));
                     }
-                    ImportState::Failed => return Err(failure(&fold, FailureKind::Unavailable)),
+                    ImportState::Failed => return Err(failure(&machine, FailureKind::Unavailable)),
                 }
                 asks = match flight.arrival(&inbox, deadline, &self.parts.health).await {
                     Arrival::Answer(_, Ok(ReplicaReply::WrongEpoch { topology })) => {
                         break topology;
                     }
                     Arrival::Answer(RequestTag::Hint { from, target, .. }, reply) => {
-                        fold.on_hint(from, target, &reply, &reachability)
+                        machine.on_hint(from, target, &reply, &reachability)
                     }
-                    Arrival::Answer(tag, reply) => fold.on_write(tag.from(), &reply, &reachability),
-                    Arrival::Silence(silent) => fold.on_silence(&silent, &reachability),
-                    Arrival::Deadline => return Err(failure(&fold, FailureKind::TimedOut)),
+                    Arrival::Answer(tag, reply) => {
+                        machine.on_write(tag.from(), &reply, &reachability)
+                    }
+                    Arrival::Silence(silent) => machine.on_silence(&silent, &reachability),
+                    Arrival::Deadline => return Err(failure(&machine, FailureKind::TimedOut)),
                 };
             };
             ring = self.parts.adopt_for(newer, Level::Quorum, deadline).await?;
@@ -369,6 +371,12 @@ impl Coordinator {
     }
 }
 
-fn failure(fold: &ImportFold, kind: FailureKind) -> Failure {
-    Failure::with_replies(kind, Level::Quorum, fold.placement(), fold.acked(), fold.failed())
+fn failure(machine: &ImportMachine, kind: FailureKind) -> Failure {
+    Failure::with_replies(
+        kind,
+        Level::Quorum,
+        machine.placement(),
+        machine.acked(),
+        machine.failed(),
+    )
 }

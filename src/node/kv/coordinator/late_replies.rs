@@ -55,7 +55,7 @@ impl DerefMut for TrackedWrite<'_> {
 
 impl Drop for TrackedWrite<'_> {
     fn drop(&mut self) {
-        if let Some(writing) = self.writing.take().filter(|w| w.fold.maybe_stored()) {
+        if let Some(writing) = self.writing.take().filter(|w| w.machine.maybe_stored()) {
             self.late_replies.take(writing);
         }
     }
@@ -80,7 +80,7 @@ impl LateReplies {
     /// Takes over a write from its driver. A write with all its replies is finished at once.
     fn take(&self, mut writing: ActiveWrite) {
         self.drain(&mut writing);
-        if !writing.fold.is_open() {
+        if !writing.machine.is_open() {
             return self.finish(&writing);
         }
         let mut dropped: SmallVec<[ActiveWrite; 1]> = SmallVec::new();
@@ -121,7 +121,7 @@ impl LateReplies {
         let mut open = VecDeque::new();
         for mut writing in writes {
             self.drain(&mut writing);
-            if writing.fold.is_open() && now < writing.deadline {
+            if writing.machine.is_open() && now < writing.deadline {
                 open.push_back(writing);
             } else {
                 self.finish(&writing);
@@ -134,8 +134,8 @@ impl LateReplies {
         queue.writes = open;
     }
 
-    /// Passes all replies that have arrived to the fold. No further request is sent, as the client
-    /// has its result or is about to get it.
+    /// Passes all replies that have arrived to the state machine. No further request is sent, as
+    /// the client has its result or is about to get it.
     pub(super) fn drain(&self, writing: &mut ActiveWrite) {
         while let Some((tag, reply)) = writing.inbox.try_next() {
             let tag = RequestTag::unpack(tag);
@@ -148,7 +148,7 @@ impl LateReplies {
 
     fn finish(&self, writing: &ActiveWrite) {
         let reachability = |n| self.parts.health.reachability(n);
-        for ask in writing.fold.uncounted_hints(self.parts.me, &reachability) {
+        for ask in writing.machine.uncounted_hints(self.parts.me, &reachability) {
             // The client's deadline has usually passed, so the mesh's own timeout applies.
             writing.send(&*self.parts.peers, ask, None);
         }

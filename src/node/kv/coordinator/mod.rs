@@ -1,11 +1,11 @@
 //! The coordinator: sends a client's read or write to its replicas and reports what happened.
 //!
-//! `read` and `write` drive the folds of `protocol::quorum`. They send what the fold requests, wait
-//! for replies, and report timeouts to it. A write continues after its client got the result, until
-//! every replica replied or the deadline passed (`late_replies`).
+//! `read` and `write` drive the state machines of `protocol::quorum`. They send what the state
+//! machine requests, wait for replies, and report timeouts to it. A write continues after its
+//! client got the result, until every replica replied or the deadline passed (`late_replies`).
 //!
 //! Invariants:
-//! - A write is acknowledged only with replies that the fold counted.
+//! - A write is acknowledged only with replies that the state machine counted.
 //! - Every failed write reports its outcome.
 //! - A request needs no task of its own, and its replies share one allocation.
 
@@ -34,7 +34,7 @@ use a3_protocol::quorum::Reachability;
 use a3_types::{Epoch, NodeNum};
 use tokio::time::Instant;
 
-use crate::kv::crowding::Crowding;
+use crate::kv::backpressure::Backpressure;
 use crate::parts::NodeParts;
 use crate::trace;
 
@@ -50,7 +50,7 @@ pub struct Coordinator {
     late_replies: Arc<LateReplies>,
     metrics: Metrics,
     recent_values: RecentValues,
-    pub(crate) crowding: Crowding,
+    pub(crate) backpressure: Backpressure,
     requests: AtomicU64,
 }
 
@@ -61,7 +61,7 @@ impl Coordinator {
             late_replies: Arc::new(LateReplies::new(parts)),
             metrics: Metrics::new(),
             recent_values: RecentValues::new(parts.options.memory.range_bytes),
-            crowding: Crowding::new(),
+            backpressure: Backpressure::new(),
             requests: AtomicU64::new(0),
         })
     }
@@ -90,7 +90,7 @@ impl Coordinator {
         self.metrics.latency_counts()
     }
 
-    /// Returns the reachability of nodes, for a fold.
+    /// Returns the reachability of nodes, for a state machine.
     pub(crate) fn asking(&self) -> impl Fn(NodeNum) -> Reachability + '_ {
         |node| self.parts.health.reachability(node)
     }

@@ -41,11 +41,11 @@ impl Coordinator {
         ring: Arc<Ring>,
         put: &Put,
     ) -> Result<(Arc<Ring>, PriorVersions), Failure> {
-        let (mut ring, mut turn) = (ring, None);
+        let (mut ring, mut permit) = (ring, None);
         loop {
             let end = self.look_under(&ring, put).await;
-            if end.as_ref().is_err_and(|failure| failure.is_crowded(0))
-                && self.crowding.wait(&mut turn, put.deadline).await
+            if end.as_ref().is_err_and(|failure| failure.is_overloaded(0))
+                && self.backpressure.wait(&mut permit, put.deadline).await
             {
                 continue;
             }

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use a3_ports::{CallKind, ReplicaReply, ReplicaRequest};
-use a3_protocol::quorum::{QuorumState, ReadFold, ReadToSend, WriteFold};
+use a3_protocol::quorum::{QuorumState, ReadMachine, ReadToSend, WriteMachine};
 use a3_protocol::topology::ring::Ring;
 use a3_types::{Epoch, Key, Level, Topology};
 use smallvec::SmallVec;
@@ -22,7 +22,7 @@ use crate::kv::request::{Failure, FailureKind, Get, ReadPurpose, ReadResult};
 use crate::shared::reply_inbox::ReplyInbox;
 
 struct ActiveRead {
-    fold: ReadFold,
+    machine: ReadMachine,
     key: Key,
     epoch: Epoch,
     deadline: Instant,
@@ -65,10 +65,10 @@ impl Coordinator {
         loop {
             let placement = ring.placement(ring.token(&get.key).slot());
             let mut reading = ActiveRead {
-                fold: ReadFold::new(
+                machine: ReadMachine::new(
                     Arc::clone(placement),
                     get.level,
-                    self.parts.clock.middle().earlier,
+                    self.parts.clock.median_time().earlier,
                     get.purpose == ReadPurpose::Copies,
                 )
                 .knowing(is_part.then(|| self.recent_values.find(&get.key)).flatten()),
@@ -77,7 +77,7 @@ impl Coordinator {
                 deadline: get.deadline,
                 inbox: ReplyInbox::of_request(),
             };
-            let asks = reading.fold.start(&self.parts.health.picture(), &self.asking());
+            let asks = reading.machine.start(&self.parts.health.view(), &self.asking());
             match self.drive_read(&mut reading, asks).await {
                 // This process was suspended. Only new replies can show the current time.
                 ReadEnd::State(QuorumState::Met) if self.lacks_time(&reading) => {}
@@ -107,9 +107,9 @@ impl Coordinator {
     /// Whether other nodes replied with a value that expires while this node knows no clock but its
     /// own.
     fn lacks_time(&self, reading: &ActiveRead) -> bool {
-        reading.fold.record().is_some_and(|record| record.expires_at_ms().is_some())
+        reading.machine.record().is_some_and(|record| record.expires_at_ms().is_some())
             && !self.parts.clock.is_compared()
-            && reading.fold.copies().iter().any(|(node, _)| *node != self.parts.me)
+            && reading.machine.copies().iter().any(|(node, _)| *node != self.parts.me)
     }
 
     async fn drive_read(
@@ -117,12 +117,12 @@ impl Coordinator {
         reading: &mut ActiveRead,
         asks: SmallVec<[ReadToSend; 4]>,
     ) -> ReadEnd {
-        self.trace_read(&reading.inbox, &reading.fold, &asks);
+        self.trace_read(&reading.inbox, &reading.machine, &asks);
         let mut flight = RequestsInFlight::default();
         self.send_reads(reading, &mut flight, asks);
         let reachability = |n| self.parts.health.reachability(n);
         loop {
-            match reading.fold.state() {
+            match reading.machine.state() {
                 QuorumState::Waiting => {}
                 state => return ReadEnd::State(state),
             }
@@ -132,12 +132,12 @@ impl Coordinator {
                         return ReadEnd::Stale(topology);
                     }
                     Arrival::Answer(tag, reply) => {
-                        let asks = reading.fold.on_answer(tag.from(), reply, &reachability);
-                        steps::count_read(&reading.inbox, &reading.fold, tag);
+                        let asks = reading.machine.on_answer(tag.from(), reply, &reachability);
+                        steps::count_read(&reading.inbox, &reading.machine, tag);
                         asks
                     }
-                    Arrival::Silence(silent) => reading.fold.on_silence(&silent, &reachability),
-                    Arrival::Deadline if reading.fold.on_deadline() == QuorumState::Met => {
+                    Arrival::Silence(silent) => reading.machine.on_silence(&silent, &reachability),
+                    Arrival::Deadline if reading.machine.on_deadline() == QuorumState::Met => {
                         return ReadEnd::State(QuorumState::Met);
                     }
                     Arrival::Deadline => return ReadEnd::TimedOut,
@@ -160,7 +160,7 @@ impl Coordinator {
             if hints {
                 self.metrics.fallback_requests.increment(1);
             }
-            let timeout = match reading.fold.has_spare_replica() {
+            let timeout = match reading.machine.has_spare_replica() {
                 true => self.parts.health.timeout_with_spare(to),
                 false => self.parts.health.timeout(to),
             };
@@ -176,34 +176,36 @@ impl Coordinator {
     /// to a majority before the read returns it. The same holds for an expiry tombstone.
     async fn found(&self, reading: ActiveRead, ring: &Ring) -> Result<ReadResult, Failure> {
         let placement = ring.placement(ring.token(&reading.key).slot());
-        let (mut strict, copies) = (reading.fold.is_strict(), reading.fold.copies());
+        let (mut strict, copies) = (reading.machine.is_strict(), reading.machine.copies());
         // The replies updated the other members' clocks. They are read only if the record expires.
-        let ending = reading.fold.record().filter(|record| record.expires_at_ms().is_some());
+        let ending = reading.machine.record().filter(|record| record.expires_at_ms().is_some());
         let end = ending
-            .and_then(|record| record.end_by(self.parts.clock.middle().earlier, &reading.key));
-        let ends =
-            end.as_ref().or(reading.fold.record()).is_some_and(|record| record.version.is_expiry());
-        let settles = match reading.fold.level() {
+            .and_then(|record| record.end_by(self.parts.clock.median_time().earlier, &reading.key));
+        let ends = end
+            .as_ref()
+            .or(reading.machine.record())
+            .is_some_and(|record| record.version.is_expiry());
+        let settles = match reading.machine.level() {
             Level::One => false,
             Level::Linearizable if ends => false,
-            _ => end.is_some() || reading.fold.needs_repair(),
+            _ => end.is_some() || reading.machine.needs_repair(),
         };
-        if let Some(record) = end.as_ref().or(reading.fold.record()).filter(|_| settles) {
-            if reading.fold.needs_repair() {
+        if let Some(record) = end.as_ref().or(reading.machine.record()).filter(|_| settles) {
+            if reading.machine.needs_repair() {
                 self.metrics.read_repairs.increment(1);
             }
-            let level = if reading.fold.level() == Level::Quorum {
+            let level = if reading.machine.level() == Level::Quorum {
                 Level::Quorum
             } else {
                 Level::Linearizable
             };
-            steps::write_back(&reading.inbox, &reading.fold, record);
+            steps::write_back(&reading.inbox, &reading.machine, record);
             // No replica is known to have the expiry tombstone: the replies had the value.
-            let have = if end.is_some() { SmallVec::new() } else { reading.fold.up_to_date() };
-            let fold = WriteFold::write_back(Arc::clone(placement), level, record, &have);
+            let have = if end.is_some() { SmallVec::new() } else { reading.machine.up_to_date() };
+            let machine = WriteMachine::write_back(Arc::clone(placement), level, record, &have);
             // Boxed, so that the futures of other reads need no memory for it.
             let written = Box::pin(self.write_back(
-                fold,
+                machine,
                 reading.key.clone(),
                 record.clone(),
                 CallKind::ReadRepair,
@@ -216,15 +218,15 @@ impl Coordinator {
             strict &= placement.meets(Level::Quorum, |node| holders.contains(&node));
         }
         let replicas = placement.home_replicas().to_vec();
-        let purged_up_to = reading.fold.purged_up_to();
-        let record = end.or(reading.fold.into_record());
+        let purged_up_to = reading.machine.purged_up_to();
+        let record = end.or(reading.machine.into_record());
         let live = record.as_ref().is_some_and(|record| !record.is_tombstone());
         Ok(ReadResult { record, live, strict, replicas, copies, purged_up_to })
     }
 }
 
 fn read_failure(reading: &ActiveRead, kind: FailureKind) -> Failure {
-    let fold = &reading.fold;
-    let acked = fold.copies().into_iter().map(|(node, _)| node).collect();
-    Failure::with_replies(kind, fold.level(), fold.placement(), acked, fold.failed())
+    let machine = &reading.machine;
+    let acked = machine.copies().into_iter().map(|(node, _)| node).collect();
+    Failure::with_replies(kind, machine.level(), machine.placement(), acked, machine.failed())
 }

@@ -5,7 +5,7 @@
 
 use a3_ports::{ReplicaReply, ReplicaResult};
 use a3_protocol::quorum::{
-    QuorumState, Reachability, ReadFold, ReadToSend, WriteFold, WriteState, WriteToSend,
+    QuorumState, Reachability, ReadMachine, ReadToSend, WriteMachine, WriteState, WriteToSend,
 };
 use a3_protocol::topology::ring::Placement;
 use a3_types::{Level, NodeNum, Record, TraceStepKind};
@@ -23,22 +23,32 @@ impl Coordinator {
         self.trace_skipped(&recorder, placement, to, &[]);
     }
 
-    pub(super) fn trace_read(&self, inbox: &ReplyInbox, fold: &ReadFold, asks: &[ReadToSend]) {
+    pub(super) fn trace_read(
+        &self,
+        inbox: &ReplyInbox,
+        machine: &ReadMachine,
+        asks: &[ReadToSend],
+    ) {
         let Some(round) = inbox.round() else { return };
         let to: Vec<NodeNum> = asks.iter().map(|ask| ask.to).collect();
-        round.recorder().note("read", &requirement(fold.placement(), fold.level()));
-        self.trace_skipped(round.recorder(), fold.placement(), &to, &[]);
+        round.recorder().note("read", &requirement(machine.placement(), machine.level()));
+        self.trace_skipped(round.recorder(), machine.placement(), &to, &[]);
     }
 
-    pub(super) fn trace_write(&self, inbox: &ReplyInbox, fold: &WriteFold, asks: &[WriteToSend]) {
+    pub(super) fn trace_write(
+        &self,
+        inbox: &ReplyInbox,
+        machine: &WriteMachine,
+        asks: &[WriteToSend],
+    ) {
         let Some(round) = inbox.round() else { return };
         let recipient = |ask: &WriteToSend| match ask {
             WriteToSend::Write { to } | WriteToSend::Hint { to, .. } => *to,
         };
         let to: Vec<NodeNum> = asks.iter().map(recipient).collect();
-        let have: Vec<NodeNum> = fold.acked().collect();
-        round.recorder().note("write", &requirement(fold.placement(), fold.level()));
-        self.trace_skipped(round.recorder(), fold.placement(), &to, &have);
+        let have: Vec<NodeNum> = machine.acked().collect();
+        round.recorder().note("write", &requirement(machine.placement(), machine.level()));
+        self.trace_skipped(round.recorder(), machine.placement(), &to, &have);
     }
 
     /// Records why the other home replicas get no request. Those in `have` have the record.
@@ -65,47 +75,47 @@ impl Coordinator {
     }
 }
 
-/// Records whether a reply counts, after the fold has seen it.
-pub(super) fn count_read(inbox: &ReplyInbox, fold: &ReadFold, tag: RequestTag) {
+/// Records whether a reply counts, after the state machine has seen it.
+pub(super) fn count_read(inbox: &ReplyInbox, machine: &ReadMachine, tag: RequestTag) {
     let Some(round) = inbox.round() else { return };
-    let copies = fold.copies();
+    let copies = machine.copies();
     if copies.iter().any(|(node, _)| *node == tag.from()) {
-        let needed = fold.placement().needed(fold.level());
-        round.counted(tag.pack(), copies.len(), needed, fold.state() == QuorumState::Met);
+        let needed = machine.placement().needed(machine.level());
+        round.counted(tag.pack(), copies.len(), needed, machine.state() == QuorumState::Met);
     } else {
         round.uncounted(tag.pack());
     }
 }
 
-/// Records whether a reply of the current round counts, after the fold has seen it.
+/// Records whether a reply of the current round counts, after the state machine has seen it.
 pub(super) fn count_write(
     inbox: &ReplyInbox,
-    fold: &WriteFold,
+    machine: &WriteMachine,
     tag: RequestTag,
     reply: &ReplicaResult,
 ) {
     let Some(round) = inbox.round() else { return };
     let counts = match tag {
         RequestTag::Hint { counted, .. } => counted && matches!(reply, Ok(ReplicaReply::Hinted)),
-        _ => fold.acked().any(|node| node == tag.from()),
+        _ => machine.acked().any(|node| node == tag.from()),
     };
     if counts {
-        let needed = fold.placement().needed(fold.level());
-        round.counted(tag.pack(), fold.copies(), needed, fold.state() == WriteState::Met);
+        let needed = machine.placement().needed(machine.level());
+        round.counted(tag.pack(), machine.copies(), needed, machine.state() == WriteState::Met);
     } else {
         round.uncounted(tag.pack());
     }
 }
 
 /// Records why a read writes this record before it returns.
-pub(super) fn write_back(inbox: &ReplyInbox, fold: &ReadFold, record: &Record) {
+pub(super) fn write_back(inbox: &ReplyInbox, machine: &ReadMachine, record: &Record) {
     let Some(round) = inbox.round() else { return };
-    if fold.record().is_none_or(|found| found.version != record.version) {
+    if machine.record().is_none_or(|found| found.version != record.version) {
         return round
             .recorder()
             .note("expiry", "the value has expired: a majority gets its tombstone");
     }
-    let (newest, older): (Vec<_>, Vec<_>) = fold
+    let (newest, older): (Vec<_>, Vec<_>) = machine
         .copies()
         .into_iter()
         .partition(|(_, copy)| copy.is_some_and(|copy| copy.order() == record.order()));

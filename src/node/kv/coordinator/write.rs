@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use a3_ports::{CallKind, PeerError, ReplicaReply};
-use a3_protocol::quorum::{WriteFold, WriteState, WriteToSend};
+use a3_protocol::quorum::{WriteMachine, WriteState, WriteToSend};
 use a3_protocol::topology::consensus;
 use a3_protocol::topology::ring::Ring;
 use a3_types::limits::{SMALL_VALUE_BYTES_MAX, transfer_time};
@@ -88,17 +88,17 @@ impl Coordinator {
             .map_err(not_applied)?;
         let placement = ring.placement(ring.token(&put.key).slot());
         let mut writing = self.late_replies.track(ActiveWrite {
-            fold: match put.level {
+            machine: match put.level {
                 Level::Linearizable => {
-                    WriteFold::ordered(Arc::clone(placement), version, before.live)
+                    WriteMachine::ordered(Arc::clone(placement), version, before.live)
                 }
-                level => WriteFold::plain(Arc::clone(placement), level, version),
+                level => WriteMachine::plain(Arc::clone(placement), level, version),
             },
             record: Record::seal(
                 &put.key,
                 version,
                 version.hlc,
-                put.content.written_at(|| self.parts.clock.middle().later),
+                put.content.written_at(|| self.parts.clock.median_time().later),
             ),
             key: put.key,
             kind: CallKind::Client,
@@ -109,9 +109,9 @@ impl Coordinator {
             trace: trace::current(),
         });
         if trace::wanted() {
-            debug_log::write(self.parts.me, &writing.key, version, &writing.fold.replicas());
+            debug_log::write(self.parts.me, &writing.key, version, &writing.machine.replicas());
         }
-        let asks = writing.fold.start(&self.asking());
+        let asks = writing.machine.start(&self.asking());
         let end = self.drive(&mut writing, asks).await;
         let result = self.finish(&mut writing, ring, end).await;
         let failure =
@@ -127,7 +127,7 @@ impl Coordinator {
         mut ring: Arc<Ring>,
         mut end: WriteEnd,
     ) -> Result<Receipt, Failure> {
-        let (level, mut turn) = (writing.fold.level(), None);
+        let (level, mut permit) = (writing.machine.level(), None);
         loop {
             match end {
                 WriteEnd::Stale(topology) => {
@@ -146,15 +146,15 @@ impl Coordinator {
                     let version = stamped.map_err(|kind| self.failure(writing, kind))?;
                     writing.record = writing.record.with_version(&writing.key, version);
                     writing.round += 1;
-                    let asks = writing.fold.restart(version, &self.asking());
+                    let asks = writing.machine.restart(version, &self.asking());
                     end = self.drive(writing, asks).await;
                 }
                 WriteEnd::State(WriteState::Met) => return Ok(receipt(writing, level)),
-                WriteEnd::State(_) if waits_for_room(writing) => {
-                    if !self.crowding.wait(&mut turn, writing.deadline).await {
+                WriteEnd::State(_) if waits_out_overload(writing) => {
+                    if !self.backpressure.wait(&mut permit, writing.deadline).await {
                         return Err(self.fail_write(writing, false));
                     }
-                    let asks = writing.fold.ask_overloaded_again();
+                    let asks = writing.machine.ask_overloaded_again();
                     end = self.drive(writing, asks).await;
                 }
                 WriteEnd::State(_) | WriteEnd::TimedOut => {
@@ -171,7 +171,7 @@ impl Coordinator {
         let slot = ring.token(&writing.key).slot();
         let placement = ring.placement(slot);
         let void = consensus::discounted_acks(older.topology(), ring.topology(), slot);
-        let asks = writing.fold.move_to(Arc::clone(placement), &void, &self.asking());
+        let asks = writing.machine.move_to(Arc::clone(placement), &void, &self.asking());
         self.drive(writing, asks).await
     }
 
@@ -182,7 +182,7 @@ impl Coordinator {
     /// No majority acknowledged the record in time. Some replicas may have it.
     pub(crate) async fn write_back(
         &self,
-        fold: WriteFold,
+        machine: WriteMachine,
         key: Key,
         record: Record,
         kind: CallKind,
@@ -190,7 +190,7 @@ impl Coordinator {
         deadline: Instant,
     ) -> Result<Vec<NodeNum>, Failure> {
         let writing = ActiveWrite {
-            fold,
+            machine,
             key,
             record,
             kind,
@@ -201,26 +201,26 @@ impl Coordinator {
             trace: trace::current(),
         };
         let mut writing = self.late_replies.track(writing);
-        let asks = writing.fold.start(&self.asking());
+        let asks = writing.machine.start(&self.asking());
         match self.drive(&mut writing, asks).await {
-            WriteEnd::State(WriteState::Met) => Ok(writing.fold.acked().collect()),
+            WriteEnd::State(WriteState::Met) => Ok(writing.machine.acked().collect()),
             WriteEnd::TimedOut => Err(self.failure(&writing, FailureKind::TimedOut)),
             WriteEnd::State(_) => Err(self.failure(&writing, FailureKind::Unavailable)),
             WriteEnd::Stale(topology) => {
                 // The caller starts again under the newer topology.
-                self.parts.adopt_for(topology, writing.fold.level(), deadline).await?;
+                self.parts.adopt_for(topology, writing.machine.level(), deadline).await?;
                 Err(self.failure(&writing, FailureKind::Unavailable))
             }
         }
     }
 
     async fn drive(&self, writing: &mut ActiveWrite, asks: SmallVec<[WriteToSend; 4]>) -> WriteEnd {
-        self.trace_write(&writing.inbox, &writing.fold, &asks);
+        self.trace_write(&writing.inbox, &writing.machine, &asks);
         let mut flight = RequestsInFlight::default();
         self.send_write(writing, &mut flight, asks);
         let reachability = |n| self.parts.health.reachability(n);
         loop {
-            match writing.fold.state() {
+            match writing.machine.state() {
                 WriteState::Waiting => {}
                 state => return WriteEnd::State(state),
             }
@@ -230,7 +230,7 @@ impl Coordinator {
                         return WriteEnd::Stale(topology);
                     }
                     Arrival::Answer(tag, reply) => writing.on_answer(tag, &reply, &reachability),
-                    Arrival::Silence(silent) => writing.fold.on_silence(&silent, &reachability),
+                    Arrival::Silence(silent) => writing.machine.on_silence(&silent, &reachability),
                     Arrival::Deadline => return WriteEnd::TimedOut,
                 };
             self.send_write(writing, &mut flight, asks);
@@ -256,7 +256,7 @@ impl Coordinator {
                 }
             };
             flight.sent(to, now, self.parts.health.timeout(to) + for_size);
-            debug_log::sent(to, target, &writing.key, writing.fold.version());
+            debug_log::sent(to, target, &writing.key, writing.machine.version());
             writing.send(&*self.parts.peers, ask, Some(writing.deadline));
         }
     }
@@ -264,7 +264,7 @@ impl Coordinator {
     fn fail_write(&self, writing: &mut ActiveWrite, timed_out: bool) -> Failure {
         // A reply that has already arrived may make the outcome definite.
         self.late_replies.drain(writing);
-        let kind = match (timed_out, writing.fold.disks_full()) {
+        let kind = match (timed_out, writing.machine.disks_full()) {
             (_, true) => FailureKind::DiskFull,
             (true, false) => FailureKind::TimedOut,
             (false, false) => FailureKind::Unavailable,
@@ -279,37 +279,38 @@ impl Coordinator {
     }
 
     fn failure(&self, writing: &ActiveWrite, kind: FailureKind) -> Failure {
-        let fold = &writing.fold;
-        let outcome = match (fold.majority_acked(), fold.maybe_stored()) {
+        let machine = &writing.machine;
+        let outcome = match (machine.majority_acked(), machine.maybe_stored()) {
             (true, _) => Outcome::Applied,
             (false, true) => Outcome::Unknown,
             (false, false) => Outcome::NotApplied,
         };
-        let (acked, failed) = (fold.acked().collect(), fold.failed());
+        let (acked, failed) = (machine.acked().collect(), machine.failed());
         Failure {
             outcome: Some(outcome),
-            ..Failure::with_replies(kind, fold.level(), fold.placement(), acked, failed)
+            ..Failure::with_replies(kind, machine.level(), machine.placement(), acked, failed)
         }
     }
 }
 
 /// Whether a failed write is sent again. One large value can fill the link to a replica, so a full
-/// link is no sign of overload. A small write fails at once, because repeats would add to the load.
-fn waits_for_room(writing: &ActiveWrite) -> bool {
-    writing.record.content_bytes() > SMALL_VALUE_BYTES_MAX && writing.fold.lacks_only_room()
+/// link is no sign of overload. A small write fails at once, because retries would add to the load.
+fn waits_out_overload(writing: &ActiveWrite) -> bool {
+    writing.record.content_bytes() > SMALL_VALUE_BYTES_MAX
+        && writing.machine.failed_only_from_overload()
 }
 
 fn receipt(writing: &ActiveWrite, level: Level) -> Receipt {
-    let fold = &writing.fold;
-    let acked: Vec<NodeNum> = fold.acked().collect();
+    let machine = &writing.machine;
+    let acked: Vec<NodeNum> = machine.acked().collect();
     Receipt {
         value: None,
-        version: fold.version(),
+        version: machine.version(),
         level,
-        replicas: fold.replicas(),
-        hinted: fold.hinted().collect(),
-        strict: fold.is_strict(),
-        created: fold.is_new(),
+        replicas: machine.replicas(),
+        hinted: machine.hinted().collect(),
+        strict: machine.is_strict(),
+        created: machine.is_new(),
         expires_at_ms: writing.record.expires_at_ms(),
         acked,
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::{Refusal, log};
-use a3_protocol::peers::middle_clock::MiddleTime;
+use a3_protocol::peers::median_clock::MedianTime;
 use a3_protocol::quorum::ImportVerdict;
 use a3_protocol::replica::too_far_ahead;
 use a3_types::{ClusterId, Condition, Content, Edit, EntityTags, Hlc, Key, Level, Record, Ttl};
@@ -158,7 +158,7 @@ impl Node {
         line: &ImportLine,
         options: Options,
     ) -> Result<LineWrite, LineResult> {
-        let now = self.parts.clock.middle();
+        let now = self.parts.clock.median_time();
         let new_write = |content| LineWrite::New(content, None);
         match &line.entry {
             ImportEntry::New { content, expires_at_ms } => {
@@ -237,7 +237,7 @@ fn surely_written_by(record: &Record) -> Hlc {
 }
 
 /// Converts a record into a new one, which keeps the remaining time until its expiry.
-fn restamped(content: Content, now: MiddleTime) -> Result<NewContent, LineResult> {
+fn restamped(content: Content, now: MedianTime) -> Result<NewContent, LineResult> {
     let expires_at_ms = content.expires_at_ms();
     new_content(NewContent::of(content, None), expires_at_ms, now)
 }
@@ -246,7 +246,7 @@ fn restamped(content: Content, now: MiddleTime) -> Result<NewContent, LineResult
 fn new_content(
     mut content: NewContent,
     expires_at_ms: Option<u64>,
-    now: MiddleTime,
+    now: MedianTime,
 ) -> Result<NewContent, LineResult> {
     if let (NewContent::Value { ttl, .. }, Some(at)) = (&mut content, expires_at_ms) {
         if at <= now.earlier.ms() {
@@ -266,11 +266,11 @@ mod tests {
 
     use super::*;
 
-    fn at(earlier_ms: u64) -> MiddleTime {
-        MiddleTime { earlier: Hlc::from_ms(earlier_ms), later: Hlc::from_ms(100) }
+    fn at(earlier_ms: u64) -> MedianTime {
+        MedianTime { earlier: Hlc::from_ms(earlier_ms), later: Hlc::from_ms(100) }
     }
 
-    fn ttl_of(expires_at_ms: Option<u64>, now: MiddleTime) -> Result<Option<u64>, LineResult> {
+    fn ttl_of(expires_at_ms: Option<u64>, now: MedianTime) -> Result<Option<u64>, LineResult> {
         let content = NewContent::value("v");
         new_content(content, expires_at_ms, now).map(|content| match content {
             NewContent::Value { ttl, .. } => ttl.map(Ttl::ms),

@@ -106,7 +106,7 @@ async fn message_is_stored_as_one_batch_and_advances_the_clock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn values_expire_in_the_store_by_the_middle_clock() {
+async fn values_expire_in_the_store_by_the_median_clock() {
     let world = world(Some(5));
     let key = world.key(true, None);
     world.wall.set(WALL + 3_600_000);

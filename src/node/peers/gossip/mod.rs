@@ -1,12 +1,13 @@
 //! Membership by gossip: the driver of [`protocol::peers::gossip`](a3_protocol::peers::gossip).
 //!
-//! It passes packets and timers to the fold, and never stops announcing this node to its seeds and
-//! to one remembered address. It fetches the infos of other nodes. It reports the members'
-//! addresses to the mesh, their liveness to the coordinator, and both to `shared::directory`.
+//! It passes packets and timers to the state machine, and never stops announcing this node to its
+//! seeds and to one remembered address. It fetches the infos of other nodes. It reports the
+//! members' addresses to the mesh, their liveness to the coordinator, and both to
+//! `shared::directory`.
 //!
 //! Invariants:
 //! - Only instances that the topology lists are reported. Others may gossip, but do not count.
-//! - The fold's changes are reported in their order, because this happens under its lock.
+//! - The state machine's changes are reported in their order, because this happens under its lock.
 //! - Gossip changes no ring, and stores only addresses to try after a restart.
 
 mod announce;
@@ -62,7 +63,7 @@ struct Machine {
     timers: BTreeMap<(Instant, u64), Timer>,
     /// Distinguishes timers of the same instant.
     timer_count: u64,
-    /// Set by [`Gossip::leave`]. Otherwise the fold would rejoin at the next packet.
+    /// Set by [`Gossip::leave`]. Otherwise the state machine would rejoin at the next packet.
     left: bool,
     /// Members that gossip has not reported yet, and since when.
     unseen: BTreeMap<NodeNum, Instant>,
@@ -171,7 +172,7 @@ impl Gossip {
         timeout(self.parts.options.gossip_interval.min(LEAVE_WAIT), join_all(sends)).await.ok();
     }
 
-    /// Runs one step of the fold, and everything that follows from it.
+    /// Runs one step of the state machine, and everything that follows from it.
     fn step(&self, act: impl FnOnce(&mut Membership) -> Effects) {
         let packets = {
             let mut machine = self.machine.lock();
@@ -226,7 +227,7 @@ impl Gossip {
         }));
     }
 
-    /// Sends a packet. A lost packet is no error: the fold notices the missing reply.
+    /// Sends a packet. A lost packet is no error: the state machine notices the missing reply.
     fn send(&self, to: &str, packet: Bytes) -> impl Future<Output = ()> + Send + use<> {
         self.sent.increment(1);
         let timeout = self.parts.options.gossip_interval;

@@ -22,7 +22,7 @@ impl AntiEntropy {
         slots: SlotSet,
         up_to: Hlc,
     ) -> Result<SlotSet, RoundError> {
-        let _turn = self.turn.lock().await;
+        let _exclusive = self.exclusive.lock().await;
         self.check(peer)?;
         let progress = OperationProgress::default();
         let task = RoundTask { up_to: Some((up_to, slots)), ..RoundTask::new(peer, &progress) };

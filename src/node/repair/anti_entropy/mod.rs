@@ -40,7 +40,7 @@ use a3_types::limits::{NAMES_BYTES_MAX, NAMES_MAX};
 use a3_types::text::counted;
 use a3_types::{CompareDepth, Epoch, Key, NodeNum, PairConvergence};
 use futures_util::stream::{self, StreamExt};
-use tokio::sync::{Mutex as TurnLock, Semaphore};
+use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::parts::NodeParts;
@@ -85,7 +85,7 @@ pub enum RoundError {
 pub struct AntiEntropy {
     parts: NodeParts,
     /// Held by the round that changes data.
-    turn: TurnLock<()>,
+    exclusive: AsyncMutex<()>,
     comparisons: Semaphore,
     /// When the last scrub ended, in Unix milliseconds, or 0.
     scrubbed_ms: AtomicU64,
@@ -99,7 +99,7 @@ impl AntiEntropy {
     pub fn new(parts: &NodeParts) -> Arc<Self> {
         Arc::new(Self {
             parts: parts.clone(),
-            turn: TurnLock::new(()),
+            exclusive: AsyncMutex::new(()),
             comparisons: Semaphore::new(COMPARISONS_AT_ONCE),
             scrubbed_ms: AtomicU64::new(0),
             history: AgreementHistory::default(),
@@ -220,7 +220,7 @@ impl AntiEntropy {
     }
 
     async fn run_exclusive(&self, task: &RoundTask<'_>) -> Result<PairConvergence, RoundError> {
-        let _turn = self.turn.lock().await;
+        let _exclusive = self.exclusive.lock().await;
         self.check(task.peer)?;
         self.round(task).await
     }

@@ -251,7 +251,7 @@ impl AntiEntropy {
         leaves: &[Leaf],
         newest: &NewestRecords,
     ) -> Result<(), RoundError> {
-        let _turn = self.turn.lock().await;
+        let _exclusive = self.exclusive.lock().await;
         let progress = OperationProgress::default();
         let task = RoundTask { newest: Some(newest), ..RoundTask::new(peer, &progress) };
         self.exchange_these(&task, slot, leaves).await

@@ -59,9 +59,11 @@ impl AntiEntropy {
         let holdings = self.parts.store.leaf_contents(slot, leaves).await.map_err(refused)?;
         let found = match up_to {
             Some(up_to) => hashtree::differences_up_to(&held, &holdings.intact, up_to),
-            None => {
-                hashtree::differences(&held, &holdings.intact, self.parts.clock.middle().later.ms())
-            }
+            None => hashtree::differences(
+                &held,
+                &holdings.intact,
+                self.parts.clock.median_time().later.ms(),
+            ),
         };
         let served = self.parts.served.total();
         let serving = self.served_before.swap(served, Ordering::Relaxed) != served;

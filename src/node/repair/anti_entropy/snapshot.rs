@@ -4,7 +4,7 @@ use a3_ports::Store;
 use a3_protocol::repair::hashtree::SlotSums;
 use a3_types::{HashSum, Slot};
 
-/// The store's hashes as the fold reads them. Those of the slots are from its creation.
+/// The store's hashes as the state machine reads them. Those of the slots are from its creation.
 pub(super) struct HashTreeSnapshot<'a> {
     store: &'a dyn Store,
     slots: Vec<Option<HashSum>>,

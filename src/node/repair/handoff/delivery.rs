@@ -59,7 +59,7 @@ pub(super) struct HintDelivery<'a> {
     pub(super) direct: bool,
     /// Replicas that accept nothing at the moment.
     rejecting: BTreeSet<NodeNum>,
-    /// Replicas without room for values. They still take tombstones, and need them most.
+    /// Replicas without space for values. They still take tombstones, and need them most.
     full: BTreeSet<NodeNum>,
     pub(super) result: DeliveryResult,
 }

@@ -1,6 +1,6 @@
 //! The ages of timestamps: which of them are old enough to be sealed or purged.
 //!
-//! A timestamp is as old as the middle clock says. While the hybrid clock is ahead of the time, no
+//! A timestamp is as old as the median clock says. While the hybrid clock is ahead of the time, no
 //! timestamp would get old that way. So each attempt then records a timestamp that every member has
 //! passed, and the age of that timestamp counts from this moment.
 //!
@@ -37,7 +37,8 @@ impl PassedTimestamps {
 impl Purge {
     /// Returns the limit up to which timestamps have at least this age.
     pub(super) fn older_than(&self, age_ms: u64) -> Hlc {
-        let by_time = Hlc::from_ms(self.parts.clock.middle().earlier.ms().saturating_sub(age_ms));
+        let by_time =
+            Hlc::from_ms(self.parts.clock.median_time().earlier.ms().saturating_sub(age_ms));
         let passed = self.passed.lock();
         let then = passed.now_ms().checked_sub(age_ms);
         then.map_or(by_time, |then| passed.timeline.reading_at(then).max(by_time))
@@ -48,13 +49,13 @@ impl Purge {
         let kept_ms = self.parts.options.results_kept.as_millis() as u64;
         let in_flight_ms = seal_age_ms(self.grace_ms(), self.parts.clock.skew_max_ms());
         let promised_up_to = self.older_than(kept_ms + in_flight_ms);
-        RegisterAge { now: self.parts.clock.middle().earlier, promised_up_to }
+        RegisterAge { now: self.parts.clock.median_time().earlier, promised_up_to }
     }
 
     /// Records a timestamp that every member has passed, if the hybrid clock is ahead.
     pub(super) async fn record_passed(&self, ring: &Ring) {
         let (clock, topology) = (&self.parts.clock, ring.topology());
-        let ahead_ms = clock.last().ms().saturating_sub(clock.middle().earlier.ms());
+        let ahead_ms = clock.last().ms().saturating_sub(clock.median_time().earlier.ms());
         if Duration::from_millis(ahead_ms) <= self.look_every()
             || topology.features < Features::PURGE_WHILE_AHEAD
             || !topology.members.iter().all(|member| self.parts.health.is_reachable(member.node))

@@ -29,7 +29,7 @@ use a3_protocol::repair::purge::CompleteFloors;
 use a3_protocol::topology::ring::Ring;
 use a3_types::{DropRequest, Epoch, Features, NodeNum, PurgeReply, PurgeStatus, PurgeStep, Slot};
 use parking_lot::Mutex;
-use tokio::sync::Mutex as TurnLock;
+use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::{Instant, sleep_until};
 
 use super::anti_entropy::AntiEntropy;
@@ -61,7 +61,7 @@ pub struct Purge {
     replica: Arc<Replica>,
     conditional: Arc<ConditionalWrites>,
     anti_entropy: Arc<AntiEntropy>,
-    turn: TurnLock<()>,
+    exclusive: AsyncMutex<()>,
     complete: Mutex<CompleteFloors>,
     passed: Mutex<PassedTimestamps>,
     /// The tombstones that some replicas may not have dropped yet, and the epoch of the floors.
@@ -82,7 +82,7 @@ impl Purge {
             replica: Arc::clone(replica),
             conditional: Arc::clone(conditional),
             anti_entropy: Arc::clone(anti_entropy),
-            turn: TurnLock::new(()),
+            exclusive: AsyncMutex::new(()),
             complete: Mutex::default(),
             passed: Mutex::new(PassedTimestamps::new()),
             pending_drops: Mutex::default(),
@@ -146,7 +146,7 @@ impl Purge {
 
     /// Makes one attempt, and stores the members that block it.
     async fn run_once(&self) {
-        let _turn = self.turn.lock().await;
+        let _exclusive = self.exclusive.lock().await;
         let waiting_for = match (self.blocked_reason(), self.parts.routing.ring()) {
             (_, None) => return,
             (reason, Some(ring)) => match reason.or_else(|| moving(&ring)) {

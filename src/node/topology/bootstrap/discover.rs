@@ -67,7 +67,7 @@ impl Bootstrap {
         Ok(None)
     }
 
-    /// Adds one reply to the fold. Returns the topology if the reply contains one.
+    /// Adds one reply to the state machine. Returns the topology if the reply contains one.
     fn handle_reply(
         &self,
         address: &str,

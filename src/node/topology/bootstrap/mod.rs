@@ -1,9 +1,9 @@
 //! The first start: from a data directory to an active topology.
 //!
 //! The driver of [`protocol::topology::bootstrap`](a3_protocol::topology::bootstrap). It
-//! announces the node to its seeds and to every node that they name. When the fold is ready, it
-//! proposes a topology. It also answers others, even long after its own start: a late node gets the
-//! topology here.
+//! announces the node to its seeds and to every node that they name. When the state machine is
+//! ready, it proposes a topology. It also answers others, even long after its own start: a late
+//! node gets the topology here.
 //!
 //! Invariants:
 //! - A topology is on disk before it is activated, and a proposal before it is accepted.
@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::{Announcement, PeerError, PeerReply, PeerRequest, StoreError, log};
-use a3_protocol::topology::bootstrap::{self, BootstrapConflict, BootstrapFold, JoinMode};
+use a3_protocol::topology::bootstrap::{self, BootstrapConflict, BootstrapMachine, JoinMode};
 use a3_types::{ClusterId, Hlc, Identity, NodeNum, Slot, Topology};
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
@@ -60,7 +60,7 @@ pub enum BootstrapError {
 
 #[derive(Debug)]
 struct BootstrapState {
-    gathering: BootstrapFold,
+    gathering: BootstrapMachine,
     /// Whether the stored proposal was read. Nothing may be accepted before.
     loaded: bool,
     /// The proposal that this instance has accepted.
@@ -98,7 +98,7 @@ impl Bootstrap {
             features: options.features_offered(),
         };
         let state = BootstrapState {
-            gathering: BootstrapFold::new(me.clone()),
+            gathering: BootstrapMachine::new(me.clone()),
             loaded: false,
             accepted: None,
             unaccepted: None,

@@ -1,4 +1,5 @@
-//! The import fold: writes one record to all home replicas, under the version that it already has.
+//! The import state machine: writes one record to all home replicas, under the version that it
+//! already has.
 //!
 //! An import is never restamped: newer rows and purge floors decide whether the record is stored. A
 //! record from an export may be years old, so it needs rules that other writes do not need:
@@ -23,9 +24,9 @@
 //! - **Purged records stay deleted.** A floor covers a record by its version and the time of its
 //!   write. All home replicas have the same floor, except while it is being raised. Then some may
 //!   store the record and others reject it, and anti-entropy cannot repair this difference. So the
-//!   fold waits for *all* home replicas that reply within their timeouts. One replica may reject a
-//!   record that another one, without a value, has just stored. Then the result is *older* with
-//!   `take_back` ([`ImportVerdict::Older`]), and the driver writes a newer tombstone over the
+//!   state machine waits for *all* home replicas that reply within their timeouts. One replica may
+//!   reject a record that another one, without a value, has just stored. Then the result is *older*
+//!   with `take_back` ([`ImportVerdict::Older`]), and the driver writes a newer tombstone over the
 //!   record. No floor covers this tombstone, and every later write supersedes it. Records from
 //!   before the import are never removed, but those of its earlier attempts are
 //!   ([`ImportTerms::planted`]).
@@ -152,7 +153,7 @@ fn rejection(reply: &Reply<ImportReply>) -> Option<Refusal> {
 
 /// The state of the import of one record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ImportFold {
+pub struct ImportMachine {
     homes: Replies<ImportReply>,
     hints: WriteHints,
     version: Version,
@@ -161,7 +162,7 @@ pub struct ImportFold {
     terms: ImportTerms,
 }
 
-impl ImportFold {
+impl ImportMachine {
     pub fn new(placement: Arc<Placement>, record: &Record, terms: ImportTerms) -> Self {
         let (version, checksum, tombstone) =
             (record.version, record.checksum, record.is_tombstone());

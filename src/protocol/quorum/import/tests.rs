@@ -1,9 +1,9 @@
-//! Tests of the import fold.
+//! Tests of the import state machine.
 
 use a3_types::{Floor, PeerError, Record, Refusal, ReplicaReply, ReplicaResult};
 use proptest::prelude::*;
 
-use super::{HINTED_AGE_MS_MAX, ImportFold, ImportState, ImportTerms, ImportVerdict};
+use super::{HINTED_AGE_MS_MAX, ImportMachine, ImportState, ImportTerms, ImportVerdict};
 use crate::quorum::WriteToSend;
 use crate::quorum::testing::*;
 
@@ -55,13 +55,13 @@ fn of(answers: &[ReplicaResult]) -> ImportState {
 
 fn on_terms(answers: &[ReplicaResult], terms: ImportTerms) -> ImportState {
     let homes: Vec<u16> = (1..=answers.len() as u16).collect();
-    let mut fold = ImportFold::new(placement(&[&homes], &[]), &old(), terms);
-    assert_eq!(fold.start(&all_up).len(), answers.len());
+    let mut machine = ImportMachine::new(placement(&[&homes], &[]), &old(), terms);
+    assert_eq!(machine.start(&all_up).len(), answers.len());
     for (home, answer) in homes.iter().zip(answers) {
-        assert_eq!(fold.state(), ImportState::Waiting);
-        assert!(fold.on_write(n(*home), answer, &all_up).is_empty());
+        assert_eq!(machine.state(), ImportState::Waiting);
+        assert!(machine.on_write(n(*home), answer, &all_up).is_empty());
     }
-    fold.state()
+    machine.state()
 }
 
 #[test]
@@ -125,12 +125,12 @@ fn import_reports_other_content_of_the_same_version() {
         );
         assert_eq!(of(&[other.clone(), lost(), lost()]), ImportState::Failed);
         // No hint is left.
-        let mut fold = ImportFold::new(placement(&[&[1, 2, 3]], &[4]), &old(), LATELY);
-        fold.start(&all_up);
+        let mut machine = ImportMachine::new(placement(&[&[1, 2, 3]], &[4]), &old(), LATELY);
+        machine.start(&all_up);
         for (node, answer) in [(3, other), (1, fresh()), (2, lost())] {
-            assert!(fold.on_write(n(node), &answer, &all_up).is_empty(), "{answer:?}");
+            assert!(machine.on_write(n(node), &answer, &all_up).is_empty(), "{answer:?}");
         }
-        assert_eq!(fold.state(), ImportState::Differs);
+        assert_eq!(machine.state(), ImportState::Differs);
     }
     // Two tombstones of one version are the same deletion, even with different times. A value under
     // that version is not.
@@ -138,14 +138,14 @@ fn import_reports_other_content_of_the_same_version() {
     let later =
         Record::seal(&key(), tombstone.version, a3_types::Hlc(99), tombstone.content.clone());
     let of_tombstone = |by: &Record| {
-        let mut fold = ImportFold::new(placement(&[&[1]], &[]), &tombstone, LATELY);
-        fold.start(&all_up);
-        fold.on_write(
+        let mut machine = ImportMachine::new(placement(&[&[1]], &[]), &tombstone, LATELY);
+        machine.start(&all_up);
+        machine.on_write(
             n(1),
             &Ok(ReplicaReply::Superseded { by: a3_types::RecordSummary::of(by, later.written) }),
             &all_up,
         );
-        fold.state()
+        machine.state()
     };
     assert_eq!(of_tombstone(&later), ImportState::Decided(ImportVerdict::Unchanged));
     assert_eq!(of_tombstone(&old()), ImportState::Differs);
@@ -174,10 +174,10 @@ fn record_of_an_earlier_attempt_is_removed_too() {
 fn old_record_needs_a_majority_of_its_home_replicas() {
     let old_one = ImportTerms::default();
     let away = down(&[2]);
-    let mut fold = ImportFold::new(placement(&[&[1, 2]], &[3]), &old(), old_one);
-    fold.start(&away);
-    assert!(fold.on_write(n(1), &fresh(), &away).is_empty());
-    assert_eq!(fold.state(), ImportState::Failed);
+    let mut machine = ImportMachine::new(placement(&[&[1, 2]], &[3]), &old(), old_one);
+    machine.start(&away);
+    assert!(machine.on_write(n(1), &fresh(), &away).is_empty());
+    assert_eq!(machine.state(), ImportState::Failed);
     let written = a3_types::Hlc::from_ms(500);
     assert!(ImportTerms::at(written, 500 + HINTED_AGE_MS_MAX, false).hints);
     assert!(!ImportTerms::at(written, 501 + HINTED_AGE_MS_MAX, false).hints);
@@ -194,34 +194,34 @@ fn permanent_rejection_by_a_majority_ends_the_import() {
         ImportState::Failed
     );
     let full = refused(Refusal::DiskFull);
-    let mut fold = ImportFold::new(placement(&[&[1, 2]], &[]), &old(), LATELY);
-    fold.start(&all_up);
-    assert!(!fold.disks_full());
-    fold.on_write(n(1), &full, &all_up);
-    fold.on_write(n(2), &fresh(), &all_up);
-    assert!(fold.disks_full() && fold.has_stored());
+    let mut machine = ImportMachine::new(placement(&[&[1, 2]], &[]), &old(), LATELY);
+    machine.start(&all_up);
+    assert!(!machine.disks_full());
+    machine.on_write(n(1), &full, &all_up);
+    machine.on_write(n(2), &fresh(), &all_up);
+    assert!(machine.disks_full() && machine.has_stored());
     assert_eq!(
-        (fold.state(), fold.acked(), fold.failed().len()),
+        (machine.state(), machine.acked(), machine.failed().len()),
         (ImportState::Failed, vec![n(2)], 1)
     );
 }
 
 #[test]
 fn import_waits_for_all_replicas_except_silent_ones() {
-    let mut fold = ImportFold::new(placement(&[&[1, 2, 3]], &[4]), &old(), LATELY);
-    fold.start(&all_up);
+    let mut machine = ImportMachine::new(placement(&[&[1, 2, 3]], &[4]), &old(), LATELY);
+    machine.start(&all_up);
     for node in [1, 2] {
-        fold.on_write(n(node), &fresh(), &all_up);
+        machine.on_write(n(node), &fresh(), &all_up);
     }
-    assert_eq!(fold.state(), ImportState::Waiting, "the third may be below its floor");
-    let mut late = fold.clone();
+    assert_eq!(machine.state(), ImportState::Waiting, "the third may be below its floor");
+    let mut late = machine.clone();
     late.on_write(n(3), &below(), &all_up);
     assert_eq!(late.state(), ImportState::Decided(ImportVerdict::Older { take_back: true }));
     assert!(
-        fold.on_silence(&[n(3)], &all_up).is_empty(),
+        machine.on_silence(&[n(3)], &all_up).is_empty(),
         "a majority has the record, so no hint is sent"
     );
-    assert_eq!(fold.state(), ImportState::Decided(ImportVerdict::Stored));
+    assert_eq!(machine.state(), ImportState::Decided(ImportVerdict::Stored));
 }
 
 #[test]
@@ -231,60 +231,60 @@ fn hint_is_sent_only_after_a_home_replica_has_the_record() {
     for (answer, hinted) in
         [(fresh(), true), (over(), true), (same(), true), (greater(), false), (below(), false)]
     {
-        let mut fold = ImportFold::new(placement(&[&[1, 2]], &[3, 4]), &old(), LATELY);
+        let mut machine = ImportMachine::new(placement(&[&[1, 2]], &[3, 4]), &old(), LATELY);
         assert_eq!(
-            fold.start(&away).to_vec(),
+            machine.start(&away).to_vec(),
             [WriteToSend::Write { to: n(1) }],
             "no hint before a reply"
         );
-        let asks = fold.on_write(n(1), &answer, &away);
+        let asks = machine.on_write(n(1), &answer, &away);
         assert_eq!(asks.to_vec(), if hinted { vec![hint] } else { vec![] }, "{answer:?}");
         if !hinted {
-            assert_eq!(fold.state(), ImportState::Failed);
+            assert_eq!(machine.state(), ImportState::Failed);
             continue;
         }
-        assert_eq!(fold.state(), ImportState::Waiting);
+        assert_eq!(machine.state(), ImportState::Waiting);
         // The first fallback rejects the hint, and the next one stores it.
-        let next = fold.on_hint(n(3), n(2), &refused(Refusal::HintsFull), &away);
+        let next = machine.on_hint(n(3), n(2), &refused(Refusal::HintsFull), &away);
         assert_eq!(next.to_vec(), [WriteToSend::Hint { to: n(4), target: n(2), counted: true }]);
-        assert!(fold.on_hint(n(4), n(2), &Ok(ReplicaReply::Hinted), &away).is_empty());
+        assert!(machine.on_hint(n(4), n(2), &Ok(ReplicaReply::Hinted), &away).is_empty());
         let wanted =
-            if fold.has_stored() { ImportVerdict::Stored } else { ImportVerdict::Unchanged };
-        assert_eq!(fold.state(), ImportState::Decided(wanted));
+            if machine.has_stored() { ImportVerdict::Stored } else { ImportVerdict::Unchanged };
+        assert_eq!(machine.state(), ImportState::Decided(wanted));
     }
 }
 
 #[test]
 fn copy_and_hint_of_one_home_replica_count_once() {
-    let mut fold = ImportFold::new(placement(&[&[1, 2, 3]], &[4]), &old(), LATELY);
+    let mut machine = ImportMachine::new(placement(&[&[1, 2, 3]], &[4]), &old(), LATELY);
     let away = down(&[3]);
-    fold.start(&away);
-    fold.on_write(n(1), &fresh(), &away);
-    assert_eq!(fold.on_silence(&[n(2)], &away).len(), 1, "there is one fallback");
-    fold.on_hint(n(4), n(2), &Ok(ReplicaReply::Hinted), &away);
-    assert_eq!(fold.state(), ImportState::Decided(ImportVerdict::Stored));
-    fold.on_write(n(2), &fresh(), &away);
+    machine.start(&away);
+    machine.on_write(n(1), &fresh(), &away);
+    assert_eq!(machine.on_silence(&[n(2)], &away).len(), 1, "there is one fallback");
+    machine.on_hint(n(4), n(2), &Ok(ReplicaReply::Hinted), &away);
+    assert_eq!(machine.state(), ImportState::Decided(ImportVerdict::Stored));
+    machine.on_write(n(2), &fresh(), &away);
     assert_eq!(
-        (fold.acked(), fold.state()),
+        (machine.acked(), machine.state()),
         (vec![n(1), n(2)], ImportState::Decided(ImportVerdict::Stored))
     );
 }
 
 #[test]
 fn moving_slot_needs_the_record_in_both_write_sets() {
-    let mut fold = ImportFold::new(placement(&[&[1, 2, 3], &[3, 4, 5]], &[]), &old(), LATELY);
-    fold.start(&all_up);
+    let mut machine = ImportMachine::new(placement(&[&[1, 2, 3], &[3, 4, 5]], &[]), &old(), LATELY);
+    machine.start(&all_up);
     for node in [1, 2, 3] {
-        fold.on_write(n(node), &fresh(), &all_up);
+        machine.on_write(n(node), &fresh(), &all_up);
     }
-    fold.on_silence(&[n(4), n(5)], &all_up);
+    machine.on_silence(&[n(4), n(5)], &all_up);
     assert_eq!(
-        fold.state(),
+        machine.state(),
         ImportState::Waiting,
         "only one replica of the second set has the record"
     );
-    fold.on_write(n(5), &same(), &all_up);
-    assert_eq!(fold.state(), ImportState::Decided(ImportVerdict::Stored));
+    machine.on_write(n(5), &same(), &all_up);
+    assert_eq!(machine.state(), ImportState::Decided(ImportVerdict::Stored));
 }
 
 proptest! {
@@ -296,16 +296,16 @@ proptest! {
         let all = [fresh(), over(), same(), greater(), below(), lost(), revived()];
         let given: Vec<ReplicaResult> = answers.iter().map(|at| all[*at].clone()).collect();
         let homes: Vec<u16> = (1..=given.len() as u16).collect();
-        let mut fold = ImportFold::new(placement(&[&homes], &[]), &old(), LATELY);
-        fold.start(&all_up);
+        let mut machine = ImportMachine::new(placement(&[&homes], &[]), &old(), LATELY);
+        machine.start(&all_up);
         let first = order.index(homes.len());
         for at in (0..homes.len()).map(|i| (i + first) % homes.len()) {
-            prop_assert_eq!(fold.state(), ImportState::Waiting);
-            fold.on_write(n(homes[at]), &given[at], &all_up);
+            prop_assert_eq!(machine.state(), ImportState::Waiting);
+            machine.on_write(n(homes[at]), &given[at], &all_up);
         }
         let count = |which: &[usize]| answers.iter().filter(|at| which.contains(at)).count();
         let enough = given.len() / 2 + 1;
-        match fold.state() {
+        match machine.state() {
             ImportState::Decided(ImportVerdict::Stored | ImportVerdict::Unchanged) => {
                 prop_assert!(count(&[0, 1, 2, 6]) >= enough && count(&[3]) == 0);
                 prop_assert!(

@@ -1,9 +1,10 @@
-//! The read fold: asks enough replicas, compares their replies and finds the newest record.
+//! The read state machine: asks enough replicas, compares their replies and finds the newest
+//! record.
 //!
 //! One replica returns its record, the others only their versions. If another replica has a newer
-//! version, its record is fetched. If [`ReadFold::needs_repair`] is true, the driver writes the
-//! newest record to a majority *before* it returns it. [`ReadFold::up_to_date`] names the replicas
-//! that have it.
+//! version, its record is fetched. If [`ReadMachine::needs_repair`] is true, the driver writes the
+//! newest record to a majority *before* it returns it. [`ReadMachine::up_to_date`] names the
+//! replicas that have it.
 //!
 //! Invariants:
 //! - At quorum and above, a majority of every write set replies. At `quorum`, fallbacks may replace
@@ -25,7 +26,7 @@ use a3_types::{
 };
 use smallvec::SmallVec;
 
-use crate::peers::picture::HealthPicture;
+use crate::peers::health_view::ClusterHealthView;
 use crate::quorum::replies::{QuorumState, Replies, Reply};
 use crate::quorum::{Reachability, ReachabilityOf};
 use crate::topology::ring::{Placement, WriteSet};
@@ -41,7 +42,7 @@ pub struct ReadToSend {
 
 /// The state of one read.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct ReadFold {
+pub struct ReadMachine {
     /// The replies of home replicas and fallbacks: their copies, or `None` if they have none.
     replies: Replies<Option<RecordSummary>>,
     level: Level,
@@ -63,7 +64,7 @@ pub struct ReadFold {
     purged_up_to: Version,
 }
 
-impl ReadFold {
+impl ReadMachine {
     pub fn new(placement: Arc<Placement>, level: Level, now: Hlc, every_copy: bool) -> Self {
         Self {
             replies: Replies::new(placement),
@@ -96,11 +97,11 @@ impl ReadFold {
     /// level cannot be met, nothing is sent.
     pub fn start(
         &mut self,
-        picture: &HealthPicture,
+        health_view: &ClusterHealthView,
         reachability: ReachabilityOf<'_>,
     ) -> SmallVec<[ReadToSend; 4]> {
         let mut homes = self.placement().home_replicas();
-        picture.order_for_reads(&mut homes);
+        health_view.order_for_reads(&mut homes);
         for node in homes {
             match reachability(node) {
                 Reachability::Reachable => self.candidates.push(node),

@@ -1,16 +1,16 @@
-//! Tests of the read fold, one for each rule.
+//! Tests of the read state machine, one for each rule.
 
 use a3_types::{
     Floor, Hlc, Level, NodeNum, PeerError, ReadPart, Refusal, ReplicaReply, ReplicaResult,
     ReplyError, Version,
 };
 
-use crate::peers::picture::HealthPicture;
+use crate::peers::health_view::ClusterHealthView;
 use crate::quorum::testing::*;
-use crate::quorum::{QuorumState, Reachability, ReadFold, ReadToSend};
+use crate::quorum::{QuorumState, Reachability, ReadMachine, ReadToSend};
 
-fn fold(homes: &[u16], fallbacks: &[u16], level: Level) -> ReadFold {
-    ReadFold::new(placement(&[homes], fallbacks), level, Hlc::ZERO, false)
+fn machine(homes: &[u16], fallbacks: &[u16], level: Level) -> ReadMachine {
+    ReadMachine::new(placement(&[homes], fallbacks), level, Hlc::ZERO, false)
 }
 
 fn whole(to: u16) -> ReadToSend {
@@ -38,83 +38,86 @@ fn version_reply(version: Option<Version>) -> ReplicaResult {
 
 #[test]
 fn read_asks_this_node_first_and_no_more_than_needed() {
-    let mut fold = fold(&[1, 2, 3], &[4], Level::Quorum);
-    assert_eq!(fold.start(&HealthPicture::new(n(3)), &all_up).as_slice(), [whole(3), part(1)]);
-    fold.on_answer(n(1), version_reply(Some(version(5, 1))), &all_up);
-    assert_eq!(fold.state(), QuorumState::Waiting);
-    fold.on_answer(n(3), record_reply(Some(version(5, 1))), &all_up);
-    assert_eq!(fold.state(), QuorumState::Met);
-    assert!(!fold.needs_repair() && fold.is_strict());
+    let mut machine = machine(&[1, 2, 3], &[4], Level::Quorum);
+    assert_eq!(
+        machine.start(&ClusterHealthView::new(n(3)), &all_up).as_slice(),
+        [whole(3), part(1)]
+    );
+    machine.on_answer(n(1), version_reply(Some(version(5, 1))), &all_up);
+    assert_eq!(machine.state(), QuorumState::Waiting);
+    machine.on_answer(n(3), record_reply(Some(version(5, 1))), &all_up);
+    assert_eq!(machine.state(), QuorumState::Met);
+    assert!(!machine.needs_repair() && machine.is_strict());
 }
 
 #[test]
 fn newer_version_is_fetched_and_written_back() {
-    let mut fold = fold(&[1, 2], &[], Level::Quorum);
-    fold.start(&HealthPicture::new(n(1)), &all_up);
-    fold.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
-    let asks = fold.on_answer(n(2), version_reply(Some(version(6, 2))), &all_up);
+    let mut machine = machine(&[1, 2], &[], Level::Quorum);
+    machine.start(&ClusterHealthView::new(n(1)), &all_up);
+    machine.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
+    let asks = machine.on_answer(n(2), version_reply(Some(version(6, 2))), &all_up);
     assert_eq!(asks.as_slice(), [whole(2)]);
-    assert_eq!(fold.state(), QuorumState::Waiting);
-    fold.on_answer(n(2), record_reply(Some(version(6, 2))), &all_up);
-    assert_eq!(fold.state(), QuorumState::Met);
-    assert!(fold.needs_repair());
-    assert_eq!(fold.up_to_date().as_slice(), [n(2)]);
-    assert_eq!(fold.into_record().map(|r| r.version), Some(version(6, 2)));
+    assert_eq!(machine.state(), QuorumState::Waiting);
+    machine.on_answer(n(2), record_reply(Some(version(6, 2))), &all_up);
+    assert_eq!(machine.state(), QuorumState::Met);
+    assert!(machine.needs_repair());
+    assert_eq!(machine.up_to_date().as_slice(), [n(2)]);
+    assert_eq!(machine.into_record().map(|r| r.version), Some(version(6, 2)));
 }
 
 #[test]
 fn key_absent_on_all_replicas_needs_no_repair() {
-    let mut fold = fold(&[1, 2], &[], Level::Quorum);
-    fold.start(&HealthPicture::new(n(9)), &all_up);
-    fold.on_answer(n(1), record_reply(None), &all_up);
-    fold.on_answer(n(2), version_reply(None), &all_up);
-    assert_eq!(fold.state(), QuorumState::Met);
-    assert!(!fold.needs_repair());
-    assert_eq!(fold.into_record(), None);
+    let mut machine = machine(&[1, 2], &[], Level::Quorum);
+    machine.start(&ClusterHealthView::new(n(9)), &all_up);
+    machine.on_answer(n(1), record_reply(None), &all_up);
+    machine.on_answer(n(2), version_reply(None), &all_up);
+    assert_eq!(machine.state(), QuorumState::Met);
+    assert!(!machine.needs_repair());
+    assert_eq!(machine.into_record(), None);
 }
 
 #[test]
 fn missing_copy_needs_repair() {
-    let mut fold = fold(&[1, 2], &[], Level::Quorum);
-    fold.start(&HealthPicture::new(n(1)), &all_up);
-    fold.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
-    fold.on_answer(n(2), version_reply(None), &all_up);
-    assert!(fold.needs_repair());
-    assert_eq!(fold.up_to_date().as_slice(), [n(1)]);
+    let mut machine = machine(&[1, 2], &[], Level::Quorum);
+    machine.start(&ClusterHealthView::new(n(1)), &all_up);
+    machine.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
+    machine.on_answer(n(2), version_reply(None), &all_up);
+    assert!(machine.needs_repair());
+    assert_eq!(machine.up_to_date().as_slice(), [n(1)]);
 }
 
 #[test]
 fn read_with_a_fallback_succeeds_but_is_not_strict() {
-    let mut fold = fold(&[1, 2], &[3], Level::Quorum);
+    let mut machine = machine(&[1, 2], &[3], Level::Quorum);
     assert_eq!(
-        fold.start(&HealthPicture::new(n(1)), &down(&[2])).as_slice(),
+        machine.start(&ClusterHealthView::new(n(1)), &down(&[2])).as_slice(),
         [whole(1), from_fallback(3)]
     );
-    fold.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
-    fold.on_answer(n(3), record_reply(None), &all_up);
-    assert_eq!(fold.state(), QuorumState::Met);
-    assert!(!fold.is_strict());
-    assert!(!fold.needs_repair(), "a fallback without a hint does not differ");
+    machine.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
+    machine.on_answer(n(3), record_reply(None), &all_up);
+    assert_eq!(machine.state(), QuorumState::Met);
+    assert!(!machine.is_strict());
+    assert!(!machine.needs_repair(), "a fallback without a hint does not differ");
 }
 
 #[test]
 fn record_found_only_in_a_hint_is_written_back() {
-    let mut fold = fold(&[1, 2], &[3], Level::Quorum);
-    fold.start(&HealthPicture::new(n(1)), &down(&[2]));
-    fold.on_answer(n(1), record_reply(None), &all_up);
-    fold.on_answer(n(3), record_reply(Some(version(5, 1))), &all_up);
-    assert_eq!(fold.state(), QuorumState::Met);
-    assert!(fold.needs_repair());
-    assert!(fold.up_to_date().is_empty());
+    let mut machine = machine(&[1, 2], &[3], Level::Quorum);
+    machine.start(&ClusterHealthView::new(n(1)), &down(&[2]));
+    machine.on_answer(n(1), record_reply(None), &all_up);
+    machine.on_answer(n(3), record_reply(Some(version(5, 1))), &all_up);
+    assert_eq!(machine.state(), QuorumState::Met);
+    assert!(machine.needs_repair());
+    assert!(machine.up_to_date().is_empty());
 }
 
 #[test]
 fn levels_all_and_linearizable_use_no_fallbacks() {
     for level in [Level::All, Level::Linearizable] {
-        let mut fold = fold(&[1, 2], &[3], level);
-        fold.start(&HealthPicture::new(n(1)), &all_up);
-        assert!(fold.on_answer(n(2), Err(PeerError::Lost), &all_up).is_empty());
-        assert_eq!(fold.state(), QuorumState::Failed);
+        let mut machine = machine(&[1, 2], &[3], level);
+        machine.start(&ClusterHealthView::new(n(1)), &all_up);
+        assert!(machine.on_answer(n(2), Err(PeerError::Lost), &all_up).is_empty());
+        assert_eq!(machine.state(), QuorumState::Failed);
     }
 }
 
@@ -127,11 +130,14 @@ fn no_request_is_sent_if_the_level_cannot_be_met() {
         (Level::One, &[1, 2, 3], &[]),
     ];
     for (level, unreachable, reachable) in cases {
-        let mut fold = fold(&[1, 2], &[3], level);
-        assert!(fold.start(&HealthPicture::new(n(1)), &down(unreachable)).is_empty(), "{level}");
-        assert_eq!(fold.state(), QuorumState::Failed, "{level}");
+        let mut machine = machine(&[1, 2], &[3], level);
+        assert!(
+            machine.start(&ClusterHealthView::new(n(1)), &down(unreachable)).is_empty(),
+            "{level}"
+        );
+        assert_eq!(machine.state(), QuorumState::Failed, "{level}");
         let not_asked: Vec<_> =
-            fold.failed().into_iter().filter(|(_, why)| *why == ReplyError::NotAsked).collect();
+            machine.failed().into_iter().filter(|(_, why)| *why == ReplyError::NotAsked).collect();
         assert_eq!(
             not_asked.into_iter().map(|(n, _)| n).collect::<Vec<_>>(),
             nodes(reachable),
@@ -143,55 +149,55 @@ fn no_request_is_sent_if_the_level_cannot_be_met() {
 #[test]
 fn read_of_a_moving_slot_asks_although_one_set_cannot_be_met() {
     let placement = placement(&[&[1, 2], &[2, 3]], &[]);
-    let mut fold = ReadFold::new(placement, Level::Linearizable, Hlc::ZERO, false);
+    let mut machine = ReadMachine::new(placement, Level::Linearizable, Hlc::ZERO, false);
     let first_is_down =
         |node| if node == n(1) { Reachability::Disconnected } else { Reachability::Reachable };
     assert_eq!(
-        fold.start(&HealthPicture::new(n(2)), &first_is_down).len(),
+        machine.start(&ClusterHealthView::new(n(2)), &first_is_down).len(),
         2,
         "a reply may bring the topology after the change"
     );
-    assert_eq!(fold.state(), QuorumState::Waiting);
+    assert_eq!(machine.state(), QuorumState::Waiting);
 }
 
 #[test]
 fn read_at_one_tries_the_next_replica_after_a_failure() {
-    let mut fold = fold(&[1, 2], &[3], Level::One);
-    assert_eq!(fold.start(&HealthPicture::new(n(2)), &all_up).as_slice(), [whole(2)]);
+    let mut machine = machine(&[1, 2], &[3], Level::One);
+    assert_eq!(machine.start(&ClusterHealthView::new(n(2)), &all_up).as_slice(), [whole(2)]);
     let damaged: ReplicaResult = Ok(ReplicaReply::Refused(Refusal::Damaged));
-    assert_eq!(fold.on_answer(n(2), damaged, &all_up).as_slice(), [part(1)]);
-    let asks = fold.on_answer(n(1), version_reply(Some(version(5, 1))), &all_up);
+    assert_eq!(machine.on_answer(n(2), damaged, &all_up).as_slice(), [part(1)]);
+    let asks = machine.on_answer(n(1), version_reply(Some(version(5, 1))), &all_up);
     assert_eq!(asks.as_slice(), [whole(1)], "its record is still needed");
-    fold.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
-    assert_eq!(fold.state(), QuorumState::Met);
-    assert!(fold.needs_repair(), "the damaged copy must be written again");
+    machine.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
+    assert_eq!(machine.state(), QuorumState::Met);
+    assert!(machine.needs_repair(), "the damaged copy must be written again");
 }
 
 #[test]
 fn fallback_cannot_prove_absence_at_level_one() {
-    let mut fold = fold(&[1, 2], &[3], Level::One);
+    let mut machine = machine(&[1, 2], &[3], Level::One);
     assert_eq!(
-        fold.start(&HealthPicture::new(n(9)), &down(&[1, 2])).as_slice(),
+        machine.start(&ClusterHealthView::new(n(9)), &down(&[1, 2])).as_slice(),
         [from_fallback(3)]
     );
-    fold.on_answer(n(3), record_reply(None), &down(&[1, 2]));
-    assert_eq!(fold.state(), QuorumState::Failed);
-    let mut fold = self::fold(&[1, 2], &[3], Level::One);
-    fold.start(&HealthPicture::new(n(9)), &down(&[1, 2]));
-    fold.on_answer(n(3), record_reply(Some(version(5, 1))), &down(&[1, 2]));
-    assert_eq!(fold.state(), QuorumState::Met);
+    machine.on_answer(n(3), record_reply(None), &down(&[1, 2]));
+    assert_eq!(machine.state(), QuorumState::Failed);
+    let mut machine = self::machine(&[1, 2], &[3], Level::One);
+    machine.start(&ClusterHealthView::new(n(9)), &down(&[1, 2]));
+    machine.on_answer(n(3), record_reply(Some(version(5, 1))), &down(&[1, 2]));
+    assert_eq!(machine.state(), QuorumState::Met);
 }
 
 #[test]
 fn fallbacks_alone_return_records_but_cannot_prove_absence() {
     let of_five = |down_homes: &[u16], answers: &[(u16, Option<Version>)]| {
-        let mut fold = fold(&[1, 2, 3], &[4, 5], Level::Quorum);
+        let mut machine = machine(&[1, 2, 3], &[4, 5], Level::Quorum);
         let asking = down(down_homes);
-        fold.start(&HealthPicture::new(n(4)), &asking);
+        machine.start(&ClusterHealthView::new(n(4)), &asking);
         for (from, version) in answers {
-            fold.on_answer(n(*from), record_reply(*version), &asking);
+            machine.on_answer(n(*from), record_reply(*version), &asking);
         }
-        fold
+        machine
     };
     let nothing = of_five(&[1, 2, 3], &[(4, None), (5, None)]);
     assert_eq!(
@@ -214,16 +220,16 @@ fn fallbacks_alone_return_records_but_cannot_prove_absence() {
         "one home replica has no record"
     );
 
-    let mut damaged = fold(&[1, 2], &[3, 4], Level::Quorum);
-    damaged.start(&HealthPicture::new(n(3)), &down(&[1]));
+    let mut damaged = machine(&[1, 2], &[3, 4], Level::Quorum);
+    damaged.start(&ClusterHealthView::new(n(3)), &down(&[1]));
     damaged.on_answer(n(2), Ok(ReplicaReply::Refused(Refusal::Damaged)), &down(&[1]));
     damaged.on_answer(n(3), record_reply(None), &down(&[1]));
     damaged.on_answer(n(4), record_reply(None), &down(&[1]));
     assert_eq!(damaged.state(), QuorumState::Failed, "a damaged row does not prove absence");
 
-    // The fold waits for a home replica that timed out, and its late reply counts.
-    let mut late = fold(&[1, 2], &[3, 4], Level::Quorum);
-    late.start(&HealthPicture::new(n(3)), &down(&[1]));
+    // The state machine waits for a home replica that timed out, and its late reply counts.
+    let mut late = machine(&[1, 2], &[3, 4], Level::Quorum);
+    late.start(&ClusterHealthView::new(n(3)), &down(&[1]));
     assert_eq!(late.on_silence(&nodes(&[2]), &down(&[1])).as_slice(), [from_fallback(4)]);
     late.on_answer(n(3), record_reply(None), &down(&[1]));
     late.on_answer(n(4), record_reply(None), &down(&[1]));
@@ -239,66 +245,68 @@ fn fallbacks_alone_return_records_but_cannot_prove_absence() {
 
 #[test]
 fn read_asks_another_node_if_a_replica_is_silent() {
-    let mut fold = fold(&[1, 2, 3], &[4], Level::Quorum);
-    fold.start(&HealthPicture::new(n(1)), &all_up);
-    assert_eq!(fold.on_silence(&nodes(&[2]), &all_up).as_slice(), [part(3)]);
-    assert_eq!(fold.on_silence(&nodes(&[3]), &all_up).as_slice(), [from_fallback(4)]);
-    fold.on_answer(n(1), record_reply(None), &all_up);
-    fold.on_answer(n(2), version_reply(None), &all_up);
-    assert_eq!(fold.state(), QuorumState::Met, "the late reply still counts");
-    assert!(fold.is_strict());
+    let mut machine = machine(&[1, 2, 3], &[4], Level::Quorum);
+    machine.start(&ClusterHealthView::new(n(1)), &all_up);
+    assert_eq!(machine.on_silence(&nodes(&[2]), &all_up).as_slice(), [part(3)]);
+    assert_eq!(machine.on_silence(&nodes(&[3]), &all_up).as_slice(), [from_fallback(4)]);
+    machine.on_answer(n(1), record_reply(None), &all_up);
+    machine.on_answer(n(2), version_reply(None), &all_up);
+    assert_eq!(machine.state(), QuorumState::Met, "the late reply still counts");
+    assert!(machine.is_strict());
 }
 
 #[test]
 fn timed_out_fetch_is_abandoned_for_other_replicas() {
-    let mut fold = fold(&[1, 2, 3], &[], Level::Quorum);
-    fold.start(&HealthPicture::new(n(1)), &all_up);
-    fold.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
+    let mut machine = machine(&[1, 2, 3], &[], Level::Quorum);
+    machine.start(&ClusterHealthView::new(n(1)), &all_up);
+    machine.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
     assert_eq!(
-        fold.on_answer(n(2), version_reply(Some(version(6, 1))), &all_up).as_slice(),
+        machine.on_answer(n(2), version_reply(Some(version(6, 1))), &all_up).as_slice(),
         [whole(2)]
     );
-    assert_eq!(fold.on_silence(&nodes(&[2]), &all_up).as_slice(), [part(3)]);
-    fold.on_answer(n(3), version_reply(Some(version(5, 1))), &all_up);
-    assert_eq!(fold.state(), QuorumState::Met);
-    assert_eq!(fold.record().map(|r| r.version), Some(version(5, 1)));
+    assert_eq!(machine.on_silence(&nodes(&[2]), &all_up).as_slice(), [part(3)]);
+    machine.on_answer(n(3), version_reply(Some(version(5, 1))), &all_up);
+    assert_eq!(machine.state(), QuorumState::Met);
+    assert_eq!(machine.record().map(|r| r.version), Some(version(5, 1)));
 }
 
 /// A large value can take longer than the usual reply of its replica.
 #[test]
 fn timed_out_fetch_is_awaited_if_no_other_replica_is_left() {
-    let (mut fold, stored) = (fold(&[1, 2], &[], Level::Quorum), Some(version(5, 1)));
-    fold.start(&HealthPicture::new(n(1)), &all_up);
-    assert_eq!(fold.on_answer(n(2), version_reply(stored), &all_up).as_slice(), [whole(2)]);
-    assert!(fold.on_silence(&nodes(&[1, 2]), &all_up).is_empty());
-    assert_eq!(fold.state(), QuorumState::Waiting);
-    fold.on_answer(n(1), record_reply(stored), &all_up);
-    fold.on_answer(n(2), record_reply(stored), &all_up);
-    assert_eq!((fold.state(), fold.is_strict()), (QuorumState::Met, true));
+    let (mut machine, stored) = (machine(&[1, 2], &[], Level::Quorum), Some(version(5, 1)));
+    machine.start(&ClusterHealthView::new(n(1)), &all_up);
+    assert_eq!(machine.on_answer(n(2), version_reply(stored), &all_up).as_slice(), [whole(2)]);
+    assert!(machine.on_silence(&nodes(&[1, 2]), &all_up).is_empty());
+    assert_eq!(machine.state(), QuorumState::Waiting);
+    machine.on_answer(n(1), record_reply(stored), &all_up);
+    machine.on_answer(n(2), record_reply(stored), &all_up);
+    assert_eq!((machine.state(), machine.is_strict()), (QuorumState::Met, true));
 }
 
 #[test]
 fn read_waits_for_every_copy_if_requested() {
-    let mut fold = ReadFold::new(placement(&[&[1, 2, 3]], &[]), Level::Quorum, Hlc::ZERO, true);
-    assert_eq!(fold.start(&HealthPicture::new(n(1)), &all_up).len(), 3);
-    fold.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
-    fold.on_answer(n(2), version_reply(Some(version(5, 1))), &all_up);
-    assert_eq!(fold.state(), QuorumState::Waiting);
-    fold.on_answer(n(3), Err(PeerError::Lost), &all_up);
-    assert_eq!(fold.state(), QuorumState::Met);
-    assert_eq!(fold.copies().len(), 2);
+    let mut machine =
+        ReadMachine::new(placement(&[&[1, 2, 3]], &[]), Level::Quorum, Hlc::ZERO, true);
+    assert_eq!(machine.start(&ClusterHealthView::new(n(1)), &all_up).len(), 3);
+    machine.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
+    machine.on_answer(n(2), version_reply(Some(version(5, 1))), &all_up);
+    assert_eq!(machine.state(), QuorumState::Waiting);
+    machine.on_answer(n(3), Err(PeerError::Lost), &all_up);
+    assert_eq!(machine.state(), QuorumState::Met);
+    assert_eq!(machine.copies().len(), 2);
 }
 
 #[test]
 fn missing_copy_is_omitted_at_the_deadline() {
-    let mut fold = ReadFold::new(placement(&[&[1, 2, 3]], &[]), Level::Quorum, Hlc::ZERO, true);
-    fold.start(&HealthPicture::new(n(1)), &all_up);
-    fold.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
-    assert_ne!(fold.clone().on_deadline(), QuorumState::Met, "one reply is not enough");
-    fold.on_answer(n(2), version_reply(Some(version(5, 1))), &all_up);
-    assert_eq!(fold.state(), QuorumState::Waiting);
-    assert_eq!(fold.on_deadline(), QuorumState::Met);
-    assert_eq!(fold.copies().len(), 2);
+    let mut machine =
+        ReadMachine::new(placement(&[&[1, 2, 3]], &[]), Level::Quorum, Hlc::ZERO, true);
+    machine.start(&ClusterHealthView::new(n(1)), &all_up);
+    machine.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
+    assert_ne!(machine.clone().on_deadline(), QuorumState::Met, "one reply is not enough");
+    machine.on_answer(n(2), version_reply(Some(version(5, 1))), &all_up);
+    assert_eq!(machine.state(), QuorumState::Waiting);
+    assert_eq!(machine.on_deadline(), QuorumState::Met);
+    assert_eq!(machine.copies().len(), 2);
 }
 
 #[test]
@@ -307,19 +315,23 @@ fn recently_silent_node_is_asked_as_a_last_resort() {
         if node == n(2) { Reachability::LastResort } else { Reachability::Reachable }
     };
     assert_eq!(
-        fold(&[1, 2], &[3], Level::Quorum).start(&HealthPicture::new(n(1)), &last).as_slice(),
+        machine(&[1, 2], &[3], Level::Quorum)
+            .start(&ClusterHealthView::new(n(1)), &last)
+            .as_slice(),
         [whole(1), from_fallback(3)]
     );
     assert_eq!(
-        fold(&[1, 2], &[], Level::Quorum).start(&HealthPicture::new(n(1)), &last).as_slice(),
+        machine(&[1, 2], &[], Level::Quorum).start(&ClusterHealthView::new(n(1)), &last).as_slice(),
         [whole(1), part(2)]
     );
     assert_eq!(
-        fold(&[1, 2], &[3], Level::All).start(&HealthPicture::new(n(1)), &last).as_slice(),
+        machine(&[1, 2], &[3], Level::All).start(&ClusterHealthView::new(n(1)), &last).as_slice(),
         [whole(1), part(2)]
     );
     assert_eq!(
-        fold(&[1, 2, 3], &[], Level::Quorum).start(&HealthPicture::new(n(1)), &last).as_slice(),
+        machine(&[1, 2, 3], &[], Level::Quorum)
+            .start(&ClusterHealthView::new(n(1)), &last)
+            .as_slice(),
         [whole(1), part(3)]
     );
     let only_fallback = |node: NodeNum| match node.0 {
@@ -328,8 +340,8 @@ fn recently_silent_node_is_asked_as_a_last_resort() {
         _ => Reachability::LastResort,
     };
     assert_eq!(
-        fold(&[1, 2], &[3], Level::Quorum)
-            .start(&HealthPicture::new(n(1)), &only_fallback)
+        machine(&[1, 2], &[3], Level::Quorum)
+            .start(&ClusterHealthView::new(n(1)), &only_fallback)
             .as_slice(),
         [whole(1), from_fallback(3)]
     );
@@ -337,10 +349,10 @@ fn recently_silent_node_is_asked_as_a_last_resort() {
 
 #[test]
 fn failure_lists_unasked_and_unreachable_replicas() {
-    let mut fold = fold(&[1, 2], &[3], Level::All);
-    assert!(fold.start(&HealthPicture::new(n(1)), &down(&[2])).is_empty());
-    assert_eq!(fold.state(), QuorumState::Failed);
-    let failed = fold.failed();
+    let mut machine = machine(&[1, 2], &[3], Level::All);
+    assert!(machine.start(&ClusterHealthView::new(n(1)), &down(&[2])).is_empty());
+    assert_eq!(machine.state(), QuorumState::Failed);
+    let failed = machine.failed();
     assert_eq!(
         failed,
         [(n(1), ReplyError::NotAsked), (n(2), ReplyError::Peer(PeerError::Unreachable))]
@@ -348,45 +360,48 @@ fn failure_lists_unasked_and_unreachable_replicas() {
 }
 
 /// Starts a read at nodes 1 and 2 that knows a record of this version.
-fn knowing(known: Version) -> ReadFold {
+fn knowing(known: Version) -> ReadMachine {
     let known = record(known, Some("v"));
     let confirm = |to| ReadToSend { part: ReadPart::Confirmation(known.checksum), ..part(to) };
-    let mut fold = fold(&[1, 2, 3], &[], Level::Quorum).knowing(Some(known.clone()));
-    assert_eq!(fold.start(&HealthPicture::new(n(1)), &all_up).as_slice(), [confirm(1), confirm(2)]);
-    fold
+    let mut machine = machine(&[1, 2, 3], &[], Level::Quorum).knowing(Some(known.clone()));
+    assert_eq!(
+        machine.start(&ClusterHealthView::new(n(1)), &all_up).as_slice(),
+        [confirm(1), confirm(2)]
+    );
+    machine
 }
 
 #[test]
 fn confirmed_record_is_returned_without_a_fetch() {
     let known = version(5, 1);
     for (other, needs_repair) in [(Some(known), false), (Some(version(4, 1)), true), (None, true)] {
-        let mut fold = knowing(known);
-        assert!(fold.on_answer(n(2), version_reply(Some(known)), &all_up).is_empty());
-        assert!(fold.on_answer(n(1), version_reply(other), &all_up).is_empty());
-        assert_eq!((fold.state(), fold.needs_repair()), (QuorumState::Met, needs_repair));
-        assert_eq!(fold.into_record(), Some(record(known, Some("v"))));
+        let mut machine = knowing(known);
+        assert!(machine.on_answer(n(2), version_reply(Some(known)), &all_up).is_empty());
+        assert!(machine.on_answer(n(1), version_reply(other), &all_up).is_empty());
+        assert_eq!((machine.state(), machine.needs_repair()), (QuorumState::Met, needs_repair));
+        assert_eq!(machine.into_record(), Some(record(known, Some("v"))));
     }
 }
 
 #[test]
 fn known_record_that_no_replica_has_is_never_returned() {
     for stored in [None, Some(version(4, 1)), Some(version(6, 1))] {
-        let mut fold = knowing(version(5, 1));
-        let asks = [1, 2].map(|from| fold.on_answer(n(from), version_reply(stored), &all_up));
+        let mut machine = knowing(version(5, 1));
+        let asks = [1, 2].map(|from| machine.on_answer(n(from), version_reply(stored), &all_up));
         for ask in asks.into_iter().flatten() {
             assert_eq!(ask.part, ReadPart::Record);
-            fold.on_answer(ask.to, record_reply(stored), &all_up);
+            machine.on_answer(ask.to, record_reply(stored), &all_up);
         }
-        assert_eq!(fold.state(), QuorumState::Met);
-        assert_eq!(fold.into_record().map(|r| r.version), stored);
+        assert_eq!(machine.state(), QuorumState::Met);
+        assert_eq!(machine.into_record().map(|r| r.version), stored);
     }
 }
 
 #[test]
 fn confirmed_record_gives_way_to_a_newer_one() {
-    let (mut fold, newer) = (knowing(version(5, 1)), Some(version(6, 1)));
-    fold.on_answer(n(1), version_reply(Some(version(5, 1))), &all_up);
-    assert_eq!(fold.on_answer(n(2), version_reply(newer), &all_up).as_slice(), [whole(2)]);
-    fold.on_answer(n(2), record_reply(newer), &all_up);
-    assert_eq!(fold.into_record().map(|r| r.version), newer);
+    let (mut machine, newer) = (knowing(version(5, 1)), Some(version(6, 1)));
+    machine.on_answer(n(1), version_reply(Some(version(5, 1))), &all_up);
+    assert_eq!(machine.on_answer(n(2), version_reply(newer), &all_up).as_slice(), [whole(2)]);
+    machine.on_answer(n(2), record_reply(newer), &all_up);
+    assert_eq!(machine.into_record().map(|r| r.version), newer);
 }

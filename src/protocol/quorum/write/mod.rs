@@ -1,4 +1,5 @@
-//! The write fold: `Write` requests to all home replicas, and hints for the unreachable ones.
+//! The write state machine: `Write` requests to all home replicas, and hints for the unreachable
+//! ones.
 //!
 //! Invariants:
 //! - Every copy that counts is on a disk: an acknowledgement of a home replica, or a *counted* hint
@@ -76,7 +77,7 @@ enum WriteRound {
 
 /// The state of one write.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct WriteFold {
+pub struct WriteMachine {
     homes: Replies<WriteReply>,
     hints: WriteHints,
     level: Level,
@@ -91,7 +92,7 @@ pub struct WriteFold {
     majority_replied: bool,
 }
 
-impl WriteFold {
+impl WriteMachine {
     /// Creates a plain write under its first timestamp.
     pub fn plain(placement: Arc<Placement>, level: Level, version: Version) -> Self {
         Self {
@@ -125,11 +126,11 @@ impl WriteFold {
         record: &Record,
         have: &[NodeNum],
     ) -> Self {
-        let mut fold = Self::plain(placement, level, record.version);
-        fold.round = WriteRound::WriteBack { tombstone: record.is_tombstone() };
-        let homes = fold.placement().home_replicas();
-        homes.iter().filter(|n| have.contains(n)).for_each(|n| fold.homes.set(*n, ACKED));
-        fold
+        let mut machine = Self::plain(placement, level, record.version);
+        machine.round = WriteRound::WriteBack { tombstone: record.is_tombstone() };
+        let homes = machine.placement().home_replicas();
+        homes.iter().filter(|n| have.contains(n)).for_each(|n| machine.homes.set(*n, ACKED));
+        machine
     }
 
     /// Returns the version of the current round.

@@ -1,24 +1,32 @@
-//! Repeating a write at the home replicas that had no room for it.
+//! Retrying a write at the home replicas that were overloaded.
 
 use a3_types::NodeNum;
 use smallvec::SmallVec;
 
-use super::{WriteFold, WriteState, WriteToSend};
+use super::{WriteMachine, WriteState, WriteToSend};
 use crate::quorum::replies::Reply;
 
-impl WriteFold {
-    /// Whether the write has failed only because home replicas had no room for it.
-    pub fn lacks_only_room(&self) -> bool {
+impl WriteMachine {
+    /// Whether the write has failed only because home replicas were overloaded.
+    pub fn failed_only_from_overload(&self) -> bool {
         let mut again = self.clone();
         !again.ask_overloaded_again().is_empty() && again.state() != WriteState::Failed
     }
 
-    /// Sends the write again to the home replicas that had no room for it. They have stored
+    /// Sends the write again to the home replicas that were overloaded. They have stored
     /// nothing, so the round goes on, and all other replies still count.
     pub fn ask_overloaded_again(&mut self) -> SmallVec<[WriteToSend; 4]> {
         let overloaded = self.homes.iter().filter(|(_, reply)| reply.is_overloaded());
         let nodes: SmallVec<[NodeNum; 4]> = overloaded.map(|(node, _)| node).collect();
         nodes.iter().for_each(|node| self.homes.set(*node, Reply::Hung));
         nodes.into_iter().map(|to| WriteToSend::Write { to }).collect()
+    }
+}
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+impl WriteMachine {
+    pub fn lacks_only_room(&self) -> bool {
+        self.failed_only_from_overload()
     }
 }

@@ -1,5 +1,5 @@
-//! Tests of the write fold: one for each rule, and a property that counts disks in the simplest
-//! way.
+//! Tests of the write state machine: one for each rule, and a property that counts disks in the
+//! simplest way.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use a3_types::{Hlc, Level, NodeNum, PeerError, Refusal, ReplicaReply, ReplicaRes
 use proptest::prelude::*;
 
 use crate::quorum::testing::*;
-use crate::quorum::{Reachability, WriteFold, WriteState, WriteToSend};
+use crate::quorum::{Reachability, WriteMachine, WriteState, WriteToSend};
 
 fn write(to: u16) -> WriteToSend {
     WriteToSend::Write { to: n(to) }
@@ -17,32 +17,32 @@ fn hint(to: u16, target: u16, counted: bool) -> WriteToSend {
     WriteToSend::Hint { to: n(to), target: n(target), counted }
 }
 
-fn fold(homes: &[u16], fallbacks: &[u16], level: Level) -> WriteFold {
-    WriteFold::plain(placement(&[homes], fallbacks), level, version(10, 1))
+fn machine(homes: &[u16], fallbacks: &[u16], level: Level) -> WriteMachine {
+    WriteMachine::plain(placement(&[homes], fallbacks), level, version(10, 1))
 }
 
 const HINTED: ReplicaResult = Ok(ReplicaReply::Hinted);
 
 #[test]
 fn two_of_two_acks_meet_quorum_strictly() {
-    let mut fold = fold(&[1, 2], &[3], Level::Quorum);
-    assert_eq!(fold.start(&all_up).as_slice(), [write(1), write(2)]);
-    fold.on_write(n(1), &stored(None), &all_up);
-    assert_eq!(fold.state(), WriteState::Waiting);
-    fold.on_write(n(2), &stored(None), &all_up);
-    assert_eq!(fold.state(), WriteState::Met);
-    assert!(fold.is_strict() && fold.is_new() && !fold.is_open());
+    let mut machine = machine(&[1, 2], &[3], Level::Quorum);
+    assert_eq!(machine.start(&all_up).as_slice(), [write(1), write(2)]);
+    machine.on_write(n(1), &stored(None), &all_up);
+    assert_eq!(machine.state(), WriteState::Waiting);
+    machine.on_write(n(2), &stored(None), &all_up);
+    assert_eq!(machine.state(), WriteState::Met);
+    assert!(machine.is_strict() && machine.is_new() && !machine.is_open());
 }
 
 #[test]
 fn unreachable_replica_gets_a_counted_hint_at_once() {
-    let mut fold = fold(&[1, 2], &[3], Level::Quorum);
-    assert_eq!(fold.start(&down(&[2])).as_slice(), [write(1), hint(3, 2, true)]);
-    fold.on_write(n(1), &stored(None), &all_up);
-    fold.on_hint(n(3), n(2), true, &HINTED, &all_up);
-    assert_eq!(fold.state(), WriteState::Met);
-    assert!(!fold.is_strict());
-    assert_eq!(fold.hinted().collect::<Vec<_>>(), [(n(2), n(3))]);
+    let mut machine = machine(&[1, 2], &[3], Level::Quorum);
+    assert_eq!(machine.start(&down(&[2])).as_slice(), [write(1), hint(3, 2, true)]);
+    machine.on_write(n(1), &stored(None), &all_up);
+    machine.on_hint(n(3), n(2), true, &HINTED, &all_up);
+    assert_eq!(machine.state(), WriteState::Met);
+    assert!(!machine.is_strict());
+    assert_eq!(machine.hinted().collect::<Vec<_>>(), [(n(2), n(3))]);
 }
 
 #[test]
@@ -50,32 +50,32 @@ fn no_request_is_sent_if_the_level_cannot_be_met() {
     for (fallbacks, level) in
         [(&[][..], Level::Quorum), (&[3][..], Level::All), (&[3][..], Level::Linearizable)]
     {
-        let mut fold = fold(&[1, 2], fallbacks, level);
-        assert!(fold.start(&down(&[2])).is_empty());
-        assert_eq!(fold.state(), WriteState::Failed);
-        assert!(!fold.maybe_stored());
-        assert_eq!(fold.failed().len(), 2);
+        let mut machine = machine(&[1, 2], fallbacks, level);
+        assert!(machine.start(&down(&[2])).is_empty());
+        assert_eq!(machine.state(), WriteState::Failed);
+        assert!(!machine.maybe_stored());
+        assert_eq!(machine.failed().len(), 2);
     }
 }
 
 #[test]
 fn write_at_one_needs_one_copy_and_hints_the_other_replica() {
-    let mut fold = fold(&[1, 2], &[], Level::One);
-    assert_eq!(fold.start(&down(&[2])).as_slice(), [write(1)]);
-    fold.on_write(n(1), &stored(None), &all_up);
-    assert_eq!(fold.state(), WriteState::Met);
-    assert!(!fold.is_strict());
-    assert_eq!(fold.uncounted_hints(n(1), &all_up).as_slice(), [hint(1, 2, false)]);
+    let mut machine = machine(&[1, 2], &[], Level::One);
+    assert_eq!(machine.start(&down(&[2])).as_slice(), [write(1)]);
+    machine.on_write(n(1), &stored(None), &all_up);
+    assert_eq!(machine.state(), WriteState::Met);
+    assert!(!machine.is_strict());
+    assert_eq!(machine.uncounted_hints(n(1), &all_up).as_slice(), [hint(1, 2, false)]);
 }
 
 #[test]
 fn coordinator_with_a_copy_keeps_the_hint_if_there_is_no_fallback() {
     let holder = |fallbacks: &[u16], me| {
-        let mut fold = fold(&[1, 2, 3], fallbacks, Level::Linearizable);
-        fold.start(&down(&[3]));
-        fold.on_write(n(1), &stored(None), &all_up);
-        fold.on_write(n(2), &stored(None), &all_up);
-        fold.uncounted_hints(n(me), &all_up).to_vec()
+        let mut machine = machine(&[1, 2, 3], fallbacks, Level::Linearizable);
+        machine.start(&down(&[3]));
+        machine.on_write(n(1), &stored(None), &all_up);
+        machine.on_write(n(2), &stored(None), &all_up);
+        machine.uncounted_hints(n(me), &all_up).to_vec()
     };
     assert_eq!(holder(&[], 2), [hint(2, 3, false)]);
     assert_eq!(holder(&[], 3), [hint(1, 3, false)], "the coordinator has no copy");
@@ -84,183 +84,186 @@ fn coordinator_with_a_copy_keeps_the_hint_if_there_is_no_fallback() {
 
 #[test]
 fn acknowledgement_of_a_replaced_instance_does_not_count() {
-    let mut fold = fold(&[1, 2, 3], &[], Level::Quorum);
-    fold.start(&all_up);
-    fold.on_write(n(1), &stored(None), &all_up);
-    fold.on_write(n(2), &Err(PeerError::Lost), &all_up);
+    let mut machine = machine(&[1, 2, 3], &[], Level::Quorum);
+    machine.start(&all_up);
+    machine.on_write(n(1), &stored(None), &all_up);
+    machine.on_write(n(2), &Err(PeerError::Lost), &all_up);
     assert_eq!(
-        fold.move_to(placement(&[&[1, 2, 3]], &[]), &nodes(&[1]), &all_up).as_slice(),
+        machine.move_to(placement(&[&[1, 2, 3]], &[]), &nodes(&[1]), &all_up).as_slice(),
         [1, 2, 3].map(write)
     );
-    fold.on_write(n(2), &stored(None), &all_up);
-    assert_eq!(fold.state(), WriteState::Waiting);
-    fold.on_write(n(3), &stored(None), &all_up);
-    assert_eq!(fold.state(), WriteState::Met);
+    machine.on_write(n(2), &stored(None), &all_up);
+    assert_eq!(machine.state(), WriteState::Waiting);
+    machine.on_write(n(3), &stored(None), &all_up);
+    assert_eq!(machine.state(), WriteState::Met);
 }
 
 #[test]
 fn superseded_write_is_restamped_after_a_majority_replied() {
-    let mut fold = fold(&[1, 2, 3], &[4], Level::Quorum);
-    fold.start(&all_up);
-    fold.on_write(n(1), &dominated(version(20, 2)), &all_up);
-    assert_eq!(fold.state(), WriteState::Waiting);
-    fold.on_write(n(2), &stored(None), &all_up);
-    assert_eq!(fold.state(), WriteState::Restamp { above: Hlc(20) });
-    let again = fold.restart(version(21, 1), &all_up);
+    let mut machine = machine(&[1, 2, 3], &[4], Level::Quorum);
+    machine.start(&all_up);
+    machine.on_write(n(1), &dominated(version(20, 2)), &all_up);
+    assert_eq!(machine.state(), WriteState::Waiting);
+    machine.on_write(n(2), &stored(None), &all_up);
+    assert_eq!(machine.state(), WriteState::Restamp { above: Hlc(20) });
+    let again = machine.restart(version(21, 1), &all_up);
     assert_eq!(again.len(), 3);
     // In the second round, `Superseded` is an acknowledgement.
-    fold.on_write(n(1), &dominated(version(30, 2)), &all_up);
-    fold.on_write(n(3), &stored(Some(seen(version(10, 1), true))), &all_up);
-    assert_eq!(fold.state(), WriteState::Met);
-    assert!(fold.is_strict());
-    assert_eq!(fold.version(), version(21, 1));
+    machine.on_write(n(1), &dominated(version(30, 2)), &all_up);
+    machine.on_write(n(3), &stored(Some(seen(version(10, 1), true))), &all_up);
+    assert_eq!(machine.state(), WriteState::Met);
+    assert!(machine.is_strict());
+    assert_eq!(machine.version(), version(21, 1));
 }
 
 #[test]
 fn write_to_two_replicas_is_restamped_after_both_replied() {
-    let mut fold = fold(&[1, 2], &[], Level::Quorum);
-    fold.start(&all_up);
-    fold.on_write(n(1), &dominated(version(20, 2)), &all_up);
-    assert_eq!(fold.state(), WriteState::Waiting);
-    fold.on_write(n(2), &dominated(version(30, 2)), &all_up);
-    assert_eq!(fold.state(), WriteState::Restamp { above: Hlc(30) });
+    let mut machine = machine(&[1, 2], &[], Level::Quorum);
+    machine.start(&all_up);
+    machine.on_write(n(1), &dominated(version(20, 2)), &all_up);
+    assert_eq!(machine.state(), WriteState::Waiting);
+    machine.on_write(n(2), &dominated(version(30, 2)), &all_up);
+    assert_eq!(machine.state(), WriteState::Restamp { above: Hlc(30) });
 }
 
 #[test]
 fn write_with_a_majority_of_acks_is_not_restamped() {
-    let mut fold = fold(&[1, 2, 3], &[], Level::Quorum);
-    fold.start(&all_up);
-    fold.on_write(n(1), &stored(None), &all_up);
-    fold.on_write(n(2), &stored(None), &all_up);
-    fold.on_write(n(3), &dominated(version(20, 2)), &all_up);
-    assert_eq!(fold.state(), WriteState::Met);
+    let mut machine = machine(&[1, 2, 3], &[], Level::Quorum);
+    machine.start(&all_up);
+    machine.on_write(n(1), &stored(None), &all_up);
+    machine.on_write(n(2), &stored(None), &all_up);
+    machine.on_write(n(3), &dominated(version(20, 2)), &all_up);
+    assert_eq!(machine.state(), WriteState::Met);
 }
 
 #[test]
 fn write_restamped_without_a_majority_is_not_strict() {
-    let mut fold = fold(&[1, 2], &[3], Level::Quorum);
-    fold.start(&down(&[2]));
-    fold.on_write(n(1), &dominated(version(20, 2)), &all_up);
-    assert_eq!(fold.state(), WriteState::Restamp { above: Hlc(20) });
-    fold.restart(version(21, 1), &all_up);
-    fold.on_write(n(1), &stored(None), &all_up);
-    fold.on_write(n(2), &stored(None), &all_up);
-    assert_eq!(fold.state(), WriteState::Met);
-    assert!(!fold.is_strict());
+    let mut machine = machine(&[1, 2], &[3], Level::Quorum);
+    machine.start(&down(&[2]));
+    machine.on_write(n(1), &dominated(version(20, 2)), &all_up);
+    assert_eq!(machine.state(), WriteState::Restamp { above: Hlc(20) });
+    machine.restart(version(21, 1), &all_up);
+    machine.on_write(n(1), &stored(None), &all_up);
+    machine.on_write(n(2), &stored(None), &all_up);
+    assert_eq!(machine.state(), WriteState::Met);
+    assert!(!machine.is_strict());
 }
 
 #[test]
 fn replica_that_already_has_the_write_counts_as_an_ack() {
-    let mut fold = fold(&[1, 2], &[], Level::Quorum);
-    fold.start(&all_up);
-    fold.on_write(n(1), &dominated(version(10, 1)), &all_up);
+    let mut machine = machine(&[1, 2], &[], Level::Quorum);
+    machine.start(&all_up);
+    machine.on_write(n(1), &dominated(version(10, 1)), &all_up);
     let built_on_it = a3_types::Version { rmw: 2, ..version(10, 1) };
-    fold.on_write(n(2), &dominated(built_on_it), &all_up);
-    assert_eq!(fold.state(), WriteState::Met);
-    assert!(fold.is_new());
+    machine.on_write(n(2), &dominated(built_on_it), &all_up);
+    assert_eq!(machine.state(), WriteState::Met);
+    assert!(machine.is_new());
 }
 
 #[test]
 fn write_below_the_floor_is_restamped_once_and_then_fails() {
     let floor = a3_types::Floor { version: version(40, 3), ..Default::default() };
     let below: ReplicaResult = Ok(ReplicaReply::BelowFloor { floor });
-    let mut fold = fold(&[1], &[], Level::Quorum);
-    fold.start(&all_up);
-    fold.on_write(n(1), &below, &all_up);
-    assert_eq!(fold.state(), WriteState::Restamp { above: Hlc(40) });
-    fold.restart(version(41, 1), &all_up);
-    fold.on_write(n(1), &below, &all_up);
-    assert_eq!(fold.state(), WriteState::Failed);
+    let mut machine = machine(&[1], &[], Level::Quorum);
+    machine.start(&all_up);
+    machine.on_write(n(1), &below, &all_up);
+    assert_eq!(machine.state(), WriteState::Restamp { above: Hlc(40) });
+    machine.restart(version(41, 1), &all_up);
+    machine.on_write(n(1), &below, &all_up);
+    assert_eq!(machine.state(), WriteState::Failed);
 }
 
 #[test]
 fn silent_replica_and_its_hint_count_once() {
-    let mut fold = fold(&[1, 2, 3], &[4, 5], Level::Quorum);
-    fold.start(&all_up);
-    fold.on_write(n(1), &Err(PeerError::Unreachable), &all_up);
-    let asks = fold.on_silence(&nodes(&[2]), &all_up);
+    let mut machine = machine(&[1, 2, 3], &[4, 5], Level::Quorum);
+    machine.start(&all_up);
+    machine.on_write(n(1), &Err(PeerError::Unreachable), &all_up);
+    let asks = machine.on_silence(&nodes(&[2]), &all_up);
     // With two of three replicas gone, a hint must count. So the hint for n1 is promoted.
     assert_eq!(asks.as_slice(), [hint(4, 1, true), hint(5, 2, true)]);
-    fold.on_hint(n(5), n(2), true, &HINTED, &all_up);
-    fold.on_write(n(2), &stored(None), &all_up);
-    assert_eq!(fold.state(), WriteState::Waiting, "n2 and the hint for n2 are one copy");
-    fold.on_hint(n(4), n(1), true, &HINTED, &all_up);
-    assert_eq!(fold.state(), WriteState::Met);
-    assert_eq!(fold.hinted().collect::<Vec<_>>(), [(n(1), n(4))]);
+    machine.on_hint(n(5), n(2), true, &HINTED, &all_up);
+    machine.on_write(n(2), &stored(None), &all_up);
+    assert_eq!(machine.state(), WriteState::Waiting, "n2 and the hint for n2 are one copy");
+    machine.on_hint(n(4), n(1), true, &HINTED, &all_up);
+    assert_eq!(machine.state(), WriteState::Met);
+    assert_eq!(machine.hinted().collect::<Vec<_>>(), [(n(1), n(4))]);
 }
 
 #[test]
 fn hints_on_one_disk_count_once() {
-    let mut fold = fold(&[1, 2, 3, 4, 5], &[6], Level::Quorum);
-    let asks = fold.start(&down(&[2, 3, 4]));
+    let mut machine = machine(&[1, 2, 3, 4, 5], &[6], Level::Quorum);
+    let asks = machine.start(&down(&[2, 3, 4]));
     assert_eq!(asks.iter().filter(|a| matches!(a, WriteToSend::Hint { .. })).count(), 3);
-    fold.on_write(n(1), &stored(None), &all_up);
+    machine.on_write(n(1), &stored(None), &all_up);
     for target in [2, 3, 4] {
-        fold.on_hint(n(6), n(target), true, &HINTED, &all_up);
+        machine.on_hint(n(6), n(target), true, &HINTED, &all_up);
     }
-    assert_eq!(fold.state(), WriteState::Waiting, "two disks of the three needed");
-    fold.on_write(n(5), &stored(None), &all_up);
-    assert_eq!(fold.state(), WriteState::Met);
+    assert_eq!(machine.state(), WriteState::Waiting, "two disks of the three needed");
+    machine.on_write(n(5), &stored(None), &all_up);
+    assert_eq!(machine.state(), WriteState::Met);
 }
 
 #[test]
 fn hint_goes_to_the_next_fallback_if_one_is_full() {
     let full: ReplicaResult = Ok(ReplicaReply::Refused(Refusal::HintsFull));
-    let mut fold = fold(&[1, 2], &[3, 4], Level::Quorum);
-    fold.start(&down(&[2]));
-    assert_eq!(fold.on_hint(n(3), n(2), true, &full, &down(&[2])).as_slice(), [hint(4, 2, true)]);
-    assert!(fold.on_hint(n(4), n(2), true, &full, &down(&[2])).is_empty());
-    assert_eq!(fold.state(), WriteState::Failed);
+    let mut machine = machine(&[1, 2], &[3, 4], Level::Quorum);
+    machine.start(&down(&[2]));
+    assert_eq!(
+        machine.on_hint(n(3), n(2), true, &full, &down(&[2])).as_slice(),
+        [hint(4, 2, true)]
+    );
+    assert!(machine.on_hint(n(4), n(2), true, &full, &down(&[2])).is_empty());
+    assert_eq!(machine.state(), WriteState::Failed);
 }
 
 #[test]
 fn write_rejected_by_all_replicas_is_stored_nowhere() {
     let refused: ReplicaResult = Ok(ReplicaReply::Refused(Refusal::DiskFull));
-    let mut fold = fold(&[1, 2], &[], Level::Quorum);
-    fold.start(&all_up);
-    fold.on_write(n(1), &refused, &all_up);
-    fold.on_write(n(2), &refused, &all_up);
-    assert_eq!(fold.state(), WriteState::Failed);
-    assert!(!fold.maybe_stored() && fold.disks_full());
-    let mut fold = self::fold(&[1, 2], &[], Level::Quorum);
-    fold.start(&all_up);
-    fold.on_write(n(1), &refused, &all_up);
-    fold.on_write(n(2), &Err(PeerError::Lost), &all_up);
-    assert!(fold.maybe_stored());
+    let mut machine = machine(&[1, 2], &[], Level::Quorum);
+    machine.start(&all_up);
+    machine.on_write(n(1), &refused, &all_up);
+    machine.on_write(n(2), &refused, &all_up);
+    assert_eq!(machine.state(), WriteState::Failed);
+    assert!(!machine.maybe_stored() && machine.disks_full());
+    let mut machine = self::machine(&[1, 2], &[], Level::Quorum);
+    machine.start(&all_up);
+    machine.on_write(n(1), &refused, &all_up);
+    machine.on_write(n(2), &Err(PeerError::Lost), &all_up);
+    assert!(machine.maybe_stored());
 }
 
 #[test]
 fn replica_without_room_for_the_prefix_gets_no_hint() {
     let refused: ReplicaResult = Ok(ReplicaReply::Refused(Refusal::PrefixFull));
-    let mut fold = fold(&[1, 2], &[3], Level::Quorum);
-    fold.start(&all_up);
-    assert!(fold.on_write(n(1), &refused, &all_up).is_empty());
-    assert!(fold.on_write(n(2), &refused, &all_up).is_empty());
-    assert_eq!(fold.state(), WriteState::Failed);
-    assert!(!fold.maybe_stored() && fold.disks_full());
-    assert!(fold.uncounted_hints(n(1), &all_up).is_empty());
+    let mut machine = machine(&[1, 2], &[3], Level::Quorum);
+    machine.start(&all_up);
+    assert!(machine.on_write(n(1), &refused, &all_up).is_empty());
+    assert!(machine.on_write(n(2), &refused, &all_up).is_empty());
+    assert_eq!(machine.state(), WriteState::Failed);
+    assert!(!machine.maybe_stored() && machine.disks_full());
+    assert!(machine.uncounted_hints(n(1), &all_up).is_empty());
 }
 
 #[test]
 fn hint_that_is_not_promoted_may_still_be_delivered() {
     let refused: ReplicaResult = Ok(ReplicaReply::Refused(Refusal::DiskFull));
-    let mut fold = fold(&[1, 2, 3], &[4], Level::Quorum);
-    assert_eq!(fold.start(&down(&[1])).as_slice(), [write(2), write(3), hint(4, 1, false)]);
-    fold.on_hint(n(4), n(1), false, &HINTED, &down(&[1]));
-    assert!(fold.on_write(n(2), &refused, &down(&[1])).contains(&hint(4, 1, true)));
-    fold.on_hint(n(4), n(1), true, &Err(PeerError::Unreachable), &down(&[1, 4]));
-    fold.on_hint(n(4), n(2), true, &Err(PeerError::Unreachable), &down(&[1, 4]));
-    fold.on_write(n(3), &refused, &down(&[1, 4]));
-    assert_eq!(fold.state(), WriteState::Failed);
-    assert!(fold.maybe_stored(), "n4 stored the first hint");
+    let mut machine = machine(&[1, 2, 3], &[4], Level::Quorum);
+    assert_eq!(machine.start(&down(&[1])).as_slice(), [write(2), write(3), hint(4, 1, false)]);
+    machine.on_hint(n(4), n(1), false, &HINTED, &down(&[1]));
+    assert!(machine.on_write(n(2), &refused, &down(&[1])).contains(&hint(4, 1, true)));
+    machine.on_hint(n(4), n(1), true, &Err(PeerError::Unreachable), &down(&[1, 4]));
+    machine.on_hint(n(4), n(2), true, &Err(PeerError::Unreachable), &down(&[1, 4]));
+    machine.on_write(n(3), &refused, &down(&[1, 4]));
+    assert_eq!(machine.state(), WriteState::Failed);
+    assert!(machine.maybe_stored(), "n4 stored the first hint");
 }
 
 #[test]
 fn slow_replica_gets_a_hint_from_the_start() {
     let probing =
         |node: NodeNum| if node == n(2) { Reachability::Slow } else { Reachability::Reachable };
-    let mut fold = fold(&[1, 2], &[3], Level::Quorum);
-    assert_eq!(fold.start(&probing).as_slice(), [write(1), write(2), hint(3, 2, true)]);
+    let mut machine = machine(&[1, 2], &[3], Level::Quorum);
+    assert_eq!(machine.start(&probing).as_slice(), [write(1), write(2), hint(3, 2, true)]);
 }
 
 fn recently_silent(numbers: &[u16], down: &[u16]) -> impl Fn(NodeNum) -> Reachability + use<> {
@@ -275,35 +278,35 @@ fn recently_silent(numbers: &[u16], down: &[u16]) -> impl Fn(NodeNum) -> Reachab
 #[test]
 fn recently_silent_node_is_asked_as_a_last_resort() {
     // A fallback takes the place of the home replica.
-    let mut fresh = fold(&[1, 2], &[3], Level::Quorum);
+    let mut fresh = machine(&[1, 2], &[3], Level::Quorum);
     assert_eq!(fresh.start(&recently_silent(&[2], &[])).as_slice(), [write(1), hint(3, 2, true)]);
     // The node is asked if it is the only fallback, the last home replica, or needed by the level.
-    let mut fresh = fold(&[1, 2], &[3], Level::Quorum);
+    let mut fresh = machine(&[1, 2], &[3], Level::Quorum);
     assert_eq!(fresh.start(&recently_silent(&[3], &[2])).as_slice(), [write(1), hint(3, 2, true)]);
-    let mut beside = fold(&[1, 2], &[3], Level::Quorum);
+    let mut beside = machine(&[1, 2], &[3], Level::Quorum);
     let asks = beside.start(&recently_silent(&[1], &[2]));
     assert_eq!(asks.as_slice(), [hint(3, 1, true), hint(3, 2, true), write(1)]);
     beside.on_hint(n(3), n(2), true, &HINTED, &all_up);
     assert_eq!(beside.state(), WriteState::Waiting);
     beside.on_write(n(1), &stored(None), &all_up);
     assert_eq!(beside.state(), WriteState::Met);
-    let mut all = fold(&[1, 2], &[3], Level::All);
+    let mut all = machine(&[1, 2], &[3], Level::All);
     assert_eq!(all.start(&recently_silent(&[2], &[])).as_slice(), [write(1), write(2)]);
     // An uncounted hint is not sent to a node that timed out recently.
-    let mut fresh = fold(&[1, 2, 3], &[4], Level::Quorum);
+    let mut fresh = machine(&[1, 2, 3], &[4], Level::Quorum);
     assert_eq!(fresh.start(&recently_silent(&[4], &[3])).as_slice(), [write(1), write(2)]);
 }
 
 #[test]
 fn every_write_set_must_be_met() {
-    let mut fold =
-        WriteFold::plain(placement(&[&[1, 2], &[2, 3]], &[]), Level::Quorum, version(10, 1));
-    assert_eq!(fold.start(&all_up).as_slice(), [write(1), write(2), write(3)]);
-    fold.on_write(n(1), &stored(None), &all_up);
-    fold.on_write(n(2), &stored(None), &all_up);
-    assert_eq!(fold.state(), WriteState::Waiting);
-    fold.on_write(n(3), &stored(None), &all_up);
-    assert_eq!(fold.state(), WriteState::Met);
+    let mut machine =
+        WriteMachine::plain(placement(&[&[1, 2], &[2, 3]], &[]), Level::Quorum, version(10, 1));
+    assert_eq!(machine.start(&all_up).as_slice(), [write(1), write(2), write(3)]);
+    machine.on_write(n(1), &stored(None), &all_up);
+    machine.on_write(n(2), &stored(None), &all_up);
+    assert_eq!(machine.state(), WriteState::Waiting);
+    machine.on_write(n(3), &stored(None), &all_up);
+    assert_eq!(machine.state(), WriteState::Met);
 }
 
 #[test]
@@ -313,24 +316,24 @@ fn write_is_new_unless_it_replaced_a_live_value() {
         (Some(seen(version(5, 2), false)), true),
         (Some(seen(version(5, 2), true)), false),
     ] {
-        let mut fold = fold(&[1], &[], Level::Quorum);
-        fold.start(&all_up);
-        fold.on_write(n(1), &stored(replaced), &all_up);
-        assert_eq!(fold.is_new(), new);
+        let mut machine = machine(&[1], &[], Level::Quorum);
+        machine.start(&all_up);
+        machine.on_write(n(1), &stored(replaced), &all_up);
+        assert_eq!(machine.is_new(), new);
     }
 }
 
 #[test]
 fn write_back_asks_only_replicas_without_the_record() {
-    let mut fold = WriteFold::write_back(
+    let mut machine = WriteMachine::write_back(
         placement(&[&[1, 2, 3]], &[]),
         Level::Quorum,
         &record(version(10, 1), Some("v")),
         &nodes(&[2]),
     );
-    assert_eq!(fold.start(&all_up).as_slice(), [write(1), write(3)]);
-    fold.on_write(n(1), &dominated(version(20, 2)), &all_up);
-    assert_eq!(fold.state(), WriteState::Met);
+    assert_eq!(machine.start(&all_up).as_slice(), [write(1), write(3)]);
+    machine.on_write(n(1), &dominated(version(20, 2)), &all_up);
+    assert_eq!(machine.state(), WriteState::Met);
 }
 
 /// An event during a write.
@@ -362,13 +365,13 @@ proptest! {
     ) {
         let homes: Vec<u16> = (1..=rf).collect();
         let asking = down(&downs);
-        let mut fold = fold(&homes, &(4..4 + fallbacks).collect::<Vec<_>>(), level);
-        let mut sent: Vec<WriteToSend> = fold.start(&asking).to_vec();
+        let mut machine = machine(&homes, &(4..4 + fallbacks).collect::<Vec<_>>(), level);
+        let mut sent: Vec<WriteToSend> = machine.start(&asking).to_vec();
         let mut answered = BTreeSet::new();
         let mut acked = BTreeSet::new();
         let mut hints: BTreeSet<(u16, u16)> = BTreeSet::new();
         for event in events {
-            if fold.state() != WriteState::Waiting {
+            if machine.state() != WriteState::Waiting {
                 break;
             }
             let more = match event {
@@ -384,7 +387,7 @@ proptest! {
                         2 => Err(PeerError::Lost),
                         _ => Ok(ReplicaReply::Refused(Refusal::NotWriting)),
                     };
-                    fold.on_write(n(to), &answer, &asking)
+                    machine.on_write(n(to), &answer, &asking)
                 }
                 Event::Hint(i, kept) => {
                     let Some(WriteToSend::Hint { to, target, counted }) = sent.get(i).copied()
@@ -399,9 +402,9 @@ proptest! {
                     }
                     let answer =
                         if kept { HINTED } else { Ok(ReplicaReply::Refused(Refusal::HintsFull)) };
-                    fold.on_hint(to, target, counted, &answer, &asking)
+                    machine.on_hint(to, target, counted, &answer, &asking)
                 }
-                Event::Silence(node) => fold.on_silence(&[n(node)], &asking),
+                Event::Silence(node) => machine.on_silence(&[n(node)], &asking),
             };
             sent.extend(more);
         }
@@ -411,7 +414,7 @@ proptest! {
             .map(|(_, h)| *h)
             .collect();
         let needed = level.required(usize::from(rf));
-        prop_assert_eq!(fold.state() == WriteState::Met, acked.len() + holders.len() >= needed);
+        prop_assert_eq!(machine.state() == WriteState::Met, acked.len() + holders.len() >= needed);
         for ask in &sent {
             let (WriteToSend::Write { to } | WriteToSend::Hint { to, .. }) = ask;
             prop_assert!(!downs.contains(&to.0), "no request goes to an unreachable node");
@@ -427,14 +430,14 @@ fn floor_acknowledges_a_written_back_tombstone_but_no_value() {
     let below: ReplicaResult = Ok(ReplicaReply::BelowFloor { floor: Default::default() });
     for (content, state) in [(None, WriteState::Met), (Some("v"), WriteState::Waiting)] {
         let record = record(version(10, 1), content);
-        let mut fold = WriteFold::write_back(
+        let mut machine = WriteMachine::write_back(
             placement(&[&[1, 2, 3]], &[]),
             Level::Linearizable,
             &record,
             &nodes(&[2]),
         );
-        fold.start(&all_up);
-        fold.on_write(n(1), &below, &all_up);
-        assert_eq!(fold.state(), state);
+        machine.start(&all_up);
+        machine.on_write(n(1), &below, &all_up);
+        assert_eq!(machine.state(), state);
     }
 }

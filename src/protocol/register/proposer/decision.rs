@@ -8,8 +8,8 @@ use a3_types::{
     ReplyError, Update, Verdict, Version, read_counter,
 };
 
-use super::ProposerFold;
-use crate::peers::middle_clock::MiddleTime;
+use super::ProposerMachine;
+use crate::peers::median_clock::MedianTime;
 use crate::register::promised_state::PromisedState;
 use crate::register::results::NextResults;
 
@@ -22,15 +22,15 @@ pub(super) struct Decision {
     pub(super) verdicts: Vec<Verdict>,
 }
 
-impl ProposerFold {
-    pub(super) fn decide(&mut self, state: &PromisedState<'_>, now: MiddleTime) -> Decision {
+impl ProposerMachine {
+    pub(super) fn decide(&mut self, state: &PromisedState<'_>, now: MedianTime) -> Decision {
         let expired = state.base().and_then(|r| r.end_by(now.earlier, &self.key));
         let mut current = expired.or_else(|| state.base().cloned());
         let base_version = current.as_ref().map(|record| record.version);
         let ttl_from = *self.ttl_from.get_or_insert(now.later);
         let until_ms = self.results_kept_ms.map_or(0, |kept_ms| now.later.ms() + kept_ms);
         let mut results = NextResults::new(state, now.earlier);
-        let mut room = results.room();
+        let mut capacity_left = results.capacity_left();
         let decide_one = |(index, proposal): (usize, &Proposal)| {
             let request = proposal.idempotency;
             let first = request.and_then(|request| results.find(request.key));
@@ -39,13 +39,15 @@ impl ProposerFold {
                 Some(first) if Some(first.request) == request => return repeated(&first),
                 _ if self.is_in_doubt(index, state) => return self.unknown(),
                 Some(_) => return Verdict::KeyReused,
-                None if request.is_some() && room == 0 => return self.without_room(state),
+                None if request.is_some() && capacity_left == 0 => {
+                    return self.without_capacity(state);
+                }
                 None => {}
             }
             let verdict = self.apply(proposal, &mut current, state, ttl_from);
             if let Some(result) = result_of(proposal, &verdict, until_ms) {
                 results.add(result);
-                room -= 1;
+                capacity_left -= 1;
             }
             verdict
         };
@@ -86,7 +88,7 @@ impl ProposerFold {
         Verdict::Applied { version, created, expires_at_ms, value, acked: Vec::new() }
     }
 
-    fn without_room(&self, state: &PromisedState<'_>) -> Verdict {
+    fn without_capacity(&self, state: &PromisedState<'_>) -> Verdict {
         let failed = state.promises.iter().map(|(node, _)| (*node, ReplyError::TooManyResults));
         Verdict::Unavailable {
             required: self.required(),
@@ -96,7 +98,7 @@ impl ProposerFold {
     }
 }
 
-/// Returns the result that repeats of this request will get.
+/// Returns the result that retries of this request will get.
 fn result_of(proposal: &Proposal, verdict: &Verdict, until_ms: u64) -> Option<IdempotencyRecord> {
     let request = proposal.idempotency?;
     let adds = matches!(proposal.edit, Edit::Update { update: Update::Add(_), .. });

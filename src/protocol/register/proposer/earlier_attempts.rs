@@ -1,21 +1,21 @@
-//! Looks for the earlier accepts of this fold in the replies to a ballot.
+//! Looks for the earlier accepts of this state machine in the replies to a ballot.
 
 use a3_types::{Ballot, OpId, Verdict, Version};
 
-use super::ProposerFold;
+use super::ProposerMachine;
 use crate::register::promised_state::PromisedState;
 
-/// A state for which this fold sent an accept.
+/// A state for which this state machine sent an accept.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct SentAccept {
     pub(super) ballot: Ballot,
-    /// The id and the version of the state, if this fold made its record.
+    /// The id and the version of the state, if this state machine made its record.
     pub(super) made: Option<(OpId, Version)>,
     /// The verdicts after the state is written.
     pub(super) verdicts: Vec<Verdict>,
 }
 
-impl ProposerFold {
+impl ProposerMachine {
     /// Returns the first ballot whose accept had the operation's write, or a result under its
     /// `Idempotency-Key`. From then on, only a verdict of the register is definite.
     pub(super) fn first_sent(&self, index: usize) -> Option<Ballot> {
@@ -39,7 +39,8 @@ impl ProposerFold {
         (0..self.proposals.len()).any(|index| self.may_have_written(index))
     }
 
-    /// Whether an accept had a record of this fold. Otherwise it only passes on what it has found.
+    /// Whether an accept had a record of this state machine. Otherwise it only passes on what it
+    /// has found.
     pub fn has_made_record(&self) -> bool {
         self.sent.iter().any(|sent| sent.made.is_some())
     }
@@ -62,8 +63,9 @@ impl ProposerFold {
             || !result_would_show && state.accepted.is_some_and(|a| a.ballot > first)
     }
 
-    /// Whether a row has a version that this fold proposed, or its expiry, without a promise that
-    /// shows a later state. A majority accepted it under a higher ballot. The next ballot finds it.
+    /// Whether a row has a version that this state machine proposed, or its expiry, without a
+    /// promise that shows a later state. A majority accepted it under a higher ballot. The next
+    /// ballot finds it.
     pub(super) fn is_preempted(&self, state: &PromisedState<'_>) -> bool {
         let Some(first) = self.sent.iter().find(|sent| sent.made.is_some()) else { return false };
         let latest = state.accepted.map_or(state.floor_ballot, |accepted| accepted.ballot);

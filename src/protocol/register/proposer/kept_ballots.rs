@@ -4,11 +4,11 @@
 
 use a3_types::Ballot;
 
-use super::{ProposerFold, ProposerStep};
+use super::{ProposerMachine, ProposerStep};
 use crate::quorum::ReachabilityOf;
 use crate::register::promised_state::PromisedState;
 
-impl ProposerFold {
+impl ProposerMachine {
     /// Returns a ballot that replicas may have promised and that no accept has used. The proposer's
     /// next operation on this key may begin with it: see [`Self::prepare_kept`]. `None` if another
     /// proposer has a higher one.

@@ -11,11 +11,11 @@
 //! tombstone takes the place of an expired value.
 //!
 //! Invariants:
-//! - An operation takes effect once. If a ballot finds an accepted state of its own fold, it
-//!   completes that state. Another state may be built on its own, if that state's ballot is above
-//!   the *first* accept. The verdict is then [`Verdict::Unknown`], unless an `Idempotency-Key`
-//!   shows what happened. The last accept is no safe limit: a state built on the first one may be
-//!   unseen then, and reappear later.
+//! - An operation takes effect once. If a ballot finds an accepted state of its own state machine,
+//!   it completes that state. Another state may be built on its own, if that state's ballot is
+//!   above the *first* accept. The verdict is then [`Verdict::Unknown`], unless an
+//!   `Idempotency-Key` shows what happened. The last accept is no safe limit: a state built on the
+//!   first one may be unseen then, and reappear later.
 //! - `ConditionFailed` and `Unfit` need a base that stays. A majority has it in its rows, or
 //!   accepts it again under this ballot and then stores it. An operation that has sent an accept
 //!   needs the latter, which also ends that accept. An expired value needs the latter, because rows
@@ -39,7 +39,7 @@ use a3_types::{
 use smallvec::SmallVec;
 use uuid::Uuid;
 
-use crate::peers::middle_clock::MiddleTime;
+use crate::peers::median_clock::MedianTime;
 use crate::quorum::{QuorumState, ReachabilityOf, Replies, Reply};
 use crate::register::promised_state::PromisedState;
 use crate::topology::ring::Placement;
@@ -59,12 +59,13 @@ pub enum ProposerStep {
     Wait,
     /// Send this request to each of these nodes.
     Send { to: SmallVec<[NodeNum; 4]>, request: ReplicaRequest },
-    /// Send this request to each of these nodes, and call [`ProposerFold::write`] without waiting.
+    /// Send this request to each of these nodes, and call [`ProposerMachine::write`] without
+    /// waiting.
     Remember { to: SmallVec<[NodeNum; 4]>, request: ReplicaRequest },
-    /// Write this record to a majority of home replicas, then call [`ProposerFold::on_written`].
+    /// Write this record to a majority of home replicas, then call [`ProposerMachine::on_written`].
     /// The nodes in `have` have it already, and every `Superseded` is an acknowledgement.
     Write { record: Record, have: SmallVec<[NodeNum; 4]> },
-    /// Pause, longer each time, then call [`ProposerFold::prepare`] with a ballot above this.
+    /// Pause, longer each time, then call [`ProposerMachine::prepare`] with a ballot above this.
     BackOff { above: Hlc },
     /// The verdicts, in the order of the operations.
     Done(Vec<Verdict>),
@@ -80,7 +81,7 @@ enum ProposerPhase {
 
 /// The state of the operations that are decided together.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct ProposerFold {
+pub struct ProposerMachine {
     placement: Arc<Placement>,
     key: Key,
     proposals: Vec<Proposal>,
@@ -116,8 +117,8 @@ pub struct ProposerFold {
     failed: Vec<(NodeNum, ReplyError)>,
 }
 
-impl ProposerFold {
-    /// Creates the fold for operations of this key. `base_version` is the cluster's
+impl ProposerMachine {
+    /// Creates the state machine for operations of this key. `base_version` is the cluster's
     /// [`Version::base_of`]. Without `results_kept_ms`, there must be no more operations than a
     /// register has last results.
     pub fn new(
@@ -215,7 +216,7 @@ impl ProposerFold {
         &mut self,
         from: NodeNum,
         reply: ReplicaResult,
-        now: MiddleTime,
+        now: MedianTime,
         reachability: ReachabilityOf<'_>,
     ) -> ProposerStep {
         if let Ok(ReplicaReply::Preempted { promised }) = &reply {
@@ -326,7 +327,7 @@ impl ProposerFold {
     // ------------------------------------------------------------------------------------- judging
 
     /// Judges the conditions after a majority has promised.
-    fn judge(&mut self, now: MiddleTime, reachability: ReachabilityOf<'_>) -> ProposerStep {
+    fn judge(&mut self, now: MedianTime, reachability: ReachabilityOf<'_>) -> ProposerStep {
         let ProposerPhase::Prepare(replies) =
             std::mem::replace(&mut self.round, ProposerPhase::Idle)
         else {
@@ -351,8 +352,8 @@ impl ProposerFold {
             return self.settle(&state, decision.verdicts);
         }
         let Decision { current, has_written, recent, verdicts } = decision;
-        // A base keeps the ID of the accept that made it, whose fold may still look for it. Under a
-        // new ID, a rejection accepted again could pass for an applied write.
+        // A base keeps the ID of the accept that made it, whose state machine may still look for
+        // it. Under a new ID, a rejection accepted again could pass for an applied write.
         let origin = state.base_state().filter(|a| a.record == current);
         let op = if has_written { self.new_op() } else { origin.map_or(NO_OPERATION, |a| a.op) };
         let accepted = Accepted { ballot: self.ballot, op, record: current, recent };

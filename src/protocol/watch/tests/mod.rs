@@ -1,4 +1,4 @@
-//! Tests of the watch fold.
+//! Tests of the watch state machine.
 
 mod model;
 
@@ -60,7 +60,7 @@ fn page(boot: u64, seq: u64, reaches: bool, changes: Vec<KeyChange>) -> ChangesP
 #[test]
 fn watch_has_caught_up_with_a_feed_once_it_has_read_the_busy_members_and_a_cover() {
     let [one, two, three] = [1, 2, 3].map(NodeNum);
-    let mut watch = WatchFold::new(ring(1, 3, 3), all_slots(), None).unwrap();
+    let mut watch = WatchMachine::new(ring(1, 3, 3), all_slots(), None).unwrap();
     for node in [one, two, three] {
         watch.on_page(node, page(1, 0, false, vec![]), (0, 0)).unwrap();
     }
@@ -83,8 +83,8 @@ fn all_slots() -> SlotSet {
 }
 
 /// Returns an active watch of three members with two copies.
-fn begun() -> WatchFold {
-    let mut watch = WatchFold::new(ring(1, 3, 2), all_slots(), None).unwrap();
+fn begun() -> WatchMachine {
+    let mut watch = WatchMachine::new(ring(1, 3, 2), all_slots(), None).unwrap();
     for node in 1..=3 {
         assert_eq!(watch.place(NodeNum(node)), None);
         assert_eq!(watch.on_page(NodeNum(node), page(1, 10, false, vec![]), (0, 1)), Ok(vec![]));
@@ -99,15 +99,15 @@ fn begun() -> WatchFold {
     watch
 }
 
-fn resumed(cursor: &Cursor) -> Result<WatchFold, WatchGone> {
-    WatchFold::new(ring(1, 3, 2), all_slots(), Some(cursor))
+fn resumed(cursor: &Cursor) -> Result<WatchMachine, WatchGone> {
+    WatchMachine::new(ring(1, 3, 2), all_slots(), Some(cursor))
 }
 
-fn lost(watch: &mut WatchFold, node: u16, now_ms: u64) -> Result<Vec<KeyChange>, WatchGone> {
+fn lost(watch: &mut WatchMachine, node: u16, now_ms: u64) -> Result<Vec<KeyChange>, WatchGone> {
     watch.on_page(NodeNum(node), page(2, 3, false, vec![]), (now_ms, now_ms))
 }
 
-fn caught_up(watch: &mut WatchFold, node: u16, asked_ms: u64) {
+fn caught_up(watch: &mut WatchMachine, node: u16, asked_ms: u64) {
     let LogPosition { boot, seq } = watch.place(NodeNum(node)).unwrap();
     assert_eq!(
         watch.on_page(NodeNum(node), page(boot, seq + 1, true, vec![]), (asked_ms, asked_ms)),
@@ -140,7 +140,7 @@ fn restarted_member_covers_again_after_the_others_caught_up() {
     caught_up(&mut watch, 2, 1_000 + IN_FLIGHT_MS - 1);
     caught_up(&mut watch, 3, 1_000 + IN_FLIGHT_MS);
     assert_eq!(watch.place(NodeNum(1)), Some(LogPosition { boot: 2, seq: 3 }));
-    let mut too_soon = WatchFold { members: watch.members.clone(), ..begun() };
+    let mut too_soon = WatchMachine { members: watch.members.clone(), ..begun() };
     assert!(
         matches!(lost(&mut too_soon, 2, 6_500), Err(WatchGone::Forgotten(_))),
         "no log covers the slots of nodes 1 and 2"
@@ -157,14 +157,14 @@ fn restarted_member_covers_slots_whose_other_replicas_replied() {
     caught_up(&mut watch, 2, 7_000);
     // Node 3 has not replied. So it alone covers the slots on nodes 1 and 3, and nodes 1 and 2 both
     // cover their common slots.
-    let mut other = WatchFold { members: watch.members.clone(), ..begun() };
+    let mut other = WatchMachine { members: watch.members.clone(), ..begun() };
     assert_eq!(lost(&mut other, 2, 7_500), Ok(vec![]));
     assert!(matches!(lost(&mut watch, 3, 7_500), Err(WatchGone::Forgotten(_))));
 }
 
 #[test]
 fn member_that_replies_after_activation_does_not_cover_yet() {
-    let mut watch = WatchFold::new(ring(1, 3, 2), all_slots(), None).unwrap();
+    let mut watch = WatchMachine::new(ring(1, 3, 2), all_slots(), None).unwrap();
     for node in [1, 2] {
         assert_eq!(watch.on_page(NodeNum(node), page(1, 10, false, vec![]), (0, 1)), Ok(vec![]));
     }
@@ -179,7 +179,7 @@ fn member_that_replies_after_activation_does_not_cover_yet() {
 
 #[test]
 fn watch_ends_if_the_only_replica_restarts() {
-    let mut watch = WatchFold::new(ring(1, 1, 1), all_slots(), None).unwrap();
+    let mut watch = WatchMachine::new(ring(1, 1, 1), all_slots(), None).unwrap();
     assert_eq!(watch.on_page(NodeNum(1), page(1, 1, false, vec![]), (0, 1)), Ok(vec![]));
     assert!(watch.is_covered());
     watch.activate();
@@ -206,7 +206,7 @@ fn cursor_is_valid_while_every_slot_is_covered() {
     let few = Cursor { places: vec![(NodeNum(1), LogPosition::default())], ..cursor.clone() };
     assert!(matches!(resumed(&few), Err(WatchGone::Forgotten(_))));
     assert_eq!(resumed(&Cursor { cluster: 1, ..cursor.clone() }).unwrap_err(), WatchGone::Foreign);
-    let other = WatchFold::new(ring(2, 3, 2), all_slots(), Some(&cursor)).unwrap_err();
+    let other = WatchMachine::new(ring(2, 3, 2), all_slots(), Some(&cursor)).unwrap_err();
     assert_eq!(other, WatchGone::Epoch { from: Epoch(1), to: Epoch(2) });
 }
 
@@ -224,7 +224,7 @@ fn watch_continues_while_the_same_members_cover_its_slots() {
     // slots move in the same way.
     let first = ring(1, 4, 2);
     let of = |slots: SlotSet| {
-        let mut watch = WatchFold::new(first.clone(), slots, None).unwrap();
+        let mut watch = WatchMachine::new(first.clone(), slots, None).unwrap();
         for node in 1..=4 {
             watch.on_page(NodeNum(node), page(1, 10, false, vec![]), (0, 1)).unwrap();
         }
@@ -254,13 +254,13 @@ fn watch_continues_while_the_same_members_cover_its_slots() {
         "the watch has skipped an epoch"
     );
     // A cursor is valid in its own epoch, and in the next one if a change started there.
-    assert!(WatchFold::new(moving.clone(), all_slots(), Some(&cursor)).is_ok());
+    assert!(WatchMachine::new(moving.clone(), all_slots(), Some(&cursor)).is_ok());
     assert_eq!(
-        WatchFold::new(moving.clone(), all_slots(), Some(&watch.cursor())).map(drop),
+        WatchMachine::new(moving.clone(), all_slots(), Some(&watch.cursor())).map(drop),
         Ok(())
     );
     for next in [after(&moving, abort), after(&first, |_| {}), after(&moving, |_| {})] {
-        let resumed = WatchFold::new(next.clone(), all_slots(), Some(&cursor));
+        let resumed = WatchMachine::new(next.clone(), all_slots(), Some(&cursor));
         assert_eq!(resumed.map(drop), gone(1, next.epoch().0));
     }
     // Node 1 gets a new instance. The first watch follows node 1, and the second one does not.
@@ -275,13 +275,13 @@ fn watch_continues_while_the_same_members_cover_its_slots() {
 fn moving_slot_is_covered_only_by_its_previous_replicas() {
     let moving = after(&ring(1, 4, 2), begin(2, 2));
     let only = [Slot(0)].into_iter().collect();
-    let watch = WatchFold::new(moving.clone(), only, None).unwrap();
+    let watch = WatchMachine::new(moving.clone(), only, None).unwrap();
     assert_eq!(
         watch.members().collect::<Vec<_>>(),
         [1, 2].map(NodeNum),
         "nodes 3 and 4 gain the slot"
     );
-    let mut watch = WatchFold::new(moving.clone(), all_slots(), None).unwrap();
+    let mut watch = WatchMachine::new(moving.clone(), all_slots(), None).unwrap();
     for node in 3..=4 {
         watch.on_page(NodeNum(node), page(1, 10, false, vec![]), (0, 1)).unwrap();
     }

@@ -85,7 +85,7 @@ struct Model {
     /// One ring for each epoch.
     rings: Vec<Arc<Ring>>,
     replicas: BTreeMap<NodeNum, Replica>,
-    watch: WatchFold,
+    watch: WatchMachine,
     now_ms: u64,
     version: u64,
     /// Messages on their way: deadline, receiver, key, version and epoch.
@@ -103,7 +103,7 @@ impl Model {
             || Replica { rows: BTreeMap::new(), log: vec![], boot: 1, cut: false, epoch: Epoch(1) };
         let replicas = (1..=members).map(|n| (NodeNum(n), blank()));
         let (replicas, watch) =
-            (replicas.collect(), WatchFold::new(ring.clone(), all_slots(), None).unwrap());
+            (replicas.collect(), WatchMachine::new(ring.clone(), all_slots(), None).unwrap());
         let (sent, acked, reported) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
         let mut model = Self {
             rings: vec![ring],
@@ -253,10 +253,10 @@ impl Model {
             Event::Resume(behind) => {
                 let cursor = Cursor::from_bytes(&self.watch.cursor().to_bytes()).unwrap();
                 let ring = if behind { self.ring_of(cursor.epoch) } else { self.ring() };
-                self.watch = WatchFold::new(ring.clone(), all_slots(), Some(&cursor))?;
+                self.watch = WatchMachine::new(ring.clone(), all_slots(), Some(&cursor))?;
             }
             Event::Anew => {
-                self.watch = WatchFold::new(self.ring().clone(), all_slots(), None)?;
+                self.watch = WatchMachine::new(self.ring().clone(), all_slots(), None)?;
                 self.replicas.values_mut().for_each(|replica| replica.cut = false);
                 (self.acked, self.reported) = Default::default();
                 self.begins()?;

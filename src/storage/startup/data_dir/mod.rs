@@ -36,7 +36,7 @@ use rustix::fs::Mode;
 use serde::{Deserialize, Serialize};
 
 use crate::database::files::sync_directory;
-use crate::{OpenError, room};
+use crate::{OpenError, disk_space};
 
 metrics::table! {
     pub(crate) STORE_SET_ASIDE: Counter = "a3_store_set_aside_total",
@@ -169,7 +169,7 @@ impl DataDir {
             Err(TryLockError::Error(source)) => return Err(failed(source)),
         }
         restrict_permissions(path);
-        room::free_spare(&path.join(DATABASE));
+        disk_space::free_spare(&path.join(DATABASE));
         // The id is for people only, so a full disk must not keep the node from starting.
         let _ = lock.set_len(0).and_then(|()| writeln!(lock, "{}", std::process::id()));
         Ok(Self { path: path.to_owned(), marks: Mutex::default(), lock })

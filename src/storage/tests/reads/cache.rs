@@ -100,7 +100,7 @@ fn scrub_finds_the_damage_of_a_cached_row_and_removes_it_from_the_cache() {
     assert_eq!(value(&rows), None);
 }
 
-/// The cache has room for two of the keys, so readers add rows all the time.
+/// The cache has space for two of the keys, so readers add rows all the time.
 #[test]
 fn reads_beside_writes_see_each_acknowledged_version_and_never_go_back() {
     const WRITES: u64 = 2000;

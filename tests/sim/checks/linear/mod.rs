@@ -7,7 +7,7 @@
 //! - linearizable writes, and plain writes with a strict receipt. They happened.
 //! - conditional writes. Their condition was met, and they got the next even count above the
 //!   existing version. Or their condition failed, for the version that the result names. All
-//!   repeats with one `Idempotency-Key` are one write.
+//!   retries with one `Idempotency-Key` are one write.
 //! - **maybes**: all other versions that a disk ever had or accepted. A maybe happened at some
 //!   time, or never. A linearizable or conditional maybe happened after its request was first sent.
 //!   Maybes include writes that are not strict, writes with an unknown or lost result, and the

@@ -103,13 +103,13 @@ async fn two_wrong_clocks_of_five_do_not_outvote_a_replica_that_they_need() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn probes_keep_the_middle_clock_of_an_idle_node_current() {
+async fn probes_keep_the_median_clock_of_an_idle_node_current() {
     let w = world(5, 3).comparing(0);
-    assert_eq!(w.coordinator.parts.clock.middle().earlier, Hlc::ZERO);
+    assert_eq!(w.coordinator.parts.clock.median_time().earlier, Hlc::ZERO);
     w.coordinator.parts.spawn.spawn(Arc::clone(&w.coordinator).probe_peers().boxed());
     for _ in 0..60 {
         tokio::time::sleep(Duration::from_secs(2)).await;
-        assert!(w.coordinator.parts.clock.middle().earlier >= Hlc::from_ms(NOW_MS));
+        assert!(w.coordinator.parts.clock.median_time().earlier >= Hlc::from_ms(NOW_MS));
     }
 }
 

@@ -21,7 +21,7 @@ use a3_types::{Level, Topology};
 
 use super::*;
 use crate::clock::NodeClock;
-use crate::kv::crowding::CROWDED_PAUSE;
+use crate::kv::backpressure::RETRY_PAUSE;
 use crate::kv::request::{Failure, FailureKind, Get, NewContent, Outcome, Put, ReadPurpose, Ttl};
 use crate::shared::health::PeerHealthTable;
 use crate::testing::fakes::{FakeClock, FakeStore, Wiring, events, topology};
@@ -266,7 +266,7 @@ async fn only_a_large_write_waits_for_room_at_its_replicas() {
     let pauses_before_failure = async |value, level| {
         let began = Instant::now();
         assert_eq!(w.put(&key, value, level).await.unwrap_err().kind, FailureKind::Unavailable);
-        began.elapsed().as_millis() / CROWDED_PAUSE.as_millis()
+        began.elapsed().as_millis() / RETRY_PAUSE.as_millis()
     };
     w.net.set(2, Mode::Broken(PeerError::Overloaded));
     w.net.set(3, Mode::Broken(PeerError::Lost));

@@ -337,7 +337,7 @@ async fn overloaded_peer_is_retried_a_limited_number_of_times() {
 #[tokio::test(start_paused = true)]
 async fn queued_repair_can_be_aborted() {
     let two = two();
-    let _turn = two.drivers[&ONE].turn.lock().await;
+    let _exclusive = two.drivers[&ONE].exclusive.lock().await;
     let progress = OperationProgress::default();
     let repair = two.drivers[&ONE].repair(OTHER, &[], true, &progress);
     let aborting = async { progress.abort() };
@@ -398,12 +398,12 @@ async fn repaired_chunk_is_in_sync_since_its_repair() {
 
 #[test]
 fn listed_keys_share_one_limit_across_all_pairs() {
-    let mut room = KeyBudget { names: 3, bytes: 10 };
-    let takes = |room: &mut KeyBudget, name: &str| room.try_add(&key(name));
-    assert!(takes(&mut room, "12345") && !takes(&mut room, "123456"));
-    assert!(!takes(&mut room, "1"), "no key is listed after one that did not fit");
-    let mut room = KeyBudget { names: 1, bytes: 10 };
-    assert!(takes(&mut room, "1") && !takes(&mut room, "1"));
+    let mut budget = KeyBudget { names: 3, bytes: 10 };
+    let takes = |budget: &mut KeyBudget, name: &str| budget.try_add(&key(name));
+    assert!(takes(&mut budget, "12345") && !takes(&mut budget, "123456"));
+    assert!(!takes(&mut budget, "1"), "no key is listed after one that did not fit");
+    let mut budget = KeyBudget { names: 1, bytes: 10 };
+    assert!(takes(&mut budget, "1") && !takes(&mut budget, "1"));
 }
 
 /// Normally the lower-numbered node runs the round. But a node that restarted saw no peer return.

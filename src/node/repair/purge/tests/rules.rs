@@ -262,7 +262,7 @@ async fn seal_hides_no_write_that_may_be_chosen() {
     assert_eq!(three.stored(ONE, "k"), Some(decided));
 }
 
-/// One replica keeps the tombstone because of its register. A rejected repeat gets the tombstone
+/// One replica keeps the tombstone because of its register. A rejected retry gets the tombstone
 /// accepted again, also at replicas that have purged it and do not store it again. Such a state
 /// cannot be settled, and does not have to be.
 #[tokio::test(start_paused = true)]

@@ -36,20 +36,21 @@ fn only_fixed_addresses_prove_that_a_node_is_alone() {
         rf: 2,
         features: Features::SUPPORTED,
     };
-    let mut fold = BootstrapFold::new(me.clone());
+    let mut machine = BootstrapMachine::new(me.clone());
     let seeds = |seeds: &[&str]| seeds.iter().map(|seed| (*seed).to_owned()).collect::<Vec<_>>();
     let loopback = seeds(&["127.0.0.1:50050", "localhost:50050"]);
-    assert!(fold.alone_after(&loopback).is_none(), "another node may be there");
+    assert!(machine.alone_after(&loopback).is_none(), "another node may be there");
     for address in ["127.0.0.1:50050", "localhost:50050", "a3.example:50050"] {
-        fold.answered(address, vec![me.clone()], Duration::ZERO).unwrap();
+        machine.answered(address, vec![me.clone()], Duration::ZERO).unwrap();
     }
-    let after = |fold: &BootstrapFold, seeds: &[String]| Some(fold.alone_after(seeds)?.as_secs());
-    assert_eq!([after(&fold, &loopback), after(&fold, &[at(1)])], [Some(8); 2]);
+    let after =
+        |machine: &BootstrapMachine, seeds: &[String]| Some(machine.alone_after(seeds)?.as_secs());
+    assert_eq!([after(&machine, &loopback), after(&machine, &[at(1)])], [Some(8); 2]);
     let name = seeds(&["a3.example:50050"]);
-    assert_eq!([after(&fold, &name), after(&fold, &[at(1), at(2)])], [None; 2]);
-    let named = BootstrapFold::new(Announcement { mesh_address: name[0].clone(), ..me.clone() });
+    assert_eq!([after(&machine, &name), after(&machine, &[at(1), at(2)])], [None; 2]);
+    let named = BootstrapMachine::new(Announcement { mesh_address: name[0].clone(), ..me.clone() });
     assert_eq!(after(&named, &name), Some(45), "members may have its last address in a cache");
-    let of_three = BootstrapFold::new(Announcement { cluster_size: 3, ..me });
+    let of_three = BootstrapMachine::new(Announcement { cluster_size: 3, ..me });
     assert_eq!(after(&of_three, &[at(1)]), None);
 }
 

@@ -7,23 +7,23 @@ use super::*;
 
 const KEPT_MS: u64 = 1_000;
 
-fn named(name: u128, condition: Condition) -> Proposal {
+fn idempotent(name: u128, condition: Condition) -> Proposal {
     let idempotency = Some(IdempotencyId { key: name, request: name });
     Proposal { idempotency, ..proposal(name as u8, condition) }
 }
 
-fn batch(proposals: impl IntoIterator<Item = Proposal>, kept_ms: Option<u64>) -> ProposerFold {
+fn batch(proposals: impl IntoIterator<Item = Proposal>, kept_ms: Option<u64>) -> ProposerMachine {
     let proposals = proposals.into_iter().collect();
-    ProposerFold::new(placement(&[ALL], &[]), key(), proposals, Version::default(), kept_ms)
+    ProposerMachine::new(placement(&[ALL], &[]), key(), proposals, Version::default(), kept_ms)
 }
 
 #[test]
 fn write_after_a_loss_continues_above_it_unless_the_key_is_newer() {
     let base = v(8, 0);
     for (row, next) in [(None, v(8, 2)), (Some(v(5, 2)), v(8, 2)), (Some(v(9, 0)), v(9, 2))] {
-        let mut fold = batch([proposal(1, Condition::default())], None);
-        fold.continue_above(base);
-        let verdict = only(Replicas::holding([row; 3]).run(&mut fold, b(10), [ALL; 3]));
+        let mut machine = batch([proposal(1, Condition::default())], None);
+        machine.continue_above(base);
+        let verdict = only(Replicas::holding([row; 3]).run(&mut machine, b(10), [ALL; 3]));
         assert!(
             matches!(verdict, Verdict::Applied { version, .. } if version == next),
             "{verdict:?}"
@@ -52,7 +52,7 @@ impl History {
     }
 
     fn create(&mut self, name: u128, heard: [&[u16]; 3]) -> String {
-        self.run(named(name, create()), heard)
+        self.run(idempotent(name, create()), heard)
     }
 
     fn in_register(&self) -> usize {
@@ -65,9 +65,9 @@ fn operations_of_a_ballot_take_effect_in_order() {
     let mut replicas = Replicas::new(3);
     let all = [
         proposal(1, replace()),
-        named(2, create()),
+        idempotent(2, create()),
         proposal(3, create()),
-        named(2, create()),
+        idempotent(2, create()),
         proposal(5, replace()),
     ];
     assert_eq!(
@@ -81,16 +81,16 @@ fn operations_of_a_ballot_take_effect_in_order() {
 #[test]
 fn only_writes_without_a_result_become_unknown() {
     let mut replicas = Replicas::new(3);
-    let all = [proposal(1, create()), named(2, replace()), proposal(3, create())];
+    let all = [proposal(1, create()), idempotent(2, replace()), proposal(3, create())];
     let mut mine = batch(all, Some(KEPT_MS));
     outcomes(&mut replicas, &mut mine, &[(10, [ALL, &[1], &[]])]);
     let mut unseen = (replicas.clone(), mine.clone());
-    outcomes(&mut replicas, &mut fold(9, replace()), &[(20, EVERYWHERE)]);
+    outcomes(&mut replicas, &mut machine(9, replace()), &[(20, EVERYWHERE)]);
     assert_eq!(
         outcomes(&mut replicas, &mut mine, &[(30, EVERYWHERE)]),
         ["unknown; applied 4 created false; failed of Some(6)"]
     );
-    outcomes(&mut unseen.0, &mut fold(9, create()), &[(20, [&[2, 3]; 3])]);
+    outcomes(&mut unseen.0, &mut machine(9, create()), &[(20, [&[2, 3]; 3])]);
     assert_eq!(
         outcomes(&mut unseen.0, &mut unseen.1, &[(30, EVERYWHERE)]),
         ["unknown; applied 4 created false; failed of Some(4)"]
@@ -169,7 +169,7 @@ fn updating(update: Update, proposal: Proposal) -> Proposal {
 /// Returns an addition with an `Idempotency-Key`, whose sum may be 2 at most.
 fn add(name: u128, amount: i64) -> Proposal {
     let addition = Addition { max: 2, ..Addition::of(amount) };
-    updating(Update::Add(addition), named(name, Condition::default()))
+    updating(Update::Add(addition), idempotent(name, Condition::default()))
 }
 
 /// Runs one ballot that every replica hears.
@@ -226,7 +226,7 @@ fn addition_with_a_lost_accept_gets_the_sum_of_the_chosen_state() {
 fn repeated_merge_returns_its_version_without_the_value() {
     let merge = |name, patch: &'static str| {
         let patch = MergePatch::new(patch.into()).unwrap();
-        updating(Update::Merge { patch, bytes_max: 99 }, named(name, Condition::default()))
+        updating(Update::Merge { patch, bytes_max: 99 }, idempotent(name, Condition::default()))
     };
     let all = [merge(1, r#"{"a":1}"#), merge(2, r#"{"b":2}"#), merge(1, r#"{"a":1}"#)];
     assert_eq!(

@@ -1,17 +1,17 @@
-//! Requests with an `Idempotency-Key`, and their repeats.
+//! Requests with an `Idempotency-Key`, and their retries.
 
 use a3_types::{Content, IdempotentResult, Record};
 
 use super::*;
 
 #[test]
-fn idempotency_key_returns_its_result_only_to_repeats() {
+fn idempotency_key_returns_its_result_only_to_retries() {
     let mut replicas = Replicas::new(3);
     assert_eq!(
         outcomes(&mut replicas, &mut keyed(1, create(), 1), &[(10, EVERYWHERE)]),
         ["applied 2 created true"]
     );
-    outcomes(&mut replicas, &mut fold(2, replace()), &[(20, EVERYWHERE)]);
+    outcomes(&mut replicas, &mut machine(2, replace()), &[(20, EVERYWHERE)]);
     assert_eq!(
         outcomes(&mut replicas, &mut keyed(3, create(), 1), &[(30, EVERYWHERE)]),
         ["applied 2 created true"]
@@ -73,7 +73,7 @@ fn recorded_result_survives_a_move_of_the_slot() {
     let moving = |op, request| {
         let idempotency = Some(IdempotencyId { key: request, request });
         let proposal = Proposal { idempotency, ..proposal(op, Condition::default()) };
-        fold_of(placement(&[&[1, 2], &[1, 3]], &[]), proposal, Version::default())
+        machine_of(placement(&[&[1, 2], &[1, 3]], &[]), proposal, Version::default())
     };
     assert_eq!(
         outcomes(&mut replicas, &mut moving(2, 7), &[(20, EVERYWHERE)]),
@@ -100,7 +100,7 @@ fn repeated_failure_reports_the_version_it_first_found() {
             outcomes(&mut replicas, &mut keyed(1, condition.clone(), 1), &[(10, EVERYWHERE)]),
             [first]
         );
-        outcomes(&mut replicas, &mut fold(2, Condition::default()), &[(20, EVERYWHERE)]);
+        outcomes(&mut replicas, &mut machine(2, Condition::default()), &[(20, EVERYWHERE)]);
         assert_eq!(
             outcomes(&mut replicas, &mut keyed(3, condition, 1), &[(30, EVERYWHERE)]),
             [again]
@@ -112,7 +112,7 @@ fn repeated_failure_reports_the_version_it_first_found() {
 #[test]
 fn recorded_failure_keeps_the_operation_id_of_the_state() {
     let mut replicas = Replicas::new(3);
-    let mut theirs = fold(2, create());
+    let mut theirs = machine(2, create());
     outcomes(&mut replicas, &mut theirs, &[(10, [ALL, ALL, &[1]])]);
     assert_eq!(
         outcomes(&mut replicas, &mut keyed(1, create(), 1), &[(20, EVERYWHERE)]),
@@ -174,9 +174,9 @@ fn completed_repeat_decides_the_result_of_the_request() {
     replicas.write(2, &record(v(5, 0), "plain"));
     // The condition fails because of the plain write, but no replica accepts this.
     outcomes(&mut replicas, &mut mine, &[(30, [&[2, 3], &[], &[]])]);
-    let mut repeat = keyed(2, create(), 1);
+    let mut retry = keyed(2, create(), 1);
     assert_eq!(
-        outcomes(&mut replicas, &mut repeat, &[(40, [&[1, 2], ALL, ALL])]),
+        outcomes(&mut replicas, &mut retry, &[(40, [&[1, 2], ALL, ALL])]),
         ["applied 2 created true"]
     );
     assert_eq!(outcomes(&mut replicas, &mut mine, &[(50, EVERYWHERE)]), ["applied 2 created true"]);

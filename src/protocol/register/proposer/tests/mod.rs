@@ -9,7 +9,7 @@ use a3_types::{
     ReplicaReply, Verdict, Version, Writer,
 };
 
-use super::{ProposerFold, ProposerStep};
+use super::{ProposerMachine, ProposerStep};
 use crate::quorum::Reachability;
 use crate::register::testing::*;
 
@@ -23,14 +23,14 @@ fn proposal(op: u8, condition: Condition) -> Proposal {
     }
 }
 
-fn fold(op: u8, condition: Condition) -> ProposerFold {
-    fold_of(placement(&[ALL], &[]), proposal(op, condition), Version::default())
+fn machine(op: u8, condition: Condition) -> ProposerMachine {
+    machine_of(placement(&[ALL], &[]), proposal(op, condition), Version::default())
 }
 
 /// Returns an operation with an `Idempotency-Key`.
-fn keyed(op: u8, condition: Condition, request: u128) -> ProposerFold {
+fn keyed(op: u8, condition: Condition, request: u128) -> ProposerMachine {
     let idempotency = Some(IdempotencyId { key: 1, request });
-    fold_of(
+    machine_of(
         placement(&[ALL], &[]),
         Proposal { idempotency, ..proposal(op, condition) },
         Version::default(),
@@ -41,10 +41,13 @@ fn keyed(op: u8, condition: Condition, request: u128) -> ProposerFold {
 /// prepare, its accept and its write.
 fn outcomes(
     replicas: &mut Replicas,
-    fold: &mut ProposerFold,
+    machine: &mut ProposerMachine,
     ballots: &[(u64, [&[u16]; 3])],
 ) -> Vec<String> {
-    ballots.iter().map(|(ballot, heard)| outcome(&replicas.run(fold, b(*ballot), *heard))).collect()
+    ballots
+        .iter()
+        .map(|(ballot, heard)| outcome(&replicas.run(machine, b(*ballot), *heard)))
+        .collect()
 }
 
 const EVERYWHERE: [&[u16]; 3] = [ALL, ALL, ALL];
@@ -60,7 +63,7 @@ fn true_condition_writes_the_next_even_count_above_the_base() {
         ([Some(v(5, 4)), Some(v(5, 2)), Some(v(4, 8))], Condition::default(), 6, false),
     ] {
         let mut replicas = Replicas::holding(rows);
-        let step = replicas.run(&mut fold(1, condition), b(10), EVERYWHERE);
+        let step = replicas.run(&mut machine(1, condition), b(10), EVERYWHERE);
         let Verdict::Applied { version: applied, created: new, acked, .. } = only(step.clone())
         else {
             panic!("{step:?}")
@@ -84,7 +87,7 @@ fn base_is_the_newest_row_or_state_of_the_highest_ballot() {
         (Replicas::holding([row, row, Some(v(7, 0))]).accepted(3, b(3), 7, v(5, 2)), v(5, 0)),
     ] {
         let mut replicas = replicas;
-        let step = replicas.run(&mut fold(1, replace()), b(10), [&[1, 2], ALL, &[1, 2]]);
+        let step = replicas.run(&mut machine(1, replace()), b(10), [&[1, 2], ALL, &[1, 2]]);
         let Verdict::Applied { version, .. } = only(step.clone()) else { panic!("{step:?}") };
         assert_eq!(Some(version), base.conditional());
     }
@@ -94,7 +97,7 @@ fn base_is_the_newest_row_or_state_of_the_highest_ballot() {
 fn floor_hides_older_states_and_raises_new_versions() {
     let mut replicas = Replicas::new(3).accepted(1, b(3), 7, v(5, 2));
     replicas.cells[1].floor = Floor { written: Hlc(4), version: v(8, 4), ballot: b(4) };
-    let step = replicas.run(&mut fold(1, create()), b(10), [&[1, 2], ALL, ALL]);
+    let step = replicas.run(&mut machine(1, create()), b(10), [&[1, 2], ALL, ALL]);
     let verdict = Verdict::Applied {
         version: v(8, 6),
         created: true,
@@ -111,8 +114,8 @@ fn new_key_gets_a_version_above_the_clusters_base_version() {
     for (floor, built_on) in [(Version::default(), base), (v(8, 4), v(8, 4))] {
         let mut replicas = Replicas::new(3);
         replicas.cells[1].floor = Floor { written: Hlc(4), version: floor, ballot: b(4) };
-        let mut fold = fold_of(placement(&[ALL], &[]), proposal(1, create()), base);
-        let step = replicas.run(&mut fold, b(10), [&[1, 2], ALL, ALL]);
+        let mut machine = machine_of(placement(&[ALL], &[]), proposal(1, create()), base);
+        let step = replicas.run(&mut machine, b(10), [&[1, 2], ALL, ALL]);
         let Verdict::Applied { version, created: true, .. } = only(step.clone()) else {
             panic!("{step:?}")
         };
@@ -140,7 +143,7 @@ fn base_is_stored_by_a_majority_before_a_condition_fails() {
         ),
     ] {
         let mut replicas = replicas;
-        replicas.run(&mut fold(1, create()), b(10), [&[1, 2], &[1, 2], &[1, 2]]);
+        replicas.run(&mut machine(1, create()), b(10), [&[1, 2], &[1, 2], &[1, 2]]);
         assert_eq!(replicas.transcript, transcript);
     }
 }
@@ -150,7 +153,7 @@ fn false_condition_removes_a_state_that_a_higher_ballot_has_overruled() {
     let row = v(5, 2);
     let mut replicas =
         Replicas::holding([Some(row); 3]).accepted(1, b(3), 7, v(5, 4)).accepted(2, b(4), 8, row);
-    let results = outcomes(&mut replicas, &mut fold(1, create()), &[(10, [&[1, 2]; 3])]);
+    let results = outcomes(&mut replicas, &mut machine(1, create()), &[(10, [&[1, 2]; 3])]);
     assert_eq!(results, ["failed of Some(2)"]);
     assert_eq!(replicas.cells[0].register.accepted.as_ref().map(|a| a.version()), Some(row));
 }
@@ -158,7 +161,7 @@ fn false_condition_removes_a_state_that_a_higher_ballot_has_overruled() {
 #[test]
 fn write_time_is_never_before_that_of_the_base() {
     let mut replicas = Replicas::holding([Some(v(50, 0)); 3]);
-    replicas.run(&mut fold(1, replace()), b(10), EVERYWHERE);
+    replicas.run(&mut machine(1, replace()), b(10), EVERYWHERE);
     assert_eq!(replicas.cells[0].row.as_ref().map(|r| r.written), Some(Hlc(50)));
 }
 
@@ -166,24 +169,27 @@ fn write_time_is_never_before_that_of_the_base() {
 fn last_count_carries_into_the_writer_until_there_is_none() {
     let last = |writer| Version { writer: Writer(writer), ..v(5, u32::MAX - 1) };
     let mut replicas = Replicas::holding([Some(last(1)); 3]);
-    replicas.run(&mut fold(1, replace()), b(10), EVERYWHERE);
+    replicas.run(&mut machine(1, replace()), b(10), EVERYWHERE);
     assert_eq!(replicas.rows(), [Some(Version { writer: Writer(2), ..v(5, 2) }); 3]);
     let mut replicas = Replicas::holding([Some(last(u32::MAX)); 3]);
-    assert_eq!(only(replicas.run(&mut fold(1, replace()), b(10), EVERYWHERE)), Verdict::Exhausted);
+    assert_eq!(
+        only(replicas.run(&mut machine(1, replace()), b(10), EVERYWHERE)),
+        Verdict::Exhausted
+    );
 }
 
 #[test]
 fn ballot_needs_a_majority_of_both_write_sets() {
     let mut replicas = Replicas::new(5);
-    let mut fold = fold_of(
+    let mut machine = machine_of(
         placement(&[&[1, 2, 3], &[3, 4, 5]], &[]),
         proposal(1, create()),
         Version::default(),
     );
-    assert_eq!(fold.required(), 2);
+    assert_eq!(machine.required(), 2);
     let results = outcomes(
         &mut replicas,
-        &mut fold,
+        &mut machine,
         &[
             (10, [&[1, 2, 3], ALL, ALL]),
             (11, [&[1, 3, 4], &[1, 2, 3], ALL]),
@@ -215,10 +221,10 @@ fn operation_with_a_lost_accept_is_completed_or_unknown() {
         ),
     ] {
         let mut replicas = Replicas::new(3);
-        let mut mine = fold(1, create());
+        let mut mine = machine(1, create());
         assert_eq!(outcomes(&mut replicas, &mut mine, &[first]), ["back off above 10"]);
         if let Some((condition, heard)) = others {
-            replicas.run(&mut fold(2, condition), b(20), heard);
+            replicas.run(&mut machine(2, condition), b(20), heard);
         }
         assert_eq!(
             outcomes(&mut replicas, &mut mine, &[next]),
@@ -233,9 +239,9 @@ fn operation_with_a_lost_accept_is_completed_or_unknown() {
 #[test]
 fn operation_is_unknown_if_others_built_on_its_first_accept() {
     let mut replicas = Replicas::new(3);
-    let mut mine = fold(1, create());
+    let mut mine = machine(1, create());
     outcomes(&mut replicas, &mut mine, &[(10, [&[1, 2], &[1], &[]])]);
-    let mut theirs = fold(2, replace());
+    let mut theirs = machine(2, replace());
     outcomes(&mut replicas, &mut theirs, &[(20, [&[1, 2], &[1], &[]])]);
     let results =
         outcomes(&mut replicas, &mut mine, &[(30, [&[2, 3], &[], &[]]), (50, [&[1, 2], ALL, ALL])]);
@@ -250,7 +256,7 @@ fn operation_is_unknown_if_others_built_on_its_first_accept() {
 fn false_condition_cancels_the_operations_earlier_accept() {
     // Replica 1 alone has a plain write that is still in progress.
     let mut replicas = Replicas::holding([Some(v(5, 0)), None, None]);
-    let mut mine = fold(1, replace());
+    let mut mine = machine(1, replace());
     let results = outcomes(
         &mut replicas,
         &mut mine,
@@ -263,7 +269,7 @@ fn false_condition_cancels_the_operations_earlier_accept() {
         Some(op_id(1)),
         "accepting the state again is no attempt to apply the operation"
     );
-    let results = outcomes(&mut replicas, &mut fold(2, replace()), &[(40, [&[1, 2], ALL, ALL])]);
+    let results = outcomes(&mut replicas, &mut machine(2, replace()), &[(40, [&[1, 2], ALL, ALL])]);
     assert_eq!(results, ["applied 2 created false"]);
     assert_eq!(
         replicas.rows(),
@@ -277,7 +283,7 @@ fn false_condition_cancels_the_operations_earlier_accept() {
 #[test]
 fn operation_does_not_fail_because_of_its_own_value() {
     let mut replicas = Replicas::new(3);
-    let mut mine = fold(1, create());
+    let mut mine = machine(1, create());
     outcomes(&mut replicas, &mut mine, &[(10, [&[1, 2], &[2], &[]])]);
     let ProposerStep::Send { request, .. } =
         mine.prepare(b(30), b(30), &|_| Reachability::Reachable)
@@ -290,7 +296,7 @@ fn operation_does_not_fail_because_of_its_own_value() {
         ProposerStep::Wait
     );
     let theirs =
-        outcomes(&mut replicas, &mut fold(2, create()), &[(40, [&[1, 2], &[1, 2], &[1, 3]])]);
+        outcomes(&mut replicas, &mut machine(2, create()), &[(40, [&[1, 2], &[1, 2], &[1, 3]])]);
     assert_eq!(theirs, ["failed of Some(2)"]);
     let late = replicas.ask(3, &request);
     assert_eq!(
@@ -304,7 +310,7 @@ fn operation_does_not_fail_because_of_its_own_value() {
 #[test]
 fn recovered_attempt_gets_the_verdict_of_its_own_ballot() {
     let mut replicas = Replicas::new(3);
-    let mut mine = fold(1, create());
+    let mut mine = machine(1, create());
     outcomes(&mut replicas, &mut mine, &[(10, [&[1, 2], &[1], &[]])]);
     replicas.write(2, &record(v(5, 0), "plain"));
     // No replica accepts the rejection by the plain write, so the first attempt is found again.
@@ -316,11 +322,11 @@ fn recovered_attempt_gets_the_verdict_of_its_own_ballot() {
 #[test]
 fn next_ballot_completes_a_failed_write() {
     let mut replicas = Replicas::new(3);
-    let mut mine = fold(1, create());
+    let mut mine = machine(1, create());
     let results =
         outcomes(&mut replicas, &mut mine, &[(10, [ALL, ALL, &[3]]), (11, [&[1, 2], ALL, ALL])]);
     assert_eq!(results, ["back off above 10", "applied 2 created true"]);
-    let mut refused = fold(2, create());
+    let mut refused = machine(2, create());
     let mut replicas = Replicas::holding([Some(v(5, 0)), None, None]);
     let results =
         outcomes(&mut replicas, &mut refused, &[(10, [&[1, 2], ALL, &[]]), (11, EVERYWHERE)]);
@@ -330,7 +336,7 @@ fn next_ballot_completes_a_failed_write() {
 #[test]
 fn topology_change_restarts_the_ballot_with_prepare() {
     let mut replicas = Replicas::new(5);
-    let mut mine = fold(1, create());
+    let mut mine = machine(1, create());
     outcomes(&mut replicas, &mut mine, &[(10, [&[1, 2], &[1], &[]])]);
     let ProposerStep::Send { to, request } =
         mine.prepare(b(15), b(15), &|_| Reachability::Reachable)
@@ -355,22 +361,22 @@ fn topology_change_restarts_the_ballot_with_prepare() {
 fn ballot_without_an_accept_serves_the_next_operation() {
     let reachable = |_| Reachability::Reachable;
     let mut replicas = Replicas::new(3);
-    let mut ask = |mine: &mut ProposerFold, step| {
+    let mut ask = |mine: &mut ProposerMachine, step| {
         let ProposerStep::Send { to, request } = step else { panic!("it sends nothing") };
         let answers = to[..2].iter().map(|node| (*node, replicas.ask(node.0, &request)));
         let steps = answers.map(|(node, answer)| mine.on_answer(node, answer, NOW, &reachable));
         steps.last().unwrap()
     };
-    let mut mine = fold(1, replace());
+    let mut mine = machine(1, replace());
     let step = mine.prepare(b(5), b(6), &reachable);
     ask(&mut mine, step);
     assert_eq!(mine.unused_ballot(), Some(b(5)), "the condition was false");
-    let mut mine = fold(2, create());
+    let mut mine = machine(2, create());
     let step = mine.prepare(b(5), b(7), &reachable);
     let accept = ask(&mut mine, step);
     ask(&mut mine, accept);
     assert_eq!(mine.unused_ballot(), Some(b(7)), "the accept used the other one");
-    let mut other = fold(3, create());
+    let mut other = machine(3, create());
     let step = other.prepare(b(6), b(8), &reachable);
     ask(&mut other, step);
     assert_eq!(other.unused_ballot(), None, "the replicas have promised 7");
@@ -381,7 +387,7 @@ fn kept_ballot_does_not_build_on_a_newer_record() {
     let reachable = |_| Reachability::Reachable;
     for (row, builds) in [(v(5, 0), true), (v(6, 0), false)] {
         let mut replicas = Replicas::holding([Some(row); 3]);
-        let mut mine = fold(1, replace());
+        let mut mine = machine(1, replace());
         let ProposerStep::Send { request, .. } = mine.prepare_kept(b(5), b(9), &reachable) else {
             panic!("it sends nothing")
         };
@@ -399,9 +405,9 @@ fn kept_ballot_does_not_build_on_a_newer_record() {
 
 #[test]
 fn verdict_at_the_deadline_depends_on_what_was_sent() {
-    let verdict = |fold: &ProposerFold| outcome(&ProposerStep::Done(fold.give_up()));
+    let verdict = |machine: &ProposerMachine| outcome(&ProposerStep::Done(machine.give_up()));
     let mut replicas = Replicas::new(3);
-    let mut mine = fold(1, create());
+    let mut mine = machine(1, create());
     assert_eq!(verdict(&mine), "unavailable");
     let step = mine.prepare(b(5), b(5), &|_| Reachability::Reachable);
     assert!(matches!(step, ProposerStep::Send { .. }));
@@ -409,7 +415,7 @@ fn verdict_at_the_deadline_depends_on_what_was_sent() {
         panic!("nothing was sent")
     };
     assert_eq!((required, failed.len()), (2, 3));
-    outcomes(&mut replicas, &mut fold(2, replace()), &[(20, EVERYWHERE)]);
+    outcomes(&mut replicas, &mut machine(2, replace()), &[(20, EVERYWHERE)]);
     assert_eq!(outcomes(&mut replicas, &mut mine, &[(10, EVERYWHERE)]), ["back off above 20"]);
     assert_eq!(verdict(&mine), "conflict");
     // The ballot is above all promises, but most replicas do not reply. So the verdict is
@@ -427,7 +433,7 @@ fn verdict_at_the_deadline_depends_on_what_was_sent() {
 
 #[test]
 fn no_request_is_sent_without_a_reachable_majority() {
-    let mut mine = fold(1, create());
+    let mut mine = machine(1, create());
     let step = mine.prepare(b(5), b(5), &|node| {
         if node == NodeNum(1) { Reachability::Reachable } else { Reachability::Disconnected }
     });
@@ -438,8 +444,8 @@ fn no_request_is_sent_without_a_reachable_majority() {
 #[test]
 fn always_preempted_operation_ends_with_a_conflict() {
     let mut replicas = Replicas::new(3);
-    outcomes(&mut replicas, &mut fold(2, replace()), &[(90, EVERYWHERE)]);
-    let mut mine = fold(1, create());
+    outcomes(&mut replicas, &mut machine(2, replace()), &[(90, EVERYWHERE)]);
+    let mut mine = machine(1, create());
     let results: Vec<String> =
         (1..13).flat_map(|n| outcomes(&mut replicas, &mut mine, &[(n, EVERYWHERE)])).collect();
     assert!(results[..11].iter().all(|s| s == "back off above 90"));
@@ -451,7 +457,7 @@ fn always_preempted_operation_ends_with_a_conflict() {
 #[test]
 fn competing_proposers_follow_the_expected_transcript() {
     let mut replicas = Replicas::new(3);
-    let (mut one, mut two) = (fold(1, create()), fold(2, create()));
+    let (mut one, mut two) = (machine(1, create()), machine(2, create()));
     replicas.run(&mut one, b(10), [&[1, 2], &[1], &[]]);
     replicas.run(&mut two, b(5), [&[1, 2, 3], &[], &[]]);
     replicas.run(&mut two, b(20), [&[2, 3], &[3], &[]]);
@@ -491,15 +497,17 @@ fn accept_is_not_applied_only_if_every_replica_has_rejected_it() {
         (Err(PeerError::Lost), "unknown"),
         (Ok(ReplicaReply::Accepted), "unknown"),
     ] {
-        let (mut replicas, mut fold) = (Replicas::new(3), fold(1, create()));
-        let ProposerStep::Send { request, .. } = fold.prepare(b(10), b(11), &up) else { panic!() };
+        let (mut replicas, mut machine) = (Replicas::new(3), machine(1, create()));
+        let ProposerStep::Send { request, .. } = machine.prepare(b(10), b(11), &up) else {
+            panic!()
+        };
         for node in [1, 2] {
-            fold.on_answer(NodeNum(node), replicas.ask(node, &request), NOW, &up);
+            machine.on_answer(NodeNum(node), replicas.ask(node, &request), NOW, &up);
         }
         for node in [1, 2] {
-            assert_eq!(fold.on_answer(NodeNum(node), full(), NOW, &up), ProposerStep::Wait);
+            assert_eq!(machine.on_answer(NodeNum(node), full(), NOW, &up), ProposerStep::Wait);
         }
-        fold.on_answer(NodeNum(3), last, NOW, &up);
-        assert_eq!(outcome(&ProposerStep::Done(fold.give_up())), verdict);
+        machine.on_answer(NodeNum(3), last, NOW, &up);
+        assert_eq!(outcome(&ProposerStep::Done(machine.give_up())), verdict);
     }
 }

@@ -1,5 +1,5 @@
-//! The room on the disk. Values are rejected at a watermark, so that a reserve is left for all that
-//! makes room or keeps the node running: deletes, expiry, the purge, the clock, revocations.
+//! The disk space. Values are rejected at a watermark, so that a reserve is left for all that
+//! frees space or keeps the node running: deletes, expiry, the purge, the clock, revocations.
 //! Deletes and expiry stop before its last quarter, which the purge needs to free their tombstones.
 //!
 //! A prefix may have a lower watermark. It depends on the size of the whole database, so no bytes
@@ -7,7 +7,7 @@
 //!
 //! Caveats:
 //! - The file system does not report a quota. Only a failed write shows it, and it has no reserve.
-//! - Other programs may take the reserve. The spare file then leaves room for a start.
+//! - Other programs may take the reserve. The spare file then leaves space for a start.
 
 pub(crate) mod free_pages;
 
@@ -62,7 +62,7 @@ impl DiskUsage {
     }
 
     /// Returns the bytes that are left for values. It is negative below the watermark.
-    pub(crate) fn room(&self) -> i64 {
+    pub(crate) fn headroom(&self) -> i64 {
         if self.total == 0 {
             // Some FUSE file systems report no sizes.
             return i64::MAX / 2;
@@ -71,17 +71,17 @@ impl DiskUsage {
         // A file system that compresses allocates less than the pages have.
         let unused = (self.allocated as i64 - self.live as i64).max(-(self.log as i64));
         // Free pages take new values, but the log needs free space.
-        (free + unused - reserve).min(self.room_for_deletes() - reserve / 4)
+        (free + unused - reserve).min(self.space_for_deletes() - reserve / 4)
     }
 
     /// Returns the bytes that the database can have. Files of other programs are not a part of it.
     fn capacity(&self) -> i64 {
-        self.live as i64 + self.room()
+        self.live as i64 + self.headroom()
     }
 
     /// Returns the bytes that are left for rows without a value. A log that took more could not be
     /// copied into the database, and so would never become shorter.
-    fn room_for_deletes(&self) -> i64 {
+    fn space_for_deletes(&self) -> i64 {
         if self.total == 0 {
             return i64::MAX / 2;
         }
@@ -150,17 +150,17 @@ impl Disk {
             let limit = ((usage.free + usage.log) / LOG_PART).max(LOG_BYTES_MIN);
             self.log_limit.store(limit.min(self.wal_bytes_max), Ordering::Relaxed);
         }
-        if status.fault() == Some(DiskFault::Full) && usage.room() > 0 {
+        if status.fault() == Some(DiskFault::Full) && usage.headroom() > 0 {
             usage = DiskUsage { free: usage.reserve(), allocated: usage.live, waiting: 0, ..usage };
         }
-        status.set_watermark(usage.room() <= 0);
+        status.set_watermark(usage.headroom() <= 0);
         usage
     }
 
-    /// Creates the spare file if there is room.
+    /// Creates the spare file if there is space.
     pub(crate) fn keep_spare(&self, usage: &DiskUsage) {
         let spare = self.database.with_file_name(SPARE);
-        if usage.room() > SPARE_BYTES as i64 && !spare.exists() {
+        if usage.headroom() > SPARE_BYTES as i64 && !spare.exists() {
             // A part of it is as good as there can be.
             let _ = fs::write(spare, vec![0; SPARE_BYTES as usize]);
         }
@@ -189,7 +189,7 @@ pub(crate) fn live_bytes(conn: &Connection) -> rusqlite::Result<u64> {
     Ok(u64::from(pages("page_count")?.saturating_sub(pages("freelist_count")?)) * PAGE_BYTES)
 }
 
-/// The room that the writer may use until it measures again.
+/// The space that the writer may use until it measures again.
 #[derive(Debug, Default)]
 pub(crate) struct Allowance {
     usage: DiskUsage,
@@ -204,7 +204,7 @@ impl Allowance {
 
     /// Whether the disk must be measured again. Far from the watermark that is seldom.
     pub(crate) fn is_outdated(&self) -> bool {
-        self.spent >= self.usage.room() / 8
+        self.spent >= self.usage.headroom() / 8
             || self.measured.is_none_or(|at| at.elapsed() >= MEASURE_EVERY)
     }
 
@@ -227,12 +227,12 @@ impl Allowance {
             return false;
         };
         let for_others = self.usage.capacity() / 100 * i64::from(100 - percent);
-        let room = self.usage.room();
+        let headroom = self.usage.headroom();
         // Only clients are limited: replicas reach the watermark at different moments, and must converge.
         kind == CallKind::Client
             && change.has_value()
-            && room > 0
-            && room - self.spent - cost_of(change) < for_others
+            && headroom > 0
+            && headroom - self.spent - cost_of(change) < for_others
     }
 
     /// Whether a mutation may be applied. If so, it counts as spent. `is_stored` tells whether the
@@ -243,11 +243,11 @@ impl Allowance {
         kind: CallKind,
         is_stored: impl FnOnce() -> bool,
     ) -> bool {
-        if change.adds_rows() && self.usage.room_for_deletes() <= self.spent {
+        if change.adds_rows() && self.usage.space_for_deletes() <= self.spent {
             return false;
         }
         let cost = cost_of(change);
-        let left = self.usage.room() - self.spent;
+        let left = self.usage.headroom() - self.spent;
         // The last value may cross the watermark, so that the disk is then plainly full.
         let fits = left + self.usage.reserve() as i64 / 2 >= cost;
         if !change.has_value() || fits && (left > 0 || kind == CallKind::ReadRepair) {
@@ -318,13 +318,13 @@ mod tests {
     }
 
     #[test]
-    fn value_that_is_stored_already_needs_the_room_of_a_delete() {
+    fn value_that_is_stored_already_needs_the_space_of_a_delete() {
         let admits = |free| Allowance::new(usage(free, 0)).admits(&value(30), Client, || true);
         assert_eq!([admits(4), admits(3)], [true, false]);
     }
 
     #[test]
-    fn free_pages_are_room_while_the_log_has_space() {
+    fn free_pages_are_space_while_the_log_has_space() {
         assert!(admits(usage(12, 5), &value(1), Client));
         assert!(!admits(usage(1, 50), &value(0), Client));
     }
@@ -363,7 +363,7 @@ mod tests {
 
     #[test]
     fn compression_and_unknown_sizes_do_not_look_full() {
-        assert!(DiskUsage { allocated: 30 * MIB, ..usage(50, 0) }.room() > 0);
-        assert!(DiskUsage::default().room() > 0);
+        assert!(DiskUsage { allocated: 30 * MIB, ..usage(50, 0) }.headroom() > 0);
+        assert!(DiskUsage::default().headroom() > 0);
     }
 }

@@ -1,5 +1,5 @@
-//! The memory of responses. A response with values takes its room before it is built, and keeps it
-//! until its client has read it.
+//! The memory of responses. A response with values takes its memory before it is built, and keeps
+//! it until its client has read it.
 
 use std::sync::Arc;
 
@@ -22,19 +22,19 @@ const RECORD_BYTES: usize = 512;
 
 /// Small responses have a limit of their own, so that large ones do not keep them waiting.
 #[derive(Debug)]
-pub(in crate::http) struct ResponseRoom {
+pub(in crate::http) struct ResponseBudget {
     small: Arc<SharedLimit>,
     large: Arc<SharedLimit>,
 }
 
 /// The memory of one response.
 #[derive(Debug, Default)]
-pub(in crate::http) struct Room {
+pub(in crate::http) struct ResponseMemory {
     pub(in crate::http) bytes: usize,
     share: Option<Share>,
 }
 
-impl ResponseRoom {
+impl ResponseBudget {
     pub(in crate::http) fn new(memory: &MemoryPlan) -> Self {
         Self {
             small: SharedLimit::new(memory.small_response_bytes),
@@ -46,59 +46,59 @@ impl ResponseRoom {
         if bytes <= SMALL_VALUE_BYTES_MAX { &self.small } else { &self.large }
     }
 
-    /// Adds to a room, if the client need not wait for that.
+    /// Adds to a reservation, if the client need not wait for that.
     pub(in crate::http) fn try_grow(
         &self,
         client: &Requester,
-        room: &mut Room,
+        memory: &mut ResponseMemory,
         more: usize,
     ) -> bool {
-        let bytes = room.bytes + more;
+        let bytes = memory.bytes + more;
         if more > 0 && bytes > UNCOUNTED_BYTES_MAX {
             let Some(share) = self.limit_for(bytes).try_take(client, bytes) else { return false };
-            room.share = Some(share);
+            memory.share = Some(share);
         }
-        room.bytes = bytes;
+        memory.bytes = bytes;
         true
     }
 
-    /// Returns the result of a read, with room for its response. Without room it drops that, waits, and
-    /// reads again: the values would need the memory that is missing.
+    /// Returns the result of a read, with memory for its response. Without memory it drops that,
+    /// waits, and reads again: the values would need the memory that is missing.
     pub(in crate::http) async fn fit<T, F: Future<Output = Result<T, Problem>>>(
         &self,
         client: &Requester,
         (mut found, read_again): (T, impl Fn() -> F),
         bytes_of: impl Fn(&T) -> usize,
         until: Instant,
-    ) -> Result<(T, Room), Problem> {
-        let mut room = Room::default();
+    ) -> Result<(T, ResponseMemory), Problem> {
+        let mut memory = ResponseMemory::default();
         loop {
             let bytes = bytes_of(&found);
-            let missing = bytes.saturating_sub(room.bytes);
+            let missing = bytes.saturating_sub(memory.bytes);
             // A value that grows a little with each read must not wait for ever.
-            if missing <= room.bytes / 8 || self.try_grow(client, &mut room, missing) {
-                return Ok((found, room));
+            if missing <= memory.bytes / 8 || self.try_grow(client, &mut memory, missing) {
+                return Ok((found, memory));
             }
-            drop((found, room));
+            drop((found, memory));
             let share = self.limit_for(bytes).take(client, bytes, until).await.ok_or_else(|| {
                 let detail = "responses that other clients have not read yet use all the memory for responses; try again later";
                 Problem::new(Code::Overloaded, detail)
             })?;
-            room = Room { bytes, share: Some(share) };
+            memory = ResponseMemory { bytes, share: Some(share) };
             found = Box::pin(read_again()).await?;
         }
     }
 
-    /// Returns the room of a response that is built already, to replace the estimated one.
-    pub(in crate::http) fn exact(&self, client: &Requester, bytes: usize) -> Room {
+    /// Returns the memory of a response that is built already, to replace the estimated one.
+    pub(in crate::http) fn exact(&self, client: &Requester, bytes: usize) -> ResponseMemory {
         let share =
             (bytes > UNCOUNTED_BYTES_MAX).then(|| self.limit_for(bytes).force(client, bytes));
-        Room { bytes, share }
+        ResponseMemory { bytes, share }
     }
 }
 
-impl Room {
-    /// Returns the same bytes, which keep this room until their last user drops them.
+impl ResponseMemory {
+    /// Returns the same bytes, which keep this memory until their last user drops them.
     pub(in crate::http) fn attach(self, bytes: Bytes) -> Bytes {
         match self.share {
             Some(share) => share.attach(bytes),

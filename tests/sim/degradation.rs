@@ -1,4 +1,5 @@
-//! One member of a recovered cluster gets sick, and nothing else goes wrong. Some seconds later:
+//! One member of a recovered cluster becomes degraded, and nothing else goes wrong. Some seconds
+//! later:
 //!
 //! - Every other member names it, and what its status says works, works.
 //! - Requests at the others do as well as if it were dead: those that need no copy of it succeed,
@@ -9,7 +10,7 @@ use std::time::Duration;
 
 use a3_node::report::HealthView;
 use a3_ports::{Entropy, Spawn};
-use a3_types::{Level, Sickness};
+use a3_types::{Degradation, Level};
 use futures_util::FutureExt;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -19,7 +20,7 @@ use crate::history::{Ask, Request, Terms, Told, Wish};
 use crate::machine::Seeded;
 use crate::world::{Place, World};
 
-/// How soon the members know of a sickness.
+/// How soon the members know of a degradation.
 const KNOWN_WITHIN: Duration = Duration::from_secs(5);
 const LASTS: Duration = Duration::from_secs(30);
 /// The delay of each message of a slow node. No request among the others takes this long, unless a
@@ -89,7 +90,8 @@ pub(crate) async fn costs_no_more_than_death(world: &Arc<World>, corrected: Inst
     if fault == Fault::Firewall {
         sleep_until(began + 2 * KNOWN_WITHIN).await;
         let health = health_at(world, sick)?;
-        if !health.picture.has(place.number, Sickness::Unreached) || !health.members_down.is_empty()
+        if !health.picture.has(place.number, Degradation::Unreached)
+            || !health.members_down.is_empty()
         {
             return Err(format!("a node behind a firewall blames the others: {health:?}"));
         }
@@ -102,7 +104,7 @@ pub(crate) async fn costs_no_more_than_death(world: &Arc<World>, corrected: Inst
     }
     let is_well = |at: &usize| {
         health_at(world, *at)
-            .is_ok_and(|h| h.picture.sick().is_empty() && h.members_down.is_empty())
+            .is_ok_and(|h| h.picture.degraded().is_empty() && h.members_down.is_empty())
     };
     world.until("every member is well again", || members.iter().all(is_well)).await
 }
@@ -133,17 +135,17 @@ fn health_at(world: &World, at: usize) -> Result<HealthView, String> {
         .ok_or_else(|| "a member is down".into())
 }
 
-/// Checks that the status names the sick member with its cause, and no other one.
+/// Checks that the status names the degraded member with its cause, and no other one.
 fn names(health: &HealthView, sick: &Place, fault: Fault) -> Verdict {
     let cause = match fault {
-        Fault::Full => Some(Sickness::DiskFull),
-        Fault::Frozen => Some(Sickness::DiskFrozen),
-        Fault::Slow | Fault::Stalls => Some(Sickness::Slow),
+        Fault::Full => Some(Degradation::DiskFull),
+        Fault::Frozen => Some(Degradation::DiskFrozen),
+        Fault::Slow | Fault::Stalls => Some(Degradation::Slow),
         Fault::Firewall => None,
     };
     let is_named = cause.is_some_and(|cause| health.picture.has(sick.number, cause))
         || matches!(fault, Fault::Firewall | Fault::Stalls) && health.members_down == [sick.number];
-    let blames_other = health.picture.sick().iter().any(|(node, _)| *node != sick.number);
+    let blames_other = health.picture.degraded().iter().any(|(node, _)| *node != sick.number);
     if is_named && !blames_other {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! The listing fold: merges the replies of many replicas into one page.
+//! The listing state machine: merges the replies of many replicas into one page.
 //!
 //! It asks as few nodes as possible for a majority of every slot, each of them once for all its
 //! slots. Then it walks through their keys in order, and the newest copy of each key counts. The
@@ -26,7 +26,7 @@ use bytes::Bytes;
 
 use super::sources::ScanSources;
 use super::{Coverage, behind, common, prefix_end};
-use crate::peers::picture::HealthPicture;
+use crate::peers::health_view::ClusterHealthView;
 use crate::quorum::ReachabilityOf;
 use crate::topology::ring::Ring;
 
@@ -55,7 +55,7 @@ pub struct ListRequest {
 /// A scan request that the driver must send.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScanToSend {
-    /// The number of the source. The driver passes it to the fold with the reply.
+    /// The number of the source. The driver passes it to the state machine with the reply.
     pub number: usize,
     pub to: NodeNum,
     pub scan: ScanRequest,
@@ -65,7 +65,7 @@ pub struct ScanToSend {
 pub enum ListingState {
     Waiting,
     /// A copy of this key is damaged or left out. Read the key at quorum, then call
-    /// [`ListingFold::on_read`].
+    /// [`ListingMachine::on_read`].
     Unsure(Key),
     /// The page is complete.
     Met,
@@ -112,7 +112,7 @@ struct UnsureKey {
 
 /// The state of one page.
 #[derive(Debug)]
-pub struct ListingFold {
+pub struct ListingMachine {
     ring: Arc<Ring>,
     now: Hlc,
     request: ListRequest,
@@ -132,10 +132,10 @@ pub struct ListingFold {
     bytes: usize,
 }
 
-impl ListingFold {
+impl ListingMachine {
     pub fn new(
         request: ListRequest,
-        picture: Arc<HealthPicture>,
+        health_view: Arc<ClusterHealthView>,
         ring: Arc<Ring>,
         now: Hlc,
     ) -> Self {
@@ -145,7 +145,7 @@ impl ListingFold {
             ring,
             now,
             request,
-            sources: ScanSources::new(picture),
+            sources: ScanSources::new(health_view),
             at,
             unsure: None,
             items: Vec::new(),
@@ -175,7 +175,7 @@ impl ListingFold {
             self.coverage = self.coverage.min(self.sources.coverage());
         }
         (self.ring, self.sources, self.unsure) =
-            (ring, ScanSources::new(self.sources.picture()), None);
+            (ring, ScanSources::new(self.sources.health_view()), None);
         self.start(reachability)
     }
 
@@ -210,7 +210,7 @@ impl ListingFold {
     }
 
     /// Handles the timeout of a source: other nodes are asked in its place. If there are none, the
-    /// fold waits for this source.
+    /// state machine waits for this source.
     pub fn on_silence(
         &mut self,
         number: usize,

@@ -20,12 +20,12 @@ use crate::rest::states::WriteOutcome;
 
 pub(in crate::cli) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
-/// The pause before each repeat of a write whose outcome is unknown.
+/// The pause before each retry of a write whose outcome is unknown.
 const PAUSES: [Duration; 3] =
     [Duration::from_millis(100), Duration::from_millis(500), Duration::from_secs(2)];
 /// Problems that may be those of one node.
 const OF_ONE_NODE: &[&str] = &["unavailable", "timed-out", "not-ready", "clock-skew"];
-/// Problems that the register of a key has decided. A repeat returns them as its result.
+/// Problems that the register of a key has decided. A retry returns them as its result.
 const RESULTS: &[&str] = &[
     "precondition-failed",
     "no-such-key",

@@ -16,7 +16,6 @@ use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::time::Duration;
 
-use a3_ports::log;
 use tokio::time::Instant;
 
 use super::DiskUsage;
@@ -114,7 +113,8 @@ impl Reclaim {
                 self.next = next;
             }
             Err(error) => {
-                log::warn!(%error, "cannot return free space to the file system; the database reuses it");
+                // Users name this target in `LOG_FILTER`, so it does not follow the module path.
+                tracing::warn!(target: "a3::storage::room::free_pages", %error, "cannot return free space to the file system; the database reuses it");
                 (self.next, self.has_failed) = (None, true);
             }
         }

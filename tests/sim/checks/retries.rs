@@ -1,5 +1,5 @@
-//! Requests with an `Idempotency-Key`. A repeat gets the result of the first request, at any node.
-//! Another request with the same name is rejected. Clients repeat a request only while its
+//! Requests with an `Idempotency-Key`. A retry gets the result of the first request, at any node.
+//! Another request with the same name is rejected. Clients retry a request only while its
 //! result must be kept (`names`).
 
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use a3_types::{Key, Version};
 use super::Verdict;
 use crate::history::Operation;
 
-/// A final result, which every repeat must return.
+/// A final result, which every retry must return.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Answer {
     Wrote { version: Version, created: bool },

@@ -1,4 +1,4 @@
-//! The middle clock: the time by the clocks of most members, this node's own clock included.
+//! The median clock: the time by the clocks of most members, this node's own clock included.
 //!
 //! - **A value expires** when the clocks of more than half of the members have passed its expiry
 //!   time.
@@ -39,7 +39,7 @@ pub const WALL_MS_CEILING: u64 = 1 << 47;
 
 /// The time by several clocks. Both are equal if all clocks of an odd number of members are known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct MiddleTime {
+pub struct MedianTime {
     /// Values expire by this time. It is zero if too few clocks are known.
     pub earlier: Hlc,
     /// A `ttl` counts from this time.
@@ -83,7 +83,7 @@ struct ClockSample {
 
 /// The recently received clocks of other nodes. Times named `now_ms` are of one monotonic clock.
 #[derive(Clone, Debug, Default)]
-pub struct MiddleClock {
+pub struct MedianClock {
     /// All members, this node included. Without a topology there are none, and only this node's own
     /// clock counts.
     members: BTreeSet<NodeNum>,
@@ -93,7 +93,7 @@ pub struct MiddleClock {
     current_until_ms: u64,
 }
 
-impl MiddleClock {
+impl MedianClock {
     /// Sets the members whose clocks count.
     pub fn set_members(&mut self, members: BTreeSet<NodeNum>, now_ms: u64) {
         self.members = members;
@@ -153,12 +153,12 @@ impl MiddleClock {
     }
 
     /// Returns the time, if this node's own wall clock shows `wall_ms`.
-    pub fn time(&mut self, wall_ms: u64, now_ms: u64) -> MiddleTime {
+    pub fn time(&mut self, wall_ms: u64, now_ms: u64) -> MedianTime {
         self.refresh(now_ms);
         let (last, members) = (self.bases_ms.len(), self.members.len());
         let half = last.min(members / 2);
         let is_enough = last >= members.saturating_sub(1) / 2;
-        MiddleTime {
+        MedianTime {
             earlier: if is_enough { self.at(last - half, wall_ms, now_ms) } else { Hlc::ZERO },
             later: self.at(half, wall_ms, now_ms),
         }
@@ -203,6 +203,10 @@ fn difference(wall_ms: u64, now_ms: u64) -> i64 {
     wall_ms.min(WALL_MS_CEILING) as i64 - now_ms.min(WALL_MS_CEILING) as i64
 }
 
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use {MedianClock as MiddleClock, MedianTime as MiddleTime};
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -210,19 +214,19 @@ mod tests {
     const HOUR: i64 = 3_600_000;
     const WALL: u64 = 1_700_000_000_000;
 
-    fn both(wall_ms: u64) -> MiddleTime {
-        MiddleTime { earlier: Hlc::from_ms(wall_ms), later: Hlc::from_ms(wall_ms) }
+    fn both(wall_ms: u64) -> MedianTime {
+        MedianTime { earlier: Hlc::from_ms(wall_ms), later: Hlc::from_ms(wall_ms) }
     }
 
     /// Returns the clock of node 1 in a cluster of this size.
-    fn clock(members: u16) -> MiddleClock {
-        let mut clock = MiddleClock::default();
+    fn clock(members: u16) -> MedianClock {
+        let mut clock = MedianClock::default();
         clock.set_members((1..=members).map(NodeNum).collect(), 0);
         clock
     }
 
     /// Returns the clock of a node that received clocks which show WALL plus each of these.
-    fn clock_with(members: u16, others: &[i64]) -> MiddleClock {
+    fn clock_with(members: u16, others: &[i64]) -> MedianClock {
         let mut clock = clock(members);
         for (n, other) in others.iter().enumerate() {
             clock.heard(NodeNum(n as u16 + 2), WALL.saturating_add_signed(*other), 0, 5_000);
@@ -239,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn middle_time_is_the_same_whichever_clock_is_our_own() {
+    fn median_time_is_the_same_whichever_clock_is_our_own() {
         let clocks = [-HOUR, -20, 0, 30, 365 * 24 * HOUR];
         for count in 1..=clocks.len() {
             let wanted = [clocks[(count - 1) / 2], clocks[count / 2]].map(Some);
@@ -292,10 +296,10 @@ mod tests {
 
     #[test]
     fn clocks_are_requested_before_too_few_are_known() {
-        let all = |clock: &MiddleClock, now_ms| {
+        let all = |clock: &MedianClock, now_ms| {
             clock.unheard(now_ms).iter().map(|node| node.0).collect::<Vec<_>>()
         };
-        assert!(all(&clock(1), 0).is_empty() && all(&MiddleClock::default(), 0).is_empty());
+        assert!(all(&clock(1), 0).is_empty() && all(&MedianClock::default(), 0).is_empty());
         assert_eq!(all(&clock(2), 0), [1, 2]);
         let three_known = clock_with(5, &[0, 0]);
         assert!(all(&three_known, 5_000 + ASK_AFTER_MS).is_empty());
@@ -338,7 +342,7 @@ mod tests {
     fn step_of_our_own_clock_counts_at_once() {
         let mut clock = clock(2);
         clock.heard(NodeNum(2), WALL, 0, 1_000);
-        let off = |clock: &mut MiddleClock, wall_ms: u64, now_ms| {
+        let off = |clock: &mut MedianClock, wall_ms: u64, now_ms| {
             clock.median(wall_ms, now_ms).off_by_ms(wall_ms)
         };
         assert_eq!(off(&mut clock, WALL + 500, 1_500), 0);
