@@ -83,8 +83,9 @@ mod tests {
             ("hashes", "hash"),
             ("anti entropy", "anti-entropy"),
             ("read_repair", "read repair"),
-            ("Merkle trees", "hash tree"),
-            ("hinted handoff", "handoff"),
+            ("hash trees", "Merkle tree"),
+            ("handoff", "hinted handoff"),
+            ("consistent hashing", "ring"),
             ("N", "replication factor"),
         ] {
             assert_eq!(find(asked).map(|entry| entry.word.as_str()), Some(word), "{asked}");
