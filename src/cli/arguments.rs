@@ -78,7 +78,7 @@ pub(super) struct PrefixArgs {
     /// Only keys with this prefix.
     #[arg(value_name = "PREFIX", value_parser = key())]
     argument: Option<KeyArg>,
-    /// The same as the argument PREFIX.
+    /// Same as the PREFIX argument.
     #[arg(long = "prefix", value_name = "PREFIX", value_parser = key(), conflicts_with = "argument")]
     option: Option<KeyArg>,
 }

@@ -22,7 +22,7 @@ pub(super) struct Ca {
 enum CaCommand {
     /// Create a CA in a new file. Copy this file to every node, and set CLUSTER_CA to its path.
     New {
-        /// The new file. It contains a private key, with which any node can join the cluster.
+        /// File to create. It contains a private key that allows any node to join the cluster.
         file: PathBuf,
     },
     /// Print the certificate of a CA, which clients need for HTTPS. It is not secret.

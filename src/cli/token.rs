@@ -15,7 +15,7 @@ use super::output::{self, Output, time};
 use crate::rest::tokens::{NewTokenBody, RevocationBody, TokenBody, TokensBody};
 use crate::security::TokenSigner;
 
-/// Create, list and revoke the access tokens of clients.
+/// Create, list and revoke access tokens.
 #[derive(Debug, Args)]
 pub(super) struct Token {
     #[command(subcommand)]
@@ -35,18 +35,18 @@ enum TokenCommand {
 
 #[derive(Debug, Args)]
 struct CreateToken {
-    /// Name of the token, for people.
+    /// Human-readable name for the token.
     name: String,
-    /// Permit reading all keys that begin with this text. May be repeated. "" is every key.
+    /// Allow reading keys with this prefix ("" matches all keys). May be repeated.
     #[arg(long, value_name = "PREFIX")]
     read: Vec<String>,
-    /// Permit reading and writing all keys that begin with this text.
+    /// Allow reading and writing keys with this prefix.
     #[arg(long, value_name = "PREFIX")]
     write: Vec<String>,
-    /// Permit reading the metrics.
+    /// Allow reading metrics.
     #[arg(long)]
     metrics: bool,
-    /// Permit everything.
+    /// Allow everything.
     #[arg(long)]
     admin: bool,
     /// Time until the token expires, such as 30d. By default it does not expire.
@@ -66,7 +66,7 @@ struct ListTokens {
 
 #[derive(Debug, Args)]
 struct RevokeToken {
-    /// Id of the token, its name, or the token itself.
+    /// The token's ID, its name, or the token itself.
     token: String,
     #[command(flatten)]
     asked: HostArgs,

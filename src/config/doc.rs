@@ -10,11 +10,11 @@ const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/settings.md");
 
 const HEAD: &str = "# Settings
 
-You can set each setting in three ways. If you use several, the first of this list applies:
+Settings come from three sources, in order of precedence:
 
-1. A flag of `a3 serve`, `a3 join`, `a3 replace` and `a3 restore`, such as `--http-port`.
-2. An environment variable, such as `HTTP_PORT`. An empty variable counts as not set.
-3. A line of the TOML file that `--config` names, such as `http_port`.
+1. Flags to `a3 serve`, `a3 join`, `a3 replace` or `a3 restore`, such as `--http-port`.
+2. Environment variables, such as `HTTP_PORT`. An empty variable counts as unset.
+3. Keys in the TOML file passed to `--config`, such as `http_port`.
 
 The file has no sections. For example:
 
@@ -26,8 +26,8 @@ request_timeout = \"2s\"
 
 `a3 config` prints every setting with its value and origin. It does not start a node.
 
-A node checks all settings before it starts. If the file has an unknown name, a value is invalid, or
-settings contradict each other, it prints all problems and exits with code 78.
+A node validates its settings at startup. If it finds unknown keys in the file, invalid values or
+contradictions, it prints all of the problems and exits with code 78.
 
 This page is generated from `src/config/table.rs`.
 
@@ -36,10 +36,9 @@ This page is generated from `src/config/table.rs`.
 ";
 
 const TAIL: &str = "
-Client commands such as `a3 get` need only the node that they query. Set it with `--host` or the
-environment variable `A3_HOST`. The default is `http://127.0.0.1:8001`: see [commands](commands.md).
-In a secured cluster they also use `CLUSTER_CA`, or `A3_TOKEN` and `A3_CA_FILE`: see
-[security](security.md).
+[Client commands](commands.md) such as `a3 get` only need the address of a node, which you set with
+`--host` or `A3_HOST` (default: `http://127.0.0.1:8001`). In a [secured cluster](security.md), they
+also need either `CLUSTER_CA`, or `A3_TOKEN` and `A3_CA_FILE`.
 ";
 
 fn page() -> String {

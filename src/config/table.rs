@@ -164,79 +164,79 @@ macro_rules! settings {
 
 settings! {
     NODE_NUM: SettingKind::Number { min: 1, max: 65_535 },
-        SettingDefault::Derived("1 (required with SEEDS)"), "Number of this node in the cluster. The default ports and data directory depend on it. With the word hostname, the host a3-0 has the number 1, a3-1 has 2, and all have the default ports of node 1.";
-    HTTP_PORT: PORT, SettingDefault::Derived("8000 + NODE_NUM"), "TCP port of the REST interface.";
-    GRPC_PORT: PORT, SettingDefault::Derived("50050 + NODE_NUM"), "TCP port of the mesh between the nodes, and of gossip.";
+        SettingDefault::Derived("1 (required with SEEDS)"), "This node's number, which determines its default ports and data directory. The special value hostname derives it from the host name (a3-0 is node 1, a3-1 is node 2) and uses node 1's default ports everywhere.";
+    HTTP_PORT: PORT, SettingDefault::Derived("8000 + NODE_NUM"), "TCP port for the REST API.";
+    GRPC_PORT: PORT, SettingDefault::Derived("50050 + NODE_NUM"), "TCP port for the mesh, which carries all traffic between nodes, including gossip.";
     GOSSIP_PORT: PORT, SettingDefault::Derived("none"), "Not used: gossip runs on GRPC_PORT. If set, the node logs a warning.";
-    BIND_ADDR: SettingKind::IpAddress, SettingDefault::Text("127.0.0.1"), "IP address on which both ports listen.";
+    BIND_ADDR: SettingKind::IpAddress, SettingDefault::Text("127.0.0.1"), "IP address that the REST API and the mesh listen on.";
     HTTP_BIND_ADDR: SettingKind::IpAddress, SettingDefault::Derived("BIND_ADDR"),
-        "IP address on which REST listens. The mesh then listens alone on BIND_ADDR.";
+        "IP address that the REST API listens on. If set, BIND_ADDR applies only to the mesh.";
     ADVERTISE_ADDR: SettingKind::Host, SettingDefault::Derived("BIND_ADDR"),
         "Address at which clients and other nodes reach this node. Required if BIND_ADDR is 0.0.0.0 or ::.";
     CLUSTER_CA: SettingKind::Path, SettingDefault::Derived("none"),
-        "File with the CA of the cluster, from a3 ca new. Only nodes with the same file can then join, and clients on other machines must use HTTPS.";
+        "The cluster's CA file, created by a3 ca new. If set, only nodes with the same file can join, and remote clients must use HTTPS.";
     MESH_INSECURE: SettingKind::Switch, SettingDefault::Text("false"),
-        "Permission to run the mesh without TLS on an address other than loopback. With CLUSTER_CA: nodes that have no CLUSTER_CA yet may join, too.";
+        "Allows the mesh to run without TLS on a non-loopback address. With CLUSTER_CA, also admits nodes that do not have the CA yet.";
     HTTP_INSECURE: SettingKind::Switch, SettingDefault::Text("false"),
-        "Permission to use REST without TLS and without an access token, although there is a CLUSTER_CA.";
+        "Allows REST requests without TLS or an access token even when CLUSTER_CA is set.";
     TLS_CERT: SettingKind::Path, SettingDefault::Derived("none"),
-        "File with a certificate for HTTPS and its chain, in PEM. Clients that call one of its names get it instead of a certificate of CLUSTER_CA. The node reads it again when it changes.";
-    TLS_KEY: SettingKind::Path, SettingDefault::Derived("none"), "File with the private key of TLS_CERT, in PEM.";
+        "PEM file containing an HTTPS certificate and its chain. It is presented to clients that request one of its names, and reloaded when it changes.";
+    TLS_KEY: SettingKind::Path, SettingDefault::Derived("none"), "PEM file containing the private key for TLS_CERT.";
     SEEDS: SettingKind::Addresses, SettingDefault::Text(""),
-        "Mesh addresses of nodes in the cluster, as host:port, separated by commas. A name stands for all its addresses.";
+        "Comma-separated mesh addresses (host:port) of nodes in the cluster. If a name resolves to several addresses, all are used.";
     REPLICATION_FACTOR: SettingKind::Number { min: 1, max: REPLICATION_FACTOR_MAX as u64 },
-        SettingDefault::Text("2"), "Copies of each key in a new cluster. Later, a3 replication-factor changes it.";
+        SettingDefault::Text("2"), "Number of replicas of each key in a new cluster. Use a3 replication-factor to change it later.";
     CLUSTER_SIZE: SettingKind::Number { min: 1, max: MEMBERS_MAX as u64 },
         SettingDefault::Text("1"), "Number of nodes that bootstrap the cluster together.";
     FEATURE_LEVEL_MAX: SettingKind::Number { min: 0, max: 1000 }, SettingDefault::Derived("none"),
-        "Keeps the feature level of the cluster from rising above this number, so that nodes can return to an older version. It never lowers the level.";
+        "Caps the cluster's feature level so that nodes can still be downgraded. It never lowers the level.";
     REJOIN: SettingKind::Switch, SettingDefault::Text("false"),
-        "Whether a node that has left its cluster stays idle instead of exiting, and joins as a new node at its next start. For orchestrators that restart every process.";
+        "Makes a node that has left its cluster idle instead of exiting, and join as a new node when restarted. Intended for orchestrators that restart every process.";
     DRAIN_TIME: SettingKind::Duration { min_ms: 0, max_ms: MINUTE }, SettingDefault::Text("0s"),
-        "How long the node still serves but is not ready, before it stops or leaves. Load balancers turn to other nodes meanwhile.";
+        "How long a stopping or leaving node keeps serving after it reports not ready, so that load balancers can move traffic away.";
     DATA_DIR: SettingKind::Path, SettingDefault::Derived("data/node{NODE_NUM}"),
-        "Directory of the database and of the node's identity.";
+        "Directory that holds the node's database and identity.";
     DEBUG_LOG: SettingKind::Switch, SettingDefault::Text("false"),
-        "Whether writes, replicas, acknowledgements, discovered nodes and hints are logged, one line each.";
+        "Logs a line for each write, replication step, acknowledgment, discovered node and hint.";
     DURABILITY: SettingKind::Choice(&["full", "normal"]), SettingDefault::Text("full"),
-        "Guarantee for acknowledged writes. full: they are on disk. normal: they survive a crash of the process, but not a power failure.";
+        "With full, acknowledged writes are synced to disk. With normal, they survive a process crash but not a power failure.";
     ANTI_ENTROPY_INTERVAL: SettingKind::Duration { min_ms: SECOND, max_ms: DAY },
-        SettingDefault::Text("30s"), "Time between two anti-entropy rounds, varied at random by up to a fifth.";
+        SettingDefault::Text("30s"), "Time between anti-entropy rounds, with up to 20% random jitter.";
     GOSSIP_INTERVAL: SettingKind::Duration { min_ms: 100, max_ms: MINUTE },
-        SettingDefault::Text("1s"), "Time between two gossip probes.";
+        SettingDefault::Text("1s"), "Time between gossip probes.";
     GC_GRACE: SettingKind::Duration { min_ms: SECOND, max_ms: 365 * DAY },
-        SettingDefault::Text("24h"), "Grace period: the minimum time that a tombstone is kept. It must be longer than any write takes, or deleted values may return.";
+        SettingDefault::Text("24h"), "Minimum time to keep a tombstone. It must be longer than the slowest write, or deleted values may reappear.";
     HINT_WINDOW: SettingKind::Duration { min_ms: SECOND, max_ms: 30 * DAY },
         SettingDefault::Text("3h"), "How long a hint is kept if no acknowledged write depends on it.";
     HINT_BYTES_MAX: SettingKind::Bytes { min: MIB, max: 16 * 1024 * 1024 * MIB },
         SettingDefault::Text("1GiB"), "Maximum total size of the hints on this node.";
     MEMORY_BYTES_MAX: SettingKind::Bytes { min: MEMORY_BYTES_MIN, max: 1024 * 1024 * MIB },
         SettingDefault::Derived("the limit of the control group, or half of the machine"),
-        "Memory of this node. Its connections, queues, caches and buffers are parts of it. It should be at least eight times the largest value.";
+        "Memory budget for this node's connections, queues, caches and buffers. It should be at least eight times the largest value.";
     CACHE_BYTES_MAX: SettingKind::Bytes { min: 0, max: 64 * 1024 * MIB },
-        SettingDefault::Derived("MEMORY_BYTES_MAX / 32, at most 32MiB"), "Maximum size of the cache of records that were read lately. Each counts with its key, its value and 320 bytes. Values above 64 KiB are not cached.";
+        SettingDefault::Derived("MEMORY_BYTES_MAX / 32, at most 32MiB"), "Maximum size of the cache of recently read records. Each entry uses 320 bytes plus its key and value. Values above 64 KiB are not cached.";
     VALUE_BYTES_MAX: SettingKind::Bytes { min: 1, max: VALUE_BYTES_CEILING as u64 },
-        SettingDefault::Text("1MiB"), "Maximum size of a value from a client. Longer values that are already stored stay, and are still repaired.";
+        SettingDefault::Text("1MiB"), "Maximum size of a value that a client can write. Larger values that are already stored are still kept and repaired.";
     PREFIX_BYTES_MAX: SettingKind::SizeRules, SettingDefault::Text(""),
-        "Maximum size of a value by the prefix of its key, instead of VALUE_BYTES_MAX, such as cache/=64MiB. The longest prefix counts.";
+        "Per-prefix overrides for VALUE_BYTES_MAX, such as cache/=64MiB. The longest matching prefix wins.";
     PREFIX_DISK_MAX: SettingKind::PercentRules, SettingDefault::Text(""),
-        "Fill level of the disk at which values are rejected, by the prefix of their key, such as cache/=80%. The rest stays for other keys. The longest prefix counts.";
+        "Disk usage at which values under a prefix are rejected to leave space for other keys, such as cache/=80%. The longest matching prefix wins.";
     DEFAULT_TTL: SettingKind::TtlRules, SettingDefault::Text(""),
-        "Time to live of values that are written without one, by the prefix of their key, such as cache/=7d,sessions/=30m. The longest prefix counts.";
+        "Per-prefix time to live for values written without one, such as cache/=7d,sessions/=30m. The longest matching prefix wins.";
     CLOCK_SKEW_MAX: SettingKind::Duration { min_ms: SECOND, max_ms: DAY },
-        SettingDefault::Text("5min"), "Maximum clock skew. A node whose clock differs more from the others accepts no writes.";
+        SettingDefault::Text("5min"), "A node rejects writes if its clock differs from the cluster's median by more than this.";
     REQUEST_TIMEOUT: SettingKind::Duration { min_ms: 50, max_ms: MINUTE },
-        SettingDefault::Text("1s"), "Timeout of requests without the parameter ?timeout=.";
+        SettingDefault::Text("1s"), "Timeout for requests that do not specify ?timeout=.";
     CORS_ORIGINS: SettingKind::Origins, SettingDefault::Text(""),
-        "Origins of web pages that may use REST from a browser, such as https://app.example, separated by commas.";
+        "Comma-separated origins that may call the REST API from a browser, such as https://app.example.";
     HTTP_HOSTS: SettingKind::Hosts, SettingDefault::Text(""),
         "Additional DNS names that clients use for this node, separated by commas. If set, requests to any other name are rejected.";
     ZONE: SettingKind::Text { bytes_max: ZONE_BYTES_MAX }, SettingDefault::Text(""),
-        "Zone of this node when it bootstraps or joins a cluster. Copies are spread over zones. Later, a3 zone changes it.";
+        "This node's initial zone. Replicas are spread across zones. Use a3 zone to change it later.";
     WEIGHT: SettingKind::Number { min: 0, max: WEIGHT_MAX as u64 }, SettingDefault::Text("1"),
-        "Share of the slots, relative to other members, when this node bootstraps or joins a cluster. Later, a3 weight changes it.";
+        "This node's initial share of the slots, relative to other members. Use a3 weight to change it later.";
     LOG_FILTER: SettingKind::LogFilter, SettingDefault::Text("info"),
         "Which lines are logged: level or target=level, separated by commas.";
     LOG_FORMAT: SettingKind::Choice(&["auto", "text", "json"]), SettingDefault::Text("auto"),
-        "Format of log lines. auto: text on a terminal, otherwise one JSON object for each line.";
+        "Log format. With auto, the node writes text to a terminal, and one JSON object per line otherwise.";
 }

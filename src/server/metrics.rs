@@ -34,14 +34,14 @@ metrics::table! {
     STORE_KEYS: Gauge = "a3_store_keys", "Live keys on this node.";
     STORE_TOMBSTONES: Gauge = "a3_store_tombstones", "Tombstones on this node.";
     STORE_BYTES: Gauge = "a3_store_bytes", "Size of the keys and values on this node, in bytes.";
-    STORE_FILE: Gauge = "a3_store_file_bytes", "Space that the database file takes on the disk, in bytes.";
+    STORE_FILE: Gauge = "a3_store_file_bytes", "Disk space used by the database file, in bytes.";
     STORE_WAL: Gauge = "a3_store_wal_bytes", "Size of the write-ahead log, in bytes.";
     STORE_DISK_FREE: Gauge = "a3_store_disk_free_bytes",
-        "Free space on the disk of the data directory, in bytes.";
+        "Free disk space in the data directory, in bytes.";
     LOG_DROPPED: Counter = "a3_log_lines_dropped_total",
         "Log lines that were dropped, because stderr failed or was not read.";
     BUILD: Gauge = "a3_build_info",
-        "Always 1. The label has the version of the program.", version: &[VERSION];
+        "Always 1. The label contains the binary's version.", version: &[VERSION];
 }
 
 /// The tables of all files that record metrics.

@@ -12,22 +12,22 @@ const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/metrics.md");
 
 const HEAD: &str = "# Metrics
 
-Each node serves its own metrics at `/metrics`, in the text format of Prometheus.
+Each node serves its own metrics at `/metrics` in the Prometheus text format.
 
-- A counter ends in `_total` and starts at 0 with the process.
-- A histogram has the series `_bucket`, `_sum` and `_count`.
-- Series with known label values exist from the start, with the value 0.
-- The series of another node (`peer`, `target`) end when that node is no member any more.
+- Counters end in `_total` and reset when the process restarts.
+- Histograms consist of `_bucket`, `_sum` and `_count` series.
+- Series with known label values are initialized to 0 at startup.
+- Series that describe another node (`peer`, `target`) disappear when it leaves the cluster.
 
-`grafana/dashboards/` has dashboards, and `grafana/rules/` has alerts. Each alert has a
-[runbook](runbooks/). This page is generated from the tables in `src/`.
+For the dashboards and alerts built on these metrics, see
+[Monitoring](operations/monitor.md). This page is generated from the tables in `src/`.
 
 | name | type | unit | labels | meaning |
 |---|---|---|---|---|
 ";
 
 const TAIL: &str = "
-On Linux, there are also the usual metrics of the process: `process_cpu_seconds_total`,
+On Linux, nodes also export the standard process metrics: `process_cpu_seconds_total`,
 `process_resident_memory_bytes`, `process_virtual_memory_bytes`, `process_virtual_memory_max_bytes`,
 `process_open_fds`, `process_max_fds`, `process_threads` and `process_start_time_seconds`.
 ";

@@ -28,7 +28,7 @@ use requests::{Dialect, Shape};
 /// The number of files that the process has open beside its connections.
 const OTHER_FILES: u64 = 16;
 
-/// Measure the throughput and the latency of a cluster.
+/// Measure a cluster's throughput and latency.
 #[derive(Debug, Args)]
 pub(super) struct Bench {
     /// Nodes to test. The connections are spread over them [default: as for `a3 get`].
@@ -40,10 +40,10 @@ pub(super) struct Bench {
         value_name = "HOST,..."
     )]
     hosts: Vec<Host>,
-    /// Operation of each request.
+    /// Operation to benchmark.
     #[arg(long, value_enum, default_value_t)]
     op: BenchOperation,
-    /// Number of connections. Each has one request in progress.
+    /// Number of connections, each with one request in flight.
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..))]
     connections: u16,
     /// Duration of the measurement, in seconds.
@@ -55,30 +55,30 @@ pub(super) struct Bench {
     /// Size of each value.
     #[arg(long, default_value_t = 100)]
     value_bytes: usize,
-    /// Number of keys from which requests choose at random. With --op cas, each connection has at
-    /// most 16 keys of its own.
+    /// Number of keys to choose from at random. With --op cas, each connection uses up to 16 keys
+    /// of its own.
     #[arg(long, default_value_t = 100_000,
         value_parser = clap::value_parser!(u64).range(1..10_000_000_000))]
     keys: u64,
-    /// Put every key once before the measurement, and keep the keys afterwards. Without this
-    /// option, the keys of the run are deleted, unless keys with the prefix existed before.
+    /// Write every key before the benchmark, and keep the keys afterward. By default, they are
+    /// deleted at the end unless the prefix was already in use.
     #[arg(long)]
     load: bool,
-    /// Prefix of the keys.
+    /// Key prefix.
     #[arg(long, default_value = "bench-")]
     prefix: String,
     /// Consistency level: one, quorum, all or linearizable [default: quorum]. With --etcd, `one`
     /// means a serializable read.
     #[arg(long)]
     consistency: Option<Level>,
-    /// Requests per second over all connections [default: as many as possible].
+    /// Total requests per second [default: as many as possible].
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
     /// Number of threads. The connections are spread over them.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
     threads: u16,
-    /// Send requests to the JSON gateway of etcd. The gateway is much slower than etcd's gRPC, so
-    /// the result says little about etcd.
+    /// Benchmark etcd through its JSON gateway. The gateway is much slower than etcd's gRPC API, so
+    /// the result is not representative.
     #[arg(long)]
     etcd: bool,
     #[command(flatten)]
@@ -95,8 +95,8 @@ enum BenchOperation {
     /// Conditional writes without conflicts. Each connection changes its own keys, with the ETag of
     /// the last response in If-Match.
     Cas,
-    /// Conditional writes with conflicts. All connections read the same key and change it with
-    /// If-Match. Writes that come too late count as errors 412 or 409.
+    /// Conditional writes with conflicts. All connections read the same key and update it with
+    /// If-Match. Writes that lose the race count as 412 or 409 errors.
     CasHot,
 }
 

@@ -175,13 +175,13 @@ pub(in crate::cli) struct HostArgs {
 /// The options behind [`HostArgs`].
 #[derive(Debug, Args)]
 struct HostOptions {
-    /// Node to query: host:port, a URL, a port of this machine, or a node of `a3 dev` such as n2.
-    /// Of several, the first one that is ready is used [default: 127.0.0.1:8001, or another node of
-    /// the `a3 dev` that has this address].
+    /// Node to query: host:port, a URL, a local port, or an `a3 dev` node such as n2. If you list
+    /// several, the first ready one is used [default: 127.0.0.1:8001, or another node in the same
+    /// `a3 dev` cluster].
     #[arg(long, global = true, env = "A3_HOST", value_name = "HOST,...")]
     host: Option<Host>,
-    /// Timeout of each request, such as 500ms [default: the node's REQUEST_TIMEOUT]. A node that
-    /// does not respond at all is given up a second later.
+    /// Request timeout, such as 500ms [default: the node's REQUEST_TIMEOUT]. If the node does not
+    /// respond at all, the command gives up one second later.
     #[arg(long, global = true, value_name = "TIME", value_parser = duration)]
     timeout: Option<Duration>,
 }

@@ -10,7 +10,7 @@ use crate::rest::key_bytes;
 use crate::rest::repair::{ConvergenceBody, KeyBody, PairBody};
 use crate::rest::states::CopyStatus;
 
-/// Show whether the copies on each pair of nodes are in sync.
+/// Show whether the replicas are in sync.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Convergence {
     /// List the keys that differ.

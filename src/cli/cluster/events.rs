@@ -7,10 +7,10 @@ use crate::cli::client::{Client, HostArgs, block_on, fetch};
 use crate::cli::output::{self, Output};
 use crate::rest::cluster::EventsBody;
 
-/// Show the latest events of the cluster.
+/// Show recent cluster events.
 ///
-/// Events are about members, topology, repairs, hints and damage. A node remembers its last 1000
-/// events until it restarts. Times are in UTC.
+/// Events cover membership, topology, repairs, hints and damage. Each node keeps its last 1000
+/// events in memory. Times are in UTC.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Events {
     /// Maximum number of events.

@@ -24,13 +24,13 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// Exits with code 69 if not.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Health {
-    /// Check whether this one node is ready for clients instead.
+    /// Check only whether this node is ready for clients.
     #[arg(long)]
     ready: bool,
-    /// Check whether this member may be stopped now instead, such as for a restart.
+    /// Check whether this member can be safely stopped, for example for a restart.
     #[arg(long, value_name = "NODE", conflicts_with = "ready")]
     ok_to_stop: Option<NodeArg>,
-    /// Repeat the check until it succeeds, for at most this time if you give one, such as 30s.
+    /// Retry until the check succeeds, with an optional time limit such as 30s.
     #[arg(long, value_name = "TIME", num_args = 0..=1, value_parser = duration)]
     wait: Option<Option<Duration>>,
     #[command(flatten)]

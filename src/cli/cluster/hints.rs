@@ -9,7 +9,7 @@ use crate::cli::client::{Client, HostArgs, block_on, fetch};
 use crate::cli::output::{self, Output};
 use crate::rest::cluster::{ClusterBody, HintsKeptBody};
 
-/// Show the writes that wait for unreachable replicas.
+/// Show the writes being held for unreachable replicas.
 ///
 /// A hint is delivered as soon as its home replica is back.
 #[derive(Debug, Args)]

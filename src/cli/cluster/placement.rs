@@ -12,10 +12,9 @@ use crate::rest::NodeName;
 use crate::rest::cluster::PlacementBody;
 use crate::rest::records::CopyBody;
 
-/// Show the home replicas and the fallbacks of a key.
+/// Show a key's home replicas and fallbacks.
 ///
-/// The key need not exist. The command compares the copies of the home replicas, and repairs
-/// nothing.
+/// The key does not have to exist. The command compares the home replicas without repairing them.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Where {
     /// Key, 1 to 1024 bytes.

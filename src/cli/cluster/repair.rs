@@ -22,19 +22,19 @@ const PROGRESS: Duration = Duration::from_secs(1);
 
 /// Repair the differences between a node and its peers.
 ///
-/// Anti-entropy does the same in the background, but later. The repair continues if this command
-/// ends.
+/// This runs anti-entropy now instead of waiting for the next background round. The repair
+/// continues after the command exits.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Repair {
     /// Count the differences without repairing them.
     #[arg(long)]
     dry_run: bool,
-    /// Compare only these of the 16 chunks, such as 0,3 [default: all].
+    /// Which of the 16 chunks to compare, such as 0,3 [default: all].
     #[arg(long, value_name = "CHUNKS", value_delimiter = ',',
         value_parser = clap::value_parser!(u8).range(0..16))]
     chunks: Vec<u8>,
-    /// Wait until the repair has ended, for at most this time if you give one. Shows the progress
-    /// on a terminal. Exits with code 1 if the repair fails or is aborted.
+    /// Wait for the repair to finish, with an optional time limit. Shows progress on a terminal.
+    /// Exits with code 1 if the repair fails or is aborted.
     #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true,
         value_parser = duration)]
     wait: Option<Option<Duration>>,

@@ -20,11 +20,11 @@ use crate::system::SystemEntropy;
 
 /// Test a cluster with a few reads and writes, and print each check.
 ///
-/// Writes a key at one node, reads it at all nodes and deletes it. Then checks that a key can be
-/// created only once.
+/// Writes a key through one node, reads it through every node and deletes it. Then checks that a
+/// key can be created only once.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Smoke {
-    /// Nodes to test [default: all members that the node --host knows, or only --host if it has a
+    /// Nodes to test [default: all members known to --host, or only --host if its URL includes a
     /// path].
     #[arg(long, value_delimiter = ',', value_name = "HOST,...")]
     hosts: Vec<Host>,

@@ -7,7 +7,7 @@ use crate::cli::client::{Client, HostArgs, block_on, fetch};
 use crate::cli::output::{self, Output};
 use crate::rest::cluster::TombstonesBody;
 
-/// Show the number of tombstones, and what delays their purge.
+/// Show tombstone counts and what is delaying their purge.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Tombstones {
     #[command(flatten)]

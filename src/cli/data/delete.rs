@@ -17,23 +17,23 @@ use crate::cli::output::{self, confirmed};
 const EXAMPLES: &str = "Examples:
   a3 delete color
 
-Delete all keys with a prefix, after a question:
+Delete all keys with a prefix, after confirmation:
   a3 delete --prefix session/";
 
 /// Delete a key, or all keys with a prefix.
 ///
-/// A key that does not exist is not an error.
+/// Deleting a key that does not exist is not an error.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(in crate::cli) struct Delete {
     /// Key, 1 to 1024 bytes.
     #[arg(value_parser = key(), required_unless_present = "prefix")]
     key: Option<KeyArg>,
-    /// Delete all keys with this prefix. Each key is deleted by itself. If clients write such keys
-    /// meanwhile, some of their values may be deleted, and others may stay.
+    /// Delete all keys with this prefix. This is not atomic, so keys written in the meantime may or
+    /// may not be deleted.
     #[arg(long, value_parser = key(), conflicts_with_all = ["key", "if_match", "idempotency_key", "trace"])]
     prefix: Option<KeyArg>,
-    /// Delete the keys with the prefix without asking for confirmation.
+    /// Do not ask for confirmation before deleting a prefix.
     // clap ignores `requires` for an option that conflicts with one that is given.
     #[arg(short, long, conflicts_with = "key")]
     yes: bool,

@@ -29,19 +29,19 @@ Look one level deeper:
 Group keys such as user:42 by their first part:
   a3 du --delimiter :";
 
-/// Show which prefixes take the most room.
+/// Show which prefixes use the most space.
 ///
-/// The bytes are those of keys and values, for one copy. Tombstones and hints do not count.
+/// Sizes cover one copy of the keys and values, excluding tombstones and hints.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(in crate::cli) struct Du {
     #[command(flatten)]
     prefix: PrefixArgs,
-    /// Group keys that are equal up to this delimiter after the prefix. A key without it is a group
-    /// of its own.
+    /// Group keys by the text between the prefix and this delimiter. Keys without the delimiter are
+    /// listed individually.
     #[arg(long, default_value = "/", value_parser = NonEmptyStringValueParser::new())]
     delimiter: String,
-    /// Maximum number of groups, up to 10000. One more line has the sum of the others.
+    /// Maximum number of groups, up to 10000. The rest are summed on an extra line.
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u16).range(1..=10_000))]
     limit: u16,
     #[command(flatten)]

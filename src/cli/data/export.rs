@@ -41,7 +41,7 @@ Export some keys for a spreadsheet:
 
 /// Export keys with their values, versions and expiry times.
 ///
-/// `a3 import` reads the file again.
+/// Use `a3 import` to load the file.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(in crate::cli) struct Export {
@@ -51,11 +51,11 @@ pub(in crate::cli) struct Export {
     /// Only keys with this prefix.
     #[arg(long, value_parser = key())]
     prefix: Option<KeyArg>,
-    /// Format of the lines [default: csv if FILE ends in .csv, otherwise ndjson].
+    /// File format [default: csv if FILE ends in .csv, otherwise ndjson].
     #[arg(id = "lines", long = "format", value_enum, value_name = "FORMAT")]
     format: Option<LineFormat>,
-    /// Export the records of this backup file instead of a cluster, including its tombstones and
-    /// hints. It may also be the a3.db of a stopped node, or a database that a node has set aside.
+    /// Export from this backup file instead of a cluster, including tombstones and hints. Also
+    /// accepts the a3.db of a stopped node, or a database that was set aside.
     #[arg(long, value_name = "FILE", conflicts_with = "prefix")]
     backup: Option<PathBuf>,
     #[command(flatten)]

@@ -53,33 +53,33 @@ Show what would be stored:
 Store each row as a JSON object:
   a3 import users.csv --key-column id";
 
-/// Import CSV, JSON, or an export of a3, Consul or etcd.
+/// Import CSV, JSON, or an export from a3, Consul or etcd.
 ///
-/// The node recognises the format, the encoding, the separator and the columns. Exits with code 1
-/// if a line was refused. The other lines are stored.
+/// The format, encoding, separator and columns are detected automatically. If a line is rejected,
+/// the others are still stored and the command exits with code 1.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(in crate::cli) struct Import {
     /// File to read, or - for stdin [default: stdin].
     file: Option<PathBuf>,
-    /// Store each line as a new version. It supersedes the current value, and restores a deleted
-    /// key.
+    /// Store each line as a new version, overwriting current values and restoring deleted keys.
     #[arg(long)]
     restamp: bool,
     /// Store each line as a new version, but only if its key has no value.
     #[arg(long)]
     if_absent: bool,
-    /// Put this before each key, such as users/. Two tables then cannot replace each other's rows.
+    /// Prefix to add to every key, such as users/, so that rows from different tables do not
+    /// collide.
     #[arg(long, value_parser = key())]
     prefix: Option<KeyArg>,
-    /// Check all lines, show the first ones, and store nothing.
+    /// Validate the input and preview the first lines without storing anything.
     #[arg(long)]
     dry_run: bool,
-    /// Import any table: this column, or member of a JSON object, is the key. The whole row is the
-    /// value, as a JSON object. Several names make a key with / between its parts.
+    /// Column or JSON field to use as the key. The whole row becomes the value, as a JSON object.
+    /// If you specify several, their values are joined with /.
     #[arg(long, value_name = "NAME,...")]
     key_column: Option<String>,
-    /// Format of the lines [default: csv if FILE ends in .csv, otherwise what the file looks like].
+    /// File format [default: csv if FILE ends in .csv, otherwise detected from the content].
     #[arg(id = "lines", long = "format", value_enum, value_name = "FORMAT")]
     format: Option<LineFormat>,
     #[command(flatten)]

@@ -7,7 +7,7 @@ use clap::ValueEnum;
 /// The format of the lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum LineFormat {
-    /// One JSON object on each line.
+    /// One JSON object per line.
     #[value(alias = "jsonl")]
     Ndjson,
     /// Comma-separated values with a header.

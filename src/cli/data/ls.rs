@@ -37,14 +37,14 @@ Show sizes, versions and expiry times:
 List one level, like a directory:
   a3 ls --delimiter /";
 
-/// List keys, sorted by their bytes.
+/// List keys in byte order.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(in crate::cli) struct Ls {
     #[command(flatten)]
     prefix: PrefixArgs,
-    /// Group keys that are equal up to this delimiter after the prefix, and list each group once.
-    /// `/` lists keys like a directory.
+    /// Group keys by the text between the prefix and this delimiter, and list each group once. Use
+    /// `/` for a directory-style listing.
     #[arg(long)]
     delimiter: Option<OsString>,
     /// Only keys after this one.
@@ -59,7 +59,7 @@ pub(in crate::cli) struct Ls {
     /// Show the size, version, content type and expiry time (UTC) of each key.
     #[arg(short, long)]
     long: bool,
-    /// Leave out unreachable slots instead of failing.
+    /// Skip unreachable slots instead of failing.
     #[arg(long)]
     partial: bool,
     #[command(flatten)]

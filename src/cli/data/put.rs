@@ -32,15 +32,15 @@ pub(in crate::cli) struct Put {
     /// Value, @FILE for the content of a file, or - for stdin.
     #[arg(default_value = "-", allow_negative_numbers = true)]
     value: OsString,
-    /// Content type of the value. Reads return it.
+    /// Content type to return when the value is read.
     #[arg(long, value_name = "TYPE")]
     content_type: Option<HeaderValue>,
-    /// Time until the value expires, such as 60s, 15m, 12h or 30d. With `none` it never expires,
-    /// and with `keep` it expires when the current value would.
+    /// Time until the value expires, such as 60s, 15m, 12h or 30d. Use `none` for no expiry, or
+    /// `keep` to preserve the current expiry time.
     #[arg(long, value_name = "DURATION", value_parser = ttl_parameter(&["none", "keep"]))]
     ttl: Option<String>,
-    /// Store the value only if the key has none, otherwise exit with code 4. Of several concurrent
-    /// commands, exactly one succeeds.
+    /// Store the value only if the key does not exist, otherwise exit with code 4. If several
+    /// commands race, exactly one succeeds.
     #[arg(long, conflicts_with = "if_match")]
     if_absent: bool,
     #[command(flatten)]

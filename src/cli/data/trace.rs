@@ -20,8 +20,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 #[derive(Clone, Copy, Debug, Args)]
 pub(super) struct TraceArgs {
-    /// Also show the steps of the request: which nodes were asked, and which replies counted. With
-    /// `-o json`, they are the member `trace`.
+    /// Also show which nodes were contacted and which replies counted. With `-o json`, these steps
+    /// are in the `trace` field.
     #[arg(long)]
     trace: bool,
 }

@@ -18,7 +18,7 @@ const ADD_EXAMPLES: &str = "Examples:
 Subtract, but never go below 0:
   a3 add seats -1 --min 0
 
-Allow 100 calls in a minute:
+Allow 100 calls per minute:
   a3 add calls/ada --max 100 --ttl 60s";
 
 const MERGE_EXAMPLES: &str = r#"Examples:
@@ -32,7 +32,7 @@ const TTL_HELP: &str =
 
 /// Add to a counter, and print the sum.
 ///
-/// A counter is a whole number as text. A key without a value counts as 0.
+/// A counter is an integer stored as text. A missing key counts as 0.
 #[derive(Debug, Args)]
 #[command(after_help = ADD_EXAMPLES)]
 pub(in crate::cli) struct Add {
@@ -42,10 +42,10 @@ pub(in crate::cli) struct Add {
     /// Number to add. It may be negative. To store a value, use a3 put.
     #[arg(value_name = "N", default_value_t = 1, allow_negative_numbers = true)]
     amount: i64,
-    /// If the sum would be lower, add nothing and exit with code 4.
+    /// Lower bound. If the sum would fall below it, change nothing and exit with code 4.
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     min: Option<i64>,
-    /// If the sum would be higher, add nothing and exit with code 4.
+    /// Upper bound. If the sum would exceed it, change nothing and exit with code 4.
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     max: Option<i64>,
     #[arg(long, value_name = "DURATION", value_parser = ttl_parameter(&["none"]), help = TTL_HELP)]
@@ -65,7 +65,7 @@ impl Add {
 
 /// Change fields of a JSON value, and print the result.
 ///
-/// The argument is a merge patch (RFC 7396). A key without a value counts as {}.
+/// The argument is a merge patch (RFC 7396). A missing key counts as {}.
 #[derive(Debug, Args)]
 #[command(after_help = MERGE_EXAMPLES)]
 pub(in crate::cli) struct Merge {

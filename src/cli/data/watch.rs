@@ -41,9 +41,9 @@ const EXAMPLES: &str = "Examples:
 Wait for one change below a prefix:
   a3 watch session/ --limit 1";
 
-/// Print changes of keys as they happen.
+/// Print changes to keys as they happen.
 ///
-/// Each line has the operation, the version and the key.
+/// Each line shows the operation, version and key.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(in crate::cli) struct Watch {
@@ -52,7 +52,7 @@ pub(in crate::cli) struct Watch {
     /// Resume after this cursor. With `-o json`, the last change of each group has a cursor.
     #[arg(long)]
     cursor: Option<String>,
-    /// Exit after this number of changes.
+    /// Exit after this many changes.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
     #[command(flatten)]

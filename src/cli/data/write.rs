@@ -23,8 +23,8 @@ use crate::system::SystemEntropy;
 pub(super) struct WriteArgs {
     #[command(flatten)]
     pub(super) request: KeyRequestArgs,
-    /// Name of this write. If you send the write again with the same name, it is not repeated, and
-    /// the first result is returned. Updates and conditional writes get a random name by default.
+    /// Unique ID that makes the write safe to retry. A retry with the same ID returns the original
+    /// result instead of writing again. Updates and conditional writes get a random ID by default.
     #[arg(long, value_name = "KEY")]
     idempotency_key: Option<HeaderValue>,
     #[command(flatten)]

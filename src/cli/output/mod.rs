@@ -27,18 +27,18 @@ const PADDING_COLUMNS: usize = 2;
 /// The format of the output.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(super) enum OutputFormat {
-    /// A table for people.
+    /// A human-readable table.
     #[default]
     Table,
     /// A table with all columns.
     Wide,
-    /// One JSON value for programs.
+    /// A single JSON value.
     Json,
 }
 
 #[derive(Clone, Copy, Debug, Args)]
 pub(super) struct Output {
-    /// Output format. With json, an error is a line of JSON on stderr.
+    /// Output format. With json, errors are printed to stderr as a line of JSON.
     #[arg(
         short = 'o',
         long = "output",

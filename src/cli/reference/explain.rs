@@ -9,13 +9,13 @@ use crate::cli::CliError;
 use crate::cli::output::{self, Output};
 use crate::http::{About, problem_kinds};
 
-/// Explain a word, such as quorum, or the code of a problem.
+/// Explain an error code or a term such as quorum.
 ///
-/// Without a word, it lists all of them. The words of the Dynamo paper work, too. Exits with code 3
-/// if the word is unknown.
+/// Without an argument, lists all terms. Terms from the Dynamo paper are recognized too. Exits with
+/// code 3 if the term is unknown.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Explain {
-    /// Word to explain. It may have several parts, such as read repair.
+    /// Word or phrase to explain, such as read repair.
     word: Vec<String>,
     #[command(flatten)]
     output: Output,

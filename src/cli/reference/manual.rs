@@ -22,7 +22,7 @@ the data and the identity of the node. Never start a copy of it while the origin
 /usr/share/doc/a3-store/docs/README.md
 ";
 
-/// Print the manual page, in the format of man(7).
+/// Print the manual page in man(7) format.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Manual;
 

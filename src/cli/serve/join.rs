@@ -20,8 +20,8 @@ use crate::config::{Config, table};
 /// Takes the same settings as `a3 serve`. SEEDS must be the mesh addresses of members, and NODE_NUM
 /// an unused number. This command never bootstraps a cluster.
 ///
-/// When the members have accepted the node, it serves requests and transfers its slots from them.
-/// `a3 change` shows the progress. You can restart the node with `a3 join` or `a3 serve`.
+/// Once admitted, the node serves requests while it fetches its slots. `a3 change` shows the
+/// progress. You can restart the node with either `a3 join` or `a3 serve`.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Join {
     #[command(flatten)]
@@ -33,9 +33,9 @@ pub(in crate::cli) struct Join {
 /// Takes the same settings as `a3 serve`, except NODE_NUM. SEEDS must be the mesh addresses of
 /// other members, and the data directory must be empty.
 ///
-/// When the old instance has been down for 60 s, a majority of all members votes for the new one.
-/// The new instance transfers its slots from the others, and then serves requests. Requests from
-/// the old instance are rejected. /readyz?verbose shows what the node waits for.
+/// Once the old instance has been down for 60 s, a majority of the members admits the new one,
+/// which fetches its slots and starts serving. The old instance is rejected from then on.
+/// /readyz?verbose shows what the node is waiting for.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Replace {
     /// The member to replace, such as n3. This sets NODE_NUM.

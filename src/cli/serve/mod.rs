@@ -25,10 +25,10 @@ use settings::SettingFlags;
 /// Run one node until Ctrl-C or SIGTERM.
 #[derive(Debug, Args)]
 pub(super) struct Serve {
-    /// Stop the node when the pipe on stdin closes, which means that the parent process has ended.
+    /// Stop the node when stdin closes, which indicates that the parent process has exited.
     #[arg(long, hide = true)]
     parent_pipe: bool,
-    /// Take faults from the pipe on stdin, for the `a3 dev` that runs in this directory.
+    /// Read faults to inject from stdin, for the `a3 dev` running in this directory.
     #[arg(long, hide = true, requires = "parent_pipe")]
     dev_dir: Option<PathBuf>,
     #[command(flatten)]

@@ -16,19 +16,19 @@ use crate::cli::cluster::backup::restore::RestoreArgs;
 use crate::cli::output::{self, Output};
 use crate::system::{SystemClock, SystemEntropy};
 
-/// Restore a cluster from a folder, or one node from a file.
+/// Restore a cluster from a directory, or one node from a file.
 ///
-/// A folder is from `a3 backup --cluster`. Its last complete backup is written to a running cluster
-/// of any size, with versions, expiry times and access tokens. Newer values stay. The same command
-/// continues an interrupted restore. It checks the backup first, and names the keys that it leaves
-/// out. To undo a mistake, use --prefix with --overwrite.
+/// Given a directory from `a3 backup --cluster`, the command verifies the latest complete backup
+/// and loads it into a running cluster of any size, including versions, expiry times and access
+/// tokens. Newer values are left untouched, and skipped keys are listed. Rerun the command to
+/// resume an interrupted restore. To undo a mistake, use --prefix with --overwrite.
 ///
-/// A file becomes the data directory of a node, which must be empty. The command then takes the
-/// settings of `a3 serve`. The node is a new instance, which replaces the old one in the cluster.
-/// If root runs the command, the files get the owner of the directory.
+/// Given a file, the command takes the same settings as `a3 serve` and restores into the node's
+/// data directory, which must be empty. The node becomes a new instance that replaces the old one.
+/// When run as root, the command assigns the files to the directory's owner.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Restore {
-    /// The backup of a node, that of a cluster, or a folder with several of a cluster
+    /// A node backup, a cluster backup, or a directory of cluster backups
     #[arg(value_name = "BACKUP")]
     file: PathBuf,
     #[command(flatten)]

@@ -174,7 +174,7 @@ fn gone_problem(gone: WatchGone) -> Problem {
 
 metrics::table! {
     WATCHES: Gauge = "a3_watches",
-        "Open watches and long polls of clients on this node.", kind: &["watch", "long_poll"];
+        "Open client watches and long polls on this node.", kind: &["watch", "long_poll"];
 }
 
 /// A permit for a watch or a long poll, counted in the metrics.

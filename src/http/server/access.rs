@@ -39,7 +39,7 @@ const VERIFIED_MAX: usize = 1024;
 
 metrics::table! {
     WITHOUT_TOKEN: Counter = "a3_http_requests_without_token_total",
-        "Requests that had no access token, and were served because of `HTTP_INSECURE`.";
+        "Requests served without an access token because `HTTP_INSECURE` is set.";
 }
 
 parameters! {

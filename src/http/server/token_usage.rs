@@ -13,10 +13,10 @@ const OTHER: &str = "(other)";
 
 metrics::table! {
     REQUESTS: Counter = "a3_token_requests_total",
-        "Requests with an access token, by its name. Names after the first 64 count as `(other)`.",
+        "Authenticated requests, by token name. Names after the first 64 count as `(other)`.",
         token: &[OTHER];
     BYTES: Counter = "a3_token_bytes_total",
-        "Bodies of requests and responses, by the name of the access token, in bytes.",
+        "Size of request and response bodies in bytes, by token name.",
         token: &[OTHER], direction: DIRECTIONS;
 }
 

@@ -47,27 +47,27 @@ const GAP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a problem, in bytes.
 const PROBLEM_BYTES_MAX: usize = 64 * 1024;
 
-/// Back up a running cluster to a folder, or one node to a file.
+/// Back up a running cluster to a directory, or one node to a file.
 ///
-/// With --cluster, the backup has each key once, and the access tokens. It fits a cluster of any
-/// size. The same command continues an interrupted backup. It exits with code 1 if keys may be
-/// missing.
+/// With --cluster, the backup contains every key and the access tokens, and can be restored into a
+/// cluster of any size. Rerun the command to resume an interrupted backup. Exits with code 1 if
+/// keys may be missing.
 ///
-/// Otherwise the backup is the database of one node, with its share of the keys. It is named
-/// FILE.part until it is complete and verified. Only then does it replace an existing FILE.
+/// Without --cluster, the backup is a copy of one node's database. It is written to FILE.part, and
+/// only replaces FILE once it is complete and verified.
 ///
-/// Only the owner may read the files.
+/// Backup files are readable only by their owner.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Backup {
-    /// File to write [default: a name with the node, its cluster and the time]
+    /// File to write [default: named after the node, the cluster and the time]
     file: Option<PathBuf>,
-    /// Back up the whole cluster, as a new folder in this one.
+    /// Back up the whole cluster to a new subdirectory of this directory.
     #[arg(long, value_name = "FOLDER", conflicts_with = "file")]
     cluster: Option<PathBuf>,
-    /// Then delete all but the last N backups of this cluster in the folder.
+    /// Afterward, delete all but the latest N backups of this cluster in the directory.
     #[arg(long, value_name = "N", requires = "cluster", conflicts_with = "file")]
     keep: Option<NonZeroUsize>,
-    /// Only check the backup of a cluster in this folder, or all below it. This needs no cluster.
+    /// Verify the cluster backups in this directory instead of creating one. Works offline.
     #[arg(long, value_name = "FOLDER", conflicts_with_all = ["file", "cluster", "keep"])]
     verify: Option<PathBuf>,
     #[command(flatten)]

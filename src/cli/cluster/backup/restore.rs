@@ -42,25 +42,25 @@ const PART_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// The options for the backup of a cluster.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct RestoreArgs {
-    /// Restore only the keys with this prefix, and no access tokens. You can give several.
+    /// Restore only keys with this prefix, and skip access tokens. May be repeated.
     #[arg(long, value_parser = key())]
     prefix: Vec<KeyArg>,
-    /// Bring deleted keys back, and replace newer values. It shows what would change, and asks.
+    /// Restore deleted keys and overwrite newer values. Shows a preview and asks for confirmation.
     #[arg(long, conflicts_with = "missing")]
     overwrite: bool,
-    /// Bring deleted keys back in the same way, but replace no value.
+    /// Restore deleted keys, but leave existing values untouched.
     #[arg(long)]
     missing: bool,
     /// Do not ask for confirmation.
     #[arg(short, long)]
     yes: bool,
-    /// List the keys that are missing or differ, and write nothing.
+    /// List the keys that are missing or different, without writing anything.
     #[arg(long)]
     dry_run: bool,
     /// Restore the intact parts of a damaged backup. The exit code is still 1.
     #[arg(long)]
     skip_damaged: bool,
-    /// Restore only the keys of a cluster. Its access tokens then stay invalid.
+    /// Restore the keys but not the access tokens.
     #[arg(long)]
     without_tokens: bool,
 }

@@ -33,13 +33,12 @@ const PAIRS_SHOWN: usize = 6;
 
 /// Show the health of the cluster and its members.
 ///
-/// Exits with code 69 if a member is down, unreachable, not ready or sick.
+/// Exits with code 69 if a member is down, unreachable, not ready or degraded.
 ///
-/// STATE is the view of the node --host. `?` marks an unknown value.
+/// STATE shows each member as seen from --host. `?` marks an unknown value.
 ///
-/// With -o wide there are more columns. READY, UP, CLOCK, DISK and FREE come from each member
-/// itself. UP is the uptime, and CLOCK the difference to the other clocks. DISK is the size of the
-/// database, and FREE the free disk space. RTT is the round trip from the node --host.
+/// With -o wide, each member also reports its readiness (READY), uptime (UP), clock skew (CLOCK),
+/// database size (DISK) and free disk space (FREE). RTT is the round-trip time from --host.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Status {
     #[command(flatten)]

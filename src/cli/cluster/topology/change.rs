@@ -38,7 +38,7 @@ pub(in crate::cli) struct Change {
     /// Abort the change. Its slots return to their previous home replicas.
     #[arg(long)]
     abort: bool,
-    /// Wait until the change has ended, for at most this time if you give one.
+    /// Wait for the change to finish, with an optional time limit.
     #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true,
         value_parser = duration, conflicts_with = "abort")]
     wait: Option<Option<Duration>>,

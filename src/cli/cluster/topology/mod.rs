@@ -28,18 +28,18 @@ use request::RequestedChange;
 
 /// Remove a member from the cluster.
 ///
-/// The other members transfer its slots. It serves requests until they have finished. A member that
-/// is down can leave, too. If a stranger had access to its machine, also change the CA of the
-/// cluster (docs/security.md).
+/// The member keeps serving requests until the others have taken over its slots. You can also
+/// remove a member that is down. If its machine was compromised, rotate the cluster's CA as well
+/// (docs/security.md).
 ///
-/// On a terminal, the command asks first. Without one, it removes the member at once.
+/// On a terminal, the command asks for confirmation. Otherwise, it starts immediately.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Leave {
     /// Number of the member, such as n2.
     #[arg(required_unless_present = "above")]
     node: Option<NodeArg>,
-    /// Remove all members with a greater number instead, one after the other, and wait for that.
-    /// Use it before you scale down to N nodes.
+    /// Remove all members numbered above N, one at a time, and wait until they have left. Use this
+    /// before you scale down to N nodes.
     #[arg(long, value_name = "N", conflicts_with = "node")]
     above: Option<NodeArg>,
     #[command(flatten)]
@@ -51,17 +51,16 @@ pub(in crate::cli) struct Leave {
 pub(in crate::cli) struct Weight {
     /// Number of the member, such as n1.
     node: NodeArg,
-    /// Share relative to the other members, 0 to 1000. With 0, the member has no slots, but stays a
-    /// member.
+    /// Share relative to the other members, 0 to 1000. A member with weight 0 stores no slots.
     #[arg(value_parser = clap::value_parser!(u32).range(..=i64::from(WEIGHT_MAX)))]
     weight: u32,
     #[command(flatten)]
     how: StartChangeArgs,
 }
 
-/// Change the zone of a member.
+/// Change a member's zone.
 ///
-/// The copies of a key are spread over zones.
+/// The replicas of each key are spread across zones.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Zone {
     /// Number of the member, such as n1.
@@ -76,10 +75,10 @@ pub(in crate::cli) struct Zone {
     how: StartChangeArgs,
 }
 
-/// Change the number of copies of each key.
+/// Change the number of replicas of each key.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct ReplicationFactor {
-    /// Number of copies, 1 to 16. At least as many members must have slots.
+    /// Number of replicas, 1 to 16. Cannot exceed the number of members that store slots.
     #[arg(value_parser = clap::value_parser!(u8).range(1..=REPLICATION_FACTOR_MAX as i64))]
     copies: u8,
     #[command(flatten)]
@@ -117,8 +116,8 @@ impl ReplicationFactor {
 /// The options for starting a change.
 #[derive(Debug, Args)]
 struct StartChangeArgs {
-    /// Wait until the change has ended, for at most this time if you give one. Exits with code 1 if
-    /// the change is aborted.
+    /// Wait for the change to finish, with an optional time limit. Exits with code 1 if the change
+    /// is aborted.
     #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true,
         value_parser = duration)]
     wait: Option<Option<Duration>>,

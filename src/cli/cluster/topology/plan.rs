@@ -14,7 +14,7 @@ use crate::rest::topology::{PlanBody, PlanMemberBody};
 
 /// Show what a topology change would move.
 ///
-/// Nothing is started.
+/// This is a dry run that leaves the cluster unchanged.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Plan {
     #[command(subcommand)]
@@ -27,7 +27,7 @@ pub(in crate::cli) struct Plan {
 
 #[derive(Debug, Subcommand)]
 enum PlanCommand {
-    /// Plan that a node joins.
+    /// Preview adding a node.
     Join {
         /// Number of the node, such as n4.
         node: NodeArg,
@@ -39,12 +39,12 @@ enum PlanCommand {
         #[arg(long)]
         zone: Option<String>,
     },
-    /// Plan that a member leaves.
+    /// Preview removing a member.
     Leave {
         /// Number of the member, such as n2.
         node: NodeArg,
     },
-    /// Plan another share of the slots for a member.
+    /// Preview changing a member's share of the slots.
     Weight {
         /// Number of the member, such as n1.
         node: NodeArg,
@@ -52,7 +52,7 @@ enum PlanCommand {
         #[arg(value_parser = clap::value_parser!(u32).range(..=i64::from(WEIGHT_MAX)))]
         weight: u32,
     },
-    /// Plan another zone for a member.
+    /// Preview changing a member's zone.
     Zone {
         /// Number of the member, such as n1.
         node: NodeArg,
@@ -63,10 +63,10 @@ enum PlanCommand {
         #[arg(long, conflicts_with = "zone")]
         none: bool,
     },
-    /// Plan another number of copies of each key.
+    /// Preview changing the replication factor.
     #[command(visible_alias = "replication-factor")]
     Rf {
-        /// Number of copies, 1 to 16.
+        /// Number of replicas, 1 to 16.
         #[arg(value_parser = clap::value_parser!(u8).range(1..=REPLICATION_FACTOR_MAX as i64))]
         copies: u8,
     },

@@ -24,12 +24,12 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Recover a cluster that has permanently lost its majority.
 ///
-/// Use this command only if the disks of the missing members are lost, for example of two members
-/// out of three. If the disks still exist, start these members instead.
+/// Use this command only if the missing members (for example, two out of three) have lost their
+/// disks. If the disks still exist, start those members instead.
 ///
-/// Set --host to a remaining member. The command shows which members are lost and which writes may
-/// be missing. Then the remaining members continue without the lost ones. The lost instances never
-/// serve or vote again, even if they come back.
+/// Point --host at a surviving member. The command shows which members are lost and which writes
+/// may be missing. The cluster then continues without the lost instances, which can never serve or
+/// vote again.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Recover {
     /// Recover the cluster without asking.

@@ -83,7 +83,7 @@ metrics::table! {
     HTTP_CUT: Counter = "a3_http_connections_cut_total",
         "HTTP connections and streams closed at a deadline or rejected at a limit.";
     WITHOUT_TLS: Counter = "a3_http_requests_without_tls_total",
-        "Requests from other machines that had no TLS, and were served because of `HTTP_INSECURE`.";
+        "Remote requests served without TLS because `HTTP_INSECURE` is set.";
 }
 
 /// The connection of a client, without or with TLS.
