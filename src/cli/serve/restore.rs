@@ -86,7 +86,7 @@ fn summary(options: &RestoreOptions, restored: &Restored) -> String {
         // The majority of two members is both.
         format!(
             "The cluster has 2 members. The other one has no majority and cannot accept this instance, so it will not serve.\n\
-             See docs/operations.md on `a3 recover`. Never run both this instance and instance {was}."
+             See docs/operations/recover.md on `a3 recover`. Never run both this instance and instance {was}."
         )
     } else if *rebuilding {
         format!(
@@ -156,7 +156,7 @@ mod tests {
         };
         assert!(summary_for(3, true).contains("the others accept the new one"));
         let two = summary_for(2, true);
-        assert!(two.contains("will not serve") && two.contains("docs/operations.md"), "{two}");
+        assert!(two.contains("will not serve") && two.contains("recover.md"), "{two}");
         assert!(summary_for(1, false).contains("nor an earlier\nrestore of this file"));
     }
 }

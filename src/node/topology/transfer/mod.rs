@@ -207,7 +207,7 @@ impl SlotTransfer {
             if now >= warn_at {
                 warn_at = now + WARN_EVERY;
                 let stuck = stuck.unwrap_or_default();
-                log::warn!(slots = left.len(), %stuck, "slots to be fetched wait for sources (docs/operations.md)");
+                log::warn!(slots = left.len(), %stuck, "slots to be fetched wait for sources (docs/operations/recover.md)");
             }
             let pause = PAUSE_MS + self.parts.entropy.below(PAUSE_JITTER_MS);
             sleep(Duration::from_millis(pause)).await;
