@@ -48,6 +48,32 @@ pub struct Options {
 }
 
 impl Options {
+    /// Returns the defaults that all tests share: a node that bootstraps a cluster alone.
+    #[doc(hidden)]
+    pub fn for_tests() -> Self {
+        Self {
+            seeds: Vec::new(),
+            cluster_size: 1,
+            rf: 2,
+            zone: None,
+            weight: 1,
+            mesh_address: "127.0.0.1:50051".into(),
+            http_address: "127.0.0.1:8001".into(),
+            gossip_interval: Duration::from_secs(1),
+            clock_skew_max: Duration::from_secs(300),
+            hint_window: Duration::from_secs(3 * 3600),
+            anti_entropy_interval: Duration::from_secs(30),
+            needs_tokens: false,
+            gc_grace: Duration::from_secs(86_400),
+            features: Features::SUPPORTED,
+            results_kept: Duration::from_secs(600),
+            drain_time: Duration::ZERO,
+            features_max: None,
+            prefix_rules: 0,
+            memory: MemoryPlan::AMPLE,
+        }
+    }
+
     /// Returns the highest level to which this node lets its cluster rise.
     pub(crate) fn features_offered(&self) -> Features {
         self.features.at_most(self.features_max)

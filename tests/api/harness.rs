@@ -283,22 +283,12 @@ fn node_options(place: &Place, setup: &Setup) -> a3_node::Options {
         seeds: place.seeds.clone(),
         cluster_size: place.size,
         rf: setup.rf,
-        zone: None,
-        weight: 1,
         mesh_address: place.mesh.clone(),
         http_address: place.http.clone(),
         // It is also the timeout of gossip. With less, nodes of a busy machine seem to be down.
         gossip_interval: Duration::from_secs(1),
-        clock_skew_max: Duration::from_secs(300),
         hint_window: Duration::from_secs(3600),
-        anti_entropy_interval: Duration::from_secs(30),
         needs_tokens: setup.http.tokens.is_some(),
-        gc_grace: Duration::from_secs(86_400),
-        features: Features::SUPPORTED,
-        results_kept: Duration::from_secs(600),
-        drain_time: Duration::ZERO,
-        features_max: None,
-        prefix_rules: 0,
-        memory: a3_types::memory::MemoryPlan::AMPLE,
+        ..a3_node::Options::for_tests()
     }
 }

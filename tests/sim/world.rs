@@ -201,7 +201,6 @@ impl World {
             cluster_size: if is_later { 1 } else { self.founders as u16 },
             rf: self.rf,
             zone: zone(self.seed, place.number.0),
-            weight: 1,
             mesh_address: place.socket.mesh_address(),
             http_address: format!("{}:8000", place.socket.host()),
             gossip_interval: Duration::from_secs(1),
@@ -212,10 +211,7 @@ impl World {
             gc_grace: self.grace.unwrap_or(Duration::from_secs(86_400)),
             features: self.features(),
             results_kept: self.results_kept(),
-            drain_time: Duration::ZERO,
-            features_max: None,
-            prefix_rules: 0,
-            memory: a3_types::memory::MemoryPlan::AMPLE,
+            ..Options::for_tests()
         };
         let ports = Ports {
             peers: SimPeers::new(&self.network, (place.number, place.socket), &life),
