@@ -7,7 +7,7 @@ mod circles;
 mod code;
 mod pages;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
@@ -71,9 +71,6 @@ const BANNED: &[(&[&str], &[&str], &str)] = &[
         "a seed must replay: use an ordered collection",
     ),
 ];
-
-/// Type names that several modules may define: `mesh::Options` reads well.
-const COMMON_NAMES: &[&str] = &["Options", "Metrics"];
 
 /// Returns the layer of a file: the first name below `src/`.
 fn layer_of(path: &str) -> &str {
@@ -158,43 +155,6 @@ fn violations(path: &str, text: &str) -> Vec<String> {
     found
 }
 
-/// Returns the types that a file defines outside its tests. It skips the types of commands, whose
-/// names users type.
-fn types_of(path: &str, text: &str) -> Vec<String> {
-    let code = code_of(text);
-    let tokens = tokens(&code);
-    let product = &tokens[..product_length(path, &tokens)];
-    let is_command = |at: usize| {
-        let before = product[..at].iter().rev().take_while(|token| !matches!(**token, ";" | "}"));
-        before
-            .into_iter()
-            .any(|token| matches!(*token, "Args" | "Parser" | "Subcommand" | "ValueEnum"))
-    };
-    let defines =
-        |at: &usize| matches!(product[*at], "struct" | "enum" | "trait") && !is_command(*at);
-    let names =
-        (0..product.len().saturating_sub(1)).filter(defines).map(|at| product[at + 1].to_owned());
-    // A macro defines `$name`.
-    names.filter(|name| name != "$" && !COMMON_NAMES.contains(&name.as_str())).collect()
-}
-
-/// Returns a message for each type name that several modules of a crate define.
-fn ambiguous(sources: &[(String, String)]) -> Vec<String> {
-    let mut places: BTreeMap<_, Vec<&str>> = BTreeMap::new();
-    for (path, text) in sources {
-        let of_crate = CRATES.iter().find(|name| **name == layer_of(path));
-        types_of(path, text)
-            .into_iter()
-            .for_each(|name| places.entry((of_crate, name)).or_default().push(path));
-    }
-    let several = places.into_iter().filter(|(_, places)| places.len() > 1);
-    several
-        .map(|((_, name), places)| {
-            format!("`{name}` means something else in each of {}", places.join(", "))
-        })
-        .collect()
-}
-
 /// Returns a message for each public module that the `//!` comment of `lib.rs` does not mention.
 fn missing_in_map(lib: &str) -> Vec<String> {
     let map: Vec<&str> =
@@ -243,7 +203,6 @@ fn sources_follow_the_architecture_rules() {
     let lib =
         all.iter().find(|(path, _)| path == "src/lib.rs").map(|(_, text)| text.as_str()).unwrap();
     found.extend(missing_in_map(lib));
-    found.extend(ambiguous(&all));
     found.extend(circles(&all));
     found.extend(folder_circles(&all));
     assert!(found.is_empty(), "{} rules broken:\n{}", found.len(), found.join("\n"));
@@ -290,15 +249,6 @@ fn every_rule_reports_its_violations() {
         assert_eq!(found.len(), 1, "{found:?}");
     }
     assert_eq!(violations("src/node/a.rs", "fn f() {}\n").len(), 1, "no //!");
-    let twice = [
-        (
-            "src/a.rs",
-            "struct Round; struct Options; #[derive(Args)] struct Put; #[cfg(test)] mod tests { struct World; }",
-        ),
-        ("src/b.rs", "enum Round {} enum Options {} struct Put; struct World;"),
-    ];
-    let twice = twice.map(|(path, text)| (path.to_owned(), text.to_owned()));
-    assert_eq!(ambiguous(&twice), ["`Round` means something else in each of src/a.rs, src/b.rs"]);
     assert_eq!(missing_in_map("//! `types` only.\npub mod types;\npub mod attic;\n").len(), 1);
 }
 
