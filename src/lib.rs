@@ -12,32 +12,41 @@
 //!   +-----+---+-------+
 //!       ports                 interfaces between a node and disk, peers, clock and tasks
 //!         |
-//!      protocol               decisions: pure and synchronous, no clock, no randomness
+//!      protocol               the core algorithms, as state machines without I/O
 //!         |
 //!       types                 plain values that every layer shares
 //! ```
 //!
-//! Each is a folder of `src/`, and may use what is below it. `storage`, `mesh` and `node` meet only
-//! in `server`. Four modules stand beside the layers. [`config`] has the table of all settings.
-//! [`rest`] has the JSON documents that `http` writes and `cli` reads. [`system`] has the real
-//! clock, randomness and tasks. [`security`] has the CA of the cluster and its certificates.
+//! Each is a directory of `src/`, and may use what is below it. `storage`, `mesh` and `node` meet
+//! only in `server`. Four modules stand beside the layers. [`config`] has the table of all
+//! settings. [`rest`] has the JSON documents that `http` writes and `cli` reads. [`system`] has the
+//! real clock, randomness and tasks. [`security`] has the CA of the cluster and its certificates.
 //! The crate [`a3_timeline`] records and draws what happens to each key in `a3 dev`.
 //!
 //! # Reading order
 //!
-//! 1. [`a3_types`], then [`a3_protocol`]: the whole store, without a line of I/O.
-//! 2. [`a3_ports`], then [`a3_node`]: how the decisions become messages. The scripts in
+//! 1. [`a3_types`], then [`a3_protocol`]: the ring, quorums, repair and Paxos, without I/O.
+//! 2. [`a3_ports`], then [`a3_node`]: the drivers that run these algorithms. They also make
+//!    decisions of their own, such as when to retry, repair or purge. The scripts in
 //!    `node/scenarios/` show these messages.
 //! 3. [`a3_storage`] and [`mesh`]: how a batch becomes one transaction, and how requests share a
 //!    message.
 //! 4. [`http`], [`config`], [`cli`] and [`server`]: REST, settings, commands and the start of a
 //!    node.
 //!
-//! `docs/architecture.md` follows four requests through the files, and `docs/words.md` is the
-//! glossary. A *fold* is code that decides, without I/O. A *driver* sends requests and waits.
+//! The guide to the internals begins at `docs/architecture.md`, and `docs/words.md` is the
+//! glossary.
 //!
 //! # Where a change goes
 //!
+//! - **A setting:** a row in `config/table.rs`, a field in `config/fields.rs`, and any rule that
+//!   involves other settings in `config/validate.rs`. `server/mod.rs` copies it into the `Options`
+//!   of its layer, such as `node/options.rs`, which also has the default for tests. Then
+//!   `A3_WRITE_DOCS=1 cargo test --lib config::doc` regenerates `docs/settings.md`.
+//! - **An operation on a key:** follow `Edit::Touch`. Its effect is in `types/write/`, and its
+//!   encoding in `mesh/wire/propose.rs` and `proto/`. Users reach it through `http/kv/`,
+//!   `http/kv/batch/operation.rs` and `cli/data/`. Because older nodes cannot decode it, it also
+//!   needs a level in `types/topology/features.rs`.
 //! - **A query parameter:** the `parameters!` of its handler, such as `http/kv/mod.rs`. Its kind of
 //!   value is in `http/request/parameter.rs`. Then `a3 openapi > openapi/openapi.json`.
 //! - **A consistency level:** `types/level.rs`, the state machines in `protocol/quorum/`, their

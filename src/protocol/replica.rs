@@ -1,4 +1,8 @@
-//! The rules of a replica: the effect of a request on a row, and on the hint for another node.
+//! The rule by which a replica stores records and hints: the last write wins.
+//!
+//! A replica keeps the record with the greatest version. Whether it receives version 6 and then 7,
+//! or 7, 6 and 7 again, it ends up with 7. Because order and duplicates do not matter, read repair,
+//! hinted handoff and anti-entropy can all resend a record as an ordinary write.
 //!
 //! The store loads the row, calls these functions and saves the result in the same transaction. It
 //! replies when the transaction is on disk.

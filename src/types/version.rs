@@ -1,5 +1,9 @@
-//! Timestamps of the hybrid logical clock (HLC), and what is made of them: versions
-//! (*carstamps*) and ballots.
+//! The hybrid logical clock (HLC), and the versions (*carstamps*) and ballots built from it.
+//!
+//! Wall clocks disagree, so they can order an effect before its cause. An HLC pairs the wall time
+//! with a counter, and never falls behind a timestamp that it has seen. For example, a node whose
+//! wall clock shows 100 receives the timestamp (105, 0). It issues (105, 1), (105, 2) and so on,
+//! until its wall clock passes 105 and takes over again.
 //!
 //! Sources: Kulkarni et al., "Logical Physical Clocks" (OPODIS 2014) for the clock; Burke et al.,
 //! "Gryff" (NSDI 2020) for carstamps.

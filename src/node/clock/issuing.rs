@@ -45,12 +45,16 @@ impl NodeClock {
         if self.is_too_far_ahead(above, &mut state) {
             return None;
         }
+
+        // Tick a copy, so that the clock is unchanged if the timestamp cannot be issued.
         let mut clock = state.hybrid;
         clock.observe(above);
         let timestamp = clock.tick(least_ms(&mut state, wall_ms));
         if state.closed {
             return None;
         }
+
+        // Beyond the reservation, a crash could cause the same timestamp to be issued again.
         if timestamp > state.reserved {
             state.demanded = state.demanded.max(timestamp);
             return None;
@@ -104,7 +108,9 @@ impl NodeClock {
     /// store fails, it is tried again for the next timestamp.
     pub async fn keep_reserved(self: Arc<Self>, store: Arc<dyn Store>) {
         let mut next_check = Instant::now();
-        let (mut failing, mut rejecting, mut compared) = (false, false, false);
+        let mut failing = false;
+        let mut rejecting = false;
+        let mut compared = false;
         loop {
             tokio::select! {
                 biased;

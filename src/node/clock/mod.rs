@@ -1,5 +1,10 @@
-//! The node's clocks. They issue timestamps, none of them twice, and show the time by the median
-//! clock.
+//! The node's two clocks: the hybrid logical clock orders writes, and the median clock decides when
+//! values expire.
+//!
+//! A timestamp identifies a write, so it must stay unique across crashes. Saving each one would
+//! cost a disk write, so the node saves a *reservation* instead. For example, at 12:00:00 it
+//! reserves all timestamps up to 12:00:02 and issues them from memory. After a crash it continues
+//! above 12:00:02, whatever its wall clock shows.
 //!
 //! Invariants:
 //! - **No timestamp is ever issued twice**, even after crashes, restarts and a wall clock that was
@@ -182,7 +187,8 @@ impl NodeClock {
 
     /// Returns a time that has surely come: the wall clock, or the median clock if that is earlier.
     pub fn present_ms(&self) -> u64 {
-        let (wall_ms, now_ms) = (self.wall_ms(), self.monotonic_ms());
+        let wall_ms = self.wall_ms();
+        let now_ms = self.monotonic_ms();
         self.member_clocks(&mut self.state.lock()).time(wall_ms, now_ms).later.ms().min(wall_ms)
     }
 
@@ -199,7 +205,8 @@ impl NodeClock {
         state.hybrid.observe(to);
         let now_ms = self.monotonic_ms();
         let middle = self.member_clocks(state).time(wall_ms, now_ms);
-        let (last, second) = (state.hybrid.now(0), middle.later.ms() / 1000);
+        let last = state.hybrid.now(0);
+        let second = middle.later.ms() / 1000;
         // If too few clocks are known, the second may be any.
         if last.ms() / 1000 > second && self.confirms(state, wall_ms, now_ms) {
             state.timeline.record(second, last);
@@ -216,10 +223,11 @@ impl NodeClock {
     }
 
     fn reading(&self, state: &mut ClockState) -> Reading {
-        let (wall_ms, now_ms) = (self.wall_ms(), self.monotonic_ms());
+        let wall_ms = self.wall_ms();
+        let now_ms = self.monotonic_ms();
         let member_clocks = self.member_clocks(state);
-        let (middle, median) =
-            (member_clocks.time(wall_ms, now_ms), member_clocks.median(wall_ms, now_ms));
+        let middle = member_clocks.time(wall_ms, now_ms);
+        let median = member_clocks.median(wall_ms, now_ms);
         Reading { middle, latest: state.hybrid.now(median.later().ms()) }
     }
 
@@ -304,7 +312,8 @@ impl NodeClock {
 
     /// Compares the wall clock with the clocks of the other members.
     pub fn check_wall(&self) -> WallClock {
-        let (wall_ms, now_ms) = (self.wall_ms(), self.monotonic_ms());
+        let wall_ms = self.wall_ms();
+        let now_ms = self.monotonic_ms();
         let mut state = self.state.lock();
         match self.member_clocks(&mut state).median(wall_ms, now_ms).off_by_ms(wall_ms) {
             by_ms if self.is_off(by_ms) => WallClock::Skewed { by_ms },
@@ -315,7 +324,8 @@ impl NodeClock {
 
     /// Returns by how many milliseconds the wall clock is ahead of that node's, if this is known.
     pub fn ahead_of_ms(&self, node: NodeNum) -> Option<i64> {
-        let (wall_ms, now_ms) = (self.wall_ms(), self.monotonic_ms());
+        let wall_ms = self.wall_ms();
+        let now_ms = self.monotonic_ms();
         self.member_clocks(&mut self.state.lock()).ahead_of_ms(node, wall_ms, now_ms)
     }
 

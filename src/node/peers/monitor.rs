@@ -35,7 +35,8 @@ metrics::table! {
 
 /// Runs for the node's life.
 pub(crate) async fn run(parts: NodeParts) {
-    let (started, mut diagnosis) = (Instant::now(), Diagnosis::default());
+    let started = Instant::now();
+    let mut diagnosis = Diagnosis::default();
     let own = Degradation::ALL.map(|s| (s, metrics::gauge(SICK, &[("cause", s.as_str())])));
     let mut of_peers: BTreeMap<NodeNum, [Gauge; 2]> = BTreeMap::new();
     loop {
@@ -66,7 +67,8 @@ pub(crate) async fn run(parts: NodeParts) {
 fn measure(parts: &NodeParts, members: &[Member]) -> Measures {
     let own_zone = members.iter().find(|member| member.node == parts.me).map(|me| &me.zone);
     let measured = |member: &Member| {
-        let (node, trip) = (member.node, parts.health.round_trip(member.node));
+        let node = member.node;
+        let trip = parts.health.round_trip(member.node);
         let is_in_other_zone = Some(&member.zone) != own_zone;
         Some(PeerMeasure { node, ms: trip.ms()?, best_ms: trip.best_ms(), is_in_other_zone })
     };

@@ -177,7 +177,7 @@ impl World {
                     machine.on_read(Ok((self.truth.get(&key).cloned(), Coverage::Strict)))
                 }
                 ListingState::Waiting => {
-                    assert!(!under_way.is_empty(), "the fold waits, but no scan is in progress");
+                    assert!(!under_way.is_empty(), "the listing waits, but no scan is in progress");
                     let pick = self.order.pop().unwrap_or(0);
                     let ask = under_way.remove(usize::from(pick) % under_way.len());
                     self.scans += 1;

@@ -1,5 +1,11 @@
-//! The health of one peer, by its replies: whether to send it a request, and how long to wait.
+//! The local failure detector: whether to send a request to a peer, and how long to wait for it.
 //!
+//! Gossip needs seconds to declare a node down, which is too long for a waiting client. Each node
+//! therefore also watches the replies to its own requests. For example, if a peer answers 99% of
+//! them within 20 ms, its timeout is four times that. After 80 ms of silence, the coordinator asks
+//! another node as well. A wrong guess is cheap, because a late reply still counts.
+//!
+//! The rules:
 //! - A peer that gossip reports as down gets a request only if no other node is left. If it keeps
 //!   replying to probes, gossip is wrong: the peer cannot call this node.
 //! - A **hang** is a request without a reply within the timeout. After three hangs in a row the
@@ -108,7 +114,7 @@ impl PeerHealth {
         was_down && !self.is_down()
     }
 
-    /// Records whether the peer is slow. The p99 of a slow time does not outlast it.
+    /// Records whether the peer is slow. When it recovers, its p99 estimate is reset.
     pub fn set_slow(&mut self, is_slow: bool) {
         if std::mem::replace(&mut self.is_slow, is_slow) && !is_slow {
             self.p99_us = Self::default().p99_us;
@@ -118,6 +124,8 @@ impl PeerHealth {
     /// Records a reply, however late. Returns true if it made the peer reachable again.
     pub fn on_reply(&mut self, took_us: u64) -> bool {
         let back = self.on_untimed_reply();
+
+        // Track the p99 without storing samples: one step up balances a hundred steps down.
         let moved = if took_us > self.p99_us {
             self.p99_us + self.p99_us / 16
         } else {
@@ -137,6 +145,7 @@ impl PeerHealth {
 
     /// Records a request without a reply in time. Returns true if it made the peer unreachable.
     pub fn on_timeout(&mut self, now_us: u64) -> bool {
+        // Requests that time out together are evidence of a single stall.
         if now_us < self.same_hang_until_us {
             return false;
         }

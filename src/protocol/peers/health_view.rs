@@ -1,5 +1,7 @@
-//! One health view of the cluster's health, from the reports of all members. It decides whom to
-//! ask, and it is what status, console and metrics show.
+//! The health view combines the reports of all members to find nodes that are alive but degraded.
+//!
+//! For example, a node with a frozen disk still answers gossip, but should be asked last. The view
+//! decides the order in which replicas are asked. The status, console and metrics also show it.
 //!
 //! Invariants:
 //! - The health view changes only the order of replicas, never how many must reply.

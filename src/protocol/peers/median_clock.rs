@@ -1,4 +1,8 @@
-//! The median clock: the time by the clocks of most members, this node's own clock included.
+//! The median clock: a time that a minority of wrong clocks cannot distort.
+//!
+//! Expiry deletes data, so it must not depend on a single machine's clock. If three members show
+//! 12:00:00, 12:00:01 and 15:00:00, all of them use the median, 12:00:01, and the fast clock
+//! expires nothing early. More precisely:
 //!
 //! - **A value expires** when the clocks of more than half of the members have passed its expiry
 //!   time.
@@ -155,7 +159,11 @@ impl MedianClock {
     /// Returns the time, if this node's own wall clock shows `wall_ms`.
     pub fn time(&mut self, wall_ms: u64, now_ms: u64) -> MedianTime {
         self.refresh(now_ms);
-        let (last, members) = (self.bases_ms.len(), self.members.len());
+
+        // Count half of the members from each end of the sorted clocks. Unknown clocks widen the
+        // gap between the two results, which can only make a value live longer.
+        let last = self.bases_ms.len();
+        let members = self.members.len();
         let half = last.min(members / 2);
         let is_enough = last >= members.saturating_sub(1) / 2;
         MedianTime {
@@ -173,7 +181,11 @@ impl MedianClock {
 
     /// Returns the clock at one place among all known ones and this node's own, the earliest first.
     fn at(&self, place: usize, wall_ms: u64, now_ms: u64) -> Hlc {
-        let (own, others) = (difference(wall_ms, now_ms), &self.bases_ms);
+        let own = difference(wall_ms, now_ms);
+        let others = &self.bases_ms;
+
+        // The other clocks are already sorted. Clamping our own between two neighbors gives the
+        // same result as inserting it into the list.
         let above = place
             .checked_sub(1)
             .and_then(|below| others.get(below))

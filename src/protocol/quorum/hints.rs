@@ -1,4 +1,7 @@
-//! The hints of one write: copies on other nodes in place of those of home replicas.
+//! The hints that one write has sent, and how many of them count toward its sloppy quorum.
+//!
+//! If n2 is down and n4 stores the record in its place, n2 is the *target* of the hint and n4 its
+//! *holder*. Should n2 acknowledge after all, the two count as a single copy.
 
 use a3_types::{NodeNum, ReplicaReply, ReplicaResult, ReplyError};
 use smallvec::SmallVec;
@@ -8,7 +11,9 @@ use smallvec::SmallVec;
 pub(super) struct WriteHint {
     pub(super) target: NodeNum,
     pub(super) holder: NodeNum,
+    /// Whether the write relies on this hint to meet its level.
     pub(super) counted: bool,
+    /// Whether the holder has confirmed that the hint is on disk.
     pub(super) kept: bool,
 }
 

@@ -1,7 +1,34 @@
-//! The rules of a replica's register: which ballots it promises and accepts.
+//! The Paxos acceptor: the two rules that each replica of a key follows.
 //!
-//! The store saves the promise or the accepted state in the same transaction. It replies when the
-//! transaction is on disk.
+//! A proposer numbers each attempt with a unique *ballot*. In [`prepare`], the acceptor promises to
+//! reject all lower ballots, and its reply includes the state that it accepted last. In [`accept`],
+//! it takes a new state unless it has promised a higher ballot in the meantime.
+//!
+//! A state is *chosen* once a majority has accepted it. Any two majorities share an acceptor, so a
+//! later proposer either learns of that state or prevents it from being chosen.
+//!
+//! ```
+//! # use a3_protocol::register::{accept, prepare};
+//! # use a3_types::{Ballot, Hlc, Writer};
+//! let zero = Ballot::default();
+//! let floor = zero; // Nothing has been purged.
+//! let alice = Ballot { hlc: Hlc(1), writer: Writer(1) };
+//! let bob = Ballot { hlc: Hlc(2), writer: Writer(2) };
+//!
+//! // Alice gets a promise, but Bob overtakes her with a higher ballot.
+//! let mut promised = zero;
+//! for ballot in [alice, bob] {
+//!     assert_eq!(prepare(promised, None, floor, ballot), Ok(()));
+//!     promised = ballot;
+//! }
+//!
+//! // Alice is preempted, and learns which ballot she has to beat.
+//! assert_eq!(accept(promised, floor, alice), Err(bob));
+//! assert_eq!(accept(promised, floor, bob), Ok(()));
+//! ```
+//!
+//! An acceptor must not forget in a crash. The store therefore checks the rule and saves the
+//! promise or state in one transaction, and replies only when that transaction is on disk.
 
 use a3_types::Ballot;
 

@@ -1,4 +1,4 @@
-//! The consensus register of a key: one of many conditional writes wins.
+//! Paxos for a single key: a consensus *register* lets one of many conditional writes win.
 //!
 //! Plain writes are ordered by timestamps alone and need no consensus (`quorum`). A conditional
 //! write must know what it replaces, so proposers agree on it. `acceptor` has the rules by which

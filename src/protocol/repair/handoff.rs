@@ -1,5 +1,9 @@
-//! The schedule of handoff: the route of each hint, the targets that get their hints now, and the
-//! wait after a failed delivery.
+//! Hinted handoff: a node that stored a write for an unreachable replica delivers it later.
+//!
+//! For example, while n2 is down, n4 stores its writes as *hints*. As soon as n2 is reachable
+//! again, n4 sends it the records and deletes each hint that n2 acknowledges. This file decides
+//! where a hint goes ([`route`]) and when ([`HandoffSchedule`]). The driver is in
+//! `node/repair/handoff/`.
 //!
 //! The *target* of a hint is the node that it is kept for. The hint goes there if the target is a
 //! home replica of the slot and stays one. It is rerouted to the home replicas in two cases:
@@ -42,9 +46,14 @@ pub fn route(
 ) -> HintRoute {
     let placement = ring.placement(slot);
     let is_home = placement.remains_home(target);
+
+    // The normal case: the target is back and still owns the slot.
     if is_home && can_reach(target) {
         return HintRoute::Direct;
     }
+
+    // Otherwise the hint waits, unless the target has lost the slot or this node is leaving. A
+    // majority of the home replicas then takes the record instead.
     let leaving = ring.topology().leaving_member() == Some(me);
     let may_reroute = (leaving || !is_home) && placement.meets(Level::Quorum, can_reach);
     if may_reroute { HintRoute::Rerouted } else { HintRoute::Blocked }
@@ -78,6 +87,7 @@ impl HandoffSchedule {
         let mut started = Vec::new();
         for &(node, route) in routes {
             let target = self.targets.entry(node).or_default();
+            // A better route has opened, so the earlier failures no longer matter.
             if route > target.route {
                 target.failures = 0;
                 target.not_before_ms = 0;
@@ -100,13 +110,14 @@ impl HandoffSchedule {
             target.failures = 0;
             target.not_before_ms = 0;
         } else {
+            // Exponential backoff with jitter.
             let wait_ms = BACKOFF_MAX_MS.min(BACKOFF_MIN_MS << target.failures.min(16));
             target.failures = target.failures.saturating_add(1);
             target.not_before_ms = now_ms + wait_ms / 2 + random % (wait_ms / 2 + 1);
         }
     }
 
-    /// Ends the waits of all targets, because hints take other routes now.
+    /// Cancels the backoff of all targets, because the hints' routes have changed.
     pub fn reset(&mut self) {
         self.targets
             .values_mut()

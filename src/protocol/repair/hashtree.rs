@@ -1,10 +1,46 @@
-//! The hash tree: two replicas exchange a few digests to find where they differ, and then send each
-//! other the newer records.
+//! The Merkle tree: two replicas find the records in which they differ without sending them all.
 //!
-//! One side *descends*. It requests the digests of the sixteen parts of a span and compares them
-//! with its own. It then does the same for each part that differs, down to the leaves. If both
-//! sides are in sync, this takes one request; one difference among a million keys takes four. The
-//! side then lists its records in the differing leaves, and [`differences`] finds the newer ones.
+//! Each node of the tree covers a *span* of tokens, and has a digest of the records in that span.
+//! If two replicas have the same digest, they can skip the whole span. Otherwise they compare its
+//! sixteen children, and so on down to the 65,536 leaves. Replicas that are in sync need a single
+//! request, and one difference among a million keys takes four. Finally, they list the records in
+//! the differing leaves, and [`differences`] finds the newer ones.
+//!
+//! ```
+//! # use a3_protocol::repair::hashtree::{SlotSums, differing, digests};
+//! # use a3_types::{HashSum, Leaf, Slot, SlotSet, Span, Token, Version};
+//! # struct Replica(Vec<Token>);
+//! # impl SlotSums for Replica {
+//! #     fn slot(&self, slot: Slot) -> Option<HashSum> {
+//! #         Some(self.leaves(slot)?.into_iter().sum())
+//! #     }
+//! #     fn leaves(&self, slot: Slot) -> Option<Vec<HashSum>> {
+//! #         let mut sums = vec![HashSum::default(); Leaf::IN_SLOT];
+//! #         for &token in self.0.iter().filter(|token| token.slot() == slot) {
+//! #             let hash = HashSum::of(token, &Version::default(), 0);
+//! #             sums[Leaf::of(token).within_slot()].add(hash);
+//! #         }
+//! #         Some(sums)
+//! #     }
+//! # }
+//! // Two toy replicas, of which the second has missed one record.
+//! let common = Token(0x1234 << 48);
+//! let missed = Token(0xbeef << 48);
+//! let n1 = Replica(vec![common, missed]);
+//! let n2 = Replica(vec![common]);
+//!
+//! // Each level reveals one more digit of its token: b, be, bee, beef.
+//! let mut spans = vec![Span::ALL];
+//! for _level in 0..4 {
+//!     let ours = digests(&n1, &SlotSet::ALL, &spans);
+//!     let theirs = digests(&n2, &SlotSet::ALL, &spans);
+//!     spans = differing(&spans, &ours, &theirs);
+//! }
+//! assert_eq!(spans, [Span::of_leaf(Leaf(0xbeef))]);
+//! ```
+//!
+//! Unlike in a textbook Merkle tree, a parent is the *sum* of its children's hashes. A write can
+//! therefore update the tree by subtracting the old record and adding the new one.
 //!
 //! Invariants:
 //! - Both sides sum over the same slots: those that they share in one epoch, without slots that
@@ -35,7 +71,7 @@ pub fn shared(ring: &Ring, one: NodeNum, other: NodeNum) -> SlotSet {
     Slot::all().filter(both).collect()
 }
 
-/// One side's hash tree.
+/// One side's Merkle tree.
 pub trait SlotSums {
     /// Returns the sum of a slot. `None` during a recount of the slot.
     fn slot(&self, slot: Slot) -> Option<HashSum>;
@@ -52,9 +88,12 @@ pub fn digests(sums: &dyn SlotSums, of: &SlotSet, spans: &[Span]) -> Vec<Digest>
     let mut fetched: Option<(Slot, Vec<HashSum>)> = None;
     for part in spans.iter().flat_map(|span| span.parts()) {
         let sum = match part.slot() {
+            // The top level: a chunk of sixteen slots.
             None => part_slots(part).filter(|s| of.contains(*s)).filter_map(|s| sums.slot(s)).sum(),
             Some(slot) if !of.contains(slot) => HashSum::default(),
+            // The second level: one slot.
             Some(slot) if part.digits() == 2 => sums.slot(slot).unwrap_or_default(),
+            // The two lowest levels: sixteen leaves, or one.
             Some(slot) => {
                 if fetched.as_ref().is_none_or(|(of_slot, _)| *of_slot != slot) {
                     fetched = Some((slot, sums.leaves(slot).unwrap_or_default()));
@@ -125,8 +164,10 @@ fn compare(
     is_ignored: impl Fn(&LeafEntry) -> bool,
 ) -> Differences {
     let mut found = Differences::default();
-    let (mut theirs, mut ours) = (theirs.iter().peekable(), ours.iter().peekable());
+    let mut theirs = theirs.iter().peekable();
+    let mut ours = ours.iter().peekable();
     loop {
+        // Merge the sorted lists: take the smaller token, or both entries if the tokens are equal.
         let order = match (theirs.peek(), ours.peek()) {
             (None, None) => return found,
             (Some(_), None) => Ordering::Less,
@@ -138,6 +179,8 @@ fn compare(
         if their.is_some_and(&is_ignored) || our.is_some_and(|(our, _)| is_ignored(our)) {
             continue;
         }
+
+        // The side with the newer record, or the only one, has to send it.
         match (their, our) {
             (Some(their), Some((our, _))) if their == our => {}
             (Some(their), Some((our, key))) => {
@@ -166,7 +209,9 @@ pub fn lots<'a>(
     entries_max: usize,
 ) -> Vec<LeafBatch<'a>> {
     let mut batches = Vec::new();
-    let (mut leaf_from, mut entries_from, mut entries_to) = (0, 0, 0);
+    let mut leaf_from = 0;
+    let mut entries_from = 0;
+    let mut entries_to = 0;
     for (at, leaf) in leaves.iter().enumerate() {
         let of_leaf =
             entries[entries_to..].partition_point(|(entry, _)| Leaf::of(entry.token) <= *leaf);

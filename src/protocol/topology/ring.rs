@@ -1,14 +1,123 @@
-//! The ring: the write sets and the preference list of each slot, computed once per topology.
+//! The ring: consistent hashing, which tells every node where a key is stored.
 //!
-//! The preference list of a slot is its home replicas, then every other member as a fallback. A
-//! walk around the ring from the slot on gives the order of the fallbacks. Neighbouring slots thus
-//! share fallbacks, and the load of a member that is down spreads over all others. A member that is
-//! only joining is not a fallback.
+//! A key is hashed to a 64-bit *token*, whose first byte selects one of 256 *slots*. The topology
+//! assigns each slot to N nodes, its *home replicas*. A key never changes its slot, so a new node
+//! only takes over some slots and all other data stays in place. The Dynamo paper calls this
+//! strategy 3: a fixed number of equal partitions.
+//!
+//! The *preference list* of a slot consists of its home replicas, followed by the other members in
+//! the order in which a walk around the ring meets them. These are the *fallbacks*, which store
+//! hints while a home replica is down. Because each slot starts the walk at a different place, the
+//! load of a failed node is spread over the others.
+//!
+//! ```
+//! # use a3_protocol::topology::{bootstrap::first_topology, ring::Ring};
+//! # use a3_types::{Announcement, ClusterId, Features, InstanceId, Key, Level, NodeNum};
+//! # use uuid::Uuid;
+//! // Five nodes form a cluster with a replication factor of three.
+//! let nodes = [1, 2, 3, 4, 5].map(|number| Announcement {
+//!     node: NodeNum(number),
+//!     cluster_size: 5,
+//!     rf: 3,
+//! #   instance: InstanceId(Uuid::from_u128(number.into())),
+//! #   zone: None,
+//! #   weight: 1,
+//! #   mesh_address: format!("n{number}:50051"),
+//! #   http_address: format!("n{number}:8000"),
+//! #   features: Features::SUPPORTED,
+//!     // ...
+//! });
+//! let ring = Ring::new(first_topology(&nodes, ClusterId(Uuid::nil())).into());
+//!
+//! // From the key to its token, its slot and its nodes.
+//! let token = ring.token(&Key::new("cart/alice").unwrap());
+//! let placement = ring.placement(token.slot());
+//! let homes = placement.home_replicas();
+//! assert_eq!(homes.len(), 3);
+//! assert_eq!(placement.fallbacks.len(), 2);
+//!
+//! // A quorum survives the loss of one home replica.
+//! assert!(placement.meets(Level::Quorum, |node| node != homes[0]));
+//! ```
+//!
+//! While a slot moves, it has two *write sets*: its old home replicas and its new ones. A request
+//! needs a quorum in both, so that reads and writes overlap throughout the change.
 
 use std::sync::Arc;
 
 use a3_types::{Epoch, Key, Level, NodeNum, Slot, Token, TokenSeed, Topology, majority};
 use smallvec::SmallVec;
+
+/// A topology, with the placement of every slot.
+#[derive(Debug)]
+pub struct Ring {
+    topology: Arc<Topology>,
+    seed: TokenSeed,
+    placements: Vec<Arc<Placement>>,
+}
+
+impl Ring {
+    /// Computes every preference list once, so that a request needs only a hash and a lookup.
+    pub fn new(topology: Arc<Topology>) -> Self {
+        // A joining member cannot be a fallback, because an aborted join would lose its hints.
+        let can_be_fallback = |node: &NodeNum| Some(*node) != topology.joining_member();
+        let members = topology.members.iter().map(|m| m.node);
+        let mut nearest: Vec<NodeNum> = members.filter(can_be_fallback).collect();
+
+        // Walk the ring backwards, so that `nearest` always begins with the owners of the following
+        // slots. The ring wraps around, so the first lap only initializes that order.
+        Slot::all().rev().for_each(|slot| put_first(&mut nearest, topology.home_replicas(slot)));
+
+        // The second lap records the order at each slot.
+        let place = |slot| {
+            let placement = place(&topology, slot, &nearest);
+            put_first(&mut nearest, topology.home_replicas(slot));
+            Arc::new(placement)
+        };
+        let mut placements: Vec<_> = Slot::all().rev().map(place).collect();
+        placements.reverse();
+        Self { seed: TokenSeed::of(topology.cluster_id), placements, topology }
+    }
+
+    pub fn topology(&self) -> &Arc<Topology> {
+        &self.topology
+    }
+
+    pub fn epoch(&self) -> Epoch {
+        self.topology.epoch
+    }
+
+    /// Hashes a key to its position on the ring.
+    pub fn token(&self, key: &Key) -> Token {
+        key.token(self.seed)
+    }
+
+    /// Returns the preference list of a slot.
+    pub fn placement(&self, slot: Slot) -> &Arc<Placement> {
+        &self.placements[slot.index()]
+    }
+}
+
+/// Moves the home replicas to the front, in their order.
+fn put_first(members: &mut [NodeNum], homes: &[NodeNum]) {
+    members.sort_by_key(|node| homes.iter().position(|home| home == node).unwrap_or(homes.len()));
+}
+
+/// Places a slot. Its fallbacks are the other members, from the nearest one on.
+fn place(topology: &Topology, slot: Slot, nearest: &[NodeNum]) -> Placement {
+    let set = |nodes: &[NodeNum]| nodes.iter().copied().collect::<WriteSet>();
+    // The write set from before the change comes first: its replicas have everything.
+    let before = topology.previous_replicas(slot).map(set);
+    let write_sets = before.into_iter().chain([set(topology.home_replicas(slot))]).collect();
+    let mut placement = Placement { write_sets, ..Placement::default() };
+
+    // Every other member is a fallback.
+    let others = nearest.iter().copied().filter(|node| !placement.is_home(*node));
+    placement.fallbacks = others.collect();
+    let gains = |node: &NodeNum| placement.remains_home(*node) && !placement.kept(*node);
+    placement.gaining = nearest.iter().copied().filter(gains).collect();
+    placement
+}
 
 /// Home replicas of which a write needs a quorum. While a slot moves, it has two write sets.
 pub type WriteSet = SmallVec<[NodeNum; 4]>;
@@ -57,8 +166,8 @@ impl Placement {
         self.write_sets.iter().map(|set| level.required(set.len())).max().unwrap_or(0)
     }
 
-    /// Whether enough home replicas of every write set count for this level. Everything that needs
-    /// a quorum counts here.
+    /// Whether the nodes for which `counts` is true meet the level in every write set. All quorums
+    /// are counted here.
     pub fn meets(&self, level: Level, counts: impl Fn(NodeNum) -> bool) -> bool {
         self.meets_with(level, counts, |_| 0)
     }
@@ -109,69 +218,6 @@ impl Placement {
             SlotHealth::Lost
         }
     }
-}
-
-/// A topology, with the placement of every slot.
-#[derive(Debug)]
-pub struct Ring {
-    topology: Arc<Topology>,
-    seed: TokenSeed,
-    placements: Vec<Arc<Placement>>,
-}
-
-impl Ring {
-    pub fn new(topology: Arc<Topology>) -> Self {
-        // A joining member is no fallback: its hints would be lost if the change is aborted.
-        let can_be_fallback = |node: &NodeNum| Some(*node) != topology.joining_member();
-        let members = topology.members.iter().map(|m| m.node);
-        let mut nearest: Vec<NodeNum> = members.filter(can_be_fallback).collect();
-        // Goes backwards, so that `nearest` always begins with the members of the slots that
-        // follow. The first slot follows the last one, so the first round only fills `nearest`.
-        Slot::all().rev().for_each(|slot| put_first(&mut nearest, topology.home_replicas(slot)));
-        let place = |slot| {
-            let placement = place(&topology, slot, &nearest);
-            put_first(&mut nearest, topology.home_replicas(slot));
-            Arc::new(placement)
-        };
-        let mut placements: Vec<_> = Slot::all().rev().map(place).collect();
-        placements.reverse();
-        Self { seed: TokenSeed::of(topology.cluster_id), placements, topology }
-    }
-
-    pub fn topology(&self) -> &Arc<Topology> {
-        &self.topology
-    }
-
-    pub fn epoch(&self) -> Epoch {
-        self.topology.epoch
-    }
-
-    pub fn token(&self, key: &Key) -> Token {
-        key.token(self.seed)
-    }
-
-    pub fn placement(&self, slot: Slot) -> &Arc<Placement> {
-        &self.placements[slot.index()]
-    }
-}
-
-/// Moves the home replicas to the front, in their order.
-fn put_first(members: &mut [NodeNum], homes: &[NodeNum]) {
-    members.sort_by_key(|node| homes.iter().position(|home| home == node).unwrap_or(homes.len()));
-}
-
-/// Places a slot. Its fallbacks are the other members, from the nearest one on.
-fn place(topology: &Topology, slot: Slot, nearest: &[NodeNum]) -> Placement {
-    let set = |nodes: &[NodeNum]| nodes.iter().copied().collect::<WriteSet>();
-    // The write set from before the change comes first: its replicas have everything.
-    let before = topology.previous_replicas(slot).map(set);
-    let write_sets = before.into_iter().chain([set(topology.home_replicas(slot))]).collect();
-    let mut placement = Placement { write_sets, ..Placement::default() };
-    let others = nearest.iter().copied().filter(|node| !placement.is_home(*node));
-    placement.fallbacks = others.collect();
-    let gains = |node: &NodeNum| placement.remains_home(*node) && !placement.kept(*node);
-    placement.gaining = nearest.iter().copied().filter(gains).collect();
-    placement
 }
 
 /// How available a slot is now.

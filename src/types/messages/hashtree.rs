@@ -1,8 +1,8 @@
-//! The hash tree, by which replicas compare their records without sending them.
+//! The Merkle tree (hash tree), by which replicas compare their records without sending them.
 //!
 //! A *span* is a node of the tree: all tokens that begin with certain hexadecimal digits. A span of
 //! no digits is everything, one digit is a chunk, two are a slot, and four are a leaf. Every node
-//! thus has sixteen children. A [`HashSum`] summarises the records in a span. Sums of disjoint
+//! thus has sixteen children. A [`HashSum`] summarizes the records in a span. Sums of disjoint
 //! spans can be added, so the sum of any set of slots is cheap.
 //!
 //! Sources: Merkle (1987) for comparing by a tree of hashes; Bellare and Micciancio, "A New
@@ -10,7 +10,7 @@
 //! with each change.
 //!
 //! Caveat: the hash of a record is xxh3-128, which is fast and not cryptographic. It detects
-//! accidents, but not an adversary who chooses his own records.
+//! accidents, but not an adversary who chooses the records.
 
 use std::fmt;
 

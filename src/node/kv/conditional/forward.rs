@@ -156,7 +156,8 @@ impl ConditionalWrites {
         trace::note("probe", "the proposer takes long, and a read shows whether it hangs");
         let probe = || async {
             if let Ok(ring) = self.parts.ring_for(Level::Linearizable) {
-                let (key, part) = (proposal.key.clone(), ReadPart::Version);
+                let key = proposal.key.clone();
+                let part = ReadPart::Version;
                 let request = ReplicaRequest::Read { key, part, hints: false };
                 self.coordinator.ask(&[to], ring.epoch(), &request, deadline).next().await;
             }

@@ -86,8 +86,10 @@ impl ConditionalWrites {
     /// # Errors
     /// The outcome of [`FailureKind::TimedOut`] is unknown. After all others, nothing was written.
     pub async fn put(self: &Arc<Self>, put: ConditionalPut) -> Result<Receipt, Failure> {
-        let (deletes, began) = (put.edit.deletes(), self.coordinator.begin());
-        let (backpressure, mut permit) = (&self.coordinator.backpressure, None);
+        let deletes = put.edit.deletes();
+        let began = self.coordinator.begin();
+        let backpressure = &self.coordinator.backpressure;
+        let mut permit = None;
         let result = loop {
             let result = Box::pin(self.submit(put.clone())).await;
             let is_overloaded = result.as_ref().is_err_and(|f| f.is_overloaded(put.edit.size()));
@@ -219,7 +221,8 @@ fn receipt_of(verdict: Verdict, placement: Arc<Placement>) -> Result<Receipt, Fa
             let mut reasons = reasons.filter(|why| **why != ReplyError::NoReply).peekable();
             let disks_full = reasons.peek().is_some() && reasons.all(ReplyError::lacks_space);
             let kind = if disks_full { FailureKind::DiskFull } else { FailureKind::Unavailable };
-            let (placement, before) = (Some(placement), Failure::unsent(kind, level));
+            let placement = Some(placement);
+            let before = Failure::unsent(kind, level);
             Err(Failure { required, placement, acked, failed, ..before }.not_applied())
         }
         Verdict::Unknown { required, acked, failed } => {

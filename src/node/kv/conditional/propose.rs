@@ -132,8 +132,8 @@ impl ConditionalWrites {
             // Promises contain values, so the number of concurrent batches is limited.
             let _permit = self.permits.acquire().await;
             ring = self.parts.routing.ring().unwrap_or(ring);
-            let (topology, kept_ms) =
-                (ring.topology(), self.parts.options.results_kept.as_millis());
+            let topology = ring.topology();
+            let kept_ms = self.parts.options.results_kept.as_millis();
             let kept_ms =
                 (topology.features >= Features::RESULTS_BY_TIME).then_some(kept_ms as u64);
             let limit = if kept_ms.is_some() { PROPOSALS_PER_BALLOT_MAX } else { LAST_RESULTS };
@@ -207,7 +207,8 @@ impl ConditionalWrites {
         let mut step = self.ballot(batch, Hlc::ZERO).await?;
         loop {
             steps::proposer(&self.coordinator, &batch.placement, &step, batch.round.is_some());
-            let (epoch, deadline) = (batch.ring.epoch(), batch.deadline);
+            let epoch = batch.ring.epoch();
+            let deadline = batch.deadline;
             step = match step {
                 ProposerStep::Done(verdicts) => return Ok(verdicts),
                 ProposerStep::Send { to, request } => {
@@ -304,13 +305,15 @@ impl ConditionalWrites {
         // Later timestamps of this node must be above this one, even if the node is no replica of
         // the key.
         self.parts.clock.observe(record.written);
-        let (key, epoch) = (batch.key.clone(), batch.ring.epoch());
+        let key = batch.key.clone();
+        let epoch = batch.ring.epoch();
         if trace::wanted() {
             debug_log::write(self.parts.me, &key, record.version, &batch.machine.lock().replicas());
         }
         let placement = Arc::clone(&batch.placement);
         let machine = WriteMachine::write_back(placement, Level::Linearizable, &record, have);
-        let (kind, deadline) = (batch.call_kind(), batch.deadline);
+        let kind = batch.call_kind();
+        let deadline = batch.deadline;
         let written =
             self.coordinator.write_back(machine, key, record, kind, epoch, deadline).await;
         batch.machine.lock().on_written(written.map_err(|failure| failure.failed))

@@ -124,7 +124,8 @@ impl ProposalQueue {
             keys.remove_if_unused(key);
             return None;
         };
-        let (context, mut bytes) = (first.context.clone(), first.proposal.edit.size());
+        let context = first.context.clone();
+        let mut bytes = first.proposal.edit.size();
         let joins = |next: &&WaitingOperation| {
             bytes += next.proposal.edit.size();
             bytes <= MESH_MESSAGE_BYTES_MAX && !next.context.records_steps()

@@ -20,14 +20,16 @@ impl ConditionalWrites {
     /// # Errors
     /// Too few home replicas replied, or the register could not decide an expiry in time.
     pub async fn get(self: &Arc<Self>, get: Get) -> Result<ReadResult, Failure> {
-        let (level, began) = (get.level, self.coordinator.begin());
+        let level = get.level;
+        let began = self.coordinator.begin();
         let result = self.read(get).await;
         self.coordinator.record_read(level, began, &result);
         result
     }
 
     async fn read(self: &Arc<Self>, get: Get) -> Result<ReadResult, Failure> {
-        let (key, deadline) = (get.key.clone(), get.deadline);
+        let key = get.key.clone();
+        let deadline = get.deadline;
         let found = self.coordinator.read(get).await?;
         if !found.record.as_ref().is_some_and(|record| record.version.is_expiry()) {
             return Ok(found);
@@ -37,7 +39,8 @@ impl ConditionalWrites {
             .await
             .map_err(|f| Failure { outcome: None, ..f })?;
         let failed = |kind, required, acked, failed| {
-            let (placement, before) = (Some(placement), Failure::unsent(kind, Level::Linearizable));
+            let placement = Some(placement);
+            let before = Failure::unsent(kind, Level::Linearizable);
             Err(Failure { required, placement, acked, failed, ..before })
         };
         match verdict {
@@ -75,7 +78,8 @@ impl ConditionalWrites {
 
     /// Returns a proposal whose condition is never true. Its verdict has the current record.
     fn question(&self, key: Key) -> Proposal {
-        let (condition, edit) = (Condition::never(), Edit::Write(NewContent::Tombstone));
+        let condition = Condition::never();
+        let edit = Edit::Write(NewContent::Tombstone);
         Proposal { key, condition, edit, op: OpId(self.parts.entropy.uuid()), idempotency: None }
     }
 }

@@ -48,14 +48,16 @@ impl Coordinator {
         level: Level,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        let (clock, placement) = (&self.parts.clock, ring.placement(ring.token(key).slot()));
+        let clock = &self.parts.clock;
+        let placement = ring.placement(ring.token(key).slot());
         let skewed = |by_ms| Err(Failure::unsent(FailureKind::ClockSkew { by_ms }, level));
         let is_too_far =
             |by_ms: &i64| u64::try_from(*by_ms).is_ok_and(|ms| ms > clock.skew_max_ms());
         let members = || ring.topology().members.iter().map(|member| member.node);
         let is_connected =
             |node| self.parts.health.reachability(node) != Reachability::Disconnected;
-        let (mut round, mut replied) = (None, vec![self.parts.me]);
+        let mut round = None;
+        let mut replied = vec![self.parts.me];
         let mut pending: Vec<NodeNum> = members()
             .filter(|node| *node != self.parts.me && is_connected(*node))
             .filter(|node| clock.ahead_of_ms(*node).is_none())
@@ -81,7 +83,8 @@ impl Coordinator {
                 return disputed.map_or(Err(failure), skewed);
             }
             let round = round.get_or_insert_with(|| {
-                let (key, part) = (key.clone(), ReadPart::Version);
+                let key = key.clone();
+                let part = ReadPart::Version;
                 let request = ReplicaRequest::Read { key, part, hints: false };
                 self.ask(&pending, ring.epoch(), &request, deadline)
             });

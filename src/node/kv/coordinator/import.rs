@@ -147,7 +147,8 @@ impl Coordinator {
         if let Some(of) = sent {
             return self.import(of, put.deadline).await;
         }
-        let (key, mut record) = (put.key.clone(), None);
+        let key = put.key.clone();
+        let mut record = None;
         let is_value = put.content != NewContent::Tombstone;
         let result = self.put_recorded(put, &mut record).await;
         *sent = record.map(|record| Arc::new(Mutex::new(ActiveImport::sent(key, record))));
@@ -171,7 +172,8 @@ impl Coordinator {
         deadline: Instant,
     ) -> Result<ImportOutcome, Failure> {
         let (sender, receiver) = oneshot::channel();
-        let (coordinator, import) = (Arc::clone(self), Arc::clone(import));
+        let coordinator = Arc::clone(self);
+        let import = Arc::clone(import);
         let attempt = async move {
             let result =
                 coordinator.import_until_deadline(&mut *import.lock().await, deadline).await;
@@ -294,7 +296,8 @@ impl Coordinator {
             }
             import.absent = existing.is_none_or(|existing| existing.is_tombstone());
             if import.record.is_tombstone() {
-                let (version, written) = (import.record.version, import.record.written);
+                let version = import.record.version;
+                let written = import.record.written;
                 let written = written.max(self.now());
                 import.record = Record::seal(&import.key, version, written, Content::Tombstone);
             }
@@ -316,7 +319,8 @@ impl Coordinator {
             // While the hybrid clock is ahead, old records look recent.
             terms.hints &= self.parts.clock.hybrid_ahead_ms().is_none();
             let mut machine = ImportMachine::new(Arc::clone(placement), &import.record, terms);
-            let (inbox, mut flight) = (ReplyInbox::new(), RequestsInFlight::default());
+            let inbox = ReplyInbox::new();
+            let mut flight = RequestsInFlight::default();
             let reachability = |n| self.parts.health.reachability(n);
             let mut asks = machine.start(&self.asking());
             let newer = loop {

@@ -51,8 +51,9 @@ impl RequestTag {
     }
 
     pub(super) fn unpack(tag: u64) -> Self {
-        let (from, target, round) =
-            (NodeNum(tag as u16), NodeNum((tag >> 16) as u16), (tag >> 32) as u8);
+        let from = NodeNum(tag as u16);
+        let target = NodeNum((tag >> 16) as u16);
+        let round = (tag >> 32) as u8;
         match tag >> 40 {
             Self::QUERY => RequestTag::Query { from },
             Self::WRITE => RequestTag::Write { from, round },

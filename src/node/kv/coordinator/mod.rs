@@ -104,7 +104,8 @@ impl Coordinator {
         request: ReplicaRequest,
         reply_to: ReplyTo,
     ) {
-        let (deadline, trace) = (Some(deadline), trace::current());
+        let deadline = Some(deadline);
+        let trace = trace::current();
         self.parts.peers.send(to, ReplicaCall { epoch, request, deadline, kind, trace }, reply_to);
     }
 }

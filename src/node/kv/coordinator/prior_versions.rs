@@ -41,7 +41,8 @@ impl Coordinator {
         ring: Arc<Ring>,
         put: &Put,
     ) -> Result<(Arc<Ring>, PriorVersions), Failure> {
-        let (mut ring, mut permit) = (ring, None);
+        let mut ring = ring;
+        let mut permit = None;
         loop {
             let end = self.look_under(&ring, put).await;
             if end.as_ref().is_err_and(|failure| failure.is_overloaded(0))

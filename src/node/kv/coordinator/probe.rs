@@ -25,7 +25,8 @@ impl Coordinator {
     pub(super) async fn probe_peers(self: Arc<Self>) {
         let mut probes = FuturesUnordered::new();
         for tick in 0usize.. {
-            let (peers, unheard) = (self.other_members(), self.parts.clock.unheard());
+            let peers = self.other_members();
+            let unheard = self.parts.clock.unheard();
             let turn = peers.get(tick / 2 % peers.len().max(1)).filter(|_| tick % 2 == 0);
             for node in &peers {
                 if !self.parts.peers.is_connected(*node) {

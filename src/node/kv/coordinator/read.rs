@@ -1,5 +1,11 @@
-//! Drives a read: asks replicas, compares their versions, fetches the newest record, and writes it
-//! back before the read returns it.
+//! The driver of a quorum read, and read repair.
+//!
+//! [`ReadMachine`] decides whom to ask and which record is the newest. This file sends its
+//! requests, waits for the replies, and repairs the replicas that turn out to be stale.
+//!
+//! Suppose that a write of version 7 has reached only n1. One read asks n1 and n2 and finds version
+//! 7, but the next might ask n2 and n3 and go back to version 6. To prevent that, the first read
+//! writes version 7 to a majority *before* it returns.
 //!
 //! A read returns an expired value as its expiry tombstone. That tombstone is first written to a
 //! majority, like every other repaired record. At `linearizable` it must go through the key's
@@ -41,7 +47,8 @@ impl Coordinator {
     /// # Errors
     /// Too few replicas replied for the level, or their differences could not be repaired in time.
     pub async fn get(&self, get: Get) -> Result<ReadResult, Failure> {
-        let (level, began) = (get.level, self.begin());
+        let level = get.level;
+        let began = self.begin();
         let result = self.read(get).await;
         self.record_read(level, began, &result);
         result
@@ -63,6 +70,7 @@ impl Coordinator {
         let mut ring = self.parts.ring_for(get.level)?;
         let is_part = get.purpose == ReadPurpose::Part;
         loop {
+            // Look up the replicas. The loop starts over if the topology changes during the read.
             let placement = ring.placement(ring.token(&get.key).slot());
             let mut reading = ActiveRead {
                 machine: ReadMachine::new(
@@ -77,6 +85,7 @@ impl Coordinator {
                 deadline: get.deadline,
                 inbox: ReplyInbox::of_request(),
             };
+            // Ask R replicas, and wait until the state machine has an outcome.
             let asks = reading.machine.start(&self.parts.health.view(), &self.asking());
             match self.drive_read(&mut reading, asks).await {
                 // This process was suspended. Only new replies can show the current time.
@@ -112,6 +121,7 @@ impl Coordinator {
             && reading.machine.copies().iter().any(|(node, _)| *node != self.parts.me)
     }
 
+    /// Feeds replies and timeouts to the state machine until it stops waiting.
     async fn drive_read(
         &self,
         reading: &mut ActiveRead,
@@ -176,21 +186,28 @@ impl Coordinator {
     /// to a majority before the read returns it. The same holds for an expiry tombstone.
     async fn found(&self, reading: ActiveRead, ring: &Ring) -> Result<ReadResult, Failure> {
         let placement = ring.placement(ring.token(&reading.key).slot());
-        let (mut strict, copies) = (reading.machine.is_strict(), reading.machine.copies());
-        // The replies updated the other members' clocks. They are read only if the record expires.
-        let ending = reading.machine.record().filter(|record| record.expires_at_ms().is_some());
-        let end = ending
+        let mut strict = reading.machine.is_strict();
+        let copies = reading.machine.copies();
+
+        // Replace an expired value with its tombstone. The time is read only now, because the
+        // replies have updated what we know of the other members' clocks.
+        let expiring = reading.machine.record().filter(|record| record.expires_at_ms().is_some());
+        let tombstone = expiring
             .and_then(|record| record.end_by(self.parts.clock.median_time().earlier, &reading.key));
-        let ends = end
+        let is_expired = tombstone
             .as_ref()
             .or(reading.machine.record())
             .is_some_and(|record| record.version.is_expiry());
-        let settles = match reading.machine.level() {
+
+        // Read repair: store the record on a majority, so that later reads cannot go back in time.
+        let must_write_back = match reading.machine.level() {
             Level::One => false,
-            Level::Linearizable if ends => false,
-            _ => end.is_some() || reading.machine.needs_repair(),
+            Level::Linearizable if is_expired => false,
+            _ => tombstone.is_some() || reading.machine.needs_repair(),
         };
-        if let Some(record) = end.as_ref().or(reading.machine.record()).filter(|_| settles) {
+        if let Some(record) =
+            tombstone.as_ref().or(reading.machine.record()).filter(|_| must_write_back)
+        {
             if reading.machine.needs_repair() {
                 self.metrics.read_repairs.increment(1);
             }
@@ -201,7 +218,8 @@ impl Coordinator {
             };
             steps::write_back(&reading.inbox, &reading.machine, record);
             // No replica is known to have the expiry tombstone: the replies had the value.
-            let have = if end.is_some() { SmallVec::new() } else { reading.machine.up_to_date() };
+            let have =
+                if tombstone.is_some() { SmallVec::new() } else { reading.machine.up_to_date() };
             let machine = WriteMachine::write_back(Arc::clone(placement), level, record, &have);
             // Boxed, so that the futures of other reads need no memory for it.
             let written = Box::pin(self.write_back(
@@ -217,9 +235,11 @@ impl Coordinator {
             // this record.
             strict &= placement.meets(Level::Quorum, |node| holders.contains(&node));
         }
+
+        // Only now may the client see the record.
         let replicas = placement.home_replicas().to_vec();
         let purged_up_to = reading.machine.purged_up_to();
-        let record = end.or(reading.machine.into_record());
+        let record = tombstone.or(reading.machine.into_record());
         let live = record.as_ref().is_some_and(|record| !record.is_tombstone());
         Ok(ReadResult { record, live, strict, replicas, copies, purged_up_to })
     }

@@ -1,5 +1,12 @@
-//! Drives a write: creates its version, sends it, waits, restamps it if necessary, and reports what
-//! happened.
+//! The driver of a quorum write. The node that receives a request is its *coordinator*.
+//!
+//! For a PUT, the coordinator gives the value a version, looks up the replicas of the key, and
+//! sends them the record. It passes each reply to a [`WriteMachine`], which decides when W is
+//! reached and whether a fallback needs a hint. The client then gets a receipt, while
+//! `late_replies` keeps listening for the remaining replicas.
+//!
+//! A failed write is not rolled back. For example, if one of three replicas stores the record and
+//! the others time out, the outcome is `unknown`, because repair may still spread that copy.
 
 use std::sync::Arc;
 
@@ -45,7 +52,8 @@ impl Coordinator {
         put: Put,
         sent: &mut Option<Record>,
     ) -> Result<Receipt, Failure> {
-        let (level, deletes) = (put.level, matches!(put.content, NewContent::Tombstone));
+        let level = put.level;
+        let deletes = matches!(put.content, NewContent::Tombstone);
         let began = self.begin();
         let result = self.write(put, sent).await;
         self.record_write(deletes, level, began, &result);
@@ -75,6 +83,9 @@ impl Coordinator {
     async fn write(&self, put: Put, sent: &mut Option<Record>) -> Result<Receipt, Failure> {
         let not_applied = |kind| Failure::unsent(kind, put.level).not_applied();
         let mut ring = self.parts.ring_for(put.level).map_err(Failure::not_applied)?;
+
+        // 1. Choose a version. The newest timestamp wins, so the clock must be plausible. A
+        //    linearizable write also asks a majority for the version that it has to exceed.
         self.check_clock(&ring, &put.key, put.level, put.deadline).await?;
         let mut before = PriorVersions::default();
         if put.level == Level::Linearizable {
@@ -86,6 +97,8 @@ impl Coordinator {
             .new_version(&ring, before.newest.hlc, put.deadline)
             .await
             .map_err(not_applied)?;
+
+        // 2. Find the replicas on the ring, and build the record.
         let placement = ring.placement(ring.token(&put.key).slot());
         let mut writing = self.late_replies.track(ActiveWrite {
             machine: match put.level {
@@ -111,8 +124,12 @@ impl Coordinator {
         if trace::wanted() {
             debug_log::write(self.parts.me, &writing.key, version, &writing.machine.replicas());
         }
+
+        // 3. Send the record, and wait for W acknowledgements.
         let asks = writing.machine.start(&self.asking());
         let end = self.drive(&mut writing, asks).await;
+
+        // 4. Return a receipt, after another round if one is needed.
         let result = self.finish(&mut writing, ring, end).await;
         let failure =
             result.as_ref().err().filter(|failure| failure.outcome != Some(Outcome::NotApplied));
@@ -127,9 +144,12 @@ impl Coordinator {
         mut ring: Arc<Ring>,
         mut end: WriteEnd,
     ) -> Result<Receipt, Failure> {
-        let (level, mut permit) = (writing.machine.level(), None);
+        let level = writing.machine.level();
+        let mut permit = None;
         loop {
             match end {
+                WriteEnd::State(WriteState::Met) => return Ok(receipt(writing, level)),
+                // The topology has changed, so the key may have other replicas now.
                 WriteEnd::Stale(topology) => {
                     let older = ring;
                     ring = self
@@ -139,6 +159,7 @@ impl Coordinator {
                         .map_err(|f| self.failure(writing, f.kind))?;
                     end = self.write_again(writing, &older, &ring).await;
                 }
+                // A replica has a newer version. Retry once, with a timestamp above it.
                 WriteEnd::State(WriteState::Restamp { above }) => {
                     self.metrics.restamps.increment(1);
                     steps::restamp(&writing.inbox);
@@ -149,7 +170,6 @@ impl Coordinator {
                     let asks = writing.machine.restart(version, &self.asking());
                     end = self.drive(writing, asks).await;
                 }
-                WriteEnd::State(WriteState::Met) => return Ok(receipt(writing, level)),
                 WriteEnd::State(_) if waits_out_overload(writing) => {
                     if !self.backpressure.wait(&mut permit, writing.deadline).await {
                         return Err(self.fail_write(writing, false));
@@ -214,6 +234,7 @@ impl Coordinator {
         }
     }
 
+    /// Feeds replies and timeouts to the state machine until it stops waiting.
     async fn drive(&self, writing: &mut ActiveWrite, asks: SmallVec<[WriteToSend; 4]>) -> WriteEnd {
         self.trace_write(&writing.inbox, &writing.machine, &asks);
         let mut flight = RequestsInFlight::default();
@@ -246,7 +267,8 @@ impl Coordinator {
         if asks.is_empty() {
             return;
         }
-        let (now, for_size) = (Instant::now(), transfer_time(writing.record.content_bytes()));
+        let now = Instant::now();
+        let for_size = transfer_time(writing.record.content_bytes());
         for ask in asks {
             let (to, target) = match ask {
                 WriteToSend::Write { to } => (to, None),
@@ -285,7 +307,8 @@ impl Coordinator {
             (false, true) => Outcome::Unknown,
             (false, false) => Outcome::NotApplied,
         };
-        let (acked, failed) = (machine.acked().collect(), machine.failed());
+        let acked = machine.acked().collect();
+        let failed = machine.failed();
         Failure {
             outcome: Some(outcome),
             ..Failure::with_replies(kind, machine.level(), machine.placement(), acked, failed)

@@ -94,7 +94,8 @@ pub struct Gossip {
 impl Gossip {
     /// Uses the store's identity, with the generation of this start. Does not start gossip.
     pub fn new(parts: &NodeParts, own_info: OwnInfo) -> Arc<Self> {
-        let (identity, options) = (parts.store.identity(), &parts.options);
+        let identity = parts.store.identity();
+        let options = &parts.options;
         let me = GossipId {
             node: identity.node,
             instance: identity.instance,
@@ -220,7 +221,8 @@ impl Gossip {
         if Arc::strong_count(&self.in_flight) > PACKETS_MAX {
             return;
         }
-        let (ticket, send) = (self.in_flight.clone(), self.send(to, packet));
+        let ticket = self.in_flight.clone();
+        let send = self.send(to, packet);
         self.parts.spawn.spawn(Box::pin(async move {
             send.await;
             drop(ticket);
@@ -232,7 +234,8 @@ impl Gossip {
         self.sent.increment(1);
         let timeout = self.parts.options.gossip_interval;
         let reply = self.parts.ask_at(to, PeerRequest::Gossip(packet), timeout);
-        let (foreign_addresses, to) = (self.foreign_addresses.clone(), to.to_owned());
+        let foreign_addresses = self.foreign_addresses.clone();
+        let to = to.to_owned();
         async move { foreign_addresses.note(&to, &reply.await) }
     }
 
@@ -302,7 +305,8 @@ impl Gossip {
         now: Liveness,
         info: Option<Arc<NodeInfo>>,
     ) {
-        let (node, address) = (id.node, &id.address);
+        let node = id.node;
+        let address = &id.address;
         let leaving = info.is_some_and(|info| info.state == a3_ports::NodeState::Draining);
         match now {
             Liveness::Alive if previous == Some(Liveness::Suspect) => {

@@ -1,9 +1,12 @@
-//! Anti-entropy: replicas compare their copies and exchange newer records. Copies thus become equal
-//! whatever was lost before: dropped hints, writes at level `one`, a disk restored from a backup.
+//! Anti-entropy: replicas compare their data in the background and exchange the newer records.
+//!
+//! Read repair fixes only the keys that are read, and hinted handoff only the writes that left a
+//! hint. Anti-entropy catches the rest. For example, if a node is down for so long that its hints
+//! are dropped, the next comparison still finds every record that it has missed.
 //!
 //! Every `ANTI_ENTROPY_INTERVAL`, with jitter, this node runs a *round* with each higher-numbered
 //! peer that shares slots with it, so each pair has one. It also runs a round with a peer shortly
-//! after that peer returns. A round descends the hash trees
+//! after that peer returns. A round descends the Merkle trees
 //! ([`a3_protocol::repair::hashtree`]), exchanges lists of the leaves that differ, and copies
 //! the records. It continues, batch by batch, until everything that differed at its start is
 //! settled, and pauses in between while clients are served (`shared::throttle`).
@@ -110,7 +113,8 @@ impl AntiEntropy {
 
     pub fn start(self: &Arc<Self>) {
         let spawn = &self.parts.spawn;
-        let (rounds, scrub) = (Arc::clone(self), Arc::clone(self));
+        let rounds = Arc::clone(self);
+        let scrub = Arc::clone(self);
         spawn.spawn(Box::pin(async move { rounds.keep_comparing().await }));
         spawn.spawn(Box::pin(async move { scrub.keep_scrubbing().await }));
     }
@@ -190,7 +194,8 @@ impl AntiEntropy {
             .unless_aborted(self.run_exclusive(&task))
             .await
             .unwrap_or(Err(RoundError::Aborted));
-        let (sent, received) = (progress.moved().0 - sent, progress.moved().1 - received);
+        let sent = progress.moved().0 - sent;
+        let received = progress.moved().1 - received;
         self.metrics.ended(&result, sent + received, self.parts.clock.wall_ms());
         match result {
             Ok(_) if sent + received == 0 => {
@@ -269,7 +274,8 @@ impl AntiEntropy {
         let results = stream::iter(pairs(&ring))
             .map(|(one, other)| async move { (one, other, self.pair(one, other, depth).await) });
         let mut results = std::pin::pin!(results.buffered(PAIRS_AT_ONCE));
-        let (mut pairs, mut budget) = (Vec::new(), KeyBudget::default());
+        let mut pairs = Vec::new();
+        let mut budget = KeyBudget::default();
         while let Some((one, other, mut result)) = results.next().await {
             if let Ok(result) = &mut result {
                 // `differing` shows that there are more keys.

@@ -159,7 +159,8 @@ impl AntiEntropy {
     /// rows of which none has a copy. Returns the number of leaves.
     async fn repair_leaves(&self, ring: &Ring, slot: Slot, suspects: DamagedRows) -> usize {
         let leaves: Vec<Span> = suspects.leaves.iter().copied().map(Span::of_leaf).collect();
-        let (mut all_replied, newest) = (true, NewestRecords::default());
+        let mut all_replied = true;
+        let newest = NewestRecords::default();
         for (slot, leaves) in hashtree::by_slot(&leaves) {
             all_replied &= self.exchange_with_all(ring, slot, &leaves, &newest).await;
         }

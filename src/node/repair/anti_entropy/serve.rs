@@ -70,7 +70,8 @@ impl AntiEntropy {
         if names_only {
             // A damaged row here counts as no copy, even if the peer's copy is the same.
             let differing: Vec<Key> = found.ours.into_iter().chain(holdings.suspects()).collect();
-            let (total, names) = (differing.len(), within_budget(differing));
+            let total = differing.len();
+            let names = within_budget(differing);
             let more = names.len() < total;
             return Ok(PeerReply::Differences(LeafDifference {
                 wanted: found.theirs,

@@ -1,4 +1,5 @@
-//! One delivery: all hints of one target that can be sent now, page by page.
+//! One delivery of hinted handoff: read a page of hints, send them as ordinary writes, and delete
+//! those that were acknowledged. If the node crashes in between, it merely sends a hint twice.
 //!
 //! All hints of a slot take the same route (`protocol::repair::handoff`). Slots whose hints cannot
 //! be sent are skipped without reading them.
@@ -94,6 +95,7 @@ impl<'a> HintDelivery<'a> {
         let mut after = None;
         let mut has_more = true;
         loop {
+            // Read and send ahead, so that this node's disk and the target's work in parallel.
             while has_more && under_way.len() < PAGES_UNDER_WAY {
                 let Some(from) = self.next(after.take()) else {
                     has_more = false;
@@ -107,6 +109,7 @@ impl<'a> HintDelivery<'a> {
                 after = Some((last.slot, last.key.clone()));
                 under_way.push_back(self.send(page));
             }
+            // Wait for the oldest page, which frees a place in the pipeline.
             let Some(page) = under_way.pop_front() else { return Ok(()) };
             self.settle(page).await?;
         }
@@ -143,7 +146,8 @@ impl<'a> HintDelivery<'a> {
 
     fn send(&mut self, page: Vec<Hint>) -> SentPage {
         let replies = ReplyInbox::new();
-        let (mut hints, mut requests) = (Vec::with_capacity(page.len()), 0);
+        let mut hints = Vec::with_capacity(page.len());
+        let mut requests = 0;
         let deadline = Some(Instant::now() + DEADLINE);
         for (place, hint) in (0u64..).zip(page) {
             let route = self.route(hint.slot);
@@ -155,8 +159,9 @@ impl<'a> HintDelivery<'a> {
                     homes.into_iter().filter(|node| self.can_reach(*node)).collect()
                 }
             };
-            let has_room = |node: &NodeNum| hint.record.is_tombstone() || !self.full.contains(node);
-            for node in to.into_iter().filter(has_room) {
+            let has_space =
+                |node: &NodeNum| hint.record.is_tombstone() || !self.full.contains(node);
+            for node in to.into_iter().filter(has_space) {
                 let request =
                     ReplicaRequest::Write { key: hint.key.clone(), record: hint.record.clone() };
                 let call = ReplicaCall {
@@ -183,6 +188,7 @@ impl<'a> HintDelivery<'a> {
         &mut self,
         SentPage { mut hints, requests, replies }: SentPage,
     ) -> Result<(), StoreError> {
+        // 1. Collect the replies. Each tag identifies a hint and the node that it was sent to.
         for _ in 0..requests {
             let (tag, reply) = replies.next().await;
             let node = NodeNum(tag as u16);
@@ -205,8 +211,11 @@ impl<'a> HintDelivery<'a> {
                 }
             }
         }
+
+        // 2. A hint is delivered once its target has it or, if it was rerouted, a majority does.
         let mut delivered = Vec::with_capacity(hints.len());
-        let (mut direct, mut rerouted) = (0, 0);
+        let mut direct = 0;
+        let mut rerouted = 0;
         for SentHint { hint, route, acked } in hints {
             let counter = match route {
                 HintRoute::Blocked => continue,
@@ -227,6 +236,8 @@ impl<'a> HintDelivery<'a> {
             *counter += 1;
             delivered.push((hint.target, hint.slot, hint.key, hint.record.version));
         }
+
+        // 3. Delete by version, so that a newer hint for the same key survives.
         if !delivered.is_empty() {
             self.parts.store.forget_hints(delivered).await?;
             self.result.delivered += direct;

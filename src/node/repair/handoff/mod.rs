@@ -1,4 +1,7 @@
-//! Handoff: delivers hints to their home replicas once those are reachable, then deletes them.
+//! The driver of hinted handoff: it delivers the writes that this node stored for other replicas.
+//!
+//! When a replica returns, for example after a restart, a background task sends it the hints that
+//! have accumulated (`delivery`). The replica thus catches up without waiting for anti-entropy.
 //!
 //! Some hints are *rerouted* to the home replicas of their slot: those whose target is not a home
 //! replica any more, and those of a leaving node that cannot reach the target
@@ -8,7 +11,7 @@
 //! - A hint is deleted only after its target has confirmed that the record or a newer one is on
 //!   disk. For a rerouted hint, a majority of every write set must confirm it. A newer hint that
 //!   was stored meanwhile stays.
-//! - At most `PAGES_UNDER_WAY` pages per target are in flight, to leave room for clients.
+//! - At most `PAGES_UNDER_WAY` pages per target are in flight, to leave capacity for clients.
 //! - One rejected hint does not stop the others.
 //!
 //! A second delivery, after a crash, is harmless: the replica already has the record.
@@ -86,7 +89,8 @@ impl Handoff {
     /// Delivers and drops hints. Runs for the node's life.
     pub async fn run(self: Arc<Self>) {
         let mut schedule = HandoffSchedule::default();
-        let (mut running, mut swept) = (RunningDeliveries::new(), LastSweeps::default());
+        let mut running = RunningDeliveries::new();
+        let mut swept = LastSweeps::default();
         let mut returns = self.parts.health.returns();
         let mut next_drop = Instant::now() + DROP_EVERY;
         loop {
@@ -149,7 +153,8 @@ impl Handoff {
                 .iter()
                 .find(|(node, _)| *node == target)
                 .map_or(HintRoute::Blocked, |(_, route)| *route);
-            let (this, ring) = (Arc::clone(self), Arc::clone(&ring));
+            let this = Arc::clone(self);
+            let ring = Arc::clone(&ring);
             running.push(Box::pin(async move {
                 (target, ring.epoch(), this.deliver(target, route, ring).await)
             }));

@@ -4,7 +4,7 @@
 //! asks all members which mark they remember of it. If one remembers a higher mark than the disk
 //! has, the start stops: the node rejects all requests, and waits for the members that a renewal
 //! needs. Then it saves the renewal on disk and asks to be started again. The store carries out the
-//! renewal at that start (docs/decisions/0018-disks-that-go-back.md).
+//! renewal at that start (docs/internals/recovery.md).
 //!
 //! A member that did not reply in time may show the loss later. The node then rejects all further
 //! messages and starts again at once, which drops all its running requests. The identity file keeps

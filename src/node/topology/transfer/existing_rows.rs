@@ -25,7 +25,7 @@
 //! instance, have the same records of its time. A covered row that a source lacks was therefore
 //! purged, or never acknowledged at a quorum: any majority of the others has each acknowledged row.
 //! Why it is enough: the floor under which a tombstone was purged covers the key's older values,
-//! and every home replica has that floor. docs/design/restored-backups.md has the full
+//! and every home replica has that floor. docs/internals/recovery.md has the full
 //! argument.
 //!
 //! A member that catches up on a slot which it owned before has rows *of its own*: it acknowledged

@@ -153,7 +153,9 @@ fn get_id(buf: &mut impl Buf) -> Result<(GossipId, InfoVersion), WireError> {
     let mut instance = [0; 16];
     buf.copy_to_slice(&mut instance);
     let instance = InstanceId(Uuid::from_bytes(instance));
-    let (generation, renewal, info) = (buf.get_u64(), buf.get_u32(), buf.get_u64());
+    let generation = buf.get_u64();
+    let renewal = buf.get_u32();
+    let info = buf.get_u64();
     let length = usize::from(buf.get_u8());
     need(buf, length)?;
     let mut address = vec![0; length];
@@ -205,7 +207,9 @@ impl Codec<GossipId> for GossipCodec {
 
     fn decode_header(&mut self, mut buf: impl Buf) -> Result<Header<GossipId>, WireError> {
         need(&buf, 3)?;
-        let (format, code, probe_number) = (buf.get_u8(), buf.get_u8(), buf.get_u8());
+        let format = buf.get_u8();
+        let code = buf.get_u8();
+        let probe_number = buf.get_u8();
         if format != FORMAT {
             return Err(WireError::Format(format));
         }

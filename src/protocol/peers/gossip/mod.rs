@@ -1,5 +1,13 @@
-//! Membership by gossip: the SWIM protocol, as the `foca` crate implements it. `foca` takes packets
-//! and timers. It returns the packets to send, the timers to set, and the state of each member.
+//! Gossip and failure detection with SWIM: nodes learn who is alive without a central monitor.
+//!
+//! In each interval, a node pings one other member. Suppose that n1 pings n2 and gets no reply.
+//! Since only their link may be broken, n1 asks up to three other members to ping n2 as well. If
+//! that fails too, n2 becomes a *suspect*, and has three intervals to refute the suspicion before
+//! it is declared *down*. Each node passes such news on to a few others, so it reaches the whole
+//! cluster in a logarithmic number of steps.
+//!
+//! The `foca` crate implements the protocol as a state machine. [`Membership`] feeds it packets and
+//! timers, and returns the [`Effects`] that the driver must carry out.
 //!
 //! Sources: Das, Gupta, Motivala, "SWIM" (DSN 2002), with infection-style spreading and suspicion.
 //!
@@ -14,8 +22,8 @@
 //! - A member that is considered alive gets no message "you are down". `foca` sends one to a
 //!   suspect that has just refuted the suspicion, and the member would renew its identity for
 //!   nothing.
-//! - Every suspicion ends. `foca` sets a timer only on the node whose probe failed. If that node
-//!   stops before the suspect has received the suspicion, the others would keep it for ever.
+//! - Every suspicion is resolved. `foca` sets a timer only on the node whose probe failed. If that
+//!   node stops before the suspect has received the suspicion, the others would keep it forever.
 //! - Nodes pull other information about a member. Packets carry only the number of that
 //!   information, and outside the identity of `foca`: within it, each change would look like a
 //!   restart.
@@ -52,11 +60,11 @@ use self::codec::GossipCodec;
 /// Number of members that get a gossip packet at once. As many are asked for an indirect ping.
 const FANOUT: NonZeroUsize = NonZeroUsize::new(3).unwrap();
 const PACKET_BYTES_MAX: NonZeroUsize = NonZeroUsize::new(GOSSIP_PACKET_BYTES_MAX).unwrap();
-/// How long a member that is down is remembered, so that stale news about it is recognised.
+/// How long a member that is down is remembered, so that stale news about it is recognized.
 const DOWN_REMEMBERED_FOR: Duration = Duration::from_secs(24 * 3600);
 /// After so many probe intervals, a suspect is down by the timer of the node whose probe failed.
 const SUSPICION_INTERVALS: u32 = 3;
-/// After so many, a suspect is down for any node. The timer above has had its turn by then.
+/// After so many, a suspect is down for any node. The timer above has fired by then.
 const SUSPICION_INTERVALS_MAX: u32 = 2 * SUSPICION_INTERVALS;
 
 /// A timer that the driver sets. It does nothing if its reason has gone.
@@ -126,6 +134,7 @@ impl Membership {
         self.wire.set_own_info(info);
     }
 
+    /// Handles a packet from a peer, such as a ping, and the news that it carries.
     pub fn on_packet(&mut self, packet: &[u8]) -> Effects {
         let wire = self.wire.clone();
         self.step(|foca, out| {
@@ -144,6 +153,7 @@ impl Membership {
         self.wire.sender()
     }
 
+    /// Handles a timer: it is time to probe or gossip, or a probe or suspicion has expired.
     pub fn on_timer(&mut self, timer: Timer) -> Effects {
         match timer.0 {
             GossipTimerKind::Foca(timer) => self.step(|foca, out| {
@@ -173,6 +183,7 @@ impl Membership {
         self.step(|foca, out| foca.leave_cluster(out))
     }
 
+    /// Passes one event to `foca`, and collects its effects.
     fn step(
         &mut self,
         act: impl FnOnce(
@@ -187,10 +198,13 @@ impl Membership {
             Effects { timers: out.timers, renewed: out.renewed, rejected, ..Effects::default() };
         let read = self.wire.take_read();
         effects.news = read.news;
-        // Most packets bring no news.
+
+        // Look for members whose state has changed. Most packets bring no news, and skip this.
         if out.notified || read.members || !self.suspects.is_empty() {
             self.compare(&mut effects);
         }
+
+        // Never send "you are down" to a member that we consider alive.
         let alive = |id: &GossipId| {
             self.reported.get(&id.instance).is_some_and(|(_, state)| *state != State::Down)
         };
@@ -208,7 +222,8 @@ impl Membership {
         let me = self.foca.identity().instance;
         let earlier_suspects = std::mem::take(&mut self.suspects);
         for member in self.foca.iter_membership_state().filter(|m| m.id().instance != me) {
-            let (id, state) = (member.id(), member.state());
+            let id = member.id();
+            let state = member.state();
             let reported = self.reported.get(&id.instance);
             if reported.is_none_or(|(reported_id, reported_state)| {
                 reported_id != id || *reported_state != state
@@ -220,6 +235,8 @@ impl Membership {
                 self.suspects.push(member.clone());
             }
         }
+
+        // Give each new suspicion a deadline, in case the node that raised it stops.
         for suspect in self.suspects.iter().filter(|suspect| !earlier_suspects.contains(suspect)) {
             let timer = Timer(GossipTimerKind::SuspicionLimit(suspect.clone()));
             effects.timers.push((self.interval * SUSPICION_INTERVALS_MAX, timer));

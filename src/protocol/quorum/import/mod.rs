@@ -164,9 +164,11 @@ pub struct ImportMachine {
 
 impl ImportMachine {
     pub fn new(placement: Arc<Placement>, record: &Record, terms: ImportTerms) -> Self {
-        let (version, checksum, tombstone) =
-            (record.version, record.checksum, record.is_tombstone());
-        let (homes, hints) = (Replies::new(placement), WriteHints::default());
+        let version = record.version;
+        let checksum = record.checksum;
+        let tombstone = record.is_tombstone();
+        let homes = Replies::new(placement);
+        let hints = WriteHints::default();
         Self { homes, hints, version, checksum, tombstone, terms }
     }
 

@@ -1,10 +1,15 @@
-//! The read state machine: asks enough replicas, compares their replies and finds the newest
-//! record.
+//! A quorum read: ask R of the N replicas, and return the newest record among their replies.
 //!
-//! One replica returns its record, the others only their versions. If another replica has a newer
-//! version, its record is fetched. If [`ReadMachine::needs_repair`] is true, the driver writes the
-//! newest record to a majority *before* it returns it. [`ReadMachine::up_to_date`] names the
-//! replicas that have it.
+//! Suppose that n1 and n2 acknowledged version 7, while n3 still has version 6. With R = 2, any two
+//! replicas include n1 or n2, so the read finds version 7. This is the overlap that R + W > N
+//! guarantees.
+//!
+//! To save bandwidth, only the first replica returns its record, and the others return just their
+//! versions. If one of those is newer, its record is fetched in a second request. If a replica
+//! fails or times out, the next node is asked.
+//!
+//! When the replies differ ([`ReadMachine::needs_repair`]), the driver performs *read repair*: it
+//! writes the newest record to a majority before it returns it.
 //!
 //! Invariants:
 //! - At quorum and above, a majority of every write set replies. At `quorum`, fallbacks may replace
@@ -13,7 +18,7 @@
 //! - A fallback has nothing but hints, so it cannot prove that a key is absent. Without a record, a
 //!   home replica of every write set must have replied.
 //! - At `one`, a fallback is asked only if no home replica is reachable.
-//! - A damaged row is no reply. It counts as a difference, so that read repair replaces it.
+//! - A damaged row does not count as a reply, but as a difference, so that read repair replaces it.
 
 #[cfg(test)]
 mod tests;
@@ -119,6 +124,7 @@ impl ReadMachine {
         requests
     }
 
+    /// Handles a reply, and returns any further requests that it makes necessary.
     pub fn on_answer(
         &mut self,
         from: NodeNum,
@@ -128,12 +134,16 @@ impl ReadMachine {
         if self.fetching == Some(from) {
             self.fetching = None;
         }
+
+        // Remember how far the slot was purged, since a missing record may have been a tombstone.
         if let Ok(ReplicaReply::Record { floor, .. } | ReplicaReply::Version { floor, .. }) =
             &result
             && self.placement().is_home(from)
         {
             self.purged_up_to = self.purged_up_to.max(floor.version);
         }
+
+        // Note which version the node has, and keep the newest full record.
         let seen = match result {
             Ok(ReplicaReply::Record { record, .. }) => {
                 let seen = record.as_ref().map(|r| RecordSummary::of(r, self.now));
@@ -148,6 +158,8 @@ impl ReadMachine {
             }
             other => Reply::failed(&other),
         };
+
+        // A fallback without a hint knows nothing about the key, so it cannot answer alone.
         let no_hint = self.level == Level::One
             && seen == Reply::Given(None)
             && !self.placement().is_home(from);
@@ -182,18 +194,22 @@ impl ReadMachine {
         self.state()
     }
 
+    /// Returns the outcome so far. A read succeeds once it has R replies and the newest record.
     pub fn state(&self) -> QuorumState {
         let waits_for_copy = self.every_copy && self.replies.any(|reply| *reply == Reply::Silent);
         let is_given = |reply: &Reply<_>| matches!(reply, Reply::Given(_));
         let may_be_met = if waits_for_copy || !self.is_enough(is_given, 0) {
-            // A reply of one write set may still help the other: it may bring a newer topology.
+            // Too few replies so far. One from either write set may still help, because it may
+            // bring a newer topology.
             self.is_enough(
                 is_given,
                 self.replies.iter().filter(|(_, reply)| reply.is_open()).count(),
             )
         } else if !self.has_result() {
+            // No record was found, and only a home replica can confirm that there is none.
             self.replies.iter().any(|(n, reply)| reply.is_open() && self.placement().is_home(n))
         } else if !self.has_newest() {
+            // The newest version is known, but its record has yet to arrive.
             self.fetching.is_some()
         } else {
             return QuorumState::Met;
@@ -348,6 +364,7 @@ impl ReadMachine {
         while self.needs_more_replies() {
             let Some((to, is_home)) = self.next(reachability) else { break };
             let is_first = self.replies.iter().next().is_none();
+            // One full record is usually enough, so the other home replicas send only versions.
             let part = match &self.known {
                 Some(known) if is_home => ReadPart::Confirmation(known.checksum),
                 _ if is_first || !is_home => ReadPart::Record,

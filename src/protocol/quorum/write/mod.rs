@@ -1,13 +1,45 @@
-//! The write state machine: `Write` requests to all home replicas, and hints for the unreachable
-//! ones.
+//! A quorum write: send the record to all N replicas, and succeed once W of them have it on disk.
+//!
+//! With N = 3 and W = 2, one slow or dead replica delays nobody. A later read asks R = 2 replicas,
+//! and because R + W > N, at least one of them has seen this write.
+//!
+//! ```
+//! # use a3_protocol::quorum::{Reachability, WriteMachine, WriteState};
+//! # use a3_protocol::topology::ring::Placement;
+//! # use a3_types::{Hlc, Level, NodeNum, ReplicaReply, Version, Writer};
+//! let [n1, n2, n3] = [1, 2, 3].map(NodeNum);
+//! let mut placement = Placement::default();
+//! placement.write_sets.push(vec![n1, n2, n3].into());
+//! let all_up = |_| Reachability::Reachable;
+//!
+//! // The write goes to all three replicas.
+//! let version = Version::plain(Hlc::from_ms(1_000), Writer(1));
+//! let mut write = WriteMachine::plain(placement.into(), Level::Quorum, version);
+//! assert_eq!(write.start(&all_up).len(), 3);
+//!
+//! // One acknowledgement is not enough, but two are. Nobody waits for n2.
+//! let stored = Ok(ReplicaReply::Stored { replaced: None });
+//! write.on_write(n1, &stored, &all_up);
+//! assert_eq!(write.state(), WriteState::Waiting);
+//! write.on_write(n3, &stored, &all_up);
+//! assert_eq!(write.state(), WriteState::Met);
+//! ```
+//!
+//! If a replica is down, the next node on the ring stores a *hint* in its place. When the write
+//! cannot reach W otherwise, that hint is *counted* toward the quorum. This is Dynamo's sloppy
+//! quorum: the write stays available, but the overlap with reads is no longer guaranteed. A write
+//! that a majority of home replicas acknowledges is called *strict*.
+//!
+//! The newest timestamp wins, so a coordinator whose clock lags could lose against an earlier
+//! write. If a replica replies that it has a newer version (`Superseded`), the coordinator
+//! therefore *restamps* the write: it sends it once more, with a timestamp above that version.
 //!
 //! Invariants:
-//! - Every copy that counts is on a disk: an acknowledgement of a home replica, or a *counted* hint
-//!   for a home replica that has not acknowledged. No disk counts twice.
-//! - In the first round of a plain write, `Superseded` by another write is no acknowledgement,
-//!   because this node's clock lags. The write is restamped once ([`WriteState::Restamp`]).
-//! - In the second round, a linearizable write and a write-back, `Superseded` always acknowledges.
-//! - `BelowFloor` acknowledges nothing but a tombstone that is written back.
+//! - Every copy that counts is on a disk, either at a home replica or as a counted hint for a home
+//!   replica that has not acknowledged. No disk counts twice.
+//! - In the first round of a plain write, being superseded by another write does not count as an
+//!   acknowledgement. It does count in the second round, a linearizable write and a write-back.
+//! - `BelowFloor` counts as an acknowledgement only for a tombstone that is written back.
 //! - Receipts and results are computed from replies alone.
 //!
 //! Caveat: readers may have seen a restamped write under its first timestamp.
@@ -44,7 +76,7 @@ pub enum WriteState {
     Waiting,
     /// The level is met.
     Met,
-    /// The write must be repeated with a timestamp above this one.
+    /// The write must be retried with a timestamp above this one.
     Restamp { above: Hlc },
     /// The level cannot be met any more.
     Failed,
@@ -55,7 +87,7 @@ pub enum WriteState {
 enum WriteReply {
     Acked,
     /// The replica has a newer write or purged the slot up to this timestamp. In this round, that
-    /// is no acknowledgement.
+    /// is not an acknowledgement.
     Above(Hlc),
 }
 
@@ -159,6 +191,8 @@ impl WriteMachine {
             state => state,
         };
         let mut requests = SmallVec::new();
+
+        // The first pass leaves out replicas that timed out recently. The second includes them.
         for homes in [&without_last_resort as ReachabilityOf<'_>, reachability] {
             requests.extend(
                 self.homes.ask_home_replicas(homes).into_iter().map(|to| WriteToSend::Write { to }),
@@ -174,45 +208,6 @@ impl WriteMachine {
         SmallVec::new()
     }
 
-    /// Starts the second round, under a new version.
-    pub fn restart(
-        &mut self,
-        version: Version,
-        reachability: ReachabilityOf<'_>,
-    ) -> SmallVec<[WriteToSend; 4]> {
-        self.majority_replied = self.majority_replied && self.majority_replied_now();
-        self.version = version;
-        self.round = WriteRound::Second;
-        self.start_again(|_, _| false, reachability)
-    }
-
-    /// Sends the write to the replicas of a newer topology, under the same version. Earlier
-    /// acknowledgements still count, except those of `excluded`: these nodes may have lost the
-    /// write.
-    pub fn move_to(
-        &mut self,
-        to: Arc<Placement>,
-        excluded: &[NodeNum],
-        reachability: ReachabilityOf<'_>,
-    ) -> SmallVec<[WriteToSend; 4]> {
-        self.homes.placement = Arc::clone(&to);
-        self.start_again(
-            |n, reply| *reply == ACKED && to.is_home(n) && !excluded.contains(&n),
-            reachability,
-        )
-    }
-
-    fn start_again(
-        &mut self,
-        keeps: impl Fn(NodeNum, &Reply<WriteReply>) -> bool,
-        reachability: ReachabilityOf<'_>,
-    ) -> SmallVec<[WriteToSend; 4]> {
-        self.maybe_stored = self.maybe_stored();
-        self.homes.retain(keeps);
-        self.hints = WriteHints::default();
-        self.start(reachability)
-    }
-
     /// Handles a home replica's reply to `Write`.
     pub fn on_write(
         &mut self,
@@ -221,10 +216,13 @@ impl WriteMachine {
         reachability: ReachabilityOf<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
         let reply = match reply {
+            // The normal case: the record is on disk.
             Ok(ReplicaReply::Stored { replaced }) => {
                 self.note_replaced(replaced.as_ref());
                 ACKED
             }
+            // The replica has this write already, or a newer one. In the first round, a newer one
+            // may only mean that our clock lags.
             Ok(ReplicaReply::Superseded { by }) => {
                 self.note_replaced(Some(by));
                 let own = by.version.same_stamp(&self.version);
@@ -234,6 +232,7 @@ impl WriteMachine {
                     Reply::Given(WriteReply::Above(by.version.hlc))
                 }
             }
+            // The timestamp is so old that a newer tombstone may have been purged.
             Ok(ReplicaReply::BelowFloor { floor }) if self.round == WriteRound::First => {
                 Reply::Given(WriteReply::Above(floor.version.hlc))
             }
@@ -279,18 +278,25 @@ impl WriteMachine {
         self.ask_fallbacks(reachability)
     }
 
+    /// Returns the outcome so far. The driver calls this after every event.
     pub fn state(&self) -> WriteState {
+        // Succeed as soon as W disks have the record.
         if self.has_copies(|reply| *reply == ACKED, |hint| hint.kept) {
             return WriteState::Met;
         }
+
+        // A replica has a newer version. Wait for a majority before restamping, so that the new
+        // timestamp is above every strict write that has completed.
         if self.round == WriteRound::First
             && let Some(above) = self.superseding_timestamp()
             && (self.majority_replied_now() || !self.homes.any(|reply| *reply == Reply::Silent))
         {
             return WriteState::Restamp { above };
         }
-        // In the first round a replica with a newer version may still acknowledge the restamped
-        // write. A hint and a later acknowledgement of its home replica are one copy.
+
+        // Otherwise, keep waiting as long as the outstanding replies could still add up to W. In
+        // the first round a replica with a newer version may still acknowledge the restamped write.
+        // A hint and a later acknowledgement of its home replica are one copy.
         let may_have_copy = |reply: &Reply<WriteReply>| match reply {
             Reply::Given(WriteReply::Above(_)) => self.round == WriteRound::First,
             reply => !matches!(reply, Reply::Failed(_)),
@@ -302,6 +308,45 @@ impl WriteMachine {
         } else {
             WriteState::Failed
         }
+    }
+
+    /// Starts the second round, under a new version.
+    pub fn restart(
+        &mut self,
+        version: Version,
+        reachability: ReachabilityOf<'_>,
+    ) -> SmallVec<[WriteToSend; 4]> {
+        self.majority_replied = self.majority_replied && self.majority_replied_now();
+        self.version = version;
+        self.round = WriteRound::Second;
+        self.start_again(|_, _| false, reachability)
+    }
+
+    /// Sends the write to the replicas of a newer topology, under the same version. Earlier
+    /// acknowledgements still count, except those of `excluded`: these nodes may have lost the
+    /// write.
+    pub fn move_to(
+        &mut self,
+        to: Arc<Placement>,
+        excluded: &[NodeNum],
+        reachability: ReachabilityOf<'_>,
+    ) -> SmallVec<[WriteToSend; 4]> {
+        self.homes.placement = Arc::clone(&to);
+        self.start_again(
+            |n, reply| *reply == ACKED && to.is_home(n) && !excluded.contains(&n),
+            reachability,
+        )
+    }
+
+    fn start_again(
+        &mut self,
+        keeps: impl Fn(NodeNum, &Reply<WriteReply>) -> bool,
+        reachability: ReachabilityOf<'_>,
+    ) -> SmallVec<[WriteToSend; 4]> {
+        self.maybe_stored = self.maybe_stored();
+        self.homes.retain(keeps);
+        self.hints = WriteHints::default();
+        self.start(reachability)
     }
 
     /// Whether replies that are about to arrive may show that no disk has this write.
@@ -465,6 +510,9 @@ impl WriteMachine {
         if !self.level.counts_fallbacks() || !self.homes.any(Reply::needs_fallback) {
             return requests;
         }
+
+        // Hints count only if the replicas that have acknowledged, or are still expected to, are
+        // too few.
         let counted =
             !self.homes.meets(self.level, |reply| *reply == ACKED || *reply == Reply::Silent);
         let targets: SmallVec<[NodeNum; 4]> =
@@ -480,39 +528,47 @@ impl WriteMachine {
                     self.hints.replaced.push(uncounted);
                     uncounted.holder
                 }
-                None => {
-                    let busy = |n: NodeNum| self.hints.sent.iter().any(|h| h.holder == n);
-                    let free = self.fallbacks(reachability).find(|n| !busy(*n));
-                    // A counted hint may go to a node that timed out recently. An uncounted hint is
-                    // not worth the wait.
-                    let last_resort = || {
-                        self.fallbacks_that(|n| {
-                            counted && !busy(n) && reachability(n) != Reachability::Disconnected
-                        })
-                        .next()
-                    };
-                    let gaining = || {
-                        let is_free = |n: &NodeNum| {
-                            !busy(*n)
-                                && !self.hints.has_refused(*n)
-                                && reachability(*n) == Reachability::Reachable
-                        };
-                        let is_needed = counted && self.placement().kept(target);
-                        self.placement().gaining.iter().copied().find(is_free).filter(|_| is_needed)
-                    };
-                    let Some(to) = free
-                        .or_else(gaining)
-                        .or_else(last_resort)
-                        .or_else(|| self.fallbacks(reachability).next())
-                    else {
-                        continue;
-                    };
-                    to
-                }
+                None => match self.choose_fallback(target, counted, reachability) {
+                    Some(to) => to,
+                    None => continue,
+                },
             };
             self.hints.sent.push(WriteHint { target, holder: to, counted, kept: false });
             requests.push(WriteToSend::Hint { to, target, counted });
         }
         requests
+    }
+
+    /// Chooses the node that stores the hint for `target`.
+    fn choose_fallback(
+        &self,
+        target: NodeNum,
+        counted: bool,
+        reachability: ReachabilityOf<'_>,
+    ) -> Option<NodeNum> {
+        // Prefer a fallback that holds no hint of this write yet, because a disk counts only once.
+        let busy = |n: NodeNum| self.hints.sent.iter().any(|h| h.holder == n);
+        let free = self.fallbacks(reachability).find(|n| !busy(*n));
+
+        // While the slot moves, a new replica can stand in for an old one.
+        let gaining = || {
+            let is_free = |n: &NodeNum| {
+                !busy(*n)
+                    && !self.hints.has_refused(*n)
+                    && reachability(*n) == Reachability::Reachable
+            };
+            let is_needed = counted && self.placement().kept(target);
+            self.placement().gaining.iter().copied().find(is_free).filter(|_| is_needed)
+        };
+
+        // A counted hint may go to a node that timed out recently. An uncounted hint is not worth
+        // the wait.
+        let last_resort = || {
+            self.fallbacks_that(|n| {
+                counted && !busy(n) && reachability(n) != Reachability::Disconnected
+            })
+            .next()
+        };
+        free.or_else(gaining).or_else(last_resort).or_else(|| self.fallbacks(reachability).next())
     }
 }

@@ -82,7 +82,8 @@ impl ProposerMachine {
         // This clock may lag behind that of the base. A later state must not look older.
         let written = current.as_ref().map_or(self.written, |r| r.written.max(self.written));
         let written = written.max(version.hlc);
-        let (created, expires_at_ms) = (live.is_none(), content.expires_at_ms());
+        let created = live.is_none();
+        let expires_at_ms = content.expires_at_ms();
         let value = proposal.edit.value_to_report(&content);
         *current = Some(Record::seal(&self.key, version, written, content));
         Verdict::Applied { version, created, expires_at_ms, value, acked: Vec::new() }

@@ -1,21 +1,29 @@
-//! The proposer: the conditional writes that wait for one key, from their first ballot to their
-//! verdicts. They share each ballot, and take effect in their order (`decision`).
+//! The Paxos proposer: it turns "check the condition, then write" into one atomic step.
 //!
-//! Each ballot has three rounds, and each round needs a majority. In *prepare*, replicas promise
-//! and return what they have. In *accept*, they accept the new state. In *write*, they store the
-//! record in their rows, where reads see it. If a ballot is preempted or loses its majority, a
-//! higher ballot follows after a pause.
+//! Each attempt has a unique *ballot* and three rounds, each of which needs a majority:
+//! 1. **Prepare.** Replicas promise to reject lower ballots, and return what they have.
+//! 2. **Accept.** The proposer evaluates the condition and sends the new state. Once a majority has
+//!    accepted it, the state is *chosen*.
+//! 3. **Write.** Replicas store the record in their rows, where ordinary reads see it.
 //!
-//! The condition is judged on the *base*: the newest record of all promises. A newer state,
-//! accepted under the highest ballot, comes first: it may be chosen and not written yet. The expiry
-//! tombstone takes the place of an expired value.
+//! Suppose that Alice and Bob both try to create the same lock, and Bob has the higher ballot. If a
+//! majority has already accepted Alice's state, Bob's prepare finds it and his condition fails. If
+//! his prepare arrives first, her accept is rejected: she is *preempted*. She pauses, retries with
+//! a higher ballot, and finds his lock.
+//!
+//! Operations that wait for the same key share a ballot, and take effect in order (`decision`).
+//! Each gets its own result, its *verdict*.
+//!
+//! Conditions are evaluated against the *base*, which is the newest record in the promises. A newer
+//! state that was accepted under the highest ballot takes precedence, because it may be chosen but
+//! not yet written. An expired value is replaced by its tombstone.
 //!
 //! Invariants:
 //! - An operation takes effect once. If a ballot finds an accepted state of its own state machine,
 //!   it completes that state. Another state may be built on its own, if that state's ballot is
 //!   above the *first* accept. The verdict is then [`Verdict::Unknown`], unless an
-//!   `Idempotency-Key` shows what happened. The last accept is no safe limit: a state built on the
-//!   first one may be unseen then, and reappear later.
+//!   `Idempotency-Key` shows what happened. The last accept is not a safe limit: a state built on
+//!   the first one may be unseen then, and reappear later.
 //! - `ConditionFailed` and `Unfit` need a base that stays. A majority has it in its rows, or
 //!   accepts it again under this ballot and then stores it. An operation that has sent an accept
 //!   needs the latter, which also ends that accept. An expired value needs the latter, because rows
@@ -194,10 +202,13 @@ impl ProposerMachine {
         if self.ballots == 0 {
             self.written = next.hlc;
         }
-        (self.next, self.is_kept) = (next, false);
+        self.next = next;
+        self.is_kept = false;
         self.ballots += 1;
         self.current = None;
         self.ballot = ballot;
+
+        // Ask the home replicas for a promise. Fallbacks never vote, since majorities must overlap.
         let mut replies = Replies::new(Arc::clone(&self.placement));
         let to = replies.start(reachability);
         self.round = ProposerPhase::Prepare(replies);
@@ -219,9 +230,12 @@ impl ProposerMachine {
         now: MedianTime,
         reachability: ReachabilityOf<'_>,
     ) -> ProposerStep {
+        // Remember the highest competing ballot, which a retry has to exceed.
         if let Ok(ReplicaReply::Preempted { promised }) = &reply {
             self.preempted_by = self.preempted_by.max(Some(*promised));
         }
+
+        // Count the reply toward the current round.
         let (state, needs_slow_replica) = match &mut self.round {
             ProposerPhase::Prepare(replies) => {
                 let promise = match reply {
@@ -240,6 +254,7 @@ impl ProposerMachine {
                     other => Reply::failed(&other),
                 };
                 replies.on_reply(from, accepted);
+                // An accept that every replica rejects can never take effect, so it is forgotten.
                 match replies.is_rejected_by_all() {
                     None => return ProposerStep::Wait,
                     Some(true) => drop(self.sent.pop_if(|sent| sent.ballot == self.ballot)),
@@ -250,6 +265,8 @@ impl ProposerMachine {
             }
             ProposerPhase::Idle | ProposerPhase::Write { .. } => return ProposerStep::Wait,
         };
+
+        // A majority of promises leads to the accept round, and a majority of accepts to the write.
         match state {
             // A higher ballot at the fast replicas is quicker than the reply of the slow one.
             QuorumState::Waiting if needs_slow_replica && self.preempted_by > Some(self.ballot) => {
@@ -304,7 +321,8 @@ impl ProposerMachine {
     /// Returns [`Verdict::Unknown`] after an accept that may still decide the operation,
     /// [`Verdict::Conflict`] if the last ballot was preempted, else [`Verdict::Unavailable`].
     fn verdict_now(&self, index: usize) -> Verdict {
-        let (required, (acked, failed)) = (self.required(), self.last_replies());
+        let required = self.required();
+        let (acked, failed) = self.last_replies();
         if self.may_have_written(index) {
             Verdict::Unknown { required, acked, failed }
         } else if self.preempted_by >= Some(self.ballot) {
@@ -326,23 +344,29 @@ impl ProposerMachine {
 
     // ------------------------------------------------------------------------------------- judging
 
-    /// Judges the conditions after a majority has promised.
+    /// Decides what to propose, once a majority has promised.
     fn judge(&mut self, now: MedianTime, reachability: ReachabilityOf<'_>) -> ProposerStep {
         let ProposerPhase::Prepare(replies) =
             std::mem::replace(&mut self.round, ProposerPhase::Idle)
         else {
             return ProposerStep::Wait;
         };
+
+        // 1. Work out the current state of the key from the promises.
         let state = PromisedState::of(&replies, now.earlier);
         if self.is_outdated(&state) {
             return self.next_ballot();
         }
+
+        // 2. If an earlier ballot of ours left this state, finish it rather than apply it twice.
         if let Some(verdicts) = self.found_again(&state) {
             return self.accept_again(&state, verdicts, reachability);
         }
         if self.is_preempted(&state) {
             return self.next_ballot();
         }
+
+        // 3. Evaluate the conditions, and apply the operations whose conditions hold.
         let decision = self.decide(&state, now);
         if decision.verdicts.iter().all(|verdict| matches!(verdict, Verdict::Unknown { .. })) {
             return ProposerStep::Done(decision.verdicts);
@@ -351,6 +375,8 @@ impl ProposerMachine {
         if !self.needs_accept(&state, &decision) {
             return self.settle(&state, decision.verdicts);
         }
+
+        // 4. Ask the replicas to accept the resulting state.
         let Decision { current, has_written, recent, verdicts } = decision;
         // A base keeps the ID of the accept that made it, whose state machine may still look for
         // it. Under a new ID, a rejection accepted again could pass for an applied write.
@@ -400,12 +426,13 @@ impl ProposerMachine {
         reachability: ReachabilityOf<'_>,
     ) -> ProposerStep {
         let op = state.accepted.map_or(NO_OPERATION, |a| a.op);
-        let (record, recent) = (state.base().cloned(), state.recent().clone());
+        let record = state.base().cloned();
+        let recent = state.recent().clone();
         let accepted = Accepted { ballot: self.ballot, op, record, recent };
         self.accept(accepted, false, verdicts, reachability)
     }
 
-    /// `is_new`: this ballot made the record.
+    /// Starts the accept round. `is_new` says whether this ballot created the record.
     fn accept(
         &mut self,
         accepted: Accepted,
@@ -419,7 +446,8 @@ impl ProposerMachine {
             let made = is_new.then(|| (accepted.op, accepted.version()));
             self.sent.push(SentAccept { ballot: self.ballot, made, verdicts: verdicts.clone() });
         }
-        let (key, accepted) = (self.key.clone(), Box::new(accepted));
+        let key = self.key.clone();
+        let accepted = Box::new(accepted);
         let request = ReplicaRequest::Accept { key, accepted: accepted.clone(), next: self.next };
         self.round = ProposerPhase::Accept { replies, accepted, verdicts };
         self.send_or_fail(to, request)
@@ -429,7 +457,8 @@ impl ProposerMachine {
     fn on_chosen(&mut self, reachability: ReachabilityOf<'_>) -> ProposerStep {
         match &self.round {
             ProposerPhase::Accept { accepted, .. } if !accepted.recent.overflow().is_empty() => {
-                let (key, results) = (self.key.clone(), accepted.recent.overflow().to_vec());
+                let key = self.key.clone();
+                let results = accepted.recent.overflow().to_vec();
                 let to = Replies::<()>::new(Arc::clone(&self.placement)).start(reachability);
                 ProposerStep::Remember { to, request: ReplicaRequest::Remember { key, results } }
             }
@@ -472,6 +501,7 @@ impl ProposerMachine {
         self.next_ballot()
     }
 
+    /// Backs off before a retry, so that competing proposers do not keep preempting each other.
     fn next_ballot(&mut self) -> ProposerStep {
         self.round = ProposerPhase::Idle;
         if self.ballots >= BALLOTS_MAX && !self.may_have_written_any() {

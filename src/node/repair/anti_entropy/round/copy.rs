@@ -88,7 +88,8 @@ impl Round<'_> {
             for index in &left {
                 let (key, record) = window[*index].clone();
                 self.task.progress.carried((key.as_bytes().len() + record.content_bytes()) as u64);
-                let (epoch, request) = (self.ring.epoch(), ReplicaRequest::Write { key, record });
+                let epoch = self.ring.epoch();
+                let request = ReplicaRequest::Write { key, record };
                 let call = ReplicaCall {
                     epoch,
                     request,
@@ -98,7 +99,8 @@ impl Round<'_> {
                 };
                 self.this.parts.peers.send(to, call, replies.reply_to(*index as u64));
             }
-            let (mut retry, mut below) = (Vec::new(), Vec::new());
+            let mut retry = Vec::new();
+            let mut below = Vec::new();
             for _ in 0..left.len() {
                 let (index, reply) = replies.next().await;
                 let fate = fate(reply)?;

@@ -1,4 +1,9 @@
-//! One round with one peer: descend the hash trees, list the differences, copy the records.
+//! One round of anti-entropy with one peer.
+//!
+//! The round first descends both Merkle trees to find the leaves that differ (`descend`). It then
+//! *settles* those leaves: the two nodes compare the versions in them, and each sends the records
+//! that the other lacks (`exchange`). For example, if n1 has a newer `a` and n2 a newer `b`, one
+//! round repairs both keys, whichever node started it.
 
 mod copy;
 
@@ -108,11 +113,15 @@ impl AntiEntropy {
 impl Round<'_> {
     async fn run(mut self) -> Result<PairConvergence, RoundError> {
         let up_to_ms = self.this.parts.clock.wall_ms().saturating_sub(IN_FLIGHT_MS);
+
+        // 1. Find where the replicas differ. A deep comparison does not trust the hashes.
         let leaves = match self.task.depth {
             CompareDepth::Deep => self.slots.iter().map(Span::of_slot).collect(),
             CompareDepth::Chunks => self.differing_parts(vec![Span::ALL]).await?,
             CompareDepth::Keys => self.descend().await?,
         };
+
+        // 2. Settle the differing leaves, unless the caller only asked which chunks differ.
         if self.task.depth == CompareDepth::Chunks {
             leaves.iter().for_each(|chunk| self.unsettled[usize::from(chunk.bits())] = true);
         } else {
@@ -123,13 +132,15 @@ impl Round<'_> {
             self.settle_all(&slots).await?;
             self.settle_uncounted(uncounted).await?;
         }
+
+        // 3. Report what was found.
         self.names.sort();
         let scrubbed_ms = self.this.scrubbed_ms.load(Ordering::Relaxed);
         let chunks = self.chunk_states(up_to_ms);
         Ok(PairConvergence { chunks, keys: self.names, differing: self.differing, scrubbed_ms })
     }
 
-    /// Returns the leaves that differ.
+    /// Descends from the root, one level at a time, and returns the leaves that differ.
     async fn descend(&mut self) -> Result<Vec<Span>, RoundError> {
         let mut spans = vec![Span::ALL];
         while spans.first().is_some_and(|span| span.digits() < Span::DIGITS_MAX) {
@@ -142,6 +153,7 @@ impl Round<'_> {
     async fn differing_parts(&mut self, spans: Vec<Span>) -> Result<Vec<Span>, RoundError> {
         let mut differing = Vec::new();
         for spans in spans.chunks(CHUNK_HASH_SPANS_MAX) {
+            // Ask for the digests of the peer, leaving out the slots that we cannot sum right now.
             let store = &*self.this.parts.store;
             let tree = HashTreeSnapshot::of(store);
             let unsummed = self.slots.iter().filter(|slot| tree.slot(*slot).is_none());
@@ -161,6 +173,7 @@ impl Round<'_> {
                 .iter()
                 .filter(|s| theirs.left_out.contains(*s))
                 .for_each(|slot| self.unknown.insert(slot));
+            // Compute our own digests over the same slots, and compare.
             let known = self.slots.iter().filter(|slot| !self.unknown.contains(*slot)).collect();
             let ours = hashtree::digests(&HashTreeSnapshot::of(store), &known, spans);
             differing.extend(hashtree::differing(spans, &ours, &theirs.digests));
@@ -268,6 +281,8 @@ impl Round<'_> {
         held: &[(LeafEntry, Key)],
         suspects: Vec<Key>,
     ) -> Result<usize, RoundError> {
+        // Send our list of versions. The peer replies with its newer records, and with the tokens
+        // of those that it wants from us.
         let request = PeerRequest::FetchRange(LeafComparison {
             epoch: self.ring.epoch(),
             slot,
@@ -287,6 +302,8 @@ impl Round<'_> {
         let wanted = keys_of(held, &wanted);
         self.pace.peer_serves = serving;
         self.pace.rest().await;
+
+        // A dry run only names the keys.
         if !self.task.repair {
             self.record_differing_keys(slot, wanted.into_iter().chain(names).chain(suspects));
             return Ok(leaves.len());
@@ -297,6 +314,8 @@ impl Round<'_> {
         self.task.progress.found(differing);
         // Records come in token order: all leaves before the last record's are complete.
         let last = records.last().map(|(key, _)| Leaf::of(self.ring.token(key)));
+
+        // Repair in both directions.
         let taken = self.store_records(slot, leaves, records).await?;
         self.send_records(slot, wanted).await?;
         let settled = match last {
