@@ -2,7 +2,7 @@
 //! two benchmarks takes a minute or two.
 //!
 //! - `shapes` compares layouts of the record table, in plain SQL.
-//!   docs/decisions/0001-record-table.md uses its results.
+//!   docs/internals/09-storage.md uses its results.
 //! - `store` sends requests to the real store through its port. The number of pending requests is
 //!   fixed.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]

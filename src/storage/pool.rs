@@ -2,7 +2,7 @@
 //!
 //! One thread takes connections from `deadpool-sqlite` and starts the reads in the order of their
 //! arrival. They run on the blocking threads of a runtime that this thread owns. See
-//! docs/decisions/0021-long-reads.md.
+//! docs/internals/09-storage.md.
 //!
 //! Invariants:
 //! - A read opens its snapshot after it was submitted. So it sees every write that was

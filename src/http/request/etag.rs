@@ -40,7 +40,7 @@ const CODINGS: &[&str] = &["gzip", "br", "zstd", "deflate"];
 /// Returns the tags in all lines of a header such as `If-Match`, or `None` without such a header. A
 /// tag that is not a version matches nothing and is left out. Weak tags count as strong ones. A
 /// proxy that compresses makes tags weak, but a version still identifies exactly one value
-/// (decision 19).
+/// (docs/internals/around-the-core.md).
 ///
 /// # Errors
 /// A problem of the kind `bad-request` if the header

@@ -33,7 +33,7 @@ pub(crate) enum Role {
     Checkpointer,
 }
 
-/// The size of a database page, in bytes. Chosen by docs/decisions/0001-record-table.md.
+/// The size of a database page, in bytes. See docs/internals/09-storage.md.
 pub(crate) const PAGE_BYTES: u64 = 4096;
 /// The page cache of a connection, in KiB. The operating system caches the rest.
 const CACHE_KIB: i64 = 2048;

@@ -2,7 +2,7 @@
 //!
 //! SQLite keeps a list of its free pages. The leaves of that list "contain no information", and it
 //! does not read them (its file format, section 1.5). So they may become holes in the file. No page
-//! moves, and writes cost no more. See docs/decisions/0028-room-on-the-disk.md.
+//! moves, and writes cost no more. See docs/internals/09-storage.md.
 //!
 //! Invariants:
 //! - The list is read from the file only while the file has all commits, and no reader has an older

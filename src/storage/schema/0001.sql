@@ -1,7 +1,7 @@
 -- 1: records, hints, floors, facts.
 --
 -- A record lies in order of (slot, key), so that a slot is one contiguous range. Small values lie in the row; large
--- ones would spill out of its page, so they have a table of their own (docs/decisions/0001-record-table.md).
+-- ones would spill out of its page, so they have a table of their own (docs/internals/09-storage.md).
 -- Columns of 64 unsigned bits are stored as the signed integer of the same bits.
 -- A row is verified by its checksum, which covers key and record; `value` and `large` both NULL is a tombstone.
 

@@ -19,7 +19,7 @@ use rusqlite::{
 use crate::tables::slot_count::RowSize;
 
 /// Key, content type and value are stored in the row itself up to this many bytes together. A
-/// larger value has its own row in `large_values`. Chosen by docs/decisions/0001-record-table.md.
+/// larger value has its own row in `large_values`. See docs/internals/09-storage.md.
 pub(crate) const INLINE_BYTES_MAX: usize = 512;
 
 /// Selects the columns that [`LoadedRow::of`] reads, with `$large` as the large value. The rest of

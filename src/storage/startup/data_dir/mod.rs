@@ -20,7 +20,7 @@
 //! - An instance never starts if its database or log is lost or damaged. It would forget its
 //!   promises and its clock reservation, and issue timestamps twice. Instead, the rest is set
 //!   aside, and a *new* instance transfers the slots before it serves them
-//!   (docs/design/damaged-databases.md). Without other members, the start fails.
+//!   (docs/internals/recovery.md). Without other members, the start fails.
 //! - A log is never used with another database: it is set aside before a new database is created.
 
 use std::fs::{self, File, OpenOptions, Permissions, TryLockError};
