@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - A proposal is in at most one message, and never waits for another link.
-//! - Proposals have their own limits, so they take no room from requests to the replica.
+//! - Proposals have their own limits, so they take no capacity from requests to the replica.
 //! - If the caller stops waiting, a queued proposal is removed, and the peer is told of a sent one.
 
 use std::collections::BTreeMap;

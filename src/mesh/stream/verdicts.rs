@@ -38,9 +38,9 @@ impl ServedProposals {
     /// Takes the proposals of an admitted message. They wait for [`Self::start`].
     pub(super) fn receive(&mut self, from: &Header, proposals: Vec<proto::Forward>) {
         for proto::Forward { id, request } in proposals {
-            let has_room = self.arrived.len() + self.running.len() < self.count_max;
+            let has_capacity = self.arrived.len() + self.running.len() < self.count_max;
             match forward::read_request(request) {
-                Ok(request) if has_room && size_on_stream(&request).is_some() => {
+                Ok(request) if has_capacity && size_on_stream(&request).is_some() => {
                     self.arrived.push((id, *from, request));
                 }
                 Ok(_) => self.verdicts.push(forward::reply(id, Err(PeerError::Overloaded))),

@@ -6,7 +6,7 @@ use a3_types::Verdict;
 use super::propose::{TWO, call_two, peers_with_two, propose, proposed, spawn_call_two};
 use super::*;
 
-fn with_room_for(proposals_in_flight_max: usize) -> Options {
+fn with_capacity_for(proposals_in_flight_max: usize) -> Options {
     Options { proposals_in_flight_max, ..Options::default() }
 }
 
@@ -24,11 +24,11 @@ struct LinkedNodes {
     peers: Arc<MeshPeers>,
 }
 
-async fn linked(sender_room: usize, receiver_room: usize) -> (LinkedNodes, Listening) {
+async fn linked(sender_capacity: usize, receiver_capacity: usize) -> (LinkedNodes, Listening) {
     let (one, two) = (Node::new(1, 9), Node::new(2, 9));
     *two.call_result.lock() = Ok(proposed(Verdict::Conflict));
-    let listening = Listening::with(&two, None, with_room_for(receiver_room));
-    let peers = peers_with_two(&one, &listening.text(), with_room_for(sender_room));
+    let listening = Listening::with(&two, None, with_capacity_for(receiver_capacity));
+    let peers = peers_with_two(&one, &listening.text(), with_capacity_for(sender_capacity));
     read_from_two(&peers).await;
     (LinkedNodes { _one: one, two, peers }, listening)
 }
@@ -48,8 +48,8 @@ async fn verdicts_and_errors_return_unchanged() {
 /// Only the stream has these limits, so the refusal also shows that proposals take it.
 #[tokio::test]
 async fn flood_of_proposals_leaves_requests_and_calls_free() {
-    for (sender_room, receiver_room) in [(8, 100), (100, 8)] {
-        let (nodes, _listening) = linked(sender_room, receiver_room).await;
+    for (sender_capacity, receiver_capacity) in [(8, 100), (100, 8)] {
+        let (nodes, _listening) = linked(sender_capacity, receiver_capacity).await;
         let LinkedNodes { two, peers, .. } = &nodes;
         two.mute.store(true, Ordering::SeqCst);
         let _waiting: Vec<_> = (0..8).map(|_| spawn_call_two(peers, propose(3))).collect();
@@ -85,7 +85,7 @@ async fn lost_link_loses_proposal_without_retry() {
 }
 
 #[tokio::test]
-async fn abandoned_proposal_frees_its_room_at_both_ends() {
+async fn abandoned_proposal_frees_its_capacity_at_both_ends() {
     let (nodes, _listening) = linked(1, 1).await;
     let LinkedNodes { two, peers, .. } = &nodes;
     two.mute.store(true, Ordering::SeqCst);

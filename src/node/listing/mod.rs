@@ -41,7 +41,7 @@ const TIMEOUT_MIN: Duration = Duration::from_millis(250);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListingFailure {
     pub kind: FailureKind,
-    /// The unavailable slots. If there are none, `Unavailable` means that the page got no turn.
+    /// The unavailable slots. If there are none, `Unavailable` means that the page got no permit.
     pub slots: SlotSet,
     /// The nodes that did not reply, and why.
     pub failed: Vec<(NodeNum, String)>,
@@ -139,14 +139,16 @@ impl Lister {
         let read =
             |deadline| self.coordinator.read(Get { key: key.clone(), level, deadline, purpose });
         let is_damaged = |(_, why): &(_, _)| *why == ReplyError::Refused(Refusal::Damaged);
-        let outline = match self.coordinator.crowding.read(read, deadline, || deadline).await {
+        let outline = match self.coordinator.backpressure.read(read, deadline, || deadline).await {
             Ok(found) => {
                 page.strict &= found.strict;
                 page.covered &= self.coverage_of(&key, &found) >= Coverage::Covered;
                 let Some(record) = found.record.filter(|_| found.live) else { return Ok(()) };
                 Some(RecordInfo::of(&record, true))
             }
-            Err(failure) if !failure.is_crowded(0) && failure.failed.iter().any(is_damaged) => None,
+            Err(failure) if !failure.is_overloaded(0) && failure.failed.iter().any(is_damaged) => {
+                None
+            }
             Err(failure) => return Err(failure),
         };
         page.items.push(ListedKey { key, outline });

@@ -24,7 +24,7 @@ const CAUSES: [&str; Degradation::ALL.len()] = {
 };
 
 metrics::table! {
-    SICK: Gauge = "a3_node_sick",
+    DEGRADED: Gauge = "a3_node_sick",
         "Whether this node has this sickness (1) or not (0). It is `slow` if most other members say so.",
         cause: &CAUSES;
     ROUND_TRIP: Gauge = "a3_peer_round_trip_seconds",
@@ -37,7 +37,7 @@ metrics::table! {
 pub(crate) async fn run(parts: NodeParts) {
     let started = Instant::now();
     let mut diagnosis = Diagnosis::default();
-    let own = Degradation::ALL.map(|s| (s, metrics::gauge(SICK, &[("cause", s.as_str())])));
+    let own = Degradation::ALL.map(|s| (s, metrics::gauge(DEGRADED, &[("cause", s.as_str())])));
     let mut of_peers: BTreeMap<NodeNum, [Gauge; 2]> = BTreeMap::new();
     loop {
         sleep(EVERY).await;

@@ -41,7 +41,7 @@ pub(super) struct WatchMemory {
 /// The readers of one client.
 struct Line {
     /// Only its holder waits for the memory of all clients, so that clients take turns.
-    turn: tokio::sync::Mutex<()>,
+    permit: tokio::sync::Mutex<()>,
     share: Arc<Semaphore>,
 }
 
@@ -107,7 +107,7 @@ impl WatchMemory {
     ) -> Option<ReaderMemory> {
         let bytes = u32::try_from(self.reader_bytes(members)).ok()?;
         let (line, _waiting) = (self.line((client.to_owned(), resumes)), self.waiting.enter());
-        let _turn = line.turn.lock().await;
+        let _permit = line.permit.lock().await;
         Some(ReaderMemory {
             share: Arc::clone(&line.share).acquire_many_owned(bytes).await.ok()?,
             fixed: Arc::clone(&self.readers).acquire_many_owned(bytes).await.ok()?,
@@ -120,7 +120,7 @@ impl WatchMemory {
         let mut lines = self.lines.lock();
         lines.get(&name).and_then(Weak::upgrade).unwrap_or_else(|| {
             let share = Arc::new(Semaphore::new(self.share_bytes()));
-            let line = Arc::new(Line { turn: tokio::sync::Mutex::default(), share });
+            let line = Arc::new(Line { permit: tokio::sync::Mutex::default(), share });
             lines.retain(|_, line| line.strong_count() > 0);
             lines.insert(name, Arc::downgrade(&line));
             line

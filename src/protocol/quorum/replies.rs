@@ -33,7 +33,7 @@ impl<T> Reply<T> {
         matches!(self, Reply::Silent | Reply::Hung)
     }
 
-    /// Whether the replica, or the link to it, had no room for the request.
+    /// Whether the replica, or the link to it, had no capacity for the request.
     pub(super) fn is_overloaded(&self) -> bool {
         matches!(
             self,
@@ -48,7 +48,7 @@ impl<T> Reply<T> {
     }
 
     /// Whether the key's prefix has reached its watermark. The replica then gets no hint: that state
-    /// lasts, so its hints would take the room of all other hints.
+    /// lasts, so its hints would take the space of all other hints.
     pub(super) fn is_prefix_full(&self) -> bool {
         matches!(self, Reply::Failed(ReplyError::Refused(Refusal::PrefixFull)))
     }

@@ -125,8 +125,8 @@ impl Marks {
 
     /// Returns the entry of an instance, unless there is no room for another one.
     fn peer(&mut self, instance: InstanceId) -> Option<&mut PeerMark> {
-        let has_room = self.peers.len() < INSTANCES_MAX || self.peers.contains_key(&instance);
-        has_room.then(|| self.peers.entry(instance).or_default())
+        let has_capacity = self.peers.len() < INSTANCES_MAX || self.peers.contains_key(&instance);
+        has_capacity.then(|| self.peers.entry(instance).or_default())
     }
 
     /// Whether the memory of that instance was compared since the start.

@@ -169,7 +169,7 @@ impl ConditionalWrites {
 }
 
 /// Leaves a large value out of a verdict for another node. Few clients want it, and the reply to
-/// each loser of a crowd would be a copy of it.
+/// each loser of a race would be a copy of it.
 fn without_large_value(verdict: Verdict) -> Verdict {
     match verdict {
         Verdict::ConditionFailed { current: Some(record) }

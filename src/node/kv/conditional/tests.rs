@@ -379,12 +379,12 @@ async fn writes_and_reads_wait_for_overloaded_replicas() {
         get.deadline,
         || get.deadline,
     );
-    let making_room = async {
+    let making_capacity = async {
         sleep(Duration::from_millis(250)).await;
         set_all(Mode::Up);
     };
     let (written, found, ()) =
-        tokio::join!(world.put(2, is(first.version), "c"), read, making_room);
+        tokio::join!(world.put(2, is(first.version), "c"), read, making_capacity);
     assert!(written.is_ok() && found.unwrap().live);
     assert_eq!(world.read(1).await.as_deref(), Some("c"));
 }

@@ -201,7 +201,7 @@ async fn drive<'a, E>(
         if ended && in_flight.futures.is_empty() {
             return stop.map_or(Ok(()), Err);
         }
-        let accepts = !ended && in_flight.has_room();
+        let accepts = !ended && in_flight.has_capacity();
         tokio::select! {
             biased;
             Some((line, result)) = in_flight.futures.next() => {
@@ -247,7 +247,7 @@ struct LinesInFlight<'a, W> {
 }
 
 impl<'a, W: Fn(ImportLine) -> BoxFuture<'a, FinishedLine>> LinesInFlight<'a, W> {
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         self.futures.len() < KEYS_AT_ONCE
             && self.line_count < LINES_HELD_MAX
             && self.bytes < BYTES_HELD_MAX

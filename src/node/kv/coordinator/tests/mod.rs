@@ -260,7 +260,7 @@ async fn operation_times_out_when_its_requests_fail_at_the_deadline() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_large_write_waits_for_room_at_its_replicas() {
+async fn only_a_large_write_waits_for_capacity_at_its_replicas() {
     let w = world(3, 3);
     let (key, large) = (w.key(1), &*"v".repeat(SMALL_VALUE_BYTES_MAX + 1).leak());
     let pauses_before_failure = async |value, level| {
@@ -274,11 +274,11 @@ async fn only_a_large_write_waits_for_room_at_its_replicas() {
     assert!(pauses_before_failure(large, Level::All).await <= 1, "room would not be enough");
     assert_eq!(pauses_before_failure(large, Level::Quorum).await, 9, "until the deadline");
 
-    let making_room = async {
+    let making_capacity = async {
         tokio::time::sleep(Duration::from_millis(250)).await;
         w.net.set(2, Mode::Up);
     };
-    let receipt = tokio::join!(w.put(&key, large, Level::Quorum), making_room).0.unwrap();
+    let receipt = tokio::join!(w.put(&key, large, Level::Quorum), making_capacity).0.unwrap();
     assert_eq!(receipt.acked, [NodeNum(1), NodeNum(2)]);
     for node in [1, 2] {
         assert_eq!(w.on(node, &key).unwrap().version, receipt.version);
