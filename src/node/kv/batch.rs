@@ -82,7 +82,8 @@ impl Node {
                     self.execute_operation(operation, deadline, &bytes_read, &reserve_memory).await,
                 );
                 let sequence = leading_sequence(operations.as_slice());
-                if sequence.len() > 1
+                let has_failed = matches!(results.last(), Some(Err(NotExecuted::Failed(f))) if !f.kind.is_answer());
+if sequence.len() > 1 && !has_failed
                     && Instant::now() < deadline
                     && self.check_joined(Level::Linearizable).is_ok()
                 {

@@ -102,6 +102,12 @@ def far_batch(_options: argparse.Namespace) -> None:
         receipts = pool.map(lambda node: batch(node, additions, timeout="8s"), cluster.nodes)
         sums = [[int(str(receipt["value"])) for receipt in of_node] for of_node in receipts]
         check(all(one == sorted(one) for one in sums) and cluster.nodes[0].ask("GET", path_of("n")).body == b"300", "all 300 count")
+        first, second, _ = cluster.nodes[0].ask("GET", "/cluster/placement?key=n").json()["home_replicas"]
+        proposer, other = (cluster.nodes[int(name[1:]) - 1] for name in (first, second))
+        running = pool.submit(batch, other, [{**one, "idempotency_key": str(n)} for n, one in enumerate(additions)], timeout="30s")
+        wait_until("a sequence has begun", lambda: int(proposer.get("n", consistency="one").body) > 301, 30, every=0.005)
+        proposer.kill()
+        check([int(str(one["value"])) for one in running.result()] == list(range(301, 401)), "a batch survives its proposer")
 
 
 def overdue(options: argparse.Namespace) -> None:

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use a3_ports::{Destination, PeerError, PeerReply, PeerRequest, ReadPart, ReplicaRequest, log};
-use a3_protocol::topology::ring::Placement;
+use a3_protocol::topology::ring::{Placement, Ring};
 use a3_types::limits::HUGE_VALUE_BYTES_MIN;
 use a3_types::{Features, Level, NodeNum, OpId, Proposal, ReplyError, Verdict};
 use tokio::time::{Instant, sleep, timeout};
@@ -29,7 +29,7 @@ pub(super) enum ForwardResult {
 }
 
 /// Whether the register has this result under the `Idempotency-Key`. It then holds for all attempts.
-fn is_recorded(verdict: &Verdict) -> bool {
+pub(super) fn is_recorded(verdict: &Verdict) -> bool {
     matches!(
         verdict,
         Verdict::Applied { .. }
@@ -37,6 +37,14 @@ fn is_recorded(verdict: &Verdict) -> bool {
             | Verdict::FailedBefore { .. }
             | Verdict::Unfit { .. }
     )
+}
+
+/// Whether a second proposer may get a proposal that the first may have executed.
+pub(super) fn may_retry(ring: &Ring, proposal: &Proposal) -> bool {
+    // With fewer replicas, another proposer would wait for the same node.
+    proposal.idempotency.is_some()
+        && ring.topology().features >= Features::RESULTS_BY_TIME
+        && ring.placement(ring.token(&proposal.key).slot()).home_replicas().len() > 2
 }
 
 /// Returns the time that a proposer gets, so that its reply arrives before the deadline.
@@ -60,10 +68,7 @@ impl ConditionalWrites {
             return Ok((self.propose(proposal, deadline).await?, placement));
         }
         let replicas = placement.home_replicas();
-        // With fewer replicas, another proposer would wait for the same node.
-        let may_retry = proposal.idempotency.is_some()
-            && ring.topology().features >= Features::RESULTS_BY_TIME
-            && replicas.len() > 2;
+        let may_retry = may_retry(&ring, &proposal);
         let mut proposers = self.proposers(&replicas).into_iter();
         let mut lost = None;
         let result = loop {
@@ -145,7 +150,7 @@ impl ConditionalWrites {
 
     /// Waits for a slow proposer. A read shows whether the node is busy or hangs. If it hangs,
     /// later requests are forwarded to another node. So is this one, if it may be repeated.
-    async fn await_late(
+    pub(super) async fn await_late(
         &self,
         to: NodeNum,
         proposal: &Proposal,

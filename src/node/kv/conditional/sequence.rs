@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use a3_ports::{Destination, PeerError, PeerReply, PeerRequest};
 use a3_protocol::topology::ring::Ring;
-use a3_types::{Level, NodeNum, Proposal, ReplyError, Verdict};
-use tokio::time::Instant;
+use a3_types::{Level, NodeNum, OpId, Proposal, ReplyError, Verdict};
+use tokio::time::{Instant, timeout};
 
-use super::forward::proposer_timeout_ms;
+use super::forward::{is_recorded, may_retry, proposer_timeout_ms};
 use super::propose::{lost, required};
 use super::{ConditionalWrites, receipt_of, without_large_value};
 use crate::kv::request::{ConditionalPut, Failure, Receipt};
@@ -28,12 +28,14 @@ impl ConditionalWrites {
         let proposals: Vec<_> = puts.iter().map(|put| self.proposal_of(put.clone())).collect();
         let Some(ring) = self.ring_for_all(&proposals) else { return Vec::new() };
         let placement = ring.placement(ring.token(&proposals[0].key).slot());
-        let verdicts = match self.proposers(&placement.home_replicas()).first() {
+        let mut verdicts = match self.proposers(&placement.home_replicas()).first() {
             Some(&to) if to != self.parts.me => {
                 self.forward_sequence(to, &ring, proposals, deadline).await
             }
             _ => self.propose_sequence(proposals, deadline).await,
         };
+        // These wrote nothing. On their own, they can wait for an overloaded replica.
+        while verdicts.pop_if(|last| matches!(last, Verdict::Unavailable { .. })).is_some() {}
         let finish = |(verdict, put): (Verdict, &ConditionalPut)| {
             self.metrics.verdict(&verdict);
             let result = receipt_of(verdict, Arc::clone(placement));
@@ -68,7 +70,7 @@ impl ConditionalWrites {
     }
 
     async fn forward_sequence(
-        &self,
+        self: &Arc<Self>,
         to: NodeNum,
         ring: &Ring,
         proposals: Vec<Proposal>,
@@ -83,16 +85,45 @@ impl ConditionalWrites {
             wants_steps: false,
             followers: followers.to_vec(),
         };
-        match self.parts.peers.call(Destination::Member(to), request, deadline).await {
+        let may_retry = proposals.iter().all(|proposal| may_retry(ring, proposal));
+        let mut call = self.parts.peers.call(Destination::Member(to), request, deadline);
+        let reply = match timeout(self.parts.health.timeout(to), &mut call).await {
+            Ok(reply) => reply,
+            Err(_) => self.await_late(to, first, deadline, may_retry, call).await,
+        };
+        match reply {
             Ok(PeerReply::Proposed { verdict, followers, .. }) => {
                 [vec![*verdict], followers].concat()
             }
             Err(error) if !error.may_have_executed() => Vec::new(),
-            other => vec![
-                lost(ring, &first.key, to, other.err().unwrap_or(PeerError::Lost));
-                proposals.len()
-            ],
+            other => {
+                let unknown = lost(ring, &first.key, to, other.err().unwrap_or(PeerError::Lost));
+                let mut verdicts = if may_retry {
+                    self.retry_each(&proposals, deadline).await
+                } else {
+                    Vec::new()
+                };
+                verdicts.resize(proposals.len(), unknown);
+                verdicts
+            }
         }
+    }
+
+    /// Retries the proposals in order, for as long as their results hold for both attempts.
+    async fn retry_each(
+        self: &Arc<Self>,
+        proposals: &[Proposal],
+        deadline: Instant,
+    ) -> Vec<Verdict> {
+        let mut verdicts = Vec::new();
+        for proposal in proposals {
+            let retry = Proposal { op: OpId(self.parts.entropy.uuid()), ..proposal.clone() };
+            match Box::pin(self.verdict(retry, deadline)).await {
+                Ok((verdict, _)) if is_recorded(&verdict) => verdicts.push(verdict),
+                _ => break,
+            }
+        }
+        verdicts
     }
 
     async fn propose_sequence(
