@@ -105,9 +105,10 @@ impl Node {
         let health_view = self.parts.health.view();
         let of_reachable = |ability: fn(NodeNum, &ClusterHealthView) -> Ability| {
             let (reachable, health_view) = (&reachable, &health_view);
+            let ring = &ring;
             move |node| {
                 if reachable.contains(&node) {
-                    ability(node, health_view)
+                    ability(node, health_view).min(Ability::allowed(node, ring))
                 } else {
                     Ability::Nothing
                 }

@@ -30,6 +30,11 @@ impl Ability {
         }
     }
 
+    /// Returns the most that the topology lets a member do. One that joins or leaves takes no hints.
+    pub fn allowed(node: NodeNum, ring: &Ring) -> Self {
+        if ring.topology().transient_member() == Some(node) { Self::Writes } else { Self::Hints }
+    }
+
     /// Returns what a reachable member does in time. Nothing can be promised of a slow one.
     pub fn in_time(node: NodeNum, health_view: &ClusterHealthView) -> Self {
         if health_view.has(node, Degradation::Slow) {
@@ -88,7 +93,7 @@ impl StopCost {
     }
 }
 
-/// What a topology change would cost while members are down.
+/// What a topology change would cost while members are down or cannot write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ChangeCost {
     /// Slots that would lose a kind of request that they serve now.
@@ -98,19 +103,23 @@ pub struct ChangeCost {
 }
 
 impl ChangeCost {
-    pub fn of(before: &Ring, during: &Ring, down: &[NodeNum]) -> Self {
-        let ability = |node| if down.contains(&node) { Ability::Nothing } else { Ability::Hints };
+    pub fn of(before: &Ring, during: &Ring, ability: impl Fn(NodeNum) -> Ability) -> Self {
         let topology = during.topology();
-        let up = topology.members.iter().map(|m| m.node).filter(|n| !down.contains(n)).collect();
+        let members = topology.members.iter().map(|member| member.node);
+        let (down, up): (BTreeSet<_>, _) =
+            members.partition(|node| ability(*node) == Ability::Nothing);
+
         let gone = topology.leaving_member().filter(|node| down.contains(node));
-        let mut cost = Self::default();
+        let meanwhile = |node| ability(node).min(Ability::allowed(node, during));
+        let stops = |slot: &Slot| {
+            let old = before.placement(*slot);
+            let new = during.placement(*slot);
+            takes_writes(old, &ability) && !takes_writes(new, meanwhile)
+                || takes_conditions(old, &ability) && !takes_conditions(new, meanwhile)
+        };
+        let mut cost = Self { stopped_slots: Slot::all().filter(stops).count(), ..Self::default() };
         for slot in topology.moving_slots() {
-            let old = before.placement(slot);
             let new = during.placement(slot);
-            let stops_writes = takes_writes(old, ability) && !takes_writes(new, ability);
-            let stops_conditions =
-                takes_conditions(old, ability) && !takes_conditions(new, ability);
-            cost.stopped_slots += usize::from(stops_writes || stops_conditions);
 
             let lacks_sources = topology
                 .home_replicas(slot)
@@ -151,7 +160,18 @@ mod tests {
         ] {
             let before = Ring::new(Arc::new(founded(3, copies)));
             let during = Ring::new(Arc::new(begin(before.topology(), &request).unwrap()));
-            let cost = ChangeCost::of(&before, &during, &[n3]);
+            let cost_if =
+                |of_n3| {
+                    ChangeCost::of(&before, &during, |node| {
+                        if node == n3 { of_n3 } else { Ability::Hints }
+                    })
+                };
+            let cost = cost_if(Ability::Nothing);
+            assert_eq!(
+                cost_if(Ability::Reads).stopped_slots > 0,
+                stops,
+                "a full disk, {request:?}"
+            );
             assert_eq!(
                 (cost.stopped_slots > 0, cost.waits_for.contains(&n3)),
                 (stops, waits),

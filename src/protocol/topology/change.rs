@@ -48,7 +48,7 @@ pub enum InvalidChange {
     )]
     OnlyCopy(NodeNum),
     #[error(
-        "the change would stop requests in {slots} of 256 slots while members are down: start {down} first, or see a3 status"
+        "the change would stop requests in {slots} of 256 slots while members are down or cannot write: start {down} first or repair the disk, or see a3 status"
     )]
     StopsSlots { slots: usize, down: String },
     #[error(

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::{PeerError, PeerReply, PeerRequest, log};
-use a3_protocol::peers::service::ChangeCost;
+use a3_protocol::peers::service::{Ability, ChangeCost};
 use a3_protocol::quorum::Reachability;
 use a3_protocol::topology::bootstrap::list;
 use a3_protocol::topology::change::{self, InvalidChange, TopologyRequest};
@@ -220,13 +220,27 @@ impl ChangeDriver {
         };
         match self.cost(topology, &next).stopped_slots {
             0 => Ok(next),
-            slots => Err(InvalidChange::StopsSlots { slots, down: list(&down) }),
+            slots => {
+                let ability = self.abilities(topology);
+                let members = topology.members.iter().map(|member| member.node);
+                let unwell: Vec<_> =
+                    members.filter(|node| ability(*node) < Ability::Writes).collect();
+                Err(InvalidChange::StopsSlots { slots, down: list(&unwell) })
+            }
         }
     }
 
     fn cost(&self, before: &Topology, during: &Topology) -> ChangeCost {
         let ring = |topology: &Topology| Ring::new(Arc::new(topology.clone()));
-        ChangeCost::of(&ring(before), &ring(during), &self.members_down(before))
+        ChangeCost::of(&ring(before), &ring(during), self.abilities(before))
+    }
+
+    fn abilities(&self, topology: &Topology) -> impl Fn(NodeNum) -> Ability {
+        let down = self.members_down(topology);
+        let health_view = self.parts.health.view();
+        move |node| {
+            if down.contains(&node) { Ability::Nothing } else { Ability::of(node, &health_view) }
+        }
     }
 
     /// A few late replies do not make a member count, unless gossip suspects it too.
