@@ -379,11 +379,8 @@ impl PeerHandler for Node {
                         .check_recent(from.hlc.max(a3_types::Hlc::from_ms(from.wall_ms)))?;
                     let span = trace::span(trace.as_deref());
                     let trace = trace::within(&span, trace);
-                    let answer = self.conditional.answer(
-                        *proposal,
-                        followers,
-                        Duration::from_millis(timeout_ms),
-                    );
+                    let timeout = Duration::from_millis(timeout_ms);
+                    let answer = self.conditional.answer(*proposal, followers, timeout);
                     let recorder = wants_steps.then(|| trace::Recorder::new(self.parts.me));
                     trace::recorded(trace, recorder, answer).instrument(span).await
                 }
