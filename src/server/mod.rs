@@ -178,12 +178,8 @@ pub async fn serve(config: Config, dev: Option<DevHooks>) -> Result<Ended, Serve
     let service = http::service(node.clone(), &*entropy, &http_options, render);
     let rest =
         http::serve(http_listener, service, &http_options, stop_http.clone().cancelled_owned());
-    let mesh = mesh::serve(
-        mesh_listener,
-        handler.clone(),
-        mesh_options,
-        stop_mesh.clone().cancelled_owned(),
-    );
+    let mesh_stopped = stop_mesh.clone().cancelled_owned();
+    let mesh = mesh::serve(mesh_listener, handler.clone(), mesh_options, mesh_stopped);
     let upkeep = metrics::upkeep(recorder, node.clone(), store.clone(), config.data_dir.clone());
     spawn.spawn(Box::pin(upkeep));
 
