@@ -1,4 +1,4 @@
-//! The drivers: async code that sends requests and waits for replies. The folds in
+//! The drivers: async code that sends requests and waits for replies. The state machines in
 //! [`a3_protocol`] decide.
 //!
 //! [`Node`] connects the drivers. Clients use it through `service` and the views of `report`. Peers
@@ -379,11 +379,8 @@ impl PeerHandler for Node {
                         .check_recent(from.hlc.max(a3_types::Hlc::from_ms(from.wall_ms)))?;
                     let span = trace::span(trace.as_deref());
                     let trace = trace::within(&span, trace);
-                    let answer = self.conditional.answer(
-                        *proposal,
-                        followers,
-                        Duration::from_millis(timeout_ms),
-                    );
+                    let timeout = Duration::from_millis(timeout_ms);
+                    let answer = self.conditional.answer(*proposal, followers, timeout);
                     let recorder = wants_steps.then(|| trace::Recorder::new(self.parts.me));
                     trace::recorded(trace, recorder, answer).instrument(span).await
                 }

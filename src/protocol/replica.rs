@@ -1,4 +1,8 @@
-//! The rules of a replica: the effect of a request on a row, and on the hint for another node.
+//! The rule by which a replica stores records and hints: the last write wins.
+//!
+//! A replica keeps the record with the greatest version. Whether it receives version 6 and then 7,
+//! or 7, 6 and 7 again, it ends up with 7. Because order and duplicates do not matter, read repair,
+//! hinted handoff and anti-entropy can all resend a record as an ordinary write.
 //!
 //! The store loads the row, calls these functions and saves the result in the same transaction. It
 //! replies when the transaction is on disk.
@@ -54,19 +58,19 @@ pub enum HintRule {
     Full,
 }
 
-/// Returns what a `Hint` of this version does. `bytes` is its size. `room` is the space left for
-/// hints in bytes, with the space of the hint that it would replace.
+/// Returns what a `Hint` of this version does. `bytes` is its size. `space_left` is the space left
+/// for hints in bytes, with the space of the hint that it would replace.
 pub fn hint(
     kept: Option<(Version, bool)>,
     version: Version,
     counted: bool,
     bytes: u64,
-    room: u64,
+    space_left: u64,
 ) -> HintRule {
     match kept {
         Some((v, c)) if v >= version && counted && !c => HintRule::Promote,
         Some((v, _)) if v >= version => HintRule::Kept,
-        _ if bytes > room => HintRule::Full,
+        _ if bytes > space_left => HintRule::Full,
         _ => HintRule::Keep { counted: counted || kept.is_some_and(|(_, c)| c) },
     }
 }

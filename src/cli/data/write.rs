@@ -23,8 +23,8 @@ use crate::system::SystemEntropy;
 pub(super) struct WriteArgs {
     #[command(flatten)]
     pub(super) request: KeyRequestArgs,
-    /// Name of this write. If you send the write again with the same name, it is not repeated, and
-    /// the first result is returned. Updates and conditional writes get a random name by default.
+    /// Unique ID that makes the write safe to retry. A retry with the same ID returns the original
+    /// result instead of writing again. Updates and conditional writes get a random ID by default.
     #[arg(long, value_name = "KEY")]
     idempotency_key: Option<HeaderValue>,
     #[command(flatten)]
@@ -52,7 +52,7 @@ impl WriteArgs {
         headers.extend(name.clone().map(|name| (IDEMPOTENCY_KEY, name)));
         let is_strict = self.request.is_strict() || name.is_some();
         let of_write = |error: CliError| match name.as_ref().and_then(|name| name.to_str().ok()) {
-            Some(name) => error.of_write().of_named_write(name),
+            Some(name) => error.of_write().with_idempotency_key(name),
             None => error.of_write(),
         };
         let path = self.request.path(key, self.trace.parameters(parameter));

@@ -33,13 +33,12 @@ const PAIRS_SHOWN: usize = 6;
 
 /// Show the health of the cluster and its members.
 ///
-/// Exits with code 69 if a member is down, unreachable, not ready or sick.
+/// Exits with code 69 if a member is down, unreachable, not ready or degraded.
 ///
-/// STATE is the view of the node --host. `?` marks an unknown value.
+/// STATE shows each member as seen from --host. `?` marks an unknown value.
 ///
-/// With -o wide there are more columns. READY, UP, CLOCK, DISK and FREE come from each member
-/// itself. UP is the uptime, and CLOCK the difference to the other clocks. DISK is the size of the
-/// database, and FREE the free disk space. RTT is the round trip from the node --host.
+/// With -o wide, each member also reports its readiness (READY), uptime (UP), clock skew (CLOCK),
+/// database size (DISK) and free disk space (FREE). RTT is the round-trip time from --host.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Status {
     #[command(flatten)]
@@ -286,9 +285,9 @@ fn failures(report: &StatusReport) -> Vec<String> {
         members.filter(|(m, _)| !m.zone.as_deref().is_some_and(|z| dead_zones.contains(&z)));
     let dead_zones = dead_zones.iter().map(|zone| format!("zone {zone} is down or unreachable"));
     let mut problems: Vec<String> = dead_zones.chain(others.filter_map(of)).collect();
-    for sickness in &report.health.sick {
-        if !problems.iter().any(|problem| problem.contains(&sickness.text)) {
-            problems.push(sickness.text.clone());
+    for degradation in &report.health.sick {
+        if !problems.iter().any(|problem| problem.contains(&degradation.text)) {
+            problems.push(degradation.text.clone());
         }
     }
     if report.health.slots_unavailable > 0 {

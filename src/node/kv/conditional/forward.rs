@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use a3_ports::{Destination, PeerError, PeerReply, PeerRequest, ReadPart, ReplicaRequest, log};
-use a3_protocol::topology::ring::Placement;
+use a3_protocol::topology::ring::{Placement, Ring};
 use a3_types::limits::HUGE_VALUE_BYTES_MIN;
 use a3_types::{Features, Level, NodeNum, OpId, Proposal, ReplyError, Verdict};
 use tokio::time::{Instant, sleep, timeout};
@@ -29,7 +29,7 @@ pub(super) enum ForwardResult {
 }
 
 /// Whether the register has this result under the `Idempotency-Key`. It then holds for all attempts.
-fn is_recorded(verdict: &Verdict) -> bool {
+pub(super) fn is_recorded(verdict: &Verdict) -> bool {
     matches!(
         verdict,
         Verdict::Applied { .. }
@@ -37,6 +37,14 @@ fn is_recorded(verdict: &Verdict) -> bool {
             | Verdict::FailedBefore { .. }
             | Verdict::Unfit { .. }
     )
+}
+
+/// Whether a second proposer may get a proposal that the first may have executed.
+pub(super) fn may_retry(ring: &Ring, proposal: &Proposal) -> bool {
+    // With fewer replicas, another proposer would wait for the same node.
+    proposal.idempotency.is_some()
+        && ring.topology().features >= Features::RESULTS_BY_TIME
+        && ring.placement(ring.token(&proposal.key).slot()).home_replicas().len() > 2
 }
 
 /// Returns the time that a proposer gets, so that its reply arrives before the deadline.
@@ -60,22 +68,19 @@ impl ConditionalWrites {
             return Ok((self.propose(proposal, deadline).await?, placement));
         }
         let replicas = placement.home_replicas();
-        // With fewer replicas, another proposer would wait for the same node.
-        let may_repeat = proposal.idempotency.is_some()
-            && ring.topology().features >= Features::RESULTS_BY_TIME
-            && replicas.len() > 2;
+        let may_retry = may_retry(&ring, &proposal);
         let mut proposers = self.proposers(&replicas).into_iter();
         let mut lost = None;
         let result = loop {
             let Some(to) = proposers.next().filter(|to| *to != self.parts.me) else {
                 break Some(self.propose(proposal, deadline).await);
             };
-            match self.forward(to, &proposal, deadline, may_repeat && lost.is_none()).await {
+            match self.forward(to, &proposal, deadline, may_retry && lost.is_none()).await {
                 ForwardResult::Verdict(verdict) => break Some(Ok(verdict)),
                 ForwardResult::NotDone => {}
                 ForwardResult::Lost(error) => {
                     let is_second = lost.replace((to, ReplyError::Peer(error))).is_some();
-                    if is_second || !may_repeat || Instant::now() >= deadline {
+                    if is_second || !may_retry || Instant::now() >= deadline {
                         break None;
                     }
                     // Two proposers must not take each other's state for their own.
@@ -97,7 +102,7 @@ impl ConditionalWrites {
     pub(crate) fn proposers(&self, replicas: &[NodeNum]) -> Vec<NodeNum> {
         let mut live = replicas.to_vec();
         live.retain(|node| self.parts.health.is_reachable(*node));
-        self.parts.health.picture().order_for_proposals(&mut live, replicas.len());
+        self.parts.health.view().order_for_proposals(&mut live, replicas.len());
         if self.retired.load(Ordering::Relaxed) {
             live.retain(|node| *node != self.parts.me);
         }
@@ -109,7 +114,7 @@ impl ConditionalWrites {
         to: NodeNum,
         proposal: &Proposal,
         deadline: Instant,
-        may_repeat: bool,
+        may_retry: bool,
     ) -> ForwardResult {
         self.metrics.forwarded.increment(1);
         let timeout_ms = proposer_timeout_ms(deadline);
@@ -125,7 +130,7 @@ impl ConditionalWrites {
         let mut call = self.parts.peers.call(Destination::Member(to), request, deadline);
         let reply = match timeout(self.parts.health.timeout(to), &mut call).await {
             Ok(reply) => reply,
-            Err(_) => self.await_late(to, proposal, deadline, may_repeat, call).await,
+            Err(_) => self.await_late(to, proposal, deadline, may_retry, call).await,
         };
         if let Some((sent_us, recorder)) = recorded {
             steps::returned(&recorder, to, sent_us, &reply);
@@ -145,18 +150,19 @@ impl ConditionalWrites {
 
     /// Waits for a slow proposer. A read shows whether the node is busy or hangs. If it hangs,
     /// later requests are forwarded to another node. So is this one, if it may be repeated.
-    async fn await_late(
+    pub(super) async fn await_late(
         &self,
         to: NodeNum,
         proposal: &Proposal,
         deadline: Instant,
-        may_repeat: bool,
+        may_retry: bool,
         mut call: impl Future<Output = Result<PeerReply, PeerError>> + Unpin,
     ) -> Result<PeerReply, PeerError> {
         trace::note("probe", "the proposer takes long, and a read shows whether it hangs");
         let probe = || async {
             if let Ok(ring) = self.parts.ring_for(Level::Linearizable) {
-                let (key, part) = (proposal.key.clone(), ReadPart::Version);
+                let key = proposal.key.clone();
+                let part = ReadPart::Version;
                 let request = ReplicaRequest::Read { key, part, hints: false };
                 self.coordinator.ask(&[to], ring.epoch(), &request, deadline).next().await;
             }
@@ -167,7 +173,7 @@ impl ConditionalWrites {
                 biased;
                 reply = &mut call => return reply,
                 () = probe() => {}
-                () = sleep(patience), if may_repeat => return Err(PeerError::TimedOut),
+                () = sleep(patience), if may_retry => return Err(PeerError::TimedOut),
             }
             if let Ok(reply) = timeout(patience, &mut call).await {
                 return reply;

@@ -11,7 +11,7 @@
 use std::sync::Arc;
 
 use a3_ports::{ReadPart, ReplicaRequest};
-use a3_protocol::quorum::{Reachability, WriteFold, WriteState};
+use a3_protocol::quorum::{Reachability, WriteMachine, WriteState};
 use a3_protocol::topology::ring::{Placement, Ring};
 use a3_types::{Key, Level, NodeNum, ReplyError, Version};
 use tokio::time::Instant;
@@ -48,14 +48,16 @@ impl Coordinator {
         level: Level,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        let (clock, placement) = (&self.parts.clock, ring.placement(ring.token(key).slot()));
+        let clock = &self.parts.clock;
+        let placement = ring.placement(ring.token(key).slot());
         let skewed = |by_ms| Err(Failure::unsent(FailureKind::ClockSkew { by_ms }, level));
         let is_too_far =
             |by_ms: &i64| u64::try_from(*by_ms).is_ok_and(|ms| ms > clock.skew_max_ms());
         let members = || ring.topology().members.iter().map(|member| member.node);
         let is_connected =
             |node| self.parts.health.reachability(node) != Reachability::Disconnected;
-        let (mut round, mut replied) = (None, vec![self.parts.me]);
+        let mut round = None;
+        let mut replied = vec![self.parts.me];
         let mut pending: Vec<NodeNum> = members()
             .filter(|node| *node != self.parts.me && is_connected(*node))
             .filter(|node| clock.ahead_of_ms(*node).is_none())
@@ -81,7 +83,8 @@ impl Coordinator {
                 return disputed.map_or(Err(failure), skewed);
             }
             let round = round.get_or_insert_with(|| {
-                let (key, part) = (key.clone(), ReadPart::Version);
+                let key = key.clone();
+                let part = ReadPart::Version;
                 let request = ReplicaRequest::Read { key, part, hints: false };
                 self.ask(&pending, ring.epoch(), &request, deadline)
             });
@@ -111,11 +114,11 @@ impl Coordinator {
         level: Level,
         takes_part: impl Fn(NodeNum) -> bool,
     ) -> Option<Vec<(NodeNum, ReplyError)>> {
-        let mut fold = WriteFold::plain(Arc::clone(placement), level, Version::default());
-        fold.start(&|node| match takes_part(node) {
+        let mut machine = WriteMachine::plain(Arc::clone(placement), level, Version::default());
+        machine.start(&|node| match takes_part(node) {
             true => self.parts.health.reachability(node),
             false => Reachability::Disconnected,
         });
-        (fold.state() == WriteState::Failed).then(|| fold.failed())
+        (machine.state() == WriteState::Failed).then(|| machine.failed())
     }
 }

@@ -1,10 +1,17 @@
-//! Drives a write: creates its version, sends it, waits, restamps it if necessary, and reports what
-//! happened.
+//! The driver of a quorum write. The node that receives a request is its *coordinator*.
+//!
+//! For a PUT, the coordinator gives the value a version, looks up the replicas of the key, and
+//! sends them the record. It passes each reply to a [`WriteMachine`], which decides when W is
+//! reached and whether a fallback needs a hint. The client then gets a receipt, while
+//! `late_replies` keeps listening for the remaining replicas.
+//!
+//! A failed write is not rolled back. For example, if one of three replicas stores the record and
+//! the others time out, the outcome is `unknown`, because repair may still spread that copy.
 
 use std::sync::Arc;
 
 use a3_ports::{CallKind, PeerError, ReplicaReply};
-use a3_protocol::quorum::{WriteFold, WriteState, WriteToSend};
+use a3_protocol::quorum::{WriteMachine, WriteState, WriteToSend};
 use a3_protocol::topology::consensus;
 use a3_protocol::topology::ring::Ring;
 use a3_types::limits::{SMALL_VALUE_BYTES_MAX, transfer_time};
@@ -45,7 +52,8 @@ impl Coordinator {
         put: Put,
         sent: &mut Option<Record>,
     ) -> Result<Receipt, Failure> {
-        let (level, deletes) = (put.level, matches!(put.content, NewContent::Tombstone));
+        let level = put.level;
+        let deletes = matches!(put.content, NewContent::Tombstone);
         let began = self.begin();
         let result = self.write(put, sent).await;
         self.record_write(deletes, level, began, &result);
@@ -75,6 +83,9 @@ impl Coordinator {
     async fn write(&self, put: Put, sent: &mut Option<Record>) -> Result<Receipt, Failure> {
         let not_applied = |kind| Failure::unsent(kind, put.level).not_applied();
         let mut ring = self.parts.ring_for(put.level).map_err(Failure::not_applied)?;
+
+        // 1. Choose a version. The newest timestamp wins, so the clock must be plausible. A
+        //    linearizable write also asks a majority for the version that it has to exceed.
         self.check_clock(&ring, &put.key, put.level, put.deadline).await?;
         let mut before = PriorVersions::default();
         if put.level == Level::Linearizable {
@@ -86,19 +97,21 @@ impl Coordinator {
             .new_version(&ring, before.newest.hlc, put.deadline)
             .await
             .map_err(not_applied)?;
+
+        // 2. Find the replicas on the ring, and build the record.
         let placement = ring.placement(ring.token(&put.key).slot());
         let mut writing = self.late_replies.track(ActiveWrite {
-            fold: match put.level {
+            machine: match put.level {
                 Level::Linearizable => {
-                    WriteFold::ordered(Arc::clone(placement), version, before.live)
+                    WriteMachine::ordered(Arc::clone(placement), version, before.live)
                 }
-                level => WriteFold::plain(Arc::clone(placement), level, version),
+                level => WriteMachine::plain(Arc::clone(placement), level, version),
             },
             record: Record::seal(
                 &put.key,
                 version,
                 version.hlc,
-                put.content.written_at(|| self.parts.clock.middle().later),
+                put.content.written_at(|| self.parts.clock.median_time().later),
             ),
             key: put.key,
             kind: CallKind::Client,
@@ -113,11 +126,15 @@ impl Coordinator {
                 self.parts.me,
                 &writing.key,
                 &writing.record,
-                &writing.fold.replicas(),
+                &writing.machine.replicas(),
             );
         }
-        let asks = writing.fold.start(&self.asking());
+
+        // 3. Send the record, and wait for W acknowledgements.
+        let asks = writing.machine.start(&self.asking());
         let end = self.drive(&mut writing, asks).await;
+
+        // 4. Return a receipt, after another round if one is needed.
         let result = self.finish(&mut writing, ring, end).await;
         let failure =
             result.as_ref().err().filter(|failure| failure.outcome != Some(Outcome::NotApplied));
@@ -132,9 +149,12 @@ impl Coordinator {
         mut ring: Arc<Ring>,
         mut end: WriteEnd,
     ) -> Result<Receipt, Failure> {
-        let (level, mut turn) = (writing.fold.level(), None);
+        let level = writing.machine.level();
+        let mut permit = None;
         loop {
             match end {
+                WriteEnd::State(WriteState::Met) => return Ok(receipt(writing, level)),
+                // The topology has changed, so the key may have other replicas now.
                 WriteEnd::Stale(topology) => {
                     let older = ring;
                     ring = self
@@ -144,6 +164,7 @@ impl Coordinator {
                         .map_err(|f| self.failure(writing, f.kind))?;
                     end = self.write_again(writing, &older, &ring).await;
                 }
+                // A replica has a newer version. Retry once, with a timestamp above it.
                 WriteEnd::State(WriteState::Restamp { above }) => {
                     self.metrics.restamps.increment(1);
                     steps::restamp(&writing.inbox);
@@ -151,15 +172,14 @@ impl Coordinator {
                     let version = stamped.map_err(|kind| self.failure(writing, kind))?;
                     writing.record = writing.record.with_version(&writing.key, version);
                     writing.round += 1;
-                    let asks = writing.fold.restart(version, &self.asking());
+                    let asks = writing.machine.restart(version, &self.asking());
                     end = self.drive(writing, asks).await;
                 }
-                WriteEnd::State(WriteState::Met) => return Ok(receipt(writing, level)),
-                WriteEnd::State(_) if waits_for_room(writing) => {
-                    if !self.crowding.wait(&mut turn, writing.deadline).await {
+                WriteEnd::State(_) if waits_out_overload(writing) => {
+                    if !self.backpressure.wait(&mut permit, writing.deadline).await {
                         return Err(self.fail_write(writing, false));
                     }
-                    let asks = writing.fold.ask_overloaded_again();
+                    let asks = writing.machine.ask_overloaded_again();
                     end = self.drive(writing, asks).await;
                 }
                 WriteEnd::State(_) | WriteEnd::TimedOut => {
@@ -176,7 +196,7 @@ impl Coordinator {
         let slot = ring.token(&writing.key).slot();
         let placement = ring.placement(slot);
         let void = consensus::discounted_acks(older.topology(), ring.topology(), slot);
-        let asks = writing.fold.move_to(Arc::clone(placement), &void, &self.asking());
+        let asks = writing.machine.move_to(Arc::clone(placement), &void, &self.asking());
         self.drive(writing, asks).await
     }
 
@@ -187,7 +207,7 @@ impl Coordinator {
     /// No majority acknowledged the record in time. Some replicas may have it.
     pub(crate) async fn write_back(
         &self,
-        fold: WriteFold,
+        machine: WriteMachine,
         key: Key,
         record: Record,
         kind: CallKind,
@@ -195,7 +215,7 @@ impl Coordinator {
         deadline: Instant,
     ) -> Result<Vec<NodeNum>, Failure> {
         let writing = ActiveWrite {
-            fold,
+            machine,
             key,
             record,
             kind,
@@ -206,26 +226,27 @@ impl Coordinator {
             trace: trace::current(),
         };
         let mut writing = self.late_replies.track(writing);
-        let asks = writing.fold.start(&self.asking());
+        let asks = writing.machine.start(&self.asking());
         match self.drive(&mut writing, asks).await {
-            WriteEnd::State(WriteState::Met) => Ok(writing.fold.acked().collect()),
+            WriteEnd::State(WriteState::Met) => Ok(writing.machine.acked().collect()),
             WriteEnd::TimedOut => Err(self.failure(&writing, FailureKind::TimedOut)),
             WriteEnd::State(_) => Err(self.failure(&writing, FailureKind::Unavailable)),
             WriteEnd::Stale(topology) => {
                 // The caller starts again under the newer topology.
-                self.parts.adopt_for(topology, writing.fold.level(), deadline).await?;
+                self.parts.adopt_for(topology, writing.machine.level(), deadline).await?;
                 Err(self.failure(&writing, FailureKind::Unavailable))
             }
         }
     }
 
+    /// Feeds replies and timeouts to the state machine until it stops waiting.
     async fn drive(&self, writing: &mut ActiveWrite, asks: SmallVec<[WriteToSend; 4]>) -> WriteEnd {
-        self.trace_write(&writing.inbox, &writing.fold, &asks);
+        self.trace_write(&writing.inbox, &writing.machine, &asks);
         let mut flight = RequestsInFlight::default();
         self.send_write(writing, &mut flight, asks);
         let reachability = |n| self.parts.health.reachability(n);
         loop {
-            match writing.fold.state() {
+            match writing.machine.state() {
                 WriteState::Waiting => {}
                 state => return WriteEnd::State(state),
             }
@@ -235,7 +256,7 @@ impl Coordinator {
                         return WriteEnd::Stale(topology);
                     }
                     Arrival::Answer(tag, reply) => writing.on_answer(tag, &reply, &reachability),
-                    Arrival::Silence(silent) => writing.fold.on_silence(&silent, &reachability),
+                    Arrival::Silence(silent) => writing.machine.on_silence(&silent, &reachability),
                     Arrival::Deadline => return WriteEnd::TimedOut,
                 };
             self.send_write(writing, &mut flight, asks);
@@ -251,7 +272,8 @@ impl Coordinator {
         if asks.is_empty() {
             return;
         }
-        let (now, for_size) = (Instant::now(), transfer_time(writing.record.content_bytes()));
+        let now = Instant::now();
+        let for_size = transfer_time(writing.record.content_bytes());
         for ask in asks {
             let (to, target) = match ask {
                 WriteToSend::Write { to } => (to, None),
@@ -261,7 +283,7 @@ impl Coordinator {
                 }
             };
             flight.sent(to, now, self.parts.health.timeout(to) + for_size);
-            debug_log::sent(to, target, &writing.key, writing.fold.version());
+            debug_log::sent(to, target, &writing.key, writing.machine.version());
             writing.send(&*self.parts.peers, ask, Some(writing.deadline));
         }
     }
@@ -269,7 +291,7 @@ impl Coordinator {
     fn fail_write(&self, writing: &mut ActiveWrite, timed_out: bool) -> Failure {
         // A reply that has already arrived may make the outcome definite.
         self.late_replies.drain(writing);
-        let kind = match (timed_out, writing.fold.disks_full()) {
+        let kind = match (timed_out, writing.machine.disks_full()) {
             (_, true) => FailureKind::DiskFull,
             (true, false) => FailureKind::TimedOut,
             (false, false) => FailureKind::Unavailable,
@@ -284,37 +306,39 @@ impl Coordinator {
     }
 
     fn failure(&self, writing: &ActiveWrite, kind: FailureKind) -> Failure {
-        let fold = &writing.fold;
-        let outcome = match (fold.majority_acked(), fold.maybe_stored()) {
+        let machine = &writing.machine;
+        let outcome = match (machine.majority_acked(), machine.maybe_stored()) {
             (true, _) => Outcome::Applied,
             (false, true) => Outcome::Unknown,
             (false, false) => Outcome::NotApplied,
         };
-        let (acked, failed) = (fold.acked().collect(), fold.failed());
+        let acked = machine.acked().collect();
+        let failed = machine.failed();
         Failure {
             outcome: Some(outcome),
-            ..Failure::with_replies(kind, fold.level(), fold.placement(), acked, failed)
+            ..Failure::with_replies(kind, machine.level(), machine.placement(), acked, failed)
         }
     }
 }
 
 /// Whether a failed write is sent again. One large value can fill the link to a replica, so a full
-/// link is no sign of overload. A small write fails at once, because repeats would add to the load.
-fn waits_for_room(writing: &ActiveWrite) -> bool {
-    writing.record.content_bytes() > SMALL_VALUE_BYTES_MAX && writing.fold.lacks_only_room()
+/// link is no sign of overload. A small write fails at once, because retries would add to the load.
+fn waits_out_overload(writing: &ActiveWrite) -> bool {
+    writing.record.content_bytes() > SMALL_VALUE_BYTES_MAX
+        && writing.machine.failed_only_from_overload()
 }
 
 fn receipt(writing: &ActiveWrite, level: Level) -> Receipt {
-    let fold = &writing.fold;
-    let acked: Vec<NodeNum> = fold.acked().collect();
+    let machine = &writing.machine;
+    let acked: Vec<NodeNum> = machine.acked().collect();
     Receipt {
         value: None,
-        version: fold.version(),
+        version: machine.version(),
         level,
-        replicas: fold.replicas(),
-        hinted: fold.hinted().collect(),
-        strict: fold.is_strict(),
-        created: fold.is_new(),
+        replicas: machine.replicas(),
+        hinted: machine.hinted().collect(),
+        strict: machine.is_strict(),
+        created: machine.is_new(),
         expires_at_ms: writing.record.expires_at_ms(),
         acked,
     }

@@ -1,12 +1,13 @@
 //! Membership by gossip: the driver of [`protocol::peers::gossip`](a3_protocol::peers::gossip).
 //!
-//! It passes packets and timers to the fold, and never stops announcing this node to its seeds and
-//! to one remembered address. It fetches the infos of other nodes. It reports the members'
-//! addresses to the mesh, their liveness to the coordinator, and both to `shared::directory`.
+//! It passes packets and timers to the state machine, and never stops announcing this node to its
+//! seeds and to one remembered address. It fetches the infos of other nodes. It reports the
+//! members' addresses to the mesh, their liveness to the coordinator, and both to
+//! `shared::directory`.
 //!
 //! Invariants:
 //! - Only instances that the topology lists are reported. Others may gossip, but do not count.
-//! - The fold's changes are reported in their order, because this happens under its lock.
+//! - The state machine's changes are reported in their order, because this happens under its lock.
 //! - Gossip changes no ring, and stores only addresses to try after a restart.
 
 mod announce;
@@ -62,7 +63,7 @@ struct Machine {
     timers: BTreeMap<(Instant, u64), Timer>,
     /// Distinguishes timers of the same instant.
     timer_count: u64,
-    /// Set by [`Gossip::leave`]. Otherwise the fold would rejoin at the next packet.
+    /// Set by [`Gossip::leave`]. Otherwise the state machine would rejoin at the next packet.
     left: bool,
     /// Members that gossip has not reported yet, and since when.
     unseen: BTreeMap<NodeNum, Instant>,
@@ -93,7 +94,8 @@ pub struct Gossip {
 impl Gossip {
     /// Uses the store's identity, with the generation of this start. Does not start gossip.
     pub fn new(parts: &NodeParts, own_info: OwnInfo) -> Arc<Self> {
-        let (identity, options) = (parts.store.identity(), &parts.options);
+        let identity = parts.store.identity();
+        let options = &parts.options;
         let me = GossipId {
             node: identity.node,
             instance: identity.instance,
@@ -171,7 +173,7 @@ impl Gossip {
         timeout(self.parts.options.gossip_interval.min(LEAVE_WAIT), join_all(sends)).await.ok();
     }
 
-    /// Runs one step of the fold, and everything that follows from it.
+    /// Runs one step of the state machine, and everything that follows from it.
     fn step(&self, act: impl FnOnce(&mut Membership) -> Effects) {
         let packets = {
             let mut machine = self.machine.lock();
@@ -219,19 +221,21 @@ impl Gossip {
         if Arc::strong_count(&self.in_flight) > PACKETS_MAX {
             return;
         }
-        let (ticket, send) = (self.in_flight.clone(), self.send(to, packet));
+        let ticket = self.in_flight.clone();
+        let send = self.send(to, packet);
         self.parts.spawn.spawn(Box::pin(async move {
             send.await;
             drop(ticket);
         }));
     }
 
-    /// Sends a packet. A lost packet is no error: the fold notices the missing reply.
+    /// Sends a packet. A lost packet is no error: the state machine notices the missing reply.
     fn send(&self, to: &str, packet: Bytes) -> impl Future<Output = ()> + Send + use<> {
         self.sent.increment(1);
         let timeout = self.parts.options.gossip_interval;
         let reply = self.parts.ask_at(to, PeerRequest::Gossip(packet), timeout);
-        let (foreign_addresses, to) = (self.foreign_addresses.clone(), to.to_owned());
+        let foreign_addresses = self.foreign_addresses.clone();
+        let to = to.to_owned();
         async move { foreign_addresses.note(&to, &reply.await) }
     }
 
@@ -301,7 +305,8 @@ impl Gossip {
         now: Liveness,
         info: Option<Arc<NodeInfo>>,
     ) {
-        let (node, address) = (id.node, &id.address);
+        let node = id.node;
+        let address = &id.address;
         let leaving = info.is_some_and(|info| info.state == a3_ports::NodeState::Draining);
         match now {
             Liveness::Alive if previous == Some(Liveness::Suspect) => {

@@ -159,7 +159,8 @@ impl AntiEntropy {
     /// rows of which none has a copy. Returns the number of leaves.
     async fn repair_leaves(&self, ring: &Ring, slot: Slot, suspects: DamagedRows) -> usize {
         let leaves: Vec<Span> = suspects.leaves.iter().copied().map(Span::of_leaf).collect();
-        let (mut all_replied, newest) = (true, NewestRecords::default());
+        let mut all_replied = true;
+        let newest = NewestRecords::default();
         for (slot, leaves) in hashtree::by_slot(&leaves) {
             all_replied &= self.exchange_with_all(ring, slot, &leaves, &newest).await;
         }
@@ -251,7 +252,7 @@ impl AntiEntropy {
         leaves: &[Leaf],
         newest: &NewestRecords,
     ) -> Result<(), RoundError> {
-        let _turn = self.turn.lock().await;
+        let _exclusive = self.exclusive.lock().await;
         let progress = OperationProgress::default();
         let task = RoundTask { newest: Some(newest), ..RoundTask::new(peer, &progress) };
         self.exchange_these(&task, slot, leaves).await

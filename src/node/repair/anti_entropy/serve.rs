@@ -59,16 +59,19 @@ impl AntiEntropy {
         let holdings = self.parts.store.leaf_contents(slot, leaves).await.map_err(refused)?;
         let found = match up_to {
             Some(up_to) => hashtree::differences_up_to(&held, &holdings.intact, up_to),
-            None => {
-                hashtree::differences(&held, &holdings.intact, self.parts.clock.middle().later.ms())
-            }
+            None => hashtree::differences(
+                &held,
+                &holdings.intact,
+                self.parts.clock.median_time().later.ms(),
+            ),
         };
         let served = self.parts.served.total();
         let serving = self.served_before.swap(served, Ordering::Relaxed) != served;
         if names_only {
             // A damaged row here counts as no copy, even if the peer's copy is the same.
             let differing: Vec<Key> = found.ours.into_iter().chain(holdings.suspects()).collect();
-            let (total, names) = (differing.len(), within_budget(differing));
+            let total = differing.len();
+            let names = within_budget(differing);
             let more = names.len() < total;
             return Ok(PeerReply::Differences(LeafDifference {
                 wanted: found.theirs,

@@ -1,21 +1,29 @@
-//! The proposer: the conditional writes that wait for one key, from their first ballot to their
-//! verdicts. They share each ballot, and take effect in their order (`decision`).
+//! The Paxos proposer: it turns "check the condition, then write" into one atomic step.
 //!
-//! Each ballot has three rounds, and each round needs a majority. In *prepare*, replicas promise
-//! and return what they have. In *accept*, they accept the new state. In *write*, they store the
-//! record in their rows, where reads see it. If a ballot is preempted or loses its majority, a
-//! higher ballot follows after a pause.
+//! Each attempt has a unique *ballot* and three rounds, each of which needs a majority:
+//! 1. **Prepare.** Replicas promise to reject lower ballots, and return what they have.
+//! 2. **Accept.** The proposer evaluates the condition and sends the new state. Once a majority has
+//!    accepted it, the state is *chosen*.
+//! 3. **Write.** Replicas store the record in their rows, where ordinary reads see it.
 //!
-//! The condition is judged on the *base*: the newest record of all promises. A newer state,
-//! accepted under the highest ballot, comes first: it may be chosen and not written yet. The expiry
-//! tombstone takes the place of an expired value.
+//! Suppose that Alice and Bob both try to create the same lock, and Bob has the higher ballot. If a
+//! majority has already accepted Alice's state, Bob's prepare finds it and his condition fails. If
+//! his prepare arrives first, her accept is rejected: she is *preempted*. She pauses, retries with
+//! a higher ballot, and finds his lock.
+//!
+//! Operations that wait for the same key share a ballot, and take effect in order (`decision`).
+//! Each gets its own result, its *verdict*.
+//!
+//! Conditions are evaluated against the *base*, which is the newest record in the promises. A newer
+//! state that was accepted under the highest ballot takes precedence, because it may be chosen but
+//! not yet written. An expired value is replaced by its tombstone.
 //!
 //! Invariants:
-//! - An operation takes effect once. If a ballot finds an accepted state of its own fold, it
-//!   completes that state. Another state may be built on its own, if that state's ballot is above
-//!   the *first* accept. The verdict is then [`Verdict::Unknown`], unless an `Idempotency-Key`
-//!   shows what happened. The last accept is no safe limit: a state built on the first one may be
-//!   unseen then, and reappear later.
+//! - An operation takes effect once. If a ballot finds an accepted state of its own state machine,
+//!   it completes that state. Another state may be built on its own, if that state's ballot is
+//!   above the *first* accept. The verdict is then [`Verdict::Unknown`], unless an
+//!   `Idempotency-Key` shows what happened. The last accept is not a safe limit: a state built on
+//!   the first one may be unseen then, and reappear later.
 //! - `ConditionFailed` and `Unfit` need a base that stays. A majority has it in its rows, or
 //!   accepts it again under this ballot and then stores it. An operation that has sent an accept
 //!   needs the latter, which also ends that accept. An expired value needs the latter, because rows
@@ -39,7 +47,7 @@ use a3_types::{
 use smallvec::SmallVec;
 use uuid::Uuid;
 
-use crate::peers::middle_clock::MiddleTime;
+use crate::peers::median_clock::MedianTime;
 use crate::quorum::{QuorumState, ReachabilityOf, Replies, Reply};
 use crate::register::promised_state::PromisedState;
 use crate::topology::ring::Placement;
@@ -59,12 +67,13 @@ pub enum ProposerStep {
     Wait,
     /// Send this request to each of these nodes.
     Send { to: SmallVec<[NodeNum; 4]>, request: ReplicaRequest },
-    /// Send this request to each of these nodes, and call [`ProposerFold::write`] without waiting.
+    /// Send this request to each of these nodes, and call [`ProposerMachine::write`] without
+    /// waiting.
     Remember { to: SmallVec<[NodeNum; 4]>, request: ReplicaRequest },
-    /// Write this record to a majority of home replicas, then call [`ProposerFold::on_written`].
+    /// Write this record to a majority of home replicas, then call [`ProposerMachine::on_written`].
     /// The nodes in `have` have it already, and every `Superseded` is an acknowledgement.
     Write { record: Record, have: SmallVec<[NodeNum; 4]> },
-    /// Pause, longer each time, then call [`ProposerFold::prepare`] with a ballot above this.
+    /// Pause, longer each time, then call [`ProposerMachine::prepare`] with a ballot above this.
     BackOff { above: Hlc },
     /// The verdicts, in the order of the operations.
     Done(Vec<Verdict>),
@@ -80,7 +89,7 @@ enum ProposerPhase {
 
 /// The state of the operations that are decided together.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct ProposerFold {
+pub struct ProposerMachine {
     placement: Arc<Placement>,
     key: Key,
     proposals: Vec<Proposal>,
@@ -116,8 +125,8 @@ pub struct ProposerFold {
     failed: Vec<(NodeNum, ReplyError)>,
 }
 
-impl ProposerFold {
-    /// Creates the fold for operations of this key. `base_version` is the cluster's
+impl ProposerMachine {
+    /// Creates the state machine for operations of this key. `base_version` is the cluster's
     /// [`Version::base_of`]. Without `results_kept_ms`, there must be no more operations than a
     /// register has last results.
     pub fn new(
@@ -193,10 +202,13 @@ impl ProposerFold {
         if self.ballots == 0 {
             self.written = next.hlc;
         }
-        (self.next, self.is_kept) = (next, false);
+        self.next = next;
+        self.is_kept = false;
         self.ballots += 1;
         self.current = None;
         self.ballot = ballot;
+
+        // Ask the home replicas for a promise. Fallbacks never vote, since majorities must overlap.
         let mut replies = Replies::new(Arc::clone(&self.placement));
         let to = replies.start(reachability);
         self.round = ProposerPhase::Prepare(replies);
@@ -215,12 +227,15 @@ impl ProposerFold {
         &mut self,
         from: NodeNum,
         reply: ReplicaResult,
-        now: MiddleTime,
+        now: MedianTime,
         reachability: ReachabilityOf<'_>,
     ) -> ProposerStep {
+        // Remember the highest competing ballot, which a retry has to exceed.
         if let Ok(ReplicaReply::Preempted { promised }) = &reply {
             self.preempted_by = self.preempted_by.max(Some(*promised));
         }
+
+        // Count the reply toward the current round.
         let (state, needs_slow_replica) = match &mut self.round {
             ProposerPhase::Prepare(replies) => {
                 let promise = match reply {
@@ -239,6 +254,7 @@ impl ProposerFold {
                     other => Reply::failed(&other),
                 };
                 replies.on_reply(from, accepted);
+                // An accept that every replica rejects can never take effect, so it is forgotten.
                 match replies.is_rejected_by_all() {
                     None => return ProposerStep::Wait,
                     Some(true) => drop(self.sent.pop_if(|sent| sent.ballot == self.ballot)),
@@ -249,6 +265,8 @@ impl ProposerFold {
             }
             ProposerPhase::Idle | ProposerPhase::Write { .. } => return ProposerStep::Wait,
         };
+
+        // A majority of promises leads to the accept round, and a majority of accepts to the write.
         match state {
             // A higher ballot at the fast replicas is quicker than the reply of the slow one.
             QuorumState::Waiting if needs_slow_replica && self.preempted_by > Some(self.ballot) => {
@@ -303,7 +321,8 @@ impl ProposerFold {
     /// Returns [`Verdict::Unknown`] after an accept that may still decide the operation,
     /// [`Verdict::Conflict`] if the last ballot was preempted, else [`Verdict::Unavailable`].
     fn verdict_now(&self, index: usize) -> Verdict {
-        let (required, (acked, failed)) = (self.required(), self.last_replies());
+        let required = self.required();
+        let (acked, failed) = self.last_replies();
         if self.may_have_written(index) {
             Verdict::Unknown { required, acked, failed }
         } else if self.preempted_by >= Some(self.ballot) {
@@ -325,23 +344,29 @@ impl ProposerFold {
 
     // ------------------------------------------------------------------------------------- judging
 
-    /// Judges the conditions after a majority has promised.
-    fn judge(&mut self, now: MiddleTime, reachability: ReachabilityOf<'_>) -> ProposerStep {
+    /// Decides what to propose, once a majority has promised.
+    fn judge(&mut self, now: MedianTime, reachability: ReachabilityOf<'_>) -> ProposerStep {
         let ProposerPhase::Prepare(replies) =
             std::mem::replace(&mut self.round, ProposerPhase::Idle)
         else {
             return ProposerStep::Wait;
         };
+
+        // 1. Work out the current state of the key from the promises.
         let state = PromisedState::of(&replies, now.earlier);
         if self.is_outdated(&state) {
             return self.next_ballot();
         }
+
+        // 2. If an earlier ballot of ours left this state, finish it rather than apply it twice.
         if let Some(verdicts) = self.found_again(&state) {
             return self.accept_again(&state, verdicts, reachability);
         }
         if self.is_preempted(&state) {
             return self.next_ballot();
         }
+
+        // 3. Evaluate the conditions, and apply the operations whose conditions hold.
         let decision = self.decide(&state, now);
         if decision.verdicts.iter().all(|verdict| matches!(verdict, Verdict::Unknown { .. })) {
             return ProposerStep::Done(decision.verdicts);
@@ -350,9 +375,11 @@ impl ProposerFold {
         if !self.needs_accept(&state, &decision) {
             return self.settle(&state, decision.verdicts);
         }
+
+        // 4. Ask the replicas to accept the resulting state.
         let Decision { current, has_written, recent, verdicts } = decision;
-        // A base keeps the ID of the accept that made it, whose fold may still look for it. Under a
-        // new ID, a rejection accepted again could pass for an applied write.
+        // A base keeps the ID of the accept that made it, whose state machine may still look for
+        // it. Under a new ID, a rejection accepted again could pass for an applied write.
         let origin = state.base_state().filter(|a| a.record == current);
         let op = if has_written { self.new_op() } else { origin.map_or(NO_OPERATION, |a| a.op) };
         let accepted = Accepted { ballot: self.ballot, op, record: current, recent };
@@ -399,12 +426,13 @@ impl ProposerFold {
         reachability: ReachabilityOf<'_>,
     ) -> ProposerStep {
         let op = state.accepted.map_or(NO_OPERATION, |a| a.op);
-        let (record, recent) = (state.base().cloned(), state.recent().clone());
+        let record = state.base().cloned();
+        let recent = state.recent().clone();
         let accepted = Accepted { ballot: self.ballot, op, record, recent };
         self.accept(accepted, false, verdicts, reachability)
     }
 
-    /// `is_new`: this ballot made the record.
+    /// Starts the accept round. `is_new` says whether this ballot created the record.
     fn accept(
         &mut self,
         accepted: Accepted,
@@ -418,7 +446,8 @@ impl ProposerFold {
             let made = is_new.then(|| (accepted.op, accepted.version()));
             self.sent.push(SentAccept { ballot: self.ballot, made, verdicts: verdicts.clone() });
         }
-        let (key, accepted) = (self.key.clone(), Box::new(accepted));
+        let key = self.key.clone();
+        let accepted = Box::new(accepted);
         let request = ReplicaRequest::Accept { key, accepted: accepted.clone(), next: self.next };
         self.round = ProposerPhase::Accept { replies, accepted, verdicts };
         self.send_or_fail(to, request)
@@ -428,7 +457,8 @@ impl ProposerFold {
     fn on_chosen(&mut self, reachability: ReachabilityOf<'_>) -> ProposerStep {
         match &self.round {
             ProposerPhase::Accept { accepted, .. } if !accepted.recent.overflow().is_empty() => {
-                let (key, results) = (self.key.clone(), accepted.recent.overflow().to_vec());
+                let key = self.key.clone();
+                let results = accepted.recent.overflow().to_vec();
                 let to = Replies::<()>::new(Arc::clone(&self.placement)).start(reachability);
                 ProposerStep::Remember { to, request: ReplicaRequest::Remember { key, results } }
             }
@@ -471,6 +501,7 @@ impl ProposerFold {
         self.next_ballot()
     }
 
+    /// Backs off before a retry, so that competing proposers do not keep preempting each other.
     fn next_ballot(&mut self) -> ProposerStep {
         self.round = ProposerPhase::Idle;
         if self.ballots >= BALLOTS_MAX && !self.may_have_written_any() {
