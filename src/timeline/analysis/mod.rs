@@ -13,7 +13,7 @@ use a3_types::NodeNum;
 use crate::recording::Moment;
 use crate::recording::history::Observed;
 use crate::recording::observation::{GapReason, Observation};
-use crate::{EventKind, Timeline, TimelineEvent};
+use crate::{EventKind, MessageKind, Timeline, TimelineEvent};
 use links::CausalLinks;
 use names::ShortNames;
 
@@ -32,6 +32,10 @@ pub(crate) fn explain(
     let mut positions = BTreeMap::new();
     for (index, one) in all.iter().enumerate() {
         let Some(mut event) = narrator.event(index) else { continue };
+        // Reads before the first request are inspections, such as `a3 where`.
+        if events.is_empty() && event.message == Some(MessageKind::Read) {
+            continue;
+        }
         let follows = event.follows.or(narrator.links.origin.get(&index).copied());
         event.follows = follows.and_then(|cause| positions.get(&cause).copied());
         event.node =
