@@ -1,10 +1,12 @@
+//! Scripted observations on their way through real sockets, the analysis and the drawing.
+
 use std::sync::Arc;
 
 use a3_ports::{CommitObserver as _, DiskChange, DiskChangeReason};
 use a3_types::{Content, Hlc, Key, NodeNum, Record, Version, Writer};
 
+use crate::observation::{GapReason, Loss, Observation, Reaction, Subject, SubjectId};
 use crate::recording::history::{HISTORY_BYTES_MAX, KeyHistories, LogEntry};
-use crate::recording::observation::{GapReason, Loss, Observation, Reaction, Subject, SubjectId};
 use crate::recording::*;
 use crate::*;
 

@@ -9,7 +9,7 @@ use a3_types::Version;
 
 use super::Narrator;
 use crate::Anomaly;
-use crate::recording::observation::{ClientRequest, ClientResponse, Observation, RequestAction};
+use crate::observation::{ClientRequest, ClientResponse, Observation, RequestAction};
 
 pub(super) struct Remark {
     pub(super) anomaly: Option<Anomaly>,

@@ -7,9 +7,8 @@ use a3_types::NodeNum;
 use a3_types::units::show_duration;
 
 use super::{Narrator, names};
-use crate::recording::history::Observed;
-use crate::recording::observation::{
-    ClientRequest, ClientResponse, Observation, Precondition, RequestAction,
+use crate::observation::{
+    ClientRequest, ClientResponse, Observation, Observed, Precondition, RequestAction,
 };
 use crate::{EventKind, TimelineEvent};
 

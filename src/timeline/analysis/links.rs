@@ -6,9 +6,7 @@ use std::collections::BTreeMap;
 use a3_types::NodeNum;
 
 use crate::Cause;
-use crate::recording::Moment;
-use crate::recording::history::Observed;
-use crate::recording::observation::{Loss, Observation, Reaction, SubjectId};
+use crate::observation::{Loss, Moment, Observation, Observed, Reaction, SubjectId};
 
 #[derive(Default)]
 pub(super) struct CausalLinks {

@@ -10,9 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use a3_types::NodeNum;
 
-use crate::recording::Moment;
-use crate::recording::history::Observed;
-use crate::recording::observation::{GapReason, Observation};
+use crate::observation::{GapReason, Moment, Observation, Observed};
 use crate::{EventKind, MessageKind, Timeline, TimelineEvent};
 use links::CausalLinks;
 use names::ShortNames;

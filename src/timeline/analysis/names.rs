@@ -5,9 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use a3_types::{Ballot, Version};
 
 use crate::TimelineEvent;
-use crate::recording::history::Observed;
-use crate::recording::observation::{
-    Excerpt, Observation, Precondition, Reaction, RecordExcerpt, SubjectId,
+use crate::observation::{
+    Excerpt, Observation, Observed, Precondition, Reaction, RecordExcerpt, SubjectId,
 };
 
 /// Numbers the versions and ballots of a timeline from 1, so that the higher number always wins.

@@ -3,9 +3,7 @@
 use a3_types::{NodeNum, Version};
 
 use super::{Narrator, names};
-use crate::recording::observation::{
-    Loss, Observation, Reaction, RecordExcerpt, Subject, SubjectId,
-};
+use crate::observation::{Loss, Observation, Reaction, RecordExcerpt, Subject, SubjectId};
 use crate::{Cause, EventKind, MessageKind, TimelineEvent};
 
 #[derive(Clone, Copy)]

@@ -13,9 +13,9 @@ use rustix::net::{SendFlags, send};
 use tokio::time::{Instant, sleep};
 
 use super::frame::{self, FrameHead};
-use super::history::{ActiveFault, KeyHistories, LogEntry, Observed, RecentKey};
-use super::observation::{GapReason, Observation};
+use super::history::{ActiveFault, KeyHistories, LogEntry, RecentKey};
 use super::{Moment, now, spawn};
+use crate::observation::{GapReason, Observation, Observed};
 use crate::{Timeline, analysis};
 
 /// How long a query waits for a node, which may have been suspended by hand.

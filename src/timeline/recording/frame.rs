@@ -4,7 +4,7 @@
 //! only the head, and stores the rest until somebody asks for the key.
 
 use a3_types::NodeNum;
-use serde::{Deserialize, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
 use super::Moment;
 
@@ -12,7 +12,7 @@ use super::Moment;
 pub(super) enum FrameHead<'a> {
     Observed {
         at: Moment,
-        #[serde(serialize_with = "as_bytes")]
+        #[serde(serialize_with = "crate::observation::as_bytes")]
         key: &'a [u8],
         topic: Topic,
     },
@@ -38,11 +38,6 @@ impl Topic {
     pub(super) fn is_on_disk(self) -> bool {
         matches!(self, Self::Row | Self::Hint(_))
     }
-}
-
-/// Copies the slice at once. By default, serde visits each byte.
-pub(super) fn as_bytes<S: Serializer>(bytes: &&[u8], to: S) -> Result<S::Ok, S::Error> {
-    to.serialize_bytes(bytes)
 }
 
 pub(super) fn append(buffer: &mut Vec<u8>, contents: &impl Serialize) {

@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::{Xxh3DefaultBuilder, xxh3_64};
 
 use super::Moment;
 use super::frame::{self, Topic};
-use super::observation::{GapReason, Observation};
+use crate::observation::{GapReason, Observation, Observed};
 
 pub(crate) const HISTORY_BYTES_MAX: usize = 24 << 20;
 /// Enough for about 200 plain writes.
@@ -28,21 +28,13 @@ const CLUSTER_EVENTS_MAX: usize = 1000;
 const LATEST_FAULTS: usize = 2;
 const FORGOTTEN_FILTER_WORDS: usize = 1 << 18;
 
-/// A decoded observation.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Observed<'a> {
-    pub(crate) at: Moment,
-    pub(crate) node: NodeNum,
-    pub(crate) what: Observation<'a>,
-}
-
 /// An observation as it is stored.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct LogEntry<'a> {
     pub(crate) at: Moment,
     pub(crate) node: NodeNum,
     pub(crate) topic: Topic,
-    #[serde(serialize_with = "frame::as_bytes")]
+    #[serde(serialize_with = "crate::observation::as_bytes")]
     pub(crate) encoded: &'a [u8],
 }
 

@@ -7,20 +7,18 @@ mod collector;
 pub(crate) mod frame;
 pub(crate) mod history;
 mod network;
-pub(crate) mod observation;
+
 mod recorder;
 
 use rustix::time::{ClockId, clock_gettime};
 
+pub use crate::observation::{
+    ClientRequest, ClientResponse, Excerpt, Moment, Precondition, RequestAction,
+};
 pub use collector::Collector;
 pub use history::{ActiveFault, RecentKey};
 pub use network::{RecordedHandler, RecordedPeers};
-pub use observation::{ClientRequest, ClientResponse, Excerpt, Precondition, RequestAction};
 pub use recorder::Recorder;
-
-/// Nanoseconds on the machine's monotonic clock. No two observations of a node have the same
-/// moment, so it also identifies a request or a message.
-pub type Moment = u64;
 
 fn now() -> Moment {
     // Both keep counting while the machine sleeps, so their distance from Unix time is constant.

@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::Recorder;
-use super::observation::{Loss, Observation, Reaction, RecordExcerpt, Subject, SubjectId};
 use crate::MessageKind;
+use crate::observation::{Loss, Observation, Reaction, RecordExcerpt, Subject, SubjectId};
 
 type PeerFuture = BoxFuture<'static, Result<PeerReply, PeerError>>;
 

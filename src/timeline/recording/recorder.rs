@@ -14,9 +14,9 @@ use a3_types::{Key, Version};
 use parking_lot::Mutex;
 
 use super::frame::{self, FrameHead, Topic};
-use super::observation::{ClientRequest, ClientResponse, Observation, RecordExcerpt};
 use super::{Moment, now, spawn};
 use crate::Cause;
+use crate::observation::{ClientRequest, ClientResponse, Observation, RecordExcerpt};
 
 const FLUSH_INTERVAL: Duration = Duration::from_millis(50);
 /// After waiting this long for `a3 dev`, which may be suspended, commits no longer wait for it.

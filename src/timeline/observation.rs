@@ -2,12 +2,23 @@
 //! than the start of a value.
 
 use a3_types::{Ballot, Content, NodeNum, Record, Version};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
-use super::Moment;
 use crate::{Cause, MessageKind};
 
 const EXCERPT_BYTES_MAX: usize = 64;
+
+/// Nanoseconds on the machine's monotonic clock. No two observations of a node have the same
+/// moment, so it also identifies a request or a message.
+pub type Moment = u64;
+
+/// A decoded observation.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Observed<'a> {
+    pub(crate) at: Moment,
+    pub(crate) node: NodeNum,
+    pub(crate) what: Observation<'a>,
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Observation<'a> {
@@ -76,7 +87,7 @@ pub(crate) enum GapReason {
 /// The start of a value, and its full length.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Excerpt<'a> {
-    #[serde(serialize_with = "super::frame::as_bytes")]
+    #[serde(serialize_with = "as_bytes")]
     pub(crate) start: &'a [u8],
     pub(crate) length: usize,
 }
@@ -96,7 +107,7 @@ pub(crate) struct RecordExcerpt<'a> {
 }
 
 impl<'a> RecordExcerpt<'a> {
-    pub(super) fn of(record: &'a Record) -> Self {
+    pub(crate) fn of(record: &'a Record) -> Self {
         let value = match &record.content {
             Content::Value { bytes, .. } => Some(Excerpt::of(bytes)),
             Content::Tombstone => None,
@@ -184,4 +195,9 @@ pub(crate) enum Reaction<'a> {
 pub(crate) enum Loss {
     NotSent,
     NoReply,
+}
+
+/// Copies the slice at once. By default, serde visits each byte.
+pub(crate) fn as_bytes<S: Serializer>(bytes: &&[u8], to: S) -> Result<S::Ok, S::Error> {
+    to.serialize_bytes(bytes)
 }
