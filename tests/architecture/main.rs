@@ -219,7 +219,12 @@ fn only_the_server_names_the_ports_that_inject_faults() {
         assert_eq!(naming(name), ["src/server/faults.rs"], "{name}");
     }
     // Only the pipe from `a3 dev` can give a node faults.
-    let wired = ["src/cli/serve/parent.rs", "src/server/faults.rs", "src/server/mod.rs"];
+    let wired = [
+        "src/cli/serve/parent.rs",
+        "src/server/dev_hooks.rs",
+        "src/server/faults.rs",
+        "src/server/mod.rs",
+    ];
     assert_eq!(naming("InjectedFaults"), wired);
     assert_eq!(naming("NetworkFaults"), ["src/protocol/faults.rs", "src/server/faults.rs"]);
 }

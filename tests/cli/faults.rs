@@ -219,7 +219,7 @@ fn each_fault_shows_and_ends() {
 fn console_reaches_a3_dev_only_from_its_own_page_and_with_known_words() {
     let Cluster { dev: _dev, dir: _dir, port } = Cluster::start(&ONE_NODE);
     let slow = r#"{"do":"slow","node":1,"ms":5}"#;
-    let long = format!("{slow}{}", " ".repeat(3000));
+    let long = format!("{slow}{}", " ".repeat(9000));
     for (headers, body, status, code) in [
         ("Host: devbox.local\r\n", slow, 421, "unknown-host"),
         ("Origin: http://other.test\r\n", slow, 403, "cross-site"),
