@@ -5,12 +5,12 @@
 //! is a problem (RFC 9457), except for a 412 whose client prefers the value itself.
 //!
 //! Invariants:
-//! - The key is the raw path, decoded exactly once and not normalized ([`request::key`]).
+//! - The key is the raw path, decoded exactly once and not normalized (`request::key`).
 //! - A request that this version does not support is rejected, never ignored.
 //! - The head, the body, connections and concurrent requests all have a limit and a deadline.
 //!
-//! Reading order: this file, [`server::middleware`], [`kv`], [`request`], [`response`].
-//! [`server::accept`] and [`server::guard`] handle what lies below HTTP.
+//! Reading order: this file, `server::middleware`, `kv`, `request`, `response`.
+//! `server::accept` and `server::guard` handle what lies below HTTP.
 
 mod backup;
 mod cluster;

@@ -1,5 +1,6 @@
 """A retry gets its first result, wherever the result has been in the meantime."""
 
+import argparse
 import contextlib
 import pathlib
 import sqlite3
@@ -16,14 +17,14 @@ FILLERS = {
 }
 
 
-def test_retries(options, tmp_path):
+def test_retries(options: argparse.Namespace, tmp_path: pathlib.Path) -> None:
     """After a rolling upgrade, kill -9 and a slot transfer, and beside millions of results in 256 MiB."""
-    first_results = {}
+    first_results: dict[str, object] = {}
 
-    def write_and_retry(node, stage):
+    def write_and_retry(node: Node, stage: str) -> None:
         """A register keeps only the last eight results of its key, so most of these are in the log or the table."""
         for name in [*first_results, *(f"{stage}-{n:03}" for n in range(120))]:
-            def add(name=name):
+            def add(name: str = name) -> object:
                 answer = node.ask("PATCH", f"/kv/k{int(name[-3:]) % 4}?add=1", None, {"Idempotency-Key": name})
                 return answer.ok and answer.version
 

@@ -1,5 +1,6 @@
 """The timeline of `a3 dev` shows each mechanism with its cause, and agrees with the databases."""
 
+import argparse
 import contextlib
 import itertools
 import os
@@ -14,24 +15,24 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from cluster import WORK, note, path_of, program, wait_until
-from dev_cluster import dev_cluster
+from dev_cluster import DevCluster, dev_cluster
 
 
-def shows(cluster, key, **fields):
+def shows(cluster: DevCluster, key: str, **fields: object) -> None:
     """Waits for an event, and leaves the picture under target/ for a look."""
     wait_until(f"{key} shows {fields}", lambda: any(fields.items() <= event.items() for event in cluster.events(key)), 60, every=0.3)
     pathlib.Path(WORK, f"timeline-{key}.svg").write_text(cluster.dev("timeline", key, "-o", "svg"))
 
 
-def key_at(cluster, name, *replicas):
+def key_at(cluster: DevCluster, name: str, *replicas: str) -> str:
     """Returns a key whose preference list starts with these nodes."""
-    for key in (f"{name}{n}" for n in itertools.count()):
-        if tuple(cluster.ask("n1", "GET", f"/cluster/placement?key={key}").json()["home_replicas"][:2]) == replicas:
-            return key
+    keys = (f"{name}{n}" for n in itertools.count())
+    return next(key for key in keys
+                if tuple(cluster.ask("n1", "GET", f"/cluster/placement?key={key}").json()["home_replicas"][:2]) == replicas)
 
 
 @pytest.mark.gate
-def test_repairs():
+def test_repairs() -> None:
     """With the defaults: a stale read, a hint, read repair, anti-entropy, a delete and an expiry."""
     with dev_cluster(ANTI_ENTROPY_INTERVAL="1h") as cluster:
         hinted, read, compared = keys = [key_at(cluster, name, "n1", "n2") for name in ("hinted", "read", "compared")]
@@ -59,7 +60,7 @@ def test_repairs():
         shows(cluster, read, cause="expiry", tombstone=True)
 
 
-def test_wrong_clock():
+def test_wrong_clock() -> None:
     """A later write loses to one from a fast clock."""
     with dev_cluster() as cluster:
         key = key_at(cluster, "clock", "n1", "n2")
@@ -72,7 +73,7 @@ def test_wrong_clock():
         shows(cluster, key, anomaly="lost-write", value="green")
 
 
-def test_duel():
+def test_duel() -> None:
     """Two proposers compete for the one acceptor that both can reach."""
     with dev_cluster("--rf", "3") as cluster, ThreadPoolExecutor() as pool:
         key = key_at(cluster, "duel", "n1", "n3")
@@ -87,7 +88,7 @@ def test_duel():
             "n1", "n3"}
 
 
-def test_text():
+def test_text() -> None:
     """Hostile keys and values stay text, and a missing key or cluster is explained."""
     with dev_cluster() as cluster:
         key = '<script>"&\x1b[2J' + "k" * 1000
@@ -101,13 +102,13 @@ def test_text():
             assert failed.returncode and message in failed.stderr
 
 
-def test_truth(options):
+def test_truth(options: argparse.Namespace) -> None:
     """Under chaos and kill -9, each band ends with its database's value, and linearizable keys have no anomaly."""
     keys = [f"{level}/{n}" for level in ("one", "quorum", "linearizable") for n in range(15)]
     with dev_cluster("--chaos", str(options.seed)) as cluster, ThreadPoolExecutor() as pool:
         end = time.monotonic() + (20 if options.ci else 90)
 
-        def client(number):
+        def client(number: int) -> None:
             rng = random.Random(options.seed + number)
             while time.monotonic() < end + 1:
                 key, method = rng.choice(keys), rng.choice(["GET", "GET", "PUT", "PUT", "PATCH", "DELETE"])
@@ -128,15 +129,15 @@ def test_truth(options):
         assert compared > 2.5 * len(keys)
 
 
-def compare(cluster, databases, key):
+def compare(cluster: DevCluster, databases: dict[str, pathlib.Path], key: str) -> int:
     """Returns the number of bands that do not end in a gap."""
 
-    def stored(node):
+    def stored(node: str) -> object:
         with contextlib.closing(sqlite3.connect(f"file:{databases[node]}?mode=ro", uri=True)) as database:
             query = "SELECT printf('%016x-%x-%x', hlc, writer, rmw), CAST(value AS TEXT) FROM records WHERE key = ?"
             return database.execute(query, [key.encode()]).fetchone() or (None, None)
 
-    def bands_if_equal():
+    def bands_if_equal() -> object:
         bands = dict.fromkeys(databases, (None, None))
         for index, event in enumerate(cluster.events(key)):
             assert event.get("follows", -1) < index
