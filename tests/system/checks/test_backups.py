@@ -97,6 +97,16 @@ def test_interrupted() -> None:
     move(110_000, interrupted_backups, interrupted_restore)
 
 
+def strict_export(node: Node) -> bytes:
+    """On a busy machine, a fallback may stand in for a slow replica, which changes the last line."""
+
+    def attempt() -> bytes:
+        body: bytes = node.ask("GET", "/export", timeout=300).body
+        return body if body.endswith(b'"strict":true}}\n') else b""
+
+    return bytes(wait_until("an export is strict", attempt, 300, every=0.5))
+
+
 def move(keys: int, back_up: Step, restore: Step) -> None:
     old, new = Cluster(rf=3, REQUEST_TIMEOUT="10s"), Cluster(count=4, rf=2, REQUEST_TIMEOUT="10s")
     with tempfile.TemporaryDirectory(prefix="a3-backups-") as folder:
@@ -124,7 +134,7 @@ def move(keys: int, back_up: Step, restore: Step) -> None:
                 node.wait_ready(60)
             check(status_with(valid, new.nodes[0]) == 401, "it rejects the old tokens")
             restore(new, operator)
-            check(new.nodes[1].ask("GET", "/export", timeout=300).body == exported, "it has every key, version and expiry time")
+            check(strict_export(new.nodes[1]) == exported, "it has every key, version and expiry time")
             statuses = [(status_with(valid, node), status_with(revoked, node)) for node in new.nodes]
             (listed,) = (token for token in new.nodes[0].ask("GET", "/tokens").json()["tokens"] if token["revoked"])
             new.nodes[0].ask(

@@ -36,7 +36,8 @@ def test_retries(options: argparse.Namespace, tmp_path: pathlib.Path) -> None:
     with Cluster(1, rf=1, executable=Release("0.4.0", tmp_path).program, MEMORY_BYTES_MAX="256MiB") as cluster:
         old = cluster.nodes[0]
         write_and_retry(old, "released")
-        new = Node(2, *free_ports(2), cluster.folder, {"SEEDS": f"127.0.0.1:{old.grpc}", "MEMORY_BYTES_MAX": "256MiB"}, program())
+        http, grpc = free_ports(2)
+        new = Node(2, http, grpc, cluster.folder, {"SEEDS": f"127.0.0.1:{old.grpc}", "MEMORY_BYTES_MAX": "256MiB"}, program())
         cluster.nodes.append(new)
         new.start().wait_ready()
         run(program(), "change", "--wait", "--host", new.url)
