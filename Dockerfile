@@ -15,6 +15,7 @@ COPY src/protocol/Cargo.toml src/protocol/
 COPY src/ports/Cargo.toml src/ports/
 COPY src/node/Cargo.toml src/node/
 COPY src/storage/Cargo.toml src/storage/
+COPY src/timeline/Cargo.toml src/timeline/
 COPY tests/sim/Cargo.toml tests/sim/
 RUN mkdir benches && touch benches/storage.rs benches/stores.rs tests/sim/main.rs \
     && for test in api architecture cli cluster learn register; do touch tests/$test.rs; done \
