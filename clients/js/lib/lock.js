@@ -28,7 +28,7 @@ class Lease {
   /** For how many seconds the lock is certain to be held. */
   #left = () => 0;
   /**
-   * A write without a result. Only a repeat can tell whether it was applied.
+   * A write without a result. Only a retry can tell whether it was applied.
    * @type {{request: rest.Request, left: () => number} | undefined}
    */
   #pending;

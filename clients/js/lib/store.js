@@ -226,7 +226,7 @@ class Store {
       true,
     );
     if ("value" in receipt) return receipt.value;
-    // The receipt of a repeat or of a large value has no JSON.
+    // The receipt of a retry or of a large value has no JSON.
     const entry = await this.#get(key, {
       consistency: "linearizable",
       timeout: options.timeout,
