@@ -83,7 +83,7 @@ pub trait Peers: Send + Sync {
     /// Queues one request. The local replica gets its requests the same way, without a network.
     fn send(&self, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo);
 
-    /// Sends one rare request.
+    /// Sends one rare request. A request to this node itself is handled without a network.
     fn call(
         &self,
         to: Destination,

@@ -60,6 +60,22 @@ impl SimPeers {
     fn header(&self, to: Option<InstanceId>) -> Option<Header> {
         self.network.host(self.at).map(|(handler, _)| handler.header(to))
     }
+
+    /// Handles a request that a node sends to itself. As on the mesh, it bypasses the network.
+    fn call_locally(
+        &self,
+        request: PeerRequest,
+        deadline: Instant,
+    ) -> BoxFuture<'static, Result<PeerReply, PeerError>> {
+        let host = self.network.host(self.at).filter(|_| self.life.is_alive());
+        async move {
+            let (handler, _) = host.ok_or(PeerError::Unreachable)?;
+            let from = handler.header(None);
+            let reply = timeout_at(deadline, handler.handle(from, request)).await;
+            reply.unwrap_or(Err(PeerError::TimedOut))
+        }
+        .boxed()
+    }
 }
 
 impl Peers for SimPeers {
@@ -108,6 +124,9 @@ impl Peers for SimPeers {
         let way = match &to {
             Destination::Address(address) => {
                 Socket::at(address).map(|to| Way { from: self.at, to, instance: None })
+            }
+            Destination::Member(node) if *node == self.me => {
+                return self.call_locally(request, deadline);
             }
             Destination::Member(node) => self.way(*node),
         };
