@@ -5,12 +5,15 @@
 //! each key, and any failure is a violation. First all members are up, then slots move to other
 //! members and back, then one of three or more members is down. There are no other faults: the
 //! clocks are correct, and the network loses nothing.
+//!
+//! Listings must be strict while all members are up, and at least covered while one is down.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use a3_node::kv::request::{NewContent, Put};
 use a3_ports::Entropy;
+use a3_protocol::listing::Coverage;
 use a3_protocol::topology::change::TopologyRequest as Change;
 use a3_types::{Key, Level, Topology};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -18,6 +21,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::clients::operation;
 use crate::healing::PATIENCE;
 use crate::history::{Ask, Request, Terms, Told, Wish};
+use crate::listing;
 use crate::machine::Seeded;
 use crate::world::{Place, World};
 
@@ -31,6 +35,8 @@ const CHANGE_BEGINS_WITHIN: Duration = Duration::from_secs(15);
 const DELETED_WITHIN: Duration = Duration::from_secs(1);
 /// The pause between two rounds of requests while slots move.
 const PAUSE: Duration = Duration::from_millis(50);
+/// The page size of a listing, which is more than the number of keys in any world.
+const PAGE_SIZE: usize = 100;
 /// The client number of this phase in the history.
 const CLIENT: usize = 92;
 
@@ -46,7 +52,7 @@ pub(crate) fn is_in(world: &World) -> bool {
 pub(crate) async fn holds(world: &Arc<World>, corrected: Instant) -> Verdict {
     sleep_until(corrected + CLOCK_CORRECTED_FOR).await;
     let mut requests = Requests { world, random: Seeded::new(world.seed, 45), count: 0 };
-    requests.everywhere("all members up").await?;
+    requests.everywhere("all members up", Coverage::Strict).await?;
     if world.changes() {
         requests.while_slots_move().await?;
     }
@@ -60,8 +66,8 @@ struct Requests<'a> {
 }
 
 impl Requests<'_> {
-    /// Writes and reads each key at each member that is up.
-    async fn everywhere(&mut self, when: &str) -> Verdict {
+    /// Writes and reads each key at each member that is up, then lists the keys at one of them.
+    async fn everywhere(&mut self, when: &str, required: Coverage) -> Verdict {
         for key in self.world.keys() {
             for at in self.members_up() {
                 let text = self.text();
@@ -69,7 +75,11 @@ impl Requests<'_> {
                 self.succeeds(at, key, Ask::Get, when).await?;
             }
         }
-        Ok(())
+        match listing::list(self.world, self.any_member(), PAGE_SIZE).await {
+            Some(coverage) if coverage >= required => Ok(()),
+            Some(coverage) => Err(format!("with {when}, a listing was only {coverage:?}")),
+            None => Err(format!("with {when}, a listing failed")),
+        }
     }
 
     async fn succeeds(&self, at: usize, key: &Key, ask: Ask, when: &str) -> Verdict {
@@ -93,7 +103,7 @@ impl Requests<'_> {
         }
         self.world.crash(members[self.random.below(members.len() as u64) as usize]);
         sleep(DOWN_FOR).await;
-        self.everywhere("one member down").await
+        self.everywhere("one member down", Coverage::Covered).await
     }
 
     /// Moves slots away from some members and back. Meanwhile it reads all keys, and retries

@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_node::Node;
-use a3_node::listing::{ListRequest, ListingFailure};
+use a3_node::listing::{KeyPage, ListRequest, ListingFailure};
 use a3_ports::{Entropy, Spawn};
+use a3_protocol::listing::Coverage;
 use a3_types::{Key, Version};
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -24,8 +25,8 @@ const PAGES: usize = 5;
 pub(crate) struct List {
     /// When the listing began, as a position in the order of events.
     pub(crate) began: u64,
-    /// Whether no page depended on a fallback.
-    pub(crate) strict: bool,
+    /// The weakest coverage that any page reported.
+    pub(crate) coverage: Coverage,
     /// The keys in the order in which they were returned.
     pub(crate) told: Vec<(Key, Option<Version>)>,
 }
@@ -47,9 +48,11 @@ pub(crate) async fn client(world: Arc<World>, until: Instant) {
     }
 }
 
-async fn list(world: &World, at: usize, limit: usize) {
+/// Lists all keys at one node and records the result for `checks::listing`. Returns the coverage,
+/// or `None` if the listing failed.
+pub(crate) async fn list(world: &World, at: usize, limit: usize) -> Option<Coverage> {
     let place = &world.places[at];
-    let Some((node, life)) = place.node() else { return };
+    let (node, life) = place.node()?;
     let began = world.tick();
     world.trace.note(format_args!("a client lists at {}, {limit} keys a page", place.socket));
     let (tell, told) = oneshot::channel();
@@ -57,27 +60,39 @@ async fn list(world: &World, at: usize, limit: usize) {
     life.spawn(async move { drop(tell.send(work.await)) }.boxed());
     let told = timeout(TIMEOUT * PAGES as u32 + Duration::from_millis(500), told).await;
     let Ok(told) = told else {
-        return world.broken.lock().push(format!("a list at {} never ended", place.socket));
+        world.broken.lock().push(format!("a list at {} never ended", place.socket));
+        return None;
     };
-    let word = match told.map_err(drop).map(|told| told.map_err(|failure| failure.kind)) {
-        // The client does not receive a reply that a dying node sent.
-        _ if !life.is_alive() => "died",
-        Err(()) => "died",
-        Ok(Err(_)) => "not listed",
-        Ok(Ok((told, strict))) => {
-            let list = List { began, strict, told };
-            world.trace.note(format_args!("{} listed: {list:?}", place.socket));
-            world.lists.lock().push(list);
-            if strict { "listed" } else { "listed, not strict" }
+    // The client does not receive a reply that a dying node sent.
+    match told.ok().filter(|_| life.is_alive()) {
+        None => world.history.count("list: died"),
+        Some(Err(failure)) => {
+            world.trace.note(format_args!("{} failed to list: {failure:?}", place.socket));
+            world.history.count("list: failed");
         }
-    };
-    world.history.count(&format!("list: {word}"));
+        Some(Ok((told, coverage))) => {
+            let list = List { began, coverage, told };
+            world.trace.note(format_args!("{} listed: {list:?}", place.socket));
+            world.history.count(&format!("list: {coverage:?}"));
+            world.lists.lock().push(list);
+            return Some(coverage);
+        }
+    }
+    None
 }
 
-type Told = (Vec<(Key, Option<Version>)>, bool);
+fn coverage_of(page: &KeyPage) -> Coverage {
+    match (page.strict, page.covered) {
+        (true, _) => Coverage::Strict,
+        (false, true) => Coverage::Covered,
+        (false, false) => Coverage::Partial,
+    }
+}
+
+type Told = (Vec<(Key, Option<Version>)>, Coverage);
 
 async fn pages(node: Arc<Node>, limit: usize) -> Result<Told, ListingFailure> {
-    let (mut told, mut strict, mut from) = (Vec::new(), true, Bytes::new());
+    let (mut told, mut coverage, mut from) = (Vec::new(), Coverage::Strict, Bytes::new());
     for _ in 0..PAGES {
         let question = ListRequest {
             prefix: Bytes::new(),
@@ -88,13 +103,13 @@ async fn pages(node: Arc<Node>, limit: usize) -> Result<Told, ListingFailure> {
             partial: false,
         };
         let page = node.list(question, Instant::now() + TIMEOUT).await?;
-        strict &= page.strict;
+        coverage = coverage.min(coverage_of(&page));
         told.extend(
             page.items
                 .into_iter()
                 .map(|item| (item.key, item.outline.map(|outline| outline.version))),
         );
-        let Some(next) = page.next else { return Ok((told, strict)) };
+        let Some(next) = page.next else { return Ok((told, coverage)) };
         from = next;
     }
     // The limit of pages is reached, so the listing is incomplete.

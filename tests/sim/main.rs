@@ -104,8 +104,8 @@ const MET: &[&str] = &[
     "tokens: revoked",
     "tokens: a revocation failed",
     "tokens: a node waited for the list",
-    "list: listed",
-    "list: listed, not strict",
+    "list: Strict",
+    "list: Covered",
     "watch: told",
     "watch: moved",
     "watch: forgotten",
@@ -270,11 +270,12 @@ fn only() -> fn(u64) -> bool {
         Ok("rivals") => |seed| faults::are_rivals(&World::new(seed, false)),
         Ok("sickness") => degradation::is_in,
         Ok("imports") => imports::is_in,
+        Ok("listings") => listing::is_in,
         Ok("operator") => operator::is_in,
         Ok("tokens") => tokens::is_in,
         Ok("watches") => watch::is_in,
         Ok(other) => panic!(
-            "SIM_ONLY={other} is none of aging, availability, changes, clocks, counters, crowds, full, imports, operator, purges, rivals, sickness, succession, tokens and watches"
+            "SIM_ONLY={other} is none of aging, availability, changes, clocks, counters, crowds, full, imports, listings, operator, purges, rivals, sickness, succession, tokens and watches"
         ),
         Err(_) => |_| true,
     }

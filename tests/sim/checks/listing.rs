@@ -1,6 +1,11 @@
-//! The contents of listings. A strict listing contains every key that was proved to exist before
-//! the listing began, with at least that version. A key may be missing only if a later write
-//! removed it. No listing contains a version that never existed.
+//! The contents of listings. A strict or covered listing contains every key that was proved to
+//! exist before the listing began, with at least that version. A key may be missing only if a later
+//! write removed it. No listing contains a version that never existed.
+//!
+//! A node could pass this check by marking every page as partial, so `availability` checks the
+//! coverage that a healthy cluster reports.
+
+use a3_protocol::listing::Coverage;
 
 use super::Verdict;
 use super::events::Event;
@@ -26,7 +31,7 @@ fn one(world: &World, events: &[Event<'_>], list: &List) -> Verdict {
             ));
         }
     }
-    if !list.strict {
+    if list.coverage == Coverage::Partial {
         return Ok(());
     }
     for key in world.keys() {
