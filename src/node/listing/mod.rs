@@ -193,7 +193,9 @@ impl Lister {
                 ScanArrival::Answer((_, node, Ok(PeerReply::WrongEpoch { epoch: theirs })))
                     if theirs > epoch =>
                 {
-                    self.consensus.fetch_from(node).await;
+                    if timeout_at(deadline, self.consensus.fetch_from(node)).await.is_err() {
+                        return settled_page(machine);
+                    }
                     let ring = self.parts.routing.ring().filter(|ring| ring.epoch() > epoch);
                     let ring = ring.ok_or_else(|| failed(&machine, FailureKind::NotReady))?;
                     epoch = ring.epoch();

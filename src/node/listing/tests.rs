@@ -17,7 +17,7 @@ const NOW_MS: u64 = 1_700_000_000_000;
 const ONE: NodeNum = NodeNum(1);
 const TWO: NodeNum = NodeNum(2);
 
-/// How a node treats scans.
+/// How a node treats requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fate {
     Silent,
@@ -53,13 +53,16 @@ impl Wiring for Wire {
         deadline: Instant,
     ) -> CallResult {
         let lister = &self.listers.get().unwrap()[&to];
+        let fate = self.fates.lock().get(&to).copied();
         let PeerRequest::Scan { epoch, scan } = request else {
+            if let Some(Fate::Slow(by)) = fate {
+                sleep(by).await;
+            }
             return Ok(PeerReply::Topology {
                 topology: lister.parts.routing.ring().map(|r| Arc::clone(r.topology())),
             });
         };
         self.scans.lock().push(to);
-        let fate = self.fates.lock().get(&to).copied();
         match fate {
             Some(Fate::Gone) => return Err(PeerError::Unreachable),
             Some(Fate::Silent) => {
@@ -209,6 +212,18 @@ async fn page_continues_after_fetching_a_newer_topology() {
     // A node with an older topology serves scans, too.
     wire.lister(ONE).parts.routing.install(topology(3, 3, 3));
     assert_eq!(wire.list(false).await.unwrap().0, names(20));
+}
+
+#[tokio::test(start_paused = true)]
+async fn page_keeps_its_deadline_while_fetching_a_topology() {
+    let wire = three(3);
+    for node in [TWO, NodeNum(3)] {
+        wire.lister(node).parts.routing.install(topology(2, 3, 3));
+        wire.fate(node, Fate::Slow(Duration::from_millis(600)));
+    }
+    let began = Instant::now();
+    let failure = wire.list(false).await.unwrap_err();
+    assert_eq!((failure.kind, began.elapsed()), (FailureKind::TimedOut, Duration::from_secs(1)));
 }
 
 #[tokio::test(start_paused = true)]
