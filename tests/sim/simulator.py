@@ -4,6 +4,7 @@ import json
 import os
 import pathlib
 import subprocess
+import sys
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 
@@ -16,6 +17,8 @@ def build(tree: pathlib.Path = ROOT, *options: str | os.PathLike[str],
     built = subprocess.run(command, check=False, cwd=tree, stdout=subprocess.PIPE, text=True)
     for line in built.stdout.splitlines():
         message = json.loads(line) if line.startswith("{") else {}
+        if message.get("reason") == "compiler-message" and message["message"]["level"] == "error":
+            print(message["message"]["rendered"], file=sys.stderr)
         if message.get("executable") and message["target"]["name"] == "sim":
             return str(message["executable"])
     return None
