@@ -72,7 +72,7 @@ pub type Deliveries = SmallVec<[Delivery; 1]>;
 /// The receiver of a rare request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Destination {
-    /// A member that [`Peers::set_peer`] named.
+    /// A member that [`Peers::set_peer`] named, or this node, which is reached without a network.
     Member(NodeNum),
     /// Any node that listens at `host:port` (seeds, gossip, first start).
     Address(String),
@@ -83,7 +83,7 @@ pub trait Peers: Send + Sync {
     /// Queues one request. The local replica gets its requests the same way, without a network.
     fn send(&self, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo);
 
-    /// Sends one rare request. A request to this node itself is handled without a network.
+    /// Sends one rare request.
     fn call(
         &self,
         to: Destination,

@@ -35,7 +35,6 @@ const CHANGE_BEGINS_WITHIN: Duration = Duration::from_secs(15);
 const DELETED_WITHIN: Duration = Duration::from_secs(1);
 /// The pause between two rounds of requests while slots move.
 const PAUSE: Duration = Duration::from_millis(50);
-/// The page size of a listing, which is more than the number of keys in any world.
 const PAGE_SIZE: usize = 100;
 /// The client number of this phase in the history.
 const CLIENT: usize = 92;

@@ -3,8 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_node::Node;
-use a3_node::listing::{KeyPage, ListRequest, ListingFailure};
+use a3_node::listing::{KeyPage, ListRequest};
 use a3_ports::{Entropy, Spawn};
 use a3_protocol::listing::Coverage;
 use a3_types::{Key, Version};
@@ -14,11 +13,11 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::machine::Seeded;
-use crate::world::World;
+use crate::world::{Place, World};
 
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// The maximum number of pages of a listing. Each has its own timeout.
-const PAGES: usize = 5;
+/// A page that takes this long has ignored its deadline.
+const STUCK_AFTER: Duration = Duration::from_millis(1_500);
 
 /// A listing that reached its end.
 #[derive(Clone, Debug)]
@@ -52,31 +51,54 @@ pub(crate) async fn client(world: Arc<World>, until: Instant) {
 /// or `None` if the listing failed.
 pub(crate) async fn list(world: &World, at: usize, limit: usize) -> Option<Coverage> {
     let place = &world.places[at];
-    let (node, life) = place.node()?;
-    let began = world.tick();
+    let mut list = List { began: world.tick(), coverage: Coverage::Strict, told: Vec::new() };
     world.trace.note(format_args!("a client lists at {}, {limit} keys a page", place.socket));
-    let (tell, told) = oneshot::channel();
-    let work = pages(node, limit);
-    life.spawn(async move { drop(tell.send(work.await)) }.boxed());
-    let told = timeout(TIMEOUT * PAGES as u32 + Duration::from_millis(500), told).await;
-    let Ok(told) = told else {
-        world.broken.lock().push(format!("a list at {} never ended", place.socket));
+    let mut from = Bytes::new();
+    loop {
+        let page = read_page(world, place, from.clone(), limit).await?;
+        list.coverage = list.coverage.min(coverage_of(&page));
+        for item in page.items {
+            list.told.push((item.key, item.outline.map(|outline| outline.version)));
+        }
+        let Some(next) = page.next else { break };
+        if next <= from {
+            world.broken.lock().push(format!("a listing does not advance past {from:?}"));
+            return None;
+        }
+        from = next;
+    }
+    let coverage = list.coverage;
+    world.trace.note(format_args!("{} listed: {list:?}", place.socket));
+    world.history.count(&format!("list: {coverage:?}"));
+    world.lists.lock().push(list);
+    Some(coverage)
+}
+
+async fn read_page(world: &World, place: &Place, from: Bytes, limit: usize) -> Option<KeyPage> {
+    let (node, life) = place.node()?;
+    let request = ListRequest {
+        prefix: Bytes::new(),
+        delimiter: Bytes::new(),
+        from,
+        limit,
+        values: false,
+        partial: false,
+    };
+    let deadline = Instant::now() + TIMEOUT;
+    let (sender, reply) = oneshot::channel();
+    life.spawn(async move { drop(sender.send(node.list(request, deadline).await)) }.boxed());
+    let Ok(reply) = timeout(STUCK_AFTER, reply).await else {
+        world.broken.lock().push(format!("a listing at {} never ended", place.socket));
         return None;
     };
     // The client does not receive a reply that a dying node sent.
-    match told.ok().filter(|_| life.is_alive()) {
-        None => world.history.count("list: died"),
+    match reply.ok().filter(|_| life.is_alive()) {
+        Some(Ok(page)) => return Some(page),
         Some(Err(failure)) => {
             world.trace.note(format_args!("{} failed to list: {failure:?}", place.socket));
             world.history.count("list: failed");
         }
-        Some(Ok((told, coverage))) => {
-            let list = List { began, coverage, told };
-            world.trace.note(format_args!("{} listed: {list:?}", place.socket));
-            world.history.count(&format!("list: {coverage:?}"));
-            world.lists.lock().push(list);
-            return Some(coverage);
-        }
+        None => world.history.count("list: died"),
     }
     None
 }
@@ -87,35 +109,4 @@ fn coverage_of(page: &KeyPage) -> Coverage {
         (false, true) => Coverage::Covered,
         (false, false) => Coverage::Partial,
     }
-}
-
-type Told = (Vec<(Key, Option<Version>)>, Coverage);
-
-async fn pages(node: Arc<Node>, limit: usize) -> Result<Told, ListingFailure> {
-    let (mut told, mut coverage, mut from) = (Vec::new(), Coverage::Strict, Bytes::new());
-    for _ in 0..PAGES {
-        let question = ListRequest {
-            prefix: Bytes::new(),
-            delimiter: Bytes::new(),
-            from: from.clone(),
-            limit,
-            values: false,
-            partial: false,
-        };
-        let page = node.list(question, Instant::now() + TIMEOUT).await?;
-        coverage = coverage.min(coverage_of(&page));
-        told.extend(
-            page.items
-                .into_iter()
-                .map(|item| (item.key, item.outline.map(|outline| outline.version))),
-        );
-        let Some(next) = page.next else { return Ok((told, coverage)) };
-        from = next;
-    }
-    // The limit of pages is reached, so the listing is incomplete.
-    Err(ListingFailure {
-        kind: a3_node::kv::request::FailureKind::TimedOut,
-        slots: a3_types::SlotSet::NONE,
-        failed: Vec::new(),
-    })
 }

@@ -127,7 +127,7 @@ pub struct ListingMachine {
     has_seen_lag: bool,
     /// The reads of keys that are left for this page. Without any, it ends before an unsure key.
     checks_left: usize,
-    /// False once a read, or a scan under an earlier topology, has counted a fallback.
+    /// The weakest coverage of any read, or of any scan under an earlier topology.
     coverage: Coverage,
     bytes: usize,
 }
