@@ -22,7 +22,6 @@ mod peers;
 mod read_values;
 mod reply;
 mod store;
-#[cfg(any(test, feature = "testing"))]
 pub mod testing;
 
 use futures_util::future::BoxFuture;

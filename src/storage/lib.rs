@@ -44,7 +44,6 @@ mod startup;
 mod status;
 mod store;
 mod tables;
-#[cfg(any(test, feature = "testing"))]
 pub mod testing;
 mod threads;
 mod writer;

@@ -11,5 +11,4 @@ pub mod slot_moves;
 pub mod slot_sources;
 pub mod spread;
 
-#[cfg(any(test, feature = "testing"))]
 pub mod testing;

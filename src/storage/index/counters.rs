@@ -239,7 +239,6 @@ impl Counters {
     }
 
     /// Returns a slot that needs a recount.
-    #[cfg(any(test, feature = "testing"))]
     pub(crate) fn take_due(&self) -> Option<Slot> {
         self.rows.lock().take_due()
     }

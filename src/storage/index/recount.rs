@@ -41,7 +41,6 @@ pub(crate) fn run(
 }
 
 /// Does the same for an engine without threads. Returns once no slot is due.
-#[cfg(any(test, feature = "testing"))]
 pub(crate) fn run_due(conn: &Connection, counters: &Counters, seed: Option<TokenSeed>) {
     while let Some(slot) = counters.take_due() {
         report(slot, count(conn, counters, slot, &|| seed));
