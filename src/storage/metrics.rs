@@ -20,6 +20,8 @@ metrics::table! {
         "Reads that missed the record cache and went to the database.";
     STORE_WRITABLE: Gauge = "a3_store_writable",
         "Whether the store accepts writes (1) or not (0). It rejects writes if its disk is full or it has stopped.";
+    STORE_REJECTED_REPAIRS: Counter = "a3_store_prefix_rejected_repairs_total",
+        "Repair writes rejected because of PREFIX_DISK_MAX.";
     pub(crate) STORE_DAMAGED: Counter = "a3_store_damaged_rows_total", "Rows that failed their checksum.";
     STORE_CONFLICTS: Counter = "a3_store_version_conflicts_total",
         "Records found to have the same version but different contents. This should always be 0.";
@@ -36,6 +38,7 @@ pub(crate) struct Metrics {
     pub(crate) cache_hits: Counter,
     pub(crate) cache_misses: Counter,
     pub(crate) writable: Gauge,
+    pub(crate) rejected_repairs: Counter,
     pub(crate) hints_stored: Counter,
     pub(crate) hints_dropped: Counter,
     damaged: Counter,
@@ -53,6 +56,7 @@ impl Metrics {
             cache_hits: metrics::counter(STORE_CACHE_HITS, &[]),
             cache_misses: metrics::counter(STORE_CACHE_MISSES, &[]),
             writable: metrics::gauge(STORE_WRITABLE, &[]),
+            rejected_repairs: metrics::counter(STORE_REJECTED_REPAIRS, &[]),
             hints_stored: metrics::counter(HINTS_STORED, &[]),
             hints_dropped: metrics::counter(HINTS_DROPPED, &[]),
             damaged: metrics::counter(STORE_DAMAGED, &[]),

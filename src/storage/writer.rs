@@ -319,6 +319,9 @@ impl WriterThread {
             let Some(job) = jobs.pop_front() else { break };
             let is_stored = || self.engine.has_value_of(&job.change);
             if allowance.is_prefix_full(&job.change, job.kind, &self.watermarks) && !is_stored() {
+                if job.kind != CallKind::Client {
+                    self.status.metrics.rejected_repairs.increment(1);
+                }
                 job.answer.refuse(Refusal::PrefixFull, &StoreError::DiskFull);
             } else if allowance.admits(&job.change, job.kind, is_stored) {
                 jobs.push_back(job);

@@ -35,6 +35,8 @@ pub(super) struct NodeReport {
     pub(super) disk_used_bytes: Option<f64>,
     pub(super) disk_free_bytes: Option<f64>,
     pub(super) damaged_rows: Option<f64>,
+    /// The repair writes that `PREFIX_DISK_MAX` has rejected since the node started.
+    pub(super) rejected_repairs: Option<f64>,
 }
 
 /// Queries the member at this address. `asked` is the node that reported the address.
@@ -79,6 +81,7 @@ fn facts(ready: &RestResponse, metrics: &RestResponse) -> NodeReport {
             .map(|file| file + of("a3_store_wal_bytes").unwrap_or(0.0)),
         disk_free_bytes: of("a3_store_disk_free_bytes"),
         damaged_rows: of("a3_store_damaged_rows_total"),
+        rejected_repairs: of("a3_store_prefix_rejected_repairs_total"),
     }
 }
 

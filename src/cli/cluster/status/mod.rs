@@ -152,10 +152,11 @@ fn render(report: &StatusReport, is_wide: bool) -> String {
     };
     let about = [about(cluster, is_wide), summary, copies(report), tombstones(report)].join("\n");
     let mut text = format!(
-        "{about}{}{}{}{}\n\n{}",
+        "{about}{}{}{}{}{}\n\n{}",
         zones::line(&cluster.members),
         running(report),
         damaged(report),
+        rejected_repairs(report),
         differing_rules(&cluster.members),
         members(&cluster.members, facts)
     );
@@ -240,6 +241,32 @@ fn damaged(report: &StatusReport) -> String {
             format!("\n{} found {} since it started", m.id, counted(rows, "damaged row"))
         })
         .collect()
+}
+
+/// Formats a warning if members whose copies differ have rejected repairs of a full prefix.
+fn rejected_repairs(report: &StatusReport) -> String {
+    let pairs = report.convergence.iter().flat_map(|convergence| &convergence.pairs);
+    let differing: Vec<_> = pairs
+        .filter(|pair| pair.status == CopyStatus::Differs)
+        .flat_map(|pair| &pair.nodes)
+        .collect();
+
+    let mut names = Vec::new();
+    for (member, facts) in report.cluster.members.iter().zip(&report.facts) {
+        let has_rejected = facts.rejected_repairs.is_some_and(|count| count > 0.0);
+        if has_rejected && differing.contains(&&member.id) {
+            names.push(member.id.to_string());
+        }
+    }
+    if names.is_empty() {
+        return String::new();
+    }
+
+    format!(
+        "\nwarning: {} rejected repairs because of PREFIX_DISK_MAX; if the copies keep differing, \
+         delete keys or add disk space",
+        names.join(", ")
+    )
 }
 
 /// Formats a warning if the members have different rules by prefix.
