@@ -325,7 +325,7 @@ impl Problem {
         self
     }
 
-    /// Adds slots without a majority, and the replicas that did not answer.
+    /// Adds slots without a quorum, and the replicas that did not answer.
     pub(in crate::http) fn with_slots(
         mut self,
         slots: Vec<String>,

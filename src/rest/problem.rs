@@ -56,7 +56,7 @@ struct ProblemBody {
     /// The readiness checks.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     checks: Vec<CheckBody>,
-    /// For a listing, the slots without a majority.
+    /// For a listing, the slots without a quorum.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     unreachable_slots: Vec<String>,
     /// The line counts at the point where an import failed.

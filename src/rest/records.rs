@@ -87,7 +87,7 @@ struct ListingEndBody {
     items: u64,
     /// False if a quorum relied on a fallback, in which case the listing may be missing writes.
     strict: bool,
-    /// With `partial=true`, the slots that had no majority at some time. Some of their keys may be
+    /// With `partial=true`, the slots that had no quorum at some time. Some of their keys may be
     /// missing.
     unreachable_slots: Vec<String>,
 }
@@ -106,7 +106,7 @@ struct ExportEndBody {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     covered: Option<bool>,
-    /// With `partial=true`, the slots that had no majority at some time. Absent if there are none.
+    /// With `partial=true`, the slots that had no quorum at some time. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     unreachable_slots: Vec<String>,
     /// With `part=true`, the `cursor` of the next part. Absent in the last part.
@@ -195,7 +195,7 @@ pub struct PageBody<'a> {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub covered: Option<bool>,
-    /// With `partial=true`, the slots without a majority, named as in `/cluster/ring`. Their keys
+    /// With `partial=true`, the slots without a quorum, named as in `/cluster/ring`. Their keys
     /// are not listed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unreachable_slots: Vec<String>,

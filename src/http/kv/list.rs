@@ -88,8 +88,8 @@ const DELIMITER: ParameterKind<Bytes> = ParameterKind::new(
 
 /// List keys
 ///
-/// Lists keys across the whole cluster, sorted bytewise. A majority of each slot's home replicas
-/// must reply.
+/// Lists keys across the whole cluster, sorted bytewise. Each slot needs a quorum, which may
+/// include fallbacks as long as at least one home replica replies.
 ///
 /// A page ends when it reaches `limit` entries or about 1 MiB, or after 10,000 keys have been
 /// examined. It may therefore be short or even empty while more keys remain, so keep paging until
