@@ -1,19 +1,15 @@
-//! `a3 learn` on real nodes: all built-in lessons, a teacher's own, and the end of its cluster.
+//! `a3 learn` on real nodes: a built-in lesson, a teacher's own, and the cluster's shutdown.
+//! `tests/system/run lessons` checks all built-in lessons.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-mod seed;
 mod waiting;
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, Command, Stdio};
 
-use rand::SeedableRng as _;
-use rand::rngs::SmallRng;
-use rand::seq::SliceRandom as _;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use crate::seed::next_seed;
 use crate::waiting::{PORTS, are_free, free_ports};
 
 /// A run of `a3 learn`, with a cluster and a temporary directory of its own.
@@ -63,27 +59,15 @@ impl Learner {
 }
 
 #[test]
-fn all_lessons_hold_in_a_drawn_order() {
-    let list = Command::new(env!("CARGO_BIN_EXE_a3")).args(["learn", "--list"]).output().unwrap();
-    let list = String::from_utf8(list.stdout).unwrap();
-    let mut order: Vec<&str> =
-        list.lines().filter_map(|line| line.split_whitespace().next()).collect();
-    assert!(!order.is_empty());
-    order.shuffle(&mut SmallRng::seed_from_u64(next_seed()));
-    // Lessons mostly wait, so several clusters share them.
-    let shares = order.chunks(4);
-    let start = |share: &[&str]| Learner::start(&[&["--check"], share].concat(), "");
-    let learners: Vec<Learner> = shares.clone().map(start).collect();
-    let results: Vec<_> = learners.into_iter().map(Learner::finish).collect();
-    for (share, (code, output)) in shares.zip(results) {
-        print!("{output}");
-        let passed = output.lines().filter(|line| line.starts_with("ok  ")).count();
-        assert_eq!((code, passed), (Some(0), share.len()), "lessons {share:?}");
-        assert!(!output.contains("repeating the lesson"), "one of {share:?} needed a second try");
-    }
+fn built_in_lesson_passes_its_check() {
+    let (code, output) = Learner::start(&["--check", "4"], "").finish();
+
+    assert_eq!(code, Some(0), "{output}");
+    assert!(output.lines().any(|line| line.starts_with("ok  ")), "{output}");
+    assert!(!output.contains("repeating the lesson"), "{output}");
 }
 
-/// The test above runs the solutions of the pages. These differ, so that one cut serves each.
+/// These solutions differ from those on the pages, so that each needs only one cut.
 #[test]
 fn challenges_reject_an_empty_and_a_nearly_right_attempt() {
     let attempts = [

@@ -48,11 +48,15 @@ class Release:
             answers = json.load(file)
         return {bytes.fromhex(key): gone if (answer["expires"] or "9") <= now else answer for key, answer in answers.items()}
 
+    def sources(self, directory: str) -> pathlib.Path:
+        """Unpacks a directory of the release's commit from git."""
+        run("git", "archive", "--output", self.path("sources.tar"), COMMITS[self.version], directory, cwd=ROOT)
+        run("tar", "-xf", "sources.tar", cwd=self.folder)
+        return self.folder / directory
+
     def clients(self) -> pathlib.Path:
-        """Unpacks the sources and tests of the client packages from git."""
-        run("git", "archive", "--output", self.path("clients.tar"), COMMITS[self.version], "clients", cwd=ROOT)
-        run("tar", "-xf", "clients.tar", cwd=self.folder)
-        return self.folder / "clients"
+        """Unpacks the sources and tests of the client packages."""
+        return self.sources("clients")
 
     @functools.cached_property
     def program(self) -> str:

@@ -1,4 +1,4 @@
-//! Tests of the lessons that need no cluster. `tests/learn.rs` runs them on real nodes.
+//! Tests of the lessons that need no cluster. `tests/system/run lessons` runs them on real nodes.
 
 mod format;
 mod words;
