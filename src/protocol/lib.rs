@@ -15,7 +15,7 @@
 //! 7. [`listing`] and [`watch`]: all keys in order, and their changes.
 //!
 //! The ring, the quorum write, the Merkle tree and the acceptor each open with an example. Change
-//! one and run it with `cargo test -p a3-protocol --doc`.
+//! one and run it with `cargo test --doc`.
 
 pub mod access;
 pub mod faults;

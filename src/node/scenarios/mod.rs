@@ -2,7 +2,7 @@
 //!
 //! A script in `scripts/` has comments (`#`), commands, and below each command its indented
 //! output. All commands are about one key. Versions and ballots are numbered as they appear.
-//! `A3_WRITE_DOCS=1 cargo test -p a3-node scenarios` records the output.
+//! `A3_WRITE_DOCS=1 cargo test --lib scenarios` records the output.
 
 mod network;
 
