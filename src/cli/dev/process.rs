@@ -37,6 +37,12 @@ const NOT_INHERITED: &[&str] = &[
     "CLUSTER_SIZE",
 ];
 
+/// Divides the machine's cores among the nodes. More threads would only compete for them.
+fn worker_threads(nodes: usize) -> usize {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    cores.div_ceil(nodes.max(1))
+}
+
 /// The process of a node. It may have ended since the last check.
 pub(super) struct DevProcess {
     pub(super) child: Child,
@@ -71,6 +77,10 @@ impl DevProcess {
         if std::env::var_os("MEMORY_BYTES_MAX").is_none() {
             command.env("MEMORY_BYTES_MAX", crate::server::memory::shared_by(nodes).to_string());
         }
+        if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
+            command.env("TOKIO_WORKER_THREADS", worker_threads(nodes).to_string());
+        }
+
         command.stdin(Stdio::piped()).stdout(events).stderr(log);
         let mut child = command.process_group(0).kill_on_drop(true).spawn()?;
         let (Some(pid), Some(stdin)) = (child.id(), child.stdin.take()) else {
