@@ -199,6 +199,10 @@ fn report(
         }
         if !covered.unwrap_or(*strict) {
             eprintln!("fallbacks answered for a home replica: strict writes may be missing");
+        } else if !strict {
+            eprintln!(
+                "fallbacks answered for a home replica: writes from that outage may be missing"
+            );
         }
     }
     if *damaged == 0 {

@@ -52,10 +52,12 @@ class Scenario(NamedTuple):
     copies: int
     down: int
     is_cut: bool = False
+    is_rebuilding: bool = False
 
 
 SCENARIOS = {f"{name}-{copies}-copies": Scenario(nodes, copies, down, name == "cut")
              for name, nodes, down in [("dead", 3, 1), ("cut", 3, 1), ("two-dead", 5, 2)] for copies in (2, 3)}
+SCENARIOS |= {f"rebuilding-{copies}-copies": Scenario(3, copies, 1, is_rebuilding=True) for copies in (2, 3)}
 
 
 @dataclass
@@ -88,6 +90,17 @@ class Outage:
         return {key for key in KEYS if node.get(key).ok and node.put(key, b"7").ok}
 
 
+def stall_rebuild(network: Network, node: Node, source: Node) -> None:
+    """Restarts a node without its database. It cannot finish the rebuild until its link to `source` is healed."""
+    node.kill()
+    for file in pathlib.Path(node.data).glob("a3.db*"):
+        file.unlink()
+    network.cut(node, [source])
+
+    node.start()
+    wait_until(f"{node.name} rebuilds", lambda: b"transfers its slots" in node.ask("GET", "/readyz?verbose").body, 120)
+
+
 @contextlib.contextmanager
 def outage_of(scenario: Scenario) -> Iterator[Outage]:
     with Network() as network, contextlib.closing(Cluster(scenario.nodes, rf=scenario.copies)) as cluster:
@@ -103,15 +116,30 @@ def outage_of(scenario: Scenario) -> Iterator[Outage]:
 
         def end() -> None:
             for node in down:
-                network.heal(node, cluster.others(node)) if scenario.is_cut else node.start()
+                if scenario.is_rebuilding:
+                    network.heal(node, [cluster.nodes[1]])
+                elif scenario.is_cut:
+                    network.heal(node, cluster.others(node))
+                else:
+                    node.start()
             cluster.wait_ready()
+
+        def is_reported() -> bool:
+            members = first.ask("GET", "/cluster").json()["members"]
+            if scenario.is_rebuilding:
+                return [one["id"] for one in members if one["reachable"] and one.get("state") == "starting"] == names
+            return [one["id"] for one in members if one["liveness"] == "down"] == names
 
         outage = Outage(cluster, down, end, list(sample.values()))
         assert outage.a3("backup --cluster before")[0] and outage.a3("export keys.ndjson")[0]
         for node in down:
-            network.cut(node, cluster.others(node)) if scenario.is_cut else node.kill()
-        wait_until("gossip reports the outage",
-                   lambda: [one["id"] for one in first.ask("GET", "/cluster").json()["members"] if one["liveness"] == "down"] == names, 60)
+            if scenario.is_rebuilding:
+                stall_rebuild(network, node, cluster.nodes[1])
+            elif scenario.is_cut:
+                network.cut(node, cluster.others(node))
+            else:
+                node.kill()
+        wait_until("gossip reports the outage", is_reported, 60)
         yield outage
 
 
@@ -159,7 +187,28 @@ def test_commands(name: str) -> None:
             wait_until(f"{command} works again", lambda command=command: outage.a3(command)[0], 60, every=1)
 
 
-@pytest.mark.parametrize("name", [name for name, scenario in SCENARIOS.items() if not scenario.is_cut])
+def test_not_ready() -> None:
+    """A member that is rebuilding replies to its peers, but counts as neither a replica nor a fallback."""
+    with outage_of(SCENARIOS["rebuilding-2-copies"]) as outage:
+        second = outage.cluster.nodes[1]
+        wait_until("health names n3", lambda: outage.a3("health")[1].startswith("degraded: n3 is not ready"), 30)
+
+        works, text = outage.a3("leave n2 --yes")
+        assert not works, text
+        assert "wait for n3" in text
+
+        second.kill()
+        wait_until("status names both", lambda: "unavailable: n2 is down or unreachable; n3 is not ready" in outage.a3("status")[1], 60)
+        text = outage.a3("status")[1]
+        assert "fails: reads and writes in 256 of 256 slots" in text
+        assert "a3 recover" in text
+        assert not outage.writable()
+
+        second.start()
+        outage.end()
+
+
+@pytest.mark.parametrize("name", [name for name in SCENARIOS if "dead" in name])
 @pytest.mark.parametrize("way", ["leave", "replace", "recover"])
 def test_advice(name: str, way: str) -> None:
     """If the disks are lost, each command that `a3 status` advises heals the cluster. The others are refused."""
@@ -169,6 +218,8 @@ def test_advice(name: str, way: str) -> None:
         if way != "replace":
             works, text = outage.a3(f"leave {lost.name} --yes" if way == "leave" else "recover --yes", 120)
             assert works == is_advised, text
+            if way == "leave" and not works:
+                assert re.findall("a3 (?:replace|recover)", outage.a3("status")[1])[0] in text
         elif is_advised:
             shutil.rmtree(lost.data)
             lost.process = spawn([program(), "replace", lost.name], lost.log, lost.environment(), lost.group)
@@ -199,3 +250,44 @@ def test_backup(tmp_path: pathlib.Path, dead: int) -> None:
         works, text = outage.a3("restore backups --prefix k/ --overwrite --yes")
         assert works and text.count("is not used") == 2, text
         check({node.get(key).body for key in KEYS} == {b"new"}, "the restore returns the newest values, and names the skipped backup")
+
+
+@pytest.mark.gate
+def test_backup_in_partition(tmp_path: pathlib.Path) -> None:
+    """A backup or export in one of two separated zones succeeds, but warns that it may lack the other zone's writes."""
+    os.chdir(tmp_path)
+    warning = "from that outage may be missing"
+    with Network() as network, contextlib.closing(Cluster(4, REQUEST_TIMEOUT="10s")) as cluster:
+        near = cluster.nodes[:2]
+        far = cluster.nodes[2:]
+        for node in cluster.nodes:
+            node.settings["ZONE"] = "near" if node in near else "far"
+        network.link(cluster.nodes)
+        cluster.start()
+        outage = Outage(cluster, far, lambda: network.change([]), [])
+
+        def output_of(command: str) -> str:
+            works, text = outage.a3(command, 120)
+            assert works, f"{command}: {text}"
+            return text
+
+        assert near[0].put("before", b"1", consistency="all").ok
+        for command in ("backup --cluster healthy", "export", "restore healthy"):
+            assert warning not in output_of(command), command
+
+        for node in far:
+            network.cut(node, near)
+        wait_until("the far zone accepts a write", lambda: far[0].put("during", b"1").ok, 60)
+        wait_until("gossip reports the outage", lambda: len(near[0].ask("GET", "/cluster/health").json()["members_down"]) == 2, 60)
+
+        for command in ("backup --cluster cut", "export", "export keys.ndjson"):
+            assert warning in output_of(command), command
+        report = json.loads(output_of("backup --cluster cut -o json"))
+        manifest = json.loads(pathlib.Path(report["folder"], "manifest.json").read_text())
+        for document in (report, manifest):
+            assert (document["keys"], document["complete"], document["strict"]) == (1, True, False)
+
+        outage.end()
+        wait_until("the zones are connected", lambda: near[0].get("before", consistency="all").ok, 60)
+        for command in ("restore cut", "restore cut --dry-run", "restore cut -o json"):
+            assert warning in output_of(command), command

@@ -115,7 +115,10 @@ fn add_part(backup: &mut ClusterBackup, lines: &[u8], end: ExportEndBody) -> Res
     manifest.parts.push(stored);
     manifest.keys += end.keys;
     manifest.damaged += end.damaged;
-    manifest.strict &= end.is_covered();
+    if !end.strict {
+        manifest.covered = Some(manifest.is_covered() && end.is_covered());
+        manifest.strict = false;
+    }
     manifest.missing_slots.extend(end.unreachable_slots);
     manifest.missing_slots.sort();
     manifest.missing_slots.dedup();
@@ -128,7 +131,7 @@ async fn next_part(manifest: &Manifest, host: &Host) -> Result<(Vec<u8>, ExportE
     let cursor = manifest.next.as_deref().map(|next| utf8_percent_encode(next, NON_ALPHANUMERIC));
     let cursor = cursor.map(|cursor| format!("&cursor={cursor}")).unwrap_or_default();
     let path = format!("/export?part=true&partial=true{cursor}");
-    let has_gaps = !manifest.strict || !manifest.missing_slots.is_empty();
+    let has_gaps = !manifest.is_covered() || !manifest.missing_slots.is_empty();
     let until = Instant::now() + if has_gaps { Duration::ZERO } else { GAP_TIMEOUT };
     loop {
         let (lines, end) = with_retries(host, async || read_part(host, &path).await).await?;
@@ -168,11 +171,14 @@ fn report(
         let missing_slots = &manifest.missing_slots;
         output::json(&json!({
             "folder": folder, "keys": keys, "bytes": bytes, "complete": complete,
-            "missing_slots": missing_slots,
+            "missing_slots": missing_slots, "strict": manifest.strict,
         }))?;
     } else {
         let state = if manifest.complete { "every slot is covered" } else { "incomplete" };
         output::line(&format!("{folder}\n{}: {state}", contents(manifest)))?;
+        if let Some(warning) = manifest.outage_warning() {
+            output::note(&format!("{warning} Take another backup once all members are back."));
+        }
     }
     Ok(())
 }

@@ -40,10 +40,13 @@ pub(super) struct Manifest {
     pub(super) next: Option<String>,
     /// Whether it is finished, covers every slot, and has every value.
     pub(super) complete: bool,
-    /// The slots that had no majority at some time. Some of their keys may be missing.
+    /// The slots that had no quorum at some time. Some of their keys may be missing.
     pub(super) missing_slots: Vec<String>,
-    /// False if a majority of the home replicas of some slot was down. Writes may then be missing.
+    /// False if a quorum relied on a fallback. Writes from that outage may then be missing.
     pub(super) strict: bool,
+    /// Whether the backup still contains every strict write. Present only if `strict` is false.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) covered: Option<bool>,
     pub(super) keys: u64,
     /// The keys of which every copy was damaged.
     pub(super) damaged: u64,
@@ -66,12 +69,26 @@ impl Manifest {
         let slots = self.missing_slots.len();
         let gaps = [
             (!self.finished).then(|| "it was interrupted".to_owned()),
-            (slots > 0).then(|| format!("{slots} of {} slots had no majority", Slot::COUNT)),
-            (!self.strict).then(|| "some writes may be only on members that were down".to_owned()),
+            (slots > 0).then(|| format!("{slots} of {} slots had no quorum", Slot::COUNT)),
+            (!self.is_covered())
+                .then(|| "some writes may be only on members that were down".to_owned()),
             (self.damaged > 0)
                 .then(|| format!("it lacks {}", counted(self.damaged, "damaged key"))),
         ];
         gaps.into_iter().flatten().reduce(|all, gap| format!("{all}; {gap}"))
+    }
+
+    /// Whether the replicas that responded hold every strict write.
+    pub(super) fn is_covered(&self) -> bool {
+        self.covered.unwrap_or(self.strict)
+    }
+
+    /// Returns a warning if even a complete backup may lack writes. The members that it could not
+    /// reach may have kept accepting them on the other side of a partition.
+    pub(super) fn outage_warning(&self) -> Option<&'static str> {
+        (!self.strict && self.is_covered()).then_some(
+            "Some members were unreachable during the backup. Writes from that outage may be missing.",
+        )
     }
 
     pub(super) fn bytes(&self) -> u64 {

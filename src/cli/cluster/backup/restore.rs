@@ -120,8 +120,10 @@ impl RestoreArgs {
             counted(manifest.keys, "key"),
             output::time(Some(manifest.started_ms))
         ));
-        warning.iter().for_each(|warning| restore.note(warning));
-        restored.warning = warning;
+        for warning in [warning.as_deref(), manifest.outage_warning()].into_iter().flatten() {
+            restore.note(warning);
+            restored.warn(warning);
+        }
         restore.check_reachable().await?;
         if self.dry_run {
             let differences = restore.preview().await?;
