@@ -60,7 +60,13 @@ impl Batch<'_> {
     ) -> rusqlite::Result<()> {
         let conn = &self.engine.conn;
         for (id, result) in results {
-            let known = self.find_result(slot, *id).ok().flatten();
+            let known = match self.find_result(slot, *id) {
+                Ok(known) => known,
+                Err(RegisterReadError::Damaged(_)) => None,
+                // Even a failed read may roll back the transaction, after which each further
+                // statement would commit on its own.
+                Err(RegisterReadError::Sqlite(error)) => return Err(error),
+            };
             if known.is_some_and(|known| known.until_ms >= result.until_ms) {
                 continue;
             }

@@ -11,6 +11,7 @@ use a3_types::{
 };
 use proptest::collection::vec;
 use proptest::prelude::*;
+use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 
 use crate::database::connection::SyncMode;
 use crate::engine::{BatchTime, Engine, Mutation, MutationOutcome};
@@ -33,6 +34,30 @@ fn transferred(engine: &Engine) -> BTreeMap<ResultId, IdempotencyRecord> {
         }
         all.extend(page);
     }
+}
+
+#[test]
+fn batch_fails_when_the_lookup_of_a_result_fails() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut engine = open(dir.path(), 10);
+    let deny_lookup = |context: AuthContext<'_>| match context.action {
+        AuthAction::Read { table_name: "result_log", column_name: "result" } => Authorization::Deny,
+        _ => Authorization::Allow,
+    };
+    engine.conn.authorizer(Some(deny_lookup)).unwrap();
+    let result = IdempotencyRecord {
+        request: IdempotencyId { key: 1, request: 0 },
+        answer: IdempotentResult::ConditionFailed,
+        version: Version::default(),
+        until_ms: STEP_MS,
+    };
+
+    // Storing the second copy looks up the first one.
+    let remember = Mutation::Remember { slot: SLOT, results: vec![(ResultId(1), result); 2] };
+    let applied = engine.apply(BatchTime::default(), &[remember]);
+
+    assert!(applied.is_err(), "{applied:?}");
+    assert_eq!(engine.result_log.len(), 0);
 }
 
 proptest! {
