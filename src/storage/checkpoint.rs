@@ -149,9 +149,12 @@ impl Checkpointer {
             }
             self.publish_sizes();
         }
+
+        // A checkpoint into a database that was just replaced must not count as a clean stop.
+        self.disk.check_files(&self.status);
         let last = self.attempt(conn, &CheckpointMode::Passive);
         let checkpointed = last.is_some_and(|(blocked, log)| !blocked && log.waiting_bytes() == 0);
-        if !self.status.writable() {
+        if !self.status.may_checkpoint() {
             connection::leave_log(conn);
         }
         checkpointed
@@ -245,7 +248,7 @@ impl Checkpointer {
     /// log. Returns `None` after an error; the next step tries again.
     fn attempt(&self, conn: &Connection, mode: &CheckpointMode) -> Option<(bool, WalStatus)> {
         // After a failed sync, the next one may succeed although the pages are lost.
-        if !self.status.writable() {
+        if !self.status.may_checkpoint() {
             return None;
         }
         match checkpoint(conn, mode) {

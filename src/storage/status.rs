@@ -26,6 +26,8 @@ pub(crate) struct StoreStatus {
     /// The number of marks on disk; see `protocol::repair::rollback`.
     mark: AtomicU64,
     failure: watch::Sender<Option<StoreError>>,
+    /// Whether the log may still be copied into the database.
+    may_checkpoint: AtomicBool,
     /// Whether a write has failed for lack of space, and whether the watermark is reached.
     full: [AtomicBool; 2],
     fault: Mutex<Option<DiskFault>>,
@@ -50,6 +52,7 @@ impl StoreStatus {
             time,
             mark: AtomicU64::new(mark),
             failure,
+            may_checkpoint: AtomicBool::new(true),
             full: Default::default(),
             fault: Mutex::new(None),
             fault_changed: Condvar::new(),
@@ -80,9 +83,15 @@ impl StoreStatus {
         BatchTime { hlc: self.hlc(), wall_ms: self.clock.wall_ms() }
     }
 
-    /// Stops all writing until the next start. Returns the error of the first
+    /// Stops commits and checkpoints until the next start. Returns the error of the first
     /// failure, which all callers get.
     pub(crate) fn fail(&self, reason: String) -> StoreError {
+        self.may_checkpoint.store(false, Ordering::Release);
+        self.stop_writing(reason)
+    }
+
+    /// Like [`Self::fail`], but does not forbid the checkpoint at shutdown.
+    pub(crate) fn stop_writing(&self, reason: String) -> StoreError {
         let mut error = StoreError::Failed(reason);
         self.failure.send_if_modified(|failure| match failure {
             Some(first) => {
@@ -130,6 +139,10 @@ impl StoreStatus {
 
     pub(crate) fn writable(&self) -> bool {
         self.failure.borrow().is_none()
+    }
+
+    pub(crate) fn may_checkpoint(&self) -> bool {
+        self.may_checkpoint.load(Ordering::Acquire)
     }
 
     pub(crate) fn subscribe(&self) -> watch::Receiver<Option<StoreError>> {

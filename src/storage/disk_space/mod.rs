@@ -122,7 +122,7 @@ impl Disk {
 
     /// Stops the store if one of its files was deleted or replaced. Writes to the open file would
     /// still succeed, and would be lost at the next start.
-    fn check_files(&self, status: &StoreStatus) {
+    pub(crate) fn check_files(&self, status: &StoreStatus) {
         for (path, inode) in &self.opened {
             let is_gone = match fs::metadata(path) {
                 Ok(file) => file.ino() != *inode,
@@ -130,11 +130,17 @@ impl Disk {
                     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
                 }
             };
-            if is_gone {
-                status.fail(format!(
-                    "{} was deleted or replaced while the node was running",
-                    path.display()
-                ));
+            if !is_gone {
+                continue;
+            }
+
+            let reason =
+                format!("{} was deleted or replaced while the node was running", path.display());
+            if *path == self.wal {
+                // The open log is intact, so the last checkpoint can still save its commits.
+                status.stop_writing(reason);
+            } else {
+                status.fail(reason);
             }
         }
     }
@@ -226,13 +232,14 @@ impl Allowance {
         let Some(percent) = watermarks.of(key).filter(|percent| *percent < 100) else {
             return false;
         };
-        let for_others = self.usage.capacity() / 100 * i64::from(100 - percent);
+
+        // Replicas reach the watermark at different moments, so repair may pass it. However, it
+        // stops halfway to a full disk, or it would fill a small disk from a larger one.
+        let reserved = self.usage.capacity() / 100 * i64::from(100 - percent);
+        let for_others = if kind == CallKind::Client { reserved } else { reserved / 2 };
+
         let headroom = self.usage.headroom();
-        // Only clients are limited: replicas reach the watermark at different moments, and must converge.
-        kind == CallKind::Client
-            && change.has_value()
-            && headroom > 0
-            && headroom - self.spent - cost_of(change) < for_others
+        change.has_value() && headroom > 0 && headroom - self.spent - cost_of(change) < for_others
     }
 
     /// Whether a mutation may be applied. If so, it counts as spent. `is_stored` tells whether the
@@ -343,11 +350,11 @@ mod tests {
     }
 
     #[test]
-    fn prefix_stops_at_its_watermark_for_clients_but_not_for_repair() {
+    fn prefix_stops_at_its_watermark_and_its_repair_halfway_to_a_full_disk() {
         let stops =
             |kind| [95, 85, 50, 45].map(|free| is_prefix_full(usage(free, 0), &value(1), kind));
         assert_eq!(stops(Client), [false, true, true, true]);
-        assert_eq!([stops(Background), stops(ReadRepair)], [[false; 4]; 2]);
+        assert_eq!([stops(Background), stops(ReadRepair)], [[false, false, false, true]; 2]);
         assert!(is_prefix_full(usage(95, 0), &value(8), Client));
     }
 

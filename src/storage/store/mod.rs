@@ -231,7 +231,7 @@ impl SqliteStore {
         self.checkpointer.close();
         let last = join(threads.checkpointer);
         let damage = self.status.damage();
-        if self.status.writable() || damage.is_some() {
+        if self.status.may_checkpoint() || damage.is_some() {
             // If this is unknown, the next start treats the stop as unclean.
             let checkpointed = last.as_ref().is_some_and(|(_, checkpointed)| *checkpointed);
             if let Err(error) = threads.dir.closed(&self.identity.lock(), checkpointed, damage) {

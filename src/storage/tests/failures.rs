@@ -1,6 +1,6 @@
 //! The store's errors when the directory, the disk or a row is not as it should be.
 
-use a3_ports::{CallKind, NodeStateStore, PeerError, Refusal, StoreError};
+use a3_ports::{CallKind, NodeStateStore, PeerError, RecordStore, Refusal, StoreError};
 use a3_types::{Identity, Token};
 use futures_util::FutureExt;
 
@@ -51,6 +51,47 @@ fn member_without_its_database_does_not_start() {
     let store = open(dir.path());
     assert_eq!(value_of(ask(&*store, read("k"))), Some("v".into()));
     assert_eq!(store.identity(), Identity { generation: 2, ..member });
+}
+
+#[test]
+fn shutdown_saves_the_commits_of_a_deleted_or_replaced_log() {
+    for is_replaced in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join("a3.db-wal");
+        let store = open(dir.path());
+        ask(&*store, write("k", 1, "old"));
+        let stale_log = std::fs::read(&log).unwrap();
+        ask(&*store, write("k", 2, "new"));
+
+        std::fs::remove_file(&log).unwrap();
+        if is_replaced {
+            std::fs::write(&log, stale_log).unwrap();
+        }
+        damage::wait_for(store.failed());
+        assert_eq!(ask(&*store, write("k", 3, "late")), ReplicaReply::Refused(Refusal::NotWriting));
+        store.close();
+
+        assert_eq!(value_of(ask(&*open(dir.path()), read("k"))), Some("new".into()));
+    }
+}
+
+#[test]
+fn shutdown_is_unclean_when_the_database_is_replaced_after_the_log_was_deleted() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = dir.path().join("a3.db");
+    open(dir.path()).close();
+    let stale_database = std::fs::read(&database).unwrap();
+    let store = open(dir.path());
+    ask(&*store, write("k", 1, "v"));
+
+    std::fs::remove_file(dir.path().join("a3.db-wal")).unwrap();
+    damage::wait_for(store.failed());
+    std::fs::remove_file(&database).unwrap();
+    std::fs::write(&database, stale_database).unwrap();
+    store.close();
+
+    let opened = SqliteStore::open(options(dir.path()), Arc::new(SystemClock), &Distinct);
+    assert!(matches!(opened, Err(OpenError::Damaged { .. })), "{opened:?}");
 }
 
 #[test]

@@ -13,7 +13,7 @@ from cluster import Cluster, Node, check, path_of, wait_until
 
 from .clocks import Skewed
 from .healing import in_step
-from .jobs import on_disks
+from .jobs import SETTING, on_disks, status_of
 from .relay import relays
 from .shares import MIB, connections, heap_below
 
@@ -39,6 +39,26 @@ def lost_files(_options: argparse.Namespace) -> None:
             os.replace(shutil.copy(path, f"{path}.copy"), path) if name else shutil.rmtree(path)
             wait_until("the cluster is not healthy", lambda at=first: at.ask("GET", "/cluster/health").json()["status"] != "healthy", 20)
             check(not first.put("k", b"v", consistency="all").ok and "deleted or replaced" in victim.tail(), f"{path}: the node stops")
+
+
+def lost_log(_options: argparse.Namespace) -> None:
+    """A single node whose write-ahead log is deleted under load stops, and restarts with all acknowledged keys."""
+    with Cluster(count=1, rf=1) as cluster:
+        node = cluster.nodes[0]
+        keys = [f"before/{n}" for n in range(100)]
+        assert all(node.put(key, b"v").ok for key in keys)
+
+        def write_until_exit() -> bool:
+            key = f"after/{len(keys)}"
+            if node.put(key, b"v").ok:
+                keys.append(key)
+            return node.process.poll() is not None
+
+        os.remove(os.path.join(node.data, "a3.db-wal"))
+        wait_until("the node stops", write_until_exit, 60)
+        cluster.start()
+
+        check(all(node.get(key).body == b"v" for key in keys), f"all {len(keys)} keys are there")
 
 
 def slow_transfers(_options: argparse.Namespace) -> None:
@@ -69,7 +89,7 @@ def full_prefix(_options: argparse.Namespace) -> None:
         check({node.put(*write).status for write in named} == {201}, "each retry gets its first result")
         statuses = [other.get(key).status for key in stored for other in cluster.nodes]
         check(set(statuses) == {200}, f"{statuses.count(200)} of {len(statuses)} reads succeed")
-        wait_until("convergence, or a full disk", lambda: in_step(node) or b"disk-full" in node.ask("GET", "/cluster/health").body, 60)
+        wait_until("convergence, or an explanation", lambda: in_step(node) or SETTING in status_of(node), 60, every=0.5)
 
 
 def hinted_queue(options: argparse.Namespace) -> None:
@@ -108,6 +128,23 @@ def far_batch(_options: argparse.Namespace) -> None:
         wait_until("a sequence has begun", lambda: int(proposer.get("n", consistency="one").body) > 301, 30, every=0.005)
         proposer.kill()
         check([int(str(one["value"])) for one in running.result()] == list(range(301, 401)), "a batch survives its proposer")
+
+
+def many_batches(_options: argparse.Namespace) -> None:
+    """32 clients each send a batch of 1,000 increments over 30 counters, and every increment succeeds."""
+    keys = [f"counter/{n % 30}" for n in range(1000)]
+    additions: list[dict[str, object]] = [{"op": "add", "key": key} for key in keys]
+
+    with Cluster(rf=3) as cluster, ThreadPoolExecutor(32) as pool:
+        running = [pool.submit(batch, cluster.nodes[n % 3], additions, timeout="55s") for n in range(32)]
+        totals = [[int(str(receipt["value"])) for receipt in one.result()] for one in running]
+
+    for counter in range(30):
+        by_client = [of_batch[counter::30] for of_batch in totals]
+        assert all(one == sorted(one) for one in by_client), "a batch keeps its order"
+
+        merged = sorted(total for one in by_client for total in one)
+        assert merged == list(range(1, len(merged) + 1)), "each increment counts once"
 
 
 def overdue(options: argparse.Namespace) -> None:

@@ -5,14 +5,15 @@ import contextlib
 import json
 import os
 import pathlib
+import subprocess
 from collections.abc import Iterator
 
 from cluster import Answer, Cluster, Failed, Node, check, create_token, path_of, program, run, wait_until
 from release import Release
 
 from .disks import small_disk
-from .healing import NO_ROUNDS, in_step
-from .room import VALUE_BYTES, value_of
+from .healing import in_step
+from .room import VALUE_BYTES, used, value_of
 
 SETTING = "PREFIX_DISK_MAX"
 DISK_MIB = 64
@@ -47,6 +48,10 @@ def other_jobs_work(node: Node, turn: int) -> None:
     ]
     if not all(answer.ok for answer in answers):
         raise Failed(f"another job fails at {node.name}: {answers}")
+
+
+def status_of(node: Node) -> str:
+    return subprocess.run([program(), "status", "--host", node.url], capture_output=True, text=True, check=False).stdout
 
 
 def offer_three_disks(cluster: Cluster) -> None:
@@ -84,16 +89,35 @@ def cache(_options: argparse.Namespace) -> None:
 
 
 def uneven(_options: argparse.Namespace) -> None:
-    """Hints do not fill two small disks with the cache of a large one. If repair does, the status says so."""
+    """Neither hints nor repair fill two small disks with the cache of a large one."""
     with on_disks(DISK_MIB, DISK_MIB, 4 * DISK_MIB, rf=2) as cluster:
-        # Repair ignores the limit, so it must not start while the hints are being tested.
-        for node in cluster.nodes:
-            node.settings.update(NO_ROUNDS)
         offer_three_disks(cluster.start())
         small = cluster.nodes[0]
         where = small.ask("POST", "/repair", b"{}", {"Content-Type": "application/json"}).headers["Location"]
         wait_until("a repair ends", lambda: small.ask("GET", where).json()["state"] != "running", 120, every=0.5)
-        wait_until("convergence, or a full disk", lambda: in_step(small) or b"disk-full" in small.ask("GET", "/cluster/health").body, 60)
+        other_jobs_work(small, -1)
+        check(used(small) < 0.9, f"after a repair, {used(small):.0%} of a small disk is in use")
+
+
+def rejected_writes(_options: argparse.Namespace) -> None:
+    """Neither reads nor repair fill two disks with the failed writes that a larger one kept, and `a3 status` explains the difference."""
+    with on_disks(DISK_MIB, DISK_MIB, 2 * DISK_MIB) as cluster:
+        small, _, large = cluster.start().nodes
+        for turn in range(2 * DISK_MIB * 1024 * 1024 // VALUE_BYTES):
+            key = f"cache/{turn}"
+            written = large.put(key, value_of(key))
+            read = large.get(key)
+            assert read.ok or not written.ok, f"GET {key}: {read}"
+
+        stored = sum(small.put(f"sessions/{turn}", bytes(2000)).ok for turn in range(30))
+        check(stored == 30, f"{stored} of 30 sessions are stored")
+        warning = f"n1, n2 rejected repairs because of {SETTING}"
+        wait_until("the status says why the copies differ", lambda: warning in status_of(small), 60, every=0.5)
+        other_jobs_work(small, -1)
+
+        run(program(), "delete", "--prefix", "cache/", "--yes", "--host", large.url)
+        wait_until("the copies converge", lambda: in_step(small), 120, every=0.5)
+        wait_until("the warning is gone", lambda: SETTING not in status_of(small), 60, every=0.5)
 
 
 def mixed(_options: argparse.Namespace) -> None:
