@@ -14,6 +14,13 @@ const { now } = require("./lib/time.js");
 
 /** @import { SessionData } from "express-session" */
 /** @template T @typedef {(error: any, result?: T) => void} Callback */
+/**
+ * A promise of T, except where `void` is expected, as in a subclass that uses only callbacks. The
+ * first half lets an override return nothing, and the second lets TypeScript infer `Expected`.
+ * @template T, Expected
+ * @typedef {(Expected extends void ? [any] : [Promise<T | undefined>])[0]
+ *   | (Expected extends void ? Expected : never)} Reply
+ */
 
 const DAY = 86_400;
 // The seconds that a response waits for a touch, and that no touch is tried after one has failed.
@@ -64,8 +71,10 @@ class SessionStore extends session.Store {
   }
 
   /**
+   * @template Expected
    * @param {string} id
    * @param {(error: Error | null, data?: SessionData | null) => void} [callback]
+   * @returns {Reply<SessionData | null, Expected>}
    */
   get(id, callback) {
     return reply(callback, async () => {
@@ -78,9 +87,11 @@ class SessionStore extends session.Store {
   }
 
   /**
+   * @template Expected
    * @param {string} id
    * @param {SessionData} data
    * @param {Callback<void>} [callback]
+   * @returns {Reply<void, Expected>}
    */
   set(id, data, callback) {
     return reply(callback, async () =>
@@ -89,9 +100,11 @@ class SessionStore extends session.Store {
   }
 
   /**
+   * @template Expected
    * @param {string} id
    * @param {SessionData} data
    * @param {Callback<void>} [callback]
+   * @returns {Reply<undefined, Expected>}
    */
   touch(id, data, callback) {
     return reply(callback, async () => {
@@ -113,24 +126,38 @@ class SessionStore extends session.Store {
   }
 
   /**
+   * @template Expected
    * @param {string} id
    * @param {Callback<void>} [callback]
+   * @returns {Reply<void, Expected>}
    */
   destroy(id, callback) {
     return reply(callback, async () => this.#track(id, this.#end(id)));
   }
 
-  /** @param {Callback<Record<string, SessionData>>} [callback] */
+  /**
+   * @template Expected
+   * @param {Callback<Record<string, SessionData>>} [callback]
+   * @returns {Reply<Record<string, SessionData>, Expected>}
+   */
   all(callback) {
     return reply(callback, async () => Object.fromEntries(await this.#sessions()));
   }
 
-  /** @param {Callback<number>} [callback] */
+  /**
+   * @template Expected
+   * @param {Callback<number>} [callback]
+   * @returns {Reply<number, Expected>}
+   */
   length(callback) {
     return reply(callback, async () => (await this.#sessions()).length);
   }
 
-  /** @param {Callback<void>} [callback] */
+  /**
+   * @template Expected
+   * @param {Callback<void>} [callback]
+   * @returns {Reply<void, Expected>}
+   */
   clear(callback) {
     return reply(callback, async () => {
       for (const [id] of await this.#sessions()) await this.#end(id);

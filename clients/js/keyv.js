@@ -15,9 +15,14 @@ const PAIR = "application/vnd.a3.keyv-pair+json";
 /** @param {import("./index.js").Entry | undefined} entry */
 const valueOf = (entry) => (entry?.contentType === PAIR ? entry.json()[1] : entry?.text());
 
-class KeyvStore extends EventEmitter {
+// Declared this way, a TypeScript subclass can override `namespace` with a field or an accessor.
+const Adapter = /** @type {new () => EventEmitter & Record<"namespace", string | undefined>} */ (
+  /** @type {unknown} */ (EventEmitter)
+);
+
+class KeyvStore extends Adapter {
   /** Keyv offers `iterator()` only for the dialects on a list of its own. */
-  opts = { dialect: "etcd", url: "" };
+  opts = { dialect: "sqlite", url: "" };
   /** @type {string | undefined} */
   #namespace;
   #namespaces = new Set();
@@ -34,14 +39,18 @@ class KeyvStore extends EventEmitter {
     this.#ownsStore = !options.store;
   }
 
-  /** Keyv sets this. */
-  get namespace() {
-    return this.#namespace;
-  }
-
-  set namespace(namespace) {
-    this.#namespace = namespace;
-    this.#namespaces.add(namespace);
+  static {
+    // Keyv sets this.
+    Object.defineProperty(this.prototype, "namespace", {
+      configurable: true,
+      get() {
+        return this.#namespace;
+      },
+      set(namespace) {
+        this.#namespace = namespace;
+        this.#namespaces.add(namespace);
+      },
+    });
   }
 
   /** With `useKeyPrefix: false`, Keyv leaves it to the adapter to keep namespaces apart. */
@@ -76,6 +85,7 @@ class KeyvStore extends EventEmitter {
    * @param {string} key
    * @param {string} value
    * @param {number} [ttl]
+   * @returns {Promise<any>} Whether the value was stored. A subclass may return nothing.
    */
   async set(key, value, ttl) {
     const name = this.#key(key);
@@ -101,6 +111,33 @@ class KeyvStore extends EventEmitter {
     const hadValue = await this.has(key);
     await this.#store.delete(this.#key(key));
     return hadValue;
+  }
+
+  // Keyv 6 passes its namespace only to an adapter that has the next three methods.
+
+  /** @param {string[]} keys */
+  async hasMany(keys) {
+    return Promise.all(keys.map((key) => this.has(key)));
+  }
+
+  /**
+   * @param {{key: string, value: any, ttl?: number}[]} entries
+   * @returns {Promise<any>} Whether each value was stored, although Keyv 5 declares no result.
+   */
+  async setMany(entries) {
+    const results = await Promise.all(
+      entries.map(({ key, value, ttl }) => this.set(key, value, ttl)),
+    );
+    return results.map((result) => result !== false);
+  }
+
+  /**
+   * @param {string[]} keys
+   * @returns {Promise<any>} Whether every key had a value. A subclass may return a list.
+   */
+  async deleteMany(keys) {
+    const results = await Promise.all(keys.map((key) => this.delete(key)));
+    return results.every(Boolean);
   }
 
   async clear() {

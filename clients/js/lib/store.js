@@ -487,8 +487,8 @@ class Store {
    * Returns a read-only map of the entries with this prefix, which follows the store until it is
    * closed.
    * @param {string} prefix
-   * @param {Level & {onChange?: (change: Change) => unknown}} options `onChange` runs after each
-   *   later change of the map.
+   * @param {Level & {onChange?: (change: Change & {key: string}) => unknown}} options `onChange`
+   *   runs after each later change of the map.
    * @returns {Promise<Mirror>}
    */
   async mirror(prefix, options = {}) {

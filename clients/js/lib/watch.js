@@ -198,7 +198,7 @@ class Watch {
  * Returns a map once the watch has filled it. After that, no error ends it: it is stale until the
  * watch works again.
  * @param {Watch} watch
- * @param {((change: Change) => unknown) | undefined} onChange
+ * @param {((change: Change & {key: string}) => unknown) | undefined} onChange
  * @param {(problem: string) => void} warn
  * @returns {Promise<Mirror>}
  */
@@ -227,7 +227,7 @@ function mirror(watch, onChange, warn) {
     if (found.entry) set(found.key, found.entry);
     else remove(found.key);
     if (!isFilled || !onChange) return;
-    const notify = async () => onChange(changeOf(found));
+    const notify = async () => onChange({ ...changeOf(found), key: found.key });
     notify().catch((error) => warn(`got an error from onChange: ${error?.stack ?? error}`));
   }
 

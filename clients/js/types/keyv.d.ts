@@ -1,4 +1,5 @@
-export class KeyvStore extends EventEmitter<[never]> {
+declare const KeyvStore_base: new () => EventEmitter & Record<"namespace", string | undefined>;
+export class KeyvStore extends KeyvStore_base {
     /** @param {{store?: import("./index.js").Store, prefix?: string}} options */
     constructor(options?: {
         store?: import("./index.js").Store;
@@ -9,9 +10,6 @@ export class KeyvStore extends EventEmitter<[never]> {
         dialect: string;
         url: string;
     };
-    set namespace(namespace: string | undefined);
-    /** Keyv sets this. */
-    get namespace(): string | undefined;
     /**
      * @param {string} key
      * @returns {Promise<any>}
@@ -28,14 +26,31 @@ export class KeyvStore extends EventEmitter<[never]> {
      * @param {string} key
      * @param {string} value
      * @param {number} [ttl]
+     * @returns {Promise<any>} Whether the value was stored. A subclass may return nothing.
      */
-    set(key: string, value: string, ttl?: number): Promise<boolean>;
+    set(key: string, value: string, ttl?: number): Promise<any>;
     /**
      * A condition would tell in one request whether the key had a value, but needs a majority of the
      * copies.
      * @param {string} key
      */
     delete(key: string): Promise<boolean>;
+    /** @param {string[]} keys */
+    hasMany(keys: string[]): Promise<boolean[]>;
+    /**
+     * @param {{key: string, value: any, ttl?: number}[]} entries
+     * @returns {Promise<any>} Whether each value was stored, although Keyv 5 declares no result.
+     */
+    setMany(entries: {
+        key: string;
+        value: any;
+        ttl?: number;
+    }[]): Promise<any>;
+    /**
+     * @param {string[]} keys
+     * @returns {Promise<any>} Whether every key had a value. For Keyv 6, a subclass may return a list.
+     */
+    deleteMany(keys: string[]): Promise<any>;
     clear(): Promise<void>;
     /** @returns {AsyncGenerator<string[], void>} */
     iterator(): AsyncGenerator<string[], void>;
@@ -43,3 +58,4 @@ export class KeyvStore extends EventEmitter<[never]> {
     #private;
 }
 import { EventEmitter } from "events";
+export {};

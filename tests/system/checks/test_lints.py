@@ -118,7 +118,8 @@ def test_types(options: argparse.Namespace) -> None:
             shutil.copytree(fresh, stored)
         if read(fresh) != read(stored):
             raise Failed("clients/js/types differs from the JSDoc: run `tests/system/run lints --write-types`")
-        run(tsc, "--noEmit", "--checkJs", "--strict", "--module", "nodenext", "tests/store.test.mjs", "tests/types.mts", cwd=folder)
+        programs = ("tests/store.test.mjs", "tests/types.mts", "tests/subclasses.mts")
+        run(tsc, "--noEmit", "--checkJs", "--strict", "--module", "nodenext", *programs, cwd=folder)
 
 
 def test_shell() -> None:

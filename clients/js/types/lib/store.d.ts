@@ -180,12 +180,14 @@ export class Store {
      * Returns a read-only map of the entries with this prefix, which follows the store until it is
      * closed.
      * @param {string} prefix
-     * @param {Level & {onChange?: (change: Change) => unknown}} options `onChange` runs after each
-     *   later change of the map.
+     * @param {Level & {onChange?: (change: Change & {key: string}) => unknown}} options `onChange`
+     *   runs after each later change of the map.
      * @returns {Promise<Mirror>}
      */
     mirror(prefix: string, options?: Level & {
-        onChange?: (change: Change) => unknown;
+        onChange?: (change: Change & {
+            key: string;
+        }) => unknown;
     }): Promise<Mirror>;
     #private;
 }
