@@ -1,15 +1,16 @@
-"""Web projects with a module-level client, and the packages with the previous release."""
+"""Web projects with a module-level client, and the packages with earlier releases."""
 
 import os
 import pathlib
+import re
 import shutil
 import subprocess
 
 import pytest
 from browser import browsing
-from cluster import Cluster, check, program, run
+from cluster import ROOT, Cluster, check, program, run
 from packages import CLIENTS, node_app, python_app
-from release import Release
+from release import Release, since
 
 EXPRESS = ("express@5.3.0", "express-session@1.19.0")
 FLASK_TEST = """
@@ -73,6 +74,66 @@ test("dead", async t => {
 });
 test("shutdown", () => server.close() && store.close());
 """
+VITEST_PROJECT = {
+    "vitest.config.mjs": 'export default { test: { globalSetup: "setup.mjs", testTimeout: 60_000 } };',
+    "setup.mjs": """
+import { Cluster } from "a3-store/testing";
+export default async function () {
+  const cluster = await Cluster.start({ nodes: 1, secure: true });
+  await cluster.connect({ timeout: 30 }).putMany({ "shop/a": "", "shop/b": "" });
+  return () => cluster.close();
+}
+""",
+    "app.test.mjs": """
+import { connect } from "a3-store";
+import { testCluster } from "a3-store/testing";
+import { expect, test } from "vitest";
+const store = connect({ timeout: 30 });
+
+test("own cluster", async t => {
+  await testCluster(t, { nodes: 1 });
+  expect(await store.deletePrefix("shop/")).toBe(0);
+});
+test("shared cluster", async () => expect(await store.deletePrefix("shop/")).toBe(2));
+""",
+}
+JEST_PROJECT = {
+    "app.js": 'module.exports = require("a3-store").connect({ timeout: 30 });',
+    "app.test.js": """
+test("clients of earlier and later module instances", async () => {
+  const earlier = require("./app.js");
+  jest.resetModules();
+  const cluster = await require("a3-store/testing").Cluster.start({ nodes: 1 });
+  jest.resetModules();
+  try {
+    for (const store of [earlier, require("./app.js")]) expect(await store.deletePrefix("shop/")).toBe(0);
+  } finally {
+    await cluster.close();
+  }
+}, 60_000);
+""",
+}
+SESSION_TEST = """
+import socket, a3_store, pytest
+store = a3_store.connect(timeout=30)
+
+@pytest.fixture(scope="session", autouse=True)
+def clean_up():
+    store.delete_prefix("shop/")
+    yield
+    store.delete_prefix("shop/")
+
+@pytest.mark.a3_cluster(nodes=1)
+def test_switch_is_logged_once(a3_cluster, caplog):
+    store.put("shop/a", "")
+    assert store.delete_prefix("shop/") == 1
+    assert caplog.text.count(f"switching to the test cluster at {a3_cluster.addresses[0]}") == 1
+
+def test_advice_names_a_temporary_cluster():
+    with socket.socket() as closed, pytest.raises(a3_store.StoreError, match="-- pytest"):
+        closed.bind(("127.0.0.1", 0))
+        a3_store.connect(f"127.0.0.1:{closed.getsockname()[1]}").get("a")
+"""
 LOGIN = """
 const { SessionStore } = require("a3-store/express-session");
 const server = require("express")()
@@ -109,6 +170,38 @@ def test_isolation(tmp_path: pathlib.Path, framework: str) -> None:
         assert all(text in done.stdout for text in expected), done.stdout
 
 
+def run_beside_real_data(files: dict[str, str], *command: str) -> None:
+    for name, text in files.items():
+        pathlib.Path(name).write_text(text)
+
+    with Cluster(1, rf=1) as own:
+        node = own.nodes[0]
+        assert node.put("shop/mine", b"precious").ok
+        run(*command, env={**os.environ, "A3_HOST": node.url}, timeout=300)
+        check(node.ask("GET", "/kv/shop/mine").ok, "the developer's key is untouched")
+
+
+def test_global_setup(tmp_path: pathlib.Path) -> None:
+    """Vitest's workers use a cluster that was started in `globalSetup`."""
+    node_app(tmp_path, "vitest@3.2.4")
+    for pool in ("forks", "threads"):
+        run_beside_real_data(VITEST_PROJECT, "node_modules/.bin/vitest", "run", "--pool", pool)
+
+
+def test_reset_modules(tmp_path: pathlib.Path) -> None:
+    """Clients use the test's cluster even if Jest has loaded the package again."""
+    node_app(tmp_path, "jest@29.7.0")
+    run_beside_real_data(JEST_PROJECT, "node_modules/.bin/jest")
+
+
+def test_session_fixture(tmp_path: pathlib.Path) -> None:
+    """The fixture of docs/testing.md covers other wide fixtures. A client logs its switch, and gives advice that is safe in tests."""
+    page = pathlib.Path(ROOT, "docs", "testing.md").read_text()
+    fixture = re.findall(r"`conftest.py`.*?```python\n(.*?)```", page, re.DOTALL)[0]
+    python = python_app(tmp_path, "pytest==9.2.0")
+    run_beside_real_data({"conftest.py": fixture, "test_app.py": SESSION_TEST}, python, "-m", "pytest", "test_app.py")
+
+
 def test_logins(tmp_path: pathlib.Path) -> None:
     """In Chromium, the page after a login's redirect knows the user."""
     node_app(tmp_path, *EXPRESS)
@@ -126,9 +219,10 @@ def test_logins(tmp_path: pathlib.Path) -> None:
 
 
 @pytest.mark.parametrize("older", ["clients", "server"])
-def test_previous_release(tmp_path: pathlib.Path, older: str) -> None:
-    """The clients of 0.4.0 pass their tests with this server, and these clients with the server of 0.4.0."""
-    release = Release("0.4.0", tmp_path)
+@pytest.mark.parametrize("version", since("0.4.0"))
+def test_previous_release(tmp_path: pathlib.Path, version: str, older: str) -> None:
+    """The clients of a release pass their tests with this server, and these clients with the server of that release."""
+    release = Release(version, tmp_path)
     clients, server = (release.clients(), program()) if older == "clients" else (CLIENTS, release.program)
     os.environ["A3_BINARY"] = server
     for language in ("js", "python"):
