@@ -27,6 +27,9 @@ use crate::trace::{self, TraceContext};
 
 /// Limit of operations in progress or waiting at one proposer, over all keys.
 const OPERATIONS_MAX: usize = 4096;
+/// From this many operations on, the queue is busy. The rest of it holds the single writes of all
+/// the batches that three nodes admit.
+const BUSY_OPERATIONS_MIN: usize = OPERATIONS_MAX / 4;
 /// The time between the returns of two losers of a key. A conditional write takes about this long.
 const LOSER_INTERVAL: Duration = Duration::from_millis(3);
 /// Limit of a loser's pause. From 50 ms on, the node that forwarded it may probe the proposer.
@@ -108,6 +111,11 @@ impl ProposalQueue {
         queue.tickets += 1;
         let needs_task = !std::mem::replace(&mut queue.has_task, true);
         Some(QueueTicket { queue: self, key, number, deadline, result, needs_task })
+    }
+
+    /// Whether the remaining capacity is reserved for one operation per caller.
+    pub(super) fn is_busy(&self) -> bool {
+        self.keys.lock().tickets >= BUSY_OPERATIONS_MIN
     }
 
     /// Takes the next operations of a key, at most `limit`. After `None`, the task must end.

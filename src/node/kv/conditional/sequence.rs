@@ -2,6 +2,9 @@
 //!
 //! One after the other, each would take several round trips. Instead they reach the proposer in one
 //! message and enter its queue together, so they share a ballot.
+//!
+//! Admission control counts a sequence as one operation. A busy proposer therefore takes only its
+//! first write, because the others would fill the queue and get admitted requests rejected.
 
 use std::sync::Arc;
 
@@ -136,10 +139,16 @@ impl ConditionalWrites {
         if self.coordinator.check_clock(&ring, &key, Level::Linearizable, deadline).await.is_err() {
             return Vec::new();
         }
-        let tickets: Vec<_> = proposals
-            .iter_mut()
-            .map_while(|next| self.enqueue(next, &ring, deadline).ok())
-            .collect();
+
+        let mut tickets = Vec::new();
+        for proposal in &mut proposals {
+            let Ok(ticket) = self.enqueue(proposal, &ring, deadline) else { break };
+            tickets.push(ticket);
+            if self.queue.is_busy() {
+                break;
+            }
+        }
+
         let mut verdicts = Vec::new();
         for mut ticket in tickets {
             verdicts.push(match ticket.result().await {

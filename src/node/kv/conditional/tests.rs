@@ -422,6 +422,30 @@ async fn linearizable_put_supersedes_the_newest_copy_of_a_majority() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn sequences_leave_queue_capacity_for_single_writes() {
+    let world = world(3);
+    let proposer = &world.nodes[0].1;
+    let deadline = Instant::now() + Duration::from_secs(1);
+    let put = ConditionalPut {
+        key: world.key.clone(),
+        condition: Condition::default(),
+        edit: Edit::Write(value("a")),
+        idempotency: None,
+        deadline,
+    };
+    let puts = vec![put.clone(); 32];
+
+    // Together, these sequences are longer than the queue.
+    let sequences = join_all((0..200).map(|_| proposer.put_sequence(&puts, deadline)));
+    let (sequences, single) = tokio::join!(sequences, proposer.put(put));
+
+    single.unwrap();
+    assert_eq!(sequences[0].len(), 32, "an idle proposer takes the whole sequence");
+    assert_eq!(sequences[199].len(), 1, "a busy proposer takes its first write");
+    assert!(sequences.iter().flatten().all(Result::is_ok));
+}
+
+#[tokio::test(start_paused = true)]
 async fn false_conditions_are_not_counted_as_failures() {
     let recorder = PrometheusBuilder::new().build_recorder();
     let world = ::metrics::with_local_recorder(&recorder, || world(3));
