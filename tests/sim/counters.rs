@@ -2,14 +2,16 @@
 //!
 //! These clients have two keys and a history of their own, because an update does not name the
 //! value that it writes. Each addition is of 1 and each member is new, so the results alone show
-//! the order of the updates. `checks::counters` has the rules.
+//! the order of the updates. `checks::counters` has the rules. In some worlds, the clients also
+//! send batches, whose updates reach the proposer as a sequence.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use a3_node::Node;
+use a3_node::kv::batch::{BatchOperation, BatchResult, NotExecuted};
 use a3_node::kv::request::{
-    ConditionalPut, Failure, FailureKind, Get, Outcome, ReadPurpose, Receipt,
+    ConditionalPut, Failure, FailureKind, Get, Outcome, ReadPurpose, Receipt, Write,
 };
 use a3_ports::{Entropy, Spawn};
 use a3_types::{
@@ -30,6 +32,8 @@ use crate::{imports, operator};
 
 /// With this stream, no seed that a planted bug named had counters when they were added.
 const STREAM: u64 = 26_606;
+/// Selects the worlds with batches.
+const BATCH_STREAM: u64 = STREAM + 100;
 const ADDERS: u64 = 6;
 const MERGERS: u64 = 3;
 /// The most requests of one client. The checks compare each request with each other one.
@@ -83,6 +87,15 @@ impl Answer {
         }
     }
 
+    fn of_batch(result: Result<BatchResult, NotExecuted>) -> Self {
+        match result {
+            Ok(BatchResult::Wrote(receipt)) => Answer::of(Ok(receipt)),
+            Ok(BatchResult::Found(_)) => unreachable!("the batch contains only writes"),
+            Err(NotExecuted::Failed(failure)) => Answer::of(Err(failure)),
+            Err(NotExecuted::Late | NotExecuted::Full) => Answer::Rejected,
+        }
+    }
+
     /// Whether every retry must get this answer.
     pub(crate) fn is_final(&self) -> bool {
         matches!(self, Answer::Applied { .. } | Answer::Unfit(_))
@@ -95,6 +108,11 @@ pub(crate) fn is_in(world: &World) -> bool {
     let others =
         world.clocks.is_some() || operator::is_in(world.seed) || imports::is_in(world.seed);
     !others && Seeded::new(world.seed, STREAM).below(9) < 2
+}
+
+/// Whether the crowd of this world also sends batches.
+pub(crate) fn has_batches(world: &World) -> bool {
+    is_in(world) && Seeded::new(world.seed, BATCH_STREAM).below(4) == 0
 }
 
 /// Starts the crowd, if the world has one.
@@ -137,6 +155,16 @@ impl Client {
             tokio::time::sleep_until(until - beat * (count as u32 + 1)).await;
             let (name, is_named) = (format!("c{}-{count}", self.number), self.random.below(4) > 0);
             let made = Instant::now();
+
+            let is_active = made < until && !self.world.shared.is_quiet();
+            if is_active && has_batches(&self.world) && self.random.below(4) == 0 {
+                self.send_batch(&name, is_named).await;
+                // With an idempotency key, the last update is then retried on its own.
+                if !is_named {
+                    continue;
+                }
+            }
+
             while Instant::now() < until
                 && !self.world.shared.is_quiet()
                 && self.world.is_result_kept(made)
@@ -187,6 +215,45 @@ impl Client {
         let attempt = Attempt { key, name, began, ended, answer: answer.clone() };
         self.counters.attempts.lock().push(attempt);
         answer
+    }
+
+    /// Sends a batch of new updates to any node, records their answers, and checks their order.
+    async fn send_batch(&self, last_name: &str, is_named: bool) {
+        let world = &self.world;
+        let place = self.random.pick(&world.places);
+        if place.node().is_none() {
+            return;
+        }
+
+        let others = (0..self.random.between(2, 5)).map(|index| format!("{last_name}.{index}"));
+        let names: Vec<_> = others.chain([last_name.to_owned()]).collect();
+        let puts: Vec<_> = names.iter().map(|name| self.request(name, is_named)).collect();
+        let key = puts[0].key.clone();
+        let deadline = puts[0].deadline;
+        let batch = puts.into_iter().map(Write::Conditional).map(BatchOperation::Write).collect();
+
+        let began = world.tick();
+        world.trace.note(format_args!("{names:?} update {key:?} at {}", place.socket));
+        let request = async move |node: Arc<Node>| node.batch(batch, deadline, |_| true).await;
+        let answers = match at(world, place, request).await {
+            Some(results) => results.into_iter().map(Answer::of_batch).collect(),
+            None => vec![Answer::Unknown; names.len()],
+        };
+        let ended = world.tick();
+        world.trace.note(format_args!("{names:?} of {key:?} at {}: {answers:?}", place.socket));
+
+        let versions = answers.iter().filter_map(|answer| match answer {
+            Answer::Applied { version, .. } => Some(version),
+            _ => None,
+        });
+        if !versions.is_sorted() {
+            world.broken.lock().push(format!("{key:?}: a batch ran out of order: {answers:?}"));
+        }
+
+        for (name, answer) in names.into_iter().zip(answers) {
+            let attempt = Attempt { key: key.clone(), name, began, ended, answer };
+            self.counters.attempts.lock().push(attempt);
+        }
     }
 }
 

@@ -100,6 +100,7 @@ const MET: &[&str] = &[
     "counters: not upgraded",
     "counters: a repeat got the same answer",
     "counters: additions shared a ballot",
+    "counters: additions of a batch shared a ballot",
     "restore: a client wrote the same key",
     "tokens: revoked",
     "tokens: a revocation failed",
@@ -263,6 +264,7 @@ fn only() -> fn(u64) -> bool {
         Ok("succession") => |seed| World::new(seed, false).predecessor.is_some(),
         Ok("aging") => |seed| aging::is_in(&World::new(seed, false)),
         Ok("availability") => |seed| availability::is_in(&World::new(seed, false)),
+        Ok("batches") => |seed| counters::has_batches(&World::new(seed, false)),
         Ok("counters") => |seed| counters::is_in(&World::new(seed, false)),
         Ok("crowds") => |seed| World::new(seed, false).has_crowd(),
         Ok("full") => |seed| full_disks::is_in(&World::new(seed, false)),
@@ -275,7 +277,7 @@ fn only() -> fn(u64) -> bool {
         Ok("tokens") => tokens::is_in,
         Ok("watches") => watch::is_in,
         Ok(other) => panic!(
-            "SIM_ONLY={other} is none of aging, availability, changes, clocks, counters, crowds, full, imports, listings, operator, purges, rivals, sickness, succession, tokens and watches"
+            "SIM_ONLY={other} is none of aging, availability, batches, changes, clocks, counters, crowds, full, imports, listings, operator, purges, rivals, sickness, succession, tokens and watches"
         ),
         Err(_) => |_| true,
     }
@@ -382,6 +384,6 @@ fn check_seeds(seeds: Range<u64>) {
         .err()
         .unwrap_or_else(|| "it held when it was run once more: it does not replay".into());
     let last = transcript(&trace, &why);
-    let replay = format!("SIM_SEEDS={seed}..{} cargo test -p a3-sim every_seed_holds", seed + 1);
+    let replay = format!("SIM_SEEDS={seed}..{} cargo test --test sim every_seed_holds", seed + 1);
     panic!("{last}\n\nseed {seed}: {why}\n\nreplay it: {replay}");
 }

@@ -50,7 +50,17 @@ pub(crate) async fn all(world: &World, counters: &Counters) -> Verdict {
     if additions.iter().filter_map(Request::applied).any(|(v, _)| !accepted.contains(&v)) {
         world.history.count("counters: additions shared a ballot");
     }
+    if attempts.array_windows().any(|[a, b]| a.key == *counter && is_sequence(a, b, &accepted)) {
+        world.history.count("counters: additions of a batch shared a ballot");
+    }
     Ok(())
+}
+
+/// Whether two attempts were sent in one batch and applied in one ballot.
+fn is_sequence(first: &Attempt, second: &Attempt, accepted: &BTreeSet<Version>) -> bool {
+    let Answer::Applied { version: earlier, .. } = first.answer else { return false };
+    let Answer::Applied { version: later, .. } = second.answer else { return false };
+    first.began == second.began && accepted.range(earlier..).next() >= Some(&later)
 }
 
 /// Joins the attempts of each request, and checks that all final answers to it agree.
