@@ -106,12 +106,12 @@ function hero(cluster, health) {
   const kind = { healthy: "ok", degraded: "warn", unavailable: "bad" }[health.status];
   const failing = (what, slots) => (slots ? `${what} fail or are delayed in ${count(slots)} of ${health.slots_total} slots.` : "");
   const works = [failing("Plain writes", health.slots_without_writes) || "Plain reads and writes work.", failing("Conditional and linearizable writes", health.slots_without_conditions)].join(" ").trim();
-  const missing = short ? ` ${counted(short, "slot")} of ${health.slots_total} ${short === 1 ? "is" : "are"} missing a copy while ${names(health)} cannot be reached.` : "";
+  const missing = short ? ` ${counted(short, "slot")} of ${health.slots_total} ${short === 1 ? "is" : "are"} missing a copy while ${cause(health)}.` : "";
   const sick = health.sick.map(one => `${one.text[0] === "n" ? one.text : capital(one.text)}: ${one.advice}. `).join("");
   const said = {
     healthy: "All copies of all keys are reachable.",
     degraded: works + missing,
-    unavailable: `${counted(health.slots_unavailable, "slot")} of ${health.slots_total} cannot be served at quorum while ${names(health)} cannot be reached. Bring back a node; reads and writes at one may still work.`,
+    unavailable: `${counted(health.slots_unavailable, "slot")} of ${health.slots_total} cannot be served at quorum while ${cause(health)}. Bring back a node; reads and writes at one may still work.`,
   }[health.status];
   say(parts.word, kind, capital(health.status));
   text(parts.said, sick + said);
@@ -129,8 +129,10 @@ function capital(word) {
   return word[0].toUpperCase() + word.slice(1);
 }
 
-function names(health) {
-  return health.members_down.length ? listed(health.members_down) : "a node";
+function cause(health) {
+  const down = health.members_down.length ? [`${listed(health.members_down)} cannot be reached`] : [];
+  const unready = (health.members_not_ready ?? []).map(node => `${node} is not ready`);
+  return [...down, ...unready].join(" and ") || "a node cannot be reached";
 }
 
 /** Updates a list of names and figures. @param {Element} list @param {[string, string][]} pairs */

@@ -37,6 +37,7 @@ export interface Health {
   slots_without_writes: number;
   slots_without_conditions: number;
   members_down: string[];
+  members_not_ready?: string[];
   sick: { text: string; advice: string }[];
   hints_pending: number;
 }

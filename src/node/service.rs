@@ -185,8 +185,8 @@ impl Node {
     ///
     /// # Errors
     /// The change is not possible now.
-    pub fn plan(&self, request: &TopologyRequest) -> Result<PlanView, ChangeFailure> {
-        self.change_driver.plan(request)
+    pub async fn plan(&self, request: &TopologyRequest) -> Result<PlanView, ChangeFailure> {
+        self.change_driver.plan(request).await
     }
 
     /// Starts a topology change, which then continues by itself.

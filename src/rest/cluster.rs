@@ -111,6 +111,10 @@ struct HealthBody {
     slots_unavailable: usize,
     slots_total: usize,
     members_down: Vec<NodeName>,
+    /// The members that are reachable but serve no requests, for example during a rebuild. `status`
+    /// and the slot counts treat them as unreachable. Omitted if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    members_not_ready: Vec<NodeName>,
     /// The number of undelivered hints on all nodes that reported theirs.
     hints_pending: u64,
     /// The number of slots that cannot store values within the timeout because members are down or

@@ -123,16 +123,7 @@ pub(super) fn summary(health: &HealthBody, dead_zones: &[&str], is_dev_fault: bo
     if health.members_down.is_empty() && *status == HealthStatus::Healthy {
         return format!("healthy: every key has all its replicas{hints}");
     }
-    let down = match &health.members_down[..] {
-        [] if health.sick.is_empty() => Some("replicas are unreachable".to_owned()),
-        [] => None,
-        [one] => Some(format!("{one} is down or unreachable")),
-        many => Some(format!("{} are down or unreachable", many.join(", "))),
-    };
-    let zones = dead_zones.iter().map(|zone| format!("all of zone {zone} is down"));
-    let causes: Vec<String> =
-        zones.chain(down).chain(health.sick.iter().map(|s| s.text.clone())).collect();
-    let mut lines = vec![format!("{status}: {}{hints}", causes.join("; "))];
+    let mut lines = vec![format!("{status}: {}{hints}", causes(health, dead_zones).join("; "))];
     // A node of an older release reports only what is reachable.
     let without_writes = health.slots_without_writes.max(*slots_unavailable);
     let (served, read_only) =
@@ -177,6 +168,9 @@ pub(super) fn summary(health: &HealthBody, dead_zones: &[&str], is_dev_fault: bo
             .iter()
             .map(|zone| format!("to do: check the power and the network of zone {zone}")),
     );
+    for node in &health.members_not_ready {
+        lines.push(format!("to do: wait for {node}; a3 status shows why it is not ready"));
+    }
     if is_dev_fault {
         lines.push("to do: end all faults with a3 dev heal".to_owned());
     }
@@ -184,6 +178,24 @@ pub(super) fn summary(health: &HealthBody, dead_zones: &[&str], is_dev_fault: bo
         lines.extend(way_out(health));
     }
     lines.join("\n  ")
+}
+
+/// Lists the reasons why the cluster is not healthy.
+fn causes(health: &HealthBody, dead_zones: &[&str]) -> Vec<String> {
+    let mut causes: Vec<String> =
+        dead_zones.iter().map(|zone| format!("all of zone {zone} is down")).collect();
+    match &health.members_down[..] {
+        [] => {}
+        [one] => causes.push(format!("{one} is down or unreachable")),
+        many => causes.push(format!("{} are down or unreachable", many.join(", "))),
+    }
+    causes.extend(health.members_not_ready.iter().map(|node| format!("{node} is not ready")));
+    causes.extend(health.sick.iter().map(|degradation| degradation.text.clone()));
+
+    if causes.is_empty() {
+        causes.push("replicas are unreachable".to_owned());
+    }
+    causes
 }
 
 /// Says what to do about the members that are down. Nodes up to 0.4.0 do not report `if_lost`.

@@ -95,6 +95,7 @@ impl From<HealthView> for HealthBody {
             slots_unavailable: view.slots_unavailable,
             slots_total: view.slots_total,
             members_down: names(&view.members_down),
+            members_not_ready: names(&view.members_not_ready),
             hints_pending: view.hints_pending,
         }
     }

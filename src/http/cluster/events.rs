@@ -129,7 +129,7 @@ fn live_events(
         live.ticks.tick().await;
         // Checked before the snapshot, so that the last snapshot shows that the node is stopping.
         let stopping = live.node.is_stopping();
-        let events = live.next_events();
+        let events = live.next_events().await;
         Some((stream::iter(events), (!stopping).then_some(live)))
     })
     .flatten()
@@ -137,11 +137,11 @@ fn live_events(
 
 impl LiveStream {
     /// Returns a snapshot and the new events.
-    fn next_events(&mut self) -> Vec<Result<Event, axum::Error>> {
+    async fn next_events(&mut self) -> Vec<Result<Event, axum::Error>> {
         self.node.refresh_members();
         let start_id = start_id(&self.node.identity());
         let dev = self.dev.as_ref().map(|panel| panel.state());
-        let snapshot = LiveSnapshot { snapshot: SnapshotBody::of(&self.node), dev };
+        let snapshot = LiveSnapshot { snapshot: SnapshotBody::of(&self.node).await, dev };
         let cluster = Event::default().event("cluster").retry(RECONNECT_DELAY).json_data(snapshot);
         let mut events = vec![cluster];
         for event in self.node.events(self.after) {
@@ -167,7 +167,8 @@ impl From<event_log::Event> for EventBody {
 }
 
 impl SnapshotBody {
-    fn of(node: &Node) -> Self {
+    async fn of(node: &Node) -> Self {
+        let health = node.confirmed_health().await;
         let readiness = node.readiness();
         Self {
             node: node.identity().node.into(),
@@ -176,7 +177,7 @@ impl SnapshotBody {
             ready: readiness.ready,
             checks: readiness.checks.into_iter().map(CheckBody::from).collect(),
             cluster: node.cluster().map(ClusterBody::from),
-            health: node.health().map(HealthBody::from),
+            health: health.map(HealthBody::from),
             hints: node.hints().into(),
             operations: node
                 .operations()

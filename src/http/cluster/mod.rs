@@ -59,7 +59,7 @@ async fn cluster(State(api): Api, _: NoParameters) -> Result<Json<ClusterBody>, 
 #[utoipa::path(get, path = "/cluster/health", operation_id = "getClusterHealth", tag = "cluster",
     responses((status = 200, description = "The health report, even if the cluster is unhealthy.", body = HealthBody)))]
 async fn health(State(api): Api, _: NoParameters) -> Result<Json<HealthBody>, Problem> {
-    api.node.health().map(|view| Json(view.into())).ok_or_else(no_cluster)
+    api.node.confirmed_health().await.map(|view| Json(view.into())).ok_or_else(no_cluster)
 }
 
 /// Get the ring

@@ -1,6 +1,7 @@
-//! Views of the cluster from this node's memory. They send no requests.
+//! Views of the cluster from this node's memory. Only [`Node::confirmed_health`] sends requests.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use a3_ports::NodeState;
 use a3_protocol::peers::health_view::ClusterHealthView;
@@ -11,14 +12,18 @@ use a3_protocol::topology::ring::{Ring, SlotHealth};
 use a3_types::{Degradation, Hlc, Key, Member, NodeNum, Slot};
 
 use crate::Node;
+use crate::report::member_states::MemberStates;
 use crate::report::{
     Check, ClusterHealth, ClusterView, HealthView, HintsView, MemberView, PlacementView, Readiness,
     RingView,
 };
+use crate::shared::directory::Liveness;
 use crate::shared::event_log::{Event, EventKind};
 
 /// The name of the check that the wall clock is right.
 const CLOCK: &str = "clock";
+/// How long a member has to confirm its state. This is well within the timeout of `a3 health`.
+const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Node {
     /// Returns the members, as this node sees them. `None` before there is a topology.
@@ -85,14 +90,34 @@ impl Node {
         }
     }
 
-    /// Returns whether the cluster can serve requests, judged by the members that this node can
-    /// reach. `None` before there is a topology.
+    /// Like [`Self::health`], but first asks the reachable peers that are not known to be serving.
+    pub async fn confirmed_health(&self) -> Option<HealthView> {
+        let parts = &self.parts;
+        let topology = parts.routing.topology()?;
+        let in_doubt = topology
+            .members
+            .iter()
+            .filter(|member| member.node != parts.me && parts.health.is_reachable(member.node))
+            .filter(|member| {
+                parts.reported_state(member) != Some(NodeState::Serving)
+                    || parts.directory.liveness(member.node) == Liveness::Down
+            })
+            .collect();
+
+        parts.refresh_states(in_doubt, CONFIRM_TIMEOUT).await;
+        self.health()
+    }
+
+    /// Returns whether the cluster can serve requests, judged by the members that are ready and
+    /// that this node can reach. `None` before there is a topology.
     pub fn health(&self) -> Option<HealthView> {
         let ring = self.parts.routing.ring()?;
         let members = &ring.topology().members;
-        let reachable: Vec<NodeNum> =
-            members.iter().map(|m| m.node).filter(|n| self.parts.health.is_reachable(*n)).collect();
-        let of = |slot: Slot| ring.placement(slot).health(|n| reachable.contains(&n));
+        let MemberStates { down, not_ready } =
+            self.parts.member_states(members, |node| !self.parts.health.is_reachable(node));
+        let serves = |node: NodeNum| !down.contains(&node) && !not_ready.contains(&node);
+
+        let of = |slot: Slot| ring.placement(slot).health(serves);
         let (mut full, mut quorum, mut lost) = (0, 0, 0);
         for slot in Slot::all() {
             match of(slot) {
@@ -102,12 +127,13 @@ impl Node {
                 SlotHealth::Lost => lost += 1,
             }
         }
+
         let health_view = self.parts.health.view();
         let of_reachable = |ability: fn(NodeNum, &ClusterHealthView) -> Ability| {
-            let (reachable, health_view) = (&reachable, &health_view);
+            let health_view = &health_view;
             let ring = &ring;
             move |node| {
-                if reachable.contains(&node) {
+                if serves(node) {
                     ability(node, health_view).min(Ability::allowed(node, ring))
                 } else {
                     Ability::Nothing
@@ -126,8 +152,7 @@ impl Node {
         } else {
             ClusterHealth::Unavailable
         };
-        let members_down: Vec<_> =
-            members.iter().map(|m| m.node).filter(|n| !reachable.contains(n)).collect();
+
         let copies = usize::from(ring.topology().rf);
         Some(HealthView {
             health,
@@ -135,14 +160,13 @@ impl Node {
             slots_at_quorum: quorum,
             slots_unavailable: lost,
             slots_total: Slot::COUNT,
-            slots_uncovered: placements()
-                .filter(|p| !p.is_covered_by(|n| reachable.contains(&n)))
-                .count(),
-            needs_recovery: recovery::is_needed_without(ring.topology(), &members_down),
+            slots_uncovered: placements().filter(|p| !p.is_covered_by(serves)).count(),
+            needs_recovery: recovery::is_needed_without(ring.topology(), &down, &not_ready),
             can_shrink: copies > 1
-                && ring.topology().slot_owners().filter(|m| reachable.contains(&m.node)).count()
+                && ring.topology().slot_owners().filter(|m| !down.contains(&m.node)).count()
                     >= copies,
-            members_down,
+            members_down: down,
+            members_not_ready: not_ready,
             hints_pending: self.hints_pending(members),
             slots_without_writes,
             slots_without_conditions,

@@ -2,6 +2,7 @@
 
 mod cluster;
 pub(crate) mod majority;
+pub(crate) mod member_states;
 pub mod repair;
 pub mod self_report;
 pub mod stop;
@@ -57,7 +58,7 @@ pub struct ClusterView {
 /// Whether the cluster can serve reads and writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterHealth {
-    /// Every home replica of every slot is reachable, and no member is degraded.
+    /// Every home replica of every slot is reachable and ready, and no member is degraded.
     Healthy,
     /// Every slot can be read and written at quorum, if necessary with fallbacks.
     Degraded,
@@ -76,6 +77,8 @@ pub struct HealthView {
     pub slots_unavailable: usize,
     pub slots_total: usize,
     pub members_down: Vec<NodeNum>,
+    /// Members that reply but serve no requests. The slot counts treat them as unreachable.
+    pub members_not_ready: Vec<NodeNum>,
     /// Hints on all nodes, as far as the nodes have reported them.
     pub hints_pending: u64,
     /// Slots that serve no plain writes of values, because members are down or degraded.

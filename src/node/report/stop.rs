@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use a3_ports::{NodeInfo, NodeState, PeerReply, PeerRequest};
+use a3_ports::{NodeInfo, NodeState};
 use a3_protocol::peers::health_view::ClusterHealthView;
 use a3_protocol::peers::service::{Ability, StopCost};
 use a3_types::text::counted;
@@ -79,10 +79,6 @@ impl Node {
         if node == self.parts.me {
             return Some(self.self_report.info(self.parts.directory.info(node)?.stamp));
         }
-        let request = PeerRequest::NodeInfo { digest: self.parts.directory.digest() };
-        match self.parts.ask(node, request, ANSWER_WITHIN).await.ok()? {
-            PeerReply::NodeInfo { infos, .. } => infos.into_iter().find(|i| i.stamp.node == node),
-            _ => None,
-        }
+        self.parts.fetch_info(node, ANSWER_WITHIN).await
     }
 }

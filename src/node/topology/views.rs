@@ -17,8 +17,10 @@ pub struct PlanView {
     pub transfer: SlotMoves,
     /// The distribution of the copies after the change.
     pub spread: Spread,
-    /// The members that are down, and must return before the change can finish.
+    /// The members that are down or not ready, and must return before the change can finish.
     pub waits_for: Vec<NodeNum>,
+    /// The members that are running but not ready, such as one that is rebuilding.
+    pub not_ready: Vec<NodeNum>,
     /// The estimated transfer of each member, in bytes, in the order of `transfer.parts`.
     pub bytes: Vec<u64>,
 }

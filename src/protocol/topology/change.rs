@@ -44,6 +44,11 @@ pub enum InvalidChange {
     )]
     TooFew { rf: u8, left: usize },
     #[error(
+        "{rf} copies of each key need {rf} members, so {node} cannot leave: start it again. \
+         If its disk is lost: {command}"
+    )]
+    TooFewWithout { rf: u8, node: NodeNum, command: String },
+    #[error(
         "{0} is down and has the only copy of some slots: start it again, or replace it without its data (a3 replace {0}) and then let it leave"
     )]
     OnlyCopy(NodeNum),
@@ -51,6 +56,11 @@ pub enum InvalidChange {
         "the change would stop requests in {slots} of 256 slots while members are down or cannot write: start {down} first or repair the disk, or see a3 status"
     )]
     StopsSlots { slots: usize, down: String },
+    #[error(
+        "the change would stop requests in {slots} of 256 slots while members are not ready: \
+         wait for {members}, or see a3 status"
+    )]
+    MembersNotReady { slots: usize, members: String },
     #[error(
         "the change cannot finish while {0} are down: start them again. If their disks are lost: a3 recover"
     )]

@@ -127,10 +127,17 @@ pub fn is_needed(topology: &Topology, conditions: &Conditions) -> bool {
         .any(|node| Slot::all().any(|slot| is_stuck(node, slot)))
 }
 
-/// Whether the cluster needs a recovery if these members never return.
-pub fn is_needed_without(topology: &Topology, down: &[NodeNum]) -> bool {
-    let condition =
-        |node| if down.contains(&node) { MemberCondition::Lost } else { MemberCondition::Whole };
+/// Whether the cluster needs a recovery if the members that are down never return.
+pub fn is_needed_without(topology: &Topology, down: &[NodeNum], rebuilding: &[NodeNum]) -> bool {
+    let condition = |node| {
+        if down.contains(&node) {
+            MemberCondition::Lost
+        } else if rebuilding.contains(&node) {
+            MemberCondition::Rebuilding
+        } else {
+            MemberCondition::Whole
+        }
+    };
     !down.is_empty()
         && is_needed(
             topology,

@@ -32,7 +32,11 @@ fn member(change: &TopologyChange) -> Option<NodeName> {
 impl From<PlanView> for PlanBody {
     fn from(view: PlanView) -> Self {
         let waits = view.waits_for.iter().map(|node| {
-            format!("{node} is down: the change will not finish until you start it again")
+            if view.not_ready.contains(node) {
+                format!("the change will not finish until {node} is ready")
+            } else {
+                format!("{node} is down: the change will not finish until you start it again")
+            }
         });
         let parts = view.transfer.parts.iter().zip(&view.bytes);
         // Every member of the current topology is also a member of the planned one. A leaving

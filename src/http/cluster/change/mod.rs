@@ -55,7 +55,7 @@ pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     responses((status = 200, description = "The plan.", body = PlanBody)))]
 async fn plan(State(api): Api, _: NoParameters, body: Body) -> Result<Json<PlanBody>, Problem> {
     let change = request::plan(&api.bodies.read(body).await?.bytes)?;
-    api.node.plan(&change).map(|view| Json(view.into())).map_err(problem)
+    api.node.plan(&change).await.map(|view| Json(view.into())).map_err(problem)
 }
 
 /// Remove a member

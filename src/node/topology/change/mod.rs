@@ -24,12 +24,11 @@ use std::time::Duration;
 
 use a3_ports::{PeerError, PeerReply, PeerRequest, log};
 use a3_protocol::peers::service::{Ability, ChangeCost};
-use a3_protocol::quorum::Reachability;
 use a3_protocol::topology::bootstrap::list;
 use a3_protocol::topology::change::{self, InvalidChange, TopologyRequest};
 use a3_protocol::topology::recovery;
 use a3_protocol::topology::ring::Ring;
-use a3_types::{CatchUpStatus, NodeNum, Topology};
+use a3_types::{CatchUpStatus, NodeNum, NodeState, Topology};
 use futures_util::future::join_all;
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -37,13 +36,14 @@ use super::consensus::TopologyConsensus;
 use super::transfer::SlotTransfer;
 use crate::access::AccessTokens;
 use crate::parts::NodeParts;
+use crate::report::member_states::MemberStates;
 use crate::shared::directory::Liveness;
 use crate::topology::views::ChangeView;
 use progress::NoReport;
 
 /// How often the driver checks whether a change can complete.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Timeout of the request for a member's progress.
+/// Timeout of the request for a member's progress or state.
 const WITHIN: Duration = Duration::from_secs(2);
 
 /// Why a change did not start, or was not aborted.
@@ -193,7 +193,9 @@ impl ChangeDriver {
         &self,
         request: TopologyRequest,
     ) -> Result<ChangeView, ChangeFailure> {
-        let decided = self.consensus.decide(|topology| self.next(topology, &request)).await?;
+        let states = self.confirmed_states().await;
+        let decided =
+            self.consensus.decide(|topology| self.next(topology, &request, &states)).await?;
         let topology = decided.ok_or(ChangeFailure::Undecided)?;
         progress::view(&topology, Vec::new(), |_| false).ok_or(ChangeFailure::None)
     }
@@ -206,55 +208,66 @@ impl ChangeDriver {
         &self,
         topology: &Topology,
         request: &TopologyRequest,
+        states: &MemberStates,
     ) -> Result<Topology, InvalidChange> {
-        let down = self.members_down(topology);
         let next = match request {
-            TopologyRequest::Leave(node) if self.is_down(*node) || down.contains(node) => {
-                let next = change::begin_without(topology, *node)?;
-                if down.len() > 1 && recovery::is_needed_without(topology, &down) {
-                    return Err(InvalidChange::NeedsRecovery(list(&down)));
-                }
-                next
+            TopologyRequest::Leave(node) if states.down.contains(node) => {
+                begin_removal(topology, *node, states)?
             }
             _ => change::begin(topology, request)?,
         };
-        match self.cost(topology, &next).stopped_slots {
-            0 => Ok(next),
-            slots => {
-                let ability = self.abilities(topology);
-                let members = topology.members.iter().map(|member| member.node);
-                let unwell: Vec<_> =
-                    members.filter(|node| ability(*node) < Ability::Writes).collect();
-                Err(InvalidChange::StopsSlots { slots, down: list(&unwell) })
-            }
+        let slots = self.cost(topology, &next, states).stopped_slots;
+        if slots == 0 {
+            return Ok(next);
         }
+
+        let members = topology.members.iter().map(|member| member.node);
+        let unwell: Vec<_> = members
+            .filter(|node| !states.not_ready.contains(node))
+            .filter(|node| self.ability(*node, states) < Ability::Writes)
+            .collect();
+        if unwell.is_empty() && !states.not_ready.is_empty() {
+            return Err(InvalidChange::MembersNotReady { slots, members: list(&states.not_ready) });
+        }
+        Err(InvalidChange::StopsSlots { slots, down: list(&unwell) })
     }
 
-    fn cost(&self, before: &Topology, during: &Topology) -> ChangeCost {
+    fn cost(&self, before: &Topology, during: &Topology, states: &MemberStates) -> ChangeCost {
         let ring = |topology: &Topology| Ring::new(Arc::new(topology.clone()));
-        ChangeCost::of(&ring(before), &ring(during), self.abilities(before))
+        ChangeCost::of(&ring(before), &ring(during), |node| self.ability(node, states))
     }
 
-    fn abilities(&self, topology: &Topology) -> impl Fn(NodeNum) -> Ability {
-        let down = self.members_down(topology);
-        let health_view = self.parts.health.view();
-        move |node| {
-            if down.contains(&node) { Ability::Nothing } else { Ability::of(node, &health_view) }
+    fn ability(&self, node: NodeNum, states: &MemberStates) -> Ability {
+        if states.down.contains(&node) || states.not_ready.contains(&node) {
+            return Ability::Nothing;
         }
+        Ability::of(node, &self.parts.health.view())
     }
 
-    /// A few late replies do not make a member count, unless gossip suspects it too.
-    fn members_down(&self, topology: &Topology) -> Vec<NodeNum> {
-        let is_down = |node: &NodeNum| match self.parts.health.reachability(*node) {
-            Reachability::Disconnected => true,
-            Reachability::LastResort => self.is_down(*node),
-            Reachability::Reachable | Reachability::Slow => false,
-        };
-        topology.members.iter().map(|member| member.node).filter(is_down).collect()
+    /// Finds the members that a change cannot rely on. Busy nodes often suspect each other for a
+    /// moment, so a suspect counts as down only if it also fails to answer a direct request.
+    async fn confirmed_states(&self) -> MemberStates {
+        let parts = &self.parts;
+        let Some(topology) = parts.routing.topology() else { return MemberStates::default() };
+        let peers = || topology.members.iter().filter(|member| member.node != parts.me);
+        let suspects: Vec<_> =
+            peers().map(|member| member.node).filter(|node| self.is_suspect(*node)).collect();
+
+        let in_doubt = peers()
+            .filter(|member| {
+                suspects.contains(&member.node)
+                    || parts.reported_state(member) != Some(NodeState::Serving)
+            })
+            .collect();
+        let replied = parts.refresh_states(in_doubt, WITHIN).await;
+
+        let is_down = |node| suspects.contains(&node) && !replied.contains(&node);
+        parts.member_states(&topology.members, is_down)
     }
 
-    fn is_down(&self, node: NodeNum) -> bool {
-        node != self.parts.me && self.parts.directory.liveness(node) != Liveness::Alive
+    fn is_suspect(&self, peer: NodeNum) -> bool {
+        !self.parts.peers.is_connected(peer)
+            || self.parts.directory.liveness(peer) != Liveness::Alive
     }
 
     /// Aborts the pending change: the slots return to their previous home replicas.
@@ -273,5 +286,29 @@ impl ChangeDriver {
             |now: &Topology| change::abort(now).filter(|_| is_same(now)).ok_or(ChangeFailure::None);
         self.consensus.decide(step).await?.ok_or(ChangeFailure::Undecided)?;
         progress::view(ring.topology(), Vec::new(), |_| false).ok_or(ChangeFailure::None)
+    }
+}
+
+/// Returns the topology in which a member that is down leaves, or else what to do about it.
+fn begin_removal(
+    topology: &Topology,
+    node: NodeNum,
+    states: &MemberStates,
+) -> Result<Topology, InvalidChange> {
+    let MemberStates { down, not_ready } = states;
+    match change::begin_without(topology, node) {
+        // Members that are rebuilding are no obstacle, because the removal can unblock them.
+        Ok(_) if down.len() > 1 && recovery::is_needed_without(topology, down, &[]) => {
+            Err(InvalidChange::NeedsRecovery(list(down)))
+        }
+        Err(InvalidChange::TooFew { rf, .. }) => {
+            let command = if recovery::is_needed_without(topology, down, not_ready) {
+                "a3 recover".to_owned()
+            } else {
+                format!("a3 replace {node}")
+            };
+            Err(InvalidChange::TooFewWithout { rf, node, command })
+        }
+        result => result,
     }
 }

@@ -18,10 +18,11 @@ impl ChangeDriver {
     ///
     /// # Errors
     /// The change is not possible now.
-    pub fn plan(&self, request: &TopologyRequest) -> Result<PlanView, ChangeFailure> {
+    pub async fn plan(&self, request: &TopologyRequest) -> Result<PlanView, ChangeFailure> {
+        let states = self.confirmed_states().await;
         let ring = self.parts.routing.ring().ok_or(ChangeFailure::NotReady)?;
         let before = ring.topology();
-        let after = self.next(before, request)?;
+        let after = self.next(before, request, &states)?;
         // A topology without a pending change means that the request changes nothing.
         let change = after
             .moving
@@ -41,7 +42,8 @@ impl ChangeDriver {
             bytes: transfer.parts.iter().map(|part| bytes(&part.gained)).collect(),
             transfer,
             spread: Spread::of(&after),
-            waits_for: self.cost(before, &after).waits_for.into_iter().collect(),
+            waits_for: self.cost(before, &after, &states).waits_for.into_iter().collect(),
+            not_ready: states.not_ready,
         })
     }
 

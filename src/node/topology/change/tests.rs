@@ -35,6 +35,8 @@ struct Wire {
     deaf: Mutex<BTreeSet<NodeNum>>,
     /// Whether a node becomes deaf once it asks another one to accept a proposal.
     deafens: AtomicBool,
+    /// The reports that nodes return when they are asked directly.
+    infos: Mutex<Vec<NodeInfo>>,
 }
 
 impl Wiring for Wire {
@@ -74,6 +76,9 @@ impl Wiring for Wire {
             }
             PeerRequest::CompareSlot { epoch, slot, digests } => {
                 transfer.answer_compare(epoch, slot, &digests).await
+            }
+            PeerRequest::NodeInfo { .. } => {
+                Ok(PeerReply::NodeInfo { infos: self.infos.lock().clone(), digest: Vec::new() })
             }
             _ => Err(PeerError::Unreachable),
         };
@@ -252,6 +257,54 @@ fn info(me: NodeNum, epoch: Epoch) -> NodeInfo {
         p99_us: None,
         features: Features::SUPPORTED,
         health: Default::default(),
+    }
+}
+
+/// On a busy machine, replies are late enough for both failure detectors to give up on a member.
+#[tokio::test(start_paused = true)]
+async fn suspect_blocks_a_change_only_if_it_does_not_reply() {
+    let cluster = cluster(3, 2);
+    let driver = &cluster.at(ONE).change_driver;
+    cluster.wire.infos.lock().push(info(THREE, Epoch(1)));
+    cluster.set(std::iter::once(THREE), Liveness::Suspect);
+    while driver.parts.health.is_reachable(THREE) {
+        driver.parts.health.on_timeout(THREE);
+        sleep(driver.parts.health.timeout(THREE)).await;
+    }
+
+    cluster.wire.deaf.lock().insert(THREE);
+    let refusal = driver.begin(TopologyRequest::Leave(TWO)).await.unwrap_err();
+    assert!(refusal.to_string().contains("start n3"), "{refusal}");
+
+    cluster.wire.deaf.lock().clear();
+    driver.begin(TopologyRequest::Leave(TWO)).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn rebuilding_member_blocks_a_change_until_it_is_ready() {
+    let cluster = cluster(3, 2);
+    let driver = &cluster.at(ONE).change_driver;
+    let mut ready = info(THREE, Epoch(1));
+    cluster.at(ONE).directory.learn(NodeInfo { state: NodeState::Starting, ..ready.clone() });
+
+    let refusal = driver.begin(TopologyRequest::Leave(TWO)).await.unwrap_err();
+    assert!(refusal.to_string().contains("wait for n3"), "{refusal}");
+
+    // The change does not have to wait until gossip brings the news.
+    ready.stamp.info += 1;
+    cluster.wire.infos.lock().push(ready);
+    driver.begin(TopologyRequest::Leave(TWO)).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn refused_removal_of_a_lost_member_names_the_command_that_helps() {
+    for (copies, command) in [(3, "a3 replace n2"), (2, "a3 recover")] {
+        let cluster = cluster(copies.into(), copies);
+        cluster.kill(TWO);
+
+        let driver = &cluster.at(ONE).change_driver;
+        let refusal = driver.begin(TopologyRequest::Leave(TWO)).await.unwrap_err();
+        assert!(refusal.to_string().ends_with(command), "{refusal}");
     }
 }
 

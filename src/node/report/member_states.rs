@@ -1,0 +1,72 @@
+//! Which members serve requests. Being reachable is not enough: a member that is rebuilding its
+//! disk answers gossip and probes, but refuses every read and write.
+//!
+//! Gossip reports the state of each member, but lags by a few seconds. Callers therefore confirm
+//! bad news with the member itself, so that a node counts as soon as it is ready.
+
+use std::time::Duration;
+
+use a3_ports::{NodeInfo, NodeState, PeerReply, PeerRequest};
+use a3_types::{Member, NodeNum};
+use futures_util::future::join_all;
+
+use crate::parts::NodeParts;
+
+/// The members that serve no requests.
+#[derive(Default)]
+pub(crate) struct MemberStates {
+    pub down: Vec<NodeNum>,
+    /// The members that are up, but report that they are starting, stopping or have failed.
+    pub not_ready: Vec<NodeNum>,
+}
+
+impl NodeParts {
+    /// Returns the state that this instance of the member last reported.
+    pub(crate) fn reported_state(&self, member: &Member) -> Option<NodeState> {
+        let info = self.directory.info(member.node)?;
+        (info.stamp.instance == member.instance).then_some(info.state)
+    }
+
+    /// Finds the members that serve no requests, without asking them.
+    pub(crate) fn member_states(
+        &self,
+        members: &[Member],
+        is_down: impl Fn(NodeNum) -> bool,
+    ) -> MemberStates {
+        let mut states = MemberStates::default();
+        for member in members {
+            if is_down(member.node) {
+                states.down.push(member.node);
+            } else if self.reported_state(member).is_some_and(|state| state != NodeState::Serving) {
+                states.not_ready.push(member.node);
+            }
+        }
+        states
+    }
+
+    /// Updates the reported states of these peers by asking them. Returns those that replied.
+    pub(crate) async fn refresh_states(
+        &self,
+        members: Vec<&Member>,
+        timeout: Duration,
+    ) -> Vec<NodeNum> {
+        let requests = members.into_iter().map(|member| async move {
+            let info = self.fetch_info(member.node, timeout).await?;
+            if info.stamp.instance != member.instance {
+                return None;
+            }
+            self.directory.learn(info);
+            Some(member.node)
+        });
+        join_all(requests).await.into_iter().flatten().collect()
+    }
+
+    /// Asks a peer for its current report about itself.
+    pub(super) async fn fetch_info(&self, node: NodeNum, timeout: Duration) -> Option<NodeInfo> {
+        let request = PeerRequest::NodeInfo { digest: self.directory.digest() };
+        match self.ask(node, request, timeout).await.ok()? {
+            PeerReply::NodeInfo { infos, .. } => infos.into_iter().find(|i| i.stamp.node == node),
+            _ => None,
+        }
+    }
+}
