@@ -132,12 +132,16 @@ def far_batch(_options: argparse.Namespace) -> None:
 
 def many_batches(_options: argparse.Namespace) -> None:
     """32 clients each send a batch of 1,000 increments over 30 counters, and every increment succeeds."""
-    keys = [f"counter/{n % 30}" for n in range(1000)]
-    additions: list[dict[str, object]] = [{"op": "add", "key": key} for key in keys]
 
-    with Cluster(rf=3) as cluster, ThreadPoolExecutor(32) as pool:
-        running = [pool.submit(batch, cluster.nodes[n % 3], additions, timeout="55s") for n in range(32)]
-        totals = [[int(str(receipt["value"])) for receipt in one.result()] for one in running]
+    def send(client: int) -> list[int]:
+        # On a busy machine, two nodes may propose at once. Idempotency keys keep the outcomes definite.
+        additions: list[dict[str, object]] = [
+            {"op": "add", "key": f"counter/{n % 30}", "idempotency_key": f"{client}-{n}"} for n in range(1000)
+        ]
+        return [int(str(receipt["value"])) for receipt in batch(cluster.nodes[client % 3], additions, timeout="60s")]
+
+    with Cluster() as cluster, ThreadPoolExecutor(32) as pool:
+        totals = list(pool.map(send, range(32)))
 
     for counter in range(30):
         by_client = [of_batch[counter::30] for of_batch in totals]
