@@ -16,6 +16,7 @@ pub mod access;
 pub mod clock;
 pub mod kv;
 pub mod listing;
+mod member_states;
 mod options;
 pub mod parts;
 pub mod peers;

@@ -12,7 +12,7 @@ use a3_protocol::topology::ring::{Ring, SlotHealth};
 use a3_types::{Degradation, Hlc, Key, Member, NodeNum, Slot};
 
 use crate::Node;
-use crate::report::member_states::MemberStates;
+use crate::member_states::MemberStates;
 use crate::report::{
     Check, ClusterHealth, ClusterView, HealthView, HintsView, MemberView, PlacementView, Readiness,
     RingView,

@@ -2,7 +2,6 @@
 
 mod cluster;
 pub(crate) mod majority;
-pub(crate) mod member_states;
 pub mod repair;
 pub mod self_report;
 pub mod stop;

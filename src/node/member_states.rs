@@ -62,7 +62,7 @@ impl NodeParts {
     }
 
     /// Asks a peer for its current report about itself.
-    pub(super) async fn fetch_info(&self, node: NodeNum, timeout: Duration) -> Option<NodeInfo> {
+    pub(crate) async fn fetch_info(&self, node: NodeNum, timeout: Duration) -> Option<NodeInfo> {
         let request = PeerRequest::NodeInfo { digest: self.directory.digest() };
         match self.ask(node, request, timeout).await.ok()? {
             PeerReply::NodeInfo { infos, .. } => infos.into_iter().find(|i| i.stamp.node == node),
