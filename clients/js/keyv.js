@@ -15,6 +15,20 @@ const PAIR = "application/vnd.a3.keyv-pair+json";
 /** @param {import("./index.js").Entry | undefined} entry */
 const valueOf = (entry) => (entry?.contentType === PAIR ? entry.json()[1] : entry?.text());
 
+/**
+ * Keyv 6 passes its namespace only to an adapter with these methods. Keyv 5 must not see them,
+ * because it would then skip the application's hooks.
+ * @param {KeyvStore & Record<string, unknown>} adapter
+ */
+function addBatchMethods(adapter) {
+  adapter.hasMany ??= (/** @type {string[]} */ keys) =>
+    Promise.all(keys.map((key) => adapter.has(key)));
+  adapter.setMany ??= (/** @type {{key: string, value: string, ttl?: number}[]} */ entries) =>
+    Promise.all(entries.map(({ key, value, ttl }) => adapter.set(key, value, ttl)));
+  adapter.deleteMany ??= (/** @type {string[]} */ keys) =>
+    Promise.all(keys.map((key) => adapter.delete(key)));
+}
+
 // Declared this way, a TypeScript subclass can override `namespace` with a field or an accessor.
 const Adapter = /** @type {new () => EventEmitter & Record<"namespace", string | undefined>} */ (
   /** @type {unknown} */ (EventEmitter)
@@ -49,6 +63,14 @@ class KeyvStore extends Adapter {
       set(namespace) {
         this.#namespace = namespace;
         this.#namespaces.add(namespace);
+      },
+    });
+
+    // Only Keyv 6 reads this, just before it looks for the adapter's methods.
+    Object.defineProperty(this.prototype, "capabilities", {
+      get() {
+        addBatchMethods(this);
+        return undefined;
       },
     });
   }
@@ -111,33 +133,6 @@ class KeyvStore extends Adapter {
     const hadValue = await this.has(key);
     await this.#store.delete(this.#key(key));
     return hadValue;
-  }
-
-  // Keyv 6 passes its namespace only to an adapter that has the next three methods.
-
-  /** @param {string[]} keys */
-  async hasMany(keys) {
-    return Promise.all(keys.map((key) => this.has(key)));
-  }
-
-  /**
-   * @param {{key: string, value: any, ttl?: number}[]} entries
-   * @returns {Promise<any>} Whether each value was stored, although Keyv 5 declares no result.
-   */
-  async setMany(entries) {
-    const results = await Promise.all(
-      entries.map(({ key, value, ttl }) => this.set(key, value, ttl)),
-    );
-    return results.map((result) => result !== false);
-  }
-
-  /**
-   * @param {string[]} keys
-   * @returns {Promise<any>} Whether every key had a value. A subclass may return a list.
-   */
-  async deleteMany(keys) {
-    const results = await Promise.all(keys.map((key) => this.delete(key)));
-    return results.every(Boolean);
   }
 
   async clear() {

@@ -16,7 +16,7 @@ const { variable } = require("./platform.js");
  */
 
 // Another process cannot choose among several clusters either, so it gets an invalid name.
-const AMBIGUOUS = { A3_HOST: "http://several-test-clusters.invalid" };
+const AMBIGUOUS_HOST = "http://several-test-clusters.invalid";
 
 /**
  * It is global because test runners load a module several times, as in `jest.resetModules()`.
@@ -29,9 +29,26 @@ const state = (Object(globalThis)[Symbol.for("a3-store.redirects")] ??= {
 });
 const { listeners } = state;
 
+/** A3_TOKEN and A3_CA_FILE stay unchanged, because clients of other clusters need them. */
 function exportedVariables() {
-  if (state.active.length > 1) return AMBIGUOUS;
-  return state.active[0]?.variables ?? {};
+  if (state.active.length === 0) return {};
+  if (state.active.length > 1) return { A3_HOST: AMBIGUOUS_HOST };
+
+  const { variables } = state.active[0];
+  const { A3_HOST, A3_DEV_DIR } = variables;
+  return { A3_HOST, A3_DEV_DIR, A3_TEST_CLUSTER: JSON.stringify(variables) };
+}
+
+/**
+ * Returns the variables of the test cluster in A3_HOST, unless the test has exported that cluster's
+ * credentials itself, perhaps with another token.
+ * @returns {Record<string, string> | undefined}
+ */
+function testVariables() {
+  const variables = JSON.parse(variable("A3_TEST_CLUSTER") ?? "{}");
+  if (variables.A3_HOST !== variable("A3_HOST")) return undefined;
+  if (variables.A3_CA_FILE && variables.A3_CA_FILE === variable("A3_CA_FILE")) return undefined;
+  return variables;
 }
 
 function updateEnvironment() {
@@ -51,7 +68,7 @@ function updateEnvironment() {
 function isOverridden() {
   const host = variable("A3_HOST");
   if (!host || host === state.original.A3_HOST) return false;
-  return Object.entries(exportedVariables()).some(([name, value]) => variable(name) !== value);
+  return host !== AMBIGUOUS_HOST && !testVariables();
 }
 
 /** @param {Redirect[]} redirects */
@@ -77,6 +94,7 @@ class Follower {
   #ignored = isOverridden() ? state.active : [];
   /** A client that a test has created never falls back to real data. */
   #home = this.#candidates().at(-1);
+  #hasAmbiguousHost = variable("A3_HOST") === AMBIGUOUS_HOST;
 
   #candidates() {
     return state.active.filter((redirect) => !this.#ignored.includes(redirect));
@@ -96,7 +114,9 @@ class Follower {
 
   /** Concurrent tests share a process, and a call does not show which of them made it. */
   checkUnambiguous() {
-    if (state.active.length < 2 || this.#candidates().length < 2) return;
+    const isAmbiguous = this.redirect ? this.#candidates().length > 1 : this.#hasAmbiguousHost;
+    if (!isAmbiguous) return;
+
     throw new StoreError(
       "several test clusters are running, so a client without addresses cannot choose one. " +
         "Run these tests one at a time, or use cluster.connect()",
@@ -106,4 +126,4 @@ class Follower {
   }
 }
 
-module.exports = { Follower, begin, listeners };
+module.exports = { Follower, begin, listeners, testVariables };

@@ -3,6 +3,7 @@
 
 const check = require("./check.js");
 const { variable } = require("./platform.js");
+const { testVariables } = require("./redirects.js");
 
 const DEV_NODES = "127.0.0.1:8001,127.0.0.1:8002,127.0.0.1:8003";
 
@@ -35,8 +36,11 @@ const isPrivate = (url) => hasTls(url) || /^(localhost|127(\.\d+){3}|\[::1\])$/.
  */
 function withVariables(addresses, options) {
   const nodes = addresses ?? variable("A3_HOST")?.replace(/[^,\s]+/g, expand) ?? DEV_NODES;
-  const caFile = options.caFile ?? variable("A3_CA_FILE") ?? variable("CLUSTER_CA"),
-    token = options.token ?? variable("A3_TOKEN");
+  const test = addresses === undefined ? testVariables() : undefined;
+  const caFile =
+    options.caFile ?? test?.A3_CA_FILE ?? variable("A3_CA_FILE") ?? variable("CLUSTER_CA");
+  const token = options.token ?? test?.A3_TOKEN ?? variable("A3_TOKEN");
+
   const urls = check.addresses(
     nodes,
     Boolean(options.token || caFile || (token && !check.addresses(nodes, false).every(isPrivate))),

@@ -43,3 +43,20 @@ test("setMany keeps the lifetime of each key", { skip: !Keyv.prototype.setMany }
   assert.equal(b.expiresAt, undefined);
   assert.deepEqual(await cache.hasMany(["a", "c"]), [true, false]);
 });
+
+test("batches run the hooks of Keyv 5", { skip: !new Keyv().hooks?.addHandler }, async () => {
+  const cache = open({ namespace: "hooks" });
+  const hooks = ["preSet", "postSet", "preDelete", "postDelete"];
+  const calls = [];
+  for (const hook of hooks) cache.hooks.addHandler(hook, () => calls.push(hook));
+
+  await cache.setMany([{ key: "a", value: 1 }]);
+  await cache.deleteMany(["a"]);
+  assert.deepEqual(calls, hooks);
+});
+
+test("deleteMany reports each key with Keyv 6", { skip: !Keyv.prototype.setStore }, async () => {
+  const cache = open({ namespace: "results" });
+  await cache.set("a", 1);
+  assert.deepEqual(await cache.deleteMany(["a", "b"]), [true, false]);
+});

@@ -35,22 +35,6 @@ export class KeyvStore extends KeyvStore_base {
      * @param {string} key
      */
     delete(key: string): Promise<boolean>;
-    /** @param {string[]} keys */
-    hasMany(keys: string[]): Promise<boolean[]>;
-    /**
-     * @param {{key: string, value: any, ttl?: number}[]} entries
-     * @returns {Promise<any>} Whether each value was stored, although Keyv 5 declares no result.
-     */
-    setMany(entries: {
-        key: string;
-        value: any;
-        ttl?: number;
-    }[]): Promise<any>;
-    /**
-     * @param {string[]} keys
-     * @returns {Promise<any>} Whether every key had a value. For Keyv 6, a subclass may return a list.
-     */
-    deleteMany(keys: string[]): Promise<any>;
     clear(): Promise<void>;
     /** @returns {AsyncGenerator<string[], void>} */
     iterator(): AsyncGenerator<string[], void>;
