@@ -2,7 +2,7 @@
 //
 // The network may deliver an attempt long after the client has retried elsewhere. So each attempt
 // carries a deadline after which nodes reject it, and the program's next write of the same key
-// waits until that deadline has passed.
+// waits until that deadline has passed (see held-writes.js).
 "use strict";
 
 const { now } = require("./time.js");
@@ -11,16 +11,10 @@ const { now } = require("./time.js");
 const MARGIN = 0.25;
 
 /**
- * Until when an abandoned write of each key may still be applied. All clients share this.
- * @type {Map<string, number>}
- */
-const unsettled = new Map();
-
-/**
  * An estimate of the cluster's time. It lags by the response time, so deadlines are never too late.
  */
 class ClusterClock {
-  #offset = Date.now() / 1000 - now();
+  #offset = Math.max(Date.now(), 0) / 1000 - now();
 
   /** @param {Record<string, string | undefined>} headers */
   learn(headers) {
@@ -44,21 +38,4 @@ class ClusterClock {
   }
 }
 
-/**
- * @param {string[]} keys
- * @param {number} deadline
- */
-function abandon(keys, deadline) {
-  const time = now();
-  for (const [key, until] of unsettled) if (until < time) unsettled.delete(key);
-  for (const key of keys) unsettled.set(key, Math.max(deadline + MARGIN, unsettled.get(key) ?? 0));
-}
-
-/**
- * Returns the seconds until no abandoned write of these keys can be applied.
- * @param {string[]} keys
- */
-const timeToSettle = (keys) =>
-  unsettled.size && Math.max(...keys.map((key) => unsettled.get(key) ?? 0)) - now();
-
-module.exports = { ClusterClock, abandon, timeToSettle };
+module.exports = { ClusterClock, MARGIN };

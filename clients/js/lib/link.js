@@ -2,6 +2,7 @@
 
 const check = require("./check.js");
 const { ClusterClock } = require("./deadlines.js");
+const { HeldWrites } = require("./held-writes.js");
 const { connectionsTo } = require("./platform.js");
 const rest = require("./rest.js");
 const { Nodes } = require("./retries.js");
@@ -25,6 +26,7 @@ class Link {
    */
   constructor(addresses, { token, caFile }) {
     this.addresses = check.addresses(addresses, Boolean(token || caFile));
+    this.heldWrites = HeldWrites.of(this.addresses);
     this.nodes = new Nodes(this.addresses.length);
     this.#connections = this.addresses.map(({ origin }) => connectionsTo(origin, caFile));
     this.#headers = {

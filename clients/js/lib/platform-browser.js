@@ -7,6 +7,8 @@ const TIMED_OUT =
   "timed out. If the node is up, you may have hit the browser's limit of six connections to it, " +
   "which all tabs share: each watch or mirror takes one";
 
+const timers = { clearTimeout, performance, setTimeout };
+
 /**
  * @param {string} url
  * @param {RequestInit} options
@@ -45,6 +47,7 @@ module.exports = {
   connectionsTo,
   fromBase64,
   randomId,
+  timers,
   toBase64,
   toBytes,
   toText,

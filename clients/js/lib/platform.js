@@ -4,6 +4,8 @@
 
 const { randomUUID } = require("node:crypto");
 const { readFileSync } = require("node:fs");
+const { performance } = require("node:perf_hooks");
+const { clearTimeout, setTimeout } = require("node:timers");
 const { FetchConnections } = require("./fetch.js");
 const { UndiciConnections } = require("./undici.js");
 
@@ -17,6 +19,9 @@ const { UndiciConnections } = require("./undici.js");
  */
 
 const TIMED_OUT = "timed out";
+
+// A test may have replaced the globals even before this module is loaded.
+const timers = { clearTimeout, performance, setTimeout };
 
 /**
  * @param {string} origin
@@ -58,6 +63,7 @@ module.exports = {
   connectionsTo,
   fromBase64,
   randomId,
+  timers,
   toBase64,
   toBytes,
   toText,

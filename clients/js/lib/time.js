@@ -1,8 +1,14 @@
 // Waits, and their early end. All durations are seconds.
 "use strict";
 
+const { timers } = require("./platform.js");
+
+// These are captured at load, because the cluster's time keeps running under a test's fake timers.
+const { clearTimeout, performance, setTimeout } = timers;
+const milliseconds = performance.now.bind(performance);
+
 /** A clock that never goes back. */
-const now = () => performance.now() / 1000;
+const now = () => milliseconds() / 1000;
 
 /**
  * @param {number} seconds
@@ -57,4 +63,4 @@ function countdown(seconds) {
   return () => seconds - Math.max(now() - monotonic, (Date.now() - wall) / 1000);
 }
 
-module.exports = { after, countdown, now, onAbort, pause, sleep };
+module.exports = { after, clearTimeout, countdown, now, onAbort, pause, sleep };

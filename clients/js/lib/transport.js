@@ -1,14 +1,13 @@
 // Sends requests to a cluster, as retries.js decides.
 "use strict";
 
-const { abandon, timeToSettle } = require("./deadlines.js");
 const { StoreError, closedError } = require("./errors.js");
 const { Link } = require("./link.js");
 const { TIMED_OUT } = require("./platform.js");
 const rest = require("./rest.js");
 const { Attempts } = require("./retries.js");
 const { Semaphore } = require("./semaphore.js");
-const { after, now, onAbort, pause, sleep } = require("./time.js");
+const { after, clearTimeout, now, onAbort, pause, sleep } = require("./time.js");
 
 /** @import { Attempt } from "./link.js" */
 /** @import { Follower, Redirect } from "./redirects.js" */
@@ -36,6 +35,8 @@ const HURRY_STEP = 0.15,
 // Without a limit, the calls of a large `Promise.all` would delay each other until all time out.
 // Retries have their own, so that calls that keep failing do not block the others.
 const PERMITS_MAX = 64;
+// From this length on, a body may be the reason why an attempt times out.
+const LARGE_BODY = 16 * 1024;
 
 class Transport {
   #ownLink;
@@ -94,6 +95,8 @@ class Transport {
         caFile: A3_CA_FILE,
       };
       this.#redirected = { redirect, link: new Link(A3_HOST, credentials) };
+      if (!follower.wasCreatedDuring(redirect))
+        this.warn("redirect", `switching to the test cluster at ${A3_HOST}`, Infinity);
     }
     return this.#redirected.link;
   }
@@ -267,16 +270,22 @@ class Transport {
     // Locks and watches bring their own signal, and nothing may hold them up.
     const isCall = !signal;
     const closes = this.#closes;
-    const delay = isCall && writtenKeys ? timeToSettle(writtenKeys) : 0;
     const isClosed = () => isCall && this.cancelOnClose && closes !== this.#closes;
-    if (delay > (manner.timeout ?? Infinity))
-      throw new StoreError("timed out: an earlier write of this key may still be in transit");
-    for (const end = now() + delay; delay > 0 && now() < end; await sleep(0.02))
-      if (isClosed()) throw closedError();
-    const calledAt = now();
+
+    const ticket = isCall && writtenKeys && link.heldWrites.enter(writtenKeys);
     let attempts;
     let abandonedUntil = 0;
+    let hasSucceeded = false;
     try {
+      if (ticket) {
+        this.warn(
+          "held",
+          "a write is waiting, because an earlier write of its key may still be in transit",
+        );
+        await link.heldWrites.wait(ticket, { timeout, waitMax: manner.timeout, isClosed });
+      }
+
+      const calledAt = now();
       for (let count = 0; !signal?.aborted; await pause(count++, signal)) {
         const permits = count ? this.#retries : this.#firstAttempts;
         const waiting = isCall && permits.acquire();
@@ -300,6 +309,7 @@ class Transport {
           );
           if ("result" in outcome) {
             this.#succeededAt = now();
+            hasSucceeded = true;
             // A late attempt would only repeat this result.
             if (request.headers?.["Idempotency-Key"]) abandonedUntil = 0;
             return outcome.result;
@@ -308,6 +318,7 @@ class Transport {
           if (signal?.aborted) break;
           if (cause instanceof RangeError) throw cause; // The platform cannot send this request.
           const error = cause instanceof StoreError ? cause : link.failed(node, cause);
+          if (now() - begin > limit / 2) explainSlowUpload(error, request);
           error.mayBeApplied &&= Boolean(writtenKeys);
           if (mayArriveLate(error)) abandonedUntil = begin + limit;
           attempts.failed(error, now());
@@ -321,7 +332,9 @@ class Transport {
         }
       }
     } finally {
-      if (isCall && writtenKeys && abandonedUntil) abandon(writtenKeys, abandonedUntil);
+      if (isCall && writtenKeys && abandonedUntil)
+        link.heldWrites.hold(writtenKeys, abandonedUntil);
+      if (ticket) link.heldWrites.leave(ticket, hasSucceeded);
     }
     throw Object.assign(closedError(), { mayBeApplied: Boolean(writtenKeys) });
   }
@@ -346,6 +359,20 @@ class Transport {
  */
 const mayArriveLate = (error) =>
   error.mayBeApplied && ["unreachable", "unknown"].includes(error.code);
+
+/**
+ * Every retry starts the upload again, so a longer `timeout` alone would not help.
+ * @param {StoreError} error The error of an attempt that took long to fail.
+ * @param {Request} request
+ */
+function explainSlowUpload(error, { body = "" }) {
+  if (body.length < LARGE_BODY || ![0, 408].includes(error.status)) return;
+
+  const message =
+    error.message + ". If the upload is too slow for one attempt, raise attemptTimeout and timeout";
+  error.stack = error.stack?.replace(error.message, () => message);
+  error.message = message;
+}
 
 /**
  * Fails on time even if the work ignores the abort, as undici does while it connects.

@@ -6,6 +6,12 @@ const { Client, buildConnector } = require("undici");
 
 /** @import { Incoming, Outgoing } from "./platform.js" */
 
+/**
+ * undici waits for `setImmediate` before it reuses a connection, so none can be reused under fake
+ * timers. Those of Vitest, Jest and Sinon have a `clock`, and those of node:test a telling name.
+ */
+const hasFakeTimers = () => "clock" in setTimeout || setTimeout.name.endsWith("#createTimer");
+
 /** One connection. undici's own pool would not reveal which socket an abandoned request is on. */
 class Connection {
   /** @type {net.Socket | undefined} */
@@ -71,6 +77,8 @@ class UndiciConnections {
    * @returns {Promise<Incoming>}
    */
   async send({ signal, ...request }) {
+    if (hasFakeTimers()) this.dropIdle();
+
     const idle = this.#idle;
     const connection = idle.pop() ?? new Connection(this.#origin, this.#startTls);
     const reset = () => connection.reset();
@@ -82,7 +90,7 @@ class UndiciConnections {
     const bytes = async () => {
       const content = Buffer.from(await body.arrayBuffer());
       signal.removeEventListener("abort", reset);
-      if (idle === this.#idle && !signal.aborted) idle.push(connection);
+      if (idle === this.#idle && !signal.aborted && !hasFakeTimers()) idle.push(connection);
       else connection.close();
       return content;
     };

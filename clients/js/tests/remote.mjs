@@ -17,6 +17,11 @@ const calls = {
   add: (key, value) => store.add(key, value),
   create: async (key, value) => Boolean(await store.swap(key, undefined, `${value}`)),
   burst: async (prefix, length) => (await Promise.all(Array.from({ length }, (_, n) => store.put(prefix + n, "1")))).length,
+  // Awaits the first call, and starts the others in order without awaiting them.
+  overlap: async (key, [first, ...others]) => {
+    const start = ([name, value]) => reply(name, key, value);
+    return [await start(first), ...await Promise.all(others.map(start))];
+  },
   // The leader works in steps that cannot be interrupted, and writes its process ID all the while.
   lead: (journal, seconds) => void store.elect("leader", async lock => {
     while (lock.held) {
@@ -25,13 +30,16 @@ const calls = {
   }, { ttl: 6 }),
 };
 
-process.once("SIGTERM", () => store.close().then(() => process.stdin.unref()));
-for await (const line of createInterface(process.stdin)) {
-  const [name, ...rest] = JSON.parse(line);
+async function reply(name, ...rest) {
   try {
-    console.log(JSON.stringify({ result: await calls[name](...rest) ?? null }));
+    return { result: await calls[name](...rest) ?? null };
   } catch (error) {
     if (!(error instanceof StoreError)) throw error;
-    console.log(JSON.stringify({ error: error.message, may_be_applied: error.mayBeApplied }));
+    return { error: error.message, may_be_applied: error.mayBeApplied };
   }
+}
+
+process.once("SIGTERM", () => store.close().then(() => process.stdin.unref()));
+for await (const line of createInterface(process.stdin)) {
+  console.log(JSON.stringify(await reply(...JSON.parse(line))));
 }

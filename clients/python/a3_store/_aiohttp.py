@@ -2,8 +2,11 @@
 
 import asyncio
 import contextlib
+import inspect
 import math
 import os
+import threading
+import time
 from collections.abc import Callable
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -155,7 +158,14 @@ class AsyncIo:
             with contextlib.suppress(RuntimeError):  # The loop is closed.
                 loop.call_soon_threadsafe(woken.cancel)
 
-        with listening(signals, wake):
+        with listening(signals, wake), contextlib.ExitStack() as cleanup:
+            # A test that freezes `time.monotonic` also stops the timers of the event loop.
+            if timeout < math.inf and not inspect.isbuiltin(time.monotonic):
+                timer = threading.Timer(timeout, wake)
+                timer.daemon = True
+                timer.start()
+                cleanup.callback(timer.cancel)
+
             await asyncio.wait([woken], timeout=None if timeout == math.inf else timeout)
 
     def spawn(self, steps: Steps[T], stop: Signal) -> Job[T]:

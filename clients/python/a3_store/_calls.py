@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import base64
 import inspect
-import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from . import _batches, _locks
 from . import _requests as requests
+from ._clock import monotonic
 from ._errors import ConditionFailed, StoreError
 from ._reads import Listing, read, read_many
 from ._requests import (
@@ -215,7 +215,7 @@ class Calls:
         requests.check_callback("change", change)
         requests.level_of(options.get("consistency"), requests.CONDITIONAL)
         requests.ttl_text(ttl)
-        deadline, attempt = time.monotonic() + self._transport.settings.timeout, 0
+        deadline, attempt = monotonic() + self._transport.settings.timeout, 0
         while True:
             entry = await self.get(key, consistency="linearizable")
             if if_exists and not entry:
@@ -226,7 +226,7 @@ class Calls:
             value = requests.value_bytes(change(old))
             if await self.swap(key, version, value, ttl=ttl, content_type=content_type, **options):
                 return value
-            if time.monotonic() >= deadline:
+            if monotonic() >= deadline:
                 raise StoreError(f"other clients always wrote {key!r} first", 409, "conflict")
             await self._transport.io.wait(timeout=backoff(attempt))
             attempt += 1

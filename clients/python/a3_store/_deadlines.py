@@ -2,20 +2,16 @@
 
 The network may deliver an attempt long after the client has retried elsewhere. So each attempt
 carries a deadline after which nodes reject it, and the program's next write of the same key waits
-until that deadline has passed.
+until that deadline has passed (see `_held_writes`).
 """
 
-import math
 import time
-from collections.abc import Iterable
 
+from ._clock import monotonic
 from ._responses import Response
 
 # Seconds allowed for differences between clocks, and for a write to reach its replicas.
 MARGIN = 0.25
-
-# Until when an abandoned write of each key may still be applied. All clients share this.
-_unsettled: dict[str, float] = {}
 
 
 class ClusterClock:
@@ -25,38 +21,20 @@ class ClusterClock:
     """
 
     def __init__(self) -> None:
-        self._offset = time.time() - time.monotonic()
+        self._offset = max(time.time(), 0) - monotonic()
 
     def learn(self, response: Response) -> None:
         if (text := response.headers.get("A3-Time", "")).isdecimal():
-            self._offset = int(text) / 1000 - time.monotonic()
+            self._offset = int(text) / 1000 - monotonic()
 
     def window(self, seconds: float, is_corrected: bool) -> dict[str, str]:
         """Returns the headers of an attempt.
 
         Unless a node has just corrected the estimate, it must also check that.
         """
-        now = time.monotonic() + self._offset
+        now = monotonic() + self._offset
         not_before = 0 if is_corrected else max(now - MARGIN, 0)
         return {
             "A3-Not-Before": f"{1000 * not_before:.0f}",
             "A3-Deadline": f"{1000 * (now + seconds):.0f}",
         }
-
-
-def abandon(keys: Iterable[str], deadline: float) -> None:
-    now = time.monotonic()
-    for key, until in _unsettled.copy().items():
-        if until < now:
-            _unsettled.pop(key, None)
-    for key in keys:
-        _unsettled[key] = max(deadline + MARGIN, _unsettled.get(key, -math.inf))
-
-
-def time_to_settle(keys: Iterable[str]) -> float:
-    """Returns the seconds until no abandoned write of these keys can be applied."""
-    if not _unsettled:
-        return 0
-    return (
-        max((_unsettled.get(key, -math.inf) for key in keys), default=-math.inf) - time.monotonic()
-    )

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from . import _requests as requests
+from ._clock import monotonic
 from ._errors import LockLost, StoreError, closed, log
 from ._io import Signal, block
 from ._requests import Consistency, Duration, Request
@@ -36,11 +37,11 @@ class Expiry(NamedTuple):
 
     @classmethod
     def after(cls, seconds: float) -> "Expiry":
-        return cls(time.monotonic() + seconds, time.time() + seconds)
+        return cls(monotonic() + seconds, time.time() + seconds)
 
     @property
     def left(self) -> float:
-        return min(self.monotonic - time.monotonic(), self.wall - time.time())
+        return min(self.monotonic - monotonic(), self.wall - time.time())
 
 
 EXPIRED = Expiry(-math.inf, -math.inf)
@@ -63,8 +64,8 @@ class Lock:
 
         Returns `held`. A task uses `asyncio.sleep` instead.
         """
-        end = time.monotonic() + requests.seconds("seconds", seconds)
-        while (left := min(end - time.monotonic(), self._claim.left)) > 0:
+        end = monotonic() + requests.seconds("seconds", seconds)
+        while (left := min(end - monotonic(), self._claim.left)) > 0:
             block(self._claim.ended, timeout=min(left, CLOCK_CHECK))
         return self.held
 
@@ -142,12 +143,12 @@ class Claim:
         """
         _claims.add(self)
         terms, timeout = self.terms, self.transport.settings.timeout
-        deadline, attempt = time.monotonic() + terms.wait, 0
+        deadline, attempt = monotonic() + terms.wait, 0
         failure: StoreError | None = None
         while True:
             try:
                 await self._write(
-                    min(timeout, max(deadline - time.monotonic(), 1)) if attempt else timeout
+                    min(timeout, max(deadline - monotonic(), 1)) if attempt else timeout
                 )
                 outlasts_outage, failure = True, None
                 # Retries have used up much of the ttl.
@@ -170,7 +171,7 @@ class Claim:
                         "the wait for the lock %r continues after an error: %s", terms.key, error
                     )
                 failure = error
-            if time.monotonic() >= deadline:
+            if monotonic() >= deadline:
                 raise TimeoutError(f"another client has the lock {terms.key!r}") from failure
             await self.io.wait(self.ended, timeout=backoff(attempt))
             attempt += 1
@@ -272,13 +273,13 @@ def claims_of(transport: Transport) -> list[Claim]:
 
 async def release_soon(claims: Sequence[Claim]) -> None:
     """Releases the locks side by side. Those that take too long are left to expire."""
-    deadline = time.monotonic() + CLOSE_TIMEOUT
+    deadline = monotonic() + CLOSE_TIMEOUT
     for claim in claims:
         await claim.release(0)
     for claim in claims:
         # A signal handler cannot wait for the block that it has interrupted.
         if claim.thread is not threading.current_thread():
-            await claim.release(deadline - time.monotonic())
+            await claim.release(deadline - monotonic())
         if not claim.is_working:
             claim.released.set()
 

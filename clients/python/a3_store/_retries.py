@@ -1,11 +1,19 @@
 """Decides which node gets the next attempt, and when a request gives up."""
 
 import random
-import time
+import sys
 
+from ._clock import monotonic
 from ._errors import StoreError, TooFewCopies, WrongAddress
 from ._routes import Routes
 from ._settings import Settings
+
+
+def _how_to_start() -> str:
+    # Tests would overwrite whatever the developer keeps in a plain `a3 dev`.
+    if "pytest" in sys.modules:
+        return "Use the fixture a3_cluster, run `a3 dev --rf 3 -- pytest`"
+    return "Start a cluster with `a3 dev`"
 
 
 def backoff(attempt: int) -> float:
@@ -43,7 +51,7 @@ class Attempts:
 
     def limit(self) -> float:
         """Returns the seconds that the next attempt may take."""
-        return max(min(self._settings.attempt_timeout, self._deadline - time.monotonic()), 0.05)
+        return max(min(self._settings.attempt_timeout, self._deadline - monotonic()), 0.05)
 
     def failed(self, error: StoreError) -> float:
         """Chooses the next node and returns the pause before it, or raises the request's error."""
@@ -61,7 +69,7 @@ class Attempts:
         if error.is_transient or isinstance(error, WrongAddress):
             errors[node] = max(error, errors.get(node, error), key=_weight)
         best = max(errors.values(), key=_weight, default=error)
-        left = self._deadline - time.monotonic()
+        left = self._deadline - monotonic()
         if left <= 0 or self._is_hopeless(best):
             raise self._explained(best)
         self.node = routes.usual if is_misled else routes.after(node)
@@ -89,6 +97,6 @@ class Attempts:
         if self._errors and not _weight(best):
             message = f"no node responds ({'; '.join(map(str, self._errors.values()))})"
             if not self.routes.has_connected:
-                message += ". Start a cluster with `a3 dev`, or check the addresses (A3_HOST)"
+                message += f". {_how_to_start()}, or check the addresses (A3_HOST)"
             best.args = (message,)
         return best

@@ -1,9 +1,9 @@
 """The choice of the node."""
 
-import time
-
+from ._clock import monotonic
 from ._deadlines import ClusterClock
 from ._errors import StoreError, WrongAddress
+from ._held_writes import HeldWrites
 from ._responses import Response
 from ._settings import Address
 
@@ -28,6 +28,7 @@ class Routes:
                 address.headers["A3-Route"] = "true"
         self.addresses = addresses
         self.clock = ClusterClock()
+        self.held_writes = HeldWrites.of(addresses)
         self.has_connected = False
         self.usual = 0
         """The node for requests without a route, until it fails."""
@@ -43,12 +44,12 @@ class Routes:
         if home := self.homes.get(route):
             wanted = home if home in self.names else None
             for node, name in enumerate(self.names):
-                if name == wanted and time.monotonic() >= self.paused_until[node]:
+                if name == wanted and monotonic() >= self.paused_until[node]:
                     return node
         return self.usual
 
     def is_down(self, node: int) -> bool:
-        return time.monotonic() < self.down_until[node]
+        return monotonic() < self.down_until[node]
 
     def after(self, node: int) -> int:
         count = len(self.names)
@@ -63,8 +64,8 @@ class Routes:
 
     def avoid(self, node: int, error: StoreError) -> None:
         if error.status != 409:
-            self.paused_until[node] = time.monotonic() + ROUTE_PAUSE
+            self.paused_until[node] = monotonic() + ROUTE_PAUSE
         if error.status == 0 or isinstance(error, WrongAddress):
-            self.down_until[node] = time.monotonic() + RETRY_PAUSE
+            self.down_until[node] = monotonic() + RETRY_PAUSE
         if self.usual == node:  # Otherwise another request has chosen the next node.
             self.usual = self.after(node)

@@ -3,10 +3,10 @@
 import itertools
 import logging
 import math
-import time
 from collections.abc import Callable
 
-from . import _deadlines, _redirects
+from . import _redirects
+from ._clock import monotonic
 from ._errors import StoreError, closed, log
 from ._io import Io, Job, Signal, T
 from ._requests import Callback, Request, check_callback, new_id, target
@@ -21,6 +21,16 @@ HEDGE_DELAY = 0.15
 HEDGES_MAX = 9
 TRACE_TIMEOUT = 2
 LOG_PAUSE = 10
+# From this many bytes on, a body may be the reason why an attempt times out.
+LARGE_BODY = 16 * 1024
+
+
+def _explain_slow_upload(error: StoreError, request: Request) -> None:
+    """Every retry starts the upload again, so a longer `timeout` alone would not help."""
+    is_timeout = error.code == "unreachable" or error.status == 408
+    if is_timeout and len(request.body or b"") >= LARGE_BODY:
+        advice = "If the upload is too slow for one attempt, raise attempt_timeout and timeout"
+        error.args = (f"{error}. {advice}",)
 
 
 class Transport:
@@ -36,6 +46,7 @@ class Transport:
         self._closing = Signal()
         self._has_warned = False
         self._logged_at = self._succeeded_at = -math.inf
+        self._hold_logged_at = -math.inf
 
     def __str__(self) -> str:
         return ", ".join(address.url for address in self.routes.addresses)
@@ -49,6 +60,7 @@ class Transport:
         if not self._redirected or self._redirected[0] is not active[-1]:
             addresses = find_addresses(None, None, None, active[-1].variables)
             self._redirected = active[-1], Routes(addresses)
+            log.warning("switching to the test cluster at %s", addresses[0].url)
         return self._redirected[1]
 
     def has_left_test(self, routes: Routes) -> bool:
@@ -83,26 +95,34 @@ class Transport:
         # Locks and watches bring their own signal, and nothing may hold them up.
         is_call = stop is None
         stop = stop or (self.closing if settings.cancel_on_close else Signal())
-        if is_call and (delay := _deadlines.time_to_settle(request.keys)) > 0:
-            await self.io.wait(stop, timeout=delay)
-        called_at = time.monotonic()
-        release = await self.io.acquire_permit() if is_call else None
-        # The wait for a permit counts only since the last success.
-        deadline = max(called_at, self._succeeded_at) + (
-            settings.timeout if timeout is None else timeout
-        )
-        route = self._route(request)
-        first = routes.choose(route) if node is None else node % len(routes.addresses)
-        fail_fast = settings.fail_fast and not request.is_renewal
-        attempts = Attempts(settings, routes, first, deadline, fail_fast=fail_fast)
+        timeout = settings.timeout if timeout is None else timeout
         keys = request.keys  # `on_slow` may drop some.
+
+        release = None
+        has_succeeded = False
+        was_slow = False
+        ticket = routes.held_writes.enter(keys) if is_call and keys else None
         try:
+            if ticket:
+                self._log_hold()
+                await routes.held_writes.wait(ticket, self.io, stop, timeout)
+
+            called_at = monotonic()
+            release = await self.io.acquire_permit() if is_call else None
+            # The wait for a permit counts only since the last success.
+            deadline = max(called_at, self._succeeded_at) + timeout
+            route = self._route(request)
+            first = routes.choose(route) if node is None else node % len(routes.addresses)
+            fail_fast = settings.fail_fast and not request.is_renewal
+            attempts = Attempts(settings, routes, first, deadline, fail_fast=fail_fast)
+
             while not stop.is_set:
-                begin, limit = time.monotonic(), attempts.limit()
+                begin, limit = monotonic(), attempts.limit()
                 try:
                     response = await self._attempt(request, attempts, limit)
-                    result, self._succeeded_at = decode(response), time.monotonic()
+                    result, self._succeeded_at = decode(response), monotonic()
                 except StoreError as error:
+                    was_slow = monotonic() - begin > limit / 2
                     request.may_be_applied |= request.is_write and error.may_be_applied
                     if isinstance(error, self.final_errors) or routes is not self.routes:
                         raise
@@ -113,24 +133,29 @@ class Transport:
                         routes.learn(route, attempts.node, response)
                     if "Idempotency-Key" in request.headers:
                         request.abandoned_until = None  # A late attempt only repeats this result.
+                    has_succeeded = True
                     return result
                 if release:  # Calls that keep failing must not block the others.
                     release()
                     release = None
-                if on_slow and time.monotonic() - begin > limit / 2:
+                if on_slow and was_slow:
                     on_slow()
                 if pause:
                     await self.io.wait(stop, timeout=pause)
             raise closed()
         except StoreError as error:
             error.may_be_applied = request.may_be_applied
+            if was_slow:
+                _explain_slow_upload(error, request)
             raise
         finally:
             if release:
                 release()
             if is_call and request.abandoned_until:
-                _deadlines.abandon(keys, request.abandoned_until)
+                routes.held_writes.hold(keys, request.abandoned_until)
                 request.abandoned_until = None
+            if ticket:
+                routes.held_writes.leave(ticket, has_succeeded)
 
     async def _attempt(self, request: Request, attempts: Attempts, limit: float) -> Response:
         routes = attempts.routes
@@ -138,7 +163,7 @@ class Transport:
             request.headers = request.headers | routes.clock.window(
                 limit, attempts.is_clock_corrected
             )
-        deadline = time.monotonic() + limit
+        deadline = monotonic() + limit
         may_arrive_late = True  # Also if the call is cancelled.
         try:
             response = await self.io.send(routes.addresses[attempts.node], request, limit)
@@ -164,7 +189,7 @@ class Transport:
         """
         done, deadline, count = (
             Signal(stop),
-            time.monotonic() + timeout,
+            monotonic() + timeout,
             len(self.routes.addresses),
         )
         first = self.routes.choose(self._route(request))
@@ -182,7 +207,7 @@ class Transport:
                 if jobs and not running:
                     return jobs[0].result()
                 if not jobs or (len(jobs) < HEDGES_MAX and request.answered_by is None):
-                    node, left = next(others) if jobs else first, deadline - time.monotonic()
+                    node, left = next(others) if jobs else first, deadline - monotonic()
                     jobs.append(
                         self.io.spawn(
                             self.request(
@@ -238,10 +263,18 @@ class Transport:
         )
         return request.method + path if may_route and path.startswith("/kv/") else ""
 
+    def _log_hold(self) -> None:
+        if monotonic() >= self._hold_logged_at + LOG_PAUSE:
+            self._hold_logged_at = monotonic()
+            log.warning(
+                "a write to a3.store is waiting, because an earlier write of its key may still be "
+                "in transit"
+            )
+
     def _log_retry(self, error: StoreError) -> None:
         is_routine = error.status == 409 or error.code == "mistimed"
-        if not is_routine and time.monotonic() >= self._logged_at + LOG_PAUSE:
-            self._logged_at = time.monotonic()
+        if not is_routine and monotonic() >= self._logged_at + LOG_PAUSE:
+            self._logged_at = monotonic()
             level = logging.INFO if self.settings.fail_fast else logging.WARNING
             log.log(
                 level,
@@ -255,7 +288,7 @@ class Transport:
             return
         address, deadline = (
             self.routes.addresses[request.answered_by],
-            time.monotonic() + TRACE_TIMEOUT,
+            monotonic() + TRACE_TIMEOUT,
         )
         question = Request("GET", "/traces/" + request.headers["X-Request-Id"])
         while True:
@@ -264,7 +297,7 @@ class Transport:
             except StoreError as error:  # The result of the call is more important than its trace.
                 log.warning("%s has not returned the trace: %s", address.url, error)
                 return
-            if trace["complete"] or time.monotonic() >= deadline:
+            if trace["complete"] or monotonic() >= deadline:
                 on_trace(trace)
                 return
             await self.io.wait(timeout=0.02)

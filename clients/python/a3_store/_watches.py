@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from . import _redirects
+from ._clock import monotonic
 from ._errors import StoreError, closed, log
 from ._io import SILENCE_MAX, Job, Signal
 from ._reads import Listing, read, read_many
@@ -160,7 +161,7 @@ class Watch:
         self._hang_up.set()
         self._stream, self._reading, self._received = None, None, b""
         self._node, self._failures = self.transport.routes.after(self._node), self._failures + 1
-        self.fresh_until = min(self.fresh_until, time.monotonic() + RECONNECT_TIME)
+        self.fresh_until = min(self.fresh_until, monotonic() + RECONNECT_TIME)
 
     async def _list(self, listing: Listing) -> Updates:
         """Believes the listing even if its versions are older than the known ones: the cluster may
@@ -173,7 +174,7 @@ class Watch:
         self._listing, self._has_begun, self.fresh_until = (
             None,
             True,
-            time.monotonic() + SILENCE_MAX,
+            monotonic() + SILENCE_MAX,
         )
         return [*updates, (Change("synced"), None)]
 
@@ -181,7 +182,7 @@ class Watch:
         """Waits for events, but only until the next read is due."""
         reading = self._reading = self._reading or self.io.spawn(stream.read(), self._hang_up)
         due = min((event.read_at for event in self._announced.values()), default=math.inf)
-        await self.io.wait(reading, self.stop, redirected, timeout=due - time.monotonic())
+        await self.io.wait(reading, self.stop, redirected, timeout=due - monotonic())
         if not reading.is_set:
             return
         if reading.error or not reading.value:
@@ -195,7 +196,7 @@ class Watch:
                 data = json.loads(event["data"])
                 key, version = key_of(data), sortable(data["version"])
                 if self._is_news(key, version):
-                    new = Announced(version, event["event"] == "put", time.monotonic())
+                    new = Announced(version, event["event"] == "put", monotonic())
                     newest = self._announced[key] = max(
                         new, self._announced.get(key, new), key=lambda event: event.version
                     )
@@ -204,11 +205,11 @@ class Watch:
         self._reading, self._failures, self.fresh_until = (
             None,
             0,
-            time.monotonic() + SILENCE_MAX + RECONNECT_TIME,
+            monotonic() + SILENCE_MAX + RECONNECT_TIME,
         )
 
     async def _read_announced(self) -> Updates:
-        now = time.monotonic()
+        now = monotonic()
         found = await self._read(
             [key for key, event in self._announced.items() if event.read_at <= now]
         )
@@ -221,7 +222,7 @@ class Watch:
                 or age > ANNOUNCED_TIMEOUT
             ):
                 del self._announced[key]
-            event.read_at = time.monotonic() + min(0.005 + age / 2, 1)
+            event.read_at = monotonic() + min(0.005 + age / 2, 1)
         return self._record(
             {
                 key: result
@@ -298,7 +299,7 @@ class Mirror(Mapping[str, Entry]):
         It then keeps its last entries.
         """
         is_hidden = self._current() is not self._entries
-        return is_hidden or self._is_closed or time.monotonic() >= self._watch.fresh_until
+        return is_hidden or self._is_closed or monotonic() >= self._watch.fresh_until
 
     def close(self) -> Done:
         self._is_closed = True
@@ -344,8 +345,8 @@ class Mirror(Mapping[str, Entry]):
             watch.known = {key: _state_of(entry) for key, entry in self._entries.items()}
             self._start(watch)
         timeout = old.transport.settings.timeout if old.io.is_blocking else 0
-        deadline = self._fork_deadlines.setdefault(pid, time.monotonic() + timeout)
-        while self._pid != pid and time.monotonic() < deadline:
+        deadline = self._fork_deadlines.setdefault(pid, monotonic() + timeout)
+        while self._pid != pid and monotonic() < deadline:
             time.sleep(0.002)
 
     def _start(self, watch: Watch) -> None:

@@ -5,11 +5,12 @@ import json
 import os
 import signal
 import sys
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from both import Blocking, running_loop
+from both import Blocking, running_loop, until
 
 import a3_store
 
@@ -49,6 +50,38 @@ def lead(store: Any, journal: str, seconds: float) -> None:
     store.elect("leader", async_work if IS_ASYNC else work, ttl=6)
 
 
+def overlap(store: Any, key: str, calls: list[tuple[str, int]]) -> list[object]:
+    """Finishes the first call, and starts each of the others as soon as the one before it is waiting."""
+    replies: list[object] = [None] * len(calls)
+
+    def run(index: int) -> None:
+        name, value = calls[index]
+        replies[index] = reply(store, name, key, value)
+
+    def start(index: int) -> threading.Thread:
+        thread = threading.Thread(target=run, args=(index,))
+        thread.start()
+        until(lambda: is_waiting_or_done(thread))
+        return thread
+
+    run(0)
+    for thread in [start(index) for index in range(1, len(calls))]:
+        thread.join()
+    return replies
+
+
+def is_waiting_or_done(thread: threading.Thread) -> bool:
+    frame = sys._current_frames().get(thread.ident or 0)
+    return frame is None or frame.f_code.co_name == ("wait" if IS_ASYNC else "block")
+
+
+def reply(store: Any, name: str, *arguments: object) -> object:
+    try:
+        return {"result": CALLS[name](store, *arguments)}
+    except a3_store.StoreError as error:
+        return {"error": str(error), "may_be_applied": error.may_be_applied}
+
+
 CALLS: dict[str, Any] = {
     "get": lambda store, key, _: (entry := store.get(key)) and entry.json(),
     "put": lambda store, key, value: store.put(key, str(value)) and None,
@@ -57,13 +90,11 @@ CALLS: dict[str, Any] = {
     "add": lambda store, key, value: store.add(key, value),
     "create": lambda store, key, value: bool(store.swap(key, None, str(value))),
     "burst": burst,
+    "overlap": overlap,
     "lead": lead,
 }
 
 signal.signal(signal.SIGTERM, lambda *_: sys.exit())
 with running_loop() as loop, Blocking(a3_store.connect_async(), loop) if IS_ASYNC else a3_store.connect() as client:
     for name, *arguments in map(json.loads, sys.stdin):
-        try:
-            print(json.dumps({"result": CALLS[name](client, *arguments)}), flush=True)
-        except a3_store.StoreError as error:
-            print(json.dumps({"error": str(error), "may_be_applied": error.may_be_applied}), flush=True)
+        print(json.dumps(reply(client, name, *arguments)), flush=True)

@@ -25,7 +25,7 @@ class Raised(Exception):
 class Remote:
     process: "subprocess.Popen[str]"
 
-    def __call__(self, name: str, key: str, value: float = 0) -> Any:
+    def __call__(self, name: str, key: str, value: object = 0) -> Any:
         assert self.process.stdout
         print(json.dumps([name, key, value]), file=self.process.stdin, flush=True)
         reply = json.loads(self.process.stdout.readline())

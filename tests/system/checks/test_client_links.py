@@ -77,12 +77,40 @@ def random_program(project: Project, kind: str, cluster: Cluster, seed: int, ste
     return None
 
 
+def overlapping_program(project: Project, kind: str, cluster: Cluster, seed: int, steps: int) -> str | None:
+    """Starts writes while earlier ones are held back. Returns the history unless they take effect in call order."""
+    draw = random.Random(seed)
+    with behind_link(project, kind, cluster) as (client, link):
+        client("put", kind, 0)  # The client learns the cluster's time.
+        for step in range(0, steps, 7):
+            key = f"{kind}/{seed}/overlap/{step}"
+            calls = [("put", 1), *((draw.choice(CALLS), 10 ** n) for n in range(1, 7))]
+            # The first put loses an attempt, which holds the key. The next write is slow, and a later one may fail.
+            fates = [Fate("held", "reset"), Fate(), Fate("delayed"), *draw.sample([draw.choice(FATES), Fate(), Fate()], 3)]
+
+            link.fates = list(fates)
+            replies = client("overlap", key, calls)
+            link.fates = []
+            link.deliver_held()
+            history = [*zip(calls, replies, strict=True), (("get", 0), {"result": client("get", key)})]
+
+            model = Model()
+            for call, reply in history:
+                if reply.get("may_be_applied"):
+                    model.raised(call)
+                elif "result" in reply and not model.allows(call, reply["result"]):
+                    return "\n".join(map(str, [key, fates, *history]))
+            assert sum("result" in reply for reply in replies) > 1, history
+    return None
+
+
 @pytest.mark.parametrize("copies", [pytest.param(2, marks=pytest.mark.gate), 3])
 def test_model(project: Project, options: argparse.Namespace, copies: int) -> None:
-    """Random sequential programs agree with a model, while the link drops, delays, resets and delivers late."""
+    """Random programs agree with a model, while the link drops, delays, resets and delivers late."""
     seeds, steps = ([options.seed], 20) if options.ci else (range(options.seed, options.seed + 4), 80)
     with Cluster(rf=copies) as cluster, ThreadPoolExecutor(12) as pool:
-        for running in [pool.submit(random_program, project, kind, cluster, seed, steps) for kind in KINDS for seed in seeds]:
+        runs = itertools.product((random_program, overlapping_program), KINDS, seeds)
+        for running in [pool.submit(scenario, project, kind, cluster, seed, steps) for scenario, kind, seed in runs]:
             assert not running.result(), running.result()
 
 
@@ -91,6 +119,13 @@ def test_model_can_fail(tmp_path: pathlib.Path) -> None:
     project = Project(tmp_path, Release("0.4.0", tmp_path).clients())
     with Cluster() as cluster:
         assert all(with_each(lambda kind: random_program(project, kind, cluster, 1, 20)))
+
+
+def test_overlap_can_fail(tmp_path: pathlib.Path) -> None:
+    """The overlapping program exposes each client of 0.5.0, which releases all held writes at once."""
+    project = Project(tmp_path, Release("0.5.0", tmp_path).clients())
+    with Cluster() as cluster:
+        assert all(with_each(lambda kind: overlapping_program(project, kind, cluster, 1, 20)))
 
 
 def test_wrong_clock(project: Project) -> None:

@@ -36,8 +36,21 @@ def beside_cluster(*command: str) -> str:
 def test_calls() -> None:
     """Arguments, errors, conditions, batches, mirrors, elections, `close` and sessions."""
     install(SESSIONS, KEYV)
-    for name in ("calls", "released", "applications"):
+    for name in ("calls", "released", "applications", "redirects"):
         beside_cluster("node", "--test-reporter=spec", f"{name}.test.mjs")
+
+
+def test_held_writes() -> None:
+    """The writes that follow a lost response, and slow uploads."""
+    install(SESSIONS)
+    say(run("node", "--test-reporter=spec", "held-writes.test.mjs", timeout=300))
+
+
+def test_fake_timers() -> None:
+    """Writes finish under the fake timers of Vitest and Jest, even if those are installed before the client is loaded."""
+    install("vitest@4.1.12", "jest@29.7.0")
+    beside_cluster("node_modules/.bin/vitest", "run", "--globals", "fake-timers.test.js")
+    beside_cluster("node_modules/.bin/jest", "fake-timers.test.js")
 
 
 def test_oldest_node() -> None:
@@ -64,6 +77,15 @@ def test_keyv() -> None:
     """Keyv's own tests of an adapter."""
     install(KEYV, "@keyv/test-suite@2.1.2", "vitest@4.1.12")
     say(beside_cluster("node_modules/.bin/vitest", "run", "keyv.test.mjs"))
+
+
+@pytest.mark.parametrize("version", ["4.5.4", "5.6.0", "6.2.0"])
+def test_keyv_versions(version: str) -> None:
+    """The README's example, namespaces and batches with each supported version of Keyv."""
+    install(SESSIONS, f"keyv@{version}")
+    example = re.findall(r"## Keyv.*?```js\n(.*?)```", (PACKAGE / "README.md").read_text(), re.DOTALL)[0]
+    pathlib.Path("readme.mjs").write_text(example)
+    beside_cluster("node", "--test-reporter=spec", "keyv-versions.test.mjs")
 
 
 def test_jest() -> None:

@@ -13,7 +13,7 @@ PACKAGES = ("aiohttp", "django", "pytest", "pytest-timeout", "urllib3")
 
 def run_tests(folder: pathlib.Path, *chosen: str) -> None:
     pins = pathlib.Path(ROOT, "tests", "system", "requirements.txt").read_text().splitlines()
-    python = python_app(folder, *(pin for pin in pins if pin.split("==")[0] in PACKAGES))
+    python = python_app(folder, "freezegun==1.5.5", *(pin for pin in pins if pin.split("==")[0] in PACKAGES))
     tests = shutil.copytree(pathlib.Path(ROOT, "clients", "python", "tests"), folder / "tests")
     say(run(python, "-m", "pytest", "-vs", "--tb=short", "--timeout=180", *chosen, cwd=tests, env={**os.environ, "A3_BINARY": program()}))
 
@@ -23,6 +23,11 @@ def test_calls(tmp_path: pathlib.Path) -> None:
     """The calls of the blocking and the async client, close, fork, and the cache for Django."""
     run_tests(tmp_path, "test_calls.py", "test_lifetimes.py", "test_released.py", "test_django.py", "test_applications.py",
               "-k", "not new_project and not topology_change")
+
+
+def test_held_writes(tmp_path: pathlib.Path) -> None:
+    """The writes that follow a lost response, frozen clocks, and slow uploads."""
+    run_tests(tmp_path, "test_held_writes.py")
 
 
 def test_faults(tmp_path: pathlib.Path) -> None:

@@ -1,0 +1,145 @@
+// Holds back the writes of a key while an abandoned attempt could still undo them.
+//
+// Held writes are sent one at a time, in call order. If they all woke at once, an older value could
+// overwrite a newer one. For the same reason, a new write queues behind those that are still held.
+"use strict";
+
+const { MARGIN } = require("./deadlines.js");
+const { StoreError, closedError } = require("./errors.js");
+const { now, sleep } = require("./time.js");
+
+// The queue of a busy key would never drain. So writes beyond this position wait for the queue
+// without joining it, and then run concurrently again.
+const POSITION_MAX = 256;
+// The seconds between two checks for a closed client.
+const POLL_INTERVAL = 0.02;
+
+/** A write's place in the queues of its keys. */
+class Ticket {
+  isDone = false;
+  resolve = () => {};
+  /** @type {Promise<void>} */
+  done = new Promise((resolve) => (this.resolve = resolve));
+
+  /**
+   * @param {string[]} keys
+   * @param {Ticket[]} ahead The writes that must finish first.
+   */
+  constructor(keys, ahead) {
+    this.keys = keys;
+    this.ahead = ahead;
+    /** @type {number} */
+    this.position = 1 + ahead.reduce((last, { position }) => Math.max(last, position), 0);
+  }
+}
+
+/** The held writes of one cluster. */
+class HeldWrites {
+  /** @type {Map<string, HeldWrites>} */
+  static #byAddress = new Map();
+
+  /** Until when an abandoned write of each key may still be applied. @type {Map<string, number>} */
+  #heldUntil = new Map();
+  /** @type {Map<string, Set<Ticket>>} */
+  #queues = new Map();
+  #progressAt = 0;
+
+  /**
+   * Clients that have an address in common share one instance.
+   * @param {URL[]} addresses
+   */
+  static of(addresses) {
+    const known = HeldWrites.#byAddress;
+    const shared = addresses.map(({ href }) => known.get(href)).find(Boolean) ?? new HeldWrites();
+    for (const { href } of addresses) if (!known.has(href)) known.set(href, shared);
+    return shared;
+  }
+
+  /**
+   * @param {string[]} keys
+   * @param {number} deadline The deadline of the abandoned attempt.
+   */
+  hold(keys, deadline) {
+    const time = now();
+    for (const [key, until] of this.#heldUntil) if (until < time) this.#heldUntil.delete(key);
+
+    for (const key of keys)
+      this.#heldUntil.set(key, Math.max(deadline + MARGIN, this.#heldUntil.get(key) ?? 0));
+  }
+
+  /**
+   * Returns a ticket if a write of these keys has to wait. The caller must pass it to `leave`.
+   * @param {string[]} keys
+   */
+  enter(keys) {
+    if (!this.#heldUntil.size && !this.#queues.size) return undefined;
+    const ahead = new Set(keys.flatMap((key) => [...(this.#queues.get(key) ?? [])]));
+    if (!ahead.size && this.#releaseTime(keys) <= now()) return undefined;
+
+    const ticket = new Ticket(keys, [...ahead]);
+    if (ticket.position <= POSITION_MAX)
+      for (const key of keys)
+        this.#queues.set(key, (this.#queues.get(key) ?? new Set()).add(ticket));
+    return ticket;
+  }
+
+  /**
+   * Waits until the write may be sent. Throws if the writes ahead make no progress for `timeout`
+   * seconds, or if the whole wait would exceed `waitMax`.
+   * @param {Ticket} ticket
+   * @param {{timeout: number, waitMax?: number, isClosed: () => boolean}} options
+   */
+  async wait({ keys, ahead }, { timeout, waitMax = Infinity, isClosed }) {
+    const deadline = now() + waitMax;
+    const firstRelease = this.#releaseTime(keys);
+    if (firstRelease > deadline) throw timedOut();
+
+    for (let earlier; (earlier = ahead.pop());) {
+      while (!earlier.isDone) {
+        const stalledAt = Math.max(firstRelease, this.#progressAt) + timeout;
+        if (now() > Math.min(stalledAt, deadline)) throw timedOut();
+        await Promise.race([earlier.done, sleep(POLL_INTERVAL)]);
+        if (isClosed()) throw closedError();
+      }
+    }
+
+    // The writes ahead may have abandoned attempts of their own.
+    const release = this.#releaseTime(keys);
+    if (release > deadline) throw timedOut();
+    while (now() < release) {
+      await sleep(POLL_INTERVAL);
+      if (isClosed()) throw closedError();
+    }
+  }
+
+  /**
+   * @param {Ticket} ticket
+   * @param {boolean} hasSucceeded
+   */
+  leave(ticket, hasSucceeded) {
+    if (hasSucceeded) this.#progressAt = Math.max(this.#progressAt, this.#releaseTime(ticket.keys));
+
+    for (const key of ticket.keys) {
+      const queue = this.#queues.get(key);
+      queue?.delete(ticket);
+      if (!queue?.size) this.#queues.delete(key);
+    }
+    ticket.isDone = true;
+    ticket.resolve();
+  }
+
+  /**
+   * Returns the earliest time, from now on, at which no abandoned write of the keys can be applied.
+   * @param {string[]} keys
+   */
+  #releaseTime(keys) {
+    return Math.max(now(), ...keys.map((key) => this.#heldUntil.get(key) ?? 0));
+  }
+}
+
+const timedOut = () =>
+  new StoreError(
+    "timed out: an earlier write of this key may still be in transit, so this one was not sent",
+  );
+
+module.exports = { HeldWrites };

@@ -1,0 +1,124 @@
+"""Holds back the writes of a key while an abandoned attempt could still undo them.
+
+Held writes are sent one at a time, in call order. If they all woke at once, an older value could
+overwrite a newer one. For the same reason, a new write queues behind those that are still held.
+"""
+
+import os
+import threading
+from collections.abc import Sequence
+
+from ._clock import monotonic
+from ._deadlines import MARGIN
+from ._errors import StoreError, closed
+from ._io import Io, Signal
+from ._settings import Address
+
+# The queue of a busy key would never drain. So writes beyond this position wait for the queue
+# without joining it, and then run concurrently again.
+POSITION_MAX = 256
+
+_by_address: dict[str, "HeldWrites"] = {}
+_mutexes: dict[int, threading.RLock] = {}
+
+
+def _mutex() -> threading.RLock:
+    """It is reentrant for signal handlers, and per process because a fork may copy it locked."""
+    return _mutexes.setdefault(os.getpid(), threading.RLock())
+
+
+class Ticket:
+    """A write's place in the queues of its keys."""
+
+    def __init__(self, keys: Sequence[str], ahead: set["Ticket"]) -> None:
+        self.keys = keys
+        self.position: int = 1 + max((ticket.position for ticket in ahead), default=0)
+        self.ahead: list[Ticket] = sorted(ahead, key=lambda ticket: ticket.position)
+        """The writes that must finish first."""
+        self.done = Signal()
+
+
+class HeldWrites:
+    """The held writes of one cluster."""
+
+    def __init__(self) -> None:
+        self._held_until: dict[str, float] = {}
+        """Until when an abandoned write of each key may still be applied."""
+        self._queues: dict[str, frozenset[Ticket]] = {}
+        self._progress_at = 0.0
+
+    @staticmethod
+    def of(addresses: list[Address]) -> "HeldWrites":
+        """Clients that have an address in common share one instance."""
+        urls = [address.url for address in addresses]
+        with _mutex():
+            shared = next((_by_address[url] for url in urls if url in _by_address), HeldWrites())
+            for url in urls:
+                _by_address.setdefault(url, shared)
+        return shared
+
+    def hold(self, keys: Sequence[str], deadline: float) -> None:
+        """Holds the keys until the deadline of an abandoned attempt has passed."""
+        with _mutex():
+            now = monotonic()
+            held = {key: until for key, until in self._held_until.items() if until > now}
+            for key in keys:
+                held[key] = max(deadline + MARGIN, held.get(key, 0))
+            self._held_until = held
+
+    def enter(self, keys: Sequence[str]) -> Ticket | None:
+        """Returns a ticket if the write has to wait. The caller must pass it to `leave`."""
+        if not (self._held_until or self._queues):
+            return None
+
+        with _mutex():
+            queued = {ticket for key in keys for ticket in self._queues.get(key, ())}
+            # After a fork, the tickets of the parent count as done.
+            ahead = {ticket for ticket in queued if not ticket.done.is_set}
+            if not ahead and self._release_time(keys) <= monotonic():
+                return None
+
+            ticket = Ticket(keys, ahead)
+            if ticket.position <= POSITION_MAX:
+                for key in keys:
+                    self._queues[key] = self._queues.get(key, frozenset()) | {ticket}
+            return ticket
+
+    async def wait(self, ticket: Ticket, io: Io, stop: Signal, timeout: float) -> None:
+        """Waits until the write may be sent.
+
+        Raises if the writes ahead make no progress for `timeout` seconds.
+        """
+        first_release = self._release_time(ticket.keys)
+        while ticket.ahead:
+            earlier = ticket.ahead.pop()
+            while not earlier.done.is_set:
+                left = max(first_release, self._progress_at) + timeout - monotonic()
+                if left <= 0:
+                    raise StoreError(
+                        "timed out: an earlier write of this key may still be in transit, "
+                        "so this one was not sent"
+                    )
+                await io.wait(stop, earlier.done, timeout=left)
+                if stop.is_set:
+                    raise closed()
+
+        # The writes ahead may have abandoned attempts of their own.
+        if (delay := self._release_time(ticket.keys) - monotonic()) > 0:
+            await io.wait(stop, timeout=delay)
+
+    def leave(self, ticket: Ticket, has_succeeded: bool) -> None:
+        with _mutex():
+            if has_succeeded:
+                self._progress_at = max(self._progress_at, self._release_time(ticket.keys))
+            ticket.done.set()
+
+            for key in ticket.keys:
+                if rest := self._queues.get(key, frozenset()) - {ticket}:
+                    self._queues[key] = rest
+                else:
+                    self._queues.pop(key, None)
+
+    def _release_time(self, keys: Sequence[str]) -> float:
+        """Returns the earliest time, from now on, at which no abandoned write can be applied."""
+        return max([monotonic(), *(self._held_until.get(key, 0) for key in keys)])
