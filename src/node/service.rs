@@ -163,7 +163,8 @@ impl Node {
     pub async fn write(&self, write: Write) -> Result<Receipt, Failure> {
         match write {
             Write::Plain(put) => self.put(put).await,
-            Write::Conditional(put) => self.put_if(put).await,
+            // Boxed, so that the futures of plain writes stay small.
+            Write::Conditional(put) => Box::pin(self.put_if(put)).await,
         }
     }
 

@@ -17,6 +17,7 @@ pub(super) mod tfstate;
 pub(super) mod watch;
 pub(super) mod webdav;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -399,7 +400,10 @@ impl WriteRequest<'_> {
         if let Write::Plain(put) = &mut write {
             put.deadline = deadline;
         }
-        match permit.run(execute_write(api, write)).await {
+
+        // Pinned here, so that `run` does not hold a second copy of this large future.
+        let execution = pin!(execute_write(api, write));
+        match permit.run(execution).await {
             Ok(receipt) => {
                 Ok(response::receipt(kind.status(&receipt), &key, &receipt, kind.message()))
             }

@@ -6,6 +6,7 @@
 //! - metrics, and the rendering of problems. A panic in a handler becomes a 500.
 
 use std::panic::AssertUnwindSafe;
+use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -235,12 +236,14 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
         Ok(_place) => {
             let traces = middleware.traces.as_ref();
             let recorder = traces.and_then(|all| all.begin(&request, &id));
-            let response =
-                AssertUnwindSafe(trace::recorded(trace, recorder.clone(), handler(request)))
-                    .catch_unwind()
-                    .instrument(span)
-                    .await
-                    .unwrap_or_else(|_| panicked(&method));
+
+            // Pinned first, so that the wrappers below do not copy this large future.
+            let handling = pin!(handler(request));
+            let response = AssertUnwindSafe(trace::recorded(trace, recorder.clone(), handling))
+                .catch_unwind()
+                .instrument(span)
+                .await
+                .unwrap_or_else(|_| panicked(&method));
             recorder.inspect(|recorder| record_response(recorder, &response));
             response
         }
