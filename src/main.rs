@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-/// mimalloc returns memory to the system. It also stays fast if two threads allocate and free many
-/// small values.
+/// mimalloc returns freed memory to the operating system, and stays fast when several threads
+/// allocate and free many small objects.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

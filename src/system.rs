@@ -18,10 +18,10 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// Keeps the system from giving huge pages to this process. An idle node would fill them only in
-/// part, and need 13 MiB more.
+/// Disables transparent huge pages for this process. An idle node would only partly fill them,
+/// wasting 13 MiB.
 pub fn disable_huge_pages() {
-    // An old kernel may not know this. Then the node needs more memory.
+    // Old kernels may not support this, in which case the node just uses more memory.
     #[cfg(target_os = "linux")]
     let _ = nix::sys::prctl::set_thp_disable(true);
 }
@@ -39,7 +39,7 @@ impl Clock for SystemClock {
     }
 }
 
-/// A random number generator with a seed from the operating system.
+/// A random number generator seeded by the operating system.
 #[derive(Debug)]
 pub struct SystemEntropy(Mutex<StdRng>);
 
@@ -50,7 +50,7 @@ impl Default for SystemEntropy {
 }
 
 impl SystemEntropy {
-    /// Returns a generator with the same numbers in each run, for tests.
+    /// Returns a deterministic generator for tests.
     pub fn seeded(seed: u64) -> Self {
         Self(Mutex::new(StdRng::seed_from_u64(seed)))
     }
@@ -62,7 +62,7 @@ impl Entropy for SystemEntropy {
     }
 }
 
-/// Tasks on the tokio runtime, which end when the node stops.
+/// A group of tokio tasks that are canceled together when the node stops.
 #[derive(Clone, Debug, Default)]
 pub struct Tasks {
     tracker: TaskTracker,
@@ -70,7 +70,7 @@ pub struct Tasks {
 }
 
 impl Tasks {
-    /// Cancels every task at its next await and waits until all have ended.
+    /// Cancels every task at its next await point and waits for all of them to exit.
     pub async fn stop(&self) {
         self.stop.cancel();
         self.tracker.close();
@@ -87,39 +87,39 @@ impl Spawn for Tasks {
     }
 }
 
-/// Signals within this time count as one request. `timeout` and a closing terminal signal a process
-/// and then its group, so the process receives two signals.
-const SAME_REQUEST: Duration = Duration::from_millis(300);
+/// Signals that arrive this close together count as one request. `timeout(1)` and a closing
+/// terminal signal both the process and its group, so the process receives the signal twice.
+const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(300);
 
-/// Listens for SIGTERM, Ctrl-C and the end of the terminal (SIGHUP). SIGHUP stays ignored if the
-/// process was started with `nohup` or the like.
+/// Listens for SIGTERM, SIGINT (Ctrl-C) and SIGHUP (the terminal was closed). SIGHUP stays ignored
+/// if the process was started with `nohup` or a similar tool.
 #[derive(Debug)]
 pub struct StopSignals {
     terminate: Signal,
     interrupt: Signal,
     hang_up: Option<Signal>,
-    last: Option<Instant>,
+    last_signal_at: Option<Instant>,
 }
 
 impl StopSignals {
-    /// Installs the handlers. From then on, these signals do not end the process by themselves.
+    /// Installs the handlers. From then on, these signals no longer terminate the process.
     ///
     /// # Errors
     /// If the system rejects a handler.
     pub fn install() -> io::Result<Self> {
         let hang_up = SignalKind::hangup();
-        let keeps_running = match std::fs::read_to_string("/proc/self/status") {
+        let ignores_hang_up = match std::fs::read_to_string("/proc/self/status") {
             Ok(status) => is_ignored(&status, hang_up),
-            // Only Linux has this file. Elsewhere, `nohup` shows in the output, which is no
-            // terminal. Without a handler the signal stays ignored, or ends the process like a
-            // crash.
+            // Only Linux has this file. Elsewhere, assume `nohup` if stdout is not a terminal. If
+            // that guess is wrong, SIGHUP kills the process, which is no worse than a crash.
             Err(_) => !io::stdout().is_terminal(),
         };
+
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
-            hang_up: if keeps_running { None } else { Some(signal(hang_up)?) },
-            last: None,
+            hang_up: if ignores_hang_up { None } else { Some(signal(hang_up)?) },
+            last_signal_at: None,
         })
     }
 
@@ -128,7 +128,7 @@ impl StopSignals {
         self.next_signal().await;
     }
 
-    /// Does the same, and returns the signal.
+    /// Waits for the next stop request and returns its signal.
     pub async fn next_signal(&mut self) -> process::Signal {
         loop {
             let hang_up = async {
@@ -143,8 +143,10 @@ impl StopSignals {
                 _ = self.interrupt.recv() => process::Signal::INT,
                 () = hang_up => process::Signal::HUP,
             };
+
             let now = Instant::now();
-            if self.last.replace(now).is_none_or(|last| now - last >= SAME_REQUEST) {
+            let previous = self.last_signal_at.replace(now);
+            if previous.is_none_or(|previous| now - previous >= DEBOUNCE_INTERVAL) {
                 return signal;
             }
         }
@@ -160,19 +162,23 @@ fn is_ignored(status: &str, signal: SignalKind) -> bool {
     mask.is_some_and(|mask| mask >> (signal.as_raw_value() - 1) & 1 == 1)
 }
 
-/// The limit of open files that macOS accepts, although it reports a higher maximum (`OPEN_MAX`).
+/// The highest open-file limit that macOS accepts (`OPEN_MAX`), even if it reports a higher one.
 const OPEN_FILES_MAX_MACOS: u64 = 10_240;
 
-/// Raises the limit of open files, connections included, to the maximum that the system allows, and
-/// returns it. Shells start programs with an old default: 1024 on Linux, and 256 on macOS.
+/// Raises the open-file limit, which includes sockets, as far as the system allows and returns it.
+/// Shells start programs with a low default: 1024 on Linux and 256 on macOS.
 pub fn open_files_max() -> u64 {
     let limit = getrlimit(Resource::Nofile);
     let count = |limit: Option<u64>| limit.unwrap_or(u64::MAX);
-    let raised = [limit.maximum, Some(OPEN_FILES_MAX_MACOS)].into_iter().find(|max| {
-        count(*max) > count(limit.current)
-            && setrlimit(Resource::Nofile, Rlimit { current: *max, maximum: limit.maximum }).is_ok()
-    });
-    count(raised.unwrap_or(limit.current))
+
+    for candidate in [limit.maximum, Some(OPEN_FILES_MAX_MACOS)] {
+        let new_limit = Rlimit { current: candidate, maximum: limit.maximum };
+        let is_higher = count(candidate) > count(limit.current);
+        if is_higher && setrlimit(Resource::Nofile, new_limit).is_ok() {
+            return count(candidate);
+        }
+    }
+    count(limit.current)
 }
 
 /// Returns the host name of this machine.
@@ -186,11 +192,11 @@ pub fn machine_name() -> String {
 /// # Errors
 /// If the socket cannot be reached.
 pub fn tell_manager(lines: &str) -> io::Result<()> {
-    std::env::var_os("NOTIFY_SOCKET").map_or(Ok(()), |socket| tell(&socket, lines))
+    std::env::var_os("NOTIFY_SOCKET").map_or(Ok(()), |socket| send_notification(&socket, lines))
 }
 
-/// Sends the lines to a socket. Its address is a path, or an abstract name, which begins with `@`.
-fn tell(socket: &OsStr, lines: &str) -> io::Result<()> {
+/// Sends `lines` to a Unix socket, given as a path or as an abstract name that starts with `@`.
+fn send_notification(socket: &OsStr, lines: &str) -> io::Result<()> {
     let address = match socket.as_bytes() {
         [b'@', name @ ..] => abstract_address(name)?,
         _ => SocketAddr::from_pathname(socket)?,
@@ -214,13 +220,13 @@ fn abstract_address(_: &[u8]) -> io::Result<SocketAddr> {
 /// loader instead, which passes our path as the first argument.
 ///
 /// # Errors
-/// The system does not know the path.
+/// If the path cannot be determined.
 pub fn own_binary() -> io::Result<std::path::PathBuf> {
-    let reported = std::env::current_exe()?;
-    let name = reported.file_name().unwrap_or_default().to_string_lossy();
+    let executable = std::env::current_exe()?;
+    let name = executable.file_name().unwrap_or_default().to_string_lossy();
     match std::env::args_os().next() {
         Some(path) if name.starts_with("ld-") && name.contains(".so") => std::path::absolute(path),
-        _ => Ok(reported),
+        _ => Ok(executable),
     }
 }
 
@@ -230,33 +236,36 @@ mod tests {
 
     #[test]
     fn ignored_signals_are_read_from_the_process_status() {
-        let of = |status: &str| {
+        let ignored = |status: &str| {
             [SignalKind::hangup(), SignalKind::interrupt()].map(|signal| is_ignored(status, signal))
         };
+
         assert_eq!(
-            of("SigBlk:\tffffffffffffffff\nSigIgn:\t0000000000001001\nSigCgt:\t0\n"),
+            ignored("SigBlk:\tffffffffffffffff\nSigIgn:\t0000000000001001\nSigCgt:\t0\n"),
             [true, false]
         );
-        assert_eq!(of("SigIgn:\t0000000000001002\n"), [false, true]);
-        assert_eq!((of(""), of("SigIgn:\tx\n")), ([false; 2], [false; 2]));
+        assert_eq!(ignored("SigIgn:\t0000000000001002\n"), [false, true]);
+        assert_eq!((ignored(""), ignored("SigIgn:\tx\n")), ([false; 2], [false; 2]));
     }
 
     #[cfg(target_os = "linux")]
     #[test]
     fn service_manager_is_notified_on_both_kinds_of_socket() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("notify");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("notify");
         let name = format!("@a3-test-{}", std::process::id());
         let abstract_socket = abstract_address(&name.as_bytes()[1..]).unwrap();
-        for (socket, at) in [
+
+        for (socket, address) in [
             (UnixDatagram::bind(&path).unwrap(), path.as_os_str()),
             (UnixDatagram::bind_addr(&abstract_socket).unwrap(), OsStr::new(&name)),
         ] {
-            tell(at, "READY=1\nSTATUS=serves").unwrap();
-            let mut got = [0; 64];
-            let length = socket.recv(&mut got).unwrap();
-            assert_eq!(&got[..length], b"READY=1\nSTATUS=serves");
+            send_notification(address, "READY=1\nSTATUS=serves").unwrap();
+            let mut buffer = [0; 64];
+            let length = socket.recv(&mut buffer).unwrap();
+            assert_eq!(&buffer[..length], b"READY=1\nSTATUS=serves");
         }
-        assert!(tell(OsStr::new("/nowhere/at/all"), "READY=1").is_err());
+
+        assert!(send_notification(OsStr::new("/nowhere/at/all"), "READY=1").is_err());
     }
 }

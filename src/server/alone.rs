@@ -1,5 +1,5 @@
-//! A node that started alone, and is then asked to form a cluster with others. Two clusters cannot
-//! be merged, so all such nodes but one need an empty data directory.
+//! Advice for a node that first ran alone and is now configured to form a cluster with others.
+//! Clusters cannot be merged, so all but one of these nodes need an empty data directory.
 
 use a3_node::topology::bootstrap::BootstrapError;
 use a3_ports::Store;
@@ -8,7 +8,7 @@ use a3_protocol::topology::bootstrap::BootstrapConflict;
 use super::ServeError;
 use crate::config::Config;
 
-/// Returns the error of a failed start. It names the way out if the node is a cluster of its own.
+/// Converts a bootstrap error, adding advice if the node already formed a single-node cluster.
 pub(super) async fn explain(
     error: BootstrapError,
     config: &Config,
@@ -18,23 +18,26 @@ pub(super) async fn explain(
         && let Ok(Some(topology)) = store.topology().await
         && topology.members.len() == 1
     {
-        let (node, dir) = (config.node, config.data_dir.display());
+        let node = config.node;
+        let dir = config.data_dir.display();
         return ServeError::Alone(format!(
-            "{node} is a cluster of its own from an earlier start, and the node at {there} belongs \
-             to another cluster. Clusters cannot be merged.\nTo join the other nodes, {node} needs \
-             an empty data directory. Move {dir} aside, or set another DATA_DIR. Then start {node} \
-             again. a3 export --backup reads the keys in its old a3.db, for a3 import."
+            "{node} formed a single-node cluster on an earlier run, and the node at {there} \
+             belongs to another cluster. Clusters cannot be merged.\nTo join the other nodes, \
+             {node} needs an empty data directory. Move {dir} aside, or set another DATA_DIR. Then \
+             start {node} again. To keep its keys, run a3 export --backup on the old a3.db, then \
+             a3 import."
         ));
     }
+
     error.into()
 }
 
-/// Warns the only member of a cluster if its settings ask for more.
-pub(super) fn warn_of_cluster_size(config: &Config) {
+/// Warns if the sole member of a cluster is configured to bootstrap a larger one.
+pub(super) fn warn_if_cluster_size_ignored(config: &Config) {
     if config.cluster_size > 1 {
         tracing::warn!(
-            "CLUSTER_SIZE={} has no effect: {} is a cluster of its own from an earlier start, with \
-             its data in {}. Other nodes can join it, but only with empty data directories",
+            "CLUSTER_SIZE={} has no effect: {} formed a single-node cluster on an earlier run, \
+             with its data in {}. Other nodes can join it, but only with empty data directories",
             config.cluster_size,
             config.node,
             config.data_dir.display()

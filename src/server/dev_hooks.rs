@@ -11,7 +11,7 @@ use a3_types::NodeNum;
 use super::faults::{self, InjectedFaults};
 use crate::http::DevPanel;
 
-/// The connection of a node to the `a3 dev` that started it. The default has none.
+/// The hooks through which `a3 dev` controls and observes a node. By default, there are none.
 #[derive(Default)]
 pub struct DevHooks {
     pub faults: Option<Arc<InjectedFaults>>,
@@ -25,8 +25,12 @@ impl DevHooks {
     }
 
     pub(super) fn attach(&self, store: &Arc<SqliteStore>) {
-        self.faults.iter().for_each(|faults| faults.set_store(store));
-        self.recorder.iter().for_each(|recorder| store.observe(recorder.clone()));
+        if let Some(faults) = &self.faults {
+            faults.set_store(store);
+        }
+        if let Some(recorder) = &self.recorder {
+            store.observe(recorder.clone());
+        }
     }
 
     pub(super) fn peers(
@@ -48,6 +52,8 @@ impl DevHooks {
 
 impl Drop for DevHooks {
     fn drop(&mut self) {
-        self.recorder.iter().for_each(|recorder| recorder.close());
+        if let Some(recorder) = &self.recorder {
+            recorder.close();
+        }
     }
 }

@@ -1,12 +1,12 @@
-//! The network, the clock and the disk of a node that `a3 dev` started. The first two wrap the real
-//! ports. The store has the faults of its disk itself.
+//! Injects network, clock and disk faults into a node that `a3 dev` started. The network and the
+//! clock are wrapped here, whereas the store simulates disk faults itself.
 //!
-//! The wrapper of the network sees each request leave and its reply return. Every node of the
-//! cluster has one, so both directions of a link are covered.
+//! The network wrapper intercepts each outgoing request and its reply. Every node in the cluster
+//! has such a wrapper, so both directions of a link are covered.
 //!
 //! Invariants:
-//! - Any other node gets the real ports themselves.
-//! - Each request gets exactly one result. A lost message shows as a timeout at its deadline.
+//! - A node that was not started by `a3 dev` uses the real ports directly.
+//! - Each request gets exactly one result. A lost message causes a timeout at the deadline.
 //! - `Unreachable` still means that nothing was sent.
 
 use std::collections::BTreeMap;
@@ -27,29 +27,35 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::system::SystemClock;
 
-/// The timeout of a lost request that has no deadline. The mesh has the same.
+/// How long a lost request takes to time out if it has no deadline. Matches the mesh's default.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The faults that one node suffers now.
+/// The faults that currently affect one node.
 #[derive(Debug)]
 pub struct InjectedFaults {
     me: NodeNum,
-    began: Instant,
+    started_at: Instant,
     network: RwLock<NetworkFaults<NodeNum>>,
-    /// The node at each mesh address. Gossip names its receiver by the address alone.
+    /// Maps mesh addresses to nodes, because gossip identifies its recipient only by address.
     addresses: RwLock<BTreeMap<String, NodeNum>>,
-    clock_ms: AtomicI64,
-    disk: Mutex<(Option<DiskFault>, Weak<SqliteStore>)>,
+    clock_offset_ms: AtomicI64,
+    disk: Mutex<FaultyDisk>,
+}
+
+#[derive(Debug, Default)]
+struct FaultyDisk {
+    fault: Option<DiskFault>,
+    store: Weak<SqliteStore>,
 }
 
 impl InjectedFaults {
     pub fn new(me: NodeNum) -> Self {
         Self {
             me,
-            began: Instant::now(),
+            started_at: Instant::now(),
             network: RwLock::default(),
             addresses: RwLock::default(),
-            clock_ms: AtomicI64::new(0),
+            clock_offset_ms: AtomicI64::new(0),
             disk: Mutex::default(),
         }
     }
@@ -57,32 +63,38 @@ impl InjectedFaults {
     /// Replaces all faults, and the mesh addresses of the nodes.
     pub fn set(&self, faults: &FaultSet, addresses: BTreeMap<String, NodeNum>) {
         *self.addresses.write() = addresses;
-        self.network.write().follow(faults, self.began.elapsed());
-        self.clock_ms.store(faults.clock_ms(self.me), Ordering::Relaxed);
-        let (fault, store) = &mut *self.disk.lock();
-        // Only a change, because a node that stops has ended the fault by itself.
-        if std::mem::replace(fault, faults.disk(self.me)) != *fault {
-            store.upgrade().inspect(|store| store.set_fault(*fault));
+        self.network.write().follow(faults, self.started_at.elapsed());
+        self.clock_offset_ms.store(faults.clock_ms(self.me), Ordering::Relaxed);
+
+        // Only pass on changes. A node that is shutting down clears its own disk fault, and we must
+        // not inject it again.
+        let mut disk = self.disk.lock();
+        let fault = faults.disk(self.me);
+        if disk.fault != fault {
+            disk.fault = fault;
+            if let Some(store) = disk.store.upgrade() {
+                store.set_fault(fault);
+            }
         }
     }
 
     pub(super) fn set_store(&self, store: &Arc<SqliteStore>) {
         let mut disk = self.disk.lock();
-        disk.1 = Arc::downgrade(store);
-        store.set_fault(disk.0);
+        disk.store = Arc::downgrade(store);
+        store.set_fault(disk.fault);
     }
 
-    /// Returns the fate of a message to or from a peer. These faults affect both directions alike.
+    /// Returns whether a message to or from `peer` is lost or delayed. Link faults are symmetric.
     fn fate(&self, peer: NodeNum) -> MessageFate {
         self.network.read().fate(self.me, peer)
     }
 
     fn is_disconnected(&self, peer: NodeNum) -> bool {
-        self.network.read().is_disconnected(self.me, peer, self.began.elapsed())
+        self.network.read().is_disconnected(self.me, peer, self.started_at.elapsed())
     }
 
     /// Waits until a message to or from a peer arrives. Never returns if it is lost.
-    async fn travel(&self, peer: NodeNum) {
+    async fn wait_for_delivery(&self, peer: NodeNum) {
         if let MessageFate::Late(delay) = self.fate(peer) {
             if !delay.is_zero() {
                 sleep(delay).await;
@@ -95,7 +107,7 @@ impl InjectedFaults {
     }
 }
 
-/// Returns the clock of a node.
+/// Returns the system clock, wrapped if faults can be injected.
 pub(super) fn clock(faults: Option<&Arc<InjectedFaults>>) -> Arc<dyn Clock> {
     match faults {
         Some(faults) => Arc::new(FaultyClock(Arc::clone(faults))),
@@ -103,7 +115,7 @@ pub(super) fn clock(faults: Option<&Arc<InjectedFaults>>) -> Arc<dyn Clock> {
     }
 }
 
-/// Returns the network of a node.
+/// Returns the real network, wrapped if faults can be injected.
 pub(super) fn peers(
     faults: Option<&Arc<InjectedFaults>>,
     real: Arc<dyn Peers>,
@@ -117,7 +129,7 @@ struct FaultyClock(Arc<InjectedFaults>);
 
 impl Clock for FaultyClock {
     fn wall_ms(&self) -> u64 {
-        SystemClock.wall_ms().saturating_add_signed(self.0.clock_ms.load(Ordering::Relaxed))
+        SystemClock.wall_ms().saturating_add_signed(self.0.clock_offset_ms.load(Ordering::Relaxed))
     }
 }
 
@@ -132,12 +144,14 @@ impl Peers for FaultyPeers {
         if to == self.faults.me {
             return self.real.send(to, call, reply_to);
         }
+
         let fate = self.faults.fate(to);
         if fate != MessageFate::ON_TIME && !self.is_connected(to) {
             return reply_to.send(Err(PeerError::Unreachable));
         }
+
         let deadline = call.deadline.unwrap_or_else(|| Instant::now() + REQUEST_TIMEOUT);
-        let awaited = Arc::new(AwaitedReply {
+        let pending = Arc::new(PendingReply {
             from: to,
             deadline,
             reply_to: Mutex::new(Some(reply_to)),
@@ -145,24 +159,25 @@ impl Peers for FaultyPeers {
             spawn: Arc::clone(&self.spawn),
         });
         if fate == MessageFate::ON_TIME {
-            return self.real.send(to, call, ReplyTo::new(awaited, 0));
+            return self.real.send(to, call, ReplyTo::new(pending, 0));
         }
+
         let real = Arc::clone(&self.real);
         self.spawn.spawn(Box::pin(async move {
-            let arrives = async {
+            let delivery = async {
                 let MessageFate::Late(delay) = fate else { return };
                 sleep(delay).await;
-                if awaited.faults.fate(to) != MessageFate::Lost {
-                    // A slow request arrives even if its sender has stopped waiting.
+                if pending.faults.fate(to) != MessageFate::Lost {
+                    // A delayed request is still delivered if its sender has stopped waiting.
                     let call = ReplicaCall { deadline: Some(deadline + delay), ..call };
-                    real.send(to, call, ReplyTo::new(awaited.clone(), 0));
+                    real.send(to, call, ReplyTo::new(pending.clone(), 0));
                 }
             };
-            let times_out = async {
+            let timeout = async {
                 sleep_until(deadline).await;
-                awaited.deliver(0, Err(PeerError::TimedOut));
+                pending.deliver(0, Err(PeerError::TimedOut));
             };
-            tokio::join!(arrives, times_out);
+            tokio::join!(delivery, timeout);
         }));
     }
 
@@ -179,16 +194,19 @@ impl Peers for FaultyPeers {
         let Some(peer) = peer.filter(|peer| *peer != self.faults.me) else {
             return self.real.call(to, request, deadline);
         };
-        let (real, faults) = (Arc::clone(&self.real), Arc::clone(&self.faults));
+
+        let real = Arc::clone(&self.real);
+        let faults = Arc::clone(&self.faults);
         let exchange = async move {
             if faults.is_disconnected(peer) {
                 return Err(PeerError::Unreachable);
             }
-            faults.travel(peer).await;
+            faults.wait_for_delivery(peer).await;
             let reply = real.call(to, request, deadline).await;
-            faults.travel(peer).await;
+            faults.wait_for_delivery(peer).await;
             reply
         };
+
         Box::pin(
             async move { timeout_at(deadline, exchange).await.unwrap_or(Err(PeerError::TimedOut)) },
         )
@@ -207,27 +225,30 @@ impl Peers for FaultyPeers {
     }
 }
 
-/// The way of a reply back over a link that may have a fault by then.
-struct AwaitedReply {
+/// Intercepts a reply, because the link may have developed a fault since the request was sent.
+struct PendingReply {
     from: NodeNum,
     deadline: Instant,
-    /// `None` once the request has its result.
+    /// `None` once a result has been delivered.
     reply_to: Mutex<Option<ReplyTo>>,
     faults: Arc<InjectedFaults>,
     spawn: Arc<dyn Spawn>,
 }
 
-impl Inbox for AwaitedReply {
-    fn deliver(&self, _: u64, answer: ReplicaResult) {
+impl Inbox for PendingReply {
+    fn deliver(&self, _: u64, reply: ReplicaResult) {
         let Some(reply_to) = self.reply_to.lock().take() else { return };
-        // An error is no message: this node has found it by itself.
-        if answer.is_err() || self.faults.fate(self.from) == MessageFate::ON_TIME {
-            return reply_to.send(answer);
+
+        // Errors are detected locally, so they do not cross the faulty link.
+        if reply.is_err() || self.faults.fate(self.from) == MessageFate::ON_TIME {
+            return reply_to.send(reply);
         }
-        let (faults, from, deadline) = (Arc::clone(&self.faults), self.from, self.deadline);
+
+        let faults = Arc::clone(&self.faults);
+        let Self { from, deadline, .. } = *self;
         self.spawn.spawn(Box::pin(async move {
-            let arrived = timeout_at(deadline, faults.travel(from)).await;
-            reply_to.send(arrived.map_or(Err(PeerError::TimedOut), |()| answer));
+            let arrived = timeout_at(deadline, faults.wait_for_delivery(from)).await;
+            reply_to.send(arrived.map_or(Err(PeerError::TimedOut), |()| reply));
         }));
     }
 }
@@ -246,7 +267,7 @@ mod tests {
     const ADDRESS: &str = "127.0.0.1:50052";
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Keeps the requests that arrive, and rejects rare ones.
+    /// A fake network that records every `send` and rejects every `call`.
     #[derive(Default)]
     struct Arrivals(Mutex<Vec<ReplyTo>>);
 
@@ -274,8 +295,8 @@ mod tests {
     struct Replies(mpsc::UnboundedSender<ReplicaResult>);
 
     impl Inbox for Replies {
-        fn deliver(&self, _: u64, answer: ReplicaResult) {
-            let _ = self.0.send(answer);
+        fn deliver(&self, _: u64, reply: ReplicaResult) {
+            let _ = self.0.send(reply);
         }
     }
 
@@ -287,7 +308,8 @@ mod tests {
 
     impl Link {
         fn new() -> Self {
-            let (arrivals, faults) = (Arc::<Arrivals>::default(), InjectedFaults::new(ME).into());
+            let arrivals = Arc::<Arrivals>::default();
+            let faults = InjectedFaults::new(ME).into();
             let spawn: Arc<dyn Spawn> = Arc::new(Tasks::default());
             Self { peers: peers(Some(&faults), arrivals.clone(), &spawn), arrivals, faults }
         }
@@ -321,9 +343,10 @@ mod tests {
         }
 
         async fn call(&self) -> (PeerError, u128) {
-            let (to, began) = (Destination::Address(ADDRESS.into()), Instant::now());
-            let result = self.peers.call(to, PeerRequest::Topology, began + SECOND).await;
-            (result.unwrap_err(), began.elapsed().as_millis())
+            let to = Destination::Address(ADDRESS.into());
+            let started_at = Instant::now();
+            let result = self.peers.call(to, PeerRequest::Topology, started_at + SECOND).await;
+            (result.unwrap_err(), started_at.elapsed().as_millis())
         }
     }
 
@@ -341,30 +364,37 @@ mod tests {
         link.set(|faults| faults.cut(ME, PEER));
         let mut after = link.send();
         assert_eq!(link.reply(), 1);
+
         assert_eq!(link.call().await, (PeerError::TimedOut, 1000));
         assert_eq!(before.recv().await, Some(Err(PeerError::TimedOut)), "its reply is lost");
         assert_eq!(after.recv().await, Some(Err(PeerError::TimedOut)));
         assert!(link.peers.is_connected(PEER));
+
         sleep(3 * SECOND).await;
         assert!(!link.peers.is_connected(PEER));
         assert_eq!(link.send().try_recv(), Ok(Err(PeerError::Unreachable)));
         assert_eq!((link.call().await, link.reply()), ((PeerError::Unreachable, 0), 0));
+
         link.set(|_| ());
         let mut healed = link.send();
-        assert!(link.reply() == 1 && healed.try_recv().unwrap().is_ok());
+        assert_eq!(link.reply(), 1);
+        assert!(healed.try_recv().unwrap().is_ok());
     }
 
     #[tokio::test(start_paused = true)]
     async fn slow_link_delays_both_directions() {
-        let (link, began) = (Link::new(), Instant::now());
+        let link = Link::new();
+        let started_at = Instant::now();
         link.set(|faults| faults.set_delay(PEER, 200));
+
         let mut result = link.send();
         sleep(Duration::from_millis(199)).await;
         assert_eq!(link.reply(), 0);
+
         sleep(Duration::from_millis(2)).await;
         assert_eq!(link.reply(), 1);
         assert!(result.recv().await.unwrap().is_ok());
-        assert_eq!(began.elapsed().as_millis(), 401);
+        assert_eq!(started_at.elapsed().as_millis(), 401);
         assert_eq!(link.call().await, (PeerError::WrongRecipient, 400));
     }
 
@@ -372,8 +402,10 @@ mod tests {
     async fn slow_request_arrives_after_its_timeout() {
         let link = Link::new();
         link.set(|faults| faults.set_delay(ME, 1500));
+
         let mut result = link.send();
         assert_eq!((result.recv().await, link.reply()), (Some(Err(PeerError::TimedOut)), 0));
+
         sleep(SECOND).await;
         assert_eq!((link.reply(), result.recv().await), (1, None));
     }

@@ -1,7 +1,7 @@
-//! A thread of its own writes the log, so that a node goes on while its stderr is not read.
+//! Writes the log from a dedicated thread, so that the node keeps running if nobody reads stderr.
 //!
 //! `tracing-appender` has such a queue, but prints to stdout when its last flush times out. That is
-//! often the same pipe, and the process would then never end.
+//! often the same blocked pipe, in which case the process would never exit.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -10,82 +10,94 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-/// Users name this target in `LOG_FILTER`, so it does not follow the path of the module.
+/// Users refer to this target in `LOG_FILTER`, so it must not change with the module path.
 const LOG_TARGET: &str = "a3::cli::serve::log_queue";
-/// Further lines are dropped while this many bytes wait.
-const WAITING_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// How long the end of the process waits for the last lines.
-const FLUSH_WAIT: Duration = Duration::from_secs(1);
+/// New lines are dropped once this many bytes are queued.
+const BACKLOG_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// How long an exiting process waits for the remaining lines to be written.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The lines that wait for the log. Each write must be a whole line.
+/// A queue of log lines waiting to be written. Each write must be a complete line.
 #[derive(Debug)]
 pub(super) struct LogQueue {
-    waiting: Mutex<WaitingLines>,
+    backlog: Mutex<Backlog>,
     changed: Condvar,
-    /// The number of lines that were dropped.
-    dropped: &'static AtomicU64,
+    dropped_lines: &'static AtomicU64,
 }
 
 #[derive(Debug, Default)]
-struct WaitingLines {
+struct Backlog {
     bytes: Vec<u8>,
     is_writing: bool,
 }
 
 impl LogQueue {
-    /// Starts the thread, which runs until the process ends.
-    #[expect(clippy::disallowed_methods, reason = "a write to stderr may block for ever")]
+    /// Starts the writer thread, which runs until the process exits.
+    #[expect(clippy::disallowed_methods, reason = "a write to stderr may block forever")]
     pub(super) fn start(
         out: impl Write + Send + 'static,
-        dropped: &'static AtomicU64,
+        dropped_lines: &'static AtomicU64,
     ) -> io::Result<Arc<Self>> {
-        let queue = Arc::new(Self { waiting: Mutex::default(), changed: Condvar::new(), dropped });
+        let queue =
+            Arc::new(Self { backlog: Mutex::default(), changed: Condvar::new(), dropped_lines });
         let lines = Arc::clone(&queue);
         std::thread::Builder::new().name("a3-log".into()).spawn(move || lines.run(out))?;
         Ok(queue)
     }
 
     fn run(&self, mut out: impl Write) {
-        let mut reported = 0;
+        let mut reported_lines = 0;
         loop {
-            let mut waiting = self.waiting.lock();
-            waiting.is_writing = false;
-            self.changed.notify_all();
-            self.changed.wait_while(&mut waiting, |waiting| waiting.bytes.is_empty());
-            waiting.is_writing = true;
-            let bytes = std::mem::take(&mut waiting.bytes);
-            drop(waiting);
-            // Line by line: several processes may share a pipe, which keeps only short writes
-            // whole.
-            let lines = bytes.split_inclusive(|byte| *byte == b'\n');
-            let failed = lines.filter(|line| out.write_all(line).is_err()).count() as u64;
-            let dropped = self.dropped.fetch_add(failed, Ordering::Relaxed) + failed;
-            if failed == 0 && dropped > reported {
-                let lines = dropped - std::mem::replace(&mut reported, dropped);
+            let bytes = self.next_batch();
+
+            // Write line by line, because other processes may share the pipe and only short writes
+            // are atomic.
+            let mut failures = 0;
+            for line in bytes.split_inclusive(|byte| *byte == b'\n') {
+                if out.write_all(line).is_err() {
+                    failures += 1;
+                }
+            }
+
+            let dropped_lines =
+                self.dropped_lines.fetch_add(failures, Ordering::Relaxed) + failures;
+            if failures == 0 && dropped_lines > reported_lines {
                 tracing::warn!(
                     target: LOG_TARGET,
-                    lines,
-                    "log lines were dropped, because stderr did not take them"
+                    lines = dropped_lines - reported_lines,
+                    "log lines were dropped because stderr was blocked or not writable"
                 );
+                reported_lines = dropped_lines;
             }
         }
     }
 
-    /// Waits until all lines are written, but not for long.
+    /// Marks the previous batch as written, then blocks until there are more lines.
+    fn next_batch(&self) -> Vec<u8> {
+        let mut backlog = self.backlog.lock();
+        backlog.is_writing = false;
+        self.changed.notify_all();
+
+        self.changed.wait_while(&mut backlog, |backlog| backlog.bytes.is_empty());
+        backlog.is_writing = true;
+        std::mem::take(&mut backlog.bytes)
+    }
+
+    /// Waits up to [`FLUSH_TIMEOUT`] for all queued lines to be written.
     pub(super) fn wait_until_written(&self) {
-        let is_busy = |waiting: &mut WaitingLines| waiting.is_writing || !waiting.bytes.is_empty();
-        self.changed.wait_while_for(&mut self.waiting.lock(), is_busy, FLUSH_WAIT);
+        let is_busy = |backlog: &mut Backlog| backlog.is_writing || !backlog.bytes.is_empty();
+        self.changed.wait_while_for(&mut self.backlog.lock(), is_busy, FLUSH_TIMEOUT);
     }
 }
 
 impl Write for &LogQueue {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let mut waiting = self.waiting.lock();
-        if waiting.bytes.len() < WAITING_BYTES_MAX {
-            waiting.bytes.extend_from_slice(line);
+        let mut backlog = self.backlog.lock();
+        if backlog.bytes.len() < BACKLOG_BYTES_MAX {
+            backlog.bytes.extend_from_slice(line);
             self.changed.notify_all();
         } else {
-            self.dropped.fetch_add(1, Ordering::Relaxed);
+            self.dropped_lines.fetch_add(1, Ordering::Relaxed);
         }
         Ok(line.len())
     }
@@ -106,12 +118,20 @@ mod tests {
         static DROPPED: AtomicU64 = AtomicU64::new(0);
         let (reader, writer) = io::pipe().unwrap();
         let queue = LogQueue::start(writer, &DROPPED).unwrap();
-        let (line, all) = (format!("{}\n", "x".repeat(999)), 3 * WAITING_BYTES_MAX / 1000);
-        (0..all).for_each(|_| (&*queue).write_all(line.as_bytes()).unwrap());
+        let line = format!("{}\n", "x".repeat(999));
+        let total = 3 * BACKLOG_BYTES_MAX / 1000;
+
+        for _ in 0..total {
+            (&*queue).write_all(line.as_bytes()).unwrap();
+        }
         queue.wait_until_written();
-        let dropped = DROPPED.load(Ordering::Relaxed) as usize;
-        assert!(dropped > all / 4, "{dropped}");
-        let kept = BufReader::new(reader).lines().take(all - dropped);
-        assert_eq!(kept.filter(|read| read.as_ref().unwrap().len() == 999).count(), all - dropped);
+
+        let dropped_lines = DROPPED.load(Ordering::Relaxed) as usize;
+        assert!(dropped_lines > total / 4, "{dropped_lines}");
+        let kept = BufReader::new(reader).lines().take(total - dropped_lines);
+        assert_eq!(
+            kept.filter(|read| read.as_ref().unwrap().len() == 999).count(),
+            total - dropped_lines
+        );
     }
 }

@@ -1,7 +1,7 @@
 //! Sets up the destination and the format of log lines.
 //!
-//! Invariant: if a line cannot be written (a full disk, a pipe that is closed or not read), only
-//! this line is lost.
+//! Logging never blocks or stops the node. If a line cannot be written, because the disk is full
+//! or the pipe is closed or stalled, only that line is lost.
 
 use std::io::IsTerminal as _;
 use std::sync::Arc;
@@ -15,12 +15,12 @@ use super::log_queue::LogQueue;
 use super::metrics::LOG_LINES_DROPPED;
 use crate::config::{Config, LogFormat};
 
-/// Users name this target in `LOG_FILTER`, so it does not follow the path of the module.
+/// Users refer to this target in `LOG_FILTER`, so it must not change with the module path.
 const LOG_TARGET: &str = "a3::cli::serve::logging";
-/// The log target of the events that `DEBUG_LOG` shows.
-const EVENTS: &str = "a3::events=debug";
+/// The filter directive that `DEBUG_LOG` adds.
+const DEBUG_LOG_DIRECTIVE: &str = "a3::events=debug";
 
-/// Must live for as long as lines are logged.
+/// A guard that flushes the log when dropped. Keep it alive for as long as the node logs.
 #[derive(Debug)]
 pub(crate) struct Logging {
     queue: Arc<LogQueue>,
@@ -34,59 +34,76 @@ impl Drop for Logging {
     }
 }
 
-/// Sends log lines to stderr: text on a terminal, and one JSON object for each line elsewhere,
-/// unless the settings differ. Call it within the node's runtime.
+/// Sends the log to stderr. By default, the format is text on a terminal and JSON lines otherwise.
+/// Must be called from within the node's runtime.
 ///
 /// # Errors
 /// If logging was already set up in this process.
 pub(crate) fn init(config: &Config) -> Result<Logging, ServeError> {
-    let directives = match config.debug_log {
-        true => format!("{},{EVENTS}", config.log_filter),
-        false => config.log_filter.clone(),
-    };
-    let filter = EnvFilter::builder()
-        .parse(directives)
-        .map_err(|e| ServeError::LogSetting(format!("LOG_FILTER: {e}")))?;
-    let terminal = std::io::stderr().is_terminal();
+    let filter = log_filter(config)?;
+    let is_terminal = std::io::stderr().is_terminal();
     let json = match config.log_format {
-        LogFormat::Auto => !terminal,
+        LogFormat::Auto => !is_terminal,
         LogFormat::Text => false,
         LogFormat::Json => true,
     };
     let queue = LogQueue::start(std::io::stderr(), &LOG_LINES_DROPPED)
         .map_err(|e| ServeError::Logging(e.to_string()))?;
+
     #[cfg(feature = "otlp")]
-    if let Some(traces) = super::traces::Traces::begin(config)? {
+    if let Some(traces) = super::traces::Traces::start(config)? {
         let lines = fmt::layer()
             .with_writer(Arc::clone(&queue))
-            .with_ansi(terminal)
+            .with_ansi(is_terminal)
             .log_internal_errors(false);
         let lines = if json { lines.json().flatten_event(true).boxed() } else { lines.boxed() };
-        let both =
+        let subscriber =
             tracing_subscriber::registry().with(lines.with_filter(filter)).with(traces.layer());
-        both.try_init().map_err(|e| ServeError::Logging(e.to_string()))?;
-        traces.warnings.iter().for_each(|line| tracing::warn!(target: LOG_TARGET, "{line}"));
+        subscriber.try_init().map_err(|e| ServeError::Logging(e.to_string()))?;
+
+        for warning in &traces.warnings {
+            tracing::warn!(target: LOG_TARGET, "{warning}");
+        }
         return Ok(Logging { queue, _traces: Some(traces) });
     }
+
     let lines = fmt()
         .with_env_filter(filter)
         .with_writer(Arc::clone(&queue))
-        .with_ansi(terminal)
+        .with_ansi(is_terminal)
         .log_internal_errors(false);
-    let set = if json { lines.json().flatten_event(true).try_init() } else { lines.try_init() };
-    set.map_err(|e| ServeError::Logging(e.to_string()))?;
+    let result = if json { lines.json().flatten_event(true).try_init() } else { lines.try_init() };
+    result.map_err(|e| ServeError::Logging(e.to_string()))?;
+
     #[cfg(not(feature = "otlp"))]
-    for name in ["OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"] {
-        if std::env::var_os(name).is_some() {
-            tracing::warn!(
-                target: LOG_TARGET,
-                "{name} has no effect: this program was built without the feature `otlp`"
-            );
-        }
-    }
+    warn_if_tracing_requested();
     Ok(Logging {
         queue,
         #[cfg(feature = "otlp")]
         _traces: None,
     })
+}
+
+fn log_filter(config: &Config) -> Result<EnvFilter, ServeError> {
+    let directives = if config.debug_log {
+        format!("{},{DEBUG_LOG_DIRECTIVE}", config.log_filter)
+    } else {
+        config.log_filter.clone()
+    };
+
+    EnvFilter::builder()
+        .parse(directives)
+        .map_err(|e| ServeError::LogSetting(format!("LOG_FILTER: {e}")))
+}
+
+#[cfg(not(feature = "otlp"))]
+fn warn_if_tracing_requested() {
+    for name in ["OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"] {
+        if std::env::var_os(name).is_some() {
+            tracing::warn!(
+                target: LOG_TARGET,
+                "{name} has no effect: this binary was built without the `otlp` feature"
+            );
+        }
+    }
 }

@@ -1,4 +1,4 @@
-//! The metrics of a node: all tables, the recorder, and the gauges that no other code sets.
+//! Installs the Prometheus recorder, registers every metric, and samples the node-wide gauges.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,11 +16,11 @@ use super::ServeError;
 use crate::{http, mesh};
 
 /// The interval at which gauges are read and the metrics recorder does its upkeep.
-const UPKEEP_EVERY: Duration = Duration::from_secs(1);
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const SLOT_HEALTH: [&str; 4] = ["full", "quorum", "stood_in", "lost"];
 
-/// The lines that the log has dropped. It begins before there are metrics.
+/// The number of dropped log lines. It is a static because logging starts before the recorder does.
 pub(super) static LOG_LINES_DROPPED: AtomicU64 = AtomicU64::new(0);
 
 metrics::table! {
@@ -28,7 +28,9 @@ metrics::table! {
     EPOCH: Gauge = "a3_topology_epoch",
         "Epoch of this node's current topology; 0 before it has one.";
     SLOTS: Gauge = "a3_ring_slots",
-        "Slots, by how many of their home replicas are reachable: all (`full`), a majority (`quorum`), enough for a quorum only with fallbacks (`stood_in`), or too few for any quorum (`lost`).",
+        "Slots, by how many of their home replicas are reachable: all (`full`), a majority \
+         (`quorum`), enough for a quorum only with fallbacks (`stood_in`), or too few for any \
+         quorum (`lost`).",
         health: &SLOT_HEALTH;
     SLOTS_OWNED: Gauge = "a3_ring_slots_owned", "Slots for which this node is a home replica.";
     STORE_KEYS: Gauge = "a3_store_keys", "Live keys on this node.";
@@ -44,7 +46,7 @@ metrics::table! {
         "Always 1. The label contains the binary's version.", version: &[VERSION];
 }
 
-/// The tables of all files that record metrics.
+/// The metric definitions from every layer.
 const TABLES: [&[&[Metric]]; 5] = [
     &[METRICS, super::security::METRICS],
     http::METRIC_TABLES,
@@ -58,15 +60,19 @@ pub(super) fn all() -> impl Iterator<Item = Metric> {
 }
 
 pub(super) fn install() -> Result<PrometheusHandle, ServeError> {
-    let install =
+    let install_error =
         |e: &dyn std::fmt::Display| ServeError::Install(format!("the metrics recorder: {e}"));
+
     let mut builder = PrometheusBuilder::new();
     for (suffix, buckets) in metrics::BUCKETS {
         let names = Matcher::Suffix(suffix.to_owned());
-        builder = builder.set_buckets_for_metric(names, buckets).map_err(|e| install(&e))?;
+        builder = builder.set_buckets_for_metric(names, buckets).map_err(|e| install_error(&e))?;
     }
-    let handle = builder.install_recorder().map_err(|e| install(&e))?;
-    all().for_each(metrics::register);
+    let handle = builder.install_recorder().map_err(|e| install_error(&e))?;
+
+    for metric in all() {
+        metrics::register(metric);
+    }
     metrics::gauge(BUILD, &[("version", VERSION)]).set(1.0);
     Ok(handle)
 }
@@ -80,8 +86,8 @@ pub(super) fn render(recorder: PrometheusHandle, node: Arc<Node>) -> http::Rende
     })
 }
 
-/// Updates the gauges that no other code sets, and runs the recorder's upkeep. Without the upkeep,
-/// histograms would grow without limit while no scrape happens.
+/// Periodically samples the gauges and runs the recorder's upkeep. Without the upkeep, histograms
+/// would grow without bound on a node that is never scraped.
 pub(super) async fn upkeep(
     recorder: PrometheusHandle,
     node: Arc<Node>,
@@ -91,21 +97,23 @@ pub(super) async fn upkeep(
     let gauges = NodeGauges::new();
     let process = metrics_process::Collector::default();
     process.describe();
-    let mut tick = tokio::time::interval(UPKEEP_EVERY);
+
+    let mut tick = tokio::time::interval(UPKEEP_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
-        gauges.take(&node, &store);
+        gauges.sample(&node, &store);
         if let Ok(disk) = statvfs(&data_dir) {
             gauges.disk_free.set(disk.f_bavail as f64 * disk.f_frsize as f64);
         }
+
         metrics::counter(LOG_DROPPED, &[]).absolute(LOG_LINES_DROPPED.load(Ordering::Relaxed));
         process.collect();
         recorder.run_upkeep();
     }
 }
 
-/// The gauges of the store and the ring.
+/// Gauges that describe the store and the ring.
 struct NodeGauges {
     keys: Gauge,
     tombstones: Gauge,
@@ -115,28 +123,28 @@ struct NodeGauges {
     disk_free: Gauge,
     epoch: Gauge,
     slots: [Gauge; SLOT_HEALTH.len()],
-    owned: Gauge,
+    owned_slots: Gauge,
     ready: Gauge,
 }
 
 impl NodeGauges {
     fn new() -> Self {
-        let plain = |metric| metrics::gauge(metric, &[]);
+        let unlabeled = |metric| metrics::gauge(metric, &[]);
         Self {
-            keys: plain(STORE_KEYS),
-            tombstones: plain(STORE_TOMBSTONES),
-            bytes: plain(STORE_BYTES),
-            file: plain(STORE_FILE),
-            wal: plain(STORE_WAL),
-            disk_free: plain(STORE_DISK_FREE),
-            epoch: plain(EPOCH),
+            keys: unlabeled(STORE_KEYS),
+            tombstones: unlabeled(STORE_TOMBSTONES),
+            bytes: unlabeled(STORE_BYTES),
+            file: unlabeled(STORE_FILE),
+            wal: unlabeled(STORE_WAL),
+            disk_free: unlabeled(STORE_DISK_FREE),
+            epoch: unlabeled(EPOCH),
             slots: SLOT_HEALTH.map(|health| metrics::gauge(SLOTS, &[("health", health)])),
-            owned: plain(SLOTS_OWNED),
-            ready: plain(READY),
+            owned_slots: unlabeled(SLOTS_OWNED),
+            ready: unlabeled(READY),
         }
     }
 
-    fn take(&self, node: &Node, store: &SqliteStore) {
+    fn sample(&self, node: &Node, store: &SqliteStore) {
         let totals = store.totals();
         self.keys.set(totals.keys as f64);
         self.tombstones.set(totals.tombstones as f64);
@@ -144,16 +152,18 @@ impl NodeGauges {
         self.file.set(totals.file_bytes as f64);
         self.wal.set(totals.wal_bytes as f64);
         self.ready.set(f64::from(u8::from(node.readiness().ready)));
+
         let Some((cluster, health)) = node.cluster().zip(node.health()) else { return };
         self.epoch.set(cluster.epoch.0 as f64);
+
         let quorum = health.slots_at_quorum - health.slots_full;
-        let stood_in = health.slots_total - health.slots_at_quorum - health.slots_unavailable;
-        for (gauge, slots) in
-            self.slots.iter().zip([health.slots_full, quorum, stood_in, health.slots_unavailable])
-        {
+        let sloppy_quorum = health.slots_total - health.slots_at_quorum - health.slots_unavailable;
+        let counts = [health.slots_full, quorum, sloppy_quorum, health.slots_unavailable];
+        for (gauge, slots) in self.slots.iter().zip(counts) {
             gauge.set(slots as f64);
         }
+
         let me = cluster.members.iter().find(|m| m.node == cluster.asked);
-        self.owned.set(me.map_or(0, |m| m.slots) as f64);
+        self.owned_slots.set(me.map_or(0, |m| m.slots) as f64);
     }
 }

@@ -49,26 +49,25 @@ fn unit(metric: &Metric) -> &'static str {
     }
 }
 
-/// Lists the labels, such as `operation` (`get`, `put`). Values are listed only if there are
-/// several and they are known.
+/// Formats a metric's labels. A label's values are included if it has several known ones.
 fn labels(metric: &Metric) -> String {
-    let described = metric.labels.iter().map(|(label, values)| match values {
+    let descriptions = metric.labels.iter().map(|(label, values)| match values {
         [] | [_] => format!("`{label}`"),
         several => {
-            format!(
-                "`{label}`: {}",
-                several.iter().map(|v| format!("`{v}`")).collect::<Vec<_>>().join(" ")
-            )
+            let values: Vec<_> = several.iter().map(|value| format!("`{value}`")).collect();
+            format!("`{label}`: {}", values.join(" "))
         }
     });
-    described.collect::<Vec<_>>().join(", ")
+    descriptions.collect::<Vec<_>>().join(", ")
 }
 
 fn page() -> String {
     let mut page = HEAD.to_owned();
     for metric in all() {
-        let (name, kind, unit, labels) =
-            (metric.name, kind(&metric), unit(&metric), labels(&metric));
+        let name = metric.name;
+        let kind = kind(&metric);
+        let unit = unit(&metric);
+        let labels = labels(&metric);
         let meaning = metric.help.replace('|', "\\|");
         writeln!(page, "| `{name}` | {kind} | {unit} | {labels} | {meaning} |").unwrap();
     }
@@ -81,20 +80,20 @@ fn metrics_page_matches_the_tables() {
     if std::env::var_os("A3_WRITE_DOCS").is_some() {
         fs::write(PATH, &page).unwrap();
     }
-    let current = fs::read_to_string(PATH).unwrap_or_default() == page;
-    assert!(current, "run `A3_WRITE_DOCS=1 cargo test --lib server::metrics_page`");
+
+    let is_current = fs::read_to_string(PATH).unwrap_or_default() == page;
+    assert!(is_current, "run `A3_WRITE_DOCS=1 cargo test --lib server::metrics_page`");
 }
 
 #[test]
 fn names_follow_the_conventions() {
     for metric in all() {
         let name = metric.name;
-        assert!(
-            name.starts_with("a3_")
-                && name.bytes().all(|b| b"abcdefghijklmnopqrstuvwxyz0123456789_".contains(&b))
-        );
+        assert!(name.starts_with("a3_"), "{name}");
+        assert!(name.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'_')), "{name}");
         assert_eq!(name.ends_with("_total"), metric.kind == MetricKind::Counter, "{name}");
         assert!(metric.help.ends_with('.'), "{name}");
+
         let has_buckets = BUCKETS.iter().any(|(end, _)| name.ends_with(end));
         assert!(metric.kind != MetricKind::Histogram || has_buckets, "{name}");
         assert_eq!(all().filter(|m| m.name == name).count(), 1, "{name}");

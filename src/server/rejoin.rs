@@ -1,11 +1,11 @@
-//! A former member with `REJOIN`. An orchestrator restarts every process that exits, and keeps its
-//! directory for a later scale-up. So the node that has just left stays idle until it is stopped.
-//! A start then means that it is wanted again, and it joins as a new node. So does a node that was
-//! removed while it was away.
+//! Implements `REJOIN`, for nodes that run under an orchestrator.
+//!
+//! An orchestrator restarts any process that exits, and keeps its data directory for a later
+//! scale-up. A node that has just left its cluster therefore idles until it is stopped. If it is
+//! started again, it must be needed, so it joins as a new node. The same goes for a node that was
+//! removed while it was down.
 
 use a3_node::Node;
-use a3_node::topology::bootstrap::BootstrapError;
-use a3_protocol::topology::bootstrap::BootstrapConflict;
 use tokio_util::sync::CancellationToken;
 
 use super::{Ended, ServeError, listen};
@@ -13,45 +13,47 @@ use crate::config::Config;
 use crate::http;
 use crate::system::SystemEntropy;
 
-const IDLE: &str =
-    "this node has left its cluster, and may be stopped. At its next start, it joins again\n";
+const IDLE_MESSAGE: &str =
+    "this node has left its cluster and can be stopped. It will rejoin the next time it starts\n";
 
-/// Whether the node ends because it is no member any more, and is to join again.
-pub(super) fn applies(config: &Config, ended: &Result<Ended, ServeError>) -> bool {
-    let Err(ServeError::Founding(BootstrapError::Stop(conflict))) = ended else { return false };
-    config.rejoin && matches!(conflict, BootstrapConflict::Removed { .. })
+/// Whether the node stopped because it is no longer a member, and is configured to rejoin.
+pub(super) fn applies(config: &Config, outcome: &Result<Ended, ServeError>) -> bool {
+    config.rejoin && outcome.as_ref().is_err_and(ServeError::is_removal)
 }
 
-/// Returns how the process ends, after the node has ended that way and its store is closed.
-pub(super) async fn follow(
-    ended: Result<Ended, ServeError>,
+/// Idles or prepares a restart if `REJOIN` applies, and otherwise returns `outcome` unchanged. The
+/// store must already be closed.
+pub(super) async fn after_shutdown(
+    outcome: Result<Ended, ServeError>,
     config: &Config,
     node: &Node,
     stop: &CancellationToken,
 ) -> Result<Ended, ServeError> {
-    match node.was_transient() {
-        _ if !applies(config, &ended) => ended,
-        true => idle(config, stop).await,
-        false => start_anew(config),
+    if !applies(config, &outcome) {
+        return outcome;
     }
+
+    let witnessed_removal = node.was_transient();
+    if witnessed_removal { idle(config, stop).await } else { restart_as_new_node(config) }
 }
 
-/// Answers only the probe of liveness, until a stop request.
+/// Serves only the liveness probe until the process is asked to stop.
 async fn idle(config: &Config, stop: &CancellationToken) -> Result<Ended, ServeError> {
     let listener = listen("REST", config.http_listen()).await?;
-    tracing::info!(node = %config.node, "{}", IDLE.trim_end());
-    stop.run_until_cancelled(http::serve_idle(listener, IDLE)).await;
+    tracing::info!(node = %config.node, "{}", IDLE_MESSAGE.trim_end());
+    stop.run_until_cancelled(http::serve_idle(listener, IDLE_MESSAGE)).await;
     Ok(Ended::Stopped)
 }
 
-/// Prepares the directory for a start as a new node.
-fn start_anew(config: &Config) -> Result<Ended, ServeError> {
-    let old = a3_storage::forget_cluster(&config.data_dir, &SystemEntropy::default())?;
+/// Resets the data directory so that the next process joins as a new node.
+fn restart_as_new_node(config: &Config) -> Result<Ended, ServeError> {
+    let old_database = a3_storage::forget_cluster(&config.data_dir, &SystemEntropy::default())?;
     tracing::warn!(
-        "{} had left its cluster, and joins as a new node. If it was removed while it was down, \
-         its old database may have the last copies of keys. To read them: a3 export --backup {}",
+        "{} had left its cluster and is joining as a new node. If it was removed while it was \
+         down, its old database may hold the only copies of some keys. To read them: a3 export \
+         --backup {}",
         config.node,
-        old.display()
+        old_database.display()
     );
     Ok(Ended::StartAgain)
 }

@@ -1,8 +1,9 @@
-//! Exports traces over OTLP (gRPC). This requires the feature `otlp` and the variable
-//! `OTEL_EXPORTER_OTLP_ENDPOINT` or `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT`. OpenTelemetry's library
-//! reads the other variables, and this file reports those that it does not support. The traces are
-//! the requests of clients, and their events are the log lines of `DEBUG_LOG`. Exporting therefore
-//! costs as much as these lines.
+//! Exports traces over OTLP (gRPC). This requires the `otlp` feature and either
+//! `OTEL_EXPORTER_OTLP_ENDPOINT` or `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT`. The OpenTelemetry SDK
+//! reads the remaining variables, and this module warns about the unsupported ones.
+//!
+//! Each trace is a client request, and its events are the lines that `DEBUG_LOG` would print.
+//! Exporting traces is therefore about as expensive as enabling `DEBUG_LOG`.
 
 use opentelemetry::KeyValue;
 use opentelemetry::trace::TracerProvider as _;
@@ -18,16 +19,15 @@ use tracing_subscriber::registry::LookupSpan;
 use super::ServeError;
 use crate::config::Config;
 
-/// Users name this target in `LOG_FILTER`, so it does not follow the path of the module.
+/// Users refer to this target in `LOG_FILTER`, so it must not change with the module path.
 const LOG_TARGET: &str = "a3::cli::serve::traces";
-/// The log target that is exported.
-const EXPORTED: &str = "a3::events";
+const EXPORTED_TARGET: &str = "a3::events";
 
-/// Exports traces. When it is dropped, it sends the last ones.
+/// The trace exporter. Dropping it flushes the remaining spans.
 #[derive(Debug)]
 pub(super) struct Traces {
     provider: SdkTracerProvider,
-    /// One sentence for each variable that has no effect.
+    /// A warning for each environment variable that is ignored.
     pub(super) warnings: Vec<String>,
 }
 
@@ -37,10 +37,11 @@ impl Traces {
     ///
     /// # Errors
     /// If the variables are invalid.
-    pub(super) fn begin(config: &Config) -> Result<Option<Self>, ServeError> {
+    pub(super) fn start(config: &Config) -> Result<Option<Self>, ServeError> {
         if !is_enabled(variable) {
             return Ok(None);
         }
+
         let exporter = SpanExporter::builder().with_tonic().build();
         let exporter = exporter
             .map_err(|e| ServeError::LogSetting(format!("OTEL_EXPORTER_OTLP_ENDPOINT: {e}")))?;
@@ -48,7 +49,7 @@ impl Traces {
             .with_batch_exporter(exporter)
             .with_resource(resource(config))
             .build();
-        Ok(Some(Self { provider, warnings: without_effect(variable) }))
+        Ok(Some(Self { provider, warnings: variable_warnings(variable) }))
     }
 
     pub(super) fn layer<S>(&self) -> impl Layer<S> + use<S>
@@ -56,7 +57,7 @@ impl Traces {
         S: Subscriber + for<'span> LookupSpan<'span>,
     {
         let layer = tracing_opentelemetry::layer().with_tracer(self.provider.tracer("a3"));
-        layer.with_filter(Targets::new().with_target(EXPORTED, tracing::Level::DEBUG))
+        layer.with_filter(Targets::new().with_target(EXPORTED_TARGET, tracing::Level::DEBUG))
     }
 }
 
@@ -68,12 +69,12 @@ impl Drop for Traces {
     }
 }
 
-/// Returns the value of a variable. An empty one counts as not set, as the specification says.
+/// Reads an environment variable. The OpenTelemetry specification treats an empty one as unset.
 fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// Returns the variable of the exporter for traces, or else the one for all signals.
+/// Returns the name and value of an exporter variable, preferring its trace-specific form.
 fn exporter_variable(
     variable: impl Fn(&str) -> Option<String>,
     name: &str,
@@ -90,14 +91,15 @@ fn is_enabled(variable: impl Fn(&str) -> Option<String>) -> bool {
         && exporter_variable(&variable, "ENDPOINT").is_some()
 }
 
-/// Returns a sentence for each variable of the exporter that has no effect. They are no errors, as
-/// they may be meant for other programs.
-fn without_effect(variable: impl Fn(&str) -> Option<String>) -> Vec<String> {
-    let of_protocol = exporter_variable(&variable, "PROTOCOL").filter(|(_, value)| value != "grpc");
-    let of_tls = ["CERTIFICATE", "CLIENT_KEY", "CLIENT_CERTIFICATE"]
+/// Returns a warning for each unsupported exporter variable. They are not errors, because they may
+/// be meant for other programs.
+fn variable_warnings(variable: impl Fn(&str) -> Option<String>) -> Vec<String> {
+    let protocol = exporter_variable(&variable, "PROTOCOL").filter(|(_, value)| value != "grpc");
+    let tls_variables = ["CERTIFICATE", "CLIENT_KEY", "CLIENT_CERTIFICATE"]
         .into_iter()
         .filter_map(|name| exporter_variable(&variable, name));
-    let ignored = of_protocol.into_iter().chain(of_tls);
+
+    let ignored = protocol.into_iter().chain(tls_variables);
     ignored
         .map(|(name, value)| {
             format!("{name}={value} has no effect: traces are sent with gRPC and without TLS")
@@ -125,28 +127,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn variables_of_the_exporter_count_or_are_reported() {
+    fn exporter_variables_are_honored_or_reported() {
         let with = |set: &'static [(&'static str, &'static str)]| {
             move |name: &str| {
                 set.iter().find(|(n, _)| *n == name).map(|(_, value)| (*value).to_owned())
             }
         };
         const ENDPOINT: (&str, &str) = ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://a:4317");
-        assert!(!is_enabled(with(&[])) && is_enabled(with(&[ENDPOINT])));
+
+        assert!(!is_enabled(with(&[])));
+        assert!(is_enabled(with(&[ENDPOINT])));
         assert!(is_enabled(with(&[("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "http://a:4317")])));
         assert!(!is_enabled(with(&[ENDPOINT, ("OTEL_SDK_DISABLED", "TRUE")])));
         assert!(!is_enabled(with(&[ENDPOINT, ("OTEL_TRACES_EXPORTER", "none")])));
-        assert_eq!(without_effect(with(&[("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc")])), [""; 0]);
-        let ignored = without_effect(with(&[
+
+        assert_eq!(variable_warnings(with(&[("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc")])), [""; 0]);
+        let ignored = variable_warnings(with(&[
             ("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc"),
             ("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "http/protobuf"),
             ("OTEL_EXPORTER_OTLP_CERTIFICATE", "ca.pem"),
         ]));
-        assert!(
-            ignored.len() == 2
-                && ignored[0].starts_with("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL=http/protobuf has")
-                && ignored[1].starts_with("OTEL_EXPORTER_OTLP_CERTIFICATE=ca.pem has"),
-            "{ignored:?}"
-        );
+        assert_eq!(ignored.len(), 2, "{ignored:?}");
+        assert!(ignored[0].starts_with("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL=http/protobuf has"));
+        assert!(ignored[1].starts_with("OTEL_EXPORTER_OTLP_CERTIFICATE=ca.pem has"));
     }
 }
