@@ -4,7 +4,7 @@
 use std::fmt::Write as _;
 use std::fs;
 
-use super::table::TABLE;
+use super::table::{Setting, TABLE};
 
 const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/settings.md");
 
@@ -44,9 +44,10 @@ also need either `CLUSTER_CA`, or `A3_TOKEN` and `A3_CA_FILE`.
 fn page() -> String {
     let mut page = HEAD.to_owned();
     for setting in TABLE {
-        let (name, default, meaning) = (setting.name, setting.default_text(), setting.meaning);
-        writeln!(page, "| `{name}` | {default} | {} | {meaning} |", setting.kind.expected())
-            .unwrap();
+        let Setting { name, meaning, .. } = setting;
+        let default = setting.default_text();
+        let values = setting.kind.expected();
+        writeln!(page, "| `{name}` | {default} | {values} | {meaning} |").unwrap();
     }
     page + TAIL
 }
@@ -57,6 +58,7 @@ fn settings_page_matches_the_table() {
     if std::env::var_os("A3_WRITE_DOCS").is_some() {
         fs::write(PATH, &page).unwrap();
     }
-    let current = fs::read_to_string(PATH).unwrap_or_default() == page;
-    assert!(current, "run `A3_WRITE_DOCS=1 cargo test --lib config::doc`");
+
+    let is_current = fs::read_to_string(PATH).unwrap_or_default() == page;
+    assert!(is_current, "run `A3_WRITE_DOCS=1 cargo test --lib config::doc`");
 }

@@ -1,4 +1,4 @@
-//! The checked settings: a field for each, and how it is read.
+//! Defines [`Config`], which holds the validated settings, and reads each of its fields.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -27,33 +27,33 @@ pub enum LogFormat {
     Json,
 }
 
-/// All settings, checked. The [table](table::TABLE) describes each of them.
+/// The validated settings. The [table](table::TABLE) describes each of them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     pub node: NodeNum,
     pub http_port: u16,
     pub grpc_port: u16,
-    /// The address of the mesh.
+    /// The address that the mesh listens on.
     pub bind: IpAddr,
-    /// The address of REST.
+    /// The address that the REST API listens on.
     pub http_bind: IpAddr,
     /// IP address or DNS name, without a port.
     pub advertise: String,
     /// The file with the cluster's CA. Without one, the mesh has no TLS.
     pub cluster_ca: Option<PathBuf>,
-    /// Whether peers without TLS may join the mesh, on an address other than loopback.
+    /// Whether the mesh may run without TLS on a non-loopback address.
     pub mesh_insecure: bool,
-    /// Whether clients may use REST without TLS and without a token, in spite of a `cluster_ca`.
+    /// Whether clients may connect without TLS or a token even though `cluster_ca` is set.
     pub http_insecure: bool,
-    /// The files of a certificate for REST. Both are set or neither, and only with a `cluster_ca`.
+    /// The operator's HTTPS certificate. Requires both `tls_key` and `cluster_ca`.
     pub tls_cert: Option<PathBuf>,
     pub tls_key: Option<PathBuf>,
-    /// Each is `host:port`. Empty for a node that bootstraps a cluster of its own.
+    /// Mesh addresses as `host:port`. If empty, the node bootstraps a single-node cluster.
     pub seeds: Vec<String>,
-    /// How this node joins the cluster if it is not a member yet. The command or the host name
-    /// decides this.
+    /// How this node joins the cluster if it is not a member yet. This depends on the subcommand or
+    /// the host name.
     pub place: JoinMode,
-    /// Whether a node that has left stays idle, and joins again at its next start.
+    /// Whether a node that has left the cluster idles, and rejoins the next time it starts.
     pub rejoin: bool,
     pub drain_time: Duration,
     /// 1 to [`REPLICATION_FACTOR_MAX`](a3_types::limits::REPLICATION_FACTOR_MAX).
@@ -67,17 +67,16 @@ pub struct Config {
     pub gossip_interval: Duration,
     pub hint_window: Duration,
     pub gc_grace: Duration,
-    /// Time between two anti-entropy rounds.
     pub anti_entropy_interval: Duration,
     pub hint_bytes_max: u64,
-    /// `None`: the node asks the system at its start.
+    /// If `None`, the budget is derived from the available memory at startup.
     pub memory_bytes_max: Option<u64>,
-    /// `None`: a part of the memory.
+    /// If `None`, the cache gets a fixed share of the memory budget.
     pub cache_bytes_max: Option<u64>,
     /// At most [`VALUE_BYTES_CEILING`](a3_types::limits::VALUE_BYTES_CEILING).
     pub value_bytes_max: usize,
     pub value_limits: PrefixRules<usize>,
-    /// In percent, from 1 to 100.
+    /// Per-prefix disk usage limits, as percentages from 1 to 100.
     pub watermarks: PrefixRules<u8>,
     pub default_ttls: PrefixRules<Option<Ttl>>,
     pub clock_skew_max: Duration,
@@ -89,20 +88,20 @@ pub struct Config {
     pub zone: Option<String>,
     /// 0 to [`WEIGHT_MAX`](a3_types::limits::WEIGHT_MAX).
     pub weight: u32,
-    /// The syntax is that of `tracing_subscriber`'s `EnvFilter`.
+    /// Uses the syntax of `tracing_subscriber`'s `EnvFilter`.
     pub log_filter: String,
     pub log_format: LogFormat,
-    /// Combinations that are valid but probably a mistake. Each is one sentence, logged at the
-    /// start.
+    /// Warnings to log at startup, about settings that are valid but probably a mistake.
     pub warnings: Vec<String>,
 }
 
 impl Config {
-    /// Returns a hash of the rules by prefix, which does not depend on their order or their units.
+    /// Hashes the prefix rules. The order and units in which they were written do not matter.
     pub fn prefix_rules_hash(&self) -> u64 {
         let ttls = self.default_ttls.0.iter().map(|(prefix, ttl)| (prefix, ttl.map(Ttl::ms)));
         let rules = serde_json::json!([ttls.collect::<Vec<_>>(), self.value_limits.0]);
-        // Without watermarks, the hash is that of release 0.3.0.
+
+        // Without watermarks, the hash must match the one that release 0.3.0 computes.
         let rules = if self.watermarks.0.is_empty() {
             rules
         } else {
@@ -111,44 +110,47 @@ impl Config {
         xxhash_rust::xxh3::xxh3_64(rules.to_string().as_bytes())
     }
 
-    /// Returns the address on which REST listens.
+    /// Returns the address that the REST API listens on.
     pub fn http_listen(&self) -> SocketAddr {
         SocketAddr::new(self.http_bind, self.http_port)
     }
 
-    /// Returns the address on which the mesh listens.
+    /// Returns the address that the mesh listens on.
     pub fn mesh_listen(&self) -> SocketAddr {
         SocketAddr::new(self.bind, self.grpc_port)
     }
 
     /// Returns the `host:port` at which clients reach this node.
     pub fn http_address(&self) -> String {
-        join(&self.advertise, self.http_port)
+        join_host_port(&self.advertise, self.http_port)
     }
 
     /// Returns the `host:port` at which peers reach this node.
     pub fn mesh_address(&self) -> String {
-        join(&self.advertise, self.grpc_port)
+        join_host_port(&self.advertise, self.grpc_port)
     }
 }
 
 impl SettingReader<'_> {
-    /// Reads all settings. Rules between settings are checked afterwards.
+    /// Reads all settings, without checking for conflicts between them.
     pub(super) fn config(&mut self) -> Config {
         let seeds = self.list(&table::SEEDS);
-        let of_host = self.node_of_host();
-        let node = of_host.unwrap_or_else(|| self.node(&seeds));
-        // Nodes with hosts of their own share one service, which has one port.
-        let port_number = if of_host.is_some() { 1 } else { node };
+        let node_from_host = self.node_from_host_name();
+        let node = node_from_host.unwrap_or_else(|| self.node(&seeds));
+
+        // The pods of a StatefulSet sit behind one service, so they must all use the same ports.
+        let port_offset = if node_from_host.is_some() { 1 } else { node };
         let cluster_size = narrow(self.number(&table::CLUSTER_SIZE));
         let bind = self.ip(&table::BIND_ADDR).unwrap_or(Ipv4Addr::LOCALHOST.into());
         let advertise = self.text(&table::ADVERTISE_ADDR).unwrap_or_else(|| bind.to_string());
+
         // This setting has no effect except a warning, but an invalid value is still rejected.
         self.value(&table::GOSSIP_PORT);
+
         Config {
             node: NodeNum(node),
-            http_port: self.port(&table::HTTP_PORT, 8000, port_number),
-            grpc_port: self.port(&table::GRPC_PORT, 50_050, port_number),
+            http_port: self.port(&table::HTTP_PORT, 8000, port_offset),
+            grpc_port: self.port(&table::GRPC_PORT, 50_050, port_offset),
             bind,
             http_bind: self.ip(&table::HTTP_BIND_ADDR).unwrap_or(bind),
             advertise,
@@ -158,12 +160,12 @@ impl SettingReader<'_> {
             tls_cert: self.text(&table::TLS_CERT).map(PathBuf::from),
             tls_key: self.text(&table::TLS_KEY).map(PathBuf::from),
             seeds,
-            place: match of_host {
-                // Otherwise new hosts could bootstrap a second cluster while the first are down.
+            place: match node_from_host {
+                // Otherwise, added hosts could form a second cluster while the founders are down.
                 Some(node) if node > cluster_size => JoinMode::Later,
                 _ => JoinMode::Any,
             },
-            features_max: self.stated_number(&table::FEATURE_LEVEL_MAX).map(narrow).map(Features),
+            features_max: self.optional_number(&table::FEATURE_LEVEL_MAX).map(narrow).map(Features),
             rejoin: self.switch(&table::REJOIN),
             drain_time: self.duration(&table::DRAIN_TIME),
             replication_factor: narrow(self.number(&table::REPLICATION_FACTOR)),
@@ -181,8 +183,8 @@ impl SettingReader<'_> {
             gc_grace: self.duration(&table::GC_GRACE),
             anti_entropy_interval: self.duration(&table::ANTI_ENTROPY_INTERVAL),
             hint_bytes_max: self.number(&table::HINT_BYTES_MAX),
-            memory_bytes_max: self.stated_number(&table::MEMORY_BYTES_MAX),
-            cache_bytes_max: self.stated_number(&table::CACHE_BYTES_MAX),
+            memory_bytes_max: self.optional_number(&table::MEMORY_BYTES_MAX),
+            cache_bytes_max: self.optional_number(&table::CACHE_BYTES_MAX),
             value_bytes_max: narrow(self.number(&table::VALUE_BYTES_MAX)),
             value_limits: self.sizes(&table::PREFIX_BYTES_MAX),
             watermarks: self.percentages(&table::PREFIX_DISK_MAX),
@@ -205,7 +207,7 @@ impl SettingReader<'_> {
 }
 
 /// Returns `host:port`, with an IPv6 address in brackets.
-fn join(host: &str, port: u16) -> String {
+fn join_host_port(host: &str, port: u16) -> String {
     match host.parse::<IpAddr>() {
         Ok(ip) => SocketAddr::new(ip, port).to_string(),
         Err(_) => format!("{host}:{port}"),

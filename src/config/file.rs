@@ -1,4 +1,4 @@
-//! The settings file: TOML, with the table's names in lower case and without sections.
+//! Parses the settings file, a flat TOML table whose keys are the setting names in lowercase.
 
 use std::path::Path;
 
@@ -8,72 +8,68 @@ use super::ConfigError;
 use super::nearest::nearest;
 use super::table::{Setting, SettingKind, TABLE};
 
-const FORMAT: &str = "--config takes a TOML file with names in lower case, such as zone = \"a\". \
-                      Lines such as ZONE=a belong in the environment";
+const FORMAT_HELP: &str = "--config takes a TOML file with lowercase names, such as zone = \"a\". \
+                           Lines such as ZONE=a belong in the environment";
 
-/// A setting in the file: its text, and the number of its line.
-pub(super) type FileSetting = (&'static Setting, String, usize);
+/// One entry in the settings file.
+pub(super) struct FileSetting {
+    pub(super) setting: &'static Setting,
+    pub(super) text: String,
+    pub(super) line: usize,
+}
 
-/// Parses the content of a settings file.
+/// Parses the contents of a settings file.
 ///
 /// # Errors
-/// Returns all problems at once, each with file and line:
+/// Reports each of these problems with its file name and line number:
 /// - The file is not valid TOML.
-/// - A name is not in the table. The message suggests the nearest name.
-/// - A value is not a text, an integer, a boolean or a list of texts.
+/// - A name is unknown. The message suggests the closest match.
+/// - A value is not a string, an integer, a boolean or a list of strings.
 pub(super) fn parse(path: &Path, content: &str) -> Result<Vec<FileSetting>, ConfigError> {
-    let at = |line: usize| format!("{}:{line}", path.display());
-    let table = DeTable::parse(content).map_err(|e| {
-        let line = line_of(content, e.span().map_or(0, |s| s.start));
-        ConfigError { problems: vec![format!("{}: {}", at(line), e.message()), FORMAT.to_owned()] }
+    let at_line = |line: usize, problem: &str| format!("{}:{line}: {problem}", path.display());
+    let table = DeTable::parse(content).map_err(|error| {
+        let line = line_number_at(content, error.span().map_or(0, |span| span.start));
+        ConfigError { problems: vec![at_line(line, error.message()), FORMAT_HELP.to_owned()] }
     })?;
+
     let mut entries = Vec::new();
     let mut problems = Vec::new();
     for (key, value) in table.get_ref() {
-        let line = line_of(content, key.span().start);
-        let name = key.get_ref().as_ref();
-        let Some(setting) = TABLE.iter().find(|s| s.file_key() == name) else {
-            let meant =
-                nearest(name).map(|n| format!("; did you mean {}?", n.to_ascii_lowercase()));
-            problems.push(format!(
-                "{}: {name} is not a setting{}",
-                at(line),
-                meant.unwrap_or_default()
-            ));
-            continue;
-        };
-        match text_of(value.get_ref(), setting.kind) {
-            Some(text) => entries.push((setting, text, line)),
-            None => problems.push(format!(
-                "{}: {name} takes no {}",
-                at(line),
-                type_name(value.get_ref())
-            )),
+        let line = line_number_at(content, key.span().start);
+        match parse_entry(key.get_ref(), value.get_ref(), line) {
+            Ok(entry) => entries.push(entry),
+            Err(problem) => problems.push(at_line(line, &problem)),
         }
     }
-    // A file of variables is valid TOML if all its values are numbers or in quotes.
+
+    // An env file passed by mistake is valid TOML if all of its values are numeric or quoted.
     if table.get_ref().keys().any(|key| TABLE.iter().any(|s| s.name == key.get_ref().as_ref())) {
-        problems.push(FORMAT.to_owned());
+        problems.push(FORMAT_HELP.to_owned());
     }
     if problems.is_empty() { Ok(entries) } else { Err(ConfigError { problems }) }
 }
 
-fn text_of(value: &DeValue<'_>, kind: SettingKind) -> Option<String> {
+fn parse_entry(name: &str, value: &DeValue<'_>, line: usize) -> Result<FileSetting, String> {
+    let Some(setting) = TABLE.iter().find(|setting| setting.file_key() == name) else {
+        return Err(match nearest(name).map(str::to_ascii_lowercase) {
+            Some(suggestion) => format!("{name} is not a setting; did you mean {suggestion}?"),
+            None => format!("{name} is not a setting"),
+        });
+    };
+
+    match value_to_text(value, setting.kind) {
+        Some(text) => Ok(FileSetting { setting, text, line }),
+        None => Err(format!("{name} does not accept {}", type_name(value))),
+    }
+}
+
+/// Converts a TOML value to the text that the equivalent flag would take.
+fn value_to_text(value: &DeValue<'_>, kind: SettingKind) -> Option<String> {
     match value {
         DeValue::String(text) => Some(text.to_string()),
         DeValue::Integer(number) => Some(number.to_string()),
         DeValue::Boolean(on) => Some(on.to_string()),
-        DeValue::Array(items)
-            if matches!(
-                kind,
-                SettingKind::Addresses
-                    | SettingKind::Origins
-                    | SettingKind::Hosts
-                    | SettingKind::TtlRules
-                    | SettingKind::SizeRules
-                    | SettingKind::PercentRules
-            ) =>
-        {
+        DeValue::Array(items) if kind.is_list() => {
             let texts: Option<Vec<&str>> =
                 items.iter().map(|item| item.get_ref().as_str()).collect();
             texts.map(|texts| texts.join(","))
@@ -84,14 +80,14 @@ fn text_of(value: &DeValue<'_>, kind: SettingKind) -> Option<String> {
 
 fn type_name(value: &DeValue<'_>) -> &'static str {
     match value {
-        DeValue::Table(_) => "section",
-        DeValue::Array(_) => "list like this",
-        DeValue::Float(_) => "fraction",
-        DeValue::Datetime(_) => "date",
-        DeValue::String(_) | DeValue::Integer(_) | DeValue::Boolean(_) => "value like this",
+        DeValue::Table(_) => "a section",
+        DeValue::Array(_) => "this list",
+        DeValue::Float(_) => "a fraction",
+        DeValue::Datetime(_) => "a date",
+        DeValue::String(_) | DeValue::Integer(_) | DeValue::Boolean(_) => "this value",
     }
 }
 
-fn line_of(content: &str, offset: usize) -> usize {
+fn line_number_at(content: &str, offset: usize) -> usize {
     1 + content.bytes().take(offset).filter(|b| *b == b'\n').count()
 }

@@ -2,9 +2,9 @@
 //! file. Flags override the environment, the environment overrides the file, and the file overrides
 //! defaults.
 //!
-//! Two types keep unchecked settings apart from checked ones. [`RawConfig`] has the text of every
-//! setting and its origin. [`validate`] returns the typed [`Config`], or all problems at once.
-//! Other modules never see [`Config`]; `server` fills their `Options` from it.
+//! Two types separate unvalidated settings from validated ones. [`RawConfig`] holds each setting's
+//! text and origin. [`validate`] turns it into a typed [`Config`], or reports every problem. The
+//! lower layers never see [`Config`], because `server` copies its values into their `Options`.
 //!
 //! Caveat: an environment variable that is set but empty counts as not set. Compose files produce
 //! such variables.
@@ -41,7 +41,7 @@ pub fn derived(config: &Config, setting: &Setting) -> Option<String> {
     }
 }
 
-/// All problems of the settings, one sentence each. The node has not started anything.
+/// Everything that is wrong with the settings, one sentence per problem.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", .problems.join("\n"))]
 pub struct ConfigError {

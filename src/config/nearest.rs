@@ -1,9 +1,9 @@
-//! Finds the setting that a misspelled name probably means.
+//! Suggests a correction for a misspelled setting name.
 
 use super::table::TABLE;
 
-/// Returns the setting whose name is nearest to `name`, in any letter case. A short name may differ
-/// by one typo, a long one by three. An exact name returns itself.
+/// Returns the setting name closest to `name`, ignoring case. It tolerates one typo in a short name
+/// and up to three in a long one.
 pub(super) fn nearest(name: &str) -> Option<&'static str> {
     let name = name.to_ascii_uppercase().replace('-', "_");
     let (distance, best) =
@@ -16,7 +16,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nearest_finds_only_misspelt_settings() {
+    fn nearest_finds_only_misspelled_settings() {
         assert_eq!(nearest("REPLICATON_FACTOR"), Some("REPLICATION_FACTOR"));
         assert_eq!(nearest("http-prot"), Some("HTTP_PORT"));
         assert_eq!(nearest("seed"), Some("SEEDS"));

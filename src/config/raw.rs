@@ -11,13 +11,12 @@ use super::table::{Setting, SettingDefault, TABLE, setting};
 /// The sources of settings. The caller has already read the file and the environment.
 #[derive(Clone, Debug, Default)]
 pub struct ConfigSources {
-    /// Setting names as in the table, with their texts.
+    /// Command-line flags, as pairs of setting name and value.
     pub flags: Vec<(&'static str, String)>,
     /// All environment variables. Those that are not settings are ignored.
     pub environment: Vec<(String, String)>,
     /// The path and the content of the settings file, if one is given.
     pub file: Option<(PathBuf, String)>,
-    /// The name of this machine.
     pub host_name: String,
 }
 
@@ -45,7 +44,7 @@ impl fmt::Display for Origin {
     }
 }
 
-/// The text of one setting. `None` only for a derived default.
+/// A setting before it is parsed. `text` is `None` only if the value has to be derived.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StatedSetting {
     pub setting: &'static Setting,
@@ -53,7 +52,7 @@ pub struct StatedSetting {
     pub origin: Origin,
 }
 
-/// One entry for each row of the table, in the same order, and the warnings found on the way.
+/// All settings before validation, in table order, and any warnings about their sources.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RawConfig {
     pub stated: Vec<StatedSetting>,
@@ -65,15 +64,16 @@ impl RawConfig {
     /// Takes the text of each setting from the source with the highest precedence.
     ///
     /// # Errors
-    /// If the file is not valid TOML, has an unknown name, or has a value that cannot become a
-    /// text.
+    /// If the file is not valid TOML, or contains an unknown name or an unsupported type of value.
     pub fn gather(sources: &ConfigSources) -> Result<Self, ConfigError> {
         let entries = match &sources.file {
             Some((path, content)) => file::parse(path, content)?,
             None => Vec::new(),
         };
-        let stated = TABLE.iter().map(|setting| state(setting, sources, &entries)).collect();
-        let warnings = sources.environment.iter().filter_map(|(name, _)| near_miss(name)).collect();
+
+        let stated = TABLE.iter().map(|setting| resolve(setting, sources, &entries)).collect();
+        let warnings =
+            sources.environment.iter().filter_map(|(name, _)| typo_warning(name)).collect();
         Ok(Self { stated, warnings, host_name: sources.host_name.clone() })
     }
 
@@ -82,27 +82,30 @@ impl RawConfig {
     }
 }
 
-fn state(
+/// Looks up a setting in the flags, then the environment, then the file, and finally the defaults.
+fn resolve(
     setting: &'static Setting,
     sources: &ConfigSources,
     entries: &[FileSetting],
 ) -> StatedSetting {
-    let flag =
-        sources.flags.iter().find(|(name, _)| *name == setting.name).map(|(_, text)| text.clone());
-    if let Some(text) = flag {
-        return StatedSetting { setting, text: Some(text), origin: Origin::Flag };
+    if let Some((_, text)) = sources.flags.iter().find(|(name, _)| *name == setting.name) {
+        return StatedSetting { setting, text: Some(text.clone()), origin: Origin::Flag };
     }
-    // Docker and shells keep the carriage return of an env file with Windows line ends.
+
+    // Docker and shells keep the carriage returns if an env file has Windows line endings.
     let variable = sources.environment.iter().find(|(name, _)| name == setting.name);
     let variable = variable.map(|(_, text)| text.trim_end_matches('\r'));
     if let Some(text) = variable.filter(|text| !text.is_empty()) {
         return StatedSetting { setting, text: Some(text.to_owned()), origin: Origin::Environment };
     }
-    let entry = entries.iter().find(|(entry, ..)| entry.name == setting.name);
-    if let (Some((path, _)), Some((_, text, line))) = (&sources.file, entry) {
-        let origin = Origin::File { path: path.clone(), line: *line };
-        return StatedSetting { setting, text: Some(text.clone()), origin };
+
+    if let Some((path, _)) = &sources.file
+        && let Some(entry) = entries.iter().find(|entry| entry.setting.name == setting.name)
+    {
+        let origin = Origin::File { path: path.clone(), line: entry.line };
+        return StatedSetting { setting, text: Some(entry.text.clone()), origin };
     }
+
     let text = match setting.default {
         SettingDefault::Text(text) => Some(text.to_owned()),
         SettingDefault::Derived(_) => None,
@@ -112,11 +115,11 @@ fn state(
 
 /// Returns a warning for a variable that looks like a misspelled setting. Short names are skipped:
 /// they often resemble variables of other programs.
-fn near_miss(name: &str) -> Option<String> {
+fn typo_warning(name: &str) -> Option<String> {
     if name.len() < 6 || setting(name).is_some() {
         return None;
     }
-    nearest(name).map(|meant| {
-        format!("the environment variable {name} is not a setting; did you mean {meant}?")
+    nearest(name).map(|suggestion| {
+        format!("the environment variable {name} is not a setting; did you mean {suggestion}?")
     })
 }

@@ -11,10 +11,10 @@ use tracing_subscriber::EnvFilter;
 use super::raw::{Origin, RawConfig, StatedSetting};
 use super::table::{self, Setting, SettingKind};
 
-/// Most rules by prefix in one setting. Each write looks at all of them.
+/// The maximum number of prefix rules per setting, because every write has to check them all.
 const RULES_MAX: usize = 64;
 
-/// A setting's value after its own check.
+/// A setting's parsed value.
 pub(super) enum SettingValue {
     Number(u64),
     Switch(bool),
@@ -27,55 +27,56 @@ pub(super) enum SettingValue {
     Percentages(PrefixRules<u8>),
 }
 
-/// Reads settings and collects their problems. After a problem, its methods return a placeholder.
-/// The placeholder is never used, because a node with problems does not start.
+/// Reads settings and collects their problems. For an invalid setting, the methods return a
+/// placeholder so that validation can continue. The node never starts with a placeholder.
 pub(super) struct SettingReader<'a> {
     pub(super) raw: &'a RawConfig,
     pub(super) problems: Vec<String>,
 }
 
 impl SettingReader<'_> {
-    /// Returns the node number if it is to come from the host name: `a3-0` is node 1.
-    pub(super) fn node_of_host(&mut self) -> Option<u16> {
+    /// Derives the node number from the host name if `NODE_NUM=hostname`: `a3-0` is node 1.
+    pub(super) fn node_from_host_name(&mut self) -> Option<u16> {
         let text = self.raw.get(&table::NODE_NUM)?.text.as_deref()?;
         if !text.trim().eq_ignore_ascii_case("hostname") {
             return None;
         }
+
         let name = &self.raw.host_name;
         let ordinal = name.split('.').next().and_then(|host| host.rsplit_once('-'));
         let node = ordinal.and_then(|(_, ordinal)| ordinal.parse::<u16>().ok()?.checked_add(1));
-        node.or_else(|| {
+        if node.is_none() {
             self.problems.push(format!(
-                "NODE_NUM is hostname, but {name:?} does not end in a number as \"a3-0\" does: use a \
+                "NODE_NUM is hostname, but {name:?} does not end in a number like \"a3-0\": use a \
                  StatefulSet, or give each node its own number"
             ));
-            Some(1)
-        })
+        }
+        Some(node.unwrap_or(1))
     }
 
     /// Returns the node number. With SEEDS there is no default: two nodes with the default would
     /// claim the same number.
     pub(super) fn node(&mut self, seeds: &[String]) -> u16 {
-        match self.value(&table::NODE_NUM) {
-            Some(SettingValue::Number(number)) => narrow(number),
-            _ if seeds.is_empty() => 1,
-            _ => {
-                if self.raw.get(&table::NODE_NUM).is_some_and(|s| s.text.is_none()) {
-                    self.problems.push(
-                        "NODE_NUM must be set if SEEDS is set: each node needs its own number. \
-                         In a StatefulSet, set NODE_NUM=hostname"
-                            .into(),
-                    );
-                }
-                1
-            }
+        if let Some(number) = self.optional_number(&table::NODE_NUM) {
+            return narrow(number);
         }
+
+        let is_unset = self.raw.get(&table::NODE_NUM).is_some_and(|s| s.text.is_none());
+        if is_unset && !seeds.is_empty() {
+            self.problems.push(
+                "NODE_NUM must be set if SEEDS is set: each node needs its own number. \
+                 In a StatefulSet, set NODE_NUM=hostname"
+                    .into(),
+            );
+        }
+        1
     }
 
     pub(super) fn port(&mut self, setting: &'static Setting, base: u16, node: u16) -> u16 {
         if let Some(SettingValue::Number(port)) = self.value(setting) {
             return narrow(port);
         }
+
         base.checked_add(node).unwrap_or_else(|| {
             let name = setting.name;
             self.problems.push(format!(
@@ -86,10 +87,10 @@ impl SettingReader<'_> {
     }
 
     pub(super) fn number(&mut self, setting: &'static Setting) -> u64 {
-        self.stated_number(setting).unwrap_or(0)
+        self.optional_number(setting).unwrap_or(0)
     }
 
-    pub(super) fn stated_number(&mut self, setting: &'static Setting) -> Option<u64> {
+    pub(super) fn optional_number(&mut self, setting: &'static Setting) -> Option<u64> {
         if let Some(SettingValue::Number(number)) = self.value(setting) {
             Some(number)
         } else {
@@ -145,10 +146,11 @@ impl SettingReader<'_> {
         }
     }
 
-    /// Returns `None` for a derived default, and after a problem.
+    /// Parses a setting. Returns `None` if it is invalid, or if its default has yet to be derived.
     pub(super) fn value(&mut self, setting: &'static Setting) -> Option<SettingValue> {
         let StatedSetting { text, origin, .. } = self.raw.get(setting)?;
         let text = text.as_deref()?;
+
         let value = parse(setting.kind, text);
         if value.is_none() {
             let name = match origin {
@@ -165,12 +167,12 @@ impl SettingReader<'_> {
     }
 }
 
-/// Parses a text as a value of this kind.
+/// Parses `text` as the given kind of value, and checks its range.
 fn parse(kind: SettingKind, text: &str) -> Option<SettingValue> {
     let trimmed = text.trim();
     match kind {
         SettingKind::Number { min, max } => {
-            within(trimmed.parse().ok(), min, max).map(SettingValue::Number)
+            in_range(trimmed.parse().ok(), min, max).map(SettingValue::Number)
         }
         SettingKind::Switch => match trimmed.to_ascii_lowercase().as_str() {
             "true" | "1" | "yes" | "on" => Some(SettingValue::Switch(true)),
@@ -183,19 +185,19 @@ fn parse(kind: SettingKind, text: &str) -> Option<SettingValue> {
             .map(|word| SettingValue::Text((*word).to_owned())),
         SettingKind::Duration { min_ms, max_ms } => {
             let [min, max] = [min_ms, max_ms].map(Duration::from_millis);
-            within(parse_duration(text), min, max).map(SettingValue::Duration)
+            in_range(parse_duration(text), min, max).map(SettingValue::Duration)
         }
         SettingKind::Bytes { min, max } => {
-            within(parse_bytes(text), min, max).map(SettingValue::Number)
+            in_range(parse_bytes(text), min, max).map(SettingValue::Number)
         }
         SettingKind::IpAddress => trimmed.parse().ok().map(SettingValue::Ip),
         SettingKind::Host => is_host(trimmed).then(|| SettingValue::Text(trimmed.to_owned())),
-        SettingKind::Hosts => list_of(text, is_host),
-        SettingKind::Addresses => list_of(text, is_address),
-        SettingKind::Origins => list_of(text, is_origin),
-        SettingKind::TtlRules => rules_of(text, ttl_rule).map(SettingValue::Ttls),
-        SettingKind::SizeRules => rules_of(text, size_rule).map(SettingValue::Sizes),
-        SettingKind::PercentRules => rules_of(text, percent_rule).map(SettingValue::Percentages),
+        SettingKind::Hosts => parse_list(text, is_host),
+        SettingKind::Addresses => parse_list(text, is_address),
+        SettingKind::Origins => parse_list(text, is_origin),
+        SettingKind::TtlRules => parse_rules(text, ttl_rule).map(SettingValue::Ttls),
+        SettingKind::SizeRules => parse_rules(text, size_rule).map(SettingValue::Sizes),
+        SettingKind::PercentRules => parse_rules(text, percent_rule).map(SettingValue::Percentages),
         SettingKind::LogFilter => {
             EnvFilter::builder().parse(text).ok().map(|_| SettingValue::Text(text.to_owned()))
         }
@@ -208,14 +210,15 @@ fn parse(kind: SettingKind, text: &str) -> Option<SettingValue> {
 }
 
 /// Parses `prefix=rule` pairs. A prefix may contain `=`, and may be empty.
-fn rules_of<T>(text: &str, read: fn(&str) -> Option<T>) -> Option<PrefixRules<T>> {
-    let pairs = || text.split(',').map(str::trim).filter(|pair| !pair.is_empty());
-    let rule = |pair: &str| {
+fn parse_rules<T>(text: &str, parse_rule: fn(&str) -> Option<T>) -> Option<PrefixRules<T>> {
+    let parse_pair = |pair: &str| {
         let (prefix, rule) = pair.rsplit_once('=')?;
-        Some((prefix.trim().to_owned(), read(rule.trim())?))
+        Some((prefix.trim().to_owned(), parse_rule(rule.trim())?))
     };
-    let rules: PrefixRules<T> = pairs().map(rule).collect::<Option<_>>()?;
-    (rules.0.len() == pairs().count() && rules.0.len() <= RULES_MAX).then_some(rules)
+    let rules: PrefixRules<T> = split_list(text).map(parse_pair).collect::<Option<_>>()?;
+
+    let prefixes_are_unique = rules.0.len() == split_list(text).count();
+    (prefixes_are_unique && rules.0.len() <= RULES_MAX).then_some(rules)
 }
 
 fn ttl_rule(text: &str) -> Option<Option<Ttl>> {
@@ -226,14 +229,14 @@ fn ttl_rule(text: &str) -> Option<Option<Ttl>> {
 }
 
 fn size_rule(text: &str) -> Option<usize> {
-    within(parse_bytes(text), 1, VALUE_BYTES_CEILING as u64).map(narrow)
+    in_range(parse_bytes(text), 1, VALUE_BYTES_CEILING as u64).map(narrow)
 }
 
 fn percent_rule(text: &str) -> Option<u8> {
-    within(text.strip_suffix('%')?.trim_end().parse().ok(), 1, 100)
+    in_range(text.strip_suffix('%')?.trim_end().parse().ok(), 1, 100)
 }
 
-fn within<T: PartialOrd>(value: Option<T>, min: T, max: T) -> Option<T> {
+fn in_range<T: PartialOrd>(value: Option<T>, min: T, max: T) -> Option<T> {
     value.filter(|v| (min..=max).contains(v))
 }
 
@@ -243,16 +246,19 @@ pub(super) fn narrow<T: TryFrom<u64> + Default>(number: u64) -> T {
     T::try_from(number).unwrap_or_default()
 }
 
-/// Whether the text is an IP address or has only the characters of a DNS name.
+/// Whether `text` is an IP address, or contains only characters that are valid in a DNS name.
 fn is_host(text: &str) -> bool {
-    let name = |text: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c));
-    text.parse::<IpAddr>().is_ok() || (!text.is_empty() && name(text))
+    let is_name_char = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
+    text.parse::<IpAddr>().is_ok() || (!text.is_empty() && text.chars().all(is_name_char))
 }
 
-/// Splits a text at its commas. Returns `None` if `is_valid` rejects a part.
-fn list_of(text: &str, is_valid: impl Fn(&str) -> bool) -> Option<SettingValue> {
-    let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
-    parts
+fn split_list(text: &str) -> impl Iterator<Item = &str> {
+    text.split(',').map(str::trim).filter(|item| !item.is_empty())
+}
+
+/// Parses a comma-separated list. Returns `None` if `is_valid` rejects any item.
+fn parse_list(text: &str, is_valid: impl Fn(&str) -> bool) -> Option<SettingValue> {
+    split_list(text)
         .map(|part| is_valid(part).then(|| part.to_owned()))
         .collect::<Option<_>>()
         .map(SettingValue::List)
@@ -261,16 +267,18 @@ fn list_of(text: &str, is_valid: impl Fn(&str) -> bool) -> Option<SettingValue> 
 /// Whether the text is a scheme and an authority without a path, as browsers send it in `Origin`.
 fn is_origin(text: &str) -> bool {
     let authority = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
-    let plain = |b: u8| b.is_ascii_alphanumeric() || b"-._:[]".contains(&b);
-    authority.is_some_and(|a| !a.is_empty() && a.bytes().all(plain))
+    let is_allowed = |b: u8| b.is_ascii_alphanumeric() || b"-._:[]".contains(&b);
+    authority.is_some_and(|a| !a.is_empty() && a.bytes().all(is_allowed))
 }
 
 /// Whether the text is `host:port`, with an IPv6 address in brackets.
 fn is_address(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else { return false };
-    let host = host.strip_prefix('[').and_then(|h| h.strip_suffix(']')).map_or_else(
-        || is_host(host) && !host.contains(':'),
-        |inside| inside.parse::<std::net::Ipv6Addr>().is_ok(),
-    );
-    host && port.parse::<u16>().is_ok_and(|p| p > 0) && text.len() <= ADDRESS_BYTES_MAX
+
+    let is_valid_host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
+        Some(ipv6) => ipv6.parse::<std::net::Ipv6Addr>().is_ok(),
+        None => is_host(host) && !host.contains(':'),
+    };
+    let is_valid_port = port.parse::<u16>().is_ok_and(|port| port > 0);
+    is_valid_host && is_valid_port && text.len() <= ADDRESS_BYTES_MAX
 }
