@@ -1,8 +1,8 @@
-//! The connections between members: TLS 1.3, with certificates on both sides.
+//! Mutual TLS 1.3 between members.
 //!
 //! Every certificate has two names: one that all members share, and one for the instance. A node
-//! that calls a known instance demands the second one, so that another instance at that address is
-//! noticed before anything is sent.
+//! that connects to a known instance requires the second name, so it detects a different instance
+//! at that address before it sends anything.
 
 use std::io;
 use std::sync::Arc;
@@ -19,24 +19,27 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use super::ca::Validity;
 use super::{CaError, ClusterCa, TlsStream, node_provider};
 
-/// The name that all members share. No public name is below `localhost` (RFC 6761).
+/// The name that all members share. `.localhost` is reserved, so it is never public (RFC 6761).
 const SHARED_NAME: &str = "mesh.localhost";
 /// The first byte of a TLS connection: the type of a handshake record (RFC 8446, section 5.1).
-const HANDSHAKE: u8 = 22;
+const HANDSHAKE_RECORD_TYPE: u8 = 22;
 
-const OTHER_CA: &str = "if it is a member, restart the node whose file has changed with the file of \
-                        the others. If it belongs to another cluster, check SEEDS";
+const CA_MISMATCH_ADVICE: &str = "if it is a member, restore the cluster's CA file on the node \
+    where it changed, and restart that node. If it belongs to another cluster, check SEEDS";
 
-/// The reason why there is no trusted connection to a peer. Nothing was sent to it.
+/// Why the TLS handshake with a peer failed. No request has been sent at that point.
 #[derive(Debug, thiserror::Error)]
 pub enum HandshakeError {
     #[error(
-        "the peer has no TLS: copy this cluster's CLUSTER_CA to it, or set MESH_INSECURE=true on this node"
+        "the peer has no TLS: copy this cluster's CLUSTER_CA to it, or set MESH_INSECURE=true on \
+         this node"
     )]
     NoTls,
-    #[error("the peer's certificate is not from this node's CLUSTER_CA ({0}): {OTHER_CA}")]
+    #[error(
+        "the peer's certificate is not from this node's CLUSTER_CA ({0}): {CA_MISMATCH_ADVICE}"
+    )]
     OtherCa(String),
-    #[error("the peer does not trust this node's CLUSTER_CA ({0}): {OTHER_CA}")]
+    #[error("the peer does not trust this node's CLUSTER_CA ({0}): {CA_MISMATCH_ADVICE}")]
     Distrusted(String),
     #[error("the peer has no certificate: only nodes with this cluster's CLUSTER_CA may connect")]
     NoCertificate,
@@ -51,33 +54,36 @@ pub struct MemberTls {
     acceptor: TlsAcceptor,
     connector: TlsConnector,
     ca: String,
-    /// Whether peers without TLS may connect, and may be called.
+    /// Whether plaintext connections to and from peers are allowed.
     allows_plain: bool,
 }
 
 impl MemberTls {
-    /// Creates a certificate for this instance. Its key is only in this process, so the certificate
-    /// is valid until the process ends.
+    /// Issues a certificate for this instance. Its key exists only in memory, so the certificate
+    /// becomes useless when the process exits.
     ///
     /// # Errors
     /// The CA cannot sign.
     pub fn new(ca: &ClusterCa, instance: InstanceId, allows_plain: bool) -> Result<Self, CaError> {
-        let names = vec![SHARED_NAME.to_owned(), name_of(instance)];
+        let names = vec![SHARED_NAME.to_owned(), instance_dns_name(instance)];
         let (certificate, key) = ca.issue(names, Validity::Always)?;
-        let (roots, chain) = (Arc::new(ca.roots()?), vec![certificate]);
+        let roots = Arc::new(ca.roots()?);
+        let chain = vec![certificate];
         let provider = Arc::new(node_provider());
-        let callers =
+
+        let client_verifier =
             WebPkiClientVerifier::builder_with_provider(roots.clone(), Arc::clone(&provider))
                 .build()
                 .map_err(CaError::damaged)?;
         let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&[&TLS13])
             .map_err(CaError::damaged)?
-            .with_client_cert_verifier(callers)
+            .with_client_cert_verifier(client_verifier)
             .with_single_cert(chain.clone(), key.clone_key())
             .map_err(CaError::damaged)?;
-        // Without resumption, every connection proves the certificates again.
+        // Disable session resumption, so that every connection verifies the certificates.
         server.send_tls13_tickets = 0;
+
         let mut client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])
             .map_err(CaError::damaged)?
@@ -86,6 +92,7 @@ impl MemberTls {
             .map_err(CaError::damaged)?;
         client.resumption = Resumption::disabled();
         client.enable_sni = false;
+
         Ok(Self {
             acceptor: Arc::new(server).into(),
             connector: Arc::new(client).into(),
@@ -98,15 +105,16 @@ impl MemberTls {
         self.allows_plain
     }
 
-    /// Accepts a member, and returns its instance.
+    /// Accepts a connection from a member, and returns the stream and the member's instance ID.
     ///
     /// # Errors
-    /// The caller has no certificate of a trusted CA.
+    /// If the peer does not present a certificate from a trusted CA.
     pub async fn accept(
         &self,
         stream: TcpStream,
     ) -> Result<(TlsStream, InstanceId), HandshakeError> {
         let stream = self.acceptor.accept(stream).await.map_err(|e| self.error(e))?;
+
         let certificates = stream.get_ref().1.peer_certificates();
         let instance = certificates.and_then(|chain| instance_of(chain.first()?));
         let instance = instance.ok_or_else(|| HandshakeError::OtherCa(self.ca.clone()))?;
@@ -116,17 +124,18 @@ impl MemberTls {
     /// Connects to a member, and checks that it is the expected instance.
     ///
     /// # Errors
-    /// The peer is not this instance, or no member.
+    /// If the peer is not a member, or is a different instance.
     pub async fn connect(
         &self,
         stream: TcpStream,
         expected: Option<InstanceId>,
     ) -> Result<TlsStream, HandshakeError> {
-        let name = expected.map_or_else(|| SHARED_NAME.to_owned(), name_of);
+        let name = expected.map_or_else(|| SHARED_NAME.to_owned(), instance_dns_name);
         let name =
             ServerName::try_from(name).map_err(|e| HandshakeError::Failed(io::Error::other(e)))?;
-        let connected = self.connector.connect(name, stream).await;
-        connected.map(TlsStream::new).map_err(|e| self.error(e))
+
+        let handshake = self.connector.connect(name, stream).await;
+        handshake.map(TlsStream::new).map_err(|e| self.error(e))
     }
 
     fn error(&self, error: io::Error) -> HandshakeError {
@@ -145,19 +154,19 @@ impl MemberTls {
     }
 }
 
-/// Whether the peer begins with TLS. Waits for its first byte, and leaves it in the stream.
+/// Whether the peer is starting a TLS handshake. Waits for the first byte without consuming it.
 ///
 /// # Errors
-/// The connection is broken, or the peer has closed it without a byte.
+/// If the connection fails, or the peer closes it without sending anything.
 pub async fn begins_with_tls(stream: &TcpStream) -> io::Result<bool> {
     let mut first = [0];
     match stream.peek(&mut first).await? {
         0 => Err(io::ErrorKind::UnexpectedEof.into()),
-        _ => Ok(first == [HANDSHAKE]),
+        _ => Ok(first == [HANDSHAKE_RECORD_TYPE]),
     }
 }
 
-fn name_of(instance: InstanceId) -> String {
+fn instance_dns_name(instance: InstanceId) -> String {
     format!("{instance}.{SHARED_NAME}")
 }
 

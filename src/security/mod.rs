@@ -1,18 +1,19 @@
 //! TLS between the members of a cluster, and for their clients.
 //!
-//! One file makes a cluster: its CA, with the private key ([`ClusterCa`]). Every member has a copy,
-//! and issues its own certificates: one for other members ([`MemberTls`]), and some for clients
-//! ([`RestTls`]). No certificate is stored, so none can expire on a disk, and no node asks another
-//! for one. An operator may bring another certificate for clients ([`OwnCertificate`]).
+//! A single file secures a cluster: its CA certificate and private key ([`ClusterCa`]). Every
+//! member has a copy and issues its own certificates, one for its peers ([`MemberTls`]) and others
+//! for clients ([`RestTls`]). They are never stored, so they cannot expire on disk, and no node
+//! depends on another to get one. Operators can also supply a certificate for clients
+//! ([`OwnCertificate`]).
 //!
 //! Invariants:
-//! - Both sides of a connection prove that they have the CA's key. The certificate names the
-//!   instance of the node, and never its address: addresses and host names may change.
-//! - The clock has no influence on connections between members.
-//! - No private key leaves this module, except in the file of a new CA.
+//! - Both ends of a mesh connection prove that they have the CA's key. A certificate identifies the
+//!   node's instance rather than its address, because addresses and host names can change.
+//! - Connections between members do not depend on the clock.
+//! - Private keys never leave this module, except when a new CA file is created.
 //!
-//! Caveat: every member can issue a certificate for any instance. It can read and write all data
-//! anyway. If a machine was broken into, the CA must be changed.
+//! Caveat: any member can issue a certificate for any instance, but it can already read and write
+//! all data. If a machine is compromised, the CA must be rotated.
 
 mod ca;
 mod member;
@@ -40,7 +41,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::{ClientConfig, RootCertStore};
 
-/// Returns the ASCII text of a PEM file. Editors and shells on Windows add a byte order mark, or
+/// Reduces a PEM file to ASCII, because Windows editors and shells may add a byte order mark or
 /// write UTF-16.
 fn pem_text(mut file: Vec<u8>) -> Vec<u8> {
     file.retain(|byte| byte.is_ascii() && *byte != 0);
@@ -58,28 +59,29 @@ pub fn client_trusting(file: &Path) -> io::Result<ClientConfig> {
     if roots.is_empty() {
         return Err(io::Error::other("it contains no certificate"));
     }
+
     let builder = ClientConfig::builder_with_provider(provider().into());
     let builder = builder.with_safe_default_protocol_versions().map_err(io::Error::other)?;
     Ok(builder.with_root_certificates(roots).with_no_client_auth())
 }
 
-/// Returns the cryptography of the commands. They keep P-384, because a proxy may require it.
+/// Returns the CLI's crypto provider. It includes P-384, which a proxy may require.
 #[expect(
     deprecated,
     reason = "ring has no post-quantum key exchange; the alternative takes a minute more to build"
 )]
 pub fn provider() -> CryptoProvider {
-    // A client proposes the first of each list. The defaults begin with the slower ones.
+    // A client proposes the first entry of each list, and the defaults put slower ones first.
     let kx_groups = vec![X25519, SECP256R1, SECP384R1];
     let cipher_suites =
         vec![TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256];
     CryptoProvider { kx_groups, cipher_suites, ..ring::default_provider() }
 }
 
-/// Returns the cryptography of a node, which has no key exchange with P-384.
+/// Returns the node's crypto provider, which omits the P-384 key exchange.
 ///
 /// A rustls server ignores the order of its groups, and chooses P-384 if the client supports it
-/// (`NamedGroup::rank`). P-384 doubles the processor time of a new connection. A client that begins
+/// (`NamedGroup::rank`). P-384 doubles the CPU time of a handshake. A client that starts
 /// with X25519, as Chromium does, would also need a second round trip.
 fn node_provider() -> CryptoProvider {
     CryptoProvider { kx_groups: vec![X25519, SECP256R1], ..provider() }

@@ -1,7 +1,7 @@
-//! A certificate for REST that the operator brings, for example from Let's Encrypt.
+//! An HTTPS certificate supplied by the operator, for example from Let's Encrypt.
 //!
-//! Invariant: files that do not fit never replace the certificate in use. A program that renews a
-//! certificate writes its two files one after the other.
+//! Invariant: invalid or mismatched files never replace the current certificate. This matters
+//! because renewal tools write the certificate and the key one after the other.
 
 use std::fmt;
 use std::fs::File;
@@ -18,33 +18,35 @@ use webpki::EndEntityCert;
 
 use super::{node_provider, pem_text};
 
-/// Maximum size of each file, in bytes. A chain of certificates has a few thousand.
+/// The size limit for each file. A typical certificate chain is only a few kilobytes.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
-/// The reason why the files of a certificate are unusable.
+/// Why `TLS_CERT` or `TLS_KEY` cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
     #[error("cannot read {setting} ({}): {error}", .path.display())]
     Unreadable { setting: &'static str, path: PathBuf, error: io::Error },
     #[error(
-        "TLS_CERT has no complete certificate in PEM; check that it is not swapped with TLS_KEY"
+        "TLS_CERT contains no complete certificate in PEM format; check that it is not swapped \
+         with TLS_KEY"
     )]
     NoCertificate,
     #[error(
         "the certificate in TLS_CERT has no subjectAltName, which clients need: create it with one"
     )]
     NoNames,
-    #[error("TLS_KEY has no private key in PEM; a key with a password does not count")]
+    #[error("TLS_KEY contains no private key in PEM format; encrypted keys are not supported")]
     NoKey,
     #[error("the key in TLS_KEY does not belong to any certificate in TLS_CERT")]
-    OtherKey,
+    KeyMismatch,
     #[error(
-        "TLS_CERT or TLS_KEY is damaged, or its key is none of RSA (2,048 to 4,096 bits), P-256, P-384 and Ed25519: {0}"
+        "TLS_CERT or TLS_KEY is damaged, or the key type is not RSA (2,048 to 4,096 bits), P-256, \
+         P-384 or Ed25519: {0}"
     )]
     Damaged(String),
     #[error("the certificate in TLS_CERT is not valid yet; check the clock of this machine")]
     NotValidYet,
-    #[error("the certificate in TLS_CERT has expired; renew it, and the node reads it by itself")]
+    #[error("the certificate in TLS_CERT has expired; renew it, and the node will reload it")]
     Expired,
 }
 
@@ -63,11 +65,11 @@ impl fmt::Debug for OwnCertificate {
 }
 
 impl OwnCertificate {
-    /// Reads both files. The dates do not count here: a node must start, and serve the other
-    /// members, although its certificate has expired.
+    /// Loads both files without checking the validity period, because a node must be able to start
+    /// and serve its peers even if its certificate has expired.
     ///
     /// # Errors
-    /// A file is unusable, or the two do not belong together.
+    /// If a file is unusable, or the key does not match the certificate.
     pub fn load(certificate_path: &Path, key_path: &Path) -> Result<Self, CertificateError> {
         Ok(Self {
             current: Mutex::new(LoadedCertificate::read(certificate_path, key_path)?),
@@ -76,30 +78,32 @@ impl OwnCertificate {
         })
     }
 
-    /// Reads both files again. Returns whether new connections now get another certificate.
+    /// Reloads both files, and returns whether the certificate has changed.
     ///
     /// # Errors
-    /// The files are unusable, or their certificate is not valid now. The one in use stays.
+    /// If the files are unusable, or the new certificate is expired or not yet valid. The current
+    /// certificate then remains in use.
     pub fn reload(&self, now_ms: u64) -> Result<bool, CertificateError> {
-        let loaded = LoadedCertificate::read(&self.certificate_path, &self.key_path)?;
-        if now_ms / 1000 < loaded.not_before {
+        let candidate = LoadedCertificate::read(&self.certificate_path, &self.key_path)?;
+        if now_ms / 1000 < candidate.not_before {
             return Err(CertificateError::NotValidYet);
         }
-        if now_ms / 1000 > loaded.not_after {
+        if now_ms / 1000 > candidate.not_after {
             return Err(CertificateError::Expired);
         }
+
         let mut current = self.current.lock();
-        let is_new = current.key.cert != loaded.key.cert;
-        *current = loaded;
+        let is_new = current.key.cert != candidate.key.cert;
+        *current = candidate;
         Ok(is_new)
     }
 
-    /// Returns the end of the certificate in use, in seconds since 1970.
+    /// Returns when the current certificate expires, in Unix seconds.
     pub fn expires(&self) -> u64 {
         self.current.lock().not_after
     }
 
-    /// Returns the certificate in use, if it has this name or address.
+    /// Returns the current certificate if it covers this host name or address.
     pub(super) fn for_name(&self, name: &str) -> Option<Arc<CertifiedKey>> {
         let key = Arc::clone(&self.current.lock().key);
         let certificate = EndEntityCert::try_from(key.cert.first()?).ok()?;
@@ -108,7 +112,7 @@ impl OwnCertificate {
     }
 }
 
-/// The content of both files. The dates are in seconds since 1970.
+/// A parsed certificate chain and its key. Times are in Unix seconds.
 struct LoadedCertificate {
     key: Arc<CertifiedKey>,
     not_before: u64,
@@ -123,31 +127,34 @@ impl LoadedCertificate {
         if chain.is_empty() {
             return Err(CertificateError::NoCertificate);
         }
+
         let key = PrivateKeyDer::from_pem_slice(&read_file("TLS_KEY", key_path)?);
         let key = key.map_err(|_| CertificateError::NoKey)?;
         let key = node_provider().key_provider.load_private_key(key).map_err(damaged)?;
-        // The certificate of the key must be the first. The order of the others does not matter
-        // (RFC 8446, section 4.4.2).
-        let own = position_of(&key, &chain)?;
-        chain[..=own].reverse();
+
+        // The leaf certificate must come first. The order of the others does not matter (RFC 8446,
+        // section 4.4.2).
+        let leaf_index = find_leaf(&key, &chain)?;
+        chain[..=leaf_index].reverse();
+
         let first = EndEntityCert::try_from(&chain[0]).map_err(damaged)?;
         if !has_names(&first) {
             return Err(CertificateError::NoNames);
         }
-        let (not_before, not_after) = dates(&first)?;
+        let (not_before, not_after) = validity_period(&first)?;
         Ok(Self { key: Arc::new(CertifiedKey::new(chain, key)), not_before, not_after })
     }
 }
 
-/// Returns the position of the certificate that belongs to a key.
-fn position_of(
+/// Returns the index of the certificate that matches `key`.
+fn find_leaf(
     key: &Arc<dyn SigningKey>,
     chain: &[CertificateDer<'static>],
 ) -> Result<usize, CertificateError> {
-    let mut failure = CertificateError::OtherKey;
-    for (at, certificate) in chain.iter().enumerate() {
+    let mut failure = CertificateError::KeyMismatch;
+    for (index, certificate) in chain.iter().enumerate() {
         match CertifiedKey::new(vec![certificate.clone()], Arc::clone(key)).keys_match() {
-            Ok(()) => return Ok(at),
+            Ok(()) => return Ok(index),
             Err(rustls::Error::InconsistentKeys(_)) => {}
             Err(error) => failure = damaged(error),
         }
@@ -162,31 +169,32 @@ fn damaged(error: impl fmt::Display) -> CertificateError {
 fn read_file(setting: &'static str, path: &Path) -> Result<Vec<u8>, CertificateError> {
     let read = || {
         let mut content = Vec::new();
-        if File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut content)? as u64
-            > FILE_BYTES_MAX
-        {
-            return Err(io::Error::other(format!("it has more than {FILE_BYTES_MAX} bytes")));
+        File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut content)?;
+        if content.len() as u64 > FILE_BYTES_MAX {
+            return Err(io::Error::other(format!("the file exceeds {FILE_BYTES_MAX} bytes")));
         }
         Ok(pem_text(content))
     };
     read().map_err(|error| CertificateError::Unreadable { setting, path: path.to_owned(), error })
 }
 
-/// Whether a certificate has a name or an address. Only an error of `webpki` lists both kinds.
+/// Whether a certificate covers any DNS name or IP address. `webpki` only lists both kinds in its
+/// name mismatch error, so we provoke one.
 fn has_names(certificate: &EndEntityCert<'_>) -> bool {
     let address = ServerName::from(std::net::Ipv4Addr::UNSPECIFIED);
     let error = certificate.verify_is_valid_for_subject_name(&address);
     !matches!(error, Err(webpki::Error::CertNotValidForName(names)) if names.presented.is_empty())
 }
 
-/// Returns the first and the last second of a certificate. `webpki` has no accessor for them. But
-/// it checks them before it looks for an issuer, and its errors contain them.
-fn dates(certificate: &EndEntityCert<'_>) -> Result<(u64, u64), CertificateError> {
+/// Returns a certificate's `notBefore` and `notAfter` times. `webpki` has no accessor for them, but
+/// it checks them before it looks for an issuer, and includes them in its errors.
+fn validity_period(certificate: &EndEntityCert<'_>) -> Result<(u64, u64), CertificateError> {
     let error_at = |seconds| {
         let time = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
         let usage = webpki::KeyUsage::server_auth();
         certificate.verify_for_usage(&[], &[], &[], time, usage, None, None).err()
     };
+
     let not_before = match error_at(0) {
         Some(webpki::Error::CertNotValidYet { not_before, .. }) => not_before.as_secs(),
         _ => 0,
@@ -209,7 +217,7 @@ mod tests {
     const NOW_MS: u64 = 1_800_000_000_000;
     const START_OF_2028: u64 = 1_830_297_600;
 
-    /// Returns a certificate from the start of one year to that of another, and its key.
+    /// Returns a certificate that is valid between January 1 of the given years, and its key.
     fn pair(name: &str, from: i32, to: i32) -> (String, String) {
         let mut parameters =
             CertificateParams::new(name.split_whitespace().map(str::to_owned).collect::<Vec<_>>())
@@ -221,24 +229,28 @@ mod tests {
     }
 
     #[test]
-    fn only_files_that_fit_replace_the_certificate() {
+    fn only_valid_files_replace_the_certificate() {
         let dir = tempfile::tempdir().unwrap();
-        let (certificate_path, key_path) = (dir.path().join("cert"), dir.path().join("key"));
+        let certificate_path = dir.path().join("cert");
+        let key_path = dir.path().join("key");
         let write = |(certificate, key): &(String, String)| {
             fs::write(&certificate_path, certificate).unwrap();
             fs::write(&key_path, key).unwrap();
         };
-        let (old, new) = (pair("old.example", 2026, 2028), pair("new.example", 2027, 2029));
+        let old = pair("old.example", 2026, 2028);
+        let new = pair("new.example", 2027, 2029);
+
         write(&old);
         let own = OwnCertificate::load(&certificate_path, &key_path).unwrap();
         assert!(!own.reload(NOW_MS).unwrap());
+
         for (files, reason) in [
             ((new.0.clone(), old.1.clone()), "does not belong"),
             ((new.0[..new.0.len() / 2].to_owned(), new.1.clone()), "no complete certificate"),
             ((String::new(), new.1.clone()), "no complete certificate"),
             ((new.0.clone(), String::new()), "no private key"),
             ((new.0.replacen("MII", "AAA", 1), new.1.clone()), "damaged"),
-            (("x".repeat(2 << 20), new.1.clone()), "more than"),
+            (("x".repeat(2 << 20), new.1.clone()), "exceeds"),
             (pair("", 2027, 2029), "no subjectAltName"),
             (pair("new.example", 2020, 2021), "has expired"),
             (pair("new.example", 2030, 2031), "not valid yet"),
@@ -246,18 +258,23 @@ mod tests {
             write(&files);
             let error = own.reload(NOW_MS).unwrap_err().to_string();
             assert!(error.contains(reason), "{reason}: {error}");
-            assert!(own.for_name("old.example").is_some() && own.for_name("new.example").is_none());
+            assert!(own.for_name("old.example").is_some());
+            assert!(own.for_name("new.example").is_none());
             assert_eq!(own.expires(), START_OF_2028);
         }
+
         write(&new);
         assert!(own.reload(NOW_MS).unwrap());
-        assert!(own.for_name("old.example").is_none() && own.for_name("new.example").is_some());
+        assert!(own.for_name("old.example").is_none());
+        assert!(own.for_name("new.example").is_some());
     }
 
     #[test]
     fn chain_may_be_reversed_and_have_a_byte_order_mark() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let ((issuer, _), (own, key)) = (pair("", 2020, 2040), pair("own.example", 2026, 2028));
+        let (issuer, _) = pair("", 2020, 2040);
+        let (own, key) = pair("own.example", 2026, 2028);
+
         for chain in [format!("\u{feff}{own}{issuer}"), format!("{issuer}{own}")] {
             fs::write(file.path(), chain + &key).unwrap();
             let own = OwnCertificate::load(file.path(), file.path()).unwrap();

@@ -1,4 +1,4 @@
-//! HTTPS: the certificates that a node shows to its clients.
+//! The HTTPS certificates that a node presents to its clients.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,34 +18,34 @@ use tokio_rustls::TlsAcceptor;
 use super::ca::Validity;
 use super::{CaError, ClusterCa, OwnCertificate, TlsStream, node_provider};
 
-/// How old a certificate gets before the next connection gets a new one.
-const RENEW_AFTER: Duration = Duration::from_secs(24 * 3600);
+/// A certificate older than this is reissued when the next client connects.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// Maximum number of certificates in memory. There is one for each address of this machine that
 /// clients use.
 const CERTIFICATES_MAX: usize = 64;
-/// The name that every node of a cluster has. Commands with the file of the CA ask for it, and not
-/// for an address. They thus get a certificate of this CA, even from a node that has an own one.
+/// A host name that all nodes share. When the CLI has the CA file, it requests this name, so that
+/// it gets a certificate from the cluster CA even if the node has a `TLS_CERT`.
 pub const CLUSTER_NAME: &str = "cluster.localhost";
-/// The names by which every node is reached on its own machine.
+/// The names that clients on the same machine use.
 const LOCAL_NAMES: &[&str] = &["localhost", "127.0.0.1", "::1"];
-/// HTTP/2 and HTTP/1.1, as their names in TLS (RFC 7301).
-const PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1"];
+/// The ALPN identifiers for HTTP/2 and HTTP/1.1 (RFC 7301).
+const ALPN_PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1"];
 
-/// Issues the certificates for REST.
+/// Issues and caches HTTPS certificates.
 ///
-/// A certificate has the names of the node, and the address at which the client has arrived. So the
-/// node need not know the addresses of its machine.
+/// Each certificate covers the node's names and the local address that the client connected to, so
+/// the node does not need to know its machine's addresses in advance.
 pub struct RestTls {
     ca: ClusterCa,
     names: Vec<String>,
-    own: Option<Arc<OwnCertificate>>,
+    operator_cert: Option<Arc<OwnCertificate>>,
     clock: Arc<dyn Clock>,
-    issued: Mutex<BTreeMap<IpAddr, Issued>>,
+    cache: Mutex<BTreeMap<IpAddr, CachedAcceptor>>,
 }
 
 #[derive(Clone)]
-struct Issued {
-    at_ms: u64,
+struct CachedAcceptor {
+    issued_at_ms: u64,
     acceptor: TlsAcceptor,
 }
 
@@ -56,23 +56,26 @@ impl fmt::Debug for RestTls {
 }
 
 impl RestTls {
-    /// Takes the names and addresses by which clients call this node, besides the local ones.
+    /// `names` lists the host names and addresses that remote clients use for this node.
     pub fn new(
         ca: ClusterCa,
         names: &[String],
-        own: Option<Arc<OwnCertificate>>,
+        operator_cert: Option<Arc<OwnCertificate>>,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        let (names, unfit): (Vec<_>, Vec<_>) = names.iter().cloned().partition(|n| n.is_ascii());
-        for name in unfit {
+        let (names, non_ascii): (Vec<_>, Vec<_>) =
+            names.iter().cloned().partition(|n| n.is_ascii());
+        for name in non_ascii {
             tracing::warn!(
-                "the certificate of this node lacks the name {name}, which is not ASCII; if clients call it, add its Punycode form (xn--...) to HTTP_HOSTS"
+                "this node's certificate omits the name {name}, which is not ASCII; if clients \
+                 use that name, add its Punycode form (xn--...) to HTTP_HOSTS"
             );
         }
-        Self { ca, names, own, clock, issued: Mutex::default() }
+
+        Self { ca, names, operator_cert, clock, cache: Mutex::default() }
     }
 
-    /// Accepts a client.
+    /// Performs the TLS handshake with a client.
     ///
     /// # Errors
     /// The client does not trust the certificate, or the connection is broken.
@@ -84,18 +87,20 @@ impl RestTls {
 
     fn acceptor(&self, address: IpAddr) -> Result<TlsAcceptor, CaError> {
         let now_ms = self.clock.wall_ms();
-        let mut issued = self.issued.lock();
-        // A clock that was corrected also makes a new certificate necessary.
-        let is_fresh =
-            |known: &&Issued| u128::from(known.at_ms.abs_diff(now_ms)) < RENEW_AFTER.as_millis();
-        if let Some(known) = issued.get(&address).filter(is_fresh) {
-            return Ok(known.acceptor.clone());
+        let mut cache = self.cache.lock();
+
+        // Use the absolute difference, so that setting the clock back also triggers a renewal.
+        if let Some(entry) = cache.get(&address)
+            && u128::from(entry.issued_at_ms.abs_diff(now_ms)) < RENEWAL_INTERVAL.as_millis()
+        {
+            return Ok(entry.acceptor.clone());
         }
-        if issued.len() >= CERTIFICATES_MAX {
-            issued.clear();
+
+        if cache.len() >= CERTIFICATES_MAX {
+            cache.clear();
         }
         let acceptor = self.issue(address, now_ms)?;
-        issued.insert(address, Issued { at_ms: now_ms, acceptor: acceptor.clone() });
+        cache.insert(address, CachedAcceptor { issued_at_ms: now_ms, acceptor: acceptor.clone() });
         Ok(acceptor)
     }
 
@@ -107,38 +112,45 @@ impl RestTls {
         names.extend(LOCAL_NAMES.iter().chain([&CLUSTER_NAME]).map(|name| (*name).to_owned()));
         names.sort_unstable();
         names.dedup();
+
         let (certificate, key) = self.ca.issue(names, Validity::ForClients { now_ms })?;
-        let issued = CertifiedKey::from_der(vec![certificate], key, &node_provider());
-        let issued = Arc::new(issued.map_err(CaError::damaged)?);
-        let choice = CertificateChoice { issued, own: self.own.clone(), addresses };
+        let cluster_cert = CertifiedKey::from_der(vec![certificate], key, &node_provider());
+        let cluster_cert = Arc::new(cluster_cert.map_err(CaError::damaged)?);
+        let resolver = CertificateResolver {
+            cluster_cert,
+            operator_cert: self.operator_cert.clone(),
+            addresses,
+        };
+
         let mut config = ServerConfig::builder_with_provider(Arc::new(node_provider()))
             .with_protocol_versions(&[&TLS13])
             .map_err(CaError::damaged)?
             .with_no_client_auth()
-            .with_cert_resolver(Arc::new(choice));
-        config.alpn_protocols = PROTOCOLS.iter().map(|name| name.to_vec()).collect();
+            .with_cert_resolver(Arc::new(resolver));
+        config.alpn_protocols = ALPN_PROTOCOLS.iter().map(|name| name.to_vec()).collect();
         Ok(Arc::new(config).into())
     }
 }
 
-/// Gives a client the operator's certificate if that has the name which the client calls. All other
-/// clients get the certificate of the cluster's CA.
+/// Selects the operator's certificate if it covers the name that the client requested, and the one
+/// issued by the cluster CA otherwise.
 #[derive(Debug)]
-struct CertificateChoice {
-    issued: Arc<CertifiedKey>,
-    own: Option<Arc<OwnCertificate>>,
-    /// A client that calls an address sends no name (RFC 6066, section 3). It calls one of these.
+struct CertificateResolver {
+    cluster_cert: Arc<CertifiedKey>,
+    operator_cert: Option<Arc<OwnCertificate>>,
+    /// The addresses to try if the client connects by IP and thus sends no SNI (RFC 6066).
     addresses: Vec<String>,
 }
 
-impl ResolvesServerCert for CertificateChoice {
+impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let own = self.own.as_ref().and_then(|own| match hello.server_name() {
-            Some(CLUSTER_NAME) => None,
-            Some(name) => own.for_name(name),
-            None => self.addresses.iter().find_map(|address| own.for_name(address)),
-        });
-        Some(own.unwrap_or_else(|| Arc::clone(&self.issued)))
+        let operator_cert =
+            self.operator_cert.as_ref().and_then(|operator_cert| match hello.server_name() {
+                Some(CLUSTER_NAME) => None,
+                Some(name) => operator_cert.for_name(name),
+                None => self.addresses.iter().find_map(|address| operator_cert.for_name(address)),
+            });
+        Some(operator_cert.unwrap_or_else(|| Arc::clone(&self.cluster_cert)))
     }
 }
 
@@ -148,9 +160,9 @@ mod tests {
 
     use super::*;
 
-    struct SetClock(AtomicU64);
+    struct ManualClock(AtomicU64);
 
-    impl Clock for SetClock {
+    impl Clock for ManualClock {
         fn wall_ms(&self) -> u64 {
             self.0.load(Ordering::SeqCst)
         }
@@ -161,18 +173,20 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), ClusterCa::create().unwrap()).unwrap();
         let now = 1_800_000_000_000;
-        let clock = Arc::new(SetClock(AtomicU64::new(now)));
+        let clock = Arc::new(ManualClock(AtomicU64::new(now)));
         let ca = ClusterCa::load(file.path()).unwrap();
-        // A name that no certificate can have does not prevent the others.
+        // A name that is invalid in a certificate must not affect the other names.
         let names = ["a3.example.com", "bücher.example"].map(str::to_owned);
         let tls = RestTls::new(ca, &names, None, clock.clone());
         let at = |address: &str, ms| {
             clock.0.store(ms, Ordering::SeqCst);
             Arc::clone(tls.acceptor(address.parse().unwrap()).unwrap().config())
         };
+
         let first = at("10.0.0.1", now);
         assert!(Arc::ptr_eq(&first, &at("10.0.0.1", now + 3_600_000)));
         assert!(!Arc::ptr_eq(&first, &at("10.0.0.2", now)));
+
         let renewed = at("10.0.0.1", now + 25 * 3_600_000);
         assert!(!Arc::ptr_eq(&first, &renewed));
         assert!(!Arc::ptr_eq(&renewed, &at("10.0.0.1", now - 3_600_000)));

@@ -7,10 +7,10 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-/// The stream of `tokio_rustls`, with cheaper reads while no input has arrived.
+/// A `tokio_rustls` stream that is cheaper to poll when there is no input.
 ///
-/// hyper reads whenever it wakes, to notice a client that has gone. Most of these reads find
-/// nothing, and the socket shows that without rustls.
+/// hyper tries to read whenever it wakes up, in order to detect disconnected clients. Most of these
+/// reads find nothing, which we can tell from the socket without going through rustls.
 #[derive(Debug)]
 pub struct TlsStream {
     tls: Box<tokio_rustls::TlsStream<TcpStream>>,
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
     use crate::security::{CLUSTER_NAME, ClusterCa, MemberTls, RestTls};
 
-    /// The clock by which a client checks a certificate.
+    /// The real time, which clients use to validate certificates.
     struct ClientClock;
 
     impl Clock for ClientClock {
@@ -101,18 +101,18 @@ mod tests {
         ClusterCa::load(file.path()).unwrap()
     }
 
-    /// Returns the calling and the called end of a connection.
+    /// Returns the client and server ends of a TCP connection.
     async fn sockets() -> (TcpStream, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let calling = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        (calling, listener.accept().await.unwrap().0)
+        let outgoing = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        (outgoing, listener.accept().await.unwrap().0)
     }
 
     async fn members() -> (TlsStream, TlsStream) {
         let tls = MemberTls::new(&new_ca(), InstanceId(uuid::Uuid::nil()), false).unwrap();
-        let (calling, called) = sockets().await;
+        let (outgoing, incoming) = sockets().await;
         let (client, (server, _)) =
-            tokio::try_join!(tls.connect(calling, None), tls.accept(called)).unwrap();
+            tokio::try_join!(tls.connect(outgoing, None), tls.accept(incoming)).unwrap();
         (client, server)
     }
 
@@ -121,10 +121,12 @@ mod tests {
         let ca = new_ca();
         let client = TlsConnector::from(Arc::new(ca.client_config().unwrap()));
         let rest = RestTls::new(ca, &[], None, Arc::new(ClientClock));
-        let (calling, called) = sockets().await;
-        let connecting = client.connect(CLUSTER_NAME.try_into().unwrap(), calling);
-        let (_, of_rest) = tokio::try_join!(connecting, rest.accept(called)).unwrap();
-        for server in [of_rest, members().await.1] {
+
+        let (outgoing, incoming) = sockets().await;
+        let connecting = client.connect(CLUSTER_NAME.try_into().unwrap(), outgoing);
+        let (_, rest_server) = tokio::try_join!(connecting, rest.accept(incoming)).unwrap();
+
+        for server in [rest_server, members().await.1] {
             let state = server.tls.get_ref().1;
             assert_eq!(state.negotiated_key_exchange_group().unwrap().name(), NamedGroup::X25519);
             assert_eq!(state.handshake_kind(), Some(HandshakeKind::Full));
@@ -139,6 +141,7 @@ mod tests {
             client.write_all(b"ab").await.unwrap();
             // The second byte comes from rustls, while the socket has nothing.
             assert_eq!([server.read_u8().await.unwrap(), server.read_u8().await.unwrap()], *b"ab");
+
             assert!(server.read_u8().now_or_never().is_none());
             client.shutdown().await.unwrap();
             assert_eq!(server.read(&mut [0]).await.unwrap(), 0);

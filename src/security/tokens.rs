@@ -1,39 +1,39 @@
-//! The signatures of access tokens.
+//! Signs and verifies access tokens.
 //!
-//! A token is a JSON Web Token (RFC 7519) with HMAC-SHA256. The key comes from the CA of the
-//! cluster, so every node can check every token, and a new CA ends all tokens.
+//! A token is a JSON Web Token (RFC 7519) signed with HMAC-SHA256. The key is derived from the
+//! cluster CA, so any node can verify any token, and replacing the CA invalidates all of them.
 
 use a3_types::AccessToken;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::hmac;
 
-/// `{"alg":"HS256","typ":"JWT"}` in base64. Another header is refused, so a token cannot choose how
-/// it is checked.
+/// `{"alg":"HS256","typ":"JWT"}` in base64. Any other header is rejected, so that a token cannot
+/// choose its own verification algorithm.
 const HEADER: &str = "eyJhbGciOiJIUzI1NiIsInR5cCI6IkpXVCJ9";
-/// Separates these keys from everything else for which the CA's key is used.
-const PURPOSE: &[u8] = b"a3.store access tokens";
+/// Separates the token keys from all other uses of the CA's key.
+const DERIVATION_LABEL: &[u8] = b"a3.store access tokens";
 
 /// Signs and checks access tokens.
 #[derive(Clone, Debug)]
 pub struct TokenSigner {
-    /// One for each CA. The first one signs.
+    /// One key per CA. New tokens are signed with the first.
     keys: Vec<hmac::Key>,
 }
 
 impl TokenSigner {
-    /// Takes the private keys of the cluster's CAs.
+    /// Derives the signing keys from the CAs' private keys.
     pub(super) fn new<'a>(private_keys: impl Iterator<Item = &'a [u8]>) -> Self {
         let key = |private: &[u8]| {
-            let derived = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, private), PURPOSE);
+            let derived = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, private), DERIVATION_LABEL);
             hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref())
         };
         Self { keys: private_keys.map(key).collect() }
     }
 
-    /// Returns the text that the client sends.
+    /// Encodes and signs a token, returning the string that clients send.
     pub fn sign(&self, token: &AccessToken) -> String {
-        // Strings, numbers and lists under string keys: serializing them to memory cannot fail.
+        // Serialization cannot fail, because the claims are only strings, numbers and lists.
         let claims = serde_json::to_vec(token).unwrap_or_default();
         let mut text = format!("{HEADER}.{}", URL_SAFE_NO_PAD.encode(claims));
         if let Some(key) = self.keys.first() {
@@ -43,35 +43,37 @@ impl TokenSigner {
         text
     }
 
-    /// Returns the token in a text. `None` if no CA of this cluster has signed it.
+    /// Verifies and decodes a token. Returns `None` unless one of the cluster's CAs signed it.
     pub fn verify(&self, text: &str) -> Option<AccessToken> {
-        self.key_of(text)?;
-        decoded(text.rsplit_once('.')?.0.strip_prefix(HEADER)?.strip_prefix('.')?)
+        self.find_signing_key(text)?;
+
+        let (payload, _signature) = text.rsplit_once('.')?;
+        decode_claims(payload.strip_prefix(HEADER)?.strip_prefix('.')?)
     }
 
-    /// Returns a signer with only the CA that has signed this text.
+    /// Returns a signer that uses only the CA that signed this token.
     pub fn signer_of(&self, text: &str) -> Option<Self> {
-        Some(Self { keys: vec![self.key_of(text)?.clone()] })
+        Some(Self { keys: vec![self.find_signing_key(text)?.clone()] })
     }
 
-    fn key_of(&self, text: &str) -> Option<&hmac::Key> {
-        let (signed, signature) = text.rsplit_once('.')?;
+    fn find_signing_key(&self, text: &str) -> Option<&hmac::Key> {
+        let (payload, signature) = text.rsplit_once('.')?;
         let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
-        self.keys.iter().find(|key| hmac::verify(key, signed.as_bytes(), &signature).is_ok())
+        self.keys.iter().find(|key| hmac::verify(key, payload.as_bytes(), &signature).is_ok())
     }
 
-    /// Returns what a text claims to be, without a check of its signature.
+    /// Decodes a token's claims without verifying its signature.
     pub fn claims_of(text: &str) -> Option<AccessToken> {
-        decoded(text.strip_prefix(HEADER)?.split('.').nth(1)?)
+        decode_claims(text.strip_prefix(HEADER)?.split('.').nth(1)?)
     }
 
-    /// Returns where the first token in a text begins.
+    /// Returns the byte offset of the first token in `text`.
     pub fn find_in(text: &str) -> Option<usize> {
         text.find(HEADER)
     }
 }
 
-fn decoded(claims: &str) -> Option<AccessToken> {
+fn decode_claims(claims: &str) -> Option<AccessToken> {
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(claims).ok()?).ok()
 }
 
@@ -95,19 +97,23 @@ mod tests {
 
     #[test]
     fn only_unchanged_tokens_of_known_cas_are_accepted() {
-        let (ours, theirs): (&[u8], &[u8]) = (b"our key", b"their key");
+        let ours: &[u8] = b"our key";
+        let theirs: &[u8] = b"their key";
         let signer = TokenSigner::new([ours].into_iter());
         let other = TokenSigner::new([theirs].into_iter());
+
         let text = signer.sign(&token());
         assert_eq!(signer.verify(&text), Some(token()));
         assert_eq!(other.verify(&text), None);
         assert_eq!(TokenSigner::new([theirs, ours].into_iter()).verify(&text), Some(token()));
+
         for at in 0..text.len() {
             let mut changed = text.clone().into_bytes();
             changed[at] = if changed[at] == b'A' { b'B' } else { b'A' };
             let changed = String::from_utf8(changed).unwrap();
             assert!(signer.verify(&changed).is_none(), "{at}: {changed}");
         }
+
         for bad in ["", ".", "..", HEADER, &text[..text.len() - 1], &format!("{text}.")] {
             assert_eq!(signer.verify(bad), None, "{bad}");
         }

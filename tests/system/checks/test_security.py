@@ -137,7 +137,7 @@ def own_certificate(secured: Secured) -> None:
     foreign = file.with_suffix(".ca")
     foreign.write_bytes(file.read_bytes() + pathlib.Path(node.settings["TLS_KEY"]).read_bytes())
     refused = subprocess.run([program(), "ca", "cert", foreign], check=False, capture_output=True)
-    check(b"`a3 ca new` did not create it" in refused.stderr, "a CA from openssl is refused with the cause")
+    check(b"was not created by `a3 ca new`" in refused.stderr, "a CA from openssl is refused with the cause")
     check(is_trusted(), "a client that calls the name in TLS_CERT gets that certificate")
     file.write_bytes(trusted.read_bytes()[:500])
     wait_until("the node reports the file", lambda: "no complete certificate" in pathlib.Path(node.log).read_text(), 60, every=0.5)
