@@ -369,7 +369,7 @@ struct SnapshotBody {
 }
 
 impl MemberBody {
-    /// Adds the facts that the member reports about itself.
+    /// Fills in the fields that the member reports about itself.
     #[must_use]
     pub fn with_info(self, info: &NodeInfo) -> Self {
         let hints_kept = |(node, count, bytes): &(NodeNum, u64, u64)| HintsKeptBody {
@@ -377,6 +377,7 @@ impl MemberBody {
             count: *count,
             bytes: *bytes,
         };
+
         Self {
             state: Some(info.state.into()),
             program: Some(info.program.clone()),

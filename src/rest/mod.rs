@@ -1,8 +1,8 @@
 //! The JSON documents of the REST API, as plain data. `http` fills them from the node's views, and
 //! `cli` reads them.
 
-/// Defines documents with public fields. Missing fields are empty when a document is read, and
-/// unknown ones are ignored. Thus one version of `a3` can query a node of another version.
+/// Defines documents with public fields. Deserialization fills in defaults for missing fields and
+/// ignores unknown ones, so that the CLI can talk to nodes that run a different version.
 ///
 /// `#[serde(default)]` on the document itself would also make its fields optional in the OpenAPI
 /// description, although nodes always send them.
@@ -67,7 +67,7 @@ impl fmt::Display for NodeName {
     }
 }
 
-/// Lists of names can thus be joined.
+/// Allows calling `join` on a slice of names.
 impl Borrow<str> for NodeName {
     fn borrow(&self) -> &str {
         &self.0
@@ -78,7 +78,7 @@ pub fn names<'a>(nodes: impl IntoIterator<Item = &'a NodeNum>) -> Vec<NodeName> 
     nodes.into_iter().copied().map(NodeName::from).collect()
 }
 
-/// Returns a key or a prefix for JSON: as text, and also in base64 if it is not UTF-8.
+/// Encodes a key or prefix for JSON: as lossy text, plus base64 if it is not valid UTF-8.
 pub fn key_texts(key: &[u8]) -> (Cow<'_, str>, Option<String>) {
     let text = String::from_utf8_lossy(key);
     let exact = matches!(text, Cow::Owned(_)).then(|| BASE64_STANDARD.encode(key));

@@ -1,9 +1,9 @@
-//! Requests without success, the readiness of a node, and the result of an import.
+//! Documents for error responses, readiness checks and import results.
 
 use super::NodeName;
 use super::states::WriteOutcome;
 
-/// The header with the effect of `/readyz?majority`. Nodes that lack this check ignore it.
+/// The header that is equivalent to `/readyz?majority`. Nodes that predate the check ignore it.
 pub const A3_MAJORITY: &str = "a3-majority";
 
 documents! {
@@ -194,16 +194,16 @@ struct LineProblem {
 }
 
 impl FailedReplica {
-    /// Nodes up to 0.4.0 say this only in the reason.
+    /// Whether the replica was never contacted. Nodes up to 0.4.0 only report that in `reason`.
     pub fn was_skipped(&self) -> bool {
         self.skipped.unwrap_or_else(|| self.reason.starts_with("not asked"))
     }
 }
 
 impl SomeKeys {
-    const NAMED_MAX: usize = 100;
+    const SAMPLE_SIZE_MAX: usize = 100;
 
-    /// Returns the first keys for people.
+    /// Formats the first few keys for display.
     pub fn names(&self) -> String {
         let names: Vec<_> =
             self.keys.iter().take(20).map(|key| key.escape_debug().to_string()).collect();
@@ -220,6 +220,6 @@ impl SomeKeys {
     pub fn append(&mut self, other: Self) {
         self.count += other.count;
         self.keys.extend(other.keys);
-        self.keys.truncate(Self::NAMED_MAX);
+        self.keys.truncate(Self::SAMPLE_SIZE_MAX);
     }
 }

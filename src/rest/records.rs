@@ -1,7 +1,6 @@
-//! Keys with their values: single ones, listings, exports, watches and batches.
+//! Documents for keys and values: single records, listings, exports, watches and batches.
 //!
-//! A listing, an export and a watch describe a record by different fields, so each has its own
-//! document.
+//! Listings, exports and watches expose different fields of a record, so each has its own document.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -19,7 +18,7 @@ use super::{NodeName, key_texts};
 /// The content type of a JSON merge patch (RFC 7396).
 pub const MERGE_PATCH: &str = "application/merge-patch+json";
 
-/// JSON that is passed on as text, so that its numbers stay exact.
+/// JSON that is passed through verbatim, so that numbers keep their precision.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct JsonText(pub Box<RawValue>);
@@ -161,6 +160,7 @@ impl<'a> RecordBody<'a> {
         let Content::Value { bytes, content_type, .. } = &record.content else { return None };
         let text = a3_types::text::json_text(bytes);
         let (key, key_base64) = key_texts(key.as_bytes());
+
         Some(Self {
             key,
             key_base64,
@@ -404,7 +404,7 @@ pub struct ResultBody<'a> {
 }
 
 impl ExportEndBody {
-    /// Whether the export has every write that a majority of home replicas has acknowledged.
+    /// Whether the export includes every write that a majority of home replicas acknowledged.
     pub fn is_covered(&self) -> bool {
         self.covered.unwrap_or(self.strict)
     }

@@ -1,4 +1,4 @@
-//! The differences between copies, and the operations that repair them.
+//! Documents for comparing replicas and tracking repairs.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

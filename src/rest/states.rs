@@ -1,5 +1,5 @@
-//! The states in documents. Each is a text in JSON and in the OpenAPI description, so that a later
-//! release may add one.
+//! The status enums used in documents. JSON and OpenAPI represent them as open-ended strings, so
+//! that a later release can add values.
 
 use std::fmt;
 
@@ -11,7 +11,7 @@ macro_rules! states {
         #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
         pub enum $name {
             $(#[serde(rename = $text)] $state,)*
-            /// A state of another release.
+            /// A value that this release does not know.
             #[serde(untagged)]
             Other(String),
         }
@@ -53,16 +53,16 @@ states! {
     HealthStatus { Healthy = "healthy", Degraded = "degraded", Unavailable = "unavailable" }
     /// The state of a member according to gossip.
     GossipState { Alive = "alive", Suspect = "suspect", Down = "down" }
-    /// The state of a node according to itself.
+    /// The state that a node reports for itself.
     OwnState {
         Starting = "starting", Serving = "serving", Draining = "draining", Failed = "failed"
     }
     OperationStatus { Running = "running", Done = "done", Failed = "failed", Aborted = "aborted" }
-    /// Whether copies are equal.
+    /// Whether the replicas agree.
     CopyStatus { Equal = "equal", Differs = "differs", Unknown = "unknown" }
     /// Whether a failed write took effect.
     WriteOutcome { Applied = "applied", NotApplied = "not_applied", Unknown = "unknown" }
-    /// The state of a member according to a recovery.
+    /// The state in which a recovery found a member.
     FoundState { Whole = "whole", Rebuilding = "rebuilding", Lost = "lost", Unclear = "unclear" }
 }
 

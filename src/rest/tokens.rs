@@ -2,7 +2,7 @@
 
 use super::NodeName;
 
-/// The most tokens that one request restores.
+/// The maximum number of tokens that one request can restore.
 pub const RESTORED_MAX: usize = 100;
 
 documents! {

@@ -1,4 +1,4 @@
-//! Topology changes: planned, in progress, and after the loss of a majority.
+//! Documents for planning and tracking topology changes, and for recovering from a lost majority.
 
 use super::NodeName;
 use super::problem::FailedReplica;

@@ -1,4 +1,4 @@
-//! The steps of requests that asked for a trace.
+//! Documents that describe a traced request step by step.
 
 use super::NodeName;
 

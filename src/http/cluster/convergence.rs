@@ -1,4 +1,4 @@
-//! Shows whether copies are in sync, and starts a repair.
+//! Endpoints that compare replicas and start repairs.
 
 use std::sync::Arc;
 
@@ -33,8 +33,12 @@ pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
 
 parameters! {
     ConvergenceParameters {
-        keys: bool = FLAG, "Also returns the keys that differ, up to 100,000 per pair. The more keys differ, the longer the request takes. `?keys` is short for `?keys=true`.";
-        deep: bool = FLAG, "Also reads and compares every record on disk, and returns the keys that differ. This is slower, but detects corruption that the in-memory hashes cannot reveal.";
+        keys: bool = FLAG,
+            "Also returns the keys that differ, up to 100,000 per pair. The more keys differ, the \
+             longer the request takes. `?keys` is short for `?keys=true`.";
+        deep: bool = FLAG,
+            "Also reads and compares every record on disk, and returns the keys that differ. This \
+             is slower, but detects corruption that the in-memory hashes cannot reveal.";
     }
 }
 
@@ -46,12 +50,22 @@ parameters! {
 ///
 /// By default, only hashes are compared, so writes in progress can cause a `differs` status. With
 /// `keys` or `deep`, writes from the last five seconds are ignored.
-#[utoipa::path(get, path = "/cluster/convergence", operation_id = "getConvergence", tag = "cluster",
+#[utoipa::path(
+    get,
+    path = "/cluster/convergence",
+    operation_id = "getConvergence",
+    tag = "cluster",
     params(ConvergenceParameters),
-    responses((status = 200, description = "The result of the comparison, whether or not copies differ.", body = ConvergenceBody)))]
+    responses((
+        status = 200,
+        description = "The result of the comparison, whether or not copies differ.",
+        body = ConvergenceBody
+    )),
+)]
 async fn convergence(State(api): Api, uri: Uri) -> Result<Json<ConvergenceBody>, Problem> {
     let (params, query) = ConvergenceParameters::read(uri.query());
     query.finish()?;
+
     let depth = match (params.keys, params.deep) {
         (_, Some(true)) => CompareDepth::Deep,
         (Some(true), _) => CompareDepth::Keys,
@@ -66,26 +80,40 @@ async fn convergence(State(api): Api, uri: Uri) -> Result<Json<ConvergenceBody>,
 /// Runs anti-entropy immediately: the node compares all slots that it shares with its peers, and
 /// stale records are updated on both sides. The request returns without waiting for the repair. Use
 /// the path in `Location` to track its progress.
-#[utoipa::path(post, path = "/repair", operation_id = "repair", tag = "cluster",
-    request_body(content = RepairBody, description = "The options of the repair. Without a body, everything is repaired."),
-    responses((status = 202, description = "The repair has started.", body = OperationBody,
-        headers(("Location" = String, description = "The path of the operation.")))))]
+#[utoipa::path(
+    post,
+    path = "/repair",
+    operation_id = "repair",
+    tag = "cluster",
+    request_body(
+        content = RepairBody,
+        description = "The options of the repair. Without a body, everything is repaired."
+    ),
+    responses((
+        status = 202,
+        description = "The repair has started.",
+        body = OperationBody,
+        headers(("Location" = String, description = "The path of the operation."))
+    )),
+)]
 async fn repair(
     State(api): Api,
     _: NoParameters,
     body: Body,
 ) -> Result<(StatusCode, [(HeaderName, String); 1], Json<OperationBody>), Problem> {
-    let options = repair_request(&api.bodies.read(body).await?.bytes)?;
-    let operation = api.node.repair(options).map_err(not_started)?;
+    let options = parse_repair_request(&api.bodies.read(body).await?.bytes)?;
+    let operation = api.node.repair(options).map_err(refusal_problem)?;
+
     let location = format!("/operations/{}", operation.id);
     Ok((StatusCode::ACCEPTED, [(LOCATION, location)], Json(operation.into())))
 }
 
-/// Parses a request body. The response lists every error in it.
-fn repair_request(body: &[u8]) -> Result<RepairRequest, Problem> {
+/// Parses a repair request, reporting every invalid field.
+fn parse_repair_request(body: &[u8]) -> Result<RepairRequest, Problem> {
     if body.trim_ascii().is_empty() {
         return Ok(RepairRequest::default());
     }
+
     let mut fields = JsonFields::of_body(body)?;
     let expected = "a list of numbers from 0 to 15; an empty list means all chunks";
     let chunks = fields.take("chunks", Some(Vec::new()), expected, |value| chunks(&value));
@@ -93,19 +121,20 @@ fn repair_request(body: &[u8]) -> Result<RepairRequest, Problem> {
     fields.finish(dry_run.zip(chunks).map(|(dry_run, chunks)| RepairRequest { dry_run, chunks }))
 }
 
-/// Returns the chunks in order and without duplicates.
+/// Parses a list of chunk numbers, and sorts and deduplicates it.
 fn chunks(value: &Value) -> Option<Vec<u8>> {
     // In JSON, `1.0` is the integer 1.
     let chunk = |value: &Value| {
         (0..Span::PARTS as u8).find(|chunk| value.as_f64() == Some(f64::from(*chunk)))
     };
+
     let mut chunks = value.as_array()?.iter().map(chunk).collect::<Option<Vec<u8>>>()?;
     chunks.sort_unstable();
     chunks.dedup();
     Some(chunks)
 }
 
-fn not_started(reason: RepairRefused) -> Problem {
+fn refusal_problem(reason: RepairRefused) -> Problem {
     let code = match reason {
         RepairRefused::NoCluster => Code::NotReady,
         RepairRefused::TooMany => Code::Overloaded,
@@ -119,7 +148,7 @@ fn key_body(key: &Key) -> KeyBody {
 }
 
 impl ConvergenceBody {
-    /// Converts a view. It has keys only if `depth` asks for them.
+    /// Builds the response. Differing keys are included only if `depth` compares keys.
     fn of(view: ConvergenceView, depth: CompareDepth) -> Self {
         let pairs: Vec<PairBody> = view
             .pairs
@@ -130,8 +159,11 @@ impl ConvergenceBody {
             .scrubs
             .into_iter()
             .map(|(node, ended_ms)| ScrubBody { node: node.into(), ended_ms });
+
+        // Moving slots are not compared, so we cannot claim that they are in sync.
         let moving = (view.moving > 0).then_some(CopyStatus::Unknown);
-        let status = overall(pairs.iter().map(|pair| pair.status.clone()).chain(moving));
+        let status = overall_status(pairs.iter().map(|pair| pair.status.clone()).chain(moving));
+
         Self {
             node: view.asked.into(),
             status,
@@ -156,12 +188,14 @@ impl PairBody {
                 };
             }
         };
+
         let with_keys = depth > CompareDepth::Chunks;
-        let by_keys = (with_keys && pair.differing > 0).then_some(CopyStatus::Differs);
-        let by_chunks = pair.chunks.iter().map(|chunk| agreement(chunk.agreement));
+        let key_status = (with_keys && pair.differing > 0).then_some(CopyStatus::Differs);
+        let chunk_statuses = pair.chunks.iter().map(|chunk| agreement(chunk.agreement));
+
         Self {
             nodes,
-            status: overall(by_chunks.chain(by_keys)),
+            status: overall_status(chunk_statuses.chain(key_status)),
             reason: None,
             differing: with_keys.then_some(pair.differing),
             keys: with_keys.then(|| pair.keys.iter().map(key_body).collect()),
@@ -189,11 +223,16 @@ fn agreement(agreement: Agreement) -> CopyStatus {
     }
 }
 
-/// Returns the status of several parts together: `differs` if any part differs, otherwise `unknown`
-/// if any is unknown.
-fn overall(parts: impl Iterator<Item = CopyStatus> + Clone) -> CopyStatus {
-    let has = |expected: &CopyStatus| parts.clone().any(|status| status == *expected);
-    [CopyStatus::Differs, CopyStatus::Unknown].into_iter().find(has).unwrap_or(CopyStatus::Equal)
+/// Combines several statuses into the worst of them.
+fn overall_status(parts: impl Iterator<Item = CopyStatus> + Clone) -> CopyStatus {
+    let contains = |expected: CopyStatus| parts.clone().any(|status| status == expected);
+    if contains(CopyStatus::Differs) {
+        CopyStatus::Differs
+    } else if contains(CopyStatus::Unknown) {
+        CopyStatus::Unknown
+    } else {
+        CopyStatus::Equal
+    }
 }
 
 #[cfg(test)]
@@ -232,16 +271,18 @@ mod tests {
             {"chunk": 1, "status": "differs", "since_ms": 7, "equal_up_to_ms": 9},
         ]);
         let pair = json!({"nodes": ["n1", "n2"], "status": "differs", "chunks": chunks});
+
         assert_eq!(
             body(vec![Ok(convergence(&[Equal, Differs], &[]))], CompareDepth::Chunks),
             json!({"node": "n3", "status": "differs", "moving_slots": 0, "pairs": [pair],
                 "scrubs": [{"node": "n1", "ended_ms": 5}, {"node": "n2", "ended_ms": null}]})
         );
-        let named =
+
+        let with_keys =
             body(vec![Ok(convergence(&[Equal, Differs], &[b"k", b"\xff"]))], CompareDepth::Keys);
-        assert_eq!(named["pairs"][0]["differing"], 2);
+        assert_eq!(with_keys["pairs"][0]["differing"], 2);
         assert_eq!(
-            named["pairs"][0]["keys"],
+            with_keys["pairs"][0]["keys"],
             json!([{"key": "k"}, {"key": "\u{fffd}", "key_base64": "/w=="}])
         );
     }
@@ -252,6 +293,7 @@ mod tests {
         let status = |pairs: Vec<Result<PairConvergence, String>>| {
             body(pairs, CompareDepth::Deep)["status"].clone()
         };
+
         assert_eq!(status(vec![]), "equal", "a single node");
         assert_eq!(
             status(vec![Ok(convergence(&[Equal, Equal], &[])), Ok(convergence(&[], &[]))]),
@@ -268,10 +310,12 @@ mod tests {
             "differs",
             "the hashes missed this difference"
         );
+
         let pairs = vec![(NodeNum(1), NodeNum(2), Ok(convergence(&[Equal], &[])))];
         let view = ConvergenceView { asked: NodeNum(3), pairs, moving: 7, scrubs: vec![] };
         let moving = serde_json::to_value(ConvergenceBody::of(view, CompareDepth::Deep)).unwrap();
         assert_eq!((&moving["status"], &moving["moving_slots"]), (&json!("unknown"), &json!(7)));
+
         let silent = body(vec![Err("both are down".into())], CompareDepth::Keys);
         assert_eq!(
             silent["pairs"][0],
@@ -281,7 +325,7 @@ mod tests {
 
     #[test]
     fn repair_covers_everything_when_body_names_no_chunks() {
-        let of = |body: &str| repair_request(body.as_bytes()).map(|w| (w.dry_run, w.chunks));
+        let of = |body: &str| parse_repair_request(body.as_bytes()).map(|w| (w.dry_run, w.chunks));
         for everything in ["", " \r\n", "{}", r#"{"dry_run":false,"chunks":[]}"#] {
             assert_eq!(of(everything), Ok((false, vec![])), "{everything:?}");
         }
@@ -292,22 +336,25 @@ mod tests {
     fn all_invalid_members_of_body_are_listed() {
         for no_object in ["[]", "1", "{", "null", "\u{fffd}"] {
             assert_eq!(
-                repair_request(no_object.as_bytes()).unwrap_err().code(),
+                parse_repair_request(no_object.as_bytes()).unwrap_err().code(),
                 Code::BadRequest,
                 "{no_object}"
             );
         }
-        let problem = repair_request(br#"{"chunks":[16],"dry_run":1,"slots":[1]}"#).unwrap_err();
+
+        let problem =
+            parse_repair_request(br#"{"chunks":[16],"dry_run":1,"slots":[1]}"#).unwrap_err();
         let body: Value = serde_json::from_slice(&problem.body("r")).unwrap();
-        let listed: Vec<_> =
+        let field_names: Vec<_> =
             body["parameters"].as_array().unwrap().iter().map(|p| p["name"].clone()).collect();
         assert_eq!(
-            (&body["code"], listed),
+            (&body["code"], field_names),
             (&"bad-body".into(), vec!["chunks".into(), "dry_run".into(), "slots".into()])
         );
+
         for chunks in ["3", "[-1]", "[1.5]", "[\"1\"]", "[256]", "null"] {
             assert!(
-                repair_request(format!(r#"{{"chunks":{chunks}}}"#).as_bytes()).is_err(),
+                parse_repair_request(format!(r#"{{"chunks":{chunks}}}"#).as_bytes()).is_err(),
                 "{chunks}"
             );
         }

@@ -1,4 +1,4 @@
-//! Converts views of the cluster to documents.
+//! Converts the node's views of the cluster into REST documents.
 
 use a3_node::report::{
     ClusterHealth, ClusterView, HealthView, HintsView, MemberView, PlacementView, RingView,
@@ -50,6 +50,7 @@ impl From<MemberView> for MemberBody {
             weight: view.weight,
             ..Self::default()
         };
+
         match &view.info {
             Some(info) => member.with_info(info),
             None => member,
@@ -64,27 +65,21 @@ impl From<HealthView> for HealthBody {
             ClusterHealth::Degraded => HealthStatus::Degraded,
             ClusterHealth::Unavailable => HealthStatus::Unavailable,
         };
+
+        // The command to run if the members that are down have lost their disks.
         let if_lost = match view.members_down.len() {
             0 => None,
             _ if view.needs_recovery => Some("recover"),
             1 if view.can_shrink => Some("leave"),
             _ => Some("replace"),
         };
-        let degradation = |&(node, degradation): &(NodeNum, Degradation)| SicknessBody {
-            node: node.into(),
-            cause: degradation.as_str().to_owned(),
-            text: match degradation {
-                Degradation::Slow => format!(
-                    "{}: a round trip takes {} ms",
-                    degradation.describe(node),
-                    view.picture.slowness_ms(node)
-                ),
-                _ => degradation.describe(node),
-            },
-            advice: degradation.advice(node),
-        };
+
+        let degradations = view.picture.degraded();
         Self {
-            sick: view.picture.degraded().iter().map(degradation).collect(),
+            sick: degradations
+                .iter()
+                .map(|&(node, degradation)| degradation_body(&view, node, degradation))
+                .collect(),
             slots_without_writes: view.slots_without_writes,
             slots_uncovered: view.slots_uncovered,
             if_lost: if_lost.map(str::to_owned),
@@ -101,6 +96,23 @@ impl From<HealthView> for HealthBody {
     }
 }
 
+fn degradation_body(view: &HealthView, node: NodeNum, degradation: Degradation) -> SicknessBody {
+    let description = degradation.describe(node);
+    let text = match degradation {
+        Degradation::Slow => {
+            format!("{description}: a round trip takes {} ms", view.picture.slowness_ms(node))
+        }
+        _ => description,
+    };
+
+    SicknessBody {
+        node: node.into(),
+        cause: degradation.as_str().to_owned(),
+        text,
+        advice: degradation.advice(node),
+    }
+}
+
 impl From<MemberShare> for ShareBody {
     fn from(share: MemberShare) -> Self {
         Self {
@@ -114,7 +126,7 @@ impl From<MemberShare> for ShareBody {
     }
 }
 
-fn moving(topology: &Topology) -> Option<MovingBody> {
+fn current_change(topology: &Topology) -> Option<MovingBody> {
     let moving = topology.moving.as_ref()?;
     Some(MovingBody {
         since: moving.since.0,
@@ -127,12 +139,14 @@ fn moving(topology: &Topology) -> Option<MovingBody> {
 
 impl From<RingView> for RingBody {
     fn from(view: RingView) -> Self {
-        let (spread, topology) = (view.spread(), view.topology);
+        let spread = view.spread();
+        let topology = view.topology;
         let slot = |slot: Slot| SlotBody {
             slot: slot.to_string(),
             replicas: names(topology.home_replicas(slot)),
             before: topology.previous_replicas(slot).map(names),
         };
+
         Self {
             cluster_id: topology.cluster_id.to_string(),
             epoch: topology.epoch.0,
@@ -142,7 +156,7 @@ impl From<RingView> for RingBody {
             even: spread.even,
             slots_in_fewer_zones: spread.narrow,
             warnings: spread.warnings,
-            moving: moving(&topology),
+            moving: current_change(&topology),
         }
     }
 }

@@ -1,8 +1,8 @@
-//! The event stream of a node: a snapshot of the cluster each second, and events as they happen.
+//! `GET /cluster/events`: streams a cluster snapshot and any new events every second.
 //!
-//! One stream has everything that the console shows, so that a page needs only one connection. The
-//! snapshots are also its heartbeat. The number of streams is limited, and they end when the node
-//! stops.
+//! The stream carries everything that the console shows, so a page needs only one connection. The
+//! snapshots double as a heartbeat. The number of streams is limited, and they are closed when the
+//! node stops.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,11 +35,10 @@ use crate::rest::cluster::{
 use crate::rest::problem::CheckBody;
 use crate::rest::repair::OperationBody;
 
-/// The interval between two snapshots.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a client waits before it reconnects.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
-/// Maximum number of streams. More requests get a 503.
+/// The maximum number of concurrent streams. Further requests get a 503.
 pub(in crate::http) const STREAMS_MAX: usize = 64;
 /// Maximum number of operations in a snapshot. The newest are shown.
 const OPERATIONS_MAX: usize = 10;
@@ -60,10 +59,22 @@ pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
 /// health, and the node's hints and operations. Each event is sent once as an `event` message,
 /// starting with past events. Send `Last-Event-ID` to skip events that you have already received. A
 /// node serves up to 64 streams at a time and closes them when it stops.
-#[utoipa::path(get, path = "/cluster/events", operation_id = "getClusterEvents", tag = "cluster",
-    params(("Last-Event-ID" = inline(String), Header, description = "The `id` of the last event that you received. Invalid values are ignored.")),
-    responses((status = 200, description = "The events.",
-        content((EventsBody = "application/json"), (LiveEvent = "text/event-stream")))))]
+#[utoipa::path(
+    get,
+    path = "/cluster/events",
+    operation_id = "getClusterEvents",
+    tag = "cluster",
+    params((
+        "Last-Event-ID" = inline(String),
+        Header,
+        description = "The `id` of the last event that you received. Invalid values are ignored."
+    )),
+    responses((
+        status = 200,
+        description = "The events.",
+        content((EventsBody = "application/json"), (LiveEvent = "text/event-stream"))
+    )),
+)]
 async fn events(
     State(api): Api,
     client: Requester,
@@ -76,28 +87,30 @@ async fn events(
         let body = EventsBody { node: api.node.identity().node.into(), events };
         return Ok((vary, Json(body)).into_response());
     }
+
     let permit = api.streams.try_take(&client, 1);
     let permit =
         permit.ok_or_else(|| Problem::new(Code::Overloaded, "too many event streams are open"))?;
-    let start_id = start_id(&api.node.identity());
-    let after =
-        headers.get(&LAST_EVENT_ID).and_then(|id| event_number(id.to_str().ok()?, &start_id));
-    let events = live_events(&api, after.unwrap_or(0), permit);
+
+    let run_id = run_id(&api.node.identity());
+    let last_event =
+        headers.get(&LAST_EVENT_ID).and_then(|id| event_number(id.to_str().ok()?, &run_id));
+    let events = live_events(&api, last_event.unwrap_or(0), permit);
     Ok((vary, event_stream(events)).into_response())
 }
 
-/// Returns an id for this run of the node. Each run numbers its events from 1.
-fn start_id(identity: &Identity) -> String {
+/// Identifies this run of the node, because event numbers start over at 1 after each restart.
+fn run_id(identity: &Identity) -> String {
     format!("{:08x}-{}", identity.instance.0.as_fields().0, identity.generation)
 }
 
-/// Returns the number in an event's id (`start.number`), or `None` if the id is from another run.
-fn event_number(id: &str, start_id: &str) -> Option<u64> {
-    let (start, number) = id.split_once('.')?;
-    if start == start_id { number.parse().ok() } else { None }
+/// Parses an event ID of the form `run.number`. Returns `None` if it is from a different run.
+fn event_number(id: &str, run_id: &str) -> Option<u64> {
+    let (run, number) = id.split_once('.')?;
+    if run == run_id { number.parse().ok() } else { None }
 }
 
-/// A snapshot, and on a node of `a3 dev` the state of that command. The API does not describe it.
+/// A snapshot, plus the state of `a3 dev` if it started this node. `dev` is not part of the API.
 #[derive(Serialize)]
 struct LiveSnapshot {
     #[serde(flatten)]
@@ -111,26 +124,33 @@ struct LiveStream {
     dev: Option<Arc<dyn DevPanel>>,
     ticks: Interval,
     /// The number of the last event that was sent.
-    after: u64,
+    last_event: u64,
     _permit: Share,
 }
 
 fn live_events(
     api: &ApiState,
-    after: u64,
+    last_event: u64,
     permit: Share,
 ) -> impl Stream<Item = Result<Event, axum::Error>> + use<> {
     let mut ticks = interval(SNAPSHOT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (node, dev) = (Arc::clone(&api.node), api.dev.clone());
-    let live = LiveStream { node, dev, ticks, after, _permit: permit };
+    let live = LiveStream {
+        node: Arc::clone(&api.node),
+        dev: api.dev.clone(),
+        ticks,
+        last_event,
+        _permit: permit,
+    };
+
     stream::unfold(Some(live), async |live| {
         let mut live = live?;
         live.ticks.tick().await;
-        // Checked before the snapshot, so that the last snapshot shows that the node is stopping.
-        let stopping = live.node.is_stopping();
+
+        // Check this first, so that the final snapshot shows that the node is stopping.
+        let is_stopping = live.node.is_stopping();
         let events = live.next_events().await;
-        Some((stream::iter(events), (!stopping).then_some(live)))
+        Some((stream::iter(events), (!is_stopping).then_some(live)))
     })
     .flatten()
 }
@@ -139,15 +159,16 @@ impl LiveStream {
     /// Returns a snapshot and the new events.
     async fn next_events(&mut self) -> Vec<Result<Event, axum::Error>> {
         self.node.refresh_members();
-        let start_id = start_id(&self.node.identity());
+
+        let run_id = run_id(&self.node.identity());
         let dev = self.dev.as_ref().map(|panel| panel.state());
         let snapshot = LiveSnapshot { snapshot: SnapshotBody::of(&self.node).await, dev };
         let cluster = Event::default().event("cluster").retry(RECONNECT_DELAY).json_data(snapshot);
+
         let mut events = vec![cluster];
-        for event in self.node.events(self.after) {
-            self.after = event.number;
-            let message =
-                Event::default().event("event").id(format!("{start_id}.{}", event.number));
+        for event in self.node.events(self.last_event) {
+            self.last_event = event.number;
+            let message = Event::default().event("event").id(format!("{run_id}.{}", event.number));
             events.push(message.json_data(EventBody::from(event)));
         }
         events

@@ -1,4 +1,4 @@
-//! The state of a cluster: members, health, the ring, the replicas of a key, and hints.
+//! Endpoints that report on the cluster: its members, health, ring, key placement and hints.
 
 pub(super) mod change;
 pub(super) mod convergence;
@@ -37,7 +37,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
         .routes(routes!(hints))
 }
 
-/// Returns the problem of a node that has no cluster yet.
+/// The error to return while the node has not joined a cluster.
 pub(super) fn no_cluster() -> Problem {
     Problem::new(Code::NotReady, "the node has not joined a cluster yet")
 }
@@ -45,8 +45,13 @@ pub(super) fn no_cluster() -> Problem {
 /// List the members
 ///
 /// Returns this node's view of every member.
-#[utoipa::path(get, path = "/cluster", operation_id = "getCluster", tag = "cluster",
-    responses((status = 200, description = "The cluster.", body = ClusterBody)))]
+#[utoipa::path(
+    get,
+    path = "/cluster",
+    operation_id = "getCluster",
+    tag = "cluster",
+    responses((status = 200, description = "The cluster.", body = ClusterBody)),
+)]
 async fn cluster(State(api): Api, _: NoParameters) -> Result<Json<ClusterBody>, Problem> {
     api.node.cluster().map(|view| Json(view.into())).ok_or_else(no_cluster)
 }
@@ -56,8 +61,17 @@ async fn cluster(State(api): Api, _: NoParameters) -> Result<Json<ClusterBody>, 
 /// Reports whether every slot can be read and written. The HTTP status is 200 either way, so check
 /// the `status` field. To find out whether this particular node is ready for clients, use
 /// `/readyz`.
-#[utoipa::path(get, path = "/cluster/health", operation_id = "getClusterHealth", tag = "cluster",
-    responses((status = 200, description = "The health report, even if the cluster is unhealthy.", body = HealthBody)))]
+#[utoipa::path(
+    get,
+    path = "/cluster/health",
+    operation_id = "getClusterHealth",
+    tag = "cluster",
+    responses((
+        status = 200,
+        description = "The health report, even if the cluster is unhealthy.",
+        body = HealthBody
+    )),
+)]
 async fn health(State(api): Api, _: NoParameters) -> Result<Json<HealthBody>, Problem> {
     api.node.confirmed_health().await.map(|view| Json(view.into())).ok_or_else(no_cluster)
 }
@@ -67,8 +81,13 @@ async fn health(State(api): Api, _: NoParameters) -> Result<Json<HealthBody>, Pr
 /// Returns the home replicas of each of the 256 slots, each member's share of the slots, and any
 /// zone placement problems. During a topology change, moving slots also list their previous
 /// replicas.
-#[utoipa::path(get, path = "/cluster/ring", operation_id = "getRing", tag = "cluster",
-    responses((status = 200, description = "The ring.", body = RingBody)))]
+#[utoipa::path(
+    get,
+    path = "/cluster/ring",
+    operation_id = "getRing",
+    tag = "cluster",
+    responses((status = 200, description = "The ring.", body = RingBody)),
+)]
 async fn ring(State(api): Api, _: NoParameters) -> Result<Json<RingBody>, Problem> {
     api.node.ring().map(|view| Json(view.into())).ok_or_else(no_cluster)
 }
@@ -76,20 +95,32 @@ async fn ring(State(api): Api, _: NoParameters) -> Result<Json<RingBody>, Proble
 parameters! {
     PlacementParameters {
         key: Bytes = KEY, "The key, percent-encoded, at most 1024 bytes long. `+` means a space.";
-        copies: bool = FLAG, "Also asks each reachable home replica for the version of its copy. This does not trigger read repair. The access token must permit reading the key.";
+        copies: bool = FLAG,
+            "Also asks each reachable home replica for the version of its copy. This does not \
+             trigger read repair. The access token must permit reading the key.";
     }
 }
 
 /// Find the replicas of a key
 ///
 /// Returns the key's slot, home replicas and fallbacks. The key does not have to exist.
-#[utoipa::path(get, path = "/cluster/placement", operation_id = "getPlacement", tag = "cluster",
+#[utoipa::path(
+    get,
+    path = "/cluster/placement",
+    operation_id = "getPlacement",
+    tag = "cluster",
     params(PlacementParameters),
-    responses((status = 200, description = "The slot and the replicas of the key.", body = PlacementBody)))]
+    responses((
+        status = 200,
+        description = "The slot and the replicas of the key.",
+        body = PlacementBody
+    )),
+)]
 async fn placement(State(api): Api, request: Parts) -> Result<Json<PlacementBody>, Problem> {
     let (params, query) = PlacementParameters::read(request.uri.query());
     query.finish()?;
     let key = key(params.key.unwrap_or_default())?;
+
     let mut placement = PlacementBody::from(api.node.placement(&key).ok_or_else(no_cluster)?);
     if params.copies == Some(true) {
         if let Some(holder) = TokenHolder::of(&request.extensions) {
@@ -100,20 +131,26 @@ async fn placement(State(api): Api, request: Parts) -> Result<Json<PlacementBody
     Ok(Json(placement))
 }
 
-/// Returns the copies on the home replicas that reply. A read at `one` repairs nothing.
+/// Returns the copy on each home replica that replies. Reading at `one` avoids read repair.
 async fn copies(api: &ApiState, key: Key) -> Vec<CopyBody> {
     let deadline = Instant::now() + api.request_timeout;
     let get = Get { key, level: Level::One, deadline, purpose: ReadPurpose::Copies };
-    let Ok(found) = api.node.get(get).await else { return Vec::new() };
-    let of_homes = found.copies.iter().filter(|(node, _)| found.replicas.contains(node));
-    of_homes.map(CopyBody::from).collect()
+    let Ok(read) = api.node.get(get).await else { return Vec::new() };
+
+    let home_copies = read.copies.iter().filter(|(node, _)| read.replicas.contains(node));
+    home_copies.map(CopyBody::from).collect()
 }
 
 /// Count hints
 ///
 /// Returns the number of hints that the node stores for each unreachable home replica.
-#[utoipa::path(get, path = "/hints", operation_id = "getHints", tag = "cluster",
-    responses((status = 200, description = "The hints on this node.", body = HintsBody)))]
+#[utoipa::path(
+    get,
+    path = "/hints",
+    operation_id = "getHints",
+    tag = "cluster",
+    responses((status = 200, description = "The hints on this node.", body = HintsBody)),
+)]
 async fn hints(State(api): Api, _: NoParameters) -> Result<Json<HintsBody>, Problem> {
     Ok(Json(api.node.hints().into()))
 }

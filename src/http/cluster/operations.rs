@@ -22,7 +22,6 @@ use crate::http::{Api, ApiState};
 use crate::rest::repair::{OperationBody, OperationEvent, OperationsBody};
 use crate::rest::states::OperationStatus;
 
-/// The interval between two progress events.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
@@ -36,8 +35,13 @@ pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
 ///
 /// Returns the node's long-running operations, newest first. The last 100 finished operations are
 /// kept until the node stops.
-#[utoipa::path(get, path = "/operations", operation_id = "getOperations", tag = "operations",
-    responses((status = 200, description = "The operations.", body = OperationsBody)))]
+#[utoipa::path(
+    get,
+    path = "/operations",
+    operation_id = "getOperations",
+    tag = "operations",
+    responses((status = 200, description = "The operations.", body = OperationsBody)),
+)]
 async fn list(State(api): Api, _: NoParameters) -> Result<Json<OperationsBody>, Problem> {
     let operations = api.node.operations().into_iter().map(OperationBody::from).collect();
     Ok(Json(OperationsBody { node: api.node.identity().node.into(), operations }))
@@ -46,31 +50,45 @@ async fn list(State(api): Api, _: NoParameters) -> Result<Json<OperationsBody>, 
 /// Get an operation
 ///
 /// Returns the progress of the operation, or its result.
-#[utoipa::path(get, path = "/operations/{id}", operation_id = "getOperation", tag = "operations",
+#[utoipa::path(
+    get,
+    path = "/operations/{id}",
+    operation_id = "getOperation",
+    tag = "operations",
     params(("id" = inline(OperationId), Path, description = "The `id` of the operation.")),
-    responses((status = 200, description = "The operation.", body = OperationBody)))]
+    responses((status = 200, description = "The operation.", body = OperationBody)),
+)]
 async fn operation(
     State(api): Api,
     Path(id): Path<String>,
     _: NoParameters,
 ) -> Result<Json<OperationBody>, Problem> {
-    let found = parse_id(&id).and_then(|id| api.node.operation(id));
-    found.map(|view| Json(view.into())).ok_or_else(no_operation)
+    let operation = parse_id(&id).and_then(|id| api.node.operation(id));
+    operation.map(|view| Json(view.into())).ok_or_else(no_such_operation)
 }
 
 /// Stop an operation
 ///
 /// Repairs that have already been made are kept. Stopping a finished operation has no effect.
-#[utoipa::path(delete, path = "/operations/{id}", operation_id = "abortOperation", tag = "operations",
+#[utoipa::path(
+    delete,
+    path = "/operations/{id}",
+    operation_id = "abortOperation",
+    tag = "operations",
     params(("id" = inline(OperationId), Path, description = "The `id` of the operation.")),
-    responses((status = 200, description = "The operation. It may take a moment to stop.", body = OperationBody)))]
+    responses((
+        status = 200,
+        description = "The operation. It may take a moment to stop.",
+        body = OperationBody
+    )),
+)]
 async fn abort(
     State(api): Api,
     Path(id): Path<String>,
     _: NoParameters,
 ) -> Result<Json<OperationBody>, Problem> {
     let operation = parse_id(&id).and_then(|id| api.node.abort(id));
-    operation.map(|view| Json(view.into())).ok_or_else(no_operation)
+    operation.map(|view| Json(view.into())).ok_or_else(no_such_operation)
 }
 
 /// Stream the progress of an operation
@@ -78,33 +96,46 @@ async fn abort(
 /// Streams Server-Sent Events. A `progress` event carries the operation's state as JSON every
 /// second, and a final `end` event is sent when the operation finishes. Comment lines keep the
 /// connection alive.
-#[utoipa::path(get, path = "/operations/{id}/events", operation_id = "getOperationEvents", tag = "operations",
+#[utoipa::path(
+    get,
+    path = "/operations/{id}/events",
+    operation_id = "getOperationEvents",
+    tag = "operations",
     params(("id" = inline(OperationId), Path, description = "The `id` of the operation.")),
-    responses((status = 200, description = "The events.", body = OperationEvent, content_type = "text/event-stream")))]
+    responses((
+        status = 200,
+        description = "The events.",
+        body = OperationEvent,
+        content_type = "text/event-stream"
+    )),
+)]
 async fn events(
     State(api): Api,
     Path(id): Path<String>,
     _: NoParameters,
 ) -> Result<Response, Problem> {
-    let id =
-        parse_id(&id).filter(|id| api.node.operation(*id).is_some()).ok_or_else(no_operation)?;
+    let id = parse_id(&id)
+        .filter(|id| api.node.operation(*id).is_some())
+        .ok_or_else(no_such_operation)?;
     Ok(event_stream(progress_events(move || api.node.operation(id))))
 }
 
-/// Returns the events of an operation. The first is sent at once, and the last when the operation
-/// has ended. The stream also ends if the node has forgotten the operation.
+/// Streams an operation's progress, starting immediately. The stream closes once the operation has
+/// finished or the node no longer remembers it.
 fn progress_events(
     read_view: impl Fn() -> Option<OperationView>,
 ) -> impl Stream<Item = Result<Event, axum::Error>> {
     let mut ticks = interval(PROGRESS_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     stream::unfold(Some((ticks, read_view)), async |state| {
         let (mut ticks, read_view) = state?;
         ticks.tick().await;
+
         let view = read_view()?;
-        let running = view.state == OperationState::Running;
-        let event = Event::default().event(if running { "progress" } else { "end" });
-        Some((event.json_data(OperationBody::from(view)), running.then_some((ticks, read_view))))
+        let is_running = view.state == OperationState::Running;
+        let event = Event::default().event(if is_running { "progress" } else { "end" });
+        Some((event.json_data(OperationBody::from(view)), is_running.then_some((ticks, read_view))))
     })
 }
 
@@ -112,7 +143,7 @@ fn parse_id(id: &str) -> Option<Uuid> {
     Uuid::try_parse(id).ok()
 }
 
-fn no_operation() -> Problem {
+fn no_such_operation() -> Problem {
     Problem::of(Code::NoSuchOperation)
 }
 
@@ -181,6 +212,7 @@ mod tests {
             (&failed["state"], &failed["reason"]),
             (&"failed".into(), &"the disk is full".into())
         );
+
         assert_eq!(
             of(OperationState::Running),
             json!({
@@ -191,16 +223,17 @@ mod tests {
         );
     }
 
-    /// Returns the events of an operation that progresses with each call, and the time that they
-    /// took.
-    async fn events_until(last: u64, then: Option<OperationState>) -> (String, Duration) {
-        let (start, calls) = (Instant::now(), AtomicU64::new(0));
+    /// Streams an operation that advances on every poll. Returns the events and the elapsed time.
+    async fn events_until(last: u64, final_state: Option<OperationState>) -> (String, Duration) {
+        let start = Instant::now();
+        let calls = AtomicU64::new(0);
         let read_view = move || match calls.fetch_add(1, Ordering::Relaxed) {
             done if done < last => {
                 Some(OperationView { done, ..operation(OperationState::Running) })
             }
-            done => then.clone().map(|state| OperationView { done, ..operation(state) }),
+            done => final_state.clone().map(|state| OperationView { done, ..operation(state) }),
         };
+
         let response = event_stream(progress_events(read_view));
         let body = response.into_body().collect().await.unwrap().to_bytes();
         (String::from_utf8(body.into()).unwrap(), start.elapsed())
@@ -208,12 +241,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn progress_is_sent_every_second_until_the_end() {
-        let (text, took) = events_until(3, Some(OperationState::Done)).await;
+        let (text, elapsed) = events_until(3, Some(OperationState::Done)).await;
+
         let names: Vec<_> = text.lines().filter_map(|line| line.strip_prefix("event: ")).collect();
         assert_eq!(
-            (names, took),
+            (names, elapsed),
             (vec!["progress", "progress", "progress", "end"], Duration::from_secs(3))
         );
+
         let bodies: Vec<serde_json::Value> = text
             .lines()
             .filter_map(|l| l.strip_prefix("data: "))
@@ -228,9 +263,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn stream_ends_after_operation_ends_or_is_forgotten() {
-        let (text, took) = events_until(0, Some(OperationState::Aborted)).await;
-        assert!(text.starts_with("event: end\n") && text.matches("event:").count() == 1, "{text}");
-        assert_eq!(took, Duration::ZERO);
+        let (text, elapsed) = events_until(0, Some(OperationState::Aborted)).await;
+        assert!(text.starts_with("event: end\n"), "{text}");
+        assert_eq!(text.matches("event:").count(), 1, "{text}");
+        assert_eq!(elapsed, Duration::ZERO);
+
         assert_eq!(events_until(1, None).await.0.matches("event: progress").count(), 1);
     }
 }

@@ -1,4 +1,4 @@
-//! The tombstones of all members, and the members that delay their purge.
+//! `GET /tombstones`: counts each member's tombstones and reports who is blocking the purge.
 
 use std::sync::Arc;
 
@@ -27,8 +27,13 @@ pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
 ///
 /// The counts are current, but the list of blocking members comes from each node's last check.
 /// Members that have since become reachable are omitted.
-#[utoipa::path(get, path = "/tombstones", operation_id = "getTombstones", tag = "cluster",
-    responses((status = 200, description = "The tombstones.", body = TombstonesBody)))]
+#[utoipa::path(
+    get,
+    path = "/tombstones",
+    operation_id = "getTombstones",
+    tag = "cluster",
+    responses((status = 200, description = "The tombstones.", body = TombstonesBody)),
+)]
 async fn tombstones(State(api): Api, _: NoParameters) -> Result<Json<TombstonesBody>, Problem> {
     api.node.tombstones().await.map(|view| Json(view.into())).ok_or_else(no_cluster)
 }
@@ -36,11 +41,12 @@ async fn tombstones(State(api): Api, _: NoParameters) -> Result<Json<TombstonesB
 impl From<TombstonesView> for TombstonesBody {
     fn from(view: TombstonesView) -> Self {
         let TombstonesView { asked, members, waiting_for } = view;
-        let waiting = |(node, reason): (NodeNum, String)| WaitingBody { node: node.into(), reason };
+        let blocker_body =
+            |(node, reason): (NodeNum, String)| WaitingBody { node: node.into(), reason };
         Self {
             node: asked.into(),
             tombstones: members.iter().filter_map(|member| member.tombstones).sum(),
-            waiting_for: waiting_for.into_iter().map(waiting).collect(),
+            waiting_for: waiting_for.into_iter().map(blocker_body).collect(),
             members: members.into_iter().map(MemberTombstonesBody::from).collect(),
         }
     }

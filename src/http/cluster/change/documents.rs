@@ -1,4 +1,4 @@
-//! Converts views of a topology change, planned or in progress, to documents.
+//! Converts the node's views of planned and running topology changes into REST documents.
 
 use a3_node::topology::views::{ChangeView, MemberProgress, PlanView};
 use a3_types::TopologyChange;
@@ -8,7 +8,7 @@ use crate::rest::NodeName;
 use crate::rest::problem::FailedReplica;
 use crate::rest::topology::{ChangeBody, ChangeMemberBody, PlanBody, PlanMemberBody};
 
-/// Returns `join`, `leave`, `weight`, `zone` or `replication-factor`.
+/// Returns the name that the API uses for this kind of change.
 pub(in crate::http) fn kind(change: &TopologyChange) -> &'static str {
     match change {
         TopologyChange::Join { .. } => "join",
@@ -31,13 +31,14 @@ fn member(change: &TopologyChange) -> Option<NodeName> {
 
 impl From<PlanView> for PlanBody {
     fn from(view: PlanView) -> Self {
-        let waits = view.waits_for.iter().map(|node| {
+        let delay_warnings = view.waits_for.iter().map(|node| {
             if view.not_ready.contains(node) {
                 format!("the change will not finish until {node} is ready")
             } else {
                 format!("{node} is down: the change will not finish until you start it again")
             }
         });
+
         let parts = view.transfer.parts.iter().zip(&view.bytes);
         // Every member of the current topology is also a member of the planned one. A leaving
         // member stays until the change is complete.
@@ -52,6 +53,7 @@ impl From<PlanView> for PlanBody {
             given_up: part.given_up.len(),
             bytes_estimate: *bytes,
         });
+
         Self {
             node: view.asked.into(),
             epoch: view.epoch.0,
@@ -66,7 +68,7 @@ impl From<PlanView> for PlanBody {
             even: view.spread.even,
             slots_in_fewer_zones: view.spread.narrow,
             members: members.collect(),
-            warnings: view.spread.warnings.into_iter().chain(waits).collect(),
+            warnings: view.spread.warnings.into_iter().chain(delay_warnings).collect(),
         }
     }
 }
@@ -79,7 +81,7 @@ impl From<MemberProgress> for ChangeMemberBody {
 }
 
 impl ChangeBody {
-    pub(super) fn of(view: ChangeView, rate: Option<ProgressEstimate>) -> Self {
+    pub(super) fn of(view: ChangeView, estimate: Option<ProgressEstimate>) -> Self {
         Self {
             since: view.since.0,
             epoch: view.epoch.0,
@@ -89,8 +91,10 @@ impl ChangeBody {
             slots: view.slots,
             done: view.members.iter().map(|m| m.done).sum(),
             total: view.members.iter().map(|m| m.slots).sum(),
-            per_second: rate.as_ref().map(|rate| rate.per_second),
-            eta_ms: rate.and_then(|rate| rate.left).map(|left| left.as_millis() as u64),
+            per_second: estimate.as_ref().map(|estimate| estimate.per_second),
+            eta_ms: estimate
+                .and_then(|estimate| estimate.remaining)
+                .map(|remaining| remaining.as_millis() as u64),
             not_heard: view
                 .members
                 .iter()

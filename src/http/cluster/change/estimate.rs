@@ -1,7 +1,7 @@
-//! Estimates how fast a topology change progresses, from the first request about it on.
+//! Estimates the speed of a topology change, measured from when a client first asked about it.
 //!
-//! Caveats: each node has its own estimate. It is rough, because slots differ in size and the load
-//! of clients may change.
+//! Each node makes its own estimate. It is only approximate, because slots vary in size and client
+//! load can change.
 
 use std::time::Duration;
 
@@ -10,52 +10,58 @@ use a3_types::Epoch;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The rate in slots per second, and the time that is left.
+/// The transfer rate in slots per second, and the remaining time.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct ProgressEstimate {
     pub(super) per_second: f64,
     /// `None` if a member does not report its progress, or if nothing is left.
-    pub(super) left: Option<Duration>,
+    pub(super) remaining: Option<Duration>,
 }
 
-/// The first known progress of a change.
+/// How far a change had progressed when we first looked at it.
 #[derive(Clone, Copy, Debug)]
-struct FirstSample {
-    since: Epoch,
-    at: Instant,
-    done: u64,
+struct ProgressSample {
+    /// The epoch in which the change started, which identifies it.
+    epoch: Epoch,
+    taken_at: Instant,
+    slots_done: u64,
 }
 
 #[derive(Debug, Default)]
-pub(in crate::http) struct ProgressEstimator(Mutex<Option<FirstSample>>);
+pub(in crate::http) struct ProgressEstimator(Mutex<Option<ProgressSample>>);
 
 impl ProgressEstimator {
-    /// Returns the estimate for a change, and stores its first progress. `None` until more slots
-    /// are done than at first.
+    /// Estimates the progress of a change. Returns `None` until it has advanced past the baseline.
     pub(super) fn estimate(&self, view: &ChangeView, now: Instant) -> Option<ProgressEstimate> {
-        let sum = |of: fn(&a3_node::topology::views::MemberProgress) -> u64| {
-            view.members.iter().map(of).sum::<u64>()
-        };
-        let (done, total) = (sum(|m| m.done), sum(|m| m.slots));
-        let mut first = self.0.lock();
-        // If a member stops reporting, its finished slots are missing from the sum. The estimate
-        // then starts again.
-        let sample = first.filter(|first| first.since == view.since && first.done <= done);
-        let sample =
-            *first.insert(sample.unwrap_or(FirstSample { since: view.since, at: now, done }));
-        drop(first);
-        let (newly_done, seconds) =
-            (done - sample.done, now.duration_since(sample.at).as_secs_f64());
+        let done: u64 = view.members.iter().map(|member| member.done).sum();
+        let total: u64 = view.members.iter().map(|member| member.slots).sum();
+        let baseline =
+            self.baseline(ProgressSample { epoch: view.since, taken_at: now, slots_done: done });
+
+        let newly_done = done - baseline.slots_done;
+        let seconds = now.duration_since(baseline.taken_at).as_secs_f64();
         if newly_done == 0 || seconds <= 0.0 {
             return None;
         }
+
         let per_second = newly_done as f64 / seconds;
         let all_replied = view.members.iter().all(|m| m.error.is_none());
-        let left = Duration::try_from_secs_f64(total.saturating_sub(done) as f64 / per_second).ok();
+        let remaining =
+            Duration::try_from_secs_f64(total.saturating_sub(done) as f64 / per_second).ok();
         Some(ProgressEstimate {
             per_second,
-            left: left.filter(|left| all_replied && !left.is_zero()),
+            remaining: remaining.filter(|remaining| all_replied && !remaining.is_zero()),
         })
+    }
+
+    /// Returns the sample to measure from, starting over with `current` if the old one is unusable.
+    fn baseline(&self, current: ProgressSample) -> ProgressSample {
+        let mut baseline = self.0.lock();
+        match *baseline {
+            // The count goes down if a member stops reporting its finished slots.
+            Some(old) if old.epoch == current.epoch && old.slots_done <= current.slots_done => old,
+            _ => *baseline.insert(current),
+        }
     }
 }
 
@@ -82,20 +88,24 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn time_left_follows_from_progress_since_first_call() {
-        let (estimator, start) = (ProgressEstimator::default(), Instant::now());
+        let estimator = ProgressEstimator::default();
+        let start = Instant::now();
         let estimate = |view: ChangeView, seconds| {
             estimator.estimate(&view, start + Duration::from_secs(seconds))
         };
+
         assert_eq!(estimate(at(2, 10, None), 0), None);
         assert_eq!(estimate(at(2, 10, None), 5), None, "no progress yet");
+
         let rate = estimate(at(2, 30, None), 10).unwrap();
-        assert_eq!((rate.per_second, rate.left), (2.0, Some(Duration::from_secs(35))));
-        assert_eq!(estimate(at(2, 30, Some("it is down")), 10).unwrap().left, None);
+        assert_eq!((rate.per_second, rate.remaining), (2.0, Some(Duration::from_secs(35))));
+        assert_eq!(estimate(at(2, 30, Some("it is down")), 10).unwrap().remaining, None);
+
         assert_eq!(estimate(at(3, 40, None), 20), None, "another change");
         assert_eq!(estimate(at(3, 20, None), 30), None, "progress went back: a new first sample");
         assert_eq!(
             estimate(at(3, 100, None), 40).unwrap(),
-            ProgressEstimate { per_second: 8.0, left: None },
+            ProgressEstimate { per_second: 8.0, remaining: None },
             "nothing is left"
         );
     }

@@ -30,9 +30,9 @@ pub(in crate::http) use estimate::ProgressEstimator;
 use request_schema::{CopiesBody, MemberChangeBody, NodeText};
 
 /// The path that reports the current change.
-const CHANGE: &str = "/cluster/change";
+const CHANGE_PATH: &str = "/cluster/change";
 
-type StartedChange = (StatusCode, [(HeaderName, &'static str); 1], Json<ChangeBody>);
+type AcceptedResponse = (StatusCode, [(HeaderName, &'static str); 1], Json<ChangeBody>);
 
 pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     OpenApiRouter::new()
@@ -50,9 +50,14 @@ pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
 /// Previews a topology change without applying it. The plan shows how many slots and bytes would
 /// move, how many slots each member would hold, and any zone placement problems. It is based on the
 /// current topology, so the same change may have different effects later.
-#[utoipa::path(post, path = "/cluster/plan", operation_id = "planChange", tag = "cluster",
+#[utoipa::path(
+    post,
+    path = "/cluster/plan",
+    operation_id = "planChange",
+    tag = "cluster",
     request_body(content = request_schema::PlanRequestBody, description = "The change to plan."),
-    responses((status = 200, description = "The plan.", body = PlanBody)))]
+    responses((status = 200, description = "The plan.", body = PlanBody)),
+)]
 async fn plan(State(api): Api, _: NoParameters, body: Body) -> Result<Json<PlanBody>, Problem> {
     let change = request::plan(&api.bodies.read(body).await?.bytes)?;
     api.node.plan(&change).await.map(|view| Json(view.into())).map_err(problem)
@@ -63,16 +68,28 @@ async fn plan(State(api): Api, _: NoParameters, body: Body) -> Result<Json<PlanB
 /// Moves the member's slots to the remaining nodes and then removes it from the cluster. If the
 /// member is running, it keeps serving requests until it is removed. The request returns as soon as
 /// the change starts; use `GET /cluster/change` to track its progress.
-#[utoipa::path(post, path = "/cluster/members/{node}/leave", operation_id = "leaveCluster", tag = "cluster",
+#[utoipa::path(
+    post,
+    path = "/cluster/members/{node}/leave",
+    operation_id = "leaveCluster",
+    tag = "cluster",
     params(("node" = inline(NodeText), Path, description = "The member to remove.")),
-    responses((status = 202, description = "The change has started.", body = ChangeBody,
-        headers(("Location" = String, description = "The path that reports the progress of the change.")))))]
+    responses((
+        status = 202,
+        description = "The change has started.",
+        body = ChangeBody,
+        headers((
+            "Location" = String,
+            description = "The path that reports the progress of the change."
+        ))
+    )),
+)]
 async fn leave(
     State(api): Api,
     Path(node): Path<String>,
     _: NoParameters,
-) -> Result<StartedChange, Problem> {
-    let node = request::node(&node).ok_or_else(|| no_member(&node))?;
+) -> Result<AcceptedResponse, Problem> {
+    let node = request::node(&node).ok_or_else(|| no_such_member(&node))?;
     start_change(&api, TopologyRequest::Leave(node)).await
 }
 
@@ -80,18 +97,30 @@ async fn leave(
 ///
 /// Sets either the weight or the zone (but not both) and rebalances the slots accordingly. A node
 /// with weight 0 holds no slots but remains a member.
-#[utoipa::path(put, path = "/cluster/members/{node}", operation_id = "changeMember", tag = "cluster",
+#[utoipa::path(
+    put,
+    path = "/cluster/members/{node}",
+    operation_id = "changeMember",
+    tag = "cluster",
     params(("node" = inline(NodeText), Path, description = "The member to change.")),
     request_body(content = MemberChangeBody, description = "The new weight or the new zone."),
-    responses((status = 202, description = "The change has started.", body = ChangeBody,
-        headers(("Location" = String, description = "The path that reports the progress of the change.")))))]
+    responses((
+        status = 202,
+        description = "The change has started.",
+        body = ChangeBody,
+        headers((
+            "Location" = String,
+            description = "The path that reports the progress of the change."
+        ))
+    )),
+)]
 async fn change_member(
     State(api): Api,
     Path(node): Path<String>,
     _: NoParameters,
     body: Body,
-) -> Result<StartedChange, Problem> {
-    let node = request::node(&node).ok_or_else(|| no_member(&node))?;
+) -> Result<AcceptedResponse, Problem> {
+    let node = request::node(&node).ok_or_else(|| no_such_member(&node))?;
     let change = request::member(node, &api.bodies.read(body).await?.bytes)?;
     start_change(&api, change).await
 }
@@ -100,15 +129,27 @@ async fn change_member(
 ///
 /// The replication factor cannot exceed the number of members with a nonzero weight. New replicas
 /// fetch their data from existing ones, and surplus copies are deleted when the change completes.
-#[utoipa::path(put, path = "/cluster/replication-factor", operation_id = "changeReplicationFactor", tag = "cluster",
+#[utoipa::path(
+    put,
+    path = "/cluster/replication-factor",
+    operation_id = "changeReplicationFactor",
+    tag = "cluster",
     request_body(content = CopiesBody, description = "The new replication factor."),
-    responses((status = 202, description = "The change has started.", body = ChangeBody,
-        headers(("Location" = String, description = "The path that reports the progress of the change.")))))]
+    responses((
+        status = 202,
+        description = "The change has started.",
+        body = ChangeBody,
+        headers((
+            "Location" = String,
+            description = "The path that reports the progress of the change."
+        ))
+    )),
+)]
 async fn replication_factor(
     State(api): Api,
     _: NoParameters,
     body: Body,
-) -> Result<StartedChange, Problem> {
+) -> Result<AcceptedResponse, Problem> {
     let change = request::replication_factor(&api.bodies.read(body).await?.bytes)?;
     start_change(&api, change).await
 }
@@ -117,8 +158,13 @@ async fn replication_factor(
 ///
 /// Returns the progress of every member that has data to fetch, or 404 if no topology change is in
 /// progress.
-#[utoipa::path(get, path = "/cluster/change", operation_id = "getChange", tag = "cluster",
-    responses((status = 200, description = "The current topology change.", body = ChangeBody)))]
+#[utoipa::path(
+    get,
+    path = "/cluster/change",
+    operation_id = "getChange",
+    tag = "cluster",
+    responses((status = 200, description = "The current topology change.", body = ChangeBody)),
+)]
 async fn change(State(api): Api, _: NoParameters) -> Result<Json<ChangeBody>, Problem> {
     let view = api.node.change().await.ok_or_else(|| problem(ChangeFailure::None))?;
     let rate = api.change_progress.estimate(&view, Instant::now());
@@ -129,18 +175,26 @@ async fn change(State(api): Api, _: NoParameters) -> Result<Json<ChangeBody>, Pr
 ///
 /// Reassigns the slots to their previous replicas. No writes are lost, because those replicas
 /// continued to receive all writes during the change.
-#[utoipa::path(delete, path = "/cluster/change", operation_id = "abortChange", tag = "cluster",
-    responses((status = 200, description = "The aborted change.", body = ChangeBody)))]
+#[utoipa::path(
+    delete,
+    path = "/cluster/change",
+    operation_id = "abortChange",
+    tag = "cluster",
+    responses((status = 200, description = "The aborted change.", body = ChangeBody)),
+)]
 async fn abort(State(api): Api, _: NoParameters) -> Result<Json<ChangeBody>, Problem> {
     api.node.abort_change().await.map(|view| Json(ChangeBody::of(view, None))).map_err(problem)
 }
 
-async fn start_change(api: &ApiState, change: TopologyRequest) -> Result<StartedChange, Problem> {
+async fn start_change(
+    api: &ApiState,
+    change: TopologyRequest,
+) -> Result<AcceptedResponse, Problem> {
     let view = api.node.begin_change(change).await.map_err(problem)?;
-    Ok((StatusCode::ACCEPTED, [(LOCATION, CHANGE)], Json(ChangeBody::of(view, None))))
+    Ok((StatusCode::ACCEPTED, [(LOCATION, CHANGE_PATH)], Json(ChangeBody::of(view, None))))
 }
 
-fn no_member(name: &str) -> Problem {
+fn no_such_member(name: &str) -> Problem {
     let name: String = name.chars().take(64).collect();
     Problem::new(Code::NoSuchMember, format!("{name} is not a member"))
 }
@@ -155,6 +209,7 @@ fn problem(failure: ChangeFailure) -> Problem {
         ChangeFailure::Undecided => Code::ChangeUndecided,
         ChangeFailure::None => Code::NoSuchChange,
     };
+
     let problem = Problem::new(code, failure.to_string());
     if failure == ChangeFailure::Undecided {
         problem.with_outcome(Outcome::Unknown)
@@ -180,16 +235,18 @@ mod tests {
                 body["outcome"].clone(),
             )
         };
-        let unfit = |unfit: InvalidChange| of(ChangeFailure::Unfit(unfit));
+        let invalid = |invalid: InvalidChange| of(ChangeFailure::Unfit(invalid));
         let null = serde_json::Value::Null;
+
         assert_eq!(
-            unfit(InvalidChange::NotAMember(NodeNum(9))),
+            invalid(InvalidChange::NotAMember(NodeNum(9))),
             (404, "no-such-member".into(), null.clone())
         );
         assert_eq!(
-            unfit(InvalidChange::UnderWay("n2 leaves".into())),
+            invalid(InvalidChange::UnderWay("n2 leaves".into())),
             (409, "change-under-way".into(), null.clone())
         );
+
         let under_way: serde_json::Value = serde_json::from_slice(
             &problem(InvalidChange::UnderWay("n2 leaves".into()).into()).body("r"),
         )
@@ -197,8 +254,9 @@ mod tests {
         let [title, detail] =
             ["title", "detail"].map(|name| under_way[name].as_str().unwrap().to_lowercase());
         assert_eq!(detail, format!("{title}: n2 leaves"), "the detail begins with the title");
+
         assert_eq!(
-            unfit(InvalidChange::OutOfRange { what: "a", low: 0, high: 1 }),
+            invalid(InvalidChange::OutOfRange { what: "a", low: 0, high: 1 }),
             (400, "bad-body".into(), null.clone())
         );
         for other in [
@@ -207,8 +265,9 @@ mod tests {
             InvalidChange::TooFew { rf: 3, left: 2 },
             InvalidChange::TooMany,
         ] {
-            assert_eq!(unfit(other), (409, "change-unfit".into(), null.clone()));
+            assert_eq!(invalid(other), (409, "change-unfit".into(), null.clone()));
         }
+
         assert_eq!(of(ChangeFailure::NotReady).0, 503);
         assert_eq!(
             of(ChangeFailure::Undecided),

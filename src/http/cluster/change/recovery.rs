@@ -1,5 +1,5 @@
-//! Recovers a cluster that has permanently lost its majority, and shows beforehand what this would
-//! do.
+//! Endpoints that preview and perform the recovery of a cluster that has permanently lost its
+//! majority.
 
 use std::sync::Arc;
 
@@ -27,8 +27,17 @@ pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
 ///
 /// Reports which members are responding, which are lost, and how many copies of the slots remain.
 /// The node contacts every member, which takes up to two seconds. Nothing is changed.
-#[utoipa::path(get, path = "/cluster/recovery", operation_id = "getRecovery", tag = "cluster",
-    responses((status = 200, description = "The members and the remaining copies.", body = RecoveryBody)))]
+#[utoipa::path(
+    get,
+    path = "/cluster/recovery",
+    operation_id = "getRecovery",
+    tag = "cluster",
+    responses((
+        status = 200,
+        description = "The members and the remaining copies.",
+        body = RecoveryBody
+    )),
+)]
 async fn recovery(State(api): Api, _: NoParameters) -> Result<Json<RecoveryBody>, Problem> {
     let view = api.node.recovery().await.ok_or_else(|| problem(&RecoveryFailure::NotReady))?;
     Ok(Json(view.into()))
@@ -41,9 +50,21 @@ async fn recovery(State(api): Api, _: NoParameters) -> Result<Json<RecoveryBody>
 /// still be alive, if the cluster can continue without a recovery, or if the topology has changed.
 /// Removed instances can never serve requests or vote again, and any data stored only on them is
 /// lost.
-#[utoipa::path(post, path = "/cluster/recovery", operation_id = "recoverCluster", tag = "cluster",
-    request_body(content = request_schema::RecoverBody, description = "The current epoch, and the instances that are permanently lost."),
-    responses((status = 200, description = "The cluster continues without the lost members.", body = RecoveredBody)))]
+#[utoipa::path(
+    post,
+    path = "/cluster/recovery",
+    operation_id = "recoverCluster",
+    tag = "cluster",
+    request_body(
+        content = request_schema::RecoverBody,
+        description = "The current epoch, and the instances that are permanently lost."
+    ),
+    responses((
+        status = 200,
+        description = "The cluster continues without the lost members.",
+        body = RecoveredBody
+    )),
+)]
 async fn recover(
     State(api): Api,
     _: NoParameters,
@@ -51,6 +72,7 @@ async fn recover(
 ) -> Result<Json<RecoveredBody>, Problem> {
     let (epoch, lost) = request::recovery(&api.bodies.read(body).await?.bytes)?;
     let topology = api.node.recover(epoch, &lost).await.map_err(|failure| problem(&failure))?;
+
     let members = topology.members.iter().map(|member| member.node.into()).collect();
     Ok(Json(RecoveredBody { epoch: topology.epoch.0, members }))
 }
@@ -76,9 +98,14 @@ impl From<FoundMember> for RecoveryMemberBody {
             Some(MemberCondition::Lost) => FoundState::Lost,
             None => FoundState::Unclear,
         };
-        let (node, instance, mesh_address) =
-            (member.node.into(), member.instance.to_string(), member.mesh_address);
-        Self { node, instance, mesh_address, state, reason }
+
+        Self {
+            node: member.node.into(),
+            instance: member.instance.to_string(),
+            mesh_address: member.mesh_address,
+            state,
+            reason,
+        }
     }
 }
 

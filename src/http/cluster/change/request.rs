@@ -1,4 +1,4 @@
-//! Parses request bodies that describe a topology change. The response lists every error in them.
+//! Parses the bodies of topology change requests, reporting every invalid field.
 
 use std::collections::BTreeSet;
 
@@ -14,70 +14,90 @@ use crate::http::request::json::JsonFields;
 /// The largest integer that every JSON parser reads exactly.
 const JSON_INTEGER_MAX: f64 = 9_007_199_254_740_991.0;
 
-/// Returns the number of a node: `n4` is 4.
+/// Parses a node name such as `n4`.
 pub(super) fn node(name: &str) -> Option<NodeNum> {
     let number = name.strip_prefix('n')?.parse().ok().map(NodeNum)?;
     // Each node has only one name, so `n04` and `n+4` are invalid.
     (number.0 > 0 && number.to_string() == name).then_some(number)
 }
 
-/// Parses a change to plan.
+/// Parses the body of `POST /cluster/plan`.
 pub(super) fn plan(body: &[u8]) -> Result<TopologyRequest, Problem> {
-    let mut members = JsonFields::of_body(body)?;
-    let change = match members.text("change").as_deref() {
-        Some("join") => members.join(),
-        Some("leave") => members.node().map(TopologyRequest::Leave),
+    let mut fields = JsonFields::of_body(body)?;
+    let change = match fields.text("change").as_deref() {
+        Some("join") => fields.join(),
+        Some("leave") => fields.node().map(TopologyRequest::Leave),
         Some("weight") => {
-            members.node().zip(members.weight(None)).map(|(n, w)| TopologyRequest::Weight(n, w))
+            let node = fields.node();
+            let weight = fields.weight(None);
+            node.zip(weight).map(|(node, weight)| TopologyRequest::Weight(node, weight))
         }
         Some("zone") => {
-            members.node().zip(members.zone(None)).map(|(n, zone)| TopologyRequest::Zone(n, zone))
+            let node = fields.node();
+            let zone = fields.zone(None);
+            node.zip(zone).map(|(node, zone)| TopologyRequest::Zone(node, zone))
         }
-        Some("replication-factor") => members.rf().map(TopologyRequest::ReplicationFactor),
+        Some("replication-factor") => fields.rf().map(TopologyRequest::ReplicationFactor),
         _ => {
-            members.fault("change", "must be join, leave, weight, zone or replication-factor");
-            return Err(members.problem());
+            fields.fault("change", "must be join, leave, weight, zone or replication-factor");
+            return Err(fields.problem());
         }
     };
-    members.finish(change)
+
+    fields.finish(change)
 }
 
 /// Parses a member's new weight or zone.
 pub(super) fn member(node: NodeNum, body: &[u8]) -> Result<TopologyRequest, Problem> {
-    let mut members = JsonFields::of_body(body)?;
-    let given = (members.has("weight"), members.has("zone"));
-    let (weight, zone) = (members.weight(Some(0)), members.zone(Some(None)));
-    let change = match given {
+    let mut fields = JsonFields::of_body(body)?;
+    let has_weight = fields.has("weight");
+    let has_zone = fields.has("zone");
+    let weight = fields.weight(Some(0));
+    let zone = fields.zone(Some(None));
+
+    let change = match (has_weight, has_zone) {
         (true, false) => weight.map(|weight| TopologyRequest::Weight(node, weight)),
         (false, true) => zone.map(|zone| TopologyRequest::Zone(node, zone)),
         (true, true) => {
-            members.fault("zone", "must not be combined with weight; change one of them at a time");
+            fields.fault("zone", "must not be combined with weight; change one of them at a time");
             None
         }
         (false, false) => {
-            members.fault("weight", "missing; send weight or zone");
+            fields.fault("weight", "missing; send weight or zone");
             None
         }
     };
-    members.finish(change)
+
+    fields.finish(change)
 }
 
 /// Parses a new replication factor.
 pub(super) fn replication_factor(body: &[u8]) -> Result<TopologyRequest, Problem> {
-    let mut members = JsonFields::of_body(body)?;
-    let change = members.rf().map(TopologyRequest::ReplicationFactor);
-    members.finish(change)
+    let mut fields = JsonFields::of_body(body)?;
+    let change = fields.rf().map(TopologyRequest::ReplicationFactor);
+    fields.finish(change)
 }
 
-/// Parses a recovery: the epoch of the topology, and the instances that are permanently lost.
+/// Parses a recovery request into the topology's epoch and the permanently lost instances.
 pub(super) fn recovery(body: &[u8]) -> Result<(Epoch, BTreeSet<InstanceId>), Problem> {
-    let mut members = JsonFields::of_body(body)?;
-    let recovery = members.epoch().zip(members.instances());
-    members.finish(recovery)
+    let mut fields = JsonFields::of_body(body)?;
+    let recovery = fields.epoch().zip(fields.instances());
+    fields.finish(recovery)
+}
+
+fn parse_epoch(value: &Value) -> Option<Epoch> {
+    if let Some(integer) = value.as_u64() {
+        return (integer > 0).then_some(Epoch(integer));
+    }
+
+    // JSON does not distinguish `7.0` from `7`.
+    let float = value.as_f64()?;
+    let is_valid = float.fract() == 0.0 && (1.0..=JSON_INTEGER_MAX).contains(&float);
+    is_valid.then_some(Epoch(float as u64))
 }
 
 impl JsonFields {
-    /// Returns an integer. In JSON, `1.0` is the integer 1.
+    /// Reads an integer field. JSON does not distinguish `1.0` from `1`, so both are accepted.
     fn number(
         &mut self,
         name: &'static str,
@@ -93,15 +113,7 @@ impl JsonFields {
     }
 
     fn epoch(&mut self) -> Option<Epoch> {
-        let integer = |value: &Value| {
-            value.as_f64().filter(|n| n.fract() == 0.0 && (1.0..=JSON_INTEGER_MAX).contains(n))
-        };
-        let epoch = |value: Value| {
-            value.as_u64().or_else(|| integer(&value).map(|n| n as u64)).filter(|n| *n > 0)
-        };
-        self.take("epoch", None, "the epoch of a topology, 1 or greater", |value| {
-            epoch(value).map(Epoch)
-        })
+        self.take("epoch", None, "a topology epoch, 1 or greater", |value| parse_epoch(&value))
     }
 
     fn instances(&mut self) -> Option<BTreeSet<InstanceId>> {
@@ -137,7 +149,9 @@ impl JsonFields {
     /// plan.
     fn join(&mut self) -> Option<TopologyRequest> {
         let node = self.node();
-        let (weight, zone) = (self.weight(Some(1)), self.zone(Some(None)));
+        let weight = self.weight(Some(1));
+        let zone = self.zone(Some(None));
+
         Some(TopologyRequest::Join(Announcement {
             node: node?,
             weight: weight?,
@@ -157,7 +171,7 @@ mod tests {
     use super::*;
     use crate::http::problem::Code;
 
-    fn faults(read: Result<TopologyRequest, Problem>) -> Vec<String> {
+    fn invalid_fields(read: Result<TopologyRequest, Problem>) -> Vec<String> {
         let body: Value = serde_json::from_slice(&read.unwrap_err().body("r")).unwrap();
         assert_eq!(body["code"], "bad-body", "{body}");
         body["parameters"]
@@ -178,30 +192,32 @@ mod tests {
 
     #[test]
     fn every_topology_change_can_be_planned() {
-        let of = |body: &str| plan(body.as_bytes()).unwrap();
-        assert_eq!(of(r#"{"change":"leave","node":"n2"}"#), TopologyRequest::Leave(NodeNum(2)));
+        let parse = |body: &str| plan(body.as_bytes()).unwrap();
+        assert_eq!(parse(r#"{"change":"leave","node":"n2"}"#), TopologyRequest::Leave(NodeNum(2)));
         assert_eq!(
-            of(r#"{"change":"weight","node":"n1","weight":3.0}"#),
+            parse(r#"{"change":"weight","node":"n1","weight":3.0}"#),
             TopologyRequest::Weight(NodeNum(1), 3)
         );
         assert_eq!(
-            of(r#"{"change":"zone","node":"n1","zone":"b"}"#),
+            parse(r#"{"change":"zone","node":"n1","zone":"b"}"#),
             TopologyRequest::Zone(NodeNum(1), Some("b".into()))
         );
         assert_eq!(
-            of(r#"{"change":"zone","node":"n1","zone":null}"#),
+            parse(r#"{"change":"zone","node":"n1","zone":null}"#),
             TopologyRequest::Zone(NodeNum(1), None)
         );
         assert_eq!(
-            of(r#"{"change":"replication-factor","rf":2}"#),
+            parse(r#"{"change":"replication-factor","rf":2}"#),
             TopologyRequest::ReplicationFactor(2)
         );
-        let TopologyRequest::Join(plain) = of(r#"{"change":"join","node":"n4"}"#) else {
+
+        let TopologyRequest::Join(plain) = parse(r#"{"change":"join","node":"n4"}"#) else {
             panic!("a join")
         };
         assert_eq!((plain.node, plain.weight, plain.zone), (NodeNum(4), 1, None));
+
         let TopologyRequest::Join(heavy) =
-            of(r#"{"change":"join","node":"n4","weight":2,"zone":"b"}"#)
+            parse(r#"{"change":"join","node":"n4","weight":2,"zone":"b"}"#)
         else {
             panic!("a join")
         };
@@ -210,16 +226,17 @@ mod tests {
 
     #[test]
     fn all_invalid_members_of_plan_are_listed() {
-        let of = |body: &str| faults(plan(body.as_bytes()));
-        assert_eq!(of("{}"), ["change"]);
-        assert_eq!(of(r#"{"change":"grow"}"#), ["change"]);
-        assert_eq!(of(r#"{"change":"leave"}"#), ["node"]);
+        let parse = |body: &str| invalid_fields(plan(body.as_bytes()));
+        assert_eq!(parse("{}"), ["change"]);
+        assert_eq!(parse(r#"{"change":"grow"}"#), ["change"]);
+        assert_eq!(parse(r#"{"change":"leave"}"#), ["node"]);
         assert_eq!(
-            of(r#"{"change":"join","node":4,"weight":-1,"zone":"","rf":2}"#),
+            parse(r#"{"change":"join","node":4,"weight":-1,"zone":"","rf":2}"#),
             ["node", "weight", "zone", "rf"]
         );
-        assert_eq!(of(r#"{"change":"weight","node":"n1","weight":1001}"#), ["weight"]);
-        assert_eq!(of(r#"{"change":"replication-factor","rf":17}"#), ["rf"]);
+        assert_eq!(parse(r#"{"change":"weight","node":"n1","weight":1001}"#), ["weight"]);
+        assert_eq!(parse(r#"{"change":"replication-factor","rf":17}"#), ["rf"]);
+
         for no_object in ["", "[]", "1", "{"] {
             assert_eq!(
                 plan(no_object.as_bytes()).unwrap_err().code(),
@@ -235,6 +252,7 @@ mod tests {
         let read =
             recovery(format!(r#"{{"epoch":7.0,"lost":["{instance}"]}}"#).as_bytes()).unwrap();
         assert_eq!(read, (Epoch(7), [instance.parse().unwrap()].into()));
+
         let bad = |body: &str| recovery(body.as_bytes()).unwrap_err().code();
         for wrong in [
             "{}",
@@ -248,13 +266,18 @@ mod tests {
 
     #[test]
     fn member_request_changes_weight_or_zone() {
-        let of = |body: &str| member(NodeNum(1), body.as_bytes());
-        assert_eq!(of(r#"{"weight":0}"#), Ok(TopologyRequest::Weight(NodeNum(1), 0)));
-        assert_eq!(of(r#"{"zone":"b"}"#), Ok(TopologyRequest::Zone(NodeNum(1), Some("b".into()))));
-        assert_eq!(faults(of("{}")), ["weight"]);
-        assert_eq!(faults(of(r#"{"weight":1,"zone":"b"}"#)), ["zone"]);
-        assert_eq!(faults(of(r#"{"weight":1.5,"rf":1}"#)), ["weight", "rf"]);
-        assert_eq!(faults(replication_factor(br#"{"rf":"3"}"#)), ["rf"]);
+        let parse = |body: &str| member(NodeNum(1), body.as_bytes());
+        assert_eq!(parse(r#"{"weight":0}"#), Ok(TopologyRequest::Weight(NodeNum(1), 0)));
+        assert_eq!(
+            parse(r#"{"zone":"b"}"#),
+            Ok(TopologyRequest::Zone(NodeNum(1), Some("b".into())))
+        );
+
+        assert_eq!(invalid_fields(parse("{}")), ["weight"]);
+        assert_eq!(invalid_fields(parse(r#"{"weight":1,"zone":"b"}"#)), ["zone"]);
+        assert_eq!(invalid_fields(parse(r#"{"weight":1.5,"rf":1}"#)), ["weight", "rf"]);
+
+        assert_eq!(invalid_fields(replication_factor(br#"{"rf":"3"}"#)), ["rf"]);
         assert_eq!(replication_factor(br#"{"rf":3}"#), Ok(TopologyRequest::ReplicationFactor(3)));
     }
 }

@@ -1,8 +1,7 @@
-//! Schemas of request bodies that describe a topology change. They only document what
-//! [`super::request`] parses. serde cannot parse these bodies, because it reports only the first
-//! error.
+//! OpenAPI schemas for topology change requests. They only document what [`super::request`] parses.
+//! We do not parse these bodies with serde, because it stops at the first error.
 
-#![expect(dead_code, reason = "it only describes bodies")]
+#![expect(dead_code, reason = "these types only exist to generate OpenAPI schemas")]
 
 use serde::Deserialize;
 use utoipa::ToSchema;
@@ -119,7 +118,8 @@ pub(super) struct RecoverBody {
 #[schema(value_type = String, format = "uuid")]
 pub(super) struct InstanceText(String);
 
-macro_rules! words {
+/// Defines single-variant enums, which appear in the schema as string constants.
+macro_rules! string_constants {
     ($($name:ident)*) => {
         $(
             #[derive(Debug, Deserialize, ToSchema)]
@@ -129,7 +129,7 @@ macro_rules! words {
     };
 }
 
-words! { Leave Join Weight Zone ReplicationFactor }
+string_constants! { Leave Join Weight Zone ReplicationFactor }
 
 /// The new weight or the new zone of a member.
 #[derive(Debug, Deserialize, ToSchema)]
