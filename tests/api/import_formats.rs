@@ -151,7 +151,10 @@ async fn spreadsheet_neither_runs_nor_changes_an_export() {
     let result = imported(&other.at(1), "", saved).await;
     assert_eq!(counts(&result), [3, 2, 0, 0, 0, 1], "{result}");
     let problem = &result["problems"][0];
-    assert!(problem["detail"].as_str().unwrap().contains("changed after its export"), "{problem}");
+    assert!(
+        problem["detail"].as_str().unwrap().contains("changed after it was exported"),
+        "{problem}"
+    );
     assert_eq!(other.at(1).get("/kv/number").await.status, 404);
     assert_eq!(other.at(1).get("/kv/formula").await.body, "=1+1");
 }

@@ -1,24 +1,24 @@
-//! Converts the body of an import to UTF-8 while it arrives. Excel and PowerShell save UTF-16.
+//! Converts an import's body to UTF-8 as it arrives, because Excel and PowerShell write UTF-16.
 
 use bytes::Bytes;
 
 use crate::http::problem::{Code, Problem};
 
-/// The number of bytes that show the encoding.
-const START_BYTES: usize = 4;
+/// The number of bytes needed to detect the encoding.
+const DETECTION_BYTES: usize = 4;
 
 #[derive(Clone, Copy, Debug)]
 enum TextEncoding {
-    /// Also any other encoding without zero bytes. The bytes stay as they are, so that a line that
-    /// is not UTF-8 is refused alone.
+    /// Assumed for anything that is not UTF-16. The bytes are passed through unchecked, so invalid
+    /// UTF-8 only causes its own line to be rejected.
     Utf8,
     Utf16(fn([u8; 2]) -> u16),
 }
 
 impl TextEncoding {
-    /// Returns the encoding and the length of the byte order mark. A text begins with ASCII in
-    /// every format, so UTF-16 without a mark shows by its zero bytes.
-    fn of_start(start: &[u8]) -> (Self, usize) {
+    /// Returns the encoding and the length of the byte order mark. Every supported format starts
+    /// with ASCII, so UTF-16 without a mark can be recognized by its zero bytes.
+    fn detect(start: &[u8]) -> (Self, usize) {
         match start {
             [0xef, 0xbb, 0xbf, ..] => (TextEncoding::Utf8, 3),
             [0xff, 0xfe, ..] => (TextEncoding::Utf16(u16::from_le_bytes), 2),
@@ -30,32 +30,35 @@ impl TextEncoding {
     }
 }
 
-/// Decodes a body that arrives in pieces.
+/// Decodes a body one chunk at a time.
 #[derive(Debug, Default)]
 pub(super) struct TextDecoder {
     encoding: Option<TextEncoding>,
-    /// Bytes that are not decoded yet: the start of the body, or a part of a character.
-    rest: Vec<u8>,
+    /// Bytes that cannot be decoded yet: either the very start of the body or a partial character.
+    pending_bytes: Vec<u8>,
 }
 
 impl TextDecoder {
-    /// Returns the text of the next piece. `ended` means that it is the last one.
+    /// Converts the next chunk to UTF-8. `at_eof` must be set for the last one.
     ///
     /// # Errors
-    /// If the body begins like UTF-16, but is not.
-    pub(super) fn decode(&mut self, piece: Bytes, ended: bool) -> Result<Bytes, Problem> {
+    /// If the body starts out as UTF-16 but turns out to be invalid.
+    pub(super) fn decode(&mut self, chunk: Bytes, at_eof: bool) -> Result<Bytes, Problem> {
         match self.encoding {
-            Some(TextEncoding::Utf8) => Ok(piece),
-            Some(TextEncoding::Utf16(unit)) => self.decode_utf16(&piece, unit, ended),
+            Some(TextEncoding::Utf8) => Ok(chunk),
+            Some(TextEncoding::Utf16(convert_unit)) => {
+                self.decode_utf16(&chunk, convert_unit, at_eof)
+            }
             None => {
-                self.rest.extend_from_slice(&piece);
-                if self.rest.len() < START_BYTES && !ended {
+                self.pending_bytes.extend_from_slice(&chunk);
+                if self.pending_bytes.len() < DETECTION_BYTES && !at_eof {
                     return Ok(Bytes::new());
                 }
-                let (encoding, mark) = TextEncoding::of_start(&self.rest);
+
+                let (encoding, mark) = TextEncoding::detect(&self.pending_bytes);
                 self.encoding = Some(encoding);
-                let start = Bytes::from(std::mem::take(&mut self.rest));
-                self.decode(start.slice(mark..), ended)
+                let start = Bytes::from(std::mem::take(&mut self.pending_bytes));
+                self.decode(start.slice(mark..), at_eof)
             }
         }
     }
@@ -66,19 +69,21 @@ impl TextDecoder {
 
     fn decode_utf16(
         &mut self,
-        piece: &[u8],
-        unit: fn([u8; 2]) -> u16,
-        ended: bool,
+        chunk: &[u8],
+        convert_unit: fn([u8; 2]) -> u16,
+        at_eof: bool,
     ) -> Result<Bytes, Problem> {
-        self.rest.extend_from_slice(piece);
-        let pairs = self.rest.chunks_exact(2);
-        let mut units: Vec<u16> = pairs.map(|pair| unit([pair[0], pair[1]])).collect();
-        // The second half of this character is in the next piece.
-        units.pop_if(|last| !ended && (0xd800..0xdc00).contains(last));
-        self.rest.drain(..2 * units.len());
+        self.pending_bytes.extend_from_slice(chunk);
+        let pairs = self.pending_bytes.chunks_exact(2);
+        let mut units: Vec<u16> = pairs.map(|pair| convert_unit([pair[0], pair[1]])).collect();
+
+        // Hold back a trailing high surrogate, whose other half is in the next chunk.
+        units.pop_if(|last| !at_eof && (0xd800..0xdc00).contains(last));
+        self.pending_bytes.drain(..2 * units.len());
+
         let text: Result<String, _> = char::decode_utf16(units).collect();
         match text {
-            Ok(text) if !ended || self.rest.is_empty() => Ok(text.into()),
+            Ok(text) if !at_eof || self.pending_bytes.is_empty() => Ok(text.into()),
             _ => {
                 let detail =
                     "the body begins as UTF-16, but the rest is not valid UTF-16; save it as UTF-8";
@@ -92,11 +97,13 @@ impl TextDecoder {
 mod tests {
     use super::*;
 
-    fn decoded(body: &[u8], piece: usize) -> Result<String, Code> {
-        let (mut decoder, mut text) = (TextDecoder::default(), Vec::new());
-        let pieces = body.chunks(piece).map(|piece| (Bytes::copy_from_slice(piece), false));
-        for (piece, ended) in pieces.chain([(Bytes::new(), true)]) {
-            text.extend(decoder.decode(piece, ended).map_err(|problem| problem.code())?);
+    fn decode_in_chunks(body: &[u8], chunk: usize) -> Result<String, Code> {
+        let mut decoder = TextDecoder::default();
+        let mut text = Vec::new();
+
+        let chunks = body.chunks(chunk).map(|chunk| (Bytes::copy_from_slice(chunk), false));
+        for (chunk, at_eof) in chunks.chain([(Bytes::new(), true)]) {
+            text.extend(decoder.decode(chunk, at_eof).map_err(|problem| problem.code())?);
         }
         Ok(String::from_utf8(text).unwrap())
     }
@@ -104,8 +111,8 @@ mod tests {
     #[test]
     fn utf16_and_utf8_give_the_same_text() {
         let text = "key,value\r\n\u{e9},\u{1f980}\u{4e2d}\n";
-        let with = |mark: &[u8], unit: fn(u16) -> [u8; 2]| {
-            [mark, &text.encode_utf16().flat_map(unit).collect::<Vec<u8>>()].concat()
+        let with = |mark: &[u8], convert_unit: fn(u16) -> [u8; 2]| {
+            [mark, &text.encode_utf16().flat_map(convert_unit).collect::<Vec<u8>>()].concat()
         };
         let bodies = [
             text.as_bytes().to_vec(),
@@ -115,18 +122,23 @@ mod tests {
             with(b"", u16::to_le_bytes),
             with(b"", u16::to_be_bytes),
         ];
-        for (body, piece) in bodies.iter().flat_map(|body| [1, 2, 3, 7, 1000].map(|n| (body, n))) {
-            assert_eq!(decoded(body, piece).as_deref(), Ok(text), "{body:x?}, pieces of {piece}");
+
+        for (body, chunk) in bodies.iter().flat_map(|body| [1, 2, 3, 7, 1000].map(|n| (body, n))) {
+            assert_eq!(
+                decode_in_chunks(body, chunk).as_deref(),
+                Ok(text),
+                "{body:x?}, pieces of {chunk}"
+            );
         }
-        assert_eq!(decoded(b"", 1).as_deref(), Ok(""));
-        assert_eq!(decoded(b"a", 1).as_deref(), Ok("a"));
+        assert_eq!(decode_in_chunks(b"", 1).as_deref(), Ok(""));
+        assert_eq!(decode_in_chunks(b"a", 1).as_deref(), Ok("a"));
     }
 
     #[test]
     fn invalid_utf16_is_rejected() {
         for bad in [&b"\xff\xfea\0b"[..], b"\xff\xfe\0\xd8a\0", b"\xff\xfea\0\0\xd8"] {
-            for piece in [1, 2, 100] {
-                assert_eq!(decoded(bad, piece), Err(Code::BadRequest), "{bad:x?}");
+            for chunk in [1, 2, 100] {
+                assert_eq!(decode_in_chunks(bad, chunk), Err(Code::BadRequest), "{bad:x?}");
             }
         }
     }

@@ -1,12 +1,12 @@
-//! `GET /export`: all live records in the order of their keys, as lines.
+//! `GET /export`: streams all live records in key order, one per line.
 //!
-//! NDJSON ends with a line that confirms the end or contains the error. CSV has no such line, so an
-//! error closes the connection before the end of the response. HTTP clients report this.
+//! The last line of an NDJSON export reports success or failure. CSV has no such line, so a failure
+//! aborts the connection instead, which HTTP clients report as an error.
 
 use std::io;
 use std::time::Duration;
 
-use a3_node::listing::{KeyPage, ListRequest};
+use a3_node::listing::{KeyPage, ListRequest, ListedKey};
 use a3_types::SlotSet;
 use a3_types::limits::LISTING_ITEMS_MAX;
 use axum::extract::State;
@@ -14,7 +14,7 @@ use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
 use bytes::Bytes;
 
-use super::writer::{HEADER, csv_row};
+use super::writer::{HEADER, write_csv_row};
 use super::{CSV, FORMAT, NDJSON, TransferFormat};
 use crate::http::Api;
 use crate::http::kv::list::{CURSOR, encoded};
@@ -27,21 +27,27 @@ use crate::http::request::query::parameters;
 use crate::http::request::shares::Requester;
 use crate::rest::records::{ErrorLine, ExportEndBody, ExportEndLine, ExportLineBody, RecordLine};
 
-/// A failed page is retried for a while, because a restarting member is usually back by then.
+/// A failed page is retried for about as long as it takes a member to restart.
 const TIMEOUTS: PageTimeouts =
     PageTimeouts { page: Duration::from_secs(10), retry: Duration::from_secs(10) };
 
-/// A part ends with the page that reaches one of these limits.
-const PART_KEYS: u64 = 50_000;
-const PART_BYTES: usize = 64 * 1024 * 1024;
+/// With `?part`, the export stops after the page that reaches one of these limits.
+const KEYS_PER_PART: u64 = 50_000;
+const BYTES_PER_PART: usize = 64 * 1024 * 1024;
 
 parameters! {
     ExportParameters {
         prefix: Bytes = PREFIX, "Exports only keys with this percent-encoded prefix.";
-        format: TransferFormat = FORMAT, "`ndjson` (default), its alias `jsonl`, or `csv`. You can also request CSV with `Accept: text/csv`.";
-        part: bool = FLAG, "Stops the export after about 50,000 keys or 64 MiB. To continue, pass the last line's `next` value as `cursor`. Not supported for CSV.";
+        format: TransferFormat = FORMAT,
+            "`ndjson` (default), its alias `jsonl`, or `csv`. You can also request CSV with \
+             `Accept: text/csv`.";
+        part: bool = FLAG,
+            "Stops the export after about 50,000 keys or 64 MiB. To continue, pass the last line's \
+             `next` value as `cursor`. Not supported for CSV.";
         cursor: Bytes = CURSOR, "The previous part's `next` value, valid on any node.";
-        partial: bool = FLAG, "Skips slots that lack a quorum and lists them in `unreachable_slots`. Not supported for CSV.";
+        partial: bool = FLAG,
+            "Skips slots that lack a quorum and lists them in `unreachable_slots`. Not supported \
+             for CSV.";
     }
 }
 
@@ -61,9 +67,16 @@ parameters! {
 ///
 /// A node serves up to 64 exports and streamed listings at a time.
 #[utoipa::path(
-    get, path = "/export", operation_id = "exportRecords", tag = "export-import",
+    get,
+    path = "/export",
+    operation_id = "exportRecords",
+    tag = "export-import",
     params(ExportParameters),
-    responses((status = 200, description = "The records.", content((ExportLineBody = "application/x-ndjson"), (String = "text/csv")))),
+    responses((
+        status = 200,
+        description = "The records.",
+        content((ExportLineBody = "application/x-ndjson"), (String = "text/csv"))
+    )),
 )]
 pub(super) async fn export(
     State(api): Api,
@@ -73,6 +86,7 @@ pub(super) async fn export(
 ) -> Result<Response, Problem> {
     let (request, format, is_part) = export_request(&uri, &headers)?;
     check_running(&api.node)?;
+
     let (content_type, header) = match format {
         TransferFormat::Ndjson => (NDJSON, &b""[..]),
         TransferFormat::Csv => ("text/csv; charset=utf-8; header=present", HEADER),
@@ -82,40 +96,70 @@ pub(super) async fn export(
     stream_pages(&api, &client, request, TIMEOUTS, content_type, writer).await
 }
 
-/// Returns the listing, the format, and whether only one part is wanted.
+/// Parses the request into a listing, an output format, and whether to stop after one part.
 fn export_request(
     uri: &Uri,
     headers: &HeaderMap,
 ) -> Result<(ListRequest, TransferFormat, bool), Problem> {
     let (params, mut query) = ExportParameters::read(uri.query());
-    let accepted = if prefers(headers, CSV, NDJSON) && !prefers(headers, NDJSON, CSV) {
+    let preferred_format = if prefers(headers, CSV, NDJSON) && !prefers(headers, NDJSON, CSV) {
         TransferFormat::Csv
     } else {
         TransferFormat::Ndjson
     };
-    let format = params.format.unwrap_or(accepted);
-    let [is_part, partial] = [params.part, params.partial].map(Option::unwrap_or_default);
+    let format = params.format.unwrap_or(preferred_format);
+
+    let is_part = params.part.unwrap_or_default();
+    let partial = params.partial.unwrap_or_default();
     for (name, is_set) in [("part", is_part), ("partial", partial)] {
         if is_set && format == TransferFormat::Csv {
-            query.fault(name, "must not be set for CSV, which has no last line");
+            query.fault(name, "is not supported for CSV, which has no summary line");
         }
     }
     query.finish()?;
-    let (prefix, limit) = (params.prefix.unwrap_or_default(), LISTING_ITEMS_MAX);
-    let (delimiter, from) = (Bytes::new(), params.cursor.unwrap_or_default());
-    let request = ListRequest { prefix, delimiter, from, limit, values: true, partial };
+
+    let request = ListRequest {
+        prefix: params.prefix.unwrap_or_default(),
+        delimiter: Bytes::new(),
+        from: params.cursor.unwrap_or_default(),
+        limit: LISTING_ITEMS_MAX,
+        values: true,
+        partial,
+    };
     Ok((request, format, is_part))
 }
 
-/// Writes records, and counts them for the last line.
+/// Formats the records of an export, and collects totals for the summary line.
 struct RecordWriter {
     format: TransferFormat,
-    /// The header row, until it is written.
+    /// The CSV header row. Empty once it has been written.
     header: &'static [u8],
     end: ExportEndBody,
     is_part: bool,
     bytes: usize,
     missing: SlotSet,
+}
+
+impl RecordWriter {
+    fn write_record(&mut self, item: &ListedKey, lines: &mut Vec<u8>) -> Result<(), Problem> {
+        if item.outline.is_some() {
+            self.end.keys += 1;
+        } else {
+            self.end.damaged += 1;
+        }
+
+        match self.format {
+            TransferFormat::Ndjson => write_line(&RecordLine::from(item), lines),
+            TransferFormat::Csv => {
+                // CSV has no way to mark a record as damaged, so the export has to fail.
+                if !write_csv_row(item, lines) {
+                    let detail = format!("all reachable copies of {} are damaged", item.key);
+                    return Err(Problem::new(Code::Unavailable, detail));
+                }
+            }
+        }
+        Ok(())
+    }
 }
 
 impl PageWriter for RecordWriter {
@@ -125,24 +169,14 @@ impl PageWriter for RecordWriter {
             self.end.covered = Some(self.end.is_covered() && page.covered);
         }
         self.end.strict &= page.strict;
+
         for item in &page.items {
-            if item.outline.is_some() {
-                self.end.keys += 1
-            } else {
-                self.end.damaged += 1
-            }
-            match self.format {
-                TransferFormat::Ndjson => write_line(&RecordLine::from(item), lines),
-                TransferFormat::Csv if csv_row(item, lines) => {}
-                TransferFormat::Csv => {
-                    let detail = format!("all reachable copies of {} are damaged", item.key);
-                    return Err(Problem::new(Code::Unavailable, detail));
-                }
-            }
+            self.write_record(item, lines)?;
         }
+
         self.bytes += lines.len();
         self.missing = self.missing.iter().chain(page.missing.iter()).collect();
-        if self.is_part && (self.end.keys >= PART_KEYS || self.bytes >= PART_BYTES) {
+        if self.is_part && (self.end.keys >= KEYS_PER_PART || self.bytes >= BYTES_PER_PART) {
             self.end.next = page.next.as_deref().map(encoded);
         }
         Ok(())
@@ -193,6 +227,7 @@ mod tests {
         assert_eq!(format("", "application/x-ndjson, text/csv"), Ok(TransferFormat::Ndjson));
         assert_eq!(format("format=jsonl", "text/csv"), Ok(TransferFormat::Ndjson));
         assert_eq!(format("format=csv", "application/x-ndjson"), Ok(TransferFormat::Csv));
+
         for bad in
             ["format=xml", "format=", "limit=5", "values=true", "prefix=%zz", "format=csv&part"]
         {

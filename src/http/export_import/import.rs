@@ -1,13 +1,13 @@
 //! `POST /import`: imports any number of lines.
 //!
 //! Invariants:
-//! - Only an incomplete line and the lines that are being written (`a3_node::kv::import`) are in
-//!   memory. A faster client has to wait. This memory counts towards the limit for request bodies
-//!   while the import runs. It counts for more from the first line that exceeds the current limit
-//!   for values. With `key_column`, there are also the hashes of the first million keys.
-//! - The body has no maximum length and no deadline. An import fails if nothing arrives for as long
-//!   as another body may take in total.
-//! - A stopping node does not wait for the rest of the body. It reports what was done.
+//! - Memory holds only one partial line and the lines being written (see `a3_node::kv::import`), so
+//!   a fast client experiences backpressure. This memory is reserved from the request body budget,
+//!   and the reservation grows if a line exceeds the current value size limit. With `key_column`,
+//!   the import also keeps hashes of the first million keys.
+//! - The body has no size limit and no overall deadline. Instead, the normal body timeout applies
+//!   to each pause in the upload.
+//! - If the node is stopping, it reports the progress so far without waiting for the rest.
 //! - An invalid line is listed in the result and does not affect the others.
 
 use std::time::Duration;
@@ -17,10 +17,11 @@ use a3_node::kv::import::{
     BYTES_HELD_MAX, ImportEntry, ImportError, ImportLine, LineResult, NewWrites, Options,
 };
 use a3_node::kv::request::Outcome;
-use a3_types::Content;
+use a3_types::{Content, Key};
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Request, State};
+use axum::http::HeaderMap;
 use axum::http::header::CONTENT_ENCODING;
 use bytes::Bytes;
 use futures_util::stream;
@@ -33,7 +34,6 @@ use super::recognition::BodyRecords;
 use super::result::ImportTally;
 use super::{FORMAT, LINE_BYTES_MAX, TransferFormat, line_bytes_max};
 use crate::http::problem::{Code, Problem};
-use crate::http::request::body::BodyBudget;
 use crate::http::request::parameter::{FLAG, PREFIX};
 use crate::http::request::query::parameters;
 use crate::http::request::sender::TokenHolder;
@@ -42,20 +42,32 @@ use crate::http::response::failure::{FailedOperation, problem_of};
 use crate::http::{Api, ApiState};
 use crate::rest::problem::ImportBody;
 
-/// Maximum number of concurrent imports. More requests get a 503.
+/// The maximum number of concurrent imports. Further requests get a 503.
 pub(in crate::http) const IMPORTS_MAX: usize = 4;
 
-/// How often an import that waits for its body checks whether the node is stopping.
+/// How often to check whether the node is stopping while waiting for more of the body.
 const STOP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 parameters! {
     ImportParameters {
-        format: TransferFormat = FORMAT, "`ndjson`, its alias `jsonl`, or `csv`. By default, the format is detected from the Content-Type and the start of the body.";
-        dry_run: bool = FLAG, "Validates every line without writing anything. The result includes the number of valid lines and a preview of the first ten.";
-        key_column: KeyColumns = KEY_COLUMNS, "Imports an arbitrary CSV or JSON table, using this column as the key and storing each row as a JSON object. If you list several comma-separated columns, their values are joined with `/` to form the key. A row that repeats an earlier row's key is rejected.";
-        restamp: bool = FLAG, "Gives every line a new version that supersedes the key's current one. Expiring values keep their remaining time to live.";
-        linearizable: bool = FLAG, "Uses `linearizable` consistency for lines that get a new version. Set this for keys that clients modify with conditional writes.";
-        if_absent: bool = FLAG, "Writes every line as a new version, but only if its key has no value.";
+        format: TransferFormat = FORMAT,
+            "`ndjson`, its alias `jsonl`, or `csv`. By default, the format is detected from the \
+             Content-Type and the start of the body.";
+        dry_run: bool = FLAG,
+            "Validates every line without writing anything. The result includes the number of \
+             valid lines and a preview of the first ten.";
+        key_column: KeyColumns = KEY_COLUMNS,
+            "Imports an arbitrary CSV or JSON table, using this column as the key and storing each \
+             row as a JSON object. If you list several comma-separated columns, their values are \
+             joined with `/` to form the key. A row that repeats an earlier row's key is rejected.";
+        restamp: bool = FLAG,
+            "Gives every line a new version that supersedes the key's current one. Expiring values \
+             keep their remaining time to live.";
+        linearizable: bool = FLAG,
+            "Uses `linearizable` consistency for lines that get a new version. Set this for keys \
+             that clients modify with conditional writes.";
+        if_absent: bool = FLAG,
+            "Writes every line as a new version, but only if its key has no value.";
         prefix: Bytes = PREFIX, "A percent-encoded prefix to add to every key.";
     }
 }
@@ -86,40 +98,48 @@ parameters! {
 /// error's `import` field contains the counts so far, and `stopped_at` identifies the first
 /// unwritten line. A node runs up to four imports at a time.
 #[utoipa::path(
-    post, path = "/import", operation_id = "importRecords", tag = "export-import",
+    post,
+    path = "/import",
+    operation_id = "importRecords",
+    tag = "export-import",
     params(ImportParameters),
-    request_body(content(
-        (ImportLines = "application/x-ndjson"), (ImportLines = "application/jsonl"), (ImportLines = "text/csv")),
-        description = "Lines with these fields: `key` or `key_base64`; `value`, `value_base64` or `deleted`; `content_type`; `expires_at_ms` or `ttl`; `version` and `written`. A CSV file begins with a header row."),
-    responses((status = 200, description = "The number of lines by result. Some lines may have been refused.", body = ImportBody)),
+    request_body(
+        content(
+            (ImportLines = "application/x-ndjson"),
+            (ImportLines = "application/jsonl"),
+            (ImportLines = "text/csv")
+        ),
+        description = "Lines with these fields: `key` or `key_base64`; `value`, `value_base64` or \
+            `deleted`; `content_type`; `expires_at_ms` or `ttl`; `version` and `written`. A CSV \
+            file begins with a header row."
+    ),
+    responses((
+        status = 200,
+        description = "The number of lines by result. Some lines may have been refused.",
+        body = ImportBody
+    )),
 )]
 pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<ImportBody>, Problem> {
     let (parts, body) = request.into_parts();
     let (params, query) = ImportParameters::read(parts.uri.query());
     query.finish()?;
-    if parts
-        .headers
-        .get(CONTENT_ENCODING)
-        .is_some_and(|e| !e.as_bytes().eq_ignore_ascii_case(b"identity"))
-    {
-        return Err(Problem::new(
-            Code::UnsupportedEncoding,
-            "the body of an import must not have a Content-Encoding; send it uncompressed",
-        ));
-    }
-    let stated = params.format.map(|format| Ok(Some(format)));
-    let format = stated.unwrap_or_else(|| TransferFormat::of_body(&parts.headers));
-    let format = format.map_err(|reason| Problem::new(Code::BadRequest, reason))?;
+    check_uncompressed(&parts.headers)?;
+    let format = match params.format {
+        Some(format) => Some(format),
+        None => TransferFormat::from_content_type(&parts.headers)
+            .map_err(|reason| Problem::new(Code::BadRequest, reason))?,
+    };
+
     let client = Requester::of(&parts.extensions);
     let permit = api.imports.try_take(&client, 1);
     let _permit =
         permit.ok_or_else(|| Problem::new(Code::Overloaded, "too many imports are running"))?;
-    let usual_bytes = line_bytes_max(api.bodies.largest_value_bytes());
-    let _memory = api.bodies.reserve(&client, 2 * usual_bytes + BYTES_HELD_MAX)?;
+    let normal_line_bytes = line_bytes_max(api.bodies.largest_value_bytes());
+    let _memory = api.bodies.reserve(&client, 2 * normal_line_bytes + BYTES_HELD_MAX)?;
 
     let dry_run = params.dry_run.unwrap_or_default();
     let tally = Mutex::new(ImportTally::new(dry_run));
-    let restamp = [params.restamp, params.if_absent].contains(&Some(true));
+    let restamp = params.restamp == Some(true) || params.if_absent == Some(true);
     let holder = TokenHolder::of(&parts.extensions);
     let is_admin = holder.as_ref().is_none_or(|TokenHolder(token)| token.grants.admin);
     let mut source = ImportSource {
@@ -132,16 +152,18 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
         holder,
         is_admin,
         tally: &tally,
-        ended: false,
-        usual_bytes,
-        long_line: None,
+        at_eof: false,
+        normal_line_bytes,
+        long_line_memory: None,
     };
+
     let new_writes = match (params.if_absent, params.linearizable) {
         (Some(true), _) => NewWrites::IfAbsent,
         (_, Some(true)) => NewWrites::Linearizable,
         _ => NewWrites::Quorum,
     };
     let options = Options { restamp, new_writes, is_admin, attempt: api.request_timeout };
+
     let result = if dry_run {
         Box::pin(source.preview(options)).await
     } else {
@@ -155,39 +177,44 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
     response(result, tally.into_inner())
 }
 
-/// Converts the result of an import to a response. It is a success if at least one line was valid.
+fn check_uncompressed(headers: &HeaderMap) -> Result<(), Problem> {
+    if let Some(encoding) = headers.get(CONTENT_ENCODING)
+        && !encoding.as_bytes().eq_ignore_ascii_case(b"identity")
+    {
+        let detail = "imports do not support Content-Encoding; send the body uncompressed";
+        return Err(Problem::new(Code::UnsupportedEncoding, detail));
+    }
+    Ok(())
+}
+
+/// Builds the response. An import that ran to completion succeeds unless every line was rejected.
 fn response(
     result: Result<(), ImportError<Problem>>,
     tally: ImportTally,
 ) -> Result<Json<ImportBody>, Problem> {
-    let outcome = if tally.has_started() { Outcome::Unknown } else { Outcome::NotApplied };
-    let done = tally.finish();
-    let (problem, at) = match result {
-        Ok(()) => {
-            return match done.nothing_imported() {
-                Some(reason) => {
-                    let problem = Problem::new(Code::BadLine, reason);
-                    Err(problem.with_outcome(Outcome::NotApplied).with_import(done))
-                }
-                None => Ok(Json(done)),
-            };
-        }
-        Err(ImportError::Source(problem)) => (problem, None),
-        Err(ImportError::Line { number, failure }) => {
+    let outcome = if tally.may_have_written() { Outcome::Unknown } else { Outcome::NotApplied };
+    let summary = tally.finish();
+
+    let Err(error) = result else {
+        let Some(reason) = summary.nothing_imported() else { return Ok(Json(summary)) };
+        let problem = Problem::new(Code::BadLine, reason);
+        return Err(problem.with_outcome(Outcome::NotApplied).with_import(summary));
+    };
+
+    let (problem, stopped_at) = match error {
+        ImportError::Source(problem) => (problem, None),
+        ImportError::Line { number, failure } => {
             let problem = problem_of(FailedOperation::Write, failure)
                 .about(&format!("line {number} cannot be written"));
             (problem, Some(number))
         }
     };
-    Err(problem.with_outcome(outcome).with_import(ImportBody {
-        complete: false,
-        stopped_at: at,
-        ..done
-    }))
+    let summary = ImportBody { complete: false, stopped_at, ..summary };
+    Err(problem.with_outcome(outcome).with_import(summary))
 }
 
-/// Waits until the token of the client ends. An import may take longer than a token is valid.
-async fn token_end(node: &Node, holder: Option<&TokenHolder>) -> Problem {
+/// Waits until the client's token expires or is revoked, which can happen during a long import.
+async fn wait_for_token_expiry(node: &Node, holder: Option<&TokenHolder>) -> Problem {
     match holder {
         Some(holder) => holder.rejected(node.access().ended(&holder.0).await),
         None => std::future::pending().await,
@@ -204,10 +231,10 @@ async fn wait_for_stop(node: &Node) {
 #[derive(Debug, utoipa::ToSchema)]
 #[schema(value_type = String, format = Binary,
     example = "{\"key\":\"city\",\"value\":\"Fes\"}\n{\"key\":\"river\",\"value\":\"Sebou\"}\n")]
-#[expect(dead_code, reason = "it only describes a body")]
+#[expect(dead_code, reason = "this type only exists to generate an OpenAPI schema")]
 struct ImportLines(Vec<u8>);
 
-/// The valid lines of a body. Errors of the others are recorded.
+/// Yields the valid lines of a request body, and records the invalid ones in the tally.
 struct ImportSource<'a> {
     body: Body,
     records: BodyRecords,
@@ -216,16 +243,17 @@ struct ImportSource<'a> {
     prefix: Bytes,
     api: &'a ApiState,
     client: Requester,
-    /// `None` if clients need no token.
+    /// `None` if the cluster does not require tokens.
     holder: Option<TokenHolder>,
     /// Whether the client is an administrator. Without tokens, every client is.
     is_admin: bool,
     tally: &'a Mutex<ImportTally>,
-    ended: bool,
-    /// Maximum length of a line whose value clients may store now.
-    usual_bytes: usize,
-    /// Memory for longer lines. Their values were stored before `VALUE_BYTES_MAX` was lowered.
-    long_line: Option<Share>,
+    at_eof: bool,
+    /// The longest line that the current value size limits allow for.
+    normal_line_bytes: usize,
+    /// Extra memory for longer lines, whose values were stored before `VALUE_BYTES_MAX` was
+    /// lowered.
+    long_line_memory: Option<Share>,
 }
 
 impl ImportSource<'_> {
@@ -235,14 +263,15 @@ impl ImportSource<'_> {
     /// If the rest of the body cannot be read.
     async fn next(&mut self) -> Result<Option<ImportLine>, Problem> {
         loop {
-            while let Some((number, members)) = self.records.next(self.ended) {
-                if let Some(line) = self.line(number, members, &self.api.bodies) {
+            while let Some((number, fields)) = self.records.next(self.at_eof) {
+                if let Some(line) = self.parse_line(number, fields) {
                     return Ok(Some(line));
                 }
             }
-            if self.ended {
-                if let Some(reason) = self.records.why_incomplete() {
-                    self.tally.lock().incomplete(reason);
+
+            if self.at_eof {
+                if let Some(reason) = self.records.incomplete_reason() {
+                    self.tally.lock().mark_incomplete(reason);
                 }
                 return Ok(None);
             }
@@ -250,76 +279,83 @@ impl ImportSource<'_> {
         }
     }
 
-    /// Checks all lines and records what they would store.
+    /// Performs a dry run: validates every line and records what it would store.
     ///
     /// # Errors
     /// If the rest of the body cannot be read.
     async fn preview(&mut self, options: Options) -> Result<(), ImportError<Problem>> {
         while let Some(line) = self.next().await.map_err(ImportError::Source)? {
             match self.api.node.needs_admin(&line, options).map(LineResult::Refused) {
-                Some(refused) => self.tally.lock().count(line.number, &line.key, refused),
+                Some(refusal) => self.tally.lock().count(line.number, &line.key, refusal),
                 None => self.tally.lock().preview(&line),
             }
         }
         Ok(())
     }
 
-    fn line(
-        &self,
-        number: u64,
-        members: Result<LineFields, LineError>,
-        bodies: &BodyBudget,
-    ) -> Option<ImportLine> {
-        let parsed = members.and_then(|members| members.parse(&self.prefix, self.restamp, bodies));
-        match parsed.and_then(|line| self.permitted(line)) {
+    /// Updates the tally for one line, and returns the line if there is something to write.
+    fn parse_line(&self, number: u64, fields: Result<LineFields, LineError>) -> Option<ImportLine> {
+        let parsed =
+            fields.and_then(|fields| fields.parse(&self.prefix, self.restamp, &self.api.bodies));
+
+        match parsed.and_then(|line| self.authorize(line)) {
             Ok(ParsedLine::Entry { key, entry }) => {
-                let exported =
+                let expects_end_line =
                     self.records.has_end_line() && matches!(entry, ImportEntry::Exact { .. });
-                self.tally.lock().line(exported);
+                self.tally.lock().accept(expects_end_line);
                 return Some(ImportLine { number, key, entry });
             }
-            Ok(ParsedLine::End) => self.tally.lock().end(),
+            Ok(ParsedLine::End) => self.tally.lock().mark_end_line(),
             Ok(ParsedLine::Error) => {
-                self.tally.lock().incomplete("its export failed with an error")
+                self.tally.lock().mark_incomplete("the export that created it failed")
             }
-            Err(fault) => self.tally.lock().refuse(number, fault),
+            Err(error) => self.tally.lock().refuse(number, error),
         }
         None
     }
 
-    /// Checks whether the client may write a line: its key, and the size of its value. Only an
-    /// administrator may restore values from before `VALUE_BYTES_MAX` was lowered.
-    fn permitted(&self, line: ParsedLine) -> Result<ParsedLine, LineError> {
-        if let (Some(holder), ParsedLine::Entry { key, entry }) = (&self.holder, &line)
-            && let Err(problem) = holder.check(key, true).and_then(|()| match entry {
-                ImportEntry::Exact { content: Content::Value { bytes, .. }, .. }
-                    if !self.is_admin =>
-                {
-                    self.api.bodies.check_value(key, bytes)
-                }
-                _ => Ok(()),
-            })
-        {
-            let key = Some(String::from_utf8_lossy(key.as_bytes()).into_owned());
-            return Err(LineError { key, ..LineError::from(problem) });
+    fn authorize(&self, line: ParsedLine) -> Result<ParsedLine, LineError> {
+        if let ParsedLine::Entry { key, entry } = &line {
+            self.check_access(key, entry)
+                .map_err(|problem| LineError::from(problem).with_key(key))?;
         }
         Ok(line)
     }
 
+    fn check_access(&self, key: &Key, entry: &ImportEntry) -> Result<(), Problem> {
+        let Some(holder) = &self.holder else { return Ok(()) };
+        holder.check(key, true)?;
+
+        // Only an administrator may restore a value that exceeds the current size limit.
+        if !self.is_admin
+            && let ImportEntry::Exact { content: Content::Value { bytes, .. }, .. } = entry
+        {
+            self.api.bodies.check_value(key, bytes)?;
+        }
+        Ok(())
+    }
+
+    /// Waits for the next chunk of the body and feeds it to the parser.
     async fn read(&mut self) -> Result<(), Problem> {
-        let next = tokio::select! {
+        let chunk = tokio::select! {
             biased;
-            problem = token_end(&self.api.node, self.holder.as_ref()) => return Err(problem),
-            next = self.api.bodies.next(&mut self.body) => next?,
-            () = wait_for_stop(&self.api.node) => return Err(Problem::new(Code::NotReady, "the node is stopping")),
+            problem = wait_for_token_expiry(&self.api.node, self.holder.as_ref()) => {
+                return Err(problem);
+            }
+            chunk = self.api.bodies.next(&mut self.body) => chunk?,
+            () = wait_for_stop(&self.api.node) => {
+                return Err(Problem::new(Code::NotReady, "the node is stopping"));
+            }
         };
-        self.ended = next.is_none();
-        self.records.push(next.unwrap_or_default(), self.ended)?;
-        self.tally.lock().read_as(self.records.read_as());
-        if self.long_line.is_none() && self.records.buffered_bytes() > self.usual_bytes {
-            self.long_line = Some(
-                self.api.bodies.reserve(&self.client, 2 * (LINE_BYTES_MAX - self.usual_bytes))?,
-            );
+
+        self.at_eof = chunk.is_none();
+        self.records.push(chunk.unwrap_or_default(), self.at_eof)?;
+        self.tally.lock().set_format(self.records.format_description());
+
+        if self.long_line_memory.is_none() && self.records.buffered_bytes() > self.normal_line_bytes
+        {
+            let extra_bytes = 2 * (LINE_BYTES_MAX - self.normal_line_bytes);
+            self.long_line_memory = Some(self.api.bodies.reserve(&self.client, extra_bytes)?);
         }
         Ok(())
     }

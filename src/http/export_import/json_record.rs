@@ -1,4 +1,4 @@
-//! Parses a JSON object as a record: of an export, of `consul kv export`, or of `etcdctl get`.
+//! Parses a JSON record from `a3 export`, `consul kv export` or `etcdctl get`.
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -6,13 +6,12 @@ use serde::de::IgnoredAny;
 use super::line::{LineError, LineFields};
 use crate::http::request::parameter::BASE64;
 
-/// The error of an object that has other members, but no key.
-const NO_KEY: &str = "the object has no \"key\". To store each member under its name, run \
-    `jq -c 'to_entries[]' FILE | a3 import` (jq before 1.7 rounds large integers). \
-    To store the whole object, name the member that is \
-    its key with --key-column NAME (REST: ?key_column=NAME)";
+/// The error for an object that has unknown fields and no key.
+const MISSING_KEY_ERROR: &str = "the object has no \"key\". To store each field under its name, \
+    run `jq -c 'to_entries[]' FILE | a3 import` (jq before 1.7 rounds large integers). To store \
+    the whole object, choose its key field with --key-column NAME (REST: ?key_column=NAME)";
 
-/// A record of `consul kv export` (lower case) or of Consul's HTTP API. Its value is in base64.
+/// A record from `consul kv export` (lowercase names) or Consul's HTTP API. The value is base64.
 #[derive(Deserialize)]
 struct ConsulRecord {
     #[serde(alias = "Key")]
@@ -23,7 +22,7 @@ struct ConsulRecord {
     value: Option<String>,
 }
 
-/// A record of `etcdctl get -w json`. Key and value are in base64.
+/// A record from `etcdctl get -w json`. Both the key and the value are base64.
 #[derive(Deserialize)]
 struct EtcdRecord {
     key: String,
@@ -34,10 +33,10 @@ struct EtcdRecord {
     lease: Option<IgnoredAny>,
 }
 
-/// Parses the text of one record.
+/// Parses one record in the a3, Consul or etcd format.
 ///
 /// # Errors
-/// If it is not a record of any of these formats.
+/// If the record matches none of them.
 pub(super) fn parse_record(text: &[u8]) -> Result<LineFields, LineError> {
     let error = match parse_line(text) {
         Ok(fields) => return Ok(fields),
@@ -46,6 +45,7 @@ pub(super) fn parse_record(text: &[u8]) -> Result<LineFields, LineError> {
     if !is_object(text) {
         return Err(error);
     }
+
     if let Ok(record) = serde_json::from_slice::<ConsulRecord>(text) {
         return record.fields();
     }
@@ -55,41 +55,45 @@ pub(super) fn parse_record(text: &[u8]) -> Result<LineFields, LineError> {
     Err(error)
 }
 
-/// Parses a line of an export. Consul and etcd write no such lines. A line with `flags` is from
-/// another program, and its value may be text that only looks like base64.
+/// Parses a record in the a3 format only. Neither Consul nor etcd writes NDJSON, so a line with
+/// `flags` must come from another tool, and its value may only happen to look like base64.
 ///
 /// # Errors
-/// If it is no such line.
+/// If the line is not a valid record.
 pub(super) fn parse_line(text: &[u8]) -> Result<LineFields, LineError> {
     if !is_object(text) {
         return Err(LineError::bad("the line is not a JSON object"));
     }
-    serde_json::from_slice(text).map_err(|error| {
-        // serde counts lines from the start of each text, so its line number is wrong here.
-        let reason = error.to_string();
-        let reason = reason.split(" at line ").next().unwrap_or_default();
-        LineError::bad(match reason.split_once(", expected one of") {
-            Some(_) if lacks_key(text) => NO_KEY.to_owned(),
-            Some((unknown, _)) => format!(
-                "{unknown}, expected `key`, `value`, `content_type` or `ttl`; to store whole \
-                 objects, use --key-column key (REST: ?key_column=key)"
-            ),
-            None => format!("the line is not a valid record: {reason} (column {})", error.column()),
-        })
-    })
+    serde_json::from_slice(text).map_err(|error| LineError::bad(explain_error(&error, text)))
 }
 
-/// Whether the text is an object that has no key, as a file of settings or a row of a table.
+/// Rewrites a serde error into advice for someone who is importing a file.
+fn explain_error(error: &serde_json::Error, text: &[u8]) -> String {
+    // serde sees only this record, so its line number would be misleading.
+    let reason = error.to_string();
+    let reason = reason.split(" at line ").next().unwrap_or_default();
+
+    match reason.split_once(", expected one of") {
+        Some(_) if lacks_key(text) => MISSING_KEY_ERROR.to_owned(),
+        Some((unknown, _)) => format!(
+            "{unknown}, expected `key`, `value`, `content_type` or `ttl`; to store whole objects, \
+             use --key-column key (REST: ?key_column=key)"
+        ),
+        None => format!("the line is not a valid record: {reason} (column {})", error.column()),
+    }
+}
+
+/// Whether `text` is an object without a key field, such as a config file or a table row.
 fn lacks_key(text: &[u8]) -> bool {
     #[derive(Deserialize)]
-    struct Keyed {
+    struct KeyField {
         #[serde(alias = "Key", alias = "key_base64")]
         key: Option<IgnoredAny>,
     }
-    serde_json::from_slice(text).is_ok_and(|object: Keyed| object.key.is_none())
+    serde_json::from_slice(text).is_ok_and(|object: KeyField| object.key.is_none())
 }
 
-/// serde would also accept a list as members in their order.
+/// This check is needed because serde would also deserialize a struct from an array.
 fn is_object(text: &[u8]) -> bool {
     text.trim_ascii_start().first() == Some(&b'{')
 }
@@ -109,14 +113,19 @@ impl EtcdRecord {
     fn fields(self) -> Result<LineFields, LineError> {
         if self.lease.is_some() {
             let key = BASE64.read(self.key.as_bytes()).ok();
-            let detail = "lease: the key expires with a lease, and the file does not say when; write it with a ttl";
+            let detail = "lease: the key expires with a lease, and the file does not say when; \
+                write it with a ttl";
             return Err(LineError {
                 key: key.map(|key| String::from_utf8_lossy(&key).into_owned()),
                 ..LineError::bad(detail)
             });
         }
-        let (key_base64, value_base64) = (Some(self.key), Some(self.value));
-        Ok(LineFields { key_base64, value_base64, ..LineFields::default() })
+
+        Ok(LineFields {
+            key_base64: Some(self.key),
+            value_base64: Some(self.value),
+            ..LineFields::default()
+        })
     }
 }
 
@@ -137,25 +146,30 @@ mod tests {
             let record = format!(r#"{{"key":"k","value":{json}}}"#);
             assert_eq!(parse_record(record.as_bytes()).unwrap().value.as_deref(), Some(text));
         }
+
         assert_eq!(parse_record(br#"{"key":"k","value":null}"#).unwrap().value, None);
         assert!(parse_record(br#"{"key":"k","value":"\ud800"}"#).is_err());
+
         let table = parse_record(br#"{"Key":"k","Value":"MQ=="}"#).unwrap();
         assert_eq!((table.key.as_deref(), table.value.as_deref()), (Some("k"), Some("MQ==")));
     }
 
     #[test]
-    fn records_of_consul_and_etcd_are_recognised() {
+    fn consul_and_etcd_records_are_recognized() {
         let consul = parse_record(br#"{"key": "a/b", "flags": 0, "value": "MQ=="}"#).unwrap();
         assert_eq!(
             (consul.key.as_deref(), consul.value_base64.as_deref()),
             (Some("a/b"), Some("MQ=="))
         );
+
         let api =
             r#"{"LockIndex":0,"Key":"a","Flags":0,"Value":null,"CreateIndex":7,"ModifyIndex":7}"#;
         assert_eq!(parse_record(api.as_bytes()).unwrap().value_base64.as_deref(), Some(""));
+
         assert!(parse_line(br#"{"key": "a", "flags": 0, "value": "true"}"#).is_err());
         let flags = parse_record(br#"{"key": "a", "flags": 42, "value": "MQ=="}"#).unwrap_err();
-        assert!(flags.key.as_deref() == Some("a") && flags.detail.starts_with("flags: "));
+        assert_eq!(flags.key.as_deref(), Some("a"));
+        assert!(flags.detail.starts_with("flags: "));
 
         let etcd =
             r#"{"key":"YQ==","create_revision":2,"mod_revision":3,"version":2,"value":"MQ=="}"#;
@@ -164,23 +178,27 @@ mod tests {
             (etcd.key_base64.as_deref(), etcd.value_base64.as_deref()),
             (Some("YQ=="), Some("MQ=="))
         );
+
         let empty = parse_record(br#"{"key":"YQ==","mod_revision":3,"version":2}"#).unwrap();
         assert_eq!(empty.value_base64.as_deref(), Some(""));
+
         let leased = br#"{"key":"YQ==","mod_revision":3,"value":"MQ==","lease":7587862094720129}"#;
         let leased = parse_record(leased).unwrap_err();
-        assert!(leased.key.as_deref() == Some("a") && leased.detail.starts_with("lease: "));
+        assert_eq!(leased.key.as_deref(), Some("a"));
+        assert!(leased.detail.starts_with("lease: "));
     }
 
     #[test]
     fn invalid_json_is_rejected_with_its_position() {
-        let why = |line: &str| parse_record(line.as_bytes()).unwrap_err().detail;
-        assert_eq!(why(r#"{"city":"Fes"}"#), NO_KEY);
-        assert!(why(r#"{"key":"a","kez":1}"#).contains("unknown field `kez`, expected `key`, "));
+        let detail = |line: &str| parse_record(line.as_bytes()).unwrap_err().detail;
+        assert_eq!(detail(r#"{"city":"Fes"}"#), MISSING_KEY_ERROR);
+        assert!(detail(r#"{"key":"a","kez":1}"#).contains("unknown field `kez`, expected `key`, "));
         assert_eq!(
-            why("{"),
+            detail("{"),
             "the line is not a valid record: EOF while parsing an object (column 1)"
         );
-        assert!(why("{\"key\":\"a\",\"key\":\"b\"}").contains("duplicate field"));
+        assert!(detail("{\"key\":\"a\",\"key\":\"b\"}").contains("duplicate field"));
+
         for bad in [
             "[\"a\",\"b\"]",
             "1",

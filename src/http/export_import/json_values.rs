@@ -1,7 +1,7 @@
-//! Splits JSON into its records if they are not one on each line: an array, objects over several
-//! lines, or the response of etcd. The body arrives in pieces.
+//! Incrementally splits JSON into records when there is not one per line: in an array, in
+//! pretty-printed objects, or in an etcd response.
 //!
-//! Invariant: at most one record is in memory. One that is too long is reported and skipped.
+//! Invariant: at most one record is buffered. An oversized record is reported and skipped.
 
 use bytes::Bytes;
 
@@ -12,54 +12,63 @@ use super::ndjson::too_long;
 
 #[derive(Debug)]
 pub(super) struct JsonValues {
-    /// Whether the records are in an array within an object. Everything outside of it is skipped.
-    wrapped: bool,
+    /// Whether the records are in an array inside an object. The rest of that object is skipped.
+    has_wrapper: bool,
     line_bytes_max: usize,
     input: Bytes,
-    /// The part of the current record that was in earlier pieces.
+    /// The part of the current record that arrived in earlier chunks.
     record: Vec<u8>,
     too_long: bool,
-    /// The line in which the current record begins.
+    /// The line on which the current record starts.
     first_line: u64,
     line: u64,
-    position: JsonPosition,
+    scanner: JsonScanner,
     wrapper: EtcdWrapper,
     key_columns: Option<KeyColumns>,
 }
 
-/// The last response of etcd, without its records. Earlier ones may be earlier pages.
+/// Scans the object around etcd's records for `"more": true`. A file may contain several pages, in
+/// which case only the last one counts.
 #[derive(Clone, Copy, Debug, Default)]
 struct EtcdWrapper {
     /// The number of open braces.
     depth: usize,
-    /// The number of bytes of [`Self::MORE`] that came last.
-    matched: usize,
+    /// How many bytes of [`Self::MORE_FLAG`] have matched so far.
+    matched_bytes: usize,
     has_more: bool,
 }
 
 impl EtcdWrapper {
-    const MORE: &[u8] = b"\"more\":true";
+    const MORE_FLAG: &[u8] = b"\"more\":true";
 
     fn next(&mut self, byte: u8) {
         match byte {
             b' ' | b'\t' | b'\r' | b'\n' => return,
-            b'{' => (self.has_more, self.depth) = (self.has_more && self.depth > 0, self.depth + 1),
+            b'{' => {
+                // A new page supersedes the previous page's flag.
+                if self.depth == 0 {
+                    self.has_more = false;
+                }
+                self.depth += 1;
+            }
             b'}' => self.depth = self.depth.saturating_sub(1),
             _ => {}
         }
-        let goes_on = Self::MORE.get(self.matched) == Some(&byte);
-        self.matched = if goes_on { self.matched + 1 } else { usize::from(byte == b'"') };
-        self.has_more |= self.matched == Self::MORE.len();
+
+        let extends_match = Self::MORE_FLAG.get(self.matched_bytes) == Some(&byte);
+        self.matched_bytes =
+            if extends_match { self.matched_bytes + 1 } else { usize::from(byte == b'"') };
+        self.has_more |= self.matched_bytes == Self::MORE_FLAG.len();
     }
 }
 
-/// The position of the next byte.
+/// Tracks just enough JSON syntax to find the boundaries between records.
 #[derive(Clone, Copy, Debug, Default)]
-struct JsonPosition {
+struct JsonScanner {
     in_array: bool,
     in_record: bool,
-    in_text: bool,
-    /// Whether the last byte was a backslash in a text.
+    in_string: bool,
+    /// Whether the previous byte started an escape sequence in a string.
     escaped: bool,
     /// The number of open brackets within the record.
     depth: usize,
@@ -67,83 +76,84 @@ struct JsonPosition {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ByteRole {
-    Between,
-    Within,
+    BetweenRecords,
+    InRecord,
     /// The last byte of a record.
-    Last,
+    EndOfRecord,
     /// The first byte after a record that has no closing bracket, such as a number.
-    After,
+    AfterRecord,
 }
 
-impl JsonPosition {
-    fn next(&mut self, byte: u8, wrapped: bool) -> ByteRole {
-        if self.in_text {
-            return self.next_in_text(byte);
+impl JsonScanner {
+    fn next(&mut self, byte: u8, has_wrapper: bool) -> ByteRole {
+        if self.in_string {
+            return self.next_in_string(byte);
         }
+
         match byte {
             b'[' if !self.in_record && !self.in_array => self.in_array = true,
-            _ if !self.in_record && !self.in_array && wrapped => {}
+            _ if !self.in_record && !self.in_array && has_wrapper => {}
             b',' | b']' | b' ' | b'\t' | b'\r' | b'\n' if self.depth == 0 => {
                 if std::mem::take(&mut self.in_record) {
-                    return ByteRole::After;
+                    return ByteRole::AfterRecord;
                 }
                 self.in_array &= byte != b']';
             }
             _ => {
                 self.in_record = true;
-                self.in_text = byte == b'"';
+                self.in_string = byte == b'"';
                 match byte {
                     b'{' | b'[' => self.depth += 1,
-                    b'}' | b']' => return self.close(),
+                    b'}' | b']' => return self.close_bracket(),
                     _ => {}
                 }
-                return ByteRole::Within;
+                return ByteRole::InRecord;
             }
         }
-        ByteRole::Between
+        ByteRole::BetweenRecords
     }
 
-    fn next_in_text(&mut self, byte: u8) -> ByteRole {
+    fn next_in_string(&mut self, byte: u8) -> ByteRole {
         let escaped = std::mem::take(&mut self.escaped);
         match byte {
             b'\\' => self.escaped = !escaped,
-            // JSON has no line end within a text. A missing quote thus affects one record only.
-            b'\n' => self.in_text = false,
-            b'"' if !escaped => self.in_text = false,
+            // JSON strings cannot span lines. Stopping here limits a missing quote to one record.
+            b'\n' => self.in_string = false,
+            b'"' if !escaped => self.in_string = false,
             _ => {}
         }
-        ByteRole::Within
+        ByteRole::InRecord
     }
 
-    fn close(&mut self) -> ByteRole {
+    fn close_bracket(&mut self) -> ByteRole {
         self.depth = self.depth.saturating_sub(1);
         self.in_record = self.depth > 0;
-        if self.in_record { ByteRole::Within } else { ByteRole::Last }
+        if self.in_record { ByteRole::InRecord } else { ByteRole::EndOfRecord }
     }
 }
 
 impl JsonValues {
-    pub(super) fn new(wrapped: bool, start: Bytes, line_bytes_max: usize) -> Self {
+    pub(super) fn new(has_wrapper: bool, start: Bytes, line_bytes_max: usize) -> Self {
         Self {
-            wrapped,
+            has_wrapper,
             line_bytes_max,
             input: start,
             record: Vec::new(),
             too_long: false,
             first_line: 1,
             line: 1,
-            position: JsonPosition::default(),
+            scanner: JsonScanner::default(),
             wrapper: EtcdWrapper::default(),
             key_columns: None,
         }
     }
 
-    /// Reads each object as a row of a table, if there are key columns.
+    /// If key columns are given, treats each object as a table row.
     pub(super) fn with_key_columns(self, key_columns: Option<KeyColumns>) -> Self {
         Self { key_columns, ..self }
     }
 
-    /// Adds a piece of the body. All previous input must have been read.
+    /// Adds a chunk of the body. All earlier input must have been consumed.
     pub(super) fn push(&mut self, bytes: Bytes) {
         self.input = bytes;
     }
@@ -152,51 +162,56 @@ impl JsonValues {
         self.record.len()
     }
 
-    /// Returns the reason why records are missing, if the body ends here.
-    pub(super) fn why_incomplete(&self) -> Option<&'static str> {
-        if self.position.in_array || self.wrapper.depth > 0 {
-            return Some("its JSON has no end, so the file may be cut");
+    /// Explains why records seem to be missing, if they do. Call this at the end of the body.
+    pub(super) fn incomplete_reason(&self) -> Option<&'static str> {
+        if self.scanner.in_array || self.wrapper.depth > 0 {
+            return Some("unexpected end of JSON; the file may be truncated");
         }
         self.wrapper.has_more.then_some(
             "etcd returned only some of its keys (\"more\": true); run etcdctl get without --limit",
         )
     }
 
-    /// Returns the next record. With `ended`, an incomplete record is an error.
-    pub(super) fn next(&mut self, ended: bool) -> Option<NumberedLine> {
+    /// Returns the next record. At the end of the body, a partial record is an error.
+    pub(super) fn next(&mut self, at_eof: bool) -> Option<NumberedLine> {
         let input = std::mem::take(&mut self.input);
-        let mut begin = 0;
-        for (at, byte) in input.iter().enumerate() {
-            if !self.position.in_record {
-                (begin, self.first_line) = (at, self.line);
+        let mut record_start = 0;
+        for (offset, byte) in input.iter().enumerate() {
+            if !self.scanner.in_record {
+                record_start = offset;
+                self.first_line = self.line;
             }
-            let role = self.position.next(*byte, self.wrapped);
-            if self.wrapped && role == ByteRole::Between {
+
+            let role = self.scanner.next(*byte, self.has_wrapper);
+            if self.has_wrapper && role == ByteRole::BetweenRecords {
                 self.wrapper.next(*byte);
             }
+
+            // A delimiter after a record stays in the input, and is scanned again on the next call.
             let end = match role {
-                ByteRole::After => at,
-                _ => at + 1,
+                ByteRole::AfterRecord => offset,
+                _ => offset + 1,
             };
-            self.line += u64::from(*byte == b'\n' && role != ByteRole::After);
-            if matches!(role, ByteRole::Last | ByteRole::After) {
-                self.keep(&input[begin..end]);
+            self.line += u64::from(*byte == b'\n' && role != ByteRole::AfterRecord);
+            if matches!(role, ByteRole::EndOfRecord | ByteRole::AfterRecord) {
+                self.append_to_record(&input[record_start..end]);
                 self.input = input.slice(end..);
-                return Some(self.finish());
+                return Some(self.finish_record());
             }
         }
-        if self.position.in_record {
-            self.keep(&input[begin..]);
+
+        if self.scanner.in_record {
+            self.append_to_record(&input[record_start..]);
         }
-        if ended && std::mem::take(&mut self.position.in_record) {
+        if at_eof && std::mem::take(&mut self.scanner.in_record) {
             self.record.clear();
-            let why = "the body ends within this record, so the file may be cut";
-            return Some((self.first_line, Err(LineError::bad(why))));
+            let detail = "the body ends in the middle of this record; the file may be truncated";
+            return Some((self.first_line, Err(LineError::bad(detail))));
         }
         None
     }
 
-    fn keep(&mut self, bytes: &[u8]) {
+    fn append_to_record(&mut self, bytes: &[u8]) {
         self.too_long |= self.record.len() + bytes.len() > self.line_bytes_max;
         if self.too_long {
             self.record = Vec::new();
@@ -205,13 +220,17 @@ impl JsonValues {
         }
     }
 
-    fn finish(&mut self) -> NumberedLine {
+    fn finish_record(&mut self) -> NumberedLine {
         let record = std::mem::take(&mut self.record);
         if std::mem::take(&mut self.too_long) {
             return (self.first_line, Err(too_long(self.line_bytes_max)));
         }
-        let row = self.key_columns.as_ref().map(|columns| columns.record(&record));
-        (self.first_line, row.unwrap_or_else(|| parse_record(&record)))
+
+        let fields = match &self.key_columns {
+            Some(columns) => columns.record(&record),
+            None => parse_record(&record),
+        };
+        (self.first_line, fields)
     }
 }
 
@@ -222,23 +241,25 @@ mod tests {
 
     type ParsedRecords = Vec<(u64, Result<Option<String>, Code>)>;
 
-    /// Returns the number and key of each record of a body that arrives in pieces of this size, and
-    /// whether the body is cut.
-    fn parse(body: &str, wrapped: bool, piece: usize) -> (ParsedRecords, bool) {
-        let (mut values, mut parsed) = (JsonValues::new(wrapped, Bytes::new(), 100), Vec::new());
-        let mut take = |values: &mut JsonValues, ended| {
-            while let Some((number, record)) = values.next(ended) {
+    /// Parses `body` in chunks of the given size. Returns each record's line number and key, and
+    /// whether the body is incomplete.
+    fn parse(body: &str, has_wrapper: bool, chunk: usize) -> (ParsedRecords, bool) {
+        let mut values = JsonValues::new(has_wrapper, Bytes::new(), 100);
+        let mut parsed = Vec::new();
+        let mut take = |values: &mut JsonValues, at_eof| {
+            while let Some((number, record)) = values.next(at_eof) {
                 let key = record.map(|fields| fields.key.or(fields.key_base64));
-                parsed.push((number, key.map_err(|fault| fault.code)));
+                parsed.push((number, key.map_err(|error| error.code)));
             }
         };
-        for piece in body.as_bytes().chunks(piece) {
-            values.push(Bytes::copy_from_slice(piece));
+
+        for chunk in body.as_bytes().chunks(chunk) {
+            values.push(Bytes::copy_from_slice(chunk));
             take(&mut values, false);
             assert!(values.buffered_bytes() <= 100, "at most one record is buffered");
         }
         take(&mut values, true);
-        (parsed, values.why_incomplete().is_some())
+        (parsed, values.incomplete_reason().is_some())
     }
 
     fn key(key: &str) -> Result<Option<String>, Code> {
@@ -250,6 +271,7 @@ mod tests {
         let a = "{\n  \"key\": \"a\",\n  \"value\": \"}]\\\\\\\"\"\n}";
         let b = r#"{"key":"b","value":{"x":[1,{}]}}"#;
         let long = format!("{{\"key\":\"{}\"}}", "x".repeat(100));
+
         for (body, lines) in [
             (format!("{a}\n{b}"), [1, 5]),
             (format!("{a}{b}"), [1, 4]),
@@ -257,41 +279,47 @@ mod tests {
             (format!("\n[\n{a} ,\n{b}\n]\n"), [3, 7]),
             (format!("[{a}]\n[{b}]\n[]"), [1, 5]),
         ] {
-            for piece in [1, 2, 7, 1000] {
+            for chunk in [1, 2, 7, 1000] {
                 let expected = vec![(lines[0], key("a")), (lines[1], key("b"))];
-                assert_eq!(parse(&body, false, piece), (expected, false), "{body}");
+                assert_eq!(parse(&body, false, chunk), (expected, false), "{body}");
             }
         }
+
         let mixed = format!("[{long}, 1, \"a,b\", {{\"kez\":1}}, {b}, {{\"key\":");
-        for piece in [1, 3, 1000] {
-            let (parsed, cut) = parse(&mixed, false, piece);
+        for chunk in [1, 3, 1000] {
+            let (parsed, is_incomplete) = parse(&mixed, false, chunk);
             let bad = || (1, Err(Code::BadLine));
             let expected = [(1, Err(Code::LineTooLong)), bad(), bad(), bad(), (1, key("b")), bad()];
-            assert_eq!((&parsed[..], cut), (&expected[..], true), "pieces of {piece}");
+            assert_eq!((&parsed[..], is_incomplete), (&expected[..], true), "pieces of {chunk}");
         }
     }
 
     #[test]
     fn missing_quote_affects_one_record() {
         let body = "[{\"key\": \"a},\n{\"key\": \"b\"}\n},\n{\"key\": \"c\"}]";
-        let (parsed, cut) = parse(body, false, 5);
-        assert_eq!((&parsed[..], cut), (&[(1, Err(Code::BadLine)), (4, key("c"))][..], false));
+        let (parsed, is_incomplete) = parse(body, false, 5);
+        assert_eq!(
+            (&parsed[..], is_incomplete),
+            (&[(1, Err(Code::BadLine)), (4, key("c"))][..], false)
+        );
     }
 
     #[test]
     fn records_of_etcd_are_within_an_object() {
         let page = r#"{"header":{"revision":9},"kvs":[{"key":"YQ==","mod_revision":3}],"count":1}"#;
-        for piece in [1, 5, 1000] {
+        for chunk in [1, 5, 1000] {
             let expected = vec![(1, key("YQ==")), (2, key("YQ=="))];
-            assert_eq!(parse(&format!("{page}\n{page}\n"), true, piece), (expected, false));
+            assert_eq!(parse(&format!("{page}\n{page}\n"), true, chunk), (expected, false));
         }
+
         assert_eq!(parse(r#"{"header":{"revision":9}}"#, true, 4), (vec![], false));
         assert!(parse(&page[..60], true, 9).1, "the array has no end");
         assert!(parse(&page[..page.len() - 1], true, 9).1, "the response has no end");
+
         let first = page.replace("\"count", "\"more\" : true,\"count");
-        for piece in [1, 1000] {
-            assert!(parse(&first, true, piece).1, "etcd has more keys");
-            assert!(!parse(&format!("{first}{page}"), true, piece).1, "the last page follows");
+        for chunk in [1, 1000] {
+            assert!(parse(&first, true, chunk).1, "etcd has more keys");
+            assert!(!parse(&format!("{first}{page}"), true, chunk).1, "the last page follows");
         }
     }
 }

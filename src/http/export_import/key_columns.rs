@@ -1,5 +1,5 @@
-//! `?key_column=`: imports any table. Some columns make the key, and the whole row is the value, as
-//! a JSON object.
+//! Implements `?key_column=`, which imports an arbitrary table. The chosen columns form the key,
+//! and the whole row is stored as a JSON object.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,13 +10,13 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::line::{LineError, LineFields};
 use crate::http::request::parameter::{ParameterKind, pattern};
 
-/// Maximum length of a row, in bytes. All of its members are in memory at once.
+/// The size limit for a row, which is needed because all of its fields are parsed into memory.
 pub(super) const ROW_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Maximum number of keys that an import remembers. Their hashes take about 20 MiB.
 const SEEN_KEYS_MAX: usize = 1_000_000;
 
 pub(super) const KEY_COLUMNS: ParameterKind<KeyColumns> = ParameterKind::new(
-    "the name of a column, or several with commas between them",
+    "a column name, or several separated by commas",
     |text| {
         let names = std::str::from_utf8(text).ok()?.split(',');
         let names = names.map(|name| (!name.is_empty()).then(|| name.to_owned()));
@@ -25,35 +25,39 @@ pub(super) const KEY_COLUMNS: ParameterKind<KeyColumns> = ParameterKind::new(
     || pattern("^[^,]+(,[^,]+)*$"),
 );
 
-/// The names of the columns whose cells make the key, with `/` between them.
+/// The columns whose values are joined with `/` to form the key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct KeyColumns(Arc<[String]>);
 
 impl KeyColumns {
-    /// Returns the first of the columns that a header does not have.
+    /// Returns the first key column that does not appear in `header`.
     pub(super) fn missing_from(&self, header: &[String]) -> Option<&str> {
-        let has = |name: &str| header.iter().any(|cell| column_name(cell) == column_name(name));
-        self.0.iter().map(String::as_str).find(|name| !has(name))
+        let in_header = |name: &str| {
+            header.iter().any(|cell| normalize_column_name(cell) == normalize_column_name(name))
+        };
+        self.0.iter().map(String::as_str).find(|name| !in_header(name))
     }
 
-    /// Returns the record for a row, which is a JSON object.
+    /// Converts a row, given as a JSON object, to a record.
     ///
     /// # Errors
-    /// If it is no object, or a part of its key is missing.
+    /// If the row is not an object, or lacks one of the key columns.
     pub(super) fn record(&self, row: &[u8]) -> Result<LineFields, LineError> {
         let invalid = || LineError::bad("the line is not a valid JSON object");
         let row = std::str::from_utf8(row).map_err(|_| invalid())?.trim_ascii();
-        let members: BTreeMap<String, &RawValue> =
+        let fields: BTreeMap<String, &RawValue> =
             serde_json::from_str(row).map_err(|_| invalid())?;
-        let parts = self.0.iter().map(|name| {
-            let similar = || members.iter().find(|(has, _)| column_name(has) == column_name(name));
-            let member = members.get_key_value(name).or_else(similar);
-            member.and_then(|(_, json)| key_part(json.get())).ok_or_else(|| {
+
+        let mut key_parts = Vec::new();
+        for name in self.0.iter() {
+            let part = find_field(&fields, name).and_then(key_part).ok_or_else(|| {
                 LineError::bad(format!("{name}: missing or empty; a key needs text or a number"))
-            })
-        });
+            })?;
+            key_parts.push(part);
+        }
+
         Ok(LineFields {
-            key: Some(parts.collect::<Result<Vec<_>, _>>()?.join("/")),
+            key: Some(key_parts.join("/")),
             value: Some(row.to_owned()),
             content_type: Some("application/json".to_owned()),
             ..LineFields::default()
@@ -61,7 +65,15 @@ impl KeyColumns {
     }
 }
 
-/// Returns a JSON string without its quotes, or a number with all its digits.
+/// Returns a field's raw JSON. An exact match on the name takes precedence over a normalized one.
+fn find_field<'a>(fields: &BTreeMap<String, &'a RawValue>, name: &str) -> Option<&'a str> {
+    let (_, json) = fields.get_key_value(name).or_else(|| {
+        fields.iter().find(|(field, _)| normalize_column_name(field) == normalize_column_name(name))
+    })?;
+    Some(json.get())
+}
+
+/// Converts a JSON string or number to part of a key. Numbers keep their exact spelling.
 fn key_part(json: &str) -> Option<String> {
     if json.starts_with(|first: char| first == '-' || first.is_ascii_digit()) {
         return Some(json.to_owned());
@@ -69,27 +81,26 @@ fn key_part(json: &str) -> Option<String> {
     serde_json::from_str(json).ok().filter(|text: &String| !text.is_empty())
 }
 
-/// Returns the name of a column as an import spells it: `Content Type` is `content_type`.
-pub(super) fn column_name(cell: &str) -> String {
+/// Normalizes a column name. For example, `Content Type` becomes `content_type`.
+pub(super) fn normalize_column_name(cell: &str) -> String {
     cell.trim().to_lowercase().replace([' ', '-'], "_")
 }
 
-/// The hashes of the first keys of a table. If its key columns are not unique, a row would silently
-/// replace an earlier one.
+/// Hashes of the keys imported so far. They detect duplicates, which would otherwise silently
+/// overwrite earlier rows.
 #[derive(Debug, Default)]
 pub(super) struct SeenKeys(BTreeSet<u64>);
 
 impl SeenKeys {
-    /// Returns the record if no earlier row has its key.
-    ///
-    /// # Errors
-    /// If one has.
-    pub(super) fn first(&mut self, record: LineFields) -> Result<LineFields, LineError> {
+    /// Passes the record through, or fails if an earlier row had the same key.
+    pub(super) fn check_unique(&mut self, record: LineFields) -> Result<LineFields, LineError> {
         let hash = xxh3_64(record.key.as_deref().unwrap_or_default().as_bytes());
         if self.0.contains(&hash) {
-            let detail = "an earlier row has the same key; add a column that makes it unique, as in --key-column first,second";
+            let detail = "an earlier row has the same key; add a column that makes it unique, as \
+                in --key-column first,second";
             return Err(LineError { key: record.key, ..LineError::bad(detail) });
         }
+
         if self.0.len() < SEEN_KEYS_MAX {
             self.0.insert(hash);
         }
@@ -105,15 +116,18 @@ mod tests {
     fn key_has_each_column_and_the_value_is_the_row() {
         let columns = KEY_COLUMNS.read(b"user id,day").unwrap();
         let row = r#"{"day": 1.50, "User-Id": "\u00e9", "tags": [1]}"#;
+
         let record = columns.record(format!("{row}\r").as_bytes()).unwrap();
         assert_eq!(
             (record.key.unwrap(), record.value.unwrap()),
             ("\u{e9}/1.50".into(), row.into())
         );
+
         for day in ["null", "\"\"", "true", "[1]"] {
             let error = columns.record(format!(r#"{{"user id":1,"day":{day}}}"#).as_bytes());
             assert!(error.unwrap_err().detail.starts_with("day: missing or empty"), "{day}");
         }
-        assert!(columns.record(b"[1]").is_err() && KEY_COLUMNS.read(b"a,").is_err());
+        assert!(columns.record(b"[1]").is_err());
+        assert!(KEY_COLUMNS.read(b"a,").is_err());
     }
 }

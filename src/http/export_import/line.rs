@@ -1,4 +1,4 @@
-//! Converts the members of a line to a record, whatever format they were parsed from.
+//! Validates the fields of an imported line and converts them to a record. All formats share this.
 
 use a3_node::kv::import::ImportEntry;
 use a3_types::limits::{TTL_MS_MAX, VALUE_BYTES_CEILING};
@@ -13,17 +13,17 @@ use crate::http::request::body::BodyBudget;
 use crate::http::request::key;
 use crate::http::request::parameter::{BASE64, ParameterKind, TTL, VALUE_TYPE};
 
-/// The prefix of a content type in base64. A CSV export has it where a spreadsheet might run the
-/// text.
-pub(super) const ENCODED_TYPE: &str = "base64:";
-/// Why a row with a version and another checksum is refused.
-const CHANGED_ROW: &str = "checksum: the row was changed after its export. Spreadsheets change numbers and dates when they save a file. To store the rows as they are now, import the file with restamp=true";
+/// Marks a content type that a CSV export encoded in base64 because it looked like a formula.
+pub(super) const BASE64_TYPE_PREFIX: &str = "base64:";
+const CHECKSUM_MISMATCH: &str = "checksum: the row was changed after it was exported. Spreadsheets \
+    reformat numbers and dates when they save a file. To store the rows as they are now, import \
+    the file with restamp=true";
 
-/// The members of a line. `end` and `error` are the last lines of an export.
+/// The fields of one line. `end` and `error` appear only in the last line of an export.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct LineFields {
-    // PowerShell names the members after the columns of a table.
+    // PowerShell uses its capitalized column names as field names.
     #[serde(alias = "Key")]
     pub(super) key: Option<String>,
     pub(super) key_base64: Option<String>,
@@ -39,13 +39,13 @@ pub(super) struct LineFields {
     pub(super) damaged: bool,
     /// The checksum of the record, from a CSV export. See [`checksum_text`].
     pub(super) checksum: Option<String>,
-    /// The length of the value. Lines of a listing have it, but an import does not need it.
+    /// The value's length. Listings include this field, so an import accepts and ignores it.
     pub(super) bytes: Option<IgnoredAny>,
     pub(super) end: Option<IgnoredAny>,
     pub(super) error: Option<IgnoredAny>,
 }
 
-/// Reads a text as it is, and any other JSON value as its JSON text, with all of its digits.
+/// Deserializes a string as its contents, and any other value as raw JSON so that no digit is lost.
 fn text_or_json<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
     let Some(json) = Option::<&RawValue>::deserialize(deserializer)?.map(RawValue::get) else {
         return Ok(None);
@@ -57,13 +57,12 @@ fn text_or_json<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Str
     }
 }
 
-/// Returns the checksum of a record as a CSV export has it. It begins with a letter, so that a
-/// spreadsheet does not take it for a number.
+/// Formats a checksum for CSV. The leading letter keeps spreadsheets from treating it as a number.
 pub(super) fn checksum_text(checksum: u64) -> String {
     format!("x{checksum:016x}")
 }
 
-/// The number of a line, with its members or its error.
+/// A line number, and the result of parsing that line.
 pub(super) type NumberedLine = (u64, Result<LineFields, LineError>);
 
 /// The content of a valid line.
@@ -79,7 +78,7 @@ pub(super) enum ParsedLine {
     Error,
 }
 
-/// The reason why a line is rejected.
+/// Why a line was rejected.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct LineError {
     pub(super) code: Code,
@@ -92,6 +91,10 @@ impl LineError {
     pub(super) fn bad(detail: impl Into<String>) -> Self {
         Self { code: Code::BadLine, detail: detail.into(), key: None }
     }
+
+    pub(super) fn with_key(self, key: &Key) -> Self {
+        Self { key: Some(String::from_utf8_lossy(key.as_bytes()).into_owned()), ..self }
+    }
 }
 
 impl From<Problem> for LineError {
@@ -101,7 +104,7 @@ impl From<Problem> for LineError {
 }
 
 impl LineFields {
-    /// Converts the line. If it is written as a new version (`restamp`), it may have been changed.
+    /// Validates the line and converts it to a record whose key starts with `prefix`.
     ///
     /// # Errors
     /// If the line is invalid.
@@ -112,40 +115,46 @@ impl LineFields {
         bodies: &BodyBudget,
     ) -> Result<ParsedLine, LineError> {
         if self.end.is_some() || self.error.is_some() {
-            return self.last();
+            return self.parse_last_line();
         }
-        let in_file = key_of(self.key.as_deref(), self.key_base64.as_deref())?;
-        let key = key::key(Bytes::from([prefix, in_file.as_bytes()].concat()))?;
+
+        let original_key = parse_key(self.key.as_deref(), self.key_base64.as_deref())?;
+        let key = key::key(Bytes::from([prefix, original_key.as_bytes()].concat()))?;
+
+        // Only CSV exports, which always have a checksum, encode content types.
         let checksum = self.checksum.take();
-        if let Some(encoded) =
-            self.content_type.as_deref().and_then(|t| t.strip_prefix(ENCODED_TYPE))
-            && checksum.is_some()
+        if checksum.is_some() {
+            self.decode_content_type()?;
+        }
+        let entry = self.entry(&key, bodies).map_err(|error| error.with_key(&key))?;
+
+        // An edited row must not be stored under its original version.
+        if !restamp
+            && checksum.is_some_and(|checksum| !matches_checksum(&original_key, &entry, &checksum))
         {
-            let kind = read("content_type", &BASE64, encoded)?;
-            self.content_type = Some(String::from_utf8_lossy(&kind).into_owned());
+            return Err(LineError::bad(CHECKSUM_MISMATCH).with_key(&key));
         }
-        let entry = self.entry(&key, bodies).and_then(|entry| {
-            let is_intact = restamp
-                || checksum.is_none_or(|checksum| has_checksum(&in_file, &entry, &checksum));
-            if is_intact { Ok(entry) } else { Err(LineError::bad(CHANGED_ROW)) }
-        });
-        match entry {
-            Ok(entry) => Ok(ParsedLine::Entry { key, entry }),
-            Err(fault) => Err(LineError {
-                key: Some(String::from_utf8_lossy(key.as_bytes()).into_owned()),
-                ..fault
-            }),
-        }
+        Ok(ParsedLine::Entry { key, entry })
     }
 
-    /// Parses the last line of an export. It has no other members.
-    fn last(mut self) -> Result<ParsedLine, LineError> {
-        let (end, error) = (self.end.take(), self.error.take());
-        match (end, error) {
+    fn decode_content_type(&mut self) -> Result<(), LineError> {
+        if let Some(text) = &self.content_type
+            && let Some(base64) = text.strip_prefix(BASE64_TYPE_PREFIX)
+        {
+            let bytes = read("content_type", &BASE64, base64)?;
+            self.content_type = Some(String::from_utf8_lossy(&bytes).into_owned());
+        }
+        Ok(())
+    }
+
+    /// Parses the last line of an export, which must contain nothing but `end` or `error`.
+    fn parse_last_line(mut self) -> Result<ParsedLine, LineError> {
+        match (self.end.take(), self.error.take()) {
             (Some(_), None) if self == Self::default() => Ok(ParsedLine::End),
             (None, Some(_)) if self == Self::default() => Ok(ParsedLine::Error),
             _ => Err(LineError::bad(
-                "end, error: must not be combined with other members; only the last line of an export has them",
+                "end, error: must not be combined with other fields; they belong only in the last \
+                 line of an export",
             )),
         }
     }
@@ -156,22 +165,22 @@ impl LineFields {
                 "damaged: this record was damaged when it was exported, so the line has no value",
             ));
         }
+
         let version = self.version.as_deref().map(str::parse::<Version>).transpose();
         let version = version.map_err(|error| LineError::bad(format!("version: {error}")))?;
         let value = self.value(key, bodies, version.is_some())?;
         match version {
-            Some(version) => self.exact(version, value),
+            Some(version) => self.versioned_entry(version, value),
             None => self.new_write(value),
         }
     }
 
-    /// Returns the value, or `None` for a deletion. `VALUE_BYTES_MAX` does not apply to a value
-    /// that was `stored` before.
+    /// Returns the value, or `None` for a deletion.
     fn value(
         &mut self,
         key: &Key,
         bodies: &BodyBudget,
-        stored: bool,
+        has_version: bool,
     ) -> Result<Option<Bytes>, LineError> {
         let bytes: Bytes = match (self.value.take(), self.value_base64.take()) {
             (Some(_), Some(_)) => {
@@ -187,7 +196,9 @@ impl LineFields {
         if self.deleted {
             return Err(LineError::bad("deleted: must not be combined with a value"));
         }
-        if stored && bytes.len() <= VALUE_BYTES_CEILING {
+
+        // A versioned value was stored before, possibly under a higher `VALUE_BYTES_MAX`.
+        if has_version && bytes.len() <= VALUE_BYTES_CEILING {
             return Ok(Some(bytes));
         }
         bodies.check_value(key, &bytes)?;
@@ -198,32 +209,19 @@ impl LineFields {
         read("content_type", &VALUE_TYPE, self.content_type.as_deref().unwrap_or_default())
     }
 
-    /// Returns a record with its original version. Rejects one that no node could have written.
-    fn exact(self, version: Version, value: Option<Bytes>) -> Result<ImportEntry, LineError> {
+    /// Builds a record that keeps its original version. Fails if no node could have written it.
+    fn versioned_entry(
+        self,
+        version: Version,
+        value: Option<Bytes>,
+    ) -> Result<ImportEntry, LineError> {
         if self.ttl.is_some() {
             return Err(LineError::bad(
                 "ttl: must not be combined with a version; use expires_at_ms",
             ));
         }
-        let written = match self.written.as_deref() {
-            Some(text) => hlc_of(text).ok_or_else(|| {
-                LineError::bad("written: must be 16 hexadecimal digits in lower case")
-            })?,
-            None if version.rmw == 0 => version.hlc,
-            None => {
-                return Err(LineError::bad(
-                    "written: missing; it is optional only if the version ends in -0",
-                ));
-            }
-        };
-        // An earlier import gave this tombstone a later time.
-        let was_imported =
-            value.is_none() && written > version.hlc && version.can_be_of(version.hlc);
-        if !version.can_be_of(written) && !was_imported {
-            return Err(LineError::bad(
-                "version: does not fit the time in written; copy both from the same exported line",
-            ));
-        }
+        let written = self.write_time(version, value.is_none())?;
+
         let Some(bytes) = value else {
             if self.expires_at_ms.is_some() || self.content_type.is_some() {
                 return Err(LineError::bad(
@@ -232,17 +230,19 @@ impl LineFields {
             }
             return Ok(ImportEntry::Exact { version, written, content: Content::Tombstone });
         };
+
         if version.is_expiry() {
             return Err(LineError::bad(
-                "version: this is the version of an expired value, as its last part is odd",
+                "version: ends in an odd number, which is reserved for expired values",
             ));
         }
-        let latest = written.ms() + TTL_MS_MAX;
-        if self.expires_at_ms.is_some_and(|at| at > latest) {
+        let latest_expiry = written.ms() + TTL_MS_MAX;
+        if self.expires_at_ms.is_some_and(|at| at > latest_expiry) {
             return Err(LineError::bad(
                 "expires_at_ms: must be at most 9999 days after the time in written",
             ));
         }
+
         let content = Content::Value {
             bytes,
             content_type: self.content_type()?,
@@ -251,7 +251,32 @@ impl LineFields {
         Ok(ImportEntry::Exact { version, written, content })
     }
 
-    /// Returns a record that gets a new version.
+    /// Parses the `written` field, and checks that it is consistent with the version.
+    fn write_time(&self, version: Version, is_tombstone: bool) -> Result<Hlc, LineError> {
+        let written = match self.written.as_deref() {
+            Some(text) => parse_hlc(text).ok_or_else(|| {
+                LineError::bad("written: must be 16 lowercase hexadecimal digits")
+            })?,
+            None if version.rmw == 0 => version.hlc,
+            None => {
+                return Err(LineError::bad(
+                    "written: missing; it is optional only if the version ends in -0",
+                ));
+            }
+        };
+
+        // An earlier import may have given a tombstone a later write time than its version.
+        let was_imported = is_tombstone && written > version.hlc && version.can_be_of(version.hlc);
+        if !version.can_be_of(written) && !was_imported {
+            return Err(LineError::bad(
+                "version: does not match the time in written; copy both from the same exported \
+                 line",
+            ));
+        }
+        Ok(written)
+    }
+
+    /// Builds a record that will be assigned a new version.
     fn new_write(self, value: Option<Bytes>) -> Result<ImportEntry, LineError> {
         if self.written.is_some() {
             return Err(LineError::bad("written: must not be sent without a version"));
@@ -259,6 +284,7 @@ impl LineFields {
         if self.ttl.is_some() && self.expires_at_ms.is_some() {
             return Err(LineError::bad("ttl: must not be combined with expires_at_ms"));
         }
+
         let ttl = self.ttl.as_ref().map(|text| read("ttl", &TTL, text)).transpose()?;
         let content = match value {
             Some(bytes) => NewContent::Value { bytes, content_type: self.content_type()?, ttl },
@@ -276,8 +302,9 @@ impl LineFields {
     }
 }
 
-/// Whether a record has this checksum. A new write has none, as its row may have been edited.
-fn has_checksum(key: &Key, entry: &ImportEntry, checksum: &str) -> bool {
+/// Verifies a record's checksum. A line without a version always passes, as it may be edited
+/// freely.
+fn matches_checksum(key: &Key, entry: &ImportEntry, checksum: &str) -> bool {
     match entry {
         ImportEntry::Exact { version, written, content } => {
             let record = Record::seal(key, *version, *written, content.clone());
@@ -291,9 +318,9 @@ fn read<T>(name: &str, kind: &ParameterKind<T>, text: &str) -> Result<T, LineErr
     kind.read(text.as_bytes()).map_err(|reason| LineError::bad(format!("{name}: {reason}")))
 }
 
-/// Returns the key. `key_base64` overrides `key`, because an export writes both for a key that is
-/// not UTF-8.
-fn key_of(text: Option<&str>, encoded: Option<&str>) -> Result<Key, LineError> {
+/// Parses the key. `key_base64` takes precedence, because an export writes both fields for a key
+/// that is not valid UTF-8.
+fn parse_key(text: Option<&str>, encoded: Option<&str>) -> Result<Key, LineError> {
     let bytes = match (text, encoded) {
         (_, Some(encoded)) => read("key_base64", &BASE64, encoded)?,
         (Some(text), None) => Bytes::copy_from_slice(text.as_bytes()),
@@ -302,8 +329,9 @@ fn key_of(text: Option<&str>, encoded: Option<&str>) -> Result<Key, LineError> {
     Ok(key::key(bytes)?)
 }
 
-fn hlc_of(text: &str) -> Option<Hlc> {
-    let valid =
-        text.len() == 16 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-    u64::from_str_radix(text, 16).ok().filter(|_| valid).map(Hlc)
+fn parse_hlc(text: &str) -> Option<Hlc> {
+    if text.len() != 16 || !text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f')) {
+        return None;
+    }
+    u64::from_str_radix(text, 16).ok().map(Hlc)
 }

@@ -1,12 +1,12 @@
-//! `/export` writes all records as lines, and `/import` reads such lines.
+//! `/export` streams out all records, one per line, and `/import` reads them back in.
 //!
-//! Both use the same two formats: JSON objects, one on each line (NDJSON), and CSV. [`line`] reads
-//! what [`writer`] writes. [`export`] follows the pages of a listing. [`import`] reads a body of
-//! any length without keeping it in memory.
+//! Both support newline-delimited JSON (NDJSON) and CSV. [`export`] pages through a listing, and
+//! [`writer`] formats each record. [`import`] reads a body of any length without buffering it, and
+//! [`line`] turns each line back into a record.
 //!
-//! An import also reads files as people have them. [`recognition`] finds out how a file is written,
-//! [`encoding`] converts it to UTF-8, and [`json_record`] knows the records of Consul and etcd.
-//! [`key_columns`] makes records from the rows of any table.
+//! Imports also accept files from other tools. [`recognition`] detects the format, [`encoding`]
+//! converts the text to UTF-8, [`json_record`] parses Consul and etcd records, and [`key_columns`]
+//! turns the rows of an arbitrary table into records.
 
 mod csv;
 mod encoding;
@@ -39,10 +39,10 @@ pub(super) use import::IMPORTS_MAX;
 
 const NDJSON: &str = "application/x-ndjson";
 const CSV: &str = "text/csv";
-/// Maximum size of a line without its value, in bytes: the key twice, and everything else, even if
-/// it is escaped. It also covers the bytes by which a value as text may exceed its base64
-/// (`a3_types::text`).
-const LINE_REST_BYTES: usize = 16 * 1024;
+/// An upper bound on the size of a line without its value: the key in both encodings and all
+/// metadata, even when escaped. It also allows for a text value being slightly longer than its
+/// base64 form (see `a3_types::text`).
+const LINE_OVERHEAD_BYTES: usize = 16 * 1024;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     OpenApiRouter::new().routes(routes!(export::export)).routes(routes!(import::import))
@@ -55,7 +55,7 @@ enum TransferFormat {
 }
 
 const FORMAT: ParameterKind<TransferFormat> = ParameterKind::new(
-    "ndjson, jsonl (the same) or csv",
+    "ndjson, its alias jsonl, or csv",
     |text| match text {
         b"ndjson" | b"jsonl" => Some(TransferFormat::Ndjson),
         b"csv" => Some(TransferFormat::Csv),
@@ -65,13 +65,14 @@ const FORMAT: ParameterKind<TransferFormat> = ParameterKind::new(
 );
 
 impl TransferFormat {
-    /// Returns the format that the Content-Type of a body states, or `None` for the types that
-    /// clients send by default. `Err` if an import does not read the type.
-    fn of_body(headers: &HeaderMap) -> Result<Option<Self>, String> {
-        let Some(given) = headers.get(CONTENT_TYPE) else { return Ok(None) };
-        let text = String::from_utf8_lossy(given.as_bytes()).to_ascii_lowercase();
+    /// Returns the format that the `Content-Type` header declares, or `None` for the generic types
+    /// that clients send by default. Fails if the type is not supported.
+    fn from_content_type(headers: &HeaderMap) -> Result<Option<Self>, String> {
+        let Some(content_type) = headers.get(CONTENT_TYPE) else { return Ok(None) };
+        let text = String::from_utf8_lossy(content_type.as_bytes()).to_ascii_lowercase();
+
         match text.split(';').next().unwrap_or_default().trim() {
-            // Browsers on Windows send CSV files as those of Excel.
+            // Browsers on Windows label CSV files with Excel's content type.
             ""
             | "text/plain"
             | "application/octet-stream"
@@ -88,17 +89,16 @@ impl TransferFormat {
                     .to_owned(),
             ),
             _ => Err(format!(
-                "the Content-Type of the body is neither {NDJSON} nor {CSV}; set the format with format="
+                "the Content-Type is neither {NDJSON} nor {CSV}; specify the format with ?format="
             )),
         }
     }
 }
 
-/// Maximum length of a line, in bytes, with the longest value that any node stores.
+/// The length limit for a line that holds the largest value any node can store.
 const LINE_BYTES_MAX: usize = line_bytes_max(VALUE_BYTES_CEILING);
 
-/// Returns the maximum length of a line, in bytes, for this maximum length of values. The worst
-/// case is base64.
+/// Returns how long a line can get, given a value size limit. The worst case is a base64 value.
 const fn line_bytes_max(value_bytes_max: usize) -> usize {
-    value_bytes_max.div_ceil(3) * 4 + LINE_REST_BYTES
+    value_bytes_max.div_ceil(3) * 4 + LINE_OVERHEAD_BYTES
 }

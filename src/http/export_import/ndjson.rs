@@ -1,5 +1,5 @@
-//! Parses NDJSON from a body that arrives in pieces. A line that is too long is reported and
-//! skipped, and never kept in memory.
+//! Parses NDJSON incrementally. An oversized line is reported and skipped without being buffered in
+//! full.
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -11,12 +11,12 @@ use crate::http::problem::Code;
 #[derive(Debug)]
 pub(super) struct NdjsonLines {
     buffer: BytesMut,
-    /// The number of bytes in `buffer` that are known to have no newline.
-    searched: usize,
+    /// How much of `buffer` has already been searched for a newline.
+    searched_bytes: usize,
     line_bytes_max: usize,
-    number: u64,
-    /// Whether the rest of a line that is too long is still to come.
-    skipping: bool,
+    line_number: u64,
+    /// Whether we are discarding the rest of an oversized line.
+    is_skipping: bool,
     key_columns: Option<KeyColumns>,
 }
 
@@ -24,15 +24,15 @@ impl NdjsonLines {
     pub(super) fn new(line_bytes_max: usize) -> Self {
         Self {
             buffer: BytesMut::new(),
-            searched: 0,
+            searched_bytes: 0,
             line_bytes_max,
-            number: 0,
-            skipping: false,
+            line_number: 0,
+            is_skipping: false,
             key_columns: None,
         }
     }
 
-    /// Reads each line as a row of a table, if there are key columns.
+    /// If key columns are given, treats each line as a table row.
     pub(super) fn with_key_columns(self, key_columns: Option<KeyColumns>) -> Self {
         Self { key_columns, ..self }
     }
@@ -45,38 +45,46 @@ impl NdjsonLines {
         self.buffer.len()
     }
 
-    /// Returns the next complete line that is not blank. With `ended`, the rest of the body is a
-    /// line, too.
-    pub(super) fn next(&mut self, ended: bool) -> Option<NumberedLine> {
+    /// Returns the next nonblank line. At the end of the body, it does not need a trailing newline.
+    pub(super) fn next(&mut self, at_eof: bool) -> Option<NumberedLine> {
         loop {
-            let end = self.buffer[self.searched..]
-                .iter()
-                .position(|byte| *byte == b'\n')
-                .map(|at| self.searched + at);
-            let (line, complete) = match end {
-                Some(end) => {
-                    let line = self.buffer.split_to(end);
-                    self.buffer.advance(1);
-                    (line, true)
-                }
-                None if ended && !self.buffer.is_empty() => (self.buffer.split(), true),
-                None if self.buffer.len() > self.line_bytes_max => (self.buffer.split(), false),
-                None => {
-                    self.searched = self.buffer.len();
-                    return None;
-                }
-            };
-            self.searched = 0;
-            if std::mem::replace(&mut self.skipping, !complete) {
+            let (line, is_complete) = self.split_line(at_eof)?;
+            let was_skipping = std::mem::replace(&mut self.is_skipping, !is_complete);
+            if was_skipping {
                 continue;
             }
-            self.number += 1;
+
+            self.line_number += 1;
             if line.len() > self.line_bytes_max {
-                return Some((self.number, Err(too_long(self.line_bytes_max))));
+                return Some((self.line_number, Err(too_long(self.line_bytes_max))));
             }
-            if !line.trim_ascii().is_empty() {
-                let row = self.key_columns.as_ref().map(|columns| columns.record(&line));
-                return Some((self.number, row.unwrap_or_else(|| parse_line(&line))));
+            if line.trim_ascii().is_empty() {
+                continue;
+            }
+
+            let fields = match &self.key_columns {
+                Some(columns) => columns.record(&line),
+                None => parse_line(&line),
+            };
+            return Some((self.line_number, fields));
+        }
+    }
+
+    /// Removes the next line from the buffer, and reports whether it is complete. An oversized line
+    /// is removed in fragments.
+    fn split_line(&mut self, at_eof: bool) -> Option<(BytesMut, bool)> {
+        let start = std::mem::take(&mut self.searched_bytes);
+        match self.buffer[start..].iter().position(|byte| *byte == b'\n') {
+            Some(offset) => {
+                let line = self.buffer.split_to(start + offset);
+                self.buffer.advance(1);
+                Some((line, true))
+            }
+            None if at_eof && !self.buffer.is_empty() => Some((self.buffer.split(), true)),
+            None if self.buffer.len() > self.line_bytes_max => Some((self.buffer.split(), false)),
+            None => {
+                self.searched_bytes = self.buffer.len();
+                None
             }
         }
     }
@@ -91,20 +99,23 @@ pub(super) fn too_long(line_bytes_max: usize) -> LineError {
 mod tests {
     use super::*;
 
-    /// Returns the number and key of each line of a body that arrives in pieces of this size.
+    /// Parses `body` in chunks of the given size, and returns each line's number and key.
     fn parse_lines(
         body: &[u8],
-        piece: usize,
+        chunk: usize,
         line_bytes_max: usize,
     ) -> Vec<(u64, Result<Option<String>, Code>)> {
-        let (mut lines, mut parsed) = (NdjsonLines::new(line_bytes_max), Vec::new());
-        let mut take = |lines: &mut NdjsonLines, ended| {
-            while let Some((number, line)) = lines.next(ended) {
-                parsed.push((number, line.map(|members| members.key).map_err(|fault| fault.code)));
+        let mut lines = NdjsonLines::new(line_bytes_max);
+        let mut parsed = Vec::new();
+        let mut take = |lines: &mut NdjsonLines, at_eof| {
+            while let Some((line_number, line)) = lines.next(at_eof) {
+                parsed
+                    .push((line_number, line.map(|fields| fields.key).map_err(|error| error.code)));
             }
         };
-        for piece in body.chunks(piece) {
-            lines.push(&Bytes::copy_from_slice(piece));
+
+        for chunk in body.chunks(chunk) {
+            lines.push(&Bytes::copy_from_slice(chunk));
             take(&mut lines, false);
             assert!(lines.buffer.len() <= line_bytes_max, "at most one line is buffered");
         }
@@ -126,9 +137,11 @@ mod tests {
             (6, Err(Code::BadLine)),
             (7, key("c")),
         ];
-        for piece in [1, 2, 3, 7, 50, 1000] {
-            assert_eq!(parse_lines(body.as_bytes(), piece, 40), expected, "pieces of {piece}");
+
+        for chunk in [1, 2, 3, 7, 50, 1000] {
+            assert_eq!(parse_lines(body.as_bytes(), chunk, 40), expected, "pieces of {chunk}");
         }
+
         assert_eq!(parse_lines(body.as_bytes(), 9, 200)[1], (4, key(&"x".repeat(100))));
         assert_eq!(parse_lines(b"", 1, 40), []);
         assert_eq!(parse_lines(b"\n\n", 1, 40), []);

@@ -1,4 +1,4 @@
-//! Recognises how a body is written, by its start.
+//! Detects the format of an import from its first bytes, and feeds the body to the right parser.
 
 use bytes::{Bytes, BytesMut};
 use serde::de::IgnoredAny;
@@ -13,111 +13,125 @@ use super::line::NumberedLine;
 use super::ndjson::NdjsonLines;
 use crate::http::problem::{Code, Problem};
 
-/// Maximum length of the start that is searched.
-const START_BYTES_MAX: usize = 64 * 1024;
-/// How often the start is searched after a new line. So a client that sends single lines does not
-/// wait.
-const LINE_SEARCHES_MAX: usize = 64;
-/// The members of a response of etcd. Programs such as `jq -S` change their order.
-const ETCD_NAMES: [&[u8]; 4] = [b"\"header\"", b"\"kvs\"", b"\"more\"", b"\"count\""];
+/// How much of the body to buffer, at most, before deciding on its format.
+const DETECTION_BYTES_MAX: usize = 64 * 1024;
+/// For this many attempts, every new line triggers format detection, so that a client that sends
+/// one line at a time does not have to wait.
+const EAGER_DETECTIONS_MAX: usize = 64;
+/// The fields of an etcd response. Any can come first, since tools such as `jq -S` reorder them.
+const ETCD_FIELDS: [&[u8]; 4] = [b"\"header\"", b"\"kvs\"", b"\"more\"", b"\"count\""];
+/// The magic numbers of files that are often uploaded by mistake, and the error for each.
+const UNSUPPORTED_FORMATS: [(&[u8], &str); 3] = [
+    (b"PK\x03\x04", "the body is a ZIP file, such as a spreadsheet; save it as CSV"),
+    (b"\xd0\xcf\x11\xe0", "the body is an Excel file (.xls); save it as CSV"),
+    (b"\x1f\x8b", "the body is compressed with gzip; decompress it first with `gunzip -c FILE`"),
+];
 
-/// How the records of a body are written.
+/// The detected format of a body.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum BodyLayout {
     /// One JSON object on each line.
     JsonLines,
-    /// JSON objects over several lines, or in an array.
+    /// JSON objects that span several lines or are wrapped in an array.
     Json,
     /// An array of JSON objects from Consul.
     ConsulJson,
-    /// The response of etcd: a JSON object with an array of records.
+    /// An etcd response: a JSON object that contains an array of records.
     EtcdJson,
     Csv(CsvLayout),
 }
 
 impl BodyLayout {
-    /// Returns the layout, or `None` if the start of the body is too short to show it. A format
-    /// that the client stated is not questioned.
+    /// Detects the layout, or returns `None` if more input is needed. If the client declared a
+    /// format, only that format is considered.
     ///
     /// # Errors
-    /// If the body is in no known format.
-    fn of_start(
+    /// If the format is not supported.
+    fn detect(
         start: &[u8],
-        ended: bool,
-        stated: Option<TransferFormat>,
+        at_eof: bool,
+        declared_format: Option<TransferFormat>,
         key_columns: Option<&KeyColumns>,
     ) -> Result<Option<Self>, Problem> {
-        let packed = [
-            (&b"PK\x03\x04"[..], "the body is a ZIP file, such as a spreadsheet; save it as CSV"),
-            (b"\xd0\xcf\x11\xe0", "the body is an Excel file (.xls); save it as CSV"),
-            (
-                b"\x1f\x8b",
-                "the body is compressed with gzip; unpack it first, as with `gunzip -c FILE`",
-            ),
-        ];
-        if let Some((_, reason)) = packed.iter().find(|(magic, _)| start.starts_with(magic)) {
-            return Err(Problem::new(Code::BadRequest, *reason));
+        for (magic, reason) in UNSUPPORTED_FORMATS {
+            if start.starts_with(magic) {
+                return Err(Problem::new(Code::BadRequest, reason));
+            }
         }
-        match (stated, start.trim_ascii_start().first()) {
-            (_, None) if start.len() < START_BYTES_MAX => Ok(None),
+
+        match (declared_format, start.trim_ascii_start().first()) {
+            (_, None) if start.len() < DETECTION_BYTES_MAX => Ok(None),
             (Some(TransferFormat::Ndjson), _) | (None, Some(b'{' | b'[')) => {
-                let ended = ended || start.len() >= START_BYTES_MAX;
-                Ok(match Self::of_json(start.trim_ascii_start(), ended) {
-                    // A table may have columns such as `flags`.
+                let at_eof = at_eof || start.len() >= DETECTION_BYTES_MAX;
+                Ok(match Self::detect_json(start.trim_ascii_start(), at_eof) {
+                    // An ordinary table can look like these if it has a column such as `flags`.
                     Some(Self::ConsulJson | Self::EtcdJson) if key_columns.is_some() => {
                         Some(Self::Json)
                     }
                     layout => layout,
                 })
             }
-            (Some(TransferFormat::Csv), _) => csv(start, ended, key_columns),
-            (None, _) => match csv(start, ended, key_columns) {
-                // The first lines may be no records, such as the messages of a program.
+            (Some(TransferFormat::Csv), _) => detect_csv(start, at_eof, key_columns),
+            (None, _) => match detect_csv(start, at_eof, key_columns) {
+                // JSON lines may be preceded by other text, such as a tool's log messages.
                 Err(_) if has_json_line(start) => Ok(Some(BodyLayout::JsonLines)),
                 result => result,
             },
         }
     }
 
-    /// Does the same for JSON without blanks before it.
-    fn of_json(start: &[u8], ended: bool) -> Option<Self> {
+    /// Distinguishes between the JSON layouts. `start` must not have leading whitespace.
+    fn detect_json(start: &[u8], at_eof: bool) -> Option<Self> {
         if start.starts_with(b"[") {
-            // Records of Consul have flags.
-            let record =
-                &start[..start.iter().position(|byte| *byte == b'}').unwrap_or(start.len())];
-            if has_any(record, &[b"\"flags\"", b"\"Flags\""]) {
-                return Some(BodyLayout::ConsulJson);
-            }
-            return (record.len() < start.len() || ended).then_some(BodyLayout::Json);
+            return Self::detect_array(start, at_eof);
         }
+
         let (line, rest) = match start.iter().position(|byte| *byte == b'\n') {
             Some(end) => start.split_at(end),
-            None if ended => (start, &b""[..]),
+            None if at_eof => (start, &b""[..]),
             None => return None,
         };
-        let first_name = start.get(1..).unwrap_or_default().trim_ascii_start();
-        if ETCD_NAMES.iter().any(|name| first_name.starts_with(name)) {
-            // Another file may begin with such a name, too.
-            if has_any(start, &[b"\"cluster_id\"", b"\"mod_revision\""]) {
+
+        let first_field = start.get(1..).unwrap_or_default().trim_ascii_start();
+        if ETCD_FIELDS.iter().any(|name| first_field.starts_with(name)) {
+            // These names are too generic to be conclusive, so look for one that only etcd uses.
+            if contains_any(start, &[b"\"cluster_id\"", b"\"mod_revision\""]) {
                 return Some(BodyLayout::EtcdJson);
             }
-            if !ended {
+            if !at_eof {
                 return None;
             }
         }
+
+        Self::detect_objects(line, rest, at_eof)
+    }
+
+    /// Distinguishes a Consul export from a plain array, by the `flags` field in its first record.
+    fn detect_array(start: &[u8], at_eof: bool) -> Option<Self> {
+        let record_end = start.iter().position(|byte| *byte == b'}');
+        let first_record = &start[..record_end.unwrap_or(start.len())];
+
+        if contains_any(first_record, &[b"\"flags\"", b"\"Flags\""]) {
+            return Some(BodyLayout::ConsulJson);
+        }
+        (record_end.is_some() || at_eof).then_some(BodyLayout::Json)
+    }
+
+    /// Decides from the first `line` whether there is exactly one object per line.
+    fn detect_objects(line: &[u8], rest: &[u8], at_eof: bool) -> Option<Self> {
         let mut objects = Deserializer::from_slice(line).into_iter::<IgnoredAny>();
         match objects.next() {
-            // No JSON text goes on in the next line, so only this line is broken.
+            // A JSON string cannot span lines, so this is just one malformed line.
             Some(Err(error)) if error.to_string().starts_with("EOF while parsing a string") => {
                 Some(BodyLayout::JsonLines)
             }
-            // The object goes on in the next line, unless another one begins there.
+            // The object continues on the next line, unless a new one starts there.
             Some(Err(error)) if error.is_eof() => match rest.trim_ascii_start().first() {
-                None if !ended => None,
+                None if !at_eof => None,
                 None | Some(b'{') => Some(BodyLayout::JsonLines),
                 Some(_) => Some(BodyLayout::Json),
             },
-            // Another object follows in this line.
+            // Another object follows on the same line.
             Some(Ok(_)) if !line[objects.byte_offset()..].trim_ascii().is_empty() => {
                 Some(BodyLayout::Json)
             }
@@ -125,7 +139,7 @@ impl BodyLayout {
         }
     }
 
-    /// Describes the layout for people.
+    /// Returns a human-readable description of the layout.
     fn describe(&self, encoding: &str) -> String {
         let json = match self {
             BodyLayout::JsonLines => "JSON lines",
@@ -138,27 +152,28 @@ impl BodyLayout {
     }
 }
 
-fn csv(
+fn detect_csv(
     start: &[u8],
-    ended: bool,
+    at_eof: bool,
     key_columns: Option<&KeyColumns>,
 ) -> Result<Option<BodyLayout>, Problem> {
-    let error = match CsvLayout::of_start(start, ended, key_columns) {
-        Ok(None) if start.len() >= START_BYTES_MAX => Problem::new(
+    let error = match CsvLayout::detect(start, at_eof, key_columns) {
+        Ok(None) if start.len() >= DETECTION_BYTES_MAX => Problem::new(
             Code::BadRequest,
-            "the body does not begin with JSON, or with a line that names the columns of a CSV file",
+            "the body starts with neither JSON nor a CSV header that names the columns",
         ),
         Ok(layout) => return Ok(layout.map(BodyLayout::Csv)),
         Err(error) => error,
     };
+
     if start.contains(&0) {
-        let detail = "the body is a binary file; an import reads CSV and JSON";
+        let detail = "the body is a binary file; only CSV and JSON can be imported";
         return Err(Problem::new(Code::BadRequest, detail));
     }
     Err(error)
 }
 
-fn has_any(text: &[u8], parts: &[&[u8]]) -> bool {
+fn contains_any(text: &[u8], parts: &[&[u8]]) -> bool {
     parts.iter().any(|part| text.windows(part.len()).any(|found| found == *part))
 }
 
@@ -166,49 +181,48 @@ fn has_json_line(start: &[u8]) -> bool {
     start.split(|byte| *byte == b'\n').any(|line| line.trim_ascii_start().starts_with(b"{\""))
 }
 
-/// Splits the text of a body.
+/// The parser that splits the body into records.
 enum Splitter {
     Lines(NdjsonLines),
     Values(JsonValues),
     Csv(Box<CsvRows>),
 }
 
-/// The records of a body that arrives in pieces, in any format that an import reads.
+/// An incremental parser for all supported import formats.
 pub(super) struct BodyRecords {
-    stated: Option<TransferFormat>,
+    declared_format: Option<TransferFormat>,
     line_bytes_max: usize,
     decoder: TextDecoder,
-    /// The start of the body, until its layout is known.
+    /// Buffers the start of the body until its layout is known.
     start: BytesMut,
-    /// How often the start was searched.
-    searches: usize,
-    /// The start is searched again when it has this length. Each search doubles the length, because
-    /// a body may arrive in tiny pieces.
-    next_search: usize,
+    detection_attempts: usize,
+    /// Detection is retried once `start` reaches this length. The threshold doubles each time, so
+    /// that a body that arrives in tiny chunks does not take quadratic time.
+    detection_threshold: usize,
     splitter: Option<Splitter>,
-    read_as: String,
+    format_description: String,
     key_columns: Option<KeyColumns>,
     seen_keys: SeenKeys,
 }
 
 impl BodyRecords {
-    /// `stated` is the format that the client stated.
-    pub(super) fn new(stated: Option<TransferFormat>, line_bytes_max: usize) -> Self {
+    /// `declared_format` is the format from the query or the `Content-Type` header, if any.
+    pub(super) fn new(declared_format: Option<TransferFormat>, line_bytes_max: usize) -> Self {
         Self {
-            stated,
+            declared_format,
             line_bytes_max,
             decoder: TextDecoder::default(),
             start: BytesMut::new(),
-            searches: 0,
-            next_search: 1,
+            detection_attempts: 0,
+            detection_threshold: 1,
             splitter: None,
-            read_as: String::new(),
+            format_description: String::new(),
             key_columns: None,
             seen_keys: SeenKeys::default(),
         }
     }
 
-    /// Reads the body as a table, if there are key columns.
+    /// If key columns are given, treats the body as a table.
     pub(super) fn with_key_columns(mut self, key_columns: Option<KeyColumns>) -> Self {
         if key_columns.is_some() {
             self.line_bytes_max = self.line_bytes_max.min(ROW_BYTES_MAX);
@@ -216,39 +230,47 @@ impl BodyRecords {
         Self { key_columns, ..self }
     }
 
-    /// Adds a piece of the body. All previous records must have been read. `ended` means that it is
-    /// the last piece.
+    /// Adds a chunk of the body. The caller must have consumed all earlier records, and must set
+    /// `at_eof` for the last chunk.
     ///
     /// # Errors
-    /// If the body is in no known format.
-    pub(super) fn push(&mut self, piece: Bytes, ended: bool) -> Result<(), Problem> {
-        let text = self.decoder.decode(piece, ended)?;
+    /// If the format is not supported.
+    pub(super) fn push(&mut self, chunk: Bytes, at_eof: bool) -> Result<(), Problem> {
+        let text = self.decoder.decode(chunk, at_eof)?;
         match &mut self.splitter {
             Some(Splitter::Lines(lines)) => lines.push(&text),
             Some(Splitter::Values(values)) => values.push(text),
             Some(Splitter::Csv(rows)) => rows.push(text),
             None => {
                 self.start.extend_from_slice(&text);
-                let has_line = text.contains(&b'\n') && self.searches < LINE_SEARCHES_MAX;
-                let has_grown = self.start.len() >= self.next_search.min(START_BYTES_MAX);
-                if ended || has_line || has_grown {
-                    self.searches += 1;
-                    self.next_search = 2 * self.start.len();
-                    self.recognise(ended)?;
+                let has_line =
+                    text.contains(&b'\n') && self.detection_attempts < EAGER_DETECTIONS_MAX;
+                let has_grown =
+                    self.start.len() >= self.detection_threshold.min(DETECTION_BYTES_MAX);
+                if at_eof || has_line || has_grown {
+                    self.detection_attempts += 1;
+                    self.detection_threshold = 2 * self.start.len();
+                    self.select_parser(at_eof)?;
                 }
             }
         }
         Ok(())
     }
 
-    fn recognise(&mut self, ended: bool) -> Result<(), Problem> {
+    /// Tries to detect the layout and, if that succeeds, hands the buffered input to its parser.
+    fn select_parser(&mut self, at_eof: bool) -> Result<(), Problem> {
         let key_columns = self.key_columns.clone();
-        let layout = BodyLayout::of_start(&self.start, ended, self.stated, key_columns.as_ref())?;
+        let layout =
+            BodyLayout::detect(&self.start, at_eof, self.declared_format, key_columns.as_ref())?;
         let Some(layout) = layout else {
             return Ok(());
         };
-        self.read_as = layout.describe(if self.decoder.is_utf16() { "UTF-16" } else { "UTF-8" });
-        let (start, line_bytes_max) = (self.start.split().freeze(), self.line_bytes_max);
+
+        self.format_description =
+            layout.describe(if self.decoder.is_utf16() { "UTF-16" } else { "UTF-8" });
+
+        let start = self.start.split().freeze();
+        let line_bytes_max = self.line_bytes_max;
         self.splitter = Some(match layout {
             BodyLayout::JsonLines => {
                 let mut lines = NdjsonLines::new(line_bytes_max).with_key_columns(key_columns);
@@ -267,20 +289,21 @@ impl BodyRecords {
         Ok(())
     }
 
-    /// Returns the next complete record. With `ended`, the rest of the body is a record, too.
-    pub(super) fn next(&mut self, ended: bool) -> Option<NumberedLine> {
+    /// Returns the next complete record. At the end of the body, any leftover input counts as one.
+    pub(super) fn next(&mut self, at_eof: bool) -> Option<NumberedLine> {
         let (number, record) = match self.splitter.as_mut()? {
-            Splitter::Lines(lines) => lines.next(ended),
-            Splitter::Values(values) => values.next(ended),
-            Splitter::Csv(rows) => rows.next(ended),
+            Splitter::Lines(lines) => lines.next(at_eof),
+            Splitter::Values(values) => values.next(at_eof),
+            Splitter::Csv(rows) => rows.next(at_eof),
         }?;
+
         Some(match self.key_columns {
-            Some(_) => (number, record.and_then(|record| self.seen_keys.first(record))),
+            Some(_) => (number, record.and_then(|record| self.seen_keys.check_unique(record))),
             None => (number, record),
         })
     }
 
-    /// Returns the bytes in memory that belong to an incomplete line.
+    /// Returns how many bytes are buffered for the current partial line.
     pub(super) fn buffered_bytes(&self) -> usize {
         match &self.splitter {
             None => self.start.len(),
@@ -290,22 +313,22 @@ impl BodyRecords {
         }
     }
 
-    /// Whether an export in this format has a last line.
+    /// Whether exports in this format finish with an `end` line.
     pub(super) fn has_end_line(&self) -> bool {
         matches!(self.splitter, Some(Splitter::Lines(_) | Splitter::Values(_)))
     }
 
-    /// Returns the reason why records are missing, once the body has ended.
-    pub(super) fn why_incomplete(&self) -> Option<&'static str> {
+    /// Explains why records seem to be missing, if they do. Call this at the end of the body.
+    pub(super) fn incomplete_reason(&self) -> Option<&'static str> {
         match &self.splitter {
-            Some(Splitter::Values(values)) => values.why_incomplete(),
+            Some(Splitter::Values(values)) => values.incomplete_reason(),
             _ => None,
         }
     }
 
-    /// Describes the format for people. Empty until it is known.
-    pub(super) fn read_as(&self) -> &str {
-        &self.read_as
+    /// Returns a human-readable description of the format, which is empty until it is detected.
+    pub(super) fn format_description(&self) -> &str {
+        &self.format_description
     }
 }
 
@@ -313,18 +336,24 @@ impl BodyRecords {
 mod tests {
     use super::*;
 
-    /// Returns the description of a body in pieces of this size, and its keys.
-    fn read(body: &[u8], stated: Option<TransferFormat>, piece: usize) -> (String, Vec<String>) {
-        let (mut records, mut keys) = (BodyRecords::new(stated, 1000), Vec::new());
-        let pieces = body.chunks(piece).map(|piece| (Bytes::copy_from_slice(piece), false));
-        for (piece, ended) in pieces.chain([(Bytes::new(), true)]) {
-            records.push(piece, ended).unwrap();
-            while let Some((_, record)) = records.next(ended) {
+    /// Parses `body` in chunks of the given size, and returns its format description and keys.
+    fn read(
+        body: &[u8],
+        declared_format: Option<TransferFormat>,
+        chunk: usize,
+    ) -> (String, Vec<String>) {
+        let mut records = BodyRecords::new(declared_format, 1000);
+        let mut keys = Vec::new();
+
+        let chunks = body.chunks(chunk).map(|chunk| (Bytes::copy_from_slice(chunk), false));
+        for (chunk, at_eof) in chunks.chain([(Bytes::new(), true)]) {
+            records.push(chunk, at_eof).unwrap();
+            while let Some((_, record)) = records.next(at_eof) {
                 let key = record.ok().and_then(|fields| fields.key.or(fields.key_base64));
                 keys.push(key.unwrap_or_else(|| "-".into()));
             }
         }
-        (records.read_as, keys)
+        (records.format_description, keys)
     }
 
     fn utf16(text: &str) -> Vec<u8> {
@@ -332,12 +361,12 @@ mod tests {
     }
 
     #[test]
-    fn format_is_recognised_by_the_start() {
+    fn format_is_detected_from_the_first_bytes() {
         let record = r#"{"key":"a","value":"1"}"#;
         let etcd = r#"{"header":{"cluster_id":9},"kvs":[{"key":"a","mod_revision":3}],"count":1}"#;
         let sorted =
             r#"{"count":1,"header":{"cluster_id":9},"kvs":[{"key":"a","mod_revision":3}]}"#;
-        for (body, read_as) in [
+        for (body, format_description) in [
             (record.into(), "JSON lines, UTF-8"),
             (format!("\n\n{record}\n").into_bytes(), "JSON lines, UTF-8"),
             (format!("[{record}]").into_bytes(), "JSON, UTF-8"),
@@ -353,11 +382,12 @@ mod tests {
             (utf16("Key;Value\na;1"), "CSV, \";\", UTF-16, 2 columns"),
             (utf16(record), "JSON lines, UTF-16"),
         ] {
-            for piece in [1, 3, 1000] {
-                let expected = (read_as.to_owned(), vec!["a".to_owned()]);
-                assert_eq!(read(&body, None, piece), expected, "pieces of {piece}");
+            for chunk in [1, 3, 1000] {
+                let expected = (format_description.to_owned(), vec!["a".to_owned()]);
+                assert_eq!(read(&body, None, chunk), expected, "pieces of {chunk}");
             }
         }
+
         assert_eq!(read(b"", None, 1), (String::new(), vec![]));
         assert_eq!(read(b"\n \n", None, 1), (String::new(), vec![]));
     }
@@ -369,8 +399,8 @@ mod tests {
             records.push(Bytes::from(header), false).unwrap();
             assert!(records.next(false).is_none());
             let (start, rest) = record.split_at(record.len() - 1);
-            for (piece, found) in [(start, false), (rest, true)] {
-                records.push(Bytes::from(piece), false).unwrap();
+            for (chunk, found) in [(start, false), (rest, true)] {
+                records.push(Bytes::from(chunk), false).unwrap();
                 assert_eq!(records.next(false).is_some(), found, "{record:?}");
             }
         }
@@ -381,29 +411,31 @@ mod tests {
         let record = "{\"key\":\"a\"}\n";
         for first in ["{\"key\":\"x\n", "{\"key\":}\n", "{\"key\":\n", "Connected.\n"] {
             let body = format!("{first}{record}{record}");
-            let (read_as, keys) = read(body.as_bytes(), None, 1000);
+            let (format_description, keys) = read(body.as_bytes(), None, 1000);
             assert_eq!(
-                (read_as.as_str(), keys),
+                (format_description.as_str(), keys),
                 ("JSON lines, UTF-8", ["-", "a", "a"].map(str::to_owned).to_vec())
             );
         }
+
         assert_eq!(read(b"{\"count\":1}\n", None, 5).1, ["-"], "this is no response of etcd");
         let torn = format!("{{\"key\":\"x\",\"value\":\"1\n2\"}}\n{record}");
         assert_eq!(read(torn.as_bytes(), None, 1000).1, ["-", "-", "a"]);
-        let stated = Some(TransferFormat::Ndjson);
-        assert_eq!(read(b"x\ny\n", stated, 1000).1, ["-", "-"]);
+        let declared_format = Some(TransferFormat::Ndjson);
+        assert_eq!(read(b"x\ny\n", declared_format, 1000).1, ["-", "-"]);
     }
 
     #[test]
     fn body_in_no_known_format_is_rejected() {
-        let why = |body: &[u8]| {
+        let detail = |body: &[u8]| {
             let problem = BodyRecords::new(None, 1000).push(Bytes::copy_from_slice(body), true);
             problem.unwrap_err().detail().to_owned()
         };
-        assert!(why(b"PK\x03\x04\x14\0").contains("save it as CSV"));
-        assert!(why(b"\x1f\x8b\x08\0").contains("gunzip"));
-        assert!(why(b"\0\0bolt\n").contains("binary file"));
-        assert!(why(b"city,Fes\n").contains("line 1 is \"city,Fes\""));
+
+        assert!(detail(b"PK\x03\x04\x14\0").contains("save it as CSV"));
+        assert!(detail(b"\x1f\x8b\x08\0").contains("gunzip"));
+        assert!(detail(b"\0\0bolt\n").contains("binary file"));
+        assert!(detail(b"city,Fes\n").contains("line 1 is \"city,Fes\""));
         let long = BodyRecords::new(None, 1000).push(vec![b'x'; 100_000].into(), false);
         assert!(long.unwrap_err().detail().contains("names the columns"));
     }

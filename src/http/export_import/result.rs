@@ -15,19 +15,18 @@ const PREVIEW_MAX: usize = 10;
 /// Maximum number of bytes of a value that a dry run shows.
 const PREVIEW_BYTES_MAX: usize = 80;
 
-/// Maximum number of characters of a key or a reason in the result. A refused line may be long.
+/// Keys and error details in the result are truncated to this length, since a line can be huge.
 const TEXT_CHARS_MAX: usize = 2048;
 
 /// The counters of a running import.
 #[derive(Debug, Default)]
 pub(super) struct ImportTally {
     body: ImportBody,
-    /// Whether there was an `end` line of an export. Further lines after it do not matter.
-    ended: bool,
-    /// Whether anything may have been written.
-    started: bool,
-    /// Whether a line has a version and its format has an `end` line.
-    needs_end: bool,
+    /// Whether we have seen an export's `end` line. It does not have to be the last line.
+    has_end_line: bool,
+    has_valid_line: bool,
+    /// Whether the file looks like a JSON export, which is incomplete without an `end` line.
+    expects_end_line: bool,
 }
 
 impl ImportTally {
@@ -36,25 +35,25 @@ impl ImportTally {
         Self { body, ..Self::default() }
     }
 
-    /// Records a valid line. `exported` means that an `end` line should follow.
-    pub(super) fn line(&mut self, exported: bool) {
-        self.started = true;
-        self.needs_end |= exported;
+    /// Records a valid line.
+    pub(super) fn accept(&mut self, expects_end_line: bool) {
+        self.has_valid_line = true;
+        self.expects_end_line |= expects_end_line;
     }
 
-    pub(super) fn end(&mut self) {
-        self.ended = true;
+    pub(super) fn mark_end_line(&mut self) {
+        self.has_end_line = true;
     }
 
-    /// Records why the file lacks records.
-    pub(super) fn incomplete(&mut self, reason: &str) {
+    /// Records why the file appears to be missing records.
+    pub(super) fn mark_incomplete(&mut self, reason: &str) {
         self.body.why_incomplete = reason.to_owned();
     }
 
-    /// Records the format of the body, for people.
-    pub(super) fn read_as(&mut self, read_as: &str) {
-        if self.body.read_as != read_as {
-            self.body.read_as = read_as.to_owned();
+    /// Records a human-readable description of the detected format.
+    pub(super) fn set_format(&mut self, description: &str) {
+        if self.body.read_as != description {
+            self.body.read_as = description.to_owned();
         }
     }
 
@@ -62,33 +61,36 @@ impl ImportTally {
     pub(super) fn preview(&mut self, line: &ImportLine) {
         self.body.lines += 1;
         self.body.valid = self.body.valid.map(|valid| valid + 1);
+
         if self.body.preview.len() < PREVIEW_MAX {
             let value = value_of(&line.entry);
-            let shown = value.map(|value| &value[..value.len().min(PREVIEW_BYTES_MAX)]);
+            let excerpt = value.map(|value| &value[..value.len().min(PREVIEW_BYTES_MAX)]);
             self.body.preview.push(LinePreview {
                 line: line.number,
                 key: String::from_utf8_lossy(line.key.as_bytes()).into_owned(),
-                value: shown.map(|shown| String::from_utf8_lossy(shown).into_owned()),
+                value: excerpt.map(|excerpt| String::from_utf8_lossy(excerpt).into_owned()),
                 bytes: value.map_or(0, |value| value.len() as u64),
             });
         }
     }
 
-    pub(super) fn refuse(&mut self, line: u64, fault: LineError) {
+    pub(super) fn refuse(&mut self, line: u64, error: LineError) {
         self.body.lines += 1;
         self.body.refused += 1;
+
         if self.body.problems.len() < PROBLEMS_MAX {
-            let LineError { code, detail, key } = fault;
-            let shown = |text: String| text.chars().take(TEXT_CHARS_MAX).collect::<String>();
+            let LineError { code, detail, key } = error;
+            let truncate = |text: String| text.chars().take(TEXT_CHARS_MAX).collect::<String>();
             self.body.problems.push(LineProblem {
                 line,
-                key: key.map(shown),
+                key: key.map(truncate),
                 code: code.about().name.to_owned(),
-                detail: shown(detail),
+                detail: truncate(detail),
             });
         }
     }
 
+    /// Records the result of writing a line.
     pub(super) fn count(&mut self, line: u64, key: &Key, result: LineResult) {
         let counter = match result {
             LineResult::Stored => &mut self.body.stored,
@@ -110,37 +112,44 @@ impl ImportTally {
             }
             LineResult::Expired => &mut self.body.expired,
             LineResult::Refused(refusal) => {
-                let code = match refusal {
-                    LineRefusal::Ahead { .. } | LineRefusal::NeedsAdmin { .. } => Code::ClockSkew,
-                    LineRefusal::CountNeedsAdmin => Code::NotAllowed,
-                    LineRefusal::TooLarge => Code::ValueTooLarge,
-                    LineRefusal::Differs => Code::VersionConflict,
-                    LineRefusal::EndTooFar | LineRefusal::Damaged => Code::BadLine,
-                };
-                let key = Some(String::from_utf8_lossy(key.as_bytes()).into_owned());
-                return self.refuse(line, LineError { code, detail: refusal.to_string(), key });
+                return self.refuse(line, LineError::from(refusal).with_key(key));
             }
         };
+
         *counter += 1;
         self.body.lines += 1;
     }
 
-    /// Whether anything may have been written.
-    pub(super) fn has_started(&self) -> bool {
-        self.started && self.body.valid.is_none()
+    pub(super) fn may_have_written(&self) -> bool {
+        let is_dry_run = self.body.valid.is_some();
+        self.has_valid_line && !is_dry_run
     }
 
-    /// Returns the result at the end of the body.
+    /// Returns the final result of the import.
     pub(super) fn finish(mut self) -> ImportBody {
-        if self.needs_end && !self.ended && self.body.why_incomplete.is_empty() {
-            self.incomplete("an export has a last line with \"end\", and this file has none");
+        if self.expects_end_line && !self.has_end_line && self.body.why_incomplete.is_empty() {
+            self.mark_incomplete("the export's final \"end\" line is missing");
         }
         if self.body.older > 0 {
             self.body.left_out.get_or_insert_default();
         }
+
         self.body.complete = self.body.why_incomplete.is_empty();
         self.body.problems.sort_by_key(|problem| problem.line);
         self.body
+    }
+}
+
+impl From<LineRefusal> for LineError {
+    fn from(refusal: LineRefusal) -> Self {
+        let code = match refusal {
+            LineRefusal::Ahead { .. } | LineRefusal::NeedsAdmin { .. } => Code::ClockSkew,
+            LineRefusal::CountNeedsAdmin => Code::NotAllowed,
+            LineRefusal::TooLarge => Code::ValueTooLarge,
+            LineRefusal::Differs => Code::VersionConflict,
+            LineRefusal::EndTooFar | LineRefusal::Damaged => Code::BadLine,
+        };
+        Self { code, detail: refusal.to_string(), key: None }
     }
 }
 
@@ -154,10 +163,13 @@ fn value_of(entry: &ImportEntry) -> Option<&Bytes> {
 }
 
 impl ImportBody {
-    /// Returns the reason why nothing was imported, if every line was refused.
+    /// Returns an error message if every line was rejected.
     pub(super) fn nothing_imported(&self) -> Option<String> {
-        let first = self.problems.first().filter(|_| self.refused == self.lines)?;
-        let LineProblem { line, code, detail, .. } = first;
+        if self.refused != self.lines {
+            return None;
+        }
+
+        let LineProblem { line, code, detail, .. } = self.problems.first()?;
         Some(format!("nothing was imported; line {line}: {code}: {detail}"))
     }
 }

@@ -13,7 +13,7 @@ use proptest::prelude::*;
 use super::csv::{CsvLayout, CsvRows};
 use super::line::{LineError, LineFields, ParsedLine};
 use super::ndjson::NdjsonLines;
-use super::writer::{HEADER, csv_row};
+use super::writer::{HEADER, write_csv_row};
 use super::*;
 use crate::http::kv::list_documents::write_line;
 use crate::http::options::Options;
@@ -34,7 +34,7 @@ fn bodies() -> BodyBudget {
 fn json(line: &str) -> Result<ParsedLine, LineError> {
     let mut lines = NdjsonLines::new(100_000);
     lines.push(&Bytes::copy_from_slice(line.as_bytes()));
-    lines.next(true).unwrap().1.and_then(|members: LineFields| members.parse(b"", false, &bodies()))
+    lines.next(true).unwrap().1.and_then(|fields: LineFields| fields.parse(b"", false, &bodies()))
 }
 
 fn entry(line: &str) -> ImportEntry {
@@ -44,7 +44,7 @@ fn entry(line: &str) -> ImportEntry {
     }
 }
 
-fn at(hlc: u64, rmw: u32) -> Version {
+fn version_at(hlc: u64, rmw: u32) -> Version {
     Version { hlc: Hlc(hlc), writer: Writer(7), rmw }
 }
 
@@ -60,26 +60,35 @@ fn line_with_version_is_imported_as_exact_record() {
         ImportEntry::Exact { version, written, content } => (version, written, content),
         new => panic!("{new:?}"),
     };
+
     let plain = of(r#"{"key":"k","version":"0000000000050000-7-0","value":"v"}"#);
-    assert_eq!(plain, (at(0x50000, 0), Hlc(0x50000), value("v", None, None)));
+    assert_eq!(plain, (version_at(0x50000, 0), Hlc(0x50000), value("v", None, None)));
+
     let whole = of(
         r#"{"key":"k","key_base64":"a2s=","version":"0000000000050000-7-2","written":"0000000000060000","value_base64":"dg==","content_type":"text/plain","expires_at_ms":9,"bytes":1}"#,
     );
-    assert_eq!(whole, (at(0x50000, 2), Hlc(0x60000), value("v", Some("text/plain"), Some(9))));
+    assert_eq!(
+        whole,
+        (version_at(0x50000, 2), Hlc(0x60000), value("v", Some("text/plain"), Some(9)))
+    );
+
     let deleted = of(
         r#"{"key":"k","version":"0000000000050000-7-0","written":"0000000000050000","deleted":true}"#,
     );
     assert_eq!(deleted.2, Content::Tombstone);
-    let ended = of(
+
+    let expired = of(
         r#"{"key":"k","version":"0000000000050000-7-1","written":"0000000000060000","deleted":true}"#,
     );
-    assert_eq!(ended, (at(0x50000, 1), Hlc(0x60000), Content::Tombstone));
+    assert_eq!(expired, (version_at(0x50000, 1), Hlc(0x60000), Content::Tombstone));
+
     // A conditional write or one with an Idempotency-Key created this key.
     let created = of(
         r#"{"key":"k","version":"0000000000000000-0-2","written":"0000000000060000","value":"v"}"#,
     );
     let from_nothing = Version { rmw: 2, ..Version::default() };
     assert_eq!(created, (from_nothing, Hlc(0x60000), value("v", None, None)));
+
     // `key_base64` overrides `key`.
     let both = json(r#"{"key":"\ufffd","key_base64":"/w==","value":"v"}"#);
     assert!(matches!(both, Ok(ParsedLine::Entry { key, .. }) if key.as_bytes() == [0xff]));
@@ -105,6 +114,7 @@ fn line_without_version_is_a_new_write() {
         ttl,
     };
     let entry_of = |content, expires_at_ms| ImportEntry::New { content, expires_at_ms };
+
     assert_eq!(entry(r#"{"key":"k","value":""}"#), entry_of(new("", None), None));
     assert_eq!(
         entry(r#"{"key":"k","value":"v","ttl":"60s"}"#),
@@ -115,6 +125,7 @@ fn line_without_version_is_a_new_write() {
         entry_of(new("v", None), Some(5))
     );
     assert_eq!(entry(r#"{"key":"k","deleted":true}"#), entry_of(NewContent::Tombstone, None));
+
     assert_eq!(json(r#"{"end":{"keys":1}}"#), Ok(ParsedLine::End));
     assert_eq!(json(r#"{"error":{"code":"unavailable"}}"#), Ok(ParsedLine::Error));
 }
@@ -123,7 +134,8 @@ fn line_without_version_is_a_new_write() {
 fn invalid_lines_are_rejected_with_a_reason() {
     let version = r#""key":"k","version":"0000000000050000-7-0""#;
     let long = "x".repeat(VALUE_BYTES_MAX + 1);
-    for (line, code, begins) in [
+
+    for (line, code, prefix) in [
         ("{}".to_owned(), Code::BadLine, "key: missing"),
         (r#"{"value":"v"}"#.to_owned(), Code::BadLine, "key: missing"),
         (r#"{"key":"","value":"v"}"#.to_owned(), Code::BadKey, ""),
@@ -155,7 +167,7 @@ fn invalid_lines_are_rejected_with_a_reason() {
         (
             r#"{"key":"k","value":"v","version":"0000000000050000-7-2","written":"000000000004ffff"}"#.to_owned(),
             Code::BadLine,
-            "version: does not fit",
+            "version: does not match",
         ),
         (r#"{"end":{},"key":"k","value":"v"}"#.to_owned(), Code::BadLine, "end, error: "),
         (r#"{"end":{},"error":{}}"#.to_owned(), Code::BadLine, "end, error: "),
@@ -169,13 +181,15 @@ fn invalid_lines_are_rejected_with_a_reason() {
         (
             r#"{"key":"k","value":"v","version":"0000000000050000-7-1","written":"0000000000060000"}"#.to_owned(),
             Code::BadLine,
-            "version: this is the version",
+            "version: ends in an odd number",
         ),
     ] {
-        let fault = json(&line).unwrap_err();
-        assert!(fault.code == code && fault.detail.starts_with(begins), "{line}: {fault:?}");
-        let named = line.contains("\"k\"") && !line.contains("kk") && !line.contains("\"end\"");
-        assert_eq!(fault.key.as_deref() == Some("k"), named, "{line}: {fault:?}");
+        let error = json(&line).unwrap_err();
+        assert_eq!(error.code, code, "{line}: {error:?}");
+        assert!(error.detail.starts_with(prefix), "{line}: {error:?}");
+
+        let has_key = line.contains("\"k\"") && !line.contains("kk") && !line.contains("\"end\"");
+        assert_eq!(error.key.as_deref() == Some("k"), has_key, "{line}: {error:?}");
     }
 }
 
@@ -185,10 +199,13 @@ fn large_values_of_escaped_characters_round_trip() {
     let bodies = BodyBudget::new(&Options::default());
     for value in [vec![1; 512 * 1024], vec![b'\n'; 1024 * 1024], vec![b'"'; 1024 * 1024]] {
         let key = Key::new(vec![1; 1024]).unwrap();
-        let record = Record::seal(&key, at(0x50000, 0), Hlc(0x50000), Content::value(value));
+        let record =
+            Record::seal(&key, version_at(0x50000, 0), Hlc(0x50000), Content::value(value));
+
         let mut line = Vec::new();
         let item = ListedKey { key: key.clone(), outline: Some(RecordInfo::of(&record, true)) };
         write_line(&RecordLine::from(&item), &mut line);
+
         let mut lines = NdjsonLines::new(line_bytes_max(bodies.largest_value_bytes()));
         lines.push(&Bytes::from(line));
         assert_eq!(
@@ -198,7 +215,7 @@ fn large_values_of_escaped_characters_round_trip() {
     }
 }
 
-/// Returns the record that a CSV export writes, and the row.
+/// Builds a record and exports it as a CSV row.
 fn exported_row(key: &str, value: &str, content_type: Option<&str>) -> (Key, Record, String) {
     let key = Key::new(key.to_owned()).unwrap();
     let content = Content::Value {
@@ -206,18 +223,19 @@ fn exported_row(key: &str, value: &str, content_type: Option<&str>) -> (Key, Rec
         content_type: content_type.map(|kind| ContentType::new(kind.to_owned()).unwrap()),
         expires_at_ms: None,
     };
-    let record = Record::seal(&key, at(0x50000, 0), Hlc(0x50000), content);
+    let record = Record::seal(&key, version_at(0x50000, 0), Hlc(0x50000), content);
+
     let mut row = Vec::new();
     let item = ListedKey { key: key.clone(), outline: Some(RecordInfo::of(&record, true)) };
-    assert!(csv_row(&item, &mut row));
+    assert!(write_csv_row(&item, &mut row));
     (key, record, String::from_utf8(row).unwrap())
 }
 
 fn imported_row(row: &str) -> Result<ParsedLine, LineError> {
     let body = Bytes::from([HEADER, row.as_bytes()].concat());
-    let layout = CsvLayout::of_start(&body, true, None).unwrap().unwrap();
+    let layout = CsvLayout::detect(&body, true, None).unwrap().unwrap();
     let mut rows = CsvRows::new(layout, body, 100_000);
-    rows.next(true).unwrap().1.and_then(|members| members.parse(b"", false, &bodies()))
+    rows.next(true).unwrap().1.and_then(|fields| fields.parse(b"", false, &bodies()))
 }
 
 #[test]
@@ -240,6 +258,7 @@ fn spreadsheet_runs_no_cell_of_an_export() {
         "@user/1",
     ];
     let other = ["@SUM(A1)", "+A1", "-A1+2", "+SUM(A1; A2)", " =A1", "\u{ff1d}A1", "'=A1"];
+
     for text in [formula, &hidden, &lines].into_iter().chain(other).chain(plain) {
         let content_type = text.is_ascii().then(|| text.replace('\n', " "));
         let (key, record, row) = exported_row(text, text, content_type.as_deref());
@@ -253,12 +272,15 @@ fn spreadsheet_runs_no_cell_of_an_export() {
 fn row_that_a_spreadsheet_changed_is_refused() {
     let (.., row) = exported_row("007", "1.10", None);
     assert!(imported_row(&row).is_ok());
+
     for (before, after) in [("007,", "7,"), ("1.10", "1.1"), (",x", ",X")] {
-        let fault = imported_row(&row.replacen(before, after, 1)).unwrap_err();
-        assert!(fault.detail.starts_with("checksum: the row was changed"), "{fault:?}");
+        let error = imported_row(&row.replacen(before, after, 1)).unwrap_err();
+        assert!(error.detail.starts_with("checksum: the row was changed"), "{error:?}");
     }
+
     // Without its version, the row is a new write.
-    let (version, written) = (at(0x50000, 0).to_string(), "0000000000050000");
+    let version = version_at(0x50000, 0).to_string();
+    let written = "0000000000050000";
     let edited = row.replace("1.10", "2").replace(&version, "").replace(written, "");
     assert!(matches!(
         imported_row(&edited),
@@ -286,6 +308,7 @@ fn records() -> impl Strategy<Value = (Key, Record)> {
     ];
     let key = prop_oneof![bytes(1, 20), "[a-z,\"\u{feff}]{1,9}".prop_map(String::into_bytes)];
     let kind = prop::option::of("[!-~]{1,30}");
+
     (key, value, kind, prop::option::of(1u64..1 << 40), 1u64..1 << 60, any::<u16>(), any::<bool>())
         .prop_map(|(key, value, kind, ttl, hlc, rmw, plain)| {
             let key = Key::new(key).unwrap();
@@ -315,36 +338,39 @@ fn exact_record(parsed: ParsedLine) -> (Key, Record) {
 proptest! {
     #[test]
     fn exported_records_round_trip(
-        all in prop::collection::vec(records(), 1..6), piece in 1usize..5000,
+        all in prop::collection::vec(records(), 1..6), chunk in 1usize..5000,
     ) {
-        let (mut lines, mut rows) = (Vec::new(), HEADER.to_vec());
+        let mut lines = Vec::new();
+        let mut rows = HEADER.to_vec();
         for (key, record) in &all {
             let item = ListedKey { key: key.clone(), outline: Some(RecordInfo::of(record, true)) };
             write_line(&RecordLine::from(&item), &mut lines);
-            prop_assert!(csv_row(&item, &mut rows));
+            prop_assert!(write_csv_row(&item, &mut rows));
         }
         let end = ExportEndBody { keys: 1, damaged: 0, strict: true, ..ExportEndBody::default() };
         write_line(&ExportEndLine { end }, &mut lines);
-        let (longest, bodies) = (line_bytes_max(VALUE_BYTES_MAX), bodies());
+        let longest = line_bytes_max(VALUE_BYTES_MAX);
+        let bodies = bodies();
 
-        let (mut read, mut found) = (NdjsonLines::new(longest), Vec::new());
-        for piece in lines.chunks(piece) {
-            read.push(&Bytes::copy_from_slice(piece));
-            while let Some((number, members)) = read.next(false) {
+        let mut read = NdjsonLines::new(longest);
+        let mut found = Vec::new();
+        for chunk in lines.chunks(chunk) {
+            read.push(&Bytes::copy_from_slice(chunk));
+            while let Some((number, fields)) = read.next(false) {
                 prop_assert_eq!(number, found.len() as u64 + 1);
-                found.push(members.unwrap().parse(b"", false, &bodies).unwrap());
+                found.push(fields.unwrap().parse(b"", false, &bodies).unwrap());
             }
         }
         prop_assert_eq!(found.pop(), Some(ParsedLine::End));
         prop_assert_eq!(found.into_iter().map(exact_record).collect::<Vec<_>>(), all.clone());
 
-        let layout = CsvLayout::of_start(HEADER, true, None).unwrap().unwrap();
-        let (mut read, mut found) =
-            (CsvRows::new(layout, Bytes::from_static(HEADER), longest), Vec::new());
-        for piece in rows[HEADER.len()..].chunks(piece) {
-            read.push(Bytes::copy_from_slice(piece));
-            while let Some((_, members)) = read.next(false) {
-                found.push(exact_record(members.unwrap().parse(b"", false, &bodies).unwrap()));
+        let layout = CsvLayout::detect(HEADER, true, None).unwrap().unwrap();
+        let mut read = CsvRows::new(layout, Bytes::from_static(HEADER), longest);
+        let mut found = Vec::new();
+        for chunk in rows[HEADER.len()..].chunks(chunk) {
+            read.push(Bytes::copy_from_slice(chunk));
+            while let Some((_, fields)) = read.next(false) {
+                found.push(exact_record(fields.unwrap().parse(b"", false, &bodies).unwrap()));
             }
         }
         prop_assert!(read.next(true).is_none());

@@ -1,11 +1,11 @@
-//! Writes the lines of an export: a record as a JSON object, or as a row of CSV.
+//! Formats an exported record as a JSON object or a CSV row.
 //!
-//! A value is written as text if it is UTF-8 and not much longer than its base64 ([`text`]).
-//! Otherwise the line might be too long for an import.
+//! A value is written as text only if it is valid UTF-8 and, once escaped, not much longer than its
+//! base64 form (see [`text`]). Otherwise the line could be too long to import.
 //!
-//! People open CSV files in spreadsheets, which run cells that look like formulas, and change
-//! numbers and dates when they save the file. So CSV has texts with formulas in base64, and a
-//! checksum of each record.
+//! CSV files get opened in spreadsheets, which evaluate anything that looks like a formula, and
+//! reformat numbers and dates on saving. A CSV export therefore encodes formula-like text in
+//! base64, and includes a checksum for each record.
 
 use std::borrow::Cow;
 
@@ -14,27 +14,27 @@ use a3_types::{Hlc, text};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 
-use super::line::{ENCODED_TYPE, checksum_text};
+use super::line::{BASE64_TYPE_PREFIX, checksum_text};
 use crate::rest::key_texts;
 use crate::rest::records::RecordLine;
 
-/// The columns in their order.
+/// The header row of a CSV export.
 pub(super) const HEADER: &[u8] =
     b"key,key_base64,version,written,value,value_base64,content_type,expires_at_ms,checksum\r\n";
-/// The first characters of formulas. Excel also accepts the wide ones in some languages.
-const FORMULA_SIGNS: [char; 2] = ['=', '\u{ff1d}'];
-/// The first characters of functions, and of many names.
-const FUNCTION_SIGNS: [char; 2] = ['@', '\u{ff20}'];
-/// The first characters of formulas, numbers and lists.
+/// Characters that start a formula. In some locales, Excel also accepts the full-width forms.
+const FORMULA_PREFIXES: [char; 2] = ['=', '\u{ff1d}'];
+/// Characters that can start a function call, but also harmless text such as `@user`.
+const FUNCTION_PREFIXES: [char; 2] = ['@', '\u{ff20}'];
+/// Characters that can start a formula, but also a number or a list item.
 const NUMBER_SIGNS: [char; 4] = ['+', '-', '\u{ff0b}', '\u{ff0d}'];
 /// A formula needs one of these to call a function, or to read another sheet or program.
-const CALL_SIGNS: [char; 3] = ['(', '!', '|'];
+const CALL_CHARS: [char; 3] = ['(', '!', '|'];
 
-pub(super) fn written_text(written: Hlc) -> String {
+pub(super) fn format_hlc(written: Hlc) -> String {
     format!("{:016x}", written.0)
 }
 
-/// Returns the number of bytes that a byte of text takes in a quoted cell.
+/// Returns how many bytes it takes to encode `byte` in a quoted cell.
 fn csv_cost(byte: u8) -> usize {
     if byte == b'"' { 2 } else { 1 }
 }
@@ -45,15 +45,15 @@ impl<'a> From<&'a ListedKey> for RecordLine<'a> {
         let outline = item.outline.as_ref();
         let value = outline.map(|outline| outline.value.as_deref().unwrap_or_default());
         let text = value.and_then(|value| text::as_text(value, text::json_cost));
+        let binary = if text.is_none() { value } else { None };
+
         Self {
             key,
             key_base64,
             version: outline.map(|outline| outline.version.to_string()),
-            written: outline.map(|outline| written_text(outline.written)),
+            written: outline.map(|outline| format_hlc(outline.written)),
             value: text.map(Cow::Borrowed),
-            value_base64: value
-                .filter(|_| text.is_none())
-                .map(|value| BASE64_STANDARD.encode(value)),
+            value_base64: binary.map(|value| BASE64_STANDARD.encode(value)),
             content_type: outline
                 .and_then(|outline| outline.content_type.as_ref())
                 .map(|kind| kind.as_str().into()),
@@ -63,31 +63,36 @@ impl<'a> From<&'a ListedKey> for RecordLine<'a> {
     }
 }
 
-/// Adds a record as a row (RFC 4180). Writes nothing and returns false if only the key is known.
-pub(super) fn csv_row(item: &ListedKey, rows: &mut Vec<u8>) -> bool {
+/// Appends a record as a CSV row (RFC 4180). Returns false, writing nothing, if it is damaged.
+pub(super) fn write_csv_row(item: &ListedKey, rows: &mut Vec<u8>) -> bool {
     let Some(outline) = &item.outline else { return false };
-    let value = outline.value.as_deref().unwrap_or_default();
-    let text = text::as_text(value, csv_cost).filter(|text| !has_formula(text));
-    let encoded = if text.is_none() { BASE64_STANDARD.encode(value) } else { String::new() };
-    let key = std::str::from_utf8(item.key.as_bytes()).ok().filter(|key| !has_formula(key));
-    let key_base64 =
-        key.map_or_else(|| BASE64_STANDARD.encode(item.key.as_bytes()), |_| String::new());
+
+    let (key, key_base64) = match std::str::from_utf8(item.key.as_bytes()) {
+        Ok(key) if !has_formula(key) => (key, String::new()),
+        _ => ("", BASE64_STANDARD.encode(item.key.as_bytes())),
+    };
+    let bytes = outline.value.as_deref().unwrap_or_default();
+    let (value, value_base64) = match text::as_text(bytes, csv_cost) {
+        Some(text) if !has_formula(text) => (text, String::new()),
+        _ => ("", BASE64_STANDARD.encode(bytes)),
+    };
     let expires = outline.expires_at_ms.map(|at| at.to_string()).unwrap_or_default();
     let content_type = outline.content_type.as_ref().map_or("", |kind| kind.as_str());
-    let content_type = escaped_type(content_type);
+    let content_type = escape_content_type(content_type);
+
     let cells = [
-        key.unwrap_or_default(),
+        key,
         &key_base64,
         &outline.version.to_string(),
-        &written_text(outline.written),
-        text.unwrap_or_default(),
-        &encoded,
+        &format_hlc(outline.written),
+        value,
+        &value_base64,
         &content_type,
         &expires,
         &checksum_text(outline.checksum),
     ];
-    for (at, cell) in cells.into_iter().enumerate() {
-        if at > 0 {
+    for (index, cell) in cells.into_iter().enumerate() {
+        if index > 0 {
             rows.push(b',');
         }
         write_cell(cell, rows);
@@ -96,44 +101,51 @@ pub(super) fn csv_row(item: &ListedKey, rows: &mut Vec<u8>) -> bool {
     true
 }
 
-/// Returns a content type for a cell. One with a formula is in base64, with a prefix.
-fn escaped_type(kind: &str) -> Cow<'_, str> {
-    if has_formula(kind) || kind.starts_with(ENCODED_TYPE) {
-        Cow::Owned(format!("{ENCODED_TYPE}{}", BASE64_STANDARD.encode(kind)))
+/// Encodes a content type as prefixed base64 if it could be mistaken for a formula or the prefix.
+fn escape_content_type(kind: &str) -> Cow<'_, str> {
+    if has_formula(kind) || kind.starts_with(BASE64_TYPE_PREFIX) {
+        Cow::Owned(format!("{BASE64_TYPE_PREFIX}{}", BASE64_STANDARD.encode(kind)))
     } else {
         Cow::Borrowed(kind)
     }
 }
 
-/// Whether a spreadsheet may run a part of this text. A spreadsheet may take `;` or a tab for the
-/// separator, and thus begin new cells within the text. So `=` and `@` count at the start of each.
+/// Whether a spreadsheet might evaluate any part of `text`. The rules are narrow enough to keep
+/// ordinary text readable.
 ///
-/// Ordinary text stays readable. `@` counts only before a function. `+` and `-` count only at the
-/// start of the text, and not before a number, or in a text with spaces that calls nothing: lists,
-/// telephone numbers and certificates begin like that. Base64 may begin with a sign, but it has no
-/// brackets, so it calls no function.
+/// Base64 is a safe substitute. It can start with `+`, but without parentheses it cannot call a
+/// function.
 fn has_formula(text: &str) -> bool {
-    let has_call = text.contains(CALL_SIGNS);
-    let is_number = |rest: &str| rest.chars().all(|c| c.is_ascii_digit() || c == '.');
-    let is_sum = |rest: &str| has_call || !rest.contains(char::is_whitespace) && !is_number(rest);
-    start(text).strip_prefix(NUMBER_SIGNS).is_some_and(is_sum)
-        || text.split([';', '\t', '|', '\r', '\n']).map(start).any(|cell| {
-            cell.starts_with(FORMULA_SIGNS) || has_call && cell.starts_with(FUNCTION_SIGNS)
-        })
+    let has_call = text.contains(CALL_CHARS);
+
+    // A leading sign is harmless in a number, or in text that contains spaces and calls nothing,
+    // such as a list item, a phone number or a PEM certificate.
+    if let Some(rest) = trim_cell_start(text).strip_prefix(NUMBER_SIGNS) {
+        let is_number = rest.chars().all(|c| c.is_ascii_digit() || c == '.');
+        let looks_harmless = is_number || rest.contains(char::is_whitespace);
+        if has_call || !looks_harmless {
+            return true;
+        }
+    }
+
+    // A spreadsheet that assumes a different separator would start new cells inside the text.
+    text.split([';', '\t', '|', '\r', '\n']).map(trim_cell_start).any(|cell| {
+        cell.starts_with(FORMULA_PREFIXES) || (has_call && cell.starts_with(FUNCTION_PREFIXES))
+    })
 }
 
-fn start(cell: &str) -> &str {
+fn trim_cell_start(cell: &str) -> &str {
     cell.trim_start_matches([' ', '"'])
 }
 
 fn write_cell(cell: &str, rows: &mut Vec<u8>) {
-    // A byte order mark at the start of a file does not belong to its first cell. A cell that
-    // begins with one is therefore quoted.
-    let plain = !cell.bytes().any(|byte| matches!(byte, b',' | b'"' | b'\r' | b'\n'))
-        && !cell.starts_with('\u{feff}');
-    if plain {
+    // Quote a leading byte order mark too, or a parser might strip it.
+    let needs_quotes = cell.bytes().any(|byte| matches!(byte, b',' | b'"' | b'\r' | b'\n'))
+        || cell.starts_with('\u{feff}');
+    if !needs_quotes {
         return rows.extend_from_slice(cell.as_bytes());
     }
+
     rows.push(b'"');
     for byte in cell.bytes() {
         if byte == b'"' {

@@ -306,7 +306,7 @@ def other_stores(shell: Shell) -> None:
 UNREADABLE: dict[str, tuple[bytes, list[str]]] = {
     "without column names": (b"city,Fes\ncount,007\n", ["line 1", "key,value", "--key-column"]),
     "with another column": (b"\nkey,value,notes\ncity,Fes,x\n", ["notes", "unknown column", "line 2"]),
-    "with a record above the names": (b"city,Fes\nkey,value\n", ["line 1", "line 2", "names the columns"]),
+    "with a record above the names": (b"city,Fes\nkey,value\n", ["line 1", "line 2", "looks like the header"]),
     "in Windows-1252": ("key;value\ncafé;1\n".encode("cp1252"), ["line 2", "not UTF-8"]),
     "with an open quote": (b'key,value\ncity,"Fes\n', ["line 2", "quote"]),
     "with JSON that is no record": (b'{"port": 80}', ["line 1", "to_entries"]),
@@ -383,7 +383,7 @@ def open_export(shell: Shell) -> None:
     saved = convert(shell, "export.csv", "csv")
     again = shell.run(f"a3 import {saved}")
     check(export(shell.node) == before, f"imported again, the saved file changes nothing:\n{again.stdout}{again.stderr}")
-    check("changed after its export" in again.stdout, "the message names the rows that LibreOffice changed")
+    check("changed after it was exported" in again.stdout, "the message names the rows that LibreOffice changed")
     with Cluster(count=1, rf=1) as other:
         shell.run(f"a3 import {saved} --host {other.nodes[0].url}")
         there = export(other.nodes[0])

@@ -1,7 +1,7 @@
-//! Finds the separator, the line ends and the header of a CSV file in its start.
+//! Detects a CSV file's separator and header from its first lines.
 //!
-//! Spreadsheets save what a person sees: a title above the header, empty columns beside the table,
-//! names in any letter case, and the separator of their language.
+//! Spreadsheets save whatever is on screen, so we tolerate a title above the header, empty columns
+//! next to the table, column names in any case, and locale-specific separators.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -10,10 +10,10 @@ use a3_types::text::counted;
 use csv_core::ReaderBuilder;
 
 use super::CELLS_MAX;
-use crate::http::export_import::key_columns::{KeyColumns, column_name};
+use crate::http::export_import::key_columns::{KeyColumns, normalize_column_name};
 use crate::http::problem::{BadParameter, Problem};
 
-/// The valid columns.
+/// The column names that an import understands.
 const COLUMNS: [&str; 11] = [
     "key",
     "key_base64",
@@ -28,82 +28,90 @@ const COLUMNS: [&str; 11] = [
     "checksum",
 ];
 const SEPARATORS: &[u8] = b",;\t|";
-/// Maximum number of lines up to the header.
+/// The header must appear within this many lines.
 const HEADER_LINES_MAX: u64 = 20;
-/// The error of a body that is only a header, with unknown columns.
-const ONE_LINE: &str = "the body is a single line; `curl -d` removes line ends, so send the file with --data-binary or -T";
-/// The advice for names that a spreadsheet shows below the names of their groups.
-pub(super) const TWO_ROWS: &str =
-    "If the header has two rows, make them one, with a name of its own for each column";
-/// Maximum number of characters that an error quotes.
-const QUOTED_CHARS_MAX: usize = 64;
+/// The error for a body that consists of nothing but an invalid header.
+const SINGLE_LINE_ERROR: &str = "the body is a single line; `curl -d` strips newlines, so send the \
+    file with --data-binary or -T";
+/// Advice for spreadsheets that have a row of group headings above the column names.
+pub(super) const TWO_ROW_HEADER_ADVICE: &str =
+    "If the header has two rows, merge them and give each column a unique name";
+/// The maximum number of input characters to quote in an error message.
+const EXCERPT_CHARS_MAX: usize = 64;
 
-/// How a CSV file is written.
+/// The dialect and columns of a CSV file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::http::export_import) struct CsvLayout {
     pub(super) separator: u8,
-    /// Whether a space follows each separator. It does not belong to the cell.
+    /// Whether each separator is followed by a space that is not part of the cell.
     pub(super) has_spaces: bool,
-    /// The columns in their order. One without a name is `None`.
+    /// The column names in order, with `None` for an unnamed column.
     pub(super) columns: Vec<Option<Cow<'static, str>>>,
     /// Set if each row is stored as a JSON object. The columns may then have any name.
     pub(super) key_columns: Option<KeyColumns>,
-    /// The number of lines up to the header, with it.
+    /// The number of lines up to and including the header.
     pub(super) header_lines: u64,
-    /// The length of these lines.
+    /// The offset at which the records start.
     pub(super) header_bytes: usize,
 }
 
 impl CsvLayout {
-    /// Returns the layout, or `None` if the start of the body is too short to show it.
+    /// Detects the layout, or returns `None` if more input is needed.
     ///
     /// # Errors
-    /// If no row names the columns, or if a column is unknown.
-    pub(in crate::http::export_import) fn of_start(
+    /// If there is no header, or it contains an unknown column.
+    pub(in crate::http::export_import) fn detect(
         start: &[u8],
-        ended: bool,
+        at_eof: bool,
         key_columns: Option<&KeyColumns>,
     ) -> Result<Option<Self>, Problem> {
-        let (mut header_bytes, mut stated, mut titles) = (0, None, Vec::new());
+        let mut header_bytes = 0;
+        let mut explicit_separator = None;
+        let mut titles = Vec::new();
+
         for header_lines in 1..=HEADER_LINES_MAX {
             let rest = &start[header_bytes..];
             let line = match line_length(rest) {
                 Some(length) => &rest[..length],
-                None if ended && !rest.is_empty() => rest,
-                None if ended => break,
+                None if at_eof && !rest.is_empty() => rest,
+                None if at_eof => break,
                 None => return Ok(None),
             };
             header_bytes += line.len();
-            if let Some(separator) = stated_separator(line) {
-                stated = Some([separator]);
+
+            if let Some(separator) = parse_sep_directive(line) {
+                explicit_separator = Some([separator]);
                 continue;
             }
-            let separators = stated.as_ref().map_or(SEPARATORS, |stated| &stated[..]);
-            let mut rows =
-                separators.iter().map(|separator| (*separator, cells_of(line, *separator)));
-            let header = rows.find(|(_, cells)| match key_columns {
-                Some(key_columns) => key_columns.missing_from(cells).is_none(),
-                None => cells.iter().any(|cell| is_key(cell)),
-            });
-            let Some((separator, cells)) = header else {
+            let separators = explicit_separator
+                .as_ref()
+                .map_or(SEPARATORS, |explicit_separator| &explicit_separator[..]);
+            let Some((separator, cells)) = parse_header(line, separators, key_columns) else {
                 titles.push((header_lines, line));
                 continue;
             };
+
             check_titles(&titles, separator, header_lines)?;
             let columns =
                 columns(&cells, header_lines, key_columns.is_some()).map_err(|problem| {
-                    if line_length(start).is_some() { problem } else { bad_header(ONE_LINE.into()) }
+                    if line_length(start).is_some() {
+                        problem
+                    } else {
+                        bad_header(SINGLE_LINE_ERROR.into())
+                    }
                 })?;
+
             let has_spaces = cells.len() > 1 && cells[1..].iter().all(|cell| cell.starts_with(' '));
             let key_columns = key_columns.cloned();
             let layout =
                 Self { separator, has_spaces, columns, key_columns, header_lines, header_bytes };
             return Ok(Some(layout));
         }
-        Err(no_header(&titles, key_columns))
+
+        Err(missing_header_error(&titles, key_columns))
     }
 
-    /// Describes the layout for people.
+    /// Returns a human-readable description of the layout.
     pub(in crate::http::export_import) fn describe(&self, encoding: &str) -> String {
         let separator = match self.separator {
             b'\t' => "tab".to_owned(),
@@ -114,8 +122,25 @@ impl CsvLayout {
     }
 }
 
-/// Returns the length of the first line with its end, which is a carriage return in files of old
-/// Macs. `None` if the line may go on.
+/// Finds a separator that splits `line` into a header containing the key columns. Returns that
+/// separator and the header's cells.
+fn parse_header(
+    line: &[u8],
+    separators: &[u8],
+    key_columns: Option<&KeyColumns>,
+) -> Option<(u8, Vec<String>)> {
+    separators.iter().find_map(|&separator| {
+        let cells = split_cells(line, separator);
+        let is_header = match key_columns {
+            Some(key_columns) => key_columns.missing_from(&cells).is_none(),
+            None => cells.iter().any(|cell| is_key(cell)),
+        };
+        is_header.then_some((separator, cells))
+    })
+}
+
+/// Returns the length of the first line including its `\n`, `\r\n` or `\r`. Returns `None` if the
+/// line may not be complete yet.
 fn line_length(text: &[u8]) -> Option<usize> {
     let end = text.iter().position(|byte| matches!(byte, b'\r' | b'\n'))?;
     match (text[end], text.get(end + 1)) {
@@ -125,125 +150,141 @@ fn line_length(text: &[u8]) -> Option<usize> {
     }
 }
 
-/// Returns the separator of a line such as `sep=;`, with which Excel begins some files.
-fn stated_separator(line: &[u8]) -> Option<u8> {
+/// Parses a line such as `sep=;`, which Excel puts at the start of some files.
+fn parse_sep_directive(line: &[u8]) -> Option<u8> {
     let (name, separator) = line.trim_ascii_end().split_at_checked(4)?;
     match separator {
         [separator] if name.eq_ignore_ascii_case(b"sep=") => Some(*separator),
-        // The separator is a tab, which counts as a blank.
+        // A tab separator was trimmed away as whitespace above.
         [] if name.eq_ignore_ascii_case(b"sep=") && line.get(4) == Some(&b'\t') => Some(b'\t'),
         _ => None,
     }
 }
 
-fn cells_of(line: &[u8], separator: u8) -> Vec<String> {
+fn split_cells(line: &[u8], separator: u8) -> Vec<String> {
     let row = [line, b"\n"].concat();
-    let (mut text, mut ends) = (vec![0; row.len()], vec![0; CELLS_MAX]);
+    let mut text = vec![0; row.len()];
+    let mut ends = vec![0; CELLS_MAX];
     let mut reader = ReaderBuilder::new().delimiter(separator).build();
     let (_, _, _, count) = reader.read_record(&row, &mut text, &mut ends);
-    let begins = [0].into_iter().chain(ends.iter().copied());
-    let cells = begins.zip(&ends[..count]);
+
+    let offsets = [0].into_iter().chain(ends.iter().copied());
+    let cells = offsets.zip(&ends[..count]);
     cells.map(|(begin, end)| String::from_utf8_lossy(&text[begin..*end]).into_owned()).collect()
 }
 
 fn is_key(cell: &str) -> bool {
-    matches!(column_name(cell).as_str(), "key" | "key_base64")
+    matches!(normalize_column_name(cell).as_str(), "key" | "key_base64")
 }
 
-/// Checks that the lines above the header are titles. Otherwise they may be records, and the header
-/// is one, too.
+/// Checks that the lines above the header are just titles. If they have several cells, they may be
+/// records, in which case the supposed header is probably a record too.
 fn check_titles(titles: &[(u64, &[u8])], separator: u8, header: u64) -> Result<(), Problem> {
-    let is_row =
-        |line| cells_of(line, separator).iter().filter(|cell| !cell.trim().is_empty()).count() > 1;
+    let is_row = |line| {
+        split_cells(line, separator).iter().filter(|cell| !cell.trim().is_empty()).count() > 1
+    };
     match titles.iter().find(|(_, line)| is_row(line)) {
         Some((number, _)) => Err(bad_header(format!(
-            "line {header} names the columns, but line {number} above it has several cells. {TWO_ROWS}. Otherwise remove that line, or put the names first"
+            "line {header} looks like the header, but line {number} above it has several cells. \
+             {TWO_ROW_HEADER_ADVICE}. Otherwise remove that line, or move the header to the top"
         ))),
         None => Ok(()),
     }
 }
 
-/// Returns the columns of a header. With `is_table`, any name is valid, and keeps its spelling.
+/// Parses the column names in a header. If `is_table` is set, any name is accepted as written.
 fn columns(
     cells: &[String],
     line: u64,
     is_table: bool,
 ) -> Result<Vec<Option<Cow<'static, str>>>, Problem> {
-    let (mut columns, mut bad) = (Vec::new(), Vec::new());
+    let mut columns = Vec::new();
+    let mut errors = Vec::new();
     for cell in cells {
-        let name = column_name(cell);
+        let name = normalize_column_name(cell);
         let column = if is_table && !name.is_empty() {
             Some(Cow::Owned(cell.trim().to_owned()))
         } else {
             COLUMNS.into_iter().find(|column| *column == name).map(Cow::Borrowed)
         };
+
         let reason = if column.is_some() && columns.contains(&column) {
-            format!("given more than once in line {line}. {TWO_ROWS}")
+            format!("given more than once in line {line}. {TWO_ROW_HEADER_ADVICE}")
         } else if column.is_none() && !name.is_empty() {
             format!(
-                "unknown column in line {line}; remove it, rename it to value, content_type or ttl, \
-                 or store whole rows as JSON with --key-column key (REST: ?key_column=key)"
+                "unknown column in line {line}; remove it, rename it to value, content_type or \
+                 ttl, or store whole rows as JSON with --key-column key (REST: ?key_column=key)"
             )
         } else {
             columns.push(column);
             continue;
         };
-        bad.push(BadParameter { name: quoted(cell), reason });
+        errors.push(BadParameter { name: excerpt(cell), reason });
     }
-    if bad.is_empty() { Ok(columns) } else { Err(Problem::bad_members(bad)) }
+
+    if errors.is_empty() { Ok(columns) } else { Err(Problem::bad_members(errors)) }
 }
 
-fn no_header(lines: &[(u64, &[u8])], key_columns: Option<&KeyColumns>) -> Problem {
-    let widest = |line| {
-        SEPARATORS
-            .iter()
-            .map(|separator| cells_of(line, *separator))
-            .max_by_key(Vec::len)
-            .unwrap_or_default()
-    };
+/// Builds the error for a file in which no header was found, with advice based on its first lines.
+fn missing_header_error(lines: &[(u64, &[u8])], key_columns: Option<&KeyColumns>) -> Problem {
     let mut lines = lines.iter().filter(|(_, line)| !line.trim_ascii().is_empty());
     let Some((number, line)) = lines.next() else {
-        return bad_header("missing; the body has no text".to_owned());
+        return bad_header("missing; the body is blank".to_owned());
     };
-    let cells = widest(line);
-    let found = format!("line {number} is {:?}", quoted(&String::from_utf8_lossy(line)));
+
+    let cells = guess_cells(line);
+    let actual = format!("line {number} is {:?}", excerpt(&String::from_utf8_lossy(line)));
     if let Some(name) = key_columns.and_then(|key_columns| key_columns.missing_from(&cells)) {
-        let reason = format!("column not found; {found}");
-        return Problem::bad_members(vec![BadParameter { name: quoted(name), reason }]);
+        let reason = format!("column not found; {actual}");
+        return Problem::bad_members(vec![BadParameter { name: excerpt(name), reason }]);
     }
-    // A title, or the name of a group, stands above several columns.
-    let below = lines.next().map(|(_, line)| widest(line)).unwrap_or_default();
-    let names: BTreeSet<_> =
-        cells.iter().map(|cell| cell.trim()).filter(|name| !name.is_empty()).collect();
-    let is_used = |column: &usize| {
-        [&cells, &below]
-            .iter()
-            .any(|row| row.get(*column).is_some_and(|cell| !cell.trim().is_empty()))
-    };
-    if names.len() < (0..below.len()).filter(is_used).count() {
+
+    let next_row = lines.next().map(|(_, line)| guess_cells(line)).unwrap_or_default();
+    if is_group_heading(&cells, &next_row) {
         return bad_header(format!(
-            "column not found; {found}, which does not name each column. {TWO_ROWS}. Then choose \
-             the key with --key-column NAME (REST: ?key_column=NAME). Without a header, add the first line key,value"
+            "column not found; {actual}, which does not name each column. \
+             {TWO_ROW_HEADER_ADVICE}. Then choose the key with --key-column NAME \
+             (REST: ?key_column=NAME). If there is no header, add the first line key,value"
         ));
     }
-    // People paste the option into a shell, so it has only a harmless name.
-    let is_word = |cell: &&String| {
-        (1..=QUOTED_CHARS_MAX).contains(&cell.len())
-            && cell.chars().all(|sign| sign.is_alphanumeric() || sign == '_')
-    };
-    let name = cells.first().filter(is_word).map_or("NAME", String::as_str);
+
+    // Users will paste the suggested option into a shell.
+    let name = cells.first().filter(|cell| is_shell_safe(cell)).map_or("NAME", String::as_str);
     bad_header(format!(
-        "column not found; {found}. If these are the names of the columns, choose the key \
-         with --key-column {name} (REST: ?key_column={name}). Otherwise add the first line key,value"
+        "column not found; {actual}. If these are the names of the columns, choose the key with \
+         --key-column {name} (REST: ?key_column={name}). Otherwise add the first line key,value"
     ))
+}
+
+/// Splits a line at whichever separator yields the most cells.
+fn guess_cells(line: &[u8]) -> Vec<String> {
+    let candidates = SEPARATORS.iter().map(|separator| split_cells(line, *separator));
+    candidates.max_by_key(Vec::len).unwrap_or_default()
+}
+
+/// Whether `row` has fewer distinct names than there are columns in use, as is the case for a title
+/// or a row of group headings.
+fn is_group_heading(row: &[String], next_row: &[String]) -> bool {
+    let names: BTreeSet<_> =
+        row.iter().map(|cell| cell.trim()).filter(|name| !name.is_empty()).collect();
+
+    let has_text =
+        |row: &[String], i: usize| row.get(i).is_some_and(|cell| !cell.trim().is_empty());
+    let used_columns = (0..next_row.len()).filter(|&i| has_text(row, i) || has_text(next_row, i));
+    names.len() < used_columns.count()
+}
+
+fn is_shell_safe(name: &str) -> bool {
+    (1..=EXCERPT_CHARS_MAX).contains(&name.len())
+        && name.chars().all(|c| c.is_alphanumeric() || c == '_')
 }
 
 fn bad_header(reason: String) -> Problem {
     Problem::bad_members(vec![BadParameter { name: "key".into(), reason }])
 }
 
-fn quoted(text: &str) -> String {
-    text.trim().chars().take(QUOTED_CHARS_MAX).collect()
+fn excerpt(text: &str) -> String {
+    text.trim().chars().take(EXCERPT_CHARS_MAX).collect()
 }
 
 #[cfg(test)]
@@ -252,7 +293,7 @@ mod tests {
     use crate::http::problem::Code;
 
     fn layout(start: &str) -> CsvLayout {
-        CsvLayout::of_start(start.as_bytes(), true, None).unwrap().unwrap()
+        CsvLayout::detect(start.as_bytes(), true, None).unwrap().unwrap()
     }
 
     #[test]
@@ -260,14 +301,15 @@ mod tests {
         for start in
             ["Person,,Contact\nid,name,email\n", "id,Name,Name\n,first,last\n", "A,B\nkey,value\n"]
         {
-            let problem = CsvLayout::of_start(start.as_bytes(), true, None).unwrap_err();
-            assert!(problem.detail().contains(TWO_ROWS), "{}", problem.detail());
+            let problem = CsvLayout::detect(start.as_bytes(), true, None).unwrap_err();
+            assert!(problem.detail().contains(TWO_ROW_HEADER_ADVICE), "{}", problem.detail());
         }
     }
 
     #[test]
     fn header_is_found_however_a_spreadsheet_wrote_it() {
-        let (key, value) = (Some("key"), Some("value"));
+        let key = Some("key");
+        let value = Some("value");
         for (start, separator, columns, lines) in [
             ("key,value\na,1\n", b',', vec![key, value], 1),
             ("Key;VALUE\r\na;1\r\n", b';', vec![key, value], 1),
@@ -279,41 +321,44 @@ mod tests {
             ("key,Content Type\n", b',', vec![key, Some("content_type")], 1),
             ("value,key", b',', vec![value, key], 1),
         ] {
-            let found = layout(start);
+            let actual = layout(start);
             let header = start.split_inclusive('\n').take(lines).map(str::len).sum::<usize>();
-            let names: Vec<_> = found.columns.iter().map(Option::as_deref).collect();
-            assert_eq!((found.separator, names), (separator, columns), "{start:?}");
-            assert_eq!((found.header_lines, found.header_bytes), (lines as u64, header));
+            let names: Vec<_> = actual.columns.iter().map(Option::as_deref).collect();
+            assert_eq!((actual.separator, names), (separator, columns), "{start:?}");
+            assert_eq!((actual.header_lines, actual.header_bytes), (lines as u64, header));
         }
+
         let old_mac = layout("key,value\ra,1\r");
         assert_eq!((old_mac.header_bytes, old_mac.has_spaces), (10, false));
         assert_eq!(old_mac.describe("UTF-8"), "CSV, \",\", UTF-8, 2 columns");
-        assert!(layout("key, value, ttl\n").has_spaces && !layout("key, value,ttl\n").has_spaces);
+        assert!(layout("key, value, ttl\n").has_spaces);
+        assert!(!layout("key, value,ttl\n").has_spaces);
         assert_eq!(layout("key\tvalue\n").describe("UTF-16"), "CSV, tab, UTF-16, 2 columns");
     }
 
     #[test]
     fn header_needs_its_whole_line() {
         for start in ["", "key,value", "key,value\r", "title\nkey,val", "sep=;\n"] {
-            assert_eq!(CsvLayout::of_start(start.as_bytes(), false, None), Ok(None), "{start:?}");
+            assert_eq!(CsvLayout::detect(start.as_bytes(), false, None), Ok(None), "{start:?}");
         }
     }
 
     #[test]
     fn error_names_the_line_and_the_column() {
-        let why = |start: &str| {
-            let problem = CsvLayout::of_start(start.as_bytes(), true, None).unwrap_err();
+        let detail = |start: &str| {
+            let problem = CsvLayout::detect(start.as_bytes(), true, None).unwrap_err();
             assert_eq!(problem.code(), Code::BadBody, "{start:?}");
             problem.detail().to_owned()
         };
-        assert!(why("a,1\nb,2\n").contains("line 1 is \"a,1\". If these are the names"));
-        assert!(why("id;name;email\n").contains("--key-column id "));
-        assert!(why("$(id),name\n").contains("--key-column NAME "));
-        assert!(why("").ends_with("the body has no text"));
-        assert!(why("\nkey,notes\n").starts_with("notes: unknown column in line 2"));
-        assert!(why("key,Key\n").starts_with("Key: given more than once in line 1"));
-        assert!(why("a,1\nkey,value\n").contains("line 1 above it has several cells"));
-        assert!(why("key,valuea,1b,2").contains("--data-binary"));
-        assert!(why(&"x\n".repeat(100)).contains("line 1 is \"x\""));
+
+        assert!(detail("a,1\nb,2\n").contains("line 1 is \"a,1\". If these are the names"));
+        assert!(detail("id;name;email\n").contains("--key-column id "));
+        assert!(detail("$(id),name\n").contains("--key-column NAME "));
+        assert!(detail("").ends_with("the body is blank"));
+        assert!(detail("\nkey,notes\n").starts_with("notes: unknown column in line 2"));
+        assert!(detail("key,Key\n").starts_with("Key: given more than once in line 1"));
+        assert!(detail("a,1\nkey,value\n").contains("line 1 above it has several cells"));
+        assert!(detail("key,valuea,1b,2").contains("--data-binary"));
+        assert!(detail(&"x\n".repeat(100)).contains("line 1 is \"x\""));
     }
 }

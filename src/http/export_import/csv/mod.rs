@@ -1,13 +1,12 @@
-//! Parses CSV (RFC 4180) from a body that arrives in pieces. [`CsvLayout`] has the separator and
-//! the columns.
+//! Parses CSV (RFC 4180) incrementally, using the separator and columns from a [`CsvLayout`].
 //!
-//! The crate `csv` does the parsing. A row that is too long is reported and skipped, and never kept
-//! in memory.
+//! `csv_core` splits the input into cells. An oversized row is reported and skipped without being
+//! buffered in full.
 //!
-//! Caveat: CSV has no end mark, so a truncated body can look complete. A row with a version must
-//! therefore end with a newline or a checksum. Otherwise its last cell may be truncated, and a
-//! different value would be stored under that version. A row that ends within quotes is invalid,
-//! too, because the rest of the body would be its value.
+//! Caveat: CSV has no end marker, so a truncated body can look complete. A row with a version must
+//! therefore end with a newline or a checksum. Otherwise its last cell might be cut short, and a
+//! different value would be stored under that version. A row with an unclosed quote is also
+//! rejected, because its value would swallow the rest of the body.
 
 mod layout;
 mod quotes;
@@ -21,18 +20,18 @@ use serde_json::json;
 
 use a3_types::text::counted;
 pub(super) use layout::CsvLayout;
-use layout::TWO_ROWS;
+use layout::TWO_ROW_HEADER_ADVICE;
 
 use super::line::{LineError, LineFields, NumberedLine};
 use super::ndjson::too_long;
-use quotes::{Quotes, SpaceFilter};
+use quotes::{QuoteState, SpaceFilter};
 
-/// Maximum number of cells of a row. Spreadsheets add empty ones beside a table.
+/// The maximum number of cells per row. It is generous because spreadsheets add empty columns.
 const CELLS_MAX: usize = 1024;
-/// Columns whose cells may be missing at the end of a row. Excel leaves out empty cells there.
-const OPTIONAL: [&str; 4] = ["content_type", "expires_at_ms", "ttl", "deleted"];
+/// Columns that may be missing from the end of a row, where Excel omits empty cells.
+const OPTIONAL_COLUMNS: [&str; 4] = ["content_type", "expires_at_ms", "ttl", "deleted"];
 /// Initial size of the buffer for a row's cells, in bytes.
-const ROW_BYTES: usize = 4096;
+const INITIAL_ROW_BYTES: usize = 4096;
 
 pub(super) struct CsvRows {
     reader: Reader,
@@ -41,60 +40,65 @@ pub(super) struct CsvRows {
     layout: CsvLayout,
     cells: Vec<u8>,
     /// The end of each cell in `cells`.
-    ends: Vec<usize>,
+    cell_ends: Vec<usize>,
     /// The state of the current row.
     row: CsvRow,
-    /// The line ends that were read, including those in cells.
-    line_ends: u64,
+    /// The number of line breaks read so far, including those inside cells.
+    line_breaks: u64,
     last_byte: Option<u8>,
-    /// The position of the reader.
-    quotes: Quotes,
+    quotes: QuoteState,
     /// Set if spaces follow the separators.
-    spaces: Option<SpaceFilter>,
-    finished: bool,
+    space_filter: Option<SpaceFilter>,
+    is_finished: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct CsvRow {
     bytes: usize,
     cells: usize,
-    line_ends: u64,
+    line_breaks: u64,
     too_long: bool,
-    too_many: bool,
-    /// The body ended within quotes.
-    unclosed: bool,
+    too_many_cells: bool,
+    /// Whether the body ended inside a quoted cell.
+    has_unclosed_quote: bool,
 }
 
 impl CsvRows {
-    /// `start` is the start of the body, in which the layout was found.
+    /// `start` is the part of the body from which `layout` was detected, including the header.
     pub(super) fn new(layout: CsvLayout, start: Bytes, line_bytes_max: usize) -> Self {
         let records = start.slice(layout.header_bytes..);
         let mut reader = ReaderBuilder::new().delimiter(layout.separator).build();
-        let (mut cells, mut ends) = (vec![0; ROW_BYTES.min(line_bytes_max)], vec![0; CELLS_MAX]);
-        // The reader drops a byte order mark at its start. Here it would belong to the first key.
-        reader.read_record(b"\n", &mut cells, &mut ends);
+        let mut cells = vec![0; INITIAL_ROW_BYTES.min(line_bytes_max)];
+        let mut cell_ends = vec![0; CELLS_MAX];
+
+        // The reader strips a byte order mark from its first input, but after the header, one would
+        // be part of a key. Feed it a blank line to get past that check.
+        reader.read_record(b"\n", &mut cells, &mut cell_ends);
+
         let mut rows = Self {
             reader,
             input: Bytes::new(),
             line_bytes_max,
             cells,
-            ends,
+            cell_ends,
             row: CsvRow::default(),
-            line_ends: layout.header_lines,
+            line_breaks: layout.header_lines,
             last_byte: None,
-            quotes: Quotes::default(),
-            spaces: layout.has_spaces.then(|| SpaceFilter::new(layout.separator, line_bytes_max)),
+            quotes: QuoteState::default(),
+            space_filter: layout
+                .has_spaces
+                .then(|| SpaceFilter::new(layout.separator, line_bytes_max)),
             layout,
-            finished: false,
+            is_finished: false,
         };
         rows.push(records);
         rows
     }
 
-    /// Adds a piece of the body. All previous input must have been read.
+    /// Adds a chunk of the body. All earlier input must have been consumed.
     pub(super) fn push(&mut self, bytes: Bytes) {
-        self.input = match &mut self.spaces {
-            Some(spaces) => spaces.filter(&bytes),
+        self.input = match &mut self.space_filter {
+            Some(space_filter) => space_filter.filter(&bytes),
             None => bytes,
         };
     }
@@ -103,181 +107,233 @@ impl CsvRows {
         self.cells.len()
     }
 
-    /// Returns the next complete row with text. With `ended`, the rest of the body is a row, too.
-    pub(super) fn next(&mut self, ended: bool) -> Option<NumberedLine> {
-        if let Some(spaces) = self.spaces.as_mut().filter(|_| ended && self.input.is_empty()) {
-            self.input = spaces.finish();
+    /// Returns the next nonblank row. At the end of the body, any leftover input counts as a row.
+    pub(super) fn next(&mut self, at_eof: bool) -> Option<NumberedLine> {
+        if at_eof
+            && self.input.is_empty()
+            && let Some(space_filter) = &mut self.space_filter
+        {
+            self.input = space_filter.finish();
         }
+
         loop {
-            let (number, row) = self.read(ended)?;
-            if let Some(members) = self.members(row, self.finished).transpose() {
-                return Some((number, members));
+            let (number, row) = self.read(at_eof)?;
+            if let Some(fields) = self.parse_row(row).transpose() {
+                return Some((number, fields));
             }
         }
     }
 
-    /// Reads the next row and returns its number and state. Its cells are in `cells` and `ends`.
-    fn read(&mut self, ended: bool) -> Option<(u64, CsvRow)> {
-        while !self.finished && (ended || !self.input.is_empty()) {
-            let last = self.input.is_empty();
-            let row = &mut self.row;
-            let (result, consumed, bytes, cells) = self.reader.read_record(
+    /// Reads the next row into `cells` and `cell_ends`, and returns the line on which it starts.
+    fn read(&mut self, at_eof: bool) -> Option<(u64, CsvRow)> {
+        while !self.is_finished && (at_eof || !self.input.is_empty()) {
+            // Empty input tells the reader that the body is over.
+            let is_final_read = self.input.is_empty();
+            let (result, bytes_read, bytes_written, cells) = self.reader.read_record(
                 &self.input,
-                &mut self.cells[row.bytes..],
-                &mut self.ends[row.cells..],
+                &mut self.cells[self.row.bytes..],
+                &mut self.cell_ends[self.row.cells..],
             );
-            let before = row.bytes.checked_sub(1).map(|at| self.cells[at]);
-            row.line_ends += count_line_ends(before, &self.cells[row.bytes..row.bytes + bytes]);
-            let consumed_bytes = &self.input[..consumed];
-            self.line_ends += count_line_ends(self.last_byte, consumed_bytes);
-            self.last_byte = consumed_bytes.last().copied().or(self.last_byte);
-            let separator = self.layout.separator;
-            self.quotes = consumed_bytes
-                .iter()
-                .fold(self.quotes, |quotes, byte| quotes.next(*byte, separator));
-            let ends_line = matches!(consumed_bytes.last(), Some(b'\r' | b'\n'));
-            row.bytes += bytes;
-            row.cells += cells;
-            self.input.advance(consumed);
+            let ends_line = matches!(self.input[..bytes_read].last(), Some(b'\r' | b'\n'));
+            self.consume_input(bytes_read);
+            self.extend_row(bytes_written, cells);
+
             match result {
+                ReadRecordResult::Record => {
+                    self.is_finished = is_final_read;
+                    let mut row = std::mem::take(&mut self.row);
+                    row.has_unclosed_quote = is_final_read && self.quotes == QuoteState::Quoted;
+                    let first_line = 1 + self.line_breaks - row.line_breaks - u64::from(ends_line);
+                    return Some((first_line, row));
+                }
                 ReadRecordResult::InputEmpty => {}
                 ReadRecordResult::OutputFull if self.cells.len() < self.line_bytes_max => {
                     let size = (self.cells.len() * 2).min(self.line_bytes_max);
                     self.cells.resize(size, 0);
                 }
-                ReadRecordResult::OutputFull => (row.too_long, row.bytes) = (true, 0),
-                ReadRecordResult::OutputEndsFull => (row.too_many, row.cells) = (true, 0),
-                ReadRecordResult::Record => {
-                    self.finished = last;
-                    let mut row = std::mem::take(&mut self.row);
-                    row.unclosed = last && self.quotes == Quotes::Within;
-                    return Some((1 + self.line_ends - row.line_ends - u64::from(ends_line), row));
+                // The row will be rejected, so overwrite the buffers until we reach its end.
+                ReadRecordResult::OutputFull => {
+                    self.row.too_long = true;
+                    self.row.bytes = 0;
                 }
-                ReadRecordResult::End => self.finished = true,
+                ReadRecordResult::OutputEndsFull => {
+                    self.row.too_many_cells = true;
+                    self.row.cells = 0;
+                }
+                ReadRecordResult::End => self.is_finished = true,
             }
         }
         None
     }
 
-    /// Returns a cell of the row. One that is missing at the end of the row is empty.
-    fn cell(&self, row: CsvRow, at: usize) -> &[u8] {
-        if at >= row.cells {
-            return &[];
+    /// Advances past input that the reader has processed, keeping track of lines and quotes.
+    fn consume_input(&mut self, length: usize) {
+        let bytes = &self.input[..length];
+        self.line_breaks += count_line_breaks(self.last_byte, bytes);
+        self.last_byte = bytes.last().copied().or(self.last_byte);
+        for &byte in bytes {
+            self.quotes = self.quotes.next(byte, self.layout.separator);
         }
-        let begin = at.checked_sub(1).map_or(0, |before| self.ends[before]);
-        &self.cells[begin..self.ends[at]]
+
+        self.input.advance(length);
     }
 
-    /// Returns the members of the row, or `None` if all of its cells are empty.
-    fn members(&self, row: CsvRow, cut: bool) -> Result<Option<LineFields>, LineError> {
-        if row.unclosed {
+    /// Accounts for the output that the reader has appended to the current row.
+    fn extend_row(&mut self, bytes: usize, cells: usize) {
+        let (old, new) = self.cells.split_at(self.row.bytes);
+        self.row.line_breaks += count_line_breaks(old.last().copied(), &new[..bytes]);
+        self.row.bytes += bytes;
+        self.row.cells += cells;
+    }
+
+    /// Returns a cell's contents. Cells past the end of the row are empty.
+    fn cell(&self, row: CsvRow, index: usize) -> &[u8] {
+        if index >= row.cells {
+            return &[];
+        }
+        let start = index.checked_sub(1).map_or(0, |previous| self.cell_ends[previous]);
+        &self.cells[start..self.cell_ends[index]]
+    }
+
+    /// Converts a row to its fields. Returns `None` for a blank row.
+    fn parse_row(&self, row: CsvRow) -> Result<Option<LineFields>, LineError> {
+        if row.has_unclosed_quote {
             return Err(LineError::bad(
-                "a quote that begins in this row has no end, so the file may be cut",
+                "this row has an unclosed quote; the file may be truncated",
             ));
         }
         if row.too_long {
             return Err(too_long(self.line_bytes_max));
         }
-        if row.too_many {
-            return Err(self.wrong_count(row));
+        if row.too_many_cells {
+            return Err(self.cell_count_error(row));
         }
-        let columns = &self.layout.columns;
-        let Some(last) = (0..row.cells).rev().find(|at| !self.cell(row, *at).is_empty()) else {
-            return Ok(None);
-        };
+
+        let last_used = (0..row.cells).rfind(|index| !self.cell(row, *index).is_empty());
+        let Some(last_used) = last_used else { return Ok(None) };
         if row.cells == 1 && self.cell(row, 0).trim_ascii().is_empty() {
             return Ok(None);
         }
+
+        let columns = &self.layout.columns;
         let missing = columns.get(row.cells..).unwrap_or_default();
-        let is_short = missing.iter().flatten().any(|column| !OPTIONAL.contains(&column.as_ref()));
-        if last >= columns.len() || is_short {
-            return Err(self.wrong_count(row));
+        let is_short =
+            missing.iter().flatten().any(|column| !OPTIONAL_COLUMNS.contains(&column.as_ref()));
+        if last_used >= columns.len() || is_short {
+            return Err(self.cell_count_error(row));
         }
-        let (mut members, mut object) = (LineFields::default(), Vec::new());
-        for (at, column) in columns.iter().enumerate() {
-            let cell = self.cell(row, at);
-            let Some(column) = column else {
-                if cell.is_empty() {
-                    continue;
-                }
-                return Err(LineError::bad(format!(
-                    "cell {} has text, but its column has no name. {TWO_ROWS}",
-                    at + 1
-                )));
-            };
-            let Ok(text) = std::str::from_utf8(cell) else {
-                return Err(LineError::bad(format!(
-                    "{column}: not UTF-8; save the file as UTF-8, or use key_base64 or value_base64"
-                )));
-            };
-            if self.layout.key_columns.is_some() {
-                object.push(format!("{}:{}", json!(column), json!(text)));
-            } else if !text.is_empty() {
-                set(&mut members, column, text)?;
-            }
-        }
-        if let Some(key_columns) = &self.layout.key_columns {
-            return key_columns.record(format!("{{{}}}", object.join(",")).as_bytes()).map(Some);
-        }
-        // An empty cell is an empty value, unless the row has a value in the other column or is
-        // deleted. Without either column the value is missing.
-        if members.value.is_none() && members.value_base64.is_none() && !members.deleted {
-            let column = |name: &str| columns.iter().flatten().any(|column| column == name);
-            members.value = (column("value") || column("value_base64")).then(String::new);
-        }
-        match members.version {
-            // A checksum shows that the row is whole.
-            Some(_) if cut && members.checksum.is_none() => {
-                Err(LineError::bad("the last row has no line end, so it may be cut"))
-            }
-            Some(_) if row.cells < columns.len() => Err(self.wrong_count(row)),
-            _ => Ok(Some(members)),
+
+        let fields = match &self.layout.key_columns {
+            Some(key_columns) => key_columns.record(self.row_to_json(row)?.as_bytes())?,
+            None => self.row_to_fields(row)?,
+        };
+        Ok(Some(fields))
+    }
+
+    /// Returns a cell's column name and text, or `None` for an empty cell in an unnamed column.
+    fn named_cell(&self, row: CsvRow, index: usize) -> Result<Option<(&str, &str)>, LineError> {
+        let cell = self.cell(row, index);
+        match (self.layout.columns[index].as_deref(), std::str::from_utf8(cell)) {
+            (Some(column), Ok(text)) => Ok(Some((column, text))),
+            (Some(column), Err(_)) => Err(LineError::bad(format!(
+                "{column}: not UTF-8; save the file as UTF-8, or use key_base64 or value_base64"
+            ))),
+            (None, _) if cell.is_empty() => Ok(None),
+            (None, _) => Err(LineError::bad(format!(
+                "cell {} has text, but its column has no name. {TWO_ROW_HEADER_ADVICE}",
+                index + 1
+            ))),
         }
     }
 
-    fn wrong_count(&self, row: CsvRow) -> LineError {
-        let cells =
-            if row.too_many { format!("more than {CELLS_MAX}") } else { row.cells.to_string() };
+    /// Formats a row of an arbitrary table as a JSON object, preserving the column order.
+    fn row_to_json(&self, row: CsvRow) -> Result<String, LineError> {
+        let mut pairs = Vec::new();
+        for index in 0..self.layout.columns.len() {
+            if let Some((column, text)) = self.named_cell(row, index)? {
+                pairs.push(format!("{}:{}", json!(column), json!(text)));
+            }
+        }
+        Ok(format!("{{{}}}", pairs.join(",")))
+    }
+
+    /// Converts a row that uses the standard columns, such as `key` and `value`.
+    fn row_to_fields(&self, row: CsvRow) -> Result<LineFields, LineError> {
+        let columns = &self.layout.columns;
+        let mut fields = LineFields::default();
+        for index in 0..columns.len() {
+            if let Some((column, text)) = self.named_cell(row, index)?
+                && !text.is_empty()
+            {
+                set_field(&mut fields, column, text)?;
+            }
+        }
+
+        // Empty value cells mean an empty value, whereas no value column means a missing one.
+        if fields.value.is_none() && fields.value_base64.is_none() && !fields.deleted {
+            let has_column = |name: &str| columns.iter().flatten().any(|column| column == name);
+            fields.value = (has_column("value") || has_column("value_base64")).then(String::new);
+        }
+
+        // A row that keeps its version must be provably complete.
+        if fields.version.is_some() {
+            if self.is_finished && fields.checksum.is_none() {
+                return Err(LineError::bad("the last row has no newline, so it may be truncated"));
+            }
+            if row.cells < columns.len() {
+                return Err(self.cell_count_error(row));
+            }
+        }
+        Ok(fields)
+    }
+
+    fn cell_count_error(&self, row: CsvRow) -> LineError {
+        let cells = if row.too_many_cells {
+            format!("more than {CELLS_MAX}")
+        } else {
+            row.cells.to_string()
+        };
         let columns = counted(self.layout.columns.len(), "column");
-        LineError::bad(format!("the header names {columns}, and the row has {cells}"))
+        LineError::bad(format!("the header has {columns}, but the row has {cells}"))
     }
 }
 
-/// Counts the line ends: `\n`, `\r\n`, or `\r` in files of old Macs. `before` is the byte before
-/// these.
-fn count_line_ends(before: Option<u8>, bytes: &[u8]) -> u64 {
-    let (mut before, mut count) = (before, 0);
+/// Counts line breaks: `\n`, `\r\n`, or the classic Mac OS `\r`. `previous` is the byte that
+/// precedes `bytes`, in case a `\r\n` is split across calls.
+fn count_line_breaks(mut previous: Option<u8>, bytes: &[u8]) -> u64 {
+    let mut count = 0;
     for byte in bytes {
-        count += u64::from(*byte == b'\r' || *byte == b'\n' && before != Some(b'\r'));
-        before = Some(*byte);
+        count += u64::from(*byte == b'\r' || *byte == b'\n' && previous != Some(b'\r'));
+        previous = Some(*byte);
     }
     count
 }
 
-fn set(members: &mut LineFields, column: &str, text: &str) -> Result<(), LineError> {
-    let owned = || Some(text.to_owned());
+fn set_field(fields: &mut LineFields, column: &str, text: &str) -> Result<(), LineError> {
+    let value = || Some(text.to_owned());
     match column {
-        "key" => members.key = owned(),
-        "key_base64" => members.key_base64 = owned(),
-        "version" => members.version = owned(),
-        "written" => members.written = owned(),
-        "value" => members.value = owned(),
-        "value_base64" => members.value_base64 = owned(),
-        "content_type" => members.content_type = owned(),
-        "ttl" => members.ttl = owned(),
-        "checksum" => members.checksum = owned(),
+        "key" => fields.key = value(),
+        "key_base64" => fields.key_base64 = value(),
+        "version" => fields.version = value(),
+        "written" => fields.written = value(),
+        "value" => fields.value = value(),
+        "value_base64" => fields.value_base64 = value(),
+        "content_type" => fields.content_type = value(),
+        "ttl" => fields.ttl = value(),
+        "checksum" => fields.checksum = value(),
         "expires_at_ms" => {
             let number = text.parse().map_err(|_| {
                 LineError::bad(
-                    "expires_at_ms: must be a whole number of milliseconds since 1970; a spreadsheet may have shortened it",
+                    "expires_at_ms: must be a whole number of milliseconds since 1970; a \
+                     spreadsheet may have shortened it",
                 )
             })?;
-            members.expires_at_ms = Some(number);
+            fields.expires_at_ms = Some(number);
         }
         _ => {
-            // Spreadsheets write TRUE.
+            // Only `deleted` is left. Ignore case, because spreadsheets write TRUE.
             let flag = text.to_ascii_lowercase().parse();
-            members.deleted = flag.map_err(|_| LineError::bad("deleted: must be true or false"))?;
+            fields.deleted = flag.map_err(|_| LineError::bad("deleted: must be true or false"))?;
         }
     }
     Ok(())

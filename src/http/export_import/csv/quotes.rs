@@ -1,83 +1,86 @@
-//! Follows the quotes of a CSV file, which `csv_core` does not report. Removes the spaces before
-//! cells.
+//! Tracks whether the CSV parser is inside quotes, which `csv_core` does not expose, and strips the
+//! padding before cells.
 
 use bytes::Bytes;
 
-/// The position in a CSV file with regard to quotes.
+/// The quoting state at some position in a CSV file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Quotes {
-    /// Before a cell.
+pub(super) enum QuoteState {
     #[default]
-    Begin,
+    CellStart,
     /// In a cell without quotes, or after its closing quote.
-    Plain,
-    Within,
-    /// After a quote within quotes. It is either the closing one, or the first of an escaped pair.
-    Perhaps,
+    Unquoted,
+    Quoted,
+    /// After a quote in a quoted cell. It either closes the cell or starts an escaped pair.
+    AfterQuote,
 }
 
-impl Quotes {
+impl QuoteState {
     pub(super) fn next(self, byte: u8, separator: u8) -> Self {
         match (self, byte) {
-            (Quotes::Within, b'"') => Quotes::Perhaps,
-            (Quotes::Within, _) | (Quotes::Begin | Quotes::Perhaps, b'"') => Quotes::Within,
-            (_, b'\r' | b'\n') => Quotes::Begin,
-            (_, byte) if byte == separator => Quotes::Begin,
-            _ => Quotes::Plain,
+            (QuoteState::Quoted, b'"') => QuoteState::AfterQuote,
+            (QuoteState::Quoted, _) | (QuoteState::CellStart | QuoteState::AfterQuote, b'"') => {
+                QuoteState::Quoted
+            }
+            (_, b'\r' | b'\n') => QuoteState::CellStart,
+            (_, byte) if byte == separator => QuoteState::CellStart,
+            _ => QuoteState::Unquoted,
         }
     }
 }
 
 /// Removes the spaces between separators and cells.
 ///
-/// Before a quote all spaces are removed, because `csv_core` would take the quote for text. Other
-/// cells lose one space. Further spaces belong to their text.
+/// All spaces before an opening quote are removed, because `csv_core` would otherwise treat the
+/// quote as literal text. An unquoted cell loses only one space, and keeps the rest as content.
 pub(super) struct SpaceFilter {
     separator: u8,
     cell_bytes_max: usize,
-    quotes: Quotes,
-    /// Whether the last byte was a separator, except for spaces.
+    quotes: QuoteState,
+    /// Whether the last byte other than a space was a separator.
     after_separator: bool,
-    /// The number of spaces before the next cell.
+    /// The number of spaces held back until we see how the next cell starts.
     spaces: usize,
 }
 
 impl SpaceFilter {
     pub(super) fn new(separator: u8, cell_bytes_max: usize) -> Self {
-        let quotes = Quotes::default();
+        let quotes = QuoteState::default();
         Self { separator, cell_bytes_max, quotes, after_separator: false, spaces: 0 }
     }
 
     pub(super) fn filter(&mut self, bytes: &[u8]) -> Bytes {
-        let mut kept = Vec::with_capacity(bytes.len());
+        let mut output = Vec::with_capacity(bytes.len());
         for &byte in bytes {
-            if self.quotes == Quotes::Begin && byte == b' ' {
+            if self.quotes == QuoteState::CellStart && byte == b' ' {
                 self.spaces += 1;
                 continue;
             }
+
             if byte == b'"' {
                 self.spaces = 0;
             }
-            self.add_spaces(&mut kept);
-            self.after_separator = self.quotes != Quotes::Within && byte == self.separator;
+            self.flush_spaces(&mut output);
+
+            self.after_separator = self.quotes != QuoteState::Quoted && byte == self.separator;
             self.quotes = self.quotes.next(byte, self.separator);
-            kept.push(byte);
+            output.push(byte);
         }
-        kept.into()
+        output.into()
     }
 
-    /// Returns the spaces at the end of the file.
+    /// Returns any spaces that are still held back at the end of the file.
     pub(super) fn finish(&mut self) -> Bytes {
-        let mut kept = Vec::new();
-        self.add_spaces(&mut kept);
-        kept.into()
+        let mut output = Vec::new();
+        self.flush_spaces(&mut output);
+        output.into()
     }
 
-    fn add_spaces(&mut self, kept: &mut Vec<u8>) {
+    fn flush_spaces(&mut self, output: &mut Vec<u8>) {
         let spaces = std::mem::take(&mut self.spaces);
-        let belonging = spaces.saturating_sub(usize::from(self.after_separator));
-        // A cell with more spaces is too long anyway.
-        kept.resize(kept.len() + belonging.min(self.cell_bytes_max), b' ');
+        let content_spaces = spaces.saturating_sub(usize::from(self.after_separator));
+        // Cap the allocation. A cell with more spaces than this will be rejected anyway.
+        output.resize(output.len() + content_spaces.min(self.cell_bytes_max), b' ');
     }
 }
 
@@ -87,7 +90,7 @@ mod tests {
 
     #[test]
     fn spaces_between_separators_and_cells_are_removed() {
-        for (file, kept) in [
+        for (file, output) in [
             ("a, b\n", "a,b\n"),
             ("a,  b, c \n", "a, b,c \n"),
             ("a,   \"b, c\", d\n", "a,\"b, c\",d\n"),
@@ -97,10 +100,14 @@ mod tests {
         ] {
             for size in 1..=file.len() {
                 let mut filter = SpaceFilter::new(b',', 5);
-                let pieces = file.as_bytes().chunks(size);
-                let mut found = pieces.flat_map(|piece| filter.filter(piece)).collect::<Vec<_>>();
+                let chunks = file.as_bytes().chunks(size);
+                let mut found = chunks.flat_map(|chunk| filter.filter(chunk)).collect::<Vec<_>>();
                 found.extend(filter.finish());
-                assert_eq!(String::from_utf8(found).unwrap(), kept, "{file:?} in pieces of {size}");
+                assert_eq!(
+                    String::from_utf8(found).unwrap(),
+                    output,
+                    "{file:?} in pieces of {size}"
+                );
             }
         }
     }

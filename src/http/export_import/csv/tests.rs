@@ -5,22 +5,25 @@ use crate::http::problem::Code;
 
 type ParsedRows = Vec<(u64, Result<[Option<String>; 3], String>)>;
 
-/// Returns key, value and version of each row of a body that arrives in pieces of this size.
-fn parse_rows(body: &[u8], piece: usize, line_bytes_max: usize) -> Result<ParsedRows, Code> {
-    let layout = CsvLayout::of_start(body, true, None).map_err(|problem| problem.code())?.unwrap();
+/// Parses `body` in chunks of the given size, and returns each row's key, value and version.
+fn parse_rows(body: &[u8], chunk: usize, line_bytes_max: usize) -> Result<ParsedRows, Code> {
+    let layout = CsvLayout::detect(body, true, None).map_err(|problem| problem.code())?.unwrap();
     let (header, body) = body.split_at(layout.header_bytes);
     let header = Bytes::copy_from_slice(header);
-    let (mut rows, mut parsed) = (CsvRows::new(layout, header, line_bytes_max), Vec::new());
-    let mut take = |rows: &mut CsvRows, ended| {
-        while let Some((number, row)) = rows.next(ended) {
+    let mut rows = CsvRows::new(layout, header, line_bytes_max);
+
+    let mut parsed = Vec::new();
+    let mut take = |rows: &mut CsvRows, at_eof| {
+        while let Some((number, row)) = rows.next(at_eof) {
             parsed.push((
                 number,
-                row.map(|m| [m.key, m.value, m.version]).map_err(|fault| fault.detail),
+                row.map(|m| [m.key, m.value, m.version]).map_err(|error| error.detail),
             ));
         }
     };
-    for piece in body.chunks(piece) {
-        rows.push(Bytes::copy_from_slice(piece));
+
+    for chunk in body.chunks(chunk) {
+        rows.push(Bytes::copy_from_slice(chunk));
         take(&mut rows, false);
         assert!(rows.cells.len() <= line_bytes_max, "at most one row is buffered");
     }
@@ -28,9 +31,9 @@ fn parse_rows(body: &[u8], piece: usize, line_bytes_max: usize) -> Result<Parsed
     Ok(parsed)
 }
 
-/// Returns the members of the first row.
+/// Returns the fields of the first row.
 fn first_row(body: &[u8]) -> Result<LineFields, LineError> {
-    let layout = CsvLayout::of_start(body, true, None).unwrap().unwrap();
+    let layout = CsvLayout::detect(body, true, None).unwrap().unwrap();
     CsvRows::new(layout, Bytes::copy_from_slice(body), 1000).next(true).unwrap().1
 }
 
@@ -45,18 +48,20 @@ fn rows_do_not_depend_on_chunk_boundaries() {
         (2, cells(["a", "1", "-"])),
         (4, cells(["b\n\"x\"", "2\r\n3", "-"])),
         (7, cells(["c", "", "-"])),
-        (8, Err("the header names 3 columns, and the row has 4".to_owned())),
-        (9, Err("the header names 3 columns, and the row has 2".to_owned())),
+        (8, Err("the header has 3 columns, but the row has 4".to_owned())),
+        (9, Err("the header has 3 columns, but the row has 2".to_owned())),
         (10, cells(["f", "6", "5"])),
-        (11, Err("the last row has no line end, so it may be cut".to_owned())),
+        (11, Err("the last row has no newline, so it may be truncated".to_owned())),
     ];
-    for piece in [1, 2, 3, 7, 1000] {
+
+    for chunk in [1, 2, 3, 7, 1000] {
         assert_eq!(
-            parse_rows(body.as_bytes(), piece, 1000),
+            parse_rows(body.as_bytes(), chunk, 1000),
             Ok(expected.clone()),
-            "pieces of {piece}"
+            "pieces of {chunk}"
         );
     }
+
     assert_eq!(
         parse_rows(b"key,value\na,b", 3, 1000),
         Ok(vec![(2, cells(["a", "b", "-"]))]),
@@ -70,16 +75,18 @@ fn rows_do_not_depend_on_chunk_boundaries() {
 fn too_long_row_does_not_affect_other_rows() {
     let long = "x".repeat(10_000);
     let body = format!("key,value\na,\"{long}\n{long}\"\nb,2\nc{}x\nd,4\n", ",".repeat(2000));
-    for piece in [1, 100, 100_000] {
-        let rows = parse_rows(body.as_bytes(), piece, 5000).unwrap();
+
+    for chunk in [1, 100, 100_000] {
+        let rows = parse_rows(body.as_bytes(), chunk, 5000).unwrap();
         let expected = [
             (2, Err("a line can be at most 5000 bytes long".to_owned())),
             (4, cells(["b", "2", "-"])),
-            (5, Err("the header names 2 columns, and the row has more than 1024".to_owned())),
+            (5, Err("the header has 2 columns, but the row has more than 1024".to_owned())),
             (6, cells(["d", "4", "-"])),
         ];
-        assert_eq!(rows, expected, "pieces of {piece}");
+        assert_eq!(rows, expected, "pieces of {chunk}");
     }
+
     assert_eq!(
         parse_rows(body.as_bytes(), 50, 50_000).unwrap()[0],
         (2, cells(["a", &format!("{long}\n{long}"), "-"]))
@@ -88,26 +95,30 @@ fn too_long_row_does_not_affect_other_rows() {
 
 #[test]
 fn unclosed_quote_is_reported_at_first_line_of_its_row() {
-    let why = "a quote that begins in this row has no end, so the file may be cut";
+    let detail = "this row has an unclosed quote; the file may be truncated";
     let good = (2, cells(["a", "\"", "-"]));
+
     for rest in ["b,\"1\n2\n3", "b,\"1\n2\n", "b,\"", "\"b,1\nc,2\n", "b,\"x\"\"\n"] {
         let body = format!("key,value\na,\"\"\"\"\n{rest}");
-        for piece in [1, 3, 1000] {
+        for chunk in [1, 3, 1000] {
             assert_eq!(
-                parse_rows(body.as_bytes(), piece, 1000),
-                Ok(vec![good.clone(), (3, Err(why.into()))]),
+                parse_rows(body.as_bytes(), chunk, 1000),
+                Ok(vec![good.clone(), (3, Err(detail.into()))]),
                 "{body:?}"
             );
         }
+
         let body = format!("key,value\na,\"\"\"\"\n{rest}{}", "y\n".repeat(1000));
         assert_eq!(
             parse_rows(body.as_bytes(), 7, 100),
-            Ok(vec![good.clone(), (3, Err(why.into()))]),
+            Ok(vec![good.clone(), (3, Err(detail.into()))]),
             "a long row"
         );
     }
+
     let whole = parse_rows(b"key,value\na\"b,c\"\nd,\"e\"f\"\ng,\"h\"", 1, 1000).unwrap();
-    assert!(whole.iter().all(|(_, row)| row.is_ok()) && whole.len() == 3, "{whole:?}");
+    assert!(whole.iter().all(|(_, row)| row.is_ok()), "{whole:?}");
+    assert_eq!(whole.len(), 3, "{whole:?}");
 }
 
 #[test]
@@ -115,6 +126,7 @@ fn file_of_a_spreadsheet_gives_the_records_of_the_clean_file() {
     let clean = "key,value,ttl\na,1,\nb,\"x;y\",1h\nc,,\n";
     let expected: Vec<_> =
         parse_rows(clean.as_bytes(), 100, 1000).unwrap().into_iter().map(|(_, row)| row).collect();
+
     for file in [
         "Key;Value;TTL\r\na;1;\r\nb;\"x;y\";1h\r\nc;;\r\n",
         "sep=\t\r\nkey\tvalue\tttl\r\na\t1\t\r\nb\tx;y\t1h\r\nc\t\t\r\n",
@@ -126,12 +138,13 @@ fn file_of_a_spreadsheet_gives_the_records_of_the_clean_file() {
         // Excel leaves out empty cells at the end of some rows.
         "key,value,ttl\na,1\nb,x;y,1h\nc,\n",
     ] {
-        for piece in [1, 5, 1000] {
-            let rows = parse_rows(file.as_bytes(), piece, 1000).unwrap();
+        for chunk in [1, 5, 1000] {
+            let rows = parse_rows(file.as_bytes(), chunk, 1000).unwrap();
             let rows: Vec<_> = rows.into_iter().map(|(_, row)| row).collect();
             assert_eq!(rows, expected, "{file:?}");
         }
     }
+
     let mixed = parse_rows(b"key,value\ra,1\r\nb\nc,\"\r\n\"\r\nd,4", 2, 1000).unwrap();
     assert_eq!(mixed.iter().map(|(number, _)| *number).collect::<Vec<_>>(), [2, 3, 4, 6]);
     let old_mac = parse_rows(b"key,value\ra,1\rb\rc,3", 2, 1000).unwrap();
@@ -140,13 +153,15 @@ fn file_of_a_spreadsheet_gives_the_records_of_the_clean_file() {
 
 #[test]
 fn cells_that_would_be_lost_are_refused() {
-    let why = |body: &str| first_row(body.as_bytes()).unwrap_err().detail;
-    assert!(why("key,value,\na,1,x\n").starts_with("cell 3 has text, but its column has no name"));
-    assert_eq!(why("key,value\na,1,x\n"), "the header names 2 columns, and the row has 3");
-    assert_eq!(why("key,value\na\n"), "the header names 2 columns, and the row has 1");
-    assert!(why("key,value,version,ttl\na,1,5\n").ends_with("and the row has 3"));
-    assert!(why("key,expires_at_ms,value\na,1.7E+12,\n").starts_with("expires_at_ms"));
-    assert!(why("key,deleted\na,yes\n").starts_with("deleted"));
+    let detail = |body: &str| first_row(body.as_bytes()).unwrap_err().detail;
+    assert!(
+        detail("key,value,\na,1,x\n").starts_with("cell 3 has text, but its column has no name")
+    );
+    assert_eq!(detail("key,value\na,1,x\n"), "the header has 2 columns, but the row has 3");
+    assert_eq!(detail("key,value\na\n"), "the header has 2 columns, but the row has 1");
+    assert!(detail("key,value,version,ttl\na,1,5\n").ends_with("but the row has 3"));
+    assert!(detail("key,expires_at_ms,value\na,1.7E+12,\n").starts_with("expires_at_ms"));
+    assert!(detail("key,deleted\na,yes\n").starts_with("deleted"));
     assert!(first_row(b"key,value\na,\xff\n").unwrap_err().detail.starts_with("value: not UTF-8"));
 }
 
@@ -160,8 +175,11 @@ fn first_key_keeps_its_byte_order_mark() {
 fn deleted_row_has_no_value() {
     for body in ["key,deleted,value\na,true,\n", "key,deleted\na,TRUE\n"] {
         let deleted = first_row(body.as_bytes()).unwrap();
-        assert!(deleted.deleted && deleted.value.is_none());
+        assert!(deleted.deleted);
+        assert!(deleted.value.is_none());
     }
+
     let kept = first_row(b"key,deleted\na,false\n").unwrap();
-    assert!(!kept.deleted && kept.value.is_none());
+    assert!(!kept.deleted);
+    assert!(kept.value.is_none());
 }
