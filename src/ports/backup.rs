@@ -15,7 +15,7 @@ pub struct Backup {
     pub chunks: mpsc::Receiver<io::Result<Bytes>>,
 }
 
-/// Why there is no backup. Nothing is left of it, and the store is unchanged.
+/// Why a backup failed. It leaves no file behind, and the store is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BackupError {
     #[error("another backup of this node is being taken or sent")]

@@ -4,10 +4,9 @@
 //!
 //! Invariants:
 //! - A change is added after it is on disk, and before it is acknowledged.
-//! - Numbers are only valid in one life of the node, and begin at 1. A reader with a position from
-//!   another life learns this from its page.
-//! - The log has the last [`CHANGES_MAX`] changes, or as many as fit into its limit of bytes.
-//!   Older changes are removed.
+//! - Sequence numbers restart at 1 whenever the node does. A page tells its reader if the requested
+//!   position predates the restart.
+//! - The log keeps the last [`CHANGES_MAX`] changes, or fewer if they exceed its memory limit.
 
 use std::collections::VecDeque;
 
@@ -16,20 +15,20 @@ use a3_types::{ChangesPage, KeyChange, LogPosition, WatchFilter};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Limit of changes in the log.
+/// Maximum number of changes in the log.
 pub const CHANGES_MAX: usize = 100_000;
-/// The memory of a change besides its key, in bytes.
-const CHANGE_BYTES: usize = 160;
-/// Limit of changes examined for one page. This takes about 50 µs, and the writer may wait for it.
-const LOOKED_MAX: usize = 4_096;
+/// The memory that a change occupies in addition to its key.
+const CHANGE_OVERHEAD_BYTES: usize = 160;
+/// Maximum number of changes examined per page. The scan blocks the writer, and takes about 50 µs.
+const SCANNED_CHANGES_MAX: usize = 4_096;
 
 #[derive(Debug, Default)]
 struct ChangeBuffer {
     changes: VecDeque<KeyChange>,
     bytes: usize,
-    /// The node sets it when it starts.
+    /// Set by the node at startup.
     bytes_max: Option<usize>,
-    /// The number of the newest change.
+    /// The sequence number of the newest change.
     head: u64,
 }
 
@@ -38,7 +37,7 @@ impl ChangeBuffer {
         while self.changes.len() > CHANGES_MAX || self.bytes_max.is_some_and(|max| self.bytes > max)
         {
             let Some(oldest) = self.changes.pop_front() else { break };
-            self.bytes -= oldest.key.as_bytes().len() + CHANGE_BYTES;
+            self.bytes -= oldest.key.as_bytes().len() + CHANGE_OVERHEAD_BYTES;
         }
     }
 }
@@ -47,54 +46,56 @@ impl ChangeBuffer {
 #[derive(Default)]
 pub struct ChangeLog {
     boot: u64,
-    kept: Mutex<ChangeBuffer>,
+    buffer: Mutex<ChangeBuffer>,
     added: Notify,
 }
 
 impl ChangeLog {
-    /// Returns the log of one life of the node, which `boot` identifies.
+    /// Creates an empty log. `boot` identifies this run of the node's process.
     pub fn new(boot: u64) -> Self {
         Self { boot, ..Self::default() }
     }
 
-    /// Sets the limit of its memory.
+    /// Sets the log's memory limit.
     pub fn limit_to(&self, bytes: usize) {
-        let mut kept = self.kept.lock();
-        kept.bytes_max = Some(bytes);
-        kept.trim();
+        let mut buffer = self.buffer.lock();
+        buffer.bytes_max = Some(bytes);
+        buffer.trim();
     }
 
     pub fn add(&self, changes: impl IntoIterator<Item = KeyChange>) {
-        let mut kept = self.kept.lock();
-        let before = kept.head;
+        let mut buffer = self.buffer.lock();
+        let before = buffer.head;
         for change in changes {
-            kept.head += 1;
-            kept.bytes += change.key.as_bytes().len() + CHANGE_BYTES;
-            kept.changes.push_back(change);
-            kept.trim();
+            buffer.head += 1;
+            buffer.bytes += change.key.as_bytes().len() + CHANGE_OVERHEAD_BYTES;
+            buffer.changes.push_back(change);
+            buffer.trim();
         }
-        let grew = kept.head > before;
-        drop(kept);
+
+        let grew = buffer.head > before;
+        drop(buffer);
         if grew {
             self.added.notify_waiters();
         }
     }
 
-    /// Removes all changes. They are no news to any watch.
+    /// Discards all changes, for when no watch needs to hear of them.
     pub fn forget(&self) {
-        let mut kept = self.kept.lock();
-        (kept.changes, kept.bytes) = (VecDeque::new(), 0);
+        let mut buffer = self.buffer.lock();
+        buffer.changes = VecDeque::new();
+        buffer.bytes = 0;
     }
 
     /// Returns the position of the newest change.
     pub fn head(&self) -> LogPosition {
-        LogPosition { boot: self.boot, seq: self.kept.lock().head }
+        LogPosition { boot: self.boot, seq: self.buffer.lock().head }
     }
 
-    /// Returns a page of the changes after a position that match the filter. If one key is watched,
-    /// the page has only its last change.
+    /// Returns a page of the matching changes after `from`. For a single-key watch, it contains
+    /// only the latest change.
     pub fn page(&self, from: Option<LogPosition>, watched: &WatchFilter) -> ChangesPage {
-        let mut page = self.look(from, |change| watched.matches(&change.key));
+        let mut page = self.scan(from, |change| watched.matches(&change.key));
         if let WatchFilter::One(_) = watched {
             page.changes.drain(..page.changes.len().saturating_sub(1));
         }
@@ -103,27 +104,33 @@ impl ChangeLog {
 
     /// Returns a page of all changes after a position.
     pub fn all(&self, from: LogPosition) -> ChangesPage {
-        self.look(Some(from), |_| true)
+        self.scan(Some(from), |_| true)
     }
 
-    fn look(
+    fn scan(
         &self,
         from: Option<LogPosition>,
-        mut wanted: impl FnMut(&KeyChange) -> bool,
+        mut is_wanted: impl FnMut(&KeyChange) -> bool,
     ) -> ChangesPage {
-        let kept = self.kept.lock();
-        let forgotten = kept.head - kept.changes.len() as u64;
+        let buffer = self.buffer.lock();
+        let last_evicted = buffer.head - buffer.changes.len() as u64;
         let at = |seq| LogPosition { boot: self.boot, seq };
-        let reaching = from
-            .filter(|from| from.boot == self.boot && (forgotten..=kept.head).contains(&from.seq));
-        let Some(from) = reaching else {
-            return ChangesPage { at: at(kept.head), ..ChangesPage::default() };
+        let valid_position = from.filter(|from| {
+            from.boot == self.boot && (last_evicted..=buffer.head).contains(&from.seq)
+        });
+        let Some(from) = valid_position else {
+            return ChangesPage { at: at(buffer.head), ..ChangesPage::default() };
         };
-        let (mut changes, mut bytes, mut seq) = (Vec::new(), 0, from.seq);
-        // The difference is at most the number of changes in the log, which is small.
-        let behind = usize::try_from(from.seq - forgotten).unwrap_or(usize::MAX);
-        for change in kept.changes.range(behind.min(kept.changes.len())..).take(LOOKED_MAX) {
-            if wanted(change) {
+
+        // The offset is at most the length of the log, so the conversion cannot fail.
+        let offset = usize::try_from(from.seq - last_evicted).unwrap_or(usize::MAX);
+        let unread = buffer.changes.range(offset.min(buffer.changes.len())..);
+
+        let mut changes = Vec::new();
+        let mut bytes = 0;
+        let mut seq = from.seq;
+        for change in unread.take(SCANNED_CHANGES_MAX) {
+            if is_wanted(change) {
                 if changes.len() == CHANGES_PAGE_MAX || bytes >= CHANGES_BYTES_MAX {
                     break;
                 }
@@ -132,17 +139,18 @@ impl ChangeLog {
             }
             seq += 1;
         }
-        ChangesPage { changes, at: at(seq), reaches: true, more: seq < kept.head }
+
+        ChangesPage { changes, at: at(seq), reaches: true, more: seq < buffer.head }
     }
 
-    /// Waits until the log has a change after that number, in this life.
+    /// Waits until the log contains a change with a sequence number above `beyond`.
     pub async fn grown(&self, beyond: u64) {
         loop {
             let added = self.added.notified();
             tokio::pin!(added);
             // A change that is added from here on wakes this task.
             added.as_mut().enable();
-            if self.kept.lock().head > beyond {
+            if self.buffer.lock().head > beyond {
                 return;
             }
             added.await;
@@ -230,10 +238,13 @@ mod tests {
         }
         assert_eq!(received, CHANGES_MAX);
         let none = log.page(from(1, 10), &WatchFilter::Prefix(Bytes::from_static(b"x")));
-        assert_eq!((none.changes.len(), none.at.seq, none.more), (0, 10 + LOOKED_MAX as u64, true));
-        log.limit_to(100 * (1024 + CHANGE_BYTES));
+        assert_eq!(
+            (none.changes.len(), none.at.seq, none.more),
+            (0, 10 + SCANNED_CHANGES_MAX as u64, true)
+        );
+        log.limit_to(100 * (1024 + CHANGE_OVERHEAD_BYTES));
         log.add((0..200).map(|n| change(format!("{n:01024}"))));
-        assert_eq!(log.kept.lock().changes.len(), 100);
+        assert_eq!(log.buffer.lock().changes.len(), 100);
     }
 
     #[tokio::test]

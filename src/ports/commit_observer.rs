@@ -15,14 +15,14 @@ pub struct DiskChange {
     pub key: Key,
     /// `None` if the key's own record changes, rather than a hint.
     pub hint_for: Option<NodeNum>,
-    /// `None` if it is removed.
+    /// `None` if the record or hint is removed.
     pub record: Option<Record>,
     pub reason: DiskChangeReason,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskChangeReason {
-    /// A coordinator or a repair has asked for it.
+    /// The change was requested by a coordinator or by repair.
     Request,
     Expiry,
     Transfer,

@@ -1,8 +1,8 @@
 //! The interfaces between a node and the outside: disk, peers, clock, tasks.
 //!
 //! In production these are SQLite, gRPC, the system clock and tokio. Tests use a simulated disk and
-//! network. On the hot path, [`Peers::send`] and [`RecordStore::submit`] only queue, and batches
-//! form behind them. Rare requests are futures.
+//! network. On the hot path, [`Peers::send`] and [`RecordStore::submit`] only enqueue requests, so
+//! that they can be batched. All other operations return futures.
 //!
 //! Invariants:
 //! - Each request gets exactly one reply: a [`ReplyTo`] that is dropped unused sends
@@ -48,13 +48,13 @@ pub use a3_types::{
     RecordSummary, Refusal, ReplicaReply, ReplicaRequest, ReplicaResult, SlotEntry,
 };
 
-/// The wall clock. Timers use `tokio::time`, which is virtual where a test pauses it.
+/// The wall clock. Timers use `tokio::time` instead, which tests can pause and advance.
 pub trait Clock: Send + Sync {
     /// Returns the milliseconds since 1970. The clock may jump either way.
     fn wall_ms(&self) -> u64;
 }
 
-/// The source of all randomness, also for identifiers.
+/// The source of all randomness, including random identifiers.
 pub trait Entropy: Send + Sync {
     fn u64(&self) -> u64;
 
@@ -69,7 +69,7 @@ pub trait Entropy: Send + Sync {
     }
 }
 
-/// Starts a node's tasks, which end with the node.
+/// Spawns tasks that are canceled when the node shuts down.
 pub trait Spawn: Send + Sync {
     fn spawn(&self, task: BoxFuture<'static, ()>);
 }

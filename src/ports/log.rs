@@ -1,9 +1,10 @@
-//! The macros of `tracing`, for the crates below the program.
+//! Wrappers around the `tracing` macros for the library crates.
 //!
-//! The target of a line is `a3::node::clock`, where `tracing` would take `a3_node::clock`. Users
-//! select lines by it with `LOG_FILTER`, so it must not depend on how the code is cut into crates.
+//! They log with a target such as `a3::node::clock` instead of `a3_node::clock`. Users filter by
+//! target with `LOG_FILTER`, so it must not depend on how the code is split into crates.
 
-/// Turns the path of a module, `a3_node::clock`, into its target. `N` is one more than its length.
+/// Converts a module path such as `a3_node::clock` to its log target. `N` must be the path's length
+/// plus one.
 #[doc(hidden)]
 pub const fn target_of<const N: usize>(module: &str) -> [u8; N] {
     let mut target = [b':'; N];

@@ -29,8 +29,7 @@ pub struct Metric {
 pub const AT_RUNTIME: &[&str] = &[];
 pub const DIRECTIONS: &[&str] = &["sent", "received"];
 
-/// The buckets of histograms, by the end of their names: from 0.1 ms to 10 s, and numbers of
-/// requests.
+/// Histogram buckets, selected by the suffix of the metric's name.
 pub const BUCKETS: [(&str, &[f64]); 2] = [
     (
         "_seconds",
@@ -45,8 +44,8 @@ pub const BUCKETS: [(&str, &[f64]); 2] = [
 /// Defines a constant for each metric that a file records. A row is
 /// `CONSTANT: Kind = "name", "help", label: VALUES;` with any number of labels.
 ///
-/// `METRICS` has all of them. The layer's `METRIC_TABLES` must list it. Otherwise the compiler
-/// warns that `METRICS` is never used, and it does so for a metric that is never recorded.
+/// It also collects them in `METRICS`, which the layer's `METRIC_TABLES` must list. The compiler's
+/// dead-code warning catches both an unlisted table and a metric that is never recorded.
 #[macro_export]
 macro_rules! metric_table {
     (@metric $kind:ident, $name:literal, $help:literal $(, $label:ident: $values:expr)*) => {
@@ -83,7 +82,7 @@ pub fn histogram(metric: Metric, pairs: &[(&'static str, &str)]) -> Histogram {
     ::metrics::histogram!(metric.name, labels(pairs))
 }
 
-/// Describes a metric, and sets all its series to zero whose label values are known. Call it after
+/// Describes a metric, and initializes every series with known label values to zero. Call it after
 /// the recorder is installed and before any handle is created.
 pub fn register(metric: Metric) {
     match metric.kind {
@@ -91,6 +90,7 @@ pub fn register(metric: Metric) {
         MetricKind::Gauge => ::metrics::describe_gauge!(metric.name, metric.help),
         MetricKind::Histogram => ::metrics::describe_histogram!(metric.name, metric.help),
     }
+
     for series in series(&metric) {
         match metric.kind {
             MetricKind::Counter => counter(metric, &series).absolute(0),
@@ -102,19 +102,24 @@ pub fn register(metric: Metric) {
 
 /// Returns every combination of the known label values.
 fn series(metric: &Metric) -> Vec<Vec<(&'static str, &'static str)>> {
-    metric.labels.iter().fold(vec![Vec::new()], |series, (label, values)| {
-        let extended = series.iter().flat_map(|one| {
-            values.iter().map(move |value| [one.as_slice(), &[(*label, *value)]].concat())
-        });
-        extended.collect()
-    })
+    let mut combinations = vec![Vec::new()];
+    for (label, values) in metric.labels {
+        let mut extended = Vec::new();
+        for combination in &combinations {
+            for value in *values {
+                extended.push([combination.as_slice(), &[(*label, *value)]].concat());
+            }
+        }
+        combinations = extended;
+    }
+    combinations
 }
 
 /// The labels whose values are names of nodes.
 const NODE_LABELS: [&str; 2] = ["peer", "target"];
 
-/// Removes the series of nodes that are no members, once they are 0. The recorder cannot end a
-/// series by itself, so an alert would fire for a departed member for ever.
+/// Filters out the series of former members once their value is 0. The recorder cannot delete a
+/// series, so an alert about a departed member would otherwise fire forever.
 pub fn without_departed(text: &str, is_member: impl Fn(&str) -> bool) -> String {
     let is_departed = |line: &&str| {
         let Some((series, value)) = line.trim_end().rsplit_once(' ') else { return false };
@@ -126,6 +131,7 @@ pub fn without_departed(text: &str, is_member: impl Fn(&str) -> bool) -> String 
             && !line.starts_with('#')
             && nodes.any(|node| !is_member(node))
     };
+
     text.split_inclusive('\n').filter(|line| !is_departed(line)).collect()
 }
 

@@ -27,7 +27,8 @@ pub struct Header {
     pub known_mark: Option<u64>,
 }
 
-/// The purpose of a request. It decides the order in queues, and the space on a full disk.
+/// The purpose of a request, which determines its priority and how much of a nearly full disk it
+/// may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallKind {
     Client,
@@ -36,7 +37,7 @@ pub enum CallKind {
     ReadRepair,
     /// No client waits for it, so other requests go first.
     Background,
-    /// Background work that delivers a hint. Only the sender tells the two apart.
+    /// Background work that delivers a hint. The receiver treats it as `Background`.
     Handoff,
 }
 
@@ -46,7 +47,7 @@ impl CallKind {
     }
 }
 
-/// One request of the hot path.
+/// A request on the hot path.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ReplicaCall {
     /// The epoch that the request's write sets are from.
@@ -59,8 +60,8 @@ pub struct ReplicaCall {
     pub trace: Option<Arc<Trace>>,
 }
 
-/// A call, and the destination of its reply. A batch for the local replica is one call and needs no
-/// allocation; any other batch is a whole message.
+/// A call and the destination of its reply. The local replica receives calls one at a time, without
+/// allocating, while a peer's calls arrive in one batch per message.
 #[derive(Debug)]
 pub struct Delivery {
     pub call: ReplicaCall,
@@ -69,10 +70,11 @@ pub struct Delivery {
 
 pub type Deliveries = SmallVec<[Delivery; 1]>;
 
-/// The receiver of a rare request.
+/// The recipient of a [`PeerRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Destination {
-    /// A member that [`Peers::set_peer`] named, or this node, which is reached without a network.
+    /// A member registered with [`Peers::set_peer`], or this node itself, which bypasses the
+    /// network.
     Member(NodeNum),
     /// Any node that listens at `host:port` (seeds, gossip, first start).
     Address(String),
@@ -83,7 +85,7 @@ pub trait Peers: Send + Sync {
     /// Queues one request. The local replica gets its requests the same way, without a network.
     fn send(&self, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo);
 
-    /// Sends one rare request.
+    /// Sends an individual request outside the hot path.
     fn call(
         &self,
         to: Destination,
@@ -97,8 +99,8 @@ pub trait Peers: Send + Sync {
     /// Whether there is a connection, as far as is known. True for a peer that was never tried.
     fn is_connected(&self, to: NodeNum) -> bool;
 
-    /// Returns the addresses that a seed stands for: all of its name by the last look-up, or the
-    /// seed itself. Each call starts a new look-up.
+    /// Returns the addresses that a seed's name last resolved to, or else the seed itself. Each
+    /// call starts a new DNS lookup.
     fn addresses_of(&self, seed: &str) -> Vec<String> {
         vec![seed.to_owned()]
     }
@@ -106,7 +108,8 @@ pub trait Peers: Send + Sync {
 
 /// The node as its peers see it: the counterpart of [`Peers`].
 pub trait PeerHandler: Send + Sync {
-    /// Returns the header of the next message to that instance (`None`: any node that listens).
+    /// Returns the header for the next message. `to` is `None` if the recipient's instance is
+    /// unknown.
     fn header(&self, to: Option<InstanceId>) -> Header;
 
     /// Checks the header of a received message before its contents are used, and observes its
@@ -116,15 +119,15 @@ pub trait PeerHandler: Send + Sync {
     /// [`PeerError::ForeignCluster`], [`PeerError::WrongRecipient`]. Nothing was done.
     fn admit(&self, from: &Header, to: Option<InstanceId>) -> Result<(), PeerError>;
 
-    /// Records the sender's wall clock from the header of a reply. `asked` is when the request was
-    /// sent: a slow reply shows an old time.
-    fn hear_clock(&self, from: &Header, asked: Instant);
+    /// Records the sender's wall clock from a reply's header. `sent_at` is when the request was sent,
+    /// which bounds how stale the reading can be.
+    fn hear_clock(&self, from: &Header, sent_at: Instant);
 
-    /// Queues the requests of one message. `instance` is that of the sender, or `None` if this node
-    /// sent them itself. The greeting of a new connection has no requests.
+    /// Queues the requests of one message. `instance` identifies the sender, and is `None` for this
+    /// node's own requests. The batch is empty for the handshake of a new connection.
     fn deliver(&self, from: NodeNum, instance: Option<InstanceId>, batch: Deliveries);
 
-    /// Handles one rare request.
+    /// Handles a request sent with [`Peers::call`].
     fn handle(
         self: Arc<Self>,
         from: Header,

@@ -1,8 +1,9 @@
-//! The large values that a node has read from its disk or from peers, and their limit.
+//! A memory limit for the large values that a node reads from its disk or from peers.
 //!
-//! The size of a value is unknown when a request is admitted, so the store and the mesh count it
-//! here. Without memory, the reply becomes [`Refusal::Overloaded`], and its coordinator waits.
-//! Equal values share their memory, so the promises of a majority take no more than one.
+//! A value's size is unknown when its request is admitted, so the store and the mesh account for it
+//! here. If the budget is exhausted, the reply becomes [`Refusal::Overloaded`] and the coordinator
+//! waits. Equal values share one buffer, so a majority of promises uses no more memory than a
+//! single one.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -41,15 +42,15 @@ impl ReadValues {
         Arc::new(Self { bytes_max, bytes: AtomicUsize::new(0), by_checksum: Mutex::default() })
     }
 
-    /// Returns memory for a value, if it fits or is the only one.
+    /// Reserves memory for a value. This succeeds if it fits, or if nothing else is reserved.
     pub fn reserve(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
         let add = |used| (used == 0 || used + bytes <= self.bytes_max).then_some(used + bytes);
         self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
         Some(Reservation { values: Arc::clone(self), bytes })
     }
 
-    /// Counts the values of a reply until their last user drops them, or returns a refusal. A
-    /// promise stays valid at its replica, as if its reply were lost.
+    /// Charges a reply's values to the budget until they are dropped, or returns a refusal if they
+    /// do not fit. A refused promise remains valid on its replica, as if the reply had been lost.
     pub fn hold(self: &Arc<Self>, mut reply: ReplicaReply) -> ReplicaReply {
         let records = match &mut reply {
             ReplicaReply::Record { record, .. } => [record.as_mut(), None],
@@ -58,6 +59,7 @@ impl ReadValues {
             }
             _ => return reply,
         };
+
         let mut is_admitted = false;
         for Record { content, checksum, .. } in records.into_iter().flatten() {
             let Content::Value { bytes, .. } = content else { continue };
@@ -65,13 +67,16 @@ impl ReadValues {
                 let Some(held) = self.share(bytes, *checksum, is_admitted) else {
                     return ReplicaReply::Refused(Refusal::Overloaded);
                 };
-                (*bytes, is_admitted) = (Bytes::from_owner(SharedValue(held)), true);
+                *bytes = Bytes::from_owner(SharedValue(held));
+                is_admitted = true;
             }
         }
         reply
     }
 
-    /// The second value of a promise `is_admitted` with the first. Otherwise it might never fit.
+    /// Reuses an equal value that is already held, or else reserves memory for this one.
+    /// `is_admitted` bypasses the limit for a promise's second value, which might otherwise never
+    /// fit.
     fn share(
         self: &Arc<Self>,
         bytes: &Bytes,
@@ -82,12 +87,14 @@ impl ReadValues {
         if let Some(known) = known.filter(|known| known.bytes == bytes) {
             return Some(known);
         }
+
         let reservation = if is_admitted {
             self.bytes.fetch_add(bytes.len(), Ordering::Relaxed);
             Reservation { values: Arc::clone(self), bytes: bytes.len() }
         } else {
             self.reserve(bytes.len())?
         };
+
         let held = Arc::new(HeldValue { bytes: bytes.clone(), checksum, reservation });
         self.by_checksum.lock().insert(checksum, Arc::downgrade(&held));
         Some(held)

@@ -1,4 +1,4 @@
-//! The way of a reply back to its requester.
+//! Delivers a reply to whoever sent the request.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,11 +7,12 @@ use a3_types::{PeerError, ReplicaResult};
 
 /// Receives replies. `deliver` only stores the reply and wakes the reader; it never blocks.
 pub trait Inbox: Send + Sync {
-    /// `tag` identifies the request. Its [`ReplyTo`] was made with this tag.
-    fn deliver(&self, tag: u64, answer: ReplicaResult);
+    /// `tag` is the value passed to [`ReplyTo::new`], and identifies the request.
+    fn deliver(&self, tag: u64, reply: ReplicaResult);
 }
 
-/// The destination of the reply to one request. Dropped unused, it sends [`PeerError::Lost`].
+/// Where to send the reply to one request. If dropped without a reply, it sends
+/// [`PeerError::Lost`].
 pub struct ReplyTo {
     inbox: Option<Arc<dyn Inbox>>,
     tag: u64,
@@ -22,9 +23,9 @@ impl ReplyTo {
         Self { inbox: Some(inbox), tag }
     }
 
-    pub fn send(mut self, answer: ReplicaResult) {
+    pub fn send(mut self, reply: ReplicaResult) {
         if let Some(inbox) = self.inbox.take() {
-            inbox.deliver(self.tag, answer);
+            inbox.deliver(self.tag, reply);
         }
     }
 }

@@ -1,6 +1,7 @@
-//! Access tokens, and the permissions of their clients.
+//! Access tokens and the permissions they grant.
 //!
-//! The fields have the names of RFC 7519, so that every tool for JSON Web Tokens shows them.
+//! The fields are serialized under their RFC 7519 names, so that standard JWT tools can display
+//! them.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -10,10 +11,10 @@ use super::limits::{ACCESS_NAME_BYTES_MAX, ACCESS_PREFIXES_MAX, KEY_BYTES_MAX};
 
 /// The number of hexadecimal digits of an id.
 const ID_DIGITS: usize = 12;
-/// The name of the token that a command signs for itself.
-const COMMAND_NAME: &str = "a3";
-/// How long the token of a command is valid, in seconds. Exports and watches may take long.
-const COMMAND_VALID_S: u64 = 7 * 24 * 3600;
+/// The name of the token that the CLI signs for itself.
+const CLI_TOKEN_NAME: &str = "a3";
+/// How long the CLI's own token is valid, in seconds. It must outlast long exports and watches.
+const CLI_TOKEN_LIFETIME_S: u64 = 7 * 24 * 3600;
 
 /// The id of an access token, by which it is revoked.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -33,12 +34,12 @@ impl AccessId {
     }
 }
 
-/// A client's permission. Its signed form is the text that the client sends.
+/// The claims of an access token. Clients send them in signed form.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct AccessToken {
     #[serde(rename = "jti")]
     pub id: AccessId,
-    /// A name for people. It need not be unique.
+    /// A human-readable name, which need not be unique.
     #[serde(rename = "sub")]
     pub name: String,
     /// When the token was created, in seconds since 1970.
@@ -47,11 +48,12 @@ pub struct AccessToken {
     /// When the token expires, in seconds since 1970.
     #[serde(rename = "exp", default, skip_serializing_if = "Option::is_none")]
     pub expires: Option<u64>,
-    /// The cluster in which the token is valid. Another one with the same CA would not know of its
-    /// revocation. `None` for commands, and for tokens of release 0.2.0.
+    /// The cluster in which the token is valid. Another cluster with the same CA must reject it,
+    /// because it would not learn of a revocation. `None` for the CLI's own tokens and those from
+    /// release 0.2.0.
     #[serde(rename = "aud", default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterId>,
-    /// The token that created this one. `None` if a command with the CA did.
+    /// The token that created this one, or `None` if the CLI created it using the CA.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub creator: Option<AccessId>,
     #[serde(flatten)]
@@ -60,13 +62,13 @@ pub struct AccessToken {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Grants {
-    /// Everything, including changes of the cluster.
+    /// Allows everything, including topology changes.
     #[serde(default, skip_serializing_if = "is_false")]
     pub admin: bool,
-    /// `GET /metrics`.
+    /// Allows `GET /metrics`.
     #[serde(default, skip_serializing_if = "is_false")]
     pub metrics: bool,
-    /// The prefixes of keys that may be read. An empty prefix is every key.
+    /// The key prefixes that may be read. An empty prefix matches every key.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub read: Vec<String>,
     /// The prefixes of keys that may be read and written.
@@ -85,53 +87,55 @@ impl Grants {
         self.admin || covers(&self.write, prefix)
     }
 
-    /// Whether the token belongs to a client of the data, and not only to a monitoring system.
+    /// Whether the token may view the cluster's state. A metrics-only token may not.
     pub fn may_see_cluster(&self) -> bool {
         self.admin || !self.read.is_empty() || !self.write.is_empty()
     }
 }
 
 impl AccessToken {
-    /// The cluster of a token that is signed before its cluster exists, as `a3 dev` does.
+    /// The placeholder for a token that is signed before its cluster exists, as in `a3 dev`.
     pub const ANY_CLUSTER: ClusterId = ClusterId(Uuid::nil());
 
-    /// Returns the token that a command signs with the CA. No file or output has it, so it needs no
-    /// revocation, and works at a node without the list.
+    /// Creates the token that the CLI signs for itself with the CA. It is never saved or printed,
+    /// so it needs no revocation and works even on a node that lacks the revocation list.
     pub fn of_command(id: AccessId, now_s: u64) -> Self {
         Self {
             id,
-            name: COMMAND_NAME.to_owned(),
+            name: CLI_TOKEN_NAME.to_owned(),
             created: now_s,
-            expires: Some(now_s + COMMAND_VALID_S),
+            expires: Some(now_s + CLI_TOKEN_LIFETIME_S),
             cluster: None,
             creator: None,
             grants: Grants { admin: true, ..Grants::default() },
         }
     }
 
-    /// Whether this is a token of [`Self::of_command`]. Those of release 0.2.0 have the same form.
+    /// Whether this token was created by [`Self::of_command`] or its equivalent in release 0.2.0.
     pub fn is_of_command(&self) -> bool {
         self.cluster.is_none()
-            && self.name == COMMAND_NAME
-            && self.expires == Some(self.created.saturating_add(COMMAND_VALID_S))
+            && self.name == CLI_TOKEN_NAME
+            && self.expires == Some(self.created.saturating_add(CLI_TOKEN_LIFETIME_S))
     }
 
     /// Checks the limits of a new token.
     ///
     /// # Errors
-    /// The fault, for the person who creates the token.
+    /// Returns a message for the user who is creating the token.
     pub fn check(&self) -> Result<(), String> {
         let Self { name, grants, .. } = self;
-        let prefixes = grants.read.len() + grants.write.len();
         if name.is_empty() || name.len() > ACCESS_NAME_BYTES_MAX {
-            return Err(format!("the name must have 1 to {ACCESS_NAME_BYTES_MAX} bytes"));
+            return Err(format!("the name must be 1 to {ACCESS_NAME_BYTES_MAX} bytes long"));
         }
-        if prefixes > ACCESS_PREFIXES_MAX {
-            return Err(format!("a token has at most {ACCESS_PREFIXES_MAX} prefixes"));
+
+        if grants.read.len() + grants.write.len() > ACCESS_PREFIXES_MAX {
+            return Err(format!("a token can have at most {ACCESS_PREFIXES_MAX} prefixes"));
         }
-        if grants.read.iter().chain(&grants.write).map(String::len).sum::<usize>() > KEY_BYTES_MAX {
-            return Err(format!("the prefixes have at most {KEY_BYTES_MAX} bytes together"));
+        let prefix_bytes: usize = grants.read.iter().chain(&grants.write).map(String::len).sum();
+        if prefix_bytes > KEY_BYTES_MAX {
+            return Err(format!("the prefixes must not exceed {KEY_BYTES_MAX} bytes in total"));
         }
+
         if *grants == Grants::default() {
             return Err("the token permits nothing: add read, write, metrics or admin".into());
         }

@@ -12,9 +12,10 @@ pub struct BackupAbout {
     pub instance: InstanceId,
     pub cluster: ClusterId,
     pub epoch: Epoch,
-    /// When the backup started, in wall milliseconds. It has all writes acknowledged before.
+    /// When the backup started, in Unix milliseconds. It contains all writes acknowledged before
+    /// then.
     pub taken_ms: u64,
-    /// The version of the program that made the backup, such as `0.1.0`.
+    /// The release that created the backup, such as `0.1.0`.
     pub program: String,
     pub schema: u32,
     pub rows: BackupRows,

@@ -26,10 +26,11 @@ impl EntityTags {
 pub struct Condition {
     pub if_match: Option<EntityTags>,
     pub if_none_match: Option<EntityTags>,
-    /// Seconds since 1970. It counts only if there is no `if_match`.
+    /// Unix time in seconds. Ignored if `if_match` is set.
     pub if_unmodified_since: Option<u64>,
-    /// The reading of the hybrid clock in that second. Records up to it were written by then,
-    /// though their timestamps are ahead. The node that judges the condition sets it.
+    /// The hybrid clock's value at `if_unmodified_since`, set by the node that evaluates the
+    /// condition. Records up to this timestamp count as unmodified, even if it is ahead of the wall
+    /// clock.
     pub timestamp_then: Hlc,
 }
 
@@ -43,29 +44,30 @@ impl Condition {
         Self { if_match: Some(EntityTags::Of(Vec::new())), ..Self::default() }
     }
 
-    /// Returns the false condition with which the purge settles a register. A proposer that finds
-    /// exactly this one waits for the promise of its own replica. Older releases do not wait.
+    /// Returns the always-false condition that the purge uses to settle a register. A proposer that
+    /// recognizes it waits for its own replica's promise, although older releases do not.
     pub fn settling() -> Self {
         Self { if_none_match: Some(EntityTags::Any), ..Self::never() }
     }
 
-    /// Translates the date to a timestamp, with a function of the seconds since 1970.
+    /// Sets `timestamp_then`, given a function that maps Unix seconds to hybrid timestamps.
     pub fn translate_date(&mut self, timestamp_at: impl Fn(u64) -> Hlc) {
         self.timestamp_then = self.if_unmodified_since.map_or(Hlc::ZERO, timestamp_at);
     }
 
-    /// Whether the live record meets the condition, or its absence does. The order is that of RFC
-    /// 9110, section 13.2.2. Times are compared in whole seconds, as in `Last-Modified`. A key
-    /// without a value has no modification time, so any `if_unmodified_since` is met.
+    /// Evaluates the condition against the live record, in the order given by RFC 9110, section
+    /// 13.2.2. Times are compared in whole seconds, as in `Last-Modified`. A key without a value
+    /// has no modification time, so it satisfies any `if_unmodified_since`.
     pub fn is_met_by(&self, current: Option<&Record>) -> bool {
-        let first = match (&self.if_match, self.if_unmodified_since) {
+        let is_unchanged = match (&self.if_match, self.if_unmodified_since) {
             (Some(tags), _) => tags.match_record(current),
             (None, Some(since)) => current.is_none_or(|record| {
                 record.written.ms() / 1000 <= since || record.written <= self.timestamp_then
             }),
             (None, None) => true,
         };
-        first && !self.if_none_match.as_ref().is_some_and(|tags| tags.match_record(current))
+
+        is_unchanged && !self.if_none_match.as_ref().is_some_and(|tags| tags.match_record(current))
     }
 }
 

@@ -6,8 +6,8 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-/// The number that an operator gives a node. It names a place in the cluster, not a process: see
-/// [`InstanceId`].
+/// The number that an operator assigns to a node. Unlike the [`InstanceId`], it stays the same when
+/// the node's disk is replaced.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct NodeNum(pub u16);
@@ -54,14 +54,14 @@ macro_rules! uuid_id {
 }
 
 uuid_id! {
-    /// The id of a cluster, drawn at its bootstrap. It seeds the tokens, so two clusters place the
+    /// A cluster's ID, generated at bootstrap. It seeds the key hash, so two clusters place the
     /// same key differently.
     ClusterId
 }
 
 impl ClusterId {
-    /// Returns the id of a cluster that is bootstrapped at that time. It is a UUID of version 8,
-    /// and ends with the seconds since 1970.
+    /// Creates the ID of a cluster bootstrapped at `at_ms`: a version 8 UUID whose last four bytes
+    /// are the Unix time in seconds.
     pub fn founded(random: Uuid, at_ms: u64) -> Self {
         let second = u32::try_from(at_ms / 1000).unwrap_or(u32::MAX);
         let mut bytes = random.into_bytes();
@@ -69,8 +69,8 @@ impl ClusterId {
         Self(uuid::Builder::from_custom_bytes(bytes).into_uuid())
     }
 
-    /// Returns when the cluster was bootstrapped, in seconds since 1970. Zero for a random id, as
-    /// older programs drew them.
+    /// Returns when the cluster was bootstrapped, in Unix seconds. Returns 0 for the fully random
+    /// IDs of older releases.
     pub fn founded_s(self) -> u32 {
         let [.., a, b, c, d] = self.0.into_bytes();
         if self.0.get_version_num() == 8 { u32::from_be_bytes([a, b, c, d]) } else { 0 }
@@ -84,18 +84,18 @@ impl ClusterId {
 }
 
 uuid_id! {
-    /// One life of a data directory. A wiped directory under the same node number is a new
-    /// instance, and not the same replica.
+    /// Identifies one incarnation of a data directory. A node whose directory was wiped keeps its
+    /// number but becomes a new instance, and thus a different replica.
     InstanceId
 }
 
 uuid_id! {
-    /// The id of one register operation, drawn for it alone.
+    /// The unique, random ID of a register operation.
     OpId
 }
 
-/// The number that the topology gives an instance, and never gives again. It makes the timestamps
-/// of two instances differ.
+/// A number that the topology assigns to an instance and never reuses. It breaks ties between equal
+/// timestamps from different instances.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]

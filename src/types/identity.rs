@@ -5,21 +5,21 @@ use serde::{Deserialize, Serialize};
 use super::id::{ClusterId, InstanceId, NodeNum};
 use super::key::Slot;
 
-/// More starts than a node ever has between two marks.
+/// An upper bound on how often a node restarts between two disk marks.
 const STARTS_PER_MARK: u64 = 1_000_000;
 
-/// The identity of a data directory. It is a file beside the database, and stays if the database is
-/// set aside. Once it names a cluster, this directory never bootstraps another.
+/// The identity of a data directory. It is stored in its own file, so it survives if the database
+/// is set aside. Once it records a cluster, the directory never bootstraps another one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     pub node: NodeNum,
     pub instance: InstanceId,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterId>,
-    /// Grows with each start of this instance. Gossip orders the starts by it.
+    /// Increases each time this instance starts, so that gossip can tell which run is the latest.
     #[serde(default)]
     pub generation: u64,
-    /// Last known mesh addresses of members. The node tries them if `SEEDS` do not help.
+    /// The members' last known mesh addresses, which the node tries if no seed responds.
     #[serde(default)]
     pub known_addresses: Vec<String>,
     /// Earlier instances of this directory, whose databases were set aside, oldest first. None of
@@ -29,47 +29,49 @@ pub struct Identity {
     /// The node has not fetched all its slots yet, and must not serve them.
     #[serde(default)]
     pub rebuilding: bool,
-    /// The instance is new, and has not stored the cluster's revocations of access tokens yet.
+    /// The instance is new and has not yet stored the cluster's token revocations.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_tokens: bool,
-    /// The disk's mark at a start after which no member has compared it yet: see
+    /// The disk mark found at startup, until a member confirms that it is current. See
     /// `a3_protocol::repair::rollback`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unconfirmed_mark: Option<u64>,
-    /// An earlier start found a loss. The node serves only once a member has compared that mark.
+    /// An earlier run detected data loss, so the node must not serve until a member has checked
+    /// `unconfirmed_mark`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub awaits_member: bool,
-    /// The disk went back in time, and the next start must handle this.
+    /// Set if the disk was rolled back, which the next startup must handle.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub renewal: Option<Renewal>,
 }
 
-/// How the next start handles a disk that went back in time.
+/// How the next startup recovers from a disk that was rolled back.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Renewal {
-    /// The node found the loss while it served. The next start compares the disk with this mark,
-    /// and waits until a member has done so, too.
+    /// The node detected the loss while serving. At the next startup, it checks the disk against
+    /// this mark and waits for a member to do the same.
     Compare { mark: u64 },
-    /// The other members have what was lost. The next start deletes the node's promises.
+    /// Other members still hold the lost data, so the node discards its promises at the next
+    /// startup.
     Forget {
-        /// The node stays the same instance, and its marks continue above this one. `None`: it
-        /// becomes a new instance.
+        /// If set, the node keeps its instance ID and continues its disk marks above this one.
+        /// Otherwise it becomes a new instance.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         keeps_instance_above: Option<u64>,
-        /// Registers and purge floors of these slots stay, because no other node has them.
+        /// Slots whose registers and purge floors are kept, because no other node has a copy.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         only_copies: Vec<Slot>,
     },
 }
 
 impl Identity {
-    /// Whether other nodes have this node's records.
+    /// Whether the node belongs to a cluster with other members.
     pub fn has_peers(&self) -> bool {
         self.cluster.is_some() && !self.known_addresses.is_empty()
     }
 
-    /// Returns a new instance under that number, without a cluster and not yet started.
+    /// Creates the identity of an instance that has never started or joined a cluster.
     pub fn fresh(node: NodeNum, instance: InstanceId) -> Self {
         Self {
             node,
@@ -91,10 +93,11 @@ impl Identity {
         self.cluster.is_some() && !self.rebuilding && self.renewal.is_none()
     }
 
-    /// Returns the same instance after its disk went back in time. It fetches its slots again.
+    /// Returns the identity with which this instance refetches its slots after a disk rollback.
     ///
-    /// Gossip ignores a generation below one that it knows, and the lost starts are not known. So
-    /// the generation follows from `mark`, which is above the marks of all earlier renewals.
+    /// Gossip ignores generations below the one it knows, and the rollback may have erased any
+    /// number of restarts. The new generation is therefore derived from `mark`, which exceeds the
+    /// marks of all earlier renewals.
     #[must_use]
     pub fn renewed_above(self, mark: u64) -> Self {
         Self {

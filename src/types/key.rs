@@ -15,7 +15,7 @@ use super::limits::KEY_BYTES_MAX;
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key(Bytes);
 
-/// Why some bytes are not a key. Nothing was written.
+/// Why a key is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
     #[error("the key is empty")]
@@ -26,7 +26,7 @@ pub enum KeyError {
 
 impl Key {
     /// # Errors
-    /// If there are no bytes, or more than [`KEY_BYTES_MAX`].
+    /// Fails if the key is empty or longer than [`KEY_BYTES_MAX`].
     pub fn new(bytes: impl Into<Bytes>) -> Result<Self, KeyError> {
         let bytes = bytes.into();
         match bytes.len() {
@@ -40,12 +40,12 @@ impl Key {
         &self.0
     }
 
-    /// Returns the shared bytes, for messages that take them without a copy.
+    /// Returns the shared buffer, so that a message can hold the key without copying it.
     pub fn bytes(&self) -> &Bytes {
         &self.0
     }
 
-    /// Returns the same key in memory of its own.
+    /// Returns a deep copy, which does not keep the original's buffer alive.
     pub fn detached(&self) -> Self {
         Self(Bytes::copy_from_slice(&self.0))
     }

@@ -27,7 +27,7 @@ impl Level {
         Self::NAMES[self as usize]
     }
 
-    /// Returns how many replies are needed from that many home replicas.
+    /// Returns how many replies this level needs, given the number of home replicas.
     pub fn required(self, replicas: usize) -> usize {
         match self {
             Level::One => 1.min(replicas),
@@ -44,8 +44,8 @@ impl Level {
         }
     }
 
-    /// Whether the level is true for a write that the key's register decides. The register asks
-    /// more than one replica and does not wait for all.
+    /// Whether a conditional write can honor this level. Paxos always waits for a majority, which
+    /// rules out `one` and `all`.
     pub fn suits_register(self) -> bool {
         match self {
             Level::One | Level::All => false,
@@ -55,8 +55,8 @@ impl Level {
 }
 
 /// Returns the smallest number that is more than half.
-pub fn majority(of: usize) -> usize {
-    of / 2 + 1
+pub fn majority(total: usize) -> usize {
+    total / 2 + 1
 }
 
 impl fmt::Display for Level {

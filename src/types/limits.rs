@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-/// Returns how long a busy network and disk may take for a value: a second for 8 MB.
+/// Estimates how long a busy network and disk need for a value, assuming 8 MB/s.
 pub fn transfer_time(bytes: usize) -> Duration {
     Duration::from_micros(bytes as u64 / 8)
 }
@@ -16,21 +16,23 @@ pub const CONTENT_TYPE_BYTES_MAX: usize = 255;
 pub const TTL_MS_MAX: u64 = 999_999_999_999;
 /// Upper limit of the setting `VALUE_BYTES_MAX`, in bytes. Its default is 1 MiB.
 pub const VALUE_BYTES_CEILING: usize = 64 * 1024 * 1024;
-/// Longest value that a merge patch changes or makes, in bytes. One ballot parses it many times.
+/// Maximum size of a value before and after a merge patch, because one ballot may parse it many
+/// times.
 pub const MERGE_BYTES_MAX: usize = 1024 * 1024;
-/// Most levels of objects and lists in a merge patch.
+/// Maximum nesting depth of a merge patch.
 pub const PATCH_DEPTH_MAX: usize = 64;
-/// Most members of a topology.
+/// Maximum number of members in a cluster.
 pub const MEMBERS_MAX: usize = 256;
-/// Most copies of a key.
+/// Maximum number of copies of a key.
 pub const REPLICATION_FACTOR_MAX: usize = 16;
 /// Longest name of an access token, in bytes.
 pub const ACCESS_NAME_BYTES_MAX: usize = 64;
-/// Most prefixes of an access token.
+/// Maximum number of prefixes per access token.
 pub const ACCESS_PREFIXES_MAX: usize = 32;
-/// Most access tokens of a cluster that are not revoked.
+/// Maximum number of unrevoked access tokens in a cluster.
 pub const ACCESS_TOKENS_MAX: usize = 1_000;
-/// Most listed access tokens with an expiry time, and most without one. Revoked ones count.
+/// Maximum number of listed access tokens, including revoked ones. It applies separately to tokens
+/// with and without an expiry time.
 pub const ACCESS_LIST_MAX: usize = 50_000;
 /// Longest zone name, in bytes.
 pub const ZONE_BYTES_MAX: usize = 64;
@@ -40,59 +42,61 @@ pub const ADDRESS_BYTES_MAX: usize = 255;
 pub const WEIGHT_MAX: u32 = 1000;
 /// Time for which the result of a request with an `Idempotency-Key` is kept, in milliseconds.
 pub const RESULTS_KEPT_MS: u64 = 600_000;
-/// Number of a key's last results that its register keeps, however old they are.
+/// How many of a key's most recent results its register keeps, regardless of their age.
 pub const LAST_RESULTS: usize = 8;
-/// Most results in a register. Older ones wait there until the replicas have stored them.
+/// Maximum number of results in a register, including those waiting to move to the results table.
 pub const REGISTER_RESULTS_MAX: usize = LAST_RESULTS + 4 * PROPOSALS_PER_BALLOT_MAX;
-/// Most results that a node stores outside of registers, before it rejects new requests.
+/// How many results a node stores outside of registers before it rejects new requests.
 pub const STORED_RESULTS_MAX: u64 = 10_000_000;
-/// Most results in one page of a slot transfer.
+/// Maximum number of results per page of a slot transfer.
 pub const RESULTS_PAGE_MAX: usize = 4096;
-/// Most conditional writes of one key that one ballot decides.
+/// Maximum number of conditional writes that one ballot decides.
 pub const PROPOSALS_PER_BALLOT_MAX: usize = 64;
 /// Longest `Idempotency-Key`, in bytes.
 pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
-/// Most entity tags in one precondition. A request header of 16 KiB has space for some more.
+/// Maximum number of entity tags in a precondition, slightly fewer than fit in a 16 KiB header.
 pub const CONDITION_TAGS_MAX: usize = 512;
 /// Longest timeout of a conditional write that is forwarded to its proposer, in milliseconds.
 pub const PROPOSAL_TIMEOUT_MS_MAX: u64 = 60_000;
 /// Number of traces that a node keeps.
 pub const TRACES_MAX: usize = 64;
-/// Most steps of one trace, without its response.
+/// Maximum number of steps in a trace, excluding the response.
 pub const TRACE_STEPS_MAX: usize = 256;
-/// Longest label or detail of a step of a trace, in characters.
+/// Maximum length of a trace step's label or detail, in characters.
 pub const TRACE_TEXT_CHARS_MAX: usize = 200;
-/// Most bytes of requests in one message between two nodes. A single request may be larger.
+/// Maximum total size of the requests batched into one mesh message. A single request may be
+/// larger.
 pub const MESH_MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 /// Longest value that travels on the first stream, in bytes. Longer ones use a second stream, so
 /// that they do not delay small ones.
 pub const SMALL_VALUE_BYTES_MAX: usize = 64 * 1024;
-/// A value of at least this many bytes is *huge*: a node avoids every copy of it.
+/// A value of at least this size is *huge*, and nodes avoid copying it in memory.
 pub const HUGE_VALUE_BYTES_MIN: usize = 1024 * 1024 + 1;
 /// Longest gossip packet, in bytes.
 pub const GOSSIP_PACKET_BYTES_MAX: usize = 64 * 1024;
-/// Most spans in one `GetChunkHash`. The reply has 128 bytes for each.
+/// Maximum number of spans per `GetChunkHash`. Each adds 128 bytes to the reply.
 pub const CHUNK_HASH_SPANS_MAX: usize = 4096;
-/// Most records in one `FetchRange` with more than one leaf. Each takes 28 bytes.
+/// Maximum number of records in a `FetchRange` that covers several leaves. Each takes 28 bytes.
 pub const EXCHANGE_ENTRIES_MAX: usize = 16_384;
-/// Most keys that one comparison names.
+/// Maximum number of differing keys that one comparison reports.
 pub const NAMES_MAX: usize = 100_000;
-/// Most bytes of these keys together.
+/// Maximum total size of the keys that one comparison reports.
 pub const NAMES_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Most keys in the reply to one `Scan`. Reading them takes one or two milliseconds, like each part
-/// of a connection's other work.
+/// Maximum number of keys per `Scan` reply. Reading them takes a millisecond or two, about as long
+/// as any other job on a database connection.
 pub const SCAN_ROWS_MAX: usize = 2048;
 /// Approximate limit of the reply to one `Scan`, in bytes. A single value may be larger.
 pub const SCAN_BYTES_MAX: usize = 512 * 1024;
 /// Longest delimiter of a listing, in bytes.
 pub const DELIMITER_BYTES_MAX: usize = 64;
-/// Most keys and common prefixes on one page of a listing.
+/// Maximum number of keys and common prefixes per listing page.
 pub const LISTING_ITEMS_MAX: usize = 1000;
-/// Most keys examined for one page of a listing, with deleted ones and those behind a prefix.
+/// Maximum number of keys examined per listing page, including deleted keys and those grouped under
+/// a common prefix.
 pub const LISTING_ROWS_MAX: usize = 10_000;
 /// Approximate limit of one page of a listing, in bytes. A single value may be larger.
 pub const LISTING_BYTES_MAX: usize = 1024 * 1024;
-/// Most changes in one reply to `Changes`.
+/// Maximum number of changes per `Changes` reply.
 pub const CHANGES_PAGE_MAX: usize = 500;
 /// Approximate limit of the keys in one reply to `Changes`, in bytes.
 pub const CHANGES_BYTES_MAX: usize = 64 * 1024;

@@ -1,47 +1,47 @@
 //! Divides `MEMORY_BYTES_MAX` among the pools, queues and caches of a node.
 //!
-//! The rest is for the program, SQLite, the allocator, and copies that last only a moment. A part
-//! that is empty takes any one value, so that no value is ever locked out.
+//! The remainder is left for the binary, SQLite, the allocator and short-lived copies. An empty
+//! pool always accepts one value, however large, so that no value is locked out forever.
 
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
 
-/// The least memory that a node plans with.
+/// The smallest memory budget that a node accepts.
 pub const MEMORY_BYTES_MIN: u64 = 64 * MIB as u64;
 /// A node needs this many times the size of its largest value.
 pub const MEMORY_PER_VALUE: usize = 8;
 
-/// The limits that follow from the memory of a node.
+/// The limits derived from a node's memory budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryPlan {
     /// Client connections, with their buffers.
     pub connections: usize,
     /// Concurrent requests, each with a small body.
     pub requests: usize,
-    /// Operations on keys that run at a time. Batches have as many of their own.
+    /// Concurrent operations on keys. Batches have a separate limit of the same size.
     pub operations: usize,
-    /// Pages of listings that are built at a time.
+    /// Listing pages that are being built concurrently.
     pub pages: usize,
     /// Large request bodies.
     pub body_bytes: usize,
-    /// The part of the bodies that is being written.
+    /// The share of the request bodies that is currently being written.
     pub writing_bytes: usize,
     /// Writes that wait for the reply of a peer. They share their bytes with the bodies.
     pub sending_bytes: usize,
-    /// Huge values that are arriving from peers in requests, and as much in replies.
+    /// Huge values arriving from peers. Requests and replies each get this amount.
     pub arriving_bytes: usize,
     /// Writes that wait for the disk.
     pub write_queue_bytes: usize,
     /// Large values that were read from the disk or from a peer.
     pub read_bytes: usize,
-    /// The part of the read values that is kept for ranges.
+    /// The share of `read_bytes` that caches values for range requests.
     pub range_bytes: usize,
-    /// Large responses that wait for their clients.
+    /// Large responses that clients have not yet received.
     pub response_bytes: usize,
     pub small_response_bytes: usize,
-    /// The change log, and the changes that wait for watches.
+    /// The change log, and the changes queued for watches.
     pub watch_bytes: usize,
-    /// Records that were read lately, unless `CACHE_BYTES_MAX` is set.
+    /// The record cache, unless `CACHE_BYTES_MAX` is set.
     pub cache_bytes: usize,
     /// The index of recent results of writes with an idempotency key.
     pub result_index_bytes: usize,
@@ -51,30 +51,34 @@ impl MemoryPlan {
     /// The plan of a node with plenty of memory.
     pub const AMPLE: Self = Self::of(usize::MAX);
 
-    /// Divides this many bytes. Each part has a size beyond which it would only add delay.
+    /// Divides a budget of `memory` bytes. Each share is capped at the size beyond which it would
+    /// only add latency.
     pub const fn of(memory: usize) -> Self {
-        const fn up_to(part: usize, max: usize) -> usize {
+        const fn capped(part: usize, max: usize) -> usize {
             if part < max { part } else { max }
         }
-        // Huge values in progress may take half of a small node, beyond the limits of their parts.
-        let spare = memory - up_to(memory / 2, 128 * MIB);
+
+        // Huge values can exceed the limits of their pools, so reserve up to half of the budget for
+        // them.
+        let spare = memory - capped(memory / 2, 128 * MIB);
+
         Self {
-            connections: up_to(spare / (224 * KIB), 12_288),
-            requests: up_to(memory / MIB, 4096),
-            operations: up_to(spare / (2 * MIB), 1024),
-            pages: up_to(spare / (80 * MIB), 31) + 1,
-            body_bytes: up_to(spare / 16, 128 * MIB),
-            writing_bytes: up_to(memory / 64, 16 * MIB),
-            sending_bytes: up_to(memory / 16, 64 * MIB),
-            arriving_bytes: up_to(memory / 16, 256 * MIB),
-            write_queue_bytes: up_to(memory / 16, 128 * MIB),
-            read_bytes: up_to(memory / 4, 384 * MIB),
-            range_bytes: up_to(memory / 12, 96 * MIB),
-            response_bytes: up_to(spare / 10, 128 * MIB),
-            small_response_bytes: up_to(spare / 32, 128 * MIB),
-            watch_bytes: up_to(memory / 16, 256 * MIB),
-            cache_bytes: up_to(memory / 32, 32 * MIB),
-            result_index_bytes: up_to(spare / 16, 64 * MIB),
+            connections: capped(spare / (224 * KIB), 12_288),
+            requests: capped(memory / MIB, 4096),
+            operations: capped(spare / (2 * MIB), 1024),
+            pages: capped(spare / (80 * MIB), 31) + 1,
+            body_bytes: capped(spare / 16, 128 * MIB),
+            writing_bytes: capped(memory / 64, 16 * MIB),
+            sending_bytes: capped(memory / 16, 64 * MIB),
+            arriving_bytes: capped(memory / 16, 256 * MIB),
+            write_queue_bytes: capped(memory / 16, 128 * MIB),
+            read_bytes: capped(memory / 4, 384 * MIB),
+            range_bytes: capped(memory / 12, 96 * MIB),
+            response_bytes: capped(spare / 10, 128 * MIB),
+            small_response_bytes: capped(spare / 32, 128 * MIB),
+            watch_bytes: capped(memory / 16, 256 * MIB),
+            cache_bytes: capped(memory / 32, 32 * MIB),
+            result_index_bytes: capped(spare / 16, 64 * MIB),
         }
     }
 }

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use super::key::Key;
 
-/// Rules for the keys that begin with a prefix. The longest prefix of a key counts.
+/// Rules that apply to keys by prefix. The longest matching prefix wins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PrefixRules<T>(pub BTreeMap<String, T>);
 
 impl<T: Copy> PrefixRules<T> {
     pub fn of(&self, key: &Key) -> Option<T> {
-        // Longer prefixes of a key come after shorter ones.
+        // Among matching prefixes, the longest one sorts last.
         let rule = self.0.iter().rfind(|(prefix, _)| key.as_bytes().starts_with(prefix.as_bytes()));
         rule.map(|(_, rule)| *rule)
     }

@@ -23,12 +23,12 @@ pub struct ContentType(Bytes);
 
 /// The bytes are not a content type. Nothing was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a content type is 1 to {CONTENT_TYPE_BYTES_MAX} visible ASCII characters")]
+#[error("a content type must be 1 to {CONTENT_TYPE_BYTES_MAX} visible ASCII characters")]
 pub struct ContentTypeError;
 
 impl ContentType {
     /// # Errors
-    /// If the bytes are none, too many, or not printable ASCII.
+    /// Fails if the input is empty, too long or not printable ASCII.
     pub fn new(bytes: impl Into<Bytes>) -> Result<Self, ContentTypeError> {
         let bytes = bytes.into();
         let printable = bytes.iter().all(|b| (0x20..0x7f).contains(b));
@@ -60,7 +60,7 @@ pub enum Content {
         bytes: Bytes,
         /// `None` means `application/octet-stream`.
         content_type: Option<ContentType>,
-        /// Expiry time in wall milliseconds. From then on, the key reads as absent.
+        /// The expiry time in Unix milliseconds, from which the key reads as absent.
         expires_at_ms: Option<u64>,
     },
     Tombstone,
@@ -71,13 +71,13 @@ impl Content {
         Content::Value { bytes: bytes.into(), content_type: None, expires_at_ms: None }
     }
 
-    /// Returns the expiry time in wall milliseconds. `None` if there is no value, or if it never
-    /// expires.
+    /// Returns the expiry time in Unix milliseconds, or `None` for a tombstone or a value that
+    /// never expires.
     pub fn expires_at_ms(&self) -> Option<u64> {
         if let Content::Value { expires_at_ms, .. } = self { *expires_at_ms } else { None }
     }
 
-    /// Returns the bytes of value and content type.
+    /// Returns the combined size of the value and content type in bytes.
     pub fn size(&self) -> usize {
         match self {
             Content::Value { bytes, content_type, .. } => {
@@ -88,9 +88,9 @@ impl Content {
     }
 }
 
-/// The order of the copies of a key. The greatest copy replaces the others on a replica. Two
-/// contents of one version must not happen; the tombstone then replaces the value, and otherwise
-/// the greater checksum decides.
+/// A total order over the copies of a key, in which the greatest copy wins. Two different contents
+/// should never share a version. If they do, a tombstone beats a value, and the checksum breaks any
+/// remaining tie.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CopyOrder {
     pub version: Version,
@@ -111,7 +111,7 @@ pub struct Record {
 }
 
 impl Record {
-    /// Builds a record of that key, with its checksum.
+    /// Builds a record for `key` and computes its checksum.
     pub fn seal(key: &Key, version: Version, written: Hlc, content: Content) -> Self {
         let checksum = hash_of(key, &version, written, &content).digest();
         Self { version, written, content, checksum }
@@ -122,12 +122,12 @@ impl Record {
         self.checksum == self.open_checksum(key).digest()
     }
 
-    /// Returns the hash of this record, to which the rest of its value can be added in pieces.
+    /// Returns the unfinished checksum, so that the rest of a large value can be hashed in pieces.
     pub fn open_checksum(&self, key: &Key) -> Xxh3Default {
         hash_of(key, &self.version, self.written, &self.content)
     }
 
-    /// Returns the same record in memory of its own.
+    /// Returns a deep copy, which does not keep the original's buffer alive.
     pub fn detached(&self) -> Self {
         let mut record = self.clone();
         if let Content::Value { bytes, content_type, .. } = &mut record.content {
@@ -143,7 +143,7 @@ impl Record {
         matches!(self.content, Content::Tombstone)
     }
 
-    /// Whether a reader at that time finds a value.
+    /// Whether a read at `now` returns a value.
     pub fn is_live(&self, now: Hlc) -> bool {
         !self.is_tombstone() && !self.is_expired(now)
     }
@@ -169,19 +169,18 @@ impl Record {
         if self.is_expired(now) { self.expiry_tombstone(key) } else { None }
     }
 
-    /// Returns the same plain write with another version. Its expiry time stays.
+    /// Returns the same plain write with a new version and an unchanged expiry time.
     pub fn with_version(&self, key: &Key, version: Version) -> Record {
         Self::seal(key, version, version.hlc, self.content.clone())
     }
 
-    /// Returns the bytes that count for limits and metrics: value and content type, not the key.
+    /// Returns the size used for limits and metrics: the value and content type, but not the key.
     pub fn content_bytes(&self) -> usize {
         self.content.size()
     }
 
     pub fn order(&self) -> CopyOrder {
-        let (version, checksum) = (self.version, self.checksum);
-        CopyOrder { version, tombstone: self.is_tombstone(), checksum }
+        CopyOrder { version: self.version, tombstone: self.is_tombstone(), checksum: self.checksum }
     }
 
     /// Whether this record replaces the other on a replica.
@@ -191,21 +190,22 @@ impl Record {
 }
 
 fn hash_of(key: &Key, version: &Version, written: Hlc, content: &Content) -> Xxh3Default {
-    let mut hash = Xxh3Default::new();
-    // The lengths of key and content type are hashed, too, so no two records feed the same bytes.
-    let mut head = [0u8; 40];
-    head[..4].copy_from_slice(&(key.as_bytes().len() as u32).to_le_bytes());
-    head[4..12].copy_from_slice(&version.hlc.0.to_le_bytes());
-    head[12..16].copy_from_slice(&version.writer.0.to_le_bytes());
-    head[16..20].copy_from_slice(&version.rmw.to_le_bytes());
-    head[20..28].copy_from_slice(&written.0.to_le_bytes());
+    // Including the lengths of the key and content type keeps the hashed bytes unambiguous.
+    let mut header = [0u8; 40];
+    header[..4].copy_from_slice(&(key.as_bytes().len() as u32).to_le_bytes());
+    header[4..12].copy_from_slice(&version.hlc.0.to_le_bytes());
+    header[12..16].copy_from_slice(&version.writer.0.to_le_bytes());
+    header[16..20].copy_from_slice(&version.rmw.to_le_bytes());
+    header[20..28].copy_from_slice(&written.0.to_le_bytes());
     if let Content::Value { content_type, expires_at_ms, .. } = content {
-        head[28] =
+        header[28] =
             1 | u8::from(content_type.is_some()) << 1 | u8::from(expires_at_ms.is_some()) << 2;
-        head[29] = content_type.as_ref().map_or(0, |c| c.bytes().len() as u8);
-        head[30..38].copy_from_slice(&expires_at_ms.unwrap_or(0).to_le_bytes());
+        header[29] = content_type.as_ref().map_or(0, |c| c.bytes().len() as u8);
+        header[30..38].copy_from_slice(&expires_at_ms.unwrap_or(0).to_le_bytes());
     }
-    hash.update(&head);
+
+    let mut hash = Xxh3Default::new();
+    hash.update(&header);
     hash.update(key.as_bytes());
     if let Content::Value { bytes, content_type, .. } = content {
         if let Some(content_type) = content_type {

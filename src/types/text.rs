@@ -1,12 +1,12 @@
-//! Bytes in lines of text: as plain text, or in base64. Also numbers with their nouns.
+//! Text helpers: choosing between plain text and base64 for a value, and pluralizing nouns.
 //!
-//! Invariant: bytes as plain text take at most [`escaped_bytes_max`] bytes of their line. JSON
-//! escapes a control character with six bytes, so a value of control characters could exceed the
-//! longest line that a node accepts.
+//! Invariant: a value written as plain text takes at most [`escaped_bytes_max`] bytes. JSON needs
+//! six bytes to escape a control character, so without this limit a value could exceed the longest
+//! line that a node accepts.
 
 use crate::limits::HUGE_VALUE_BYTES_MIN;
 
-/// Number of bytes by which a text with escapes may exceed its length in base64.
+/// How many bytes longer escaped text may be than the same value in base64.
 const ESCAPES_BYTES_MAX: usize = 4096;
 
 /// Returns a number with its noun, such as `1 key` or `2 copies`.
@@ -19,27 +19,27 @@ pub fn counted(count: impl ToString, noun: &str) -> String {
     }
 }
 
-/// Returns the most bytes that so many bytes take in a line, as plain text or in base64.
+/// Returns the maximum encoded size of a value of this length, as plain text or base64.
 pub fn escaped_bytes_max(bytes: usize) -> usize {
     bytes.div_ceil(3) * 4 + ESCAPES_BYTES_MAX
 }
 
-/// Returns the bytes as text, if they are UTF-8 and not much longer than in base64. `cost` returns
-/// the length of one byte in the line.
+/// Returns the bytes as text if they are UTF-8 and, once escaped, not much longer than base64.
+/// `cost` gives the escaped length of a byte.
 pub fn as_text(bytes: &[u8], cost: impl Fn(u8) -> usize) -> Option<&str> {
     let text = std::str::from_utf8(bytes).ok()?;
     let length: usize = bytes.iter().map(|byte| cost(*byte)).sum();
     (length <= escaped_bytes_max(bytes.len())).then_some(text)
 }
 
-/// Returns a value as the text of a JSON document, or `None` if it belongs there in base64. That is
-/// so for a huge text only if control characters would more than double its length.
+/// Returns a value as text for a JSON document, or `None` if it needs base64. That is the case if
+/// it is not UTF-8, or if it is huge and escaping would more than double its length.
 pub fn json_text(value: &[u8]) -> Option<&str> {
     let text = std::str::from_utf8(value).ok()?;
     (text.len() < HUGE_VALUE_BYTES_MIN || json_bytes(text) <= 2 * text.len()).then_some(text)
 }
 
-/// Returns the most bytes that a value takes in a document, as [`json_text`] or in base64.
+/// Returns the maximum size of a value in a JSON document, as [`json_text`] or base64.
 pub fn json_bytes_max(value: &[u8]) -> usize {
     json_text(value).map_or(0, json_bytes).max(value.len().div_ceil(3) * 4)
 }
@@ -48,7 +48,7 @@ fn json_bytes(text: &str) -> usize {
     text.bytes().map(json_cost).sum()
 }
 
-/// Returns the length of one byte of a text in JSON.
+/// Returns the escaped length of a byte in a JSON string.
 pub fn json_cost(byte: u8) -> usize {
     match byte {
         b'"' | b'\\' | b'\n' | b'\r' | b'\t' | 0x08 | 0x0c => 2,

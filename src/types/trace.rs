@@ -1,4 +1,4 @@
-//! The trace of a client's request through the nodes: for people alone, not for decisions.
+//! Traces of client requests across nodes. They are purely diagnostic and never affect a decision.
 
 use super::id::NodeNum;
 
@@ -13,7 +13,7 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// Returns `None` if the id is invalid. An invalid `traceparent` is left out.
+    /// Returns `None` if the ID is invalid. An invalid `traceparent` is ignored.
     pub fn new(request_id: &str, traceparent: Option<&str>) -> Option<Self> {
         let parent = traceparent.filter(|t| is_traceparent(t.as_bytes()));
         is_request_id(request_id.as_bytes())
@@ -29,7 +29,7 @@ impl Trace {
     }
 }
 
-/// One step of a request whose client asked for them. It never has a value.
+/// One step of a traced request. Steps never contain stored values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TraceStep {
     /// The microseconds since the request began.
@@ -41,7 +41,7 @@ pub struct TraceStep {
     pub peer: Option<NodeNum>,
     /// A word or two, short enough for an arrow.
     pub label: String,
-    /// The reason or the count. It may be empty.
+    /// An explanation, such as a reason or the number of replies so far. May be empty.
     pub detail: String,
 }
 
@@ -52,7 +52,7 @@ pub enum TraceStepKind {
     Send,
     /// The reply of the peer arrives.
     Reply,
-    /// The node does not ask the peer.
+    /// The node sends no request to the peer.
     Skip,
     /// The peer does not reply.
     Silence,
@@ -74,7 +74,7 @@ impl TraceStepKind {
         }
     }
 
-    /// Returns the kind with this name. A kind of a later release is a note.
+    /// Parses a kind. Unknown kinds, which a later release may send, become notes.
     pub fn named(name: &str) -> Self {
         let mut kinds =
             [Self::Send, Self::Reply, Self::Skip, Self::Silence, Self::Response].into_iter();
@@ -94,6 +94,7 @@ pub fn is_traceparent(value: &[u8]) -> bool {
     let is_id = |part: &[u8], length| {
         part.len() == length && is_hex(part) && part.iter().any(|b| *b != b'0')
     };
+
     let mut parts = value.split(|b| *b == b'-');
     let [version, trace, parent, flags, rest] = std::array::from_fn(|_| parts.next());
     version.is_some_and(|part| part.len() == 2 && is_hex(part) && part != b"ff")

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 /// Milliseconds in each unit of time, greatest first. If a unit has two names, the first is
 /// printed.
-const TIME: &[(&str, u64)] =
+const TIME_UNITS: &[(&str, u64)] =
     &[("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("m", 60_000), ("s", 1000), ("ms", 1)];
 
 /// Bytes in each unit of size, greatest first. `K`, `M` and `G` alone are not accepted, because
 /// they are ambiguous.
-const SIZE: &[(&str, u64)] = &[
+const SIZE_UNITS: &[(&str, u64)] = &[
     ("TiB", 1 << 40),
     ("GiB", 1 << 30),
     ("MiB", 1 << 20),
@@ -21,18 +21,24 @@ const SIZE: &[(&str, u64)] = &[
     ("B", 1),
 ];
 
-/// Parses integers with units, such as `500ms`, `30 s` or `1h30m`. Each unit is smaller than the
-/// one before. Returns `None` for anything else, also for a number without a unit.
+/// Parses integers with units in descending order, such as `500ms`, `30 s` or `1h30m`. Returns
+/// `None` for anything else, including a bare number.
 pub fn parse_duration(text: &str) -> Option<Duration> {
-    let (mut rest, mut total, mut last_unit) = (text, 0u64, u64::MAX);
+    let mut rest = text;
+    let mut total_ms = 0u64;
+    let mut previous_unit_ms = u64::MAX;
+
     loop {
-        let (number, after) = split(rest)?;
-        let name = after.split(|c: char| !c.is_ascii_alphabetic()).next()?;
-        let (_, unit) = TIME.iter().find(|(known, ms)| *known == name && *ms < last_unit)?;
-        total = total.checked_add(number.checked_mul(*unit)?)?;
-        (rest, last_unit) = (&after[name.len()..], *unit);
+        let (number, suffix) = split_number(rest)?;
+        let unit = suffix.split(|c: char| !c.is_ascii_alphabetic()).next()?;
+        let (_, unit_ms) =
+            TIME_UNITS.iter().find(|(name, ms)| *name == unit && *ms < previous_unit_ms)?;
+        total_ms = total_ms.checked_add(number.checked_mul(*unit_ms)?)?;
+
+        rest = &suffix[unit.len()..];
+        previous_unit_ms = *unit_ms;
         if rest.is_empty() {
-            return Some(Duration::from_millis(total));
+            return Some(Duration::from_millis(total_ms));
         }
     }
 }
@@ -40,44 +46,44 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
 /// Parses a number of bytes, or an integer with a unit, such as `1MiB` or `1 GiB`. Returns `None`
 /// for anything else.
 pub fn parse_bytes(text: &str) -> Option<u64> {
-    let (number, unit) = split(text)?;
+    let (number, unit) = split_number(text)?;
     if unit.is_empty() {
         return Some(number);
     }
-    let (_, bytes) = SIZE.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit))?;
+    let (_, bytes) = SIZE_UNITS.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit))?;
     number.checked_mul(*bytes)
 }
 
-/// Formats a duration in the greatest unit that gives an integer. [`parse_duration`] returns the
-/// same duration, to the millisecond.
+/// Formats a duration in the largest unit that divides it evenly. The result round-trips through
+/// [`parse_duration`] with millisecond precision.
 pub fn show_duration(duration: Duration) -> String {
     let ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    show(ms, TIME, "ms")
+    format_in_exact_unit(ms, TIME_UNITS, "ms")
 }
 
-/// Formats a size in the greatest binary unit that gives an integer. [`parse_bytes`] returns the
-/// same size.
+/// Formats a size in the largest binary unit that divides it evenly. The result round-trips through
+/// [`parse_bytes`].
 pub fn show_bytes(bytes: u64) -> String {
-    show(bytes, &SIZE[..4], "B")
+    format_in_exact_unit(bytes, &SIZE_UNITS[..4], "B")
 }
 
-/// Formats an approximate size for people, such as `1.5 MiB`.
+/// Formats a rounded, human-readable size, such as `1.5 MiB`.
 pub fn about_bytes(bytes: u64) -> String {
-    match SIZE[..4].iter().find(|(_, size)| bytes >= *size) {
+    match SIZE_UNITS[..4].iter().find(|(_, size)| bytes >= *size) {
         Some((unit, size)) => format!("{:.1} {unit}", bytes as f64 / *size as f64),
         None => format!("{bytes} B"),
     }
 }
 
-fn show(number: u64, units: &[(&str, u64)], smallest: &str) -> String {
+fn format_in_exact_unit(number: u64, units: &[(&str, u64)], smallest: &str) -> String {
     let exact = units.iter().find(|(_, size)| number >= *size && number.is_multiple_of(*size));
-    exact.map_or_else(
-        || format!("{number}{smallest}"),
-        |(unit, size)| format!("{}{unit}", number / size),
-    )
+    match exact {
+        Some((unit, size)) => format!("{}{unit}", number / size),
+        None => format!("{number}{smallest}"),
+    }
 }
 
-fn split(text: &str) -> Option<(u64, &str)> {
+fn split_number(text: &str) -> Option<(u64, &str)> {
     let text = text.trim();
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);

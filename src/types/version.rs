@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use super::id::{ClusterId, Writer};
 
-/// A timestamp of the HLC: 48 bits of wall milliseconds since 1970, then a counter of 16 bits.
+/// An HLC timestamp: 48 bits of Unix time in milliseconds, followed by a 16-bit counter.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Hlc(pub u64);
@@ -32,12 +32,12 @@ impl Hlc {
     const COUNTER_BITS: u32 = 16;
     pub const ZERO: Hlc = Hlc(0);
 
-    /// Returns the first timestamp of that millisecond.
+    /// Returns the first timestamp of the given millisecond.
     pub fn from_ms(wall_ms: u64) -> Self {
         Self(wall_ms << Self::COUNTER_BITS)
     }
 
-    /// Returns the wall milliseconds since 1970.
+    /// Returns the wall-clock part, in milliseconds since the Unix epoch.
     pub fn ms(self) -> u64 {
         self.0 >> Self::COUNTER_BITS
     }
@@ -96,18 +96,18 @@ impl Version {
         Self { hlc, writer, rmw: 0 }
     }
 
-    /// Returns the version on which a conditional write builds if the key has no record. It differs
-    /// between clusters: an ETag of one cluster matches no lock in another, and later clusters have
-    /// greater versions. It is below every plain write.
+    /// Returns the version that a conditional write builds on if the key has no record. It is below
+    /// every plain write. It depends on when the cluster was founded, so an ETag from one cluster
+    /// cannot match a lock in another, and newer clusters have greater versions.
     pub fn base_of(cluster: ClusterId) -> Self {
         Self::plain(Hlc::ZERO, Writer(cluster.founded_s()))
     }
 
     /// Returns the version of a conditional write on top of this one: the next even count.
     ///
-    /// After the last count, the counts begin again with the next writer. That passes only the
-    /// plain write of that writer with the same timestamp, which is two billion writes old by then.
-    /// `None` after the last writer, which only an import can bring.
+    /// If the count overflows, it carries into the writer number. This can overtake only that
+    /// writer's plain write with the same timestamp, which is two billion writes old by then.
+    /// Returns `None` if the writer number overflows too, which only an import can cause.
     pub fn conditional(&self) -> Option<Version> {
         match (self.rmw | 1).checked_add(1) {
             Some(rmw) => Some(Self { rmw, ..*self }),
@@ -125,9 +125,9 @@ impl Version {
         self.rmw & 1 == 1
     }
 
-    /// Whether a node can give this version to a record that was written at that time. A
-    /// conditional write on a key without a record builds on the slot's purge floor, or on
-    /// [`Self::base_of`] the cluster, whose clock is zero.
+    /// Whether a node could have assigned this version to a record written at `written`. A
+    /// conditional write to a key without a record builds on the slot's purge floor or on
+    /// [`Self::base_of`], whose timestamp is zero.
     pub fn can_be_of(&self, written: Hlc) -> bool {
         match (self.hlc, self.rmw) {
             (Hlc::ZERO, rmw) => rmw > 1 && written > Hlc::ZERO,
@@ -136,15 +136,16 @@ impl Version {
         }
     }
 
-    /// Whether both versions come from one plain write, also through conditional writes or expiry.
+    /// Whether both versions descend from the same plain write, directly or through conditional
+    /// writes or expiry.
     pub fn same_stamp(&self, other: &Version) -> bool {
         (self.hlc, self.writer) == (other.hlc, other.writer)
     }
 }
 
 impl fmt::Display for Version {
-    /// Prints `hlc-writer-rmw` in hexadecimal. The hlc has 16 digits, so that the texts of one
-    /// writer sort like its versions.
+    /// Prints `hlc-writer-rmw` in hexadecimal. The timestamp is padded to 16 digits, so that one
+    /// writer's versions sort correctly as text.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}-{:x}-{:x}", self.hlc.0, self.writer.0, self.rmw)
     }
@@ -180,7 +181,7 @@ impl FromStr for Version {
     }
 }
 
-/// The ballot of a proposer: a greater one preempts a smaller one. No two are equal, because no
+/// A Paxos ballot. A greater ballot preempts a smaller one, and ballots are unique because no
 /// timestamp is issued twice.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
@@ -191,7 +192,7 @@ pub struct Ballot {
 }
 
 impl Ballot {
-    /// Returns the greatest ballot of that time. A seal up to then rejects it and all lower ones.
+    /// Returns the greatest ballot that a seal at `up_to` rejects.
     pub fn sealing(up_to: Hlc) -> Self {
         Self { hlc: up_to, writer: Writer(u32::MAX) }
     }

@@ -1,4 +1,4 @@
-//! The store's part in anti-entropy: the hash tree, and the rows behind it.
+//! Storage operations for anti-entropy: the Merkle tree and the rows behind it.
 
 use std::collections::BTreeMap;
 
@@ -9,27 +9,24 @@ use super::StoreFuture;
 /// The records in some leaves of a slot.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct LeafContents {
-    /// In order of tokens.
+    /// The undamaged records, sorted by token.
     pub intact: Vec<(LeafEntry, Key)>,
-    /// The sums of these records, for each leaf that has some.
+    /// The hash sum of the intact records in each non-empty leaf.
     pub leaves: BTreeMap<Leaf, HashSum>,
-    /// Keys whose rows failed their checksum. `intact` lacks them.
+    /// Keys whose rows failed their checksum.
     pub damaged: Vec<Key>,
-    /// Damaged rows whose key is unknown: slot and key as the rows show them now.
+    /// Damaged rows whose real key is unknown, identified by their raw slot and key columns.
     pub strays: Vec<(i64, Vec<u8>)>,
-    /// Damaged registers, by the bytes of their keys as read. Their promises are unknown. They are
-    /// looked for only if all leaves were requested.
+    /// The raw keys of damaged registers, whose promises are lost. Registers are checked only if
+    /// all leaves were requested.
     pub lost: Vec<Vec<u8>>,
 }
 
 impl LeafContents {
     /// Adds an intact record.
     pub fn add(&mut self, token: Token, key: Key, record: &Record) {
-        self.leaves.entry(Leaf::of(token)).or_default().add(HashSum::of(
-            token,
-            &record.version,
-            record.checksum,
-        ));
+        let sum = HashSum::of(token, &record.version, record.checksum);
+        self.leaves.entry(Leaf::of(token)).or_default().add(sum);
         self.intact.push((LeafEntry::of(token, record), key));
     }
 
@@ -45,25 +42,26 @@ impl LeafContents {
 pub type RecordPage = (Vec<(Key, Record)>, usize);
 
 pub trait HashTreeStore: Send + Sync {
-    /// Returns each slot's sum from memory, of all acknowledged writes; `None` during a recount.
+    /// Returns each slot's cached hash sum, which reflects all acknowledged writes. A slot that is
+    /// being recounted yields `None`.
     fn slot_sums(&self) -> Vec<Option<HashSum>>;
 
-    /// Returns the sums of a slot's 256 leaves, in order; `None` during a recount. From memory.
+    /// Returns the cached sums of a slot's 256 leaves in order, or `None` during a recount.
     fn leaf_sums(&self, slot: Slot) -> Option<Vec<HashSum>>;
 
-    /// Recounts the slot's sums from its rows in the background, because they were wrong.
+    /// Recomputes a slot's sums from its rows in the background. Call it when they prove wrong.
     fn recount(&self, slot: Slot);
 
     /// Reads and verifies the rows in these leaves of one slot, in order of tokens.
     fn leaf_contents(&self, slot: Slot, leaves: Vec<Leaf>) -> StoreFuture<LeafContents>;
 
-    /// Deletes these damaged rows, given by slot and key as they read. A row that is intact by now
-    /// stays. Returns the number of deleted rows. Only for rows that no other replica has.
+    /// Deletes damaged rows by their raw slot and key, and returns how many it deleted. Rows that
+    /// have since been repaired are kept. Use it only for rows that no other replica holds.
     fn delete_damaged(&self, slot: Slot, rows: Vec<(i64, Vec<u8>)>) -> StoreFuture<u64>;
 
-    /// Sets the database aside: the store accepts no more writes. The next start renames the
-    /// database, if other replicas can replace it. Only for damage that cannot be repaired, once
-    /// the others have this node's records.
+    /// Stops accepting writes, and marks the database to be moved aside at the next startup if
+    /// other replicas can replace it. Use it only for irreparable damage, after the peers have
+    /// received this node's records.
     fn set_aside(&self, what: &str);
 
     /// Returns the records of these keys in the given order, up to about 1 MiB, and how many keys

@@ -11,7 +11,7 @@ pub struct Hint {
     pub key: Key,
     pub record: Record,
     pub counted: bool,
-    /// When the hint was stored, in wall milliseconds.
+    /// When the hint was stored, in Unix milliseconds.
     pub kept_at_ms: u64,
 }
 
@@ -20,9 +20,9 @@ pub struct Hint {
 pub struct HintTotals {
     pub count: u64,
     pub bytes: u64,
-    /// When the oldest hint was stored, in wall milliseconds; 0 if there is none.
+    /// When the oldest hint was stored, in Unix milliseconds, or 0 if there is none.
     pub oldest_ms: u64,
-    /// Hints deleted because of their age since the node started. They were not delivered.
+    /// How many hints have expired undelivered since the node started.
     pub dropped: u64,
 }
 
@@ -35,12 +35,12 @@ pub trait HintStore: Send + Sync {
         limit: usize,
     ) -> StoreFuture<Vec<Hint>>;
 
-    /// Deletes delivered hints. If a hint has a newer version by now, it stays.
+    /// Deletes delivered hints, except those that a newer version has replaced in the meantime.
     fn forget_hints(&self, delivered: Vec<(NodeNum, Slot, Key, Version)>) -> StoreFuture<()>;
 
-    /// Deletes uncounted hints stored before that wall time. Returns their number.
+    /// Deletes the uncounted hints stored before the given time, and returns how many it deleted.
     fn drop_hints_before(&self, kept_before_ms: u64) -> StoreFuture<u64>;
 
-    /// Returns the hints for each node, in order. From memory.
+    /// Returns the totals for each target in node order, without reading the disk.
     fn hint_totals(&self) -> Vec<(NodeNum, HintTotals)>;
 }

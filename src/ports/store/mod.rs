@@ -17,7 +17,7 @@ use purge::PurgeStore;
 use records::RecordStore;
 use transfer::TransferStore;
 
-/// Why a rare request to the store failed.
+/// Why a store operation outside the hot path failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
     /// Nothing changed. In rare cases a crash still applies the change: readers see it after the
@@ -31,7 +31,8 @@ pub enum StoreError {
     /// The data that was read is damaged. Nothing was written.
     #[error("damaged: {0}")]
     Damaged(String),
-    /// A read got no connection, for example at the limit of open files. A later read may succeed.
+    /// A read could not open a connection, for example because of the open-file limit. A retry may
+    /// succeed.
     #[error("cannot open a connection to the database: {0}")]
     NoConnection(String),
     /// Nothing was written. A later write may succeed.
@@ -51,7 +52,7 @@ impl From<TopologyError> for StoreError {
     }
 }
 
-/// The result of a rare request to the store.
+/// The result of a store operation outside the hot path.
 pub type StoreFuture<T> = BoxFuture<'static, Result<T, StoreError>>;
 
 /// This node's disk. The replica's rules are in `a3_protocol`; a store only loads, applies and

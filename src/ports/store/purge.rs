@@ -1,4 +1,4 @@
-//! The store's part in the purge of tombstones.
+//! Storage operations for purging tombstones.
 
 use a3_protocol::repair::purge::RegisterAge;
 use a3_types::{
@@ -7,7 +7,7 @@ use a3_types::{
 
 use super::StoreFuture;
 
-/// The store's part in the purge of tombstones. `a3_protocol::repair::purge` has the steps.
+/// See `a3_protocol::repair::purge` for how the purge uses these operations.
 pub trait PurgeStore: Send + Sync {
     /// Returns the floor and the seal of a slot, as they are on disk.
     fn floor(&self, slot: Slot) -> SlotFloor;
@@ -15,23 +15,23 @@ pub trait PurgeStore: Send + Sync {
     /// Returns the state of these slots, in order.
     fn survey(&self, slots: SlotSet) -> StoreFuture<Vec<SlotSurvey>>;
 
-    /// Returns the greatest version of a slot's tombstones that were written up to that time, or
-    /// the smallest version of all if there are none.
+    /// Returns the greatest version among the slot's tombstones written at or before `up_to`, or
+    /// the default version if there are none.
     fn greatest_tombstone(&self, slot: Slot, up_to: Hlc) -> StoreFuture<Version>;
 
-    /// Returns the slots with hints written up to that time, for any node.
+    /// Returns the slots that have a hint, for any node, written at or before `up_to`.
     fn slots_with_hints(&self, up_to: Hlc) -> StoreFuture<SlotSet>;
 
-    /// Rejects ballots up to that time in these slots. Returns the keys whose registers accepted a
-    /// newer record than the stored one. Always on disk before the reply, whatever `DURABILITY` is.
+    /// Seals these slots against ballots up to `up_to`, and returns the keys whose registers have
+    /// accepted a newer record than the stored one. Syncs to disk regardless of `DURABILITY`.
     fn seal(&self, slots: SlotSet, up_to: Hlc) -> StoreFuture<Vec<SealResult>>;
 
-    /// Merges these floors into the stored ones, in order with all other changes. Always on disk
-    /// before the reply, whatever `DURABILITY` is.
+    /// Merges these floors into the stored ones, serialized with all other writes. Syncs to disk
+    /// regardless of `DURABILITY`.
     fn raise_floors(&self, floors: Vec<(Slot, Floor)>) -> StoreFuture<()>;
 
-    /// Drops the allowed tombstones, and registers without a record that have this age. A slot whose
-    /// stored floor is below the given one stays unchanged.
+    /// Drops the requested tombstones, and any registers without a record that have reached `age`.
+    /// Skips a slot whose stored floor is below the requested one.
     fn drop_tombstones(&self, drops: Vec<DropRequest>, age: RegisterAge)
     -> StoreFuture<DropResult>;
 }

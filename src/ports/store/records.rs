@@ -1,4 +1,4 @@
-//! The records of this node.
+//! Storage operations on this node's records.
 
 use std::sync::Arc;
 
@@ -18,13 +18,13 @@ pub struct Submission {
     pub token: Token,
     pub request: ReplicaRequest,
     pub reply_to: ReplyTo,
-    /// It matters only for writes, because reads are quick.
+    /// Sets the priority of a write. Reads are fast enough not to need one.
     pub kind: CallKind,
 }
 
 pub type Submissions = SmallVec<[Submission; 1]>;
 
-/// The contents of the store. Until `counted` is true, the counts cover only a part.
+/// Statistics about the store. The counts are incomplete until `counted` is true.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreTotals {
     /// Live keys, without tombstones.
@@ -38,7 +38,8 @@ pub struct StoreTotals {
     pub wal_bytes: u64,
     /// Whether the store accepts writes.
     pub writable: bool,
-    /// Slots with a damaged row that rejected a write, until its replacement or a recount.
+    /// Slots in which a damaged row has caused a write to fail. A slot stays here until the row is
+    /// replaced or the slot is recounted.
     pub rejecting: SlotSet,
 }
 
@@ -47,30 +48,30 @@ pub trait RecordStore: Send + Sync {
     /// that was acknowledged before they were submitted.
     fn submit(&self, batch: Submissions);
 
-    /// Sets the time by which values expire in the store's replies.
+    /// Sets the time that the store uses to decide whether a value has expired.
     fn set_time(&self, now: Hlc);
 
-    /// Returns the contents of the store, from memory.
+    /// Returns the store's statistics without reading the disk.
     fn totals(&self) -> StoreTotals;
 
-    /// Returns what the store has measured of itself. Never waits for the disk.
+    /// Returns the store's health indicators without waiting for the disk.
     fn vitals(&self) -> Vitals;
 
-    /// Returns the keys of some slots in order, each with the newest of its record and hints. All
-    /// come from one snapshot, which has everything acknowledged before. A page is limited in rows
-    /// and bytes. It marks damaged rows, and names the slot if a row's key is unknown.
+    /// Lists keys in order, each with the newest version among its record and hints. A page comes
+    /// from one snapshot that includes all acknowledged writes, and is limited in rows and bytes.
+    /// It flags damaged rows, or their whole slot if the key is unreadable.
     fn scan(&self, scan: ScanRequest) -> StoreFuture<ScanPage>;
 
     fn changes(&self) -> Arc<ChangeLog>;
 
-    /// Deletes at most `limit` stored results whose time has passed. Returns their number.
+    /// Deletes up to `limit` expired results, and returns how many it deleted.
     fn expire_results(&self, now: Hlc, limit: usize) -> StoreFuture<u64>;
 
-    /// Writes and returns the tombstones of values that expired by `now`, at most `limit`. If there
-    /// are fewer, none is left.
+    /// Replaces up to `limit` expired values with tombstones, and returns the tombstones. Fewer
+    /// than `limit` means that no expired values remain.
     fn expire_due(&self, now: Hlc, limit: usize) -> StoreFuture<Vec<(Key, Record)>>;
 
-    /// Returns a copy of the store at one moment after the call, each row verified. One at a time.
+    /// Takes a snapshot of the store and verifies each row. Only one backup can run at a time.
     fn backup(&self) -> BoxFuture<'static, Result<Backup, BackupError>> {
         Box::pin(async { Err(BackupError::Failed("this store has no file".into())) })
     }

@@ -1,4 +1,4 @@
-//! The store's part in the transfer of slots.
+//! Storage operations for transferring slots between nodes.
 
 use a3_types::{Floor, Key, ResultId, Slot, SlotEntry, SlotSet, StoredResult, Token};
 
@@ -14,14 +14,15 @@ pub struct SlotPage {
 }
 
 pub trait TransferStore: Send + Sync {
-    /// Returns a page of a slot in key order after `after`, about 1 MiB. The pages have everything
-    /// acknowledged before the first one was requested.
+    /// Returns about 1 MiB of a slot in key order, starting after `after`. Together, the pages
+    /// contain every write acknowledged before the first page was requested.
     ///
-    /// Fails with `Damaged` if a record or register of the page is damaged: the caller needs all.
+    /// Fails with `Damaged` if any record or register on the page is damaged, because a transfer
+    /// must be complete.
     fn slot_page(&self, slot: Slot, after: Option<Key>) -> StoreFuture<SlotPage>;
 
-    /// Merges another replica's entries where they are newer: the greater record, the higher
-    /// promise, the state accepted under the higher ballot. Always on disk before the reply.
+    /// Merges another replica's entries, keeping the newer record, the higher promise and the state
+    /// accepted under the higher ballot. Always syncs to disk before returning.
     fn merge_slot(&self, entries: Vec<(Token, SlotEntry)>) -> StoreFuture<()>;
 
     /// Returns at most `limit` stored results of a slot, in order.
@@ -32,16 +33,17 @@ pub trait TransferStore: Send + Sync {
         limit: usize,
     ) -> StoreFuture<Vec<StoredResult>>;
 
-    /// Adds another replica's stored results. Always on disk before the reply.
+    /// Adds another replica's stored results. Always syncs to disk before returning.
     fn merge_results(&self, slot: Slot, results: Vec<StoredResult>) -> StoreFuture<()>;
 
-    /// Deletes the records of these keys that the floor covers, and returns their number. Registers
-    /// stay. Only for records that no source of a slot transfer has.
+    /// Deletes those of the given records that the floor covers, but not their registers, and
+    /// returns how many it deleted. Use it only for records that no source of the transfer holds.
     fn drop_covered(&self, floor: Floor, keys: Vec<(Token, Key)>) -> StoreFuture<u64>;
 
-    /// Deletes everything in these slots except hints: this node does not own them, or transfers
-    /// them from nothing. Watches get no changes. The deletion takes several steps, between which
-    /// clients are served. Writes to these slots meanwhile may be deleted, too. An interrupted call
-    /// can be repeated. Always on disk before the reply. Returns the number of deleted rows.
+    /// Deletes everything in these slots except hints, because this node no longer owns them or
+    /// will fetch them from scratch. Watches are not notified. The deletion runs in steps so that
+    /// clients are still served, which means that concurrent writes to these slots may be deleted
+    /// too. An interrupted call can be retried. Always syncs to disk, and returns the number of
+    /// deleted rows.
     fn drop_slots(&self, slots: SlotSet) -> StoreFuture<u64>;
 }

@@ -1,6 +1,7 @@
 //! Changes: the versions of keys that a replica stored, in the order in which it stored them.
 //!
-//! A replica's log numbers them from 1 in each life. A [`LogPosition`] is valid in one life.
+//! A replica numbers its changes from 1 after each start, so a [`LogPosition`] is valid only until
+//! the replica restarts.
 
 use bytes::Bytes;
 
@@ -19,7 +20,7 @@ pub struct KeyChange {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChangeKind {
     Put {
-        /// Expiry time of the value, in wall milliseconds.
+        /// When the value expires, in Unix milliseconds.
         expires_at_ms: Option<u64>,
     },
     Delete,
@@ -31,25 +32,27 @@ impl KeyChange {
     /// Returns the change that storing the record makes. It copies the key's bytes: the original is
     /// part of a message of up to a mebibyte, which the log would keep in memory.
     pub fn of(key: &Key, record: &Record) -> Self {
-        let kind = match record.is_tombstone() {
-            false => ChangeKind::Put { expires_at_ms: record.expires_at_ms() },
-            true if record.version.is_expiry() => ChangeKind::Expire,
-            true => ChangeKind::Delete,
+        let kind = if !record.is_tombstone() {
+            ChangeKind::Put { expires_at_ms: record.expires_at_ms() }
+        } else if record.version.is_expiry() {
+            ChangeKind::Expire
+        } else {
+            ChangeKind::Delete
         };
         Self { key: key.detached(), version: record.version, kind }
     }
 }
 
-/// A position in the log of a replica: after the change of that number.
+/// The position just after change number `seq` in a replica's log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogPosition {
-    /// Identifies one life of the replica. It is random, because a data directory that was copied
-    /// back repeats its count of starts.
+    /// Identifies one run of the replica's process. It is random, because a restart counter would
+    /// repeat if the data directory were restored from a copy.
     pub boot: u64,
     pub seq: u64,
 }
 
-/// The keys of a watch.
+/// The keys that a watch observes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchFilter {
     One(Key),
@@ -70,7 +73,7 @@ impl WatchFilter {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangesRequest {
     pub watched: WatchFilter,
-    /// If absent, the reply has only the current position of the log.
+    /// If absent, the reply reports only the log's current position.
     pub from: Option<LogPosition>,
     /// How long the replica may wait for a change before it replies without one.
     pub wait_ms: u32,
@@ -81,7 +84,7 @@ pub struct ChangesRequest {
 pub struct ChangesPage {
     /// In the order in which they were stored.
     pub changes: Vec<KeyChange>,
-    /// The position up to which the page has the changes.
+    /// The log position up to which this page is complete.
     pub at: LogPosition,
     /// Whether the log reaches back to the requested position. If not, there are no changes, and
     /// `at` is the end of the log.

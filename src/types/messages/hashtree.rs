@@ -34,7 +34,7 @@ impl Span {
     pub const DIGITS_MAX: u8 = 4;
     pub const PARTS: usize = 16;
 
-    /// Returns the span of these digits. `None` if there are too many, or if `bits` has more.
+    /// Returns `None` if `digits` is too large or `bits` does not fit in that many digits.
     pub fn new(digits: u8, bits: u16) -> Option<Self> {
         (digits <= Self::DIGITS_MAX && u32::from(bits) < 1 << (4 * u32::from(digits)))
             .then_some(Self { digits, bits })
@@ -67,16 +67,16 @@ impl Span {
         (0..count).map(move |part| Span { digits: self.digits + 1, bits: self.bits << 4 | part })
     }
 
-    /// Returns the slot that contains the span. `None` if the span has more than one slot.
+    /// Returns the slot that contains the span, or `None` if the span covers several slots.
     pub fn slot(self) -> Option<Slot> {
         (self.digits >= 2).then(|| Slot((self.bits >> (4 * (self.digits - 2))) as u8))
     }
 
     /// Returns the leaves in the span, in order.
     pub fn leaves(self) -> impl Iterator<Item = Leaf> {
-        let below = 4 * u32::from(Self::DIGITS_MAX - self.digits);
-        let first = u32::from(self.bits) << below;
-        (first..first + (1 << below)).map(|leaf| Leaf(leaf as u16))
+        let shift = 4 * u32::from(Self::DIGITS_MAX - self.digits);
+        let first = u32::from(self.bits) << shift;
+        (first..first + (1 << shift)).map(|leaf| Leaf(leaf as u16))
     }
 }
 
@@ -121,12 +121,12 @@ impl Leaf {
     }
 }
 
-/// The sum of a set of records. Equal sets have equal sums, and different sets almost never.
+/// An order-independent hash of a set of records. Different sets almost never have the same sum.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct HashSum {
     /// The wrapping sum of the records' hashes.
     pub hash: u128,
-    /// Number of records, with tombstones.
+    /// The number of records, including tombstones.
     pub records: u64,
 }
 
@@ -160,8 +160,8 @@ impl HashSum {
         Digest(xxh3_64(&self.to_bytes()))
     }
 
-    /// Returns the hash and the number of records, little-endian. Digests are made of these bytes,
-    /// and the counters on disk contain them.
+    /// Encodes the hash and record count in little-endian order. Both digests and the counters on
+    /// disk depend on this format.
     pub fn to_bytes(&self) -> [u8; Self::BYTES] {
         let mut bytes = [0; Self::BYTES];
         bytes[..16].copy_from_slice(&self.hash.to_le_bytes());
@@ -172,14 +172,15 @@ impl HashSum {
 
 impl std::iter::Sum for HashSum {
     fn sum<I: Iterator<Item = HashSum>>(sums: I) -> HashSum {
-        sums.fold(HashSum::default(), |mut all, sum| {
-            all.add(sum);
-            all
-        })
+        let mut total = HashSum::default();
+        for sum in sums {
+            total.add(sum);
+        }
+        total
     }
 }
 
-/// A sum in 64 bits. Two different sums are taken for equal once in 2^64 comparisons.
+/// A [`HashSum`] shortened to 64 bits. Two different sums collide with a probability of 2^-64.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Digest(pub u64);
 
@@ -211,12 +212,16 @@ impl SlotSet {
     }
 
     pub fn iter(&self) -> impl Iterator<Item = Slot> + '_ {
-        self.0.iter().zip(0..).flat_map(|(word, at)| {
-            let mut left = *word;
+        self.0.iter().zip(0..).flat_map(|(word, word_index)| {
+            let mut remaining = *word;
             std::iter::from_fn(move || {
-                let least = (left != 0).then(|| Slot(at * 64 + left.trailing_zeros() as u8));
-                left &= left.wrapping_sub(1);
-                least
+                if remaining == 0 {
+                    return None;
+                }
+
+                let lowest_bit = remaining.trailing_zeros() as u8;
+                remaining &= remaining - 1;
+                Some(Slot(word_index * 64 + lowest_bit))
             })
         })
     }
@@ -238,7 +243,9 @@ impl SlotSet {
 impl FromIterator<Slot> for SlotSet {
     fn from_iter<I: IntoIterator<Item = Slot>>(slots: I) -> Self {
         let mut set = Self::NONE;
-        slots.into_iter().for_each(|slot| set.insert(slot));
+        for slot in slots {
+            set.insert(slot);
+        }
         set
     }
 }
@@ -252,11 +259,11 @@ impl LeafSet {
     pub const ALL: LeafSet = LeafSet(SlotSet::ALL);
 
     /// Returns the set of leaves with these positions in the slot.
-    pub fn of(places: impl IntoIterator<Item = u8>) -> Self {
-        Self(places.into_iter().map(Slot).collect())
+    pub fn of(positions: impl IntoIterator<Item = u8>) -> Self {
+        Self(positions.into_iter().map(Slot).collect())
     }
 
-    /// Whether the set has the leaf of that token, which must be in the slot.
+    /// Whether the set contains the token's leaf. The token must belong to this set's slot.
     pub fn contains(&self, token: Token) -> bool {
         self.0.contains(Slot(Leaf::of(token).0 as u8))
     }
@@ -279,9 +286,9 @@ impl LeafSet {
         self.0.count()
     }
 
-    /// Returns the leaves of that slot, in order.
+    /// Returns the set's members as leaves of `slot`, in order.
     pub fn of_slot(&self, slot: Slot) -> impl Iterator<Item = Leaf> + '_ {
-        self.0.iter().map(move |place| Leaf(u16::from(slot.0) << 8 | u16::from(place.0)))
+        self.0.iter().map(move |position| Leaf(u16::from(slot.0) << 8 | u16::from(position.0)))
     }
 
     /// Returns the bytes as [`SlotSet::to_bytes`] does.
@@ -306,7 +313,7 @@ impl fmt::Debug for SlotSet {
     }
 }
 
-/// One record in a list: enough to see whether two copies are equal, and which one is newer.
+/// Just enough of a record to tell whether two copies are equal, and which is newer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LeafEntry {
     pub token: Token,

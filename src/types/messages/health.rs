@@ -1,4 +1,5 @@
-//! A node's measurements of itself and of its peers. `a3_protocol::peers::health_view` judges it.
+//! What a node measures about itself and its peers. `a3_protocol::peers::health_view` interprets
+//! these measurements.
 
 use std::time::Duration;
 
@@ -11,9 +12,9 @@ use crate::id::NodeNum;
 pub enum Degradation {
     DiskFrozen,
     DiskFull,
-    /// The node reaches the others, and they do not reach it.
+    /// The node can reach its peers, but they cannot reach it.
     Unreached,
-    /// Only the other nodes can see this.
+    /// The node replies slowly, which only its peers can detect.
     Slow,
     HintsFull,
     FewDescriptors,
@@ -29,7 +30,7 @@ impl Degradation {
         Self::FewDescriptors,
     ];
 
-    /// Returns the name for programs, in REST and in metrics.
+    /// Returns the machine-readable name used in the REST API and in metrics.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::DiskFrozen => "disk-frozen",
@@ -41,14 +42,14 @@ impl Degradation {
         }
     }
 
-    /// Returns the cause for people.
+    /// Returns a human-readable description.
     pub fn describe(self, node: NodeNum) -> String {
         match self {
             Self::DiskFrozen => format!("the disk of {node} does not finish its writes"),
             Self::DiskFull => format!("the disk of {node} is full"),
             Self::Unreached => format!("the others cannot reach {node}"),
             Self::Slow => format!("{node} is slow"),
-            Self::HintsFull => format!("{node} has no room for more hints"),
+            Self::HintsFull => format!("{node} has no space for more hints"),
             Self::FewDescriptors => format!("{node} is running out of open files"),
         }
     }
@@ -56,61 +57,62 @@ impl Degradation {
     /// Returns what an operator can do.
     pub fn advice(self, node: NodeNum) -> String {
         match self {
-            Self::DiskFrozen => format!("check the disk of {node}. The node goes on by itself"),
+            Self::DiskFrozen => format!("check the disk of {node}. The node resumes automatically"),
             Self::DiskFull => format!("delete keys, or give {node} a larger disk"),
             Self::Unreached => {
                 format!("check the firewall of {node}, its ADVERTISE_ADDR and its GRPC_PORT")
             }
-            Self::Slow => format!("check the network and the load of {node}"),
+            Self::Slow => format!("check the network and the load on {node}"),
             Self::HintsFull => {
-                format!("start the nodes that are down, or raise HINT_BYTES_MAX of {node}")
+                format!("start the nodes that are down, or raise HINT_BYTES_MAX on {node}")
             }
-            Self::FewDescriptors => format!("raise the limit of open files of {node}"),
+            Self::FewDescriptors => format!("raise the open-file limit on {node}"),
         }
     }
 }
 
-/// A fault that `a3 dev` gives the disk of a node.
+/// A disk fault that `a3 dev` can inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DiskFault {
-    /// Only the reserve is left.
+    /// Only the reserved space is left.
     Full,
-    /// No commit ends.
+    /// Commits hang.
     Frozen,
 }
 
-/// The measurements of a node's store.
+/// Health indicators of a node's store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Vitals {
     /// Whether the store rejects values for lack of space.
     pub is_full: bool,
-    /// Whether it has rejected a hint, and few were delivered since.
+    /// Whether the store has rejected a hint and has not freed much hint space since.
     pub has_full_hints: bool,
     pub has_few_descriptors: bool,
-    /// How long the running commit has taken, beyond the time that its size explains.
+    /// How much longer the current commit has taken than expected for its size.
     pub commit_delay: Duration,
 }
 
-/// The report of a node to the others. It is empty if all is well and near.
+/// The health report that a node sends to its peers. It is empty if the node is healthy and all
+/// round trips are short.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HealthReport {
     pub sicknesses: Vec<Degradation>,
-    /// The peers that are not near, in order.
+    /// The peers with a significant round-trip time, sorted by node number.
     pub distances: Vec<PeerDistance>,
 }
 
-/// The round trip to a peer.
+/// The round-trip time to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerDistance {
     pub node: NodeNum,
     pub ms: u32,
-    /// Whether it is much longer than it should be.
+    /// Whether the round trip takes much longer than expected.
     pub is_slow: bool,
 }
 
 impl PeerDistance {
-    /// Whether a round trip is longer than another one by more than load and chance explain.
+    /// Whether one round-trip time exceeds another by more than load and jitter can explain.
     pub fn is_clearly_longer(ms: u32, than_ms: u32) -> bool {
         u64::from(ms) > u64::from(than_ms) * 3 / 2 + 20
     }
@@ -122,7 +124,7 @@ impl HealthReport {
         found.copied().unwrap_or(PeerDistance { node, ms: 0, is_slow: false })
     }
 
-    /// Whether other nodes would decide differently by the two reports.
+    /// Whether the reports differ enough to change other nodes' decisions.
     pub fn differs_much(&self, other: &Self) -> bool {
         let is_worse = |a: &Self, b: &Self| {
             a.distances.iter().any(|now| {

@@ -1,4 +1,4 @@
-//! Rare messages between nodes about themselves and their cluster, one call each.
+//! Messages outside the hot path, such as those for membership, repair and listings.
 
 use std::sync::Arc;
 
@@ -19,13 +19,13 @@ use crate::topology::{Member, Topology, Vote};
 use crate::trace::{Trace, TraceStep};
 use crate::version::{Ballot, Hlc};
 
-/// A rare request to another node, one call each.
+/// A request that is sent to a peer as an individual call rather than in a batch.
 #[derive(Clone, Debug, PartialEq)]
 pub enum PeerRequest {
-    /// A packet of the gossip protocol, opaque here.
+    /// An opaque gossip packet.
     Gossip(Bytes),
-    /// Requests information about nodes that is newer than this digest. The reply always has the
-    /// receiver's own information.
+    /// Requests any node information that is newer than this digest. The reply always includes the
+    /// receiver's own.
     NodeInfo { digest: Vec<InfoVersion> },
     /// Requests the receiver's topology.
     Topology,
@@ -33,22 +33,22 @@ pub enum PeerRequest {
     Announce(Announcement),
     /// Proposes epoch 1 to every instance in it.
     Found { topology: Arc<Topology> },
-    /// Commits a topology that was decided: the receiver stores it. Epoch 1 comes from its
-    /// proposer, and a later epoch is a step from the current one.
+    /// Tells the receiver to store a decided topology. Epoch 1 must come from its proposer, and any
+    /// later epoch must follow from the current one.
     Founded { topology: Arc<Topology> },
     /// A new instance asks to join. It becomes a new member if its number is free, and otherwise
     /// replaces the member of that number. `succeeds` lists earlier instances of its data
     /// directory, which cannot be alive. If the member's instance is not among them, the member
     /// must have been down for a while.
     ///
-    /// The request is valid only in `epoch`, the topology that the asked member reported. Executed
-    /// later, it could readmit a removed instance or replace another one.
+    /// The request is valid only in `epoch`, which the receiver reported earlier. If it were
+    /// executed later, it could readmit a removed instance or replace the wrong one.
     Replace { epoch: Epoch, newcomer: Announcement, succeeds: Vec<InstanceId> },
-    /// Requests a vote on the epoch after the receiver's: a promise of that ballot, or the
-    /// acceptance of the proposal under it.
+    /// Requests a vote on the next epoch: a promise for `ballot` or, if there is a `proposal`, its
+    /// acceptance.
     Vote { epoch: Epoch, ballot: Ballot, proposal: Option<Arc<Topology>> },
-    /// Proposes this conditional write, with a timeout in milliseconds. It is never retried or
-    /// forwarded again. With `wants_steps`, the reply has the steps of the proposer.
+    /// Asks the receiver to propose a conditional write. The request is never retried or forwarded
+    /// again. With `wants_steps`, the reply includes the proposer's trace.
     Propose {
         proposal: Box<Proposal>,
         timeout_ms: u64,
@@ -64,14 +64,14 @@ pub enum PeerRequest {
     GetChunkHash { epoch: Epoch, left_out: SlotSet, spans: Vec<Span> },
     /// Compares the sender's records in some leaves with the receiver's.
     FetchRange(LeafComparison),
-    /// Requests a new comparison between the receiver and that member.
+    /// Asks the receiver to compare its data with the given member's.
     Converge { with: NodeNum, look: CompareDepth },
     /// Requests the leaves of a slot that differ from these 256 digests, in order. A node that has
     /// some of the slot already sends this before it fetches pages.
     CompareSlot { epoch: Epoch, slot: Slot, digests: Vec<Digest> },
     /// Requests a page of a slot, in key order: all registers, and the records of these leaves.
     FetchSlot { epoch: Epoch, slot: Slot, leaves: LeafSet, after: Option<Key> },
-    /// Requests a page of the slot's table of results, in order. It follows the slot's last page,
+    /// Requests a page of the slot's results table. It must be sent after the last `FetchSlot`,
     /// because results move from the registers into the table.
     FetchResults { epoch: Epoch, slot: Slot, after: Option<ResultId> },
     /// Requests the receiver's progress with the topology change of that epoch.
@@ -80,9 +80,9 @@ pub enum PeerRequest {
     Purge { epoch: Epoch, step: PurgeStep },
     /// Requests the keys of some slots, for a listing.
     Scan { epoch: Epoch, scan: ScanRequest },
-    /// Requests the list of access tokens if it has another digest, and sends one to merge. Both
-    /// lists are opaque here, and empty if there is none. With `partial`, the reply has only the
-    /// entries of `list` that the receiver knows in another state.
+    /// Sends a list of access tokens to merge, and requests the receiver's list if its digest
+    /// differs. Both lists are opaque and may be empty. With `partial`, the reply contains only
+    /// those entries of `list` for which the receiver knows a different state.
     Access { digest: u64, list: Bytes, partial: bool },
     /// Sends this node's report, and requests the receiver's.
     DiskReport(DiskReport),
@@ -90,27 +90,27 @@ pub enum PeerRequest {
     Changes { epoch: Epoch, ask: ChangesRequest },
 }
 
-/// The marks and floors that show whether the disk of another node is behind.
+/// The disk marks and purge floors from which a peer can tell whether its own disk was rolled back.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskReport {
     pub node: NodeNum,
     pub instance: InstanceId,
     pub epoch: Epoch,
-    /// The highest mark that it knows of each other member.
+    /// The highest disk mark that the sender has seen from each other member.
     pub marks: Vec<(InstanceId, u64)>,
-    /// The time of its purge floor, for each slot that it can be a source of.
+    /// The timestamp of the purge floor of each slot that the sender can transfer to others.
     pub floors: Vec<(Slot, Hlc)>,
 }
 
 /// How closely two replicas are compared.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CompareDepth {
-    /// By chunks, from the sums in memory.
+    /// Compares the hashes of whole chunks, which are kept in memory.
     #[default]
     Chunks,
-    /// Down to the keys that differ.
+    /// Also identifies the keys that differ.
     Keys,
-    /// Every key, from the rows and not from the sums. This also finds what damaged rows hide.
+    /// Reads every row instead of trusting the hashes, which also reveals damaged rows.
     Deep,
 }
 
@@ -119,9 +119,10 @@ pub enum CompareDepth {
 pub struct ChunkState {
     pub chunk: u8,
     pub agreement: Agreement,
-    /// Since when the result is the same, in wall milliseconds of the node that compared.
+    /// When `agreement` last changed, in Unix milliseconds on the comparing node.
     pub since_ms: u64,
-    /// When both were last found equal, in all that was written by then; 0 if not since the start.
+    /// The replicas were found to agree on all writes up to this time. It is 0 if they have not
+    /// been found equal since startup.
     pub equal_up_to_ms: u64,
 }
 
@@ -137,31 +138,32 @@ pub enum Agreement {
 /// The result of comparing two members.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct PairConvergence {
-    /// The chunks in which they share slots.
+    /// The chunks in which the two members share slots.
     pub chunks: Vec<ChunkState>,
     /// Keys that differ, in order, up to [`limits::NAMES_MAX`](crate::limits::NAMES_MAX).
     pub keys: Vec<Key>,
     /// At least this many keys differ; 0 if only chunks were compared.
     pub differing: u64,
-    /// When the replying node last completed a scrub, in wall milliseconds; 0 if not yet.
+    /// When the replying node last completed a scrub, in Unix milliseconds, or 0 if it never has.
     pub scrubbed_ms: u64,
 }
 
 /// A member's progress with a topology change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CatchUpStatus {
-    /// Slots that the member owns after the change and whose home replicas change. `done` counts
-    /// those that it has completely.
+    /// The number of moving slots that the member will own. `done` counts those that it has fully
+    /// fetched.
     pub slots: u64,
     pub done: u64,
-    /// Whether the member has all these slots, and does not rely on the previous write sets.
+    /// Whether the member has fetched all its slots and no longer relies on the previous write
+    /// sets.
     pub caught_up: bool,
-    /// Keys that were fetched since the change started, and the bytes of their contents.
+    /// The number of keys fetched since the change started. `bytes` is the size of their contents.
     pub keys: u64,
     pub bytes: u64,
     /// Hints that the member stores for others.
     pub hints: u64,
-    /// A slot whose transfer makes no progress, and why; for people.
+    /// A human-readable explanation, if the transfer of a slot is making no progress.
     pub stuck: Option<String>,
 }
 
@@ -170,21 +172,22 @@ pub struct CatchUpStatus {
 pub struct LeafComparison {
     pub epoch: Epoch,
     pub slot: Slot,
-    /// In order, each once.
+    /// Sorted, without duplicates.
     pub leaves: Vec<Leaf>,
-    /// In order of tokens. At most
-    /// [`limits::EXCHANGE_ENTRIES_MAX`](crate::limits::EXCHANGE_ENTRIES_MAX), or one leaf.
+    /// The sender's records, sorted by token. There are at most
+    /// [`limits::EXCHANGE_ENTRIES_MAX`](crate::limits::EXCHANGE_ENTRIES_MAX), unless they all
+    /// belong to one leaf.
     pub held: Vec<LeafEntry>,
-    /// The reply names the keys that differ, and has no records.
+    /// Whether the reply should list only the differing keys, without their records.
     pub names_only: bool,
     /// Compares all records up to this timestamp. If absent, records in flight are left out.
     pub up_to: Option<Hlc>,
 }
 
-/// The reply to a [`PeerRequest`], in the same order.
+/// The reply to a [`PeerRequest`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum PeerReply {
-    /// To `Gossip`, `Found` (accepted and on disk), `Founded` (stored).
+    /// Acknowledges `Gossip`, `Found` or `Founded`. For the last two, the topology is on disk.
     Done,
     NodeInfo {
         infos: Vec<NodeInfo>,
@@ -193,19 +196,20 @@ pub enum PeerReply {
     Topology {
         topology: Option<Arc<Topology>>,
     },
-    /// To `Announce`: the topology if there is one, and the nodes that take part in a bootstrap.
-    /// The replying node comes first, then all that recently announced themselves to it.
+    /// Answers `Announce` with the topology, if any, and the nodes taking part in the bootstrap:
+    /// first the replying node, then those that recently announced themselves to it.
     Announced {
         topology: Option<Arc<Topology>>,
         heard: Vec<Announcement>,
     },
-    /// To `Replace`: the topology that lists the new instance. If absent, ask again.
+    /// Answers `Replace` with the topology that lists the new instance, or `None` if the sender
+    /// should retry.
     Replaced {
         topology: Option<Arc<Topology>>,
     },
-    /// To `Vote`: the receiver's current vote. A promise above the requested ballot is a rejection.
+    /// The receiver's current vote. A promise above the requested ballot means rejection.
     Voted(Box<Vote>),
-    /// To `Propose`: the result, and the steps until then if the request wants them.
+    /// Answers `Propose` with the verdict and, if requested, the trace.
     Proposed {
         verdict: Box<Verdict>,
         steps: Vec<TraceStep>,
@@ -214,32 +218,32 @@ pub enum PeerReply {
     ChunkHashes(ChunkHashes),
     Convergence(Box<PairConvergence>),
     Differences(LeafDifference),
-    /// To `CompareSlot`: the leaves that differ, and the slot's floor. The floor is read after the
-    /// sums, so it covers every tombstone that the sums do not count because it was purged.
+    /// Answers `CompareSlot` with the differing leaves and the slot's purge floor. The floor is
+    /// read after the hashes, so it covers every purged tombstone that they no longer include.
     SlotCompared {
         differing: LeafSet,
         floor: Floor,
     },
-    /// To `FetchSlot`: a page of keys with their records and registers, and the slot's floor.
+    /// Answers `FetchSlot` with a page of records and registers, and the slot's purge floor.
     SlotPage {
         entries: Vec<SlotEntry>,
         floor: Floor,
         /// The next page begins after this key; `None` at the end of the slot.
         next: Option<Key>,
-        /// Whether the table of results had rows of the slot, after this page was read.
+        /// Whether the results table contained rows for the slot after this page was read.
         has_results: bool,
     },
-    /// To `FetchResults`. An empty page is the last one.
+    /// Answers `FetchResults`. An empty page marks the end.
     Results(Vec<StoredResult>),
     CaughtUp(CatchUpStatus),
-    /// To `Access`: the merged list, or empty if it has the requested digest.
+    /// The merged list of access tokens, which is empty if its digest matches the request's.
     Access {
         list: Bytes,
-        /// The sender of the request must not conclude that the list has all revocations.
+        /// Whether the list may be missing revocations.
         unreliable: bool,
     },
-    /// To a request that compares, fetches or lists slots, to `CatchUp` and to `Changes`: the
-    /// receiver has another topology. Nothing was done.
+    /// The receiver is in a different epoch and did nothing. This can answer `CatchUp`, `Changes`
+    /// and any request that compares, fetches or lists slots.
     WrongEpoch {
         epoch: Epoch,
     },
@@ -254,7 +258,8 @@ pub type SlotEntry = (Key, Option<Record>, Option<Register>);
 /// The reply to [`PeerRequest::GetChunkHash`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct ChunkHashes {
-    /// Slots whose sums the replying node does not know now. The digests are without them, too.
+    /// Slots excluded from the digests because the replying node does not currently know their
+    /// hashes.
     pub left_out: SlotSet,
     /// Sixteen digests for each span, in order.
     pub digests: Vec<Digest>,
@@ -263,21 +268,20 @@ pub struct ChunkHashes {
 /// The reply to [`PeerRequest::FetchRange`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct LeafDifference {
-    /// Records of which the requesting node has a newer version, or the only one.
+    /// Records that are missing or outdated on the replying node.
     pub wanted: Vec<Token>,
-    /// Records of which the replying node has a newer version, or the only one: as many as fit into
-    /// a message.
+    /// Records that are missing or outdated on the requesting node, as many as fit in one message.
     pub records: Vec<(Key, Record)>,
-    /// The keys of all such records, if only names were requested.
+    /// The keys of those records, sent instead of them if the request set `names_only`.
     pub names: Vec<Key>,
-    /// Whether more records did not fit: request them once these are stored. Names that did not fit
-    /// are left out.
+    /// Whether `records` was truncated, in which case the requester stores them and asks again.
+    /// Excess names are simply omitted.
     pub more: bool,
     /// The replying node serves clients, so the requesting node must throttle its requests.
     pub serving: bool,
 }
 
-/// The introduction of a node that has no topology yet.
+/// How a node without a topology introduces itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Announcement {
     pub node: NodeNum,
@@ -288,7 +292,7 @@ pub struct Announcement {
     pub http_address: String,
     pub cluster_size: u16,
     pub rf: u8,
-    /// The features that its program supports.
+    /// The feature level that the node supports.
     pub features: Features,
 }
 
@@ -315,34 +319,34 @@ impl Announcement {
 pub struct InfoVersion {
     pub node: NodeNum,
     pub instance: InstanceId,
-    /// Grows with each start of the instance.
+    /// Increases each time the instance starts.
     pub generation: u64,
-    /// Grows with each change within a generation: by [`InfoVersion::CHANGE`] if other nodes should
-    /// fetch it at once.
+    /// Increases with each change within a generation. It jumps by [`InfoVersion::CHANGE`] if other
+    /// nodes should fetch the change immediately.
     pub info: u64,
 }
 
 impl InfoVersion {
-    /// The step for a change of state, address or epoch. Changes of counters take smaller steps.
+    /// The increment for a new state, address or epoch. Updated statistics use smaller increments.
     pub const CHANGE: u64 = 1 << 32;
 
-    /// Whether this version is newer, and of the same instance.
+    /// Whether this version is newer and belongs to the same instance.
     pub fn newer_than(&self, other: &InfoVersion) -> bool {
         self.instance == other.instance
             && (self.generation, self.info) > (other.generation, other.info)
     }
 
-    /// Whether more than counters changed since the other version.
+    /// Whether anything other than statistics has changed since `other`.
     pub fn changed_since(&self, other: &InfoVersion) -> bool {
         let change = |stamp: &InfoVersion| (stamp.generation, stamp.info / Self::CHANGE);
         self.instance == other.instance && change(self) > change(other)
     }
 }
 
-/// The stage of a node's life.
+/// A node's lifecycle state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NodeState {
-    /// The node looks for its cluster, or opens its store.
+    /// The node is opening its store or looking for its cluster.
     Starting,
     Serving,
     /// The node completes its requests and accepts no new ones.
@@ -360,33 +364,34 @@ pub struct NodeInfo {
     pub zone: Option<String>,
     pub weight: u32,
     pub state: NodeState,
-    /// The version of the program, such as `0.1.0`.
+    /// The node's release, such as `0.1.0`.
     pub program: String,
-    /// The features that the program supports. Older programs drop this when they pass an info on.
+    /// The feature level that the node supports. Older releases drop this field when relaying.
     pub features: Features,
     pub epoch: Epoch,
     pub keys: u64,
     pub bytes: u64,
-    /// The hints on this node: target, number and bytes.
+    /// The hints stored on this node, as (target, count, bytes).
     pub hints: Vec<(NodeNum, u64, u64)>,
     /// Client operations that started in the last full second.
     pub requests_per_second: u64,
     /// The p99 of client operations in the last ten seconds, in microseconds, if there were any.
     pub p99_us: Option<u64>,
-    /// Older programs report nothing, and drop this when they pass an info on.
+    /// Older releases neither report nor relay this field.
     pub health: HealthReport,
-    /// A hash of the rules by prefix. Older programs have none, and drop this, too.
+    /// A hash of the per-prefix settings. Older releases neither report nor relay this field.
     pub prefix_rules: Option<u64>,
 }
 
 impl NodeInfo {
-    /// Whether two infos of one node differ in more than counters, or much in a counter. The others
-    /// learn of such a difference at once.
+    /// Whether the difference is significant enough to tell other nodes immediately. Small changes
+    /// in statistics are not.
     pub fn differs_much(&self, other: &Self) -> bool {
-        // A counter's threshold grows with it, so that there are few updates.
-        let moved = |a: u64, b: u64| a.abs_diff(b) > a.max(b) / 4;
+        // A relative threshold keeps updates rare as the counts grow.
+        let is_large_change = |a: u64, b: u64| a.abs_diff(b) > a.max(b) / 4;
         let hints = |info: &Self| info.hints.iter().map(|(_, count, _)| count).sum();
-        // The list is complete, so that the compiler asks about each new field.
+
+        // List every field, so that adding one causes a compile error here.
         let Self {
             mesh_address,
             http_address,
@@ -405,9 +410,10 @@ impl NodeInfo {
             p99_us: _,
             health,
         } = self;
-        moved(*keys, other.keys)
+
+        is_large_change(*keys, other.keys)
             || health.differs_much(&other.health)
-            || moved(hints(self), hints(other))
+            || is_large_change(hints(self), hints(other))
             || (mesh_address, http_address, zone)
                 != (&other.mesh_address, &other.http_address, &other.zone)
             || (program, *weight, *state, *epoch)

@@ -1,4 +1,4 @@
-//! A conditional write on its way to its proposer, and the verdict on its way back.
+//! The conditional write that is sent to a proposer, and the verdict that comes back.
 
 use bytes::Bytes;
 
@@ -19,14 +19,13 @@ pub struct Proposal {
     pub condition: Condition,
     /// The change to make if the condition is met.
     pub edit: Edit,
-    /// A random id of this operation alone.
+    /// A random ID that is unique to this operation.
     pub op: OpId,
     pub idempotency: Option<IdempotencyId>,
 }
 
 impl Proposal {
-    /// Whether the condition is true for this live record, and the edit has the value that it
-    /// needs.
+    /// Whether the condition holds for the live record. A touch also requires that a value exists.
     pub fn applies_to(&self, live: Option<&Record>) -> bool {
         let needs_value = matches!(self.edit, Edit::Touch { .. });
         self.condition.is_met_by(live) && (live.is_some() || !needs_value)
@@ -41,28 +40,28 @@ pub enum Verdict {
         version: Version,
         /// Whether there was no live value before.
         created: bool,
-        /// When the written value expires, in wall milliseconds. Absent for a repeated operation.
+        /// When the written value expires, in Unix milliseconds. Not reported to a retry.
         expires_at_ms: Option<u64>,
-        /// See [`Edit::value_to_report`]. Of a repeated operation, only a sum is known.
+        /// See [`Edit::value_to_report`]. A retry learns the value only if it was an increment.
         value: Option<Bytes>,
         /// Home replicas that have the write on disk.
         acked: Vec<NodeNum>,
     },
-    /// The current record does not meet the condition. It is a live value, a tombstone (also that
-    /// of an expired value), or absent. Nothing was written, and nothing will be.
+    /// The condition is false for the current record, which may be a value, a tombstone (including
+    /// that of an expired value) or absent. Nothing was written, and nothing will be.
     ConditionFailed { current: Option<Record> },
-    /// The first request with this `Idempotency-Key` did not meet its condition. `version` is the
-    /// one that it found, or `None` if there was no record. Nothing was written.
-    /// Another node also gets this for a false condition whose record is large.
+    /// The first request with this `Idempotency-Key` failed its condition against `version`, which
+    /// is `None` if there was no record. Nothing was written. This also replaces `ConditionFailed`
+    /// when the record is too large to send to another node.
     FailedBefore { version: Option<Version> },
-    /// The update does not fit the current value. Nothing was written, and nothing will be.
-    /// `expires_at_ms` is that of the current value, and absent for a repeated operation.
+    /// The update cannot be applied to the current value. Nothing was written, and nothing will be.
+    /// `expires_at_ms` refers to the current value, and is not reported to a retry.
     Unfit { error: UpdateError, expires_at_ms: Option<u64> },
     /// The `Idempotency-Key` belongs to another request. Nothing was written.
     KeyReused,
     /// Other proposals preempted this one until its timeout. Nothing was or will be written.
     Conflict,
-    /// There is no version above that of the key. Nothing was written.
+    /// The key has reached the highest possible version. Nothing was written.
     Exhausted,
     /// No majority of home replicas could be reached. Nothing was written.
     Unavailable { required: usize, acked: Vec<NodeNum>, failed: Vec<(NodeNum, ReplyError)> },

@@ -1,7 +1,7 @@
 //! The messages of the purge: home replicas of a slot agree on the tombstones to delete.
 //!
-//! The rules are in `a3_protocol::repair::purge`. Every message names its epoch, and a replica with
-//! another current epoch does nothing.
+//! The rules are in `a3_protocol::repair::purge`. Every message carries an epoch, and a replica in
+//! a different epoch rejects it.
 
 use super::hashtree::SlotSet;
 use crate::id::{Epoch, NodeNum};
@@ -21,13 +21,13 @@ pub struct Floor {
 }
 
 impl Floor {
-    /// Whether the record may have been purged already. If the key has no record, this one is then
-    /// rejected.
+    /// Whether such a record may already have been purged. If so, a replica without a record for
+    /// the key rejects it.
     pub fn covers(&self, version: &Version, written: Hlc) -> bool {
         *version <= self.version && written <= self.written
     }
 
-    /// Returns the greater of each part: the floor of both replicas. No part ever decreases.
+    /// Combines two floors by taking the maximum of each field, so that no field ever decreases.
     #[must_use]
     pub fn merge(&self, other: &Floor) -> Floor {
         Floor {
@@ -42,7 +42,8 @@ impl Floor {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct SlotFloor {
     pub floor: Floor,
-    /// Ballots up to [`Ballot::sealing`] of this time are rejected. Accepted states still count.
+    /// Ballots up to [`Ballot::sealing`] of this time are rejected, but states that were already
+    /// accepted remain valid.
     pub sealed: Hlc,
 }
 
@@ -73,16 +74,16 @@ impl SlotFloor {
 pub enum PurgeStep {
     /// Requests the state of these slots. Nothing is changed.
     Survey { slots: SlotSet },
-    /// Rejects ballots up to that time in these slots. The reply has the keys whose register
+    /// Seals these slots against ballots up to `up_to`. The reply lists the keys whose register has
     /// accepted a newer record than the stored one.
     Seal { slots: SlotSet, up_to: Hlc },
-    /// Requests the slots with hints written up to that time. Nothing is changed.
+    /// Asks which slots have hints written at or before `up_to`. Changes nothing.
     Hints { up_to: Hlc },
     /// Merges these floors into the stored ones.
     Raise { floors: Vec<(Slot, Floor)> },
-    /// Drops what these floors allow. All of them are complete.
+    /// Drops the tombstones covered by these floors, which every home replica has stored.
     Drop { drops: Vec<DropRequest> },
-    /// Requests the state of the purge, for people.
+    /// Requests the purge's status for display.
     Status,
 }
 
@@ -102,13 +103,13 @@ pub struct SlotSurvey {
     pub slot: Slot,
     pub floor: Floor,
     pub tombstones: u64,
-    /// Registers of keys without a record.
+    /// The number of registers whose key has no record.
     pub orphans: u64,
-    /// The greatest time of a ballot that a register promised.
+    /// The timestamp of the highest ballot that any register has promised.
     pub promised: Hlc,
     /// When the oldest tombstone was written.
     pub oldest: Option<Hlc>,
-    /// The smallest time that a register without a record promised.
+    /// The timestamp of the oldest promise in a register without a record.
     pub oldest_orphan: Option<Hlc>,
 }
 
@@ -125,9 +126,9 @@ impl SlotSurvey {
 pub struct SealResult {
     pub slot: Slot,
     pub unsettled: Vec<Key>,
-    /// Whether there are more such keys.
+    /// Whether `unsettled` was truncated.
     pub more: bool,
-    /// Whether a register is damaged. The keys may then be incomplete.
+    /// Whether a register is damaged, in which case `unsettled` may be incomplete.
     pub damaged: bool,
 }
 
@@ -159,21 +160,20 @@ impl std::ops::AddAssign for DropResult {
 pub struct PurgeStatus {
     /// Tombstones on this member.
     pub tombstones: u64,
-    /// When the oldest was written, as of the last run of the purge; 0 if there was none, or no
-    /// run.
+    /// When the oldest tombstone seen by the last purge was written, or 0 if none was seen.
     pub oldest_ms: u64,
     /// Tombstones dropped since the member started.
     pub purged: u64,
-    /// When the member last raised a floor, in wall milliseconds; 0 if not since it started.
+    /// When the member last raised a floor, in Unix milliseconds, or 0 if it has not since startup.
     pub raised_ms: u64,
     /// Members that block the purge, and why.
     pub waiting_for: Vec<(NodeNum, String)>,
 }
 
-/// The reply to a [`PurgeStep`], in the same order.
+/// The reply to a [`PurgeStep`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum PurgeReply {
-    /// The replica's clock at the reply, and the state of each slot.
+    /// The state of each slot, and the replica's current time.
     Surveyed {
         now: Hlc,
         slots: Vec<SlotSurvey>,
@@ -184,7 +184,7 @@ pub enum PurgeReply {
     Raised,
     Dropped(DropResult),
     Status(PurgeStatus),
-    /// The replica has another current topology. Nothing was done.
+    /// The replica is in a different epoch. Nothing was done.
     WrongEpoch {
         epoch: Epoch,
     },

@@ -28,9 +28,10 @@ pub struct Register {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Accepted {
     pub ballot: Ballot,
-    /// The operation that made this state. It stays if another proposer repeats the state.
+    /// The operation that created this state. It is preserved if another node proposes the state
+    /// again.
     pub op: OpId,
-    /// `None`: the key has no record.
+    /// `None` if the key has no record.
     pub record: Option<Record>,
     pub recent: IdempotencyHistory,
 }
@@ -51,10 +52,10 @@ pub struct Promise {
     pub results: FoundResults,
 }
 
-/// The entries of a replica's table of results for a `Prepare`.
+/// What a replica found in its results table while handling a `Prepare`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct FoundResults {
-    /// The results under the requested keys.
+    /// The results stored for the requested idempotency keys.
     pub matches: Vec<IdempotencyRecord>,
     /// Whether the table has the whole [`IdempotencyHistory::overflow`] of the accepted state.
     pub has_overflow: bool,
@@ -62,7 +63,7 @@ pub struct FoundResults {
     pub is_full: bool,
 }
 
-/// The place of a result in its slot: a hash of the key and of the `Idempotency-Key`.
+/// Identifies a result within its slot by a hash of the key and the `Idempotency-Key`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ResultId(pub u128);
 
@@ -75,7 +76,7 @@ impl ResultId {
     }
 }
 
-/// A row of the table of results.
+/// A row of the results table.
 pub type StoredResult = (ResultId, IdempotencyRecord);
 
 /// The identity of a request with an `Idempotency-Key`: two hashes.
@@ -108,11 +109,12 @@ pub struct IdempotencyRecord {
     /// The version that was written, or that failed the condition (the smallest one if there was no
     /// record).
     pub version: Version,
-    /// The result is kept until then, in wall milliseconds. 0 if the cluster kept none by time yet.
+    /// When the result may be discarded, in Unix milliseconds. It is 0 if the result predates
+    /// time-based retention.
     pub until_ms: u64,
 }
 
-/// The result that a repeated request with the same `Idempotency-Key` gets.
+/// The result returned to a retry with the same `Idempotency-Key`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum IdempotentResult {
     Created,
@@ -123,7 +125,7 @@ pub enum IdempotentResult {
 }
 
 impl IdempotentResult {
-    /// Returns the kind of the result and its number, as disks and messages have them.
+    /// Encodes the result as a tag and a number, for the disk and the network.
     pub fn into_parts(self) -> (u8, i64) {
         match self {
             Self::Created => (1, 0),
@@ -154,8 +156,8 @@ impl IdempotentResult {
     }
 }
 
-/// The results in the state of a register, oldest first. Every accept carries them.
-/// `a3_protocol::register::results` has the rules.
+/// The results held in a register's state, oldest first. Every accept carries them. See
+/// `a3_protocol::register::results` for the rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct IdempotencyHistory(Vec<IdempotencyRecord>);
 
@@ -170,18 +172,19 @@ impl IdempotencyHistory {
         &self.0
     }
 
-    /// Returns the entries before the [`LAST_RESULTS`]. They are on their way into the table.
+    /// Returns all but the newest [`LAST_RESULTS`] entries. These are waiting to be moved to the
+    /// results table.
     pub fn overflow(&self) -> &[IdempotencyRecord] {
         &self.0[..self.0.len().saturating_sub(LAST_RESULTS)]
     }
 
-    /// Returns the results that must still be kept at that time.
+    /// Returns the results that have not expired by `now`.
     #[must_use]
     pub fn needed_at(&self, now: Hlc) -> Self {
         Self(self.0.iter().filter(|result| result.until_ms > now.ms()).copied().collect())
     }
 
-    /// Whether some result must still be kept at that time.
+    /// Whether any result has not expired by `now`.
     pub fn is_needed(&self, now: Hlc) -> bool {
         self.0.iter().any(|result| result.until_ms > now.ms())
     }

@@ -1,4 +1,4 @@
-//! The requests to one replica about one key, and its replies: the hot path.
+//! The messages of the hot path: single-key requests to a replica, and their replies.
 
 use std::sync::Arc;
 
@@ -17,8 +17,8 @@ pub enum ReadPart {
     Record,
     /// Only its version, and whether it is live, for comparing copies.
     Version,
-    /// Like `Version`, from a node that has the record with this checksum. If that is the stored
-    /// one, the replica need not read and verify its value.
+    /// Like `Version`, but the sender already holds the record with this checksum. If the replica
+    /// stores the same record, it need not read and verify the value.
     Confirmation(u64),
 }
 
@@ -48,18 +48,18 @@ pub enum ReplicaRequest {
     Prepare {
         key: Key,
         ballot: Ballot,
-        /// Hashes of the `Idempotency-Key`s whose stored results the promise must have.
+        /// Hashes of the idempotency keys whose stored results the promise must include.
         results_of: Vec<u128>,
     },
     /// Accepts this state of the key's register. Reads never see it.
     Accept {
         key: Key,
         accepted: Box<Accepted>,
-        /// The next ballot of this proposer, which the replica promises, too. Its prepare then has
-        /// nothing to write. The default promises nothing more.
+        /// The proposer's next ballot. The replica promises it in advance, so that the next prepare
+        /// needs no disk write. The default ballot makes no extra promise.
         next: Ballot,
     },
-    /// Stores results of a chosen state in the table of results.
+    /// Stores the results of a chosen state in the results table.
     Remember {
         key: Key,
         results: Vec<IdempotencyRecord>,
@@ -78,7 +78,7 @@ impl ReplicaRequest {
         }
     }
 
-    /// Whether the request changes a disk.
+    /// Whether the request may write to disk.
     pub fn is_write(&self) -> bool {
         !matches!(self, ReplicaRequest::Read { .. })
     }
@@ -89,7 +89,7 @@ impl ReplicaRequest {
 pub struct RecordSummary {
     pub version: Version,
     pub written: Hlc,
-    /// Whether a reader finds a value: no tombstone, and not expired by the replica's clock.
+    /// Whether the record is a value that has not expired according to the replica's clock.
     pub live: bool,
     pub tombstone: bool,
     pub checksum: u64,
@@ -114,27 +114,29 @@ impl RecordSummary {
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum ReplicaReply {
-    /// To a read of [`ReadPart::Record`].
+    /// The reply to a read of [`ReadPart::Record`].
     Record { record: Option<Record>, floor: Floor },
-    /// To a read of [`ReadPart::Version`].
+    /// The reply to a read of [`ReadPart::Version`].
     Version { seen: Option<RecordSummary>, floor: Floor },
-    /// The record is on disk. `replaced` is the one before it.
+    /// The record is on disk, and `replaced` describes its predecessor.
     Stored { replaced: Option<RecordSummary> },
     /// A record that is at least as new is stored already. Nothing changed.
     Superseded { by: RecordSummary },
-    /// The key has no record, and the written one may have been purged here. Nothing changed.
+    /// The write was ignored, because the key has no record and may have been deleted and purged
+    /// since.
     BelowFloor { floor: Floor },
     /// The hint, or a newer one, is on disk.
     Hinted,
-    /// To `Prepare`: the promise is on disk.
+    /// The reply to `Prepare`, sent once the promise is on disk.
     Promised(Box<Promise>),
-    /// To `Accept` and `Remember`: the state or the results are on disk.
+    /// The reply to `Accept` or `Remember`, sent once the data is on disk.
     Accepted,
-    /// To `Prepare` and `Accept`: a ballot as high or higher is promised already. Nothing changed.
+    /// A `Prepare` or `Accept` lost to a ballot that the replica has already promised. Nothing
+    /// changed.
     Preempted { promised: Ballot },
     /// The request has an older epoch than the replica's topology. Nothing changed.
     WrongEpoch { topology: Arc<Topology> },
-    /// Nothing changed. The replica rejects the same request until the reason is gone.
+    /// Nothing changed, and a retry fails in the same way until the cause is resolved.
     Refused(Refusal),
 }
 
@@ -145,7 +147,7 @@ pub enum Refusal {
     ClockSkew { ahead_ms: u64 },
     #[error("the disk is full")]
     DiskFull,
-    /// The replica still stores the values of other keys.
+    /// The key's prefix has reached its disk limit. Other keys can still be written.
     #[error("the disk has no more room for this prefix (PREFIX_DISK_MAX)")]
     PrefixFull,
     #[error("the store has stopped writing")]
@@ -172,7 +174,7 @@ pub enum PeerError {
     /// The peer is not connected. Nothing was sent.
     #[error("unreachable")]
     Unreachable,
-    /// The peer, or this node, does not prove that it is a member of the cluster. Nothing was sent.
+    /// One side failed to authenticate as a member of the cluster. Nothing was sent.
     #[error("{0}")]
     Untrusted(String),
     /// Too many requests are queued for this peer. Nothing was sent.
@@ -184,7 +186,7 @@ pub enum PeerError {
     /// The connection or the peer was lost. The request may have been executed.
     #[error("connection lost")]
     Lost,
-    /// Another instance than the addressed one listens there. Nothing was done.
+    /// A different instance is listening at the peer's address. Nothing was done.
     #[error("another instance answers at that address")]
     WrongRecipient,
     /// The peer belongs to this other cluster. Nothing was done.
@@ -202,13 +204,13 @@ pub enum PeerError {
 }
 
 impl PeerError {
-    /// Whether the request may have been executed all the same.
+    /// Whether the request may have been executed despite the error.
     pub fn may_have_executed(&self) -> bool {
         matches!(self, PeerError::TimedOut | PeerError::Lost)
     }
 }
 
-/// Why a reply does not count.
+/// Why a replica does not count toward a quorum.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum ReplyError {
     // The CLI up to 0.4.0 matches the first two words.
@@ -236,13 +238,13 @@ pub enum ReplyError {
     Peer(PeerError),
     #[error("keeps too many results of requests with an Idempotency-Key")]
     TooManyResults,
-    /// The text of another node, which this one has no case for.
+    /// A reason reported by another node that this release does not recognize.
     #[error("{0}")]
     Other(String),
 }
 
 impl ReplyError {
-    /// Returns why this result does not count, for a caller that expected another one.
+    /// Converts a failed or unexpected reply into an error.
     pub fn of(result: &ReplicaResult) -> Self {
         match result {
             Ok(ReplicaReply::Refused(refusal)) => Self::Refused(*refusal),

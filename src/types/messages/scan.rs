@@ -1,4 +1,4 @@
-//! The request of a listing to a replica, and the reply: keys in order, values on request.
+//! The messages with which a listing scans a replica's keys and, optionally, their values.
 
 use bytes::Bytes;
 
@@ -14,22 +14,22 @@ pub struct ScanRequest {
     pub slots: SlotSet,
     /// Only keys that begin with these bytes.
     pub prefix: Bytes,
-    /// Only keys from this one on, itself included.
+    /// The inclusive lower bound of the keys.
     pub from: Bytes,
-    /// If it is not empty, keys that contain it after the prefix share a *common prefix*. That
-    /// prefix ends with the first delimiter.
+    /// Unless this is empty, keys that contain it after `prefix` are grouped under a *common
+    /// prefix*, which extends through the first delimiter.
     pub delimiter: Bytes,
-    /// Live keys to return of one common prefix before the rest of it is skipped; at least one.
+    /// How many live keys to return per common prefix before skipping the rest. At least 1.
     pub samples: u32,
-    /// Limit of live keys and common prefixes; at least one.
+    /// The maximum number of live keys and common prefixes to return. At least 1.
     pub limit: u32,
     /// Whether to return values, too.
     pub values: bool,
-    /// Whether the reply may leave out huge values. Older programs leave out none.
+    /// Whether the reply may omit huge values. Older releases ignore this.
     pub omits_huge: bool,
-    /// The time by which values are live or expired.
+    /// The time used to decide whether a value has expired.
     pub now: Hlc,
-    /// How many tombstones of each slot the reply may leave out. Older programs leave out none.
+    /// How many tombstones per slot the reply may omit. Older releases ignore this.
     pub omitted_max: u32,
 }
 
@@ -54,6 +54,7 @@ impl RecordInfo {
             Content::Tombstone => (None, None),
             Content::Value { bytes, content_type, .. } => (Some(bytes), content_type.clone()),
         };
+
         Self {
             version: record.version,
             written: record.written,
@@ -62,7 +63,7 @@ impl RecordInfo {
             bytes: value.map_or(0, |bytes| bytes.len() as u64),
             content_type,
             expires_at_ms: record.expires_at_ms(),
-            value: value.filter(|_| with_value).cloned(),
+            value: if with_value { value.cloned() } else { None },
         }
     }
 
@@ -76,12 +77,12 @@ impl RecordInfo {
         self.order() > other.order()
     }
 
-    /// Whether a reader at that time finds a value.
+    /// Whether a read at `now` returns a value.
     pub fn is_live(&self, now: Hlc) -> bool {
         !self.tombstone && self.expires_at_ms.is_none_or(|at| at > now.ms())
     }
 
-    /// Whether the record has a huge value that is not here.
+    /// Whether the value is huge and was omitted.
     pub fn lacks_huge_value(&self) -> bool {
         self.value.is_none() && self.bytes >= HUGE_VALUE_BYTES_MIN as u64
     }
@@ -103,16 +104,17 @@ pub struct ScanEntry {
     pub skips: bool,
 }
 
-/// The reply to a [`ScanRequest`]: everything that the replica has of these slots up to a position,
-/// without the skipped keys.
+/// The reply to a [`ScanRequest`]. Apart from skipped keys, it lists everything that the replica
+/// stores for the requested slots up to `next`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScanPage {
-    /// In key order, each key once, with tombstones and expired values.
+    /// Unique entries in key order, including tombstones and expired values.
     pub entries: Vec<ScanEntry>,
     /// The page ends before this position; `None` at the end of the prefix.
     pub next: Option<Bytes>,
     /// Slots with a damaged row whose key is unknown. The page may lack a key of these slots.
     pub doubtful: SlotSet,
-    /// Whether tombstones were left out. A key that the page lacks may then be deleted.
+    /// Whether tombstones were omitted, in which case a key missing from the page may have been
+    /// deleted.
     pub has_omitted: bool,
 }

@@ -1,16 +1,16 @@
-//! The switch for features of the mesh that need every member.
+//! Feature levels, which enable a protocol feature only once every member supports it.
 //!
-//! A cluster is upgraded node by node, so a new program must not send what an old one misreads. The
-//! topology therefore has a level of features. Nodes use a feature only if the topology has its
-//! level. The level rises by itself once every member supports a higher one, and never falls.
+//! A cluster is upgraded node by node, so a new release must not send anything that an old one
+//! would misread. The topology therefore records a feature level, and nodes use only the features
+//! of that level. It rises automatically once every member supports a higher one, and never falls.
 //!
-//! A change of the mesh that older nodes cannot ignore adds a level here.
+//! Add a level here for any protocol change that older nodes cannot safely ignore.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A level of features. It includes all lower ones. Releases up to 0.2.0 have the default.
+/// A feature level, which includes all lower ones. Releases up to 0.2.0 support only level 0.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -18,18 +18,19 @@ use serde::{Deserialize, Serialize};
 pub struct Features(pub u32);
 
 impl Features {
-    /// The results of requests with an `Idempotency-Key` are kept by time.
+    /// The results of requests with an `Idempotency-Key` are kept for a fixed time.
     pub const RESULTS_BY_TIME: Self = Self(1);
-    /// Members exchange marks and floors, and none stores a floor that it has missed.
+    /// Members exchange disk marks and purge floors, and never adopt a floor whose purge they
+    /// missed.
     pub const DISK_REPORTS: Self = Self(1);
     /// The topology lists the slots that may have lost writes.
     pub const DATA_LOSSES: Self = Self(1);
     /// Tombstones are purged while the hybrid clock is ahead. Older nodes import tombstones with
     /// the time of their wall clocks, which such a purge floor covers.
     pub const PURGE_WHILE_AHEAD: Self = Self(1);
-    /// Proposals may be updates, and results may have numbers.
+    /// Proposals may be updates, and stored results may include a number such as a counter's value.
     pub const UPDATES: Self = Self(1);
-    /// The level of this program.
+    /// The highest level that this release supports.
     pub const SUPPORTED: Self = Self::RESULTS_BY_TIME;
 
     /// Returns this level, or the limit if that is lower.

@@ -1,7 +1,8 @@
 //! The topology: the member list and the ring, numbered by epoch.
 //!
-//! The members vote on it, gossip does not carry it, and every node stores it. Its only encoding,
-//! on disk and between nodes, is JSON: it is small and rarely sent, and people may have to read it.
+//! The members agree on it by voting rather than by gossip, and every node stores it. It is encoded
+//! as JSON both on disk and on the wire, because it is small, rarely sent, and operators may need
+//! to read it.
 //!
 //! [`Topology::decode`], and thus every receiver, checks these invariants:
 //! - Members are sorted by number, each once. Instances and writer numbers are unique.
@@ -34,7 +35,7 @@ pub struct Member {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
     pub weight: u32,
-    /// The mesh address when the node joined: a first guess. Gossip reports the current one.
+    /// The node's mesh address when it joined, used until gossip reports the current one.
     pub mesh_address: String,
     pub http_address: String,
 }
@@ -44,26 +45,27 @@ pub struct Member {
 pub struct Topology {
     pub epoch: Epoch,
     pub cluster_id: ClusterId,
-    /// The requested number of copies of each key. Fewer members keep fewer.
+    /// The requested replication factor. A cluster with fewer members keeps fewer copies.
     pub rf: u8,
     pub members: Vec<Member>,
-    /// For each slot, in order, its home replicas. The first one is asked first.
+    /// The home replicas of each slot, in order of preference.
     pub ring: Vec<Vec<NodeNum>>,
-    /// The next writer number to give. It is above all that were given.
+    /// The next writer number to assign, which is greater than all earlier ones.
     pub next_writer: Writer,
-    /// The pending topology change. Until it ends, previous home replicas count, too.
+    /// The pending topology change. Until it completes, quorums also include the previous home
+    /// replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving: Option<PendingChange>,
     /// The features that nodes may use. Every member supports them.
     #[serde(default, skip_serializing_if = "Features::is_default")]
     pub features: Features,
-    /// The last loss of each slot that has had one, the latest last.
+    /// The most recent data loss of each affected slot, in chronological order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub data_losses: Vec<DataLoss>,
 }
 
-/// Slots that may have lost acknowledged writes. A conditional write takes its version from the one
-/// before, so it would otherwise repeat a lost one.
+/// Slots that may have lost acknowledged writes. A conditional write derives its version from the
+/// previous one, so without this record it could reuse the version of a lost write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataLoss {
     /// A version above all lost ones. Conditional writes build on it if the key has nothing newer.
@@ -71,7 +73,7 @@ pub struct DataLoss {
     pub slots: BTreeSet<Slot>,
 }
 
-/// A topology change that has started and not ended.
+/// A topology change in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingChange {
     /// The epoch in which the change started.
@@ -79,11 +81,11 @@ pub struct PendingChange {
     pub change: TopologyChange,
     /// The replication factor before the change.
     pub rf: u8,
-    /// For each slot, in order, its home replicas before the change.
+    /// The home replicas of each slot before the change.
     pub ring: Vec<Vec<NodeNum>>,
 }
 
-/// The kind of a topology change, with the data that aborting it needs.
+/// The kind of a topology change, with the data needed to abort it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum TopologyChange {
@@ -91,11 +93,11 @@ pub enum TopologyChange {
     Join { node: NodeNum },
     /// The member owns no slots, and is removed when the change completes.
     Leave { node: NodeNum },
-    /// The member gets another weight.
+    /// The member's weight changes.
     Weight { node: NodeNum, before: u32 },
-    /// The member gets another zone.
+    /// The member moves to another zone.
     Zone { node: NodeNum, before: Option<String> },
-    /// The cluster gets another number of copies of each key.
+    /// The replication factor changes.
     ReplicationFactor,
 }
 
@@ -111,8 +113,8 @@ impl fmt::Display for TopologyChange {
     }
 }
 
-/// A member's vote on the epoch after its own: its promise, and the topology that it accepted
-/// (`a3_protocol::topology::consensus`).
+/// A member's vote on the next epoch: its promise and the topology that it accepted. See
+/// `a3_protocol::topology::consensus`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vote {
     /// The epoch to be decided.
@@ -123,13 +125,13 @@ pub struct Vote {
 }
 
 impl Vote {
-    /// Returns the only encoding, on disk and between nodes: JSON, like the topology in it.
+    /// Encodes the vote as JSON, for both the disk and the network.
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
     /// # Errors
-    /// If the bytes are not JSON of this form, or contain an invalid topology.
+    /// Fails if the JSON is malformed or contains an invalid topology.
     pub fn decode(bytes: &[u8]) -> Result<Self, TopologyError> {
         let vote: Vote = serde_json::from_slice(bytes)?;
         vote.accepted.iter().try_for_each(|(_, topology)| topology.check())?;
@@ -140,9 +142,9 @@ impl Vote {
 /// Why a topology is rejected. Nothing was stored.
 #[derive(Debug, thiserror::Error)]
 pub enum TopologyError {
-    #[error("not a topology: {0}")]
+    #[error("malformed topology: {0}")]
     Malformed(#[from] serde_json::Error),
-    #[error("not a sound topology: {0}")]
+    #[error("invalid topology: {0}")]
     Unsound(String),
 }
 
@@ -155,8 +157,8 @@ impl Topology {
         &self.ring[slot.index()]
     }
 
-    /// Returns the slot's home replicas before the pending change, if they were others. They count
-    /// beside the current ones.
+    /// Returns the slot's previous home replicas if the pending change replaces any of them.
+    /// Requests then need a quorum of both sets.
     pub fn previous_replicas(&self, slot: Slot) -> Option<&[NodeNum]> {
         let before = &self.moving.as_ref()?.ring[slot.index()];
         let same = |a: &[NodeNum], b: &[NodeNum]| {
@@ -165,7 +167,7 @@ impl Topology {
         (!same(before, self.home_replicas(slot))).then_some(before.as_slice())
     }
 
-    /// Returns a text about the pending change, for people.
+    /// Returns a human-readable description of the pending change.
     pub fn change_text(&self) -> Option<String> {
         let moving = self.moving.as_ref()?;
         Some(if self.is_recovery() {
@@ -203,8 +205,8 @@ impl Topology {
         }
     }
 
-    /// Returns the member that is removed if the pending change completes, or if it is aborted. It
-    /// must not have the only copy of any data then.
+    /// Returns the member that is leaving or joining. It must never hold the only copy of any data,
+    /// because completing or aborting the change removes it.
     pub fn transient_member(&self) -> Option<NodeNum> {
         self.leaving_member().or(self.joining_member())
     }
@@ -228,27 +230,30 @@ impl Topology {
         loss.map(|loss| loss.base).unwrap_or_default()
     }
 
-    /// Records that these slots may have lost writes up to `now`, if all members can read that.
+    /// Records that these slots may have lost writes up to `now`. Does nothing until all members
+    /// support such records.
     pub fn record_loss(&mut self, slots: BTreeSet<Slot>, now: Hlc) {
         if slots.is_empty() || self.features < Features::DATA_LOSSES {
             return;
         }
+
         let hlc = self.data_losses.last().map_or(now, |last| now.max(last.base.hlc.next()));
         self.data_losses.retain_mut(|earlier| {
             earlier.slots.retain(|slot| !slots.contains(slot));
             !earlier.slots.is_empty()
         });
+
         // No write has this writer number yet, so the version is new even if the clock is wrong.
         self.data_losses.push(DataLoss { base: Version::plain(hlc, self.next_writer), slots });
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        // Strings, numbers and string keys: serialisation to memory cannot fail.
+        // Serializing strings and numbers to memory cannot fail.
         serde_json::to_vec(self).unwrap_or_default()
     }
 
     /// # Errors
-    /// If the bytes are not JSON of this form, or break an invariant of this type.
+    /// Fails if the JSON is malformed or violates an invariant of this type.
     pub fn decode(bytes: &[u8]) -> Result<Self, TopologyError> {
         let topology: Topology = serde_json::from_slice(bytes)?;
         topology.check()?;
@@ -256,85 +261,95 @@ impl Topology {
     }
 
     /// # Errors
-    /// If an invariant of this type is broken. The text names it.
+    /// Fails with a description of the first violated invariant.
     pub fn check(&self) -> Result<(), TopologyError> {
-        let unsound = |what: String| Err(TopologyError::Unsound(what));
         if self.members.is_empty() || self.members.len() > MEMBERS_MAX {
-            return unsound(format!("{} members, 1 to {MEMBERS_MAX} allowed", self.members.len()));
+            let count = self.members.len();
+            return invalid(format!("expected 1 to {MEMBERS_MAX} members, found {count}"));
         }
         if !self.members.is_sorted_by(|a, b| a.node < b.node) {
-            return unsound("members are not in order, or one is listed twice".into());
+            return invalid("members are not in order, or one is listed twice");
         }
+
         let rf = usize::from(self.rf);
         if rf == 0 || rf > REPLICATION_FACTOR_MAX {
-            return unsound(format!(
-                "replication factor {rf}, 1 to {REPLICATION_FACTOR_MAX} allowed"
+            return invalid(format!(
+                "replication factor {rf} is not between 1 and {REPLICATION_FACTOR_MAX}"
             ));
         }
         if self.features > Features::SUPPORTED {
             let level = self.features;
-            return unsound(format!(
+            return invalid(format!(
                 "the cluster uses features of level {level}; upgrade this node"
             ));
         }
-        let instances: BTreeSet<_> = self.members.iter().map(|m| m.instance).collect();
-        let writers: BTreeSet<_> = self.members.iter().map(|m| m.writer).collect();
-        if instances.len() != self.members.len() || writers.len() != self.members.len() {
-            return unsound("two members share an instance or a writer number".into());
-        }
-        if writers.last().is_some_and(|w| *w >= self.next_writer) {
-            return unsound("the next writer number was given already".into());
-        }
-        for m in &self.members {
-            let long = m.mesh_address.len().max(m.http_address.len()) > ADDRESS_BYTES_MAX
-                || m.zone.as_ref().is_some_and(|z| z.len() > ZONE_BYTES_MAX);
-            if long || m.weight > WEIGHT_MAX {
-                return unsound(format!(
-                    "{}: an address, zone or weight is over its limit",
-                    m.node
-                ));
-            }
-        }
+
+        self.check_members()?;
         if self.data_losses.len() > Slot::COUNT {
-            return unsound("more losses than slots".into());
+            return invalid("it records more data losses than there are slots");
         }
+
         let copies = rf.min(self.slot_owners().count().max(1));
         self.check_ring(&self.ring, copies..=copies)?;
-        if let Some(moving) = &self.moving {
-            if moving.since > self.epoch
-                || moving.rf == 0
-                || usize::from(moving.rf) > REPLICATION_FACTOR_MAX
-            {
-                return unsound("what was before the change is not possible".into());
+        self.check_pending_change()
+    }
+
+    fn check_members(&self) -> Result<(), TopologyError> {
+        let instances: BTreeSet<_> = self.members.iter().map(|member| member.instance).collect();
+        let writers: BTreeSet<_> = self.members.iter().map(|member| member.writer).collect();
+        if instances.len() != self.members.len() || writers.len() != self.members.len() {
+            return invalid("two members share an instance or a writer number");
+        }
+        if writers.last().is_some_and(|writer| *writer >= self.next_writer) {
+            return invalid("the next writer number is already in use");
+        }
+
+        for Member { node, mesh_address, http_address, zone, weight, .. } in &self.members {
+            let exceeds_limit = mesh_address.len().max(http_address.len()) > ADDRESS_BYTES_MAX
+                || zone.as_ref().is_some_and(|zone| zone.len() > ZONE_BYTES_MAX)
+                || *weight > WEIGHT_MAX;
+            if exceeds_limit {
+                return invalid(format!("{node}: an address, zone or weight is over its limit"));
             }
-            self.check_ring(&moving.ring, 1..=usize::from(moving.rf))?;
         }
         Ok(())
     }
 
-    /// Checks that each slot has this many distinct members.
+    fn check_pending_change(&self) -> Result<(), TopologyError> {
+        let Some(change) = &self.moving else { return Ok(()) };
+
+        let previous_rf = usize::from(change.rf);
+        if change.since > self.epoch || previous_rf == 0 || previous_rf > REPLICATION_FACTOR_MAX {
+            return invalid("the pending change has an invalid epoch or replication factor");
+        }
+        self.check_ring(&change.ring, 1..=previous_rf)
+    }
+
+    /// Checks that each slot is assigned to an allowed number of distinct members.
     fn check_ring(
         &self,
         ring: &[Vec<NodeNum>],
         copies: RangeInclusive<usize>,
     ) -> Result<(), TopologyError> {
         if ring.len() != Slot::COUNT {
-            return Err(TopologyError::Unsound(format!(
-                "{} slots instead of {}",
-                ring.len(),
-                Slot::COUNT
-            )));
+            return invalid(format!("{} slots instead of {}", ring.len(), Slot::COUNT));
         }
+
         for (slot, homes) in ring.iter().enumerate() {
             let distinct: BTreeSet<_> = homes.iter().collect();
-            let known = homes.iter().all(|n| self.member(*n).is_some());
-            if !copies.contains(&homes.len()) || distinct.len() != homes.len() || !known {
-                let wanted = format!("{} to {} members", copies.start(), copies.end());
-                return Err(TopologyError::Unsound(format!(
-                    "slot {slot:02x} has the home replicas {homes:?}, {wanted} wanted"
-                )));
+            let are_members = homes.iter().all(|node| self.member(*node).is_some());
+            if !copies.contains(&homes.len()) || distinct.len() != homes.len() || !are_members {
+                let (min, max) = copies.into_inner();
+                return invalid(format!(
+                    "slot {slot:02x} has the home replicas {homes:?}, \
+                     but needs {min} to {max} distinct members"
+                ));
             }
         }
         Ok(())
     }
+}
+
+fn invalid(reason: impl Into<String>) -> Result<(), TopologyError> {
+    Err(TopologyError::Unsound(reason.into()))
 }

@@ -1,8 +1,8 @@
 //! JSON merge patch (RFC 7396).
 //!
-//! Unchanged members are copied as text, in a single pass over the value. So numbers of any size
-//! stay exact, and members keep their order. Libraries for merge patches would first convert the
-//! value to `serde_json::Value`, which does neither.
+//! Unchanged fields are copied as text in a single pass, which keeps numbers of any size exact and
+//! preserves the order of fields. Merge patch libraries first convert the value to
+//! `serde_json::Value`, which loses both.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -32,6 +32,7 @@ impl MergePatch {
         if is_too_deep(&bytes) {
             return Err(MergePatchError::TooDeep);
         }
+
         let parsed = serde_json::from_slice(&bytes).and_then(Patch::parse);
         parsed.map_err(|error| MergePatchError::NotJson(error.to_string()))?;
         Ok(Self(bytes))
@@ -44,10 +45,11 @@ impl MergePatch {
     /// Returns the patched value, or `None` if the value is not JSON.
     pub(super) fn apply(&self, value: &[u8]) -> Option<Vec<u8>> {
         let value: &RawValue = serde_json::from_slice(value).ok()?;
+
         let mut output = Vec::with_capacity(value.get().len() + self.0.len());
         match serde_json::from_slice(&self.0).and_then(Patch::parse).ok()? {
-            Patch::Members(members) => {
-                Merger { members: &members, output: &mut output }.deserialize(value).ok()?;
+            Patch::Fields(fields) => {
+                Merger { fields: &fields, output: &mut output }.deserialize(value).ok()?;
             }
             patch => patch.write(&mut output),
         }
@@ -56,13 +58,16 @@ impl MergePatch {
 }
 
 fn is_too_deep(json: &[u8]) -> bool {
-    let (mut depth, mut in_text, mut bytes) = (0usize, false, json.iter());
+    let mut depth = 0usize;
+    let mut in_string = false;
+    let mut bytes = json.iter();
+
     while let Some(byte) = bytes.next() {
         match byte {
-            b'"' => in_text = !in_text,
-            b'\\' if in_text => drop(bytes.next()),
-            b'{' | b'[' if !in_text => depth += 1,
-            b'}' | b']' if !in_text => depth = depth.saturating_sub(1),
+            b'"' => in_string = !in_string,
+            b'\\' if in_string => drop(bytes.next()),
+            b'{' | b'[' if !in_string => depth += 1,
+            b'}' | b']' if !in_string => depth = depth.saturating_sub(1),
             _ => {}
         }
         if depth > PATCH_DEPTH_MAX {
@@ -72,45 +77,45 @@ fn is_too_deep(json: &[u8]) -> bool {
     false
 }
 
-type Members<'a> = BTreeMap<String, Patch<'a>>;
+type Fields<'a> = BTreeMap<String, Patch<'a>>;
 
 enum Patch<'a> {
-    Members(Members<'a>),
-    /// Anything but an object. In a member, `null` removes that member.
-    Whole(&'a RawValue),
+    Fields(Fields<'a>),
+    /// Anything but an object. Setting a field to `null` removes it.
+    Replacement(&'a RawValue),
 }
 
 impl<'a> Patch<'a> {
     fn parse(json: &'a RawValue) -> serde_json::Result<Self> {
         if !json.get().starts_with('{') {
-            return Ok(Patch::Whole(json));
+            return Ok(Patch::Replacement(json));
         }
-        let members: BTreeMap<String, &RawValue> = serde_json::from_str(json.get())?;
-        let parsed = members.into_iter().map(|(name, json)| Ok((name, Self::parse(json)?)));
-        parsed.collect::<Result<_, _>>().map(Patch::Members)
+        let fields: BTreeMap<String, &RawValue> = serde_json::from_str(json.get())?;
+        let parsed = fields.into_iter().map(|(name, json)| Ok((name, Self::parse(json)?)));
+        parsed.collect::<Result<_, _>>().map(Patch::Fields)
     }
 
-    fn removes(&self) -> bool {
-        matches!(self, Patch::Whole(json) if json.get() == "null")
+    fn is_removal(&self) -> bool {
+        matches!(self, Patch::Replacement(json) if json.get() == "null")
     }
 
-    /// Writes the result for a value that has no members.
+    /// Writes the result of applying this patch to an empty value.
     fn write(&self, output: &mut Vec<u8>) {
         match self {
-            Patch::Whole(json) => output.extend_from_slice(json.get().as_bytes()),
-            Patch::Members(members) => Merger { members, output }.replace(),
+            Patch::Replacement(json) => output.extend_from_slice(json.get().as_bytes()),
+            Patch::Fields(fields) => Merger { fields, output }.replace(),
         }
     }
 }
 
-/// Reads a value, and writes it with these changes of its members.
+/// Copies a JSON value to `output`, patching its fields along the way.
 struct Merger<'m, 'a> {
-    members: &'m Members<'a>,
+    fields: &'m Fields<'a>,
     output: &'m mut Vec<u8>,
 }
 
 impl Merger<'_, '_> {
-    fn begin_member(&mut self, name: &str) {
+    fn begin_field(&mut self, name: &str) {
         if self.output.last() != Some(&b'{') {
             self.output.push(b',');
         }
@@ -119,11 +124,11 @@ impl Merger<'_, '_> {
         self.output.push(b':');
     }
 
-    /// Adds the members that the value does not have, and ends the object.
-    fn finish(mut self, found: &BTreeSet<String>) {
-        for (name, patch) in self.members {
-            if !patch.removes() && !found.contains(name) {
-                self.begin_member(name);
+    /// Appends the patched fields that the value lacked, and closes the object.
+    fn finish(mut self, patched_fields: &BTreeSet<String>) {
+        for (name, patch) in self.fields {
+            if !patch.is_removal() && !patched_fields.contains(name) {
+                self.begin_field(name);
                 patch.write(self.output);
             }
         }
@@ -162,28 +167,33 @@ impl<'de> Visitor<'de> for Merger<'_, '_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut object: A) -> Result<(), A::Error> {
-        let mut found = BTreeSet::new();
+        let mut patched_fields = BTreeSet::new();
         self.output.push(b'{');
+
         while let Some(name) = object.next_key::<String>()? {
-            let Some(patch) = self.members.get(&name) else {
-                self.begin_member(&name);
+            let Some(patch) = self.fields.get(&name) else {
+                self.begin_field(&name);
                 self.output.extend_from_slice(object.next_value::<&RawValue>()?.get().as_bytes());
                 continue;
             };
-            // A repeated name would repeat the patch, and so multiply its size.
-            if patch.removes() || !found.insert(name.clone()) {
+
+            // Drop duplicate fields, because patching each of them would multiply the output's
+            // size.
+            if patch.is_removal() || !patched_fields.insert(name.clone()) {
                 object.next_value::<IgnoredAny>()?;
                 continue;
             }
-            self.begin_member(&name);
-            if let Patch::Members(members) = patch {
-                object.next_value_seed(Merger { members, output: self.output })?;
+
+            self.begin_field(&name);
+            if let Patch::Fields(fields) = patch {
+                object.next_value_seed(Merger { fields, output: self.output })?;
             } else {
                 object.next_value::<IgnoredAny>()?;
                 patch.write(self.output);
             }
         }
-        self.finish(&found);
+
+        self.finish(&patched_fields);
         Ok(())
     }
 
@@ -266,7 +276,7 @@ mod tests {
             let object = prop::collection::btree_map("[ab\"é]?", inner.clone(), 0..4);
             prop_oneof![
                 1 => prop::collection::vec(inner, 0..3).prop_map(Value::from),
-                4 => object.prop_map(|members| members.into_iter().collect()),
+                4 => object.prop_map(|fields| fields.into_iter().collect()),
             ]
         })
     }

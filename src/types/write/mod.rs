@@ -1,6 +1,5 @@
-//! The write of a client: a value with or without a time to live, a tombstone, a new expiry time
-//! for the current value, or an update of it. A time to live counts from the moment of the write,
-//! by the median clock.
+//! What a client can write: a value, a tombstone, a new expiry time, or an update to the current
+//! value. A time to live (TTL) starts at the moment of the write, as measured by the median clock.
 
 pub(crate) mod merge;
 pub(crate) mod update;
@@ -12,12 +11,12 @@ use super::record::{Content, ContentType, Record};
 use super::version::Hlc;
 use update::{Update, UpdateError};
 
-/// The time to live of a value, from its write on: 1 to [`TTL_MS_MAX`] milliseconds.
+/// How long a value lives after it is written: 1 to [`TTL_MS_MAX`] milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ttl(u64);
 
 impl Ttl {
-    /// Returns `None` for zero, and for more than [`TTL_MS_MAX`].
+    /// Returns `None` if `ms` is zero or exceeds [`TTL_MS_MAX`].
     pub fn from_ms(ms: u64) -> Option<Self> {
         (1..=TTL_MS_MAX).contains(&ms).then_some(Self(ms))
     }
@@ -34,7 +33,7 @@ pub enum NewContent {
         bytes: Bytes,
         /// `None` means `application/octet-stream`.
         content_type: Option<ContentType>,
-        /// `None`: the value never expires.
+        /// `None` if the value never expires.
         ttl: Option<Ttl>,
     },
     Tombstone,
@@ -46,7 +45,7 @@ impl NewContent {
         NewContent::Value { bytes: bytes.into(), content_type: None, ttl: None }
     }
 
-    /// Returns this content with another time to live. Its expiry time is ignored.
+    /// Converts stored content, replacing its expiry time with `ttl`.
     pub fn of(content: Content, ttl: Option<Ttl>) -> Self {
         match content {
             Content::Value { bytes, content_type, .. } => {
@@ -66,7 +65,7 @@ impl NewContent {
         }
     }
 
-    /// Returns the content as written now. `now` is called only if there is a time to live.
+    /// Converts the TTL to an absolute expiry time. Calls `now` only if there is a TTL.
     pub fn written_at(self, now: impl FnOnce() -> Hlc) -> Content {
         match self {
             NewContent::Value { bytes, content_type, ttl } => Content::Value {
@@ -84,9 +83,9 @@ impl NewContent {
 pub enum Edit {
     /// Replaces the current value, if there is one.
     Write(NewContent),
-    /// Keeps the value, with a new time to live or without one.
+    /// Keeps the value, but replaces or removes its TTL.
     Touch { ttl: Option<Ttl> },
-    /// `ttl` counts only if the update creates the key.
+    /// `ttl` applies only if the update creates the key.
     Update { update: Update, ttl: Option<Ttl> },
 }
 
@@ -94,7 +93,7 @@ impl Edit {
     /// Returns the new content, given the live record if there is one.
     ///
     /// # Errors
-    /// If an update does not fit that record.
+    /// Fails if an update cannot be applied to the live record.
     pub fn apply(&self, live: Option<&Record>, now: Hlc) -> Result<Content, UpdateError> {
         let current = live.map_or(&Content::Tombstone, |record| &record.content);
         let content = match (self, current) {
@@ -112,11 +111,12 @@ impl Edit {
                 return Ok(Content::Value { bytes, content_type, expires_at_ms: *expires_at_ms });
             }
         };
+
         Ok(content.written_at(|| now))
     }
 
-    /// Returns the new value for the receipt of an addition or a merge, whose client does not know
-    /// it. A large one is left out, as many writes may wait for their receipts at once.
+    /// Returns the value that an increment or merge computed, so that the receipt can include it.
+    /// Large values are omitted, because many receipts may be held in memory at the same time.
     pub fn value_to_report(&self, written: &Content) -> Option<Bytes> {
         let is_computed =
             matches!(self, Edit::Update { update: Update::Add(_) | Update::Merge { .. }, .. });
@@ -124,7 +124,7 @@ impl Edit {
         (is_computed && bytes.len() <= SMALL_VALUE_BYTES_MAX).then(|| bytes.clone())
     }
 
-    /// Gives a new value this time to live, unless it has one.
+    /// Applies a default TTL to a new value that does not specify one.
     pub fn or_ttl(mut self, default: Option<Ttl>) -> Self {
         if let Edit::Write(NewContent::Value { ttl, .. }) | Edit::Update { ttl, .. } = &mut self {
             *ttl = ttl.or(default);
@@ -132,7 +132,7 @@ impl Edit {
         self
     }
 
-    /// Returns the bytes of value and content type in this edit.
+    /// Returns the combined size of the value and content type in bytes.
     pub fn size(&self) -> usize {
         match self {
             Edit::Write(NewContent::Value { bytes, content_type, .. }) => {

@@ -1,6 +1,6 @@
-//! Updates: the store makes the next value of a key from its current one.
+//! Updates, in which the store computes a key's next value from its current one.
 //!
-//! An update keeps the expiry time, and an addition or a merge keeps the content type, too.
+//! Every update preserves the expiry time. Increments and merges also preserve the content type.
 
 use bytes::Bytes;
 
@@ -21,16 +21,17 @@ pub enum Update {
     },
 }
 
-/// A change of a counter, which is a signed 64-bit number as decimal text. An absent key is 0.
+/// An increment of a counter, which is a signed 64-bit integer stored as decimal text. A missing
+/// key counts as 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Addition {
     pub amount: i64,
-    /// The bounds of the sum. Both are included.
+    /// The inclusive bounds of the result.
     pub min: i64,
     pub max: i64,
 }
 
-/// Why an update does not fit the current value. Nothing was written.
+/// Why an update cannot be applied to the current value. Nothing was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum UpdateError {
     #[error("the counter is {counter}, and the sum would be out of range")]
@@ -44,7 +45,7 @@ pub enum UpdateError {
 }
 
 impl Addition {
-    /// Returns an addition without bounds of its own.
+    /// Creates an increment that is bounded only by the range of `i64`.
     pub fn of(amount: i64) -> Self {
         Self { amount, min: i64::MIN, max: i64::MAX }
     }
@@ -57,7 +58,7 @@ impl Addition {
     }
 }
 
-/// Returns the number in a value. It may have white space around it, as `echo` writes it.
+/// Parses a counter, ignoring surrounding whitespace such as the newline that `echo` adds.
 pub fn read_counter(value: &[u8]) -> Option<i64> {
     std::str::from_utf8(value.trim_ascii()).ok()?.parse().ok()
 }
@@ -69,29 +70,27 @@ impl Update {
         current: Option<(&Bytes, &Option<ContentType>)>,
     ) -> Result<(Bytes, Option<ContentType>), UpdateError> {
         let value = current.map(|(bytes, _)| &bytes[..]);
-        let type_or = |new: &'static str| {
+        let current_type_or = |new: &'static str| {
             current.map_or_else(|| ContentType::new(new).ok(), |(_, kept)| kept.clone())
         };
+
         Ok(match self {
             Update::Replace { bytes, content_type } => (bytes.clone(), content_type.clone()),
             Update::Add(addition) => {
-                (addition.apply(value)?.to_string().into(), type_or("text/plain"))
+                (addition.apply(value)?.to_string().into(), current_type_or("text/plain"))
             }
             Update::Merge { patch, bytes_max } => {
-                let fits = |bytes: &[u8]| match bytes.len() <= *bytes_max {
-                    true => Ok(()),
-                    false => Err(UpdateError::TooLarge { bytes_max: *bytes_max }),
-                };
                 let value = value.unwrap_or(b"{}");
-                fits(value)?;
+                check_size(value, *bytes_max)?;
+
                 let merged = patch.apply(value).ok_or(UpdateError::NotJson)?;
-                fits(&merged)?;
-                (merged.into(), type_or("application/json"))
+                check_size(&merged, *bytes_max)?;
+                (merged.into(), current_type_or("application/json"))
             }
         })
     }
 
-    /// Returns the bytes that the client sent.
+    /// Returns the size of the client's payload in bytes.
     pub(super) fn size(&self) -> usize {
         match self {
             Update::Replace { bytes, content_type } => {
@@ -101,6 +100,13 @@ impl Update {
             Update::Merge { patch, .. } => patch.bytes().len(),
         }
     }
+}
+
+fn check_size(value: &[u8], bytes_max: usize) -> Result<(), UpdateError> {
+    if value.len() > bytes_max {
+        return Err(UpdateError::TooLarge { bytes_max });
+    }
+    Ok(())
 }
 
 #[cfg(test)]
