@@ -1,13 +1,13 @@
-# One node of a3.store. The first stage builds the program, the second has only the program.
+# An a3.store node. The first stage builds the binary, and the second contains only the result.
 #   docker build -t a3-store .
 #   docker run -p 8001:8001 -v a3:/var/lib/a3 a3-store
-# Without settings, the node is a cluster of one. REST listens on all addresses of the container, and
-# the mesh on loopback alone. compose.yaml shows a cluster of three.
+# By default the node forms a cluster of one. REST listens on all of the container's addresses, and
+# the mesh only on loopback. See compose.yaml for a three-node cluster.
 
 FROM rust:1-bookworm AS build
 WORKDIR /src
 ENV CARGO_TERM_COLOR=never
-# The dependencies alone first, so that a change of the project's own code does not build them again.
+# Build the dependencies in a separate layer, so that they stay cached when the source changes.
 COPY .cargo .cargo
 COPY Cargo.toml Cargo.lock ./
 COPY src/types/Cargo.toml src/types/
@@ -40,12 +40,12 @@ ENV DATA_DIR=/var/lib/a3
 VOLUME /var/lib/a3
 # Node N listens on 8000+N (REST) and 50050+N (mesh).
 EXPOSE 8001 50051
-# `a3 health` waits for 3 s, and then prints the reason. Connections to 0.0.0.0 arrive at loopback.
+# `a3 health` reports a failure after 3 s. Connecting to 0.0.0.0 reaches loopback.
 HEALTHCHECK --interval=5s --timeout=10s --start-period=60s --retries=3 \
     CMD host=${HTTP_BIND_ADDR:-${BIND_ADDR:-0.0.0.0}}; case $host in *:*) host="[$host]" ;; esac; \
     case $NODE_NUM in '' | *[!0-9]*) node=1 ;; *) node=$NODE_NUM ;; esac; \
     a3 health --ready --host "http://$host:${HTTP_PORT:-$((8000 + node))}"
-# A published port does not reach loopback. If BIND_ADDR is set, it applies to REST, too. Flags and a settings file may name
-# an address, so the default applies only without them.
+# Published ports cannot reach loopback, so REST defaults to BIND_ADDR or else 0.0.0.0. This applies
+# only to a plain `serve`, because flags or a settings file may specify their own address.
 ENTRYPOINT ["/bin/sh", "-c", "[ \"$*\" != serve ] || export HTTP_BIND_ADDR=${HTTP_BIND_ADDR:-${BIND_ADDR:-0.0.0.0}}; exec a3 \"$@\"", "a3"]
 CMD ["serve"]

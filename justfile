@@ -1,29 +1,29 @@
-# The project's commands. `just` lists them; each is also plain to run without just.
+# Project commands. Run `just` to list them. Each one also works without just.
 
 _list:
     @just --list --unsorted
 
-# A cluster of three nodes on this machine; Ctrl-C stops it
+# Start a local three-node cluster (Ctrl-C stops it)
 dev *args:
     cargo run --locked -- dev {{args}}
 
-# Build (debug)
+# Build a debug binary
 build:
     cargo build --locked
 
-# The tests
+# Run the tests
 test *args:
     cargo test --locked {{args}}
 
-# Simulated clusters: a range of seeds e.g. 0..100000; goes on from where it was stopped
+# Simulate a range of seeds such as 0..100000, resuming an interrupted run
 seeds *args:
     tests/sim/run-seeds {{args}}
 
-# Bugs planted on purpose: each must be found by the simulator
+# Check that the simulator finds every planted bug
 plants *args:
     tests/sim/run-plants {{args}}
 
-# Lints, warnings denied
+# Run Clippy, treating warnings as errors
 lint:
     cargo clippy --all-targets --locked -- -D warnings
 
@@ -31,22 +31,22 @@ lint:
 fmt:
     cargo fmt
 
-# Is the code formatted?
+# Check the formatting
 fmt-check:
     cargo fmt --check
 
-# The gate that each change must pass, or some of its steps; `just ci --all` before a release
+# Run the CI gate or some of its steps; use `just ci --all` before a release
 ci *args:
     bash .ci/run {{args}}
 
-# A check of the built program, such as `just system faults`; without a name, the list
+# Run a system check such as `just system faults`, or list them all
 system *args:
     tests/system/run {{args}}
 
-# A benchmark of whole clusters, such as `just bench vs-etcd`; without a name, the list
+# Run a cluster benchmark such as `just bench vs-etcd`, or list them all
 bench *args:
     benches/run {{args}}
 
-# Packages, such as `just package wheel npm`; without a name, the Debian package and the archive
+# Build packages, as in `just package wheel npm` (default: the Debian package and the archive)
 package *args:
     packaging/build {{args}}

@@ -148,11 +148,11 @@ pub enum Refusal {
     #[error("the disk is full")]
     DiskFull,
     /// The key's prefix has reached its disk limit. Other keys can still be written.
-    #[error("the disk has no more room for this prefix (PREFIX_DISK_MAX)")]
+    #[error("the disk has no more space for this prefix (PREFIX_DISK_MAX)")]
     PrefixFull,
     #[error("the store has stopped writing")]
     NotWriting,
-    #[error("the node has no room for more hints (HINT_BYTES_MAX)")]
+    #[error("the node has no space for more hints (HINT_BYTES_MAX)")]
     HintsFull,
     #[error("the row is damaged")]
     Damaged,
@@ -222,7 +222,7 @@ pub enum ReplyError {
     NoHint,
     #[error("has a newer version")]
     NewerVersion,
-    #[error("has the same version with another value")]
+    #[error("has the same version with a different value")]
     OtherValue,
     #[error("may have purged the record")]
     BelowFloor,
@@ -236,7 +236,7 @@ pub enum ReplyError {
     Refused(Refusal),
     #[error(transparent)]
     Peer(PeerError),
-    #[error("keeps too many results of requests with an Idempotency-Key")]
+    #[error("stores too many results for requests with an Idempotency-Key")]
     TooManyResults,
     /// A reason reported by another node that this release does not recognize.
     #[error("{0}")]

@@ -40,7 +40,7 @@ pub enum UpdateError {
     NotANumber,
     #[error("the value is not JSON")]
     NotJson,
-    #[error("a merge allows values of at most {bytes_max} bytes for this key")]
+    #[error("merging is limited to values of at most {bytes_max} bytes for this key")]
     TooLarge { bytes_max: usize },
 }
 
