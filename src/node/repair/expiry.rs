@@ -1,12 +1,12 @@
-//! Replaces expired values with tombstones, on each node in its own rows.
+//! Replaces expired values with tombstones.
 //!
-//! Reads do not depend on it: they compare the expiry time with the median clock. It frees space
-//! and keeps copies in sync. Every replica writes the same tombstone by itself, so nothing has to
-//! be sent. To write the same ones, replicas expire values up to the last full second of the median
-//! clock. Anti-entropy runs this step before it lists differences.
+//! This frees disk space and keeps the replicas in sync. Reads do not depend on it, because they
+//! check the expiry time against the median clock themselves. Every replica derives the same
+//! tombstone independently, so no messages are needed. To stay in step, all replicas round the
+//! median clock down to a whole second, and anti-entropy expires values before it compares them.
 //!
-//! A member that receives no replies from other members writes no expiry tombstones: its own clock
-//! may be wrong, and a tombstone cannot be undone.
+//! A member that is cut off from all others expires nothing, because its own clock may be wrong
+//! and a tombstone cannot be undone.
 
 use std::time::Duration;
 
@@ -16,76 +16,90 @@ use tokio::time::{Instant, sleep};
 
 use crate::parts::NodeParts;
 
-/// The interval between two runs, in milliseconds.
-const LOOK_EVERY_MS: u64 = 1_000;
-/// How many values one transaction expires, so that writes get in between.
-const STEP: usize = 500;
+const EXPIRY_INTERVAL_MS: u64 = 1_000;
+/// Keeps transactions short, so that client writes can run between them.
+const ROWS_PER_TRANSACTION: usize = 500;
 
 metrics::table! {
-    EXPIRED: Counter = "a3_expired_total",
+    EXPIRED_VALUES: Counter = "a3_expired_total",
         "Expired values that this node replaced with a tombstone.";
 }
 
-/// Expires values every second. Runs for the node's life.
+/// Expires values once per second, until the node shuts down.
 pub(crate) async fn run(parts: NodeParts, has_joined: impl Fn() -> bool) {
-    let mut failing = false;
+    let mut was_failing = false;
     loop {
-        sleep(Duration::from_millis(
-            LOOK_EVERY_MS - parts.clock.median_time().earlier.ms() % LOOK_EVERY_MS,
-        ))
-        .await;
-        // Before the node has joined, its clock was not compared with others.
+        let now_ms = parts.clock.median_time().earlier.ms();
+        sleep(Duration::from_millis(EXPIRY_INTERVAL_MS - now_ms % EXPIRY_INTERVAL_MS)).await;
+
+        // Until the node has joined, its clock has not been checked against any other.
         if !has_joined() {
             continue;
         }
-        let reaped = reap(&parts).await.and(expire_results(&parts).await);
-        if let Err(error) = &reaped
-            && !failing
+
+        let result = expire_values(&parts).await.and(expire_results(&parts).await);
+        if let Err(error) = &result
+            && !was_failing
         {
-            log::warn!(%error, "cannot replace expired values with tombstones; reads do not return these values");
+            log::warn!(
+                %error,
+                "cannot replace expired values with tombstones; they remain hidden from reads"
+            );
         }
-        failing = reaped.is_err();
+        was_failing = result.is_err();
     }
 }
 
-/// Deletes the stored results whose time has passed.
+/// Deletes the stored results of idempotent writes once their retention period is over.
 async fn expire_results(parts: &NodeParts) -> Result<(), StoreError> {
     let NodeParts { store, clock, .. } = parts;
-    while clock.is_compared() && store.expire_results(clock.median_time().earlier, STEP).await? > 0
-    {
+    while clock.is_compared() {
+        let deleted =
+            store.expire_results(clock.median_time().earlier, ROWS_PER_TRANSACTION).await?;
+        if deleted == 0 {
+            break;
+        }
     }
     Ok(())
 }
 
-/// Replaces all expired values. Pauses after each step for as long as the step took.
-pub(super) async fn reap(parts: &NodeParts) -> Result<(), StoreError> {
+/// Replaces all expired values. After each transaction, it pauses for as long as that one took.
+pub(super) async fn expire_values(parts: &NodeParts) -> Result<(), StoreError> {
     let NodeParts { store, clock, .. } = parts;
-    // No floor would cover the expiry tombstone of a value that was purged elsewhere.
-    let has_missed =
-        parts.routing.topology().is_some_and(|now| !parts.missed_slots(&now).is_empty());
-    if !clock.is_compared() || has_missed {
+
+    // After a missed purge we may hold values that the other replicas have already purged. Expiring
+    // one would create a tombstone that no floor covers.
+    let topology = parts.routing.topology();
+    let has_missed_purge =
+        topology.is_some_and(|topology| !parts.missed_slots(&topology).is_empty());
+    if !clock.is_compared() || has_missed_purge {
         return Ok(());
     }
+
     loop {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let now_ms = clock.median_time().earlier.ms();
-        let expired = store.expire_due(Hlc::from_ms(now_ms - now_ms % LOOK_EVERY_MS), STEP).await?;
+        let cutoff = Hlc::from_ms(now_ms - now_ms % EXPIRY_INTERVAL_MS);
+        let expired = store.expire_due(cutoff, ROWS_PER_TRANSACTION).await?;
         if !expired.is_empty() {
-            metrics::counter(EXPIRED, &[]).increment(expired.len() as u64);
-            expired.iter().for_each(|(_, end)| clock.observe(end.written));
+            metrics::counter(EXPIRED_VALUES, &[]).increment(expired.len() as u64);
+            for (_, tombstone) in &expired {
+                clock.observe(tombstone.written);
+            }
         }
-        if expired.len() < STEP {
+
+        if expired.len() < ROWS_PER_TRANSACTION {
             return Ok(());
         }
-        sleep(began.elapsed()).await;
+        sleep(started_at.elapsed()).await;
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use a3_types::{Content, Key, NodeNum, Record, ReplicaRequest, Version, Writer};
-
     use std::sync::Arc;
+
+    use a3_types::{Content, Key, NodeNum, Record, ReplicaRequest, Version, Writer};
 
     use super::*;
     use crate::testing::fakes::{FakeClock, FakePeers, FakeStore, topology};
@@ -111,29 +125,34 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_expired_values_become_tombstones() {
-        let (wall, store) = (FakeClock::at(WALL), FakeStore::new());
+        let wall = FakeClock::at(WALL);
+        let store = FakeStore::new();
         let parts = new_parts(FakePeers::new(), &store, &wall, &Arc::default());
         parts.routing.install(topology(1, 3, 2));
         let clock = &parts.clock;
-        let due = 2 * LOOK_EVERY_MS;
-        assert!(due > STEP as u64);
+
+        let due = 2 * EXPIRY_INTERVAL_MS;
+        assert!(due > ROWS_PER_TRANSACTION as u64);
         for n in 1..=due + 5 {
             store.apply(ReplicaRequest::Write { key: key(n), record: value(n) });
         }
+
         wall.advance(due + 4);
-        reap(&parts).await.unwrap();
+        expire_values(&parts).await.unwrap();
         assert_eq!(
             store.record(&key(1)),
             Some(value(1)),
             "the clock may be wrong while no other member replies"
         );
+
         clock.observe_wall(NodeNum(2), WALL + due + 4, Duration::ZERO);
-        reap(&parts).await.unwrap();
+        expire_values(&parts).await.unwrap();
         for n in 1..=due + 5 {
-            let wanted =
+            let expected =
                 if n <= due { value(n).expiry_tombstone(&key(n)).unwrap() } else { value(n) };
-            assert_eq!(store.record(&key(n)), Some(wanted), "{n}");
+            assert_eq!(store.record(&key(n)), Some(expected), "{n}");
         }
+
         wall.set(WALL);
         assert_eq!(
             clock.now(),

@@ -1,6 +1,6 @@
-//! Long-running operations, which people start, follow and abort.
+//! Long-running operations that an operator can start, monitor and abort.
 //!
-//! The last `REMEMBERED_MAX` of them are kept, in memory only.
+//! The last `OPERATIONS_MAX` of them are kept, in memory only.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,18 +11,19 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-/// How many operations are kept. The oldest one that has ended is dropped first.
-const REMEMBERED_MAX: usize = 100;
+/// How many operations are kept. Beyond that, the oldest finished one is dropped.
+const OPERATIONS_MAX: usize = 100;
 
 /// The progress of rounds with one or several peers, shared by the worker and its observers.
 /// Counters only grow.
 #[derive(Debug, Default)]
 pub struct OperationProgress {
+    /// The number of leaves that have been synced.
     done: AtomicU64,
-    /// The leaves to settle with the peers that were compared so far.
+    /// The number of leaves to sync, counting only the peers that have been compared so far.
     total: AtomicU64,
     peers: AtomicU64,
-    compared: AtomicU64,
+    compared_peers: AtomicU64,
     differing: AtomicU64,
     sent: AtomicU64,
     received: AtomicU64,
@@ -32,51 +33,52 @@ pub struct OperationProgress {
 }
 
 impl OperationProgress {
-    /// Sets the number of peers. There is one round with each, one after the other.
+    /// Sets how many peers the operation will run a round with.
     pub(crate) fn expect_peers(&self, peers: u64) {
         self.peers.store(peers, Ordering::Relaxed);
     }
 
-    /// Adds a compared peer and the leaves to settle with it. Zero if the peer was unreachable.
-    pub(crate) fn expect(&self, leaves: u64) {
+    /// Counts a peer as compared, with this many leaves to sync (zero if it was unreachable).
+    pub(crate) fn add_peer(&self, leaves: u64) {
         self.total.fetch_add(leaves, Ordering::Relaxed);
-        self.compared.fetch_add(1, Ordering::Relaxed);
+        self.compared_peers.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn compared(&self) -> u64 {
-        self.compared.load(Ordering::Relaxed)
+    pub(crate) fn compared_peers(&self) -> u64 {
+        self.compared_peers.load(Ordering::Relaxed)
     }
 
-    /// Returns how many leaves there are to settle, or `None` before the first peer was compared.
-    /// Assumes that the remaining peers have as many as the others on average.
-    fn total(&self) -> Option<u64> {
-        let [total, peers, compared] = [&self.total, &self.peers, &self.compared]
-            .map(|counter| counter.load(Ordering::Relaxed));
-        (compared > 0).then(|| total * peers.max(compared) / compared)
+    /// Estimates the total number of leaves to sync by extrapolating from the peers compared so
+    /// far. Returns `None` until the first peer has been compared.
+    fn estimated_total(&self) -> Option<u64> {
+        let total = self.total.load(Ordering::Relaxed);
+        let peers = self.peers.load(Ordering::Relaxed);
+        let compared_peers = self.compared_peers();
+        (compared_peers > 0).then(|| total * peers.max(compared_peers) / compared_peers)
     }
 
-    pub(crate) fn settled(&self, leaves: u64) {
+    pub(crate) fn add_done(&self, leaves: u64) {
         self.done.fetch_add(leaves, Ordering::Relaxed);
     }
 
-    pub(crate) fn found(&self, differing: u64) {
+    pub(crate) fn add_differing(&self, differing: u64) {
         self.differing.fetch_add(differing, Ordering::Relaxed);
     }
 
-    pub(crate) fn sent(&self, records: u64) {
+    pub(crate) fn add_sent(&self, records: u64) {
         self.sent.fetch_add(records, Ordering::Relaxed);
     }
 
-    pub(crate) fn received(&self, records: u64) {
+    pub(crate) fn add_received(&self, records: u64) {
         self.received.fetch_add(records, Ordering::Relaxed);
     }
 
-    pub(crate) fn carried(&self, bytes: u64) {
+    pub(crate) fn add_bytes(&self, bytes: u64) {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Returns the number of records sent and received so far.
-    pub(crate) fn moved(&self) -> (u64, u64) {
+    pub(crate) fn sent_and_received(&self) -> (u64, u64) {
         (self.sent.load(Ordering::Relaxed), self.received.load(Ordering::Relaxed))
     }
 
@@ -85,13 +87,14 @@ impl OperationProgress {
         self.abort.notify_waiters();
     }
 
-    /// Runs the work until it ends or is aborted. Returns `None` if it was aborted. Requests that
-    /// were sent before may still be executed.
+    /// Runs `work` to completion, or returns `None` if the operation is aborted first. Requests
+    /// that are already in flight may still be executed.
     pub(crate) async fn unless_aborted<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let abort = self.abort.notified();
         if self.aborted.load(Ordering::Relaxed) {
             return None;
         }
+
         tokio::select! {
             biased;
             () = abort => None,
@@ -106,42 +109,49 @@ struct Operation {
     kind: &'static str,
     dry_run: bool,
     started_ms: u64,
-    started: Instant,
+    started_at: Instant,
     progress: Arc<OperationProgress>,
-    /// The final state, and when the operation ended by the wall clock.
-    ended: Option<(OperationState, u64)>,
+    /// The final state, and the Unix time in milliseconds at which it was reached.
+    outcome: Option<(OperationState, u64)>,
 }
 
 impl Operation {
     fn view(&self) -> OperationView {
-        let of = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let progress = &self.progress;
-        let running = self.ended.is_none();
-        let done = of(&progress.done);
-        let total = if running { progress.total() } else { Some(of(&progress.total)) };
-        let seconds = match self.ended {
+        let running = self.outcome.is_none();
+        let done = load(&progress.done);
+        let total = if running { progress.estimated_total() } else { Some(load(&progress.total)) };
+
+        let seconds = match self.outcome {
             Some((_, ended_ms)) => ended_ms.saturating_sub(self.started_ms) as f64 / 1000.0,
-            None => self.started.elapsed().as_secs_f64(),
+            None => self.started_at.elapsed().as_secs_f64(),
         };
         let per_second = if seconds > 0.0 { done as f64 / seconds } else { 0.0 };
-        let left = total
-            .filter(|_| running && per_second > 0.0)
-            .map(|total| total.saturating_sub(done) as f64);
+        let eta_ms = if running && per_second > 0.0 {
+            total.map(|total| (total.saturating_sub(done) as f64 / per_second * 1000.0) as u64)
+        } else {
+            None
+        };
+
         OperationView {
             id: self.id,
             kind: self.kind,
-            state: self.ended.as_ref().map_or(OperationState::Running, |(state, _)| state.clone()),
+            state: self
+                .outcome
+                .as_ref()
+                .map_or(OperationState::Running, |(state, _)| state.clone()),
             started_ms: self.started_ms,
-            ended_ms: self.ended.as_ref().map(|(_, at)| *at),
+            ended_ms: self.outcome.as_ref().map(|(_, at)| *at),
             dry_run: self.dry_run,
             done,
             total,
-            differing: of(&progress.differing),
-            sent: of(&progress.sent),
-            received: of(&progress.received),
-            bytes: of(&progress.bytes),
+            differing: load(&progress.differing),
+            sent: load(&progress.sent),
+            received: load(&progress.received),
+            bytes: load(&progress.bytes),
             per_second,
-            eta_ms: left.map(|left| (left / per_second * 1000.0) as u64),
+            eta_ms,
         }
     }
 }
@@ -165,28 +175,29 @@ impl Operations {
             kind,
             dry_run,
             started_ms: wall_ms,
-            started: Instant::now(),
+            started_at: Instant::now(),
             progress: Arc::clone(&progress),
-            ended: None,
+            outcome: None,
         };
         let view = operation.view();
-        let mut all = self.0.lock();
-        all.push_front(operation);
-        if all.len() > REMEMBERED_MAX
-            && let Some(oldest) = all.iter().rposition(|o| o.ended.is_some())
+
+        let mut operations = self.0.lock();
+        operations.push_front(operation);
+        if operations.len() > OPERATIONS_MAX
+            && let Some(oldest) = operations.iter().rposition(|o| o.outcome.is_some())
         {
-            all.remove(oldest);
+            operations.remove(oldest);
         }
         (view, progress)
     }
 
     pub(crate) fn running(&self) -> usize {
-        self.0.lock().iter().filter(|o| o.ended.is_none()).count()
+        self.0.lock().iter().filter(|o| o.outcome.is_none()).count()
     }
 
     pub(crate) fn end(&self, id: Uuid, state: OperationState, wall_ms: u64) {
         if let Some(operation) = self.0.lock().iter_mut().find(|o| o.id == id) {
-            operation.ended = Some((state, wall_ms.max(operation.started_ms)));
+            operation.outcome = Some((state, wall_ms.max(operation.started_ms)));
         }
     }
 
@@ -201,8 +212,8 @@ impl Operations {
 
     /// Aborts an operation at its next step.
     pub(crate) fn abort(&self, id: Uuid) -> Option<OperationView> {
-        let all = self.0.lock();
-        let operation = all.iter().find(|o| o.id == id)?;
+        let operations = self.0.lock();
+        let operation = operations.iter().find(|o| o.id == id)?;
         operation.progress.abort();
         Some(operation.view())
     }
@@ -216,8 +227,8 @@ pub enum OperationState {
     Aborted,
 }
 
-/// A long-running operation of this node. Kept in memory only: a restart forgets it. Anti-entropy
-/// continues a repair that was interrupted.
+/// A snapshot of a long-running operation. Operations do not survive a restart, but regular
+/// anti-entropy eventually finishes the work of an interrupted repair.
 #[derive(Clone, Debug, PartialEq)]
 pub struct OperationView {
     pub id: Uuid,
@@ -228,16 +239,16 @@ pub struct OperationView {
     /// Unix milliseconds. `None` while the operation runs.
     pub ended_ms: Option<u64>,
     pub dry_run: bool,
-    /// Leaves compared so far, and in total. The total is an estimate while some peers were not
-    /// compared yet.
+    /// Leaves compared so far, and in total. The total is an estimate until the operation has
+    /// reached its last peer.
     pub done: u64,
     pub total: Option<u64>,
     /// Records that differ, records sent to peers, and records received from them.
     pub differing: u64,
     pub sent: u64,
     pub received: u64,
-    /// Bytes of those records and of the compared lists, in both directions. In a dry run, the
-    /// records are an estimate.
+    /// The bytes of records and version lists transferred in both directions. A dry run estimates
+    /// the size of the records.
     pub bytes: u64,
     /// Leaves compared per second since the start.
     pub per_second: f64,
@@ -255,21 +266,25 @@ mod tests {
         let id = Uuid::from_u128(1);
         let (view, progress) = operations.begin(id, "repair", false, 1_000);
         assert_eq!((view.state, view.total, view.eta_ms), (OperationState::Running, None, None));
+
         progress.expect_peers(2);
-        progress.expect(40);
-        progress.settled(10);
+        progress.add_peer(40);
+        progress.add_done(10);
         tokio::time::advance(std::time::Duration::from_secs(5)).await;
         let view = operations.view(id).unwrap();
         assert_eq!(
             (view.done, view.total, view.eta_ms),
             (10, Some(80), Some(35_000)),
-            "the estimate takes the other peer for equal"
+            "the estimate assumes that the second peer has as many leaves as the first"
         );
-        progress.settled(30);
+
+        progress.add_done(30);
         assert_eq!(operations.view(id).unwrap().eta_ms, Some(5_000), "between two peers");
-        progress.expect(0);
+
+        progress.add_peer(0);
         let view = operations.view(id).unwrap();
         assert_eq!((view.done, view.total, view.eta_ms), (40, Some(40), Some(0)));
+
         operations.end(id, OperationState::Done, 6_000);
         let view = operations.view(id).unwrap();
         assert_eq!(
@@ -300,15 +315,14 @@ mod tests {
             operations.begin(Uuid::from_u128(n), "repair", false, 0);
             operations.end(Uuid::from_u128(n), OperationState::Done, 0);
         }
-        assert_eq!(operations.views().len(), REMEMBERED_MAX);
+
+        assert_eq!(operations.views().len(), OPERATIONS_MAX);
         assert_eq!(
             operations.view(Uuid::from_u128(0)).map(|o| o.state),
             Some(OperationState::Running)
         );
-        assert!(
-            operations.view(Uuid::from_u128(150)).is_some()
-                && operations.view(Uuid::from_u128(1)).is_none()
-        );
+        assert!(operations.view(Uuid::from_u128(150)).is_some());
+        assert!(operations.view(Uuid::from_u128(1)).is_none());
         assert_eq!(operations.running(), 1);
     }
 }

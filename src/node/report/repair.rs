@@ -1,10 +1,10 @@
-//! Repair, as people see it: the state of the copies, and repairs to start, follow and abort.
+//! The operator's interface to repair: convergence and tombstone reports, and manual repairs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_types::{CompareDepth, NodeNum};
+use a3_types::{CompareDepth, NodeNum, PurgeStatus};
 use tokio::time::Instant;
 use uuid::Uuid;
 
@@ -16,12 +16,12 @@ use crate::repair::operations::{OperationProgress, OperationState, OperationView
 use crate::shared::event_log::EventKind;
 use crate::shared::health::PeerHealthTable;
 
-/// How many repairs may run at once. Further ones would only wait, and are rejected.
+/// How many manual repairs may be in progress. More are rejected, since they would only queue up.
 pub const REPAIRS_MAX: usize = 4;
 
-/// How long a repair waits for a peer that is unreachable at its turn. The peer may have just
-/// returned, or have stalled for a moment.
-const RETURN_WAIT: Duration = Duration::from_secs(5);
+/// How long a repair waits for an unreachable peer, which may have just restarted or may only have
+/// stalled for a moment.
+const PEER_RETURN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a repair did not start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -33,7 +33,8 @@ pub enum RepairRefused {
 }
 
 impl Node {
-    /// Has each pair of members compare their copies now. `None` before there is a topology.
+    /// Asks every pair of members to compare their data. Returns `None` if this node has no
+    /// topology yet.
     pub async fn convergence(&self, depth: CompareDepth) -> Option<ConvergenceView> {
         self.anti_entropy.convergence(depth).await
     }
@@ -48,60 +49,50 @@ impl Node {
         if self.operations.running() >= REPAIRS_MAX {
             return Err(RepairRefused::TooMany);
         }
-        let (clock, operations) = (Arc::clone(&self.parts.clock), Arc::clone(&self.operations));
+
+        let me = self.identity.node;
         let id = self.parts.entropy.uuid();
-        let (view, progress) = operations.begin(id, "repair", request.dry_run, clock.wall_ms());
-        let (driver, health) = (Arc::clone(&self.anti_entropy), Arc::clone(&self.parts.health));
-        let (events, me) = (Arc::clone(&self.parts.events), self.identity.node);
-        let what = if request.dry_run { "dry run of a repair" } else { "repair" };
-        events.note(me, EventKind::Repair, format!("started a {what} for a client: {}", view.id));
+        let now_ms = self.parts.clock.wall_ms();
+        let (view, progress) = self.operations.begin(id, "repair", request.dry_run, now_ms);
+        let kind = if request.dry_run { "repair dry run" } else { "repair" };
+        let text = format!("started a {kind} at a client's request: {id}");
+        self.parts.events.note(me, EventKind::Repair, text);
+
+        let parts = self.parts.clone();
+        let driver = Arc::clone(&self.anti_entropy);
+        let operations = Arc::clone(&self.operations);
         self.parts.spawn.spawn(Box::pin(async move {
-            let state = run(&driver, &health, &peers, &request, &progress).await;
-            events.note(
-                me,
-                EventKind::Repair,
-                format!("ended the {what} {id}: {}", outcome_text(&state)),
-            );
-            operations.end(id, state, clock.wall_ms());
+            let state = run_repair(&driver, &parts.health, &peers, &request, &progress).await;
+
+            let text = format!("finished {kind} {id}: {}", outcome_text(&state));
+            parts.events.note(me, EventKind::Repair, text);
+            operations.end(id, state, parts.clock.wall_ms());
         }));
         Ok(view)
     }
 
-    /// Returns the tombstones of every member, and the members that block their purge. `None`
-    /// before there is a topology.
+    /// Returns every member's tombstone statistics, and the members that are blocking the purge.
+    /// Returns `None` if this node has no topology yet.
     pub async fn tombstones(&self) -> Option<TombstonesView> {
         let statuses = self.purge.statuses().await?;
-        let nonzero = |n: u64| Some(n).filter(|n| *n > 0);
+
         let mut waiting_for = BTreeMap::new();
         let mut members = Vec::with_capacity(statuses.len());
         for (node, status) in statuses {
-            members.push(match status {
-                Ok(status) => {
-                    waiting_for.extend(status.waiting_for);
-                    MemberTombstones {
-                        node,
-                        tombstones: Some(status.tombstones),
-                        oldest_ms: nonzero(status.oldest_ms),
-                        purged: Some(status.purged),
-                        raised_ms: nonzero(status.raised_ms),
-                    }
+            members.push(member_tombstones(node, status.as_ref().ok()));
+            match status {
+                Ok(status) => waiting_for.extend(status.waiting_for),
+                Err(reason) => {
+                    waiting_for.insert(node, reason);
                 }
-                Err(why) => {
-                    waiting_for.insert(node, why);
-                    MemberTombstones {
-                        node,
-                        tombstones: None,
-                        oldest_ms: None,
-                        purged: None,
-                        raised_ms: None,
-                    }
-                }
-            });
+            }
         }
+
         if members.iter().filter_map(|member| member.tombstones).sum::<u64>() == 0 {
-            // Without tombstones, no member can block their purge.
+            // There is nothing to purge, so nobody is blocking anything.
             waiting_for.clear();
         }
+
         Some(TombstonesView {
             asked: self.identity.node,
             members,
@@ -109,7 +100,7 @@ impl Node {
         })
     }
 
-    /// Returns this node's running operations and the last hundred that ended, newest first.
+    /// Returns this node's running and recently finished operations, newest first.
     pub fn operations(&self) -> Vec<OperationView> {
         self.operations.views()
     }
@@ -118,10 +109,20 @@ impl Node {
         self.operations.view(id)
     }
 
-    /// Aborts an operation. Records that it has copied stay. Returns `None` if there is no such
-    /// operation. An operation that has ended is not changed.
+    /// Aborts an operation, keeping the records that it has already copied. Has no effect on one
+    /// that has finished, and returns `None` if there is no such operation.
     pub fn abort(&self, id: Uuid) -> Option<OperationView> {
         self.operations.abort(id)
+    }
+}
+
+fn member_tombstones(node: NodeNum, status: Option<&PurgeStatus>) -> MemberTombstones {
+    MemberTombstones {
+        node,
+        tombstones: status.map(|status| status.tombstones),
+        oldest_ms: status.map(|status| status.oldest_ms).filter(|ms| *ms > 0),
+        purged: status.map(|status| status.purged),
+        raised_ms: status.map(|status| status.raised_ms).filter(|ms| *ms > 0),
     }
 }
 
@@ -130,25 +131,27 @@ fn outcome_text(state: &OperationState) -> &str {
         OperationState::Running => "running",
         OperationState::Done => "done",
         OperationState::Aborted => "aborted",
-        OperationState::Failed(why) => why,
+        OperationState::Failed(reason) => reason,
     }
 }
 
-/// Repairs with one peer after the other. If a peer fails, the others are still repaired, but the
-/// operation fails and names the peer.
-async fn run(
+/// Runs a round with each peer in turn. If one fails, the others are still repaired, but the
+/// operation is reported as failed.
+async fn run_repair(
     driver: &AntiEntropy,
     health: &PeerHealthTable,
     peers: &[NodeNum],
     request: &RepairRequest,
     progress: &OperationProgress,
 ) -> OperationState {
-    let mut failed = Vec::new();
+    let mut failures = Vec::new();
     progress.expect_peers(peers.len() as u64);
-    for (peer, compared) in peers.iter().zip(1..) {
-        let deadline = Instant::now() + RETURN_WAIT;
-        // The round reports an abort.
+
+    for (peer, peers_tried) in peers.iter().zip(1..) {
+        let deadline = Instant::now() + PEER_RETURN_TIMEOUT;
+        // An abort can be ignored here, because the round below will report it.
         progress.unless_aborted(health.wait_until_reachable(*peer, deadline)).await;
+
         let result = if request.dry_run {
             driver.compare(*peer, CompareDepth::Keys, &request.chunks, progress).await.map(drop)
         } else {
@@ -157,11 +160,18 @@ async fn run(
         match result {
             Ok(()) => {}
             Err(RoundError::Aborted) => return OperationState::Aborted,
-            Err(stop) => failed.push(format!("{peer}: {stop}")),
+            Err(error) => failures.push(format!("{peer}: {error}")),
         }
-        if progress.compared() < compared {
-            progress.expect(0);
+
+        // A round that failed early has not counted its peer, which would skew the estimate.
+        if progress.compared_peers() < peers_tried {
+            progress.add_peer(0);
         }
     }
-    if failed.is_empty() { OperationState::Done } else { OperationState::Failed(failed.join("; ")) }
+
+    if failures.is_empty() {
+        OperationState::Done
+    } else {
+        OperationState::Failed(failures.join("; "))
+    }
 }

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use a3_types::{Agreement, ChunkState, Epoch, NodeNum, PairConvergence};
 use parking_lot::Mutex;
 
-/// The state of each peer's chunks, in memory. A restart clears it. So does a new epoch, in which
-/// the peer may be another instance or share other slots.
+/// The latest result for each peer and chunk, kept in memory only. A new epoch invalidates it,
+/// because the peer may then be a different instance or share different slots with us.
 #[derive(Debug, Default)]
 pub(super) struct AgreementHistory(Mutex<BTreeMap<(NodeNum, u8), AgreementEntry>>);
 
@@ -18,35 +18,47 @@ struct AgreementEntry {
     equal_up_to_ms: u64,
 }
 
+/// The result of comparing one chunk with a peer.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ChunkComparison {
+    pub(super) epoch: Epoch,
+    pub(super) agreement: Agreement,
+    /// Whether records had to be copied, so that the chunk has only just become equal.
+    pub(super) was_repaired: bool,
+    pub(super) now_ms: u64,
+    /// The comparison covers writes up to this time. Later ones may still have been in flight.
+    pub(super) up_to_ms: u64,
+}
+
 impl AgreementHistory {
-    /// Stores the result of a comparison, and returns the chunk's state. `renewed`: the chunk
-    /// became equal only now, because records were copied. `up_to_ms`: when the comparison started,
-    /// minus the time in flight.
-    pub(super) fn note(
+    /// Stores the result of a comparison, and returns the chunk's new state.
+    pub(super) fn record(
         &self,
-        epoch: Epoch,
-        (peer, chunk): (NodeNum, u8),
-        agreement: Agreement,
-        renewed: bool,
-        [now_ms, up_to_ms]: [u64; 2],
+        peer: NodeNum,
+        chunk: u8,
+        comparison: ChunkComparison,
     ) -> ChunkState {
-        let mut memory = self.0.lock();
-        let blank = AgreementEntry { epoch, agreement, since_ms: now_ms, equal_up_to_ms: 0 };
-        let noted = memory.entry((peer, chunk)).or_insert(blank);
-        if noted.epoch != epoch {
-            *noted = blank;
+        let ChunkComparison { epoch, agreement, was_repaired, now_ms, up_to_ms } = comparison;
+
+        let mut history = self.0.lock();
+        let new_entry = AgreementEntry { epoch, agreement, since_ms: now_ms, equal_up_to_ms: 0 };
+        let entry = history.entry((peer, chunk)).or_insert(new_entry);
+        if entry.epoch != epoch {
+            *entry = new_entry;
         }
-        if renewed || noted.agreement != agreement {
-            *noted = AgreementEntry { agreement, since_ms: now_ms, ..*noted };
+
+        if was_repaired || entry.agreement != agreement {
+            *entry = AgreementEntry { agreement, since_ms: now_ms, ..*entry };
         }
         if agreement == Agreement::Equal {
-            noted.equal_up_to_ms = noted.equal_up_to_ms.max(up_to_ms);
+            entry.equal_up_to_ms = entry.equal_up_to_ms.max(up_to_ms);
         }
+
         ChunkState {
             chunk,
             agreement,
-            since_ms: noted.since_ms,
-            equal_up_to_ms: noted.equal_up_to_ms,
+            since_ms: entry.since_ms,
+            equal_up_to_ms: entry.equal_up_to_ms,
         }
     }
 }
@@ -55,12 +67,12 @@ impl AgreementHistory {
 #[derive(Clone, Debug)]
 pub struct ConvergenceView {
     pub asked: NodeNum,
-    /// Pairs that share slots, ordered by number. `Err`: why neither of the two could compare.
+    /// The pairs that share slots, in order. An error means that neither could run the comparison.
     pub pairs: Vec<(NodeNum, NodeNum, Result<PairConvergence, String>)>,
-    /// Slots that are moving to other members, and are not compared meanwhile.
+    /// How many slots were skipped because they are moving to other members.
     pub moving: usize,
-    /// When each member last completed a scrub, in Unix milliseconds. `None`: not since its start,
-    /// or the member did not answer.
+    /// When each member last completed a scrub, in Unix milliseconds. `None` if it has not
+    /// completed one since startup, or did not reply.
     pub scrubs: Vec<(NodeNum, Option<u64>)>,
 }
 
@@ -68,22 +80,37 @@ pub struct ConvergenceView {
 mod tests {
     use super::*;
 
+    fn comparison(agreement: Agreement, now_ms: u64) -> ChunkComparison {
+        ChunkComparison {
+            epoch: Epoch(1),
+            agreement,
+            was_repaired: false,
+            now_ms,
+            up_to_ms: now_ms - 5,
+        }
+    }
+
     #[test]
     fn chunk_state_is_dated_from_its_last_change() {
-        let memory = AgreementHistory::default();
-        let note = |agreement, now| {
-            memory.note(Epoch(1), (NodeNum(2), 3), agreement, false, [now, now - 5])
-        };
-        note(Agreement::Equal, 10);
-        let state = note(Agreement::Equal, 20);
+        let history = AgreementHistory::default();
+        let record = |peer, comparison| history.record(NodeNum(peer), 3, comparison);
+
+        record(2, comparison(Agreement::Equal, 10));
+        let state = record(2, comparison(Agreement::Equal, 20));
         assert_eq!((state.chunk, state.since_ms, state.equal_up_to_ms), (3, 10, 15));
-        let state = note(Agreement::Differs, 30);
+
+        let state = record(2, comparison(Agreement::Differs, 30));
         assert_eq!((state.since_ms, state.equal_up_to_ms), (30, 15));
-        let other = memory.note(Epoch(1), (NodeNum(3), 3), Agreement::Equal, false, [40, 35]);
+
+        let other = record(3, comparison(Agreement::Equal, 40));
         assert_eq!((other.since_ms, other.equal_up_to_ms), (40, 35));
-        let repaired = memory.note(Epoch(1), (NodeNum(3), 3), Agreement::Equal, true, [50, 45]);
+
+        let repaired =
+            record(3, ChunkComparison { was_repaired: true, ..comparison(Agreement::Equal, 50) });
         assert_eq!((repaired.since_ms, repaired.equal_up_to_ms), (50, 45));
-        let next = memory.note(Epoch(2), (NodeNum(3), 3), Agreement::Unknown, false, [60, 55]);
+
+        let next =
+            record(3, ChunkComparison { epoch: Epoch(2), ..comparison(Agreement::Unknown, 60) });
         assert_eq!(
             (next.since_ms, next.equal_up_to_ms),
             (60, 0),

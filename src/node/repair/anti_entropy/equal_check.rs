@@ -1,8 +1,8 @@
-//! A round before a purge: it checks whether two replicas are equal up to a time.
+//! The round that precedes a purge, which verifies that two replicas agree up to a cutoff.
 //!
-//! Like any round, it copies what differs. Unlike others, it includes records that may still be in
-//! flight. It also reports for each slot whether a record had to be copied. A record that one
-//! replica has purged counts as present there.
+//! Like any round, it copies the records that differ. However, it does not skip records that may
+//! still be in flight, and it reports for each slot whether anything had to be copied. A record
+//! that a replica has already purged counts as present on that replica.
 
 use a3_types::{Hlc, NodeNum, SlotSet};
 
@@ -11,21 +11,22 @@ use super::{AntiEntropy, RoundError};
 use crate::repair::operations::OperationProgress;
 
 impl AntiEntropy {
-    /// Returns those of the shared slots in which nothing written up to that time differed. Leaves
-    /// out slots whose hashes one of the two replicas does not have now.
+    /// Syncs `slots` with `peer`, and returns those that already agreed on every record written up
+    /// to `up_to`. A slot is never returned while either replica is recomputing its hashes.
     ///
     /// # Errors
-    /// See [`RoundError`]. Records that were copied until then stay.
-    pub(crate) async fn exchange(
+    /// See [`RoundError`].
+    pub(crate) async fn sync_up_to(
         &self,
         peer: NodeNum,
         slots: SlotSet,
         up_to: Hlc,
     ) -> Result<SlotSet, RoundError> {
-        let _exclusive = self.exclusive.lock().await;
-        self.check(peer)?;
+        let _guard = self.repair_lock.lock().await;
+        self.check_ready(peer)?;
+
         let progress = OperationProgress::default();
         let task = RoundTask { up_to: Some((up_to, slots)), ..RoundTask::new(peer, &progress) };
-        self.exchange_round(&task).await
+        self.purge_round(&task).await
     }
 }

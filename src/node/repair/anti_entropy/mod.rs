@@ -5,17 +5,17 @@
 //! are dropped, the next comparison still finds every record that it has missed.
 //!
 //! Every `ANTI_ENTROPY_INTERVAL`, with jitter, this node runs a *round* with each higher-numbered
-//! peer that shares slots with it, so each pair has one. It also runs a round with a peer shortly
-//! after that peer returns. A round descends the Merkle trees
-//! ([`a3_protocol::repair::hashtree`]), exchanges lists of the leaves that differ, and copies
-//! the records. It continues, batch by batch, until everything that differed at its start is
-//! settled, and pauses in between while clients are served (`shared::throttle`).
+//! peer that shares slots with it, so each pair is covered once. It also runs a round shortly
+//! after a peer comes back. A round descends the Merkle trees
+//! ([`a3_protocol::repair::hashtree`]), lists the contents of the leaves that differ, and copies
+//! the newer records. It works in batches until all of those leaves are in sync, and pauses between
+//! batches if clients are being served (`shared::throttle`).
 //!
 //! Invariants:
-//! - One round at a time changes data. Rounds that only compare ([`CompareDepth`]) may run beside
-//!   it, a few at a time.
-//! - A copied record is an ordinary `Write`, which the receiving replica judges by its usual rule.
-//! - A round belongs to one epoch: the peer rejects requests of another.
+//! - Only one round at a time changes data. A few read-only rounds ([`CompareDepth`]) may run
+//!   alongside it.
+//! - Records are copied as ordinary `Write`s, so the receiver applies its normal version checks.
+//! - A round stays within one epoch, because the peer rejects requests from any other.
 //! - Moving slots are left out. Their new replicas catch up by a slot transfer, and rounds compare
 //!   the slots again after the topology change.
 
@@ -53,26 +53,27 @@ use crate::shared::event_log::EventKind;
 use agreement::AgreementHistory;
 use task::RoundTask;
 
-/// The shortest and the longest delay between a peer's return and the round with it. Handoff goes
-/// first, and the jitter keeps the peer's partners from sending the same records at once.
-const AFTER_RETURN: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(15)];
-/// How long a comparison may take, here or at a peer.
+/// Bounds for the delay between a peer's return and our round with it. The delay lets hinted
+/// handoff go first, and its jitter keeps several nodes from sending the peer the same records.
+const PEER_RETURN_DELAY_MIN: Duration = Duration::from_secs(5);
+const PEER_RETURN_DELAY_MAX: Duration = Duration::from_secs(15);
+/// Timeout for a comparison of chunk hashes, whether it runs on this node or on a peer.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a comparison of every key may take.
+/// Timeout for a comparison that goes down to individual keys.
 const COMPARE_KEYS_TIMEOUT: Duration = Duration::from_secs(300);
-/// How many pairs of members are asked for their state at once.
-const PAIRS_AT_ONCE: usize = 4;
-/// How many comparisons at the request of others run at once.
-const COMPARISONS_AT_ONCE: usize = 4;
+/// How many pairs of members a convergence report queries concurrently.
+const CONCURRENT_PAIRS: usize = 4;
+/// How many read-only rounds may run concurrently on this node.
+const CONCURRENT_COMPARISONS: usize = 4;
 
-/// Why a round or a comparison ended early. Records that it has copied stay.
+/// Why a round or a comparison stopped early. The records copied up to that point are kept.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RoundError {
     #[error("{0}")]
     Peer(#[from] PeerError),
     #[error("{0}")]
     Store(#[from] StoreError),
-    #[error("the peer uses epoch {theirs}, and this node {ours}")]
+    #[error("the peer is at epoch {theirs}, but this node is at epoch {ours}")]
     OtherEpoch { ours: Epoch, theirs: Epoch },
     #[error("a replica rejected a record: {0}")]
     Refused(String),
@@ -88,26 +89,27 @@ pub enum RoundError {
 pub struct AntiEntropy {
     parts: NodeParts,
     /// Held by the round that changes data.
-    exclusive: AsyncMutex<()>,
-    comparisons: Semaphore,
-    /// When the last scrub ended, in Unix milliseconds, or 0.
+    repair_lock: AsyncMutex<()>,
+    comparison_permits: Semaphore,
+    /// When the last scrub finished, in Unix milliseconds, or 0 if none has.
     scrubbed_ms: AtomicU64,
     history: AgreementHistory,
     metrics: Metrics,
-    /// The number of served client requests when a peer's list was last answered.
-    served_before: AtomicU64,
+    /// The client request count at our last reply to a peer's leaf list. If it has grown since,
+    /// we ask the peer to slow down.
+    last_request_count: AtomicU64,
 }
 
 impl AntiEntropy {
     pub fn new(parts: &NodeParts) -> Arc<Self> {
         Arc::new(Self {
             parts: parts.clone(),
-            exclusive: AsyncMutex::new(()),
-            comparisons: Semaphore::new(COMPARISONS_AT_ONCE),
+            repair_lock: AsyncMutex::new(()),
+            comparison_permits: Semaphore::new(CONCURRENT_COMPARISONS),
             scrubbed_ms: AtomicU64::new(0),
             history: AgreementHistory::default(),
             metrics: Metrics::new(),
-            served_before: AtomicU64::new(0),
+            last_request_count: AtomicU64::new(0),
         })
     }
 
@@ -115,15 +117,16 @@ impl AntiEntropy {
         let spawn = &self.parts.spawn;
         let rounds = Arc::clone(self);
         let scrub = Arc::clone(self);
-        spawn.spawn(Box::pin(async move { rounds.keep_comparing().await }));
-        spawn.spawn(Box::pin(async move { scrub.keep_scrubbing().await }));
+        spawn.spawn(Box::pin(async move { rounds.round_loop().await }));
+        spawn.spawn(Box::pin(async move { scrub.scrub_loop().await }));
     }
 
-    async fn keep_comparing(&self) {
+    async fn round_loop(&self) {
         let mut returns = self.parts.health.returns();
-        let mut seen = returns.get();
+        let mut handled_returns = returns.get();
         let interval = self.parts.options.anti_entropy_interval;
         let mut next = Instant::now() + self.parts.jittered(interval);
+
         loop {
             tokio::select! {
                 biased;
@@ -132,29 +135,30 @@ impl AntiEntropy {
                     next = Instant::now() + self.parts.jittered(interval);
                 }
                 () = returns.changed() => {
-                    sleep(self.after_return()).await;
-                    let now = returns.get();
-                    // Either node of a pair may run it: one that restarted saw no return.
-                    self.run_rounds(|peer| now.get(&peer) != seen.get(&peer)).await;
-                    seen = now;
+                    sleep(self.peer_return_delay()).await;
+                    let current = returns.get();
+                    // Include lower-numbered peers. One that has just restarted never saw us go
+                    // away, so it will not start this round itself.
+                    self.run_rounds(|peer| current.get(&peer) != handled_returns.get(&peer)).await;
+                    handled_returns = current;
                 }
             }
         }
     }
 
-    /// Runs one round with each of these peers that is reachable.
-    async fn run_rounds(&self, with: impl Fn(NodeNum) -> bool) {
+    /// Runs one round with each reachable partner that matches `include`.
+    async fn run_rounds(&self, include: impl Fn(NodeNum) -> bool) {
         let Some(ring) = self.parts.routing.ring() else { return };
-        for peer in self.partners(&ring).into_iter().filter(|peer| with(*peer)) {
-            if self.check(peer).is_ok() {
-                // The round logs and counts a failure. The next round tries again.
+        for peer in self.partners(&ring).into_iter().filter(|peer| include(*peer)) {
+            if self.check_ready(peer).is_ok() {
+                // `repair` already logs and counts failures, and the next round will try again.
                 let _ = self.repair(peer, &[], false, &OperationProgress::default()).await;
             }
         }
     }
 
-    /// Checks that this node and that peer can be compared now, as far as this node knows.
-    fn check(&self, peer: NodeNum) -> Result<(), RoundError> {
+    /// Fails early if we already know that a round with `peer` cannot succeed.
+    fn check_ready(&self, peer: NodeNum) -> Result<(), RoundError> {
         if self.parts.routing.is_rebuilding() {
             return Err(RoundError::Rebuilding);
         }
@@ -164,9 +168,9 @@ impl AntiEntropy {
         Ok(())
     }
 
-    fn after_return(&self) -> Duration {
-        let [least, most] = AFTER_RETURN;
-        least + Duration::from_millis(self.parts.entropy.below((most - least).as_millis() as u64))
+    fn peer_return_delay(&self) -> Duration {
+        let spread_ms = (PEER_RETURN_DELAY_MAX - PEER_RETURN_DELAY_MIN).as_millis() as u64;
+        PEER_RETURN_DELAY_MIN + Duration::from_millis(self.parts.entropy.below(spread_ms))
     }
 
     /// Returns the members that share a slot with this node, in order.
@@ -176,61 +180,73 @@ impl AntiEntropy {
         others.filter(|node| !hashtree::shared(ring, self.parts.me, *node).is_empty()).collect()
     }
 
-    /// Runs one round with that peer, over these chunks (none: all), after all running rounds. See
-    /// [`RoundTask::is_complete`].
+    /// Waits for any running repair, then runs one round with `peer`. An empty `chunks` selects all
+    /// chunks. See also [`RoundTask::include_unhashed`].
     ///
     /// # Errors
-    /// See [`RoundError`]. Records that were copied until then stay.
+    /// See [`RoundError`].
     pub(crate) async fn repair(
         &self,
         peer: NodeNum,
         chunks: &[u8],
-        is_complete: bool,
+        include_unhashed: bool,
         progress: &OperationProgress,
     ) -> Result<(), RoundError> {
-        let (sent, received) = progress.moved();
-        let task = RoundTask { is_complete, chunks, ..RoundTask::new(peer, progress) };
+        let (sent_before, received_before) = progress.sent_and_received();
+        let task = RoundTask { include_unhashed, chunks, ..RoundTask::new(peer, progress) };
         let result = progress
             .unless_aborted(self.run_exclusive(&task))
             .await
             .unwrap_or(Err(RoundError::Aborted));
-        let sent = progress.moved().0 - sent;
-        let received = progress.moved().1 - received;
-        self.metrics.ended(&result, sent + received, self.parts.clock.wall_ms());
-        match result {
-            Ok(_) if sent + received == 0 => {
-                tracing::debug!(target: "a3::events", "anti-entropy with {peer}: in sync");
-                Ok(())
-            }
-            Ok(_) => {
-                tracing::debug!(target: "a3::events", "anti-entropy with {peer}: {} sent, {received} received", counted(sent, "record"));
-                let (given, taken) = (counted(sent, "record"), counted(received, "record"));
-                self.note(format!(
-                    "repaired differences with {peer}: sent {given}, received {taken}"
-                ));
-                Ok(())
-            }
-            Err(stop) => {
-                tracing::debug!(target: "a3::events", "anti-entropy with {peer} stopped early: {stop}");
-                if stop != RoundError::Aborted {
-                    self.note(format!("could not compare its copies with {peer}: {stop}"));
-                }
-                Err(stop)
-            }
+
+        let (sent_after, received_after) = progress.sent_and_received();
+        let sent = sent_after - sent_before;
+        let received = received_after - received_before;
+        self.metrics.record_round(&result, sent + received, self.parts.clock.wall_ms());
+
+        match &result {
+            Ok(_) => self.log_success(peer, sent, received),
+            Err(error) => self.log_failure(peer, error),
+        }
+        result.map(|_| ())
+    }
+
+    fn log_success(&self, peer: NodeNum, sent: u64, received: u64) {
+        if sent + received == 0 {
+            tracing::debug!(target: "a3::events", "anti-entropy with {peer}: in sync");
+            return;
+        }
+
+        let sent = counted(sent, "record");
+        tracing::debug!(
+            target: "a3::events",
+            "anti-entropy with {peer}: {sent} sent, {received} received"
+        );
+        self.record_event(format!(
+            "repaired differences with {peer}: sent {sent}, received {}",
+            counted(received, "record")
+        ));
+    }
+
+    fn log_failure(&self, peer: NodeNum, error: &RoundError) {
+        tracing::debug!(target: "a3::events", "anti-entropy with {peer} stopped early: {error}");
+        if *error != RoundError::Aborted {
+            self.record_event(format!("could not compare its copies with {peer}: {error}"));
         }
     }
 
-    fn note(&self, text: String) {
+    fn record_event(&self, text: String) {
         self.parts.events.note(self.parts.me, EventKind::Repair, text);
     }
 
     async fn run_exclusive(&self, task: &RoundTask<'_>) -> Result<PairConvergence, RoundError> {
-        let _exclusive = self.exclusive.lock().await;
-        self.check(task.peer)?;
+        let _guard = self.repair_lock.lock().await;
+        self.check_ready(task.peer)?;
         self.round(task).await
     }
 
-    /// Compares this node with that peer. For itself, returns only the time of the last scrub.
+    /// Compares this node with `peer`, without repairing anything. If `peer` is this node, the
+    /// result contains only the time of the last scrub.
     pub(crate) async fn compare(
         &self,
         peer: NodeNum,
@@ -244,13 +260,15 @@ impl AntiEntropy {
                 ..PairConvergence::default()
             });
         }
+
         let comparison = async {
             // The semaphore is never closed. The permit is returned at the end of the block.
-            let _permit = self.comparisons.acquire().await;
-            self.check(peer)?;
-            let usual = RoundTask::new(peer, progress);
-            self.round(&RoundTask { depth, repair: false, is_complete: true, chunks, ..usual })
-                .await
+            let _permit = self.comparison_permits.acquire().await;
+            self.check_ready(peer)?;
+            let defaults = RoundTask::new(peer, progress);
+            let task =
+                RoundTask { depth, repair: false, include_unhashed: true, chunks, ..defaults };
+            self.round(&task).await
         };
         progress.unless_aborted(comparison).await.unwrap_or(Err(RoundError::Aborted))
     }
@@ -261,34 +279,40 @@ impl AntiEntropy {
         depth: CompareDepth,
     ) -> Result<PairConvergence, RoundError> {
         let progress = OperationProgress::default();
-        let comparison = timeout(timeout_of(depth), self.compare(peer, depth, &[], &progress));
+        let comparison = timeout(compare_timeout(depth), self.compare(peer, depth, &[], &progress));
         comparison.await.unwrap_or(Err(PeerError::TimedOut.into()))
     }
 
-    /// Has each pair of members compare their copies now. `None` before there is a cluster.
+    /// Asks every pair of members to compare their data. Returns `None` if this node has not joined
+    /// a cluster yet.
     pub(crate) async fn convergence(&self, depth: CompareDepth) -> Option<ConvergenceView> {
         let ring = self.parts.routing.ring()?;
         let members: Vec<NodeNum> = ring.topology().members.iter().map(|m| m.node).collect();
-        let scrubs = stream::iter(members).map(|node| self.scrub_of(node));
-        let scrubs = scrubs.buffered(PAIRS_AT_ONCE).collect().await;
-        let results = stream::iter(pairs(&ring))
-            .map(|(one, other)| async move { (one, other, self.pair(one, other, depth).await) });
-        let mut results = std::pin::pin!(results.buffered(PAIRS_AT_ONCE));
+        let scrubs = stream::iter(members).map(|node| self.fetch_last_scrub(node));
+        let scrubs = scrubs.buffered(CONCURRENT_PAIRS).collect().await;
+
+        let results = stream::iter(pairs(&ring)).map(|(one, other)| async move {
+            (one, other, self.compare_pair(one, other, depth).await)
+        });
+        let mut results = std::pin::pin!(results.buffered(CONCURRENT_PAIRS));
+
         let mut pairs = Vec::new();
         let mut budget = KeyBudget::default();
         while let Some((one, other, mut result)) = results.next().await {
             if let Ok(result) = &mut result {
-                // `differing` shows that there are more keys.
+                // The `differing` count still tells the client that keys were omitted.
                 result.keys.retain(|key| budget.try_add(key));
             }
             pairs.push((one, other, result));
         }
+
         let moving = ring.topology().moving_slots().count();
         Some(ConvergenceView { asked: self.parts.me, pairs, moving, scrubs })
     }
 
-    /// Asks the lower number first: it runs their rounds, and knows since when they are in sync.
-    async fn pair(
+    /// Asks `one` to compare itself with `other`, and tries the reverse if that fails. The
+    /// lower-numbered node goes first, because it runs the pair's rounds and knows their history.
+    async fn compare_pair(
         &self,
         one: NodeNum,
         other: NodeNum,
@@ -311,45 +335,47 @@ impl AntiEntropy {
         depth: CompareDepth,
     ) -> Result<PairConvergence, String> {
         if node == self.parts.me {
-            return self.compare_with_timeout(with, depth).await.map_err(|stop| stop.to_string());
+            return self.compare_with_timeout(with, depth).await.map_err(|error| error.to_string());
         }
         if !self.parts.health.is_reachable(node) {
             return Err(PeerError::Unreachable.to_string());
         }
+
         let request = PeerRequest::Converge { with, look: depth };
-        match self.parts.ask(node, request, timeout_of(depth)).await {
+        match self.parts.ask(node, request, compare_timeout(depth)).await {
             Ok(PeerReply::Convergence(convergence)) => Ok(*convergence),
-            Ok(_) => Err("it sent a reply of the wrong kind".into()),
+            Ok(_) => Err("it sent an unexpected reply".into()),
             Err(error) => Err(error.to_string()),
         }
     }
 }
 
-fn timeout_of(depth: CompareDepth) -> Duration {
+fn compare_timeout(depth: CompareDepth) -> Duration {
     if depth == CompareDepth::Chunks { COMPARE_TIMEOUT } else { COMPARE_KEYS_TIMEOUT }
 }
 
 /// How many more keys one reply may contain.
 struct KeyBudget {
-    names: usize,
+    keys_left: usize,
     bytes: usize,
 }
 
 impl Default for KeyBudget {
     fn default() -> Self {
-        Self { names: NAMES_MAX, bytes: NAMES_BYTES_MAX }
+        Self { keys_left: NAMES_MAX, bytes: NAMES_BYTES_MAX }
     }
 }
 
 impl KeyBudget {
-    /// Takes the space for this key. Returns `false` once a key did not fit.
+    /// Charges the key to the budget. Returns `false` if it, or any earlier key, did not fit.
     fn try_add(&mut self, key: &Key) -> bool {
         let bytes = key.as_bytes().len();
-        if self.names == 0 || self.bytes < bytes {
-            self.names = 0;
+        if self.keys_left == 0 || self.bytes < bytes {
+            self.keys_left = 0;
             return false;
         }
-        self.names -= 1;
+
+        self.keys_left -= 1;
         self.bytes -= bytes;
         true
     }
@@ -357,14 +383,14 @@ impl KeyBudget {
 
 /// Returns the pairs of members that share slots, each once, in order.
 fn pairs(ring: &Ring) -> Vec<(NodeNum, NodeNum)> {
+    let nodes = || ring.topology().members.iter().map(|member| member.node);
     let mut pairs = Vec::new();
-    for one in ring.topology().members.iter().map(|m| m.node) {
-        let others = ring.topology().members.iter().map(|m| m.node).filter(|other| *other > one);
-        pairs.extend(
-            others
-                .filter(|other| !hashtree::shared(ring, one, *other).is_empty())
-                .map(|other| (one, other)),
-        );
+    for one in nodes() {
+        for other in nodes().filter(|other| *other > one) {
+            if !hashtree::shared(ring, one, other).is_empty() {
+                pairs.push((one, other));
+            }
+        }
     }
     pairs
 }
@@ -376,21 +402,21 @@ metrics::table! {
     ROUND_KEYS: Counter = "a3_anti_entropy_keys_total",
         "Records exchanged in anti-entropy rounds that this node started, by direction.",
         direction: DIRECTIONS;
-    ROUND_LAST: Gauge = "a3_anti_entropy_last_success_timestamp_seconds",
+    ROUND_LAST_SUCCESS: Gauge = "a3_anti_entropy_last_success_timestamp_seconds",
         "Unix time of the last completed anti-entropy round; 0 if none has completed yet.";
-    SCRUB_LAST: Gauge = "a3_scrub_last_success_timestamp_seconds",
+    SCRUB_LAST_SUCCESS: Gauge = "a3_scrub_last_success_timestamp_seconds",
         "Unix time of the last completed scrub; 0 if none has completed since startup.";
 }
 
 #[derive(Debug)]
 struct Metrics {
-    in_step: Counter,
+    in_sync: Counter,
     repaired: Counter,
     failed: Counter,
     sent: Counter,
     received: Counter,
     last_success: Gauge,
-    scrubbed: Gauge,
+    last_scrub: Gauge,
 }
 
 impl Metrics {
@@ -398,20 +424,25 @@ impl Metrics {
         let rounds = |result| metrics::counter(ROUNDS, &[("result", result)]);
         let keys = |direction| metrics::counter(ROUND_KEYS, &[("direction", direction)]);
         Self {
-            in_step: rounds("in_step"),
+            in_sync: rounds("in_step"),
             repaired: rounds("repaired"),
             failed: rounds("failed"),
             sent: keys("sent"),
             received: keys("received"),
-            last_success: metrics::gauge(ROUND_LAST, &[]),
-            scrubbed: metrics::gauge(SCRUB_LAST, &[]),
+            last_success: metrics::gauge(ROUND_LAST_SUCCESS, &[]),
+            last_scrub: metrics::gauge(SCRUB_LAST_SUCCESS, &[]),
         }
     }
 
-    fn ended(&self, ended: &Result<PairConvergence, RoundError>, moved: u64, wall_ms: u64) {
-        match ended {
+    fn record_round(
+        &self,
+        result: &Result<PairConvergence, RoundError>,
+        copied: u64,
+        wall_ms: u64,
+    ) {
+        match result {
             Ok(_) => {
-                let rounds = if moved == 0 { &self.in_step } else { &self.repaired };
+                let rounds = if copied == 0 { &self.in_sync } else { &self.repaired };
                 rounds.increment(1);
                 self.last_success.set(wall_ms as f64 / 1000.0);
             }

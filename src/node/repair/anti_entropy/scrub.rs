@@ -1,23 +1,21 @@
-//! The scrub: it reads every row once a day, slowly, so that damage is found while other copies can
-//! still repair it. A slot in which a damaged row rejects writes is scrubbed at once: if the damage
-//! is in the row's version, no client write may ever replace the row.
+//! The scrub slowly reads every row once a day, so that damage is found while the other replicas
+//! can still repair it. If a damaged row is rejecting writes, its slot is scrubbed right away,
+//! because a corrupt version could otherwise block clients from ever replacing the row.
 //!
-//! Only writes change the stored hashes of a slot. So the scrub computes the hashes of the rows and
-//! compares them with the stored ones. Leaves that differ or have damaged rows are exchanged with
-//! the slot's other home replicas, and the slot's hashes are computed again.
+//! The stored hashes change only when a record is written, so the scrub can detect damage by
+//! hashing the rows again. It syncs the affected leaves with the slot's other home replicas, and
+//! then recomputes the slot's hashes.
 //!
 //! Invariants:
-//! - Once every other home replica was asked, their newest copy replaces a damaged row. If the row
-//!   shows a newer version, that version is damaged, or no other replica has it.
-//! - A damaged row without such a copy is deleted, but only once every other home replica was
-//!   asked. Then the key itself is damaged and was never written, or its record was never on two
-//!   disks.
-//! - The promise in a damaged register is lost, and no other replica knows it. The whole database
-//!   is set aside, but only if every other member is reachable and has this node's records, and no
-//!   slot moves.
-//! - A row whose key belongs to another slot may have been any row of this one. Before it is
-//!   deleted, the whole slot is exchanged, and also the leaf of the key as it reads: the slot may
-//!   be the damaged part.
+//! - A damaged row is replaced with the newest copy on the other home replicas, once all of them
+//!   have replied. If the row claims a newer version, that version is corrupt or exists only here.
+//! - If all of them have replied and none has a copy, the row is deleted. Either its key is corrupt
+//!   and was never written, or the record never reached a second disk.
+//! - The promise in a damaged register is lost, because no other replica knows it. The whole
+//!   database is then set aside, but only if every other member is reachable and has this node's
+//!   records, and no slots are moving.
+//! - If a row's key does not belong to its slot, either column may be corrupt. Before the row is
+//!   deleted, we therefore sync both the whole slot and the leaf that the key hashes to.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -34,159 +32,183 @@ use super::{AntiEntropy, RoundError};
 use crate::repair::operations::OperationProgress;
 use crate::shared::event_log::EventKind;
 
-/// How often the node checks for slots that reject writes. The first check comes this long after
-/// the start, because bootstrap and handoff go first.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+/// How often to check for slots that are rejecting writes. This also delays the first scrub, so
+/// that bootstrap and hinted handoff go first.
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The time between the end of one scrub and the start of the next.
-const EVERY: Duration = Duration::from_secs(24 * 3600);
-/// The same after a scrub that found damage: the other copies may have been unreachable.
-const AGAIN: Duration = Duration::from_secs(300);
-/// The pause after a slot, as a multiple of the time that the slot took. At least [`REST_MIN`].
-const REST_FACTOR: u32 = 4;
-const REST_MIN: Duration = Duration::from_millis(20);
+const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+/// The shorter interval after a scrub that ran into problems, since its repairs may have failed.
+const SCRUB_RETRY_INTERVAL: Duration = Duration::from_secs(300);
+/// The pause after a slot, as a multiple of the time that the slot took. At least [`PAUSE_MIN`].
+const PAUSE_FACTOR: u32 = 4;
+const PAUSE_MIN: Duration = Duration::from_millis(20);
 
 /// The damaged parts of a slot.
 #[derive(Debug, Default, PartialEq)]
 struct DamagedRows {
     leaves: BTreeSet<Leaf>,
-    /// Damaged rows, by slot and key as they read.
+    /// The raw slot and key columns of the damaged rows.
     rows: Vec<(i64, Vec<u8>)>,
     /// Whether a register is damaged, so that its promise is unknown.
-    lost: bool,
+    has_damaged_register: bool,
 }
 
 #[derive(Debug, Default)]
 struct ScrubResult {
-    /// The number of damaged leaves.
-    damaged: usize,
-    lost: bool,
-    /// Why a slot could not be read, although it may be intact.
-    unread: Option<StoreError>,
+    damaged_leaves: usize,
+    has_damaged_register: bool,
+    /// Set if a slot could not be read for a reason other than corruption.
+    read_error: Option<StoreError>,
 }
 
 impl AntiEntropy {
-    /// Scrubs all slots once a day, and slots that reject writes at once. Runs for the node's life.
-    pub(super) async fn keep_scrubbing(&self) {
-        let mut next = Instant::now();
+    /// Scrubs all slots once a day. A slot that is rejecting writes is scrubbed within seconds.
+    pub(super) async fn scrub_loop(&self) {
+        let mut next_full_scrub = Instant::now();
         loop {
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
             if self.parts.routing.ring().is_none() {
                 continue;
             }
-            let is_due = Instant::now() >= next;
-            let slots = if is_due { SlotSet::ALL } else { self.parts.store.totals().rejecting };
-            let ScrubResult { damaged: found, lost, unread } = self.scrub(slots).await;
-            if let Some(error) = &unread {
-                log::warn!(%error, "the scrub could not read all slots, and tries again later");
-            }
-            if found > 0 {
-                log::warn!(
-                    damaged = found,
-                    "the scrub found damaged rows; they are repaired from other copies"
-                );
-                let text = format!(
-                    "found damaged rows in {found} of the hash tree's leaves; they are repaired from other copies"
-                );
-                self.parts.events.note(self.parts.me, EventKind::Damage, text);
-            }
-            if !is_due {
+
+            let is_full_scrub = Instant::now() >= next_full_scrub;
+            let slots =
+                if is_full_scrub { SlotSet::ALL } else { self.parts.store.totals().rejecting };
+            let result = self.scrub(slots).await;
+            self.log_scrub_problems(&result);
+            if !is_full_scrub {
                 continue;
             }
-            if lost {
+
+            if result.has_damaged_register {
                 self.set_aside_database().await;
             }
-            next = Instant::now() + if found > 0 || unread.is_some() { AGAIN } else { EVERY };
-            if unread.is_none() {
+
+            let is_clean = result.damaged_leaves == 0 && result.read_error.is_none();
+            next_full_scrub =
+                Instant::now() + if is_clean { SCRUB_INTERVAL } else { SCRUB_RETRY_INTERVAL };
+            if result.read_error.is_none() {
                 let now_ms = self.parts.clock.wall_ms();
                 self.scrubbed_ms.store(now_ms, Ordering::Relaxed);
-                self.metrics.scrubbed.set(now_ms as f64 / 1000.0);
+                self.metrics.last_scrub.set(now_ms as f64 / 1000.0);
             }
         }
     }
 
-    /// Scrubs those of the slots of which this node is a home replica.
+    fn log_scrub_problems(&self, result: &ScrubResult) {
+        if let Some(error) = &result.read_error {
+            log::warn!(%error, "the scrub could not read all slots; it will try again later");
+        }
+
+        let damaged = result.damaged_leaves;
+        if damaged > 0 {
+            log::warn!(damaged, "the scrub found damaged rows; repairing them from other replicas");
+            let text = format!(
+                "found damaged rows in {damaged} of the Merkle tree's leaves, and is repairing \
+                 them from other replicas"
+            );
+            self.parts.events.note(self.parts.me, EventKind::Damage, text);
+        }
+    }
+
+    /// Scrubs `slots`, skipping any for which this node is not a home replica.
     async fn scrub(&self, slots: SlotSet) -> ScrubResult {
-        let mut found = ScrubResult::default();
+        let mut result = ScrubResult::default();
         for slot in slots.iter() {
             let Some(ring) = self.parts.routing.ring() else { continue };
             if !ring.placement(slot).is_home(self.parts.me) {
                 continue;
             }
-            let began = Instant::now();
-            found.damaged += match self.find_damage(&ring, slot).await {
-                Ok(suspects) if suspects == DamagedRows::default() => 0,
-                Ok(suspects) => {
-                    found.lost |= suspects.lost;
-                    self.repair_leaves(&ring, slot, suspects).await
+
+            let started_at = Instant::now();
+            match self.find_damage(&ring, slot).await {
+                Ok(damage) if damage == DamagedRows::default() => {}
+                Ok(damage) => {
+                    result.has_damaged_register |= damage.has_damaged_register;
+                    result.damaged_leaves += damage.leaves.len();
+                    self.repair_damage(&ring, slot, damage).await;
                 }
                 Err(error @ StoreError::Damaged(_)) => {
                     log::error!(%slot, %error, "cannot read a slot");
-                    Leaf::IN_SLOT
+                    result.damaged_leaves += Leaf::IN_SLOT;
                 }
-                Err(error) => {
-                    found.unread = Some(error);
-                    0
-                }
-            };
-            sleep((began.elapsed() * REST_FACTOR).max(REST_MIN)).await;
+                Err(error) => result.read_error = Some(error),
+            }
+
+            sleep((started_at.elapsed() * PAUSE_FACTOR).max(PAUSE_MIN)).await;
         }
-        found
+        result
     }
 
-    /// Reads a slot and returns what differs from what was written.
+    /// Reads a slot, and checks its rows against their checksums and the stored leaf hashes.
     async fn find_damage(&self, ring: &Ring, slot: Slot) -> Result<DamagedRows, StoreError> {
         let leaves: Vec<Leaf> = Span::of_slot(slot).leaves().collect();
         let before = self.parts.store.leaf_sums(slot);
         if before.is_none() {
-            // The hashes are being computed, or that failed. In the second case this is the retry.
+            // The hashes are still being computed, or computing them failed and needs a retry.
             self.parts.store.recount(slot);
         }
         let contents = self.parts.store.leaf_contents(slot, leaves.clone()).await?;
         let after = self.parts.store.leaf_sums(slot);
-        let mut suspects = DamagedRows::of(ring, slot, &contents);
-        if let (Some(before), Some(after)) = (before, after) {
-            let found = |leaf: &Leaf| contents.leaves.get(leaf).copied().unwrap_or_default();
-            let of = leaves.into_iter().zip(before.into_iter().zip(after));
-            // A leaf that changed during the read is not compared.
-            let is_off =
-                of.filter(|(leaf, (before, after))| before == after && *after != found(leaf));
-            suspects.leaves.extend(is_off.map(|(leaf, _)| leaf));
+
+        let mut damage = DamagedRows::of(ring, slot, &contents);
+        let Some((before, after)) = before.zip(after) else { return Ok(damage) };
+
+        for ((leaf, hash_before), hash_after) in leaves.into_iter().zip(before).zip(after) {
+            let actual_hash = contents.leaves.get(&leaf).copied().unwrap_or_default();
+            // A leaf that was written to during the read cannot be checked.
+            if hash_before == hash_after && hash_after != actual_hash {
+                damage.leaves.insert(leaf);
+            }
         }
-        Ok(suspects)
+        Ok(damage)
     }
 
-    /// Exchanges these leaves with the other home replicas of their slots, and deletes the damaged
-    /// rows of which none has a copy. Returns the number of leaves.
-    async fn repair_leaves(&self, ring: &Ring, slot: Slot, suspects: DamagedRows) -> usize {
-        let leaves: Vec<Span> = suspects.leaves.iter().copied().map(Span::of_leaf).collect();
+    /// Restores damaged rows from the other home replicas, and deletes those that none of them has.
+    async fn repair_damage(&self, ring: &Ring, slot: Slot, damage: DamagedRows) {
+        let leaves: Vec<Span> = damage.leaves.iter().copied().map(Span::of_leaf).collect();
         let mut all_replied = true;
         let newest = NewestRecords::default();
         for (slot, leaves) in hashtree::by_slot(&leaves) {
             all_replied &= self.exchange_with_all(ring, slot, &leaves, &newest).await;
         }
-        let newest = newest.take().into_iter();
-        let newest: Vec<_> =
-            newest.map(|(key, record)| (ring.token(&key), (key, Some(record), None))).collect();
-        if all_replied
-            && !newest.is_empty()
-            && let Err(error) = self.parts.store.merge_slot(newest).await
+
+        if all_replied {
+            self.overwrite_damaged_rows(ring, slot, newest).await;
+            self.delete_damaged_rows(slot, damage).await;
+        }
+        self.parts.store.recount(slot);
+    }
+
+    async fn overwrite_damaged_rows(&self, ring: &Ring, slot: Slot, newest: NewestRecords) {
+        let entries: Vec<_> = newest
+            .take()
+            .into_iter()
+            .map(|(key, record)| (ring.token(&key), (key, Some(record), None)))
+            .collect();
+
+        if !entries.is_empty()
+            && let Err(error) = self.parts.store.merge_slot(entries).await
         {
             log::warn!(%slot, %error, "cannot replace damaged rows");
         }
-        if all_replied && !suspects.rows.is_empty() {
-            match self.parts.store.delete_damaged(slot, suspects.rows).await {
-                Ok(0) => {}
-                Ok(rows) => {
-                    log::warn!(%slot, rows, "deleted damaged rows that no other replica knows")
-                }
-                Err(error) => log::warn!(%slot, %error, "cannot delete damaged rows"),
-            }
-        }
-        self.parts.store.recount(slot);
-        suspects.leaves.len()
     }
 
-    /// Returns whether there are other home replicas, and all of them exchanged all leaves.
+    /// Deletes the rows that are still damaged after the repair.
+    async fn delete_damaged_rows(&self, slot: Slot, damage: DamagedRows) {
+        if damage.rows.is_empty() {
+            return;
+        }
+
+        match self.parts.store.delete_damaged(slot, damage.rows).await {
+            Ok(0) => {}
+            Ok(rows) => log::warn!(%slot, rows, "deleted damaged rows that no other replica has"),
+            Err(error) => log::warn!(%slot, %error, "cannot delete damaged rows"),
+        }
+    }
+
+    /// Syncs `leaves` with the other home replicas. Returns `false` if there are none, or if any of
+    /// them failed.
     async fn exchange_with_all(
         &self,
         ring: &Ring,
@@ -198,18 +220,20 @@ impl AntiEntropy {
         if !homes.contains(&self.parts.me) {
             return true;
         }
+
         let others: Vec<NodeNum> =
             homes.iter().copied().filter(|node| *node != self.parts.me).collect();
-        let mut replied = 0;
+        let mut successes = 0;
         for peer in others.iter().filter(|node| self.parts.health.is_reachable(**node)) {
             match self.exchange_leaves(*peer, slot, leaves, newest).await {
-                Ok(()) => replied += 1,
-                Err(stop) => {
-                    log::warn!(%slot, %peer, %stop, "cannot fetch damaged rows from a peer")
+                Ok(()) => successes += 1,
+                Err(error) => {
+                    log::warn!(%slot, %peer, stop = %error, "cannot fetch damaged rows from a peer")
                 }
             }
         }
-        !others.is_empty() && replied == others.len()
+
+        !others.is_empty() && successes == others.len()
     }
 
     /// Sets the database aside because of a damaged register, once every other member has all of
@@ -219,28 +243,36 @@ impl AntiEntropy {
         let Some(ring) = self.parts.routing.ring() else { return };
         if ring.topology().moving.is_some() {
             log::warn!(
-                "a register is damaged; the database stays in use until the topology change has ended, because moving slots are not compared"
+                "a register is damaged; the database cannot be replaced until the topology change \
+                 finishes, because moving slots cannot be compared"
             );
             return;
         }
+
         let partners = self.partners(&ring);
         for peer in &partners {
             if !self.parts.health.is_reachable(*peer)
                 || self.repair(*peer, &[], true, &OperationProgress::default()).await.is_err()
             {
-                log::warn!(%peer, "a register is damaged; the database stays in use until every other member is in sync with it");
+                log::warn!(
+                    %peer,
+                    "a register is damaged; the database cannot be replaced until every other \
+                     member is in sync with it"
+                );
                 return;
             }
         }
+
         if !partners.is_empty() && self.parts.routing.epoch() == ring.epoch() {
-            let text = "sets its database aside, because a register is damaged: it continues as a new instance";
+            let text = "is setting its database aside because a register is damaged, and will \
+                        rejoin as a new instance";
             self.parts.events.note(self.parts.me, EventKind::Damage, text);
-            self.parts.store.set_aside("the promise of a register is lost");
+            self.parts.store.set_aside("a damaged register has lost its promise");
         }
     }
 
-    /// Returns when that member last completed a scrub.
-    pub(super) async fn scrub_of(&self, node: NodeNum) -> (NodeNum, Option<u64>) {
+    /// Asks a member when it last completed a scrub.
+    pub(super) async fn fetch_last_scrub(&self, node: NodeNum) -> (NodeNum, Option<u64>) {
         let convergence = self.fetch_convergence(node, node, CompareDepth::Chunks).await;
         (node, convergence.ok().map(|convergence| convergence.scrubbed_ms).filter(|ms| *ms > 0))
     }
@@ -252,26 +284,27 @@ impl AntiEntropy {
         leaves: &[Leaf],
         newest: &NewestRecords,
     ) -> Result<(), RoundError> {
-        let _exclusive = self.exclusive.lock().await;
+        let _guard = self.repair_lock.lock().await;
         let progress = OperationProgress::default();
-        let task = RoundTask { newest: Some(newest), ..RoundTask::new(peer, &progress) };
-        self.exchange_these(&task, slot, leaves).await
+        let task = RoundTask { replacements: Some(newest), ..RoundTask::new(peer, &progress) };
+        self.scrub_round(&task, slot, leaves).await
     }
 }
 
 impl DamagedRows {
-    /// Returns the damage that the rows show by themselves.
+    /// Collects the damage that is evident from the rows alone, without the stored hashes.
     fn of(ring: &Ring, slot: Slot, contents: &LeafContents) -> Self {
         let mut leaves: BTreeSet<Leaf> =
             contents.damaged.iter().map(|key| Leaf::of(ring.token(key))).collect();
         if !contents.strays.is_empty() {
-            // The row may have been any row of the slot.
+            // If a stray row's key is corrupt, the row may have come from any leaf in the slot.
             leaves.extend(Span::of_slot(slot).leaves());
         }
         leaves.extend(contents.suspects().map(|key| Leaf::of(ring.token(&key))));
+
         let damaged =
             contents.damaged.iter().map(|key| (i64::from(slot.0), key.as_bytes().to_vec()));
         let rows = damaged.chain(contents.strays.iter().cloned()).collect();
-        Self { leaves, rows, lost: !contents.lost.is_empty() }
+        Self { leaves, rows, has_damaged_register: !contents.lost.is_empty() }
     }
 }

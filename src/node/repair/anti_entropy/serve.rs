@@ -1,4 +1,4 @@
-//! The other side of a round: replies to the peer that compares itself with this node.
+//! The passive side of a round: replies to the peer that started it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,14 +12,14 @@ use a3_types::{
 };
 
 use super::snapshot::HashTreeSnapshot;
-use super::{AntiEntropy, KeyBudget, RoundError};
+use super::{AntiEntropy, KeyBudget};
 use crate::repair::expiry;
 
 impl AntiEntropy {
-    /// Returns the digests of these spans' parts, over the slots shared with that peer.
+    /// Returns the digests of each span's children, covering only the slots shared with `from`.
     ///
     /// # Errors
-    /// `Refused` before there is a cluster.
+    /// Returns `Refused` if this node has not joined a cluster or is being rebuilt.
     pub(crate) fn answer_chunk_hash(
         &self,
         from: NodeNum,
@@ -27,66 +27,73 @@ impl AntiEntropy {
         left_out: SlotSet,
         spans: &[Span],
     ) -> Result<PeerReply, PeerError> {
-        let ring = self.ring_to_compare_under()?;
+        let ring = self.ring_if_ready()?;
         if ring.epoch() != epoch {
             return Ok(PeerReply::WrongEpoch { epoch: ring.epoch() });
         }
+
         let tree = HashTreeSnapshot::of(&*self.parts.store);
         let shared = hashtree::shared(&ring, self.parts.me, from);
-        let is_requested = |slot: &Slot| shared.contains(*slot) && !left_out.contains(*slot);
-        let is_summed = |slot: &Slot| tree.slot(*slot).is_some();
-        let summed: SlotSet = shared.iter().filter(is_requested).filter(is_summed).collect();
-        let unknown = shared.iter().filter(is_requested).filter(|slot| !is_summed(slot)).collect();
-        let digests = hashtree::digests(&tree, &summed, spans);
-        Ok(PeerReply::ChunkHashes(ChunkHashes { left_out: unknown, digests }))
+        let requested = || shared.iter().filter(|slot| !left_out.contains(*slot));
+        let hashed: SlotSet = requested().filter(|slot| tree.slot(*slot).is_some()).collect();
+        let unhashed = requested().filter(|slot| !hashed.contains(*slot)).collect();
+
+        let digests = hashtree::digests(&tree, &hashed, spans);
+        Ok(PeerReply::ChunkHashes(ChunkHashes { left_out: unhashed, digests }))
     }
 
     /// Returns the differences between the peer's list and this node's rows.
     ///
     /// # Errors
-    /// `Refused` before there is a cluster, or where the rows cannot be read.
+    /// Returns `Refused` if this node is not ready for a round or cannot read its rows.
     pub(crate) async fn answer_fetch_range(
         &self,
-        exchange: LeafComparison,
+        request: LeafComparison,
     ) -> Result<PeerReply, PeerError> {
-        let LeafComparison { epoch, slot, leaves, held, names_only, up_to } = exchange;
-        let ours = self.ring_to_compare_under()?.epoch();
+        let LeafComparison { epoch, slot, leaves, held, names_only, up_to } = request;
+        let ours = self.ring_if_ready()?.epoch();
         if ours != epoch {
             return Ok(PeerReply::WrongEpoch { epoch: ours });
         }
+
         let refused = |error: a3_ports::StoreError| PeerError::Refused(error.to_string());
-        expiry::reap(&self.parts).await.map_err(refused)?;
-        let holdings = self.parts.store.leaf_contents(slot, leaves).await.map_err(refused)?;
-        let found = match up_to {
-            Some(up_to) => hashtree::differences_up_to(&held, &holdings.intact, up_to),
+        expiry::expire_values(&self.parts).await.map_err(refused)?;
+        let contents = self.parts.store.leaf_contents(slot, leaves).await.map_err(refused)?;
+        let differences = match up_to {
+            Some(up_to) => hashtree::differences_up_to(&held, &contents.intact, up_to),
             None => hashtree::differences(
                 &held,
-                &holdings.intact,
+                &contents.intact,
                 self.parts.clock.median_time().later.ms(),
             ),
         };
+
+        // Tell the peer whether we are serving clients, so that it can throttle the round.
         let served = self.parts.served.total();
-        let serving = self.served_before.swap(served, Ordering::Relaxed) != served;
+        let serving = self.last_request_count.swap(served, Ordering::Relaxed) != served;
+
         if names_only {
-            // A damaged row here counts as no copy, even if the peer's copy is the same.
-            let differing: Vec<Key> = found.ours.into_iter().chain(holdings.suspects()).collect();
+            // Report damaged rows as missing, even if their versions match the peer's.
+            let differing: Vec<Key> =
+                differences.ours.into_iter().chain(contents.suspects()).collect();
             let total = differing.len();
             let names = within_budget(differing);
             let more = names.len() < total;
             return Ok(PeerReply::Differences(LeafDifference {
-                wanted: found.theirs,
+                wanted: differences.theirs,
                 records: vec![],
                 names,
                 more,
                 serving,
             }));
         }
-        let keys: Vec<(Slot, Key)> = found.ours.into_iter().map(|key| (slot, key)).collect();
+
+        let keys: Vec<(Slot, Key)> = differences.ours.into_iter().map(|key| (slot, key)).collect();
         let total = keys.len();
         let (records, looked_up) = self.parts.store.records(keys).await.map_err(refused)?;
         let more = looked_up < total;
         Ok(PeerReply::Differences(LeafDifference {
-            wanted: found.theirs,
+            wanted: differences.theirs,
             records,
             names: vec![],
             more,
@@ -94,11 +101,8 @@ impl AntiEntropy {
         }))
     }
 
-    /// Returns the ring to compare under.
-    ///
-    /// # Errors
-    /// `Refused` if there is no ring, or if the node is being rebuilt and still lacks rows.
-    fn ring_to_compare_under(&self) -> Result<Arc<Ring>, PeerError> {
+    /// Returns the current ring, unless this node has none or its data is still being rebuilt.
+    fn ring_if_ready(&self) -> Result<Arc<Ring>, PeerError> {
         if self.parts.routing.is_rebuilding() {
             return Err(PeerError::Refused("the node is being rebuilt".into()));
         }
@@ -108,10 +112,10 @@ impl AntiEntropy {
             .ok_or_else(|| PeerError::Refused("the node has not joined a cluster yet".into()))
     }
 
-    /// Compares this node with that member.
+    /// Compares this node with another member, for a peer that is building a convergence report.
     ///
     /// # Errors
-    /// `Refused` with the reason why the comparison failed.
+    /// Returns `Refused` with the reason why the comparison failed.
     pub(crate) async fn answer_converge(
         &self,
         with: NodeNum,
@@ -120,7 +124,7 @@ impl AntiEntropy {
         let convergence = self
             .compare_with_timeout(with, depth)
             .await
-            .map_err(|stop: RoundError| PeerError::Refused(stop.to_string()))?;
+            .map_err(|error| PeerError::Refused(error.to_string()))?;
         Ok(PeerReply::Convergence(Box::new(convergence)))
     }
 }

@@ -1,10 +1,10 @@
-//! The hash sums of this node's store, as both sides of a comparison read them.
+//! Gives the Merkle tree algorithms access to the hashes in this node's store.
 
 use a3_ports::Store;
 use a3_protocol::repair::hashtree::SlotSums;
 use a3_types::{HashSum, Slot};
 
-/// The store's hashes as the state machine reads them. Those of the slots are from its creation.
+/// The slot hashes are captured when the snapshot is created. Leaf hashes are read on demand.
 pub(super) struct HashTreeSnapshot<'a> {
     store: &'a dyn Store,
     slots: Vec<Option<HashSum>>,

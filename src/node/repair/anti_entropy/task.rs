@@ -10,32 +10,32 @@ use crate::repair::operations::OperationProgress;
 pub(super) struct RoundTask<'a> {
     pub(super) peer: NodeNum,
     pub(super) depth: CompareDepth,
-    /// Copy the records that differ. Otherwise only name their keys.
+    /// Whether to copy the records that differ, rather than just list their keys.
     pub(super) repair: bool,
-    /// Include the slots that a node counts again after a crash. Without hash sums, all their
-    /// records are compared.
-    pub(super) is_complete: bool,
-    /// The chunks to compare. Empty: all.
+    /// Whether to include slots whose hashes are being recomputed after a crash. Such slots have to
+    /// be compared record by record.
+    pub(super) include_unhashed: bool,
+    /// The chunks to compare, or empty for all of them.
     pub(super) chunks: &'a [u8],
-    /// The time up to which to compare, and the slots: see `equal_check`.
+    /// The cutoff and the slots, if this round prepares a purge (see `equal_check`).
     pub(super) up_to: Option<(Hlc, SlotSet)>,
-    /// Set if rows of this node were lost. Its floor then does not reject the peer's records.
-    /// Collects the records that a damaged row with a newer version rejects.
-    pub(super) newest: Option<&'a NewestRecords>,
+    /// Set if the round replaces damaged rows, in which case the peer's values bypass our purge
+    /// floor. It collects the records that lost to the (untrustworthy) version of a damaged row.
+    pub(super) replacements: Option<&'a NewestRecords>,
     pub(super) progress: &'a OperationProgress,
 }
 
 impl<'a> RoundTask<'a> {
-    /// Returns the usual task: to repair the differences with that peer.
+    /// Returns the default task, which repairs all differences with `peer`.
     pub(super) fn new(peer: NodeNum, progress: &'a OperationProgress) -> Self {
         Self {
             peer,
             depth: CompareDepth::Keys,
             repair: true,
-            is_complete: false,
+            include_unhashed: false,
             chunks: &[],
             up_to: None,
-            newest: None,
+            replacements: None,
             progress,
         }
     }
@@ -46,7 +46,7 @@ impl<'a> RoundTask<'a> {
 pub(super) struct NewestRecords(Mutex<BTreeMap<Key, Record>>);
 
 impl NewestRecords {
-    pub(super) fn add(&self, (key, record): &(Key, Record)) {
+    pub(super) fn add(&self, key: &Key, record: &Record) {
         let mut newest = self.0.lock();
         if newest.get(key).is_none_or(|known| record.supersedes(known)) {
             newest.insert(key.clone(), record.clone());

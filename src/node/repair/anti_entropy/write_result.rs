@@ -1,4 +1,4 @@
-//! The meaning of a replica's reply to a repair write, and the retries at an overloaded replica.
+//! Classifies the replies to repair writes, and backs off when a replica is overloaded.
 
 use std::time::Duration;
 
@@ -9,11 +9,11 @@ use super::RoundError;
 use crate::shared::backoff::Backoff;
 
 /// The first delay before an overloaded replica is retried. It doubles with each retry.
-const WAITS: Backoff = Backoff { first: Duration::from_millis(50), max: Duration::MAX };
-/// How often an overloaded replica is retried. All waits together take about 13 seconds.
-const WAITS_MAX: u32 = 8;
+const RETRY_BACKOFF: Backoff = Backoff { first: Duration::from_millis(50), max: Duration::MAX };
+/// With this many retries, the delays add up to about 13 seconds.
+const RETRIES_MAX: u32 = 8;
 
-/// Counts the retries at an overloaded replica.
+/// Counts the retries sent to an overloaded replica.
 #[derive(Default)]
 pub(super) struct RetryBackoff(u32);
 
@@ -21,12 +21,12 @@ impl RetryBackoff {
     /// Waits before the next retry.
     ///
     /// # Errors
-    /// The replica was retried [`WAITS_MAX`] times.
+    /// Fails once [`RETRIES_MAX`] retries have been used up.
     pub(super) async fn wait(&mut self) -> Result<(), RoundError> {
-        if self.0 == WAITS_MAX {
+        if self.0 == RETRIES_MAX {
             return Err(PeerError::Overloaded.into());
         }
-        sleep(WAITS.after(self.0)).await;
+        sleep(RETRY_BACKOFF.after(self.0)).await;
         self.0 += 1;
         Ok(())
     }
@@ -36,11 +36,11 @@ impl RetryBackoff {
 pub(super) enum RepairWriteResult {
     Stored,
     /// The replica is overloaded and did nothing. The write is retried.
-    Later,
+    Overloaded,
     /// The replica already had the record or a newer one.
-    There,
-    /// The slot's floor covers the write, and there is no record: it was purged, or lost.
-    Below,
+    AlreadyPresent,
+    /// The replica has no record, and the write is below its floor. The record was purged or lost.
+    BelowFloor,
     /// The replica has a damaged row with a newer version.
     Damaged,
     /// The replica rejected this record only.
@@ -50,17 +50,17 @@ pub(super) enum RepairWriteResult {
 /// Returns the result of a repair write.
 ///
 /// # Errors
-/// The replica accepts no writes now.
-pub(super) fn fate(reply: ReplicaResult) -> Result<RepairWriteResult, RoundError> {
+/// Fails if the reply suggests that the replica would reject any other write too.
+pub(super) fn classify_reply(reply: ReplicaResult) -> Result<RepairWriteResult, RoundError> {
     match reply {
         Ok(ReplicaReply::Stored { .. }) => Ok(RepairWriteResult::Stored),
-        Ok(ReplicaReply::Superseded { .. }) => Ok(RepairWriteResult::There),
-        Ok(ReplicaReply::BelowFloor { .. }) => Ok(RepairWriteResult::Below),
+        Ok(ReplicaReply::Superseded { .. }) => Ok(RepairWriteResult::AlreadyPresent),
+        Ok(ReplicaReply::BelowFloor { .. }) => Ok(RepairWriteResult::BelowFloor),
         Ok(ReplicaReply::WrongEpoch { .. }) => {
             Err(RoundError::Refused("it has a newer topology".into()))
         }
         Ok(ReplicaReply::Refused(Refusal::Damaged)) => Ok(RepairWriteResult::Damaged),
-        // A full disk still takes tombstones, and needs them most.
+        // Keep going on a full disk: it still accepts tombstones, which help it free up space.
         Ok(ReplicaReply::Refused(
             Refusal::ClockSkew { .. }
             | Refusal::TooLarge { .. }
@@ -69,14 +69,14 @@ pub(super) fn fate(reply: ReplicaResult) -> Result<RepairWriteResult, RoundError
             | Refusal::DiskFull,
         )) => Ok(RepairWriteResult::Refused),
         Ok(ReplicaReply::Refused(Refusal::Overloaded)) | Err(PeerError::Overloaded) => {
-            Ok(RepairWriteResult::Later)
+            Ok(RepairWriteResult::Overloaded)
         }
         Ok(ReplicaReply::Refused(refusal)) => Err(RoundError::Refused(refusal.to_string())),
-        Ok(_) => Err(wrong_kind()),
+        Ok(_) => Err(unexpected_reply()),
         Err(error) => Err(error.into()),
     }
 }
 
-pub(super) fn wrong_kind() -> RoundError {
-    RoundError::Refused("it sent a reply of the wrong kind".into())
+pub(super) fn unexpected_reply() -> RoundError {
+    RoundError::Refused("it sent an unexpected reply".into())
 }

@@ -21,34 +21,37 @@ use tokio::time::Instant;
 use crate::parts::NodeParts;
 use crate::shared::reply_inbox::ReplyInbox;
 
-/// How many pages are in flight: while one is stored at the target, the next is read here.
-const PAGES_UNDER_WAY: usize = 2;
-/// Timeout of one page.
-const DEADLINE: Duration = Duration::from_secs(5);
+/// Two pages let us read the next one while the target is storing the previous one.
+const CONCURRENT_PAGES: usize = 2;
+/// How long the replicas may take to store one page.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The position after which to read the next page. `None` starts at the beginning.
+type HintCursor = Option<(Slot, Key)>;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct DeliveryResult {
     /// Hints delivered to the target.
     pub(super) delivered: u64,
-    /// Hints rerouted: a majority of the home replicas has them, in place of the target.
+    /// Hints delivered to a majority of the home replicas instead of the target.
     pub(super) rerouted: u64,
-    /// Hints that stay: a replica rejected the hint itself, or too few replicas stored it.
-    pub(super) kept: u64,
-    /// Whether a replica, or this node's store, accepts nothing at the moment.
-    pub(super) stopped: bool,
+    /// Hints that remain on this node, because they were rejected or too few replicas stored them.
+    pub(super) undelivered: u64,
+    /// Whether a replica stopped accepting writes, or the local store failed.
+    pub(super) interrupted: bool,
     /// Whether there may be hints to reroute whose home replicas are unreachable.
     pub(super) blocked: bool,
 }
 
 impl DeliveryResult {
-    /// Whether to continue without a wait. A delivery that moved nothing always waits.
-    pub(super) fn ok(&self) -> bool {
-        self.delivered + self.rerouted > 0 && self.kept == 0 && !self.stopped
+    /// Whether this delivery made progress without errors, so that the next needs no backoff.
+    pub(super) fn can_continue(&self) -> bool {
+        self.delivered + self.rerouted > 0 && self.undelivered == 0 && !self.interrupted
     }
 
-    /// Whether every hint was delivered that could be rerouted under that ring.
-    pub(super) fn is_clean(&self) -> bool {
-        self.kept == 0 && !self.stopped && !self.blocked
+    /// Whether this delivery left no hint behind that could be rerouted in the current ring.
+    pub(super) fn is_full_sweep(&self) -> bool {
+        self.undelivered == 0 && !self.interrupted && !self.blocked
     }
 }
 
@@ -56,18 +59,17 @@ pub(super) struct HintDelivery<'a> {
     parts: &'a NodeParts,
     ring: Arc<Ring>,
     target: NodeNum,
-    /// Whether the target is reachable.
-    pub(super) direct: bool,
-    /// Replicas that accept nothing at the moment.
-    rejecting: BTreeSet<NodeNum>,
-    /// Replicas without space for values. They still take tombstones, and need them most.
-    full: BTreeSet<NodeNum>,
+    target_reachable: bool,
+    /// Replicas that are currently rejecting all writes.
+    unavailable_replicas: BTreeSet<NodeNum>,
+    /// Replicas with a full disk. They still accept tombstones, which help them free up space.
+    full_replicas: BTreeSet<NodeNum>,
     pub(super) result: DeliveryResult,
 }
 
 struct SentPage {
     hints: Vec<SentHint>,
-    requests: usize,
+    request_count: usize,
     replies: Arc<ReplyInbox>,
 }
 
@@ -83,21 +85,29 @@ impl<'a> HintDelivery<'a> {
         parts: &'a NodeParts,
         ring: Arc<Ring>,
         target: NodeNum,
-        direct: bool,
+        target_reachable: bool,
     ) -> Self {
-        let (rejecting, full, result) = Default::default();
-        Self { parts, ring, target, direct, rejecting, full, result }
+        Self {
+            parts,
+            ring,
+            target,
+            target_reachable,
+            unavailable_replicas: BTreeSet::new(),
+            full_replicas: BTreeSet::new(),
+            result: DeliveryResult::default(),
+        }
     }
 
-    /// Delivers the hints in pages of this size.
-    pub(super) async fn pages(&mut self, size: usize) -> Result<(), StoreError> {
-        let mut under_way: VecDeque<SentPage> = VecDeque::new();
-        let mut after = None;
+    /// Delivers the hints, `size` at a time.
+    pub(super) async fn deliver_pages(&mut self, size: usize) -> Result<(), StoreError> {
+        let mut in_flight: VecDeque<SentPage> = VecDeque::new();
+        let mut cursor = None;
         let mut has_more = true;
+
         loop {
             // Read and send ahead, so that this node's disk and the target's work in parallel.
-            while has_more && under_way.len() < PAGES_UNDER_WAY {
-                let Some(from) = self.next(after.take()) else {
+            while has_more && in_flight.len() < CONCURRENT_PAGES {
+                let Some(from) = self.skip_blocked_slots(cursor.take()) else {
                     has_more = false;
                     break;
                 };
@@ -106,24 +116,26 @@ impl<'a> HintDelivery<'a> {
                     has_more = false;
                     break;
                 };
-                after = Some((last.slot, last.key.clone()));
-                under_way.push_back(self.send(page));
+                cursor = Some((last.slot, last.key.clone()));
+                in_flight.push_back(self.send(page));
             }
-            // Wait for the oldest page, which frees a place in the pipeline.
-            let Some(page) = under_way.pop_front() else { return Ok(()) };
-            self.settle(page).await?;
+
+            // Wait for the oldest page before reading another one.
+            let Some(page) = in_flight.pop_front() else { return Ok(()) };
+            self.finish_page(page).await?;
         }
     }
 
-    /// Returns the hint after which to continue reading, past slots whose hints cannot be sent.
-    /// `None` if no other slots are left.
-    fn next(&mut self, after: Option<(Slot, Key)>) -> Option<Option<(Slot, Key)>> {
-        let first = after.as_ref().map_or(0, |(slot, _)| slot.index());
+    /// Advances the read cursor past any slots whose hints cannot be sent. Returns `None` if all
+    /// remaining slots are blocked.
+    fn skip_blocked_slots(&mut self, cursor: HintCursor) -> Option<HintCursor> {
+        let first = cursor.as_ref().map_or(0, |(slot, _)| slot.index());
         let slot = Slot::all().skip(first).find(|slot| self.route(*slot) > HintRoute::Blocked)?;
         if slot.index() == first {
-            return Some(after);
+            return Some(cursor);
         }
-        // No key of the previous slot is greater.
+
+        // The cursor is exclusive, so point it at the greatest possible key of the previous slot.
         let last = Key::new(vec![u8::MAX; KEY_BYTES_MAX]).ok()?;
         Some(Some((Slot(slot.0 - 1), last)))
     }
@@ -139,29 +151,23 @@ impl<'a> HintDelivery<'a> {
     }
 
     fn can_reach(&self, node: NodeNum) -> bool {
-        let reachable =
-            if node == self.target { self.direct } else { self.parts.health.is_reachable(node) };
-        reachable && !self.rejecting.contains(&node)
+        let reachable = if node == self.target {
+            self.target_reachable
+        } else {
+            self.parts.health.is_reachable(node)
+        };
+        reachable && !self.unavailable_replicas.contains(&node)
     }
 
     fn send(&mut self, page: Vec<Hint>) -> SentPage {
         let replies = ReplyInbox::new();
         let mut hints = Vec::with_capacity(page.len());
-        let mut requests = 0;
-        let deadline = Some(Instant::now() + DEADLINE);
-        for (place, hint) in (0u64..).zip(page) {
+        let mut request_count = 0;
+        let deadline = Some(Instant::now() + PAGE_TIMEOUT);
+
+        for (index, hint) in (0u64..).zip(page) {
             let route = self.route(hint.slot);
-            let to = match route {
-                HintRoute::Blocked => WriteSet::new(),
-                HintRoute::Direct => [self.target].into_iter().collect(),
-                HintRoute::Rerouted => {
-                    let homes = self.ring.placement(hint.slot).home_replicas();
-                    homes.into_iter().filter(|node| self.can_reach(*node)).collect()
-                }
-            };
-            let has_space =
-                |node: &NodeNum| hint.record.is_tombstone() || !self.full.contains(node);
-            for node in to.into_iter().filter(has_space) {
+            for node in self.recipients(&hint, route) {
                 let request =
                     ReplicaRequest::Write { key: hint.key.clone(), record: hint.record.clone() };
                 let call = ReplicaCall {
@@ -171,43 +177,56 @@ impl<'a> HintDelivery<'a> {
                     kind: CallKind::Handoff,
                     trace: None,
                 };
-                self.parts.peers.send(
-                    node,
-                    call,
-                    replies.reply_to(place << 16 | u64::from(node.0)),
-                );
-                requests += 1;
+                let tag = index << 16 | u64::from(node.0);
+                self.parts.peers.send(node, call, replies.reply_to(tag));
+                request_count += 1;
             }
             hints.push(SentHint { hint, route, acked: WriteSet::new() });
         }
-        SentPage { hints, requests, replies }
+
+        SentPage { hints, request_count, replies }
+    }
+
+    fn recipients(&self, hint: &Hint, route: HintRoute) -> WriteSet {
+        let mut nodes = match route {
+            HintRoute::Direct => [self.target].into_iter().collect(),
+            HintRoute::Rerouted => {
+                let homes = self.ring.placement(hint.slot).home_replicas();
+                homes.into_iter().filter(|node| self.can_reach(*node)).collect()
+            }
+            HintRoute::Blocked => WriteSet::new(),
+        };
+
+        if !hint.record.is_tombstone() {
+            nodes.retain(|node| !self.full_replicas.contains(node));
+        }
+        nodes
     }
 
     /// Waits for all replies to a page, then deletes the delivered hints.
-    async fn settle(
-        &mut self,
-        SentPage { mut hints, requests, replies }: SentPage,
-    ) -> Result<(), StoreError> {
+    async fn finish_page(&mut self, page: SentPage) -> Result<(), StoreError> {
+        let SentPage { mut hints, request_count, replies } = page;
+
         // 1. Collect the replies. Each tag identifies a hint and the node that it was sent to.
-        for _ in 0..requests {
+        for _ in 0..request_count {
             let (tag, reply) = replies.next().await;
             let node = NodeNum(tag as u16);
-            match fate(&reply) {
+            match classify_reply(&reply) {
                 HintWriteResult::Delivered => {
-                    if let Some(sent) =
-                        usize::try_from(tag >> 16).ok().and_then(|place| hints.get_mut(place))
-                    {
+                    if let Some(sent) = hints.get_mut((tag >> 16) as usize) {
                         sent.acked.push(node);
                     }
                 }
-                HintWriteResult::Kept => {}
-                HintWriteResult::Stop if reply == Ok(ReplicaReply::Refused(Refusal::DiskFull)) => {
-                    self.full.insert(node);
-                    self.result.stopped = true;
+                HintWriteResult::Rejected => {}
+                HintWriteResult::Unavailable
+                    if reply == Ok(ReplicaReply::Refused(Refusal::DiskFull)) =>
+                {
+                    self.full_replicas.insert(node);
+                    self.result.interrupted = true;
                 }
-                HintWriteResult::Stop => {
-                    self.rejecting.insert(node);
-                    self.result.stopped = true;
+                HintWriteResult::Unavailable => {
+                    self.unavailable_replicas.insert(node);
+                    self.result.interrupted = true;
                 }
             }
         }
@@ -217,23 +236,18 @@ impl<'a> HintDelivery<'a> {
         let mut direct = 0;
         let mut rerouted = 0;
         for SentHint { hint, route, acked } in hints {
-            let counter = match route {
-                HintRoute::Blocked => continue,
-                HintRoute::Direct if !acked.is_empty() => &mut direct,
-                HintRoute::Rerouted
-                    if self
-                        .ring
-                        .placement(hint.slot)
-                        .meets(Level::Quorum, |n| acked.contains(&n)) =>
-                {
-                    &mut rerouted
+            let placement = self.ring.placement(hint.slot);
+            match route {
+                HintRoute::Direct if !acked.is_empty() => direct += 1,
+                HintRoute::Rerouted if placement.meets(Level::Quorum, |n| acked.contains(&n)) => {
+                    rerouted += 1;
                 }
                 HintRoute::Direct | HintRoute::Rerouted => {
-                    self.result.kept += 1;
+                    self.result.undelivered += 1;
                     continue;
                 }
-            };
-            *counter += 1;
+                HintRoute::Blocked => continue,
+            }
             delivered.push((hint.target, hint.slot, hint.key, hint.record.version));
         }
 
@@ -252,20 +266,20 @@ pub(super) enum HintWriteResult {
     /// The replica has the record or a newer one, or has purged it.
     Delivered,
     /// The replica rejected this hint, which is retried later. Others may still be delivered.
-    Kept,
-    /// The replica accepts nothing at the moment.
-    Stop,
+    Rejected,
+    /// The replica is currently not accepting any writes.
+    Unavailable,
 }
 
-pub(super) fn fate(reply: &ReplicaResult) -> HintWriteResult {
+pub(super) fn classify_reply(reply: &ReplicaResult) -> HintWriteResult {
     match reply {
         Ok(
             ReplicaReply::Stored { .. }
             | ReplicaReply::Superseded { .. }
             | ReplicaReply::BelowFloor { .. },
         ) => HintWriteResult::Delivered,
-        // This node's ring lists the replica as a home replica, and the replica disagrees: it has a
-        // newer epoch, which will arrive here, too.
+        // These concern only this hint. `NotMember` means that the replica has a newer topology in
+        // which it is not a home replica, and that topology will soon reach us too.
         Ok(ReplicaReply::Refused(
             Refusal::ClockSkew { .. }
             | Refusal::PrefixFull
@@ -274,7 +288,7 @@ pub(super) fn fate(reply: &ReplicaResult) -> HintWriteResult {
             | Refusal::Corrupt
             | Refusal::NotMember,
         ))
-        | Err(PeerError::Protocol(_) | PeerError::Refused(_)) => HintWriteResult::Kept,
-        Ok(_) | Err(_) => HintWriteResult::Stop,
+        | Err(PeerError::Protocol(_) | PeerError::Refused(_)) => HintWriteResult::Rejected,
+        Ok(_) | Err(_) => HintWriteResult::Unavailable,
     }
 }

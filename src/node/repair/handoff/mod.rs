@@ -3,15 +3,14 @@
 //! When a replica returns, for example after a restart, a background task sends it the hints that
 //! have accumulated (`delivery`). The replica thus catches up without waiting for anti-entropy.
 //!
-//! Some hints are *rerouted* to the home replicas of their slot: those whose target is not a home
-//! replica any more, and those of a leaving node that cannot reach the target
-//! (`protocol::repair::handoff`).
+//! A hint is *rerouted* to its slot's home replicas if its target is no longer one of them, or if
+//! this node is leaving and cannot reach the target (`protocol::repair::handoff`).
 //!
 //! Invariants:
 //! - A hint is deleted only after its target has confirmed that the record or a newer one is on
 //!   disk. For a rerouted hint, a majority of every write set must confirm it. A newer hint that
-//!   was stored meanwhile stays.
-//! - At most `PAGES_UNDER_WAY` pages per target are in flight, to leave capacity for clients.
+//!   was stored in the meantime is kept.
+//! - At most `CONCURRENT_PAGES` pages per target are in flight, to leave capacity for clients.
 //! - One rejected hint does not stop the others.
 //!
 //! A second delivery, after a crash, is harmless: the replica already has the record.
@@ -41,13 +40,14 @@ use crate::shared::event_log::EventKind;
 use delivery::{DeliveryResult, HintDelivery};
 
 /// How many hints are read and sent together.
-const PAGE: usize = 256;
-/// How often the driver checks for hints. A node that returns wakes it earlier.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// How often hints of an unreachable target are checked for rerouting, besides at each new epoch.
-const REROUTE_EVERY: Duration = Duration::from_secs(600);
+const HINTS_PER_PAGE: usize = 256;
+/// How often to check for hints. A peer that comes back also triggers a check.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How often to check whether an unreachable target's hints can be rerouted. A new epoch also
+/// triggers a check.
+const REROUTE_INTERVAL: Duration = Duration::from_secs(600);
 /// How often hints that are too old are dropped.
-const DROP_EVERY: Duration = Duration::from_secs(60);
+const DROP_INTERVAL: Duration = Duration::from_secs(60);
 
 metrics::table! {
     HINTS_PENDING: Gauge = "a3_hints_pending",
@@ -62,12 +62,13 @@ metrics::table! {
 /// Delivers hints to their home replicas.
 pub struct Handoff {
     parts: NodeParts,
-    started: Instant,
+    started_at: Instant,
     metrics: Mutex<Metrics>,
     delivered: Counter,
 }
 
-/// When all hints of a target that could be rerouted were delivered, in the current epoch.
+/// When each target was last swept in this epoch. A sweep is a delivery that leaves no reroutable
+/// hint behind.
 #[derive(Default)]
 struct LastSweeps {
     epoch: Epoch,
@@ -80,76 +81,78 @@ impl Handoff {
     pub fn new(parts: &NodeParts) -> Arc<Self> {
         Arc::new(Self {
             parts: parts.clone(),
-            started: Instant::now(),
+            started_at: Instant::now(),
             metrics: Mutex::new(Metrics::default()),
             delivered: metrics::counter(HINTS_DELIVERED, &[]),
         })
     }
 
-    /// Delivers and drops hints. Runs for the node's life.
+    /// Delivers hints and drops expired ones, until the node shuts down.
     pub async fn run(self: Arc<Self>) {
         let mut schedule = HandoffSchedule::default();
         let mut running = RunningDeliveries::new();
-        let mut swept = LastSweeps::default();
+        let mut last_sweeps = LastSweeps::default();
         let mut returns = self.parts.health.returns();
-        let mut next_drop = Instant::now() + DROP_EVERY;
+        let mut next_drop = Instant::now() + DROP_INTERVAL;
+
         loop {
-            self.start_due(&mut schedule, &mut running, &mut swept);
-            let regular = Instant::now() + LOOK_EVERY;
-            // Without a ring no delivery starts, even if it is due.
-            let next_ms = schedule.next_ms().filter(|_| self.parts.routing.ring().is_some());
-            let look_at =
-                next_ms.map_or(regular, |ms| regular.min(self.started + Duration::from_millis(ms)));
+            self.start_due_deliveries(&mut schedule, &mut running, &mut last_sweeps);
+            let next_poll = self.next_poll(&schedule);
+
             tokio::select! {
                 biased;
                 Some((target, epoch, result)) = running.next(), if !running.is_empty() => {
-                    if result.is_clean() && epoch == swept.epoch {
-                        swept.targets.insert(target, Instant::now());
+                    if result.is_full_sweep() && epoch == last_sweeps.epoch {
+                        last_sweeps.targets.insert(target, Instant::now());
                     }
-                    schedule.ended(target, result.ok(), self.now_ms(), self.parts.entropy.u64());
+                    let can_continue = result.can_continue();
+                    schedule.ended(target, can_continue, self.now_ms(), self.parts.entropy.u64());
                 }
                 () = returns.changed() => {}
                 () = sleep_until(next_drop) => {
-                    next_drop = Instant::now() + DROP_EVERY;
-                    self.drop_old().await;
+                    next_drop = Instant::now() + DROP_INTERVAL;
+                    self.drop_old_hints().await;
                 }
-                () = sleep_until(look_at) => {}
+                () = sleep_until(next_poll) => {}
             }
         }
     }
 
-    /// Starts the deliveries that are due.
-    fn start_due(
+    fn next_poll(&self, schedule: &HandoffSchedule) -> Instant {
+        let regular_poll = Instant::now() + POLL_INTERVAL;
+        match schedule.next_ms() {
+            // No delivery can start without a ring, so waking up early would only spin.
+            Some(due_ms) if self.parts.routing.ring().is_some() => {
+                regular_poll.min(self.started_at + Duration::from_millis(due_ms))
+            }
+            _ => regular_poll,
+        }
+    }
+
+    fn start_due_deliveries(
         self: &Arc<Self>,
         schedule: &mut HandoffSchedule,
         running: &mut RunningDeliveries,
-        swept: &mut LastSweeps,
+        last_sweeps: &mut LastSweeps,
     ) {
         let totals = self.parts.store.hint_totals();
-        self.metrics.lock().show(&totals, self.parts.clock.wall_ms());
+        self.metrics.lock().update(&totals, self.parts.clock.wall_ms());
         let Some(ring) = self.parts.routing.ring() else { return };
+
         let now = Instant::now();
-        swept.targets.retain(|_, at| now < *at + REROUTE_EVERY);
-        if swept.epoch != ring.epoch() {
-            *swept = LastSweeps { epoch: ring.epoch(), targets: BTreeMap::new() };
+        last_sweeps.targets.retain(|_, at| now < *at + REROUTE_INTERVAL);
+        if last_sweeps.epoch != ring.epoch() {
+            *last_sweeps = LastSweeps { epoch: ring.epoch(), targets: BTreeMap::new() };
             schedule.reset();
         }
-        let leaving = ring.topology().leaving_member() == Some(self.parts.me);
-        let mut due = Vec::new();
-        for (target, _) in totals.into_iter().filter(|(_, t)| t.count > 0) {
-            let is_member = ring.topology().member(target).is_some();
-            let direct = is_member && self.parts.health.is_reachable(target);
-            let route = match direct {
-                true => HintRoute::Direct,
-                false if leaving || !is_member || !swept.targets.contains_key(&target) => {
-                    HintRoute::Rerouted
-                }
-                false => HintRoute::Blocked,
-            };
-            due.push((target, route));
-        }
-        for target in schedule.start(&due, self.now_ms()) {
-            let route = due
+
+        let routes: Vec<(NodeNum, HintRoute)> = totals
+            .into_iter()
+            .filter(|(_, hints)| hints.count > 0)
+            .map(|(target, _)| (target, self.choose_route(&ring, target, last_sweeps)))
+            .collect();
+        for target in schedule.start(&routes, self.now_ms()) {
+            let route = routes
                 .iter()
                 .find(|(node, _)| *node == target)
                 .map_or(HintRoute::Blocked, |(_, route)| *route);
@@ -161,47 +164,66 @@ impl Handoff {
         }
     }
 
-    /// Delivers all hints of one target that can be sent, page by page.
+    fn choose_route(&self, ring: &Ring, target: NodeNum, last_sweeps: &LastSweeps) -> HintRoute {
+        let is_leaving = ring.topology().leaving_member() == Some(self.parts.me);
+        let is_member = ring.topology().member(target).is_some();
+
+        if is_member && self.parts.health.is_reachable(target) {
+            HintRoute::Direct
+        } else if is_leaving || !is_member || !last_sweeps.targets.contains_key(&target) {
+            HintRoute::Rerouted
+        } else {
+            HintRoute::Blocked
+        }
+    }
+
+    /// Delivers as many of the hints for `target` as possible, and reports the result.
     async fn deliver(&self, target: NodeNum, route: HintRoute, ring: Arc<Ring>) -> DeliveryResult {
         let mut delivery = HintDelivery::new(&self.parts, ring, target, route == HintRoute::Direct);
-        if let Err(error) = delivery.pages(PAGE).await {
+        if let Err(error) = delivery.deliver_pages(HINTS_PER_PAGE).await {
             log::warn!(%target, %error, "cannot read or delete hints");
-            delivery.result.stopped = true;
+            delivery.result.interrupted = true;
         }
+
         let result = delivery.result;
         self.delivered.increment(result.delivered + result.rerouted);
         if result.delivered > 0 {
-            tracing::debug!(target: "a3::events", "{} delivered to {target}", counted(result.delivered, "hint"));
-            self.note(format!("delivered {} to {target}", counted(result.delivered, "hint")));
+            let hints = counted(result.delivered, "hint");
+            tracing::debug!(target: "a3::events", "{hints} delivered to {target}");
+            self.record_event(format!("delivered {hints} to {target}"));
         }
         if result.rerouted > 0 {
-            tracing::debug!(target: "a3::events", "{} for {target} delivered to other home replicas", counted(result.rerouted, "hint"));
-            self.note(format!(
-                "delivered {} for {target} to the other home replicas of the keys",
-                counted(result.rerouted, "hint")
-            ));
+            let hints = counted(result.rerouted, "hint");
+            tracing::debug!(
+                target: "a3::events",
+                "{hints} for {target} delivered to other home replicas"
+            );
+            self.record_event(format!("rerouted {hints} for {target} to the other home replicas"));
         }
         result
     }
 
-    /// Drops uncounted hints older than the window. Does nothing while the clock is wrong, because
-    /// all hints could then seem too old.
-    async fn drop_old(&self) {
+    /// Drops hints older than the hint window, unless they counted toward a write's quorum. Does
+    /// nothing while the clock is wrong, because all hints could then seem too old.
+    async fn drop_old_hints(&self) {
         if self.parts.clock.skewed_by_ms().is_some() {
             return;
         }
+
         let window_ms =
             u64::try_from(self.parts.options.hint_window.as_millis()).unwrap_or(u64::MAX);
-        let before_ms = self.parts.clock.wall_ms().saturating_sub(window_ms);
-        match self.parts.store.drop_hints_before(before_ms).await {
+        let cutoff_ms = self.parts.clock.wall_ms().saturating_sub(window_ms);
+
+        match self.parts.store.drop_hints_before(cutoff_ms).await {
             Ok(0) => {}
             Ok(dropped) => {
                 log::info!(
                     dropped,
-                    "dropped hints that are older than the hint window; read repair and anti-entropy update the copies"
+                    "dropped hints that are older than the hint window; read repair and \
+                     anti-entropy will update the replicas instead"
                 );
-                self.note(format!(
-                    "dropped {} undelivered: older than the hint window",
+                self.record_event(format!(
+                    "dropped {} that could not be delivered within the hint window",
                     counted(dropped, "hint")
                 ));
             }
@@ -209,16 +231,16 @@ impl Handoff {
         }
     }
 
-    fn note(&self, text: String) {
+    fn record_event(&self, text: String) {
         self.parts.events.note(self.parts.me, EventKind::Hints, text);
     }
 
     fn now_ms(&self) -> u64 {
-        self.started.elapsed().as_millis() as u64
+        self.started_at.elapsed().as_millis() as u64
     }
 }
 
-/// The gauges, for each target that ever had a hint.
+/// The hint gauges. A target keeps its gauges, at zero, after its last hint is gone.
 #[derive(Debug, Default)]
 struct Metrics {
     targets: BTreeMap<NodeNum, (Gauge, Gauge)>,
@@ -226,7 +248,7 @@ struct Metrics {
 }
 
 impl Metrics {
-    fn show(&mut self, totals: &[(NodeNum, HintTotals)], wall_ms: u64) {
+    fn update(&mut self, totals: &[(NodeNum, HintTotals)], wall_ms: u64) {
         for (target, _) in totals {
             self.targets.entry(*target).or_insert_with(|| {
                 let name = target.to_string();
@@ -234,14 +256,16 @@ impl Metrics {
                 (metrics::gauge(HINTS_PENDING, &label), metrics::gauge(HINTS_BYTES, &label))
             });
         }
+
         for (target, (pending, bytes)) in &self.targets {
-            let of_target = totals
+            let hints = totals
                 .iter()
                 .find(|(t, _)| t == target)
                 .map_or_else(HintTotals::default, |(_, t)| *t);
-            pending.set(of_target.count as f64);
-            bytes.set(of_target.bytes as f64);
+            pending.set(hints.count as f64);
+            bytes.set(hints.bytes as f64);
         }
+
         let oldest_age = self.oldest_age.get_or_insert_with(|| metrics::gauge(HINTS_OLDEST, &[]));
         let oldest_ms = totals.iter().filter(|(_, t)| t.count > 0).map(|(_, t)| t.oldest_ms).min();
         oldest_age.set(oldest_ms.map_or(0.0, |ms| wall_ms.saturating_sub(ms) as f64 / 1000.0));

@@ -6,7 +6,7 @@ use a3_types::{
     Content, Hlc, Key, PendingChange, Record, Slot, Topology, TopologyChange, Version, Writer,
 };
 
-use super::delivery::{HintWriteResult, fate};
+use super::delivery::{HintWriteResult, classify_reply};
 use super::*;
 use crate::shared::directory::Liveness;
 use crate::shared::health::PeerHealthTable;
@@ -22,36 +22,40 @@ struct World {
     routing: Arc<Routing>,
     store: Arc<ModelStore<FakeStore>>,
     peers: Arc<FakePeers>,
-    /// The target's store.
-    theirs: Arc<ModelStore<FakeStore>>,
+    target_store: Arc<ModelStore<FakeStore>>,
     health: Arc<PeerHealthTable>,
 }
 
 impl World {
     /// Starts handoff on one node, with a target that accepts everything.
     fn start() -> Self {
-        let (store, peers, theirs) = (FakeStore::new(), FakePeers::new(), FakeStore::new());
-        let (wall, three) = (FakeClock::at(WALL), topology(1, 3, 2));
-        let parts = node_parts(peers.clone(), &store, &wall, &Arc::default(), three);
+        let store = FakeStore::new();
+        let target_store = FakeStore::new();
+        let peers = FakePeers::new();
+        let wall = FakeClock::at(WALL);
+        let parts = node_parts(peers.clone(), &store, &wall, &Arc::default(), topology(1, 3, 2));
         #[expect(clippy::disallowed_methods, reason = "a test is its own node")]
         tokio::spawn(Handoff::new(&parts).run());
+
         let NodeParts { routing, health, .. } = parts;
-        let world = Self { routing, store, peers, theirs, health };
-        world.target_takes_all();
+        let world = Self { routing, store, peers, target_store, health };
+        world.make_target_accept();
         world
     }
 
-    fn target_takes_all(&self) {
-        let theirs = Arc::clone(&self.theirs);
-        self.peers.set(TARGET, move |call| Ok(theirs.apply(call.request)));
+    fn make_target_accept(&self) {
+        let target_store = Arc::clone(&self.target_store);
+        self.peers.set(TARGET, move |call| Ok(target_store.apply(call.request)));
     }
 
-    fn keep(&self, count: u32) {
-        (0..count).for_each(|n| self.store.put_hint(hint(&format!("k{n}"), 1)));
+    fn store_hints(&self, count: u32) {
+        for n in 0..count {
+            self.store.put_hint(hint(&format!("k{n}"), 1));
+        }
     }
 
-    /// Returns the virtual time until that many hints are left.
-    async fn left(&self, count: usize) -> Duration {
+    /// Waits until `count` hints remain, and returns how long that took in virtual time.
+    async fn wait_for_hint_count(&self, count: usize) -> Duration {
         let start = Instant::now();
         while self.store.hint_count() != count {
             assert!(
@@ -77,21 +81,22 @@ fn hint(name: &str, hlc: u64) -> Hint {
 #[tokio::test(start_paused = true)]
 async fn hints_are_delivered_once_and_deleted() {
     let world = World::start();
-    world.keep(1_000);
-    assert!(world.left(0).await <= LOOK_EVERY + Duration::from_millis(10));
+    world.store_hints(1_000);
+    assert!(world.wait_for_hint_count(0).await <= POLL_INTERVAL + Duration::from_millis(10));
     assert_eq!(world.peers.sent(), 1_000);
-    assert!(world.theirs.record(&Key::new("k999").unwrap()).is_some());
+    assert!(world.target_store.record(&Key::new("k999").unwrap()).is_some());
 }
 
 #[tokio::test(start_paused = true)]
 async fn hints_for_a_down_target_wait_until_it_returns() {
     let world = World::start();
     world.health.gossip(TARGET, Liveness::Down);
-    world.keep(10);
+    world.store_hints(10);
     tokio::time::sleep(Duration::from_millis(100_200)).await;
     assert_eq!(world.peers.sent(), 0);
+
     world.health.gossip(TARGET, Liveness::Alive);
-    assert!(world.left(0).await <= Duration::from_millis(5));
+    assert!(world.wait_for_hint_count(0).await <= Duration::from_millis(5));
 }
 
 #[tokio::test(start_paused = true)]
@@ -101,57 +106,63 @@ async fn target_that_times_out_gets_its_hints_when_it_replies_again() {
         world.health.on_timeout(TARGET);
         tokio::time::sleep(world.health.timeout(TARGET)).await;
     }
+
     world.peers.set(TARGET, |_| Err(PeerError::TimedOut));
-    world.keep(300);
+    world.store_hints(300);
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert_eq!(world.peers.sent(), 0);
-    world.target_takes_all();
+
+    world.make_target_accept();
     world.health.answered(TARGET, Duration::from_millis(1));
-    assert!(world.left(0).await <= Duration::from_millis(100));
+    assert!(world.wait_for_hint_count(0).await <= Duration::from_millis(100));
 }
 
 #[tokio::test(start_paused = true)]
 async fn failing_target_is_retried_with_backoff_and_loses_no_hint() {
     let world = World::start();
     world.peers.set(TARGET, |_| Ok(ReplicaReply::Refused(Refusal::DiskFull)));
-    world.keep(1);
+    world.store_hints(1);
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert!((7..=14).contains(&world.peers.sent()), "{} sent", world.peers.sent());
     assert_eq!(world.store.hint_count(), 1);
-    world.target_takes_all();
-    assert!(world.left(0).await <= Duration::from_secs(30));
+
+    world.make_target_accept();
+    assert!(world.wait_for_hint_count(0).await <= Duration::from_secs(30));
 }
 
 #[tokio::test(start_paused = true)]
 async fn rejected_hints_do_not_block_others() {
     let world = World::start();
-    let theirs = Arc::clone(&world.theirs);
+    let target_store = Arc::clone(&world.target_store);
     world.peers.set(TARGET, move |call| match call.request.key().as_bytes() {
         key if key < b"k5".as_slice() || key.len() < 4 => {
             Ok(ReplicaReply::Refused(Refusal::Corrupt))
         }
-        _ => Ok(theirs.apply(call.request)),
+        _ => Ok(target_store.apply(call.request)),
     });
+
     // The first 500 hints in order are rejected, which is more than are in flight at a time.
-    world.keep(600);
-    assert!(world.left(500).await <= Duration::from_secs(1));
+    world.store_hints(600);
+    assert!(world.wait_for_hint_count(500).await <= Duration::from_secs(1));
 }
 
 #[tokio::test(start_paused = true)]
 async fn newer_hint_stored_during_delivery_is_delivered_too() {
     let world = World::start();
-    let (ours, theirs) = (Arc::clone(&world.store), Arc::clone(&world.theirs));
+    let ours = Arc::clone(&world.store);
+    let target_store = Arc::clone(&world.target_store);
     world.peers.set(TARGET, move |call| {
         if let ReplicaRequest::Write { record, .. } = &call.request
             && record.version.hlc == Hlc(1)
         {
             ours.put_hint(hint("k0", 2));
         }
-        Ok(theirs.apply(call.request))
+        Ok(target_store.apply(call.request))
     });
-    world.keep(1);
-    world.left(0).await;
-    assert_eq!(world.theirs.record(&Key::new("k0").unwrap()).unwrap().version.hlc, Hlc(2));
+
+    world.store_hints(1);
+    world.wait_for_hint_count(0).await;
+    assert_eq!(world.target_store.record(&Key::new("k0").unwrap()).unwrap().version.hlc, Hlc(2));
 }
 
 #[tokio::test(start_paused = true)]
@@ -162,13 +173,14 @@ async fn only_uncounted_hints_are_dropped_after_the_hint_window() {
     world.store.put_hint(Hint { kept_at_ms: old, ..hint("a", 1) });
     world.store.put_hint(Hint { kept_at_ms: old, counted: true, ..hint("b", 1) });
     world.store.put_hint(hint("c", 1));
-    assert!(world.left(2).await <= DROP_EVERY + Duration::from_millis(5));
-    tokio::time::sleep(2 * DROP_EVERY).await;
+
+    assert!(world.wait_for_hint_count(2).await <= DROP_INTERVAL + Duration::from_millis(5));
+    tokio::time::sleep(2 * DROP_INTERVAL).await;
     assert_eq!(world.store.hint_count(), 2);
 }
 
-/// Activates the next topology, with the test's change.
-fn next(world: &World, change: impl FnOnce(&mut Topology)) {
+/// Applies `change` to the topology, and activates the result as the next epoch.
+fn next_epoch(world: &World, change: impl FnOnce(&mut Topology)) {
     let mut topology = (**world.routing.ring().unwrap().topology()).clone();
     topology.epoch = Epoch(topology.epoch.0 + 1);
     change(&mut topology);
@@ -176,16 +188,17 @@ fn next(world: &World, change: impl FnOnce(&mut Topology)) {
 }
 
 /// Makes a peer accept everything, with a store of its own.
-fn takes_all(world: &World, node: u16) -> Arc<ModelStore<FakeStore>> {
+fn accepting_peer(world: &World, node: u16) -> Arc<ModelStore<FakeStore>> {
     let disk = FakeStore::new();
-    let theirs = Arc::clone(&disk);
-    world.peers.set(NodeNum(node), move |call| Ok(theirs.apply(call.request)));
+    let target_store = Arc::clone(&disk);
+    world.peers.set(NodeNum(node), move |call| Ok(target_store.apply(call.request)));
     disk
 }
 
 fn leave(node: NodeNum) -> impl FnOnce(&mut Topology) {
     move |topology| {
-        let (since, ring) = (topology.epoch, topology.ring.clone());
+        let since = topology.epoch;
+        let ring = topology.ring.clone();
         topology.moving =
             Some(PendingChange { since, change: TopologyChange::Leave { node }, rf: 2, ring });
     }
@@ -195,15 +208,16 @@ fn leave(node: NodeNum) -> impl FnOnce(&mut Topology) {
 async fn hints_for_removed_member_go_to_majority_of_home_replicas() {
     let world = World::start();
     world.peers.remove(TARGET);
-    world.keep(1_000);
+    world.store_hints(1_000);
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert_eq!((world.store.hint_count(), world.peers.sent()), (1_000, 0), "the target may return");
-    let disks = [1, 3].map(|node| takes_all(&world, node));
-    next(&world, |topology| {
+
+    let disks = [1, 3].map(|node| accepting_peer(&world, node));
+    next_epoch(&world, |topology| {
         topology.members.remove(1);
-        topology.ring.iter_mut().for_each(|homes| *homes = vec![NodeNum(3), ME]);
+        topology.ring.fill(vec![NodeNum(3), ME]);
     });
-    assert!(world.left(0).await <= Duration::from_secs(2));
+    assert!(world.wait_for_hint_count(0).await <= Duration::from_secs(2));
     assert!(disks.iter().all(|disk| disk.record(&Key::new("k999").unwrap()).is_some()));
     assert_eq!(world.peers.sent(), 2_000);
 }
@@ -212,31 +226,36 @@ async fn hints_for_removed_member_go_to_majority_of_home_replicas() {
 async fn rerouted_hint_is_kept_until_a_majority_stores_it() {
     let world = World::start();
     world.peers.remove(TARGET);
-    let disks = [1, 3].map(|node| takes_all(&world, node));
+    let disks = [1, 3].map(|node| accepting_peer(&world, node));
     world.peers.set(NodeNum(3), |_| Ok(ReplicaReply::Refused(Refusal::DiskFull)));
-    next(&world, |topology| {
+    next_epoch(&world, |topology| {
         topology.members.remove(1);
-        topology.ring.iter_mut().for_each(|homes| *homes = vec![NodeNum(3), ME]);
+        topology.ring.fill(vec![NodeNum(3), ME]);
     });
-    world.keep(10);
+
+    world.store_hints(10);
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert_eq!(world.store.hint_count(), 10);
     assert!(disks[0].record(&Key::new("k9").unwrap()).is_some(), "one of two home replicas has it");
     assert!(world.peers.sent() < 20 * 14, "{} sent: the retries must back off", world.peers.sent());
-    takes_all(&world, 3);
-    assert!(world.left(0).await <= Duration::from_secs(30));
+
+    accepting_peer(&world, 3);
+    assert!(world.wait_for_hint_count(0).await <= Duration::from_secs(30));
 }
 
 #[tokio::test(start_paused = true)]
 async fn only_hints_of_moved_slots_are_rerouted_while_target_is_down() {
     let world = World::start();
     world.peers.remove(TARGET);
-    let _disks = [1, 3].map(|node| takes_all(&world, node));
+    let _disks = [1, 3].map(|node| accepting_peer(&world, node));
     // The hints are in slots 7 and 10.
-    (0..600).for_each(|n| world.store.put_hint(hint(&format!("{n:02}"), 1)));
+    for n in 0..600 {
+        world.store.put_hint(hint(&format!("{n:02}"), 1));
+    }
     world.store.put_hint(hint("far", 1));
-    next(&world, |topology| topology.ring[10] = vec![NodeNum(3), ME]);
-    world.left(100).await;
+
+    next_epoch(&world, |topology| topology.ring[10] = vec![NodeNum(3), ME]);
+    world.wait_for_hint_count(100).await;
     assert_eq!(
         world.peers.sent(),
         2 * 501,
@@ -244,11 +263,12 @@ async fn only_hints_of_moved_slots_are_rerouted_while_target_is_down() {
     );
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert_eq!(world.store.hint_count(), 100);
-    world.target_takes_all();
+
+    world.make_target_accept();
     world.health.gossip(TARGET, Liveness::Down);
     world.health.gossip(TARGET, Liveness::Alive);
     assert!(
-        world.left(0).await <= Duration::from_millis(5),
+        world.wait_for_hint_count(0).await <= Duration::from_millis(5),
         "hints are sent as soon as the target returns"
     );
 }
@@ -256,38 +276,54 @@ async fn only_hints_of_moved_slots_are_rerouted_while_target_is_down() {
 #[tokio::test(start_paused = true)]
 async fn leaving_member_reroutes_hints_for_a_down_target() {
     let world = World::start();
-    world.keep(20);
+    world.store_hints(20);
     world.peers.remove(TARGET);
-    let third = takes_all(&world, 3);
-    next(&world, leave(NodeNum(3)));
+    let third = accepting_peer(&world, 3);
+
+    next_epoch(&world, leave(NodeNum(3)));
     tokio::time::sleep(Duration::from_secs(10)).await;
     assert_eq!(world.peers.sent(), 0, "n3 leaves, not this node");
-    let three =
-        |topology: &mut Topology| topology.ring.iter_mut().for_each(|homes| homes.insert(0, ME));
-    next(&world, |topology| {
+
+    next_epoch(&world, |topology| {
         leave(ME)(topology);
-        three(topology);
+        for homes in &mut topology.ring {
+            homes.insert(0, ME);
+        }
         topology.moving.as_mut().unwrap().ring = topology.ring.clone();
     });
-    let own = takes_all(&world, 1);
-    assert!(world.left(0).await <= Duration::from_secs(1));
+    let own = accepting_peer(&world, 1);
+    assert!(world.wait_for_hint_count(0).await <= Duration::from_secs(1));
     assert!([third, own].iter().all(|disk| disk.record(&Key::new("k19").unwrap()).is_some()));
-    // A target that is reachable gets its hints itself, and no other node does.
+
+    // Once the target is reachable, its hints go only to it.
     let sent = world.peers.sent();
-    world.target_takes_all();
-    world.keep(20);
-    world.left(0).await;
+    world.make_target_accept();
+    world.store_hints(20);
+    world.wait_for_hint_count(0).await;
     assert_eq!(world.peers.sent(), sent + 20);
 }
 
 #[test]
 fn hint_is_deleted_only_after_its_home_replica_stored_it() {
-    let stop =
+    let errors =
         [PeerError::Lost, PeerError::TimedOut, PeerError::Unreachable, PeerError::Overloaded];
-    assert!(stop.into_iter().all(|e| fate(&Err(e)) == HintWriteResult::Stop));
-    assert_eq!(fate(&Ok(ReplicaReply::Stored { replaced: None })), HintWriteResult::Delivered);
-    assert_eq!(fate(&Ok(ReplicaReply::Hinted)), HintWriteResult::Stop);
-    assert_eq!(fate(&Ok(ReplicaReply::Refused(Refusal::PrefixFull))), HintWriteResult::Kept);
-    assert_eq!(fate(&Ok(ReplicaReply::Refused(Refusal::DiskFull))), HintWriteResult::Stop);
-    assert_eq!(fate(&Ok(ReplicaReply::Refused(Refusal::Corrupt))), HintWriteResult::Kept);
+    assert!(errors.into_iter().all(|e| classify_reply(&Err(e)) == HintWriteResult::Unavailable));
+
+    assert_eq!(
+        classify_reply(&Ok(ReplicaReply::Stored { replaced: None })),
+        HintWriteResult::Delivered
+    );
+    assert_eq!(classify_reply(&Ok(ReplicaReply::Hinted)), HintWriteResult::Unavailable);
+    assert_eq!(
+        classify_reply(&Ok(ReplicaReply::Refused(Refusal::PrefixFull))),
+        HintWriteResult::Rejected
+    );
+    assert_eq!(
+        classify_reply(&Ok(ReplicaReply::Refused(Refusal::DiskFull))),
+        HintWriteResult::Unavailable
+    );
+    assert_eq!(
+        classify_reply(&Ok(ReplicaReply::Refused(Refusal::Corrupt))),
+        HintWriteResult::Rejected
+    );
 }

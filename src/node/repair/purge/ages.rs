@@ -1,10 +1,11 @@
-//! The ages of timestamps: which of them are old enough to be sealed or purged.
+//! Decides which timestamps are old enough to be sealed or purged.
 //!
-//! A timestamp is as old as the median clock says. While the hybrid clock is ahead of the time, no
-//! timestamp would get old that way. So each attempt then records a timestamp that every member has
-//! passed, and the age of that timestamp counts from this moment.
+//! Age is normally measured against the median clock. However, if the hybrid clock has jumped far
+//! ahead of real time, its timestamps do not age by that measure. In that case each attempt records
+//! a timestamp that every member's clock has passed, and measures its age from that moment.
 //!
-//! Caveat: the record is in memory. After a restart, such tombstones wait for another `GC_GRACE`.
+//! These observations are kept in memory only, so after a restart the affected tombstones have to
+//! wait for another `GC_GRACE`.
 
 use std::time::Duration;
 
@@ -15,66 +16,74 @@ use a3_types::{Features, Hlc, PurgeReply, PurgeStep, SlotSet};
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use super::{ASK_DEADLINE, Purge};
+use super::{Purge, STEP_TIMEOUT};
 
-/// The timestamps that every member has passed, by the milliseconds since `began`.
+/// The timestamps that every member's clock has passed, indexed by milliseconds since `started_at`.
 #[derive(Debug)]
 pub(super) struct PassedTimestamps {
-    began: Instant,
+    started_at: Instant,
     timeline: Timeline,
 }
 
 impl PassedTimestamps {
     pub(super) fn new() -> Self {
-        Self { began: Instant::now(), timeline: Timeline::default() }
+        Self { started_at: Instant::now(), timeline: Timeline::default() }
     }
 
     fn now_ms(&self) -> u64 {
-        self.began.elapsed().as_millis() as u64
+        self.started_at.elapsed().as_millis() as u64
     }
 }
 
 impl Purge {
-    /// Returns the limit up to which timestamps have at least this age.
-    pub(super) fn older_than(&self, age_ms: u64) -> Hlc {
-        let by_time =
-            Hlc::from_ms(self.parts.clock.median_time().earlier.ms().saturating_sub(age_ms));
-        let passed = self.passed.lock();
-        let then = passed.now_ms().checked_sub(age_ms);
-        then.map_or(by_time, |then| passed.timeline.reading_at(then).max(by_time))
+    /// Returns the latest timestamp that is known to be at least `age_ms` old.
+    pub(super) fn cutoff_for_age(&self, age_ms: u64) -> Hlc {
+        let now_ms = self.parts.clock.median_time().earlier.ms();
+        let clock_cutoff = Hlc::from_ms(now_ms.saturating_sub(age_ms));
+
+        let timestamps = self.passed_timestamps.lock();
+        match timestamps.now_ms().checked_sub(age_ms) {
+            Some(then_ms) => timestamps.timeline.reading_at(then_ms).max(clock_cutoff),
+            None => clock_cutoff,
+        }
     }
 
-    /// A register stays for as long as a result, and for the time that a request may be in flight.
+    /// Returns the cutoff for purging registers. A register is kept as long as a stored result,
+    /// plus the time that a request may spend in flight.
     pub(super) fn register_age(&self) -> RegisterAge {
-        let kept_ms = self.parts.options.results_kept.as_millis() as u64;
+        let retention_ms = self.parts.options.results_kept.as_millis() as u64;
         let in_flight_ms = seal_age_ms(self.grace_ms(), self.parts.clock.skew_max_ms());
-        let promised_up_to = self.older_than(kept_ms + in_flight_ms);
+        let promised_up_to = self.cutoff_for_age(retention_ms + in_flight_ms);
         RegisterAge { now: self.parts.clock.median_time().earlier, promised_up_to }
     }
 
-    /// Records a timestamp that every member has passed, if the hybrid clock is ahead.
-    pub(super) async fn record_passed(&self, ring: &Ring) {
-        let (clock, topology) = (&self.parts.clock, ring.topology());
+    /// If the hybrid clock is ahead of real time, records a timestamp that all members have passed.
+    pub(super) async fn record_passed_timestamp(&self, ring: &Ring) {
+        let clock = &self.parts.clock;
+        let topology = ring.topology();
         let ahead_ms = clock.last().ms().saturating_sub(clock.median_time().earlier.ms());
-        if Duration::from_millis(ahead_ms) <= self.look_every()
+        if Duration::from_millis(ahead_ms) <= self.attempt_interval()
             || topology.features < Features::PURGE_WHILE_AHEAD
             || !topology.members.iter().all(|member| self.parts.health.is_reachable(member.node))
         {
             return;
         }
-        // Each floor needs a greater timestamp, also if no client writes.
-        let Some(mut least) = clock.issue_confirmed(Hlc::ZERO).await else { return };
-        // A member follows the clock in the header of the request, and replies with its own.
+
+        // Each floor needs a higher timestamp than the last, so tick even if no client is writing.
+        let Some(mut lowest_clock) = clock.issue_confirmed(Hlc::ZERO).await else { return };
+
+        // Each member advances its clock to the one in our request, and replies with the result.
         let requests = topology.members.iter().map(|member| {
             let step = PurgeStep::Survey { slots: SlotSet::NONE };
-            self.ask(member.node, ring.epoch(), step, ASK_DEADLINE)
+            self.send_step(member.node, ring.epoch(), step, STEP_TIMEOUT)
         });
         for reply in join_all(requests).await {
             let Ok(PurgeReply::Surveyed { now, .. }) = reply else { return };
-            least = least.min(now);
+            lowest_clock = lowest_clock.min(now);
         }
-        let mut passed = self.passed.lock();
-        let now_ms = passed.now_ms();
-        passed.timeline.record(now_ms, least);
+
+        let mut timestamps = self.passed_timestamps.lock();
+        let now_ms = timestamps.now_ms();
+        timestamps.timeline.record(now_ms, lowest_clock);
     }
 }

@@ -1,457 +1,491 @@
-//! One attempt to raise this node's floors: survey, seal, hints, exchange, floor, drop.
+//! One attempt to raise the purge floors that this node is responsible for.
+//!
+//! The attempt starts with every slot that is due for a purge. Each step removes the slots for
+//! which it fails, so only slots that pass all steps get a new floor.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::log;
 use a3_protocol::repair::purge::{self, PurgeAction};
 use a3_protocol::topology::ring::Ring;
-use a3_types::{
-    DropRequest, Floor, Hlc, Key, NodeNum, PurgeReply, PurgeStep, Slot, SlotSet, SlotSurvey,
-};
+use a3_types::{DropRequest, Floor, Hlc, Key, NodeNum, PurgeReply, PurgeStep, Slot, SlotSet};
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use tokio::time::Instant;
 
-use super::{ASK_DEADLINE, Purge, UNREACHABLE};
+use super::{PendingDrops, Purge, STEP_TIMEOUT, UNEXPECTED_REPLY, UNREACHABLE};
 
-/// How many slots one request contains, so that a replica can finish within [`ASK_DEADLINE`].
-const SLOTS_AT_ONCE: usize = 16;
-/// How often an attempt compares all home replicas before it fails.
-const PASSES_MAX: usize = 4;
-/// How many registers are settled at once.
-const SETTLED_AT_ONCE: usize = 8;
+/// Small enough for a replica to finish a step within [`STEP_TIMEOUT`].
+const SLOTS_PER_REQUEST: usize = 16;
+/// How many times an attempt compares a slot's replicas before it gives up on the slot.
+const COMPARISON_PASSES_MAX: usize = 4;
+/// How many registers are settled concurrently.
+const CONCURRENT_SETTLES: usize = 8;
 /// Timeout for settling one register.
-const SETTLE_DEADLINE: Duration = Duration::from_secs(5);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The members that block the purge, and why.
-type BlockingMembers = BTreeMap<NodeNum, String>;
+type Blockers = BTreeMap<NodeNum, String>;
 
-/// The slots whose floors may be raised now, each with its current floor.
-type FloorsToRaise = BTreeMap<Slot, Floor>;
+type FloorsBySlot = BTreeMap<Slot, Floor>;
+
+struct Attempt<'a> {
+    purge: &'a Purge,
+    ring: &'a Ring,
+    /// The slots that have passed every step so far, with their current floors.
+    candidates: FloorsBySlot,
+    blockers: Blockers,
+}
+
+/// The combined replies of the home replicas to a survey.
+#[derive(Default)]
+struct Survey {
+    replies: BTreeMap<Slot, Vec<purge::SurveyReply>>,
+    /// The replicas that could not be surveyed.
+    failures: Blockers,
+    /// Whether any replica holds a tombstone or an orphaned register.
+    has_garbage: bool,
+    oldest_tombstone: Option<Hlc>,
+}
 
 impl Purge {
-    /// Makes one attempt, as far as possible. Returns the members that block the purge.
-    pub(super) async fn attempt(&self, ring: Arc<Ring>) -> BlockingMembers {
-        let mut waiting = BlockingMembers::new();
-        self.drop_pending(&ring, &mut waiting).await;
-        self.record_passed(&ring).await;
-        let (seal, of_age) = self.times();
-        let mut floors = self.survey(&ring, (seal, of_age), &mut waiting).await;
-        if floors.is_empty() || !waiting.is_empty() && self.blocks_all(&waiting) {
-            return waiting;
+    /// Purges as many slots as possible, and returns the members that block the rest.
+    pub(super) async fn attempt(&self, ring: &Ring) -> Blockers {
+        // Finish whatever the previous attempt left undone.
+        let mut attempt = Attempt::new(self, ring);
+        attempt.drop_tombstones().await;
+
+        self.record_passed_timestamp(ring).await;
+        let seal_age_ms = purge::seal_age_ms(self.grace_ms(), self.parts.clock.skew_max_ms());
+        let grace_cutoff = self.cutoff_for_age(self.grace_ms());
+        let seal_cutoff = self.cutoff_for_age(seal_age_ms);
+
+        attempt.choose_candidates(seal_cutoff, grace_cutoff).await;
+        if !attempt.can_raise_any_floor() {
+            return attempt.blockers;
         }
-        self.seal(&ring, seal, &mut floors, &mut waiting).await;
-        self.ask_for_hints(&ring, seal, &mut floors, &mut waiting).await;
-        let floors = self.exchange(&ring, seal, floors, &mut waiting).await;
+
+        // After the seal, no old ballot can add a record below the new floor.
+        attempt.seal_old_ballots(seal_cutoff).await;
+
+        // Check the hints first, because one could be delivered during the comparison.
+        attempt.skip_slots_with_old_hints(seal_cutoff).await;
+        attempt.compare_replicas(seal_cutoff).await;
+
         if self.parts.routing.epoch() == ring.epoch() {
-            self.raise(&ring, seal, &floors, &mut waiting).await;
-            self.drop_pending(&ring, &mut waiting).await;
+            attempt.raise_floors(seal_cutoff).await;
+            attempt.drop_tombstones().await;
         }
-        waiting
+        attempt.blockers
     }
 
-    /// Whether these members block all floors: every member must confirm that it has no hints.
-    fn blocks_all(&self, waiting: &BlockingMembers) -> bool {
-        waiting.keys().any(|node| *node != self.parts.me && !self.parts.health.is_reachable(*node))
+    fn publish_oldest_tombstone(&self, oldest: Option<Hlc>) {
+        self.status.lock().oldest_ms = oldest.map_or(0, Hlc::ms);
+
+        let age_ms = oldest.map_or(0, |hlc| self.parts.clock.wall_ms().saturating_sub(hlc.ms()));
+        self.metrics.oldest_age.set(age_ms as f64 / 1000.0);
     }
 
-    /// Returns the time up to which to seal, and the time at which the grace period starts.
-    fn times(&self) -> (Hlc, Hlc) {
-        let grace_ms = self.grace_ms();
-        let age_ms = purge::seal_age_ms(grace_ms, self.parts.clock.skew_max_ms());
-        let grace_cutoff = self.older_than(grace_ms);
-        (self.older_than(age_ms), grace_cutoff)
+    fn is_unreachable_peer(&self, node: NodeNum) -> bool {
+        node != self.parts.me && !self.parts.health.is_reachable(node)
+    }
+}
+
+impl<'a> Attempt<'a> {
+    fn new(purge: &'a Purge, ring: &'a Ring) -> Self {
+        Self { purge, ring, candidates: FloorsBySlot::new(), blockers: Blockers::new() }
     }
 
-    /// Sends a step to the home replicas of these slots, each with its own slots. Removes a slot
-    /// from `slots` if one of its home replicas does not answer.
-    async fn ask_homes(
-        &self,
-        ring: &Ring,
-        slots: &mut FloorsToRaise,
-        waiting: &mut BlockingMembers,
+    /// Surveys the home replicas to find the slots that are due for a new floor. If a slot's
+    /// previous floor has not reached all of its replicas, that floor is sent again instead.
+    async fn choose_candidates(&mut self, seal_cutoff: Hlc, grace_cutoff: Hlc) {
+        let ring = self.ring;
+        let own_slots: Vec<Slot> = Slot::all()
+            .filter(|slot| purge::owns_floor(ring, self.purge.parts.me, *slot))
+            .collect();
+        let mut survey = self.survey(&own_slots).await;
+        self.purge.publish_oldest_tombstone(survey.oldest_tombstone);
+
+        // A member only counts as a blocker if there is something to purge.
+        if survey.has_garbage {
+            for member in &ring.topology().members {
+                if self.purge.is_unreachable_peer(member.node) {
+                    self.blockers.insert(member.node, UNREACHABLE.to_owned());
+                }
+            }
+            self.blockers.extend(survey.failures);
+        }
+
+        let cutoffs = (seal_cutoff, grace_cutoff);
+        let mut incomplete_floors = FloorsBySlot::new();
+        for slot in own_slots {
+            let replies = survey.replies.remove(&slot).unwrap_or_default();
+            if replies.len() < ring.placement(slot).home_replicas().len() {
+                continue;
+            }
+
+            match self.purge.complete_floors.lock().next(ring.epoch(), slot, &replies, cutoffs) {
+                PurgeAction::Raise(floor) => {
+                    self.candidates.insert(slot, floor);
+                }
+                PurgeAction::Complete(floor) => {
+                    incomplete_floors.insert(slot, floor);
+                }
+                PurgeAction::Nothing | PurgeAction::Wait => {}
+            }
+        }
+
+        if !incomplete_floors.is_empty() {
+            self.send_floors(incomplete_floors).await;
+        }
+    }
+
+    /// Asks the home replicas of `slots` for their floors and their oldest tombstones.
+    async fn survey(&self, slots: &[Slot]) -> Survey {
+        let mut survey = Survey::default();
+
+        // Keep asking a slot's other replicas after one has failed, because operators still want
+        // to see the totals.
+        let step = |slots: &[Slot]| PurgeStep::Survey { slots: slot_set(slots) };
+        let mut replies = Vec::new();
+        for batch in slots.chunks(SLOTS_PER_REQUEST) {
+            replies.extend(self.send_batch(batch, &mut survey.failures, &step).await);
+        }
+
+        let orphan_cutoff = self.purge.register_age().promised_up_to;
+        for (_, reply) in replies {
+            let PurgeReply::Surveyed { now, slots } = reply else { continue };
+            for state in slots {
+                survey.has_garbage |= state.tombstones + state.orphans > 0;
+                survey.oldest_tombstone = earliest(survey.oldest_tombstone, state.oldest);
+
+                let old_orphan = state.oldest_orphan.filter(|promise| *promise <= orphan_cutoff);
+                let oldest = earliest(state.oldest, old_orphan);
+                survey.replies.entry(state.slot).or_default().push((now, state.floor, oldest));
+            }
+        }
+        survey
+    }
+
+    /// A single unreachable member blocks every slot, because it may hold hints for any of them.
+    fn can_raise_any_floor(&self) -> bool {
+        !self.candidates.is_empty()
+            && !self.blockers.keys().any(|node| self.purge.is_unreachable_peer(*node))
+    }
+
+    /// Seals the candidate slots, and settles the registers that accepted a write before the seal.
+    async fn seal_old_ballots(&mut self, cutoff: Hlc) {
+        let unsettled = self.send_seal(self.candidates.clone(), cutoff).await;
+        if unsettled.is_empty() {
+            return;
+        }
+
+        let slots_to_recheck = unsettled
+            .iter()
+            .filter_map(|(slot, ..)| Some((*slot, *self.candidates.get(slot)?)))
+            .collect();
+        let conditional = &self.purge.conditional;
+        let settles = unsettled.into_iter().map(|(_, reporter, key)| async move {
+            conditional.settle(reporter, key, Instant::now() + SETTLE_TIMEOUT).await
+        });
+        stream::iter(settles).buffered(CONCURRENT_SETTLES).collect::<()>().await;
+
+        // Each register must now be settled on the very replica that reported it. A majority
+        // without that replica is not enough: until it receives the floor, the others could
+        // rediscover its accepted write, which would then be below their own floors.
+        for (slot, node, _) in self.send_seal(slots_to_recheck, cutoff).await {
+            self.candidates.remove(&slot);
+            self.blockers.insert(node, "it has unfinished conditional writes".to_owned());
+        }
+    }
+
+    /// Seals `slots` on their home replicas. Returns the registers that still need to be settled,
+    /// each with the replica that reported it.
+    async fn send_seal(
+        &mut self,
+        slots: FloorsBySlot,
+        cutoff: Hlc,
+    ) -> BTreeSet<(Slot, NodeNum, Key)> {
+        let step = |slots: &[Slot]| PurgeStep::Seal { slots: slot_set(slots), up_to: cutoff };
+        let mut sealed_slots = slots.clone();
+        let replies = self.send_to_homes(&mut sealed_slots, step).await;
+        self.candidates
+            .retain(|slot, _| sealed_slots.contains_key(slot) || !slots.contains_key(slot));
+
+        let mut unsettled = BTreeSet::new();
+        for (node, reply) in replies {
+            let PurgeReply::Sealed(results) = reply else { continue };
+            for result in results {
+                if result.more {
+                    // We settle the reported registers now, and the rest in the next attempt.
+                    let reason =
+                        "it has more unfinished conditional writes than one attempt can finish";
+                    self.candidates.remove(&result.slot);
+                    self.blockers.insert(node, reason.to_owned());
+                }
+                if result.damaged {
+                    self.candidates.remove(&result.slot);
+                    self.blockers.insert(node, "one of its registers is damaged".to_owned());
+                }
+                unsettled.extend(result.unsettled.into_iter().map(|key| (result.slot, node, key)));
+            }
+        }
+        unsettled
+    }
+
+    /// Removes the candidates for which some member may hold a hint written up to `cutoff`.
+    async fn skip_slots_with_old_hints(&mut self, cutoff: Hlc) {
+        if self.candidates.is_empty() {
+            return;
+        }
+
+        let members = &self.ring.topology().members;
+        let requests =
+            members.iter().map(|member| self.send(member.node, PurgeStep::Hints { up_to: cutoff }));
+        let replies = join_all(requests).await;
+
+        for (node, reply) in replies {
+            match reply {
+                Ok(PurgeReply::Hinted(hinted_slots)) => {
+                    let count_before = self.candidates.len();
+                    self.candidates.retain(|slot, _| !hinted_slots.contains(*slot));
+                    if self.candidates.len() < count_before {
+                        self.blockers.insert(node, "it has undelivered hints".to_owned());
+                    }
+                }
+                Ok(_) => {
+                    self.blockers.insert(node, UNEXPECTED_REPLY.to_owned());
+                    self.candidates.clear();
+                }
+                Err(reason) => {
+                    self.blockers.insert(node, reason);
+                    self.candidates.clear();
+                }
+            }
+        }
+    }
+
+    /// Runs anti-entropy with the other home replicas, and keeps only the candidates whose replicas
+    /// end up with the same records up to `cutoff`.
+    async fn compare_replicas(&mut self, cutoff: Hlc) {
+        let mut unverified = std::mem::take(&mut self.candidates);
+
+        // The first pass proves nothing, because afterward the first peer still lacks the records
+        // that came from the last one.
+        let mut differences = self.compare_once(&mut unverified, cutoff).await;
+        for _ in 1..COMPARISON_PASSES_MAX {
+            differences = self.compare_once(&mut unverified, cutoff).await;
+
+            let (differing, equal): (FloorsBySlot, FloorsBySlot) =
+                unverified.into_iter().partition(|(slot, _)| differences.contains_key(slot));
+            self.candidates.extend(equal);
+            unverified = differing;
+            if unverified.is_empty() {
+                return;
+            }
+        }
+
+        differences.retain(|slot, _| unverified.contains_key(slot));
+        self.report_differences(differences);
+    }
+
+    /// Compares `slots` with each of their other home replicas, and removes those that could not
+    /// be compared. Returns the slots that differed, each with a peer on which it did.
+    async fn compare_once(
+        &mut self,
+        slots: &mut FloorsBySlot,
+        cutoff: Hlc,
+    ) -> BTreeMap<Slot, NodeNum> {
+        let mut slots_by_peer = self.group_by_replica(slots.keys());
+        slots_by_peer.remove(&self.purge.parts.me);
+
+        let mut differences = BTreeMap::new();
+        for (peer, shared_slots) in slots_by_peer {
+            let shared_slots = slot_set(&shared_slots);
+            match self.purge.anti_entropy.sync_up_to(peer, shared_slots, cutoff).await {
+                Ok(equal) => {
+                    let differing = shared_slots.iter().filter(|slot| !equal.contains(*slot));
+                    differences.extend(differing.map(|slot| (slot, peer)));
+                }
+                Err(error) => {
+                    self.blockers.insert(peer, error.to_string());
+                    slots.retain(|slot, _| !shared_slots.contains(*slot));
+                }
+            }
+        }
+        differences
+    }
+
+    /// Records a blocker for each slot that still differs after the last pass.
+    fn report_differences(&mut self, differences: BTreeMap<Slot, NodeNum>) {
+        let own_hashes = self.purge.parts.store.slot_sums();
+        for (slot, peer) in differences {
+            let has_own_hash = own_hashes.get(slot.index()).is_some_and(Option::is_some);
+            let (node, reason) = if has_own_hash {
+                (peer, "its copies differ, or it is recomputing its Merkle tree")
+            } else {
+                (self.purge.parts.me, "it is recomputing its Merkle tree")
+            };
+            self.blockers.entry(node).or_insert_with(|| reason.to_owned());
+        }
+    }
+
+    /// Stores a new floor for each candidate on all of its home replicas, and queues the requests
+    /// to drop its tombstones.
+    async fn raise_floors(&mut self, seal_cutoff: Hlc) {
+        let mut drops = self.plan_drops(seal_cutoff).await;
+        let new_floors = drops.iter().map(|(slot, request)| (*slot, request.floor)).collect();
+        let confirmed = self.send_floors(new_floors).await;
+        if confirmed.is_empty() {
+            return;
+        }
+
+        let wall_ms = self.purge.parts.clock.wall_ms();
+        self.purge.status.lock().raised_ms = wall_ms;
+        self.purge.metrics.last_raised.set(wall_ms as f64 / 1000.0);
+
+        drops.retain(|slot, _| confirmed.contains_key(slot));
+        let mut pending = self.purge.pending_drops.lock();
+        if pending.epoch != self.ring.epoch() {
+            *pending = PendingDrops { epoch: self.ring.epoch(), requests: BTreeMap::new() };
+        }
+        pending.requests.extend(drops);
+    }
+
+    /// Chooses each candidate's new floor, and the cutoff for the tombstones that it will replace.
+    async fn plan_drops(&mut self, seal_cutoff: Hlc) -> BTreeMap<Slot, DropRequest> {
+        let parts = &self.purge.parts;
+        let grace_cutoff = self.purge.cutoff_for_age(self.purge.grace_ms());
+
+        let mut drops = BTreeMap::new();
+        for (&slot, old_floor) in &self.candidates {
+            let up_to = purge::drop_up_to(old_floor, grace_cutoff);
+            match parts.store.greatest_tombstone(slot, up_to).await {
+                Ok(greatest) => {
+                    let floor = purge::next_floor(old_floor, seal_cutoff, greatest);
+                    drops.insert(slot, DropRequest { slot, floor, up_to });
+                }
+                Err(error) => {
+                    log::warn!(%slot, %error, "cannot read a slot's tombstones");
+                    self.blockers.insert(parts.me, "its tombstones cannot be read".to_owned());
+                }
+            }
+        }
+        drops
+    }
+
+    /// Stores `floors` on the home replicas, and returns those that every replica confirmed.
+    async fn send_floors(&mut self, floors: FloorsBySlot) -> FloorsBySlot {
+        let step = |slots: &[Slot]| PurgeStep::Raise {
+            floors: slots.iter().filter_map(|slot| Some((*slot, *floors.get(slot)?))).collect(),
+        };
+
+        let mut confirmed = floors.clone();
+        self.send_to_homes(&mut confirmed, step).await;
+        confirmed
+    }
+
+    /// Sends the pending drop requests. Those that fail stay pending for the next attempt.
+    async fn drop_tombstones(&mut self) {
+        let requests = {
+            let pending = self.purge.pending_drops.lock();
+            if pending.epoch != self.ring.epoch() || pending.requests.is_empty() {
+                return;
+            }
+            pending.requests.clone()
+        };
+
+        let step = |slots: &[Slot]| PurgeStep::Drop {
+            drops: slots.iter().filter_map(|slot| requests.get(slot)).copied().collect(),
+        };
+        let mut confirmed: FloorsBySlot =
+            requests.iter().map(|(slot, request)| (*slot, request.floor)).collect();
+        self.send_to_homes(&mut confirmed, step).await;
+
+        let mut pending = self.purge.pending_drops.lock();
+        pending.requests.retain(|slot, request| confirmed.get(slot) != Some(&request.floor));
+    }
+
+    // ------------------------------------------------------------------------------- sending steps
+
+    /// Runs a step on the home replicas of `slots`, one batch at a time. Afterward, `slots`
+    /// contains only the slots for which every replica completed the step.
+    async fn send_to_homes(
+        &mut self,
+        slots: &mut FloorsBySlot,
         step: impl Fn(&[Slot]) -> PurgeStep,
     ) -> Vec<(NodeNum, PurgeReply)> {
-        let (mut replies, mut failed) = (Vec::new(), BlockingMembers::new());
-        let all: Vec<Slot> = slots.keys().copied().collect();
-        for group in all.chunks(SLOTS_AT_ONCE) {
-            let all_replied = |failed: &BlockingMembers, slot: &Slot| {
-                ring.placement(*slot).home_replicas().iter().all(|node| !failed.contains_key(node))
-            };
-            let remaining: Vec<Slot> =
-                group.iter().copied().filter(|slot| all_replied(&failed, slot)).collect();
-            replies.extend(self.ask_group(ring, &remaining, &mut failed, &step).await);
-            group.iter().filter(|slot| !all_replied(&failed, slot)).for_each(|slot| {
-                slots.remove(slot);
-            });
+        let all_slots: Vec<Slot> = slots.keys().copied().collect();
+        let mut replies = Vec::new();
+        let mut failures = Blockers::new();
+
+        for batch in all_slots.chunks(SLOTS_PER_REQUEST) {
+            let mut viable_slots = batch.to_vec();
+            viable_slots.retain(|slot| !self.has_failed_replica(*slot, &failures));
+            replies.extend(self.send_batch(&viable_slots, &mut failures, &step).await);
+
+            for slot in batch {
+                if self.has_failed_replica(*slot, &failures) {
+                    slots.remove(slot);
+                }
+            }
         }
-        waiting.extend(failed);
+
+        self.blockers.extend(failures);
         replies
     }
 
-    /// Sends a step to the home replicas of a few slots, except to those that failed before.
-    async fn ask_group(
+    /// Sends each home replica a step for its share of `batch`, skipping the replicas that have
+    /// already failed.
+    async fn send_batch(
         &self,
-        ring: &Ring,
-        group: &[Slot],
-        failed: &mut BlockingMembers,
+        batch: &[Slot],
+        failures: &mut Blockers,
         step: &impl Fn(&[Slot]) -> PurgeStep,
     ) -> Vec<(NodeNum, PurgeReply)> {
-        let mut of_node: BTreeMap<NodeNum, Vec<Slot>> = BTreeMap::new();
-        for slot in group {
-            for node in ring
-                .placement(*slot)
-                .home_replicas()
-                .iter()
-                .filter(|node| !failed.contains_key(node))
-            {
-                of_node.entry(*node).or_default().push(*slot);
-            }
-        }
-        let requests = of_node.iter().map(|(node, slots)| {
-            let step = step(slots);
-            async move { (*node, self.ask(*node, ring.epoch(), step, ASK_DEADLINE).await) }
-        });
+        let mut slots_by_replica = self.group_by_replica(batch.iter());
+        slots_by_replica.retain(|node, _| !failures.contains_key(node));
+        let requests = slots_by_replica.iter().map(|(node, slots)| self.send(*node, step(slots)));
+
         let mut replies = Vec::new();
         for (node, reply) in join_all(requests).await {
             match reply {
                 Ok(reply) => replies.push((node, reply)),
-                Err(why) => drop(failed.insert(node, why)),
+                Err(reason) => {
+                    failures.insert(node, reason);
+                }
             }
         }
         replies
     }
 
-    /// Surveys the home replicas, and returns the floors to raise. Floors that differ between
-    /// replicas are completed first.
-    async fn survey(
+    async fn send(&self, node: NodeNum, step: PurgeStep) -> (NodeNum, Result<PurgeReply, String>) {
+        (node, self.purge.send_step(node, self.ring.epoch(), step, STEP_TIMEOUT).await)
+    }
+
+    fn group_by_replica<'s>(
         &self,
-        ring: &Ring,
-        times: (Hlc, Hlc),
-        waiting: &mut BlockingMembers,
-    ) -> FloorsToRaise {
-        let mine: Vec<Slot> =
-            Slot::all().filter(|slot| purge::owns_floor(ring, self.parts.me, *slot)).collect();
-        let (mut failed, mut replies) = (BlockingMembers::new(), Vec::new());
-        for group in mine.chunks(SLOTS_AT_ONCE) {
-            // The others are asked even if one replica is silent: people see the totals.
-            replies.extend(
-                self.ask_group(ring, group, &mut failed, &|s| PurgeStep::Survey { slots: set(s) })
-                    .await,
-            );
-        }
-        let mut surveys: BTreeMap<Slot, Vec<purge::SurveyReply>> = BTreeMap::new();
-        let (mut has_tombstones, mut oldest, age) = (false, None, self.register_age());
-        for (_, reply) in replies {
-            let PurgeReply::Surveyed { now, slots } = reply else { continue };
-            for SlotSurvey {
-                slot,
-                floor,
-                tombstones,
-                orphans,
-                oldest: tombstone,
-                oldest_orphan,
-                ..
-            } in slots
-            {
-                has_tombstones |= tombstones + orphans > 0;
-                oldest = oldest.into_iter().chain(tombstone).min();
-                let orphan = oldest_orphan.filter(|promised| *promised <= age.promised_up_to);
-                let first = tombstone.into_iter().chain(orphan).min();
-                surveys.entry(slot).or_default().push((now, floor, first));
+        slots: impl Iterator<Item = &'s Slot>,
+    ) -> BTreeMap<NodeNum, Vec<Slot>> {
+        let mut groups: BTreeMap<NodeNum, Vec<Slot>> = BTreeMap::new();
+        for &slot in slots {
+            for node in self.ring.placement(slot).home_replicas() {
+                groups.entry(node).or_default().push(slot);
             }
         }
-        self.show_oldest(oldest);
-        if has_tombstones {
-            // If there is nothing to purge, no member blocks the purge.
-            let members = ring
-                .topology()
-                .members
-                .iter()
-                .map(|m| m.node)
-                .filter(|node| *node != self.parts.me);
-            let unreachable = members.filter(|node| !self.parts.health.is_reachable(*node));
-            waiting.extend(unreachable.map(|node| (node, UNREACHABLE.to_owned())));
-            waiting.extend(failed);
-        }
-        let (mut raise, mut complete) = (FloorsToRaise::new(), FloorsToRaise::new());
-        for slot in mine {
-            let surveys = surveys.remove(&slot).unwrap_or_default();
-            if surveys.len() < ring.placement(slot).home_replicas().len() {
-                continue;
-            }
-            match self.complete.lock().next(ring.epoch(), slot, &surveys, times) {
-                PurgeAction::Nothing | PurgeAction::Wait => {}
-                PurgeAction::Complete(floor) => drop(complete.insert(slot, floor)),
-                PurgeAction::Raise(floor) => drop(raise.insert(slot, floor)),
-            }
-        }
-        if !complete.is_empty() {
-            self.send_floors(ring, complete, waiting).await;
-        }
-        raise
+        groups
     }
 
-    /// Publishes the time of the oldest tombstone in the surveyed slots.
-    fn show_oldest(&self, oldest: Option<Hlc>) {
-        let oldest_ms = oldest.map_or(0, Hlc::ms);
-        self.status.lock().oldest_ms = oldest_ms;
-        let age_ms =
-            if oldest.is_some() { self.parts.clock.wall_ms().saturating_sub(oldest_ms) } else { 0 };
-        self.metrics.oldest.set(age_ms as f64 / 1000.0);
-    }
-
-    /// Raises these floors on every home replica. Returns the ones that all replicas confirmed.
-    async fn send_floors(
-        &self,
-        ring: &Ring,
-        mut floors: FloorsToRaise,
-        waiting: &mut BlockingMembers,
-    ) -> FloorsToRaise {
-        let all = floors.clone();
-        let raise = |slots: &[Slot]| PurgeStep::Raise {
-            floors: slots.iter().filter_map(|slot| Some((*slot, *all.get(slot)?))).collect(),
-        };
-        self.ask_homes(ring, &mut floors, waiting, raise).await;
-        floors
-    }
-
-    /// Seals the slots, and settles the registers with states accepted before the seal.
-    async fn seal(
-        &self,
-        ring: &Ring,
-        seal: Hlc,
-        floors: &mut FloorsToRaise,
-        waiting: &mut BlockingMembers,
-    ) {
-        let unsettled = self.seal_once(ring, seal, floors.clone(), floors, waiting).await;
-        if unsettled.is_empty() {
-            return;
-        }
-        let of_slots =
-            unsettled.iter().filter_map(|(slot, ..)| Some((*slot, *floors.get(slot)?))).collect();
-        let settling = unsettled.into_iter().map(|(_, named_by, key)| async move {
-            self.conditional.settle(named_by, key, Instant::now() + SETTLE_DEADLINE).await
-        });
-        stream::iter(settling).buffered(SETTLED_AT_ONCE).for_each(|()| async {}).await;
-        // The replica that named a register must have it settled itself. A majority without that
-        // replica is not enough: until it has the floor, others would find the state there again,
-        // below their own floors.
-        for (slot, node, _) in self.seal_once(ring, seal, of_slots, floors, waiting).await {
-            floors.remove(&slot);
-            waiting.insert(node, "it has unfinished conditional writes".to_owned());
-        }
-    }
-
-    /// Seals some of the slots. Returns the keys of registers that are still to be settled, each
-    /// with the replica that named it.
-    async fn seal_once(
-        &self,
-        ring: &Ring,
-        seal: Hlc,
-        mut remaining: FloorsToRaise,
-        floors: &mut FloorsToRaise,
-        waiting: &mut BlockingMembers,
-    ) -> BTreeSet<(Slot, NodeNum, Key)> {
-        let (initial, mut unsettled) = (remaining.clone(), BTreeSet::new());
-        let step = |slots: &[Slot]| PurgeStep::Seal { slots: set(slots), up_to: seal };
-        for (node, reply) in self.ask_homes(ring, &mut remaining, waiting, step).await {
-            let PurgeReply::Sealed(slots) = reply else { continue };
-            for sealed in slots {
-                if sealed.more {
-                    // The named registers are settled now, and the rest at the next attempt.
-                    remaining.remove(&sealed.slot);
-                    waiting.insert(
-                        node,
-                        "it has more unfinished conditional writes than one attempt can finish"
-                            .to_owned(),
-                    );
-                }
-                if sealed.damaged {
-                    remaining.remove(&sealed.slot);
-                    waiting.insert(node, "one of its registers is damaged".to_owned());
-                }
-                unsettled.extend(sealed.unsettled.into_iter().map(|key| (sealed.slot, node, key)));
-            }
-        }
-        floors.retain(|slot, _| remaining.contains_key(slot) || !initial.contains_key(slot));
-        unsettled
-    }
-
-    /// Removes the slots for which a member still has hints written before the seal.
-    async fn ask_for_hints(
-        &self,
-        ring: &Ring,
-        seal: Hlc,
-        floors: &mut FloorsToRaise,
-        waiting: &mut BlockingMembers,
-    ) {
-        if floors.is_empty() {
-            return;
-        }
-        let requests = ring.topology().members.iter().map(|member| async move {
-            let step = PurgeStep::Hints { up_to: seal };
-            (member.node, self.ask(member.node, ring.epoch(), step, ASK_DEADLINE).await)
-        });
-        for (node, reply) in join_all(requests).await {
-            match reply {
-                Ok(PurgeReply::Hinted(slots)) => {
-                    let before = floors.len();
-                    floors.retain(|slot, _| !slots.contains(*slot));
-                    if floors.len() < before {
-                        waiting.insert(node, "it has undelivered hints".to_owned());
-                    }
-                }
-                Ok(_) => {
-                    waiting.insert(node, "it sent a reply of the wrong kind".to_owned());
-                    floors.clear();
-                }
-                Err(why) => {
-                    waiting.insert(node, why);
-                    floors.clear();
-                }
-            }
-        }
-    }
-
-    /// Compares this node with every other home replica, at least twice. Returns the slots in which
-    /// the last comparison found no difference.
-    async fn exchange(
-        &self,
-        ring: &Ring,
-        seal: Hlc,
-        mut floors: FloorsToRaise,
-        waiting: &mut BlockingMembers,
-    ) -> FloorsToRaise {
-        let (mut equal, mut unequal) = (FloorsToRaise::new(), BTreeMap::new());
-        for pass in 1..=PASSES_MAX {
-            let mut peers: BTreeMap<NodeNum, SlotSet> = BTreeMap::new();
-            for slot in floors.keys() {
-                for node in ring
-                    .placement(*slot)
-                    .home_replicas()
-                    .iter()
-                    .filter(|node| **node != self.parts.me)
-                {
-                    peers.entry(*node).or_insert(SlotSet::NONE).insert(*slot);
-                }
-            }
-            unequal = BTreeMap::new();
-            for (peer, slots) in peers {
-                match self.anti_entropy.exchange(peer, slots, seal).await {
-                    Ok(same) => {
-                        let differ = slots.iter().filter(|slot| !same.contains(*slot));
-                        unequal.extend(differ.map(|slot| (slot, peer)));
-                    }
-                    Err(error) => {
-                        waiting.insert(peer, error.to_string());
-                        slots.iter().for_each(|slot| {
-                            floors.remove(&slot);
-                        });
-                    }
-                }
-            }
-            if pass > 1 {
-                let done = floors
-                    .keys()
-                    .copied()
-                    .filter(|slot| !unequal.contains_key(slot))
-                    .collect::<Vec<_>>();
-                equal.extend(done.into_iter().filter_map(|slot| floors.remove_entry(&slot)));
-            }
-            if floors.is_empty() {
-                break;
-            }
-        }
-        self.report_unequal(&floors, &unequal, waiting);
-        equal
-    }
-
-    /// Notes the members whose copies did not become equal.
-    fn report_unequal(
-        &self,
-        left: &FloorsToRaise,
-        unequal: &BTreeMap<Slot, NodeNum>,
-        waiting: &mut BlockingMembers,
-    ) {
-        if left.is_empty() {
-            return;
-        }
-        let sums = self.parts.store.slot_sums();
-        for (slot, peer) in unequal.iter().filter(|(slot, _)| left.contains_key(slot)) {
-            let counted = sums.get(slot.index()).is_some_and(Option::is_some);
-            let (node, why) = if counted {
-                (*peer, "its copies differ, or are being counted")
-            } else {
-                (self.parts.me, "its copies are being counted")
-            };
-            waiting.entry(node).or_insert_with(|| why.to_owned());
-        }
-    }
-
-    /// Raises the new floors everywhere, and notes which tombstones may then be dropped.
-    async fn raise(
-        &self,
-        ring: &Ring,
-        seal: Hlc,
-        floors: &FloorsToRaise,
-        waiting: &mut BlockingMembers,
-    ) {
-        let (grace_cutoff, store) = (self.older_than(self.grace_ms()), &self.parts.store);
-        let mut raised = BTreeMap::new();
-        for (slot, floor) in floors {
-            let up_to = purge::drop_up_to(floor, grace_cutoff);
-            let greatest = match store.greatest_tombstone(*slot, up_to).await {
-                Ok(greatest) => greatest,
-                Err(error) => {
-                    log::warn!(%slot, %error, "cannot read the tombstones of a slot");
-                    waiting.insert(self.parts.me, "its tombstones cannot be read".to_owned());
-                    continue;
-                }
-            };
-            raised.insert(*slot, (purge::next_floor(floor, seal, greatest), up_to));
-        }
-        let new: FloorsToRaise = raised.iter().map(|(slot, (floor, _))| (*slot, *floor)).collect();
-        let everywhere = self.send_floors(ring, new, waiting).await;
-        if everywhere.is_empty() {
-            return;
-        }
-        let wall_ms = self.parts.clock.wall_ms();
-        self.status.lock().raised_ms = wall_ms;
-        self.metrics.raised.set(wall_ms as f64 / 1000.0);
-        let mut pending_drops = self.pending_drops.lock();
-        if pending_drops.0 != ring.epoch() {
-            *pending_drops = (ring.epoch(), BTreeMap::new());
-        }
-        for (slot, floor) in everywhere {
-            if let Some((_, up_to)) = raised.get(&slot) {
-                pending_drops.1.insert(slot, DropRequest { slot, floor, up_to: *up_to });
-            }
-        }
-    }
-
-    /// Asks every home replica to drop its tombstones. The next attempt repeats what failed.
-    async fn drop_pending(&self, ring: &Ring, waiting: &mut BlockingMembers) {
-        let pending_drops = {
-            let pending_drops = self.pending_drops.lock();
-            if pending_drops.0 != ring.epoch() || pending_drops.1.is_empty() {
-                return;
-            }
-            pending_drops.1.clone()
-        };
-        let mut done: FloorsToRaise =
-            pending_drops.iter().map(|(slot, drop)| (*slot, drop.floor)).collect();
-        let step = |slots: &[Slot]| PurgeStep::Drop {
-            drops: slots.iter().filter_map(|slot| pending_drops.get(slot)).copied().collect(),
-        };
-        self.ask_homes(ring, &mut done, waiting, step).await;
-        let mut pending_drops = self.pending_drops.lock();
-        pending_drops.1.retain(|slot, drop| done.get(slot) != Some(&drop.floor));
+    fn has_failed_replica(&self, slot: Slot, failures: &Blockers) -> bool {
+        self.ring.placement(slot).home_replicas().iter().any(|node| failures.contains_key(node))
     }
 }
 
-fn set(slots: &[Slot]) -> SlotSet {
+fn earliest(one: Option<Hlc>, other: Option<Hlc>) -> Option<Hlc> {
+    one.into_iter().chain(other).min()
+}
+
+fn slot_set(slots: &[Slot]) -> SlotSet {
     slots.iter().copied().collect()
 }

@@ -1,16 +1,16 @@
-//! The purge of tombstones: the driver of `protocol::repair::purge`. It sends each step to the home
-//! replicas, and starts again if a step fails. `serve` does the steps on each replica.
+//! Purges tombstones. This is the driver of `protocol::repair::purge`: `attempt` sends each step to
+//! the home replicas, and `serve` executes it there. If a step fails, the next attempt starts over.
 //!
 //! Invariants:
-//! - A node raises floors only of slots of which it is the lowest-numbered home replica. It makes
-//!   one attempt at a time, all under one epoch.
+//! - A slot's floor is raised only by its lowest-numbered home replica. That node makes one attempt
+//!   at a time, and each attempt stays within one epoch.
 //! - A slot enters a step only after every home replica has completed the previous one on disk.
-//!   Every member, not only every home replica, must confirm that it has no hints.
-//! - All replicas drop tombstones up to the same time, which is chosen once. A replica that missed
-//!   the request gets it again, so copies do not differ for long.
+//!   Every member, not just the home replicas, must confirm that it holds no old hints.
+//! - All replicas drop tombstones up to the same cutoff, which is chosen once. The request is
+//!   retried until every replica has received it, so the replicas do not differ for long.
 //!
-//! Caveat: a restarted node forgets which tombstones were still to be dropped. The next floor,
-//! which any tombstone causes, drops them.
+//! A node that restarts forgets its pending drops. That is harmless, because any remaining
+//! tombstone triggers another floor, and is dropped along with that one.
 
 mod ages;
 mod attempt;
@@ -39,20 +39,24 @@ use crate::parts::NodeParts;
 use crate::shared::latest::Follower;
 use ages::PassedTimestamps;
 
-/// The limits of the interval between two attempts, which is an eighth of `GC_GRACE`.
-const LOOK_EVERY: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(600)];
-/// The interval after a start, and while tombstones are overdue. A purge takes several attempts.
-const CATCH_UP_EVERY: Duration = Duration::from_secs(60);
-/// Timeout of a step on one replica.
-const ASK_DEADLINE: Duration = Duration::from_secs(20);
-/// The delay of the attempt after a missing member returns, so that handoff goes first.
-const AFTER_RETURN: Duration = Duration::from_secs(10);
-/// The reason that is shown for an unreachable member.
-const UNREACHABLE: &str = "unreachable";
-/// Timeout of the request for a member's status, which a person waits for.
-const STATUS_DEADLINE: Duration = Duration::from_secs(2);
+/// Bounds for the interval between attempts, which is otherwise an eighth of `GC_GRACE`.
+const ATTEMPT_INTERVAL_MIN: Duration = Duration::from_secs(1);
+const ATTEMPT_INTERVAL_MAX: Duration = Duration::from_secs(600);
+/// A purge takes several attempts, so we use this shorter interval after startup and while
+/// tombstones are overdue.
+const CATCH_UP_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a replica may take for one step.
+const STEP_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long to wait after a missing member returns, so that its hints are delivered first.
+const PEER_RETURN_DELAY: Duration = Duration::from_secs(10);
+/// Timeout for fetching a member's status. It is short because an operator is waiting.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How often each node has become reachable again.
+// Reasons for which a member blocks the purge.
+const UNREACHABLE: &str = "unreachable";
+const UNEXPECTED_REPLY: &str = "it sent an unexpected reply";
+
+/// How many times each node has become reachable again.
 type ReturnCounts = Follower<BTreeMap<NodeNum, u64>>;
 
 /// Raises purge floors and drops tombstones.
@@ -61,13 +65,20 @@ pub struct Purge {
     replica: Arc<Replica>,
     conditional: Arc<ConditionalWrites>,
     anti_entropy: Arc<AntiEntropy>,
-    exclusive: AsyncMutex<()>,
-    complete: Mutex<CompleteFloors>,
-    passed: Mutex<PassedTimestamps>,
-    /// The tombstones that some replicas may not have dropped yet, and the epoch of the floors.
-    pending_drops: Mutex<(Epoch, BTreeMap<Slot, DropRequest>)>,
+    attempt_lock: AsyncMutex<()>,
+    complete_floors: Mutex<CompleteFloors>,
+    passed_timestamps: Mutex<PassedTimestamps>,
+    pending_drops: Mutex<PendingDrops>,
     status: Mutex<PurgeStatus>,
     metrics: Metrics,
+}
+
+/// The requests to drop tombstones that some replica has not confirmed yet.
+#[derive(Default)]
+struct PendingDrops {
+    /// The epoch in which the floors were raised. The requests are void in any other.
+    epoch: Epoch,
+    requests: BTreeMap<Slot, DropRequest>,
 }
 
 impl Purge {
@@ -82,9 +93,9 @@ impl Purge {
             replica: Arc::clone(replica),
             conditional: Arc::clone(conditional),
             anti_entropy: Arc::clone(anti_entropy),
-            exclusive: AsyncMutex::new(()),
-            complete: Mutex::default(),
-            passed: Mutex::new(PassedTimestamps::new()),
+            attempt_lock: AsyncMutex::new(()),
+            complete_floors: Mutex::default(),
+            passed_timestamps: Mutex::new(PassedTimestamps::new()),
             pending_drops: Mutex::default(),
             status: Mutex::default(),
             metrics: Metrics::new(),
@@ -96,97 +107,103 @@ impl Purge {
         u64::try_from(self.parts.options.gc_grace.as_millis()).unwrap_or(u64::MAX)
     }
 
-    fn look_every(&self) -> Duration {
-        let [least, most] = LOOK_EVERY;
-        (self.parts.options.gc_grace / 8).clamp(least, most)
+    fn attempt_interval(&self) -> Duration {
+        (self.parts.options.gc_grace / 8).clamp(ATTEMPT_INTERVAL_MIN, ATTEMPT_INTERVAL_MAX)
     }
 
-    /// Makes an attempt at each interval. Runs for the node's life.
+    /// Attempts a purge periodically, until the node shuts down.
     pub async fn run(self: Arc<Self>) {
         let mut returns = self.parts.health.returns();
         let mut is_behind = true;
+
         loop {
-            let interval =
-                if is_behind { self.look_every().min(CATCH_UP_EVERY) } else { self.look_every() };
-            let next = Instant::now() + self.parts.jittered(interval);
+            let interval = if is_behind {
+                self.attempt_interval().min(CATCH_UP_INTERVAL)
+            } else {
+                self.attempt_interval()
+            };
+            let next_attempt = Instant::now() + self.parts.jittered(interval);
             tokio::select! {
                 biased;
-                () = sleep_until(next) => {}
-                () = self.returned(&mut returns) => {
-                    sleep_until(next.min(Instant::now() + AFTER_RETURN)).await;
+                () = sleep_until(next_attempt) => {}
+                () = self.wait_for_blocker_to_return(&mut returns) => {
+                    sleep_until(next_attempt.min(Instant::now() + PEER_RETURN_DELAY)).await;
                 }
             }
+
             self.run_once().await;
             is_behind = self.is_overdue();
         }
     }
 
-    /// Whether a tombstone should long be gone, although no member blocks the purge.
+    /// Whether a tombstone should have been purged by now, even though no member is blocking it.
     fn is_overdue(&self) -> bool {
-        let usual_delay_ms = 2 * self.look_every().as_millis() as u64;
-        let due_ms = self.older_than(self.grace_ms().saturating_add(usual_delay_ms)).ms();
+        let expected_delay_ms = 2 * self.attempt_interval().as_millis() as u64;
+        let due_ms = self.cutoff_for_age(self.grace_ms().saturating_add(expected_delay_ms)).ms();
         let status = self.status.lock();
         status.waiting_for.is_empty() && (1..due_ms).contains(&status.oldest_ms)
     }
 
-    /// Waits until a missing member becomes reachable.
-    async fn returned(&self, returns: &mut ReturnCounts) {
+    /// Waits until a member that blocked the last attempt by being unreachable comes back.
+    async fn wait_for_blocker_to_return(&self, returns: &mut ReturnCounts) {
         loop {
             returns.changed().await;
             let status = self.status.lock();
-            if status
-                .waiting_for
-                .iter()
-                .any(|(node, why)| why == UNREACHABLE && self.parts.health.is_reachable(*node))
-            {
+            if status.waiting_for.iter().any(|(node, reason)| self.has_returned(*node, reason)) {
                 return;
             }
         }
     }
 
-    /// Makes one attempt, and stores the members that block it.
+    fn has_returned(&self, blocker: NodeNum, reason: &str) -> bool {
+        reason == UNREACHABLE && self.parts.health.is_reachable(blocker)
+    }
+
+    /// Makes one attempt, and publishes the members that blocked it.
     async fn run_once(&self) {
-        let _exclusive = self.exclusive.lock().await;
-        let waiting_for = match (self.blocked_reason(), self.parts.routing.ring()) {
-            (_, None) => return,
-            (reason, Some(ring)) => match reason.or_else(|| moving(&ring)) {
-                Some(_) if self.parts.store.totals().tombstones == 0 => BTreeMap::new(),
-                Some(why) => BTreeMap::from([(self.parts.me, why)]),
-                None => self.attempt(ring).await,
-            },
+        let _guard = self.attempt_lock.lock().await;
+        let blocked_reason = self.blocked_reason();
+        let Some(ring) = self.parts.routing.ring() else { return };
+
+        let waiting_for = match blocked_reason.or_else(|| topology_change_reason(&ring)) {
+            None => self.attempt(&ring).await,
+            Some(_) if self.parts.store.totals().tombstones == 0 => BTreeMap::new(),
+            Some(reason) => BTreeMap::from([(self.parts.me, reason)]),
         };
-        for (node, why) in &waiting_for {
-            tracing::debug!(target: "a3::events", "tombstones wait for {node}: {why}");
+
+        for (node, reason) in &waiting_for {
+            tracing::debug!(target: "a3::events", "the purge is waiting for {node}: {reason}");
         }
-        self.metrics.waiting.set(waiting_for.len() as f64);
+        self.metrics.blockers.set(waiting_for.len() as f64);
         self.status.lock().waiting_for = waiting_for.into_iter().collect();
     }
 
     /// Returns the reason why this node cannot raise any floor now.
     fn blocked_reason(&self) -> Option<String> {
         if self.parts.clock.skewed_by_ms().is_some() {
-            // It would seal times that are still to come.
+            // A clock that runs ahead would seal timestamps that are still in the future.
             return Some("its clock is wrong".to_owned());
         }
+
         if let Some(ahead_ms) = self.parts.clock.hybrid_ahead_ms()
             && self.parts.routing.topology()?.features < Features::PURGE_WHILE_AHEAD
         {
             let ahead_s = ahead_ms / 1000;
             return Some(format!(
-                "its timestamps are {ahead_s} s ahead of the time, because a clock was wrong: the purge waits until all members are upgraded"
+                "its timestamps are {ahead_s} s in the future because a clock was wrong; the purge \
+                 is paused until all members are upgraded"
             ));
         }
+
         self.parts.routing.is_rebuilding().then(|| "it is being rebuilt".to_owned())
     }
 
-    /// Returns the status of this node. The last attempt may be a while ago, so members that are
-    /// reachable by now are not listed as unreachable.
+    /// Returns this node's purge status. The last attempt may have been a while ago, so members
+    /// that have come back since then are no longer listed as unreachable.
     fn status(&self) -> PurgeStatus {
         let mut status = self.status.lock().clone();
         status.tombstones = self.parts.store.totals().tombstones;
-        status
-            .waiting_for
-            .retain(|(node, why)| why != UNREACHABLE || !self.parts.health.is_reachable(*node));
+        status.waiting_for.retain(|(node, reason)| !self.has_returned(*node, reason));
         status
     }
 
@@ -194,12 +211,14 @@ impl Purge {
     pub async fn statuses(&self) -> Option<Vec<(NodeNum, Result<PurgeStatus, String>)>> {
         let ring = self.parts.routing.ring()?;
         let members = ring.topology().members.iter().map(|m| m.node);
+
         let requests = members.map(|node| async move {
             let epoch = self.parts.routing.epoch();
-            let status = match self.ask(node, epoch, PurgeStep::Status, STATUS_DEADLINE).await {
+            let status = match self.send_step(node, epoch, PurgeStep::Status, STATUS_TIMEOUT).await
+            {
                 Ok(PurgeReply::Status(status)) => Ok(status),
-                Ok(_) => Err("it sent a reply of the wrong kind".to_owned()),
-                Err(why) => Err(why),
+                Ok(_) => Err(UNEXPECTED_REPLY.to_owned()),
+                Err(reason) => Err(reason),
             };
             (node, status)
         });
@@ -207,7 +226,7 @@ impl Purge {
     }
 
     /// Sends a step to a replica, which may be this node.
-    async fn ask(
+    async fn send_step(
         &self,
         node: NodeNum,
         epoch: Epoch,
@@ -221,52 +240,58 @@ impl Purge {
         } else {
             self.parts.ask(node, PeerRequest::Purge { epoch, step }, timeout).await
         };
+
         match reply {
             Ok(PeerReply::Purge(PurgeReply::WrongEpoch { epoch: theirs })) => {
-                Err(format!("it uses epoch {theirs}"))
+                Err(format!("it is at epoch {theirs}"))
             }
             Ok(PeerReply::Purge(reply)) => Ok(reply),
-            Ok(_) => Err("it sent a reply of the wrong kind".to_owned()),
+            Ok(_) => Err(UNEXPECTED_REPLY.to_owned()),
             Err(PeerError::Unreachable) => Err(UNREACHABLE.to_owned()),
             Err(error) => Err(error.to_string()),
         }
     }
 }
 
-/// Returns the reason why no floor can be raised under that topology.
-fn moving(ring: &Ring) -> Option<String> {
+/// Describes the topology change in progress, if any. No floor can be raised during one.
+fn topology_change_reason(ring: &Ring) -> Option<String> {
     Some(format!("the topology is changing: {}", ring.topology().change_text()?))
 }
 
 metrics::table! {
-    PURGED: Counter = "a3_tombstones_purged_total", "Tombstones purged from this node's disk.";
+    PURGED_TOMBSTONES: Counter = "a3_tombstones_purged_total",
+        "Tombstones purged from this node's disk.";
     PURGED_REGISTERS: Counter = "a3_registers_purged_total",
-        "Paxos registers purged from this node's disk, either on their own or along with a tombstone.";
+        "Paxos registers purged from this node's disk, either on their own or along with a \
+         tombstone.";
     TOMBSTONES_OLDEST: Gauge = "a3_tombstones_oldest_age_seconds",
-        "Age of the oldest tombstone that this node is responsible for purging, in seconds, as of the last check; 0 if there is none.";
+        "Age of the oldest tombstone that this node is responsible for purging, in seconds, as of \
+         the last check; 0 if there is none.";
     TOMBSTONES_WAITING: Gauge = "a3_tombstones_waiting_members",
-        "Members that are keeping this node from purging tombstones, for example because they are down or hold undelivered hints. `GET /tombstones` lists the reasons.";
-    FLOOR_LAST: Gauge = "a3_floor_last_raised_timestamp_seconds",
-        "Unix time at which this node last raised a slot's purge floor; 0 if it has not done so since startup.";
+        "Members that are keeping this node from purging tombstones, for example because they are \
+         down or hold undelivered hints. `GET /tombstones` lists the reasons.";
+    FLOOR_LAST_RAISED: Gauge = "a3_floor_last_raised_timestamp_seconds",
+        "Unix time at which this node last raised a slot's purge floor; 0 if it has not done so \
+         since startup.";
 }
 
 #[derive(Debug)]
 struct Metrics {
-    purged: Counter,
-    registers: Counter,
-    oldest: Gauge,
-    raised: Gauge,
-    waiting: Gauge,
+    purged_tombstones: Counter,
+    purged_registers: Counter,
+    oldest_age: Gauge,
+    last_raised: Gauge,
+    blockers: Gauge,
 }
 
 impl Metrics {
     fn new() -> Self {
         Self {
-            purged: metrics::counter(PURGED, &[]),
-            registers: metrics::counter(PURGED_REGISTERS, &[]),
-            oldest: metrics::gauge(TOMBSTONES_OLDEST, &[]),
-            raised: metrics::gauge(FLOOR_LAST, &[]),
-            waiting: metrics::gauge(TOMBSTONES_WAITING, &[]),
+            purged_tombstones: metrics::counter(PURGED_TOMBSTONES, &[]),
+            purged_registers: metrics::counter(PURGED_REGISTERS, &[]),
+            oldest_age: metrics::gauge(TOMBSTONES_OLDEST, &[]),
+            last_raised: metrics::gauge(FLOOR_LAST_RAISED, &[]),
+            blockers: metrics::gauge(TOMBSTONES_WAITING, &[]),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The steps of a purge on each replica, at the request of the node that raises the floor.
+//! The replica's side of a purge: executes the steps sent by the node that raises the floor.
 //!
 //! A step is accepted under the current epoch, and queued in the store before a newer epoch can be
 //! activated. So after a topology change, a replica's data includes all earlier steps (see
@@ -17,10 +17,11 @@ use futures_util::future::BoxFuture;
 use super::Purge;
 
 impl Purge {
-    /// Does one step.
+    /// Executes one purge step on this replica.
     ///
     /// # Errors
-    /// `Refused` with the reason why this node cannot do it. A drop may be partly done.
+    /// Returns `Refused` if the step is invalid or the store fails. In the latter case, some of the
+    /// tombstones may already have been dropped.
     pub(crate) async fn answer(
         &self,
         from: NodeNum,
@@ -39,11 +40,9 @@ impl Purge {
         epoch: Epoch,
         step: PurgeStep,
     ) -> Result<PurgeReply, PeerError> {
-        let refused = |error: StoreError| PeerError::Refused(error.to_string());
-        let store = &self.parts.store;
-        // Creating the future queues the step in the store, before a newer epoch can be activated.
+        // Hold the epoch until the step is queued, but not while the store works on it.
         let queued = {
-            let _under_way = self.replica.hold_epoch();
+            let _epoch_guard = self.replica.hold_epoch();
             let Some(ring) = self.parts.routing.ring() else {
                 return Err(PeerError::Refused("it has no topology".into()));
             };
@@ -53,48 +52,59 @@ impl Purge {
             if self.parts.routing.is_rebuilding() {
                 return Err(PeerError::Refused("it is being rebuilt".into()));
             }
-            self.check(from, &ring, &step).map_err(|why| PeerError::Refused(why.into()))?;
-            match step {
-                PurgeStep::Survey { slots } => QueuedStep::Survey(store.survey(slots)),
-                PurgeStep::Seal { slots, up_to } => QueuedStep::Seal(store.seal(slots, up_to)),
-                PurgeStep::Hints { up_to } => QueuedStep::Hints(store.slots_with_hints(up_to)),
-                PurgeStep::Raise { floors } => QueuedStep::Raise(store.raise_floors(floors)),
-                PurgeStep::Drop { drops } => {
-                    QueuedStep::Drop(store.drop_tombstones(drops, self.register_age()))
-                }
-                PurgeStep::Status => {
-                    return Err(PeerError::Protocol(
-                        "a request for the status is not a purge step".into(),
-                    ));
-                }
-            }
+
+            self.validate(from, &ring, &step)
+                .map_err(|reason| PeerError::Refused(reason.into()))?;
+            self.enqueue(step)?
         };
+
+        self.finish(queued).await.map_err(|error| PeerError::Refused(error.to_string()))
+    }
+
+    /// Queues the step in the store. This happens immediately, not when its future is polled.
+    fn enqueue(&self, step: PurgeStep) -> Result<QueuedStep, PeerError> {
+        let store = &self.parts.store;
+        Ok(match step {
+            PurgeStep::Survey { slots } => QueuedStep::Survey(store.survey(slots)),
+            PurgeStep::Seal { slots, up_to } => QueuedStep::Seal(store.seal(slots, up_to)),
+            PurgeStep::Hints { up_to } => QueuedStep::Hints(store.slots_with_hints(up_to)),
+            PurgeStep::Raise { floors } => QueuedStep::Raise(store.raise_floors(floors)),
+            PurgeStep::Drop { drops } => {
+                QueuedStep::Drop(store.drop_tombstones(drops, self.register_age()))
+            }
+            PurgeStep::Status => {
+                return Err(PeerError::Protocol("a status request is not a purge step".into()));
+            }
+        })
+    }
+
+    /// Waits for the store to complete the step, and builds the reply.
+    async fn finish(&self, queued: QueuedStep) -> Result<PurgeReply, StoreError> {
         Ok(match queued {
             QueuedStep::Survey(survey) => {
-                let slots = survey.await.map_err(refused)?;
+                let slots = survey.await?;
                 // A promise from before a restart may be ahead of the clock.
                 let promised = slots.iter().map(|survey| survey.promised).max().unwrap_or_default();
                 PurgeReply::Surveyed { now: self.parts.clock.now().max(promised), slots }
             }
-            QueuedStep::Seal(sealed) => PurgeReply::Sealed(sealed.await.map_err(refused)?),
-            QueuedStep::Hints(slots) => PurgeReply::Hinted(slots.await.map_err(refused)?),
-            QueuedStep::Raise(raised) => {
-                raised.await.map_err(refused)?;
+            QueuedStep::Seal(results) => PurgeReply::Sealed(results.await?),
+            QueuedStep::Hints(slots) => PurgeReply::Hinted(slots.await?),
+            QueuedStep::Raise(commit) => {
+                commit.await?;
                 PurgeReply::Raised
             }
-            QueuedStep::Drop(dropped) => {
-                let dropped = dropped.await.map_err(refused)?;
-                self.metrics.purged.increment(dropped.tombstones);
-                self.metrics.registers.increment(dropped.registers);
+            QueuedStep::Drop(commit) => {
+                let dropped = commit.await?;
+                self.metrics.purged_tombstones.increment(dropped.tombstones);
+                self.metrics.purged_registers.increment(dropped.registers);
                 self.status.lock().purged += dropped.tombstones;
                 PurgeReply::Dropped(dropped)
             }
         })
     }
 
-    /// Checks that the step comes from the node that raises these floors, and that no time in it is
-    /// in this node's future. Floors and seals are never lowered, and reject everything below them.
-    fn check(&self, from: NodeNum, ring: &Ring, step: &PurgeStep) -> Result<(), &'static str> {
+    /// Checks that the sender is responsible for these floors, and that the step is safe to apply.
+    fn validate(&self, from: NodeNum, ring: &Ring, step: &PurgeStep) -> Result<(), &'static str> {
         let slots: SlotSet = match step {
             PurgeStep::Survey { slots } | PurgeStep::Seal { slots, .. } => *slots,
             PurgeStep::Raise { floors } => floors.iter().map(|(slot, _)| *slot).collect(),
@@ -105,40 +115,46 @@ impl Purge {
             return Err("it is not a home replica of every slot in the request");
         }
         if !slots.iter().all(|slot| purge::owns_floor(ring, from, slot)) {
-            return Err("another node controls the purge floor of a slot");
+            return Err("another node is responsible for purging one of the slots");
         }
+
         let is_missed = |(slot, floor): &(Slot, Floor)| {
             has_missed(ring.topology(), &self.parts.store.floor(*slot), floor.written)
         };
         if matches!(step, PurgeStep::Raise { floors } if floors.iter().any(is_missed)) {
             self.parts.missed.suspected.notify_one();
-            return Err("it has missed a purge, and transfers the slots first");
+            return Err("it has missed a purge and must fetch the affected slots first");
         }
-        let latest = |floor: &Floor| floor.written.max(floor.version.hlc).max(floor.ballot.hlc);
-        let latest = match step {
-            PurgeStep::Seal { up_to, .. } => *up_to,
-            PurgeStep::Raise { floors } => {
-                floors.iter().map(|(_, floor)| latest(floor)).max().unwrap_or_default()
-            }
-            PurgeStep::Drop { drops } => {
-                drops.iter().map(|d| latest(&d.floor).max(d.up_to)).max().unwrap_or_default()
-            }
-            PurgeStep::Survey { .. } | PurgeStep::Hints { .. } | PurgeStep::Status => Hlc::ZERO,
-        };
-        if latest > self.parts.clock.read().latest {
-            Err("the purge floor is ahead of this node's clock")
-        } else {
-            Ok(())
+
+        // Floors and seals reject everything below them and can never be lowered, so one that lies
+        // in the future would block current writes.
+        if latest_timestamp(step) > self.parts.clock.read().latest {
+            return Err("the purge floor is ahead of this node's clock");
         }
+        Ok(())
     }
 }
 
-type PurgeStepResult<T> = BoxFuture<'static, Result<T, StoreError>>;
+/// Returns the latest timestamp that the step would store or drop.
+fn latest_timestamp(step: &PurgeStep) -> Hlc {
+    let latest_in = |floor: &Floor| floor.written.max(floor.version.hlc).max(floor.ballot.hlc);
+    let latest = match step {
+        PurgeStep::Seal { up_to, .. } => Some(*up_to),
+        PurgeStep::Raise { floors } => floors.iter().map(|(_, floor)| latest_in(floor)).max(),
+        PurgeStep::Drop { drops } => {
+            drops.iter().map(|request| latest_in(&request.floor).max(request.up_to)).max()
+        }
+        PurgeStep::Survey { .. } | PurgeStep::Hints { .. } | PurgeStep::Status => None,
+    };
+    latest.unwrap_or(Hlc::ZERO)
+}
+
+type StepFuture<T> = BoxFuture<'static, Result<T, StoreError>>;
 
 enum QueuedStep {
-    Survey(PurgeStepResult<Vec<SlotSurvey>>),
-    Seal(PurgeStepResult<Vec<SealResult>>),
-    Hints(PurgeStepResult<SlotSet>),
-    Raise(PurgeStepResult<()>),
-    Drop(PurgeStepResult<DropResult>),
+    Survey(StepFuture<Vec<SlotSurvey>>),
+    Seal(StepFuture<Vec<SealResult>>),
+    Hints(StepFuture<SlotSet>),
+    Raise(StepFuture<()>),
+    Drop(StepFuture<DropResult>),
 }

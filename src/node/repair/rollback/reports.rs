@@ -1,9 +1,9 @@
-//! Members exchange what shows whether a disk is behind: the marks that they know, and their purge
-//! floors.
+//! Disk reports, in which members share the marks and purge floors that reveal an outdated disk.
 //!
-//! A starting node exchanges reports with all members before it answers any request. So marks
-//! survive a rolling restart, and a node that starts later shows the floors to an earlier one. Each
-//! pair of members exchanges them again in each epoch, which also covers a node that started alone.
+//! A starting node exchanges reports with all members before it serves any request. This lets marks
+//! survive a rolling restart, and tells the nodes that started earlier about the newcomer's floors.
+//! Each pair of members repeats the exchange in every epoch, which also covers a node that was
+//! isolated when it started.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,17 +15,20 @@ use a3_types::{DiskReport, Features, Hlc, NodeNum, Slot, Topology};
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
-use super::{LOOK_EVERY, REPLY_TIMEOUT, Rollback};
+use super::{REPLY_TIMEOUT, RETRY_INTERVAL, Rollback};
 
 impl Rollback {
     fn report(&self, topology: Option<&Topology>) -> DiskReport {
-        let (node, instance) = (self.me.node, self.me.instance);
+        let node = self.me.node;
+        let instance = self.me.instance;
         let epoch = topology.map(|topology| topology.epoch).unwrap_or_default();
         let Some(topology) = topology else {
             return DiskReport { node, instance, epoch, marks: Vec::new(), floors: Vec::new() };
         };
+
         let marks = self.marks.lock().to_pass_on(topology);
-        // A node that is being rebuilt is no source.
+
+        // A node that is being rebuilt reports no floors, because it cannot supply their records.
         let is_source = self.parts.store.identity().is_whole_member();
         let floors = Slot::all()
             .filter(|slot| is_source && is_settled_replica(topology, node, *slot))
@@ -34,41 +37,45 @@ impl Rollback {
         DiskReport { node, instance, epoch, marks, floors: floors.collect() }
     }
 
-    fn take_report(&self, report: &DiskReport) {
+    fn process_report(&self, report: &DiskReport) {
         if report.instance == self.me.instance {
             return;
         }
-        let sent = self.confirmed.load(Ordering::Acquire).then(|| self.parts.store.mark());
-        let compared = self.marks.lock().receive_passed_on(report, self.me.instance, sent);
-        if let Err(found) = compared {
-            self.note_rollback(found);
-            self.compared.notify_one();
+
+        let current_mark =
+            self.may_send_marks.load(Ordering::Acquire).then(|| self.parts.store.mark());
+        let result = self.marks.lock().receive_passed_on(report, self.me.instance, current_mark);
+        if let Err(rollback) = result {
+            self.record_rollback(rollback);
+            self.marks_compared.notify_one();
         }
+
         self.parts.missed.update(|floors| floors.insert(report));
     }
 
-    /// Takes the report of another node, and returns this node's.
+    /// Processes a peer's report, and replies with our own.
     pub(crate) async fn answer_report(&self, report: &DiskReport) -> PeerReply {
         let topology = match self.parts.routing.topology() {
-            // Both nodes may be starting.
+            // We may still be starting up ourselves, so fall back to the topology on disk.
             None => self.parts.store.topology().await.ok().flatten().map(Arc::new),
             current => current,
         };
-        self.take_report(report);
+
+        self.process_report(report);
         PeerReply::DiskReport(self.report(topology.as_deref()))
     }
 
     /// Exchanges reports with all known addresses, before a topology is active.
-    pub(super) async fn report_at_start(&self, stored: Option<&Topology>) {
+    pub(super) async fn exchange_startup_reports(&self, stored: Option<&Topology>) {
         let request = PeerRequest::DiskReport(self.report(stored));
-        for reply in self.ask_all(stored, request).await {
+        for reply in self.broadcast(stored, request).await {
             if let PeerReply::DiskReport(report) = reply {
-                self.take_report(&report);
+                self.process_report(&report);
             }
         }
     }
 
-    /// Exchanges reports with each member once in each epoch, for the node's life.
+    /// Exchanges reports with every member once per epoch, and whenever we suspect a missed purge.
     pub(crate) async fn keep_reporting(self: Arc<Self>) {
         let mut epoch = self.parts.routing.follow_epoch();
         loop {
@@ -87,22 +94,23 @@ impl Rollback {
         let Some(topology) = topology.filter(|t| t.features >= Features::DISK_REPORTS) else {
             return;
         };
-        let mut left: BTreeSet<NodeNum> = topology.members.iter().map(|m| m.node).collect();
-        left.remove(&self.me.node);
-        while !left.is_empty() {
-            let reachable = left.iter().filter(|node| self.parts.health.is_reachable(**node));
+
+        let mut remaining: BTreeSet<NodeNum> = topology.members.iter().map(|m| m.node).collect();
+        remaining.remove(&self.me.node);
+        while !remaining.is_empty() {
+            let reachable = remaining.iter().filter(|node| self.parts.health.is_reachable(**node));
             let done = join_all(reachable.map(|node| self.report_to(&topology, *node))).await;
-            left.retain(|node| !done.contains(&Some(*node)));
-            sleep(LOOK_EVERY).await;
+            remaining.retain(|node| !done.contains(&Some(*node)));
+            sleep(RETRY_INTERVAL).await;
         }
     }
 
-    /// Returns the member if it has replied.
+    /// Exchanges reports with `node`, and returns its number on success.
     async fn report_to(&self, topology: &Topology, node: NodeNum) -> Option<NodeNum> {
         let request = PeerRequest::DiskReport(self.report(Some(topology)));
         let reply = self.parts.ask(node, request, REPLY_TIMEOUT).await;
         let Ok(PeerReply::DiskReport(report)) = reply else { return None };
-        self.take_report(&report);
+        self.process_report(&report);
         Some(node)
     }
 }

@@ -1,24 +1,26 @@
-//! Copies the records of a round to the replica that lacks them.
+//! Copies records to whichever side of a round lacks them.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::{CallKind, PeerError, ReplicaCall, ReplicaRequest};
 use a3_types::{Key, Leaf, NodeNum, Record, Slot};
 use tokio::time::Instant;
 
-use super::Round;
+use super::{Round, chunk_of};
 use crate::repair::anti_entropy::RoundError;
-use crate::repair::anti_entropy::write_result::{RepairWriteResult, RetryBackoff, fate};
+use crate::repair::anti_entropy::write_result::{RepairWriteResult, RetryBackoff, classify_reply};
 use crate::shared::reply_inbox::ReplyInbox;
 
-/// How long the writes of one window may take.
-const WRITE_DEADLINE: Duration = Duration::from_secs(10);
-/// How many records are written together: one message, and one or a few transactions.
-const WINDOW: usize = 512;
+/// How long a replica may take to store one batch.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A batch travels in one message, and is stored in one or a few transactions.
+const RECORDS_PER_BATCH: usize = 512;
 
 impl Round<'_> {
-    /// Stores the peer's newer records here, once verified: a replica trusts its own node.
+    /// Stores the peer's newer records locally, and returns how many were stored. They must be
+    /// verified here, because the local replica trusts writes from its own node.
     pub(super) async fn store_records(
         &mut self,
         slot: Slot,
@@ -32,10 +34,11 @@ impl Round<'_> {
                 PeerError::Protocol("a record is damaged or was not requested".into()).into()
             );
         }
-        let taken = self.write(self.this.parts.me, slot, records).await?;
-        self.task.progress.received(taken);
-        self.this.metrics.received.increment(taken);
-        Ok(taken)
+
+        let stored = self.write(self.driver.parts.me, slot, records).await?;
+        self.task.progress.add_received(stored);
+        self.driver.metrics.received.increment(stored);
+        Ok(stored)
     }
 
     /// Sends this node's newer records to the peer.
@@ -46,17 +49,18 @@ impl Round<'_> {
     ) -> Result<(), RoundError> {
         let mut keys: VecDeque<(Slot, Key)> = keys.into_iter().map(|key| (slot, key)).collect();
         while !keys.is_empty() {
-            let window = keys.iter().take(WINDOW).cloned().collect();
-            let (records, looked_up) = self.this.parts.store.records(window).await?;
+            let batch = keys.iter().take(RECORDS_PER_BATCH).cloned().collect();
+            let (records, looked_up) = self.driver.parts.store.records(batch).await?;
             keys.drain(..looked_up.clamp(1, keys.len()));
-            let given = self.write(self.task.peer, slot, records).await?;
-            self.task.progress.sent(given);
-            self.this.metrics.sent.increment(given);
+
+            let stored = self.write(self.task.peer, slot, records).await?;
+            self.task.progress.add_sent(stored);
+            self.driver.metrics.sent.increment(stored);
         }
         Ok(())
     }
 
-    /// Writes records at one replica, window by window. Returns how many it stored.
+    /// Writes records to one replica in batches, and returns how many it stored.
     async fn write(
         &mut self,
         to: NodeNum,
@@ -64,104 +68,118 @@ impl Round<'_> {
         records: Vec<(Key, Record)>,
     ) -> Result<u64, RoundError> {
         let mut stored = 0;
-        for window in records.chunks(WINDOW) {
-            stored += self.write_window(to, slot, window).await?;
-            self.pace.rest().await;
+        for batch in records.chunks(RECORDS_PER_BATCH) {
+            stored += self.write_batch(to, slot, batch).await?;
+            self.throttle.rest().await;
         }
         Ok(stored)
     }
 
-    /// Writes one window. Retries the records that an overloaded replica rejected. A record that is
-    /// rejected for another reason leaves its chunk unsettled.
-    async fn write_window(
+    /// Writes one batch, retrying the records that the replica rejects because of overload. If a
+    /// record is rejected for any other reason, its chunk is marked as still differing.
+    async fn write_batch(
         &mut self,
         to: NodeNum,
         slot: Slot,
-        window: &[(Key, Record)],
+        batch: &[(Key, Record)],
     ) -> Result<u64, RoundError> {
+        let chunk = usize::from(chunk_of(slot));
+        let replacements = if to == self.driver.parts.me { self.task.replacements } else { None };
         let mut stored = 0;
-        let mut left: Vec<usize> = (0..window.len()).collect();
+        let mut pending: Vec<usize> = (0..batch.len()).collect();
         let mut backoff = RetryBackoff::default();
+
         loop {
-            let replies = ReplyInbox::new();
-            let deadline = Some(Instant::now() + WRITE_DEADLINE);
-            for index in &left {
-                let (key, record) = window[*index].clone();
-                self.task.progress.carried((key.as_bytes().len() + record.content_bytes()) as u64);
-                let epoch = self.ring.epoch();
-                let request = ReplicaRequest::Write { key, record };
-                let call = ReplicaCall {
-                    epoch,
-                    request,
-                    deadline,
-                    kind: CallKind::Background,
-                    trace: None,
-                };
-                self.this.parts.peers.send(to, call, replies.reply_to(*index as u64));
-            }
-            let mut retry = Vec::new();
-            let mut below = Vec::new();
-            for _ in 0..left.len() {
+            let replies = self.send_writes(to, batch, &pending);
+
+            let mut retries = Vec::new();
+            let mut values_below_floor = Vec::new();
+            for _ in 0..pending.len() {
                 let (index, reply) = replies.next().await;
-                let fate = fate(reply)?;
-                self.mark_unequal(slot, window.get(index as usize), fate);
-                match fate {
+                let (key, record) = &batch[index as usize];
+                let result = classify_reply(reply)?;
+                self.check_against_cutoff(slot, record, result);
+
+                match result {
                     RepairWriteResult::Stored => stored += 1,
-                    RepairWriteResult::There => {}
-                    RepairWriteResult::Below => below.extend(window.get(index as usize)),
-                    RepairWriteResult::Later => retry.push(index as usize),
+                    RepairWriteResult::AlreadyPresent => {}
+                    // The replica may simply have purged this tombstone.
+                    RepairWriteResult::BelowFloor if record.is_tombstone() => {}
+                    RepairWriteResult::BelowFloor => values_below_floor.push((key, record)),
+                    RepairWriteResult::Overloaded => retries.push(index as usize),
                     RepairWriteResult::Damaged => {
-                        self.unsettled[usize::from(slot.0 >> 4)] = true;
-                        if to == self.this.parts.me {
-                            self.task
-                                .newest
-                                .into_iter()
-                                .zip(window.get(index as usize))
-                                .for_each(|(n, r)| n.add(r));
+                        self.differing_chunks[chunk] = true;
+                        if let Some(replacements) = replacements {
+                            replacements.add(key, record);
                         }
                     }
                     // One rejected record must not keep the next ones from being repaired.
-                    RepairWriteResult::Refused => self.unsettled[usize::from(slot.0 >> 4)] = true,
+                    RepairWriteResult::Refused => self.differing_chunks[chunk] = true,
                 }
             }
-            if self.task.newest.is_some() && to == self.this.parts.me {
-                stored += self.replace_lost_rows(&below).await?;
-            } else if below.iter().any(|(_, record)| !record.is_tombstone()) {
+
+            if replacements.is_some() {
+                stored += self.replace_lost_rows(&values_below_floor).await?;
+            } else if !values_below_floor.is_empty() {
                 // Values are never purged, so the copies still differ.
-                self.unsettled[usize::from(slot.0 >> 4)] = true;
+                self.differing_chunks[chunk] = true;
             }
-            if retry.is_empty() {
+
+            if retries.is_empty() {
                 return Ok(stored);
             }
             backoff.wait().await?;
-            retry.sort_unstable();
-            left = retry;
+            retries.sort_unstable();
+            pending = retries;
         }
     }
 
-    /// Stores values that the floor rejected. Tombstones are left out: they may be purged here.
-    async fn replace_lost_rows(&self, below: &[&(Key, Record)]) -> Result<u64, RoundError> {
-        let values = below.iter().filter(|(_, record)| !record.is_tombstone());
-        let entry = |(key, record): &(Key, Record)| {
-            (self.ring.token(key), (key.clone(), Some(record.clone()), None))
-        };
-        let entries: Vec<_> = values.map(|value| entry(value)).collect();
-        let count = entries.len() as u64;
-        if count > 0 {
-            self.this.parts.store.merge_slot(entries).await?;
+    /// Sends the records at `indexes`. Each reply is tagged with the index of its record.
+    fn send_writes(
+        &self,
+        to: NodeNum,
+        batch: &[(Key, Record)],
+        indexes: &[usize],
+    ) -> Arc<ReplyInbox> {
+        let replies = ReplyInbox::new();
+        let deadline = Some(Instant::now() + WRITE_TIMEOUT);
+
+        for &index in indexes {
+            let (key, record) = batch[index].clone();
+            self.task.progress.add_bytes((key.as_bytes().len() + record.content_bytes()) as u64);
+            let call = ReplicaCall {
+                epoch: self.ring.epoch(),
+                request: ReplicaRequest::Write { key, record },
+                deadline,
+                kind: CallKind::Background,
+                trace: None,
+            };
+            self.driver.parts.peers.send(to, call, replies.reply_to(index as u64));
         }
-        Ok(count)
+        replies
     }
 
-    /// Marks the slot as unequal if a record of the task's time had to be copied.
-    fn mark_unequal(&mut self, slot: Slot, moved: Option<&(Key, Record)>, fate: RepairWriteResult) {
-        let up_to = self.task.up_to.as_ref().map(|(up_to, _)| *up_to);
-        if matches!(
-            fate,
+    /// Stores values locally, bypassing the purge floor, and returns their number.
+    async fn replace_lost_rows(&self, values: &[(&Key, &Record)]) -> Result<u64, RoundError> {
+        let entries: Vec<_> = values
+            .iter()
+            .map(|&(key, record)| (self.ring.token(key), (key.clone(), Some(record.clone()), None)))
+            .collect();
+        if !entries.is_empty() {
+            self.driver.parts.store.merge_slot(entries).await?;
+        }
+        Ok(values.len() as u64)
+    }
+
+    /// In a round before a purge, flags the slot if a replica lacked a record up to the cutoff.
+    fn check_against_cutoff(&mut self, slot: Slot, record: &Record, result: RepairWriteResult) {
+        let Some((cutoff, _)) = self.task.up_to else { return };
+        let was_missing = matches!(
+            result,
             RepairWriteResult::Stored | RepairWriteResult::Damaged | RepairWriteResult::Refused
-        ) && moved.is_some_and(|(_, r)| Some(r.written) <= up_to)
-        {
-            self.due.insert(slot);
+        );
+        if was_missing && record.written <= cutoff {
+            self.unequal_slots.insert(slot);
         }
     }
 }

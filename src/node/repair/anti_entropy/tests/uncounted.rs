@@ -1,48 +1,50 @@
-//! Slots without hash sums: a node counts its rows again after a crash.
+//! Slots that have no hashes, because a node is recomputing them after a crash.
 
 use super::*;
 
-/// Two nodes with one key in each of two slots. Neither slot is counted, one at each node.
-fn two_uncounted() -> (Two, Vec<Key>) {
-    let two = two();
-    two.put(ONE, "a", 1, "x");
-    two.put(OTHER, "b", 1, "y");
+/// Returns two nodes that each hold one key, in a slot whose hashes that node is recomputing.
+fn uncounted_pair() -> (Pair, Vec<Key>) {
+    let pair = pair();
+    pair.put(ONE, "a", 1, "x");
+    pair.put(OTHER, "b", 1, "y");
+
     let keys = ["a", "b"].map(key).to_vec();
-    let slots = [0, 1].map(|n| two.wire.ring.get().unwrap().token(&keys[n]).slot());
+    let slots = [0, 1].map(|n| pair.wire.ring.get().unwrap().token(&keys[n]).slot());
     assert_ne!(slots[0], slots[1]);
-    two.wire.stores[&ONE].rows().uncounted.insert(slots[0]);
-    two.wire.stores[&OTHER].rows().uncounted.insert(slots[1]);
-    (two, keys)
+    pair.wire.stores[&ONE].rows().uncounted.insert(slots[0]);
+    pair.wire.stores[&OTHER].rows().uncounted.insert(slots[1]);
+    (pair, keys)
 }
 
 #[tokio::test(start_paused = true)]
 async fn keys_of_uncounted_slots_are_compared() {
-    let (two, keys) = two_uncounted();
-    let hashes = two.compare(CompareDepth::Chunks).await;
+    let (pair, keys) = uncounted_pair();
+    let hashes = pair.compare(CompareDepth::Chunks).await;
     assert_eq!(
         hashes.chunks.iter().filter(|chunk| chunk.agreement == Agreement::Unknown).count(),
         2
     );
-    let found = two.compare(CompareDepth::Keys).await;
-    assert_eq!((found.keys, found.differing), (keys, 2));
-    assert!(found.chunks.iter().all(|chunk| chunk.agreement != Agreement::Unknown));
+
+    let result = pair.compare(CompareDepth::Keys).await;
+    assert_eq!((result.keys, result.differing), (keys, 2));
+    assert!(result.chunks.iter().all(|chunk| chunk.agreement != Agreement::Unknown));
 }
 
 #[tokio::test(start_paused = true)]
 async fn uncounted_slots_are_repaired() {
-    let (two, _) = two_uncounted();
-    assert_eq!(two.round().await, (1, 1));
-    assert_eq!(two.record(OTHER, "a"), two.record(ONE, "a"));
-    assert_eq!(two.record(ONE, "b"), two.record(OTHER, "b"));
+    let (pair, _) = uncounted_pair();
+    assert_eq!(pair.round().await, (1, 1));
+    assert_eq!(pair.record(OTHER, "a"), pair.record(ONE, "a"));
+    assert_eq!(pair.record(ONE, "b"), pair.record(OTHER, "b"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn background_rounds_leave_out_uncounted_slots() {
-    let (two, _) = two_uncounted();
+    let (pair, _) = uncounted_pair();
     let progress = OperationProgress::default();
-    two.drivers[&ONE].repair(OTHER, &[], false, &progress).await.unwrap();
+    pair.drivers[&ONE].repair(OTHER, &[], false, &progress).await.unwrap();
     assert_eq!(
-        (progress.moved(), two.record(OTHER, "a")),
+        (progress.sent_and_received(), pair.record(OTHER, "a")),
         ((0, 0), None),
         "a later round compares their hashes"
     );
@@ -50,12 +52,13 @@ async fn background_rounds_leave_out_uncounted_slots() {
 
 #[tokio::test(start_paused = true)]
 async fn slot_that_was_counted_meanwhile_is_compared_by_hashes() {
-    let two = two();
-    two.put(ONE, "a", 1, "x");
-    two.put(OTHER, "a", 1, "x");
-    let slot = two.wire.ring.get().unwrap().token(&key("a")).slot();
-    two.wire.stores[&OTHER].rows().uncounted.insert(slot);
-    *two.wire.counted_after.lock() = Some((OTHER, slot));
-    assert_eq!(two.round().await, (0, 0));
-    assert_eq!(two.requests(), ["hashes", "hashes"], "no record is listed");
+    let pair = pair();
+    pair.put(ONE, "a", 1, "x");
+    pair.put(OTHER, "a", 1, "x");
+    let slot = pair.wire.ring.get().unwrap().token(&key("a")).slot();
+    pair.wire.stores[&OTHER].rows().uncounted.insert(slot);
+    *pair.wire.counted_after.lock() = Some((OTHER, slot));
+
+    assert_eq!(pair.round().await, (0, 0));
+    assert_eq!(pair.requests(), ["hashes", "hashes"], "no record is listed");
 }

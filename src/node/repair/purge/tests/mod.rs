@@ -1,13 +1,15 @@
-//! Several drivers over stores in memory, connected without a network. Node 1 raises all floors.
+//! Purges among drivers with in-memory stores, wired together directly. Node 1 raises all floors.
 
-use a3_ports::{HintStore, RecordStore};
 mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
 
 use a3_ports::testing::ModelStore;
-use a3_ports::{Hint, Refusal, ReplicaCall, ReplicaReply, ReplicaRequest, ReplyTo, Spawn};
+use a3_ports::{
+    Hint, HintStore, RecordStore, Refusal, ReplicaCall, ReplicaReply, ReplicaRequest, ReplyTo,
+    Spawn,
+};
 use a3_protocol::topology::ring::Ring;
 use a3_types::{
     Content, Hlc, Key, PendingChange, Record, SlotFloor, Topology, TopologyChange, Version, Writer,
@@ -31,10 +33,9 @@ const ONE: NodeNum = NodeNum(1);
 const TWO: NodeNum = NodeNum(2);
 const THREE: NodeNum = NodeNum(3);
 
-/// An action that runs at a set moment.
-type Event = Box<dyn FnOnce() + Send>;
+type Hook = Box<dyn FnOnce() + Send>;
 
-/// Connects the drivers, and can fail.
+/// Connects the drivers, and injects faults.
 #[derive(Default)]
 struct Wire {
     stores: BTreeMap<NodeNum, Arc<ModelStore<FakeStore>>>,
@@ -42,14 +43,14 @@ struct Wire {
     ring: OnceLock<Arc<Ring>>,
     down: Mutex<BTreeSet<NodeNum>>,
     /// A key whose writes every replica rejects.
-    refused: Mutex<Option<Key>>,
-    /// Runs when that node is asked for its hashes.
-    when_compared: Mutex<Option<(NodeNum, Event)>>,
+    rejected_key: Mutex<Option<Key>>,
+    /// Runs once, when the given node is asked for its hashes.
+    when_compared: Mutex<Option<(NodeNum, Hook)>>,
 }
 
 impl Wiring for Wire {
     fn send(&self, from: NodeNum, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
-        if self.refused.lock().as_ref() == Some(call.request.key()) {
+        if self.rejected_key.lock().as_ref() == Some(call.request.key()) {
             return reply_to.send(Ok(ReplicaReply::Refused(Refusal::TooLarge { bytes: 1 })));
         }
         if self.is_cut(from, to) {
@@ -69,10 +70,11 @@ impl Wiring for Wire {
             return Err(PeerError::Unreachable);
         }
         if let PeerRequest::GetChunkHash { .. } = request
-            && let Some((_, event)) = self.when_compared.lock().take_if(|(node, _)| *node == to)
+            && let Some((_, hook)) = self.when_compared.lock().take_if(|(node, _)| *node == to)
         {
-            event();
+            hook();
         }
+
         let driver = &self.drivers.get().unwrap()[&to];
         match request {
             PeerRequest::Purge { epoch, step } => driver.answer(from, epoch, step).await,
@@ -111,26 +113,26 @@ struct Cluster {
     _tasks: Arc<Tasks>,
 }
 
-fn three() -> Cluster {
-    cluster(3)
-}
-
-/// Returns a cluster with as many copies as nodes.
+/// Returns a cluster in which every node is a replica of every slot.
 fn cluster(nodes: u16) -> Cluster {
     let all = || (1..=nodes).map(NodeNum);
     let wire = Arc::new(Wire {
         stores: all().map(|node| (node, FakeStore::of(node))).collect(),
         ..Wire::default()
     });
-    let (wall, tasks) = (FakeClock::at(NOW_MS), Arc::new(Tasks::default()));
+    let wall = FakeClock::at(NOW_MS);
+    let tasks = Arc::new(Tasks::default());
     let drivers: BTreeMap<_, _> = all().map(|me| (me, driver(me, &wire, &wall, &tasks))).collect();
+
     let ring = drivers[&ONE].parts.routing.ring().unwrap();
-    assert!(wire.ring.set(ring).is_ok() && wire.drivers.set(drivers).is_ok());
+    assert!(wire.ring.set(ring).is_ok());
+    assert!(wire.drivers.set(drivers).is_ok());
     Cluster { wall, wire, _tasks: tasks }
 }
 
 fn driver(me: NodeNum, wire: &Arc<Wire>, wall: &Arc<FakeClock>, tasks: &Arc<Tasks>) -> Arc<Purge> {
-    let (peers, nodes) = (wire.peers_of(me), wire.stores.len() as u8);
+    let peers = wire.peers_of(me);
+    let nodes = wire.stores.len() as u8;
     let parts = node_parts(peers, &wire.stores[&me], wall, tasks, topology(1, nodes.into(), nodes));
     let grace = Duration::from_millis(HOUR_MS);
     let parts = NodeParts {
@@ -138,6 +140,7 @@ fn driver(me: NodeNum, wire: &Arc<Wire>, wall: &Arc<FakeClock>, tasks: &Arc<Task
         clock: NodeClock::new(Arc::clone(wall) as _, SKEW_MAX, Hlc::ZERO),
         ..parts
     };
+
     tasks.spawn(Arc::clone(&parts.clock).keep_reserved(Arc::clone(&parts.store)).boxed());
     let conditional = ConditionalWrites::new(&parts, &Coordinator::new(&parts));
     Purge::new(&parts, &Replica::new(&parts), &conditional, &AntiEntropy::new(&parts))
@@ -157,11 +160,11 @@ impl Cluster {
         self.wire.ring.get().unwrap().token(&key(name)).slot()
     }
 
-    /// Writes a tombstone at the current time.
+    /// Writes a tombstone with the timestamp [`NOW_MS`].
     fn delete(&self, nodes: &[NodeNum], name: &str) {
         for node in nodes {
-            let (key, record) = (key(name), record(name, Content::Tombstone));
-            self.wire.stores[node].apply(ReplicaRequest::Write { key, record });
+            let record = record(name, Content::Tombstone);
+            self.wire.stores[node].apply(ReplicaRequest::Write { key: key(name), record });
         }
     }
 
@@ -176,19 +179,19 @@ impl Cluster {
         self.driver(ONE).status().waiting_for
     }
 
-    /// Advances the clock past the grace period, so that floors could be complete.
+    /// Lets the grace period pass, with one attempt halfway through that must not raise a floor.
     async fn pass_grace_period(&self) {
         assert_eq!(self.attempt_after(HOUR_MS / 2).await, []);
         assert_eq!(
-            self.kept(),
+            self.floors(),
             [SlotFloor::default(); 3],
             "no floor is raised before the grace period ends"
         );
         self.wall.advance(HOUR_MS / 2);
     }
 
-    /// Returns each node's floor of the slot of "k".
-    fn kept(&self) -> [SlotFloor; 3] {
+    /// Returns each node's floor for the slot that contains "k".
+    fn floors(&self) -> [SlotFloor; 3] {
         [ONE, TWO, THREE].map(|node| self.wire.stores[&node].kept(self.slot("k")))
     }
 
@@ -197,35 +200,40 @@ impl Cluster {
     }
 }
 
-fn waits(node: NodeNum, why: &str) -> Vec<(NodeNum, String)> {
-    vec![(node, why.to_owned())]
+fn blocked_by(node: NodeNum, reason: &str) -> Vec<(NodeNum, String)> {
+    vec![(node, reason.to_owned())]
 }
 
 #[tokio::test(start_paused = true)]
 async fn tombstone_is_purged_everywhere_by_the_second_floor() {
-    let three = three();
-    three.delete(&[ONE, TWO, THREE], "k");
-    three.pass_grace_period().await;
-    assert_eq!(three.driver(ONE).status().oldest_ms, NOW_MS);
-    assert_eq!(three.attempt_after(0).await, []);
-    let first = three.kept();
-    assert!(first[0].floor.written.ms() >= NOW_MS && first == [first[0]; 3], "{first:?}");
+    let cluster = cluster(3);
+    cluster.delete(&[ONE, TWO, THREE], "k");
+    cluster.pass_grace_period().await;
+    assert_eq!(cluster.driver(ONE).status().oldest_ms, NOW_MS);
+
+    assert_eq!(cluster.attempt_after(0).await, []);
+    let first = cluster.floors();
+    assert!(first[0].floor.written.ms() >= NOW_MS, "{first:?}");
+    assert_eq!(first, [first[0]; 3]);
     assert_eq!(
-        three.tombstones_left(),
+        cluster.tombstones_left(),
         [1, 1, 1],
         "the previous floor did not cover the tombstone"
     );
-    assert_eq!(three.attempt_after(HOUR_MS / 8).await, []);
-    assert_eq!(three.kept(), first, "this attempt learns that the floor is complete");
-    assert_eq!(three.attempt_after(HOUR_MS / 8).await, []);
-    assert!(three.kept()[0].floor.written > first[0].floor.written);
-    assert_eq!(three.tombstones_left(), [0, 0, 0]);
-    assert_eq!([ONE, TWO, THREE].map(|node| three.driver(node).status().purged), [1, 1, 1]);
-    let last = three.kept();
-    three.attempt_after(HOUR_MS).await;
-    three.attempt_after(HOUR_MS).await;
+
+    assert_eq!(cluster.attempt_after(HOUR_MS / 8).await, []);
+    assert_eq!(cluster.floors(), first, "this attempt learns that the floor is complete");
+
+    assert_eq!(cluster.attempt_after(HOUR_MS / 8).await, []);
+    assert!(cluster.floors()[0].floor.written > first[0].floor.written);
+    assert_eq!(cluster.tombstones_left(), [0, 0, 0]);
+    assert_eq!([ONE, TWO, THREE].map(|node| cluster.driver(node).status().purged), [1, 1, 1]);
+
+    let last = cluster.floors();
+    cluster.attempt_after(HOUR_MS).await;
+    cluster.attempt_after(HOUR_MS).await;
     assert_eq!(
-        (three.kept(), three.driver(ONE).status().oldest_ms),
+        (cluster.floors(), cluster.driver(ONE).status().oldest_ms),
         (last, 0),
         "no tombstone is left"
     );
@@ -233,210 +241,240 @@ async fn tombstone_is_purged_everywhere_by_the_second_floor() {
 
 #[tokio::test(start_paused = true)]
 async fn missing_tombstone_is_repaired_before_the_floor_is_raised() {
-    let three = three();
-    three.delete(&[TWO], "k");
-    three.pass_grace_period().await;
-    assert_eq!(three.attempt_after(0).await, []);
-    assert_eq!(three.tombstones_left(), [1, 1, 1]);
-    assert!(three.kept()[0].floor.written.ms() >= NOW_MS);
+    let cluster = cluster(3);
+    cluster.delete(&[TWO], "k");
+    cluster.pass_grace_period().await;
+
+    assert_eq!(cluster.attempt_after(0).await, []);
+    assert_eq!(cluster.tombstones_left(), [1, 1, 1]);
+    assert!(cluster.floors()[0].floor.written.ms() >= NOW_MS);
 }
 
 #[tokio::test(start_paused = true)]
 async fn floor_is_not_raised_while_a_member_is_down() {
-    let three = three();
-    three.delete(&[ONE, TWO, THREE], "k");
-    three.pass_grace_period().await;
-    three.cut(&[THREE]);
-    assert_eq!(three.attempt_after(HOUR_MS).await, waits(THREE, "unreachable"));
-    assert_eq!(three.attempt_after(HOUR_MS).await, waits(THREE, "unreachable"));
-    assert_eq!(three.kept(), [SlotFloor::default(); 3]);
-    assert_eq!(three.tombstones_left(), [1, 1, 1]);
-    assert_eq!(three.driver(ONE).status().oldest_ms, NOW_MS, "the oldest tombstone is known, too");
-    three.cut(&[]);
-    assert_eq!(three.driver(ONE).status().waiting_for, [], "a reachable member is not listed");
-    assert_eq!(three.attempt_after(0).await, []);
-    assert!(three.kept()[2].floor.written.ms() >= NOW_MS);
+    let cluster = cluster(3);
+    cluster.delete(&[ONE, TWO, THREE], "k");
+    cluster.pass_grace_period().await;
+
+    cluster.cut(&[THREE]);
+    assert_eq!(cluster.attempt_after(HOUR_MS).await, blocked_by(THREE, "unreachable"));
+    assert_eq!(cluster.attempt_after(HOUR_MS).await, blocked_by(THREE, "unreachable"));
+    assert_eq!(cluster.floors(), [SlotFloor::default(); 3]);
+    assert_eq!(cluster.tombstones_left(), [1, 1, 1]);
+    assert_eq!(
+        cluster.driver(ONE).status().oldest_ms,
+        NOW_MS,
+        "the oldest tombstone is known, too"
+    );
+
+    cluster.cut(&[]);
+    assert_eq!(cluster.driver(ONE).status().waiting_for, [], "a reachable member is not listed");
+    assert_eq!(cluster.attempt_after(0).await, []);
+    assert!(cluster.floors()[2].floor.written.ms() >= NOW_MS);
 }
 
 #[tokio::test(start_paused = true)]
 async fn purge_reports_no_blocking_member_without_tombstones() {
-    let three = three();
-    three.cut(&[THREE]);
-    assert_eq!(three.attempt_after(HOUR_MS).await, []);
-    three.driver(ONE).parts.routing.set_rebuilding(true);
-    assert_eq!(three.attempt_after(HOUR_MS).await, []);
-    three.delete(&[ONE], "k");
-    assert_eq!(three.attempt_after(HOUR_MS).await, waits(ONE, "it is being rebuilt"));
+    let cluster = cluster(3);
+    cluster.cut(&[THREE]);
+    assert_eq!(cluster.attempt_after(HOUR_MS).await, []);
+
+    cluster.driver(ONE).parts.routing.set_rebuilding(true);
+    assert_eq!(cluster.attempt_after(HOUR_MS).await, []);
+
+    cluster.delete(&[ONE], "k");
+    assert_eq!(cluster.attempt_after(HOUR_MS).await, blocked_by(ONE, "it is being rebuilt"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn floor_is_not_raised_while_the_hybrid_clock_is_ahead_before_the_upgrade() {
-    let three = three();
+    let cluster = cluster(3);
     let old = Arc::new(Topology { features: Features::default(), ..(*topology(2, 3, 3)).clone() });
     for node in [ONE, TWO, THREE] {
-        three.driver(node).parts.routing.install(Arc::clone(&old));
+        cluster.driver(node).parts.routing.install(Arc::clone(&old));
     }
-    three.delete(&[ONE, TWO, THREE], "k");
-    three.driver(ONE).parts.clock.follow(Hlc::from_ms(NOW_MS + 3 * HOUR_MS), NOW_MS);
-    let why = "its timestamps are 7200 s ahead of the time, because a clock was wrong: the purge waits until all members are upgraded";
-    assert_eq!(three.attempt_after(HOUR_MS).await, waits(ONE, why));
-    assert_eq!(three.kept(), [SlotFloor::default(); 3]);
-    three.wall.advance(2 * HOUR_MS);
-    assert_eq!(
-        (three.attempt_after(0).await, three.attempt_after(HOUR_MS).await),
-        (vec![], vec![])
-    );
-    assert!(three.kept()[0].floor.written.ms() >= NOW_MS);
+    cluster.delete(&[ONE, TWO, THREE], "k");
+    cluster.driver(ONE).parts.clock.follow(Hlc::from_ms(NOW_MS + 3 * HOUR_MS), NOW_MS);
+
+    let reason = "its timestamps are 7200 s in the future because a clock was wrong; the purge is \
+               paused until all members are upgraded";
+    assert_eq!(cluster.attempt_after(HOUR_MS).await, blocked_by(ONE, reason));
+    assert_eq!(cluster.floors(), [SlotFloor::default(); 3]);
+
+    cluster.wall.advance(2 * HOUR_MS);
+    assert_eq!(cluster.attempt_after(0).await, []);
+    assert_eq!(cluster.attempt_after(HOUR_MS).await, []);
+    assert!(cluster.floors()[0].floor.written.ms() >= NOW_MS);
 }
 
 #[tokio::test(start_paused = true)]
-async fn tombstone_ahead_of_the_time_is_purged_a_grace_period_after_all_members_passed_it() {
-    let (three, all) = (three(), [ONE, TWO, THREE]);
-    three.delete(&all, "k");
-    three.wall.set(NOW_MS - 100 * HOUR_MS);
+async fn future_tombstone_is_purged_a_grace_period_after_all_members_passed_it() {
+    let cluster = cluster(3);
+    let all = [ONE, TWO, THREE];
+    cluster.delete(&all, "k");
+    cluster.wall.set(NOW_MS - 100 * HOUR_MS);
     let attempt = async |followers: &[NodeNum], after_ms| {
         // These drivers exchange no headers, so the test passes the hybrid clock on.
-        let ahead = Hlc::from_ms(NOW_MS).max(three.driver(ONE).parts.clock.last()).next();
-        for clock in followers.iter().map(|node| &three.driver(*node).parts.clock) {
+        let ahead = Hlc::from_ms(NOW_MS).max(cluster.driver(ONE).parts.clock.last()).next();
+        for clock in followers.iter().map(|node| &cluster.driver(*node).parts.clock) {
             clock.follow(ahead, clock.wall_ms());
         }
         sleep(Duration::from_millis(after_ms)).await;
-        assert_eq!(three.attempt_after(after_ms).await, []);
-        three.tombstones_left()
+        assert_eq!(cluster.attempt_after(after_ms).await, []);
+        cluster.tombstones_left()
     };
+
     for _ in 0..6 {
         assert_eq!(attempt(&[ONE, TWO], HOUR_MS / 2).await, [1; 3], "n3 has not passed it");
     }
+
     for after_ms in [1, HOUR_MS / 2, HOUR_MS / 2 - 1] {
         assert_eq!(attempt(&all, after_ms).await, [1; 3]);
-        assert_eq!(three.kept(), [SlotFloor::default(); 3], "the grace period has not ended");
+        assert_eq!(cluster.floors(), [SlotFloor::default(); 3], "the grace period has not ended");
     }
+
     for _ in 0..4 {
         attempt(&all, HOUR_MS / 4).await;
     }
-    assert_eq!(three.tombstones_left(), [0; 3]);
+    assert_eq!(cluster.tombstones_left(), [0; 3]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn floor_is_not_raised_during_a_topology_change() {
-    let three = three();
+    let cluster = cluster(3);
     let install = |topology: &Topology| {
         for node in [ONE, TWO, THREE] {
-            three.driver(node).parts.routing.install(Arc::new(topology.clone()));
+            cluster.driver(node).parts.routing.install(Arc::new(topology.clone()));
         }
     };
+
     let change = TopologyChange::Weight { node: TWO, before: 2 };
     let mut next = (*topology(2, 3, 3)).clone();
     next.moving = Some(PendingChange { since: Epoch(2), change, rf: 3, ring: next.ring.clone() });
     install(&next);
-    assert_eq!(three.attempt_after(HOUR_MS).await, [], "there is nothing to purge");
-    three.delete(&[ONE, TWO, THREE], "k");
-    let why = waits(ONE, "the topology is changing: n2 gets another weight");
+    assert_eq!(cluster.attempt_after(HOUR_MS).await, [], "there is nothing to purge");
+
+    cluster.delete(&[ONE, TWO, THREE], "k");
+    let reason = blocked_by(ONE, "the topology is changing: n2 gets another weight");
+    assert_eq!(cluster.attempt_after(HOUR_MS).await, reason);
+    assert_eq!(cluster.attempt_after(HOUR_MS).await, reason);
     assert_eq!(
-        (three.attempt_after(HOUR_MS).await, three.attempt_after(HOUR_MS).await),
-        (why.clone(), why)
+        (cluster.floors(), cluster.tombstones_left()),
+        ([SlotFloor::default(); 3], [1, 1, 1])
     );
-    assert_eq!((three.kept(), three.tombstones_left()), ([SlotFloor::default(); 3], [1, 1, 1]));
+
     let step = PurgeStep::Seal {
-        slots: [three.slot("k")].into_iter().collect(),
+        slots: [cluster.slot("k")].into_iter().collect(),
         up_to: Hlc::from_ms(NOW_MS),
     };
-    let reply = three.driver(TWO).answer(ONE, Epoch(2), step).await;
+    let reply = cluster.driver(TWO).answer(ONE, Epoch(2), step).await;
     assert!(matches!(reply, Err(PeerError::Refused(_))), "{reply:?}");
+
     install(&topology(3, 3, 3));
-    assert_eq!(
-        (three.attempt_after(0).await, three.attempt_after(HOUR_MS).await),
-        (vec![], vec![])
-    );
-    assert!(three.kept()[0].floor.written.ms() >= NOW_MS);
+    assert_eq!(cluster.attempt_after(0).await, []);
+    assert_eq!(cluster.attempt_after(HOUR_MS).await, []);
+    assert!(cluster.floors()[0].floor.written.ms() >= NOW_MS);
 }
 
 #[tokio::test(start_paused = true)]
 async fn undelivered_hint_blocks_the_floor_of_its_slot_only() {
-    let three = three();
-    ["k", "other"].iter().for_each(|name| three.delete(&[ONE, TWO, THREE], name));
+    let cluster = cluster(3);
+    cluster.delete(&[ONE, TWO, THREE], "k");
+    cluster.delete(&[ONE, TWO, THREE], "other");
     let hint = Hint {
         target: THREE,
-        slot: three.slot("k"),
+        slot: cluster.slot("k"),
         key: key("k"),
         record: record("k", Content::value(b"old".to_vec())),
         counted: true,
         kept_at_ms: NOW_MS,
     };
-    three.wire.stores[&TWO].put_hint(hint.clone());
-    three.pass_grace_period().await;
-    assert_eq!(three.attempt_after(0).await, waits(TWO, "it has undelivered hints"));
-    assert_eq!(three.kept().map(|kept| kept.floor), [a3_types::Floor::default(); 3]);
+    cluster.wire.stores[&TWO].put_hint(hint.clone());
+    cluster.pass_grace_period().await;
+
+    assert_eq!(cluster.attempt_after(0).await, blocked_by(TWO, "it has undelivered hints"));
+    assert_eq!(cluster.floors().map(|state| state.floor), [a3_types::Floor::default(); 3]);
     assert!(
-        three.wire.stores[&ONE].kept(three.slot("other")).floor.written.ms() >= NOW_MS,
+        cluster.wire.stores[&ONE].kept(cluster.slot("other")).floor.written.ms() >= NOW_MS,
         "the other slot is not blocked"
     );
+
     let version = hint.record.version;
-    three.wire.stores[&TWO]
+    cluster.wire.stores[&TWO]
         .forget_hints(vec![(THREE, hint.slot, hint.key, version)])
         .await
         .unwrap();
-    assert_eq!(three.attempt_after(0).await, []);
-    assert!(three.kept()[0].floor.written.ms() >= NOW_MS);
+    assert_eq!(cluster.attempt_after(0).await, []);
+    assert!(cluster.floors()[0].floor.written.ms() >= NOW_MS);
 }
 
 #[tokio::test(start_paused = true)]
 async fn damaged_register_blocks_the_floor_of_its_slot_only() {
-    let three = three();
-    ["k", "other"].iter().for_each(|name| three.delete(&[ONE, TWO, THREE], name));
-    three.wire.stores[&TWO].rows().lost.insert(key("k"));
-    three.pass_grace_period().await;
-    assert_eq!(three.attempt_after(0).await, waits(TWO, "one of its registers is damaged"));
-    assert_eq!(three.kept()[0].floor.written, Hlc::ZERO);
+    let cluster = cluster(3);
+    cluster.delete(&[ONE, TWO, THREE], "k");
+    cluster.delete(&[ONE, TWO, THREE], "other");
+    cluster.wire.stores[&TWO].rows().lost.insert(key("k"));
+    cluster.pass_grace_period().await;
+
+    assert_eq!(cluster.attempt_after(0).await, blocked_by(TWO, "one of its registers is damaged"));
+    assert_eq!(cluster.floors()[0].floor.written, Hlc::ZERO);
     assert!(
-        three.wire.stores[&ONE].kept(three.slot("other")).floor.written.ms() >= NOW_MS,
+        cluster.wire.stores[&ONE].kept(cluster.slot("other")).floor.written.ms() >= NOW_MS,
         "the other slot is not blocked"
     );
 }
 
 #[tokio::test(start_paused = true)]
 async fn floor_is_not_raised_while_copies_differ() {
-    let three = three();
-    three.delete(&[ONE, TWO], "k");
-    *three.wire.refused.lock() = Some(key("k"));
-    three.pass_grace_period().await;
-    let waiting = three.attempt_after(0).await;
-    assert_eq!(waiting, waits(THREE, "its copies differ, or are being counted"));
-    assert_eq!(three.kept()[0].floor.written, Hlc::ZERO);
+    let cluster = cluster(3);
+    cluster.delete(&[ONE, TWO], "k");
+    *cluster.wire.rejected_key.lock() = Some(key("k"));
+    cluster.pass_grace_period().await;
+
+    let blockers = cluster.attempt_after(0).await;
+    assert_eq!(
+        blockers,
+        blocked_by(THREE, "its copies differ, or it is recomputing its Merkle tree")
+    );
+    assert_eq!(cluster.floors()[0].floor.written, Hlc::ZERO);
 }
 
 #[tokio::test(start_paused = true)]
 async fn floor_is_raised_soon_after_a_member_returns() {
-    let three = three();
-    three.delete(&[ONE, TWO, THREE], "k");
-    three.pass_grace_period().await;
-    three.cut(&[THREE]);
-    three.attempt_after(0).await;
-    let driver = three.driver(ONE);
+    let cluster = cluster(3);
+    cluster.delete(&[ONE, TWO, THREE], "k");
+    cluster.pass_grace_period().await;
+    cluster.cut(&[THREE]);
+    cluster.attempt_after(0).await;
+
+    let driver = cluster.driver(ONE);
     let tasks = Tasks::default();
     tasks.spawn(Arc::clone(driver).run().boxed());
     sleep(Duration::from_secs(1)).await;
+
     driver.parts.health.gossip(THREE, Liveness::Down);
-    three.cut(&[]);
+    cluster.cut(&[]);
     driver.parts.health.gossip(THREE, Liveness::Alive);
-    sleep(AFTER_RETURN / 2).await;
-    assert_eq!(three.kept()[0].floor.written, Hlc::ZERO, "handoff runs first");
-    sleep(AFTER_RETURN).await;
-    assert!(three.kept()[0].floor.written.ms() >= NOW_MS);
+    sleep(PEER_RETURN_DELAY / 2).await;
+    assert_eq!(cluster.floors()[0].floor.written, Hlc::ZERO, "handoff runs first");
+
+    sleep(PEER_RETURN_DELAY).await;
+    assert!(cluster.floors()[0].floor.written.ms() >= NOW_MS);
     tasks.crash();
 }
 
 #[tokio::test(start_paused = true)]
 async fn replica_that_missed_a_floor_does_not_get_it_from_the_purge() {
-    let three = three();
-    three.delete(&[ONE, TWO, THREE], "k");
-    three.pass_grace_period().await;
-    three.attempt_after(0).await;
-    three.wire.stores[&THREE].rows().floors.clear();
-    let waiting = three.attempt_after(HOUR_MS).await;
+    let cluster = cluster(3);
+    cluster.delete(&[ONE, TWO, THREE], "k");
+    cluster.pass_grace_period().await;
+    cluster.attempt_after(0).await;
+
+    cluster.wire.stores[&THREE].rows().floors.clear();
+    let blockers = cluster.attempt_after(HOUR_MS).await;
     assert!(
-        matches!(&waiting[..], [(THREE, why)] if why.contains("missed a purge")),
-        "{waiting:?}"
+        matches!(&blockers[..], [(THREE, reason)] if reason.contains("missed a purge")),
+        "{blockers:?}"
     );
-    assert_eq!(three.kept()[2], SlotFloor::default());
+    assert_eq!(cluster.floors()[2], SlotFloor::default());
 }
