@@ -1,4 +1,4 @@
-//! The drivers that create and change the topology. `shared::routing` has the current one.
+//! The drivers that create and change the topology. The current one is kept in `shared::routing`.
 
 pub mod bootstrap;
 pub mod change;

@@ -1,11 +1,11 @@
-//! Topology changes and recoveries for people: their effects and their progress.
+//! What operators see of topology changes and recoveries: their effects and their progress.
 
 use a3_protocol::topology::recovery::{Losses, MemberCondition};
 use a3_protocol::topology::slot_moves::SlotMoves;
 use a3_protocol::topology::spread::Spread;
 use a3_types::{Epoch, Member, NodeNum, TopologyChange};
 
-/// The effect of a topology change that has not started.
+/// What a topology change would do if it were started.
 #[derive(Clone, Debug)]
 pub struct PlanView {
     pub asked: NodeNum,
@@ -21,7 +21,7 @@ pub struct PlanView {
     pub waits_for: Vec<NodeNum>,
     /// The members that are running but not ready, such as one that is rebuilding.
     pub not_ready: Vec<NodeNum>,
-    /// The estimated transfer of each member, in bytes, in the order of `transfer.parts`.
+    /// How many bytes each member is expected to fetch, in the order of `transfer.parts`.
     pub bytes: Vec<u64>,
 }
 
@@ -33,11 +33,11 @@ pub struct ChangeView {
     /// The current epoch.
     pub epoch: Epoch,
     pub change: TopologyChange,
-    /// The change, as text for people.
+    /// A human-readable description of the change.
     pub text: String,
     /// The number of slots that move.
     pub slots: u64,
-    /// The progress of the members that take part. Empty right after the start or the abort.
+    /// The progress of each participant. Empty in the response to starting or aborting the change.
     pub members: Vec<MemberProgress>,
     /// The members that the change waits for, and why.
     pub waiting_for: Vec<(NodeNum, String)>,
@@ -47,34 +47,34 @@ pub struct ChangeView {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberProgress {
     pub node: NodeNum,
-    /// The slots to catch up on, and those that are complete.
+    /// How many slots the member has to catch up on, and how many of them are done.
     pub slots: u64,
     pub done: u64,
-    /// Transferred so far: keys, and the bytes of keys and contents.
+    /// How many keys have been transferred so far, and their size including values.
     pub keys: u64,
     pub bytes: u64,
     /// Why the member did not report its progress.
     pub error: Option<String>,
 }
 
-/// The effect of a recovery now, and whether it is possible.
+/// What a recovery would do if it were run now, and whether it is allowed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecoveryView {
     /// The node that was asked.
     pub asked: NodeNum,
     pub epoch: Epoch,
-    /// Why it is not possible now. `None` if it is.
+    /// Why a recovery would be refused, or `None` if it would not be.
     pub refused: Option<String>,
     pub members: Vec<FoundMember>,
     pub losses: Losses,
 }
 
-/// A member's state, as the asked node found it just now.
+/// The result of probing one member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FoundMember {
     pub member: Member,
     /// `None` if it is not known yet.
     pub condition: Option<MemberCondition>,
-    /// Why the state is unknown, or the member is not whole.
+    /// Why the condition is unknown, or why the member is considered lost or rebuilding.
     pub reason: Option<String>,
 }

@@ -98,7 +98,7 @@ def stall_rebuild(network: Network, node: Node, source: Node) -> None:
     network.cut(node, [source])
 
     node.start()
-    wait_until(f"{node.name} rebuilds", lambda: b"transfers its slots" in node.ask("GET", "/readyz?verbose").body, 120)
+    wait_until(f"{node.name} rebuilds", lambda: b"is fetching its slots" in node.ask("GET", "/readyz?verbose").body, 120)
 
 
 @contextlib.contextmanager

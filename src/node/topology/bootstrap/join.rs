@@ -1,73 +1,131 @@
-//! A new instance joins a cluster: as a new member if no member has its number, or else by
-//! replacing the member with its number.
+//! Joins an existing cluster, either as a new member or by replacing the one with the same number.
 //!
-//! A replacement starts from one of two directories. If its database was set aside, the directory
-//! proves which instance it belonged to. If it is empty, the old instance must have been down for a
-//! while. Either way the disk marks the new instance as rebuilding before it has a topology that
-//! lists it: its rows must not count as those of the old instance.
+//! If a replacement's database was set aside, its data directory proves which instance it succeeds.
+//! If the directory is empty, the old instance must instead have been down for a while. Either way,
+//! the new instance is marked as rebuilding on disk before it stores a topology that lists it, so
+//! that its rows are never mistaken for those of the old instance.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use a3_ports::{PeerError, PeerReply, PeerRequest, log};
 use a3_protocol::topology::bootstrap::{BootstrapConflict, JoinMode, may_serve};
-use a3_types::{ClusterId, Identity, Topology, majority};
+use a3_types::{ClusterId, Epoch, Identity, Topology, majority};
 use futures_util::StreamExt as _;
 use tokio::time::Instant;
 
 use super::{Bootstrap, BootstrapError};
 
-/// Timeout of the request for a place. The member needs several rounds of votes to decide it.
-const DECIDES_WITHIN: std::time::Duration = std::time::Duration::from_secs(10);
+/// This is generous, because the member may need several ballots to decide on the request.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a majority must list no member with this number before a former member stops. Some
-/// members may not have received the topology that lists it yet.
-const GONE_FOR: std::time::Duration = std::time::Duration::from_secs(10);
+/// How long a majority must deny that this node is a member before it accepts its removal. The
+/// topology that lists it may still be on its way to some of them.
+const REMOVAL_CONFIRMATION_DELAY: Duration = Duration::from_secs(10);
 
-/// The members' combined reply to a request for a place.
+/// The members' combined reply to a join request.
 enum JoinReply {
     /// The topology lists this instance.
-    Yes(Arc<Topology>),
+    Admitted(Arc<Topology>),
     /// The member with this number is alive.
-    Lives(String),
-    /// Not decided yet. The request is repeated.
-    NotYet(String),
-    /// A majority of the members answered, and none lists this number. Their newest topology.
-    Gone(Arc<Topology>),
+    NumberInUse(String),
+    /// There is no decision yet, so the request should be retried.
+    Undecided(String),
+    /// A majority replied, and none of them lists this node. Contains their newest topology.
+    Removed(Arc<Topology>),
+}
+
+/// The replies from members that did not admit this instance.
+#[derive(Default)]
+struct Rejections {
+    number_in_use: Option<String>,
+    retry_reason: Option<String>,
+    /// The topology of each member that no longer lists this node.
+    removals: Vec<Arc<Topology>>,
+    /// The newest epoch that allows our join mode.
+    allowed_epoch: Option<Epoch>,
+    /// The newest epoch that does not allow our join mode, and why.
+    conflict: Option<(Epoch, BootstrapConflict)>,
+}
+
+impl Rejections {
+    fn add_conflict(&mut self, epoch: Epoch, conflict: BootstrapConflict) {
+        if self.conflict.as_ref().is_none_or(|(newest, _)| epoch >= *newest) {
+            self.conflict = Some((epoch, conflict));
+        }
+    }
+
+    fn into_reply(self) -> Result<JoinReply, BootstrapConflict> {
+        if let Some((epoch, conflict)) = self.conflict
+            && Some(epoch) > self.allowed_epoch
+        {
+            return Err(conflict);
+        }
+        if let Some(reason) = self.number_in_use {
+            return Ok(JoinReply::NumberInUse(reason));
+        }
+        if let Some(reason) = self.retry_reason {
+            return Ok(JoinReply::Undecided(reason));
+        }
+
+        let reporters = self.removals.len();
+        let Some(newest) = self.removals.into_iter().max_by_key(|topology| topology.epoch) else {
+            return Ok(JoinReply::Undecided("no member answers".into()));
+        };
+
+        // A minority proves nothing, because it may have been down when this instance joined.
+        let members = newest.members.len();
+        if reporters < majority(members) {
+            return Ok(JoinReply::Undecided(format!(
+                "{reporters} of {members} members report that it is not a member in epoch {}",
+                newest.epoch
+            )));
+        }
+        Ok(JoinReply::Removed(newest))
+    }
 }
 
 impl Bootstrap {
-    /// Takes back the place of the instance that the directory belonged to. No other instance can
-    /// take it, so this one asks until it succeeds.
+    /// Replaces the instance that used to own this data directory. That instance cannot be running
+    /// anymore, so we keep asking until the members agree.
     ///
-    /// An instance from a backup cannot prove that, and stops if the old instance is alive. A
-    /// member that was removed does not join again.
+    /// There are two exceptions. If the directory was restored from a backup, the old instance may
+    /// be alive, and then this node stops. It also stops if it was removed from the cluster.
     pub(super) async fn rejoin(&self, cluster: ClusterId) -> Result<(), BootstrapError> {
-        let (mut logged, mut gone) = (String::new(), None);
+        let mut last_logged = String::new();
+        let mut removed_since = None;
+
         loop {
             let reply = self.request_membership(cluster, JoinMode::Any).await?;
-            if !matches!(reply, JoinReply::Gone(_)) {
-                gone = None;
+            if !matches!(reply, JoinReply::Removed(_)) {
+                removed_since = None;
             }
-            let why = match reply {
-                JoinReply::Yes(topology) => return self.commit(topology).await,
-                // The instance comes from a backup. If it waited, it would take the place of a
-                // member that is merely stopped for a minute.
-                JoinReply::Lives(why) if self.parts.store.identity().succeeds.is_empty() => {
-                    return Err(BootstrapConflict::Lives { node: self.me.node, why }.into());
+
+            let reason = match reply {
+                JoinReply::Admitted(topology) => return self.commit(topology).await,
+                // We were restored from a backup. If we kept waiting, we would replace the live
+                // member as soon as it is stopped for a minute.
+                JoinReply::NumberInUse(reason)
+                    if self.parts.store.identity().succeeds.is_empty() =>
+                {
+                    return Err(BootstrapConflict::Lives { node: self.me.node, why: reason }.into());
                 }
-                JoinReply::Lives(why) | JoinReply::NotYet(why) => why,
-                JoinReply::Gone(topology) => {
-                    if gone.get_or_insert_with(Instant::now).elapsed() >= GONE_FOR {
+                JoinReply::NumberInUse(reason) | JoinReply::Undecided(reason) => reason,
+                JoinReply::Removed(topology) => {
+                    let since = removed_since.get_or_insert_with(Instant::now);
+                    if since.elapsed() >= REMOVAL_CONFIRMATION_DELAY {
                         self.check_listed(&topology)?;
                     }
                     format!("it is not a member in epoch {}", topology.epoch)
                 }
             };
-            if why != logged {
-                log::info!("{} asks the members to accept it again: {why}", self.me.node);
-                logged.clone_from(&why);
+
+            if reason != last_logged {
+                log::info!("{} is waiting to rejoin the cluster: {reason}", self.me.node);
+                last_logged.clone_from(&reason);
             }
-            self.state.lock().unaccepted = Some(why);
+            self.state.lock().last_failure = Some(reason);
+
             self.pause().await;
             if self.parts.routing.ring().is_some() {
                 return Ok(());
@@ -75,63 +133,69 @@ impl Bootstrap {
         }
     }
 
-    /// Waits until this instance may replace the listed one, which must count as dead. Its own
-    /// directory was empty.
+    /// Waits until the previous instance is considered dead, and then replaces it. This is for a
+    /// node that starts with an empty data directory.
     pub(super) async fn wait_to_replace(
         &self,
         topology: &Topology,
-        stop: BootstrapConflict,
+        conflict: BootstrapConflict,
         mode: JoinMode,
     ) -> Result<(), BootstrapError> {
         let cluster = topology.cluster_id;
         mode.check_granted(topology, &self.me)?;
-        log::warn!("{stop}; this node waits until the members may replace that instance");
+        log::warn!(
+            "{conflict}; waiting until the members allow this node to replace that instance"
+        );
+
         loop {
             match self.request_membership(cluster, mode).await? {
-                JoinReply::Lives(why) => {
-                    log::error!("{why}");
-                    return Err(stop.into());
+                JoinReply::NumberInUse(reason) => {
+                    log::error!("{reason}");
+                    return Err(conflict.into());
                 }
-                JoinReply::NotYet(why) => {
+                JoinReply::Undecided(reason) => {
                     let node = self.me.node;
                     let status = format!(
-                        "waits for the place of another instance of {node}: when that instance has \
-                         been down for 60 s, the members accept this one, and it transfers its \
-                         slots from them; {why}"
+                        "waits for the place of another instance of {node}: once that instance has \
+                         been down for 60 s, this one will replace it and fetch its slots from the \
+                         other members; {reason}"
                     );
                     self.state.lock().join_status = Some(status);
                 }
-                JoinReply::Gone(_) => {}
-                JoinReply::Yes(topology) => return self.start_as_member(topology).await,
+                JoinReply::Removed(_) => {}
+                JoinReply::Admitted(topology) => return self.start_as_member(topology).await,
             }
             self.pause().await;
         }
     }
 
-    /// Asks until this instance is a new member. Its directory was empty, and no member has its
-    /// number. An obstacle is temporary (another topology change), or a person removes it.
-    pub(super) async fn join_members(
+    /// Joins under a number that no member has. Retries indefinitely, because any obstacle is
+    /// either temporary, such as another topology change, or can be removed by an operator.
+    pub(super) async fn join_as_new_member(
         &self,
         cluster: ClusterId,
         mode: JoinMode,
     ) -> Result<(), BootstrapError> {
-        let mut logged = String::new();
+        let mut last_logged = String::new();
         loop {
-            let why = match self.request_membership(cluster, mode).await? {
-                JoinReply::Yes(topology) => return self.start_as_member(topology).await,
-                JoinReply::Lives(why) | JoinReply::NotYet(why) => why,
-                JoinReply::Gone(topology) => {
+            let reason = match self.request_membership(cluster, mode).await? {
+                JoinReply::Admitted(topology) => return self.start_as_member(topology).await,
+                JoinReply::NumberInUse(reason) | JoinReply::Undecided(reason) => reason,
+                JoinReply::Removed(topology) => {
                     format!("it is not a member in epoch {}", topology.epoch)
                 }
             };
+
             let status = format!(
-                "asks to join cluster {cluster}: as a member it serves clients while it transfers its slots; {why}"
+                "is trying to join cluster {cluster}, and will then serve clients while it fetches \
+                 its slots; {reason}"
             );
-            if status != logged {
+            if status != last_logged {
                 log::info!("{} {status}", self.me.node);
-                logged.clone_from(&status);
+                last_logged.clone_from(&status);
             }
             self.state.lock().join_status = Some(status);
+
             self.pause().await;
             if self.parts.routing.ring().is_some() {
                 return Ok(());
@@ -139,96 +203,86 @@ impl Bootstrap {
         }
     }
 
-    /// Starts this instance as a member of a topology that lists it, though it has no topology on
-    /// disk and did not bootstrap the cluster. It may have been added while it was down.
+    /// Commits the first topology of an instance that was admitted to an existing cluster, possibly
+    /// while it was down.
     ///
-    /// It must rebuild all slots of the previous member with its number. A joining node instead
-    /// catches up on its slots as part of the topology change.
+    /// A replacement must rebuild all of its predecessor's slots. A new member instead catches up
+    /// on its slots as part of the topology change.
     pub(super) async fn start_as_member(
         &self,
         topology: Arc<Topology>,
     ) -> Result<(), BootstrapError> {
         if topology.joining_member() != Some(self.me.node) {
-            let others = topology.members.iter().filter(|m| m.node != self.me.node);
-            let (cluster, known) =
-                (topology.cluster_id, others.map(|m| m.mesh_address.clone()).collect());
+            let cluster = topology.cluster_id;
+            let addresses = self.peers_in(&topology).map(|m| m.mesh_address.clone()).collect();
             let update = move |identity: &mut Identity| {
-                (identity.cluster, identity.known_addresses) = (Some(cluster), known);
+                identity.cluster = Some(cluster);
+                identity.known_addresses = addresses;
                 identity.rebuilding = true;
             };
             self.parts.store.update_identity(Box::new(update)).await?;
             self.parts.routing.set_rebuilding(true);
         }
+
         self.commit(topology).await
     }
 
-    /// Asks one member after the other, until one has decided.
+    /// Asks the members one at a time, until one of them admits this instance.
     ///
     /// # Errors
-    /// The newest topology of the members does not allow `mode`.
+    /// Fails if the members' newest topology does not allow joining in this `mode`.
     async fn request_membership(
         &self,
         cluster: ClusterId,
         mode: JoinMode,
     ) -> Result<JoinReply, BootstrapConflict> {
         let identity = self.parts.store.identity();
-        let mut requests = self.ask_for_topologies();
-        let (mut lives, mut not_yet, mut gone) = (None, None, Vec::new());
-        let (mut fits, mut unfit) = (None, None);
+        let mut requests = self.request_topologies();
+        let mut rejections = Rejections::default();
+
         while let Some((reply, address)) = requests.next().await {
             let Ok(PeerReply::Topology { topology: Some(topology) }) = reply else { continue };
             if topology.cluster_id != cluster {
                 continue;
             }
-            let (current, epoch) = (topology.epoch, Some(topology.epoch));
-            if let Err(stop) = mode.check_granted(&topology, &self.me) {
-                unfit = unfit.filter(|(newest, _)| *newest > epoch).or(Some((epoch, stop)));
+
+            let epoch = topology.epoch;
+            if let Err(conflict) = mode.check_granted(&topology, &self.me) {
+                rejections.add_conflict(epoch, conflict);
                 continue;
             }
-            fits = fits.max(epoch);
-            // A removed member must not ask: it would join as a new one.
+            rejections.allowed_epoch = rejections.allowed_epoch.max(Some(epoch));
+
+            // A removed member must not send the request, because it would be added as a new one.
             if identity.cluster.is_some() && topology.member(self.me.node).is_none() {
-                gone.push(topology);
+                rejections.removals.push(topology);
                 continue;
             }
-            let (mut newcomer, succeeds) = (self.me.clone(), identity.succeeds.clone());
-            // A limit below the level of the cluster must not lock the node out.
+
+            // Offer every feature that we support. A configured limit below the cluster's level
+            // must not lock this node out.
+            let mut newcomer = self.me.clone();
             newcomer.features = self.parts.options.features;
-            let request = PeerRequest::Replace { epoch: current, newcomer, succeeds };
-            match self.parts.ask_at(&address, request, DECIDES_WITHIN).await {
+            let request =
+                PeerRequest::Replace { epoch, newcomer, succeeds: identity.succeeds.clone() };
+
+            match self.parts.ask_at(&address, request, JOIN_TIMEOUT).await {
                 Ok(PeerReply::Replaced { topology: Some(topology) })
                     if may_serve(&self.me, Some(cluster), &topology, &address).is_ok() =>
                 {
-                    return Ok(JoinReply::Yes(topology));
+                    return Ok(JoinReply::Admitted(topology));
                 }
                 Ok(_) => {
-                    not_yet =
-                        Some(format!("{address} has not decided yet, or the topology changed"))
+                    rejections.retry_reason =
+                        Some(format!("{address} has not decided yet, or the topology changed"));
                 }
-                // Other refusals are temporary: not ready yet, or another change is pending.
                 Err(error @ PeerError::NumberInUse(_)) => {
-                    lives = Some(format!("{address}: {error}"))
+                    rejections.number_in_use = Some(format!("{address}: {error}"));
                 }
-                Err(error) => not_yet = Some(format!("{address}: {error}")),
+                // Other errors are temporary: the member is not ready, or a change is pending.
+                Err(error) => rejections.retry_reason = Some(format!("{address}: {error}")),
             }
         }
-        if let Some((_, stop)) = unfit.filter(|(epoch, _)| *epoch > fits) {
-            return Err(stop);
-        }
-        let (reporting, newest) =
-            (gone.len(), gone.into_iter().max_by_key(|topology| topology.epoch));
-        Ok(match (lives, not_yet, newest) {
-            (Some(why), ..) => JoinReply::Lives(why),
-            (None, Some(why), _) => JoinReply::NotYet(why),
-            // Members that were down when this instance joined may not list it yet.
-            (None, None, Some(topology)) if reporting < majority(topology.members.len()) => {
-                let (epoch, all) = (topology.epoch, topology.members.len());
-                JoinReply::NotYet(format!(
-                    "{reporting} of {all} members report that it is not a member in epoch {epoch}"
-                ))
-            }
-            (None, None, Some(topology)) => JoinReply::Gone(topology),
-            (None, None, None) => JoinReply::NotYet("no member answers".into()),
-        })
+        rejections.into_reply()
     }
 }

@@ -1,9 +1,9 @@
-//! The start of a node that belongs to a cluster: it looks for its members before it serves.
+//! Startup of an existing member, which looks for its peers before it serves.
 //!
-//! The node continues as soon as one member answers, and also if no node answers: the others may be
-//! down. It stops if only nodes of another cluster answer. Its `SEEDS` or its data directory are
-//! then wrong, and it would serve alone. A seed whose port a foreign node took over does no harm
-//! while a member answers.
+//! The node continues as soon as one member replies. It also continues if nobody replies, since the
+//! others may be down. However, it stops if the only replies come from another cluster, because
+//! then either `SEEDS` or its data directory is wrong and it would serve in isolation. A single
+//! seed whose port was taken over by an unrelated node is harmless as long as some member replies.
 
 use std::sync::Arc;
 
@@ -13,22 +13,22 @@ use a3_types::{ClusterId, Topology};
 use futures_util::StreamExt as _;
 use tokio::time::Instant;
 
-use super::{Bootstrap, FOREIGN_FOR};
+use super::{Bootstrap, FOREIGN_CLUSTER_TIMEOUT};
 
 /// The result of asking all seeds and known addresses once.
-enum SeedAnswers {
-    /// A member answered. Contains its topology if that is newer.
-    Ours(Option<Arc<Topology>>),
-    /// Only members of this other cluster answered, one of them at this address.
+enum SearchResult {
+    /// A member replied. Contains its topology if that is newer than ours.
+    OwnCluster(Option<Arc<Topology>>),
+    /// The only replies came from another cluster. Contains its ID and one of its addresses.
     Foreign(ClusterId, String),
-    Nobody,
+    NoReply,
 }
 
 impl Bootstrap {
     /// Returns a newer topology if a member has one.
     ///
     /// # Errors
-    /// Only members of another cluster have answered for [`FOREIGN_FOR`].
+    /// Fails if only another cluster has replied within [`FOREIGN_CLUSTER_TIMEOUT`].
     pub(super) async fn find_members(
         &self,
         topology: &Topology,
@@ -37,48 +37,52 @@ impl Bootstrap {
         if self.parts.options.seeds.is_empty() {
             return Ok(None);
         }
-        let started = Instant::now();
+
+        let started_at = Instant::now();
         loop {
-            match self.ask_members(topology).await {
-                SeedAnswers::Foreign(..) if started.elapsed() < FOREIGN_FOR => {}
-                SeedAnswers::Foreign(theirs, there) => {
+            match self.search_once(topology).await {
+                SearchResult::Foreign(..) if started_at.elapsed() < FOREIGN_CLUSTER_TIMEOUT => {}
+                SearchResult::Foreign(theirs, there) => {
                     return Err(BootstrapConflict::Foreign { mine, theirs, there });
                 }
-                SeedAnswers::Ours(newer) => return Ok(newer),
-                SeedAnswers::Nobody => return Ok(None),
+                SearchResult::OwnCluster(newer) => return Ok(newer),
+                SearchResult::NoReply => return Ok(None),
             }
             self.pause().await;
         }
     }
 
-    /// Asks the seeds and the known addresses. Returns at the first answer of a member.
-    async fn ask_members(&self, topology: &Topology) -> SeedAnswers {
+    /// Asks the seeds and the known addresses, and returns as soon as a member replies.
+    async fn search_once(&self, topology: &Topology) -> SearchResult {
         let mine = topology.cluster_id;
-        let mut requests = self.ask_for_topologies();
-        let mut round = SeedAnswers::Nobody;
+        let mut requests = self.request_topologies();
+        let mut result = SearchResult::NoReply;
+
         while let Some((reply, address)) = requests.next().await {
             match reply {
-                // Nodes of another cluster answer with their topology until this node's identity
-                // names its cluster.
+                // Until our identity file contains a cluster ID, other clusters do not reject us
+                // but reply with their topology.
                 Ok(PeerReply::Topology { topology: Some(topology) })
                     if topology.cluster_id != mine =>
                 {
-                    round = SeedAnswers::Foreign(topology.cluster_id, address);
+                    result = SearchResult::Foreign(topology.cluster_id, address);
                 }
                 Ok(PeerReply::Topology { topology: Some(theirs) }) => {
-                    return SeedAnswers::Ours((theirs.epoch > topology.epoch).then_some(theirs));
+                    return SearchResult::OwnCluster(
+                        (theirs.epoch > topology.epoch).then_some(theirs),
+                    );
                 }
-                Ok(_) => return SeedAnswers::Ours(None),
-                // A known address may belong to another cluster by now. A seed was set by a person,
-                // so it counts.
+                Ok(_) => return SearchResult::OwnCluster(None),
+                // A remembered address may have been reused since, so it proves nothing. A seed
+                // does count, because an operator configured it.
                 Err(PeerError::ForeignCluster(theirs))
                     if self.parts.seed_addresses().contains(&address) =>
                 {
-                    round = SeedAnswers::Foreign(theirs, address);
+                    result = SearchResult::Foreign(theirs, address);
                 }
                 Err(_) => {}
             }
         }
-        round
+        result
     }
 }

@@ -1,15 +1,15 @@
-//! The first start: from a data directory to an active topology.
+//! Startup: gets a node from its data directory to an active topology.
 //!
-//! The driver of [`protocol::topology::bootstrap`](a3_protocol::topology::bootstrap). It
-//! announces the node to its seeds and to every node that they name. When the state machine is
-//! ready, it proposes a topology. It also answers others, even long after its own start: a late
-//! node gets the topology here.
+//! This is the driver of [`protocol::topology::bootstrap`](a3_protocol::topology::bootstrap). A new
+//! node announces itself to its seeds and to every node that they know, and proposes a topology
+//! once the state machine is ready. The driver keeps answering other nodes long after startup, so
+//! that latecomers can fetch the topology.
 //!
 //! Invariants:
 //! - A topology is on disk before it is activated, and a proposal before it is accepted.
-//! - The topology is stored before the identity names its cluster. In the other order, a crash
-//!   could leave the only committer without the topology.
-//! - One decision at a time reaches the disk (`deciding`): no proposal is accepted in a commit.
+//! - The topology is stored before its cluster ID is written to the identity file. Otherwise, a
+//!   crash could leave the only node that committed it without the topology.
+//! - Decisions are written under `decision_lock`, so no proposal is accepted during a commit.
 
 mod discover;
 mod ignored_settings;
@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use a3_ports::{Announcement, PeerError, PeerReply, PeerRequest, StoreError, log};
 use a3_protocol::topology::bootstrap::{self, BootstrapConflict, BootstrapMachine, JoinMode};
-use a3_types::{ClusterId, Hlc, Identity, NodeNum, Slot, Topology};
+use a3_types::{ClusterId, Hlc, Identity, Member, NodeNum, Slot, Topology};
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
@@ -34,23 +34,22 @@ use tokio::time::{Instant, sleep};
 
 use crate::parts::NodeParts;
 
-/// Timeout of a request.
-const WITHIN: Duration = Duration::from_secs(1);
-/// How often a proposal is sent to nodes that did not accept it, before a new one is made.
-const PROPOSALS: usize = 3;
-/// How long a member accepts that only seeds of another cluster answer, before its start fails. Its
-/// own members may be starting as well, while a foreign node has the port of one.
-const FOREIGN_FOR: Duration = Duration::from_secs(3);
-/// The pause between two rounds of announcements, in milliseconds: the minimum and the jitter.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// How many times a proposal is sent to a node that does not accept it, before we start over.
+const PROPOSAL_ATTEMPTS_MAX: usize = 3;
+/// How long a member keeps trying if only nodes from another cluster reply. Its own peers may still
+/// be starting, while an unrelated node has taken over one of their ports.
+const FOREIGN_CLUSTER_TIMEOUT: Duration = Duration::from_secs(3);
+/// The minimum pause between two rounds of announcements.
 const PAUSE_MS: u64 = 200;
 const PAUSE_JITTER_MS: u64 = 300;
-/// Every eight other nodes add the minimum once more, up to this.
-const PAUSE_FOR_OTHERS_MS_MAX: u64 = 1_400;
+/// Larger clusters pause longer: [`PAUSE_MS`] more for every eight peers, up to this limit.
+const EXTRA_PAUSE_MS_MAX: u64 = 1_400;
 
-/// Why the start failed.
+/// Why the node could not start.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BootstrapError {
-    /// A person has to decide. Nothing was stored.
+    /// An operator has to resolve the conflict. Nothing was stored.
     #[error(transparent)]
     Stop(#[from] BootstrapConflict),
     /// The store failed. A decision may be on disk, and a restart resumes from there.
@@ -60,32 +59,33 @@ pub enum BootstrapError {
 
 #[derive(Debug)]
 struct BootstrapState {
-    gathering: BootstrapMachine,
-    /// Whether the stored proposal was read. Nothing may be accepted before.
-    loaded: bool,
+    discovery: BootstrapMachine,
+    /// Whether the stored proposal has been read. Until then, we must not accept another one.
+    proposal_loaded: bool,
     /// The proposal that this instance has accepted.
     accepted: Option<Arc<Topology>>,
-    /// Why the last proposal of this node failed.
-    unaccepted: Option<String>,
-    /// The state of the request to join an existing cluster, as text for people.
+    /// Why our last proposal, or our last request to rejoin, failed.
+    last_failure: Option<String>,
+    /// Describes the progress of our request to join an existing cluster.
     join_status: Option<String>,
     mode: JoinMode,
-    /// The existing cluster that this node asks to join.
-    joins: Option<ClusterId>,
+    /// The existing cluster that this node is trying to join.
+    target_cluster: Option<ClusterId>,
 }
 
 /// Finds the node's cluster, or bootstraps it.
 pub struct Bootstrap {
     parts: NodeParts,
     me: Announcement,
-    started: Instant,
+    started_at: Instant,
     state: Mutex<BootstrapState>,
-    deciding: tokio::sync::Mutex<()>,
+    decision_lock: tokio::sync::Mutex<()>,
 }
 
 impl Bootstrap {
     pub fn new(parts: &NodeParts) -> Arc<Self> {
-        let (identity, options) = (parts.store.identity(), &parts.options);
+        let identity = parts.store.identity();
+        let options = &parts.options;
         let me = Announcement {
             node: identity.node,
             instance: identity.instance,
@@ -97,117 +97,136 @@ impl Bootstrap {
             rf: options.rf,
             features: options.features_offered(),
         };
+
         let state = BootstrapState {
-            gathering: BootstrapMachine::new(me.clone()),
-            loaded: false,
+            discovery: BootstrapMachine::new(me.clone()),
+            proposal_loaded: false,
             accepted: None,
-            unaccepted: None,
+            last_failure: None,
             join_status: None,
             mode: JoinMode::Any,
-            joins: None,
+            target_cluster: None,
         };
+
         Arc::new(Self {
             parts: parts.clone(),
             me,
-            started: Instant::now(),
+            started_at: Instant::now(),
             state: Mutex::new(state),
-            deciding: tokio::sync::Mutex::default(),
+            decision_lock: tokio::sync::Mutex::default(),
         })
     }
 
-    /// Returns what the node waits for, as text for people. Empty once it has its topology.
+    /// Describes what the node is waiting for, or returns an empty string once it has a topology.
     pub fn waiting(&self) -> String {
         if self.parts.routing.ring().is_some() {
             return String::new();
         }
+
         let state = self.state.lock();
         if let Some(cluster) = self.parts.store.identity().cluster {
-            let status = format!("looks for the members of its cluster {cluster}");
-            return state.unaccepted.iter().fold(status, |status, why| format!("{status}; {why}"));
+            let status = format!("is looking for the members of its cluster {cluster}");
+            return match &state.last_failure {
+                Some(reason) => format!("{status}; {reason}"),
+                None => status,
+            };
         }
         if let Some(join_status) = &state.join_status {
             return join_status.clone();
         }
-        let gathering = self.discovery_status(&state);
-        match (&state.accepted, &state.unaccepted) {
-            (_, Some(why)) => format!("{gathering}; {why}"),
+
+        let discovery = self.discovery_status(&state);
+        match (&state.accepted, &state.last_failure) {
+            (_, Some(reason)) => format!("{discovery}; {reason}"),
             (Some(topology), None) => {
                 let members = bootstrap::list(topology.members.iter().map(|m| &m.node));
                 let proposer = topology.members.first().map_or(self.me.node, |m| m.node);
                 format!(
-                    "waits for {proposer} to complete the bootstrap of the cluster with {members} \
-                     (if its data directory is lost, delete those of the others, which have no \
-                     data yet); {gathering}"
+                    "is waiting for {proposer} to finish bootstrapping the cluster with {members} \
+                     (if its data directory is lost, delete the other nodes' directories too; they \
+                     hold no data yet); {discovery}"
                 )
             }
-            (None, None) => gathering,
+            (None, None) => discovery,
         }
     }
 
-    /// Returns once a topology is active. `mode`: how the node may join if it is no member.
+    /// Returns once a topology is active. If the node is not a member yet, `mode` determines how it
+    /// may become one.
     ///
     /// # Errors
-    /// The start needs a person's decision, or the store failed.
+    /// Fails on a conflict that an operator has to resolve, or if the store fails.
     pub async fn run(&self, mode: JoinMode) -> Result<(), BootstrapError> {
         let identity = self.parts.store.identity();
         self.parts.routing.set_rebuilding(identity.rebuilding);
         if let Some(topology) = self.parts.store.topology().await? {
-            let listed = self.accept_as_ours(&topology, "the data directory");
-            if let Err(stop @ BootstrapConflict::Foreign { .. }) = listed {
-                return Err(stop.into());
-            }
-            let newer = self.find_members(&topology).await?;
-            // The newest topology decides. A member that was removed does not serve even for a
-            // moment, and one that was removed and added again does.
-            newer.as_ref().map_or(listed.clone(), |newer| self.check_listed(newer))?;
-            if listed.is_ok() {
-                self.activate(Arc::new(topology)).await?;
-            }
-            if let Some(newer) = newer {
-                self.parts.adopt(newer).await?;
-            }
-            return Ok(());
+            return self.resume(topology).await;
         }
-        // A former member knows that there is a cluster.
+
+        // A former member knows that a cluster exists, so it must not bootstrap another one.
         let has_left = mode == JoinMode::Any && !identity.known_addresses.is_empty();
         let mode = if has_left { JoinMode::Later } else { mode };
+
         let accepted = self.parts.store.proposal().await?.map(Arc::new);
         {
             let mut state = self.state.lock();
             state.accepted = accepted.clone();
-            (state.loaded, state.mode) = (true, mode);
+            state.proposal_loaded = true;
+            state.mode = mode;
         }
-        if let Some(cluster) = identity.cluster {
-            if identity.rebuilding {
-                return self.rejoin(cluster).await;
-            }
-            return Err(BootstrapConflict::DatabaseLost { cluster }.into());
+
+        match identity.cluster {
+            Some(cluster) if identity.rebuilding => self.rejoin(cluster).await,
+            Some(cluster) => Err(BootstrapConflict::DatabaseLost { cluster }.into()),
+            None if self.parts.options.seeds.is_empty() => self.bootstrap_single(accepted).await,
+            None => self.discover(mode).await,
         }
-        if self.parts.options.seeds.is_empty() {
-            return self.bootstrap_single(accepted).await;
-        }
-        self.discover(mode).await
     }
 
-    /// Returns the first topology of a new cluster, at a time that most founders have reached.
+    /// Restarts from the topology on disk, or from a newer one if a member has it.
+    async fn resume(&self, stored: Topology) -> Result<(), BootstrapError> {
+        let stored_check = self.check_may_serve(&stored, "the data directory");
+        if let Err(conflict @ BootstrapConflict::Foreign { .. }) = stored_check {
+            return Err(conflict.into());
+        }
+
+        let Some(newer) = self.find_members(&stored).await? else {
+            stored_check?;
+            return self.activate(Arc::new(stored)).await;
+        };
+
+        // The newer topology has the last word. A member that was removed must not serve even for a
+        // moment, whereas one that was removed and added again may.
+        self.check_listed(&newer)?;
+        if stored_check.is_ok() {
+            self.activate(Arc::new(stored)).await?;
+        }
+        self.parts.adopt(newer).await?;
+        Ok(())
+    }
+
+    /// Builds the first topology of a new cluster, whose versions will start above `now_ms`.
     fn new_cluster(&self, founders: &[Announcement], now_ms: u64) -> Topology {
         let id = ClusterId::founded(self.parts.entropy.uuid(), self.parts.clock.wall_ms());
         let mut topology = bootstrap::first_topology(founders, id);
-        // It may replace a lost cluster, whose ETags and fences clients still have.
+        // This cluster may replace a lost one, whose ETags and fencing tokens clients still hold.
         topology.record_loss(Slot::all().collect(), Hlc::from_ms(now_ms));
         topology
     }
 
-    /// Returns the latest time that the clocks of most founders have reached, if enough are known.
-    fn time_of_most(&self, founders: &[Announcement]) -> Option<u64> {
+    /// Returns the latest time that a majority of the founders' clocks have reached, or `None` if
+    /// we have heard from too few of them.
+    fn majority_time_ms(&self, founders: &[Announcement]) -> Option<u64> {
         let others = founders.iter().filter(|founder| founder.node != self.me.node);
         let known = others.filter_map(|other| self.parts.clock.ahead_of_ms(other.node));
         let mut behind_ms: Vec<i64> = known.chain([0]).collect();
         behind_ms.sort_unstable();
-        Some(self.parts.clock.wall_ms().saturating_sub_signed(*behind_ms.get(founders.len() / 2)?))
+
+        let median_behind_ms = *behind_ms.get(founders.len() / 2)?;
+        Some(self.parts.clock.wall_ms().saturating_sub_signed(median_behind_ms))
     }
 
-    /// Bootstraps a cluster of this node alone. It has no seeds but itself.
+    /// Bootstraps a single-node cluster, for a node that has no seeds other than itself.
     async fn bootstrap_single(
         &self,
         accepted: Option<Arc<Topology>>,
@@ -221,103 +240,127 @@ impl Bootstrap {
             let members = bootstrap::list(topology.members.iter().map(|m| &m.node));
             return Err(BootstrapConflict::Promised { members }.into());
         }
+
         let topology = self.new_cluster(std::slice::from_ref(&self.me), self.parts.clock.wall_ms());
-        log::info!(cluster = %topology.cluster_id, "{} bootstraps a cluster of its own: SEEDS name no other node", self.me.node);
+        log::info!(
+            cluster = %topology.cluster_id,
+            "{} is bootstrapping a cluster of its own, because SEEDS lists no other node",
+            self.me.node
+        );
         self.commit(Arc::new(topology)).await
     }
 
-    /// Returns the addresses that the settings and the data directory lead to.
+    /// Returns the seeds, the addresses in the identity file, and those learned through them.
     fn trusted_addresses(&self) -> BTreeSet<String> {
-        let (seeds, known) =
-            (self.parts.seed_addresses(), self.parts.store.identity().known_addresses);
-        self.state.lock().gathering.addresses(seeds.iter().chain(&known))
+        let seeds = self.parts.seed_addresses();
+        let known = self.parts.store.identity().known_addresses;
+        self.state.lock().discovery.addresses(seeds.iter().chain(&known))
     }
 
-    /// Returns all addresses at which other nodes may be: also those of members that have called.
+    /// Returns the trusted addresses, plus those of any cluster members that have contacted us.
     fn addresses(&self) -> BTreeSet<String> {
         let mut addresses = self.trusted_addresses();
-        addresses.extend(self.state.lock().gathering.members().cloned());
+        addresses.extend(self.state.lock().discovery.members().cloned());
         addresses
     }
 
     /// Asks the nodes at all [`Self::addresses`] for their topology.
-    fn ask_for_topologies(
+    fn request_topologies(
         &self,
     ) -> FuturesUnordered<impl Future<Output = (Result<PeerReply, PeerError>, String)>> {
-        let ask = |address: String| async move {
-            (self.parts.ask_at(&address, PeerRequest::Topology, WITHIN).await, address)
+        let request = |address: String| async move {
+            (self.parts.ask_at(&address, PeerRequest::Topology, REQUEST_TIMEOUT).await, address)
         };
-        self.addresses().into_iter().map(ask).collect()
+        self.addresses().into_iter().map(request).collect()
     }
 
     /// Tries once to bootstrap a cluster of exactly these instances.
     async fn propose(&self, founders: &[Announcement]) -> Result<(), BootstrapError> {
-        let Some(proposal) = self.accept_own(founders).await? else { return Ok(()) };
-        let others = || proposal.members.iter().filter(|m| m.node != self.me.node);
-        let mut missing: BTreeMap<NodeNum, String> =
-            others().map(|m| (m.node, m.mesh_address.clone())).collect();
-        for _ in 0..PROPOSALS {
-            let requests = missing.iter().map(|(node, address)| {
-                let request = PeerRequest::Found { topology: proposal.clone() };
-                async move { (*node, self.parts.ask_at(address, request, WITHIN).await) }
-            });
-            let mut unaccepted = None;
-            for (node, reply) in join_all(requests).await {
-                match reply {
-                    Ok(_) => drop(missing.remove(&node)),
-                    Err(error) => {
-                        unaccepted = Some(format!("{node} did not accept the new cluster: {error}"))
-                    }
-                }
-            }
-            self.state.lock().unaccepted = unaccepted;
-            if missing.is_empty() {
-                break;
-            }
-            self.pause().await;
-        }
-        if !missing.is_empty() {
+        let Some(proposal) = self.accept_own_proposal(founders).await? else { return Ok(()) };
+        if !self.collect_accepts(&proposal).await {
             return Ok(());
         }
         self.commit(proposal.clone()).await?;
-        // A member that misses this message asks for the topology.
-        let notices = others().map(|m| {
+
+        // There is no need to retry, because a founder that misses this will ask for the topology.
+        let notices = self.peers_in(&proposal).map(|member| {
             let request = PeerRequest::Founded { topology: proposal.clone() };
-            self.parts.ask_at(&m.mesh_address, request, WITHIN)
+            self.parts.ask_at(&member.mesh_address, request, REQUEST_TIMEOUT)
         });
         join_all(notices).await;
         Ok(())
     }
 
-    /// Saves this node's own proposal. `None` if it has accepted another one's, or lacks the time.
-    async fn accept_own(
+    /// Sends the proposal to the other founders, and returns whether all of them accepted it.
+    async fn collect_accepts(&self, proposal: &Arc<Topology>) -> bool {
+        let mut missing: BTreeMap<NodeNum, String> =
+            self.peers_in(proposal).map(|m| (m.node, m.mesh_address.clone())).collect();
+
+        for _ in 0..PROPOSAL_ATTEMPTS_MAX {
+            let requests = missing.iter().map(|(node, address)| {
+                let request = PeerRequest::Found { topology: proposal.clone() };
+                async move { (*node, self.parts.ask_at(address, request, REQUEST_TIMEOUT).await) }
+            });
+
+            let mut last_failure = None;
+            for (node, reply) in join_all(requests).await {
+                match reply {
+                    Ok(_) => {
+                        missing.remove(&node);
+                    }
+                    Err(error) => {
+                        last_failure =
+                            Some(format!("{node} did not accept the new cluster: {error}"))
+                    }
+                }
+            }
+
+            self.state.lock().last_failure = last_failure;
+            if missing.is_empty() {
+                return true;
+            }
+            self.pause().await;
+        }
+        false
+    }
+
+    fn peers_in<'a>(&self, topology: &'a Topology) -> impl Iterator<Item = &'a Member> {
+        topology.members.iter().filter(|member| member.node != self.me.node)
+    }
+
+    /// Creates our own proposal and saves it as accepted. Returns `None` if we are bound by another
+    /// node's proposal, or know too few of the founders' clocks.
+    async fn accept_own_proposal(
         &self,
         founders: &[Announcement],
     ) -> Result<Option<Arc<Topology>>, BootstrapError> {
-        let _deciding = self.deciding.lock().await;
+        let _guard = self.decision_lock.lock().await;
         let accepted = self.state.lock().accepted.clone();
-        let Some(now_ms) = self.time_of_most(founders) else {
-            self.state.lock().unaccepted = Some("too few of them reply to this node".into());
+        let Some(now_ms) = self.majority_time_ms(founders) else {
+            self.state.lock().last_failure =
+                Some("too few of the other nodes are responding".into());
             return Ok(None);
         };
+
         let proposal = self.new_cluster(founders, now_ms);
         if let Some(accepted) = accepted {
             if accepted.members == proposal.members && accepted.rf == proposal.rf {
                 return Ok(Some(accepted));
             }
             let me = (self.me.node, self.me.instance);
-            if let Err(why) = bootstrap::may_accept(&self.me, me, &proposal, Some(&accepted)) {
-                self.state.lock().unaccepted = Some(why);
+            if let Err(reason) = bootstrap::may_accept(&self.me, me, &proposal, Some(&accepted)) {
+                self.state.lock().last_failure = Some(reason);
                 return Ok(None);
             }
         }
+
         let proposal = Arc::new(proposal);
         self.parts.store.save_proposal(proposal.clone()).await?;
         self.state.lock().accepted = Some(proposal.clone());
         Ok(Some(proposal))
     }
 
-    fn accept_as_ours(&self, topology: &Topology, source: &str) -> Result<(), BootstrapConflict> {
+    fn check_may_serve(&self, topology: &Topology, source: &str) -> Result<(), BootstrapConflict> {
         bootstrap::may_serve(&self.me, self.parts.store.identity().cluster, topology, source)
     }
 
@@ -328,23 +371,20 @@ impl Bootstrap {
         source: &str,
         mode: JoinMode,
     ) -> Result<(), BootstrapError> {
-        match self.accept_as_ours(&topology, source) {
-            Err(stop @ BootstrapConflict::Replaced { .. }) => {
-                self.state.lock().joins = Some(topology.cluster_id);
-                self.wait_to_replace(&topology, stop, mode).await
+        match self.check_may_serve(&topology, source) {
+            Err(conflict @ BootstrapConflict::Replaced { .. }) => {
+                self.state.lock().target_cluster = Some(topology.cluster_id);
+                self.wait_to_replace(&topology, conflict, mode).await
             }
             Err(BootstrapConflict::NotListed { cluster, .. }) => {
-                self.state.lock().joins = Some(cluster);
-                self.join_members(cluster, mode).await
+                self.state.lock().target_cluster = Some(cluster);
+                self.join_as_new_member(cluster, mode).await
             }
-            accepted => {
-                accepted?;
-                let is_founder = self
-                    .state
-                    .lock()
-                    .accepted
-                    .as_ref()
-                    .is_some_and(|a| a.cluster_id == topology.cluster_id);
+            Err(conflict) => Err(conflict.into()),
+            Ok(()) => {
+                let accepted_cluster =
+                    self.state.lock().accepted.as_ref().map(|proposal| proposal.cluster_id);
+                let is_founder = accepted_cluster == Some(topology.cluster_id);
                 if is_founder {
                     self.commit(topology).await
                 } else {
@@ -357,52 +397,62 @@ impl Bootstrap {
     /// Checks that a topology lists this instance.
     ///
     /// # Errors
-    /// The reason why it does not.
+    /// Fails if the instance was removed or replaced.
     pub(crate) fn check_listed(&self, topology: &Topology) -> Result<(), BootstrapConflict> {
         bootstrap::may_serve(&self.me, Some(topology.cluster_id), topology, "the topology")
     }
 
     async fn commit(&self, topology: Arc<Topology>) -> Result<(), BootstrapError> {
-        let _deciding = self.deciding.lock().await;
+        let _guard = self.decision_lock.lock().await;
         if self.parts.routing.ring().is_some() {
             return Ok(());
         }
+
         self.parts.store.save_topology(topology.clone()).await?;
         self.activate(topology).await
     }
 
-    /// Activates a topology that is on disk: the identity names the cluster, the mesh gets the
-    /// members' addresses, and requests are accepted.
+    /// Activates a topology that is already on disk, after which the node accepts requests.
     async fn activate(&self, topology: Arc<Topology>) -> Result<(), BootstrapError> {
-        let others = || topology.members.iter().filter(|m| m.node != self.me.node);
         if self.parts.store.identity().cluster.is_none() {
-            let (cluster, known) =
-                (topology.cluster_id, others().map(|m| m.mesh_address.clone()).collect());
+            let cluster = topology.cluster_id;
+            let addresses = self.peers_in(&topology).map(|m| m.mesh_address.clone()).collect();
             let update = move |identity: &mut Identity| {
-                (identity.cluster, identity.known_addresses) = (Some(cluster), known);
+                identity.cluster = Some(cluster);
+                identity.known_addresses = addresses;
             };
             self.parts.store.update_identity(Box::new(update)).await?;
         }
-        others().for_each(|m| self.parts.peers.set_peer(m.node, m.instance, &m.mesh_address));
+
+        for peer in self.peers_in(&topology) {
+            self.parts.peers.set_peer(peer.node, peer.instance, &peer.mesh_address);
+        }
+
         let members = bootstrap::list(topology.members.iter().map(|m| &m.node));
-        log::info!(cluster = %topology.cluster_id, epoch = %topology.epoch, "{} is a member of {members}", self.me.node);
-        ignored_settings::without_effect(&self.me, &topology)
-            .iter()
-            .for_each(|line| log::warn!("{line}"));
+        log::info!(
+            cluster = %topology.cluster_id,
+            epoch = %topology.epoch,
+            "{} is a member of {members}",
+            self.me.node
+        );
+        for warning in ignored_settings::warnings(&self.me, &topology) {
+            log::warn!("{warning}");
+        }
+
         self.parts.routing.install(topology);
         Ok(())
     }
 
-    /// Waits until the next round, or until another node sent a topology.
+    /// Waits until it is time for the next round, or until another node sends us a topology.
     async fn pause(&self) {
         let mut epoch = self.parts.routing.follow_epoch();
-        let for_others_ms =
-            (self.addresses().len() as u64 / 8 * PAUSE_MS).min(PAUSE_FOR_OTHERS_MS_MAX);
+        let extra_ms = (self.addresses().len() as u64 / 8 * PAUSE_MS).min(EXTRA_PAUSE_MS_MAX);
         let jitter_ms = self.parts.entropy.below(PAUSE_JITTER_MS);
-        let pause = Duration::from_millis(PAUSE_MS + for_others_ms + jitter_ms);
+        let pause = Duration::from_millis(PAUSE_MS + extra_ms + jitter_ms);
         if self.parts.routing.ring().is_some() {
             return;
         }
+
         tokio::select! {
             biased;
             () = epoch.changed() => {}

@@ -1,4 +1,4 @@
-//! Replies to other nodes about the cluster and its bootstrap, also before there is a topology.
+//! Handles the requests that other nodes send to discover or bootstrap the cluster.
 
 use std::sync::Arc;
 
@@ -9,75 +9,83 @@ use a3_types::Topology;
 use super::{Bootstrap, BootstrapState};
 
 impl Bootstrap {
-    /// Answers requests about the cluster and its bootstrap, also before there is a topology.
+    /// Handles a bootstrap request. This works even before the node has a topology.
     ///
     /// # Errors
-    /// `Refused` with the reason; nothing was stored. `Protocol` for any other request.
+    /// Returns `Refused` if the request is rejected, in which case nothing was stored, or
+    /// `Protocol` if it is not a bootstrap request.
     pub async fn answer(&self, from: Header, request: PeerRequest) -> Result<PeerReply, PeerError> {
         let topology = self.parts.routing.topology();
         match request {
             PeerRequest::Topology => Ok(PeerReply::Topology { topology }),
-            PeerRequest::Announce(other) => self.answer_announce(from, other, topology),
-            PeerRequest::Found { topology: proposal } => self.answer_found(from, proposal).await,
+            PeerRequest::Announce(announcement) => {
+                self.handle_announcement(from, announcement, topology)
+            }
+            PeerRequest::Found { topology: proposal } => self.handle_proposal(from, proposal).await,
             PeerRequest::Founded { topology: committed } => {
-                self.answer_founded(from, committed).await
+                self.handle_commit(from, committed).await
             }
             _ => Err(PeerError::Protocol("the request is not part of a bootstrap".into())),
         }
     }
 
-    fn answer_announce(
+    fn handle_announcement(
         &self,
         from: Header,
-        other: Announcement,
+        announcement: Announcement,
         topology: Option<Arc<Topology>>,
     ) -> Result<PeerReply, PeerError> {
-        if (from.node, from.instance) != (other.node, other.instance) {
+        if (from.node, from.instance) != (announcement.node, announcement.instance) {
             return Err(PeerError::Protocol(
-                "the announcement is on behalf of another node than its sender".into(),
+                "the announcement describes a node other than its sender".into(),
             ));
         }
         if topology.is_none()
             && let Some(cluster) = self.parts.store.identity().cluster
         {
             return Err(PeerError::Refused(format!(
-                "it belongs to cluster {cluster} and looks for its topology"
+                "it belongs to cluster {cluster} and is still looking for its topology"
             )));
         }
-        let BootstrapState { gathering, mode, joins, .. } = &mut *self.state.lock();
+
+        let BootstrapState { discovery, mode, target_cluster, .. } = &mut *self.state.lock();
         if topology.is_none() {
-            if let Some(cluster) = joins {
-                return Err(PeerError::Refused(format!("it asks to join cluster {cluster}")));
+            if let Some(cluster) = target_cluster {
+                return Err(PeerError::Refused(format!("it is trying to join cluster {cluster}")));
             }
             if *mode == JoinMode::Later {
                 return Ok(PeerReply::Announced { topology, heard: Vec::new() });
             }
-            let now = self.started.elapsed();
-            gathering.expire(now);
-            gathering.announced(other, now);
+
+            let now = self.started_at.elapsed();
+            discovery.expire(now);
+            discovery.announced(announcement, now);
         }
-        Ok(PeerReply::Announced { topology, heard: gathering.reply_to(from.node) })
+        Ok(PeerReply::Announced { topology, heard: discovery.reply_to(from.node) })
     }
 
-    async fn answer_found(
+    async fn handle_proposal(
         &self,
         from: Header,
         proposal: Arc<Topology>,
     ) -> Result<PeerReply, PeerError> {
-        let _deciding = self.deciding.lock().await;
-        if let Some(reply) = self.final_reply(&proposal) {
+        let _guard = self.decision_lock.lock().await;
+        if let Some(reply) = self.early_reply(&proposal) {
             return reply;
         }
+
         let accepted = {
             let state = self.state.lock();
-            let knows_cluster = state.joins.is_some() || state.gathering.members().next().is_some();
+            let knows_cluster =
+                state.target_cluster.is_some() || state.discovery.members().next().is_some();
             if knows_cluster || state.mode == JoinMode::Later {
-                return Err(PeerError::Refused("it waits to join an existing cluster".into()));
+                return Err(PeerError::Refused("it is waiting to join an existing cluster".into()));
             }
             state.accepted.clone()
         };
         bootstrap::may_accept(&self.me, (from.node, from.instance), &proposal, accepted.as_deref())
             .map_err(PeerError::Refused)?;
+
         if accepted.as_ref() != Some(&proposal) {
             self.parts.store.save_proposal(proposal.clone()).await.map_err(refused)?;
             self.state.lock().accepted = Some(proposal);
@@ -85,38 +93,38 @@ impl Bootstrap {
         Ok(PeerReply::Done)
     }
 
-    async fn answer_founded(
+    async fn handle_commit(
         &self,
         from: Header,
         committed: Arc<Topology>,
     ) -> Result<PeerReply, PeerError> {
         let accepted = {
-            let _deciding = self.deciding.lock().await;
-            if let Some(reply) = self.final_reply(&committed) {
+            let _guard = self.decision_lock.lock().await;
+            if let Some(reply) = self.early_reply(&committed) {
                 return reply;
             }
             self.state.lock().accepted.clone()
         };
-        if !bootstrap::may_commit(
-            &self.me,
-            (from.node, from.instance),
-            &committed,
-            accepted.as_deref(),
-        ) {
+
+        let sender = (from.node, from.instance);
+        if !bootstrap::may_commit(&self.me, sender, &committed, accepted.as_deref()) {
             return Err(PeerError::Refused(
-                "this node did not accept the proposal before its commit".into(),
+                "this node never accepted the proposal that was committed".into(),
             ));
         }
+
         self.commit(committed).await.map_err(refused)?;
         Ok(PeerReply::Done)
     }
 
-    /// Returns the reply to a proposal or commit if nothing is left to decide.
-    fn final_reply(&self, topology: &Topology) -> Option<Result<PeerReply, PeerError>> {
-        let refuse = |why: String| Some(Err(PeerError::Refused(why)));
-        if !self.state.lock().loaded && self.parts.routing.ring().is_none() {
+    /// Returns the reply to a proposal or commit if this node is in no position to consider it,
+    /// because it is still loading or already belongs to a cluster.
+    fn early_reply(&self, topology: &Topology) -> Option<Result<PeerReply, PeerError>> {
+        let refuse = |reason: String| Some(Err(PeerError::Refused(reason)));
+        if !self.state.lock().proposal_loaded && self.parts.routing.ring().is_none() {
             return refuse("it is starting".to_owned());
         }
+
         match (self.parts.routing.ring(), self.parts.store.identity().cluster) {
             (Some(ring), _) if ring.topology().cluster_id == topology.cluster_id => {
                 Some(Ok(PeerReply::Done))

@@ -1,15 +1,15 @@
-//! Topology changes: starting one, driving it to its end, and reporting its progress.
+//! Starts topology changes, drives them to completion, and reports their progress.
 //!
 //! Each member does its own part of a change: it catches up on the slots that it gains
 //! (`transfer::catch_up`), and a leaving member delivers its hints (`repair::handoff`). This driver
 //! only completes the change. The lowest-numbered member that is alive asks the others for their
 //! progress. When all are done, it proposes the topology without the previous write sets. If that
-//! member crashes, the next one asks again. Two members at once would propose the same.
+//! member crashes, the next one takes over. If two overlap, they simply propose the same topology.
 //!
 //! Invariants:
 //! - A change completes only after each home replica of a moving slot has reported, under the
 //!   current epoch, that it has caught up. A leaving member must have no hints left, unless it has
-//!   been down for a minute (`TopologyConsensus::is_long_down`) and cannot be asked.
+//!   been down for a minute (`TopologyConsensus::is_presumed_dead`) and cannot be asked.
 //! - No change starts while another one is pending (`protocol::topology::change`).
 
 mod features;
@@ -28,7 +28,7 @@ use a3_protocol::topology::bootstrap::list;
 use a3_protocol::topology::change::{self, InvalidChange, TopologyRequest};
 use a3_protocol::topology::recovery;
 use a3_protocol::topology::ring::Ring;
-use a3_types::{CatchUpStatus, NodeNum, NodeState, Topology};
+use a3_types::{Epoch, NodeNum, NodeState, Topology};
 use futures_util::future::join_all;
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -39,26 +39,23 @@ use crate::member_states::MemberStates;
 use crate::parts::NodeParts;
 use crate::shared::directory::Liveness;
 use crate::topology::views::ChangeView;
-use progress::NoReport;
+use progress::{CatchUpReport, NoReport};
 
 /// How often the driver checks whether a change can complete.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Timeout of the request for a member's progress or state.
-const WITHIN: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a member has to report its progress or state.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why a change did not start, or was not aborted.
+/// Why a change could not be started or aborted. Except for `Undecided`, nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeFailure {
-    /// Nothing was changed.
     #[error(transparent)]
     Unfit(#[from] InvalidChange),
-    /// Nothing was changed.
     #[error("the node has not joined its cluster yet")]
     NotReady,
-    /// The change may be decided all the same, now or later.
-    #[error("no majority of the members replied before the timeout")]
+    /// The outcome is unknown: the change may have been decided, or may still be.
+    #[error("timed out waiting for a majority of the members")]
     Undecided,
-    /// Nothing was changed.
     #[error("no topology change is in progress")]
     None,
 }
@@ -86,25 +83,38 @@ impl ChangeDriver {
         })
     }
 
-    /// Completes pending changes, and raises the level of features. Runs for the node's life.
+    /// Completes pending changes and raises the feature level, until the node shuts down.
     pub async fn run(self: Arc<Self>) {
-        let mut tick = interval(LOOK_EVERY);
+        let mut tick = interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             tick.tick().await;
             let ring = self.parts.routing.ring();
             let Some(ring) = ring.filter(|ring| self.is_driver(ring.topology())) else { continue };
+
             if ring.topology().moving.is_none() {
                 self.raise_features(ring.topology()).await;
-            } else if self.is_complete(&ring).await && self.access.hand_over(ring.topology()).await
+            } else if self.all_caught_up(&ring).await
+                && self.access.hand_over(ring.topology()).await
             {
-                let since = ring.topology().moving.as_ref().map(|moving| moving.since);
-                let same = |topology: &Topology| topology.epoch == ring.epoch();
-                let step = |now: &Topology| change::complete(now).filter(|_| same(now)).ok_or(());
-                if let Ok(Some(topology)) = self.consensus.decide(step).await {
-                    log::info!(epoch = %topology.epoch, ?since, "the topology change has ended");
-                }
+                self.complete_change(ring.topology()).await;
             }
+        }
+    }
+
+    async fn complete_change(&self, topology: &Topology) {
+        let step = |current: &Topology| {
+            // The members' reports are valid only for the epoch in which we asked for them.
+            if current.epoch != topology.epoch {
+                return Err(());
+            }
+            change::complete(current).ok_or(())
+        };
+
+        if let Ok(Some(decided)) = self.consensus.decide(step).await {
+            let since = change_id(topology);
+            log::info!(epoch = %decided.epoch, ?since, "the topology change is complete");
         }
     }
 
@@ -113,8 +123,8 @@ impl ChangeDriver {
         self.parts.routing.ring().filter(|ring| ring.topology().moving.is_some())
     }
 
-    /// Whether this member drives the change: it is the first voter that is alive, in the order of
-    /// numbers. A leaving member comes last.
+    /// Whether this member drives changes, which is the job of the lowest-numbered live voter. A
+    /// member that is leaving ranks last.
     fn is_driver(&self, topology: &Topology) -> bool {
         let rank = |node: NodeNum| (topology.leaving_member() == Some(node), node);
         let mut before = topology.voters().filter(|m| rank(m.node) < rank(self.parts.me));
@@ -122,48 +132,50 @@ impl ChangeDriver {
         !is_preceded && topology.voters().any(|m| m.node == self.parts.me)
     }
 
-    async fn is_complete(&self, ring: &Ring) -> bool {
-        let reports = self.ask_all(ring).await;
+    async fn all_caught_up(&self, ring: &Ring) -> bool {
+        let reports = self.collect_reports(ring).await;
         reports.iter().all(|(node, report)| {
-            progress::waits_for(ring.topology(), *node, report, self.is_dead(ring, *node)).is_none()
+            progress::blocking_reason(ring.topology(), *node, report, self.is_dead(ring, *node))
+                .is_none()
         })
     }
 
     fn is_dead(&self, ring: &Ring, node: NodeNum) -> bool {
-        self.consensus.is_long_down(ring.topology(), node)
+        self.consensus.is_presumed_dead(ring.topology(), node)
     }
 
-    /// Asks each member that takes part for its progress.
-    async fn ask_all(&self, ring: &Ring) -> Vec<(NodeNum, Result<CatchUpStatus, NoReport>)> {
-        let requests = progress::takes_part(ring.topology()).into_iter().map(|node| async move {
+    /// Asks each participant in the change for its progress.
+    async fn collect_reports(&self, ring: &Ring) -> Vec<(NodeNum, CatchUpReport)> {
+        let requests = progress::participants(ring.topology()).into_iter().map(|node| async move {
             let reply = if node == self.parts.me {
                 self.transfer.answer_catch_up(ring.epoch()).await
             } else {
                 let request = PeerRequest::CatchUp { epoch: ring.epoch() };
-                self.parts.ask(node, request, WITHIN).await
+                self.parts.ask(node, request, REQUEST_TIMEOUT).await
             };
             (node, self.read_report(node, reply).await)
         });
         join_all(requests).await
     }
 
+    /// Extracts the report from a reply. If the epochs differ, updates whichever side is behind.
     async fn read_report(
         &self,
         node: NodeNum,
         reply: Result<PeerReply, PeerError>,
-    ) -> Result<CatchUpStatus, NoReport> {
-        let no_report = |why| Err(NoReport { why, replied: true });
+    ) -> CatchUpReport {
+        let no_report = |reason| Err(NoReport { reason, replied: true });
         match reply {
             Ok(PeerReply::CaughtUp(status)) => Ok(status),
             Ok(PeerReply::WrongEpoch { epoch }) if epoch < self.parts.routing.epoch() => {
                 self.consensus.publish(std::iter::once(node)).await;
-                no_report(format!("it still uses epoch {epoch}"))
+                no_report(format!("it is still at epoch {epoch}"))
             }
             Ok(PeerReply::WrongEpoch { epoch }) => {
                 self.consensus.fetch_from(node).await;
-                no_report(format!("it already uses epoch {epoch}"))
+                no_report(format!("it is already at epoch {epoch}"))
             }
-            Ok(_) => no_report("it sent a reply of the wrong kind".to_owned()),
+            Ok(_) => no_report("it sent an unexpected reply".to_owned()),
             Err(error) => {
                 let silent = matches!(
                     error,
@@ -172,7 +184,7 @@ impl ChangeDriver {
                         | PeerError::TimedOut
                         | PeerError::Lost
                 );
-                Err(NoReport { why: error.to_string(), replied: !silent })
+                Err(NoReport { reason: error.to_string(), replied: !silent })
             }
         }
     }
@@ -180,31 +192,34 @@ impl ChangeDriver {
     /// Returns the pending change and each member's progress, within about two seconds.
     pub(crate) async fn view(&self) -> Option<ChangeView> {
         let ring = self.changing_ring()?;
-        let reports = self.ask_all(&ring).await;
+        let reports = self.collect_reports(&ring).await;
         let dead = |node| self.is_dead(&ring, node);
         progress::view(ring.topology(), reports, dead)
     }
 
-    /// Starts a topology change, which then continues by itself.
+    /// Starts a topology change, which then continues in the background.
     ///
     /// # Errors
-    /// The reason why it did not start. [`ChangeFailure::Undecided`]: it may have started.
+    /// See [`ChangeFailure`]. After `Undecided`, the change may have started anyway.
     pub(crate) async fn begin(
         &self,
         request: TopologyRequest,
     ) -> Result<ChangeView, ChangeFailure> {
         let states = self.confirmed_states().await;
-        let decided =
-            self.consensus.decide(|topology| self.next(topology, &request, &states)).await?;
+        let decided = self
+            .consensus
+            .decide(|topology| self.next_topology(topology, &request, &states))
+            .await?;
         let topology = decided.ok_or(ChangeFailure::Undecided)?;
         progress::view(&topology, Vec::new(), |_| false).ok_or(ChangeFailure::None)
     }
 
-    /// Returns the topology that starts the change. A member that is down leaves without its help.
+    /// Returns the topology that starts the change. A member that is down is removed without its
+    /// cooperation.
     ///
     /// # Errors
-    /// The reason why the change is not possible.
-    fn next(
+    /// Fails if the change is invalid, or would make slots unavailable while it is in progress.
+    fn next_topology(
         &self,
         topology: &Topology,
         request: &TopologyRequest,
@@ -216,20 +231,21 @@ impl ChangeDriver {
             }
             _ => change::begin(topology, request)?,
         };
+
         let slots = self.cost(topology, &next, states).stopped_slots;
         if slots == 0 {
             return Ok(next);
         }
 
         let members = topology.members.iter().map(|member| member.node);
-        let unwell: Vec<_> = members
+        let unhealthy: Vec<_> = members
             .filter(|node| !states.not_ready.contains(node))
             .filter(|node| self.ability(*node, states) < Ability::Writes)
             .collect();
-        if unwell.is_empty() && !states.not_ready.is_empty() {
+        if unhealthy.is_empty() && !states.not_ready.is_empty() {
             return Err(InvalidChange::MembersNotReady { slots, members: list(&states.not_ready) });
         }
-        Err(InvalidChange::StopsSlots { slots, down: list(&unwell) })
+        Err(InvalidChange::StopsSlots { slots, down: list(&unhealthy) })
     }
 
     fn cost(&self, before: &Topology, during: &Topology, states: &MemberStates) -> ChangeCost {
@@ -259,7 +275,7 @@ impl ChangeDriver {
                     || parts.reported_state(member) != Some(NodeState::Serving)
             })
             .collect();
-        let replied = parts.refresh_states(in_doubt, WITHIN).await;
+        let replied = parts.refresh_states(in_doubt, REQUEST_TIMEOUT).await;
 
         let is_down = |node| suspects.contains(&node) && !replied.contains(&node);
         parts.member_states(&topology.members, is_down)
@@ -273,23 +289,33 @@ impl ChangeDriver {
     /// Aborts the pending change: the slots return to their previous home replicas.
     ///
     /// # Errors
-    /// The reason why it was not aborted. [`ChangeFailure::Undecided`]: it may have been.
+    /// See [`ChangeFailure`]. After `Undecided`, the change may have been aborted anyway.
     pub(crate) async fn abort(&self) -> Result<ChangeView, ChangeFailure> {
         let ring = self.changing_ring().ok_or(ChangeFailure::None)?;
         if ring.topology().is_recovery() {
             return Err(InvalidChange::Recovery.into());
         }
-        let since = ring.topology().moving.as_ref().map(|moving| moving.since);
-        let is_same =
-            |topology: &Topology| topology.moving.as_ref().map(|moving| moving.since) == since;
-        let step =
-            |now: &Topology| change::abort(now).filter(|_| is_same(now)).ok_or(ChangeFailure::None);
+
+        let step = |current: &Topology| {
+            // Do not abort a different change that has started in the meantime.
+            if change_id(current) != change_id(ring.topology()) {
+                return Err(ChangeFailure::None);
+            }
+            change::abort(current).ok_or(ChangeFailure::None)
+        };
         self.consensus.decide(step).await?.ok_or(ChangeFailure::Undecided)?;
+
         progress::view(ring.topology(), Vec::new(), |_| false).ok_or(ChangeFailure::None)
     }
 }
 
-/// Returns the topology in which a member that is down leaves, or else what to do about it.
+/// Returns the epoch in which the pending change started, which identifies that change.
+fn change_id(topology: &Topology) -> Option<Epoch> {
+    topology.moving.as_ref().map(|moving| moving.since)
+}
+
+/// Starts removing a member that is down. If that is not possible, the error tells the operator
+/// what to do instead.
 fn begin_removal(
     topology: &Topology,
     node: NodeNum,
@@ -297,7 +323,7 @@ fn begin_removal(
 ) -> Result<Topology, InvalidChange> {
     let MemberStates { down, not_ready } = states;
     match change::begin_without(topology, node) {
-        // Members that are rebuilding are no obstacle, because the removal can unblock them.
+        // Ignore members that are rebuilding, because the removal may be what unblocks them.
         Ok(_) if down.len() > 1 && recovery::is_needed_without(topology, down, &[]) => {
             Err(InvalidChange::NeedsRecovery(list(down)))
         }

@@ -1,4 +1,4 @@
-//! The plan of a topology change: the slots and bytes that it would move.
+//! Previews a topology change: which slots and how many bytes it would move.
 //!
 //! `protocol::topology::change` computes the new topology, and `protocol::topology::slot_moves` the
 //! slots that move. Only the bytes are an estimate. For its own slots the node knows the number of
@@ -14,26 +14,24 @@ use super::{ChangeDriver, ChangeFailure};
 use crate::topology::views::PlanView;
 
 impl ChangeDriver {
-    /// Returns what the change would move. Starts nothing.
+    /// Returns what the change would move, without starting it.
     ///
     /// # Errors
-    /// The change is not possible now.
+    /// Fails if the change could not be started right now.
     pub async fn plan(&self, request: &TopologyRequest) -> Result<PlanView, ChangeFailure> {
         let states = self.confirmed_states().await;
         let ring = self.parts.routing.ring().ok_or(ChangeFailure::NotReady)?;
         let before = ring.topology();
-        let after = self.next(before, request, &states)?;
+        let after = self.next_topology(before, request, &states)?;
         // A topology without a pending change means that the request changes nothing.
-        let change = after
-            .moving
-            .as_ref()
-            .map(|moving| moving.change.clone())
-            .ok_or(InvalidChange::Nothing)?;
+        let change = after.moving.as_ref().ok_or(InvalidChange::Nothing)?.change.clone();
+
         let transfer = SlotMoves::between(before, &after);
         let sizes = self.slot_bytes(before);
         let bytes = |slots: &[Slot]| {
             slots.iter().map(|slot| sizes[slot.index()]).sum::<f64>().round() as u64
         };
+
         Ok(PlanView {
             asked: self.parts.me,
             epoch: before.epoch,
@@ -47,9 +45,10 @@ impl ChangeDriver {
         })
     }
 
-    /// Estimates the bytes of one copy of each slot.
+    /// Estimates the size of each slot on a single replica, in bytes.
     fn slot_bytes(&self, topology: &Topology) -> Vec<f64> {
-        let (me, totals) = (self.parts.me, self.parts.store.totals());
+        let me = self.parts.me;
+        let totals = self.parts.store.totals();
         let bytes_of = |node: NodeNum| {
             if node == me {
                 Some(totals.bytes)
@@ -57,24 +56,28 @@ impl ChangeDriver {
                 self.parts.directory.info(node).map(|info| info.bytes)
             }
         };
-        let usual = usual_bytes(topology, bytes_of);
-        let is_home = |slot: &Slot| topology.home_replicas(*slot).contains(&me);
-        let sums = Slot::all()
+        let mean_bytes = mean_slot_bytes(topology, bytes_of);
+
+        Slot::all()
             .zip(self.parts.store.slot_sums())
-            .map(|(slot, sum)| sum.filter(|_| is_home(&slot)));
-        sums.map(|sum| sum.map_or(usual, |sum| sum.records as f64 * record_bytes(&totals)))
+            .map(|(slot, sum)| match sum {
+                Some(sum) if topology.home_replicas(slot).contains(&me) => {
+                    sum.records as f64 * mean_record_bytes(&totals)
+                }
+                _ => mean_bytes,
+            })
             .collect()
     }
 }
 
-/// Returns the mean bytes of a record on this node.
-fn record_bytes(totals: &StoreTotals) -> f64 {
+fn mean_record_bytes(totals: &StoreTotals) -> f64 {
     totals.bytes as f64 / (totals.keys + totals.tombstones).max(1) as f64
 }
 
-/// Returns the mean bytes of a slot, over the members that reported their total.
-fn usual_bytes(topology: &Topology, bytes_of: impl Fn(NodeNum) -> Option<u64>) -> f64 {
-    let (mut bytes, mut slots) = (0.0, 0usize);
+/// Returns the mean size of a slot on the members that have reported their total size.
+fn mean_slot_bytes(topology: &Topology, bytes_of: impl Fn(NodeNum) -> Option<u64>) -> f64 {
+    let mut bytes = 0.0;
+    let mut slots = 0usize;
     for member in &topology.members {
         let Some(total) = bytes_of(member.node) else { continue };
         bytes += total as f64;
@@ -93,12 +96,16 @@ mod tests {
         let three = topology(1, 3, 1);
         let reported = |node: NodeNum| [Some(8600), Some(8500), None][usize::from(node.0) - 1];
         assert_eq!(
-            usual_bytes(&three, reported),
+            mean_slot_bytes(&three, reported),
             100.0,
             "n1 owns 86 slots, n2 owns 85, and n3 did not report"
         );
-        assert_eq!(usual_bytes(&three, |_| None), 0.0);
+        assert_eq!(mean_slot_bytes(&three, |_| None), 0.0);
+
         let totals = StoreTotals { keys: 3, tombstones: 1, bytes: 400, ..StoreTotals::default() };
-        assert_eq!((record_bytes(&totals), record_bytes(&StoreTotals::default())), (100.0, 0.0));
+        assert_eq!(
+            (mean_record_bytes(&totals), mean_record_bytes(&StoreTotals::default())),
+            (100.0, 0.0)
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! The progress of a topology change, from the reports of its members.
+//! Combines the members' reports into the progress of a topology change.
 
 use a3_types::text::counted;
 use a3_types::{CatchUpStatus, NodeNum, Topology};
@@ -6,18 +6,18 @@ use a3_types::{CatchUpStatus, NodeNum, Topology};
 use crate::topology::views::{ChangeView, MemberProgress};
 
 /// A member's report of its progress, or the reason why there is none.
-type CatchUpReport = Result<CatchUpStatus, NoReport>;
+pub(super) type CatchUpReport = Result<CatchUpStatus, NoReport>;
 
 /// Why a member did not report its progress.
 #[derive(Clone, Debug)]
 pub(super) struct NoReport {
-    pub why: String,
+    pub reason: String,
     /// Whether the member replied at all, which shows that it is alive.
     pub replied: bool,
 }
 
 /// Returns the members that take part in the change, in order.
-pub(super) fn takes_part(topology: &Topology) -> Vec<NodeNum> {
+pub(super) fn participants(topology: &Topology) -> Vec<NodeNum> {
     let owners: Vec<NodeNum> = topology
         .moving_slots()
         .flat_map(|slot| topology.home_replicas(slot).iter().copied())
@@ -27,66 +27,73 @@ pub(super) fn takes_part(topology: &Topology) -> Vec<NodeNum> {
     topology.members.iter().map(|m| m.node).filter(is_affected).collect()
 }
 
-/// Returns the reason why the change cannot complete because of that member. `dead`: the member has
-/// been down for so long that the change does not wait for it if it leaves.
-pub(super) fn waits_for(
+/// Returns why `node` keeps the change from completing, if it does. A leaving member that is
+/// presumed dead does not block the change, unless it has just replied after all.
+pub(super) fn blocking_reason(
     topology: &Topology,
     node: NodeNum,
     report: &CatchUpReport,
-    dead: bool,
+    is_dead: bool,
 ) -> Option<String> {
-    let leaves = topology.leaving_member() == Some(node);
+    let is_leaving = topology.leaving_member() == Some(node);
     match report {
-        Err(failure) if leaves && dead && !failure.replied => None,
-        Err(failure) => Some(failure.why.clone()),
-        Ok(status) if leaves => (status.hints > 0)
-            .then(|| format!("it has {}", counted(status.hints, "undelivered hint")))
-            .or_else(|| status.stuck.clone()),
+        Ok(status) if is_leaving && status.hints > 0 => {
+            Some(format!("it has {}", counted(status.hints, "undelivered hint")))
+        }
+        Ok(status) if is_leaving => status.stuck.clone(),
         Ok(status) if status.caught_up => None,
         Ok(status) => {
             let stuck =
-                status.stuck.as_ref().map_or_else(String::new, |stuck| format!("; {stuck}"));
+                status.stuck.as_ref().map_or_else(String::new, |reason| format!("; {reason}"));
             Some(format!("it has caught up on {} of {} slots{stuck}", status.done, status.slots))
         }
+        Err(failure) if is_leaving && is_dead && !failure.replied => None,
+        Err(failure) => Some(failure.reason.clone()),
     }
 }
 
-/// Returns the view of the change for people. `None` if no change is pending.
+/// Summarizes the pending change for operators, or returns `None` if there is none.
 pub(super) fn view(
     topology: &Topology,
     reports: Vec<(NodeNum, CatchUpReport)>,
-    dead: impl Fn(NodeNum) -> bool,
+    is_dead: impl Fn(NodeNum) -> bool,
 ) -> Option<ChangeView> {
     let moving = topology.moving.as_ref()?;
-    let waiting = |(node, report): &(NodeNum, CatchUpReport)| {
-        Some((*node, waits_for(topology, *node, report, dead(*node))?))
-    };
-    let waiting_for = reports.iter().filter_map(waiting).collect();
-    let slots_of = |node: &NodeNum| {
-        topology.moving_slots().filter(|slot| topology.home_replicas(*slot).contains(node)).count()
-    };
-    let members = reports.into_iter().map(|(node, report)| match report {
-        Ok(CatchUpStatus { slots, done, keys, bytes, .. }) => {
-            MemberProgress { node, slots, done, keys, bytes, error: None }
+
+    let mut waiting_for = Vec::new();
+    let mut members = Vec::new();
+    for (node, report) in reports {
+        if let Some(reason) = blocking_reason(topology, node, &report, is_dead(node)) {
+            waiting_for.push((node, reason));
         }
-        Err(NoReport { why, .. }) => MemberProgress {
-            node,
-            slots: slots_of(&node) as u64,
-            done: 0,
-            keys: 0,
-            bytes: 0,
-            error: Some(why),
-        },
-    });
+        members.push(member_progress(topology, node, report));
+    }
+
     Some(ChangeView {
         since: moving.since,
         epoch: topology.epoch,
         change: moving.change.clone(),
         text: topology.change_text().unwrap_or_default(),
         slots: topology.moving_slots().count() as u64,
-        members: members.collect(),
+        members,
         waiting_for,
     })
+}
+
+fn member_progress(topology: &Topology, node: NodeNum, report: CatchUpReport) -> MemberProgress {
+    match report {
+        Ok(CatchUpStatus { slots, done, keys, bytes, .. }) => {
+            MemberProgress { node, slots, done, keys, bytes, error: None }
+        }
+        Err(NoReport { reason, .. }) => {
+            // Even without a report, the topology tells us how much work the member has.
+            let own_slots = topology
+                .moving_slots()
+                .filter(|slot| topology.home_replicas(*slot).contains(&node));
+            let slots = own_slots.count() as u64;
+            MemberProgress { node, slots, done: 0, keys: 0, bytes: 0, error: Some(reason) }
+        }
+    }
 }
 
 #[cfg(test)]
@@ -100,60 +107,69 @@ mod tests {
         Ok(CatchUpStatus { slots, done, caught_up, hints, ..CatchUpStatus::default() })
     }
 
-    fn no_report(why: &str, replied: bool) -> CatchUpReport {
-        Err(NoReport { why: why.to_owned(), replied })
+    fn no_report(reason: &str, replied: bool) -> CatchUpReport {
+        Err(NoReport { reason: reason.to_owned(), replied })
     }
 
     #[test]
     fn change_waits_for_catch_up_and_for_hints_of_live_leaver() {
-        let leaves = begin(&topology(1, 4, 2), &TopologyRequest::Leave(NodeNum(2))).unwrap();
-        assert_eq!(takes_part(&leaves), [1, 2, 3, 4].map(NodeNum));
-        let waits = |node: u16, report: CatchUpReport, dead| {
-            waits_for(&leaves, NodeNum(node), &report, dead)
+        let n2_leaving = begin(&topology(1, 4, 2), &TopologyRequest::Leave(NodeNum(2))).unwrap();
+        assert_eq!(participants(&n2_leaving), [1, 2, 3, 4].map(NodeNum));
+        let reason_for = |node: u16, report: CatchUpReport, is_dead| {
+            blocking_reason(&n2_leaving, NodeNum(node), &report, is_dead)
         };
+
         assert_eq!(
-            waits(1, status(40, 40, true, 9), false),
+            reason_for(1, status(40, 40, true, 9), false),
             None,
             "a member that stays keeps its hints"
         );
         assert_eq!(
-            waits(1, status(40, 39, false, 0), false).unwrap(),
+            reason_for(1, status(40, 39, false, 0), false).unwrap(),
             "it has caught up on 39 of 40 slots"
         );
         assert_eq!(
-            waits(1, no_report("unreachable", false), true).unwrap(),
+            reason_for(1, no_report("unreachable", false), true).unwrap(),
             "unreachable",
             "n1 still owns slots"
         );
-        assert_eq!(waits(2, status(0, 0, true, 3), false).unwrap(), "it has 3 undelivered hints");
-        assert_eq!(waits(2, status(0, 0, false, 0), false), None);
+
         assert_eq!(
-            waits(2, no_report("unreachable", false), false).unwrap(),
+            reason_for(2, status(0, 0, true, 3), false).unwrap(),
+            "it has 3 undelivered hints"
+        );
+        assert_eq!(reason_for(2, status(0, 0, false, 0), false), None);
+        assert_eq!(
+            reason_for(2, no_report("unreachable", false), false).unwrap(),
             "unreachable",
             "n2 may return"
         );
-        assert_eq!(waits(2, no_report("unreachable", false), true), None);
-        let behind = no_report("it still uses epoch 1", true);
+        assert_eq!(reason_for(2, no_report("unreachable", false), true), None);
+
+        let behind = no_report("it is still at epoch 1", true);
         assert!(
-            waits(2, behind, true).is_some(),
-            "n2 replies again, and may have writes that no other member has"
+            reason_for(2, behind, true).is_some(),
+            "n2 is back, and may hold writes that no other member has"
         );
     }
 
     #[test]
     fn view_lists_members_that_did_not_report() {
-        let copies = begin(&topology(1, 3, 2), &TopologyRequest::ReplicationFactor(3)).unwrap();
+        let rf_change = begin(&topology(1, 3, 2), &TopologyRequest::ReplicationFactor(3)).unwrap();
         let reports =
             vec![(NodeNum(1), status(256, 256, true, 0)), (NodeNum(2), no_report("lost", false))];
-        let view = view(&copies, reports, |_| false).unwrap();
+
+        let view = view(&rf_change, reports, |_| false).unwrap();
         assert_eq!((view.slots, view.members.len(), view.members[0].done), (256, 2, 256));
         assert_eq!(view.waiting_for, [(NodeNum(2), "lost".to_owned())]);
+
         let silent = &view.members[1];
         assert_eq!(
             (silent.slots, silent.done, silent.error.as_deref()),
             (256, 0, Some("lost")),
             "the number of its slots is known"
         );
+
         assert_eq!(super::view(&topology(1, 3, 2), Vec::new(), |_| false), None);
     }
 }

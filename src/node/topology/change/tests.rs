@@ -1,4 +1,4 @@
-//! Topology changes among several drivers over stores in memory, connected without a network.
+//! Topology changes among drivers with in-memory stores, wired together directly.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
@@ -26,7 +26,7 @@ const ONE: NodeNum = NodeNum(1);
 const TWO: NodeNum = NodeNum(2);
 const THREE: NodeNum = NodeNum(3);
 
-/// Connects the drivers, and can fail.
+/// Connects the drivers, and injects faults.
 #[derive(Default)]
 struct Wire {
     drivers: OnceLock<BTreeMap<NodeNum, Driver>>,
@@ -34,7 +34,7 @@ struct Wire {
     /// Nodes that receive neither requests nor the replies to their own requests.
     deaf: Mutex<BTreeSet<NodeNum>>,
     /// Whether a node becomes deaf once it asks another one to accept a proposal.
-    deafens: AtomicBool,
+    deafen_proposer: AtomicBool,
     /// The reports that nodes return when they are asked directly.
     infos: Mutex<Vec<NodeInfo>>,
 }
@@ -53,11 +53,12 @@ impl Wiring for Wire {
         if self.is_deaf(to) {
             return Err(PeerError::TimedOut);
         }
-        if self.deafens.load(Ordering::Relaxed)
+        if self.deafen_proposer.load(Ordering::Relaxed)
             && matches!(request, PeerRequest::Vote { proposal: Some(_), .. })
         {
             self.deaf.lock().insert(from);
         }
+
         let Driver { consensus, transfer, routing, .. } = &self.drivers.get().unwrap()[&to];
         let answer = match request {
             PeerRequest::Topology => Ok(PeerReply::Topology {
@@ -115,9 +116,10 @@ struct Cluster {
     _tasks: Arc<Tasks>,
 }
 
-/// Returns nodes that are all alive and know it.
+/// Returns a cluster whose nodes all see each other as alive.
 fn cluster(nodes: u16, rf: u8) -> Cluster {
-    let (wire, tasks) = (Arc::<Wire>::default(), Arc::new(Tasks::default()));
+    let wire = Arc::<Wire>::default();
+    let tasks = Arc::new(Tasks::default());
     let drivers = (1..=nodes)
         .map(NodeNum)
         .map(|me| (me, driver(me, &topology(1, nodes, rf), &wire, &tasks)))
@@ -129,14 +131,18 @@ fn cluster(nodes: u16, rf: u8) -> Cluster {
 }
 
 fn driver(me: NodeNum, topology: &Arc<Topology>, wire: &Arc<Wire>, tasks: &Arc<Tasks>) -> Driver {
-    let (store, peers, wall) = (FakeStore::of(me), wire.peers_of(me), FakeClock::at(NOW_MS));
+    let store = FakeStore::of(me);
+    let peers = wire.peers_of(me);
+    let wall = FakeClock::at(NOW_MS);
     let parts = node_parts(peers, &store, &wall, tasks, Arc::clone(topology));
     tasks.spawn(Arc::clone(&parts.clock).keep_reserved(store.clone()).boxed());
+
     let consensus = TopologyConsensus::new(&parts);
     let transfer = SlotTransfer::new(&parts, &consensus, || ());
     let access = AccessTokens::new(&parts, a3_protocol::access::AccessList::default());
     let change_driver = ChangeDriver::new(&parts, &consensus, &transfer, &access);
     let NodeParts { routing, directory, .. } = parts;
+
     tasks.spawn(Arc::clone(&consensus).run().boxed());
     tasks.spawn(Arc::clone(&transfer).follow_topology().boxed());
     tasks.spawn(Arc::clone(&change_driver).run().boxed());
@@ -159,7 +165,7 @@ impl Cluster {
         }
     }
 
-    /// Makes a node unreachable, and every directory report it as down.
+    /// Disconnects a node, and marks it as down in every directory.
     fn kill(&self, node: NodeNum) {
         self.wire.down.lock().insert(node);
         self.set(std::iter::once(node), Liveness::Down);
@@ -192,7 +198,7 @@ fn register(key: &Key) -> Register {
     }
 }
 
-/// n3 had half of the copies and is dead. Each slot that it shared has one source left.
+/// With n3 dead, each of its slots has only one source left.
 #[tokio::test(start_paused = true)]
 async fn down_member_is_removed_without_data_loss_with_two_copies() {
     let cluster = cluster(3, 2);
@@ -204,11 +210,13 @@ async fn down_member_is_removed_without_data_loss_with_two_copies() {
             cluster.at(home).store.rows().registers.insert(key.clone(), register(&key));
         }
     }
+
     cluster.kill(THREE);
-    let leaves = |topology: &Topology| change::begin_without(topology, THREE);
-    let begun =
-        cluster.at(ONE).consensus.decide(leaves).await.unwrap().expect("two of three decide");
-    assert_eq!((begun.epoch, begun.leaving_member()), (Epoch(2), Some(THREE)));
+    let remove_n3 = |topology: &Topology| change::begin_without(topology, THREE);
+    let decided =
+        cluster.at(ONE).consensus.decide(remove_n3).await.unwrap().expect("two of three decide");
+    assert_eq!((decided.epoch, decided.leaving_member()), (Epoch(2), Some(THREE)));
+
     sleep(Duration::from_secs(50)).await;
     assert_eq!(
         [ONE, TWO].map(|node| cluster.epoch(node)),
@@ -216,10 +224,11 @@ async fn down_member_is_removed_without_data_loss_with_two_copies() {
         "n3 may return with writes that no other member has"
     );
     let view = cluster.at(ONE).change_driver.view().await.unwrap();
-    let waits = |node: NodeNum| {
+    let blocking_reason = |node: NodeNum| {
         view.waiting_for.iter().find(|(waiting, _)| *waiting == node).unwrap().1.as_str()
     };
-    assert!(waits(ONE).contains("waits for n3"), "{view:?}");
+    assert!(blocking_reason(ONE).contains("is waiting for n3"), "{view:?}");
+
     sleep(Duration::from_secs(40)).await;
     assert_eq!(
         [ONE, TWO].map(|node| cluster.epoch(node)),
@@ -227,8 +236,10 @@ async fn down_member_is_removed_without_data_loss_with_two_copies() {
         "{:?}",
         cluster.at(ONE).change_driver.view().await
     );
+
     let after = cluster.at(TWO).routing.ring().unwrap();
-    assert!(after.topology().member(THREE).is_none() && after.topology().moving.is_none());
+    assert!(after.topology().member(THREE).is_none());
+    assert!(after.topology().moving.is_none());
     for key in (0..64).map(key) {
         for store in [ONE, TWO].map(|node| &cluster.at(node).store) {
             assert_eq!(store.record(&key), Some(record(&key, 5)), "{key}");
@@ -318,6 +329,7 @@ async fn newer_topology_is_fetched_from_a_live_member() {
     for node in [ONE, TWO] {
         assert!(cluster.at(THREE).directory.learn(info(node, Epoch(2))));
     }
+
     sleep(Duration::from_secs(5)).await;
     assert_eq!(cluster.epoch(THREE), Epoch(2));
 }
@@ -330,38 +342,49 @@ async fn outdated_voter_receives_current_topology_and_votes() {
     let next = Topology { epoch: Epoch(2), ..(*topology(1, 3, 2)).clone() };
     cluster.at(ONE).consensus.adopt(Arc::new(next)).await;
     assert_eq!(cluster.epoch(THREE), Epoch(1));
-    let weighs = |topology: &Topology| change::begin(topology, &TopologyRequest::Weight(ONE, 2));
-    let begun =
-        cluster.at(ONE).consensus.decide(weighs).await.unwrap().expect("two of three decide");
-    assert_eq!((begun.epoch, cluster.epoch(THREE)), (Epoch(3), Epoch(3)));
+
+    let change_weight =
+        |topology: &Topology| change::begin(topology, &TopologyRequest::Weight(ONE, 2));
+    let decided = cluster
+        .at(ONE)
+        .consensus
+        .decide(change_weight)
+        .await
+        .unwrap()
+        .expect("two of three decide");
+    assert_eq!((decided.epoch, cluster.epoch(THREE)), (Epoch(3), Epoch(3)));
 }
 
 /// n1's proposal was accepted, but n1 missed the replies. n2 completed it, then aborted the change.
 #[tokio::test(start_paused = true)]
 async fn aborted_change_is_not_restarted_by_its_first_proposer() {
     let cluster = cluster(3, 2);
-    cluster.wire.deafens.store(true, Ordering::Relaxed);
-    let leaves = |topology: &Topology| change::begin(topology, &TopologyRequest::Leave(THREE));
-    let first = cluster.at(ONE).consensus.decide(leaves);
+    cluster.wire.deafen_proposer.store(true, Ordering::Relaxed);
+    let remove_n3 = |topology: &Topology| change::begin(topology, &TopologyRequest::Leave(THREE));
+    let first = cluster.at(ONE).consensus.decide(remove_n3);
+
     let others = async {
         while cluster.wire.deaf.lock().is_empty() {
             sleep(Duration::from_millis(10)).await;
         }
-        cluster.wire.deafens.store(false, Ordering::Relaxed);
+        cluster.wire.deafen_proposer.store(false, Ordering::Relaxed);
+
         let two = &cluster.at(TWO).consensus;
-        let begun = two.decide(leaves).await.unwrap().expect("two of three decide");
+        let decided = two.decide(remove_n3).await.unwrap().expect("two of three decide");
         let aborted = two
             .decide(|topology| change::abort(topology).ok_or(InvalidChange::Nothing))
             .await
             .unwrap();
         let aborted = aborted.expect("two of three decide");
         assert_eq!(
-            (begun.epoch, begun.leaving_member(), aborted.epoch),
+            (decided.epoch, decided.leaving_member(), aborted.epoch),
             (Epoch(2), Some(THREE), Epoch(3))
         );
+
         cluster.wire.deaf.lock().clear();
         cluster.at(ONE).consensus.adopt(aborted).await;
     };
+
     let (result, ()) = tokio::join!(first, others);
     assert_eq!(result, Ok(None), "the change may have been decided and then aborted");
     sleep(Duration::from_secs(10)).await;

@@ -6,11 +6,11 @@
 //! members. A member that missed it sees the higher epoch in gossip and fetches the topology.
 //!
 //! Invariants:
-//! - A vote is on disk before the reply is sent, and votes are given one at a time.
-//! - A member is replaced only if the new instance has its data directory, or if the member counts
-//!   as dead. It then has been down here for [`DOWN_FOR`], and a direct call to it fails. If it is
-//!   alive all the same, it is fenced: replies count only from the instance that the topology
-//!   lists. The old instance stops once it learns of the epoch.
+//! - Votes are cast one at a time, and each is on disk before its reply is sent.
+//! - A member is replaced only if the new instance has inherited its data directory, or if the
+//!   member is considered dead: this node has seen it down for [`DOWN_FOR`], and a direct request
+//!   fails. Should it be alive after all, it is fenced off, because replies only count if they come
+//!   from the instance in the topology. The old instance stops once it learns of the new epoch.
 
 mod propose;
 pub mod recover;
@@ -25,7 +25,7 @@ use std::time::Duration;
 use a3_ports::{PeerError, PeerReply, PeerRequest, log};
 use a3_protocol::topology::consensus;
 use a3_protocol::topology::ring::Ring;
-use a3_types::{Ballot, Epoch, InstanceId, Member, NodeNum, Topology};
+use a3_types::{Ballot, Epoch, InstanceId, NodeNum, Topology};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -34,38 +34,45 @@ use crate::parts::NodeParts;
 use crate::shared::directory::Liveness;
 use crate::shared::event_log::EventKind;
 
-/// How long a member must be down before it counts as dead, if nothing else proves it.
+/// How long a member must be down before it is considered dead.
 pub const DOWN_FOR: Duration = Duration::from_secs(60);
-/// Timeout of a request to a member.
-const WITHIN: Duration = Duration::from_secs(1);
-/// How often this node checks the members and its own vote.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// After this many checks, an open vote counts as abandoned.
-const OPEN_LOOKS: u32 = 3;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often to check for members that are down, newer epochs and abandoned proposals.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A proposal that is still undecided after this many checks is considered abandoned.
+const OPEN_VOTE_CHECKS_MAX: u32 = 3;
 
-/// The longest gap between two checks of the members. After a longer pause this node does not know
-/// who was down meanwhile, and starts to measure again.
-const LOOK_LATE: Duration = Duration::from_secs(5);
+/// The longest tolerated gap between two checks. After a longer one, a member may have been up
+/// without our noticing, so its downtime is measured from scratch.
+const CHECK_GAP_MAX: Duration = Duration::from_secs(5);
 
 /// A member that gossip reports as down.
 #[derive(Clone, Copy, Debug)]
 struct DownMember {
     since: Instant,
     /// When this node last checked that the member is down.
-    checked: Instant,
+    checked_at: Instant,
 }
 
 impl DownMember {
-    fn is_watched(&self) -> bool {
-        self.checked.elapsed() <= LOOK_LATE
+    fn was_checked_recently(&self) -> bool {
+        self.checked_at.elapsed() <= CHECK_GAP_MAX
     }
+}
+
+/// A proposal that this node has accepted, but has not seen decided.
+#[derive(Clone, Copy)]
+struct OpenVote {
+    epoch: Epoch,
+    /// How many checks have passed since we first saw it.
+    checks: u32,
 }
 
 /// Agrees with the other members on the next topology.
 pub struct TopologyConsensus {
     parts: NodeParts,
-    voting: tokio::sync::Mutex<()>,
-    proposing: tokio::sync::Mutex<()>,
+    vote_lock: tokio::sync::Mutex<()>,
+    proposal_lock: tokio::sync::Mutex<()>,
     /// Members that are down, by instance.
     down: Mutex<BTreeMap<InstanceId, DownMember>>,
 }
@@ -74,59 +81,61 @@ impl TopologyConsensus {
     pub fn new(parts: &NodeParts) -> Arc<Self> {
         Arc::new(Self {
             parts: parts.clone(),
-            voting: tokio::sync::Mutex::default(),
-            proposing: tokio::sync::Mutex::default(),
+            vote_lock: tokio::sync::Mutex::default(),
+            proposal_lock: tokio::sync::Mutex::default(),
             down: Mutex::default(),
         })
     }
 
-    /// Follows the members and their epochs. Runs for the node's life.
+    /// Tracks downtimes, fetches newer topologies and finishes abandoned proposals, until the node
+    /// shuts down.
     pub async fn run(self: Arc<Self>) {
         let mut epoch = self.parts.routing.follow_epoch();
-        let mut known = self.parts.routing.ring();
-        let mut open = None;
-        let mut tick = interval(LOOK_EVERY);
+        let mut previous_ring = self.parts.routing.ring();
+        let mut open_vote = None;
+        let mut tick = interval(CHECK_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             tokio::select! {
                 biased;
                 () = epoch.changed() => {
                     let ring = self.parts.routing.ring();
-                    if let (Some(before), Some(now)) = (&known, &ring) {
-                        self.note_members(before, now);
+                    if let Some((old, new)) = previous_ring.as_ref().zip(ring.as_ref()) {
+                        self.log_new_epoch(old, new);
                     }
-                    known = ring;
+                    previous_ring = ring;
                 }
                 _ = tick.tick() => {
                     self.update_down_members();
-                    self.fetch_newer().await;
-                    open = self.resume_stale_vote(open).await;
+                    self.fetch_newer_topology().await;
+                    open_vote = self.check_open_vote(open_vote).await;
                 }
             }
         }
     }
 
-    fn note_members(&self, before: &Ring, now: &Ring) {
-        self.parts.events.note(
-            self.parts.me,
-            EventKind::Topology,
-            format!("uses epoch {}", now.epoch()),
-        );
-        let new =
-            |m: &&Member| before.topology().member(m.node).is_none() && m.node != self.parts.me;
-        for m in now.topology().members.iter().filter(new) {
-            self.parts.events.note(
-                m.node,
-                EventKind::Topology,
-                format!("is a member since epoch {}", now.epoch()),
-            );
+    /// Adds events for a new epoch, and for the members that it adds or replaces.
+    fn log_new_epoch(&self, old: &Ring, new: &Ring) {
+        let NodeParts { events, me, .. } = &self.parts;
+        let epoch = new.epoch();
+        events.note(*me, EventKind::Topology, format!("switched to epoch {epoch}"));
+
+        for member in &new.topology().members {
+            if member.node != *me && old.topology().member(member.node).is_none() {
+                let text = format!("became a member in epoch {epoch}");
+                events.note(member.node, EventKind::Topology, text);
+            }
         }
-        for node in consensus::replaced_members(before.topology(), now.topology()) {
-            if let Some(m) = now.topology().member(node).filter(|m| m.node != self.parts.me) {
-                log::info!(epoch = %now.epoch(), instance = %m.instance, "{node} has a new instance");
-                let text =
-                    format!("has a new instance since epoch {}: {}", now.epoch(), m.instance);
-                self.parts.events.note(node, EventKind::Topology, text);
+
+        for node in consensus::replaced_members(old.topology(), new.topology()) {
+            if node != *me
+                && let Some(member) = new.topology().member(node)
+            {
+                let instance = member.instance;
+                log::info!(%epoch, %instance, "{node} was replaced by a new instance");
+                let text = format!("was replaced by a new instance in epoch {epoch}: {instance}");
+                events.note(node, EventKind::Topology, text);
             }
         }
     }
@@ -135,69 +144,71 @@ impl TopologyConsensus {
         let Some(ring) = self.parts.routing.ring() else { return };
         let now = Instant::now();
         let mut down = self.down.lock();
-        let before = std::mem::take(&mut *down);
-        let others = ring.topology().members.iter().filter(|m| m.node != self.parts.me);
-        *down = others
-            .filter(|m| self.parts.directory.liveness(m.node) == Liveness::Down)
-            .map(|m| {
-                let since = before
-                    .get(&m.instance)
-                    .filter(|down| down.is_watched())
-                    .map_or(now, |down| down.since);
-                (m.instance, DownMember { since, checked: now })
-            })
-            .collect();
+        let previously_down = std::mem::take(&mut *down);
+
+        for member in ring.topology().members.iter().filter(|m| m.node != self.parts.me) {
+            if self.parts.directory.liveness(member.node) == Liveness::Down {
+                let since = match previously_down.get(&member.instance) {
+                    Some(previous) if previous.was_checked_recently() => previous.since,
+                    _ => now,
+                };
+                down.insert(member.instance, DownMember { since, checked_at: now });
+            }
+        }
     }
 
     /// Whether every member has reported this epoch or a newer one.
     pub(super) fn is_active_everywhere(&self, ring: &Ring) -> bool {
-        let others = ring.topology().members.iter().filter(|m| m.node != self.parts.me);
-        others.into_iter().all(|m| {
+        let mut others = ring.topology().members.iter().filter(|m| m.node != self.parts.me);
+        others.all(|m| {
             self.parts.directory.info(m.node).is_some_and(|info| info.epoch >= ring.epoch())
         })
     }
 
     /// Returns how long that instance has been down, as far as this node knows.
-    fn down_for(&self, instance: InstanceId) -> Duration {
+    fn downtime(&self, instance: InstanceId) -> Duration {
         self.down
             .lock()
             .get(&instance)
-            .filter(|down| down.is_watched())
+            .filter(|down| down.was_checked_recently())
             .map_or(Duration::ZERO, |down| down.since.elapsed())
     }
 
-    /// Whether that member has been down for [`DOWN_FOR`], so that its removal need not wait for
-    /// it.
-    pub(super) fn is_long_down(&self, topology: &Topology, node: NodeNum) -> bool {
+    /// Whether `node` has been down for [`DOWN_FOR`], and can be removed without its cooperation.
+    pub(super) fn is_presumed_dead(&self, topology: &Topology, node: NodeNum) -> bool {
         let member = topology.member(node).filter(|m| m.node != self.parts.me);
-        member.is_some_and(|m| self.down_for(m.instance) >= DOWN_FOR)
+        member.is_some_and(|m| self.downtime(m.instance) >= DOWN_FOR)
     }
 
-    /// Completes a proposal that this node accepted, if it has stayed undecided for [`OPEN_LOOKS`]
-    /// checks: its proposer may be gone. Returns the epoch of the open vote and its number of
-    /// checks.
-    async fn resume_stale_vote(&self, open: Option<(Epoch, u32)>) -> Option<(Epoch, u32)> {
+    /// Finishes a proposal that this node accepted but that has stayed undecided for too long,
+    /// since its proposer may have died. Returns the state to pass to the next call.
+    async fn check_open_vote(&self, previous: Option<OpenVote>) -> Option<OpenVote> {
         let vote = self.parts.store.vote().await.ok().flatten()?;
         let is_open = vote.accepted.is_some() && vote.epoch.0 == self.parts.routing.epoch().0 + 1;
-        let checks =
-            open.filter(|(epoch, _)| *epoch == vote.epoch).map_or(0, |(_, checks)| checks + 1);
         if !is_open {
             return None;
         }
-        if checks >= OPEN_LOOKS && self.parts.entropy.below(2) == 0 {
+
+        let checks = match previous {
+            Some(previous) if previous.epoch == vote.epoch => previous.checks + 1,
+            _ => 0,
+        };
+        // Flip a coin, so that the acceptors do not keep preempting each other.
+        if checks >= OPEN_VOTE_CHECKS_MAX && self.parts.entropy.below(2) == 0 {
             self.finish_stale_proposal().await;
         }
-        Some((vote.epoch, checks))
+        Some(OpenVote { epoch: vote.epoch, checks })
     }
 
-    /// Fetches a topology that a member reports as newer. Tries the members that are alive first.
-    async fn fetch_newer(&self) {
+    /// Fetches the topology from a member that reports a higher epoch, preferring live members.
+    async fn fetch_newer_topology(&self) {
         let ours = self.parts.routing.epoch();
         let members = self.parts.directory.all().into_iter();
         let ahead =
             members.filter(|(_, e)| e.info.as_deref().is_some_and(|info| info.epoch > ours));
         let (live, silent): (Vec<_>, Vec<_>) =
             ahead.partition(|(_, e)| e.liveness == Liveness::Alive);
+
         for (node, _) in live.into_iter().chain(silent) {
             self.fetch_from(node).await;
             if self.parts.routing.epoch() > ours {
@@ -209,7 +220,7 @@ impl TopologyConsensus {
     /// Fetches and adopts the topology of a member with a higher epoch.
     pub(crate) async fn fetch_from(&self, node: NodeNum) {
         if let Ok(PeerReply::Topology { topology: Some(topology) }) =
-            self.ask(node, PeerRequest::Topology).await
+            self.call(node, PeerRequest::Topology).await
         {
             self.adopt(topology).await;
         }
@@ -235,32 +246,30 @@ impl TopologyConsensus {
         topology: &Arc<Topology>,
         to: impl Iterator<Item = NodeNum>,
     ) -> usize {
-        let requests =
-            to.filter(|node| *node != self.parts.me).map(|node| {
-                let topology = Arc::clone(topology);
-                // A member that misses the message sees the epoch in gossip later.
-                async move {
-                    self.ask(node, PeerRequest::Founded { topology }).await == Ok(PeerReply::Done)
-                }
-            });
+        // There is no need to retry, because a member that misses this sees the epoch in gossip.
+        let requests = to.filter(|node| *node != self.parts.me).map(|node| async move {
+            let request = PeerRequest::Founded { topology: Arc::clone(topology) };
+            self.call(node, request).await == Ok(PeerReply::Done)
+        });
         join_all(requests).await.into_iter().filter(|stored| *stored).count()
     }
 
     /// Votes on the epoch after the current one.
     ///
     /// # Errors
-    /// `Refused` if it is not the next epoch here, or if the vote could not be stored. Nothing was
-    /// promised.
+    /// Returns `Refused`, without promising anything, if `epoch` does not follow our current one or
+    /// the vote cannot be stored.
     pub async fn answer_vote(
         &self,
         epoch: Epoch,
         ballot: Ballot,
         proposal: Option<Arc<Topology>>,
     ) -> Result<PeerReply, PeerError> {
-        let refused = |why: String| PeerError::Refused(why);
-        let _voting = self.voting.lock().await;
+        let refused = PeerError::Refused;
+        let _guard = self.vote_lock.lock().await;
         let stored = self.parts.store.vote().await.map_err(|e| refused(e.to_string()))?;
         let ring = self.parts.routing.ring().ok_or_else(|| refused("it has no topology".into()))?;
+
         match consensus::vote(ring.topology(), stored, epoch, ballot, proposal.as_deref()) {
             Ok(vote) => {
                 self.parts
@@ -277,7 +286,7 @@ impl TopologyConsensus {
         }
     }
 
-    async fn ask(&self, node: NodeNum, request: PeerRequest) -> Result<PeerReply, PeerError> {
-        self.parts.ask(node, request, WITHIN).await
+    async fn call(&self, node: NodeNum, request: PeerRequest) -> Result<PeerReply, PeerError> {
+        self.parts.ask(node, request, REQUEST_TIMEOUT).await
     }
 }

@@ -1,4 +1,4 @@
-//! Proposes the next epoch: for a new instance, and for a step of a topology change.
+//! The proposer for topologies. It admits new instances and decides each step of a topology change.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,22 +13,22 @@ use tokio::time::sleep;
 
 use super::{DOWN_FOR, TopologyConsensus};
 
-/// How many ballots one step gets before the proposer gives up.
+/// How many ballots the proposer tries for one step before it gives up.
 const BALLOTS_MAX: usize = 5;
 /// The longest pause between two ballots, in milliseconds. It lets a competing proposer finish.
-const PAUSE_MS: u64 = 300;
+const RETRY_DELAY_MS_MAX: u64 = 300;
 
 impl TopologyConsensus {
-    /// Answers a new instance that wants to join, or to replace the member with its number.
-    /// `succeeds` lists the instances whose data directory it has.
+    /// Handles a new instance's request to join, or to replace the member with the same number.
+    /// `succeeds` lists the instances whose data directory it has inherited.
     ///
-    /// The step must follow the topology of `epoch`, which the instance knows. After a later
-    /// topology the instance may have joined and been removed again, or its number may belong to a
-    /// live member.
+    /// The request is valid only for `epoch`, the topology that the instance has seen. By a later
+    /// epoch, the instance may have joined and been removed again, or its number may have gone to
+    /// another live member.
     ///
     /// # Errors
-    /// `Refused`, and nothing was changed: its number's member is alive, its program lacks
-    /// features that the cluster uses, or it cannot join now.
+    /// Fails without changing anything if the member with that number is alive, if the instance
+    /// lacks features that the cluster uses, or if no node can join right now.
     pub async fn answer_replace(
         &self,
         epoch: Epoch,
@@ -40,147 +40,191 @@ impl TopologyConsensus {
             .routing
             .ring()
             .ok_or_else(|| PeerError::Refused("it has no topology".into()))?;
-        let check_epoch =
-            |topology: &Topology| if topology.epoch == epoch { Ok(()) } else { Err(None) };
-        let topology = match ring.topology().member(newcomer.node) {
-            Some(listed) if listed.instance == newcomer.instance => {
-                Ok(Some(Arc::clone(ring.topology())))
+        let current = ring.topology();
+        let incumbent = current.member(newcomer.node);
+
+        // An earlier request may already have succeeded.
+        if incumbent.is_some_and(|member| member.instance == newcomer.instance) {
+            return Ok(PeerReply::Replaced { topology: Some(Arc::clone(current)) });
+        }
+        if current.epoch != epoch {
+            return Ok(PeerReply::Replaced { topology: None });
+        }
+        if newcomer.features < current.features {
+            return Err(PeerError::Refused(
+                "this node's binary is too old for the cluster; upgrade it".into(),
+            ));
+        }
+
+        let topology = match incumbent {
+            None => self.decide_join(epoch, newcomer).await?,
+            Some(member) if member.node == self.parts.me => None,
+            Some(member)
+                if succeeds.contains(&member.instance) || self.confirm_dead(member).await? =>
+            {
+                self.decide_replacement(epoch, &newcomer).await
             }
-            _ if ring.epoch() != epoch => Ok(None),
-            _ if newcomer.features < ring.topology().features => {
-                return Err(PeerError::Refused(
-                    "the program of this node is too old for the cluster; upgrade it".into(),
-                ));
-            }
-            Some(listed) if listed.node == self.parts.me => Ok(None),
-            Some(listed) if succeeds.contains(&listed.instance) || self.is_gone(listed).await? => {
-                self.decide(|now| {
-                    check_epoch(now).and_then(|()| replaced(now, &newcomer).ok_or(None))
-                })
-                .await
-            }
-            Some(_) => Ok(None),
-            None => {
-                let joins = TopologyRequest::Join(newcomer.clone());
-                self.decide(|now| {
-                    check_epoch(now).and_then(|()| change::begin(now, &joins).map_err(Some))
-                })
-                .await
-            }
+            Some(_) => None,
         };
-        match topology {
-            Ok(topology) => Ok(PeerReply::Replaced { topology }),
-            Err(None) => Ok(PeerReply::Replaced { topology: None }),
-            Err(Some(unfit)) => Err(PeerError::Refused(unfit.to_string())),
+        Ok(PeerReply::Replaced { topology })
+    }
+
+    /// Proposes adding `newcomer` to the topology of `epoch`. Returns `None` if it should retry.
+    async fn decide_join(
+        &self,
+        epoch: Epoch,
+        newcomer: Announcement,
+    ) -> Result<Option<Arc<Topology>>, PeerError> {
+        let request = TopologyRequest::Join(newcomer);
+        let step = |current: &Topology| {
+            if current.epoch != epoch {
+                return Err(None);
+            }
+            change::begin(current, &request).map_err(Some)
+        };
+
+        match self.decide(step).await {
+            Ok(topology) => Ok(topology),
+            Err(None) => Ok(None),
+            Err(Some(invalid)) => Err(PeerError::Refused(invalid.to_string())),
         }
     }
 
-    /// Records in the topology that this node has lost the slots of which it had the only copy.
-    /// Returns whether that is done, or not needed.
+    /// Proposes replacing a member of `epoch` with `newcomer`. Returns `None` if it should retry.
+    async fn decide_replacement(
+        &self,
+        epoch: Epoch,
+        newcomer: &Announcement,
+    ) -> Option<Arc<Topology>> {
+        let step = |current: &Topology| {
+            if current.epoch != epoch {
+                return Err(());
+            }
+            replaced(current, newcomer).ok_or(())
+        };
+        self.decide(step).await.ok().flatten()
+    }
+
+    /// Records in the topology that the slots for which this node was the only replica have lost
+    /// their data. Returns `false` if the vote was inconclusive and must be retried.
     pub(crate) async fn record_only_copies_as_lost(&self) -> bool {
-        let step = |now: &Topology| {
-            let is_only = |slot: &Slot| {
-                now.previous_replicas(*slot).unwrap_or(now.home_replicas(*slot)) == [self.parts.me]
+        let step = |current: &Topology| {
+            let is_only_replica = |slot: &Slot| {
+                let replicas =
+                    current.previous_replicas(*slot).unwrap_or(current.home_replicas(*slot));
+                replicas == [self.parts.me]
             };
-            with_loss(now, Slot::all().filter(is_only).collect(), self.time_of_loss()).ok_or(())
+            let lost_slots = Slot::all().filter(is_only_replica).collect();
+            with_loss(current, lost_slots, self.time_of_loss()).ok_or(())
         };
         !matches!(self.decide(step).await, Ok(None))
     }
 
-    /// Returns a time after all timestamps that this node has seen, and before all that it issues.
+    /// Returns a timestamp above any that this node has seen, and below any that it will issue.
     pub(super) fn time_of_loss(&self) -> Hlc {
         let now = self.parts.clock.read().latest.next();
         self.parts.clock.observe(now);
         now
     }
 
-    /// Whether a member counts as dead. `false` if it has not been down for long enough.
+    /// Probes a member, and returns whether it has been down long enough to be considered dead.
     ///
     /// # Errors
-    /// `NumberInUse` if the member is alive.
-    async fn is_gone(&self, listed: &Member) -> Result<bool, PeerError> {
-        if self.ask(listed.node, PeerRequest::Topology).await.is_ok() {
-            let (node, instance, there) = (listed.node, listed.instance, &listed.mesh_address);
+    /// Returns `NumberInUse` if the member replies.
+    async fn confirm_dead(&self, member: &Member) -> Result<bool, PeerError> {
+        if self.call(member.node, PeerRequest::Topology).await.is_ok() {
+            let Member { node, instance, mesh_address, .. } = member;
             // Nodes up to 0.4.0 match the words "lives as instance".
             return Err(PeerError::NumberInUse(format!(
-                "{node} lives as instance {instance} at {there}"
+                "{node} lives as instance {instance} at {mesh_address}"
             )));
         }
-        Ok(self.down_for(listed.instance) >= DOWN_FOR)
+        Ok(self.downtime(member.instance) >= DOWN_FOR)
     }
 
-    /// Decides a step that follows the current topology, even if that topology changes meanwhile.
-    /// On return the new topology is active here and was sent to all members.
+    /// Runs Paxos to decide the topology that `step` derives from the current one. If another
+    /// proposal wins, `step` is applied to that one. On success, the new topology is active on this
+    /// node and has been sent to all members.
     ///
-    /// `None` if a few ballots did not decide it. The step may still be decided later, or may have
-    /// been decided and aborted since. It is therefore not proposed again from a topology later
-    /// than the one under which a member may first have accepted it.
+    /// Returns `None` if the outcome is unknown: the proposal may still be decided later, or may
+    /// already have been decided and then aborted. To avoid applying it twice, we stop as soon as
+    /// the topology has moved past the first epoch for which a member may have accepted it.
     ///
     /// # Errors
-    /// The reason why no such step follows the current topology.
+    /// Returns the error from `step` if it does not apply to the current topology.
     pub(crate) async fn decide<E>(
         &self,
         step: impl Fn(&Topology) -> Result<Topology, E>,
     ) -> Result<Option<Arc<Topology>>, E> {
-        let _one = self.proposing.lock().await;
-        let (mut above, mut wanted) = (Hlc::ZERO, None);
-        let mut proposed: Option<Epoch> = None;
+        let _guard = self.proposal_lock.lock().await;
+        let mut preempted_by = Hlc::ZERO;
+        let mut last_proposal = None;
+        let mut epoch_in_doubt: Option<Epoch> = None;
         let mut recipients: BTreeSet<NodeNum> = BTreeSet::new();
+
         for _ in 0..BALLOTS_MAX {
             let Some(ring) = self.parts.routing.ring() else { return Ok(None) };
             let topology = ring.topology();
-            if wanted.as_deref() == Some(&**topology) {
-                recipients.extend(topology.members.iter().map(|m| m.node));
+
+            // Check what became of our last proposal.
+            if last_proposal.as_deref() == Some(&**topology) {
+                recipients.extend(topology.members.iter().map(|member| member.node));
                 self.publish(recipients.into_iter()).await;
-                return Ok(wanted);
+                return Ok(last_proposal);
             }
-            match proposed {
+            match epoch_in_doubt {
                 Some(epoch) if epoch < topology.epoch => break,
-                // This epoch was decided, and not for this node's proposal.
-                Some(epoch) if epoch == topology.epoch => proposed = None,
+                // Another proposal won that epoch, so it is safe to propose ours again.
+                Some(epoch) if epoch == topology.epoch => epoch_in_doubt = None,
                 _ => {}
             }
-            let own = match step(topology) {
-                Ok(own) => own,
-                Err(why) => {
-                    // A proposal of another member may have been completed on the way.
+
+            let own_proposal = match step(topology) {
+                Ok(own_proposal) => own_proposal,
+                Err(error) => {
+                    // We may have completed another member's proposal in an earlier ballot.
                     self.publish(recipients.into_iter()).await;
-                    return Err(why);
+                    return Err(error);
                 }
             };
             let Some(member) = topology.member(self.parts.me) else { return Ok(None) };
-            let Some(hlc) = self.parts.clock.issue_confirmed(above).await else { return Ok(None) };
-            // Members that the new topology removes are informed, too.
-            recipients.extend(topology.members.iter().map(|m| m.node));
-            wanted = Some(Arc::new(own.clone()));
-            match self
-                .ballot(topology, Ballot { hlc, writer: member.writer }, Some(own), &mut proposed)
-                .await
-            {
+            let Some(hlc) = self.parts.clock.issue_confirmed(preempted_by).await else {
+                return Ok(None);
+            };
+
+            // Members that the new topology removes need to hear about it too.
+            recipients.extend(topology.members.iter().map(|member| member.node));
+            last_proposal = Some(Arc::new(own_proposal.clone()));
+
+            let ballot = Ballot { hlc, writer: member.writer };
+            match self.run_ballot(topology, ballot, Some(own_proposal), &mut epoch_in_doubt).await {
                 Ok(Some(decided)) => self.adopt_decided(decided, &recipients).await,
                 Ok(None) => {}
-                Err(preempted) => {
-                    above = preempted.unwrap_or(above);
-                    sleep(Duration::from_millis(self.parts.entropy.below(PAUSE_MS))).await;
+                Err(competing) => {
+                    preempted_by = competing.unwrap_or(preempted_by);
+                    let delay_ms = self.parts.entropy.below(RETRY_DELAY_MS_MAX);
+                    sleep(Duration::from_millis(delay_ms)).await;
                 }
             }
         }
+
         self.publish(recipients.into_iter()).await;
         Ok(None)
     }
 
-    /// Completes a proposal that its proposer abandoned, if there is one: it may be decided without
-    /// any member knowing. Tries one ballot.
+    /// Runs one ballot to complete an abandoned proposal, which a majority may have accepted
+    /// without any member knowing.
     pub(super) async fn finish_stale_proposal(&self) {
-        let _one = self.proposing.lock().await;
+        let _guard = self.proposal_lock.lock().await;
         let Some(ring) = self.parts.routing.ring() else { return };
         let topology = ring.topology();
         let Some(member) = topology.member(self.parts.me) else { return };
         let Some(hlc) = self.parts.clock.issue_confirmed(Hlc::ZERO).await else { return };
-        if let Ok(Some(decided)) =
-            self.ballot(topology, Ballot { hlc, writer: member.writer }, None, &mut None).await
-        {
-            let all = topology.members.iter().chain(&decided.members).map(|m| m.node).collect();
+
+        let ballot = Ballot { hlc, writer: member.writer };
+        if let Ok(Some(decided)) = self.run_ballot(topology, ballot, None, &mut None).await {
+            let all =
+                topology.members.iter().chain(&decided.members).map(|member| member.node).collect();
             self.adopt_decided(decided, &all).await;
             self.publish(all.into_iter()).await;
         }
@@ -199,60 +243,69 @@ impl TopologyConsensus {
     }
 
     /// Runs one ballot and returns the decided topology, which may be another member's proposal.
-    /// `None` if there was no proposal and this node has none either. `proposed` is set to the
-    /// epoch of this node's own proposal once a member may have accepted it.
+    /// Returns `None` if there was nothing to propose. As soon as a member may have accepted our
+    /// own proposal, its epoch is stored in `epoch_in_doubt`.
     ///
     /// # Errors
-    /// The ballot decided nothing. Contains the highest timestamp that preempted it, if any.
-    async fn ballot(
+    /// Fails if there was no majority, with the timestamp of the highest competing ballot, if any.
+    async fn run_ballot(
         &self,
         topology: &Topology,
         ballot: Ballot,
-        own: Option<Topology>,
-        proposed: &mut Option<Epoch>,
+        own_proposal: Option<Topology>,
+        epoch_in_doubt: &mut Option<Epoch>,
     ) -> Result<Option<Arc<Topology>>, Option<Hlc>> {
-        let preempting = |round: &VoteRound| round.outbid().map(|ballot| ballot.hlc);
-        let promised = self.round(topology, ballot, None).await;
-        if !promised.is_met() {
-            return Err(preempting(&promised));
+        let competing_timestamp = |round: &VoteRound| round.outbid().map(|ballot| ballot.hlc);
+
+        // Phase 1: prepare.
+        let promises = self.collect_votes(topology, ballot, None).await;
+        if !promises.is_met() {
+            return Err(competing_timestamp(&promises));
         }
-        let wanted = own.clone();
-        let Some(proposal) = promised.proposal(own).map(Arc::new) else { return Ok(None) };
-        if wanted.as_ref() == Some(&*proposal) {
-            proposed.get_or_insert(proposal.epoch);
+
+        // A proposal that some voter has already accepted takes precedence over our own.
+        let Some(proposal) = promises.proposal(own_proposal.clone()).map(Arc::new) else {
+            return Ok(None);
+        };
+        if own_proposal.as_ref() == Some(&*proposal) {
+            epoch_in_doubt.get_or_insert(proposal.epoch);
         }
-        let accepted = self.round(topology, ballot, Some(&proposal)).await;
-        if accepted.is_met() { Ok(Some(proposal)) } else { Err(preempting(&accepted)) }
+
+        // Phase 2: accept.
+        let accepts = self.collect_votes(topology, ballot, Some(&proposal)).await;
+        if accepts.is_met() { Ok(Some(proposal)) } else { Err(competing_timestamp(&accepts)) }
     }
 
     /// Asks all voters for their votes, including this node if it is a voter.
-    async fn round(
+    async fn collect_votes(
         &self,
         topology: &Topology,
         ballot: Ballot,
         proposal: Option<&Arc<Topology>>,
     ) -> VoteRound {
         let epoch = Epoch(topology.epoch.0 + 1);
-        let votes = topology.voters().map(|m| async move {
-            let reply = if m.node == self.parts.me {
+        let votes = topology.voters().map(|member| async move {
+            let reply = if member.node == self.parts.me {
                 self.answer_vote(epoch, ballot, proposal.cloned()).await
             } else {
-                self.ask(m.node, PeerRequest::Vote { epoch, ballot, proposal: proposal.cloned() })
-                    .await
+                let request = PeerRequest::Vote { epoch, ballot, proposal: proposal.cloned() };
+                self.call(member.node, request).await
             };
-            (m.node, reply)
+            (member.node, reply)
         });
+
         let mut round = VoteRound::new(topology, ballot);
-        let mut refused = Vec::new();
+        let mut refusing_voters = Vec::new();
         for (node, reply) in join_all(votes).await {
             match reply {
                 Ok(PeerReply::Voted(vote)) if vote.epoch == epoch => round.on_vote(node, *vote),
-                Err(PeerError::Refused(_)) => refused.push(node),
+                Err(PeerError::Refused(_)) => refusing_voters.push(node),
                 _ => {}
             }
         }
+
         // A member that lacks the current topology cannot vote on the next one.
-        self.publish(refused.into_iter()).await;
+        self.publish(refusing_voters.into_iter()).await;
         round
     }
 }

@@ -14,7 +14,8 @@ const NOW_MS: u64 = 1_700_000_000_000;
 
 /// Returns member 1 of three, which cannot reach the others.
 fn member(store: &Arc<ModelStore<FakeStore>>) -> Arc<TopologyConsensus> {
-    let (peers, wall) = (FakePeers::new(), FakeClock::at(NOW_MS));
+    let peers = FakePeers::new();
+    let wall = FakeClock::at(NOW_MS);
     TopologyConsensus::new(&node_parts(peers, store, &wall, &Arc::default(), topology(1, 3, 3)))
 }
 
@@ -40,18 +41,21 @@ fn ballot(hlc: u64) -> Ballot {
 #[tokio::test(start_paused = true)]
 async fn vote_is_stored_before_reply_and_survives_restart() {
     let disk = new_disk(1, 1);
-    let one = member(&FakeStore::on(&disk));
-    let reply = one.answer_vote(Epoch(2), ballot(5), None).await;
+    let n1 = member(&FakeStore::on(&disk));
+    let reply = n1.answer_vote(Epoch(2), ballot(5), None).await;
     let Ok(PeerReply::Voted(vote)) = reply else { panic!("{reply:?}") };
     assert_eq!((vote.promised, disk.lock().vote.as_ref()), (ballot(5), Some(&*vote)));
+
     let restarted = member(&FakeStore::on(&disk));
     for lower in [ballot(4), ballot(5)] {
         let reply = restarted.answer_vote(Epoch(2), lower, None).await;
         assert_eq!(reply, Ok(PeerReply::Voted(vote.clone())), "the promise stays");
     }
+
     let proposal = Arc::new(consensus::replaced(&topology(1, 3, 3), &newcomer(2, 99)).unwrap());
     let lower = restarted.answer_vote(Epoch(2), ballot(4), Some(Arc::clone(&proposal))).await;
     assert_eq!(lower, Ok(PeerReply::Voted(vote)));
+
     restarted.answer_vote(Epoch(2), ballot(5), Some(Arc::clone(&proposal))).await.unwrap();
     let accepted = disk.lock().vote.as_ref().and_then(|vote| vote.accepted.clone());
     assert_eq!(accepted, Some((ballot(5), (*proposal).clone())));
@@ -60,24 +64,26 @@ async fn vote_is_stored_before_reply_and_survives_restart() {
 #[tokio::test(start_paused = true)]
 async fn vote_is_rejected_when_not_stored_or_not_for_next_epoch() {
     let store = FakeStore::new();
-    let one = member(&store);
+    let n1 = member(&store);
     for epoch in [0, 1, 3] {
         assert!(matches!(
-            one.answer_vote(Epoch(epoch), ballot(5), None).await,
+            n1.answer_vote(Epoch(epoch), ballot(5), None).await,
             Err(PeerError::Refused(_))
         ));
     }
+
     store.fail_with(Some(StoreError::DiskFull));
-    assert!(matches!(one.answer_vote(Epoch(2), ballot(5), None).await, Err(PeerError::Refused(_))));
+    assert!(matches!(n1.answer_vote(Epoch(2), ballot(5), None).await, Err(PeerError::Refused(_))));
 }
 
 #[tokio::test(start_paused = true)]
 async fn member_that_may_be_alive_is_not_replaced() {
-    let one = member(&FakeStore::on(&new_disk(1, 1)));
-    let itself = one.answer_replace(Epoch(1), newcomer(2, 2), Vec::new()).await;
+    let n1 = member(&FakeStore::on(&new_disk(1, 1)));
+    let itself = n1.answer_replace(Epoch(1), newcomer(2, 2), Vec::new()).await;
     assert_eq!(itself, Ok(PeerReply::Replaced { topology: Some(topology(1, 3, 3)) }));
+
     for (node, succeeds) in [(2, Vec::new()), (1, vec![InstanceId(Uuid::from_u128(1))])] {
-        let reply = one.answer_replace(Epoch(1), newcomer(node, 99), succeeds).await;
+        let reply = n1.answer_replace(Epoch(1), newcomer(node, 99), succeeds).await;
         assert_eq!(
             reply,
             Ok(PeerReply::Replaced { topology: None }),
@@ -88,10 +94,12 @@ async fn member_that_may_be_alive_is_not_replaced() {
 
 #[tokio::test(start_paused = true)]
 async fn join_is_rejected_while_another_change_is_pending() {
-    let one = member(&FakeStore::on(&new_disk(1, 1)));
-    let joins = change::begin(&topology(1, 3, 3), &TopologyRequest::Join(newcomer(8, 98))).unwrap();
-    one.adopt(Arc::new(joins)).await;
-    let reply = one.answer_replace(Epoch(2), newcomer(9, 99), Vec::new()).await;
+    let n1 = member(&FakeStore::on(&new_disk(1, 1)));
+    let joining =
+        change::begin(&topology(1, 3, 3), &TopologyRequest::Join(newcomer(8, 98))).unwrap();
+    n1.adopt(Arc::new(joining)).await;
+
+    let reply = n1.answer_replace(Epoch(2), newcomer(9, 99), Vec::new()).await;
     assert_eq!(
         reply,
         Err(PeerError::Refused("another topology change is in progress: n8 joins".into()))
@@ -100,14 +108,16 @@ async fn join_is_rejected_while_another_change_is_pending() {
 
 #[tokio::test(start_paused = true)]
 async fn membership_request_changes_nothing_under_another_epoch() {
-    let one = member(&FakeStore::on(&new_disk(1, 1)));
-    let joins = change::begin(&topology(1, 3, 3), &TopologyRequest::Join(newcomer(8, 98))).unwrap();
-    let back = change::abort(&joins).unwrap();
-    one.adopt(Arc::new(joins)).await;
-    one.adopt(Arc::new(back)).await;
+    let n1 = member(&FakeStore::on(&new_disk(1, 1)));
+    let joining =
+        change::begin(&topology(1, 3, 3), &TopologyRequest::Join(newcomer(8, 98))).unwrap();
+    let aborted = change::abort(&joining).unwrap();
+    n1.adopt(Arc::new(joining)).await;
+    n1.adopt(Arc::new(aborted)).await;
+
     for epoch in [1, 2, 4] {
         for (node, succeeds) in [(8, Vec::new()), (2, vec![InstanceId(Uuid::from_u128(2))])] {
-            let reply = one.answer_replace(Epoch(epoch), newcomer(node, 98), succeeds).await;
+            let reply = n1.answer_replace(Epoch(epoch), newcomer(node, 98), succeeds).await;
             assert_eq!(
                 reply,
                 Ok(PeerReply::Replaced { topology: None }),
@@ -115,8 +125,9 @@ async fn membership_request_changes_nothing_under_another_epoch() {
             );
         }
     }
-    let current = one.answer_replace(Epoch(3), newcomer(8, 98), Vec::new());
+
+    let current = n1.answer_replace(Epoch(3), newcomer(8, 98), Vec::new());
     tokio::pin!(current);
     assert!(futures_util::poll!(&mut current).is_pending());
-    assert!(one.proposing.try_lock().is_err(), "a request for the current epoch is proposed");
+    assert!(n1.proposal_lock.try_lock().is_err(), "a request for the current epoch is proposed");
 }

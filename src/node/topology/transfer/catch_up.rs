@@ -1,23 +1,24 @@
 //! A member's own part in a topology change: it catches up on the slots that move, and afterwards
 //! drops the slots that it no longer owns.
 //!
-//! Unlike a replica that is being rebuilt, the member serves its slots meanwhile. Until the change
-//! completes, the previous write set counts, too (`Topology::moving`). Every new home replica of a
-//! moving slot catches up, even if it owned the slot before: a record on a majority of five
-//! previous replicas need not be on a majority of the three that remain.
+//! Unlike a replica that is being rebuilt, the member serves its slots during the transfer. That is
+//! safe because requests also need a quorum of the previous replicas until the change completes
+//! (`Topology::moving`). Every new home replica of a moving slot catches up, even if it owned the
+//! slot before: a record on a majority of five previous replicas need not be on a majority of the
+//! three that remain.
 //!
 //! Invariants:
-//! - A member has caught up on a slot when it has everything from a majority of the previous set.
-//!   These replicas have the epoch of the change. From then on those replicas reject requests
-//!   computed under an older epoch, so the member misses no later decision. If one of two previous
-//!   replicas leaves and has been dead for a minute, the other one is enough
+//! - A member has caught up on a slot once it has everything from a majority of the previous
+//!   replicas. Those have activated the change's epoch and reject requests from older ones, so the
+//!   member cannot miss any later decision. If there are only two previous replicas, and the one
+//!   that is leaving has been dead for a minute, the other is enough
 //!   (`protocol::topology::slot_sources`).
 //! - A member keeps the rows that it had before the change, because it may be their only source.
-//! - The steps run one after the other. If a slot comes back while it is being dropped, the member
-//!   catches up on it after the drop. Writes and promises that the drop deletes come back that way,
-//!   because the previous set counted all along.
-//! - A member drops a slot only once every member has activated the epoch that takes it away. No
-//!   member asks it for the slot then.
+//! - Catching up and dropping never overlap. If a slot is reassigned to this member while it is
+//!   being dropped, the catch-up runs afterward. That restores any writes and promises that the
+//!   drop deleted, because the previous replicas received them too.
+//! - A member drops a slot only after every member has activated the epoch that takes it away,
+//!   because only then will nobody ask for it anymore.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,10 +33,11 @@ use super::SlotTransfer;
 use super::pending::PendingSlot;
 
 /// How often the node checks whether all members have activated an epoch.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl SlotTransfer {
-    /// Catches up and drops slots at each new epoch, for the node's life, once it serves.
+    /// Catches up on slots or drops them after each new epoch. Runs from the time the node starts
+    /// serving until it shuts down.
     pub(crate) async fn follow_topology(self: Arc<Self>) {
         let mut epoch = self.parts.routing.follow_epoch();
         loop {
@@ -44,14 +46,14 @@ impl SlotTransfer {
                 && let Err(error) = self.transfer_or_drop(&ring).await
             {
                 log::warn!(%error, "cannot transfer or drop slots; trying again");
-                sleep(LOOK_EVERY).await;
+                sleep(POLL_INTERVAL).await;
                 continue;
             }
             epoch.changed().await;
         }
     }
 
-    /// Does this member's part under that topology. Returns early if a newer one is activated.
+    /// Does the work that `ring` requires of this member. Returns early if the epoch changes.
     async fn transfer_or_drop(&self, ring: &Ring) -> Result<(), StoreError> {
         if ring.topology().moving.is_some() {
             self.catch_up(ring).await
@@ -60,46 +62,61 @@ impl SlotTransfer {
         }
     }
 
-    /// Returns the leaving member of the pending change, if the change no longer waits for it.
+    /// Returns the member that is leaving, if it has been down for too long to wait for it.
     pub(super) fn dead_leaving_member(&self, ring: &Ring) -> Option<NodeNum> {
         ring.topology()
             .leaving_member()
-            .filter(|leaver| self.consensus.is_long_down(ring.topology(), *leaver))
+            .filter(|leaver| self.consensus.is_presumed_dead(ring.topology(), *leaver))
     }
 
     async fn catch_up(&self, ring: &Ring) -> Result<(), StoreError> {
-        let (topology, me) = (ring.topology(), self.parts.me);
-        let mine =
+        let topology = ring.topology();
+        let me = self.parts.me;
+        let own_slots =
             topology.moving_slots().filter(|slot| topology.home_replicas(*slot).contains(&me));
         let sources = |slot: Slot| SlotSources::to_catch_up(ring.placement(slot), me);
         let pending: Vec<PendingSlot> =
-            mine.map(|slot| PendingSlot::new(slot, sources(slot))).collect();
+            own_slots.map(|slot| PendingSlot::new(slot, sources(slot))).collect();
+
         let slots = pending.len();
         if slots > 0 {
-            log::info!(slots, epoch = %ring.epoch(), "{me} transfers the slots that a topology change gives it");
+            log::info!(
+                slots,
+                epoch = %ring.epoch(),
+                "{me} is fetching its slots for the topology change"
+            );
         }
-        let fetched = self.fetch(ring, pending).await;
-        // Also after an aborted change, which leaves slots that are never transferred.
+        let result = self.fetch(ring, pending).await;
+
+        // Reset the gauge even if the change was aborted with slots still pending.
         self.metrics.slots.set(0.0);
-        self.status.lock().caught_up = fetched?;
+        self.status.lock().caught_up = result?;
         Ok(())
     }
 
     async fn drop_moved_slots(&self, ring: &Ring) -> Result<(), StoreError> {
-        let others: SlotSet =
+        let unowned_slots: SlotSet =
             Slot::all().filter(|slot| !ring.placement(*slot).is_home(self.parts.me)).collect();
-        if others.is_empty() {
+        if unowned_slots.is_empty() {
             return Ok(());
         }
+
         while !self.consensus.is_active_everywhere(ring) {
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
             if self.parts.routing.epoch() != ring.epoch() {
                 return Ok(());
             }
         }
-        let gone = self.parts.routing.drop_slots(&*self.parts.store, ring.epoch(), others).await?;
-        if gone > 0 {
-            log::info!(gone, epoch = %ring.epoch(), "{} dropped records and registers of slots that have moved to other members", self.parts.me);
+
+        let dropped =
+            self.parts.routing.drop_slots(&*self.parts.store, ring.epoch(), unowned_slots).await?;
+        if dropped > 0 {
+            log::info!(
+                gone = dropped,
+                epoch = %ring.epoch(),
+                "{} dropped the records and registers of slots that moved to other members",
+                self.parts.me
+            );
         }
         Ok(())
     }

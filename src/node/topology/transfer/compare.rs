@@ -1,5 +1,5 @@
-//! Compares the existing rows of a slot with its sources, and drops those that must not come back:
-//! see [`existing_rows`](super::existing_rows).
+//! Compares a slot's existing rows with its sources, and drops those that were deleted and purged
+//! elsewhere. See [`existing_rows`](super::existing_rows) for the algorithm.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,55 +10,62 @@ use a3_types::{Digest, Epoch, Floor, HashSum, Key, Leaf, LeafSet, NodeNum, Slot,
 use tokio::time::{Instant, sleep};
 
 use super::existing_rows::ExistingRows;
-use super::{FetchError, SlotTransfer, WITHIN, protocol, refused};
+use super::{FetchError, REQUEST_TIMEOUT, SlotTransfer, protocol_error, refused};
 
-/// How long the transfer waits for the slot's hashes, which are computed once after the start.
-const SUMMED_WITHIN: Duration = Duration::from_secs(60);
-/// How often the transfer checks whether the hashes are ready.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// How many keys one transaction drops.
-const DROP_STEP: usize = 256;
+/// How long to wait for a slot's hashes, which the store computes after startup.
+const HASH_TIMEOUT: Duration = Duration::from_secs(60);
+const HASH_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const DROPS_PER_TRANSACTION: usize = 256;
 
 impl SlotTransfer {
-    /// Reads which rows of the slot exist. `floor` is the greatest floor that earlier attempts
-    /// learned. The sources of this attempt need not know it: without it, the transfer could
-    /// discover the same floor and restart for ever.
-    pub(super) async fn begin(&self, ring: &Ring, slot: Slot, floor: Floor) -> ExistingRows {
+    /// Takes stock of the rows that the slot already contains. `floor` is the highest floor seen in
+    /// earlier attempts. Without it, the transfer could rediscover that floor and restart forever.
+    pub(super) async fn inspect_existing_rows(
+        &self,
+        ring: &Ring,
+        slot: Slot,
+        floor: Floor,
+    ) -> ExistingRows {
         let was_replica = ring
             .topology()
             .previous_replicas(slot)
             .is_some_and(|before| before.contains(&self.parts.me));
-        let live = !self.parts.routing.is_rebuilding();
-        let deadline = Instant::now() + SUMMED_WITHIN;
-        let sums = loop {
-            match self.parts.store.leaf_sums(slot) {
-                None if Instant::now() < deadline => sleep(LOOK_EVERY).await,
-                sums => break sums,
-            }
-        };
-        let digests = match sums {
+        let is_serving = !self.parts.routing.is_rebuilding();
+
+        let digests = match self.wait_for_leaf_sums(slot).await {
             Some(sums) if sums.iter().all(|sum| *sum == HashSum::default()) => None,
             Some(sums) => Some(sums.iter().map(HashSum::digest).collect()),
             // The hashes are not known, so every leaf counts as different.
             None => Some(vec![Digest(0); Leaf::IN_SLOT]),
         };
+
         ExistingRows {
             digests,
-            own: was_replica && live,
-            live,
+            owns_rows: was_replica && is_serving,
+            is_serving,
             differing: BTreeMap::new(),
             floor,
-            known: floor,
+            initial_floor: floor,
             dropped: None,
-            has_some: false,
-            requested: LeafSet::ALL,
-            sent: BTreeSet::new(),
+            has_fetched: false,
+            requested_from_all: LeafSet::ALL,
+            received_tokens: BTreeSet::new(),
         }
     }
 
-    /// Returns the leaves that the source has to send. A later source sends only what the earlier
-    /// ones did not. Copies are nearly equal, so a slot is sent about once, whatever the number of
-    /// sources.
+    async fn wait_for_leaf_sums(&self, slot: Slot) -> Option<Vec<HashSum>> {
+        let deadline = Instant::now() + HASH_TIMEOUT;
+        loop {
+            match self.parts.store.leaf_sums(slot) {
+                None if Instant::now() < deadline => sleep(HASH_POLL_INTERVAL).await,
+                sums => return sums,
+            }
+        }
+    }
+
+    /// Returns the leaves to request from `source`. After the first source, these are only the ones
+    /// that still differ. Replicas are nearly identical, so a slot is sent roughly once regardless
+    /// of the number of sources.
     pub(super) async fn leaves_to_fetch(
         &self,
         ring: &Ring,
@@ -66,13 +73,15 @@ impl SlotTransfer {
         source: NodeNum,
         existing: &mut ExistingRows,
     ) -> Result<LeafSet, FetchError> {
-        let now = self.parts.store.leaf_sums(slot).filter(|_| existing.has_some);
-        if let Some(sums) = now {
-            return self
-                .compare(ring, slot, source, sums.iter().map(HashSum::digest).collect(), existing)
-                .await;
+        let current_sums = self.parts.store.leaf_sums(slot);
+        if existing.has_fetched
+            && let Some(sums) = current_sums
+        {
+            let digests = sums.iter().map(HashSum::digest).collect();
+            return self.compare(ring, slot, source, digests, existing).await;
         }
-        if existing.is_ahead() && !existing.differing.contains_key(&source) {
+
+        if existing.has_rows() && !existing.differing.contains_key(&source) {
             self.compare_with(ring, slot, source, existing).await?;
         }
         Ok(existing.leaves_to_fetch(source))
@@ -101,18 +110,18 @@ impl SlotTransfer {
         existing: &mut ExistingRows,
     ) -> Result<LeafSet, FetchError> {
         let request = PeerRequest::CompareSlot { epoch: ring.epoch(), slot, digests };
-        let reply = self.parts.ask(source, request, WITHIN).await;
+        let reply = self.parts.ask(source, request, REQUEST_TIMEOUT).await;
         match reply.map_err(FetchError::Peer)? {
             PeerReply::SlotCompared { differing, floor } => {
                 existing.raise_floor(&floor);
                 Ok(differing)
             }
             PeerReply::WrongEpoch { epoch } => Err(FetchError::Epoch(epoch)),
-            _ => Err(protocol("the reply is not a comparison of a slot")),
+            _ => Err(protocol_error("expected a slot comparison in the reply")),
         }
     }
 
-    /// Drops the rows that a floor covers, in the leaves that differ at all sources.
+    /// Drops the rows below the floor from the leaves that do not match any source.
     pub(super) async fn drop_covered(
         &self,
         ring: &Ring,
@@ -125,15 +134,16 @@ impl SlotTransfer {
         self.drop_leaves(ring, slot, leaves, existing).await
     }
 
-    /// Drops the rows that a floor covers and no source sent. For a live member, after the fetch.
+    /// Drops the rows below the floor that no source sent. A member that serves the slot during the
+    /// transfer calls this after the fetch, instead of [`Self::drop_covered`] before it.
     pub(super) async fn drop_unsent(
         &self,
         ring: &Ring,
         slot: Slot,
         existing: &ExistingRows,
     ) -> Result<(), StoreError> {
-        if existing.drops_last() {
-            self.drop_leaves(ring, slot, existing.requested, existing).await
+        if existing.drops_after_fetch() {
+            self.drop_leaves(ring, slot, existing.requested_from_all, existing).await
         } else {
             Ok(())
         }
@@ -149,53 +159,55 @@ impl SlotTransfer {
         if leaves.is_empty() || existing.floor == Floor::default() {
             return Ok(());
         }
+
         let contents = self.parts.store.leaf_contents(slot, leaves.of_slot(slot).collect()).await?;
         let keys = contents.intact.into_iter().map(|(_, key)| (ring.token(&key), key));
         let keys: Vec<(Token, Key)> =
-            keys.filter(|(token, _)| !existing.sent.contains(token)).collect();
-        let mut gone = 0;
-        for keys in keys.chunks(DROP_STEP) {
-            gone += self.parts.store.drop_covered(existing.floor, keys.to_vec()).await?;
+            keys.filter(|(token, _)| !existing.received_tokens.contains(token)).collect();
+
+        let mut dropped = 0;
+        for batch in keys.chunks(DROPS_PER_TRANSACTION) {
+            dropped += self.parts.store.drop_covered(existing.floor, batch.to_vec()).await?;
         }
-        self.metrics.dropped.increment(gone);
-        if gone > 0 {
-            log::debug!(%slot, gone, "dropped keys whose version no source has");
+
+        self.metrics.dropped.increment(dropped);
+        if dropped > 0 {
+            log::debug!(%slot, gone = dropped, "dropped old records that no source has");
         }
         Ok(())
     }
 
-    /// Reports the leaves in which this node differs from the member that transfers the slot.
+    /// Tells a member that is fetching the slot which of its leaves differ from ours.
     ///
     /// # Errors
-    /// As for [`Self::answer`].
+    /// See [`Self::answer`].
     pub(crate) async fn answer_compare(
         &self,
         epoch: Epoch,
         slot: Slot,
         digests: &[Digest],
     ) -> Result<PeerReply, PeerError> {
-        let ring = match self.as_source(epoch, slot)? {
+        let ring = match self.check_source(epoch, slot)? {
             Ok(ring) => ring,
             Err(wrong_epoch) => return Ok(wrong_epoch),
         };
-        self.let_in_is_on_disk(&ring).await?;
+        self.flush_older_epochs(&ring).await?;
+
         let differing = match self.parts.store.leaf_sums(slot) {
             Some(sums) => {
-                let pairs = (0..=u8::MAX).zip(sums.iter().zip(digests));
-                LeafSet::of(
-                    pairs
-                        .filter(|(_, (ours, theirs))| ours.digest() != **theirs)
-                        .map(|(place, _)| place),
-                )
+                let matches =
+                    sums.iter().zip(digests).map(|(ours, theirs)| ours.digest() == *theirs);
+                let leaves = (0..=u8::MAX).zip(matches);
+                LeafSet::of(leaves.filter(|(_, is_equal)| !is_equal).map(|(index, _)| index))
             }
             None => LeafSet::ALL,
         };
-        // The floor is read after the hashes: see the invariants of `existing_rows`.
-        let of_slot: SlotSet = std::iter::once(slot).collect();
-        let surveys = self.parts.store.survey(of_slot).await.map_err(|e| refused(e.to_string()))?;
-        let survey = surveys
-            .first()
-            .ok_or_else(|| refused("the purge floor of the slot is unknown".into()))?;
+
+        // Read the floor after the hashes, so that it covers every purge that they reflect.
+        let slots: SlotSet = std::iter::once(slot).collect();
+        let surveys = self.parts.store.survey(slots).await.map_err(|e| refused(e.to_string()))?;
+        let survey =
+            surveys.first().ok_or_else(|| refused("the slot's purge floor is unknown".into()))?;
         Ok(PeerReply::SlotCompared { differing, floor: survey.floor })
     }
 }

@@ -1,50 +1,48 @@
-//! An incremental rebuild: it starts with the rows of a backup or of an interrupted rebuild.
+//! Incremental transfers, which reuse the rows left by a backup or an interrupted rebuild.
 //!
-//! This instance never acknowledged those rows, and no other replica relies on them. Each row is
-//! one of three:
+//! This instance never acknowledged those rows, and no other replica relies on them. Each row falls
+//! into one of three cases:
 //!
 //! - *equal* to a row of the sources: it need not be sent;
 //! - *newer* than the rows of the sources: a write that they missed;
 //! - *purged*: the value of a key whose tombstone was purged since. It must not come back.
 //!
-//! Only a floor distinguishes the last two. The slot therefore ends as
+//! Only a floor distinguishes the last two. The slot therefore ends up with
 //!
 //! > the merged rows of a majority of the sources, and the existing rows above all their floors
 //!
-//! This is the result of a rebuild from nothing, plus a few writes whose outcome was unknown or
-//! whose level was `one`. It takes three steps:
+//! This is what a rebuild from scratch would produce, plus a few writes whose outcome was unknown
+//! or whose consistency level was `one`. It takes three steps:
 //!
 //! 1. *Compare*: a majority of the sources report their floor, and which of the slot's 256 leaves
-//!    differ from those here. A leaf that is equal at one source counts as sent by that source.
-//! 2. *Drop*: in the leaves that differ at all of them, delete the rows that the greatest floor
-//!    covers.
+//!    differ from ours. A leaf that matches a source counts as fetched from that source.
+//! 2. *Drop*: in the leaves that match no source, delete the rows that the highest floor covers.
 //! 3. *Fetch* from each source the leaves that still differ. Registers and floors are always
 //!    fetched, because no hash covers them.
 //!
-//! Why dropping is right: a floor is raised only when all home replicas, including the previous
-//! instance, have the same records of its time. A covered row that a source lacks was therefore
-//! purged, or never acknowledged at a quorum: any majority of the others has each acknowledged row.
-//! Why it is enough: the floor under which a tombstone was purged covers the key's older values,
-//! and every home replica has that floor. docs/internals/recovery.md has the full
-//! argument.
+//! Dropping is safe because a floor is raised only when all home replicas, including our previous
+//! instance, agree on the records below it. Any majority of the others holds every acknowledged
+//! row, so a covered row that the sources lack was either purged or never reached a quorum.
+//! Dropping is sufficient because the floor that replaced a tombstone also covers the key's older
+//! values, and every home replica has that floor. See docs/internals/recovery.md for the details.
 //!
-//! A member that catches up on a slot which it owned before has rows *of its own*: it acknowledged
-//! them, and took part in every floor. None of them is dropped, not even to be fetched again: the
-//! only other replica that has them may die before it sends them.
+//! If a member catches up on a slot that it already owned, the rows are *its own*: it acknowledged
+//! them and took part in every floor. They are never dropped, not even to be fetched again, because
+//! the only other replica that has them might die before sending them.
 //!
-//! A member that catches up on any other slot serves it *live*. If it dropped a value first, reads
-//! would miss the value until it is fetched again, and the floor would reject its read repair. Such
-//! a member therefore fetches first. Then it drops the rows that the floor covers and no source
-//! sent, in the leaves that it fetched from every source.
+//! If a member catches up on any other slot, it already serves that slot during the transfer. Were
+//! it to drop a value first, reads would miss it until it is fetched again, and the floor would
+//! reject its read repair. Such a member therefore fetches first. Then, in the leaves that it
+//! requested from every source, it drops the covered rows that no source sent.
 //!
 //! Invariants:
 //! - The source reads its floor after its hashes. If a tombstone was purged before the hashes were
 //!   read, the floor covers it.
 //! - If a floor rises while the slot is transferred, the transfer of the slot starts again.
 //!
-//! Caveats: the hashes cover what was written, so only a scrub finds a row that was damaged later,
-//! on either side. One key that differs causes its whole leaf to be sent: 150 keys, if the cluster
-//! has ten million.
+//! The hashes reflect what was written, so a row that was damaged later, on either side, is only
+//! found by a scrub. Also, a single differing key causes its whole leaf to be sent, which is about
+//! 150 keys in a cluster of ten million.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -56,60 +54,55 @@ pub(super) struct ExistingRows {
     /// The digests of the existing rows, leaf by leaf. `None` if there were no rows.
     pub(super) digests: Option<Vec<Digest>>,
     /// Whether this member owned the slot before, so that the rows are its own.
-    pub(super) own: bool,
+    pub(super) owns_rows: bool,
     /// Whether this member serves the slot during the transfer.
-    pub(super) live: bool,
-    /// For each source, the leaves that differ there.
+    pub(super) is_serving: bool,
+    /// For each source, the leaves in which it differs from the existing rows.
     pub(super) differing: BTreeMap<NodeNum, LeafSet>,
-    /// The greatest floor that was reported.
+    /// The highest floor that any source has reported.
     pub(super) floor: Floor,
     /// The floor that was known when the transfer started.
-    pub(super) known: Floor,
+    pub(super) initial_floor: Floor,
     /// The leaves in which rows were dropped, and the floor that covered them.
     pub(super) dropped: Option<(LeafSet, Floor)>,
-    /// Whether a source has sent all that it was asked for.
-    pub(super) has_some: bool,
-    /// The leaves that every source was asked for, and the records that any of them sent. Used only
-    /// where rows are dropped after the fetch.
-    pub(super) requested: LeafSet,
-    pub(super) sent: BTreeSet<Token>,
+    /// Whether the fetch from at least one source has completed.
+    pub(super) has_fetched: bool,
+    /// The leaves that we requested from every source.
+    pub(super) requested_from_all: LeafSet,
+    /// The records that any source sent. Only tracked if rows are dropped after the fetch.
+    pub(super) received_tokens: BTreeSet<Token>,
 }
 
 impl ExistingRows {
-    /// Whether there are existing rows.
-    pub(super) fn is_ahead(&self) -> bool {
+    pub(super) fn has_rows(&self) -> bool {
         self.digests.is_some()
     }
 
     /// Whether existing rows may have to be dropped before the others are fetched.
-    pub(super) fn drops_first(&self) -> bool {
-        self.is_ahead() && !self.live
+    pub(super) fn drops_before_fetch(&self) -> bool {
+        self.has_rows() && !self.is_serving
     }
 
     /// Whether existing rows may have to be dropped after the others are fetched.
-    pub(super) fn drops_last(&self) -> bool {
-        self.is_ahead() && self.live && !self.own
+    pub(super) fn drops_after_fetch(&self) -> bool {
+        self.has_rows() && self.is_serving && !self.owns_rows
     }
 
-    /// Notes that a source is asked for these leaves. A leaf that is equal at any source has no
-    /// purged rows.
+    /// Records which leaves we request from a source. The rest match that source, and so cannot
+    /// contain purged rows.
     pub(super) fn on_request(&mut self, leaves: &LeafSet) {
-        self.requested = self.requested.and(leaves);
+        self.requested_from_all = self.requested_from_all.and(leaves);
     }
 
-    pub(super) fn was_sent(&mut self, entries: &[(Token, SlotEntry)]) {
-        if self.drops_last() {
-            self.sent.extend(
-                entries
-                    .iter()
-                    .filter(|(_, (_, record, _))| record.is_some())
-                    .map(|(token, _)| *token),
-            );
+    pub(super) fn on_received(&mut self, entries: &[(Token, SlotEntry)]) {
+        if self.drops_after_fetch() {
+            let with_record = entries.iter().filter(|(_, (_, record, _))| record.is_some());
+            self.received_tokens.extend(with_record.map(|(token, _)| *token));
         }
     }
 
-    /// Returns the leaves that the source has to send: those that differ there, and those in which
-    /// rows were dropped that it may have.
+    /// Returns the leaves to request from `source`: those that differ, plus those from which we
+    /// have dropped rows.
     pub(super) fn leaves_to_fetch(&self, source: NodeNum) -> LeafSet {
         let dropped = self.dropped.map_or(LeafSet::NONE, |(leaves, _)| leaves);
         self.differing.get(&source).map_or(LeafSet::ALL, |differing| differing.or(&dropped))
@@ -119,12 +112,12 @@ impl ExistingRows {
         self.floor = self.floor.merge(floor);
     }
 
-    /// Whether the existing rows were checked against the greatest floor. A live replica accepts
+    /// Whether the existing rows were checked against the highest floor. A serving replica accepts
     /// writes during the transfer, so it must have known that floor before the comparison.
-    pub(super) fn is_settled(&self) -> bool {
-        if self.live {
-            return self.known == self.floor;
+    pub(super) fn is_floor_current(&self) -> bool {
+        if self.is_serving {
+            return self.initial_floor == self.floor;
         }
-        !self.drops_first() || self.dropped.is_some_and(|(_, floor)| floor == self.floor)
+        !self.drops_before_fetch() || self.dropped.is_some_and(|(_, floor)| floor == self.floor)
     }
 }

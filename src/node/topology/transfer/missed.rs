@@ -15,24 +15,27 @@ use a3_types::{Floor, NodeNum, Slot, SlotSet};
 use tokio::time::sleep;
 
 use super::existing_rows::ExistingRows;
-use super::{FetchError, PAUSE_MS, SlotTransfer};
+use super::{FetchError, RETRY_DELAY_MS, SlotTransfer};
 use crate::shared::event_log::EventKind;
 
-type SourceOfEach = Vec<(Slot, NodeNum)>;
+/// Missed slots, each paired with a replica that has the floor.
+type MissedSources = Vec<(Slot, NodeNum)>;
 
 impl SlotTransfer {
-    /// Transfers missed slots for the node's life, once it serves.
+    /// Fetches slots whenever we find that we have missed their floors. Runs from the time the node
+    /// starts serving until it shuts down.
     pub(crate) async fn follow_floors(self: Arc<Self>) {
         let mut epoch = self.parts.routing.follow_epoch();
         loop {
             if let Some((_, sources)) = self.missed_sources() {
                 self.report_missed(&sources);
                 while let Some((ring, sources)) = self.missed_sources() {
-                    self.missed_round(&ring, sources).await;
-                    sleep(Duration::from_millis(PAUSE_MS)).await;
+                    self.fetch_missed_slots(&ring, sources).await;
+                    sleep(Duration::from_millis(RETRY_DELAY_MS)).await;
                 }
-                log::info!("{} serves all its slots again", self.parts.me);
+                log::info!("{} is serving all of its slots again", self.parts.me);
             }
+
             tokio::select! {
                 biased;
                 () = epoch.changed() => {}
@@ -42,7 +45,7 @@ impl SlotTransfer {
     }
 
     /// Returns the missed slots with their sources, if there are any.
-    fn missed_sources(&self) -> Option<(Arc<Ring>, SourceOfEach)> {
+    fn missed_sources(&self) -> Option<(Arc<Ring>, MissedSources)> {
         let ring = self.parts.routing.ring()?;
         let sources = self.parts.missed.check(ring.topology(), &*self.parts.store).sources;
         (!sources.is_empty()).then_some((ring, sources))
@@ -50,44 +53,52 @@ impl SlotTransfer {
 
     fn report_missed(&self, sources: &[(Slot, NodeNum)]) {
         let slots: SlotSet = sources.iter().map(|(slot, _)| *slot).collect();
-        let (me, slots) = (self.parts.me, counted(slots.count(), "slot"));
-        let text = format!("has missed a purge, and transfers {slots} from the other replicas");
+        let slots = counted(slots.count(), "slot");
+        let text = format!("has missed a purge and is fetching {slots} from the other replicas");
+
+        let me = self.parts.me;
         log::warn!("{me} {text}");
         self.parts.events.note(me, EventKind::Damage, text);
     }
 
     /// Tries each source of each missed slot once.
-    async fn missed_round(&self, ring: &Ring, sources: Vec<(Slot, NodeNum)>) {
-        let mut silent = BTreeSet::new();
+    async fn fetch_missed_slots(&self, ring: &Ring, sources: Vec<(Slot, NodeNum)>) {
+        let mut failed_sources = BTreeSet::new();
         for (slot, source) in sources {
             let Some(member) = ring.topology().member(source) else { continue };
-            if silent.contains(&source) || !self.parts.missed_slots(ring.topology()).contains(slot)
+            if failed_sources.contains(&source)
+                || !self.parts.missed_slots(ring.topology()).contains(slot)
             {
                 continue;
             }
-            match self.transfer_missed(ring, slot, source).await {
+
+            match self.fetch_missed_slot(ring, slot, source).await {
                 Ok(()) => {
                     self.parts.missed.update(|floors| floors.transferred(slot, member.instance))
                 }
-                // The source may have missed a later floor of this slot only.
+                // The source may itself have missed a floor for this slot, but can serve others.
                 Err(FetchError::Peer(PeerError::Refused(_))) => {}
-                Err(_) => drop(silent.insert(source)),
+                Err(_) => {
+                    failed_sources.insert(source);
+                }
             }
         }
     }
 
-    async fn transfer_missed(
+    async fn fetch_missed_slot(
         &self,
         ring: &Ring,
         slot: Slot,
         source: NodeNum,
     ) -> Result<(), FetchError> {
-        let existing = self.begin(ring, slot, Floor::default()).await;
-        let mut existing = ExistingRows { own: false, ..existing };
+        // Our rows may include purged values, so treat them as if they came from a backup.
+        let existing = self.inspect_existing_rows(ring, slot, Floor::default()).await;
+        let mut existing = ExistingRows { owns_rows: false, ..existing };
         let floor = self.fetch_rows(ring, slot, source, &mut existing).await?;
         self.drop_unsent(ring, slot, &existing).await.map_err(FetchError::Store)?;
+
         if self.parts.routing.epoch() != ring.epoch() {
-            // The slot may have been emptied meanwhile.
+            // The new topology may have dropped the slot, along with the rows we just fetched.
             return Err(FetchError::Epoch(self.parts.routing.epoch()));
         }
         self.parts.store.raise_floors(vec![(slot, floor)]).await.map_err(FetchError::Store)

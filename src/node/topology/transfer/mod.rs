@@ -1,34 +1,34 @@
-//! Transfers slots from other replicas. In a rebuild, a new instance under a known number transfers
-//! all its slots before it serves any. In a topology change, a member transfers the slots that it
-//! gains (`catch_up`). A replica also transfers the slots in which it has `missed` a purge floor.
+//! Copies whole slots from other replicas, which happens in three situations:
+//! - In a *rebuild*, an instance that replaces a member fetches all its slots before it serves any.
+//! - In a topology change, a member fetches the slots that it gains (`catch_up`).
+//! - A replica fetches the slots for which it has missed a purge floor (`missed`).
 //!
-//! The replica must learn everything that was decided about a slot: all records and registers that
-//! a majority of the home replicas had. `protocol::topology::slot_sources` names the sources that
-//! have all of that between them. This module merges their copies: the newer record, the higher
-//! promise, the state accepted under the higher ballot.
+//! The replica must learn everything that was decided about a slot, that is, all records and
+//! registers that a majority of the home replicas had. `protocol::topology::slot_sources` selects
+//! sources that together hold all of that. This module merges their copies, keeping the newer
+//! record, the higher promise, and the state accepted under the higher ballot.
 //!
 //! Invariants:
-//! - A new instance rejects every request until it has every slot. It counts towards no level,
-//!   votes in no register and answers no read. Fallbacks store hints for it meanwhile.
-//!   (`identity.rebuilding` survives restarts.)
-//! - A source must have the same current epoch. From then on it rejects requests computed under an
-//!   older epoch, and so under the old instance. Requests that it accepted earlier are on its disk
-//!   before it replies.
-//! - A replica that is being rebuilt is no source. If some sources of a slot do not answer, the
-//!   slot is retried later, and the other slots continue.
+//! - A new instance rejects all requests until it has every slot, even across restarts
+//!   (`identity.rebuilding`). It neither votes nor serves reads, and does not count toward any
+//!   consistency level. In the meantime, fallbacks store hints for it.
+//! - A source must be at the same epoch. It then rejects requests from older epochs, which still
+//!   count on the old instance, and it flushes those that it has accepted before it replies.
+//! - A replica that is being rebuilt cannot be a source. If too few sources reply, the slot is
+//!   retried later while the other slots continue.
 //! - A new epoch restarts the transfer, because a source may have been replaced.
-//! - A recovery ends a rebuild that is running: the new topology counts the rows that are here
-//!   (`protocol::topology::recovery`), and the member catches up on the rest. A rebuild that starts
-//!   later under the same epoch is not ended, because it may follow a loss of data.
-//! - Rows that are already here (from a backup or an interrupted rebuild) only save bytes: see
-//!   `existing_rows`.
+//! - A recovery cuts a running rebuild short: the new topology accepts the rows fetched so far
+//!   (`protocol::topology::recovery`), and the member catches up on the rest. This does not apply
+//!   to a rebuild that starts later in the same epoch, because that one may follow a new data loss.
+//! - Rows left from a backup or an interrupted rebuild are only used to save bandwidth (see
+//!   `existing_rows`).
 //!
 //! Caveats:
-//! - With one copy of each key there is no source. The slots then have the rows of a backup, or
-//!   none. The log reports it, and the topology records the loss.
-//! - Too many members may be rebuilt at once, so that a slot lacks a majority of other sources.
-//!   They wait for each other until a person recovers the cluster (`consensus::recover`). `waiting`
-//!   and the log name such a slot.
+//! - With a replication factor of 1 there is no source, so the slots contain only what a backup
+//!   provided. The loss is logged and recorded in the topology.
+//! - If too many members are rebuilt at the same time, a slot may not have enough sources. They
+//!   then wait for each other until an operator recovers the cluster (`consensus::recover`). The
+//!   readiness check and the log show which slot is stuck.
 
 mod catch_up;
 mod compare;
@@ -60,15 +60,13 @@ use crate::shared::throttle::BackgroundThrottle;
 use existing_rows::ExistingRows;
 use pending::{FetchStep, PendingSlot, TransferStatus};
 
-/// Timeout of the request for one page.
-const WITHIN: Duration = Duration::from_secs(5);
-/// After this long without a further slot, the log names what the transfer waits for. `WARN_EVERY`
-/// is how often the log repeats it.
-const WARN_AFTER: Duration = Duration::from_secs(60);
-const WARN_EVERY: Duration = Duration::from_secs(600);
-/// The pause between two rounds over the remaining slots, in milliseconds: minimum and jitter.
-const PAUSE_MS: u64 = 200;
-const PAUSE_JITTER_MS: u64 = 300;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a transfer may go without completing a slot before we log what it is waiting for.
+const STALL_WARNING_DELAY: Duration = Duration::from_secs(60);
+const STALL_WARNING_INTERVAL: Duration = Duration::from_secs(600);
+/// The pause before the remaining slots are tried again.
+const RETRY_DELAY_MS: u64 = 200;
+const RETRY_JITTER_MS: u64 = 300;
 
 metrics::table! {
     TRANSFER_SLOTS: Gauge = "a3_transfer_slots_pending",
@@ -77,17 +75,18 @@ metrics::table! {
         "Keys sent to or received from peers during rebuilds and topology changes.",
         direction: DIRECTIONS;
     TRANSFER_DROPPED: Counter = "a3_transfer_keys_dropped_total",
-        "Keys discarded while rebuilding this node from a backup because they were overwritten or deleted after the backup was taken.";
+        "Keys discarded while rebuilding this node from a backup because they were overwritten or \
+         deleted after the backup was taken.";
 }
 
 /// Transfers slots from other members, and serves them to others.
 pub(crate) struct SlotTransfer {
     parts: NodeParts,
-    /// Waits until the replica has submitted all requests of older epochs.
+    /// Waits until the replica has passed all requests from older epochs to the store.
     drain_older_epochs: Box<dyn Fn() + Send + Sync>,
     consensus: Arc<TopologyConsensus>,
     status: Mutex<TransferStatus>,
-    /// Since when this member knows that it leaves in that epoch.
+    /// The epoch in which this member is leaving, and when its drain time started.
     leaving_since: Mutex<Option<(Epoch, Instant)>>,
     metrics: Metrics,
 }
@@ -111,7 +110,7 @@ impl Metrics {
 
 /// Why a slot was not fetched from a source.
 enum FetchError {
-    /// The source has another current epoch.
+    /// The source is at a different epoch.
     Epoch(Epoch),
     Peer(PeerError),
     Store(StoreError),
@@ -133,111 +132,134 @@ impl SlotTransfer {
         })
     }
 
-    /// Returns what the rebuild waits for, as text for people. `None` if there is no rebuild.
+    /// Describes the progress of the rebuild, or returns `None` if the node is not being rebuilt.
     pub(crate) fn waiting(&self) -> Option<String> {
-        self.parts.routing.is_rebuilding().then(|| {
-            let TransferStatus { slots, done, stuck, .. } = &*self.status.lock();
-            let stuck = stuck.as_ref().map_or_else(String::new, |stuck| format!("; {stuck}"));
-            format!("is a new instance and transfers its slots from the other members: {done} of {slots} are complete{stuck}")
-        })
+        if !self.parts.routing.is_rebuilding() {
+            return None;
+        }
+
+        let TransferStatus { slots, done, stuck, .. } = &*self.status.lock();
+        let stuck = stuck.as_ref().map_or_else(String::new, |reason| format!("; {reason}"));
+        Some(format!(
+            "is a new instance and is fetching its slots from the other members: {done} of {slots} \
+             are complete{stuck}"
+        ))
     }
 
-    /// Rebuilds this replica. Returns once it may answer for its slots.
+    /// Rebuilds this replica if necessary, and returns once it may serve its slots.
     ///
     /// # Errors
-    /// The store failed. The transferred rows stay, and the next start continues.
+    /// Fails if the store does. The fetched rows are kept, and the rebuild resumes after a restart.
     pub(crate) async fn run(&self) -> Result<(), StoreError> {
         if !self.parts.routing.is_rebuilding() {
             return Ok(());
         }
-        log::info!("{} transfers its slots from the other members", self.parts.me);
-        let began = self.parts.routing.epoch();
-        while !recovery::is_between(began, self.parts.routing.epoch())
+
+        log::info!("{} is fetching its slots from the other members", self.parts.me);
+        let start_epoch = self.parts.routing.epoch();
+        while !recovery::is_between(start_epoch, self.parts.routing.epoch())
             && !self.consensus.record_only_copies_as_lost().await
         {
-            sleep(Duration::from_millis(PAUSE_MS)).await;
+            sleep(Duration::from_millis(RETRY_DELAY_MS)).await;
         }
-        while !self.fetch_all(began).await? {}
-        // Transferred rows are no new changes. No watch can resume from this log, because a replica
-        // that is being rebuilt serves no watch.
+
+        // Start over whenever the epoch changes.
+        while !self.fetch_all(start_epoch).await? {}
+
+        // Watchers must not see the fetched rows as new changes. Clearing the log is safe, because
+        // a replica serves no watches while it is being rebuilt.
         self.parts.store.changes().forget();
         self.parts.store.update_identity(Box::new(|identity| identity.rebuilding = false)).await?;
         self.parts.routing.set_rebuilding(false);
         self.metrics.slots.set(0.0);
-        log::info!("{} has all its slots", self.parts.me);
+        log::info!("{} has fetched all of its slots", self.parts.me);
         Ok(())
     }
 
-    /// Transfers every slot once. Returns `false` if the epoch changed meanwhile. `began`: the
-    /// epoch in which the rebuild started.
-    async fn fetch_all(&self, began: Epoch) -> Result<bool, StoreError> {
+    /// Fetches all of this node's slots, unless the cluster has been recovered since `start_epoch`.
+    /// Returns `false` if a new epoch interrupted the transfer.
+    async fn fetch_all(&self, start_epoch: Epoch) -> Result<bool, StoreError> {
         let mut epoch = self.parts.routing.follow_epoch();
         let Some(ring) = self.parts.routing.ring() else {
-            // The node is fenced by now and about to stop, so it transfers nothing more.
+            // Having no ring means that the node has been fenced off and is about to stop.
             epoch.changed().await;
             return Ok(false);
         };
-        if recovery::is_between(began, ring.epoch()) {
+        if recovery::is_between(start_epoch, ring.epoch()) {
             return Ok(true);
         }
+
         let sources = |slot: Slot| SlotSources::to_rebuild(ring.placement(slot), self.parts.me);
-        self.fetch(&ring, Slot::all().map(|slot| PendingSlot::new(slot, sources(slot))).collect())
-            .await
+        let slots = Slot::all().map(|slot| PendingSlot::new(slot, sources(slot))).collect();
+        self.fetch(&ring, slots).await
     }
 
-    /// Transfers each of these slots once. Returns `false` if the epoch changed meanwhile.
-    async fn fetch(&self, ring: &Ring, mut left: Vec<PendingSlot>) -> Result<bool, StoreError> {
-        *self.status.lock() = TransferStatus::begin(ring.epoch(), left.len());
-        let mut warn_at = Instant::now() + WARN_AFTER;
+    /// Retries the slots until all are fetched. Returns `false` if the epoch changes first.
+    async fn fetch(
+        &self,
+        ring: &Ring,
+        mut remaining: Vec<PendingSlot>,
+    ) -> Result<bool, StoreError> {
+        *self.status.lock() = TransferStatus::begin(ring.epoch(), remaining.len());
+        let mut warn_at = Instant::now() + STALL_WARNING_DELAY;
+
         loop {
-            let before = left.len();
-            left = match self.round(ring, left).await? {
-                Some(left) => left,
+            let count_before = remaining.len();
+            remaining = match self.fetch_pass(ring, remaining).await? {
+                Some(remaining) => remaining,
                 None => return Ok(false),
             };
-            let stuck = left.iter().find_map(PendingSlot::stuck);
+
+            let stuck = remaining.iter().find_map(PendingSlot::stall_reason);
             self.status.lock().stuck.clone_from(&stuck);
-            if left.is_empty() {
+            if remaining.is_empty() {
                 return Ok(self.parts.routing.epoch() == ring.epoch());
             }
+
             let now = Instant::now();
-            if left.len() < before {
-                warn_at = warn_at.max(now + WARN_AFTER);
+            if remaining.len() < count_before {
+                warn_at = warn_at.max(now + STALL_WARNING_DELAY);
             }
             if now >= warn_at {
-                warn_at = now + WARN_EVERY;
+                warn_at = now + STALL_WARNING_INTERVAL;
                 let stuck = stuck.unwrap_or_default();
-                log::warn!(slots = left.len(), %stuck, "slots to be fetched wait for sources (docs/operations/recover.md)");
+                log::warn!(
+                    slots = remaining.len(),
+                    %stuck,
+                    "the slot transfer is waiting for sources; see docs/operations/recover.md"
+                );
             }
-            let pause = PAUSE_MS + self.parts.entropy.below(PAUSE_JITTER_MS);
+
+            let pause = RETRY_DELAY_MS + self.parts.entropy.below(RETRY_JITTER_MS);
             sleep(Duration::from_millis(pause)).await;
         }
     }
 
-    /// Tries each of these slots once. Returns the remaining ones, or `None` in a new epoch.
-    async fn round(
+    /// Tries each slot once. Returns the incomplete ones, or `None` if the epoch has changed.
+    async fn fetch_pass(
         &self,
         ring: &Ring,
         mut slots: Vec<PendingSlot>,
     ) -> Result<Option<Vec<PendingSlot>>, StoreError> {
-        // A source that failed is not asked again in this round, so a dead source costs one timeout
-        // a round and not one a slot. Slots with fewer failures come first: a slot that always
-        // fails then does not keep the others from that source.
-        let mut failed = BTreeSet::new();
+        // We skip a source for the rest of the pass once it fails, so that a dead source costs only
+        // one timeout. Slots with fewer failures go first, so that a slot that always fails cannot
+        // keep the others from using that source.
+        let mut failed_sources = BTreeSet::new();
         slots.sort_by_key(|pending| pending.failures);
-        let mut left = Vec::new();
+
+        let mut remaining = Vec::new();
         for mut pending in slots {
-            self.metrics.slots.set(self.status.lock().left() as f64);
-            if self.fetch_slot(ring, &mut pending, &mut failed).await? {
+            self.metrics.slots.set(self.status.lock().remaining() as f64);
+            if self.fetch_slot(ring, &mut pending, &mut failed_sources).await? {
                 self.status.lock().done += 1;
             } else {
-                left.push(pending);
+                remaining.push(pending);
             }
             if self.parts.routing.epoch() != ring.epoch() {
                 return Ok(None);
             }
         }
-        Ok(Some(left))
+        Ok(Some(remaining))
     }
 
     /// Transfers one slot from as many sources as it needs. Returns whether it is complete.
@@ -245,111 +267,133 @@ impl SlotTransfer {
         &self,
         ring: &Ring,
         pending: &mut PendingSlot,
-        failed: &mut BTreeSet<NodeNum>,
+        failed_sources: &mut BTreeSet<NodeNum>,
     ) -> Result<bool, StoreError> {
         let slot = pending.slot;
         if !ring.placement(slot).is_home(self.parts.me) {
             return Ok(true);
         }
-        if pending.sources.is_satisfied(&BTreeSet::new(), self.dead_leaving_member(ring)) {
+
+        let needs_no_source =
+            pending.sources.is_satisfied(&BTreeSet::new(), self.dead_leaving_member(ring));
+        if needs_no_source {
             if self.parts.routing.is_rebuilding() {
-                let keys = self
-                    .parts
-                    .store
-                    .leaf_sums(slot)
-                    .map_or(0, |sums| sums.iter().map(|sum| sum.records).sum());
-                log::error!(%slot, keys, "no other member has a copy of this slot: only the keys that this node already had are left");
+                self.log_lost_slot(slot);
             }
             return Ok(true);
         }
+
         let mut existing = match pending.existing.take() {
             Some(existing) => existing,
             None => {
-                let existing = self.begin(ring, slot, pending.floor).await;
-                pending.step =
-                    if existing.drops_first() { FetchStep::Compare } else { FetchStep::Fetch };
+                let existing = self.inspect_existing_rows(ring, slot, pending.floor).await;
+                pending.step = if existing.drops_before_fetch() {
+                    FetchStep::Compare
+                } else {
+                    FetchStep::Fetch
+                };
                 existing
             }
         };
+
         loop {
-            if !self.fetch_from_sources(ring, pending, &mut existing, failed).await? {
+            if !self.fetch_from_sources(ring, pending, &mut existing, failed_sources).await? {
                 pending.existing = Some(existing);
                 return Ok(false);
             }
-            pending.done.clear();
+
+            pending.finished_sources.clear();
             match pending.step {
                 FetchStep::Compare => {
                     self.drop_covered(ring, slot, &mut existing).await?;
                     pending.step = FetchStep::Fetch;
                 }
-                FetchStep::Fetch if existing.is_settled() => {
+                FetchStep::Fetch if existing.is_floor_current() => {
                     self.drop_unsent(ring, slot, &existing).await?;
                     return Ok(true);
                 }
-                // A floor that rose during the transfer may cover more of the existing rows. The
-                // slot is transferred again under that floor, whichever sources are asked then.
-                // Most rows are already here.
+                // The floor rose during the transfer, and may now cover more of the existing rows.
+                // Start over, and remember the floor in case the next sources do not have it. This
+                // is cheap, because most rows are already here.
                 FetchStep::Fetch => {
                     pending.floor = existing.floor;
-                    self.take_floor(ring, slot, pending.floor, &existing).await?;
+                    self.store_floor(ring, slot, pending.floor, &existing).await?;
                     return Ok(false);
                 }
             }
         }
     }
 
-    /// Runs the slot's current step with the sources that lack it. Returns whether enough have it.
+    fn log_lost_slot(&self, slot: Slot) {
+        let leaf_sums = self.parts.store.leaf_sums(slot);
+        let keys = leaf_sums.map_or(0, |sums| sums.iter().map(|sum| sum.records).sum());
+        log::error!(
+            %slot,
+            keys,
+            "no other member has a copy of this slot; only the keys already on this node survive"
+        );
+    }
+
+    /// Runs the slot's current step against one source after another. Returns whether enough
+    /// sources have now completed it.
     async fn fetch_from_sources(
         &self,
         ring: &Ring,
         pending: &mut PendingSlot,
         existing: &mut ExistingRows,
-        failed: &mut BTreeSet<NodeNum>,
+        failed_sources: &mut BTreeSet<NodeNum>,
     ) -> Result<bool, StoreError> {
         let slot = pending.slot;
         for source in pending.sources.all().to_vec() {
-            if pending.sources.is_satisfied(&pending.done, self.dead_leaving_member(ring)) {
+            if self.has_enough_sources(ring, pending) {
                 return Ok(true);
             }
-            if pending.done.contains(&source) || failed.contains(&source) {
+            if pending.finished_sources.contains(&source) || failed_sources.contains(&source) {
                 continue;
             }
+
             let result = match pending.step {
                 FetchStep::Compare => self.compare_with(ring, slot, source, existing).await,
                 FetchStep::Fetch => self.fetch_from(ring, slot, source, existing).await,
             };
-            let why = match result {
+            let reason = match result {
                 Ok(()) => {
-                    pending.done.insert(source);
+                    pending.finished_sources.insert(source);
                     continue;
                 }
                 Err(FetchError::Store(error)) => return Err(error),
-                Err(FetchError::Epoch(theirs)) if theirs > ring.epoch() => {
-                    self.consensus.fetch_from(source).await;
-                    format!("it uses epoch {theirs}")
-                }
                 Err(FetchError::Epoch(theirs)) => {
-                    self.consensus.publish(std::iter::once(source)).await;
-                    format!("it uses epoch {theirs}")
+                    if theirs > ring.epoch() {
+                        self.consensus.fetch_from(source).await;
+                    } else {
+                        self.consensus.publish(std::iter::once(source)).await;
+                    }
+                    format!("it is at epoch {theirs}")
                 }
                 Err(FetchError::Peer(error)) => error.to_string(),
             };
-            log::debug!(%slot, %source, %why, "cannot transfer a slot from a source");
-            failed.insert(source);
+
+            log::debug!(%slot, %source, why = %reason, "cannot fetch a slot from a source");
+            failed_sources.insert(source);
             pending.failures = pending.failures.saturating_add(1);
-            pending.waits_for = Some((source, why));
+            pending.last_failure = Some((source, reason));
             if self.parts.routing.epoch() != ring.epoch() {
                 return Ok(false);
             }
         }
-        Ok(pending.sources.is_satisfied(&pending.done, self.dead_leaving_member(ring)))
+        Ok(self.has_enough_sources(ring, pending))
     }
 
-    fn count(&self, fetched: &[(Token, SlotEntry)]) {
+    fn has_enough_sources(&self, ring: &Ring, pending: &PendingSlot) -> bool {
+        pending.sources.is_satisfied(&pending.finished_sources, self.dead_leaving_member(ring))
+    }
+
+    fn record_progress(&self, fetched: &[(Token, SlotEntry)]) {
         self.metrics.received.increment(fetched.len() as u64);
         let bytes = |(_, (key, record, _)): &(Token, SlotEntry)| {
             key.as_bytes().len() + record.as_ref().map_or(0, Record::content_bytes)
         };
+
         let mut status = self.status.lock();
         status.keys += fetched.len() as u64;
         status.bytes += fetched.iter().map(bytes).sum::<usize>() as u64;
@@ -364,12 +408,12 @@ impl SlotTransfer {
         existing: &mut ExistingRows,
     ) -> Result<(), FetchError> {
         let floor = self.fetch_rows(ring, slot, source, existing).await?;
-        self.take_floor(ring, slot, floor, existing).await.map_err(FetchError::Store)
+        self.store_floor(ring, slot, floor, existing).await.map_err(FetchError::Store)
     }
 
-    /// Stores the floor of a source. A member's own rows are not dropped here, so a floor that it
-    /// has missed is left to [`missed`].
-    async fn take_floor(
+    /// Stores a source's floor. If we already owned the slot and missed that floor, we leave it to
+    /// [`missed`], because this transfer never drops rows of our own.
+    async fn store_floor(
         &self,
         ring: &Ring,
         slot: Slot,
@@ -378,7 +422,7 @@ impl SlotTransfer {
     ) -> Result<(), StoreError> {
         let store = &self.parts.store;
         let is_missed = has_missed(ring.topology(), &store.floor(slot), floor.written);
-        if floor == Floor::default() || existing.own && is_missed {
+        if floor == Floor::default() || (existing.owns_rows && is_missed) {
             return Ok(());
         }
         store.raise_floors(vec![(slot, floor)]).await
@@ -394,54 +438,42 @@ impl SlotTransfer {
     ) -> Result<Floor, FetchError> {
         let leaves = self.leaves_to_fetch(ring, slot, source, existing).await?;
         existing.on_request(&leaves);
+
         let mut throttle = BackgroundThrottle::of(&self.parts.served);
         let mut after: Option<Key> = None;
-        let mut floors = Floor::default();
+        let mut highest_floor = Floor::default();
         loop {
             let request = PeerRequest::FetchSlot { epoch: ring.epoch(), slot, leaves, after };
-            let reply = self.parts.ask(source, request, WITHIN).await;
+            let reply = self.parts.ask(source, request, REQUEST_TIMEOUT).await;
             let (entries, floor, next, has_results) = match reply.map_err(FetchError::Peer)? {
                 PeerReply::SlotPage { entries, floor, next, has_results } => {
                     (entries, floor, next, has_results)
                 }
                 PeerReply::WrongEpoch { epoch } => return Err(FetchError::Epoch(epoch)),
-                _ => return Err(protocol("the reply is not a page of a slot")),
+                _ => return Err(protocol_error("expected a page of slot entries in the reply")),
             };
-            floors = floors.merge(&floor);
-            let mut checked = Vec::with_capacity(entries.len());
-            for entry in entries {
-                let token = ring.token(&entry.0);
-                let accepted = entry
-                    .2
-                    .as_ref()
-                    .and_then(|r| r.accepted.as_ref())
-                    .and_then(|a| a.record.as_ref());
-                let intact =
-                    entry.1.iter().chain(accepted).all(|record| record.is_intact(&entry.0));
-                if token.slot() != slot || !intact {
-                    return Err(protocol(
-                        "the page has a key of another slot, or a damaged record",
-                    ));
-                }
-                checked.push((token, entry));
-            }
-            if !checked.is_empty() {
-                self.count(&checked);
-                existing.was_sent(&checked);
-                self.parts.store.merge_slot(checked).await.map_err(FetchError::Store)?;
+            highest_floor = highest_floor.merge(&floor);
+
+            let verified = verify_entries(ring, slot, entries)?;
+            if !verified.is_empty() {
+                self.record_progress(&verified);
+                existing.on_received(&verified);
+                self.parts.store.merge_slot(verified).await.map_err(FetchError::Store)?;
             }
             if has_results {
                 self.fetch_results(ring, slot, source).await?;
             }
+
             throttle.rest().await;
             match next {
                 Some(key) => after = Some(key),
                 None => break,
             }
         }
-        existing.raise_floor(&floors);
-        existing.has_some = true;
-        Ok(floors)
+
+        existing.raise_floor(&highest_floor);
+        existing.has_fetched = true;
+        Ok(highest_floor)
     }
 
     /// Fetches all stored results of a slot from one source.
@@ -454,12 +486,15 @@ impl SlotTransfer {
         let mut after = None;
         loop {
             let request = PeerRequest::FetchResults { epoch: ring.epoch(), slot, after };
-            let results = match self.parts.ask(source, request, WITHIN).await {
+            let results = match self.parts.ask(source, request, REQUEST_TIMEOUT).await {
                 Ok(PeerReply::Results(results)) => results,
                 Ok(PeerReply::WrongEpoch { epoch }) => return Err(FetchError::Epoch(epoch)),
-                Ok(_) => return Err(protocol("the reply is not a page of results")),
+                Ok(_) => {
+                    return Err(protocol_error("expected a page of stored results in the reply"));
+                }
                 Err(error) => return Err(FetchError::Peer(error)),
             };
+
             let Some((last, _)) = results.last() else { return Ok(()) };
             after = Some(*last);
             self.parts.store.merge_results(slot, results).await.map_err(FetchError::Store)?;
@@ -467,10 +502,33 @@ impl SlotTransfer {
     }
 }
 
-fn protocol(what: &str) -> FetchError {
-    FetchError::Peer(PeerError::Protocol(what.to_owned()))
+/// Checks that the entries are intact and belong to `slot`, and pairs each with its token.
+fn verify_entries(
+    ring: &Ring,
+    slot: Slot,
+    entries: Vec<SlotEntry>,
+) -> Result<Vec<(Token, SlotEntry)>, FetchError> {
+    let mut verified = Vec::with_capacity(entries.len());
+    for (key, record, register) in entries {
+        let token = ring.token(&key);
+        let accepted_record =
+            register.as_ref().and_then(|register| register.accepted.as_ref()?.record.as_ref());
+        let is_intact = record.iter().chain(accepted_record).all(|record| record.is_intact(&key));
+        if token.slot() != slot || !is_intact {
+            return Err(protocol_error(
+                "the page contains a damaged record or a key from another slot",
+            ));
+        }
+
+        verified.push((token, (key, record, register)));
+    }
+    Ok(verified)
 }
 
-fn refused(why: String) -> PeerError {
-    PeerError::Refused(why)
+fn protocol_error(message: &str) -> FetchError {
+    FetchError::Peer(PeerError::Protocol(message.to_owned()))
+}
+
+fn refused(reason: String) -> PeerError {
+    PeerError::Refused(reason)
 }

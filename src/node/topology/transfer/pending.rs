@@ -1,4 +1,4 @@
-//! The slots of a transfer, and its progress.
+//! Tracks the progress of a transfer, overall and for each slot.
 
 use std::collections::BTreeSet;
 
@@ -14,11 +14,11 @@ pub(super) struct TransferStatus {
     pub(super) epoch: Epoch,
     pub(super) slots: usize,
     pub(super) done: usize,
-    /// Whether every slot is complete, under an unchanged epoch.
+    /// Whether all slots were completed before the epoch changed.
     pub(super) caught_up: bool,
     pub(super) keys: u64,
     pub(super) bytes: u64,
-    /// A slot that makes no progress, and the source that it waits for.
+    /// Describes a slot that is not making progress, and the source that it is waiting for.
     pub(super) stuck: Option<String>,
 }
 
@@ -27,15 +27,16 @@ impl TransferStatus {
         Self { epoch, slots, ..Self::default() }
     }
 
-    pub(super) fn left(&self) -> usize {
+    pub(super) fn remaining(&self) -> usize {
         self.slots - self.done
     }
 
-    /// Returns the status for members whose current epoch is `epoch`.
-    pub(super) fn told(&self, epoch: Epoch) -> CatchUpStatus {
+    /// Returns our progress in `epoch`, which is empty if this transfer belongs to another one.
+    pub(super) fn report_for(&self, epoch: Epoch) -> CatchUpStatus {
         if self.epoch != epoch {
             return CatchUpStatus::default();
         }
+
         CatchUpStatus {
             slots: self.slots as u64,
             done: self.done as u64,
@@ -62,33 +63,30 @@ pub(super) struct PendingSlot {
     pub(super) existing: Option<ExistingRows>,
     /// The current step, and the sources that have completed it.
     pub(super) step: FetchStep,
-    pub(super) done: BTreeSet<NodeNum>,
+    pub(super) finished_sources: BTreeSet<NodeNum>,
     /// The greatest floor that a source reported before the transfer of this slot was restarted.
     pub(super) floor: Floor,
     pub(super) failures: u32,
     /// The source that failed last, and why.
-    pub(super) waits_for: Option<(NodeNum, String)>,
+    pub(super) last_failure: Option<(NodeNum, String)>,
 }
 
 impl PendingSlot {
     pub(super) fn new(slot: Slot, sources: SlotSources) -> Self {
-        let (done, floor) = (BTreeSet::new(), Floor::default());
         Self {
             slot,
             sources,
             existing: None,
             step: FetchStep::Fetch,
-            done,
-            floor,
+            finished_sources: BTreeSet::new(),
+            floor: Floor::default(),
             failures: 0,
-            waits_for: None,
+            last_failure: None,
         }
     }
 
-    /// Returns the source that the slot waits for, as text for people.
-    pub(super) fn stuck(&self) -> Option<String> {
-        self.waits_for
-            .as_ref()
-            .map(|(source, why)| format!("slot {} waits for {source} ({why})", self.slot))
+    pub(super) fn stall_reason(&self) -> Option<String> {
+        let (source, reason) = self.last_failure.as_ref()?;
+        Some(format!("slot {} is waiting for {source} ({reason})", self.slot))
     }
 }

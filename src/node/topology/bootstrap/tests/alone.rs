@@ -8,19 +8,19 @@ use super::*;
 #[tokio::test(start_paused = true)]
 async fn node_that_is_its_only_seed_bootstraps_a_cluster_of_one() {
     let world = World::new(1, 1);
-    assert_eq!(world.seeds, [at(1)]);
-    one_cluster(&[&world.start(&new_disk(1, 1))]).await;
+    assert_eq!(world.seeds, [address_of(1)]);
+    wait_for_one_cluster(&[&world.start(&new_disk(1, 1))]).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn join_bootstraps_no_cluster() {
-    let world = World { place: JoinMode::New, ..World::new(1, 1) };
-    let life = world.start(&new_disk(1, 1));
+    let world = World { mode: JoinMode::New, ..World::new(1, 1) };
+    let instance = world.start(&new_disk(1, 1));
     sleep(Duration::from_secs(60)).await;
-    assert_eq!(life.cluster(), None);
+    assert_eq!(instance.cluster(), None);
 }
 
-/// A DNS name may lead to this node now, and to another one later.
+/// A DNS name may resolve to this node now, and to another one later.
 #[test]
 fn only_fixed_addresses_prove_that_a_node_is_alone() {
     let disk = new_disk(1, 1);
@@ -30,50 +30,66 @@ fn only_fixed_addresses_prove_that_a_node_is_alone() {
         instance,
         zone: None,
         weight: 1,
-        mesh_address: at(1),
+        mesh_address: address_of(1),
         http_address: String::new(),
         cluster_size: 1,
         rf: 2,
         features: Features::SUPPORTED,
     };
+
     let mut machine = BootstrapMachine::new(me.clone());
     let seeds = |seeds: &[&str]| seeds.iter().map(|seed| (*seed).to_owned()).collect::<Vec<_>>();
     let loopback = seeds(&["127.0.0.1:50050", "localhost:50050"]);
     assert!(machine.alone_after(&loopback).is_none(), "another node may be there");
+
     for address in ["127.0.0.1:50050", "localhost:50050", "a3.example:50050"] {
         machine.answered(address, vec![me.clone()], Duration::ZERO).unwrap();
     }
     let after =
         |machine: &BootstrapMachine, seeds: &[String]| Some(machine.alone_after(seeds)?.as_secs());
-    assert_eq!([after(&machine, &loopback), after(&machine, &[at(1)])], [Some(8); 2]);
+    assert_eq!([after(&machine, &loopback), after(&machine, &[address_of(1)])], [Some(8); 2]);
+
     let name = seeds(&["a3.example:50050"]);
-    assert_eq!([after(&machine, &name), after(&machine, &[at(1), at(2)])], [None; 2]);
+    assert_eq!(
+        [after(&machine, &name), after(&machine, &[address_of(1), address_of(2)])],
+        [None; 2]
+    );
     let named = BootstrapMachine::new(Announcement { mesh_address: name[0].clone(), ..me.clone() });
     assert_eq!(after(&named, &name), Some(45), "members may have its last address in a cache");
+
     let of_three = BootstrapMachine::new(Announcement { cluster_size: 3, ..me });
-    assert_eq!(after(&of_three, &[at(1)]), None);
+    assert_eq!(after(&of_three, &[address_of(1)]), None);
 }
 
-/// Lets the member at that address gossip to a node every five seconds, for a minute.
-async fn call_for_a_minute(life: &Life, cluster: ClusterId, address: &str) {
-    let (node, instance) = (NodeNum(9), InstanceId(uuid::Uuid::nil()));
-    let (cluster, hlc) = (Some(cluster), Hlc(0));
-    let from = Header { cluster, node, instance, hlc, wall_ms: 0, mark: None, known_mark: None };
+/// Simulates gossip from the member at `address`, every five seconds for a minute.
+async fn call_for_a_minute(instance: &RunningNode, cluster: ClusterId, address: &str) {
+    let from = Header {
+        cluster: Some(cluster),
+        node: NodeNum(9),
+        instance: InstanceId(uuid::Uuid::nil()),
+        hlc: Hlc(0),
+        wall_ms: 0,
+        mark: None,
+        known_mark: None,
+    };
+
     for _ in 0..12 {
         sleep(Duration::from_secs(5)).await;
-        life.bootstrap.called_by(&from, address);
+        instance.bootstrap.called_by(&from, address);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn own_seed_that_lost_its_disk_asks_for_its_place_when_a_member_calls() {
+async fn own_seed_that_lost_its_disk_rejoins_when_a_member_contacts_it() {
     let world = World::new(1, 2);
     let [one, two] = [1, 2].map(|node| world.start(&new_disk(node, node.into())));
-    let cluster = one_cluster(&[&one, &two]).await;
+    let cluster = wait_for_one_cluster(&[&one, &two]).await;
     two.crash();
-    let world = World { size: 1, seeds: vec![at(2)], ..world };
+
+    let world = World { size: 1, seeds: vec![address_of(2)], ..world };
     let wiped = world.start(&new_disk(2, 7));
-    call_for_a_minute(&wiped, cluster, &at(1)).await;
+    call_for_a_minute(&wiped, cluster, &address_of(1)).await;
+
     assert_eq!(wiped.cluster(), None);
     assert!(wiped.bootstrap.waiting().contains("the place of another instance"));
 }
@@ -82,11 +98,13 @@ async fn own_seed_that_lost_its_disk_asks_for_its_place_when_a_member_calls() {
 async fn node_neither_joins_nor_bootstraps_after_a_caller_that_does_not_list_it() {
     let world = World::new(1, 2);
     let [one, two] = [1, 2].map(|node| world.start(&new_disk(node, node.into())));
-    let foreign = one_cluster(&[&one, &two]).await;
-    let world = World { size: 1, seeds: vec![at(3)], ..world };
+    let foreign = wait_for_one_cluster(&[&one, &two]).await;
+
+    let world = World { size: 1, seeds: vec![address_of(3)], ..world };
     let new = world.start(&new_disk(3, 3));
-    call_for_a_minute(&new, foreign, &at(1)).await;
+    call_for_a_minute(&new, foreign, &address_of(1)).await;
     assert!(new.bootstrap.waiting().starts_with("bootstraps no cluster, because"));
+
     sleep(Duration::from_secs(60)).await;
     assert_eq!(new.cluster(), None);
 }
@@ -94,38 +112,45 @@ async fn node_neither_joins_nor_bootstraps_after_a_caller_that_does_not_list_it(
 #[tokio::test(start_paused = true)]
 async fn former_member_that_is_its_own_seed_asks_the_members_that_it_knew() {
     let disk = new_disk(3, 3);
-    disk.lock().identity.known_addresses = vec![at(1)];
-    let world = World { seeds: vec![at(3)], ..World::new(1, 1) };
+    disk.lock().identity.known_addresses = vec![address_of(1)];
+    let world = World { seeds: vec![address_of(3)], ..World::new(1, 1) };
     let former = world.start(&disk);
     sleep(Duration::from_secs(60)).await;
-    let world = World { size: 2, seeds: vec![at(1), at(2)], ..world };
+
+    let world = World { size: 2, seeds: vec![address_of(1), address_of(2)], ..world };
     let [one, two] = [1, 2].map(|node| world.start(&new_disk(node, node.into())));
-    let asks = format!("asks to join cluster {}", one_cluster(&[&one, &two]).await);
-    until(&asks, || former.bootstrap.waiting().contains(&asks)).await;
+    let status = format!("is trying to join cluster {}", wait_for_one_cluster(&[&one, &two]).await);
+    wait_until(&status, || former.bootstrap.waiting().contains(&status)).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn empty_nodes_bootstrap_nothing_while_a_seed_looks_for_its_cluster() {
-    let world = World { seeds: vec![at(1), at(2), at(3)], ..World::new(1, 2) };
+    let world =
+        World { seeds: vec![address_of(1), address_of(2), address_of(3)], ..World::new(1, 2) };
     let member = new_disk(3, 3);
     let identity = member.lock().identity.clone();
     let cluster = Some(ClusterId(uuid::Uuid::from_u128(5)));
     member.lock().identity = Identity { cluster, rebuilding: true, ..identity };
     let _member = world.start(&member);
-    let lives = [1, 2].map(|node| world.start(&new_disk(node, node.into())));
+
+    let nodes = [1, 2].map(|node| world.start(&new_disk(node, node.into())));
     sleep(Duration::from_secs(60)).await;
-    assert!(lives.iter().all(|life| life.cluster().is_none()));
+    assert!(nodes.iter().all(|instance| instance.cluster().is_none()));
 }
 
 #[tokio::test(start_paused = true)]
 async fn later_nodes_neither_bootstrap_nor_disturb_the_first_ones() {
-    let seeds = (1..=4).map(at).collect();
-    let later = World { seeds, place: JoinMode::Later, ..World::new(1, 2) };
-    let lives = [3, 4].map(|node| later.start(&new_disk(node, node.into())));
+    let seeds = (1..=4).map(address_of).collect();
+    let later = World { seeds, mode: JoinMode::Later, ..World::new(1, 2) };
+    let nodes = [3, 4].map(|node| later.start(&new_disk(node, node.into())));
     sleep(Duration::from_secs(20)).await;
-    let first = World { place: JoinMode::Any, ..later };
+
+    let first = World { mode: JoinMode::Any, ..later };
     let [one, two] = [1, 2].map(|node| first.start(&new_disk(node, node.into())));
-    let cluster = one_cluster(&[&one, &two]).await;
-    let asks = |life: &Life| life.bootstrap.waiting().contains(&format!("join cluster {cluster}"));
-    until("the later nodes ask to join", || lives.iter().all(asks)).await;
+    let cluster = wait_for_one_cluster(&[&one, &two]).await;
+
+    let is_joining = |instance: &RunningNode| {
+        instance.bootstrap.waiting().contains(&format!("join cluster {cluster}"))
+    };
+    wait_until("the later nodes ask to join", || nodes.iter().all(is_joining)).await;
 }

@@ -1,4 +1,4 @@
-//! Nodes that start, over a simulated network.
+//! A harness that starts nodes on a simulated network.
 
 use std::collections::BTreeSet;
 
@@ -14,15 +14,15 @@ use crate::testing::fakes::{Disk, FakeClock, FakeStore, new_disk};
 use crate::testing::parts::{new_parts, options};
 use crate::testing::world::{Host, Network, NetworkPeers, Seeded};
 
-/// The time of each node's clock.
+/// What every node's clock reads.
 pub(super) const FOUNDED_MS: u64 = 1_700_000_000_000;
 
-struct Plugged {
+struct TestHost {
     bootstrap: Arc<Bootstrap>,
     disk: Arc<Disk>,
 }
 
-impl Host for Plugged {
+impl Host for TestHost {
     fn identity(&self) -> Identity {
         self.disk.lock().identity.clone()
     }
@@ -33,22 +33,21 @@ impl Host for Plugged {
         request: PeerRequest,
     ) -> BoxFuture<'static, Result<PeerReply, PeerError>> {
         let bootstrap = self.bootstrap.clone();
-        // This network passes no clocks in its replies.
+        // This network does not carry clock readings, so supply one by hand.
         bootstrap.parts.clock.observe_wall(from.node, FOUNDED_MS, Duration::ZERO);
         Box::pin(async move {
             match request {
-                // Members that can reach n1 reply like this.
-                PeerRequest::Replace { newcomer, .. } if newcomer.node == NodeNum(1) => {
-                    Err(PeerError::NumberInUse(format!("n1 lives as instance 1 at {}", at(1))))
-                }
+                // Simulate a member that can still reach the old n1.
+                PeerRequest::Replace { newcomer, .. } if newcomer.node == NodeNum(1) => Err(
+                    PeerError::NumberInUse(format!("n1 lives as instance 1 at {}", address_of(1))),
+                ),
                 request => bootstrap.answer(from, request).await,
             }
         })
     }
 }
 
-/// A running node.
-pub(super) struct Life {
+pub(super) struct RunningNode {
     pub(super) address: String,
     pub(super) network: Arc<Network>,
     pub(super) bootstrap: Arc<Bootstrap>,
@@ -56,7 +55,7 @@ pub(super) struct Life {
     pub(super) run: JoinHandle<Result<(), BootstrapError>>,
 }
 
-impl Life {
+impl RunningNode {
     pub(super) fn crash(self) -> String {
         self.network.unplug(&self.address);
         self.run.abort();
@@ -67,14 +66,14 @@ impl Life {
         self.routing.ring().map(|r| r.topology().cluster_id)
     }
 
-    pub(super) async fn end(self) -> BootstrapError {
-        let ended = tokio::time::timeout(Duration::from_secs(30), self.run).await;
+    pub(super) async fn startup_error(self) -> BootstrapError {
+        let result = tokio::time::timeout(Duration::from_secs(30), self.run).await;
         self.network.unplug(&self.address);
-        ended.expect("the start must end").unwrap().expect_err("the start must fail")
+        result.expect("startup must finish").unwrap().expect_err("startup must fail")
     }
 }
 
-pub(super) fn at(node: u16) -> String {
+pub(super) fn address_of(node: u16) -> String {
     format!("10.0.0.{node}:50050")
 }
 
@@ -83,21 +82,21 @@ pub(super) struct World {
     pub(super) size: u16,
     pub(super) rf: u8,
     pub(super) seeds: Vec<String>,
-    pub(super) place: JoinMode,
+    pub(super) mode: JoinMode,
 }
 
 impl World {
     pub(super) fn new(seed: u64, size: u16) -> Self {
-        let seeds = (1..=size).map(at).collect();
-        Self { network: Network::new(seed), size, rf: 2, seeds, place: JoinMode::Any }
+        let seeds = (1..=size).map(address_of).collect();
+        Self { network: Network::new(seed), size, rf: 2, seeds, mode: JoinMode::Any }
     }
 
-    pub(super) fn start(&self, disk: &Arc<Disk>) -> Life {
+    pub(super) fn start(&self, disk: &Arc<Disk>) -> RunningNode {
         let node = disk.lock().identity.node;
-        self.start_at(disk, &at(node.0))
+        self.start_at(disk, &address_of(node.0))
     }
 
-    pub(super) fn start_at(&self, disk: &Arc<Disk>, address: &str) -> Life {
+    pub(super) fn start_at(&self, disk: &Arc<Disk>, address: &str) -> RunningNode {
         let options = Options {
             seeds: self.seeds.clone(),
             cluster_size: self.size,
@@ -106,23 +105,32 @@ impl World {
             http_address: "10.0.0.1:8000".to_owned(),
             ..options()
         };
-        let (peers, clock) =
-            (NetworkPeers::new(&self.network, address, disk), FakeClock::at(FOUNDED_MS));
+        let peers = NetworkPeers::new(&self.network, address, disk);
+        let clock = FakeClock::at(FOUNDED_MS);
         let instance = disk.lock().identity.instance.0.as_u128() as u64;
         let parts = NodeParts {
             options: Arc::new(options),
             entropy: Seeded::new(instance),
             ..new_parts(peers, &FakeStore::on(disk), &clock, &Arc::default())
         };
-        let (bootstrap, routing) = (Bootstrap::new(&parts), parts.routing);
+
+        let bootstrap = Bootstrap::new(&parts);
+        let routing = parts.routing;
         self.network
-            .plug(address, Arc::new(Plugged { bootstrap: bootstrap.clone(), disk: disk.clone() }));
+            .plug(address, Arc::new(TestHost { bootstrap: bootstrap.clone(), disk: disk.clone() }));
+
         let run = {
             let bootstrap = bootstrap.clone();
-            let place = self.place;
-            spawn(async move { bootstrap.run(place).await })
+            let mode = self.mode;
+            spawn(async move { bootstrap.run(mode).await })
         };
-        Life { address: address.to_owned(), network: self.network.clone(), bootstrap, routing, run }
+        RunningNode {
+            address: address.to_owned(),
+            network: self.network.clone(),
+            bootstrap,
+            routing,
+            run,
+        }
     }
 }
 
@@ -137,17 +145,17 @@ pub(super) fn disks(nodes: std::ops::RangeInclusive<u16>) -> Vec<Arc<Disk>> {
     nodes.map(|n| new_disk(n, u128::from(n))).collect()
 }
 
-pub(super) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
+pub(super) async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(30);
-    while !holds() {
+    while !condition() {
         assert!(Instant::now() < deadline, "{what}: not within 30 s");
         sleep(Duration::from_millis(20)).await;
     }
 }
 
-pub(super) async fn one_cluster(lives: &[&Life]) -> ClusterId {
-    until("all are members", || lives.iter().all(|l| l.cluster().is_some())).await;
-    let clusters: BTreeSet<_> = lives.iter().filter_map(|l| l.cluster()).collect();
+pub(super) async fn wait_for_one_cluster(nodes: &[&RunningNode]) -> ClusterId {
+    wait_until("all are members", || nodes.iter().all(|n| n.cluster().is_some())).await;
+    let clusters: BTreeSet<_> = nodes.iter().filter_map(|n| n.cluster()).collect();
     assert_eq!(clusters.len(), 1, "one cluster: {clusters:?}");
     *clusters.first().unwrap()
 }

@@ -1,13 +1,13 @@
-//! Recovery of a cluster by one of the remaining members, at a person's request.
+//! Recovers a cluster that has lost too many members, when an operator asks one of the survivors.
 //!
-//! The decision is in [`recovery`]. This driver asks each member for its state and activates the
-//! next topology without a vote. The other remaining members receive it like any decided topology.
+//! The rules are in [`recovery`]. This driver probes each member, and then activates the next
+//! topology without a vote. The other survivors receive it like any decided topology.
 //!
 //! Invariants:
-//! - A member that may be alive is never given up: it must have been unreachable, for direct calls
-//!   and for gossip, for [`DOWN_FOR`]. After a power cut it may only be the last to start.
-//! - The request names the topology and each instance to give up. If either has changed, the
-//!   recovery changes nothing.
+//! - A member is declared lost only if a direct request fails and gossip has reported it down for
+//!   [`DOWN_FOR`]. After a power outage, it may simply be the last one to boot.
+//! - The request specifies the epoch and the lost instances. If either is out of date, the recovery
+//!   changes nothing.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,6 +20,7 @@ use a3_types::{Epoch, InstanceId, Member, NodeNum, Topology};
 use futures_util::future::join_all;
 
 use super::{DOWN_FOR, TopologyConsensus};
+use crate::parts::NodeParts;
 use crate::shared::directory::Liveness;
 use crate::shared::event_log::EventKind;
 use crate::topology::views::{FoundMember, RecoveryView};
@@ -31,11 +32,11 @@ pub enum RecoveryFailure {
     NotReady,
     #[error("it is not known yet whether {0} is lost: {1}; try again in a minute")]
     Unclear(NodeNum, String),
-    #[error("no recovery is needed: the members that reply can replace or remove the others")]
+    #[error("no recovery is needed: the reachable members can replace or remove the others")]
     NotNeeded,
     #[error("the topology has changed to epoch {0}; plan the recovery again")]
     Epoch(Epoch),
-    #[error("the lost members are {0}, but the request names others; plan the recovery again")]
+    #[error("the request does not match the lost members ({0}); plan the recovery again")]
     Others(String),
     #[error("the new topology would be invalid: {0}")]
     Unsound(String),
@@ -43,26 +44,22 @@ pub enum RecoveryFailure {
     Store(#[from] StoreError),
 }
 
-/// Returns the state of all members.
-///
-/// # Errors
-/// It is unknown whether a member is alive.
-fn conditions(found: &[FoundMember]) -> Result<Conditions, RecoveryFailure> {
-    let known = |found: &FoundMember| {
-        let unclear = || {
-            RecoveryFailure::Unclear(found.member.node, found.reason.clone().unwrap_or_default())
-        };
-        found.condition.map(|condition| (found.member.node, condition)).ok_or_else(unclear)
-    };
-    found.iter().map(known).collect()
-}
+/// A member's condition and the evidence for it, or the reason why it is not known yet.
+type ProbeResult = Result<(MemberCondition, Option<String>), String>;
 
-/// Returns the state of all members if the cluster needs a recovery.
-///
-/// # Errors
-/// The cluster needs no recovery, or the state of a member is unknown.
-fn needed(topology: &Topology, found: &[FoundMember]) -> Result<Conditions, RecoveryFailure> {
-    let conditions = conditions(found)?;
+/// Checks that the condition of every member is known and that the cluster needs a recovery.
+fn check_recovery_needed(
+    topology: &Topology,
+    probes: &[FoundMember],
+) -> Result<Conditions, RecoveryFailure> {
+    let mut conditions = Conditions::new();
+    for FoundMember { member, condition, reason } in probes {
+        let Some(condition) = condition else {
+            return Err(RecoveryFailure::Unclear(member.node, reason.clone().unwrap_or_default()));
+        };
+        conditions.insert(member.node, *condition);
+    }
+
     if recovery::is_needed(topology, &conditions) {
         Ok(conditions)
     } else {
@@ -70,27 +67,38 @@ fn needed(topology: &Topology, found: &[FoundMember]) -> Result<Conditions, Reco
     }
 }
 
+/// Checks that the operator has listed exactly the lost instances, and returns their names.
+fn check_lost_members(
+    probes: &[FoundMember],
+    given_up: &BTreeSet<InstanceId>,
+) -> Result<String, RecoveryFailure> {
+    let lost = probes.iter().filter(|probe| probe.condition == Some(MemberCondition::Lost));
+    let names = bootstrap::list(lost.clone().map(|probe| &probe.member.node));
+    let instances: BTreeSet<_> = lost.map(|probe| probe.member.instance).collect();
+
+    if instances == *given_up {
+        Ok(names)
+    } else if names.is_empty() {
+        Err(RecoveryFailure::Others("none".to_owned()))
+    } else {
+        Err(RecoveryFailure::Others(names))
+    }
+}
+
 impl TopologyConsensus {
-    async fn find_members(&self, ring: &Ring) -> Vec<FoundMember> {
-        let found = ring.topology().members.iter().map(|member| async move {
-            let (condition, reason) = match self.find(ring, member).await {
+    async fn probe_members(&self, ring: &Ring) -> Vec<FoundMember> {
+        let probes = ring.topology().members.iter().map(|member| async move {
+            let (condition, reason) = match self.probe(ring, member).await {
                 Ok((condition, reason)) => (Some(condition), reason),
                 Err(reason) => (None, Some(reason)),
             };
             FoundMember { member: member.clone(), condition, reason }
         });
-        join_all(found).await
+        join_all(probes).await
     }
 
-    /// Returns the state of a member, and the evidence for it.
-    ///
-    /// # Errors
-    /// The reason why the state is not known yet.
-    async fn find(
-        &self,
-        ring: &Ring,
-        member: &Member,
-    ) -> Result<(MemberCondition, Option<String>), String> {
+    /// Finds out whether a member is intact, rebuilding or lost.
+    async fn probe(&self, ring: &Ring, member: &Member) -> ProbeResult {
         let node = member.node;
         if node == self.parts.me {
             let condition = if self.parts.routing.is_rebuilding() {
@@ -100,79 +108,74 @@ impl TopologyConsensus {
             };
             return Ok((condition, None));
         }
-        match self.ask(node, PeerRequest::Topology).await {
+
+        // The member must be reachable, and at the same epoch as we are.
+        match self.call(node, PeerRequest::Topology).await {
             Ok(PeerReply::Topology { topology: Some(theirs) }) if theirs.epoch > ring.epoch() => {
                 let epoch = theirs.epoch;
                 self.adopt(theirs).await;
-                return Err(format!("it uses epoch {epoch}"));
+                return Err(format!("it is at epoch {epoch}"));
             }
             Ok(PeerReply::Topology { topology: Some(theirs) }) if theirs.epoch < ring.epoch() => {
                 self.publish(std::iter::once(node)).await;
-                return Err(format!("it uses epoch {}", theirs.epoch));
+                return Err(format!("it is at epoch {}", theirs.epoch));
             }
             Ok(PeerReply::Topology { topology: Some(_) }) => {}
             Ok(_) => return Err("it is starting".to_owned()),
             Err(PeerError::Overloaded | PeerError::Refused(_) | PeerError::Protocol(_)) => {
-                return Err("it replies, but rejects the request".to_owned());
+                return Err("it is running, but rejected the request".to_owned());
             }
-            Err(error) => {
-                let entry = self
-                    .parts
-                    .directory
-                    .get(node)
-                    .filter(|entry| entry.instance == member.instance);
-                let down_for = self.down_for(member.instance);
-                return match entry {
-                    Some(entry) if entry.liveness != Liveness::Down => Err(format!(
-                        "{error}, but gossip reports it as {}",
-                        entry.liveness.as_str()
-                    )),
-                    _ if down_for < DOWN_FOR => {
-                        let [now, lost] = [down_for, DOWN_FOR].map(|down| down.as_secs());
-                        Err(format!("{error}, down for {now} s; it counts as lost after {lost} s"))
-                    }
-                    _ => Ok((MemberCondition::Lost, Some(error.to_string()))),
-                };
-            }
+            Err(error) => return self.classify_unreachable(member, &error),
         }
-        match self.ask(node, PeerRequest::CatchUp { epoch: ring.epoch() }).await {
+
+        // A member that is rebuilding refuses to report its catch-up progress.
+        match self.call(node, PeerRequest::CatchUp { epoch: ring.epoch() }).await {
             Ok(PeerReply::CaughtUp(_)) => Ok((MemberCondition::Whole, None)),
-            Err(PeerError::Refused(why)) => Ok((MemberCondition::Rebuilding, Some(why))),
+            Err(PeerError::Refused(reason)) => Ok((MemberCondition::Rebuilding, Some(reason))),
             Ok(_) => Err("its topology is changing".to_owned()),
             Err(error) => Err(error.to_string()),
         }
     }
 
-    /// Removes these instances from the topology. The remaining members continue.
+    /// Decides whether a member that did not reply can be declared lost.
+    fn classify_unreachable(&self, member: &Member, error: &PeerError) -> ProbeResult {
+        if let Some(entry) = self.parts.directory.get(member.node)
+            && entry.instance == member.instance
+            && entry.liveness != Liveness::Down
+        {
+            return Err(format!("{error}, but gossip reports it as {}", entry.liveness.as_str()));
+        }
+
+        let downtime = self.downtime(member.instance);
+        if downtime < DOWN_FOR {
+            return Err(format!(
+                "{error}, down for {} s; it counts as lost after {} s",
+                downtime.as_secs(),
+                DOWN_FOR.as_secs()
+            ));
+        }
+        Ok((MemberCondition::Lost, Some(error.to_string())))
+    }
+
+    /// Removes the lost instances from the topology, so that the survivors can continue.
     ///
     /// # Errors
-    /// The reason why nothing was changed.
+    /// See [`RecoveryFailure`].
     pub(crate) async fn recover(
         &self,
         epoch: Epoch,
         given_up: &BTreeSet<InstanceId>,
     ) -> Result<Arc<Topology>, RecoveryFailure> {
-        let _one = self.proposing.lock().await;
+        let _guard = self.proposal_lock.lock().await;
         let ring = self.parts.routing.ring().ok_or(RecoveryFailure::NotReady)?;
         if ring.epoch() != epoch {
             return Err(RecoveryFailure::Epoch(ring.epoch()));
         }
-        let found = self.find_members(&ring).await;
-        let conditions = needed(ring.topology(), &found)?;
-        let lost = || {
-            found
-                .iter()
-                .filter(|found| found.condition == Some(MemberCondition::Lost))
-                .map(|found| &found.member)
-        };
-        let names = bootstrap::list(lost().map(|member| &member.node));
-        if lost().map(|member| member.instance).collect::<BTreeSet<_>>() != *given_up {
-            return Err(RecoveryFailure::Others(if names.is_empty() {
-                "none".to_owned()
-            } else {
-                names
-            }));
-        }
+
+        let probes = self.probe_members(&ring).await;
+        let conditions = check_recovery_needed(ring.topology(), &probes)?;
+        let names = check_lost_members(&probes, given_up)?;
+
         let mut next =
             recovery::recovered(ring.topology(), &conditions, self.parts.clock.wall_ms());
         next.record_loss(
@@ -181,36 +184,42 @@ impl TopologyConsensus {
         );
         next.check().map_err(|error| RecoveryFailure::Unsound(error.to_string()))?;
         let next = Arc::new(next);
-        if !self
-            .parts
-            .routing
-            .adopt_after(epoch, &*self.parts.store, &*self.parts.peers, Arc::clone(&next))
-            .await?
-        {
+
+        let NodeParts { routing, store, peers, .. } = &self.parts;
+        if !routing.adopt_after(epoch, &**store, &**peers, Arc::clone(&next)).await? {
             return Err(RecoveryFailure::Epoch(self.parts.routing.epoch()));
         }
-        log::warn!(epoch = %next.epoch, given_up = %names, "{} recovered the cluster, as a client requested", self.parts.me);
+
+        log::warn!(
+            epoch = %next.epoch,
+            given_up = %names,
+            "{} recovered the cluster at a client's request",
+            self.parts.me
+        );
         let text = format!("recovered the cluster: epoch {} continues without {names}", next.epoch);
         self.parts.events.note(self.parts.me, EventKind::Topology, text);
         self.publish(next.members.iter().map(|m| m.node)).await;
         Ok(next)
     }
 
-    /// Returns what a recovery would do now. `None` before there is a topology. Asks all members,
-    /// which takes up to two seconds.
+    /// Probes all members, which takes up to two seconds, and returns what a recovery would do.
+    /// Returns `None` if this node has no topology yet.
     pub(crate) async fn recovery(&self) -> Option<RecoveryView> {
         let ring = self.parts.routing.ring()?;
         let topology = ring.topology();
-        let members = self.find_members(&ring).await;
-        let known = members
+        let members = self.probe_members(&ring).await;
+        let known_conditions = members
             .iter()
-            .filter_map(|found| Some((found.member.node, found.condition?)))
+            .filter_map(|probe| Some((probe.member.node, probe.condition?)))
             .collect();
+
         Some(RecoveryView {
             asked: self.parts.me,
             epoch: ring.epoch(),
-            refused: needed(topology, &members).err().map(|why| why.to_string()),
-            losses: recovery::losses(topology, &known),
+            refused: check_recovery_needed(topology, &members)
+                .err()
+                .map(|reason| reason.to_string()),
+            losses: recovery::losses(topology, &known_conditions),
             members,
         })
     }

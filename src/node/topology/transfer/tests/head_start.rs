@@ -8,29 +8,30 @@ use super::*;
 
 /// Peers that are real nodes.
 #[derive(Default)]
-struct Others {
+struct RealSources {
     nodes: Mutex<BTreeMap<NodeNum, Arc<SlotTransfer>>>,
     /// The keys of the records that were sent, and the number of compared slots.
-    sent: Mutex<Vec<Key>>,
-    compared: Mutex<usize>,
+    sent_keys: Mutex<Vec<Key>>,
+    comparisons: Mutex<usize>,
     silent: Mutex<BTreeSet<NodeNum>>,
     /// Sources that compare but send no pages.
     without_pages: Mutex<BTreeSet<NodeNum>>,
-    /// Called before each request.
-    look: Mutex<Option<Box<dyn Fn() + Send>>>,
+    before_request: Mutex<Option<Box<dyn Fn() + Send>>>,
 }
 
-impl Wiring for Others {
+impl Wiring for RealSources {
     async fn call(&self, _: NodeNum, to: NodeNum, request: PeerRequest, _: Instant) -> CallResult {
-        if let Some(look) = &*self.look.lock() {
-            look();
+        if let Some(hook) = &*self.before_request.lock() {
+            hook();
         }
-        let node =
-            self.nodes.lock().get(&to).filter(|_| !self.silent.lock().contains(&to)).cloned();
-        let node = node.ok_or(PeerError::Unreachable)?;
+        if self.silent.lock().contains(&to) {
+            return Err(PeerError::Unreachable);
+        }
+
+        let node = self.nodes.lock().get(&to).cloned().ok_or(PeerError::Unreachable)?;
         let answer = match request {
             PeerRequest::CompareSlot { epoch, slot, digests } => {
-                *self.compared.lock() += 1;
+                *self.comparisons.lock() += 1;
                 node.answer_compare(epoch, slot, &digests).await
             }
             PeerRequest::FetchSlot { epoch, slot, leaves, after }
@@ -40,34 +41,31 @@ impl Wiring for Others {
             }
             _ => Err(PeerError::Unreachable),
         };
+
         if let Ok(PeerReply::SlotPage { entries, .. }) = &answer {
             let records = entries.iter().filter(|(_, record, _)| record.is_some());
-            self.sent.lock().extend(records.map(|(key, ..)| key.clone()));
+            self.sent_keys.lock().extend(records.map(|(key, ..)| key.clone()));
         }
         answer
     }
 }
 
 /// Node 1 with the rows of a backup, and the other nodes, which have newer rows.
-struct Three {
-    others: Arc<Others>,
+struct Cluster {
+    sources: Arc<RealSources>,
     stores: Vec<Arc<ModelStore<FakeStore>>>,
     transfer: Arc<SlotTransfer>,
     routing: Arc<Routing>,
 }
 
-fn three() -> Three {
-    of(3)
-}
-
-fn of(nodes: u16) -> Three {
-    let others = Arc::new(Others::default());
+fn cluster(nodes: u16) -> Cluster {
+    let sources = Arc::new(RealSources::default());
     let stores: Vec<_> = (1..=nodes).map(|n| FakeStore::of(NodeNum(n))).collect();
-    let node = |n: u16| node(nodes, &stores[usize::from(n) - 1], others.peers_of(NodeNum(n)));
+    let node = |n: u16| node(nodes, &stores[usize::from(n) - 1], sources.peers_of(NodeNum(n)));
     let (transfer, routing) = node(1);
     routing.set_rebuilding(true);
-    *others.nodes.lock() = (2..=nodes).map(|n| (NodeNum(n), node(n).0)).collect();
-    Three { others, stores, transfer, routing }
+    *sources.nodes.lock() = (2..=nodes).map(|n| (NodeNum(n), node(n).0)).collect();
+    Cluster { sources, stores, transfer, routing }
 }
 
 fn version(hlc: u64) -> Version {
@@ -82,83 +80,117 @@ fn floor(g: u64) -> Floor {
     Floor { written: Hlc(g), version: version(g), ballot: Ballot::sealing(Hlc(g)) }
 }
 
-impl Three {
+impl Cluster {
     fn put(&self, node: usize, key: &Key, record: &Record) {
         self.stores[node - 1].put(key, record.clone());
+    }
+
+    fn put_on(&self, nodes: &[usize], key: &Key, record: &Record) {
+        for node in nodes {
+            self.put(*node, key, record);
+        }
+    }
+
+    /// Activates a pending change on all nodes, with node 1 as a member that is already serving.
+    fn start_change(&self, topology: &Arc<a3_types::Topology>) {
+        for source in self.sources.nodes.lock().values() {
+            source.parts.routing.install(Arc::clone(topology));
+        }
+        self.routing.install(Arc::clone(topology));
+        self.routing.set_rebuilding(false);
     }
 
     fn token(&self, key: &Key) -> Token {
         self.routing.ring().unwrap().token(key)
     }
 
-    async fn rebuilt(&self) {
+    async fn rebuild(&self) {
         tokio::time::timeout(Duration::from_secs(600), self.transfer.run()).await.unwrap().unwrap();
     }
 
-    fn held(&self, key: &Key) -> Option<u64> {
+    fn local_version(&self, key: &Key) -> Option<u64> {
         self.stores[0].record(key).map(|record| record.version.hlc.0)
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn only_differing_rows_are_sent() {
-    let three = three();
+    let cluster = cluster(3);
     let keys: Vec<Key> = (0..500).map(|n| key(&format!("k{n}"))).collect();
     for key in &keys {
-        let record = record(key, 5, Some("v"));
-        (1..=3).for_each(|node| three.put(node, key, &record));
+        cluster.put_on(&[1, 2, 3], key, &record(key, 5, Some("v")));
     }
-    // One key was written since, and only one source has the newer record of another.
-    for (at, nodes) in [(7, &[2, 3][..]), (8, &[3])] {
-        nodes.iter().for_each(|node| three.put(*node, &keys[at], &record(&keys[at], 9, Some("w"))));
-    }
+
+    // Since the backup, two keys were overwritten (one on just a single source) and one was added.
+    cluster.put_on(&[2, 3], &keys[7], &record(&keys[7], 9, Some("w")));
+    cluster.put(3, &keys[8], &record(&keys[8], 9, Some("w")));
     let new = key("new");
-    (2..=3).for_each(|node| three.put(node, &new, &record(&new, 9, Some("n"))));
-    three.rebuilt().await;
-    assert_eq!([three.held(&keys[7]), three.held(&keys[8]), three.held(&new)], [Some(9); 3]);
-    assert!(keys.iter().all(|key| three.held(key).is_some()));
-    let sent = three.others.sent.lock().len();
-    assert!((3..10).contains(&sent), "{sent} of 501 keys were sent");
-    assert!(!three.routing.is_rebuilding());
+    cluster.put_on(&[2, 3], &new, &record(&new, 9, Some("n")));
+
+    cluster.rebuild().await;
+
+    assert_eq!(
+        [
+            cluster.local_version(&keys[7]),
+            cluster.local_version(&keys[8]),
+            cluster.local_version(&new)
+        ],
+        [Some(9); 3]
+    );
+    assert!(keys.iter().all(|key| cluster.local_version(key).is_some()));
+    let sent_keys = cluster.sources.sent_keys.lock().len();
+    assert!((3..10).contains(&sent_keys), "{sent_keys} of 501 keys were sent");
+    assert!(!cluster.routing.is_rebuilding());
 }
 
 #[tokio::test(start_paused = true)]
 async fn slot_is_sent_once_when_the_store_is_empty() {
-    let three = three();
+    let cluster = cluster(3);
     let key = key("k");
-    (2..=3).for_each(|node| three.put(node, &key, &record(&key, 5, Some("v"))));
-    three.rebuilt().await;
+    cluster.put_on(&[2, 3], &key, &record(&key, 5, Some("v")));
+
+    cluster.rebuild().await;
+
     // The second source compares with the rows that the first one sent.
-    let (sent, compared) = (three.others.sent.lock().len(), *three.others.compared.lock());
-    assert_eq!((three.held(&key), sent, compared), (Some(5), 1, 256));
+    assert_eq!(cluster.local_version(&key), Some(5));
+    assert_eq!(cluster.sources.sent_keys.lock().len(), 1);
+    assert_eq!(*cluster.sources.comparisons.lock(), 256);
 }
 
 /// The keys were deleted and purged after the backup was taken. Only the floor covers them.
 #[tokio::test(start_paused = true)]
 async fn keys_purged_after_the_backup_stay_deleted() {
-    let three = three();
-    let (purged, tombstone, newer, missed, other) =
-        (key("a"), key("b"), key("c"), key("d"), key("e"));
-    three.put(1, &purged, &record(&purged, 5, Some("old")));
-    three.put(1, &tombstone, &record(&tombstone, 9, None));
+    let cluster = cluster(3);
+    let [purged, tombstone, newer, missed, other] = ["a", "b", "c", "d", "e"].map(key);
+    cluster.put(1, &purged, &record(&purged, 5, Some("old")));
+    cluster.put(1, &tombstone, &record(&tombstone, 9, None));
+
     // A write that the sources missed is above their floor, so it stays.
-    three.put(1, &newer, &record(&newer, 10, Some("new")));
-    // Below the floor, a record stays if all sources have it, or only one of them.
+    cluster.put(1, &newer, &record(&newer, 10, Some("new")));
+
+    // Below the floor, a record is kept as long as at least one source has it.
     for node in [1, 2, 3] {
-        three.put(node, &other, &record(&other, 4, Some("same")));
+        cluster.put(node, &other, &record(&other, 4, Some("same")));
     }
-    three.put(1, &missed, &record(&missed, 3, Some("here")));
-    three.put(3, &missed, &record(&missed, 3, Some("here")));
+    cluster.put(1, &missed, &record(&missed, 3, Some("here")));
+    cluster.put(3, &missed, &record(&missed, 3, Some("here")));
+
     // Only one source has the newest floor.
-    three.stores[1].raise_floor(floor(9));
-    three.stores[2].raise_floor(floor(7));
-    three.rebuilt().await;
-    assert_eq!((three.held(&purged), three.held(&tombstone)), (None, None));
+    cluster.stores[1].raise_floor(floor(9));
+    cluster.stores[2].raise_floor(floor(7));
+
+    cluster.rebuild().await;
+
+    assert_eq!((cluster.local_version(&purged), cluster.local_version(&tombstone)), (None, None));
     assert_eq!(
-        (three.held(&newer), three.held(&other), three.held(&missed)),
+        (
+            cluster.local_version(&newer),
+            cluster.local_version(&other),
+            cluster.local_version(&missed)
+        ),
         (Some(10), Some(4), Some(3))
     );
-    let kept = three.stores[0].kept(three.token(&purged).slot()).floor;
+    let kept = cluster.stores[0].kept(cluster.token(&purged).slot()).floor;
     assert_eq!(kept, floor(9), "the greatest floor of the sources is stored");
 }
 
@@ -166,30 +198,36 @@ async fn keys_purged_after_the_backup_stay_deleted() {
 /// third was deleted at the sources, which still have the tombstone.
 #[tokio::test(start_paused = true)]
 async fn existing_rows_below_floor_are_replaced_by_source_rows() {
-    let three = three();
-    let (behind, ahead, deleted) = (key("a"), key("b"), key("c"));
-    three.put(1, &behind, &record(&behind, 5, Some("old")));
-    three.put(1, &ahead, &record(&ahead, 6, Some("never acknowledged")));
-    three.put(1, &deleted, &record(&deleted, 5, Some("old")));
+    let cluster = cluster(3);
+    let [behind, ahead, deleted] = ["a", "b", "c"].map(key);
+    cluster.put(1, &behind, &record(&behind, 5, Some("old")));
+    cluster.put(1, &ahead, &record(&ahead, 6, Some("never acknowledged")));
+    cluster.put(1, &deleted, &record(&deleted, 5, Some("old")));
     for node in [2, 3] {
-        three.put(node, &behind, &record(&behind, 8, Some("new")));
-        three.put(node, &ahead, &record(&ahead, 2, Some("acknowledged")));
-        three.put(node, &deleted, &record(&deleted, 20, None));
-        three.stores[node - 1].raise_floor(floor(9));
+        cluster.put(node, &behind, &record(&behind, 8, Some("new")));
+        cluster.put(node, &ahead, &record(&ahead, 2, Some("acknowledged")));
+        cluster.put(node, &deleted, &record(&deleted, 20, None));
+        cluster.stores[node - 1].raise_floor(floor(9));
     }
-    three.rebuilt().await;
+
+    cluster.rebuild().await;
+
     assert_eq!(
-        [three.held(&behind), three.held(&ahead), three.held(&deleted)],
+        [
+            cluster.local_version(&behind),
+            cluster.local_version(&ahead),
+            cluster.local_version(&deleted)
+        ],
         [Some(8), Some(2), Some(20)]
     );
 }
 
 #[tokio::test(start_paused = true)]
 async fn registers_are_merged_from_sources_when_records_match() {
-    let three = three();
+    let cluster = cluster(3);
     let key = key("k");
     let same = record(&key, 5, Some("v"));
-    (1..=3).for_each(|node| three.put(node, &key, &same));
+    cluster.put_on(&[1, 2, 3], &key, &same);
     let ballot = |hlc| Ballot { hlc: Hlc(hlc), writer: Writer(1) };
     let accepted = |hlc| Accepted {
         ballot: ballot(hlc),
@@ -197,119 +235,131 @@ async fn registers_are_merged_from_sources_when_records_match() {
         record: Some(same.clone()),
         recent: IdempotencyHistory::NONE,
     };
-    three.stores[0].rows().copy_bytes_max = usize::MAX;
+
+    cluster.stores[0].rows().copy_bytes_max = usize::MAX;
     let registers = [(1, 3, 3), (2, 9, 4), (3, 7, 7)];
     for (node, promised, at) in registers {
         let register = Register { promised: ballot(promised), accepted: Some(accepted(at)) };
-        three.stores[node - 1].rows().registers.insert(key.clone(), register);
+        cluster.stores[node - 1].rows().registers.insert(key.clone(), register);
     }
-    three.rebuilt().await;
+
+    cluster.rebuild().await;
+
     let merged = Register { promised: ballot(9), accepted: Some(accepted(7)) };
-    assert_eq!(three.stores[0].rows().registers.get(&key), Some(&merged));
-    assert!(three.others.sent.lock().is_empty());
+    assert_eq!(cluster.stores[0].rows().registers.get(&key), Some(&merged));
+    assert!(cluster.sources.sent_keys.lock().is_empty());
 }
 
 #[tokio::test(start_paused = true)]
 async fn rebuild_waits_when_only_one_of_two_sources_replies() {
-    let three = three();
+    let cluster = cluster(3);
     let purged = key("a");
-    three.put(1, &purged, &record(&purged, 5, Some("old")));
+    cluster.put(1, &purged, &record(&purged, 5, Some("old")));
     // The source that has purged the key does not answer.
-    three.stores[2].raise_floor(floor(9));
-    three.put(2, &purged, &record(&purged, 6, None));
-    three.others.silent.lock().insert(NodeNum(3));
-    let running = three.transfer.run();
+    cluster.stores[2].raise_floor(floor(9));
+    cluster.put(2, &purged, &record(&purged, 6, None));
+    cluster.sources.silent.lock().insert(NodeNum(3));
+
+    let running = cluster.transfer.run();
     tokio::pin!(running);
     assert!(tokio::time::timeout(Duration::from_secs(60), &mut running).await.is_err());
-    assert!(three.routing.is_rebuilding());
-    three.others.silent.lock().clear();
+    assert!(cluster.routing.is_rebuilding());
+
+    cluster.sources.silent.lock().clear();
     running.await.unwrap();
-    assert_eq!(three.held(&purged), Some(6), "the other source still has the tombstone");
+    assert_eq!(cluster.local_version(&purged), Some(6), "the other source still has the tombstone");
 }
 
-/// The comparison asks two of four copies, and the fetch may ask others: the source with the
-/// greatest floor is not asked each time.
+/// The comparison needs only two sources, and the fetch may use different ones, so the source with
+/// the highest floor is not consulted every time.
 #[tokio::test(start_paused = true)]
 async fn floor_from_comparison_still_applies_during_transfer() {
-    let four = of(4);
+    let cluster = cluster(4);
     // The key is in the first slot, which is tried first.
-    let purged =
-        (0..).map(|n| key(&n.to_string())).find(|key| four.token(key).slot() == Slot(0)).unwrap();
-    four.put(1, &purged, &record(&purged, 7, Some("old")));
+    let purged = (0..)
+        .map(|n| key(&n.to_string()))
+        .find(|key| cluster.token(key).slot() == Slot(0))
+        .unwrap();
+    cluster.put(1, &purged, &record(&purged, 7, Some("old")));
     for (node, g) in [(2, 5), (3, 5), (4, 9)] {
-        four.stores[node - 1].raise_floor(floor(g));
+        cluster.stores[node - 1].raise_floor(floor(g));
     }
-    four.others.without_pages.lock().insert(NodeNum(3));
-    four.rebuilt().await;
-    assert_eq!(four.held(&purged), None);
+    cluster.sources.without_pages.lock().insert(NodeNum(3));
+
+    cluster.rebuild().await;
+    assert_eq!(cluster.local_version(&purged), None);
 }
 
 /// The source with the other copy answers the comparison, and sends no pages.
 #[tokio::test(start_paused = true)]
 async fn member_keeps_its_previous_rows_while_it_catches_up() {
-    let three = three();
-    let leaves = Arc::new(begin(&topology(1, 3, 2), &TopologyRequest::Leave(NodeNum(3))).unwrap());
-    three
-        .others
-        .nodes
-        .lock()
-        .values()
-        .for_each(|other| other.parts.routing.install(Arc::clone(&leaves)));
-    three.routing.install(Arc::clone(&leaves));
-    three.routing.set_rebuilding(false);
+    let cluster = cluster(3);
+    let n3_leaving =
+        Arc::new(begin(&topology(1, 3, 2), &TopologyRequest::Leave(NodeNum(3))).unwrap());
+    cluster.start_change(&n3_leaving);
+
     let shared = |key: &Key| {
-        leaves.previous_replicas(three.token(key).slot()) == Some(&[NodeNum(3), NodeNum(1)])
+        n3_leaving.previous_replicas(cluster.token(key).slot()) == Some(&[NodeNum(3), NodeNum(1)])
     };
     let mine = (0..).map(|n| key(&n.to_string())).find(shared).unwrap();
-    three.put(1, &mine, &record(&mine, 5, Some("acknowledged")));
-    three.put(3, &mine, &record(&mine, 8, Some("one copy of another")));
+    cluster.put(1, &mine, &record(&mine, 5, Some("acknowledged")));
+    cluster.put(3, &mine, &record(&mine, 8, Some("one copy of another")));
     for node in [0, 2] {
-        three.stores[node].raise_floor(floor(9));
+        cluster.stores[node].raise_floor(floor(9));
     }
-    three.others.without_pages.lock().insert(NodeNum(3));
-    let running = Arc::clone(&three.transfer).follow_topology();
+
+    cluster.sources.without_pages.lock().insert(NodeNum(3));
+    let running = Arc::clone(&cluster.transfer).follow_topology();
     tokio::pin!(running);
     assert!(tokio::time::timeout(Duration::from_secs(10), &mut running).await.is_err());
-    assert_eq!(three.held(&mine), Some(5));
-    three.others.without_pages.lock().clear();
+    assert_eq!(cluster.local_version(&mine), Some(5));
+
+    cluster.sources.without_pages.lock().clear();
     assert!(tokio::time::timeout(Duration::from_secs(10), &mut running).await.is_err());
-    assert_eq!(three.held(&mine), Some(8));
-    assert!(three.transfer.status.lock().caught_up);
+    assert_eq!(cluster.local_version(&mine), Some(8));
+    assert!(cluster.transfer.status.lock().caught_up);
 }
 
 /// Read repair stored the key here before the transfer. The sources' floor is above their rows, and
 /// covers what they have purged.
 #[tokio::test(start_paused = true)]
 async fn row_that_sources_have_is_never_missing_during_catch_up() {
-    let three = three();
-    let more = Arc::new(begin(&topology(1, 3, 2), &TopologyRequest::ReplicationFactor(3)).unwrap());
-    three
-        .others
-        .nodes
-        .lock()
-        .values()
-        .for_each(|other| other.parts.routing.install(Arc::clone(&more)));
-    three.routing.install(Arc::clone(&more));
-    three.routing.set_rebuilding(false);
+    let cluster = cluster(3);
+    let rf_change =
+        Arc::new(begin(&topology(1, 3, 2), &TopologyRequest::ReplicationFactor(3)).unwrap());
+    cluster.start_change(&rf_change);
+
     let gained = |key: &Key| {
-        more.previous_replicas(three.token(key).slot()).is_some_and(|b| !b.contains(&NodeNum(1)))
+        rf_change
+            .previous_replicas(cluster.token(key).slot())
+            .is_some_and(|b| !b.contains(&NodeNum(1)))
     };
     let old = (0..).map(|n| key(&n.to_string())).find(gained).unwrap();
-    let beside =
-        |key: &Key| *key != old && Leaf::of(three.token(key)) == Leaf::of(three.token(&old));
-    let mut others = (0..).map(|n| key(&n.to_string())).filter(beside);
-    let (purged, new) = (others.next().unwrap(), others.next().unwrap());
-    (1..=3).for_each(|node| three.put(node, &old, &record(&old, 5, Some("old"))));
-    three.put(1, &purged, &record(&purged, 4, Some("purged")));
-    three.put(1, &new, &record(&new, 20, Some("under way")));
-    (2..=3).for_each(|node| three.stores[node - 1].raise_floor(floor(9)));
-    let (store, held) = (Arc::clone(&three.stores[0]), old.clone());
-    *three.others.look.lock() = Some(Box::new(move || {
-        assert!(store.record(&held).is_some(), "the record is missing during the transfer")
+    let in_same_leaf =
+        |key: &Key| *key != old && Leaf::of(cluster.token(key)) == Leaf::of(cluster.token(&old));
+    let mut neighbors = (0..).map(|n| key(&n.to_string())).filter(in_same_leaf);
+    let purged = neighbors.next().unwrap();
+    let new = neighbors.next().unwrap();
+
+    cluster.put_on(&[1, 2, 3], &old, &record(&old, 5, Some("old")));
+    cluster.put(1, &purged, &record(&purged, 4, Some("purged")));
+    cluster.put(1, &new, &record(&new, 20, Some("in flight")));
+    for source in &cluster.stores[1..] {
+        source.raise_floor(floor(9));
+    }
+
+    let store = Arc::clone(&cluster.stores[0]);
+    let watched_key = old.clone();
+    *cluster.sources.before_request.lock() = Some(Box::new(move || {
+        assert!(store.record(&watched_key).is_some(), "the record is missing during the transfer")
     }));
-    let running = Arc::clone(&three.transfer).follow_topology();
+
+    let running = Arc::clone(&cluster.transfer).follow_topology();
     tokio::pin!(running);
     assert!(tokio::time::timeout(Duration::from_secs(60), &mut running).await.is_err());
-    assert!(three.transfer.status.lock().caught_up);
-    assert_eq!([&old, &purged, &new].map(|key| three.held(key)), [Some(5), None, Some(20)]);
+    assert!(cluster.transfer.status.lock().caught_up);
+    assert_eq!(
+        [&old, &purged, &new].map(|key| cluster.local_version(key)),
+        [Some(5), None, Some(20)]
+    );
 }

@@ -1,4 +1,4 @@
-//! Transferring slots from peers with prepared replies, and serving slots.
+//! Fetching slots from peers with scripted replies, and serving slots.
 
 mod head_start;
 
@@ -18,12 +18,12 @@ use crate::testing::parts::node_parts;
 
 const NOW_MS: u64 = 1_700_000_000_000;
 
-type Answer = Box<dyn Fn(Epoch, Slot) -> Result<PeerReply, PeerError> + Send>;
+type Responder = Box<dyn Fn(Epoch, Slot) -> Result<PeerReply, PeerError> + Send>;
 
 /// Peers that answer requests for pages only.
 #[derive(Default)]
 struct Sources {
-    answers: Mutex<BTreeMap<NodeNum, Answer>>,
+    responders: Mutex<BTreeMap<NodeNum, Responder>>,
     requests: Mutex<BTreeMap<NodeNum, usize>>,
 }
 
@@ -33,7 +33,7 @@ impl Sources {
         node: u16,
         answer: impl Fn(Epoch, Slot) -> Result<PeerReply, PeerError> + Send + 'static,
     ) {
-        self.answers.lock().insert(NodeNum(node), Box::new(answer));
+        self.responders.lock().insert(NodeNum(node), Box::new(answer));
     }
 
     fn requests(&self, node: u16) -> usize {
@@ -43,17 +43,18 @@ impl Sources {
 
 impl Wiring for Sources {
     async fn call(&self, _: NodeNum, to: NodeNum, request: PeerRequest, _: Instant) -> CallResult {
-        let (epoch, slot, compares) = match request {
+        let (epoch, slot, is_comparison) = match request {
             PeerRequest::FetchSlot { epoch, slot, .. } => (epoch, slot, false),
             PeerRequest::CompareSlot { epoch, slot, .. } => (epoch, slot, true),
             _ => return Err(PeerError::Unreachable),
         };
+
         let mut answer = self
-            .answers
+            .responders
             .lock()
             .get(&to)
             .map_or(Err(PeerError::Unreachable), |answer| answer(epoch, slot));
-        if !compares {
+        if !is_comparison {
             *self.requests.lock().entry(to).or_default() += 1;
         } else if let Ok(PeerReply::SlotPage { floor, .. }) = answer {
             answer = Ok(PeerReply::SlotCompared { differing: LeafSet::ALL, floor });
@@ -69,24 +70,28 @@ struct World {
     transfer: Arc<SlotTransfer>,
 }
 
-/// Returns node 1, a new instance, of three nodes with three copies.
+/// Sets up n1 as a new instance in a three-node cluster with a replication factor of 3.
 fn world() -> World {
-    let (sources, store) = (Arc::new(Sources::default()), FakeStore::new());
+    let sources = Arc::new(Sources::default());
+    let store = FakeStore::new();
     store.disk.lock().identity.rebuilding = true;
     let (transfer, routing) = node(3, &store, sources.peers_of(NodeNum(1)));
     routing.set_rebuilding(true);
     World { sources, store, routing, transfer }
 }
 
-/// Returns the driver of a member that owns all slots, as all members do.
+/// Returns the driver of one member in a cluster where every member owns every slot.
 fn node(
     members: u16,
     store: &Arc<ModelStore<FakeStore>>,
     peers: Arc<dyn Peers>,
 ) -> (Arc<SlotTransfer>, Arc<Routing>) {
-    let (wall, topology) = (FakeClock::at(NOW_MS), topology(1, members, members as u8));
+    let wall = FakeClock::at(NOW_MS);
+    let topology = topology(1, members, members as u8);
     let parts = node_parts(peers, store, &wall, &Arc::default(), topology);
-    let (replica, consensus) = (Replica::new(&parts), TopologyConsensus::new(&parts));
+
+    let replica = Replica::new(&parts);
+    let consensus = TopologyConsensus::new(&parts);
     (SlotTransfer::new(&parts, &consensus, move || replica.drain_older_epochs()), parts.routing)
 }
 
@@ -101,51 +106,61 @@ async fn rebuild_completes_after_majority_sends_every_slot() {
     world.sources.set(3, |_, slot| {
         if slot == Slot(200) { Err(PeerError::Unreachable) } else { page(Vec::new()) }
     });
-    let running = world.transfer.run();
-    tokio::pin!(running);
+
+    let rebuild = world.transfer.run();
+    tokio::pin!(rebuild);
     assert!(
-        tokio::time::timeout(Duration::from_secs(60), &mut running).await.is_err(),
-        "one of two is no majority"
+        tokio::time::timeout(Duration::from_secs(60), &mut rebuild).await.is_err(),
+        "one of two is not a majority"
     );
-    assert!(world.routing.is_rebuilding() && world.store.disk.lock().identity.rebuilding);
+    assert!(world.routing.is_rebuilding());
+    assert!(world.store.disk.lock().identity.rebuilding);
+
     let waiting = world.transfer.waiting().unwrap();
     assert!(
-        waiting.contains("255 of 256 are complete; slot c8 waits for n3 (unreachable)"),
+        waiting.contains("255 of 256 are complete; slot c8 is waiting for n3 (unreachable)"),
         "{waiting}"
     );
     assert_eq!(world.sources.requests(2), 256, "n2 is asked once for each slot");
+
     world.sources.set(3, |_, _| page(Vec::new()));
-    running.await.unwrap();
-    assert!(!world.routing.is_rebuilding() && !world.store.disk.lock().identity.rebuilding);
+    rebuild.await.unwrap();
+    assert!(!world.routing.is_rebuilding());
+    assert!(!world.store.disk.lock().identity.rebuilding);
     assert_eq!(world.transfer.waiting(), None);
 }
 
-/// n1 and n2 wait for each other until a person recovers the cluster.
+/// n1 and n2 wait for each other until an operator recovers the cluster.
 #[tokio::test(start_paused = true)]
 async fn recovery_completes_the_running_rebuild_but_no_later_one() {
     let world = world();
     world.sources.set(2, |_, _| Err(PeerError::Refused("it is being rebuilt itself".into())));
     world.sources.set(3, |_, _| page(Vec::new()));
-    let found = [1, 2, 3].map(|node| {
+    let conditions = [1, 2, 3].map(|node| {
         (
             NodeNum(node),
             if node == 3 { MemberCondition::Whole } else { MemberCondition::Rebuilding },
         )
     });
-    let next = recovery::recovered(world.routing.ring().unwrap().topology(), &found.into(), NOW_MS);
-    let running = world.transfer.run();
-    tokio::pin!(running);
-    assert!(tokio::time::timeout(Duration::from_secs(60), &mut running).await.is_err());
+    let next =
+        recovery::recovered(world.routing.ring().unwrap().topology(), &conditions.into(), NOW_MS);
+
+    let rebuild = world.transfer.run();
+    tokio::pin!(rebuild);
+    assert!(tokio::time::timeout(Duration::from_secs(60), &mut rebuild).await.is_err());
+
     world.routing.install(Arc::new(next));
-    tokio::time::timeout(Duration::from_secs(60), running).await.unwrap().unwrap();
-    assert!(!world.routing.is_rebuilding() && !world.store.disk.lock().identity.rebuilding);
+    tokio::time::timeout(Duration::from_secs(60), rebuild).await.unwrap().unwrap();
+    assert!(!world.routing.is_rebuilding());
+    assert!(!world.store.disk.lock().identity.rebuilding);
+
     world.routing.set_rebuilding(true);
     let later = tokio::time::timeout(Duration::from_secs(60), world.transfer.run()).await;
     assert!(later.is_err(), "the disk may have rolled back since the recovery");
 }
 
-/// Two of three members lost their disks at once, with two copies of each key. Neither is a source
-/// for the slots that they share.
+/// With a replication factor of 2, two of three members have lost their disks. The slots that they
+/// share have no source.
 #[tokio::test(start_paused = true)]
 async fn slots_with_sources_are_transferred_while_others_wait() {
     let world = world();
@@ -157,20 +172,25 @@ async fn slots_with_sources_are_transferred_while_others_wait() {
     });
     let shared = shared.count();
     assert!(shared > 20);
+
     world.sources.set(2, |_, _| Err(PeerError::Refused("it is being rebuilt itself".into())));
     world.sources.set(3, |_, _| page(Vec::new()));
-    let running = world.transfer.run();
-    tokio::pin!(running);
-    assert!(tokio::time::timeout(Duration::from_secs(60), &mut running).await.is_err());
+    let rebuild = world.transfer.run();
+    tokio::pin!(rebuild);
+    assert!(tokio::time::timeout(Duration::from_secs(60), &mut rebuild).await.is_err());
     let waiting = world.transfer.waiting().unwrap();
     assert!(waiting.contains(&format!("{} of 256 are complete", 256 - shared)), "{waiting}");
-    assert!(waiting.contains("waits for n2 (refused: it is being rebuilt itself)"), "{waiting}");
+    assert!(
+        waiting.contains("is waiting for n2 (refused: it is being rebuilt itself)"),
+        "{waiting}"
+    );
     assert!(
         world.sources.requests(2) < 60 * 5 + shared,
-        "a source that rejects is asked once a round"
+        "a source that refuses is asked only once per pass"
     );
+
     world.sources.set(2, |_, _| page(Vec::new()));
-    running.await.unwrap();
+    rebuild.await.unwrap();
     assert_eq!(world.transfer.waiting(), None);
 }
 
@@ -182,6 +202,7 @@ async fn page_is_rejected_when_damaged_or_from_another_slot() {
     let good = Record::seal(&key, Version::plain(hlc, Writer(1)), hlc, Content::value("v"));
     let bad = Record { content: Content::value("w"), ..good.clone() };
     let promised = Ballot { hlc, writer: Writer(1) };
+
     world.sources.set(2, |_, _| page(Vec::new()));
     for record in [Some(bad), Some(good), None] {
         // The key belongs to one slot, so the page is wrong for all other slots.
@@ -199,10 +220,12 @@ async fn slot_is_not_served_while_rebuilding_or_for_another_epoch() {
     let world = world();
     let refused = world.transfer.answer(Epoch(1), Slot(3), LeafSet::ALL, None).await;
     assert!(matches!(refused, Err(PeerError::Refused(_))), "{refused:?}");
+
     world.routing.set_rebuilding(false);
     let reply = world.transfer.answer(Epoch(2), Slot(3), LeafSet::ALL, None).await;
     assert_eq!(reply, Ok(PeerReply::WrongEpoch { epoch: Epoch(1) }));
     assert!(world.store.disk.lock().topology.is_none());
+
     assert_eq!(
         world.transfer.answer(Epoch(1), Slot(3), LeafSet::ALL, None).await,
         page(Vec::new())
@@ -220,34 +243,40 @@ async fn rebuilt_node_rejects_values_purged_at_its_sources() {
     let version = |hlc| Version::plain(Hlc(hlc), Writer(1));
     let floor =
         |g, v| Floor { written: Hlc(g), version: version(v), ballot: Ballot::sealing(Hlc(g)) };
-    // Each source has a floor that is greater in one part.
+    // Neither source's floor is higher in every component.
     for (node, floor) in [(2, floor(9, 5)), (3, floor(7, 8))] {
         let page =
             PeerReply::SlotPage { entries: Vec::new(), floor, next: None, has_results: false };
         world.sources.set(node, move |_, _| Ok(page.clone()));
     }
+
     world.transfer.run().await.unwrap();
-    let (key, greatest) = (Key::new("k").unwrap(), floor(9, 5).merge(&floor(7, 8)));
-    let ask = |request| world.store.apply(request);
+
+    let key = Key::new("k").unwrap();
+    let greatest = floor(9, 5).merge(&floor(7, 8));
+    let apply = |request| world.store.apply(request);
     let record = Record::seal(&key, version(8), Hlc(9), Content::value("old"));
     let write = ReplicaRequest::Write { key: key.clone(), record };
-    assert_eq!(ask(write), ReplicaReply::BelowFloor { floor: greatest }, "the value was deleted");
+    assert_eq!(apply(write), ReplicaReply::BelowFloor { floor: greatest }, "the value was deleted");
+
     let prepare =
         |ballot| ReplicaRequest::Prepare { key: key.clone(), ballot, results_of: Vec::new() };
     let preempted = ReplicaReply::Preempted { promised: greatest.ballot };
     assert_eq!(
-        ask(prepare(Ballot { hlc: Hlc(9), writer: Writer(1) })),
+        apply(prepare(Ballot { hlc: Hlc(9), writer: Writer(1) })),
         preempted,
         "promises up to the floor are purged"
     );
-    let ReplicaReply::Promised(promise) = ask(prepare(Ballot { hlc: Hlc(10), writer: Writer(1) }))
+
+    let ReplicaReply::Promised(promise) =
+        apply(prepare(Ballot { hlc: Hlc(10), writer: Writer(1) }))
     else {
         panic!()
     };
     assert_eq!(promise.floor.version, version(8), "a new value gets a version above the floor");
 }
 
-/// The node learned from a source that it is replaced. The task that stops it must get its turn.
+/// The node learns that it was replaced. The transfer must yield, so that the shutdown can run.
 #[tokio::test(start_paused = true)]
 async fn replaced_instance_requests_no_slots_and_yields() {
     let world = world();
@@ -255,6 +284,7 @@ async fn replaced_instance_requests_no_slots_and_yields() {
     replaced.members[0].instance = InstanceId(uuid::Uuid::from_u128(99));
     let peers = world.sources.peers_of(NodeNum(1));
     world.routing.adopt(&*world.store, &*peers, Arc::new(replaced)).await.unwrap();
+
     let run = world.transfer.run();
     tokio::pin!(run);
     assert!(futures_util::poll!(&mut run).is_pending());
