@@ -1,5 +1,5 @@
-//! The members that have connected to this node since its start. [`reached`] decides when they are
-//! enough. From then on nothing is recorded, and the node stays ready.
+//! Tracks which members have connected to this node since startup, because it is not ready until
+//! they can reach it. Once [`reached`] is satisfied, tracking stops and the check passes for good.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,31 +13,38 @@ use crate::parts::NodeParts;
 
 #[derive(Debug, Default)]
 pub(crate) struct Callers {
-    are_enough: AtomicBool,
-    /// The callers, and since when the node waits for more.
-    state: Mutex<(BTreeSet<NodeNum>, Option<Instant>)>,
+    has_enough: AtomicBool,
+    state: Mutex<WaitState>,
+}
+
+#[derive(Debug, Default)]
+struct WaitState {
+    callers: BTreeSet<NodeNum>,
+    waiting_since: Option<Instant>,
 }
 
 impl Callers {
     pub(crate) fn note(&self, node: NodeNum) {
-        if !self.are_enough.load(Ordering::Relaxed) {
-            self.state.lock().0.insert(node);
+        if !self.has_enough.load(Ordering::Relaxed) {
+            self.state.lock().callers.insert(node);
         }
     }
 
-    /// Returns the members that the node still waits for. It must have joined its cluster.
+    /// Returns the members that have yet to connect. Call this only after the node has joined.
     pub(crate) fn awaited(&self, parts: &NodeParts) -> Vec<NodeNum> {
-        if self.are_enough.load(Ordering::Relaxed) {
+        if self.has_enough.load(Ordering::Relaxed) {
             return Vec::new();
         }
+
         let topology = parts.routing.topology();
         let members = topology.iter().flat_map(|topology| &topology.members).map(|m| m.node);
-        let living: Vec<NodeNum> =
+        let reachable_peers: Vec<NodeNum> =
             members.filter(|node| *node != parts.me && parts.health.is_reachable(*node)).collect();
-        let (callers, since) = &mut *self.state.lock();
-        let awaited =
-            reached::awaited(&living, callers, since.get_or_insert_with(Instant::now).elapsed());
-        self.are_enough.fetch_or(awaited.is_empty(), Ordering::Relaxed);
+
+        let mut state = self.state.lock();
+        let wait_time = state.waiting_since.get_or_insert_with(Instant::now).elapsed();
+        let awaited = reached::awaited(&reachable_peers, &state.callers, wait_time);
+        self.has_enough.fetch_or(awaited.is_empty(), Ordering::Relaxed);
         awaited
     }
 }

@@ -1,5 +1,5 @@
-//! The other members: gossip, the monitor of their health, their first calls after a start, and
-//! the check for former members.
+//! Keeps track of the other nodes: which are alive, which are degraded, which can reach us, and
+//! which are no longer members.
 
 pub(crate) mod callers;
 pub mod gossip;

@@ -1,7 +1,7 @@
-//! Rejects reads and writes of *strangers*: instances that the topology does not list.
+//! Rejects reads and writes from *strangers*, that is, instances that are not in the topology.
 //!
-//! The check is for requests of the current epoch, and for those without one. A request of another
-//! epoch gets the reply that its driver has for that case. From this reply, a former member learns
+//! The check applies to requests that carry the current epoch or none at all. Requests from another
+//! epoch pass through and get the normal wrong-epoch reply, which is how a former member learns
 //! that it must stop.
 
 use a3_ports::{Deliveries, Header, PeerError, PeerRequest, Refusal, ReplicaReply};
@@ -9,7 +9,7 @@ use a3_types::{InstanceId, NodeNum};
 
 use crate::shared::routing::Routing;
 
-/// Refuses the requests of a stranger, and removes them from the batch.
+/// If the sender is a stranger, rejects its requests and removes them from the batch.
 pub(crate) fn refuse_deliveries(
     routing: &Routing,
     from: NodeNum,
@@ -26,15 +26,17 @@ pub(crate) fn refuse_deliveries(
     }
 }
 
+/// Checks that the sender is allowed to make this request.
+///
 /// # Errors
-/// `Refused` if a stranger asks to read or write records. Nothing was done.
+/// Returns `Refused` if a stranger tries to read or write records.
 pub(crate) fn check_request(
     routing: &Routing,
     from: &Header,
     request: &PeerRequest,
 ) -> Result<(), PeerError> {
-    let asked = match request {
-        // A node needs these to become a member, or to learn that it is none.
+    let request_epoch = match request {
+        // A node needs these to become a member, or to learn that it is not one.
         PeerRequest::Gossip(_)
         | PeerRequest::NodeInfo { .. }
         | PeerRequest::Topology
@@ -58,8 +60,9 @@ pub(crate) fn check_request(
         | PeerRequest::Scan { epoch, .. }
         | PeerRequest::Changes { epoch, .. } => Some(*epoch),
     };
+
     match routing.epoch_without(from.node, from.instance) {
-        Some(current) if asked.is_none_or(|asked| asked == current) => {
+        Some(current) if request_epoch.is_none_or(|epoch| epoch == current) => {
             Err(PeerError::Refused("the sender is not a member of the topology".into()))
         }
         _ => Ok(()),

@@ -1,8 +1,9 @@
-//! The nodes' reports about themselves, their *infos*. A node that learns of a newer info fetches
-//! it at once. Each node also compares versions with one random peer every ten seconds, so that no
-//! info is missed.
+//! Spreads each node's status report, its *info*.
+//!
+//! Gossip packets carry only the version of an info, and a node that sees a newer version fetches
+//! the info immediately. Every ten seconds, each node also compares versions with a random peer, so
+//! that no update is missed.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use a3_ports::{InfoVersion, NodeInfo, PeerError, PeerReply, PeerRequest, log};
@@ -13,33 +14,33 @@ use super::Gossip;
 use crate::shared::directory::Liveness;
 
 /// The time between two comparisons of info versions with a random peer.
-const EXCHANGE_EVERY: Duration = Duration::from_secs(10);
+const EXCHANGE_INTERVAL: Duration = Duration::from_secs(10);
 /// The minimum time between two reports of changed counters.
-const COUNTERS_EVERY: Duration = Duration::from_secs(5);
-/// The same if a peer asks: a person may be waiting for the numbers.
-const COUNTERS_WHEN_ASKED: Duration = Duration::from_secs(1);
-/// While a person views the members, each member is asked for its info this often.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// Timeout of a request for infos.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const COUNTER_INTERVAL: Duration = Duration::from_secs(5);
+/// The shorter limit that applies when a peer asks, since an operator may be watching the numbers.
+const ON_DEMAND_COUNTER_INTERVAL: Duration = Duration::from_secs(1);
+/// How often to fetch every member's info while an operator is watching the member list.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// This node's own info, as last published.
-#[derive(Default)]
 pub(super) struct PublishedInfo {
-    published: Option<(Instant, NodeInfo)>,
+    info: NodeInfo,
+    published_at: Instant,
 }
 
 impl Gossip {
-    /// Publishes this node's info under a new version if it changed. Important changes are
-    /// published at once, counters every few seconds. Runs at every interval; also call it after a
-    /// change that should not wait.
+    /// Publishes this node's info under a new version if it has changed. Important changes go out
+    /// immediately, and counters every few seconds. This runs once per gossip interval, but can
+    /// also be called after a change that should not wait.
     pub fn refresh(&self) {
-        self.update_own(COUNTERS_EVERY);
+        self.publish_own_info(COUNTER_INTERVAL);
     }
 
-    /// Publishes the info if it changed. Small changes of counters wait for `counters_every`.
-    fn update_own(&self, counters_every: Duration) {
-        let mut own = self.published.lock();
+    /// Publishes the info if it has changed. If only its counters differ, it is published at most
+    /// once per `counter_interval`.
+    fn publish_own_info(&self, counter_interval: Duration) {
+        let mut published = self.published_info.lock();
         let mut stamp = InfoVersion {
             node: self.identity.node,
             instance: self.identity.instance,
@@ -48,164 +49,176 @@ impl Gossip {
         };
         let now = Instant::now();
         let mut info = (self.own_info)(stamp);
-        match &own.published {
-            None => stamp.info = InfoVersion::CHANGE,
-            Some((_, published)) if info.differs_much(published) => {
-                stamp.info = (published.stamp.info / InfoVersion::CHANGE + 1) * InfoVersion::CHANGE;
+
+        // An important change jumps to the next multiple of `CHANGE`, which makes peers fetch it.
+        stamp.info = match &*published {
+            None => InfoVersion::CHANGE,
+            Some(last) if info.differs_much(&last.info) => {
+                (last.info.stamp.info / InfoVersion::CHANGE + 1) * InfoVersion::CHANGE
             }
-            Some((at, published)) => {
-                info.stamp = published.stamp;
-                if info == *published || now.duration_since(*at) < counters_every {
+            Some(last) => {
+                info.stamp = last.info.stamp;
+                if info == last.info || now.duration_since(last.published_at) < counter_interval {
                     return;
                 }
-                stamp.info = published.stamp.info + 1;
+                last.info.stamp.info + 1
             }
-        }
-        let sicknesses = own.published.as_ref().map(|(_, info)| &info.health.sicknesses[..]);
-        let is_urgent = sicknesses.unwrap_or_default() != info.health.sicknesses;
+        };
         info.stamp = stamp;
-        own.published = Some((now, info.clone()));
+
+        let old_degradations = published.as_ref().map(|last| &last.info.health.sicknesses[..]);
+        let health_changed = old_degradations.unwrap_or_default() != info.health.sicknesses;
+
+        *published = Some(PublishedInfo { info: info.clone(), published_at: now });
         let address = self.parts.options.mesh_address.as_str().into();
         self.parts.directory.set(stamp.node, stamp.instance, address, Liveness::Alive);
         self.parts.directory.learn(info);
-        drop(own);
+        drop(published);
+
         self.machine.lock().membership.set_info(stamp.info);
-        if is_urgent {
-            // Gossip may take many seconds to reach all. A member that is asked fetches the info.
-            self.ask_all();
+        if health_changed {
+            // Gossip can take many seconds to reach everyone. Pulling from a peer is faster,
+            // because the request shows it our new version, and it then pulls from us.
+            self.queue_pull_from_all();
         }
     }
 
     /// Returns the infos that the peer lacks, and always this node's own. If the peer has newer
     /// ones, this node asks it in turn, so that both end up with the same infos.
     pub fn answer_node_info(&self, from: NodeNum, digest: &[InfoVersion]) -> PeerReply {
-        self.update_own(COUNTERS_WHEN_ASKED);
+        self.publish_own_info(ON_DEMAND_COUNTER_INTERVAL);
         let mut infos = self.parts.directory.newer_than(digest);
         if !infos.iter().any(|info| info.stamp.node == self.identity.node) {
             infos.extend(self.parts.directory.info(self.identity.node).map(|info| (*info).clone()));
         }
-        let others = digest.iter().filter(|stamp| stamp.node != self.identity.node);
-        let newer = |stamp: &InfoVersion| {
-            self.listed_info(stamp)
-                && self
-                    .parts
-                    .directory
-                    .info(stamp.node)
-                    .is_none_or(|own| stamp.newer_than(&own.stamp))
-        };
-        if others.into_iter().any(newer) {
-            self.wanted.lock().insert(from, None);
-            self.wanting.notify_one();
+
+        if digest.iter().any(|stamp| self.lacks_version(stamp)) {
+            self.pull_queue.lock().insert(from, None);
+            self.pull_queued.notify_one();
         }
         PeerReply::NodeInfo { infos, digest: self.parts.directory.digest() }
     }
 
-    /// Whether the topology lists the instance of that info.
-    fn listed_info(&self, stamp: &InfoVersion) -> bool {
+    /// Whether `stamp` belongs to another member and is newer than the info that we have.
+    fn lacks_version(&self, stamp: &InfoVersion) -> bool {
+        if stamp.node == self.identity.node || !self.is_from_member(stamp) {
+            return false;
+        }
+        self.parts.directory.info(stamp.node).is_none_or(|known| stamp.newer_than(&known.stamp))
+    }
+
+    /// Whether `stamp` announces a change that we have not seen, ignoring mere counter updates.
+    pub(super) fn has_unseen_change(&self, stamp: &InfoVersion) -> bool {
+        self.parts.directory.info(stamp.node).is_none_or(|known| stamp.changed_since(&known.stamp))
+    }
+
+    fn is_from_member(&self, stamp: &InfoVersion) -> bool {
         let ring = self.parts.routing.ring();
-        ring.is_some_and(|r| {
-            r.topology().member(stamp.node).is_some_and(|m| m.instance == stamp.instance)
+        ring.is_some_and(|ring| {
+            ring.topology().member(stamp.node).is_some_and(|m| m.instance == stamp.instance)
         })
     }
 
-    /// Queues requests for infos of members that are newer by more than counters.
+    /// Queues a fetch for each member whose info has changed in more than its counters.
     pub(super) fn queue_pull(&self, stamps: impl Iterator<Item = InfoVersion>) {
-        let mut wanted = self.wanted.lock();
-        let before = wanted.len();
+        let mut pull_queue = self.pull_queue.lock();
+        let len_before = pull_queue.len();
         for stamp in stamps.filter(|stamp| stamp.node != self.identity.node) {
-            let known = self.parts.directory.info(stamp.node);
-            if known.is_none_or(|known| stamp.changed_since(&known.stamp))
-                && self.listed_info(&stamp)
-            {
-                wanted.entry(stamp.node).or_insert(Some(stamp));
+            if self.has_unseen_change(&stamp) && self.is_from_member(&stamp) {
+                pull_queue.entry(stamp.node).or_insert(Some(stamp));
             }
         }
-        if wanted.len() > before {
-            self.wanting.notify_one();
+
+        if pull_queue.len() > len_before {
+            self.pull_queued.notify_one();
         }
     }
 
-    pub(super) async fn run_infos(&self) {
-        let mut exchange = Instant::now() + self.parts.jittered(EXCHANGE_EVERY);
+    pub(super) async fn pull_loop(&self) {
+        let mut next_exchange = Instant::now() + self.parts.jittered(EXCHANGE_INTERVAL);
         loop {
             tokio::select! {
                 biased;
-                () = self.wanting.notified() => self.pull_wanted().await,
-                () = sleep_until(exchange) => {
-                    self.exchange().await;
-                    exchange = Instant::now() + self.parts.jittered(EXCHANGE_EVERY);
+                () = self.pull_queued.notified() => self.drain_pull_queue().await,
+                () = sleep_until(next_exchange) => {
+                    self.pull_from_random_peer().await;
+                    next_exchange = Instant::now() + self.parts.jittered(EXCHANGE_INTERVAL);
                 }
             }
         }
     }
 
-    /// Asks the queued nodes one after the other: one reply often has the infos of others, too.
-    async fn pull_wanted(&self) {
+    /// Pulls from the queued nodes one at a time, because one reply often covers the others too.
+    async fn drain_pull_queue(&self) {
         loop {
-            let next = self.wanted.lock().pop_first();
+            let next = self.pull_queue.lock().pop_first();
             let Some((node, stamp)) = next else { return };
-            let known = self.parts.directory.info(node);
-            if stamp.is_none_or(|stamp| known.is_none_or(|known| stamp.changed_since(&known.stamp)))
-            {
+            if stamp.is_none_or(|stamp| self.has_unseen_change(&stamp)) {
                 self.pull(node).await;
             }
         }
     }
 
-    /// Asks all live members for their infos, unless it just did: a person views the members.
+    /// Fetches the infos of all live members for an operator, unless we have just done so.
     pub fn refresh_members(&self) {
         let now = Instant::now();
         let mut last_refresh = self.last_refresh.lock();
-        if last_refresh.is_some_and(|at| now.duration_since(at) < LOOK_EVERY) {
+        if last_refresh.is_some_and(|at| now.duration_since(at) < REFRESH_INTERVAL) {
             return;
         }
+
         *last_refresh = Some(now);
-        self.ask_all();
+        self.queue_pull_from_all();
     }
 
-    fn ask_all(&self) {
-        let mut wanted = self.wanted.lock();
-        let others =
-            self.parts.directory.all().into_iter().filter(|(node, _)| *node != self.identity.node);
-        for (node, _) in others.filter(|(_, entry)| entry.liveness == Liveness::Alive) {
-            wanted.entry(node).or_insert(None);
+    fn queue_pull_from_all(&self) {
+        let mut pull_queue = self.pull_queue.lock();
+        for node in self.live_peers() {
+            pull_queue.entry(node).or_insert(None);
         }
-        self.wanting.notify_one();
+        self.pull_queued.notify_one();
     }
 
-    /// Compares info versions with one random peer that is alive.
-    async fn exchange(&self) {
-        let alive: BTreeMap<NodeNum, _> = self
-            .parts
-            .directory
-            .all()
-            .into_iter()
-            .filter(|(node, e)| *node != self.identity.node && e.liveness == Liveness::Alive)
-            .collect();
-        let chosen = self.parts.entropy.below(alive.len() as u64) as usize;
-        if let Some(node) = alive.keys().nth(chosen) {
+    fn live_peers(&self) -> Vec<NodeNum> {
+        let entries = self.parts.directory.all().into_iter();
+        entries
+            .filter(|(node, entry)| {
+                *node != self.identity.node && entry.liveness == Liveness::Alive
+            })
+            .map(|(node, _)| node)
+            .collect()
+    }
+
+    async fn pull_from_random_peer(&self) {
+        let peers = self.live_peers();
+        let index = self.parts.entropy.below(peers.len() as u64) as usize;
+        if let Some(node) = peers.get(index) {
             self.pull(*node).await;
         }
     }
 
+    /// Sends `node` the versions that we have, and stores the newer infos that it returns.
     async fn pull(&self, node: NodeNum) {
         let Some(address) = self.parts.directory.get(node).and_then(|e| e.mesh_address) else {
             return;
         };
+
         let request = PeerRequest::NodeInfo { digest: self.parts.directory.digest() };
-        match self.parts.ask_at(&address, request, ANSWER_WITHIN).await {
+        match self.parts.ask_at(&address, request, REQUEST_TIMEOUT).await {
             Ok(PeerReply::NodeInfo { infos, digest }) => {
-                infos.into_iter().for_each(|info| self.store_info(info));
+                for info in infos {
+                    self.store_info(info);
+                }
                 self.queue_pull(digest.into_iter());
             }
-            Ok(_) => log::debug!(%node, "a member sent a reply of the wrong kind"),
+            Ok(_) => log::debug!(%node, "a member sent an unexpected reply"),
             Err(PeerError::Unreachable | PeerError::TimedOut) => {}
-            Err(error) => log::debug!(%node, %error, "cannot get the information of a member"),
+            Err(error) => log::debug!(%node, %error, "cannot fetch a member's status"),
         }
     }
 
     fn store_info(&self, info: NodeInfo) {
-        if info.stamp.node != self.identity.node && self.listed_info(&info.stamp) {
+        if info.stamp.node != self.identity.node && self.is_from_member(&info.stamp) {
             self.parts.directory.learn(info);
         }
     }

@@ -1,14 +1,14 @@
 //! Membership by gossip: the driver of [`protocol::peers::gossip`](a3_protocol::peers::gossip).
 //!
-//! It passes packets and timers to the state machine, and never stops announcing this node to its
-//! seeds and to one remembered address. It fetches the infos of other nodes. It reports the
-//! members' addresses to the mesh, their liveness to the coordinator, and both to
+//! The driver feeds packets and timers to the state machine, periodically announces this node to
+//! its seeds and to one known address, and fetches the other nodes' status reports (`info`). It
+//! passes the members' addresses on to the mesh, their liveness to the coordinator, and both to
 //! `shared::directory`.
 //!
 //! Invariants:
-//! - Only instances that the topology lists are reported. Others may gossip, but do not count.
-//! - The state machine's changes are reported in their order, because this happens under its lock.
-//! - Gossip changes no ring, and stores only addresses to try after a restart.
+//! - Only instances in the topology are passed on. Others may gossip, but are otherwise ignored.
+//! - Changes are passed on in order, because this happens under the state machine's lock.
+//! - Gossip never changes the ring. It only persists addresses to try after a restart.
 
 mod announce;
 mod foreign;
@@ -38,11 +38,11 @@ use crate::shared::directory::Liveness;
 use crate::shared::event_log::EventKind;
 
 /// A member that gossip has not reported after this many intervals counts as down.
-const UNSEEN_INTERVALS: u32 = 10;
+const UNSEEN_INTERVALS_MAX: u32 = 10;
 /// How many packets may be in flight. Further packets are dropped: gossip tolerates loss.
-const PACKETS_MAX: usize = 512;
-/// How long a leaving node waits at most until others have received its goodbye.
-const LEAVE_WAIT: Duration = Duration::from_secs(1);
+const CONCURRENT_PACKETS: usize = 512;
+/// How long a stopping node waits for its leave messages to be delivered.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 metrics::table! {
     GOSSIP_MEMBERS: Gauge = "a3_gossip_members",
@@ -55,18 +55,36 @@ metrics::table! {
         "Number of times that peers wrongly declared this node down.";
 }
 
-/// Returns this node's current info, with that version. Must not block, nor call back.
+/// Builds this node's current info with the given version. Must not block or call into [`Gossip`].
 pub type OwnInfo = Box<dyn Fn(InfoVersion) -> NodeInfo + Send + Sync>;
 
 struct Machine {
     membership: Membership,
     timers: BTreeMap<(Instant, u64), Timer>,
-    /// Distinguishes timers of the same instant.
+    /// Breaks ties between timers that are due at the same instant.
     timer_count: u64,
     /// Set by [`Gossip::leave`]. Otherwise the state machine would rejoin at the next packet.
-    left: bool,
-    /// Members that gossip has not reported yet, and since when.
-    unseen: BTreeMap<NodeNum, Instant>,
+    has_left: bool,
+    /// The members that gossip has not seen yet, and when we started waiting for each.
+    unseen_members: BTreeMap<NodeNum, Instant>,
+}
+
+impl Machine {
+    fn schedule(&mut self, deadline: Instant, timer: Timer) {
+        self.timer_count += 1;
+        self.timers.insert((deadline, self.timer_count), timer);
+    }
+
+    fn next_deadline(&self) -> Option<Instant> {
+        self.timers.keys().next().map(|(deadline, _)| *deadline)
+    }
+
+    fn pop_due_timer(&mut self) -> Option<Timer> {
+        if self.next_deadline()? > Instant::now() {
+            return None;
+        }
+        self.timers.pop_first().map(|(_, timer)| timer)
+    }
 }
 
 pub struct Gossip {
@@ -74,25 +92,26 @@ pub struct Gossip {
     identity: Identity,
     own_info: OwnInfo,
     machine: Mutex<Machine>,
-    published: Mutex<info::PublishedInfo>,
-    /// Whether a member's address changed since they were saved.
-    moved: AtomicBool,
-    /// Nodes to ask for infos: for one at least this new, or for any.
-    wanted: Mutex<BTreeMap<NodeNum, Option<InfoVersion>>>,
-    rescheduled: Notify,
-    wanting: Notify,
+    published_info: Mutex<Option<info::PublishedInfo>>,
+    /// Whether any member's address has changed since we last saved the addresses.
+    addresses_changed: AtomicBool,
+    /// The nodes to fetch infos from. If a version is given, the fetch is skipped once we have it.
+    pull_queue: Mutex<BTreeMap<NodeNum, Option<InfoVersion>>>,
+    timer_added: Notify,
+    pull_queued: Notify,
     last_refresh: Mutex<Option<Instant>>,
+    /// Each packet in flight holds a clone, so the reference count tells how many there are.
     in_flight: Arc<()>,
     foreign_addresses: Arc<foreign::ForeignAddresses>,
     gauges: [(Liveness, Gauge); 3],
-    sent: Counter,
-    received: Counter,
-    rejected: Counter,
+    packets_sent: Counter,
+    packets_received: Counter,
+    packets_rejected: Counter,
     renewals: Counter,
 }
 
 impl Gossip {
-    /// Uses the store's identity, with the generation of this start. Does not start gossip.
+    /// Creates the driver, which sends no announcements until [`Self::start`] is called.
     pub fn new(parts: &NodeParts, own_info: OwnInfo) -> Arc<Self> {
         let identity = parts.store.identity();
         let options = &parts.options;
@@ -104,8 +123,11 @@ impl Gossip {
             address: options.mesh_address.as_str().into(),
         };
         let membership = Membership::new(me, options.gossip_interval, 1, parts.entropy.u64());
-        let gauge = |l: Liveness| (l, metrics::gauge(GOSSIP_MEMBERS, &[("state", l.as_str())]));
-        let packets = |way| metrics::counter(GOSSIP_PACKETS, &[("direction", way)]);
+
+        let gauge = |liveness: Liveness| {
+            (liveness, metrics::gauge(GOSSIP_MEMBERS, &[("state", liveness.as_str())]))
+        };
+        let packets = |direction| metrics::counter(GOSSIP_PACKETS, &[("direction", direction)]);
         Arc::new(Self {
             identity,
             parts: parts.clone(),
@@ -114,21 +136,21 @@ impl Gossip {
                 membership,
                 timers: BTreeMap::new(),
                 timer_count: 0,
-                left: false,
-                unseen: BTreeMap::new(),
+                has_left: false,
+                unseen_members: BTreeMap::new(),
             }),
-            published: Mutex::default(),
-            moved: AtomicBool::new(false),
-            wanted: Mutex::default(),
-            rescheduled: Notify::new(),
-            wanting: Notify::new(),
+            published_info: Mutex::default(),
+            addresses_changed: AtomicBool::new(false),
+            pull_queue: Mutex::default(),
+            timer_added: Notify::new(),
+            pull_queued: Notify::new(),
             last_refresh: Mutex::default(),
             in_flight: Arc::new(()),
             foreign_addresses: Arc::default(),
             gauges: [gauge(Liveness::Alive), gauge(Liveness::Suspect), gauge(Liveness::Down)],
-            sent: packets("sent"),
-            received: packets("received"),
-            rejected: metrics::counter(GOSSIP_REJECTED, &[]),
+            packets_sent: packets("sent"),
+            packets_received: packets("received"),
+            packets_rejected: metrics::counter(GOSSIP_REJECTED, &[]),
             renewals: metrics::counter(GOSSIP_RENEWALS, &[]),
         })
     }
@@ -136,19 +158,21 @@ impl Gossip {
     /// Starts gossip. Requires an active topology, because there are no members without one.
     pub fn start(self: &Arc<Self>) {
         self.refresh();
+
         let gossip = self.clone();
         self.parts.spawn.spawn(Box::pin(async move { gossip.run().await }));
         let gossip = self.clone();
-        self.parts.spawn.spawn(Box::pin(async move { gossip.run_infos().await }));
+        self.parts.spawn.spawn(Box::pin(async move { gossip.pull_loop().await }));
     }
 
     /// Handles a packet, and returns the address of its sender.
     pub fn handle(&self, packet: &Bytes) -> Option<Arc<str>> {
-        self.received.increment(1);
+        self.packets_received.increment(1);
         if packet.len() > GOSSIP_PACKET_BYTES_MAX {
-            self.rejected.increment(1);
+            self.packets_rejected.increment(1);
             return None;
         }
+
         let mut sender = None;
         self.step(|membership| {
             let effects = membership.on_packet(packet);
@@ -158,180 +182,197 @@ impl Gossip {
         sender
     }
 
-    /// Stops gossip with a goodbye to a few members. Waits for them, at most an interval or a
-    /// second.
+    /// Stops gossiping and tells a few members that this node is leaving. Waits for their replies
+    /// for up to one gossip interval, but no longer than a second.
     pub async fn leave(&self) {
         let packets = {
             let mut machine = self.machine.lock();
-            if std::mem::replace(&mut machine.left, true) {
+            if std::mem::replace(&mut machine.has_left, true) {
                 return;
             }
             machine.timers.clear();
             machine.membership.leave().packets
         };
+
         let sends = packets.into_iter().map(|(to, packet)| self.send(&to, packet));
-        timeout(self.parts.options.gossip_interval.min(LEAVE_WAIT), join_all(sends)).await.ok();
+        timeout(self.parts.options.gossip_interval.min(LEAVE_TIMEOUT), join_all(sends)).await.ok();
     }
 
-    /// Runs one step of the state machine, and everything that follows from it.
-    fn step(&self, act: impl FnOnce(&mut Membership) -> Effects) {
-        let packets = {
-            let mut machine = self.machine.lock();
-            if machine.left {
-                return;
-            }
-            let effects = act(&mut machine.membership);
-            let now = Instant::now();
-            let scheduled = !effects.timers.is_empty();
-            for (after, timer) in effects.timers {
-                machine.timer_count += 1;
-                let key = (now + after, machine.timer_count);
-                machine.timers.insert(key, timer);
-            }
-            if !effects.changes.is_empty() {
-                for (id, state) in &effects.changes {
-                    self.changed(&mut machine.unseen, id, *state);
-                }
-                self.count_members();
-            }
-            self.queue_pull(effects.news.into_iter());
-            if let Some(why) = effects.rejected {
-                self.rejected.increment(1);
-                log::debug!("rejected a gossip packet: {why}");
-            }
-            if effects.renewed {
-                self.renewals.increment(1);
-                log::info!(
-                    "{} was reported as down and announces that it is alive",
-                    self.identity.node
-                );
-            }
-            if scheduled {
-                self.rescheduled.notify_one();
-            }
-            effects.packets
-        };
-        for (to, packet) in packets {
-            self.post(&to, packet);
-        }
-    }
-
-    fn post(&self, to: &str, packet: Bytes) {
-        // Each packet in flight has a clone.
-        if Arc::strong_count(&self.in_flight) > PACKETS_MAX {
+    /// Feeds one event to the state machine, and carries out the resulting effects.
+    fn step(&self, event: impl FnOnce(&mut Membership) -> Effects) {
+        let mut machine = self.machine.lock();
+        if machine.has_left {
             return;
         }
-        let ticket = self.in_flight.clone();
+        let effects = event(&mut machine.membership);
+
+        let now = Instant::now();
+        let has_new_timers = !effects.timers.is_empty();
+        for (delay, timer) in effects.timers {
+            machine.schedule(now + delay, timer);
+        }
+
+        if !effects.changes.is_empty() {
+            for (id, state) in &effects.changes {
+                self.on_member_change(&mut machine.unseen_members, id, *state);
+            }
+            self.update_member_gauges();
+        }
+        self.queue_pull(effects.news.into_iter());
+
+        if let Some(reason) = effects.rejected {
+            self.packets_rejected.increment(1);
+            log::debug!("rejected a gossip packet: {reason}");
+        }
+        if effects.renewed {
+            self.renewals.increment(1);
+            log::info!("{} was reported as down; announcing that it is alive", self.identity.node);
+        }
+        if has_new_timers {
+            self.timer_added.notify_one();
+        }
+        drop(machine);
+
+        for (to, packet) in effects.packets {
+            self.send_in_background(&to, packet);
+        }
+    }
+
+    /// Sends a packet from a new task, or drops it if too many are in flight.
+    fn send_in_background(&self, to: &str, packet: Bytes) {
+        if Arc::strong_count(&self.in_flight) > CONCURRENT_PACKETS {
+            return;
+        }
+
+        let permit = self.in_flight.clone();
         let send = self.send(to, packet);
         self.parts.spawn.spawn(Box::pin(async move {
             send.await;
-            drop(ticket);
+            drop(permit);
         }));
     }
 
-    /// Sends a packet. A lost packet is no error: the state machine notices the missing reply.
+    /// Sends a packet. Losing it is not an error: the state machine notices the missing reply.
     fn send(&self, to: &str, packet: Bytes) -> impl Future<Output = ()> + Send + use<> {
-        self.sent.increment(1);
+        self.packets_sent.increment(1);
         let timeout = self.parts.options.gossip_interval;
         let reply = self.parts.ask_at(to, PeerRequest::Gossip(packet), timeout);
         let foreign_addresses = self.foreign_addresses.clone();
         let to = to.to_owned();
-        async move { foreign_addresses.note(&to, &reply.await) }
+        async move { foreign_addresses.record_reply(&to, &reply.await) }
     }
 
     /// Whether the topology lists this instance as another member.
-    fn listed(&self, id: &GossipId) -> bool {
+    fn is_peer(&self, id: &GossipId) -> bool {
         id.node != self.identity.node
             && self.parts.routing.ring().is_some_and(|ring| {
                 ring.topology().member(id.node).is_some_and(|member| member.instance == id.instance)
             })
     }
 
-    /// Reports a member's new state.
-    fn changed(&self, unseen: &mut BTreeMap<NodeNum, Instant>, id: &GossipId, state: State) {
-        if !self.listed(id) {
+    /// Passes a member's new state and address on to the rest of the node.
+    fn on_member_change(
+        &self,
+        unseen_members: &mut BTreeMap<NodeNum, Instant>,
+        id: &GossipId,
+        state: State,
+    ) {
+        if !self.is_peer(id) {
             return;
         }
-        unseen.remove(&id.node);
+
+        unseen_members.remove(&id.node);
         let liveness = match state {
             State::Alive => Liveness::Alive,
             State::Suspect => Liveness::Suspect,
             State::Down => Liveness::Down,
         };
-        let before = self.parts.directory.set(id.node, id.instance, id.address.clone(), liveness);
-        let moved = before.as_ref().and_then(|e| e.mesh_address.as_deref()) != Some(&*id.address);
+        let old_entry =
+            self.parts.directory.set(id.node, id.instance, id.address.clone(), liveness);
+
+        let moved =
+            old_entry.as_ref().and_then(|e| e.mesh_address.as_deref()) != Some(&*id.address);
         if moved && liveness != Liveness::Down {
-            // The topology may have replaced this instance since the check above.
+            // `introduce` checks the instance again, in case the topology has just replaced it.
             self.parts.routing.introduce(&*self.parts.peers, (id.node, id.instance), &id.address);
         }
         if moved {
-            self.moved.store(true, Ordering::Relaxed);
+            self.addresses_changed.store(true, Ordering::Relaxed);
         }
-        let previous = before.as_ref().filter(|e| e.mesh_address.is_some()).map(|e| e.liveness);
+
+        let previous = old_entry.as_ref().filter(|e| e.mesh_address.is_some()).map(|e| e.liveness);
         if previous != Some(liveness) {
             self.parts.health.gossip(id.node, liveness);
-            self.report_liveness(id, previous, liveness, before.and_then(|e| e.info));
+            self.log_liveness_change(id, previous, liveness, old_entry.and_then(|e| e.info));
         } else if moved {
-            tracing::debug!(target: "a3::events", node = %id.node, address = %id.address, "member moved");
+            tracing::debug!(
+                target: "a3::events",
+                node = %id.node,
+                address = %id.address,
+                "member moved"
+            );
             self.parts.events.note(
                 id.node,
                 EventKind::Membership,
                 format!("moved to {}", id.address),
             );
         }
-        // A member that joins or returns has a new info.
+
         if liveness == Liveness::Alive {
-            let stamp = InfoVersion {
-                node: id.node,
-                instance: id.instance,
-                generation: id.generation,
-                info: 0,
-            };
-            if self
-                .parts
-                .directory
-                .info(id.node)
-                .is_none_or(|info| stamp.changed_since(&info.stamp))
-            {
-                self.queue_pull(std::iter::once(stamp));
-            }
+            self.pull_if_restarted(id);
         }
     }
 
-    fn report_liveness(
+    /// Queues a fetch of the member's info, unless we already have one from its current run.
+    fn pull_if_restarted(&self, id: &GossipId) {
+        let stamp = InfoVersion {
+            node: id.node,
+            instance: id.instance,
+            generation: id.generation,
+            info: 0,
+        };
+        if self.has_unseen_change(&stamp) {
+            self.queue_pull(std::iter::once(stamp));
+        }
+    }
+
+    fn log_liveness_change(
         &self,
         id: &GossipId,
         previous: Option<Liveness>,
-        now: Liveness,
+        current: Liveness,
         info: Option<Arc<NodeInfo>>,
     ) {
         let node = id.node;
         let address = &id.address;
         let leaving = info.is_some_and(|info| info.state == a3_ports::NodeState::Draining);
-        match now {
+
+        let text = match current {
             Liveness::Alive if previous == Some(Liveness::Suspect) => {
-                tracing::debug!(target: "a3::events", %node, "member replies again");
+                tracing::debug!(target: "a3::events", %node, "member is responding again");
+                "is responding again".to_owned()
             }
             Liveness::Alive => {
-                tracing::debug!(target: "a3::events", %node, %address, "member discovered")
+                tracing::debug!(target: "a3::events", %node, %address, "member discovered");
+                format!("is up, at {address}")
             }
-            Liveness::Suspect => tracing::debug!(target: "a3::events", %node, "member suspected"),
+            Liveness::Suspect => {
+                tracing::debug!(target: "a3::events", %node, "member suspected");
+                "did not reply to a probe: it may be down".to_owned()
+            }
             Liveness::Down if leaving => {
-                tracing::debug!(target: "a3::events", %node, "member left")
+                tracing::debug!(target: "a3::events", %node, "member left");
+                "has stopped".to_owned()
             }
-            Liveness::Down => tracing::debug!(target: "a3::events", %node, "member down"),
-        }
-        let text = match now {
-            Liveness::Alive if previous == Some(Liveness::Suspect) => "replies again".to_owned(),
-            Liveness::Alive => format!("is up, at {address}"),
-            Liveness::Suspect => "did not reply to a probe: it may be down".to_owned(),
-            Liveness::Down if leaving => "has stopped".to_owned(),
-            Liveness::Down => "is down".to_owned(),
+            Liveness::Down => {
+                tracing::debug!(target: "a3::events", %node, "member down");
+                "is down".to_owned()
+            }
         };
         self.parts.events.note(node, EventKind::Membership, text);
     }
 
-    fn count_members(&self) {
+    fn update_member_gauges(&self) {
         for (liveness, gauge) in &self.gauges {
             gauge.set(self.parts.directory.count(self.identity.node, *liveness) as f64);
         }
@@ -340,81 +381,83 @@ impl Gossip {
     async fn run(&self) {
         let mut epoch = self.parts.routing.follow_epoch();
         self.apply_topology();
-        let mut tick = Instant::now();
-        let mut announce = Instant::now();
+        let mut next_tick = Instant::now();
+        let mut next_announcement = Instant::now();
+
         loop {
             self.fire_timers();
+
             let now = Instant::now();
-            if now >= tick {
-                tick = now + self.parts.options.gossip_interval;
+            if now >= next_tick {
+                next_tick = now + self.parts.options.gossip_interval;
                 self.refresh();
-                self.mark_silent_down();
-                if now >= announce || self.alone() {
+                self.mark_unseen_as_down();
+                if now >= next_announcement || self.is_isolated() {
                     self.announce();
-                    self.ask_unlisted();
-                    announce = now + self.parts.jittered(self.announce_every());
+                    self.check_unlisted_instance();
+                    next_announcement = now + self.parts.jittered(self.announce_interval());
                 }
-                self.remember().await;
+                self.save_addresses().await;
             }
-            let timer = self.machine.lock().timers.keys().next().map_or(tick, |(at, _)| *at);
+
+            let next_timer = self.machine.lock().next_deadline().unwrap_or(next_tick);
             tokio::select! {
                 biased;
                 () = epoch.changed() => self.apply_topology(),
-                () = self.rescheduled.notified() => {}
-                () = sleep_until(timer.min(tick)) => {}
+                () = self.timer_added.notified() => {}
+                () = sleep_until(next_timer.min(next_tick)) => {}
             }
         }
     }
 
     fn fire_timers(&self) {
         loop {
-            let due = {
-                let mut machine = self.machine.lock();
-                let first =
-                    machine.timers.first_entry().filter(|first| first.key().0 <= Instant::now());
-                first.map(|first| first.remove())
-            };
-            let Some(timer) = due else { return };
+            // This is not a `while let`, which would still hold the lock when `step` takes it.
+            let Some(timer) = self.machine.lock().pop_due_timer() else { return };
             self.step(|membership| membership.on_timer(timer));
         }
     }
 
-    /// Applies a new topology: reports the instances that it lists, if gossip already knows them.
+    /// Adjusts to a new topology, whose members gossip may or may not have seen already.
     fn apply_topology(&self) {
         let mut machine = self.machine.lock();
-        let others = self.others();
-        machine.membership.expect_members(others.len() + 1);
+        let other_members = self.other_members();
+        machine.membership.expect_members(other_members.len() + 1);
+
         let now = Instant::now();
-        let before = std::mem::take(&mut machine.unseen);
-        machine.unseen = others
-            .iter()
-            .filter(|m| {
-                self.parts
-                    .directory
-                    .get(m.node)
-                    .is_none_or(|e| e.instance != m.instance || e.mesh_address.is_none())
-            })
-            .map(|m| (m.node, before.get(&m.node).copied().unwrap_or(now)))
-            .collect();
+        let previously_unseen = std::mem::take(&mut machine.unseen_members);
+        for member in other_members.iter().filter(|member| self.gossiped_address(member).is_none())
+        {
+            let since = previously_unseen.get(&member.node).copied().unwrap_or(now);
+            machine.unseen_members.insert(member.node, since);
+        }
+
+        // Replay what gossip knows, because we ignored these instances until they became members.
         let members: Vec<(GossipId, State)> = machine.membership.members().cloned().collect();
         for (id, state) in members {
-            self.changed(&mut machine.unseen, &id, state);
+            self.on_member_change(&mut machine.unseen_members, &id, state);
         }
-        self.count_members();
-        self.moved.store(true, Ordering::Relaxed);
+        self.update_member_gauges();
+        self.addresses_changed.store(true, Ordering::Relaxed);
     }
 
-    fn others(&self) -> Vec<Member> {
+    /// Returns the address at which gossip last saw this instance.
+    fn gossiped_address(&self, member: &Member) -> Option<Arc<str>> {
+        let entry = self.parts.directory.get(member.node)?;
+        if entry.instance == member.instance { entry.mesh_address } else { None }
+    }
+
+    fn other_members(&self) -> Vec<Member> {
         let ring = self.parts.routing.ring();
         let members = ring.iter().flat_map(|ring| ring.topology().members.iter());
         members.filter(|m| m.node != self.identity.node).cloned().collect()
     }
 
-    /// Marks members as down that gossip has not reported for [`UNSEEN_INTERVALS`].
-    fn mark_silent_down(&self) {
-        let limit = self.parts.options.gossip_interval * UNSEEN_INTERVALS;
-        let unseen = &mut self.machine.lock().unseen;
-        unseen.retain(|node, since| {
+    /// Marks a member as down if gossip has still not seen it after [`UNSEEN_INTERVALS_MAX`].
+    fn mark_unseen_as_down(&self) {
+        let limit = self.parts.options.gossip_interval * UNSEEN_INTERVALS_MAX;
+        let unseen_members = &mut self.machine.lock().unseen_members;
+        unseen_members.retain(|node, since| {
             let is_waiting = since.elapsed() < limit;
             if !is_waiting {
                 self.parts.health.gossip(*node, Liveness::Down);
@@ -422,14 +465,14 @@ impl Gossip {
                 self.parts.events.note(
                     *node,
                     EventKind::Membership,
-                    "was not seen since this node started: it counts as down",
+                    "has not been seen since this node started, and is considered down",
                 );
             }
             is_waiting
         });
     }
 
-    fn alone(&self) -> bool {
+    fn is_isolated(&self) -> bool {
         let count = |liveness| self.parts.directory.count(self.identity.node, liveness);
         count(Liveness::Alive) + count(Liveness::Suspect) == 0
     }

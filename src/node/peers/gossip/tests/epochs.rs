@@ -6,11 +6,11 @@ use a3_types::Features;
 use super::*;
 use crate::topology::consensus::TopologyConsensus;
 
-/// Starts a node with its own topology, which follows the epochs of the others.
+/// Starts a node with its own copy of the topology, and a task that fetches newer epochs.
 fn start(world: &World, node: u16, topology: &Arc<Topology>) -> Node {
     let routing = Arc::new(Routing::default());
     routing.install(topology.clone());
-    let node = world.start_at(&routing, &world.disks[usize::from(node) - 1], &at(node));
+    let node = world.start_at(&routing, &world.disks[usize::from(node) - 1], &address_of(node));
     let consensus = TopologyConsensus::new(&node.gossip.parts);
     node.tasks.spawn(Box::pin(consensus.run()));
     node
@@ -35,10 +35,10 @@ async fn hundred_members_learn_new_epoch_from_one_member() {
     let founded = Arc::new(first_topology(&founders, world.topology.cluster_id));
     let grown = Arc::new(Topology { epoch: Epoch(2), ..(*world.topology).clone() });
     let everyone: Vec<u16> = (1..=99).collect();
-    let second = |s| Duration::from_secs(s);
+    let seconds = |s| Duration::from_secs(s);
 
     let mut nodes: Vec<Node> = everyone.iter().map(|n| start(&world, *n, &founded)).collect();
-    within(second(10), "the first meet", || all_hold(&nodes, &everyone, Liveness::Alive)).await;
+    within(seconds(10), "the first meet", || all_see(&nodes, &everyone, Liveness::Alive)).await;
     let absent = nodes.pop().unwrap();
     drop(absent);
 
@@ -46,10 +46,10 @@ async fn hundred_members_learn_new_epoch_from_one_member() {
     let fifty = &nodes[49];
     fifty.gossip.parts.adopt(grown.clone()).await.unwrap();
     nodes.push(start(&world, 100, &grown));
-    let informed =
+    let all_updated =
         |nodes: &[Node]| nodes.iter().all(|n| n.gossip.parts.routing.epoch() == grown.epoch);
-    within(second(5), "the epoch", || informed(&nodes)).await;
-    within(second(2), "the newcomer", || all_hold(&nodes, &[100], Liveness::Alive)).await;
+    within(seconds(5), "the epoch", || all_updated(&nodes)).await;
+    within(seconds(2), "the newcomer", || all_see(&nodes, &[100], Liveness::Alive)).await;
     let stored = |n: &Node| n.disk.lock().topology.as_ref().map(|t| t.epoch);
     assert!(
         nodes[..98].iter().all(|n| stored(n) == Some(grown.epoch)),
@@ -57,5 +57,5 @@ async fn hundred_members_learn_new_epoch_from_one_member() {
     );
 
     nodes.push(start(&world, 99, &founded));
-    within(second(5), "one that was away", || informed(&nodes)).await;
+    within(seconds(5), "the absent node catches up", || all_updated(&nodes)).await;
 }
