@@ -1,32 +1,27 @@
-//! Views of the cluster from this node's memory. Only [`Node::confirmed_health`] sends requests.
+//! Reports on the cluster from in-memory state. Only [`Node::confirmed_health`] sends requests.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::NodeState;
-use a3_protocol::peers::health_view::ClusterHealthView;
 use a3_protocol::peers::service::{Ability, takes_conditions, takes_writes};
-use a3_protocol::topology::bootstrap::list;
 use a3_protocol::topology::recovery;
 use a3_protocol::topology::ring::{Ring, SlotHealth};
-use a3_types::{Degradation, Hlc, Key, Member, NodeNum, Slot};
+use a3_types::{Hlc, Key, Member, NodeNum, Slot};
 
 use crate::Node;
 use crate::member_states::MemberStates;
 use crate::report::{
-    Check, ClusterHealth, ClusterView, HealthView, HintsView, MemberView, PlacementView, Readiness,
-    RingView,
+    ClusterHealth, ClusterView, HealthView, HintsView, MemberView, PlacementView, RingView,
 };
 use crate::shared::directory::Liveness;
 use crate::shared::event_log::{Event, EventKind};
 
-/// The name of the check that the wall clock is right.
-const CLOCK: &str = "clock";
 /// How long a member has to confirm its state. This is well within the timeout of `a3 health`.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Node {
-    /// Returns the members, as this node sees them. `None` before there is a topology.
+    /// Returns the members as this node sees them, or `None` if it has no topology yet.
     pub fn cluster(&self) -> Option<ClusterView> {
         let ring = self.parts.routing.ring()?;
         let topology = ring.topology();
@@ -38,37 +33,24 @@ impl Node {
             features: topology.features,
             features_supported: self.parts.options.features,
             features_max: self.parts.options.features_max,
-            members: topology.members.iter().map(|m| self.member(&ring, m)).collect(),
+            members: topology.members.iter().map(|m| self.member_view(&ring, m)).collect(),
         })
     }
 
-    fn member(&self, ring: &Ring, member: &Member) -> MemberView {
+    fn member_view(&self, ring: &Ring, member: &Member) -> MemberView {
         let node = member.node;
         let gossiped = self.parts.directory.info(node);
-        // The last published info of this node may be seconds old.
+        // Our own published info may be seconds old, so build a fresh one.
         let info = if node == self.identity.node {
-            gossiped.map(|i| Arc::new(self.self_report.info(i.stamp)))
+            gossiped.map(|info| Arc::new(self.self_report.info(info.stamp)))
         } else {
             gossiped
         };
+
         let slots =
             Slot::all().filter(|s| ring.topology().home_replicas(*s).contains(&node)).count();
-        let hints_for = |kept: &[(NodeNum, u64, u64)]| {
-            kept.iter().filter(|(n, ..)| *n == node).map(|(_, c, _)| c).sum::<u64>()
-        };
-        let others = ring.topology().members.iter().filter(|m| m.node != self.identity.node);
-        let elsewhere: u64 = others
-            .filter_map(|m| self.parts.directory.info(m.node))
-            .map(|i| hints_for(&i.hints))
-            .sum();
-        let here: u64 = self
-            .parts
-            .store
-            .hint_totals()
-            .iter()
-            .filter(|(n, _)| *n == node)
-            .map(|(_, t)| t.count)
-            .sum();
+        let hints_owed = self.count_hints(&ring.topology().members, |target| target == node);
+
         MemberView {
             node,
             instance: member.instance,
@@ -79,14 +61,14 @@ impl Node {
             slots,
             mesh_address: info
                 .as_ref()
-                .map_or_else(|| member.mesh_address.clone(), |i| i.mesh_address.clone()),
+                .map_or_else(|| member.mesh_address.clone(), |info| info.mesh_address.clone()),
             http_address: info
                 .as_ref()
-                .map_or_else(|| member.http_address.clone(), |i| i.http_address.clone()),
+                .map_or_else(|| member.http_address.clone(), |info| info.http_address.clone()),
             zone: member.zone.clone(),
             weight: member.weight,
             info: info.as_deref().cloned(),
-            hints_owed: elsewhere + here,
+            hints_owed,
         }
     }
 
@@ -109,7 +91,7 @@ impl Node {
     }
 
     /// Returns whether the cluster can serve requests, judged by the members that are ready and
-    /// that this node can reach. `None` before there is a topology.
+    /// that this node can reach. Returns `None` if it has no topology yet.
     pub fn health(&self) -> Option<HealthView> {
         let ring = self.parts.routing.ring()?;
         let members = &ring.topology().members;
@@ -117,93 +99,88 @@ impl Node {
             self.parts.member_states(members, |node| !self.parts.health.is_reachable(node));
         let serves = |node: NodeNum| !down.contains(&node) && !not_ready.contains(&node);
 
-        let of = |slot: Slot| ring.placement(slot).health(serves);
-        let (mut full, mut quorum, mut lost) = (0, 0, 0);
-        for slot in Slot::all() {
-            match of(slot) {
-                SlotHealth::Full => (full, quorum) = (full + 1, quorum + 1),
-                SlotHealth::Quorum => quorum += 1,
-                SlotHealth::StoodIn => {}
-                SlotHealth::Lost => lost += 1,
-            }
-        }
-
+        let slots = SlotCounts::of(&ring, serves);
         let health_view = self.parts.health.view();
-        let of_reachable = |ability: fn(NodeNum, &ClusterHealthView) -> Ability| {
-            let health_view = &health_view;
-            let ring = &ring;
-            move |node| {
-                if serves(node) {
-                    ability(node, health_view).min(Ability::allowed(node, ring))
-                } else {
-                    Ability::Nothing
-                }
-            }
-        };
-        let (at_all, in_time) = (of_reachable(Ability::of), of_reachable(Ability::in_time));
+
+        // A degraded member may still be able to serve a request, but not within its timeout.
+        let limit =
+            |node| if serves(node) { Ability::allowed(node, &ring) } else { Ability::Nothing };
+        let eventual_ability = |node| Ability::of(node, &health_view).min(limit(node));
+        let timely_ability = |node| Ability::in_time(node, &health_view).min(limit(node));
+
         let placements = || Slot::all().map(|slot| ring.placement(slot));
-        let slots_without_writes = placements().filter(|p| !takes_writes(p, in_time)).count();
+        let slots_without_writes =
+            placements().filter(|p| !takes_writes(p, timely_ability)).count();
         let slots_without_conditions =
-            placements().filter(|p| !takes_conditions(p, in_time)).count();
-        let health = if full == Slot::COUNT && health_view.degraded().is_empty() {
+            placements().filter(|p| !takes_conditions(p, timely_ability)).count();
+
+        let health = if slots.full == Slot::COUNT && health_view.degraded().is_empty() {
             ClusterHealth::Healthy
-        } else if placements().all(|placement| takes_writes(placement, at_all)) {
+        } else if placements().all(|placement| takes_writes(placement, eventual_ability)) {
             ClusterHealth::Degraded
         } else {
             ClusterHealth::Unavailable
         };
 
-        let copies = usize::from(ring.topology().rf);
+        let rf = usize::from(ring.topology().rf);
+        let live_owners = ring.topology().slot_owners().filter(|m| !down.contains(&m.node)).count();
         Some(HealthView {
             health,
-            slots_full: full,
-            slots_at_quorum: quorum,
-            slots_unavailable: lost,
+            slots_full: slots.full,
+            slots_at_quorum: slots.full + slots.quorum_only,
+            slots_unavailable: slots.unavailable,
             slots_total: Slot::COUNT,
             slots_uncovered: placements().filter(|p| !p.is_covered_by(serves)).count(),
             needs_recovery: recovery::is_needed_without(ring.topology(), &down, &not_ready),
-            can_shrink: copies > 1
-                && ring.topology().slot_owners().filter(|m| !down.contains(&m.node)).count()
-                    >= copies,
+            can_shrink: rf > 1 && live_owners >= rf,
             members_down: down,
             members_not_ready: not_ready,
-            hints_pending: self.hints_pending(members),
+            hints_pending: self.count_hints(members, |_| true),
             slots_without_writes,
             slots_without_conditions,
             picture: health_view,
         })
     }
 
-    /// Returns the number of undelivered hints on this node and, as far as reported, on the others.
-    fn hints_pending(&self, members: &[Member]) -> u64 {
-        let here: u64 = self.parts.store.hint_totals().iter().map(|(_, totals)| totals.count).sum();
-        let others = members.iter().map(|m| m.node).filter(|n| *n != self.identity.node);
-        let reported = |node| {
-            self.parts
-                .directory
-                .info(node)
-                .map_or(0, |i| i.hints.iter().map(|(_, count, _)| count).sum())
-        };
-        here + others.map(reported).sum::<u64>()
+    /// Counts the undelivered hints for the matching targets, both on this node and, according to
+    /// their latest reports, on the other members.
+    fn count_hints(&self, members: &[Member], is_target: impl Fn(NodeNum) -> bool) -> u64 {
+        let mut total = 0;
+        for (target, totals) in self.parts.store.hint_totals() {
+            if is_target(target) {
+                total += totals.count;
+            }
+        }
+
+        let peers = members.iter().filter(|member| member.node != self.identity.node);
+        for info in peers.filter_map(|member| self.parts.directory.info(member.node)) {
+            let hints = info.hints.iter().filter(|(target, ..)| is_target(*target));
+            total += hints.map(|(_, count, _)| count).sum::<u64>();
+        }
+        total
     }
 
-    /// Returns the ring. `None` before there is a topology.
+    /// Returns the ring, or `None` if this node has no topology yet.
     pub fn ring(&self) -> Option<RingView> {
         Some(RingView { topology: Arc::clone(self.parts.routing.ring()?.topology()) })
     }
 
-    /// Returns the replicas of a key. `None` before there is a topology.
+    /// Returns a key's replicas, or `None` if this node has no topology yet.
     pub fn placement(&self, key: &Key) -> Option<PlacementView> {
         let ring = self.parts.routing.ring()?;
         let token = ring.token(key);
         let placement = ring.placement(token.slot());
         let home_replicas = placement.home_replicas().to_vec();
-        let listed = home_replicas.iter().chain(&placement.fallbacks);
+        let preference_list = home_replicas.iter().chain(&placement.fallbacks);
+
         Some(PlacementView {
             key: key.clone(),
             token,
             slot: token.slot(),
-            reachable: listed.copied().filter(|n| self.parts.health.is_reachable(*n)).collect(),
+            reachable: preference_list
+                .copied()
+                .filter(|n| self.parts.health.is_reachable(*n))
+                .collect(),
             fallbacks: placement.fallbacks.clone(),
             home_replicas,
         })
@@ -213,7 +190,7 @@ impl Node {
         HintsView { asked: self.identity.node, targets: self.parts.store.hint_totals() }
     }
 
-    /// Returns this node's events after that number, oldest first. 0: all that are still kept.
+    /// Returns the events numbered above `after`, oldest first. Pass 0 for all retained events.
     pub fn events(&self, after: u64) -> Vec<Event> {
         self.parts.events.after(after)
     }
@@ -233,12 +210,12 @@ impl Node {
         self.parts.clock.median_time().later.ms()
     }
 
-    /// Returns a time that has surely come, in Unix milliseconds.
+    /// Returns a time that is guaranteed not to be in the future, in Unix milliseconds.
     pub fn present_ms(&self) -> u64 {
         self.parts.clock.present_ms()
     }
 
-    /// Returns a timestamp that the hybrid clock had reached in that second since 1970.
+    /// Returns a timestamp that the hybrid clock had reached at the given Unix second.
     pub fn timestamp_at(&self, second: u64) -> Hlc {
         self.parts.clock.timestamp_at(second)
     }
@@ -247,92 +224,42 @@ impl Node {
         self.self_report.state()
     }
 
-    /// Whether the node has started to stop, for whatever reason.
+    /// Whether the node is shutting down, for whatever reason.
     pub fn is_stopping(&self) -> bool {
         self.self_report.is_stopping()
     }
 
-    /// Whether the node still serves, but clients should turn to other nodes: it stops or leaves
-    /// after its drain time.
+    /// Whether the node is still serving but wants its clients to switch to other nodes, because it
+    /// will stop or leave the cluster after its drain time.
     pub fn is_draining(&self) -> bool {
         self.self_report.is_draining()
     }
 
-    /// Fetches new infos from the members, because a person views them now.
+    /// Fetches fresh status reports from the members. Call this while an operator is watching them.
     pub fn refresh_members(&self) {
         self.gossip.refresh_members();
     }
+}
 
-    /// Returns whether the node serves clients, and what it waits for.
-    pub fn readiness(&self) -> Readiness {
-        let is_draining = self.self_report.state() == NodeState::Draining || self.is_draining();
-        let totals = self.parts.store.totals();
-        let has_topology = self.parts.routing.ring().is_some();
-        let joined = has_topology && self.self_report.has_joined();
-        let check = |name, ok, detail: String| Check { name, ok, detail };
-        let mut checks = vec![
-            match (totals.writable, self.parts.health.is_frozen()) {
-                (true, false) => check("storage", true, "accepts writes".into()),
-                (true, true) => {
-                    check("storage", false, Degradation::DiskFrozen.describe(self.parts.me))
-                }
-                (false, _) => check("storage", false, "accepts no writes".into()),
-            },
-            check(
-                "cluster",
-                joined,
-                match (has_topology, joined) {
-                    (_, true) => format!("epoch {}", self.parts.routing.epoch()),
-                    (true, false) => self.transfer.waiting().unwrap_or_else(|| {
-                        "compares its clock with the clocks of the other members".into()
-                    }),
-                    (false, false) => {
-                        self.rollback.waiting().unwrap_or_else(|| self.bootstrap.waiting())
-                    }
-                },
-            ),
-            match self.parts.clock.skewed_by_ms() {
-                None => check(CLOCK, true, "agrees with the clocks of the other members".into()),
-                Some(by_ms) => {
-                    let side = if by_ms > 0 { "ahead of" } else { "behind" };
-                    let off_s = by_ms.unsigned_abs() / 1000;
-                    check(
-                        CLOCK,
-                        false,
-                        format!(
-                            "{off_s} s {side} the clocks of the other members: the node rejects writes until you correct its clock"
-                        ),
-                    )
-                }
-            },
-            check("draining", !is_draining, if is_draining { "finishing" } else { "no" }.into()),
-        ];
-        checks.extend(joined.then(|| self.check_reached()).flatten());
-        if self.parts.options.needs_tokens {
-            let is_complete = self.access.is_complete();
-            let detail = match is_complete {
-                true => "has the list of revoked access tokens",
-                false => {
-                    "needs half of the members to learn which access tokens are revoked; until then only commands with CLUSTER_CA work"
-                }
-            };
-            checks.push(check("tokens", is_complete, detail.into()));
+/// The number of slots at each level of availability.
+#[derive(Default)]
+struct SlotCounts {
+    full: usize,
+    quorum_only: usize,
+    unavailable: usize,
+}
+
+impl SlotCounts {
+    fn of(ring: &Ring, serves: impl Fn(NodeNum) -> bool) -> Self {
+        let mut counts = Self::default();
+        for slot in Slot::all() {
+            match ring.placement(slot).health(&serves) {
+                SlotHealth::Full => counts.full += 1,
+                SlotHealth::Quorum => counts.quorum_only += 1,
+                SlotHealth::StoodIn => {}
+                SlotHealth::Lost => counts.unavailable += 1,
+            }
         }
-        // While it is unknown which clock is wrong, all nodes reject writes and serve reads.
-        let ready = checks.iter().all(|c| c.ok || c.name == CLOCK && !self.parts.clock.is_wrong());
-        // This check only explains. One member with a wrong CA must not make the others unready.
-        checks.extend(self.gossip.untrusted_members().map(|detail| check("trust", false, detail)));
-        Readiness { ready, checks }
-    }
-
-    /// Returns a check that fails, until the members reach this node after its start.
-    fn check_reached(&self) -> Option<Check> {
-        let awaited = self.callers.awaited(&self.parts);
-        let (members, address) = (list(&awaited), &self.parts.options.mesh_address);
-        let detail = format!(
-            "waits for a connection from {members}. If this lasts, check the firewall, and that \
-             {address} leads to this node (ADVERTISE_ADDR)"
-        );
-        (!awaited.is_empty()).then_some(Check { name: "reached", ok: false, detail })
+        counts
     }
 }

@@ -1,7 +1,8 @@
-//! Views of a node and its cluster for people: plain values, most of them from memory.
+//! Status reports about a node and its cluster, for operators. Most are built from in-memory state.
 
 mod cluster;
 pub(crate) mod majority;
+mod readiness;
 pub mod repair;
 pub mod self_report;
 pub mod stop;
@@ -23,21 +24,21 @@ pub struct MemberView {
     pub node: NodeNum,
     pub instance: InstanceId,
     pub liveness: Liveness,
-    /// Whether the coordinator here would send it a request now.
+    /// Whether this node's coordinator would currently send it requests.
     pub reachable: bool,
-    /// The round trip from here, unless it is this node or does not reply.
+    /// The round-trip time from this node. `None` for this node itself or an unresponsive member.
     pub round_trip_ms: Option<u32>,
     pub sicknesses: Vec<Degradation>,
-    /// The number of slots of which it is a home replica.
+    /// The number of slots for which it is a home replica.
     pub slots: usize,
-    /// The current address, or that of the topology.
+    /// The address that the member last reported, falling back to the one in the topology.
     pub mesh_address: String,
     pub http_address: String,
     pub zone: Option<String>,
     pub weight: u32,
-    /// Its newest report about itself.
+    /// The latest status report that we have from the member.
     pub info: Option<NodeInfo>,
-    /// Hints that any node has for it, as far as the nodes have reported them.
+    /// How many hints are waiting for this member, according to the nodes' latest reports.
     pub hints_owed: u64,
 }
 
@@ -78,16 +79,16 @@ pub struct HealthView {
     pub members_down: Vec<NodeNum>,
     /// Members that reply but serve no requests. The slot counts treat them as unreachable.
     pub members_not_ready: Vec<NodeNum>,
-    /// Hints on all nodes, as far as the nodes have reported them.
+    /// The total number of undelivered hints, according to the nodes' latest reports.
     pub hints_pending: u64,
-    /// Slots that serve no plain writes of values, because members are down or degraded.
+    /// Slots that cannot accept unconditional writes, because members are down or degraded.
     pub slots_without_writes: usize,
     pub slots_without_conditions: usize,
     /// Slots whose reachable replicas may lack a strict write, so that watches and backups fail.
     pub slots_uncovered: usize,
-    /// Whether only a recovery helps if the members that are down never return.
+    /// Whether the cluster would need `a3 recover` if the members that are down never came back.
     pub needs_recovery: bool,
-    /// Whether the other members are enough for all copies if those that are down leave.
+    /// Whether removing the members that are down would leave enough for the replication factor.
     pub can_shrink: bool,
     pub picture: Arc<ClusterHealthView>,
 }
@@ -100,20 +101,20 @@ pub struct PlacementView {
     pub slot: Slot,
     pub home_replicas: Vec<NodeNum>,
     pub fallbacks: Vec<NodeNum>,
-    /// The nodes of both lists that would get a request now.
+    /// The home replicas and fallbacks that are currently reachable.
     pub reachable: Vec<NodeNum>,
 }
 
-/// One condition of readiness.
+/// The result of one readiness check.
 #[derive(Clone, Debug)]
 pub struct Check {
     pub name: &'static str,
     pub ok: bool,
-    /// Names what is missing, or gives other information about the condition.
+    /// A human-readable explanation of the result.
     pub detail: String,
 }
 
-/// Whether the node serves clients, and what it waits for.
+/// Whether the node is ready to serve clients, and if not, why.
 #[derive(Clone, Debug)]
 pub struct Readiness {
     pub ready: bool,
@@ -134,7 +135,7 @@ pub struct RingView {
 }
 
 impl RingView {
-    /// Judges the distribution of the copies.
+    /// Evaluates how well the replicas are spread across members and zones.
     pub fn spread(&self) -> Spread {
         Spread::of(&self.topology)
     }
@@ -142,9 +143,9 @@ impl RingView {
 
 #[derive(Clone, Debug, Default)]
 pub struct RepairRequest {
-    /// Only count the differences.
+    /// Whether to count the differences without repairing them.
     pub dry_run: bool,
-    /// The chunks to repair, 0 to 15. Empty: all.
+    /// The chunks to repair (0 to 15), or empty for all of them.
     pub chunks: Vec<u8>,
 }
 
@@ -152,11 +153,11 @@ pub struct RepairRequest {
 pub struct TombstonesView {
     pub asked: NodeNum,
     pub members: Vec<MemberTombstones>,
-    /// The members that block the purge of tombstones, and why; in order.
+    /// The members that are blocking the purge, with the reasons, sorted by node number.
     pub waiting_for: Vec<(NodeNum, String)>,
 }
 
-/// The tombstones of one member. All `None` if it did not answer.
+/// One member's tombstone statistics, which are all `None` if it did not reply.
 #[derive(Clone, Debug)]
 pub struct MemberTombstones {
     pub node: NodeNum,

@@ -1,4 +1,4 @@
-//! This node's report about itself: to peers as [`NodeInfo`], to clients as its state.
+//! What this node reports about itself: its [`NodeInfo`] to peers, and its state to clients.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
@@ -12,16 +12,16 @@ use tokio::time::{MissedTickBehavior, interval};
 use crate::kv::coordinator::Coordinator;
 use crate::parts::NodeParts;
 
-/// The fixed facts about this node, and the sources of those that change.
+/// Tracks the node's lifecycle state, request rate and latency.
 pub struct SelfReport {
     parts: NodeParts,
     coordinator: Arc<Coordinator>,
     state: AtomicU8,
-    /// Whether the node stops after its drain time.
-    drains: AtomicBool,
+    /// Set when the node has been asked to stop, and is waiting out its drain time.
+    drain_started: AtomicBool,
     requests_per_second: AtomicU64,
     /// The number of requests when the rate was last computed.
-    requests_before: AtomicU64,
+    last_request_count: AtomicU64,
     latency: Mutex<RecentLatency>,
 }
 
@@ -38,18 +38,19 @@ impl SelfReport {
             parts: parts.clone(),
             coordinator: Arc::clone(coordinator),
             state: AtomicU8::new(NodeState::Starting as u8),
-            drains: AtomicBool::new(false),
+            drain_started: AtomicBool::new(false),
             requests_per_second: AtomicU64::new(0),
-            requests_before: AtomicU64::new(0),
+            last_request_count: AtomicU64::new(0),
             latency: Mutex::default(),
         })
     }
 
-    /// Returns the node's state. A store that accepts no more writes takes precedence.
+    /// Returns the node's state, which is always `Failed` if the store no longer accepts writes.
     pub fn state(&self) -> NodeState {
         if !self.parts.store.totals().writable {
             return NodeState::Failed;
         }
+
         match self.state.load(Ordering::Relaxed) {
             s if s == NodeState::Serving as u8 => NodeState::Serving,
             s if s == NodeState::Draining as u8 => NodeState::Draining,
@@ -57,48 +58,53 @@ impl SelfReport {
         }
     }
 
-    /// Whether the node is past its start: it serves, or is stopping.
+    /// Whether the node has finished starting up. This remains true while it shuts down.
     pub(crate) fn has_joined(&self) -> bool {
         self.state.load(Ordering::Relaxed) != NodeState::Starting as u8
     }
 
-    /// Whether the node has started to stop, for whatever reason.
+    /// Whether the node is shutting down, for whatever reason.
     pub(super) fn is_stopping(&self) -> bool {
         self.state.load(Ordering::Relaxed) == NodeState::Draining as u8
     }
 
     pub(crate) fn start_drain(&self) {
-        self.drains.store(true, Ordering::Relaxed);
+        self.drain_started.store(true, Ordering::Relaxed);
     }
 
     pub(super) fn is_draining(&self) -> bool {
         let NodeParts { options, routing, me, .. } = &self.parts;
-        let leaves = || routing.topology().is_some_and(|now| now.leaving_member() == Some(*me));
-        !options.drain_time.is_zero() && (self.drains.load(Ordering::Relaxed) || leaves())
+        let is_leaving =
+            || routing.topology().is_some_and(|topology| topology.leaving_member() == Some(*me));
+        !options.drain_time.is_zero()
+            && (self.drain_started.load(Ordering::Relaxed) || is_leaving())
     }
 
     pub(crate) fn set_state(&self, state: NodeState) {
         self.state.store(state as u8, Ordering::Relaxed);
     }
 
-    /// Updates the request rate and the latency every second. Runs for the node's life.
+    /// Updates the request rate and the latency every second, until the node shuts down.
     pub(crate) async fn sample_rates(self: Arc<Self>) {
-        let mut second = interval(Duration::from_secs(1));
-        second.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut tick = interval(Duration::from_secs(1));
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
-            second.tick().await;
+            tick.tick().await;
             let requests = self.coordinator.requests();
-            let before = self.requests_before.swap(requests, Ordering::Relaxed);
+            let before = self.last_request_count.swap(requests, Ordering::Relaxed);
             self.requests_per_second.store(requests - before, Ordering::Relaxed);
+
             let mut latency = self.latency.lock();
             latency.p99_us = latency.window.update(self.coordinator.took());
         }
     }
 
-    /// Returns the info for peers, with that version.
+    /// Builds the status report that gossip spreads, labeled with the version `stamp`.
     pub fn info(&self, stamp: InfoVersion) -> NodeInfo {
         let totals = self.parts.store.totals();
         let hints = self.parts.store.hint_totals();
+
         NodeInfo {
             stamp,
             mesh_address: self.parts.options.mesh_address.clone(),
@@ -111,7 +117,10 @@ impl SelfReport {
             epoch: self.parts.routing.epoch(),
             keys: totals.keys,
             bytes: totals.bytes,
-            hints: hints.into_iter().map(|(n, t)| (n, t.count, t.bytes)).collect(),
+            hints: hints
+                .into_iter()
+                .map(|(target, hints)| (target, hints.count, hints.bytes))
+                .collect(),
             requests_per_second: self.requests_per_second.load(Ordering::Relaxed),
             p99_us: self.latency.lock().p99_us,
             health: self.parts.health.view().own_report(),

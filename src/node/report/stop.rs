@@ -1,7 +1,6 @@
-//! Whether a member may be stopped now. A script asks this between the restarts of two nodes.
+//! Checks whether it is safe to stop a member, for example between the steps of a rolling restart.
 //!
-//! Every member is asked for its state, because what gossip has brought may be from before its
-//! restart.
+//! Every member is asked directly, because its gossiped state may predate its last restart.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,75 +9,104 @@ use a3_ports::{NodeInfo, NodeState};
 use a3_protocol::peers::health_view::ClusterHealthView;
 use a3_protocol::peers::service::{Ability, StopCost};
 use a3_types::text::counted;
-use a3_types::{Degradation, NodeNum};
+use a3_types::{Degradation, Member, NodeNum};
 use futures_util::future::join_all;
 
 use crate::Node;
 
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The effect that the stop of a member would have.
+/// What would happen if a member were stopped.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StopView {
-    /// Why the member should not stop now. Empty if it may.
+    /// Why the member should not be stopped now. Empty if it is safe.
     pub reasons: Vec<String>,
     pub cost: StopCost,
 }
 
+/// The current state of the members that replied.
+struct MemberReports {
+    infos: BTreeMap<NodeNum, NodeInfo>,
+    health_view: ClusterHealthView,
+}
+
+impl MemberReports {
+    fn describe_problem(&self, node: NodeNum) -> Option<String> {
+        match self.infos.get(&node) {
+            None => Some(format!("{node} is not responding")),
+            Some(info) if info.state != NodeState::Serving => Some(format!("{node} is not ready")),
+            Some(_) => Some(self.health_view.degradations(node).next()?.describe(node)),
+        }
+    }
+
+    fn ability(&self, node: NodeNum) -> Ability {
+        let is_serving = self.infos.get(&node).is_some_and(|info| info.state == NodeState::Serving);
+        if is_serving && !self.health_view.has(node, Degradation::Unreached) {
+            Ability::in_time(node, &self.health_view)
+        } else {
+            Ability::Nothing
+        }
+    }
+
+    fn hints_owed_to(&self, node: NodeNum) -> u64 {
+        let hints = self.infos.values().flat_map(|info| &info.hints);
+        hints.filter(|(target, ..)| *target == node).map(|(_, count, _)| count).sum()
+    }
+}
+
 impl Node {
-    /// Returns what the stop of a member would do now. `None` if it is no member.
+    /// Returns what would happen if `stopping` were stopped now, or `None` if it is not a member.
     pub async fn stop_check(&self, stopping: NodeNum) -> Option<StopView> {
         let ring = self.parts.routing.ring()?;
         let topology = ring.topology();
         topology.member(stopping)?;
-        let asked = topology.members.iter().map(|member| self.present_info(member.node));
-        let infos: BTreeMap<NodeNum, NodeInfo> =
-            join_all(asked).await.into_iter().flatten().map(|i| (i.stamp.node, i)).collect();
-        let reports = infos.iter().map(|(node, info)| (*node, info.health.clone()));
-        let health_view = ClusterHealthView::of(self.parts.me, reports.collect());
-        let trouble = |node: NodeNum| match infos.get(&node) {
-            None => Some(format!("{node} does not reply")),
-            Some(info) if info.state != NodeState::Serving => Some(format!("{node} is not ready")),
-            Some(_) => {
-                health_view.degradations(node).next().map(|degradation| degradation.describe(node))
-            }
-        };
-        let ability = |node| {
-            let serves = infos.get(&node).is_some_and(|info| info.state == NodeState::Serving);
-            match serves && !health_view.has(node, Degradation::Unreached) {
-                true => Ability::in_time(node, &health_view),
-                false => Ability::Nothing,
-            }
-        };
-        let cost = StopCost::of(&ring, stopping, ability);
+
+        let reports = self.collect_reports(&topology.members).await;
+        let cost = StopCost::of(&ring, stopping, |node| reports.ability(node));
         let others = || topology.members.iter().map(|m| m.node).filter(|node| *node != stopping);
+
         let mut reasons = Vec::new();
         if !cost.is_acceptable() {
-            reasons.extend(others().filter_map(trouble));
-            let lost = [(cost.without_writes, "writes"), (cost.without_conditions, "conditions")];
-            reasons.extend(
-                lost.into_iter().filter(|(slots, _)| *slots > 0).map(|(slots, what)| {
-                    format!("{} would serve no {what}", counted(slots, "slot"))
-                }),
-            );
-        }
-        for node in others().filter(|node| ability(*node) >= Ability::Writes) {
-            let hints = infos.values().flat_map(|info| &info.hints).filter(|hints| hints.0 == node);
-            let owed: u64 = hints.map(|(_, count, _)| count).sum();
-            if owed > 0 {
-                reasons.push(format!("{node} still waits for {}", counted(owed, "hint")));
+            reasons.extend(others().filter_map(|node| reports.describe_problem(node)));
+            if cost.without_writes > 0 {
+                let slots = counted(cost.without_writes, "slot");
+                reasons.push(format!("{slots} would stop accepting writes"));
+            }
+            if cost.without_conditions > 0 {
+                let slots = counted(cost.without_conditions, "slot");
+                reasons.push(format!("{slots} would stop accepting conditional writes"));
             }
         }
+
+        // A member that has just restarted should receive its hints before the next one stops.
+        for node in others().filter(|node| reports.ability(*node) >= Ability::Writes) {
+            let hints = reports.hints_owed_to(node);
+            if hints > 0 {
+                reasons.push(format!("{node} is still waiting for {}", counted(hints, "hint")));
+            }
+        }
+
         if topology.moving.is_some() {
             reasons.push("a topology change is moving slots".into());
         }
         Some(StopView { reasons, cost })
     }
 
-    async fn present_info(&self, node: NodeNum) -> Option<NodeInfo> {
+    async fn collect_reports(&self, members: &[Member]) -> MemberReports {
+        let replies =
+            join_all(members.iter().map(|member| self.fetch_current_info(member.node))).await;
+        let infos: BTreeMap<NodeNum, NodeInfo> =
+            replies.into_iter().flatten().map(|info| (info.stamp.node, info)).collect();
+
+        let health_reports = infos.iter().map(|(node, info)| (*node, info.health.clone()));
+        let health_view = ClusterHealthView::of(self.parts.me, health_reports.collect());
+        MemberReports { infos, health_view }
+    }
+
+    async fn fetch_current_info(&self, node: NodeNum) -> Option<NodeInfo> {
         if node == self.parts.me {
             return Some(self.self_report.info(self.parts.directory.info(node)?.stamp));
         }
-        self.parts.fetch_info(node, ANSWER_WITHIN).await
+        self.parts.fetch_info(node, REPLY_TIMEOUT).await
     }
 }

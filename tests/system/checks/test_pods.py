@@ -152,7 +152,7 @@ def test_names() -> None:
     pods.wait("a cluster forms", pods.are_one_cluster)
     pods.stop(2)
     pods.start(2, is_dns_stale=True)
-    pods.wait("pod 2 names those that do not reach it", lambda: pods.says(2, "waits for a connection from n1, n2"))
+    pods.wait("pod 2 names those that do not reach it", lambda: pods.says(2, "is waiting for a connection from n1, n2"))
     pods.publish()
     pods.wait("it is ready once the cache has expired", pods.are_one_cluster)
 
