@@ -22,7 +22,7 @@ use super::cluster::{POLL_INTERVAL, READY, STOP};
 use super::load::table::render;
 use super::logs::LogsArgs;
 use super::process::failed;
-use super::settle::Settled;
+use super::wait::Settled;
 use super::timeline::TimelineArgs;
 use crate::cli::client::credentials::use_dev_cluster;
 use crate::cli::dev_control::request::{ControlRequest, FaultKind};

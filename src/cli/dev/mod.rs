@@ -15,9 +15,9 @@ mod process;
 mod running;
 mod secure;
 mod session;
-mod settle;
 mod steps;
 mod timeline;
+mod wait;
 mod welcome;
 mod wrapper;
 
@@ -262,7 +262,7 @@ async fn wait_ready(running: &mut RunningCluster, is_connected: bool) -> Result<
         loop {
             running.cluster.check_started()?;
             running.keep_informed()?;
-            let Err(error) = settle::ready_with(&client, &node.http(), &peers).await else {
+            let Err(error) = wait::ready_with(&client, &node.http(), &peers).await else {
                 break;
             };
             if Instant::now() >= deadline {
