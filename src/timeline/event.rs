@@ -1,4 +1,5 @@
-//! The event model, which is also the JSON of `a3 dev timeline`. All its text is printable.
+//! The event model, which is also the JSON output of `a3 dev timeline`. All of its strings are
+//! safe to print.
 
 use std::ops::Not;
 
@@ -20,9 +21,9 @@ pub struct TimelineEvent {
     pub node: Option<String>,
     /// Unix time on the machine's clock, which injected clock faults do not affect.
     pub at_ms: u64,
-    /// One plain sentence.
+    /// A one-sentence description of the event.
     pub text: String,
-    /// A few words for the picture.
+    /// A short label for the diagram.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub label: String,
     /// The other end of a message, or the node that a hint is meant for.
@@ -33,12 +34,12 @@ pub struct TimelineEvent {
     pub follows: Option<usize>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub message: Option<MessageKind>,
-    /// Shortened if it is long.
+    /// The value that the event concerns, truncated if it is long.
     pub value: Option<String>,
     #[serde(skip_serializing_if = "Not::not")]
     pub tombstone: bool,
     pub version: Option<String>,
-    /// The position of the version among those of this timeline, from 1.
+    /// The version's rank among all versions in this timeline. The oldest has rank 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rank: Option<usize>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -71,7 +72,7 @@ pub enum EventKind {
     Reply,
     /// The sender has given up on a message.
     Lost,
-    /// The record on a disk has changed. Without a version, it was removed.
+    /// A node's stored record has changed. If the event has no version, the record was removed.
     Stored,
     Hinted,
     HintRemoved,
@@ -95,6 +96,7 @@ pub enum MessageKind {
     Accept,
     /// Passes a conditional write to the key's proposer.
     Forward,
+    /// The proposer's reply to a `Forward`.
     Verdict,
 }
 

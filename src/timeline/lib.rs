@@ -1,7 +1,7 @@
-//! The timeline of a key: what clients asked, what the nodes sent, and what each disk held.
+//! The timeline of a key: what clients requested, what the nodes sent, and what each disk held.
 //!
 //! ```text
-//!   node of a3 dev           a3 dev
+//!   each node                a3 dev
 //!   Recorder --- socket ---> Collector ---> analysis ---> Timeline ---> drawing ---> SVG
 //! ```
 //!

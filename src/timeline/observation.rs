@@ -8,16 +8,16 @@ use crate::{Cause, MessageKind};
 
 const EXCERPT_BYTES_MAX: usize = 64;
 
-/// Nanoseconds on the machine's monotonic clock. No two observations of a node have the same
-/// moment, so it also identifies a request or a message.
+/// Nanoseconds on the machine's monotonic clock. Each of a node's observations has a distinct
+/// moment, which doubles as the ID of a request or message.
 pub type Moment = u64;
 
-/// A decoded observation.
+/// An observation, along with when and where it was made.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Observed<'a> {
+pub(crate) struct TimedObservation<'a> {
     pub(crate) at: Moment,
     pub(crate) node: NodeNum,
-    pub(crate) what: Observation<'a>,
+    pub(crate) observation: Observation<'a>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -34,23 +34,24 @@ pub(crate) enum Observation<'a> {
         kind: MessageKind,
         subject: Subject<'a>,
     },
-    /// The receiver's side of a message.
+    /// The node has handled a message from a peer.
     Handled {
         from: NodeNum,
         subject: SubjectId,
         reply: Reaction<'a>,
     },
-    /// The sender's side of a reply.
-    Answered {
+    /// The sender of a message has received the reply, or has given up on it.
+    Replied {
         sent: Moment,
-        result: Result<Reaction<'a>, Loss>,
+        result: Result<Reaction<'a>, MessageLoss>,
     },
     /// Anti-entropy has found this newer version at a peer.
     Fetched {
         from: NodeNum,
         version: Version,
     },
-    /// The cause is unknown to the disk if it was a message.
+    /// The stored record has changed. If a message caused the change, the cause is `Unknown` until
+    /// the analysis links the two.
     Row {
         copy: Option<RecordExcerpt<'a>>,
         cause: Cause,
@@ -78,10 +79,10 @@ pub(crate) enum GapReason {
     Trimmed,
     /// The node could not report its events.
     Overflow,
-    /// The node began to commit a change, and never reported the end.
+    /// The node began to commit a change, but never reported that it finished.
     UnfinishedCommit,
     /// The node started with a disk whose history was not recorded.
-    OtherDisk,
+    UnknownDisk,
 }
 
 /// The start of a value, and its full length.
@@ -151,9 +152,9 @@ pub struct ClientResponse<'a> {
     /// The value that was read.
     pub value: Option<Excerpt<'a>>,
     pub strict: Option<bool>,
-    /// For a read without a record: a tombstone up to this version may have been purged.
+    /// If a read found no record, a tombstone up to this version may have been purged.
     pub purged_up_to: Option<Version>,
-    /// The code of the problem, if the request failed.
+    /// The error code, if the request failed.
     pub problem: Option<&'a str>,
 }
 
@@ -161,12 +162,14 @@ pub struct ClientResponse<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Subject<'a> {
     pub(crate) id: SubjectId,
-    /// The record of an accept. Competing proposals share a version, so that cannot identify it.
+    /// The record that a Paxos accept proposes. Its version is not enough to identify it, because
+    /// competing proposals share a version.
     #[serde(borrow)]
     pub(crate) proposed: Option<RecordExcerpt<'a>>,
 }
 
-/// The part of a message that both of its ends know, by which their observations are matched.
+/// Identifies a message by its contents, so that the sender's and receiver's observations of it can
+/// be matched.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum SubjectId {
     Read,
@@ -174,7 +177,7 @@ pub(crate) enum SubjectId {
     Hint(NodeNum, Version),
     Prepare(Ballot),
     Accept(Ballot),
-    /// These two carry a part of the operation's id.
+    // `Forward` and `Verdict` carry the low 64 bits of the operation ID.
     Forward(u64),
     Verdict(u64),
 }
@@ -182,22 +185,23 @@ pub(crate) enum SubjectId {
 /// What the receiver did with a message.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Reaction<'a> {
-    /// It did what the message asked.
+    /// The receiver carried out the request.
     Done,
-    Has(Option<Version>),
-    /// It kept this version, which is at least as new.
+    /// A read found this version, or no record.
+    Found(Option<Version>),
+    /// The receiver ignored a write, because it already had this equal or newer version.
     Kept(Version),
     Preempted(Ballot),
     Refused(&'a str),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Loss {
+pub(crate) enum MessageLoss {
     NotSent,
     NoReply,
 }
 
-/// Copies the slice at once. By default, serde visits each byte.
-pub(crate) fn as_bytes<S: Serializer>(bytes: &&[u8], to: S) -> Result<S::Ok, S::Error> {
-    to.serialize_bytes(bytes)
+/// Serializes the slice with a single copy. By default, serde would visit each byte separately.
+pub(crate) fn as_bytes<S: Serializer>(bytes: &&[u8], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_bytes(bytes)
 }

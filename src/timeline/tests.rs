@@ -1,11 +1,11 @@
-//! Scripted observations on their way through real sockets, the analysis and the drawing.
+//! End-to-end tests that send scripted observations through real sockets, analysis and drawing.
 
 use std::sync::Arc;
 
 use a3_ports::{CommitObserver as _, DiskChange, DiskChangeReason};
 use a3_types::{Content, Hlc, Key, NodeNum, Record, Version, Writer};
 
-use crate::observation::{GapReason, Loss, Observation, Reaction, Subject, SubjectId};
+use crate::observation::{GapReason, MessageLoss, Observation, Reaction, Subject, SubjectId};
 use crate::recording::history::{HISTORY_BYTES_MAX, KeyHistories, LogEntry};
 use crate::recording::*;
 use crate::*;
@@ -91,6 +91,7 @@ async fn old_version_is_an_anomaly_only_if_the_newer_write_was_acknowledged_firs
         recording.run(PUT, 2);
         recording.end(concurrent, 1);
         assert_eq!(recording.anomalies().await, []);
+
         recording.run(action, 1);
         assert_eq!(recording.anomalies().await, [anomaly]);
     }
@@ -104,6 +105,7 @@ async fn retries_and_dropped_responses_prove_nothing() {
     recording.run(PUT, 3);
     recording.n1.response_dropped(&key(), version(3));
     recording.run(RequestAction::Get, 2);
+
     assert_eq!(recording.anomalies().await, []);
 }
 
@@ -114,12 +116,11 @@ async fn overwriting_one_read_version_twice_gets_a_note() {
     for (action, number) in [(get, 1), (PUT, 2), (get, 2), (get, 2), (PUT, 3), (PUT, 4)] {
         recording.run(action, number);
     }
+
     let notes: Vec<_> =
         recording.timeline().await.events.iter().filter_map(TimelineEvent::remark).collect();
-    assert!(
-        matches!(&notes[..], [note] if note.contains("v2, was read 2 times and then overwritten 2 times")),
-        "{notes:?}"
-    );
+    assert_eq!(notes.len(), 1, "{notes:?}");
+    assert!(notes[0].contains("v2, was read 2 times and then overwritten 2 times"), "{notes:?}");
 }
 
 #[tokio::test]
@@ -134,14 +135,18 @@ async fn change_is_attributed_to_the_message_that_arrived() {
     };
     let [lost, handoff, _] =
         [MessageKind::Write, MessageKind::Handoff, MessageKind::AntiEntropy].map(send);
+
     recording.store(1, b"green");
     recording
         .n2
         .record(&key(), &Observation::Handled { from: N1, subject: id, reply: Reaction::Done });
     recording
         .n1
-        .record(&key(), &Observation::Answered { sent: handoff, result: Ok(Reaction::Done) });
-    recording.n1.record(&key(), &Observation::Answered { sent: lost, result: Err(Loss::NoReply) });
+        .record(&key(), &Observation::Replied { sent: handoff, result: Ok(Reaction::Done) });
+    recording
+        .n1
+        .record(&key(), &Observation::Replied { sent: lost, result: Err(MessageLoss::NoReply) });
+
     let events = recording.timeline().await.events;
     assert_eq!(events[3].text, "n2 stores green (v1), from the hint that n1 kept");
     assert_eq!(events.iter().filter_map(|event| event.follows).collect::<Vec<_>>(), [1, 3, 0]);
@@ -153,6 +158,7 @@ async fn commit_that_never_finishes_is_a_gap() {
     recording.store(1, b"blue");
     recording.n2.before_commit(&change(2, b"green"));
     assert_eq!(recording.timeline().await.events.len(), 1);
+
     recording.n2.close();
     let kinds: Vec<_> = recording.timeline().await.events.iter().map(|event| event.kind).collect();
     assert_eq!(kinds, [EventKind::Stored, EventKind::Gap]);
@@ -162,13 +168,15 @@ async fn commit_that_never_finishes_is_a_gap() {
 async fn trimmed_log_shows_a_gap_and_keeps_the_state_of_each_disk() {
     let recording = Recording::new();
     recording.store(1, b"blue");
-    (0..5000).for_each(|_| recording.run(RequestAction::Get, 1));
+    for _ in 0..5000 {
+        recording.run(RequestAction::Get, 1);
+    }
+
     let timeline = recording.timeline().await;
-    assert_eq!(
-        (timeline.events[0].kind, timeline.events[1].value.as_deref()),
-        (EventKind::Gap, Some("blue"))
-    );
-    assert!(timeline.events.len() < 10_000 && draw(&timeline).contains(">blue<"));
+    assert_eq!(timeline.events[0].kind, EventKind::Gap);
+    assert_eq!(timeline.events[1].value.as_deref(), Some("blue"));
+    assert!(timeline.events.len() < 10_000);
+    assert!(draw(&timeline).contains(">blue<"));
 }
 
 #[test]
@@ -178,28 +186,34 @@ fn busy_keys_do_not_push_out_a_quiet_one_and_memory_is_bounded() {
     let entry = |at| LogEntry { at, node: N1, topic: frame::Topic::Other, encoded: &encoded };
     let mut history = KeyHistories::default();
     history.add(b"quiet", entry(1));
+
     for (keys, is_kept) in [(500, true), (50_000, false)] {
         for at in 2..50_000_u64 {
             history.add(&(at % keys).to_le_bytes(), entry(keys + at));
             assert!(history.memory <= HISTORY_BYTES_MAX);
         }
-        assert_eq!(history.of(b"quiet", 0, u64::MAX).is_some(), is_kept);
+        assert_eq!(history.observations(b"quiet", 0, u64::MAX).is_some(), is_kept);
     }
+
     history.add(b"quiet", entry(200_000));
     assert_eq!(
-        history.of(b"quiet", 0, u64::MAX).unwrap()[0].what,
+        history.observations(b"quiet", 0, u64::MAX).unwrap()[0].observation,
         Observation::Gap(GapReason::Trimmed)
     );
 }
 
 #[tokio::test]
-async fn keys_and_values_stay_short_harmless_text() {
+async fn keys_and_values_are_truncated_and_escaped() {
     let recording = Recording::new();
     recording.store(1, b"<b>\x1b\0\xff");
     recording.store(2, "€".repeat(1 << 20).as_bytes());
+
     let timeline = recording.timeline().await;
     assert_eq!(timeline.events[0].value.as_deref(), Some(r"<b>\u{1b}\u{0}\xff"));
     assert_eq!(timeline.events[1].value, Some("€".repeat(21) + "… (3145728 bytes)"));
+
     let svg = draw(&timeline);
-    assert!(svg.contains("&lt;b&gt;") && !svg.contains("<b>") && !svg.contains("<k>"));
+    assert!(svg.contains("&lt;b&gt;"));
+    assert!(!svg.contains("<b>"));
+    assert!(!svg.contains("<k>"));
 }

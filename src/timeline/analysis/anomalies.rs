@@ -19,77 +19,110 @@ pub(super) struct Remark {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct AcknowledgedWrite {
     version: Version,
-    /// Whether the key may rightly be absent afterward: it was deleted, or given a `ttl`.
+    /// Whether the key may legitimately be absent afterward, because it was deleted or given a TTL.
     allows_absence: bool,
 }
 
-/// What clients had been told at some moment.
+/// What clients have learned from the responses up to some point in time.
 #[derive(Clone, Copy, Default)]
 struct ClientKnowledge {
     newest_write: Option<AcknowledgedWrite>,
     newest_read: Option<Version>,
-    /// How many reads have returned that version.
+    /// How many reads have returned `newest_read`.
     readers: usize,
 }
 
+impl ClientKnowledge {
+    fn update(&mut self, request: &ClientRequest<'_>, version: Version) {
+        if request.action != RequestAction::Get {
+            let allows_absence =
+                request.action == RequestAction::Delete || request.ttl_ms.is_some();
+            let write = AcknowledgedWrite { version, allows_absence };
+            self.newest_write = self.newest_write.max(Some(write));
+        } else if self.newest_read < Some(version) {
+            self.newest_read = Some(version);
+            self.readers = 1;
+        } else if self.newest_read == Some(version) {
+            self.readers += 1;
+        }
+    }
+}
+
+/// The unconditional puts that began while one version was the newest that clients had read.
+#[derive(Default)]
+struct Overwrites {
+    count: usize,
+    /// How many times the version had been read when the last of these puts began.
+    readers: usize,
+    /// The index of the last response to one of these puts.
+    last_response: usize,
+}
+
 impl Narrator<'_> {
-    /// Returns the remarks by the index of their response.
+    /// Returns remarks about suspicious responses, keyed by the index of the response.
     pub(super) fn remarks(&self) -> BTreeMap<usize, Remark> {
         let mut remarks = BTreeMap::new();
-        let mut known = ClientKnowledge::default();
-        let mut known_at_request = BTreeMap::new();
+        let mut knowledge = ClientKnowledge::default();
+        let mut requests = BTreeMap::new();
+        let mut overwrites_by_version: BTreeMap<Version, Overwrites> = BTreeMap::new();
 
-        let mut overwrites: BTreeMap<Version, Vec<(usize, usize)>> = BTreeMap::new();
-        for (index, one) in self.all.iter().enumerate() {
-            if let Observation::Request(request) = one.what {
-                known_at_request.insert(index, (request, known));
+        for (index, entry) in self.observations.iter().enumerate() {
+            // A response is judged by what clients knew when its request began.
+            if let Observation::Request(request) = entry.observation {
+                requests.insert(index, (request, knowledge));
             }
-            let Observation::Response { response, .. } = one.what else { continue };
-            let began = self.links.origin.get(&index).and_then(|at| known_at_request.get(at));
-            let Some((request, before)) = began else { continue };
+            let Observation::Response { response, .. } = entry.observation else { continue };
+            let Some(origin) = self.links.origin.get(&index) else { continue };
+            let Some((request, prior)) = requests.get(origin) else { continue };
             if response.problem.is_some() || self.dropped_responses.contains(&index) {
                 continue;
             }
-            let anomaly =
-                before.newest_write.and_then(|write| self.anomaly(request, &response, write));
-            remarks.extend(anomaly.map(|remark| (index, remark)));
-            let version = response.version.unwrap_or_default();
-            if request.action == RequestAction::Get {
-                if known.newest_read < Some(version) {
-                    known.newest_read = Some(version);
-                    known.readers = 0;
-                }
-                known.readers += usize::from(known.newest_read == Some(version));
-                continue;
-            }
-            let allows_absence =
-                request.action == RequestAction::Delete || request.ttl_ms.is_some();
-            known.newest_write =
-                known.newest_write.max(Some(AcknowledgedWrite { version, allows_absence }));
-            if let (RequestAction::Put(_), None, Some(read)) =
-                (request.action, request.condition, before.newest_read)
+
+            if let Some(write) = prior.newest_write
+                && let Some(remark) = self.anomaly(request, &response, write)
             {
-                overwrites.entry(read).or_default().push((index, before.readers));
+                remarks.insert(index, remark);
+            }
+            knowledge.update(request, response.version.unwrap_or_default());
+
+            if matches!(request.action, RequestAction::Put(_))
+                && request.condition.is_none()
+                && let Some(version) = prior.newest_read
+            {
+                let overwrites = overwrites_by_version.entry(version).or_default();
+                overwrites.count += 1;
+                overwrites.readers = overwrites.readers.max(prior.readers);
+                overwrites.last_response = index;
             }
         }
-        // The recording cannot tell which client sent a request, so this is only a note.
-        for (version, writes) in overwrites {
-            let readers = writes.iter().map(|(_, readers)| *readers).max().unwrap_or(0);
-            if let (2.., [_, .., (last, _)]) = (readers, &writes[..]) {
-                let read = if version == Version::default() {
-                    "no value".into()
-                } else {
-                    self.names.record(version)
-                };
-                let note = format!(
-                    "The same version, {read}, was read {readers} times and then overwritten {} times without a \
-                     condition. If the writes built on those reads, only one of the updates survives",
-                    writes.len()
-                );
-                remarks.entry(*last).or_insert(Remark { anomaly: None, note });
+
+        for (version, overwrites) in overwrites_by_version {
+            if let Some(remark) = self.possible_lost_update(version, &overwrites) {
+                remarks.entry(overwrites.last_response).or_insert(remark);
             }
         }
         remarks
+    }
+
+    /// Flags a version that was read and then overwritten more than once. The recording cannot tell
+    /// which client sent each request, so this is only a note rather than an anomaly.
+    fn possible_lost_update(&self, version: Version, overwrites: &Overwrites) -> Option<Remark> {
+        let Overwrites { count, readers, .. } = *overwrites;
+        if count < 2 || readers < 2 {
+            return None;
+        }
+
+        let record = if version == Version::default() {
+            "no value".into()
+        } else {
+            self.names.record(version)
+        };
+        let note = format!(
+            "The same version, {record}, was read {readers} times and then overwritten {count} \
+             times without a condition. If the writes built on those reads, only one of the \
+             updates survives"
+        );
+        Some(Remark { anomaly: None, note })
     }
 
     /// Compares a response with the newest write that was acknowledged before its request.
@@ -103,9 +136,10 @@ impl Narrator<'_> {
         if version >= earlier.version {
             return None;
         }
+
         let newer = self.names.record(earlier.version);
         let (anomaly, note) = match request.action {
-            // One absence is as good as another.
+            // If the key should be absent and is, the version makes no difference to a client.
             RequestAction::Get | RequestAction::Delete
                 if earlier.allows_absence && response.value.is_none() =>
             {

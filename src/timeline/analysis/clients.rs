@@ -1,4 +1,4 @@
-//! The sentences about the requests of clients, and their responses.
+//! Describes client requests and their responses.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,21 +8,24 @@ use a3_types::units::show_duration;
 
 use super::{Narrator, names};
 use crate::observation::{
-    ClientRequest, ClientResponse, Observation, Observed, Precondition, RequestAction,
+    ClientRequest, ClientResponse, Observation, Precondition, RequestAction, TimedObservation,
 };
 use crate::{EventKind, TimelineEvent};
 
 /// Returns the indexes of the responses that `a3 dev drop` has discarded.
-pub(super) fn dropped_responses(all: &[Observed<'_>]) -> BTreeSet<usize> {
-    let find = |(index, dropped): (usize, &Observed<'_>)| {
-        let Observation::ResponseDropped(version) = dropped.what else { return None };
-        all[..index].iter().rposition(|one| {
-            let Observation::Response { response, .. } = one.what else { return false };
+pub(super) fn dropped_responses(observations: &[TimedObservation<'_>]) -> BTreeSet<usize> {
+    let mut indexes = BTreeSet::new();
+    for (index, marker) in observations.iter().enumerate() {
+        let Observation::ResponseDropped(version) = marker.observation else { continue };
+
+        let response_index = observations[..index].iter().rposition(|entry| {
+            let Observation::Response { response, .. } = entry.observation else { return false };
             let is_receipt = response.value.is_none() && response.status < 300;
-            one.node == dropped.node && is_receipt && response.version == Some(version)
-        })
-    };
-    all.iter().enumerate().filter_map(find).collect()
+            entry.node == marker.node && is_receipt && response.version == Some(version)
+        });
+        indexes.extend(response_index);
+    }
+    indexes
 }
 
 impl Narrator<'_> {
@@ -43,13 +46,15 @@ impl Narrator<'_> {
         });
         let ttl =
             request.ttl_ms.map(|ms| format!("ttl={}", show_duration(Duration::from_millis(ms))));
+
         let words: Vec<_> =
             [Some(method), value.clone(), condition, ttl].into_iter().flatten().collect();
         let label = words.join(" ");
-        let key = if request.has_idempotency_key { ", with an idempotency key" } else { "" };
+        let suffix = if request.has_idempotency_key { ", with an idempotency key" } else { "" };
+
         TimelineEvent {
             kind: EventKind::Request,
-            text: format!("a client sends {label} to {node} ({}{key})", request.level),
+            text: format!("a client sends {label} to {node} ({}{suffix})", request.level),
             label,
             value,
             level: Some(request.level.to_owned()),
@@ -62,12 +67,14 @@ impl Narrator<'_> {
         index: usize,
         response: &ClientResponse<'_>,
     ) -> Option<TimelineEvent> {
-        let Observed { node, what, .. } = self.all[*self.links.origin.get(&index)?];
-        let Observation::Request(request) = what else { return None };
-        let about = self.names.event_about(response.version);
+        let TimedObservation { node, observation, .. } =
+            self.observations[*self.links.origin.get(&index)?];
+        let Observation::Request(request) = observation else { return None };
+
+        let base = self.names.event_for_version(response.version);
         let record = response.version.map(|version| self.names.record(version));
         let status = response.status;
-        let rank = about.rank.unwrap_or_default();
+        let rank = base.rank.unwrap_or_default();
         let (label, result) = match (response.problem, record, response.value) {
             (Some(code), Some(current), _) => {
                 (status.to_string(), format!("{code}, because the key holds {current}"))
@@ -81,6 +88,7 @@ impl Narrator<'_> {
             }
             (None, ..) => (status.to_string(), "the key has no value".to_owned()),
         };
+
         let is_sloppy = response.strict == Some(false) && request.level == "quorum";
         let failed = self.dropped_responses.contains(&index);
         let text = format!(
@@ -88,6 +96,7 @@ impl Narrator<'_> {
             if is_sloppy { ", from a sloppy quorum" } else { "" },
             if failed { ", but the response is lost" } else { "" },
         );
+
         Some(TimelineEvent {
             kind: EventKind::Response,
             text,
@@ -96,7 +105,7 @@ impl Narrator<'_> {
             status: Some(status),
             strict: response.strict,
             failed,
-            ..about
+            ..base
         })
     }
 }

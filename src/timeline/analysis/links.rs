@@ -6,39 +6,39 @@ use std::collections::BTreeMap;
 use a3_types::NodeNum;
 
 use crate::Cause;
-use crate::observation::{Loss, Moment, Observation, Observed, Reaction, SubjectId};
+use crate::observation::{MessageLoss, Moment, Observation, Reaction, SubjectId, TimedObservation};
 
 #[derive(Default)]
 pub(super) struct CausalLinks {
     /// The `Request`, `Sent` or `Fault` that an observation belongs to.
     pub(super) origin: BTreeMap<usize, usize>,
-    /// The arrival of a `Sent`: the change on disk that it caused, or else its `Handled`.
+    /// Maps a `Sent` to its arrival: the disk change that it caused, or else its `Handled`.
     pub(super) arrival: BTreeMap<usize, usize>,
-    /// The `Answered` of a `Sent`.
-    answer: BTreeMap<usize, usize>,
+    /// Maps a `Sent`, `Request` or `Fault` to the observation that concludes it on the same node.
+    completion: BTreeMap<usize, usize>,
 }
 
 impl CausalLinks {
-    pub(super) fn of(all: &[Observed<'_>]) -> Self {
+    pub(super) fn of(observations: &[TimedObservation<'_>]) -> Self {
         let mut links = Self::default();
-        links.link_within_nodes(all);
-        links.link_across_nodes(all);
+        links.link_within_nodes(observations);
+        links.link_across_nodes(observations);
         links
     }
 
-    fn link_within_nodes(&mut self, all: &[Observed<'_>]) {
+    fn link_within_nodes(&mut self, observations: &[TimedObservation<'_>]) {
         let mut by_id: BTreeMap<(NodeNum, Moment), usize> = BTreeMap::new();
-        for (index, one) in all.iter().enumerate() {
-            match one.what {
+        for (index, entry) in observations.iter().enumerate() {
+            match entry.observation {
                 Observation::Request(_) | Observation::Sent { .. } | Observation::Fault { .. } => {
-                    by_id.insert((one.node, one.at), index);
+                    by_id.insert((entry.node, entry.at), index);
                 }
                 Observation::Response { request: id, .. }
-                | Observation::Answered { sent: id, .. }
+                | Observation::Replied { sent: id, .. }
                 | Observation::Healed { fault: id, .. } => {
-                    if let Some(origin) = by_id.remove(&(one.node, id)) {
+                    if let Some(origin) = by_id.remove(&(entry.node, id)) {
                         self.origin.insert(index, origin);
-                        self.answer.insert(origin, index);
+                        self.completion.insert(origin, index);
                     }
                 }
                 _ => {}
@@ -46,14 +46,16 @@ impl CausalLinks {
         }
     }
 
-    /// Messages carry no id for the recording, so they are matched by their ends and contents.
-    fn link_across_nodes(&mut self, all: &[Observed<'_>]) {
+    /// Links each message to its arrival. Messages carry no trace ID, so they are matched by
+    /// sender, receiver and contents.
+    fn link_across_nodes(&mut self, observations: &[TimedObservation<'_>]) {
         let mut in_flight: BTreeMap<_, Vec<usize>> = BTreeMap::new();
         let mut changes = BTreeMap::new();
-        for (index, Observed { node, what, .. }) in all.iter().enumerate() {
-            match *what {
+
+        for (index, TimedObservation { node, observation, .. }) in observations.iter().enumerate() {
+            match *observation {
                 Observation::Sent { to, subject, .. }
-                    if self.result(all, index) != Some(Err(Loss::NotSent)) =>
+                    if self.result(observations, index) != Some(Err(MessageLoss::NotSent)) =>
                 {
                     in_flight.entry((*node, to, subject.id)).or_default().push(index);
                 }
@@ -64,19 +66,16 @@ impl CausalLinks {
                     changes.insert((*node, SubjectId::Hint(target, copy.version)), index);
                 }
                 Observation::Handled { from, subject, reply } => {
-                    let change =
-                        (reply == Reaction::Done).then(|| changes.remove(&(*node, subject)));
-                    let candidates = in_flight.entry((from, *node, subject)).or_default();
-                    // Among equal messages, prefer the one that later got this very reply.
-                    let got_reply = |sent: &usize| {
-                        self.result(all, *sent) == Some(Ok(reply)) && self.answer[sent] > index
+                    let change = match reply {
+                        Reaction::Done => changes.remove(&(*node, subject)),
+                        _ => None,
                     };
-                    let got_none = |sent: &usize| !matches!(self.result(all, *sent), Some(Ok(_)));
-                    let found = candidates.iter().position(got_reply);
-                    if let Some(found) = found.or_else(|| candidates.iter().rposition(got_none)) {
-                        let sent = candidates.remove(found);
-                        let arrival =
-                            change.flatten().filter(|change| *change > sent).unwrap_or(index);
+
+                    let candidates = in_flight.entry((from, *node, subject)).or_default();
+                    if let Some(position) = self.best_match(observations, candidates, index, reply)
+                    {
+                        let sent = candidates.remove(position);
+                        let arrival = change.filter(|change| *change > sent).unwrap_or(index);
                         self.origin.insert(arrival, sent);
                         self.arrival.insert(sent, arrival);
                     }
@@ -86,14 +85,35 @@ impl CausalLinks {
         }
     }
 
+    /// Decides which of several identical messages was handled at `index`, and returns its position
+    /// in `candidates`. Prefers one that later received this exact reply, and otherwise takes the
+    /// latest one that received no reply at all.
+    fn best_match(
+        &self,
+        observations: &[TimedObservation<'_>],
+        candidates: &[usize],
+        index: usize,
+        reply: Reaction<'_>,
+    ) -> Option<usize> {
+        let got_this_reply = |sent: &usize| {
+            self.result(observations, *sent) == Some(Ok(reply)) && self.completion[sent] > index
+        };
+        let got_no_reply = |sent: &usize| !matches!(self.result(observations, *sent), Some(Ok(_)));
+
+        candidates
+            .iter()
+            .position(got_this_reply)
+            .or_else(|| candidates.iter().rposition(got_no_reply))
+    }
+
     /// Returns what the sender of a message learned about it.
     pub(super) fn result<'a>(
         &self,
-        all: &[Observed<'a>],
+        observations: &[TimedObservation<'a>],
         sent: usize,
-    ) -> Option<Result<Reaction<'a>, Loss>> {
-        match all[*self.answer.get(&sent)?].what {
-            Observation::Answered { result, .. } => Some(result),
+    ) -> Option<Result<Reaction<'a>, MessageLoss>> {
+        match observations[*self.completion.get(&sent)?].observation {
+            Observation::Replied { result, .. } => Some(result),
             _ => None,
         }
     }

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use a3_types::NodeNum;
 
-use crate::observation::{GapReason, Moment, Observation, Observed};
+use crate::observation::{GapReason, Moment, Observation, TimedObservation};
 use crate::{EventKind, MessageKind, Timeline, TimelineEvent};
 use links::CausalLinks;
 use names::ShortNames;
@@ -18,69 +18,79 @@ use names::ShortNames;
 pub(crate) fn explain(
     key: &[u8],
     nodes: &BTreeSet<NodeNum>,
-    all: &[Observed<'_>],
+    observations: &[TimedObservation<'_>],
     unix_ms: impl Fn(Moment) -> u64,
 ) -> Timeline {
-    let links = CausalLinks::of(all);
-    let dropped_responses = clients::dropped_responses(all);
-    let narrator = Narrator { all, links, names: ShortNames::of(all), dropped_responses };
+    let links = CausalLinks::of(observations);
+    let dropped_responses = clients::dropped_responses(observations);
+    let narrator =
+        Narrator { observations, links, names: ShortNames::of(observations), dropped_responses };
     let mut remarks = narrator.remarks();
+
     let mut events = Vec::new();
     // Not every observation becomes an event, so `follows` has to be renumbered.
     let mut positions = BTreeMap::new();
-    for (index, one) in all.iter().enumerate() {
+    for (index, entry) in observations.iter().enumerate() {
         let Some(mut event) = narrator.event(index) else { continue };
-        // Reads before the first request are inspections, such as `a3 where`.
+        // Skip reads before the first request. They come from inspection tools such as `a3 where`.
         if events.is_empty() && event.message == Some(MessageKind::Read) {
             continue;
         }
+
         let follows = event.follows.or(narrator.links.origin.get(&index).copied());
         event.follows = follows.and_then(|cause| positions.get(&cause).copied());
-        event.node =
-            (one.what != Observation::Gap(GapReason::Trimmed)).then(|| one.node.to_string());
-        event.at_ms = unix_ms(one.at);
+        let affects_all_nodes = entry.observation == Observation::Gap(GapReason::Trimmed);
+        event.node = if affects_all_nodes { None } else { Some(entry.node.to_string()) };
+        event.at_ms = unix_ms(entry.at);
         if let Some(remark) = remarks.remove(&index) {
             event.anomaly = remark.anomaly;
             event.note = Some(remark.note);
         }
+
         positions.insert(index, events.len());
         events.push(event);
     }
+
     let nodes = nodes.iter().map(NodeNum::to_string).collect();
     Timeline { key: names::printable(key), nodes, events }
 }
 
-/// Describes observations in the context of all others.
+/// Turns observations into events, using the key's other observations as context.
 struct Narrator<'a> {
-    all: &'a [Observed<'a>],
+    observations: &'a [TimedObservation<'a>],
     links: CausalLinks,
     names: ShortNames<'a>,
     dropped_responses: BTreeSet<usize>,
 }
 
 impl Narrator<'_> {
-    /// Returns `None` if another event already covers this observation, or if its beginning is not
-    /// part of the timeline.
+    /// Describes the observation at `index`. Returns `None` if another event already covers it, or
+    /// if the request or message that it belongs to is not part of the timeline.
     fn event(&self, index: usize) -> Option<TimelineEvent> {
-        let Observed { node, what, .. } = self.all[index];
-        let plain = |kind, label: &str, text| {
+        let TimedObservation { node, observation, .. } = self.observations[index];
+        let simple_event = |kind, label: &str, text| {
             Some(TimelineEvent { kind, label: label.to_owned(), text, ..TimelineEvent::default() })
         };
-        match what {
+
+        match observation {
             Observation::Request(request) => Some(self.request(node, &request)),
             Observation::Response { response, .. } => self.response(index, &response),
-            Observation::Sent { .. } => self.sent(index),
-            Observation::Handled { reply, .. } => self.received(index, reply),
-            Observation::Answered { result, .. } => self.answered(index, result),
-            Observation::Row { copy, cause } => Some(self.stored(index, copy, cause)),
-            Observation::Hint { target, copy, cause } => Some(self.hint(node, target, copy, cause)),
+            Observation::Sent { .. } => self.sent_event(index),
+            Observation::Handled { reply, .. } => self.received_event(index, reply),
+            Observation::Replied { result, .. } => self.reply_event(index, result),
+            Observation::Row { copy, cause } => Some(self.stored_event(index, copy, cause)),
+            Observation::Hint { target, copy, cause } => {
+                Some(self.hint_event(node, target, copy, cause))
+            }
             Observation::ResponseDropped(_) | Observation::Fetched { .. } => None,
-            Observation::Fault { label, text } => plain(EventKind::Fault, label, text.to_owned()),
+            Observation::Fault { label, text } => {
+                simple_event(EventKind::Fault, label, text.to_owned())
+            }
             Observation::Healed { label, text, .. } => {
-                plain(EventKind::Healed, label, format!("a fault is healed ({text})"))
+                simple_event(EventKind::Healed, label, format!("a fault is healed ({text})"))
             }
             Observation::Gap(reason) => {
-                plain(EventKind::Gap, "not recorded", gap_text(node, reason))
+                simple_event(EventKind::Gap, "not recorded", gap_text(node, reason))
             }
         }
     }
@@ -93,6 +103,8 @@ fn gap_text(node: NodeNum, reason: GapReason) -> String {
         GapReason::UnfinishedCommit => {
             format!("{node} is interrupted during a commit, which may or may not be on its disk")
         }
-        GapReason::OtherDisk => format!("{node} starts with a disk whose history was not recorded"),
+        GapReason::UnknownDisk => {
+            format!("{node} starts with a disk whose history was not recorded")
+        }
     }
 }

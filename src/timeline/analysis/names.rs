@@ -6,10 +6,10 @@ use a3_types::{Ballot, Version};
 
 use crate::TimelineEvent;
 use crate::observation::{
-    Excerpt, Observation, Observed, Precondition, Reaction, RecordExcerpt, SubjectId,
+    Excerpt, Observation, Precondition, Reaction, RecordExcerpt, SubjectId, TimedObservation,
 };
 
-/// Numbers the versions and ballots of a timeline from 1, so that the higher number always wins.
+/// Numbers a timeline's versions and ballots from 1, preserving their order.
 pub(super) struct ShortNames<'a> {
     versions: Vec<Version>,
     ballots: Vec<Ballot>,
@@ -17,49 +17,17 @@ pub(super) struct ShortNames<'a> {
 }
 
 impl<'a> ShortNames<'a> {
-    pub(super) fn of(all: &[Observed<'a>]) -> Self {
-        let mut versions = BTreeSet::new();
-        let mut ballots = BTreeSet::new();
-        let mut records = BTreeMap::new();
-        for one in all {
-            match one.what {
-                Observation::Row { copy, .. } | Observation::Hint { copy, .. } => {
-                    records.extend(copy.map(|copy| (copy.version, copy)));
-                }
-                Observation::Request(request) => {
-                    if let Some(Precondition::Version(version)) = request.condition {
-                        versions.insert(version);
-                    }
-                }
-                Observation::Response { response, .. } => {
-                    versions.extend(response.version);
-                    if let (Some(version), value @ Some(_)) = (response.version, response.value) {
-                        records.insert(version, RecordExcerpt { version, value });
-                    }
-                }
-                Observation::Sent { subject, .. } => match subject.id {
-                    SubjectId::Write(version) | SubjectId::Hint(_, version) => {
-                        versions.extend([version])
-                    }
-                    SubjectId::Prepare(ballot) | SubjectId::Accept(ballot) => {
-                        ballots.extend([ballot])
-                    }
-                    _ => {}
-                },
-                Observation::Handled { reply, .. }
-                | Observation::Answered { result: Ok(reply), .. } => match reply {
-                    Reaction::Has(Some(version)) | Reaction::Kept(version) => {
-                        versions.extend([version])
-                    }
-                    Reaction::Preempted(ballot) => ballots.extend([ballot]),
-                    _ => {}
-                },
-                Observation::Fetched { version, .. } => versions.extend([version]),
-                _ => {}
-            }
+    pub(super) fn of(entries: &[TimedObservation<'a>]) -> Self {
+        let observations = || entries.iter().map(|entry| entry.observation);
+        let records = observations().filter_map(record_in).map(|record| (record.version, record));
+        let versions: BTreeSet<_> = observations().filter_map(version_in).collect();
+        let ballots: BTreeSet<_> = observations().filter_map(ballot_in).collect();
+
+        Self {
+            versions: Vec::from_iter(versions),
+            ballots: Vec::from_iter(ballots),
+            records: records.collect(),
         }
-        versions.extend(records.keys());
-        Self { versions: Vec::from_iter(versions), ballots: Vec::from_iter(ballots), records }
     }
 
     pub(super) fn rank(&self, version: Version) -> usize {
@@ -80,8 +48,8 @@ impl<'a> ShortNames<'a> {
         }
     }
 
-    /// Returns an event with the fields that describe this version.
-    pub(super) fn event_about(&self, version: Option<Version>) -> TimelineEvent {
+    /// Returns a partial event in which only the fields that describe `version` are set.
+    pub(super) fn event_for_version(&self, version: Option<Version>) -> TimelineEvent {
         let record = version.and_then(|version| self.records.get(&version));
         TimelineEvent {
             value: record.and_then(|record| record.value).map(value),
@@ -90,6 +58,52 @@ impl<'a> ShortNames<'a> {
             rank: version.map(|version| self.rank(version)),
             ..TimelineEvent::default()
         }
+    }
+}
+
+/// Returns the record whose contents an observation reveals.
+fn record_in(observation: Observation<'_>) -> Option<RecordExcerpt<'_>> {
+    match observation {
+        Observation::Row { copy, .. } | Observation::Hint { copy, .. } => copy,
+        Observation::Response { response, .. } if response.value.is_some() => {
+            Some(RecordExcerpt { version: response.version?, value: response.value })
+        }
+        _ => None,
+    }
+}
+
+fn version_in(observation: Observation<'_>) -> Option<Version> {
+    match observation {
+        Observation::Row { copy, .. } | Observation::Hint { copy, .. } => Some(copy?.version),
+        Observation::Request(request) => match request.condition? {
+            Precondition::Version(version) => Some(version),
+            _ => None,
+        },
+        Observation::Response { response, .. } => response.version,
+        Observation::Sent { subject, .. } => match subject.id {
+            SubjectId::Write(version) | SubjectId::Hint(_, version) => Some(version),
+            _ => None,
+        },
+        Observation::Handled { reply, .. } | Observation::Replied { result: Ok(reply), .. } => {
+            match reply {
+                Reaction::Found(Some(version)) | Reaction::Kept(version) => Some(version),
+                _ => None,
+            }
+        }
+        Observation::Fetched { version, .. } => Some(version),
+        _ => None,
+    }
+}
+
+fn ballot_in(observation: Observation<'_>) -> Option<Ballot> {
+    match observation {
+        Observation::Sent { subject, .. } => match subject.id {
+            SubjectId::Prepare(ballot) | SubjectId::Accept(ballot) => Some(ballot),
+            _ => None,
+        },
+        Observation::Handled { reply: Reaction::Preempted(ballot), .. }
+        | Observation::Replied { result: Ok(Reaction::Preempted(ballot)), .. } => Some(ballot),
+        _ => None,
     }
 }
 
@@ -104,10 +118,13 @@ pub(super) fn value(Excerpt { start, length }: Excerpt<'_>) -> String {
     if length == start.len() {
         return printable(start);
     }
+
     // The excerpt may end in the middle of a character.
-    let cut = str::from_utf8(start).err().filter(|error| error.error_len().is_none());
-    let whole = &start[..cut.map_or(start.len(), |error| error.valid_up_to())];
-    format!("{}… ({length} bytes)", printable(whole))
+    let end = match str::from_utf8(start) {
+        Err(error) if error.error_len().is_none() => error.valid_up_to(),
+        _ => start.len(),
+    };
+    format!("{}… ({length} bytes)", printable(&start[..end]))
 }
 
 /// Escapes invalid UTF-8, and the characters that could control a terminal or are illegal in XML.

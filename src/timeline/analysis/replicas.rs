@@ -1,9 +1,9 @@
-//! The sentences about the messages between nodes, and about their disks.
+//! Describes the messages between nodes, and the changes on their disks.
 
 use a3_types::{NodeNum, Version};
 
 use super::{Narrator, names};
-use crate::observation::{Loss, Observation, Reaction, RecordExcerpt, Subject, SubjectId};
+use crate::observation::{MessageLoss, Observation, Reaction, RecordExcerpt, Subject, SubjectId};
 use crate::{Cause, EventKind, MessageKind, TimelineEvent};
 
 #[derive(Clone, Copy)]
@@ -16,15 +16,18 @@ struct SentMessage<'a> {
 
 impl<'a> Narrator<'a> {
     fn message(&self, index: usize) -> Option<SentMessage<'a>> {
-        let Observation::Sent { to, kind, subject } = self.all[index].what else { return None };
-        Some(SentMessage { from: self.all[index].node, to, kind, subject })
+        let Observation::Sent { to, kind, subject } = self.observations[index].observation else {
+            return None;
+        };
+        Some(SentMessage { from: self.observations[index].node, to, kind, subject })
     }
 
-    fn message_behind(&self, index: usize) -> Option<SentMessage<'a>> {
+    /// Returns the message that led to the observation at `index`.
+    fn origin_message(&self, index: usize) -> Option<SentMessage<'a>> {
         self.message(*self.links.origin.get(&index)?)
     }
 
-    /// Returns the label of a message, and its name in a sentence.
+    /// Returns a message's label in the diagram, and a phrase that refers to it in a sentence.
     fn name(&self, message: SentMessage<'_>) -> (String, String) {
         match message.subject.id {
             SubjectId::Read => (String::new(), "a read".into()),
@@ -57,95 +60,114 @@ impl<'a> Narrator<'a> {
         }
     }
 
-    fn event_of(&self, message: SentMessage<'_>, kind: EventKind, text: String) -> TimelineEvent {
-        let mut about = self.names.event_about(match message.subject.id {
+    fn message_event(
+        &self,
+        message: SentMessage<'_>,
+        kind: EventKind,
+        text: String,
+    ) -> TimelineEvent {
+        let mut base = self.names.event_for_version(match message.subject.id {
             SubjectId::Write(version) | SubjectId::Hint(_, version) => Some(version),
             _ => None,
         });
         if let Some(proposed) = message.subject.proposed {
-            about.value = proposed.value.map(names::value);
+            base.value = proposed.value.map(names::value);
         }
+
         let peer = if kind == EventKind::Received { message.from } else { message.to };
         TimelineEvent {
             kind,
             text,
             peer: Some(peer.to_string()),
             message: Some(message.kind),
-            ..about
+            ..base
         }
     }
 
-    pub(super) fn sent(&self, index: usize) -> Option<TimelineEvent> {
+    pub(super) fn sent_event(&self, index: usize) -> Option<TimelineEvent> {
         let message @ SentMessage { from, to, .. } = self.message(index)?;
-        if from == to || self.links.result(self.all, index) == Some(Err(Loss::NotSent)) {
+        if from == to
+            || self.links.result(self.observations, index) == Some(Err(MessageLoss::NotSent))
+        {
             return None;
         }
+
         let (label, name) = self.name(message);
         let text = format!("{from} sends {name} to {to}");
-        Some(TimelineEvent { label, ..self.event_of(message, EventKind::Sent, text) })
+        Some(TimelineEvent { label, ..self.message_event(message, EventKind::Sent, text) })
     }
 
-    pub(super) fn received(&self, index: usize, reply: Reaction<'_>) -> Option<TimelineEvent> {
-        let message = self.message_behind(index)?;
-        let number = |ballot| self.names.ballot(ballot);
-        let (label, action) = match (reply, message.subject.id) {
-            (Reaction::Has(None), _) => (String::new(), "finds no record".to_owned()),
-            (Reaction::Has(Some(version)), _) => {
-                (String::new(), format!("finds {}", self.names.record(version)))
-            }
-            (Reaction::Kept(kept), SubjectId::Write(version)) if kept != version => (
-                format!("ignores v{}", self.names.rank(version)),
-                format!(
-                    "ignores {}, because it has {}",
-                    self.names.record(version),
-                    self.names.record(kept)
-                ),
-            ),
-            (Reaction::Kept(kept), _) => {
-                (String::new(), format!("already has {}", self.names.record(kept)))
-            }
-            (
-                Reaction::Preempted(promised),
-                SubjectId::Prepare(ballot) | SubjectId::Accept(ballot),
-            ) => (
-                format!("×{}", number(ballot)),
-                format!(
-                    "rejects ballot {}, because it promised ballot {}",
-                    number(ballot),
-                    number(promised)
-                ),
-            ),
-            (Reaction::Refused(why), _) => {
-                ("rejects".to_owned(), format!("rejects the message from {}: {why}", message.from))
-            }
-            (_, SubjectId::Prepare(ballot)) => {
-                (format!("P{}", number(ballot)), format!("promises ballot {}", number(ballot)))
-            }
-            (_, SubjectId::Accept(ballot)) => {
-                (format!("A{}", number(ballot)), format!("accepts ballot {}", number(ballot)))
-            }
-            (_, SubjectId::Hint(target, _)) => {
-                (String::new(), format!("already has a hint for {target}"))
-            }
-            _ => {
-                (String::new(), format!("receives {} from {}", self.name(message).1, message.from))
-            }
-        };
-        let event = self.event_of(message, EventKind::Received, format!("{} {action}", message.to));
+    pub(super) fn received_event(
+        &self,
+        index: usize,
+        reply: Reaction<'_>,
+    ) -> Option<TimelineEvent> {
+        let message = self.origin_message(index)?;
+        let (label, action) = self.describe_reaction(message, reply);
+
+        let event =
+            self.message_event(message, EventKind::Received, format!("{} {action}", message.to));
         Some(TimelineEvent { label, failed: is_rejection(reply), ..event })
     }
 
-    pub(super) fn answered(
+    /// Returns a label for the diagram, and a verb phrase for what the receiver did.
+    fn describe_reaction(&self, message: SentMessage<'_>, reply: Reaction<'_>) -> (String, String) {
+        let names = &self.names;
+        let from = message.from;
+        let unlabeled = |action| (String::new(), action);
+
+        match (reply, message.subject.id) {
+            (Reaction::Found(None), _) => unlabeled("finds no record".to_owned()),
+            (Reaction::Found(Some(version)), _) => {
+                unlabeled(format!("finds {}", names.record(version)))
+            }
+            (Reaction::Kept(kept), SubjectId::Write(version)) if kept != version => {
+                let older = names.record(version);
+                let action = format!("ignores {older}, because it has {}", names.record(kept));
+                (format!("ignores v{}", names.rank(version)), action)
+            }
+            (Reaction::Kept(kept), _) => unlabeled(format!("already has {}", names.record(kept))),
+            (
+                Reaction::Preempted(promised),
+                SubjectId::Prepare(ballot) | SubjectId::Accept(ballot),
+            ) => {
+                let ballot = names.ballot(ballot);
+                let promised = names.ballot(promised);
+                let action =
+                    format!("rejects ballot {ballot}, because it promised ballot {promised}");
+                (format!("×{ballot}"), action)
+            }
+            (Reaction::Refused(reason), _) => {
+                ("rejects".to_owned(), format!("rejects the message from {from}: {reason}"))
+            }
+            (_, SubjectId::Prepare(ballot)) => {
+                let ballot = names.ballot(ballot);
+                (format!("P{ballot}"), format!("promises ballot {ballot}"))
+            }
+            (_, SubjectId::Accept(ballot)) => {
+                let ballot = names.ballot(ballot);
+                (format!("A{ballot}"), format!("accepts ballot {ballot}"))
+            }
+            (_, SubjectId::Hint(target, _)) => {
+                unlabeled(format!("already has a hint for {target}"))
+            }
+            _ => unlabeled(format!("receives {} from {from}", self.name(message).1)),
+        }
+    }
+
+    pub(super) fn reply_event(
         &self,
         index: usize,
-        result: Result<Reaction<'_>, Loss>,
+        result: Result<Reaction<'_>, MessageLoss>,
     ) -> Option<TimelineEvent> {
-        let message @ SentMessage { from, to, kind, .. } = self.message_behind(index)?;
+        let message @ SentMessage { from, to, kind, .. } = self.origin_message(index)?;
         let text = match result {
-            Err(Loss::NotSent) => format!("{from} cannot send {} to {to}", self.name(message).1),
-            Err(Loss::NoReply) => format!("{from} gets no reply from {to}"),
-            Ok(Reaction::Has(None)) => format!("{from} learns that {to} has no record"),
-            Ok(Reaction::Has(Some(version)) | Reaction::Kept(version)) => {
+            Err(MessageLoss::NotSent) => {
+                format!("{from} cannot send {} to {to}", self.name(message).1)
+            }
+            Err(MessageLoss::NoReply) => format!("{from} gets no reply from {to}"),
+            Ok(Reaction::Found(None)) => format!("{from} learns that {to} has no record"),
+            Ok(Reaction::Found(Some(version)) | Reaction::Kept(version)) => {
                 format!("{from} learns that {to} has {}", self.names.record(version))
             }
             Ok(Reaction::Done) if kind == MessageKind::Prepare => {
@@ -156,25 +178,28 @@ impl<'a> Narrator<'a> {
                 format!("{from} gets a rejection from {to}")
             }
         };
+
         let arrival = self.links.arrival.get(&self.links.origin[&index]).copied();
         let kind = if result.is_ok() { EventKind::Reply } else { EventKind::Lost };
         Some(TimelineEvent {
             // A slow message can arrive after its sender has given up.
             follows: arrival.filter(|arrival| *arrival < index),
             failed: result.is_ok_and(is_rejection),
-            ..self.event_of(message, kind, text)
+            ..self.message_event(message, kind, text)
         })
     }
 
-    pub(super) fn stored(
+    pub(super) fn stored_event(
         &self,
         index: usize,
         copy: Option<RecordExcerpt<'_>>,
         cause: Cause,
     ) -> TimelineEvent {
-        let node = self.all[index].node;
+        let node = self.observations[index].node;
         let version = copy.map(|copy| copy.version);
-        let message = self.message_behind(index);
+
+        // The storage layer does not know which kind of message caused a change.
+        let message = self.origin_message(index);
         let cause = message.map_or(cause, |message| match message.kind {
             MessageKind::Handoff => Cause::Hint,
             MessageKind::ReadRepair => Cause::ReadRepair,
@@ -185,19 +210,8 @@ impl<'a> Narrator<'a> {
         if cause == Cause::AntiEntropy {
             peer = peer.or_else(|| self.fetched_from(index, version?));
         }
-        let source = peer.map(|peer| format!(" from {peer}")).unwrap_or_default();
-        let (label, reason) = match cause {
-            Cause::Write | Cause::Unknown => ("", String::new()),
-            Cause::Hint => {
-                ("hinted handoff", format!(", from the hint that {} kept", peer.unwrap_or(node)))
-            }
-            Cause::ReadRepair => ("read repair", format!(", by read repair{source}")),
-            Cause::AntiEntropy => ("anti-entropy", format!(", by anti-entropy{source}")),
-            Cause::Expiry => ("expired", ", because the value has expired".to_owned()),
-            Cause::Transfer => ("slot transfer", ", by a transfer of its slot".to_owned()),
-            Cause::Purge => ("purged", ", in a purge".to_owned()),
-            Cause::Drop => ("slot dropped", ", together with the rest of its slot".to_owned()),
-        };
+
+        let (label, reason) = describe_cause(cause, node, peer);
         let text = match version {
             Some(version) => format!("{node} stores {}{reason}", self.names.record(version)),
             None => format!("{node} removes its record{reason}"),
@@ -209,21 +223,23 @@ impl<'a> Narrator<'a> {
             peer: peer.map(|peer| peer.to_string()),
             cause: Some(cause),
             value: copy.and_then(|copy| copy.value).map(names::value),
-            ..self.names.event_about(version)
+            ..self.names.event_for_version(version)
         }
     }
 
     /// Returns the peer from which a node pulled the version that it stores at `index`.
-    fn fetched_from(&self, index: usize, stored: Version) -> Option<NodeNum> {
-        let mut earlier =
-            self.all[..index].iter().rev().filter(|one| one.node == self.all[index].node);
-        earlier.find_map(|one| match one.what {
-            Observation::Fetched { from, version } if version == stored => Some(from),
+    fn fetched_from(&self, index: usize, stored_version: Version) -> Option<NodeNum> {
+        let mut earlier = self.observations[..index]
+            .iter()
+            .rev()
+            .filter(|entry| entry.node == self.observations[index].node);
+        earlier.find_map(|entry| match entry.observation {
+            Observation::Fetched { from, version } if version == stored_version => Some(from),
             _ => None,
         })
     }
 
-    pub(super) fn hint(
+    pub(super) fn hint_event(
         &self,
         node: NodeNum,
         target: NodeNum,
@@ -240,12 +256,30 @@ impl<'a> Narrator<'a> {
             }
             None => format!("{node} deletes its hint for {target}"),
         };
+
         TimelineEvent {
             kind: if copy.is_some() { EventKind::Hinted } else { EventKind::HintRemoved },
             text,
             peer: Some(target.to_string()),
-            ..self.names.event_about(version)
+            ..self.names.event_for_version(version)
         }
+    }
+}
+
+/// Returns a label for the diagram, and a clause that explains why `node`'s record changed.
+fn describe_cause(cause: Cause, node: NodeNum, peer: Option<NodeNum>) -> (&'static str, String) {
+    let source = peer.map(|peer| format!(" from {peer}")).unwrap_or_default();
+    match cause {
+        Cause::Write | Cause::Unknown => ("", String::new()),
+        Cause::Hint => {
+            ("hinted handoff", format!(", from the hint that {} kept", peer.unwrap_or(node)))
+        }
+        Cause::ReadRepair => ("read repair", format!(", by read repair{source}")),
+        Cause::AntiEntropy => ("anti-entropy", format!(", by anti-entropy{source}")),
+        Cause::Expiry => ("expired", ", because the value has expired".to_owned()),
+        Cause::Transfer => ("slot transfer", ", by a transfer of its slot".to_owned()),
+        Cause::Purge => ("purged", ", in a purge".to_owned()),
+        Cause::Drop => ("slot dropped", ", together with the rest of its slot".to_owned()),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Draws the state of each node over time: its record, its hints and its faults.
 
-use super::canvas::{Area, Depth, Font, Paint, Stroke};
+use super::canvas::{Area, Font, Layer, Paint, Stroke};
 use super::layout::{BAND_HEIGHT, HINT_HEIGHT, LEFT};
 use super::{Figure, labels};
 use crate::{EventKind, TimelineEvent};
@@ -9,17 +9,18 @@ use crate::{EventKind, TimelineEvent};
 const LABEL_INTERVAL: f32 = 640.0;
 
 impl<'a> Figure<'a> {
-    /// Returns each event that changes some state, with the area up to the next one.
+    /// Splits a strip at the events that match `is_change`. Returns each such event with the area
+    /// that extends from it to the next one.
     fn segments(
         &self,
         y: f32,
         height: f32,
-        changes: impl Fn(&TimelineEvent) -> bool,
+        is_change: impl Fn(&TimelineEvent) -> bool,
     ) -> Vec<(&'a TimelineEvent, Area)> {
         let mut right = self.geometry.right;
         let mut segments = Vec::new();
         for (event, &left) in self.events.iter().zip(&self.geometry.x).rev() {
-            if left < right && changes(event) {
+            if left < right && is_change(event) {
                 segments.push((event, Area { left, right, y, height }));
                 right = left - 1.5;
             }
@@ -29,19 +30,17 @@ impl<'a> Figure<'a> {
 
     pub(super) fn bands(&mut self) {
         for (&node, &y) in &self.geometry.band_y {
-            self.canvas.line(
-                Depth::Shading,
-                (LEFT, y),
-                (self.geometry.right, y),
-                Stroke::solid(Paint::FAINT, 2.0),
-            );
-            let is_here = |event: &TimelineEvent| event.node.as_deref().is_none_or(|at| at == node);
-            let changes = |event: &TimelineEvent| {
-                is_here(event) && matches!(event.kind, EventKind::Stored | EventKind::Gap)
+            let baseline = Stroke::solid(Paint::FAINT, 2.0);
+            self.canvas.line(Layer::Shading, (LEFT, y), (self.geometry.right, y), baseline);
+
+            let affects_node =
+                |event: &TimelineEvent| event.node.as_deref().is_none_or(|name| name == node);
+            let is_change = |event: &TimelineEvent| {
+                affects_node(event) && matches!(event.kind, EventKind::Stored | EventKind::Gap)
             };
             let has_votes =
-                self.events.iter().any(|event| is_here(event) && labels::is_vote(event));
-            for (event, area) in self.segments(y, BAND_HEIGHT, changes) {
+                self.events.iter().any(|event| affects_node(event) && labels::is_vote(event));
+            for (event, area) in self.segments(y, BAND_HEIGHT, is_change) {
                 self.band(event, area, !has_votes);
             }
         }
@@ -52,54 +51,54 @@ impl<'a> Figure<'a> {
             EventKind::Gap => (Paint::PAPER, Paint::MUTED, Font::PLAIN),
             _ if event.version.is_none() => return,
             _ if event.tombstone => (Paint::FAINT, Paint::INK, Font::PLAIN),
-            _ => (self.palette.paint(event), Paint::ON_VALUE, Font::STRONG),
+            _ => (self.palette.paint(event), Paint::VALUE_TEXT, Font::STRONG),
         };
-        self.canvas.fill(Depth::Bands, area, background);
+
+        self.canvas.fill(Layer::Bands, area, background);
         if event.kind == EventKind::Gap {
-            self.canvas.outline(Depth::Bands, area, Stroke::dashed(Paint::MUTED));
+            self.canvas.outline(Layer::Bands, area, Stroke::dashed(Paint::MUTED));
         }
+
         let text = labels::contents(event);
         let rank = labels::rank(event);
         let mut x = area.left + 7.0;
         while x + font.width(&text) + Font::SMALL.width(&rank) + 6.0 < area.right {
-            self.canvas.label(
-                (x + font.width(&text) + 4.0, area.y + 0.7),
-                &rank,
-                Font::SMALL,
-                paint,
-                background,
-            );
+            let rank_position = (x + font.width(&text) + 4.0, area.y + 0.7);
+            self.canvas.label(rank_position, &rank, Font::SMALL, paint, background);
             self.canvas.label((x, area.y), &text, font, paint, background);
-            x += if repeats_label { LABEL_INTERVAL } else { f32::INFINITY };
+            if !repeats_label {
+                break;
+            }
+            x += LABEL_INTERVAL;
         }
     }
 
     pub(super) fn hints(&mut self) {
         for (&(node, target), &y) in &self.geometry.hint_y {
-            let changes = |event: &TimelineEvent| {
-                let is_hint = matches!(event.kind, EventKind::Hinted | EventKind::HintRemoved);
-                event.node.as_deref() == Some(node)
-                    && (is_hint && event.peer.as_deref() == Some(target)
-                        || event.kind == EventKind::Gap)
+            let is_change = |event: &TimelineEvent| {
+                let is_hint = matches!(event.kind, EventKind::Hinted | EventKind::HintRemoved)
+                    && event.peer.as_deref() == Some(target);
+                event.node.as_deref() == Some(node) && (is_hint || event.kind == EventKind::Gap)
             };
-            for (event, area) in self.segments(y, HINT_HEIGHT, changes) {
+
+            for (event, area) in self.segments(y, HINT_HEIGHT, is_change) {
                 if event.kind == EventKind::Hinted {
-                    let paint = self.palette.paint(event);
-                    self.canvas.fill(Depth::Bands, area, paint);
-                    self.canvas.outline(Depth::Bands, area, Stroke::solid(Paint::REPAIR, 1.0));
-                    self.canvas.label(
-                        (area.left + 6.0, y),
-                        &labels::contents(event),
-                        Font::SMALL,
-                        Paint::ON_VALUE,
-                        paint,
-                    );
+                    self.hint(event, area);
                 }
             }
         }
     }
 
-    /// Shades the time of a fault, and frames the node that suffers it.
+    fn hint(&mut self, event: &TimelineEvent, area: Area) {
+        let paint = self.palette.paint(event);
+        self.canvas.fill(Layer::Bands, area, paint);
+        self.canvas.outline(Layer::Bands, area, Stroke::solid(Paint::REPAIR, 1.0));
+
+        let text = labels::contents(event);
+        self.canvas.label((area.left + 6.0, area.y), &text, Font::SMALL, Paint::VALUE_TEXT, paint);
+    }
+
+    /// Shades the duration of a fault, and outlines the affected node.
     pub(super) fn fault(&mut self, index: usize) {
         let event = &self.events[index];
         let Some(&y) = self.geometry.lane_y.get(&index) else { return };
@@ -110,14 +109,16 @@ impl<'a> Figure<'a> {
             height: 18.0,
         };
         let node = Area { y: self.band_y(&event.node), height: BAND_HEIGHT + 6.0, ..bar };
-        // Concurrent faults share one shading, which would otherwise grow dark.
+
+        // Shade each stretch only once, so that overlapping faults do not darken it.
         let height = self.geometry.bottom - self.geometry.nodes_top;
         let left = bar.left.max(self.shaded_to);
         let column = Area { left, y: self.geometry.nodes_top + height / 2.0, height, ..bar };
         self.shaded_to = self.shaded_to.max(bar.right);
-        self.canvas.tint(Depth::Shading, column, Paint::ALERT, 0.06);
-        self.canvas.tint(Depth::Shading, bar, Paint::ALERT, 0.08);
-        self.canvas.outline(Depth::Bands, node, Stroke::dashed(Paint::ALERT));
-        self.canvas.text(Depth::Labels, (bar.left + 7.0, y), &event.text, Font::TAG, Paint::ALERT);
+
+        self.canvas.tint(Layer::Shading, column, Paint::ALERT, 0.06);
+        self.canvas.tint(Layer::Shading, bar, Paint::ALERT, 0.08);
+        self.canvas.outline(Layer::Bands, node, Stroke::dashed(Paint::ALERT));
+        self.canvas.text(Layer::Labels, (bar.left + 7.0, y), &event.text, Font::TAG, Paint::ALERT);
     }
 }

@@ -1,16 +1,17 @@
-//! The short texts in the picture. The layout reserves room for them before they are drawn.
+//! The labels in the diagram. The layout measures them and reserves space before they are drawn.
 
 use super::canvas::Font;
 use crate::{EventKind, MessageKind, TimelineEvent};
 
 const VALUE_CHARS_MAX: usize = 24;
 
-/// Keeps both ends, because similar values and keys tend to differ at the end.
-pub(super) fn shortened(text: &str, chars_max: usize) -> String {
+/// Shortens text by cutting out the middle, because similar values often differ at the end.
+pub(super) fn shorten(text: &str, chars_max: usize) -> String {
     let chars: Vec<char> = text.chars().collect();
     if chars.len() <= chars_max {
         return text.to_owned();
     }
+
     let tail = chars.len() - chars_max * 2 / 3;
     chars[..chars_max / 3].iter().chain(&['…']).chain(&chars[tail..]).collect()
 }
@@ -18,15 +19,15 @@ pub(super) fn shortened(text: &str, chars_max: usize) -> String {
 /// Returns the label of an event, with its value shortened.
 pub(super) fn label(event: &TimelineEvent) -> String {
     match &event.value {
-        Some(value) => event.label.replacen(value, &shortened(value, VALUE_CHARS_MAX), 1),
+        Some(value) => event.label.replacen(value, &shorten(value, VALUE_CHARS_MAX), 1),
         None => event.label.clone(),
     }
 }
 
-/// Returns the text on a band or on the stripe of a hint.
+/// Returns the text to show inside a record's band or a hint's stripe.
 pub(super) fn contents(event: &TimelineEvent) -> String {
     let value =
-        event.value.as_ref().map_or("tombstone".into(), |value| shortened(value, VALUE_CHARS_MAX));
+        event.value.as_ref().map_or("tombstone".into(), |value| shorten(value, VALUE_CHARS_MAX));
     match (event.kind, event.rank, &event.peer) {
         (EventKind::Gap, ..) => event.label.clone(),
         (EventKind::Hinted, _, Some(target)) => format!("hint for {target}: {value}"),
@@ -52,7 +53,7 @@ pub(super) fn result(response: Option<&TimelineEvent>) -> String {
     response.map_or("no response".to_owned(), |response| format!("→ {}", label(response)))
 }
 
-/// Returns the least width of the box of a client's operation.
+/// Returns the minimum width of the box for a client operation.
 pub(super) fn operation_width(request: &TimelineEvent, response: Option<&TimelineEvent>) -> f32 {
     let second_line =
         Font::SMALL.width(level(request, response)) + 4.0 + Font::TAG.width(&result(response));

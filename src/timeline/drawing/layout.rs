@@ -1,8 +1,8 @@
-//! Decides where everything goes.
+//! Computes the position of everything in the diagram.
 //!
 //! Time runs to the right, spaced by events rather than by seconds: a write takes a millisecond,
-//! and its hint may wait for minutes. Each event moves a small step, and further if the previous
-//! label on its track needs the room.
+//! but its hint may wait for minutes. Each event advances by a small step, or by more if the
+//! previous label on its track needs the space.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,12 +17,12 @@ pub(super) const HINT_HEIGHT: f32 = 16.0;
 pub(super) const OPERATION_HEIGHT: f32 = 36.0;
 const FAULT_HEIGHT: f32 = 20.0;
 const WIDTH_MIN: f32 = 680.0;
-/// A longer timeline shows routine messages only among its last events.
+/// Routine messages are drawn only if they are among this many most recent events.
 const DETAILED_EVENTS_MAX: usize = 160;
-/// Earlier events only contribute the state at the left edge.
+/// At most this many events are drawn. Earlier ones only determine the state at the left edge.
 const DRAWN_EVENTS_MAX: usize = 500;
 
-/// A horizontal strip of one node, on which labels must not overlap.
+/// One of a node's horizontal strips, within which labels must not overlap.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Track<'a> {
     Band,
@@ -30,19 +30,26 @@ enum Track<'a> {
     Hint(Option<&'a str>),
 }
 
+/// A row of requests or faults that do not overlap in time.
+struct DiagramLane {
+    right: f32,
+    events: Vec<usize>,
+}
+
+/// The layout of a diagram. Events are identified by their index in the timeline.
 #[derive(Default)]
 pub(super) struct Geometry<'a> {
-    /// The position of each event. A hidden event has that of its predecessor.
+    /// The horizontal position of each event. A hidden event shares its predecessor's position.
     pub(super) x: Vec<f32>,
     pub(super) is_drawn: Vec<bool>,
-    /// The response of each request, the end of each fault, and the arrival of each message.
+    /// Maps each request to its response, each fault to its end, and each message to its arrival.
     pub(super) end: BTreeMap<usize, usize>,
     /// The events whose label is written above their band.
     pub(super) captions: BTreeSet<usize>,
     /// The vertical center of each request and fault.
     pub(super) lane_y: BTreeMap<usize, f32>,
     pub(super) band_y: BTreeMap<&'a str, f32>,
-    /// By holder and target.
+    /// The vertical center of each hint stripe, keyed by the hint's holder and target.
     pub(super) hint_y: BTreeMap<(&'a str, &'a str), f32>,
     pub(super) nodes_top: f32,
     pub(super) bottom: f32,
@@ -54,57 +61,65 @@ impl<'a> Geometry<'a> {
         let events = &timeline.events;
         let mut geometry = Self { is_drawn: choose_events(events), ..Self::default() };
         for (index, event) in events.iter().enumerate() {
-            if !matches!(event.kind, EventKind::Lost | EventKind::Reply) {
-                geometry.end.extend(event.follows.map(|cause| (cause, index)));
+            if !matches!(event.kind, EventKind::Lost | EventKind::Reply)
+                && let Some(cause) = event.follows
+            {
+                geometry.end.insert(cause, index);
             }
         }
+
         geometry.place_columns(events);
-        geometry.nodes_top =
-            geometry.place_lanes(events, EventKind::Request, TOP).max(TOP + 44.0) + 8.0;
+        let clients_bottom = geometry.place_lanes(events, EventKind::Request, TOP);
+        geometry.nodes_top = clients_bottom.max(TOP + 44.0) + 8.0;
         let nodes_bottom = geometry.place_bands(timeline);
         geometry.bottom = geometry.place_lanes(events, EventKind::Fault, nodes_bottom);
         geometry
     }
 
+    /// Assigns a horizontal position to each event, and determines the width of the diagram.
     fn place_columns(&mut self, events: &'a [TimelineEvent]) {
         let mut x = LEFT;
         let mut free_from: BTreeMap<(Option<&str>, Track), f32> = BTreeMap::new();
         let mut last_sent = BTreeMap::new();
+
         for (index, event) in events.iter().enumerate() {
             if !self.is_drawn[index] {
                 self.x.push(x);
                 continue;
             }
             let node = event.node.as_deref();
+
             // The messages of one broadcast share a caption.
             if matches!(event.kind, EventKind::Request | EventKind::Response) {
                 last_sent.remove(&node);
             }
             let is_repeated = event.kind == EventKind::Sent
                 && last_sent.insert(node, &event.label) == Some(&event.label);
-            let needs = if is_repeated { Vec::new() } else { room_needed(event) };
-            let is_fault =
-                |one: &TimelineEvent| matches!(one.kind, EventKind::Fault | EventKind::Healed);
-            let previous = events[..index].last().filter(|previous| is_fault(previous));
-            // One command can end a fault and begin another, with no healthy moment in between.
-            if !(is_fault(event) && previous.is_some_and(|one| one.at_ms == event.at_ms)) {
+            let widths = if is_repeated { Vec::new() } else { label_widths(event) };
+
+            // Move right until the event is clear of its predecessor, its cause and earlier labels.
+            if !is_simultaneous_fault(events[..index].last(), event) {
                 x += step(event);
             }
             if let Some(cause) = event.follows.filter(|cause| *cause < index) {
-                x = x.max(self.x[cause] + least_width(&events[cause], Some(event)));
+                x = x.max(self.x[cause] + min_width(&events[cause], Some(event)));
             }
-            for (track, _) in &needs {
+            for (track, _) in &widths {
                 x = x.max(free_from.get(&(node, *track)).copied().unwrap_or(x));
             }
-            for (track, width) in needs {
+
+            for (track, width) in widths {
                 free_from.insert((node, track), x + width);
-                self.captions.extend((track == Track::Caption).then_some(index));
+                if track == Track::Caption {
+                    self.captions.insert(index);
+                }
             }
             if !self.end.contains_key(&index) {
-                self.right = self.right.max(x + least_width(event, None) + 10.0);
+                self.right = self.right.max(x + min_width(event, None) + 10.0);
             }
             self.x.push(x);
         }
+
         self.right =
             free_from.into_values().chain([x + 24.0, WIDTH_MIN]).fold(self.right, f32::max);
     }
@@ -114,7 +129,7 @@ impl<'a> Geometry<'a> {
         match self.end.get(&index) {
             Some(end) => self.x[*end],
             None if event.kind == EventKind::Fault => self.right,
-            None => self.x[index] + least_width(event, None),
+            None => self.x[index] + min_width(event, None),
         }
     }
 
@@ -124,34 +139,37 @@ impl<'a> Geometry<'a> {
             EventKind::Fault => (FAULT_HEIGHT, 0.0),
             _ => (OPERATION_HEIGHT + 5.0, 16.0),
         };
-        let mut lanes: Vec<(f32, Vec<usize>)> = Vec::new();
+
+        let mut lanes: Vec<DiagramLane> = Vec::new();
         for (index, event) in events.iter().enumerate().filter(|(_, event)| event.kind == kind) {
-            let end = self.end_x(index, event);
-            if end <= LEFT || kind == EventKind::Request && !self.is_drawn[index] {
+            let right = self.end_x(index, event);
+            let is_hidden_request = kind == EventKind::Request && !self.is_drawn[index];
+            if right <= LEFT || is_hidden_request {
                 continue;
             }
-            match lanes.iter_mut().find(|(used_to, _)| *used_to + margin <= self.x[index]) {
-                Some((used_to, members)) => {
-                    *used_to = end;
-                    members.push(index);
+
+            match lanes.iter_mut().find(|lane| lane.right + margin <= self.x[index]) {
+                Some(lane) => {
+                    lane.right = right;
+                    lane.events.push(index);
                 }
-                None => lanes.push((end, vec![index])),
+                None => lanes.push(DiagramLane { right, events: vec![index] }),
             }
         }
-        for (_, members) in lanes {
-            if members
-                .iter()
-                .filter_map(|index| self.end.get(index))
-                .any(|end| events[*end].note.is_some())
-            {
+
+        for lane in lanes {
+            // A response with a note needs space for a tag above its box.
+            let mut ends = lane.events.iter().filter_map(|index| self.end.get(index));
+            if ends.any(|end| events[*end].note.is_some()) {
                 y += 16.0;
             }
-            self.lane_y.extend(members.into_iter().map(|index| (index, y + height / 2.0)));
+            self.lane_y.extend(lane.events.into_iter().map(|index| (index, y + height / 2.0)));
             y += height;
         }
         y
     }
 
+    /// Stacks the nodes' bands and hint stripes, and returns the bottom edge of the last one.
     fn place_bands(&mut self, timeline: &'a Timeline) -> f32 {
         let spacing = if timeline.nodes.len() > 4 { 28.0 } else { 42.0 };
         let mut y = self.nodes_top + 22.0;
@@ -159,11 +177,12 @@ impl<'a> Geometry<'a> {
             let is_node = |name: &Option<String>| name.as_ref() == Some(node);
             self.band_y.insert(node, y + BAND_HEIGHT / 2.0);
             y += BAND_HEIGHT;
+
             let has_band = timeline.events.iter().any(|event| {
                 matches!(event.kind, EventKind::Stored | EventKind::Gap)
                     && (is_node(&event.node) || event.node.is_none())
             });
-            // The hints of a fallback hang directly from its line.
+            // A fallback has no band, so its hints sit directly below its baseline.
             let offset = if has_band { 3.0 } else { 1.0 - BAND_HEIGHT / 2.0 };
             let hints = timeline
                 .events
@@ -179,18 +198,33 @@ impl<'a> Geometry<'a> {
     }
 }
 
+/// Returns whether each event should be drawn. Long timelines omit older routine messages.
 fn choose_events(events: &[TimelineEvent]) -> Vec<bool> {
     use EventKind::{Lost, Received, Reply, Request, Sent};
+
+    // Start the detailed part at a request, so that no operation is shown with half its messages.
     let recent = events.len().saturating_sub(DETAILED_EVENTS_MAX);
     let starts_detail = |index: &usize| *index == 0 || events[*index].kind == Request;
     let detailed_from = (recent..events.len()).find(starts_detail).unwrap_or(recent);
+
     let mut is_drawn = vec![false; events.len()];
-    let wanted = events.iter().enumerate().rev().filter(|(index, event)| {
+    let candidates = events.iter().enumerate().rev().filter(|(index, event)| {
         let is_message = matches!(event.kind, Sent | Received | Reply | Lost);
         *index >= detailed_from || !is_message || event.failed || labels::is_repair(event)
     });
-    wanted.take(DRAWN_EVENTS_MAX).for_each(|(index, _)| is_drawn[index] = true);
+    for (index, _) in candidates.take(DRAWN_EVENTS_MAX) {
+        is_drawn[index] = true;
+    }
     is_drawn
+}
+
+/// Whether two faults begin or end at the same time. A single command can replace one fault with
+/// another, and the diagram must not suggest that the cluster was healthy in between.
+fn is_simultaneous_fault(previous: Option<&TimelineEvent>, event: &TimelineEvent) -> bool {
+    let is_fault =
+        |event: &TimelineEvent| matches!(event.kind, EventKind::Fault | EventKind::Healed);
+    is_fault(event)
+        && previous.is_some_and(|previous| is_fault(previous) && previous.at_ms == event.at_ms)
 }
 
 /// Returns the distance from the previous event.
@@ -205,8 +239,8 @@ fn step(event: &TimelineEvent) -> f32 {
     }
 }
 
-/// Returns the least distance between an event and the one that follows from it.
-fn least_width(event: &TimelineEvent, end: Option<&TimelineEvent>) -> f32 {
+/// Returns the minimum distance between an event and the one that it causes.
+fn min_width(event: &TimelineEvent, end: Option<&TimelineEvent>) -> f32 {
     match event.kind {
         EventKind::Request => labels::operation_width(event, end),
         EventKind::Fault => Font::TAG.width(&event.text) + 14.0,
@@ -214,14 +248,14 @@ fn least_width(event: &TimelineEvent, end: Option<&TimelineEvent>) -> f32 {
     }
 }
 
-fn room_needed(event: &TimelineEvent) -> Vec<(Track<'_>, f32)> {
+/// Returns the width that an event's labels occupy on each track.
+fn label_widths(event: &TimelineEvent) -> Vec<(Track<'_>, f32)> {
     let contents = labels::contents(event);
     let label_width = Font::TAG.width(&event.label);
     let caption = (!event.label.is_empty()).then_some((Track::Caption, label_width + 12.0));
-    let band = (
-        Track::Band,
-        Font::STRONG.width(&contents) + Font::SMALL.width(&labels::rank(event)) + 26.0,
-    );
+    let band_width = Font::STRONG.width(&contents) + Font::SMALL.width(&labels::rank(event)) + 26.0;
+    let band = (Track::Band, band_width);
+
     match event.kind {
         EventKind::Stored => [band].into_iter().chain(caption).collect(),
         EventKind::Gap => vec![band],

@@ -1,6 +1,6 @@
-//! Draws what surrounds the lanes: the title, their names, the footnotes and the legend.
+//! Draws everything around the lanes: the title, the node names, the footnotes and the legend.
 
-use super::canvas::{Area, Depth, Font, Paint};
+use super::canvas::{Area, Font, Layer, Paint};
 use super::layout::{LEFT, TOP};
 use super::messages::{MESSAGE, REPAIR, REPLY};
 use super::{Figure, labels};
@@ -10,42 +10,44 @@ const LINE_HEIGHT: f32 = 18.0;
 const TEXT_WIDTH_MAX: f32 = 900.0;
 
 impl Figure<'_> {
-    /// Returns the height of the whole picture.
+    /// Draws the margins, and returns the total height of the diagram.
     pub(super) fn margins(&mut self, title: &str) -> f32 {
-        self.canvas.text(Depth::Labels, (12.0, 22.0), title, Font::TITLE, Paint::INK);
+        self.canvas.text(Layer::Labels, (12.0, 22.0), title, Font::TITLE, Paint::INK);
+
         let mut y = self.geometry.bottom + 16.0;
         for (number, (note, paint)) in (1..).zip(std::mem::take(&mut self.notes)) {
             y = self.paragraph(y, &format!("({number}) {note}."), paint);
         }
+
         let mut gaps = self.events.iter().filter(|event| event.kind == EventKind::Gap);
         if let Some(gap) = gaps.next_back() {
             y = self.paragraph(y, &format!("Gap: {}.", gap.text), Paint::MUTED);
         }
+
         let hidden = self.geometry.is_drawn.iter().filter(|is_drawn| !**is_drawn).count();
         if hidden > 0 {
             let text = format!("{hidden} routine messages and older events are not drawn.");
             y = self.paragraph(y, &text, Paint::MUTED);
         }
+
         let bottom = self.legend(y + 4.0);
-        self.names();
+        self.lane_names();
         bottom + LINE_HEIGHT
     }
 
-    fn names(&mut self) {
+    fn lane_names(&mut self) {
         let height = self.geometry.bottom - TOP;
-        self.canvas.markup(Depth::Front, r#"<g class="names">"#);
-        self.canvas.fill(
-            Depth::Front,
-            Area { left: 0.0, right: LEFT, y: TOP + height / 2.0, height },
-            Paint::PAPER,
-        );
+        self.canvas.markup(Layer::Front, r#"<g class="names">"#);
+        let background = Area { left: 0.0, right: LEFT, y: TOP + height / 2.0, height };
+        self.canvas.fill(Layer::Front, background, Paint::PAPER);
+
         let clients_y =
             self.geometry.lane_y.values().copied().fold(self.geometry.nodes_top - 28.0, f32::min);
-        self.canvas.text(Depth::Front, (12.0, clients_y), "clients", Font::PLAIN, Paint::MUTED);
+        self.canvas.text(Layer::Front, (12.0, clients_y), "clients", Font::PLAIN, Paint::MUTED);
         for (node, y) in &self.geometry.band_y {
-            self.canvas.text(Depth::Front, (12.0, *y), node, Font::TITLE, Paint::INK);
+            self.canvas.text(Layer::Front, (12.0, *y), node, Font::TITLE, Paint::INK);
         }
-        self.canvas.markup(Depth::Front, "</g>");
+        self.canvas.markup(Layer::Front, "</g>");
     }
 
     /// Writes wrapped text, and returns the position of the next line.
@@ -59,7 +61,7 @@ impl Figure<'_> {
             {
                 line.push_str(word);
             }
-            self.canvas.text(Depth::Labels, (LEFT, y), &line, Font::PLAIN, paint);
+            self.canvas.text(Layer::Labels, (LEFT, y), &line, Font::PLAIN, paint);
             y += LINE_HEIGHT;
         }
         y
@@ -80,6 +82,7 @@ impl Figure<'_> {
             x = self.legend_text(x + 27.0, y, name);
         }
         self.legend_text(x, y, "A band is the value on a disk. The higher version wins.");
+
         if self.events.iter().any(labels::is_vote) {
             x = LEFT;
             y += LINE_HEIGHT + 4.0;
@@ -94,7 +97,7 @@ impl Figure<'_> {
     }
 
     fn legend_text(&mut self, x: f32, y: f32, text: &str) -> f32 {
-        self.canvas.text(Depth::Labels, (x, y), text, Font::SMALL, Paint::MUTED);
+        self.canvas.text(Layer::Labels, (x, y), text, Font::SMALL, Paint::MUTED);
         x + Font::SMALL.width(text) + 16.0
     }
 }

@@ -1,6 +1,6 @@
-//! Draws what moves: the operations of clients, and the messages between nodes.
+//! Draws client operations and the messages between nodes.
 
-use super::canvas::{Area, Depth, Font, Paint, Point, Stroke};
+use super::canvas::{Area, Font, Layer, Paint, Point, Stroke};
 use super::layout::{BAND_HEIGHT, OPERATION_HEIGHT};
 use super::{Figure, labels};
 use crate::{Anomaly, Cause, EventKind, MessageKind, TimelineEvent};
@@ -11,18 +11,18 @@ pub(super) const REPLY: Stroke = Stroke::dashed(Paint::MUTED);
 pub(super) const REPAIR: Stroke = Stroke::solid(Paint::REPAIR, 2.0);
 
 impl Figure<'_> {
-    /// Draws a box that lasts from a request to its response.
+    /// Draws a box that spans from a request to its response, with arrows to and from the node.
     pub(super) fn operation(&mut self, index: usize) {
         let Some(&y) = self.geometry.lane_y.get(&index) else { return };
         let request = &self.events[index];
         let response = self.geometry.end.get(&index).map(|end| &self.events[*end]);
         let start = self.geometry.x[index];
         let end = self.geometry.end_x(index, request);
-        let area = Area { left: start - 7.0, right: end + 7.0, y, height: OPERATION_HEIGHT };
+
         let box_bottom = y + OPERATION_HEIGHT / 2.0;
-        let (_, band_top) = self.port(index, y);
+        let (_, band_top) = self.anchor(index, y);
         self.canvas.arrow((start, box_bottom), (start, band_top), CLIENT);
-        let (_, band_top) = self.port(*self.geometry.end.get(&index).unwrap_or(&index), y);
+        let (_, band_top) = self.anchor(*self.geometry.end.get(&index).unwrap_or(&index), y);
         match response {
             Some(response) if response.failed => {
                 self.canvas.dead_end((end, band_top), (end, box_bottom + 12.0))
@@ -30,68 +30,63 @@ impl Figure<'_> {
             Some(_) => self.canvas.arrow((end, band_top), (end, box_bottom), CLIENT),
             None => {}
         }
+
+        // A successful operation takes the color of its value. Any other is only outlined.
+        let area = Area { left: start - 7.0, right: end + 7.0, y, height: OPERATION_HEIGHT };
         let success = response.filter(|response| matches!(response.status, Some(..400 | 404)));
-        let paint = if success.is_some() { Paint::ON_VALUE } else { Paint::INK };
+        let paint = if success.is_some() { Paint::VALUE_TEXT } else { Paint::INK };
         let background = success.map_or(Paint::PAPER, |response| self.palette.paint(response));
-        self.canvas.fill(Depth::Labels, area, background);
+        self.canvas.fill(Layer::Labels, area, background);
         if success.is_none() {
-            self.canvas.outline(
-                Depth::Labels,
-                area,
-                if response.is_some() { MESSAGE } else { REPLY },
-            );
+            let stroke = if response.is_some() { MESSAGE } else { REPLY };
+            self.canvas.outline(Layer::Labels, area, stroke);
         }
+
+        let title = labels::label(request);
+        let level = labels::level(request, response);
         let result = labels::result(response);
-        self.canvas.text(
-            Depth::Labels,
-            (start, y - 7.0),
-            &labels::label(request),
-            Font::STRONG,
-            paint,
-        );
-        self.canvas.text(
-            Depth::Labels,
-            (start, y + 8.5),
-            labels::level(request, response),
-            Font::SMALL,
-            paint,
-        );
-        self.canvas.text(
-            Depth::Labels,
-            (end - Font::TAG.width(&result), y + 8.5),
-            &result,
-            Font::TAG,
-            paint,
-        );
+        let result_x = end - Font::TAG.width(&result);
+        self.canvas.text(Layer::Labels, (start, y - 7.0), &title, Font::STRONG, paint);
+        self.canvas.text(Layer::Labels, (start, y + 8.5), level, Font::SMALL, paint);
+        self.canvas.text(Layer::Labels, (result_x, y + 8.5), &result, Font::TAG, paint);
+
         if let Some(response) = response {
-            self.mark(response, area);
+            self.highlight_remark(response, area);
         }
     }
 
-    /// Highlights a response that has a note, and refers to the footnote.
-    fn mark(&mut self, response: &TimelineEvent, area: Area) {
+    /// If the response has a note, highlights its box and adds a reference to the footnote.
+    fn highlight_remark(&mut self, response: &TimelineEvent, area: Area) {
         let Some(remark) = response.remark() else { return };
         let paint = if response.anomaly.is_some() { Paint::ALERT } else { Paint::INK };
-        let known = self.notes.iter().position(|(note, _)| *note == remark);
-        let number = known.unwrap_or(self.notes.len()) + 1;
-        self.notes.extend(known.is_none().then_some((remark, paint)));
+
+        let number = match self.notes.iter().position(|(note, _)| *note == remark) {
+            Some(index) => index + 1,
+            None => {
+                self.notes.push((remark, paint));
+                self.notes.len()
+            }
+        };
+
         let tag = format!("{} ({number})", response.anomaly.map_or("lost update?", Anomaly::name));
-        self.canvas.outline(Depth::Labels, area, Stroke::solid(paint, 2.2));
+        self.canvas.outline(Layer::Labels, area, Stroke::solid(paint, 2.2));
         let above = (area.left + 2.0, area.y - OPERATION_HEIGHT / 2.0 - 9.0);
         self.canvas.label(above, &tag, Font::TAG, paint, Paint::PAPER);
     }
 
     /// Returns the point on the edge of an event's band that faces `toward_y`.
-    fn port(&self, index: usize, toward_y: f32) -> Point {
+    fn anchor(&self, index: usize, toward_y: f32) -> Point {
         let node = &self.events[index].node;
         let y = self.band_y(node);
-        let is_state = |event: &&TimelineEvent| {
+
+        let changes_disk = |event: &&TimelineEvent| {
             matches!(event.kind, EventKind::Stored | EventKind::Gap)
                 && (event.node == *node || event.node.is_none())
         };
-        let state = self.events[..=index].iter().rfind(is_state);
+        let state = self.events[..=index].iter().rfind(changes_disk);
         let has_band =
             state.is_some_and(|state| state.kind == EventKind::Gap || state.version.is_some());
+
         let offset =
             if has_band || labels::is_vote(&self.events[index]) { BAND_HEIGHT / 2.0 } else { 2.0 };
         (self.geometry.x[index], y + offset.copysign(toward_y - y))
@@ -99,13 +94,19 @@ impl Figure<'_> {
 
     /// Draws the arrow that ends at an event, and the event's label.
     pub(super) fn message(&mut self, index: usize) {
+        self.incoming_arrow(index);
+        self.event_label(index);
+    }
+
+    fn incoming_arrow(&mut self, index: usize) {
         let event = &self.events[index];
         let x = self.geometry.x[index];
         let y = self.band_y(&event.node);
+
         match (event.kind, event.follows) {
             (EventKind::Response | EventKind::Healed, _) => {}
             (_, Some(cause)) if !self.geometry.is_drawn[cause] => {}
-            (EventKind::Lost, cause) => self.loss(event, cause.unwrap_or(index)),
+            (EventKind::Lost, cause) => self.lost_message(event, cause.unwrap_or(index)),
             (_, Some(cause)) if self.events[cause].node != event.node => {
                 let stroke = match event.kind {
                     EventKind::Reply => REPLY,
@@ -113,17 +114,24 @@ impl Figure<'_> {
                     _ if labels::is_repair(&self.events[cause]) => REPAIR,
                     _ => MESSAGE,
                 };
-                let from = self.port(cause, y);
-                self.canvas.arrow(from, self.port(index, from.1), stroke);
+                let from = self.anchor(cause, y);
+                self.canvas.arrow(from, self.anchor(index, from.1), stroke);
             }
-            // The node has pulled the record, so only its arrival was observed.
+            // The node pulled this record from its peer, so there is no `Sent` event to start from.
             (_, None) if event.cause == Some(Cause::AntiEntropy) && event.peer.is_some() => {
                 let peer_y = self.band_y(&event.peer);
                 let from = (x - 8.0, peer_y + (BAND_HEIGHT / 2.0).copysign(y - peer_y));
-                self.canvas.arrow(from, self.port(index, peer_y), REPAIR);
+                self.canvas.arrow(from, self.anchor(index, peer_y), REPAIR);
             }
             _ => {}
         }
+    }
+
+    fn event_label(&mut self, index: usize) {
+        let event = &self.events[index];
+        let x = self.geometry.x[index];
+        let y = self.band_y(&event.node);
+
         if labels::is_vote(event) {
             let is_accepted = event.message == Some(MessageKind::Accept) && !event.failed;
             self.badge((x, y), &event.label, is_accepted, event.failed);
@@ -133,25 +141,21 @@ impl Figure<'_> {
                 EventKind::Received => (Font::TAG, Paint::ALERT),
                 _ => (Font::SMALL, Paint::INK),
             };
-            self.canvas.label(
-                (x + 7.0, y - BAND_HEIGHT / 2.0 - 9.0),
-                &event.label,
-                font,
-                paint,
-                Paint::PAPER,
-            );
+            let position = (x + 7.0, y - BAND_HEIGHT / 2.0 - 9.0);
+            self.canvas.label(position, &event.label, font, paint, Paint::PAPER);
         }
     }
 
     /// Draws a lost message or reply at the last point that it is known to have reached.
-    fn loss(&mut self, event: &TimelineEvent, last_seen: usize) {
+    fn lost_message(&mut self, event: &TimelineEvent, last_seen: usize) {
         if self.geometry.end.contains_key(&last_seen) {
-            // It was only late, and its arrival has an arrow.
+            // The message was merely late, and its arrival is drawn as a normal arrow.
             return;
         }
+
         let is_reply = self.events[last_seen].node != event.node;
         let target_y = self.band_y(if is_reply { &event.node } else { &event.peer });
-        let from = self.port(last_seen, target_y);
+        let from = self.anchor(last_seen, target_y);
         let short_of_target = target_y - (BAND_HEIGHT / 2.0 + 12.0).copysign(target_y - from.1);
         self.canvas.dead_end(from, (from.0 + 7.0, short_of_target));
     }
@@ -162,8 +166,9 @@ impl Figure<'_> {
         let paint = if is_rejection { Paint::ALERT } else { Paint::INK };
         let (background, ink) =
             if is_filled { (paint, Paint::PAPER) } else { (Paint::PAPER, paint) };
-        self.canvas.fill(Depth::Labels, area, background);
-        self.canvas.outline(Depth::Labels, area, Stroke::solid(paint, 1.0));
-        self.canvas.text(Depth::Labels, (x - half, y), text, Font::TAG, ink);
+
+        self.canvas.fill(Layer::Labels, area, background);
+        self.canvas.outline(Layer::Labels, area, Stroke::solid(paint, 1.0));
+        self.canvas.text(Layer::Labels, (x - half, y), text, Font::TAG, ink);
     }
 }

@@ -1,5 +1,5 @@
 //! Draws a timeline as SVG: clients at the top, then one band per node, then faults and notes.
-//! Color is never the only signal, so the picture also works in gray.
+//! Color is never the only signal, so the diagram also works in grayscale.
 
 mod canvas;
 mod disks;
@@ -10,7 +10,7 @@ mod messages;
 mod palette;
 
 use crate::{EventKind, Timeline, TimelineEvent};
-use canvas::{Canvas, Depth, Paint, escape};
+use canvas::{Canvas, Layer, Paint, escape};
 use layout::{Geometry, TOP};
 use palette::Palette;
 
@@ -25,6 +25,7 @@ pub fn draw(timeline: &Timeline) -> String {
         shaded_to: 0.0,
         notes: Vec::new(),
     };
+
     figure.bands();
     figure.hints();
     for (index, event) in events.iter().enumerate() {
@@ -38,10 +39,11 @@ pub fn draw(timeline: &Timeline) -> String {
             figure.tooltip(index);
         }
     }
-    let title = format!("Timeline of {}", labels::shortened(&timeline.key, 36));
+
+    let title = format!("Timeline of {}", labels::shorten(&timeline.key, 36));
     let height = figure.margins(&title);
     let lanes = format!(r#"data-top="{TOP}" data-bottom="{}""#, geometry.bottom);
-    figure.canvas.finish((geometry.right + 16.0, height), &title, &lanes)
+    figure.canvas.finish(geometry.right + 16.0, height, &title, &lanes)
 }
 
 struct Figure<'a> {
@@ -49,6 +51,7 @@ struct Figure<'a> {
     geometry: &'a Geometry<'a>,
     palette: Palette<'a>,
     canvas: Canvas,
+    /// The right edge of the area that has been shaded for faults so far.
     shaded_to: f32,
     /// The footnotes, which are numbered from 1.
     notes: Vec<(String, Paint)>,
@@ -60,17 +63,17 @@ impl Figure<'_> {
         y.copied().unwrap_or(self.geometry.nodes_top)
     }
 
-    /// Adds the sentence of an event. The console also finds its position here.
+    /// Adds an event's description as a tooltip. The console also uses it to locate the event.
     fn tooltip(&mut self, index: usize) {
         let event = &self.events[index];
         let x = self.geometry.x[index];
-        let spot = format!(
-            r#"<circle cx="{x:.1}" cy="{}" r="9" fill-opacity="0"/>"#,
-            self.band_y(&event.node)
-        );
+        let y = self.band_y(&event.node);
+
+        let hover_target = format!(r#"<circle cx="{x:.1}" cy="{y}" r="9" fill-opacity="0"/>"#);
         let text = escape(&event.text);
-        let group =
-            format!(r#"<g data-event="{index}" data-x="{x:.1}"><title>{text}</title>{spot}</g>"#);
-        self.canvas.markup(Depth::Front, &group);
+        let group = format!(
+            r#"<g data-event="{index}" data-x="{x:.1}"><title>{text}</title>{hover_target}</g>"#
+        );
+        self.canvas.markup(Layer::Front, &group);
     }
 }

@@ -1,11 +1,12 @@
-//! The color of each value. A value that names a color gets that color.
+//! Assigns a color to each value. A value that is a color name, such as `blue`, gets that color.
 
 use std::collections::BTreeMap;
 
 use super::canvas::Paint;
 use crate::TimelineEvent;
 
-/// Other values take the first ten in turn, so neighbors in this list differ clearly.
+/// Values that are not color names cycle through the first ten entries, so adjacent entries should
+/// be easy to tell apart.
 const COLORS: [(&str, &str); 18] = [
     ("blue", "#9fc5ff"),
     ("orange", "#ffc48a"),
@@ -32,32 +33,35 @@ pub(super) struct Palette<'a>(BTreeMap<&'a str, Paint>);
 
 impl<'a> Palette<'a> {
     pub(super) fn of(events: &'a [TimelineEvent]) -> Self {
-        let values = || events.iter().filter_map(identity);
+        let values = || events.iter().filter_map(color_key);
         let mut paints: BTreeMap<_, _> =
-            values().filter_map(|value| Some((value, named(value)?))).collect();
-        let all = COLORS[..10].iter().map(|(_, color)| Paint::fixed(color));
+            values().filter_map(|value| Some((value, color_by_name(value)?))).collect();
+
+        // The remaining values share the colors that were not claimed by name.
+        let defaults = COLORS[..10].iter().map(|(_, color)| Paint::fixed(color));
         let unused: Vec<_> =
-            all.filter(|paint| paints.values().all(|used| used != paint)).collect();
-        let mut next = unused.into_iter().cycle();
+            defaults.filter(|paint| paints.values().all(|used| used != paint)).collect();
+        let mut rotation = unused.into_iter().cycle();
         for value in values() {
-            paints.entry(value).or_insert_with(|| next.next().unwrap_or(NEUTRAL));
+            paints.entry(value).or_insert_with(|| rotation.next().unwrap_or(NEUTRAL));
         }
         Self(paints)
     }
 
     pub(super) fn paint(&self, event: &TimelineEvent) -> Paint {
-        identity(event).and_then(|value| self.0.get(value)).copied().unwrap_or(NEUTRAL)
+        color_key(event).and_then(|value| self.0.get(value)).copied().unwrap_or(NEUTRAL)
     }
 }
 
-/// Shortened values may look the same although they differ, so their versions get the colors.
-fn identity(event: &TimelineEvent) -> Option<&str> {
+/// Returns the string that determines an event's color. Different values can look the same once
+/// they are truncated, so those are colored by version.
+fn color_key(event: &TimelineEvent) -> Option<&str> {
     let value = event.value.as_deref()?;
     if value.contains('…') { event.version.as_deref() } else { Some(value) }
 }
 
-fn named(value: &str) -> Option<Paint> {
+fn color_by_name(value: &str) -> Option<Paint> {
     // The client packages store strings as JSON.
-    let found = COLORS.iter().find(|(name, _)| name.eq_ignore_ascii_case(value.trim_matches('"')));
-    found.map(|(_, color)| Paint::fixed(color))
+    let entry = COLORS.iter().find(|(name, _)| name.eq_ignore_ascii_case(value.trim_matches('"')));
+    entry.map(|(_, color)| Paint::fixed(color))
 }

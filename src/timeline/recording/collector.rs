@@ -1,4 +1,4 @@
-//! The end of the recording in `a3 dev`: reads the streams of the nodes, and answers queries.
+//! Runs inside `a3 dev`, where it reads the nodes' observation streams and answers queries.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,56 +15,64 @@ use tokio::time::{Instant, sleep};
 use super::frame::{self, FrameHead};
 use super::history::{ActiveFault, KeyHistories, LogEntry, RecentKey};
 use super::{Moment, now, spawn};
-use crate::observation::{GapReason, Observation, Observed};
+use crate::observation::{GapReason, Observation, TimedObservation};
 use crate::{Timeline, analysis};
 
 /// How long a query waits for a node, which may have been suspended by hand.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause after a small read. It lets frames accumulate, instead of waking up for each commit.
-const READ_PAUSE: Duration = Duration::from_millis(10);
+const READ_DELAY: Duration = Duration::from_millis(10);
 const SMALL_READ_BYTES: usize = 8 << 10;
 const RECENT_KEYS_MAX: usize = 50;
 const NANOS_PER_MS: u64 = 1_000_000;
 
 #[derive(Clone, Default)]
-pub struct Collector(Arc<Mutex<Collected>>);
+pub struct Collector(Arc<Mutex<CollectorState>>);
 
 #[derive(Default)]
-struct Collected {
+struct CollectorState {
     history: KeyHistories,
     nodes: BTreeSet<NodeNum>,
-    /// The open streams, by the moment at which they were connected.
+    /// The open streams, keyed by the moment they were connected.
     streams: BTreeMap<Moment, NodeStream>,
 }
 
 struct NodeStream {
     node: NodeNum,
     socket: Arc<UnixStream>,
-    caught_up: Moment,
-    /// The frames with the changes of the commit in progress.
+    /// The node has reported everything up to this moment.
+    caught_up_to: Moment,
+    /// The disk changes of the commit in progress, as raw frames.
     uncommitted: Vec<Vec<u8>>,
 }
 
 impl Collector {
-    /// Returns the socket for the recorder of a node that is about to start.
+    /// Opens a stream for a node that is about to start, and returns the node's end of it.
     ///
     /// # Errors
-    /// If the process has run out of files or threads.
+    /// If the process has run out of file descriptors or threads.
     pub fn connect(&self, node: NodeNum, has_data: bool) -> io::Result<UnixStream> {
         let (ours, theirs) = UnixStream::pair()?;
         let socket = Arc::new(ours);
         let id = now();
-        let mut collected = self.0.lock();
-        let is_first_start = collected.nodes.insert(node);
-        // The data is either from an earlier run, or was deleted while the node was down.
+
+        let mut state = self.0.lock();
+        let is_first_start = state.nodes.insert(node);
+        // We don't know the disk's history if it has data from an earlier run, or if its data was
+        // deleted while the node was down.
         if has_data == is_first_start {
-            collected.history.add_gap(node, id, GapReason::OtherDisk);
+            state.history.add_gap(node, id, GapReason::UnknownDisk);
         }
-        let stream =
-            NodeStream { node, socket: Arc::clone(&socket), caught_up: 0, uncommitted: Vec::new() };
+
+        let stream = NodeStream {
+            node,
+            socket: Arc::clone(&socket),
+            caught_up_to: 0,
+            uncommitted: Vec::new(),
+        };
         let collector = self.clone();
         spawn(move || collector.read_stream(id, &socket))?;
-        collected.streams.insert(id, stream);
+        state.streams.insert(id, stream);
         Ok(theirs)
     }
 
@@ -72,20 +80,22 @@ impl Collector {
         self.0.lock().history.set_faults(active, now());
     }
 
-    /// Waits until these nodes have reported everything up to the moment that is returned.
+    /// Waits until `nodes` have reported everything up to the present, and returns that moment.
     pub async fn catch_up(&self, nodes: &[NodeNum]) -> Moment {
-        let asked = now();
-        let is_behind =
-            |stream: &NodeStream| nodes.contains(&stream.node) && stream.caught_up < asked;
+        let requested_at = now();
+        let is_behind = |stream: &NodeStream| {
+            nodes.contains(&stream.node) && stream.caught_up_to < requested_at
+        };
         for stream in self.0.lock().streams.values().filter(|stream| is_behind(stream)) {
-            // If this fails, the node has ended or has earlier bytes to read.
+            // If this fails, the node has either exited or already has a flush request pending.
             let _ = send(&stream.socket, &[0], SendFlags::DONTWAIT);
         }
+
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         while self.0.lock().streams.values().any(is_behind) && Instant::now() < deadline {
             sleep(Duration::from_millis(1)).await;
         }
-        asked
+        requested_at
     }
 
     /// Returns the timeline up to the result of [`Self::catch_up`], or `None` for an unknown key.
@@ -99,34 +109,38 @@ impl Collector {
     ) -> Option<Timeline> {
         let boot_ms = now_ms.saturating_sub(now() / NANOS_PER_MS);
         let since = since_ms.saturating_sub(boot_ms).saturating_mul(NANOS_PER_MS);
-        let collected = self.0.lock();
+        let state = self.0.lock();
+
         let mut end = until;
         let mut gaps = Vec::new();
-        for stream in collected.streams.values() {
-            let Some((_, change)) = stream.changes().find(|(changed, _)| *changed == key) else {
+        for stream in state.streams.values() {
+            let Some((_, change)) = stream.changes().find(|(changed_key, _)| *changed_key == key)
+            else {
                 continue;
             };
-            if stream.caught_up >= until {
-                // The commit will end soon. Readers may already see it, so stop before it.
+            if stream.caught_up_to >= until {
+                // The commit is about to finish and may already be visible, so stop just before it.
                 end = end.min(change.at);
             } else {
-                let what = Observation::Gap(GapReason::UnfinishedCommit);
-                gaps.push(Observed { at: change.at, node: stream.node, what });
+                let observation = Observation::Gap(GapReason::UnfinishedCommit);
+                gaps.push(TimedObservation { at: change.at, node: stream.node, observation });
             }
         }
-        let mut observed = collected.history.of(key, since, end)?;
-        observed.extend(gaps);
-        observed.sort_by_key(|one| one.at);
-        Some(analysis::explain(key, &collected.nodes, &observed, |at| boot_ms + at / NANOS_PER_MS))
+
+        let mut observations = state.history.observations(key, since, end)?;
+        observations.extend(gaps);
+        observations.sort_by_key(|entry| entry.at);
+        Some(analysis::explain(key, &state.nodes, &observations, |at| boot_ms + at / NANOS_PER_MS))
     }
 
     /// Returns the keys that clients have used most recently, newest first.
     pub fn recent_keys(&self, now_ms: u64) -> Vec<RecentKey> {
         let boot_ms = now_ms.saturating_sub(now() / NANOS_PER_MS);
-        let collected = self.0.lock();
+        let state = self.0.lock();
         let mut keys: Vec<_> =
-            collected.history.keys().filter(|(_, requests, _)| *requests > 0).collect();
+            state.history.keys().filter(|(_, requests, _)| *requests > 0).collect();
         keys.sort_unstable_by_key(|(at, ..)| Reverse(*at));
+
         let describe = |(at, requests, key): (Moment, u64, &[u8])| RecentKey {
             key: key.to_vec(),
             at_ms: boot_ms + at / NANOS_PER_MS,
@@ -135,23 +149,28 @@ impl Collector {
         keys.into_iter().take(RECENT_KEYS_MAX).map(describe).collect()
     }
 
+    /// Reads a node's stream until it closes. This runs on a dedicated thread.
     fn read_stream(&self, id: Moment, mut socket: &UnixStream) {
         let mut buffer = vec![0; 256 << 10];
         let mut filled = 0;
         loop {
-            let read = match socket.read(&mut buffer[filled..]) {
-                Ok(read @ 1..) => read,
+            let length = match socket.read(&mut buffer[filled..]) {
+                Ok(length @ 1..) => length,
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,
                 _ => break,
             };
-            let end = filled + read;
+
+            // Move any incomplete frame to the front of the buffer, where the next read extends it.
+            let end = filled + length;
             filled = self.0.lock().receive(id, &buffer[..end]);
             buffer.copy_within(end - filled..end, 0);
-            if read < SMALL_READ_BYTES {
-                std::thread::park_timeout(READ_PAUSE);
+
+            if length < SMALL_READ_BYTES {
+                std::thread::park_timeout(READ_DELAY);
             }
         }
-        let Collected { history, streams, .. } = &mut *self.0.lock();
+
+        let CollectorState { history, streams, .. } = &mut *self.0.lock();
         if let Some(mut stream) = streams.remove(&id) {
             stream.abandon_commit(history);
             if filled > 0 {
@@ -161,26 +180,29 @@ impl Collector {
     }
 }
 
-impl Collected {
-    /// Returns how many bytes at the end belong to an incomplete frame.
+impl CollectorState {
+    /// Handles all complete frames in `bytes`, and returns the number of bytes left over.
     fn receive(&mut self, id: Moment, mut bytes: &[u8]) -> usize {
         let Some(stream) = self.streams.get_mut(&id) else { return 0 };
         let history = &mut self.history;
         let node = stream.node;
+
         while let Some(frame) = frame::take(&mut bytes) {
             match postcard::take_from_bytes(frame) {
-                Ok((FrameHead::Observed { topic, .. }, _)) if topic.is_on_disk() => {
+                Ok((FrameHead::Observation { topic, .. }, _)) if topic.is_on_disk() => {
                     stream.uncommitted.push(frame.to_vec());
                 }
-                Ok((FrameHead::Observed { at, key, topic }, encoded)) => {
+                Ok((FrameHead::Observation { at, key, topic }, encoded)) => {
                     history.add(key, LogEntry { at, node, topic, encoded });
                 }
                 Ok((FrameHead::Committing, _)) => stream.abandon_commit(history),
                 Ok((FrameHead::Committed, _)) => {
-                    stream.changes().for_each(|(key, change)| history.add(key, change));
+                    for (key, change) in stream.changes() {
+                        history.add(key, change);
+                    }
                     stream.uncommitted.clear();
                 }
-                Ok((FrameHead::CaughtUp(at), _)) => stream.caught_up = at,
+                Ok((FrameHead::CaughtUp(at), _)) => stream.caught_up_to = at,
                 Ok((FrameHead::Dropped(at), _)) => {
                     stream.abandon_commit(history);
                     history.add_gap(node, at, GapReason::Overflow);
@@ -196,7 +218,7 @@ impl NodeStream {
     /// Returns the uncommitted changes with their keys.
     fn changes(&self) -> impl Iterator<Item = (&[u8], LogEntry<'_>)> {
         self.uncommitted.iter().filter_map(|frame| match postcard::take_from_bytes(frame) {
-            Ok((FrameHead::Observed { at, key, topic }, encoded)) => {
+            Ok((FrameHead::Observation { at, key, topic }, encoded)) => {
                 Some((key, LogEntry { at, node: self.node, topic, encoded }))
             }
             _ => None,

@@ -1,7 +1,7 @@
 //! The stream from a node to `a3 dev`. Both run the same binary, so the format has no version.
 //!
-//! A frame is a length of two bytes, a head, and possibly an observation. The collector decodes
-//! only the head, and stores the rest until somebody asks for the key.
+//! A frame consists of a two-byte length, a head, and an optional observation. The collector
+//! decodes only the head, and stores the rest as is until the key is queried.
 
 use a3_types::NodeNum;
 use serde::{Deserialize, Serialize};
@@ -10,22 +10,22 @@ use super::Moment;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum FrameHead<'a> {
-    Observed {
+    Observation {
         at: Moment,
         #[serde(serialize_with = "crate::observation::as_bytes")]
         key: &'a [u8],
         topic: Topic,
     },
-    /// The disk changes that follow count only after `Committed`.
+    /// Starts a commit. The disk changes that follow are tentative until `Committed` arrives.
     Committing,
     Committed,
     /// Everything up to this moment has been sent.
     CaughtUp(Moment),
-    /// Frames were dropped until this moment.
+    /// Some frames before this moment were dropped, because the node's buffer was full.
     Dropped(Moment),
 }
 
-/// The little that the history must know about an observation.
+/// Classifies an observation, so that the history can count and trim entries without decoding them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Topic {
     Request,
@@ -40,13 +40,15 @@ impl Topic {
     }
 }
 
+/// Appends a length-prefixed frame to `buffer`.
 pub(super) fn append(buffer: &mut Vec<u8>, contents: &impl Serialize) {
     let start = buffer.len();
     buffer.extend([0, 0]);
     let is_encoded = postcard::to_io(contents, &mut *buffer).is_ok();
+
     match u16::try_from(buffer.len() - start - 2) {
         Ok(length) if is_encoded => buffer[start..start + 2].copy_from_slice(&length.to_le_bytes()),
-        // Keys and excerpts are far shorter than this limit.
+        // This should not happen, because keys and excerpts are far shorter than 64 KiB.
         _ => buffer.truncate(start),
     }
 }

@@ -1,6 +1,6 @@
 //! The recent observations of all keys, in bounded memory.
 //!
-//! Each key has a log of its own, so a busy key loses only its own past. When memory runs out, the
+//! Each key has its own log, so a busy key displaces only its own history. If memory runs out, the
 //! long logs are trimmed first, and only then are the least recently used keys forgotten. Trimming
 //! keeps the last state of each disk, and every loss leaves a gap.
 
@@ -13,22 +13,22 @@ use xxhash_rust::xxh3::{Xxh3DefaultBuilder, xxh3_64};
 
 use super::Moment;
 use super::frame::{self, Topic};
-use crate::observation::{GapReason, Observation, Observed};
+use crate::observation::{GapReason, Observation, TimedObservation};
 
 pub(crate) const HISTORY_BYTES_MAX: usize = 24 << 20;
-/// Enough for about 200 plain writes.
+/// The limit for one key's log, which is enough for about 200 plain writes.
 const LOG_BYTES_MAX: usize = 128 << 10;
-/// A log of this size is never trimmed to make room for others.
+/// Logs up to this size are never trimmed to free memory for other keys.
 const QUIET_LOG_BYTES: usize = 8 << 10;
 /// The memory that a key needs in the map, including unused slots.
 const KEY_OVERHEAD_BYTES: usize = 200;
 /// The limit for past faults, and for gaps that affect all keys.
 const CLUSTER_EVENTS_MAX: usize = 1000;
-/// So many of the latest faults are shown even if nothing happened to the key during them.
-const LATEST_FAULTS: usize = 2;
-const FORGOTTEN_FILTER_WORDS: usize = 1 << 18;
+/// This many of the most recent faults are shown even if nothing happened to the key during them.
+const RECENT_FAULT_COUNT: usize = 2;
+const BLOOM_FILTER_WORDS: usize = 1 << 18;
 
-/// An observation as it is stored.
+/// An observation in its encoded form.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct LogEntry<'a> {
     pub(crate) at: Moment,
@@ -41,7 +41,7 @@ pub(crate) struct LogEntry<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ActiveFault {
     pub node: NodeNum,
-    /// The fault in the words of its command, such as `cut n1 n2`.
+    /// The command that injected the fault, such as `cut n1 n2`.
     pub label: String,
     pub text: String,
 }
@@ -55,8 +55,8 @@ pub struct RecentKey {
 
 struct FaultSpan {
     fault: ActiveFault,
-    began: Moment,
-    ended: Option<Moment>,
+    started_at: Moment,
+    healed_at: Option<Moment>,
 }
 
 #[derive(Default)]
@@ -64,13 +64,13 @@ struct KeyLog {
     bytes: Vec<u8>,
     /// Before this moment, only the last state of each disk is known. Zero if nothing is missing.
     complete_from: Moment,
-    last: Moment,
-    last_request: Moment,
+    last_entry_at: Moment,
+    last_request_at: Moment,
     requests: u64,
 }
 
 impl KeyLog {
-    /// Returns the entries in order. Nodes report in batches, so they are not stored that way.
+    /// Returns the entries sorted by time. They arrive out of order, since nodes report in batches.
     fn entries(&self) -> Vec<LogEntry<'_>> {
         let mut rest = &self.bytes[..];
         let frames = std::iter::from_fn(|| frame::take(&mut rest));
@@ -79,13 +79,31 @@ impl KeyLog {
         entries
     }
 
-    /// Drops the older half.
+    fn append(&mut self, entry: LogEntry<'_>) {
+        // Trim a little early, so that the vector does not double its capacity at the limit.
+        if self.bytes.len() > LOG_BYTES_MAX - 1024 {
+            self.trim();
+        }
+        self.bytes.reserve(256);
+        frame::append(&mut self.bytes, &entry);
+
+        self.last_entry_at = self.last_entry_at.max(entry.at);
+        if entry.topic == Topic::Request {
+            self.last_request_at = self.last_request_at.max(entry.at);
+            self.requests += 1;
+        }
+    }
+
+    /// Drops the older half of the entries, except for the latest state of each disk.
     fn trim(&mut self) {
         let entries = self.entries();
         let middle = entries.get(entries.len() / 2).map_or(0, |entry| entry.at);
         let from = middle.max(self.complete_from);
+
         let mut bytes = Vec::with_capacity(self.bytes.len() * 5 / 8);
-        starting_at(&entries, from).for_each(|entry| frame::append(&mut bytes, &entry));
+        for entry in starting_at(&entries, from) {
+            frame::append(&mut bytes, &entry);
+        }
         self.bytes = bytes;
         self.complete_from = from;
     }
@@ -95,7 +113,7 @@ impl KeyLog {
     }
 }
 
-/// Returns the state of the disks at a moment, followed by all later entries.
+/// Returns the entries that describe the state of the disks at `from`, followed by all later ones.
 fn starting_at<'a>(entries: &[LogEntry<'a>], from: Moment) -> impl Iterator<Item = LogEntry<'a>> {
     let (before, after) = entries.split_at(entries.partition_point(|entry| entry.at < from));
     let on_disk = before.iter().filter(|entry| entry.topic.is_on_disk());
@@ -108,10 +126,10 @@ pub(crate) struct KeyHistories {
     #[expect(clippy::disallowed_types, reason = "one lookup per observation, and order is unused")]
     logs: std::collections::HashMap<Box<[u8]>, KeyLog, Xxh3DefaultBuilder>,
     pub(crate) memory: usize,
-    /// A Bloom filter of the forgotten keys. A false positive only shows a needless gap.
-    forgotten: Vec<u64>,
+    /// A Bloom filter of evicted keys. A false positive merely shows an unnecessary gap.
+    evicted_keys: Vec<u64>,
     faults: VecDeque<FaultSpan>,
-    gaps: VecDeque<Observed<'static>>,
+    gaps: VecDeque<TimedObservation<'static>>,
 }
 
 impl KeyHistories {
@@ -120,26 +138,18 @@ impl KeyHistories {
             Some(log) => log,
             None => {
                 let (word, bits) = filter_bits(key);
-                let was_forgotten =
-                    self.forgotten.get(word).is_some_and(|word| word & bits == bits);
-                let log = KeyLog { complete_from: was_forgotten.into(), ..KeyLog::default() };
+                let was_evicted =
+                    self.evicted_keys.get(word).is_some_and(|word| word & bits == bits);
+                let log = KeyLog { complete_from: was_evicted.into(), ..KeyLog::default() };
                 self.memory += log.memory(key);
                 self.logs.entry(key.into()).or_insert(log)
             }
         };
+
         self.memory -= log.memory(key);
-        // The margin keeps the vector from doubling once more.
-        if log.bytes.len() > LOG_BYTES_MAX - 1024 {
-            log.trim();
-        }
-        log.bytes.reserve(256);
-        frame::append(&mut log.bytes, &entry);
-        log.last = log.last.max(entry.at);
-        if entry.topic == Topic::Request {
-            log.last_request = log.last_request.max(entry.at);
-            log.requests += 1;
-        }
+        log.append(entry);
         self.memory += log.memory(key);
+
         if self.memory > HISTORY_BYTES_MAX {
             self.free_memory();
         }
@@ -148,15 +158,26 @@ impl KeyHistories {
     /// Frees an eighth of the memory, so that the cost of sorting is amortized.
     fn free_memory(&mut self) {
         let goal = HISTORY_BYTES_MAX / 8 * 7;
+        self.trim_busy_logs(goal);
+        if self.memory > goal {
+            self.evict_oldest_keys(goal);
+        }
+    }
+
+    /// Trims the longest logs first, until memory use drops to `goal`.
+    fn trim_busy_logs(&mut self, goal: usize) {
         let mut busy: Vec<_> =
             self.logs.values_mut().filter(|log| log.bytes.len() > QUIET_LOG_BYTES).collect();
         busy.sort_unstable_by_key(|log| Reverse(log.bytes.len()));
+
         let mut busy_bytes: usize = busy.iter().map(|log| log.bytes.capacity()).sum();
         for log in busy {
-            // Otherwise a flood of new keys would erase the few logs that somebody is watching.
+            // Leave busy logs a minimum share of the memory. Otherwise, a flood of new keys would
+            // erase the few logs that somebody is watching.
             if busy_bytes < HISTORY_BYTES_MAX / 8 {
                 break;
             }
+
             busy_bytes -= log.bytes.capacity();
             self.memory -= log.bytes.capacity();
             log.trim();
@@ -165,110 +186,153 @@ impl KeyHistories {
                 return;
             }
         }
+    }
+
+    /// Evicts the least recently used keys, until memory use drops to `goal`.
+    fn evict_oldest_keys(&mut self, goal: usize) {
         let mut by_age: Vec<_> =
-            self.logs.iter().map(|(key, log)| (log.last, log.memory(key))).collect();
-        by_age.sort_unstable_by_key(|(last, _)| Reverse(*last));
-        let mut kept = 0;
+            self.logs.iter().map(|(key, log)| (log.last_entry_at, log.memory(key))).collect();
+        by_age.sort_unstable_by_key(|(last_entry_at, _)| Reverse(*last_entry_at));
+
+        let mut retained_bytes = 0;
         let exceeds_goal = |(_, memory): &(Moment, usize)| {
-            kept += memory;
-            kept > goal
+            retained_bytes += memory;
+            retained_bytes > goal
         };
-        let Some((too_old, _)) = by_age.into_iter().find(exceeds_goal) else { return };
-        self.forgotten.resize(FORGOTTEN_FILTER_WORDS, 0);
-        for (key, log) in self.logs.extract_if(|_, log| log.last <= too_old) {
+        let Some((cutoff, _)) = by_age.into_iter().find(exceeds_goal) else { return };
+
+        self.evicted_keys.resize(BLOOM_FILTER_WORDS, 0);
+        for (key, log) in self.logs.extract_if(|_, log| log.last_entry_at <= cutoff) {
             let (word, bits) = filter_bits(&key);
-            self.forgotten[word] |= bits;
+            self.evicted_keys[word] |= bits;
             self.memory -= log.memory(&key);
         }
     }
 
-    /// Records that a node may have changed any key unobserved.
+    /// Records that a node may have changed any key without reporting it.
     pub(super) fn add_gap(&mut self, node: NodeNum, at: Moment, reason: GapReason) {
         if self.gaps.len() >= CLUSTER_EVENTS_MAX {
-            // The new gap of this node covers its earlier ones.
+            // A node's new gap subsumes its earlier ones.
             self.gaps.retain(|gap| gap.node != node);
         }
-        self.gaps.push_back(Observed { at, node, what: Observation::Gap(reason) });
+        self.gaps.push_back(TimedObservation { at, node, observation: Observation::Gap(reason) });
     }
 
+    /// Ends the recorded faults that are no longer active, and starts the ones that are new.
     pub(super) fn set_faults(&mut self, mut active: Vec<ActiveFault>, now: Moment) {
-        for span in self.faults.iter_mut().filter(|span| span.ended.is_none()) {
+        for span in self.faults.iter_mut().filter(|span| span.healed_at.is_none()) {
             match active.iter().position(|fault| *fault == span.fault) {
-                Some(index) => drop(active.remove(index)),
-                None => span.ended = Some(now),
+                Some(index) => {
+                    active.remove(index);
+                }
+                None => span.healed_at = Some(now),
             }
         }
-        for (began, fault) in (now..).zip(active) {
+
+        // A fault's start time is also its ID, so simultaneous faults are a nanosecond apart.
+        for (started_at, fault) in (now..).zip(active) {
             if self.faults.len() >= CLUSTER_EVENTS_MAX
-                && let Some(oldest) = self.faults.iter().position(|span| span.ended.is_some())
+                && let Some(oldest) = self.faults.iter().position(|span| span.healed_at.is_some())
             {
                 self.faults.remove(oldest);
             }
-            self.faults.push_back(FaultSpan { fault, began, ended: None });
+            self.faults.push_back(FaultSpan { fault, started_at, healed_at: None });
         }
     }
 
-    /// Returns each key with the moment of its last request, and the number of its requests.
+    /// Returns every key, along with the time of its last request and its request count.
     pub(super) fn keys(&self) -> impl Iterator<Item = (Moment, u64, &[u8])> {
-        self.logs.iter().map(|(key, log)| (log.last_request, log.requests, &**key))
+        self.logs.iter().map(|(key, log)| (log.last_request_at, log.requests, &**key))
     }
 
-    /// Returns what happened to a key in a period, in order.
-    pub(crate) fn of(&self, key: &[u8], since: Moment, until: Moment) -> Option<Vec<Observed<'_>>> {
+    /// Returns what happened to a key between `since` and `until`, in chronological order. This
+    /// includes the relevant faults and gaps.
+    pub(crate) fn observations(
+        &self,
+        key: &[u8],
+        since: Moment,
+        until: Moment,
+    ) -> Option<Vec<TimedObservation<'_>>> {
         let log = self.logs.get(key)?;
         let from = since.max(log.complete_from);
-        let mut all = Vec::new();
+
+        let mut observations = Vec::new();
         for LogEntry { at, node, encoded, .. } in starting_at(&log.entries(), from) {
             match postcard::from_bytes(encoded) {
+                // A hint that was already removed is not part of the initial state.
                 Ok(Observation::Hint { copy: None, .. }) if at < from => {}
-                Ok(what) if at <= until.max(from) => all.push(Observed { at, node, what }),
+                Ok(observation) if at <= until.max(from) => {
+                    observations.push(TimedObservation { at, node, observation })
+                }
                 _ => {}
             }
         }
-        all.sort_by_key(|observed| observed.at);
-        let first = *all.first()?;
-        let faults = self.faults_during(&all, from.max(first.at));
-        let is_outdated = |gap: &Observed<'_>| {
-            let mut state = all.iter().take_while(|one| one.at < from);
-            state.any(|one| {
-                one.node == gap.node
-                    && one.at > gap.at
-                    && matches!(one.what, Observation::Row { .. })
-            })
-        };
-        let gaps: Vec<_> = self.gaps.iter().copied().filter(|gap| !is_outdated(gap)).collect();
-        all.extend(faults.into_iter().chain(gaps));
-        all.sort_by_key(|observed| observed.at);
+        observations.sort_by_key(|entry| entry.at);
+
+        let first = *observations.first()?;
+        let faults = self.faults_during(&observations, from.max(first.at));
+        let gaps: Vec<_> = self
+            .gaps
+            .iter()
+            .copied()
+            .filter(|gap| !is_superseded(gap, &observations, from))
+            .collect();
+        observations.extend(faults.into_iter().chain(gaps));
+        observations.sort_by_key(|entry| entry.at);
+
         if log.complete_from > 0 {
-            all.insert(0, Observed { what: Observation::Gap(GapReason::Trimmed), ..all[0] });
+            let observation = Observation::Gap(GapReason::Trimmed);
+            observations.insert(0, TimedObservation { observation, ..observations[0] });
         }
-        Some(all)
+        Some(observations)
     }
 
-    fn faults_during(&self, observed: &[Observed<'_>], from: Moment) -> Vec<Observed<'_>> {
-        let count_before = |moment| observed.partition_point(|one| one.at < moment);
-        let mut shown = Vec::new();
-        for (index, FaultSpan { fault, began, ended }) in self.faults.iter().enumerate() {
-            let is_latest = index + LATEST_FAULTS >= self.faults.len();
-            let matters =
-                |end| end > from && (is_latest || count_before(*began) < count_before(end));
-            if ended.is_none_or(matters) {
-                let ActiveFault { node, label, text } = fault;
-                shown.push(Observed {
-                    at: *began,
-                    node: *node,
-                    what: Observation::Fault { label, text },
-                });
-                let what = Observation::Healed { fault: *began, label, text };
-                shown.extend(ended.map(|at| Observed { at, node: *node, what }));
+    /// Returns the start and end of each fault that is still active, is among the most recent, or
+    /// overlaps with one of the observations.
+    fn faults_during(
+        &self,
+        observations: &[TimedObservation<'_>],
+        from: Moment,
+    ) -> Vec<TimedObservation<'_>> {
+        let count_before = |moment| observations.partition_point(|entry| entry.at < moment);
+
+        let mut faults = Vec::new();
+        for (index, FaultSpan { fault, started_at, healed_at }) in self.faults.iter().enumerate() {
+            let is_latest = index + RECENT_FAULT_COUNT >= self.faults.len();
+            let is_relevant =
+                |end| end > from && (is_latest || count_before(*started_at) < count_before(end));
+            if !healed_at.is_none_or(is_relevant) {
+                continue;
+            }
+
+            let ActiveFault { node, label, text } = fault;
+            let observation = Observation::Fault { label, text };
+            faults.push(TimedObservation { at: *started_at, node: *node, observation });
+            if let Some(at) = *healed_at {
+                let observation = Observation::Healed { fault: *started_at, label, text };
+                faults.push(TimedObservation { at, node: *node, observation });
             }
         }
-        shown
+        faults
     }
+}
+
+/// Whether the node reported its record after `gap` but before `from`, which makes the gap moot.
+fn is_superseded(
+    gap: &TimedObservation<'_>,
+    observations: &[TimedObservation<'_>],
+    from: Moment,
+) -> bool {
+    let mut initial_state = observations.iter().take_while(|entry| entry.at < from);
+    initial_state.any(|entry| {
+        entry.node == gap.node
+            && entry.at > gap.at
+            && matches!(entry.observation, Observation::Row { .. })
+    })
 }
 
 /// Returns a key's word in the Bloom filter, and its two bits in that word.
 fn filter_bits(key: &[u8]) -> (usize, u64) {
     let hash = xxh3_64(key);
-    ((hash >> 12) as usize % FORGOTTEN_FILTER_WORDS, 1 << (hash & 63) | 1 << (hash >> 6 & 63))
+    ((hash >> 12) as usize % BLOOM_FILTER_WORDS, 1 << (hash & 63) | 1 << (hash >> 6 & 63))
 }

@@ -7,7 +7,6 @@ mod collector;
 pub(crate) mod frame;
 pub(crate) mod history;
 mod network;
-
 mod recorder;
 
 use rustix::time::{ClockId, clock_gettime};
@@ -21,7 +20,7 @@ pub use network::{RecordedHandler, RecordedPeers};
 pub use recorder::Recorder;
 
 fn now() -> Moment {
-    // Both keep counting while the machine sleeps, so their distance from Unix time is constant.
+    // Both clocks keep counting while the machine sleeps, so their offset from Unix time is fixed.
     #[cfg(target_os = "linux")]
     let time = clock_gettime(ClockId::Boottime);
     #[cfg(not(target_os = "linux"))]

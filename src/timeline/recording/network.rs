@@ -1,4 +1,4 @@
-//! Wrappers around both ends of a node's network, which record the messages about keys.
+//! Wraps a node's outgoing and incoming traffic, in order to record the messages that concern keys.
 
 use std::sync::Arc;
 
@@ -14,11 +14,11 @@ use tokio::time::Instant;
 
 use super::Recorder;
 use crate::MessageKind;
-use crate::observation::{Loss, Observation, Reaction, RecordExcerpt, Subject, SubjectId};
+use crate::observation::{MessageLoss, Observation, Reaction, RecordExcerpt, Subject, SubjectId};
 
 type PeerFuture = BoxFuture<'static, Result<PeerReply, PeerError>>;
 
-/// The sending end. It wraps the injected faults, so it also sees the messages that they lose.
+/// Records outgoing messages. It sits above fault injection, so it also sees dropped messages.
 pub struct RecordedPeers {
     pub me: NodeNum,
     pub inner: Arc<dyn Peers>,
@@ -34,41 +34,31 @@ impl Peers for RecordedPeers {
             if !is_local {
                 let key = call.request.key().clone();
                 let recorder = Arc::clone(&self.recorder);
-                reply_to = tapped(reply_to, move |result| {
-                    recorder.record(&key, &Observation::Answered { sent, result });
+                reply_to = tap_reply(reply_to, move |result| {
+                    recorder.record(&key, &Observation::Replied { sent, result });
                 });
             }
         }
+
         self.inner.send(to, call, reply_to);
     }
 
     fn call(&self, to: Destination, request: PeerRequest, deadline: Instant) -> PeerFuture {
         let Destination::Member(peer) = to else { return self.inner.call(to, request, deadline) };
         let recorder = Arc::clone(&self.recorder);
-        let forwarded = proposal_of(&request).map(|(key, op)| {
-            let sent =
-                recorder.record(&key, &sent(peer, MessageKind::Forward, SubjectId::Forward(op)));
-            (key, op, sent)
-        });
+
+        let Some((key, op)) = proposal_of(&request) else {
+            let reply = self.inner.call(to, request, deadline);
+            return Box::pin(reply.inspect(move |result| record_fetches(&recorder, peer, result)));
+        };
+
+        let sent = recorder.record(&key, &sent(peer, MessageKind::Forward, SubjectId::Forward(op)));
         Box::pin(self.inner.call(to, request, deadline).inspect(move |result| {
-            match (forwarded, result) {
-                (Some((key, op, _)), Ok(_)) => {
-                    recorder.record(&key, &received(peer, SubjectId::Verdict(op)));
-                }
-                (Some((key, _, sent)), Err(error)) => {
-                    recorder
-                        .record(&key, &Observation::Answered { sent, result: Err(loss(error)) });
-                }
-                (None, Ok(PeerReply::Differences(difference))) => {
-                    for (key, record) in &difference.records {
-                        recorder.record(
-                            key,
-                            &Observation::Fetched { from: peer, version: record.version },
-                        );
-                    }
-                }
-                (None, _) => {}
-            }
+            let observation = match result {
+                Ok(_) => received(peer, SubjectId::Verdict(op)),
+                Err(error) => Observation::Replied { sent, result: Err(loss(error)) },
+            };
+            recorder.record(&key, &observation);
         }))
     }
 
@@ -85,7 +75,16 @@ impl Peers for RecordedPeers {
     }
 }
 
-/// The receiving end.
+/// If `result` is an anti-entropy reply, records the versions that were fetched from the peer.
+fn record_fetches(recorder: &Recorder, from: NodeNum, result: &Result<PeerReply, PeerError>) {
+    if let Ok(PeerReply::Differences(difference)) = result {
+        for (key, record) in &difference.records {
+            recorder.record(key, &Observation::Fetched { from, version: record.version });
+        }
+    }
+}
+
+/// Records incoming messages, and how the node reacts to them.
 pub struct RecordedHandler {
     pub inner: Arc<dyn PeerHandler>,
     pub recorder: Arc<Recorder>,
@@ -94,10 +93,11 @@ pub struct RecordedHandler {
 impl PeerHandler for RecordedHandler {
     fn deliver(&self, from: NodeNum, instance: Option<InstanceId>, batch: Deliveries) {
         let tap = |Delivery { call, mut reply_to }| {
-            if let Some((_, Subject { id: subject, .. })) = describe(&call, instance.is_none()) {
+            let is_local = instance.is_none();
+            if let Some((_, Subject { id: subject, .. })) = describe(&call, is_local) {
                 let key = call.request.key().clone();
                 let recorder = Arc::clone(&self.recorder);
-                reply_to = tapped(reply_to, move |result| {
+                reply_to = tap_reply(reply_to, move |result| {
                     if let Ok(reply) = result {
                         recorder.record(&key, &Observation::Handled { from, subject, reply });
                     }
@@ -105,17 +105,19 @@ impl PeerHandler for RecordedHandler {
             }
             Delivery { call, reply_to }
         };
+
         self.inner.deliver(from, instance, batch.into_iter().map(tap).collect());
     }
 
     fn handle(self: Arc<Self>, from: Header, request: PeerRequest) -> PeerFuture {
         let inner = Arc::clone(&self.inner);
         let Some((key, op)) = proposal_of(&request) else { return inner.handle(from, request) };
+
         self.recorder.record(&key, &received(from.node, SubjectId::Forward(op)));
         Box::pin(inner.handle(from, request).inspect(move |result| {
             if result.is_ok() {
-                self.recorder
-                    .record(&key, &sent(from.node, MessageKind::Verdict, SubjectId::Verdict(op)));
+                let verdict = sent(from.node, MessageKind::Verdict, SubjectId::Verdict(op));
+                self.recorder.record(&key, &verdict);
             }
         }))
     }
@@ -128,12 +130,13 @@ impl PeerHandler for RecordedHandler {
         self.inner.admit(from, to)
     }
 
-    fn hear_clock(&self, from: &Header, asked: Instant) {
-        self.inner.hear_clock(from, asked);
+    fn hear_clock(&self, from: &Header, sent_at: Instant) {
+        self.inner.hear_clock(from, sent_at);
     }
 }
 
-/// Returns `None` for bookkeeping, and for a node's reads of its own disk, which its band shows.
+/// Classifies a call for the timeline. Returns `None` for bookkeeping calls and for local reads,
+/// since the diagram already shows what is on the node's disk.
 fn describe(call: &ReplicaCall, is_local: bool) -> Option<(MessageKind, Subject<'_>)> {
     let mut proposed = None;
     let (kind, id) = match &call.request {
@@ -163,6 +166,7 @@ fn describe(call: &ReplicaCall, is_local: bool) -> Option<(MessageKind, Subject<
     Some((kind, Subject { id, proposed }))
 }
 
+/// Returns the key and operation ID, if `request` forwards a conditional write to its proposer.
 fn proposal_of(request: &PeerRequest) -> Option<(Key, u64)> {
     let PeerRequest::Propose { proposal, .. } = request else { return None };
     Some((proposal.key.clone(), proposal.op.0.as_u64_pair().1))
@@ -176,41 +180,43 @@ fn received(from: NodeNum, subject: SubjectId) -> Observation<'static> {
     Observation::Handled { from, subject, reply: Reaction::Done }
 }
 
-fn loss(error: &PeerError) -> Loss {
-    if error.may_have_executed() { Loss::NoReply } else { Loss::NotSent }
+fn loss(error: &PeerError) -> MessageLoss {
+    if error.may_have_executed() { MessageLoss::NoReply } else { MessageLoss::NotSent }
 }
 
-/// Shows a reply to `observe` before passing it on.
-fn tapped(
+/// Wraps `reply_to` so that `observe` sees the reply before it is passed on.
+fn tap_reply(
     reply_to: ReplyTo,
-    observe: impl FnOnce(Result<Reaction<'_>, Loss>) + Send + 'static,
+    observe: impl FnOnce(Result<Reaction<'_>, MessageLoss>) + Send + 'static,
 ) -> ReplyTo {
     ReplyTo::new(Arc::new(ReplyTap(Mutex::new(Some((reply_to, observe))))), 0)
 }
 
 struct ReplyTap<F>(Mutex<Option<(ReplyTo, F)>>);
 
-impl<F: FnOnce(Result<Reaction<'_>, Loss>) + Send> Inbox for ReplyTap<F> {
-    fn deliver(&self, _: u64, answer: ReplicaResult) {
+impl<F: FnOnce(Result<Reaction<'_>, MessageLoss>) + Send> Inbox for ReplyTap<F> {
+    fn deliver(&self, _: u64, result: ReplicaResult) {
         use ReplicaReply as Reply;
         let Some((reply_to, observe)) = self.0.lock().take() else { return };
+
         let reason;
-        observe(match &answer {
+        observe(match &result {
             Ok(Reply::Record { record, .. }) => {
-                Ok(Reaction::Has(record.as_ref().map(|r| r.version)))
+                Ok(Reaction::Found(record.as_ref().map(|r| r.version)))
             }
-            Ok(Reply::Version { seen, .. }) => Ok(Reaction::Has(seen.map(|seen| seen.version))),
+            Ok(Reply::Version { seen, .. }) => Ok(Reaction::Found(seen.map(|seen| seen.version))),
             Ok(Reply::Stored { .. } | Reply::Hinted | Reply::Promised(_) | Reply::Accepted) => {
                 Ok(Reaction::Done)
             }
             Ok(Reply::Superseded { by }) => Ok(Reaction::Kept(by.version)),
             Ok(Reply::Preempted { promised }) => Ok(Reaction::Preempted(*promised)),
             Ok(Reply::BelowFloor { .. } | Reply::WrongEpoch { .. } | Reply::Refused(_)) => {
-                reason = ReplyError::of(&answer).to_string();
+                reason = ReplyError::of(&result).to_string();
                 Ok(Reaction::Refused(&reason))
             }
             Err(error) => Err(loss(error)),
         });
-        reply_to.send(answer);
+
+        reply_to.send(result);
     }
 }

@@ -1,7 +1,7 @@
-//! The node's end of the recording.
+//! Buffers a node's observations and streams them to the collector.
 //!
 //! Observations are buffered, so `kill -9` can lose the last few. That must never hide a change on
-//! disk. Those are therefore sent *before* their commit and confirmed after it, as in a write-ahead
+//! disk, so disk changes are sent *before* their commit and confirmed after it, as in a write-ahead
 //! log. If the confirmation never arrives, the timeline shows a gap.
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
@@ -19,9 +19,9 @@ use crate::Cause;
 use crate::observation::{ClientRequest, ClientResponse, Observation, RecordExcerpt};
 
 const FLUSH_INTERVAL: Duration = Duration::from_millis(50);
-/// After waiting this long for `a3 dev`, which may be suspended, commits no longer wait for it.
+/// `a3 dev` may be suspended. If a write to it takes this long, commits stop waiting for it.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(200);
-/// Further observations are dropped.
+/// Once the buffer reaches this size, new observations are dropped.
 const BUFFER_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Debug)]
@@ -29,14 +29,14 @@ pub struct Recorder {
     socket: UnixStream,
     buffer: Mutex<FrameBuffer>,
     /// The bytes that are being written. Its lock keeps the frames in order.
-    sending: Mutex<Vec<u8>>,
+    outgoing: Mutex<Vec<u8>>,
 }
 
 #[derive(Debug, Default)]
 struct FrameBuffer {
     bytes: Vec<u8>,
-    last: Moment,
-    has_dropped: bool,
+    last_moment: Moment,
+    has_overflowed: bool,
     is_stalled: bool,
     is_closed: bool,
 }
@@ -44,7 +44,7 @@ struct FrameBuffer {
 impl FrameBuffer {
     fn push(&mut self, contents: &impl serde::Serialize) {
         if self.bytes.len() >= BUFFER_BYTES_MAX {
-            self.has_dropped = true;
+            self.has_overflowed = true;
         } else if !self.is_closed {
             frame::append(&mut self.bytes, contents);
         }
@@ -52,21 +52,22 @@ impl FrameBuffer {
 }
 
 impl Recorder {
-    /// Reports to the socket that [`super::Collector::connect`] has returned.
+    /// Starts reporting to a socket that was created by [`super::Collector::connect`].
     ///
     /// # Errors
-    /// If it is not a socket, or no thread can be started.
+    /// If `socket` is not actually a socket, or the flush thread cannot be started.
     pub fn start(socket: UnixStream) -> io::Result<Arc<Self>> {
         socket.set_read_timeout(Some(FLUSH_INTERVAL))?;
         socket.set_write_timeout(Some(WRITE_TIMEOUT))?;
+
         let recorder =
-            Arc::new(Self { socket, buffer: Mutex::default(), sending: Mutex::default() });
+            Arc::new(Self { socket, buffer: Mutex::default(), outgoing: Mutex::default() });
         let flusher = Arc::clone(&recorder);
-        spawn(move || flusher.keep_flushing())?;
+        spawn(move || flusher.flush_loop())?;
         Ok(recorder)
     }
 
-    /// Returns the id of the request, for [`Self::response`].
+    /// Records a client request, and returns an ID to pass to [`Self::response`].
     pub fn request(&self, key: &Key, request: ClientRequest<'_>) -> Moment {
         self.record(key, &Observation::Request(request))
     }
@@ -79,7 +80,7 @@ impl Recorder {
         self.record(key, &Observation::ResponseDropped(version));
     }
 
-    /// Ends the stream after a whole frame, so that a node that restarts itself can continue it.
+    /// Stops at a frame boundary, so that a node that restarts itself can reuse the stream.
     pub fn close(&self) {
         self.buffer.lock().is_closed = true;
         self.flush();
@@ -92,15 +93,17 @@ impl Recorder {
             Observation::Hint { target, .. } => Topic::Hint(*target),
             _ => Topic::Other,
         };
+
+        // Moments double as IDs, so they must be strictly increasing.
         let mut buffer = self.buffer.lock();
-        let at = now().max(buffer.last + 1);
-        buffer.last = at;
-        buffer.push(&(FrameHead::Observed { at, key: key.as_bytes(), topic }, observation));
+        let at = now().max(buffer.last_moment + 1);
+        buffer.last_moment = at;
+        buffer.push(&(FrameHead::Observation { at, key: key.as_bytes(), topic }, observation));
         at
     }
 
-    /// Flushes at intervals, and whenever the collector sends a byte.
-    fn keep_flushing(&self) {
+    /// Flushes periodically, and whenever the collector requests it by sending a byte.
+    fn flush_loop(&self) {
         while !self.buffer.lock().is_closed {
             match (&self.socket).read(&mut [0; 64]).map_err(|error| error.kind()) {
                 Ok(1..) => self.buffer.lock().push(&FrameHead::CaughtUp(now())),
@@ -112,22 +115,26 @@ impl Recorder {
     }
 
     fn flush(&self) {
-        let mut sending = self.sending.lock();
-        if sending.is_empty() {
+        let mut outgoing = self.outgoing.lock();
+        if outgoing.is_empty() {
             let mut buffer = self.buffer.lock();
-            std::mem::swap(&mut *sending, &mut buffer.bytes);
-            if std::mem::take(&mut buffer.has_dropped) {
-                frame::append(&mut sending, &FrameHead::Dropped(now()));
+            std::mem::swap(&mut *outgoing, &mut buffer.bytes);
+            if std::mem::take(&mut buffer.has_overflowed) {
+                frame::append(&mut outgoing, &FrameHead::Dropped(now()));
             }
         }
-        while !sending.is_empty() {
-            match (&self.socket).write(&sending) {
-                Ok(written @ 1..) => drop(sending.drain(..written)),
+
+        while !outgoing.is_empty() {
+            match (&self.socket).write(&outgoing) {
+                Ok(written @ 1..) => {
+                    outgoing.drain(..written);
+                }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 _ => break,
             }
         }
-        self.buffer.lock().is_stalled = !sending.is_empty();
+
+        self.buffer.lock().is_stalled = !outgoing.is_empty();
     }
 }
 
@@ -149,6 +156,7 @@ impl CommitObserver for Recorder {
             };
             self.record(&change.key, &observation);
         }
+
         if !self.buffer.lock().is_stalled {
             self.flush();
         }
