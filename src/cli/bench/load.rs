@@ -1,4 +1,4 @@
-//! The connections of a run. Each sends one request after the other and waits for the response.
+//! Drives the benchmark's connections, each of which has one request in flight at a time.
 
 use std::io;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tower::Service as _;
 
 use super::report::BenchTally;
-use super::requests::{Shape, Template};
+use super::requests::{RequestSpec, Template};
 use super::wire::{self, Etag, Response};
 use crate::cli::client::connector::Connector;
 use crate::system::SystemEntropy;
@@ -27,17 +27,17 @@ use crate::system::SystemEntropy;
 /// A connection with or without TLS.
 type BenchStream = TokioIo<MaybeHttpsStream<TokioIo<TcpStream>>>;
 
-/// The pause before a failed connection is opened again.
-const RECONNECT: Duration = Duration::from_millis(50);
-/// How long the last requests may take. After that they count as failed.
+/// How long to wait before reopening a failed connection.
+const RECONNECT_DELAY: Duration = Duration::from_millis(50);
+/// How long to wait for outstanding responses at the end of a phase. Later ones count as errors.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Initial size of the buffer: a response head and a small value. It grows for larger values.
+/// The initial size of the read buffer, which fits a small response and grows for larger ones.
 const BUFFER_BYTES: usize = 16 * 1024;
-/// Maximum number of keys that belong to one connection. There are few, so that the connection soon
-/// knows the ETag of each.
+/// How many keys each connection owns with `--op cas`. The limit is low, so that the connection
+/// quickly learns all of their ETags.
 const OWN_KEYS_MAX: u64 = 16;
 
-/// The operation of all requests in a phase.
+/// The kind of requests that a phase sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Workload {
     /// Puts every key once, in order. A connection whose put fails stops.
@@ -46,9 +46,9 @@ pub(super) enum Workload {
     Get,
     /// Half puts and half gets, at random.
     Mix,
-    /// Changes keys that belong to this connection alone, with the ETag of the last response.
+    /// Conditionally updates keys that only this connection uses, with their last known ETags.
     Cas,
-    /// Reads one key that all connections share, and changes it with the ETag of that response.
+    /// Reads one key that all connections share, and then conditionally updates it.
     CasHot,
 }
 
@@ -62,28 +62,29 @@ enum BenchRequest {
 
 #[derive(Debug)]
 pub(super) struct Phase {
-    pub(super) work: Workload,
-    pub(super) shape: Shape,
-    /// Connection i uses URL i modulo their number.
+    pub(super) workload: Workload,
+    pub(super) spec: RequestSpec,
+    /// Assigned to the connections in round-robin order.
     pub(super) urls: Vec<String>,
     pub(super) connections: usize,
     /// The number of keys that requests choose from.
     pub(super) keys: u64,
-    /// The time between two requests of one connection, for a fixed rate. Latencies then count from
-    /// when a request was due. Otherwise a stalled server would also delay the requests, and their
-    /// waiting time would be missing.
-    pub(super) pace: Option<Duration>,
-    /// Responses count from this moment on.
+    /// With a fixed rate, the interval between one connection's requests. Latency is then measured
+    /// from when a request was due. Otherwise, a stalled server would delay the requests and hide
+    /// their waiting time, which is known as coordinated omission.
+    pub(super) interval: Option<Duration>,
+    /// The end of the warm-up. Earlier responses are not counted.
     pub(super) measure_from: Instant,
-    /// No request begins after this moment. Loading has no end except its last key.
-    pub(super) until: Option<Instant>,
+    /// No request starts after this time. `None` when loading, which ends after the last key.
+    pub(super) ends_at: Option<Instant>,
 }
 
-/// Runs a phase to its end and returns its measurements.
+/// Runs a phase to completion and returns its measurements.
 pub(super) async fn run(phase: Phase, tally: BenchTally) -> Arc<Mutex<BenchTally>> {
     let tally = Arc::new(Mutex::new(tally));
     let phase = Arc::new(phase);
     let next_key = Arc::new(AtomicU64::new(0));
+
     let mut connections = JoinSet::new();
     for number in 0..phase.connections {
         let mut connection = BenchConnection::new(
@@ -94,6 +95,7 @@ pub(super) async fn run(phase: Phase, tally: BenchTally) -> Arc<Mutex<BenchTally
         );
         connections.spawn(async move { connection.run().await });
     }
+
     while connections.join_next().await.is_some() {}
     tally
 }
@@ -110,10 +112,10 @@ struct BenchConnection {
     put_if: Template,
     number: u64,
     /// The known ETags of the connection's own keys.
-    own: Vec<Option<Etag>>,
+    etags: Vec<Option<Etag>>,
     rng: SmallRng,
     /// When the next request is due, for a fixed rate.
-    due: Instant,
+    next_due_at: Instant,
 }
 
 impl BenchConnection {
@@ -125,20 +127,22 @@ impl BenchConnection {
     ) -> Self {
         let url = phase.urls.get(number % phase.urls.len().max(1)).cloned().unwrap_or_default();
         let host = url.split_once("://").map_or(url.as_str(), |(_, host)| host);
-        // Each run chooses other keys. Otherwise, the keys of a large set that repeated runs use
-        // would all be in a cache.
+
+        // Seed each run differently. Otherwise, repeated runs would hit the same keys and find them
+        // all in a cache.
         let mut rng = SmallRng::seed_from_u64(SystemEntropy::default().u64());
-        let stagger = phase.pace.map(|pace| pace.mul_f64(number as f64 / phase.connections as f64));
+        let stagger = phase
+            .interval
+            .map(|interval| interval.mul_f64(number as f64 / phase.connections as f64));
+        let key_count = (phase.keys / phase.connections as u64).clamp(1, OWN_KEYS_MAX);
+
         Self {
-            get: Template::get(&phase.shape, host),
-            put: Template::put(&phase.shape, host, &mut rng),
-            put_if: Template::put_if(&phase.shape, host, &mut rng),
+            get: Template::get(&phase.spec, host),
+            put: Template::put(&phase.spec, host, &mut rng),
+            put_if: Template::put_if(&phase.spec, host, &mut rng),
             number: number as u64,
-            own: vec![
-                None;
-                (phase.keys / phase.connections as u64).clamp(1, OWN_KEYS_MAX) as usize
-            ],
-            due: Instant::now() + stagger.unwrap_or_default(),
+            etags: vec![None; key_count as usize],
+            next_due_at: Instant::now() + stagger.unwrap_or_default(),
             phase,
             tally,
             next_key,
@@ -150,90 +154,97 @@ impl BenchConnection {
     }
 
     async fn run(&mut self) {
-        let end = self.phase.until;
+        let end = self.phase.ends_at;
         let deadline = end.map(|end| end + RESPONSE_TIMEOUT);
         let mut now = Instant::now();
+
         while end.is_none_or(|end| now < end) {
-            let Some((key, work)) = self.choose() else { return };
-            let mut began = now;
-            if let Some(pace) = self.phase.pace {
-                began = self.due;
-                if end.is_some_and(|end| began >= end) {
+            let Some((key, workload)) = self.next_operation() else { return };
+            let mut started_at = now;
+            if let Some(interval) = self.phase.interval {
+                started_at = self.next_due_at;
+                if end.is_some_and(|end| started_at >= end) {
                     return;
                 }
-                sleep_until(began).await;
-                self.due += pace;
+                sleep_until(started_at).await;
+                self.next_due_at += interval;
             }
+
+            let exchange = self.exchange(key, workload);
             let result = match deadline {
-                Some(last) => timeout_at(last, self.exchange(key, work)).await,
-                None => Ok(self.exchange(key, work).await),
+                Some(deadline) => timeout_at(deadline, exchange)
+                    .await
+                    .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())),
+                None => exchange.await,
             };
+
             now = Instant::now();
-            let done = self
-                .count(result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())), began, now)
-                .await;
-            if !done && self.phase.work == Workload::Load {
+            let is_success = self.record(result, started_at, now).await;
+            if !is_success && self.phase.workload == Workload::Load {
                 return;
             }
         }
     }
 
     /// Returns the next key and operation, or `None` if all keys are loaded.
-    fn choose(&mut self) -> Option<(u64, Workload)> {
+    fn next_operation(&mut self) -> Option<(u64, Workload)> {
         let keys = self.phase.keys.max(1);
-        if self.phase.work == Workload::Load {
+        if self.phase.workload == Workload::Load {
             let key = self.next_key.fetch_add(1, Ordering::Relaxed);
             return (key < keys).then_some((key, Workload::Put));
         }
+
         let random = self.rng.next_u64();
         // The high bits choose the key, and the lowest bit chooses the operation.
-        let one_of = |many: u64| ((u128::from(random) * u128::from(many)) >> 64) as u64;
-        Some(match self.phase.work {
+        let random_below = |bound: u64| ((u128::from(random) * u128::from(bound)) >> 64) as u64;
+        Some(match self.phase.workload {
             Workload::Mix => {
-                (one_of(keys), if random & 1 == 0 { Workload::Put } else { Workload::Get })
+                (random_below(keys), if random & 1 == 0 { Workload::Put } else { Workload::Get })
             }
-            Workload::Cas => (one_of(self.own.len() as u64), Workload::Cas),
+            Workload::Cas => (random_below(self.etags.len() as u64), Workload::Cas),
             Workload::CasHot => (0, Workload::CasHot),
-            work => (one_of(keys), work),
+            workload => (random_below(keys), workload),
         })
     }
 
-    /// Runs an operation and returns its status. `None` if the request only fetched an ETag.
-    async fn exchange(&mut self, key: u64, work: Workload) -> io::Result<Option<u16>> {
-        match work {
-            Workload::Get => Ok(Some(self.ask(BenchRequest::Get, key).await?.status)),
-            Workload::Cas => self.change_own(key as usize).await,
-            Workload::CasHot => self.contend(key).await.map(Some),
+    /// Runs an operation and returns its status, or `None` if it only served to learn an ETag.
+    async fn exchange(&mut self, key: u64, workload: Workload) -> io::Result<Option<u16>> {
+        match workload {
+            Workload::Get => Ok(Some(self.send(BenchRequest::Get, key).await?.status)),
+            Workload::Cas => self.update_own_key(key as usize).await,
+            Workload::CasHot => self.update_shared_key(key).await.map(Some),
             Workload::Load | Workload::Put | Workload::Mix => {
-                Ok(Some(self.ask(BenchRequest::Put, key).await?.status))
+                Ok(Some(self.send(BenchRequest::Put, key).await?.status))
             }
         }
     }
 
-    /// Changes one of the connection's own keys.
-    async fn change_own(&mut self, at: usize) -> io::Result<Option<u16>> {
-        let known = self.own[at];
-        let key = self.number + at as u64 * self.phase.connections as u64;
-        let response = self.ask(BenchRequest::PutIf(known), key).await?;
+    /// Conditionally updates one of this connection's own keys.
+    async fn update_own_key(&mut self, index: usize) -> io::Result<Option<u16>> {
+        let known_etag = self.etags[index];
+        let key = self.number + index as u64 * self.phase.connections as u64;
+        let response = self.send(BenchRequest::PutIf(known_etag), key).await?;
+
         let is_definite = matches!(response.status, 200 | 201 | 412);
         if is_definite {
-            self.own[at] = response.etag;
+            self.etags[index] = response.etag;
         }
+
         // If the key existed before the run, the first conditional put fails and returns the ETag.
-        let is_met_first = known.is_none() && response.status == 412;
-        Ok((!is_met_first).then_some(response.status))
+        let only_learned_etag = known_etag.is_none() && response.status == 412;
+        Ok(if only_learned_etag { None } else { Some(response.status) })
     }
 
-    /// Reads a key and changes it, unless another connection has changed it meanwhile.
-    async fn contend(&mut self, key: u64) -> io::Result<u16> {
-        let read = self.ask(BenchRequest::Get, key).await?;
+    /// Reads a key and updates it, unless another connection has changed it in the meantime.
+    async fn update_shared_key(&mut self, key: u64) -> io::Result<u16> {
+        let read = self.send(BenchRequest::Get, key).await?;
         match read.status {
-            200 | 404 => Ok(self.ask(BenchRequest::PutIf(read.etag), key).await?.status),
+            200 | 404 => Ok(self.send(BenchRequest::PutIf(read.etag), key).await?.status),
             status => Ok(status),
         }
     }
 
-    async fn ask(&mut self, operation: BenchRequest, key: u64) -> io::Result<Response> {
+    async fn send(&mut self, operation: BenchRequest, key: u64) -> io::Result<Response> {
         let mut stream = match self.stream.take() {
             Some(stream) => stream,
             None => {
@@ -241,6 +252,7 @@ impl BenchConnection {
                 connect(&self.url).await?
             }
         };
+
         let salt = self.rng.next_u64();
         let request = match &operation {
             BenchRequest::Get => self.get.fill(key, salt),
@@ -248,6 +260,7 @@ impl BenchConnection {
             BenchRequest::PutIf(etag) => self.put_if.fill_if(key, salt, etag.as_ref()),
         };
         stream.write_all(request).await?;
+
         let response = read_response(&mut stream, &mut self.buffer).await?;
         if !response.close {
             self.stream = Some(stream);
@@ -255,31 +268,32 @@ impl BenchConnection {
         Ok(response)
     }
 
-    /// Counts the result of a request. Returns whether it was a success.
-    async fn count(
+    /// Records a request's result and returns whether it succeeded. Backs off after an I/O error.
+    async fn record(
         &mut self,
         result: io::Result<Option<u16>>,
-        began: Instant,
+        started_at: Instant,
         now: Instant,
     ) -> bool {
-        let measured = now >= self.phase.measure_from;
-        let what = match result {
+        let is_measuring = now >= self.phase.measure_from;
+        let error_kind = match result {
             Ok(None) => return true,
             Ok(Some(200..300)) => {
-                if measured {
-                    self.tally.lock().success(now - began);
+                if is_measuring {
+                    self.tally.lock().record_success(now - started_at);
                 }
                 return true;
             }
             Ok(Some(status)) => status.to_string(),
             Err(error) => {
                 self.stream = None;
-                sleep(RECONNECT).await;
+                sleep(RECONNECT_DELAY).await;
                 error.kind().to_string()
             }
         };
-        if measured {
-            self.tally.lock().error(what);
+
+        if is_measuring {
+            self.tally.lock().record_error(error_kind);
         }
         false
     }
@@ -287,21 +301,22 @@ impl BenchConnection {
 
 async fn connect(url: &str) -> io::Result<BenchStream> {
     let uri = url.parse().map_err(io::Error::other)?;
-    let connected = Connector::new().call(uri).await;
-    connected.map(TokioIo::new).map_err(|error| {
+    let result = Connector::new().call(uri).await;
+    result.map(TokioIo::new).map_err(|error| {
         // The report counts errors by their kind.
         let cause = error.source().and_then(|cause| cause.downcast_ref::<io::Error>());
         io::Error::new(cause.map_or(io::ErrorKind::Other, io::Error::kind), error)
     })
 }
 
-/// Reads until the buffer has a whole response, and removes it.
+/// Reads until the buffer contains a complete response, and then consumes it.
 async fn read_response(stream: &mut BenchStream, buffer: &mut BytesMut) -> io::Result<Response> {
     loop {
         if let Some(response) = wire::parse(buffer).map_err(|_| io::ErrorKind::InvalidData)? {
             buffer.advance(response.length);
             return Ok(response);
         }
+
         buffer.reserve(BUFFER_BYTES);
         if stream.read_buf(buffer).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());

@@ -1,9 +1,9 @@
-//! `a3 bench`: a load generator over keep-alive HTTP/1.1. `benches/stores/` has the generator
-//! that compares stores. `--etcd` stays here because it is released.
+//! `a3 bench`: a load generator that uses keep-alive HTTP/1.1. To compare stores, use the generator
+//! in `benches/stores/` instead; `--etcd` remains here only for backward compatibility.
 //!
-//! It is closed-loop, which means that each connection waits for its response, unless `--rate` is
-//! given. It shares the machine with the servers and is therefore built to cost little. Results are
-//! only comparable on the same machine.
+//! Unless `--rate` is given, the load is closed-loop: each connection sends its next request once
+//! it has a response. The generator shares the machine with the servers, so it is built to use
+//! little CPU, and its results are only comparable on the same machine.
 
 mod load;
 mod report;
@@ -23,10 +23,10 @@ use super::data::prefix::{DeletedKeys, PrefixDeletion};
 use super::output::{self, Output};
 use load::{Phase, Workload};
 use report::{BenchTally, Report};
-use requests::{Dialect, Shape};
+use requests::{RequestSpec, TargetApi};
 
-/// The number of files that the process has open beside its connections.
-const OTHER_FILES: u64 = 16;
+/// The number of file descriptors that the process needs in addition to its connections.
+const RESERVED_FILES: u64 = 16;
 
 /// Measure a cluster's throughput and latency.
 #[derive(Debug, Args)]
@@ -47,10 +47,10 @@ pub(super) struct Bench {
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..))]
     connections: u16,
     /// Duration of the measurement, in seconds.
-    #[arg(long, default_value_t = 10.0, value_parser = seconds)]
+    #[arg(long, default_value_t = 10.0, value_parser = parse_seconds)]
     seconds: f64,
     /// Duration of the warm-up, in seconds. Its requests are not counted.
-    #[arg(long, default_value_t = 1.0, value_parser = seconds)]
+    #[arg(long, default_value_t = 1.0, value_parser = parse_seconds)]
     warmup: f64,
     /// Size of each value.
     #[arg(long, default_value_t = 100)]
@@ -102,43 +102,51 @@ enum BenchOperation {
 
 impl Bench {
     pub(super) fn run(mut self) -> Result<(), CliError> {
-        self.check()?;
+        self.validate()?;
         if self.hosts.is_empty() {
             self.hosts.push(Host::default());
         }
-        let mut builder = match self.threads {
-            1 => tokio::runtime::Builder::new_current_thread(),
-            _ => tokio::runtime::Builder::new_multi_thread(),
-        };
-        let runtime = builder.worker_threads(usize::from(self.threads)).enable_all().build();
-        let runtime =
-            runtime.map_err(|e| CliError::Failed(format!("cannot start the runtime: {e}")))?;
+
+        let runtime = self.build_runtime()?;
         let client = Client::new();
-        let keeps_keys = runtime.block_on(self.keeps_keys(&client));
+        let should_keep_keys = runtime.block_on(self.should_keep_keys(&client));
         let report = runtime.block_on(self.measure(&client))?;
+
         if self.output.is_json() {
             output::json(&report)?;
         } else {
             output::line(&report.text())?;
         }
-        if !keeps_keys {
+
+        if !should_keep_keys {
             runtime.block_on(self.delete_keys(&client));
         }
-        match report.operations {
-            0 => Err(CliError::Unavailable("no request succeeded".into())),
-            _ => Ok(()),
+        if report.operations == 0 {
+            return Err(CliError::Unavailable("no request succeeded".into()));
         }
+        Ok(())
+    }
+
+    fn build_runtime(&self) -> Result<tokio::runtime::Runtime, CliError> {
+        let mut builder = match self.threads {
+            1 => tokio::runtime::Builder::new_current_thread(),
+            _ => tokio::runtime::Builder::new_multi_thread(),
+        };
+        let runtime = builder.worker_threads(usize::from(self.threads)).enable_all().build();
+        runtime.map_err(|e| CliError::Failed(format!("cannot start the runtime: {e}")))
     }
 
     /// Checks the combinations of options that clap cannot check.
-    fn check(&self) -> Result<(), CliError> {
-        let (connections, files) = (self.connections, crate::system::open_files_max());
-        if u64::from(connections) + OTHER_FILES > files {
+    fn validate(&self) -> Result<(), CliError> {
+        let connections = self.connections;
+        let files = crate::system::open_files_max();
+        if u64::from(connections) + RESERVED_FILES > files {
             return Err(CliError::Usage(format!(
                 "{connections} connections need more than {files} open files; use fewer \
                  --connections, or raise the limit (ulimit -n)"
             )));
         }
+
         let is_conditional = matches!(self.op, BenchOperation::Cas | BenchOperation::CasHot);
         if is_conditional && self.etcd {
             return Err(CliError::Usage(
@@ -154,31 +162,37 @@ impl Bench {
         Ok(())
     }
 
-    /// Whether the keys stay after the run. Keys that existed before may belong to an application.
-    async fn keeps_keys(&self, client: &Client) -> bool {
+    /// Whether to keep the keys after the run. If the prefix is already in use, its keys may belong
+    /// to an application and must not be deleted.
+    async fn should_keep_keys(&self, client: &Client) -> bool {
         if self.load || self.etcd || self.op == BenchOperation::Get {
             return true;
         }
+
         let Some(deletion) = self.deletion(client) else { return true };
-        // A page without keys may have a next one, if many deleted keys come first.
-        deletion.page(None).await.map_or(true, |page| !page.items.is_empty() || page.next.is_some())
+        let Ok(page) = deletion.page(None).await else { return true };
+        // Even an empty page may be followed by another, if many tombstones come first.
+        !page.items.is_empty() || page.next.is_some()
     }
 
-    /// Deletes the keys of the run. The measurement is valid, whether this succeeds or not.
+    /// Deletes the benchmark's keys. A failure is only a warning, since the results remain valid.
     async fn delete_keys(&self, client: &Client) {
         let Some(deletion) = self.deletion(client) else { return };
         let mut result = DeletedKeys::default();
         let failure = deletion.run(&mut result).await.err().map(|error| error.to_string());
-        if let Some(why) = failure.or(result.reason) {
+
+        if let Some(reason) = failure.or(result.reason) {
             let prefix = &self.prefix;
             eprintln!(
-                "cannot delete the keys of this run: {why}\n  to delete them: a3 delete --prefix {prefix}"
+                "cannot delete the benchmark's keys: {reason}\n  \
+                 to delete them: a3 delete --prefix {prefix}"
             );
         }
     }
 
     fn deletion<'a>(&'a self, client: &'a Client) -> Option<PrefixDeletion<'a>> {
-        let (host, prefix) = (self.hosts.first()?, self.prefix.as_bytes());
+        let host = self.hosts.first()?;
+        let prefix = self.prefix.as_bytes();
         Some(PrefixDeletion { client, host, prefix, parameters: Vec::new() })
     }
 
@@ -188,80 +202,98 @@ impl Bench {
             hosts.push(client.address(host).await?);
         }
         if self.load {
-            let began = Instant::now();
-            let loaded =
-                load::run(self.phase(Workload::Load, &hosts, began, None)?, tally()?).await;
-            let loaded = loaded.lock().report(began.elapsed());
-            eprintln!(
-                "loaded {}, {:.0} a second",
-                counted(loaded.operations, "key"),
-                loaded.operations_per_second
-            );
-            if loaded.operations < self.keys {
-                return Err(CliError::Failed(format!("cannot load all keys\n{}", loaded.text())));
-            }
+            self.preload(&hosts).await?;
         }
-        let work = match self.op {
+
+        let workload = match self.op {
             BenchOperation::Put => Workload::Put,
             BenchOperation::Get => Workload::Get,
             BenchOperation::Mix => Workload::Mix,
             BenchOperation::Cas => Workload::Cas,
             BenchOperation::CasHot => Workload::CasHot,
         };
-        let measured = Duration::from_secs_f64(self.seconds);
-        let from = Instant::now() + Duration::from_secs_f64(self.warmup);
-        let tally =
-            load::run(self.phase(work, &hosts, from, Some(from + measured))?, tally()?).await;
-        let report = tally.lock().report(measured);
+        let duration = Duration::from_secs_f64(self.seconds);
+        let measure_from = Instant::now() + Duration::from_secs_f64(self.warmup);
+        let phase = self.phase(workload, &hosts, measure_from, Some(measure_from + duration))?;
+
+        let tally = load::run(phase, new_tally()?).await;
+        let report = tally.lock().report(duration);
         Ok(report)
+    }
+
+    /// Writes every key once, for `--load`.
+    async fn preload(&self, hosts: &[String]) -> Result<(), CliError> {
+        let started_at = Instant::now();
+        let phase = self.phase(Workload::Load, hosts, started_at, None)?;
+        let tally = load::run(phase, new_tally()?).await;
+        let report = tally.lock().report(started_at.elapsed());
+
+        let keys = counted(report.operations, "key");
+        eprintln!("loaded {keys}, {:.0} per second", report.operations_per_second);
+        if report.operations < self.keys {
+            return Err(CliError::Failed(format!("cannot load all keys\n{}", report.text())));
+        }
+        Ok(())
     }
 
     fn phase(
         &self,
-        work: Workload,
+        workload: Workload,
         hosts: &[String],
         measure_from: Instant,
-        until: Option<Instant>,
+        ends_at: Option<Instant>,
     ) -> Result<Phase, CliError> {
-        let url = |host: &String| match self.etcd {
-            true => Ok(format!("http://{host}")),
-            false => credentials::url(host),
+        let urls: Vec<String> =
+            hosts.iter().map(|host| self.url(host)).collect::<Result<_, _>>()?;
+        let authorization = match urls.first() {
+            Some(url) if !self.etcd => authorization_line(url)?,
+            _ => String::new(),
         };
-        let urls: Vec<String> = hosts.iter().map(url).collect::<Result<_, _>>()?;
-        let token = match urls.first().filter(|_| !self.etcd) {
-            Some(url) => credentials::authorization(url)?,
-            None => None,
-        };
-        let token = token.as_ref().and_then(|token| token.to_str().ok());
-        let consistency = self.consistency.map(|level| level.to_string());
+
+        // Preloading runs at full speed and at the server's default consistency level.
+        let is_preload = workload == Workload::Load;
+        let consistency = if is_preload { None } else { self.consistency };
+        let rate = if is_preload { None } else { self.rate };
+
         let connections = usize::from(self.connections);
-        let rate = self.rate.filter(|_| work != Workload::Load);
         Ok(Phase {
-            work,
-            shape: Shape {
-                dialect: if self.etcd { Dialect::Etcd } else { Dialect::A3 },
+            workload,
+            spec: RequestSpec {
+                api: if self.etcd { TargetApi::Etcd } else { TargetApi::A3 },
                 prefix: self.prefix.clone(),
                 value_bytes: self.value_bytes,
-                consistency: consistency.filter(|_| work != Workload::Load),
-                authorization: token
-                    .map_or_else(String::new, |token| format!("Authorization: {token}\r\n")),
+                consistency: consistency.map(|level| level.to_string()),
+                authorization,
             },
             urls,
             connections,
             keys: self.keys,
-            pace: rate.map(|rate| Duration::from_secs_f64(connections as f64 / f64::from(rate))),
+            interval: rate
+                .map(|rate| Duration::from_secs_f64(connections as f64 / f64::from(rate))),
             measure_from,
-            until,
+            ends_at,
         })
+    }
+
+    fn url(&self, host: &str) -> Result<String, CliError> {
+        if self.etcd { Ok(format!("http://{host}")) } else { credentials::url(host) }
     }
 }
 
-fn tally() -> Result<BenchTally, CliError> {
-    BenchTally::new().map_err(|e| CliError::Failed(format!("cannot measure: {e}")))
+/// Returns the `Authorization` header line for `url`, or an empty string if there is no token.
+fn authorization_line(url: &str) -> Result<String, CliError> {
+    let header = credentials::authorization(url)?;
+    let token = header.as_ref().and_then(|header| header.to_str().ok());
+    Ok(token.map(|token| format!("Authorization: {token}\r\n")).unwrap_or_default())
+}
+
+fn new_tally() -> Result<BenchTally, CliError> {
+    BenchTally::new()
+        .map_err(|e| CliError::Failed(format!("cannot create the latency histogram: {e}")))
 }
 
 /// Parses a number of seconds, at most a day. Fractions are allowed.
-fn seconds(text: &str) -> Result<f64, String> {
+fn parse_seconds(text: &str) -> Result<f64, String> {
     let number = text.parse().ok().filter(|n: &f64| (0.0..=86_400.0).contains(n));
     number.ok_or_else(|| "must be a number of seconds, at most 86400".into())
 }

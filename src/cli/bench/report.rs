@@ -1,4 +1,4 @@
-//! The measurements of a run.
+//! Collects and formats the results of a benchmark.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,15 +6,15 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-/// Maximum latency that is recorded exactly, in microseconds.
+/// Longer latencies are recorded as this value.
 const LATENCY_US_MAX: u64 = 120_000_000;
 
-/// The requests that ended during the measurement.
+/// Counts the requests that completed during the measurement.
 #[derive(Debug)]
 pub(super) struct BenchTally {
     /// The latencies of successful requests, in microseconds.
     latencies: Histogram<u64>,
-    /// The number of errors by status, or by the error of the connection.
+    /// Error counts, keyed by HTTP status or by the kind of I/O error.
     errors: BTreeMap<String, u64>,
 }
 
@@ -26,30 +26,31 @@ impl BenchTally {
         })
     }
 
-    pub(super) fn success(&mut self, took: Duration) {
-        let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+    pub(super) fn record_success(&mut self, latency: Duration) {
+        let us = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
         self.latencies.saturating_record(us.max(1));
     }
 
-    pub(super) fn error(&mut self, what: String) {
-        *self.errors.entry(what).or_default() += 1;
+    pub(super) fn record_error(&mut self, kind: String) {
+        *self.errors.entry(kind).or_default() += 1;
     }
 
-    pub(super) fn report(&self, measured: Duration) -> Report {
+    pub(super) fn report(&self, duration: Duration) -> Report {
         let ms = |us: u64| us as f64 / 1000.0;
-        let at = |quantile: f64| ms(self.latencies.value_at_quantile(quantile));
+        let quantile_ms = |quantile: f64| ms(self.latencies.value_at_quantile(quantile));
         let operations = self.latencies.len();
+
         Report {
             operations,
-            seconds: measured.as_secs_f64(),
-            operations_per_second: operations as f64 / measured.as_secs_f64().max(f64::EPSILON),
+            seconds: duration.as_secs_f64(),
+            operations_per_second: operations as f64 / duration.as_secs_f64().max(f64::EPSILON),
             errors: self.errors.clone(),
             latency_ms: Latency {
                 mean: self.latencies.mean() / 1000.0,
-                p50: at(0.5),
-                p90: at(0.9),
-                p99: at(0.99),
-                p99_9: at(0.999),
+                p50: quantile_ms(0.5),
+                p90: quantile_ms(0.9),
+                p99: quantile_ms(0.99),
+                p99_9: quantile_ms(0.999),
                 max: ms(self.latencies.max()),
             },
         }
@@ -77,21 +78,18 @@ pub(super) struct Latency {
 }
 
 impl Report {
-    /// Formats the results for people.
+    /// Formats the results for the terminal.
     pub(super) fn text(&self) -> String {
         let Latency { mean, p50, p90, p99, p99_9, max } = self.latency_ms;
-        let errors = match self.errors.is_empty() {
-            true => "none".to_owned(),
-            false => self
-                .errors
-                .iter()
-                .map(|(what, n)| format!("{what}: {n}"))
-                .collect::<Vec<_>>()
-                .join(", "),
-        };
+        let errors: Vec<_> =
+            self.errors.iter().map(|(kind, count)| format!("{kind}: {count}")).collect();
+        let errors = if errors.is_empty() { "none".to_owned() } else { errors.join(", ") };
+
         format!(
-            "{:.0} operations/s ({} in {:.1} s)\nlatency ms: mean {mean:.3}, p50 {p50:.3}, p90 {p90:.3}, p99 {p99:.3}, \
-             p99.9 {p99_9:.3}, max {max:.3}\nerrors: {errors}",
+            "{:.0} operations/s ({} in {:.1} s)\n\
+             latency ms: mean {mean:.3}, p50 {p50:.3}, p90 {p90:.3}, p99 {p99:.3}, \
+             p99.9 {p99_9:.3}, max {max:.3}\n\
+             errors: {errors}",
             self.operations_per_second, self.operations, self.seconds
         )
     }
@@ -105,17 +103,16 @@ mod tests {
     fn report_separates_successes_from_errors() {
         let mut tally = BenchTally::new().unwrap();
         for ms in 1..=100 {
-            tally.success(Duration::from_millis(ms));
+            tally.record_success(Duration::from_millis(ms));
         }
-        tally.error("503".into());
-        tally.error("503".into());
+        tally.record_error("503".into());
+        tally.record_error("503".into());
+
         let report = tally.report(Duration::from_secs(2));
         assert_eq!((report.operations, report.errors["503"]), (100, 2));
         assert!((report.operations_per_second - 50.0).abs() < 0.01);
-        assert!(
-            (report.latency_ms.p50 - 50.0).abs() < 0.1
-                && (report.latency_ms.max - 100.0).abs() < 0.1
-        );
+        assert!((report.latency_ms.p50 - 50.0).abs() < 0.1);
+        assert!((report.latency_ms.max - 100.0).abs() < 0.1);
         assert!(report.text().contains("errors: 503: 2"));
     }
 }

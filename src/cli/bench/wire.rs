@@ -1,8 +1,7 @@
-//! The part of HTTP/1.1 that a load generator needs: the end of a response, its status and its
-//! ETag.
+//! A minimal HTTP/1.1 response parser, which extracts only the length, the status and the ETag.
 //!
-//! The generator shares its cores with the servers, so it must cost little. It therefore builds no
-//! header map, copies nothing and skips bodies.
+//! The load generator shares its cores with the servers, so parsing must be cheap. It builds no
+//! header map, allocates nothing and skips bodies.
 
 use httparse::{EMPTY_HEADER, Status, parse_chunk_size};
 
@@ -10,10 +9,9 @@ use httparse::{EMPTY_HEADER, Status, parse_chunk_size};
 const FIELDS_MAX: usize = 32;
 /// Maximum size of a response head, in bytes. The servers under test never exceed it.
 const HEAD_BYTES_MAX: usize = 16 * 1024;
-/// Maximum size of a body, in bytes.
 const BODY_BYTES_MAX: usize = 128 * 1024 * 1024;
 
-/// Maximum length of an ETag that is kept, in bytes. Those of a3 have at most 36.
+/// The longest ETag that is kept. a3's own ETags are at most 36 bytes long.
 pub(super) const ETAG_BYTES_MAX: usize = 40;
 
 /// An ETag with its quotes.
@@ -49,54 +47,65 @@ pub(super) struct Response {
 
 /// The bytes are not a response that this client supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Garbled;
+pub(super) struct InvalidResponse;
 
 /// Returns the first response in the buffer, or `None` if it is incomplete.
 ///
 /// # Errors
-/// [`Garbled`] if it is not HTTP/1.1, exceeds a limit, or ends only with the connection.
-pub(super) fn parse(buffer: &[u8]) -> Result<Option<Response>, Garbled> {
+/// If the response is not HTTP/1.1, exceeds a limit, or ends only when the connection closes.
+pub(super) fn parse(buffer: &[u8]) -> Result<Option<Response>, InvalidResponse> {
     let mut fields = [EMPTY_HEADER; FIELDS_MAX];
     let mut head = httparse::Response::new(&mut fields);
-    let Status::Complete(head_length) = head.parse(buffer).map_err(|_| Garbled)? else {
-        return if buffer.len() > HEAD_BYTES_MAX { Err(Garbled) } else { Ok(None) };
+    let Status::Complete(head_length) = head.parse(buffer).map_err(|_| InvalidResponse)? else {
+        return if buffer.len() > HEAD_BYTES_MAX { Err(InvalidResponse) } else { Ok(None) };
     };
     let head = ResponseHead::of(&head)?;
+
     if (100..200).contains(&head.status) {
-        // An interim response, which the final one follows.
+        // Skip an interim response, and parse the final one that follows it.
         let rest = parse(&buffer[head_length..])?;
         return Ok(rest.map(|r| Response { length: head_length + r.length, ..r }));
     }
+
     let body = &buffer[head_length..];
     let body_length = match head.body {
-        Body::Length(length) if length > BODY_BYTES_MAX => return Err(Garbled),
-        Body::Length(length) => (body.len() >= length).then_some(length),
-        Body::Chunked => chunked(body)?,
+        BodyFraming::Length(length) if length > BODY_BYTES_MAX => return Err(InvalidResponse),
+        BodyFraming::Length(length) => (body.len() >= length).then_some(length),
+        BodyFraming::Chunked => chunked_length(body)?,
     };
+
     let ResponseHead { status, close, etag, .. } = head;
     Ok(body_length.map(|length| Response { status, length: head_length + length, close, etag }))
 }
 
-enum Body {
+enum BodyFraming {
     Length(usize),
     Chunked,
 }
 
 struct ResponseHead {
     status: u16,
-    body: Body,
+    body: BodyFraming,
     close: bool,
     etag: Option<Etag>,
 }
 
 impl ResponseHead {
-    fn of(head: &httparse::Response<'_, '_>) -> Result<Self, Garbled> {
-        let status = head.code.filter(|_| head.version == Some(1)).ok_or(Garbled)?;
-        let (mut length, mut is_chunked, mut close, mut etag) = (None, false, false, None);
+    fn of(head: &httparse::Response<'_, '_>) -> Result<Self, InvalidResponse> {
+        if head.version != Some(1) {
+            return Err(InvalidResponse);
+        }
+        let status = head.code.ok_or(InvalidResponse)?;
+
+        let mut length = None;
+        let mut is_chunked = false;
+        let mut close = false;
+        let mut etag = None;
         for field in head.headers.iter() {
-            let (name, value) = (field.name.as_bytes(), field.value);
+            let name = field.name.as_bytes();
+            let value = field.value;
             if name.eq_ignore_ascii_case(b"content-length") {
-                length = Some(number(value).ok_or(Garbled)?);
+                length = Some(parse_number(value).ok_or(InvalidResponse)?);
             } else if name.eq_ignore_ascii_case(b"transfer-encoding") {
                 is_chunked = value.eq_ignore_ascii_case(b"chunked");
             } else if name.eq_ignore_ascii_case(b"connection") {
@@ -105,49 +114,54 @@ impl ResponseHead {
                 etag = Etag::of(value);
             }
         }
+
         let body = match (status, is_chunked, length) {
-            (204 | 304 | 100..200, _, _) => Body::Length(0),
-            (_, true, _) => Body::Chunked,
-            (_, false, Some(length)) => Body::Length(length),
-            (_, false, None) => return Err(Garbled),
+            (204 | 304 | 100..200, _, _) => BodyFraming::Length(0),
+            (_, true, _) => BodyFraming::Chunked,
+            (_, false, Some(length)) => BodyFraming::Length(length),
+            (_, false, None) => return Err(InvalidResponse),
         };
         Ok(Self { status, body, close, etag })
     }
 }
 
-/// Returns the length of a chunked body with its last line, or `None` if it is incomplete.
-fn chunked(body: &[u8]) -> Result<Option<usize>, Garbled> {
-    let mut at = 0;
+/// Returns the length of a chunked body including its trailers, or `None` if it is incomplete.
+fn chunked_length(body: &[u8]) -> Result<Option<usize>, InvalidResponse> {
+    let mut offset = 0;
     loop {
-        let Status::Complete((line, size)) = parse_chunk_size(&body[at..]).map_err(|_| Garbled)?
+        let Status::Complete((line_length, size)) =
+            parse_chunk_size(&body[offset..]).map_err(|_| InvalidResponse)?
         else {
             return Ok(None);
         };
-        let size =
-            usize::try_from(size).ok().filter(|size| *size <= BODY_BYTES_MAX).ok_or(Garbled)?;
-        at += line;
+        let size = usize::try_from(size)
+            .ok()
+            .filter(|size| *size <= BODY_BYTES_MAX)
+            .ok_or(InvalidResponse)?;
+        offset += line_length;
         if size == 0 {
             break;
         }
-        // The chunk, and the line end after it.
-        at += size + 2;
-        if at > body.len() {
+
+        // Skip the chunk and its trailing CRLF.
+        offset += size + 2;
+        if offset > body.len() {
             return Ok(None);
         }
     }
-    // Trailers, up to an empty line.
+
+    // Skip the trailers, which end with a blank line.
     loop {
-        let Some(line) = find(&body[at..], b"\r\n") else { return Ok(None) };
-        at += line + 2;
-        if line == 0 {
-            return Ok(Some(at));
+        let Some(line_length) = find(&body[offset..], b"\r\n") else { return Ok(None) };
+        offset += line_length + 2;
+        if line_length == 0 {
+            return Ok(Some(offset));
         }
     }
 }
 
-/// Parses digits without a sign. Returns `None` for anything else, and for a number that is too
-/// large.
-fn number(text: &[u8]) -> Option<usize> {
+/// Parses an unsigned decimal number. Returns `None` for anything else, or on overflow.
+fn parse_number(text: &[u8]) -> Option<usize> {
     str::from_utf8(text).ok().filter(|text| !text.starts_with('+'))?.parse().ok()
 }
 
@@ -162,24 +176,29 @@ mod tests {
 
     const PLAIN: &[u8] =
         b"HTTP/1.1 201 Created\r\nETag: \"1-1-0\"\r\ncontent-LENGTH: 5\r\n\r\nhello";
-    const CHUNKED: &[u8] =
-        b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\nA;x=y\r\n0123\r\n6789\r\n0\r\nT: 1\r\n\r\n";
-    const CONTINUED: &[u8] =
-        b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 404 Not Found\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
+    const CHUNKED: &[u8] = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n\
+        3\r\nabc\r\nA;x=y\r\n0123\r\n6789\r\n0\r\nT: 1\r\n\r\n";
+    const CONTINUED: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n\
+        HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
     const EMPTY: &[u8] = b"HTTP/1.1 304 Not Modified\r\nContent-Length: 7\r\n\r\n";
 
-    fn answer(status: u16, length: usize, close: bool) -> Result<Option<Response>, Garbled> {
+    fn response(
+        status: u16,
+        length: usize,
+        close: bool,
+    ) -> Result<Option<Response>, InvalidResponse> {
         Ok(Some(Response { status, length, close, etag: None }))
     }
 
     #[test]
     fn response_length_follows_its_framing() {
-        let plain = answer(201, PLAIN.len(), false)
-            .map(|r| r.map(|r| Response { etag: Etag::of(b"\"1-1-0\""), ..r }));
-        assert_eq!(parse(PLAIN), plain);
-        assert_eq!(parse(CHUNKED), answer(200, CHUNKED.len(), false));
-        assert_eq!(parse(CONTINUED), answer(404, CONTINUED.len(), true));
-        assert_eq!(parse(EMPTY), answer(304, EMPTY.len(), false));
+        let etag = Etag::of(b"\"1-1-0\"");
+        let plain = Response { status: 201, length: PLAIN.len(), close: false, etag };
+
+        assert_eq!(parse(PLAIN), Ok(Some(plain)));
+        assert_eq!(parse(CHUNKED), response(200, CHUNKED.len(), false));
+        assert_eq!(parse(CONTINUED), response(404, CONTINUED.len(), true));
+        assert_eq!(parse(EMPTY), response(304, EMPTY.len(), false));
     }
 
     #[test]
@@ -193,6 +212,7 @@ mod tests {
                     whole[..cut].escape_ascii().to_string()
                 );
             }
+
             let two = [whole, PLAIN].concat();
             assert_eq!(parse(&two).map(|r| r.map(|r| r.length)), Ok(Some(whole.len())));
         }
@@ -217,16 +237,18 @@ mod tests {
             "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n",
             "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nffffffffffffffff\r\n",
         ] {
-            assert_eq!(parse(bad.as_bytes()), Err(Garbled), "{bad}");
+            assert_eq!(parse(bad.as_bytes()), Err(InvalidResponse), "{bad}");
         }
-        assert_eq!(parse(&[b'x'; HEAD_BYTES_MAX + 1]), Err(Garbled));
+        assert_eq!(parse(&[b'x'; HEAD_BYTES_MAX + 1]), Err(InvalidResponse));
     }
 
     proptest! {
         #[test]
         fn parse_never_panics(tail in prop::collection::vec(any::<u8>(), 0..200)) {
             let _ = parse(&tail);
-            let _ = parse(&[b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n".as_slice(), &tail].concat());
+
+            let head = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n".as_slice();
+            let _ = parse(&[head, &tail].concat());
         }
     }
 }
