@@ -112,7 +112,7 @@ fn nodes_are_stopped_started_and_added_while_dev_runs() {
     let (code, stdout, stderr) = of(&["add", "--zone", "b"]);
     assert_eq!(code, 0, "{stderr}");
     assert!(stdout.contains(&format!("http://127.0.0.1:{}/", port + 2)), "{stdout}");
-    assert!(stderr.starts_with("a port of n2 is in use, so the new node is n3"), "{stderr}");
+    assert!(stderr.starts_with("one of n2's ports is in use, so the new node is n3"), "{stderr}");
     assert_eq!(listed(dir).iter().map(|row| row.0).collect::<Vec<_>>(), [1, 3]);
 
     assert_eq!(dev.interrupt(), 0);

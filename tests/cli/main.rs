@@ -407,7 +407,8 @@ fn dev_starts_nothing_if_a_port_is_in_use() {
         code_and_output(command.env("TMPDIR", temporary.path()).output().unwrap());
     assert_eq!((code, stdout.as_str()), (1, ""));
     assert!(
-        stderr.contains(&format!("n1 cannot have port {port}")) && stderr.contains("--base-port"),
+        stderr.contains(&format!("n1 cannot listen on port {port}"))
+            && stderr.contains("--base-port"),
         "{stderr}"
     );
     assert_eq!(std::fs::read_dir(temporary.path()).unwrap().count(), 0);

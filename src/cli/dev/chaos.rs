@@ -1,7 +1,7 @@
-//! `a3 dev --chaos`: one fault after another, in an order that a seed decides.
+//! `a3 dev --chaos`: injects one fault after another, in an order determined by a seed.
 //!
-//! Invariant: a fault begins only when the nodes have recovered from the one before. A cluster with
-//! three copies thus keeps a majority for every key.
+//! Invariant: a fault is injected only after the nodes have recovered from the previous one, so a
+//! cluster with three replicas keeps a majority for every key.
 
 use std::ops::RangeInclusive;
 use std::path::Path;
@@ -17,36 +17,37 @@ use crate::cli::dev_control::request::{ControlRequest, FaultKind};
 use crate::cli::dev_control::socket::ask;
 use crate::cli::{CliError, output};
 
-/// The time without a fault before each fault.
-const CALM: Duration = Duration::from_secs(1);
-/// How long a fault lasts. Nodes notice a cut after three seconds, so they notice only some.
+/// How long the cluster is left alone between faults.
+const FAULT_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a fault lasts. Nodes take three seconds to detect a cut, so some cuts go undetected.
 const FAULT_SECONDS: RangeInclusive<u64> = 2..=5;
-/// A conditional write needs up to six messages in a row, within a timeout of a second.
+/// The delay of a slow node. A conditional write must still fit up to six sequential messages into
+/// a one-second timeout.
 const DELAY_MS: RangeInclusive<u64> = 20..=100;
-/// A wrong clock makes values expire early or late, so this is far below the usual time of a lock.
-const CLOCK_ERROR_MS: RangeInclusive<u64> = 100..=900;
+/// Clock skew makes values expire early or late, so it stays far below a lock's typical TTL.
+const CLOCK_OFFSET_MS: RangeInclusive<u64> = 100..=900;
 
-/// The faults of a seed. Each round has every kind once.
-struct ChaosOrder {
+/// Generates a sequence of faults from a seed. Each round injects every kind of fault once.
+struct ChaosSchedule {
     seed: u64,
     draws: u64,
-    /// The kinds that this round has not had yet.
+    /// The kinds of fault that remain to be injected in this round.
     round: Vec<FaultKind>,
 }
 
 #[derive(Debug, PartialEq)]
 struct ChaosFault {
-    begin: ControlRequest,
-    end: ControlRequest,
+    inject: ControlRequest,
+    heal: ControlRequest,
     seconds: u64,
 }
 
-impl ChaosOrder {
+impl ChaosSchedule {
     fn new(seed: u64) -> Self {
         Self { seed, draws: 0, round: Vec::new() }
     }
 
-    /// Uses a hash, because the generators of `rand` may change with its version.
+    /// Draws a random number. This uses a hash because `rand`'s output may change between versions.
     fn draw(&mut self, range: RangeInclusive<u64>) -> u64 {
         self.draws += 1;
         let hash = xxh3_64_with_seed(&self.draws.to_le_bytes(), self.seed);
@@ -57,58 +58,66 @@ impl ChaosOrder {
         self.draw(0..=length.saturating_sub(1) as u64) as usize
     }
 
-    /// Returns `None` if there is no node.
+    /// Returns the next fault, or `None` if `nodes` is empty.
     fn next(&mut self, nodes: &[u16]) -> Option<ChaosFault> {
         if self.round.is_empty() {
             self.round = FaultKind::value_variants().to_vec();
         }
-        let at = self.index(self.round.len());
-        let (kind, node) = (self.round.remove(at), *nodes.get(self.index(nodes.len()))?);
-        let begin = match kind {
+        let index = self.index(self.round.len());
+        let kind = self.round.remove(index);
+        let node = *nodes.get(self.index(nodes.len()))?;
+
+        let inject = match kind {
             FaultKind::Kill => ControlRequest::Kill { node },
             FaultKind::Stop => ControlRequest::Stop { node },
             FaultKind::Pause => ControlRequest::Pause { node },
             FaultKind::Cut => ControlRequest::Cut { node, from: Vec::new() },
             FaultKind::Slow => ControlRequest::Slow { node, ms: self.draw(DELAY_MS) },
             FaultKind::Clock => {
-                let ms = self.draw(CLOCK_ERROR_MS).cast_signed();
+                let ms = self.draw(CLOCK_OFFSET_MS).cast_signed();
                 ControlRequest::Clock { node, ms: [ms, -ms][self.index(2)] }
             }
             FaultKind::Fill => ControlRequest::Disk { node, fault: Some(DiskFault::Full) },
             FaultKind::Freeze => ControlRequest::Disk { node, fault: Some(DiskFault::Frozen) },
             FaultKind::Drop => ControlRequest::Drop { node: Some(node) },
         };
-        let end = ControlRequest::Heal { node: Some(node), from: Vec::new(), only: Some(kind) };
-        Some(ChaosFault { begin, end, seconds: self.draw(FAULT_SECONDS) })
+
+        let heal = ControlRequest::Heal { node: Some(node), from: Vec::new(), only: Some(kind) };
+        Some(ChaosFault { inject, heal, seconds: self.draw(FAULT_SECONDS) })
     }
 }
 
-pub(super) fn how_to_repeat(seed: u64) -> String {
-    format!("a3: chaos with seed {seed}; to repeat its order of faults, use --chaos {seed}")
+pub(super) fn replay_hint(seed: u64) -> String {
+    format!("a3: chaos with seed {seed}; to replay the same faults, use --chaos {seed}")
 }
 
-/// Orders the faults of a seed in the cluster in `dir`. Runs until it is dropped.
+/// Injects faults into the cluster in `dir` until canceled.
 pub(super) async fn run(dir: &Path, seed: u64) -> ! {
-    let mut order = ChaosOrder::new(seed);
+    let mut schedule = ChaosSchedule::new(seed);
     loop {
-        sleep(CALM).await;
-        // For example, a person has already killed the node.
-        if let Err(error) = one_fault(dir, &mut order).await {
+        sleep(FAULT_INTERVAL).await;
+        // This can fail if, for example, the user has already killed the node.
+        if let Err(error) = inject_and_heal(dir, &mut schedule).await {
             output::note(&format!("a3: chaos: skipped a fault: {error}"));
         }
     }
 }
 
-async fn one_fault(dir: &Path, order: &mut ChaosOrder) -> Result<(), CliError> {
+async fn inject_and_heal(dir: &Path, schedule: &mut ChaosSchedule) -> Result<(), CliError> {
     let state = ask(dir, &ControlRequest::Ls).await?;
     let nodes: Vec<u16> = state.nodes.iter().filter(|row| !row.left).map(|row| row.node).collect();
-    let Some(ChaosFault { begin, end, seconds }) = order.next(&nodes) else { return Ok(()) };
-    ask(dir, &begin).await?;
-    output::note(&format!("a3: chaos: {} for {seconds} s", begin.words().unwrap_or_default()));
+    let Some(ChaosFault { inject, heal, seconds }) = schedule.next(&nodes) else { return Ok(()) };
+
+    ask(dir, &inject).await?;
+    output::note(&format!(
+        "a3: chaos: {} for {seconds} s",
+        inject.subcommand().unwrap_or_default()
+    ));
     sleep(Duration::from_secs(seconds)).await;
-    while let Err(error) = apply(dir, &end).await {
+
+    while let Err(error) = apply(dir, &heal).await {
         output::note(&format!("a3: chaos: the fault is not healed yet: {error}"));
-        sleep(CALM).await;
+        sleep(FAULT_INTERVAL).await;
     }
     Ok(())
 }
@@ -118,20 +127,22 @@ mod tests {
     use super::*;
 
     fn faults(seed: u64) -> Vec<ChaosFault> {
-        let mut order = ChaosOrder::new(seed);
-        (0..27).map(|_| order.next(&[1, 2, 3]).unwrap()).collect()
+        let mut schedule = ChaosSchedule::new(seed);
+        (0..27).map(|_| schedule.next(&[1, 2, 3]).unwrap()).collect()
     }
 
     #[test]
     fn seed_decides_the_order_and_each_round_has_every_kind() {
         assert_eq!(faults(7), faults(7));
         assert_ne!(faults(7), faults(8));
+
         for round in faults(7).chunks(9) {
             for kind in FaultKind::value_variants() {
-                let is_kind =
-                    |one: &&ChaosFault| one.begin.words().unwrap().starts_with(&kind.name());
+                let is_kind = |fault: &&ChaosFault| {
+                    fault.inject.subcommand().unwrap().starts_with(&kind.name())
+                };
                 let fault = round.iter().find(is_kind).unwrap();
-                assert!(fault.end.words().unwrap().ends_with(&kind.name()), "{fault:?}");
+                assert!(fault.heal.subcommand().unwrap().ends_with(&kind.name()), "{fault:?}");
             }
         }
     }

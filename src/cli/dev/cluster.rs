@@ -2,8 +2,8 @@
 //!
 //! Invariant: no node outlives this process. If this process exits normally, it stops the nodes. If
 //! it is killed, the pipe on each node's stdin closes, and the node stops (`serve --parent-pipe`).
-//! Nodes have their own process groups. Ctrl-C in the terminal thus reaches only this process,
-//! which stops the nodes in order.
+//! Each node has its own process group, so Ctrl-C in the terminal reaches only this process, which
+//! then shuts the nodes down cleanly.
 
 use std::path::PathBuf;
 use std::process::ExitStatus;
@@ -17,80 +17,87 @@ use tokio::time::{Instant, timeout_at};
 
 use super::super::{CliError, output};
 use super::plan::{DevClusterPlan, DevNodePlan, SavedDevNode, quoted_path};
-use super::process::{DevProcess, exit_text, failed, is_a3};
-use crate::cli::dev_control::socket::is_found;
+use super::process::{DevProcess, error_with_log, exit_text, is_on_path};
+use crate::cli::dev_control::socket::is_discoverable;
 use crate::cli::dev_control::state::{
     DevNodeRow, LEFT, PAUSED, RUNNING, STOPPED, STOPPING, left_marker, no_such_node,
 };
 use crate::system::StopSignals;
 
 /// How long all nodes together may take to become ready.
-pub(super) const READY: Duration = Duration::from_secs(60);
+pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a node may take to stop.
-pub(super) const STOP: Duration = Duration::from_secs(10);
+pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the state of the nodes is checked.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How many numbers are tried for an added node. The REST port of a number may be in use.
-const NUMBERS: u16 = 16;
+/// How many node numbers `add` tries. A number is skipped if its ports are in use.
+const ADD_ATTEMPTS_MAX: u16 = 16;
 
-/// A node, whether it runs or not.
+/// A node, which may or may not be running.
 struct DevNode {
     node: DevNodePlan,
-    /// Saved for the next start of the cluster.
+    /// The settings that persist when the cluster is restarted.
     saved: SavedDevNode,
-    running: Option<DevProcess>,
-    /// How its last process ended.
-    ended: String,
-    /// Whether it starts again as soon as its process has ended.
-    restarts: bool,
+    process: Option<DevProcess>,
+    /// Describes how the node's previous process exited.
+    last_exit: String,
+    /// Whether to restart the node as soon as its process exits.
+    restart_on_exit: bool,
 }
 
 pub(super) struct DevCluster {
-    pub(super) program: PathBuf,
+    pub(super) binary: PathBuf,
     pub(super) collector: Collector,
     plan: DevClusterPlan,
     members: Vec<DevNode>,
 }
 
 impl DevCluster {
-    /// Returns the nodes of a plan, with those of an earlier start. None of them runs yet.
+    /// Sets up the planned nodes and any that were added in an earlier run, without starting them.
     ///
     /// # Errors
     /// If a port is in use.
-    pub(super) fn new(program: PathBuf, plan: DevClusterPlan) -> Result<Self, CliError> {
+    pub(super) fn new(binary: PathBuf, plan: DevClusterPlan) -> Result<Self, CliError> {
         let saved = plan.saved_nodes()?;
-        let added = saved.iter().map(|r| r.node).filter(|node| *node > plan.founders);
+        let added = saved.iter().map(|saved| saved.node).filter(|node| *node > plan.founders);
         let numbers = (1..=plan.founders).chain(added);
         let mut all = numbers.map(|number| plan.node(number)).collect::<Result<Vec<_>, _>>()?;
+
+        // Choose all ports before any node starts, because the nodes use each other as seeds.
         let mut members = Vec::new();
-        // All ports are chosen before any node starts, because they are the seeds of the others.
-        for at in 0..all.len() {
-            let mut node = all[at].clone();
+        for index in 0..all.len() {
+            let mut node = all[index].clone();
             if node.number <= plan.founders {
                 plan.claim_ports(&mut node, &all)?;
             } else {
                 plan.choose_mesh_port(&mut node, &all);
             }
-            all[at] = node.clone();
-            let before = saved.iter().find(|r| r.node == node.number).cloned();
+            all[index] = node.clone();
+
+            let previous = saved.iter().find(|saved| saved.node == node.number).cloned();
             let fresh = SavedDevNode { node: node.number, ..SavedDevNode::default() };
-            members.push(DevNode::new(node, before.unwrap_or(fresh)));
+            members.push(DevNode::new(node, previous.unwrap_or(fresh)));
         }
+
+        // If every node was saved as stopped, start them anyway. Skip the ones that have left the
+        // cluster, because they would exit again and fail the startup.
         if members.iter().all(|m| m.saved.stopped) {
-            // A node that has left would end again, and the start would fail.
             let all_left = members.iter().all(|m| m.saved.left);
-            members.iter_mut().for_each(|m| m.saved.stopped = m.saved.left && !all_left);
+            for member in &mut members {
+                member.saved.stopped = member.saved.left && !all_left;
+            }
         }
-        Ok(Self { program, collector: Collector::default(), plan, members })
+
+        Ok(Self { binary, collector: Collector::default(), plan, members })
     }
 
-    /// Starts all nodes, except those that are saved as stopped. If all are, it starts all. If a
-    /// start fails, the nodes that already run are killed.
+    /// Starts every node that was not saved as stopped. If one fails to start, the others are
+    /// killed.
     pub(super) fn start(mut self, ca: Option<PathBuf>) -> Result<Self, CliError> {
         self.plan.ca = ca;
-        for at in 0..self.members.len() {
-            if !self.members[at].saved.stopped {
-                self.launch(at)?;
+        for index in 0..self.members.len() {
+            if !self.members[index].saved.stopped {
+                self.launch(index)?;
             }
         }
         Ok(self)
@@ -100,42 +107,43 @@ impl DevCluster {
         self.members.iter().map(|m| m.node.clone()).collect()
     }
 
-    /// Starts a node that does not run.
-    fn launch(&mut self, at: usize) -> Result<u32, CliError> {
-        let mut all = self.plans();
-        let DevNode { node, saved, running, .. } = &mut self.members[at];
-        self.plan.claim_ports(node, &all)?;
-        all[at] = node.clone();
-        let arguments = self.plan.arguments(node, saved, &all);
+    /// Starts a node's process and returns its PID.
+    fn launch(&mut self, index: usize) -> Result<u32, CliError> {
+        let mut plans = self.plans();
+        let DevNode { node, saved, process, .. } = &mut self.members[index];
+        self.plan.claim_ports(node, &plans)?;
+        plans[index] = node.clone();
+
+        let arguments = self.plan.arguments(node, saved, &plans);
         let has_data = node.data_dir.read_dir().is_ok_and(|mut files| files.next().is_some());
-        let started = self.collector.connect(NodeNum(node.number), has_data).and_then(|events| {
+        let result = self.collector.connect(NodeNum(node.number), has_data).and_then(|events| {
             let dir = &self.plan.dir;
-            DevProcess::start(&self.program, &arguments, &node.log, dir, all.len(), events.into())
+            DevProcess::start(&self.binary, &arguments, &node.log, dir, plans.len(), events.into())
         });
-        let process =
-            started.map_err(|e| CliError::Failed(format!("cannot start {}: {e}", node.name)))?;
-        Ok(running.insert(process).pid)
+        let new_process =
+            result.map_err(|e| CliError::Failed(format!("cannot start {}: {e}", node.name)))?;
+        Ok(process.insert(new_process).pid)
     }
 
     /// Returns the running nodes with their process ids.
     pub(super) fn nodes(&self) -> impl Iterator<Item = (&DevNodePlan, u32)> {
-        self.members.iter().filter_map(|m| Some((&m.node, m.running.as_ref()?.pid)))
+        self.members.iter().filter_map(|m| Some((&m.node, m.process.as_ref()?.pid)))
     }
 
-    /// Returns the nodes that do not run, and could.
+    /// Returns the nodes that are stopped but still belong to the cluster.
     pub(super) fn stopped(&self) -> impl Iterator<Item = &DevNodePlan> {
-        self.members.iter().filter(|m| m.running.is_none() && !m.saved.left).map(|m| &m.node)
+        self.members.iter().filter(|m| m.process.is_none() && !m.saved.left).map(|m| &m.node)
     }
 
-    /// Checks that no node has ended while the cluster starts.
+    /// Checks that no node has exited during startup.
     ///
     /// # Errors
-    /// If one has. The text contains the end of its log.
+    /// If a node has exited. The error includes the tail of its log.
     pub(super) fn check_started(&mut self) -> Result<(), CliError> {
         for member in &mut self.members {
             if let Some((_, status)) = member.try_wait()? {
-                let what = format!("{} {} while starting", member.node.name, exit_text(status));
-                return Err(failed(&what, &member.node.log));
+                let message = format!("{} {} while starting", member.node.name, exit_text(status));
+                return Err(error_with_log(&message, &member.node.log));
             }
         }
         Ok(())
@@ -146,48 +154,45 @@ impl DevCluster {
     }
 
     fn processes(&mut self) -> impl Iterator<Item = &mut DevProcess> {
-        self.members.iter_mut().filter_map(|m| m.running.as_mut())
+        self.members.iter_mut().filter_map(|m| m.process.as_mut())
     }
 
-    /// Sends a line to the nodes.
-    pub(super) fn send(&mut self, line: &Bytes, also_paused: bool) {
-        let readers = self.processes().filter(|process| also_paused || !process.paused);
-        readers.for_each(|process| process.pipe.send(line.clone()));
+    /// Writes a line to each node's stdin.
+    pub(super) fn send(&mut self, line: &Bytes, include_paused: bool) {
+        for process in self.processes() {
+            if include_paused || !process.paused {
+                process.pipe.send(line.clone());
+            }
+        }
     }
 
     pub(super) fn flush_pipes(&mut self) {
-        self.processes().for_each(|process| process.pipe.flush());
+        for process in self.processes() {
+            process.pipe.flush();
+        }
     }
 
-    /// Reports every node that has ended since the last check.
-    pub(super) fn report_ended(&mut self) -> Result<(), CliError> {
-        for at in 0..self.members.len() {
-            let Some((process, status)) = self.members[at].try_wait()? else { continue };
-            let DevNodePlan { name, number, log, .. } = &self.members[at].node;
-            let pid = process.pid;
-            let has_left = std::fs::remove_file(left_marker(&self.plan.dir, pid)).is_ok();
-            if process.stopping {
-                output::line(&format!("{name} (pid {pid}) has stopped"))?;
-            } else if has_left {
-                output::line(&format!("{name} (pid {pid}) has left the cluster"))?;
-            } else {
-                let (how, log) = (exit_text(status), log.display());
-                output::line(&format!("{name} (pid {pid}) {how}; its log is {log}"))?;
-                let again = self.command_line(&format!("start {number}"));
-                output::verbatim(&format!("  to start it again: {again}"))?;
-            }
-            // A node that failed, for example because it left the cluster, would also fail at the
-            // next start. It is therefore saved as stopped. So is an added node that was stopped.
+    /// Reports every node that has exited since the last check, and performs pending restarts.
+    pub(super) fn reap_exited(&mut self) -> Result<(), CliError> {
+        for index in 0..self.members.len() {
+            let Some((process, status)) = self.members[index].try_wait()? else { continue };
+            let number = self.members[index].node.number;
+            let has_left = std::fs::remove_file(left_marker(&self.plan.dir, process.pid)).is_ok();
+            self.print_exit(&self.members[index].node, &process, status, has_left)?;
+
+            // A node that failed, for example because it left the cluster, would fail again on the
+            // next run, so save it as stopped. Do the same for an added node that the user stopped.
             let has_failed = status.code().is_some_and(|code| code != 0);
             let stays_stopped =
-                if process.stopping { *number > self.plan.founders } else { has_failed };
+                if process.stopping { number > self.plan.founders } else { has_failed };
             if stays_stopped {
-                self.members[at].saved.stopped = true;
-                self.members[at].saved.left = has_left;
+                self.members[index].saved.stopped = true;
+                self.members[index].saved.left = has_left;
                 self.save()?;
             }
-            if std::mem::take(&mut self.members[at].restarts)
-                && let Err(error) = self.start_again(self.members[at].node.number)
+
+            if std::mem::take(&mut self.members[index].restart_on_exit)
+                && let Err(error) = self.start_or_resume(number)
             {
                 output::line(&error.to_string())?;
             }
@@ -195,50 +200,82 @@ impl DevCluster {
         Ok(())
     }
 
-    /// Returns a command for this cluster, to paste into a shell.
+    fn print_exit(
+        &self,
+        node: &DevNodePlan,
+        process: &DevProcess,
+        status: ExitStatus,
+        has_left: bool,
+    ) -> Result<(), CliError> {
+        let name = &node.name;
+        let pid = process.pid;
+        if process.stopping {
+            return output::line(&format!("{name} (pid {pid}) has stopped"));
+        }
+        if has_left {
+            return output::line(&format!("{name} (pid {pid}) has left the cluster"));
+        }
+
+        let log = node.log.display();
+        output::line(&format!("{name} (pid {pid}) {}; its log is {log}", exit_text(status)))?;
+        let command = self.command_line(&format!("start {}", node.number));
+        output::verbatim(&format!("  to start it again: {command}"))
+    }
+
+    /// Returns an `a3 dev` command for this cluster that the user can paste into a shell.
     pub(super) fn command_line(&self, command: &str) -> String {
         let dir = &self.plan.dir;
-        let which =
-            if is_found(dir) { String::new() } else { format!(" --dir {}", quoted_path(dir)) };
-        let program =
-            if is_a3(&self.program) { "a3".to_owned() } else { quoted_path(&self.program) };
-        format!("{program} dev {command}{which}")
+        let dir_flag = if is_discoverable(dir) {
+            String::new()
+        } else {
+            format!(" --dir {}", quoted_path(dir))
+        };
+        let binary =
+            if is_on_path(&self.binary) { "a3".to_owned() } else { quoted_path(&self.binary) };
+        format!("{binary} dev {command}{dir_flag}")
     }
 
     fn save(&self) -> Result<(), CliError> {
-        let all = self.members.iter().map(|m| &m.saved);
-        let saved: Vec<&SavedDevNode> =
-            all.filter(|r| r.node > self.plan.founders || r.stopped).collect();
+        let saved: Vec<&SavedDevNode> = self
+            .members
+            .iter()
+            .map(|m| &m.saved)
+            .filter(|saved| saved.node > self.plan.founders || saved.stopped)
+            .collect();
         self.plan.save(&saved)
     }
 
-    /// Stops or kills every node. Kills those that still run after [`STOP`] or a further signal.
+    /// Stops or kills every node. Any node still running after [`STOP_TIMEOUT`] is killed, and
+    /// another signal cuts that wait short.
     pub(super) async fn stop(&mut self, kill: bool, signals: &mut StopSignals) {
-        self.processes().for_each(|process| process.stop(kill));
-        let deadline = Instant::now() + STOP;
-        for DevNode { node, running, .. } in &mut self.members {
-            let Some(mut running) = running.take() else { continue };
+        for process in self.processes() {
+            process.stop(kill);
+        }
+
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        for DevNode { node, process, .. } in &mut self.members {
+            let Some(mut process) = process.take() else { continue };
             let stopped = tokio::select! {
                 biased;
-                waited = timeout_at(deadline, running.child.wait()) => waited.is_ok(),
+                result = timeout_at(deadline, process.child.wait()) => result.is_ok(),
                 () = signals.next() => false,
             };
             if !stopped {
                 output::note(&format!("a3: {} did not stop in time; killing it", node.name));
-                // This fails only if the process has already ended.
-                let _ = running.child.kill().await;
+                // This fails only if the process has already exited.
+                let _ = process.child.kill().await;
             }
         }
     }
 
-    /// Returns the nodes that were started by hand and still run.
+    /// Returns the nodes that the user started by hand and that are still running.
     pub(super) fn running_elsewhere(&self) -> Vec<&str> {
-        let elsewhere = |m: &&DevNode| m.running.is_none() && m.node.is_listening();
+        let elsewhere = |m: &&DevNode| m.process.is_none() && m.node.is_listening();
         self.members.iter().filter(elsewhere).map(|m| m.node.name.as_str()).collect()
     }
 }
 
-/// The requests that concern processes.
+/// Handlers for the control requests that start, stop and pause processes.
 impl DevCluster {
     /// Returns the index of a node.
     pub(super) fn find(&self, node: u16) -> Result<usize, CliError> {
@@ -251,38 +288,50 @@ impl DevCluster {
             || weight > Some(WEIGHT_MAX)
         {
             return Err(CliError::Usage(format!(
-                "a zone must have 1 to {ZONE_BYTES_MAX} bytes, and a weight must be at most {WEIGHT_MAX}"
+                "the zone must be 1 to {ZONE_BYTES_MAX} bytes long, and the weight at most \
+                 {WEIGHT_MAX}"
             )));
         }
-        let beside = self.plans();
-        let first = beside.iter().map(|node| node.number + 1).max().unwrap_or(1);
-        let mut taken = CliError::Failed(format!("a cluster can have at most {MEMBERS_MAX} nodes"));
-        for number in (first..first + NUMBERS).filter(|number| usize::from(*number) <= MEMBERS_MAX)
-        {
-            let added = SavedDevNode {
-                node: number,
-                zone: zone.map(str::to_owned),
-                weight,
-                ..SavedDevNode::default()
-            };
-            let mut node = self.plan.node(number)?;
-            if let Err(error) = self.plan.claim_ports(&mut node, &beside) {
-                taken = error;
-                continue;
+
+        let node = self.plan_next_node()?;
+        let number = node.number;
+        let zone = zone.map(str::to_owned);
+        let saved = SavedDevNode { node: number, zone, weight, ..SavedDevNode::default() };
+        self.members.push(DevNode::new(node, saved));
+
+        let pid = match self.launch(self.members.len() - 1) {
+            Ok(pid) => pid,
+            Err(error) => {
+                self.members.pop();
+                return Err(error);
             }
-            self.members.push(DevNode::new(node, added));
-            let at = self.members.len() - 1;
-            let pid = self.launch(at).inspect_err(|_| drop(self.members.pop()))?;
-            self.save()?;
-            return output::line(&format!("n{number} (pid {pid}) was added"));
-        }
-        Err(taken)
+        };
+        self.save()?;
+        output::line(&format!("n{number} (pid {pid}) was added"))
     }
 
-    /// Starts a node that does not run, or resumes a paused one.
-    pub(super) fn start_again(&mut self, node: u16) -> Result<(), CliError> {
-        let at = self.find(node)?;
-        if let Some(process) = &mut self.members[at].running {
+    fn plan_next_node(&self) -> Result<DevNodePlan, CliError> {
+        let plans = self.plans();
+        let first = plans.iter().map(|node| node.number + 1).max().unwrap_or(1);
+        let candidates =
+            (first..first + ADD_ATTEMPTS_MAX).filter(|number| usize::from(*number) <= MEMBERS_MAX);
+
+        let mut last_error =
+            CliError::Failed(format!("a cluster can have at most {MEMBERS_MAX} nodes"));
+        for number in candidates {
+            let mut node = self.plan.node(number)?;
+            match self.plan.claim_ports(&mut node, &plans) {
+                Ok(()) => return Ok(node),
+                Err(error) => last_error = error,
+            }
+        }
+        Err(last_error)
+    }
+
+    /// Starts a stopped node, or resumes a paused one.
+    pub(super) fn start_or_resume(&mut self, node: u16) -> Result<(), CliError> {
+        let index = self.find(node)?;
+        if let Some(process) = &mut self.members[index].process {
             let pid = process.pid;
             if !process.paused {
                 return Err(CliError::Failed(format!("n{node} is already running (pid {pid})")));
@@ -290,85 +339,97 @@ impl DevCluster {
             process.resume();
             return output::line(&format!("n{node} (pid {pid}) is running again"));
         }
-        let pid = self.launch(at)?;
-        (self.members[at].saved.stopped, self.members[at].saved.left) = (false, false);
+
+        let pid = self.launch(index)?;
+        self.members[index].saved.stopped = false;
+        self.members[index].saved.left = false;
         self.save()?;
         output::line(&format!("n{node} (pid {pid}) was started again"))
     }
 
-    /// Lets one paused node continue, or all.
+    /// Resumes the given node, or all nodes if `only` is `None`.
     pub(super) fn resume(&mut self, only: Option<u16>) {
-        let members = self.members.iter_mut().filter(|m| only.is_none_or(|n| n == m.node.number));
-        members.filter_map(|m| m.running.as_mut()).for_each(DevProcess::resume);
+        for member in &mut self.members {
+            if only.is_none_or(|node| node == member.node.number)
+                && let Some(process) = &mut member.process
+            {
+                process.resume();
+            }
+        }
     }
 
-    /// Starts one dead node, or all. A node that has left the cluster stays stopped.
+    /// Restarts the given node if it is dead, or all dead nodes if `only` is `None`. A node that
+    /// has left the cluster stays stopped.
     ///
     /// # Errors
-    /// The first node that cannot start. The others start all the same.
+    /// If a node fails to start. The remaining nodes are still started.
     pub(super) fn revive(&mut self, only: Option<u16>) -> Result<(), CliError> {
         let mut dead = Vec::new();
         for member in &mut self.members {
-            match &mut member.running {
-                _ if only.is_some_and(|node| node != member.node.number) => {}
-                Some(process) if process.stopping => member.restarts = true,
+            if only.is_some_and(|node| node != member.node.number) {
+                continue;
+            }
+            match &member.process {
+                Some(process) if process.stopping => member.restart_on_exit = true,
                 Some(_) => {}
                 None if member.saved.left => {}
                 None => dead.push(member.node.number),
             }
         }
-        let started: Vec<_> = dead.into_iter().map(|node| self.start_again(node)).collect();
-        started.into_iter().collect()
+
+        let results: Vec<_> = dead.into_iter().map(|node| self.start_or_resume(node)).collect();
+        results.into_iter().collect()
     }
 
     pub(super) fn stop_one(&mut self, node: u16, kill: bool) -> Result<(), CliError> {
-        self.process(node).map(|process| process.stop(kill))
+        self.process(node)?.stop(kill);
+        Ok(())
     }
 
     pub(super) fn pause(&mut self, node: u16) -> Result<(), CliError> {
-        match self.process(node)? {
-            process if process.stopping => Err(CliError::Failed(format!("n{node} is stopping"))),
-            process => {
-                process.pause();
-                Ok(())
-            }
+        let process = self.process(node)?;
+        if process.stopping {
+            return Err(CliError::Failed(format!("n{node} is stopping")));
         }
+        process.pause();
+        Ok(())
     }
 
     fn process(&mut self, node: u16) -> Result<&mut DevProcess, CliError> {
-        let at = self.find(node)?;
-        let running = self.members[at].running.as_mut();
-        running.ok_or_else(|| CliError::Failed(format!("n{node} is not running")))
+        let index = self.find(node)?;
+        let process = self.members[index].process.as_mut();
+        process.ok_or_else(|| CliError::Failed(format!("n{node} is not running")))
     }
 }
 
 impl DevNode {
     fn new(node: DevNodePlan, saved: SavedDevNode) -> Self {
-        Self { node, saved, running: None, ended: STOPPED.to_owned(), restarts: false }
+        Self { node, saved, process: None, last_exit: STOPPED.to_owned(), restart_on_exit: false }
     }
 
-    /// Returns the process if it has ended since the last check, and how it ended.
+    /// Returns the process and its exit status, if it has exited since the last check.
     fn try_wait(&mut self) -> Result<Option<(DevProcess, ExitStatus)>, CliError> {
-        let Some(running) = &mut self.running else { return Ok(None) };
-        let status = running
+        let Some(process) = &mut self.process else { return Ok(None) };
+        let status = process
             .child
             .try_wait()
             .map_err(|e| CliError::Failed(format!("{}: {e}", self.node.name)))?;
         let Some(status) = status else { return Ok(None) };
-        self.ended = if running.stopping { STOPPED.to_owned() } else { exit_text(status) };
-        Ok(self.running.take().map(|running| (running, status)))
+
+        self.last_exit = if process.stopping { STOPPED.to_owned() } else { exit_text(status) };
+        Ok(self.process.take().map(|process| (process, status)))
     }
 
     fn row(&self) -> DevNodeRow {
         DevNodeRow {
             node: self.node.number,
-            pid: self.running.as_ref().map(|running| running.pid),
-            state: match &self.running {
-                Some(running) if running.stopping => STOPPING.to_owned(),
-                Some(running) if running.paused => PAUSED.to_owned(),
+            pid: self.process.as_ref().map(|process| process.pid),
+            state: match &self.process {
+                Some(process) if process.stopping => STOPPING.to_owned(),
+                Some(process) if process.paused => PAUSED.to_owned(),
                 Some(_) => RUNNING.to_owned(),
                 None if self.saved.left => LEFT.to_owned(),
-                None => self.ended.clone(),
+                None => self.last_exit.clone(),
             },
             http: self.node.http().to_string(),
             mesh: self.node.mesh(),

@@ -13,72 +13,80 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::unix::pipe;
 use tokio::time::{Instant, sleep};
 
-use super::chaos::how_to_repeat;
+use super::chaos::replay_hint;
 use super::cluster::{DevCluster, POLL_INTERVAL};
 use super::logs::LogReader;
 use super::process::pid_of;
 use super::running::RunningCluster;
-use super::welcome::DevPlace;
+use super::welcome::DevWorkspace;
 use crate::cli::client::credentials;
 use crate::cli::dev_control::socket::DIR_VARIABLE;
 use crate::cli::{CliError, output};
 
-/// How long a command may take to stop after its `a3 dev` was killed.
-const ORPHAN_STOP: Duration = Duration::from_secs(2);
-/// The number of each node's log lines in the report of a failure.
+/// How long an orphaned command may take to stop after its wrapper process was killed.
+const ORPHAN_STOP_TIMEOUT: Duration = Duration::from_secs(2);
+/// How many log lines per node a failure report includes.
 const REPORT_LINES: usize = 8;
 
-/// Variables for the command. Those without a value are removed: they describe another cluster.
+/// Environment variables for the command. A variable with the value `None` is unset, because an
+/// inherited value would refer to another cluster.
 pub(super) type ClusterVariables = Vec<(String, Option<OsString>)>;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum CommandEvent {
-    /// The command runs with this process id.
+    /// The command has started with this PID.
     Started(u32),
     Ended {
         failure: Option<String>,
     },
 }
 
-/// Lets the command begin.
-pub(super) fn announce(cluster: &DevCluster, place: &DevPlace<'_>) -> Result<(), CliError> {
+/// Prints the cluster's environment variables, which tells the wrapper to start the command.
+pub(super) fn announce(cluster: &DevCluster, workspace: &DevWorkspace<'_>) -> Result<(), CliError> {
     let urls = cluster.nodes().map(|(node, _)| credentials::url(&node.http().to_string()));
-    let files = place.security.as_ref();
+    let hosts = urls.collect::<Result<Vec<_>, _>>()?.join(",");
+    let files = workspace.security.as_ref();
     let read = |file| std::fs::read_to_string(file).map_err(|e| CliError::of_file(file, e));
+    let token = files.map(|files| read(files.token.as_path())).transpose()?;
+
     let variables: [(&str, Option<OsString>); 5] = [
-        ("A3_HOST", Some(urls.collect::<Result<Vec<_>, _>>()?.join(",").into())),
-        (DIR_VARIABLE, Some(place.dir.into())),
-        ("A3_TOKEN", files.map(|files| read(files.token.as_path())).transpose()?.map(Into::into)),
+        ("A3_HOST", Some(hosts.into())),
+        (DIR_VARIABLE, Some(workspace.dir.into())),
+        ("A3_TOKEN", token.map(Into::into)),
         ("A3_CA_FILE", files.map(|files| files.certificate.clone().into())),
         ("CLUSTER_CA", files.map(|files| files.ca.clone().into())),
     ];
     output::verbatim(&json!(variables).to_string())
 }
 
-/// Waits until the other end of the pipe on stdin is closed, even by `kill -9`, and the parent's
-/// command has ended. Returns how the command has failed, if it has.
-pub(super) async fn parent_gone() -> Result<Option<String>, CliError> {
-    let cannot = |e| CliError::Failed(format!("cannot read the pipe on stdin: {e}"));
+/// Waits until the parent reports that its command has exited, or until stdin closes, which happens
+/// even after `kill -9`. If the command failed, returns a description of the failure.
+pub(super) async fn wait_for_parent() -> Result<Option<String>, CliError> {
+    let read_error = |e| CliError::Failed(format!("cannot read the pipe on stdin: {e}"));
     let stdin = io::stdin().as_fd().try_clone_to_owned().and_then(pipe::Receiver::from_owned_fd);
-    let (mut lines, mut command) = (BufReader::new(stdin.map_err(cannot)?).lines(), None);
-    while let Some(line) = lines.next_line().await.map_err(cannot)? {
+    let mut lines = BufReader::new(stdin.map_err(read_error)?).lines();
+
+    let mut command = None;
+    while let Some(line) = lines.next_line().await.map_err(read_error)? {
         match serde_json::from_str(&line) {
             Ok(CommandEvent::Started(id)) => command = pid_of(id),
             Ok(CommandEvent::Ended { failure }) => return Ok(failure),
             Err(_) => {}
         }
     }
+
     if let Some(orphan) = command {
         stop(orphan).await;
     }
     Ok(None)
 }
 
-/// Sends SIGTERM first, so that the command can stop its own children.
+/// Stops an orphaned command. SIGTERM comes first, so that the command can stop its own children.
 async fn stop(command: Pid) {
-    let deadline = Instant::now() + ORPHAN_STOP;
-    // These calls fail only if the process has already ended.
+    let deadline = Instant::now() + ORPHAN_STOP_TIMEOUT;
+    // These calls fail only if the process has already exited.
     let _ = kill_process(command, Signal::TERM);
+
     while test_kill_process(command).is_ok() {
         if Instant::now() >= deadline {
             let _ = kill_process(command, Signal::KILL);
@@ -88,16 +96,18 @@ async fn stop(command: Pid) {
     }
 }
 
-/// Describes what the cluster went through. The faults come last, so that they stay on the screen.
+/// Reports the logs and faults of a failed run. The faults come last, so that they stay on screen.
 pub(super) fn report(failure: &str, running: &RunningCluster, seed: Option<u64>) -> String {
     let logs = LogReader::default().read(&running.cluster.rows(), REPORT_LINES);
-    let mut lines = vec!["a3: the last lines of the nodes:".to_owned()];
+    let mut lines = vec!["a3: the last lines of the nodes' logs:".to_owned()];
     lines.extend(logs.iter().map(|line| format!("  {line}")));
-    lines.push(match running.history.is_empty() {
-        true => format!("a3: {failure}; there were no faults"),
-        false => format!("a3: {failure}; the faults, in order (UTC):"),
-    });
+
+    if running.history.is_empty() {
+        lines.push(format!("a3: {failure}; there were no faults"));
+    } else {
+        lines.push(format!("a3: {failure}; the faults, in order (UTC):"));
+    }
     lines.extend(running.history.iter().map(|fault| format!("  {fault}")));
-    lines.extend(seed.map(how_to_repeat));
+    lines.extend(seed.map(replay_hint));
     lines.join("\n")
 }

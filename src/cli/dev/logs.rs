@@ -1,4 +1,4 @@
-//! The logs of the nodes: their last lines, and the lines that are added.
+//! Reads and follows the nodes' log files.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,7 +17,7 @@ use crate::cli::dev_control::state::DevNodeRow;
 use crate::cli::output::{self, Output};
 use crate::http::DEV_LOG_TARGET;
 
-/// Maximum number of bytes that are read from a log at once. Older lines are skipped.
+/// The most that is read from a log in one pass. Anything older is skipped.
 const READ_BYTES_MAX: u64 = 16 << 20;
 /// How often `a3 dev logs` looks for new lines.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
@@ -28,37 +28,31 @@ pub(super) struct LogLine {
 }
 
 impl LogLine {
-    /// Returns what the terminal of `a3 dev` shows of this line: advice, or an event of `DEBUG_LOG`.
+    /// Formats the line for the `a3 dev` terminal, which shows only advice for the user and
+    /// `DEBUG_LOG` events. Returns `None` for all other lines.
     pub(super) fn for_terminal(&self) -> Option<String> {
-        let has = |part| self.text.contains(part);
-        let is_shown = has(DEV_LOG_TARGET) || has("DEBUG") && has("a3::events");
+        let is_event = self.text.contains("DEBUG") && self.text.contains("a3::events");
+        let is_shown = is_event || self.text.contains(DEV_LOG_TARGET);
         is_shown.then(|| self.short_event().unwrap_or_else(|| self.to_string()))
     }
 
-    /// Formats an event as `[TOPIC] node: message`. The log keeps the time and the other fields.
+    /// Formats an event as `[TOPIC] node: message`, omitting the timestamp and most fields.
     fn short_event(&self) -> Option<String> {
-        let (node, (_, event)) = (self.node, self.text.split_once(" a3::events: ")?);
-        let topic = match event.split(' ').next()? {
-            "write" => "WRITE",
-            "replicate" => "REPLICATE",
-            "member" => "GOSSIP",
-            "anti-entropy" => "ANTI-ENTROPY",
-            "tombstones" => "PURGE",
-            _ if event.contains("hint") => "HINT",
-            _ => "EVENT",
-        };
+        let node = self.node;
+        let (_, event) = self.text.split_once(" a3::events: ")?;
+        let topic = topic_of(event);
         let Some((message, fields)) = event.split_once(" key=") else {
-            return Some(format!(
-                "[{topic}] n{node}: {}",
-                event.trim_start_matches("anti-entropy ")
-            ));
+            let message = event.trim_start_matches("anti-entropy ");
+            return Some(format!("[{topic}] n{node}: {message}"));
         };
-        // A key can contain anything, so its end is searched from the right.
+
+        // A key can contain anything, so search for its end from the right.
         let (key, rest) = fields.rsplit_once(" version=")?;
         let message = message.split(" node=").next()?.trim_start_matches("replicate ");
         let Some(replicas) = message.strip_prefix("write to ") else {
             return Some(format!("[{topic}] n{node}: key={key} {message}"));
         };
+
         let verb = if rest.ends_with("delete=true") { "delete" } else { "put" };
         let version = rest.split(' ').next()?;
         Some(format!(
@@ -68,29 +62,44 @@ impl LogLine {
     }
 }
 
+fn topic_of(event: &str) -> &'static str {
+    match event.split(' ').next().unwrap_or_default() {
+        "write" => "WRITE",
+        "replicate" => "REPLICATE",
+        "member" => "GOSSIP",
+        "anti-entropy" => "ANTI-ENTROPY",
+        "tombstones" => "PURGE",
+        _ if event.contains("hint") => "HINT",
+        _ => "EVENT",
+    }
+}
+
 impl fmt::Display for LogLine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "n{} {}", self.node, self.text)
     }
 }
 
-/// How far the log of each node has been read, in bytes.
 #[derive(Default)]
-pub(super) struct LogReader(BTreeMap<u16, u64>);
+pub(super) struct LogReader {
+    /// How many bytes of each node's log have been read.
+    offsets: BTreeMap<u16, u64>,
+}
 
 impl LogReader {
-    /// Returns the new lines in the order of their times: the last `count` of each node.
+    /// Returns the last `count` unread lines from each node, merged in chronological order.
     pub(super) fn read(&mut self, nodes: &[DevNodeRow], count: usize) -> Vec<LogLine> {
         let mut lines = Vec::new();
         for DevNodeRow { node, log, .. } in nodes {
-            // A line without a time, such as that of a failed start, stays behind the one before.
+            // A line without a timestamp, such as a startup error, inherits the previous line's.
             let mut time = String::new();
-            for text in last_lines(log, self.0.entry(*node).or_default(), count) {
+            for text in last_lines(log, self.offsets.entry(*node).or_default(), count) {
                 time = time_of(&text).map_or(time, str::to_owned);
                 lines.push((time.clone(), LogLine { node: *node, text }));
             }
         }
-        lines.sort_by(|one, other| one.0.cmp(&other.0));
+
+        lines.sort_by(|(a, _), (b, _)| a.cmp(b));
         lines.into_iter().map(|(_, line)| line).collect()
     }
 }
@@ -104,22 +113,26 @@ pub(super) fn tail(log: &Path, count: usize) -> Vec<String> {
     last_lines(log, &mut 0, count)
 }
 
-/// Returns the last whole lines behind `offset`, and moves it to their end.
+/// Returns the last `count` complete lines after `offset`, and advances `offset` past them.
 fn last_lines(log: &Path, offset: &mut u64, count: usize) -> Vec<String> {
     // A node that has never run has no log.
-    let bytes = whole_lines(log, offset).unwrap_or_default();
+    let bytes = read_complete_lines(log, offset).unwrap_or_default();
     let text = String::from_utf8_lossy(&bytes);
     let mut lines: Vec<String> = text.lines().rev().take(count).map(str::to_owned).collect();
     lines.reverse();
     lines
 }
 
-fn whole_lines(log: &Path, offset: &mut u64) -> io::Result<Vec<u8>> {
-    let (mut file, mut bytes) = (File::open(log)?, Vec::new());
+fn read_complete_lines(log: &Path, offset: &mut u64) -> io::Result<Vec<u8>> {
+    let mut file = File::open(log)?;
     let length = file.metadata()?.len();
     let start = (*offset).clamp(length.saturating_sub(READ_BYTES_MAX), length);
+
     file.seek(SeekFrom::Start(start))?;
+    let mut bytes = Vec::new();
     file.take(READ_BYTES_MAX).read_to_end(&mut bytes)?;
+
+    // Leave an incomplete last line for the next call.
     bytes.truncate(bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1));
     *offset = start + bytes.len() as u64;
     Ok(bytes)
@@ -134,25 +147,30 @@ pub(super) struct LogsArgs {
     /// Print the recent lines and exit instead of following the logs.
     #[arg(long)]
     no_follow: bool,
-    /// The default, which people type out of habit.
+    /// Following is the default, but people type this flag out of habit.
     #[arg(short, long, hide = true, conflicts_with = "no_follow")]
     follow: bool,
 }
 
 impl LogsArgs {
-    /// Prints the lines of one node or of all, until the cluster stops.
+    /// Follows the log of one node, or of all nodes, until the cluster stops.
     pub(super) async fn run(
         &self,
         dir: &Path,
         node: Option<u16>,
         format: Output,
     ) -> Result<(), CliError> {
-        let (mut reader, mut count) = (LogReader::default(), self.lines);
+        let mut reader = LogReader::default();
+        let mut count = self.lines;
         let mut state = ask(dir, &ControlRequest::Ls).await?;
-        let render = |line: &LogLine| match format.is_json() {
-            true => format!("{}\n", json!({"node": line.node, "line": line.text})),
-            false => format!("{line}\n"),
+        let render = |line: &LogLine| {
+            if format.is_json() {
+                format!("{}\n", json!({"node": line.node, "line": line.text}))
+            } else {
+                format!("{line}\n")
+            }
         };
+
         loop {
             let nodes = match node {
                 Some(node) => std::slice::from_ref(state.node(node)?),
@@ -162,9 +180,11 @@ impl LogsArgs {
             if !output::put(text.as_bytes())? || self.no_follow {
                 return Ok(());
             }
+
             sleep(FOLLOW_INTERVAL).await;
             let Ok(next) = ask(dir, &ControlRequest::Ls).await else { return Ok(()) };
-            (state, count) = (next, usize::MAX);
+            state = next;
+            count = usize::MAX;
         }
     }
 }
@@ -193,14 +213,16 @@ mod tests {
 
     #[test]
     fn line_is_returned_once_and_only_when_it_is_whole() {
-        let (log, mut offset) = (tempfile::NamedTempFile::new().unwrap(), 0);
-        let mut after = |content: &str| {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let mut offset = 0;
+        let mut write_and_read = |content: &str| {
             std::fs::write(&log, content).unwrap();
             last_lines(log.path(), &mut offset, 2)
         };
-        assert_eq!(after("a\nb\nc\nd"), ["b", "c"]);
-        assert_eq!(after("a\nb\nc\nde\n"), ["de"]);
-        assert!(after("").is_empty());
-        assert_eq!(after("f\n"), ["f"], "the log was emptied by hand");
+
+        assert_eq!(write_and_read("a\nb\nc\nd"), ["b", "c"]);
+        assert_eq!(write_and_read("a\nb\nc\nde\n"), ["de"]);
+        assert!(write_and_read("").is_empty());
+        assert_eq!(write_and_read("f\n"), ["f"], "the log was emptied by hand");
     }
 }

@@ -1,6 +1,6 @@
 //! `a3 dev`: runs a cluster on this machine for experiments. Its nodes are ordinary processes, so
-//! killing one is a realistic test. Meanwhile `a3 dev add` and similar commands can change the
-//! cluster from another terminal, and `a3 learn` runs lessons on it.
+//! killing one is a realistic test. While it runs, commands such as `a3 dev add` can change the
+//! cluster from another terminal, and `a3 learn` can run lessons on it.
 
 mod chaos;
 mod cluster;
@@ -34,31 +34,31 @@ use tokio::time::{Instant, sleep};
 
 use super::client::{self, Client, fetch};
 use super::cluster::ring;
-use super::dev_control::socket::{self, Control};
+use super::dev_control::socket::{self, ControlListener};
 use super::{CliError, output};
 use crate::rest::cluster::ClusterBody;
 use crate::system::{StopSignals, SystemEntropy};
-use cluster::{DevCluster, POLL_INTERVAL, READY};
+use cluster::{DevCluster, POLL_INTERVAL, READY_TIMEOUT};
 use commands::DevCommand;
-use load::GivenPace;
+use lessons::lesson::Lesson;
+use load::PaceOverrides;
 use plan::{DevClusterPlan, DevNodePlan};
-use process::failed;
+use process::error_with_log;
 use running::RunningCluster;
 use secure::DevSecurity;
 pub(super) use timeline::TimelineFormat;
-use welcome::{DevPlace, welcome};
+use welcome::{DevWorkspace, welcome};
 
-const TWO_COPIES: &str = "With 2 copies, locks, counters and conditions fail while a node is down.\n\
+const TWO_COPIES_WARNING: &str = "\
+    With 2 copies, locks, counters and conditions fail while a node is down.\n\
     For an application that uses them, start a new cluster with: a3 dev --rf 3\n";
-/// The replication factor without `--rf`.
-const COPIES: u8 = 2;
-/// The same with `--load`, `--chaos` or a command. With two copies, a condition needs both, and a
-/// quorum counts fallbacks.
-const COPIES_FOR_FAULTS: u8 = 3;
-/// The REST port of the first node without `--base-port`.
-const BASE_PORT: u16 = 8001;
-/// A seed that is drawn is below this number, so that it is easy to type.
-const SEEDS: u64 = 1_000_000;
+const DEFAULT_RF: u8 = 2;
+/// The default replication factor with `--load`, `--chaos` or a command. Two replicas are too few
+/// for fault testing, because conditional writes need both and quorums have to rely on fallbacks.
+const DEFAULT_RF_WITH_FAULTS: u8 = 3;
+const DEFAULT_BASE_PORT: u16 = 8001;
+/// Random chaos seeds stay below this limit, so that they are easy to type.
+const RANDOM_SEED_LIMIT: u64 = 1_000_000;
 
 /// Run a local test cluster until Ctrl-C or until a command exits.
 #[derive(Debug, Args)]
@@ -107,7 +107,7 @@ pub(super) struct Dev {
     /// A3_DEV_DIR are set to point to the cluster.
     #[arg(last = true, value_name = "COMMAND")]
     wrapped: Vec<OsString>,
-    /// Run the cluster for the command of the parent process.
+    /// Run the cluster on behalf of a parent `a3 dev -- COMMAND`.
     #[arg(long, hide = true)]
     for_command: bool,
     /// Use this new directory, and stop when the pipe on stdin closes.
@@ -124,8 +124,9 @@ impl Dev {
         if let [program, arguments @ ..] = &self.wrapped[..] {
             return client::block_on(wrapper::run(program, arguments));
         }
+
         if let Some(seed) = &mut self.chaos {
-            seed.get_or_insert_with(|| SystemEntropy::default().u64() % SEEDS);
+            seed.get_or_insert_with(|| SystemEntropy::default().u64() % RANDOM_SEED_LIMIT);
         }
         match self.command.take() {
             Some(command) => command.run()?,
@@ -141,134 +142,189 @@ impl Dev {
             None if self.for_command => socket::new_unlisted_dir(),
             None => self.for_parent.clone().unwrap_or_else(socket::new_dir),
         };
-        let base_port = self.base_port.or((!self.for_command).then_some(BASE_PORT));
-        let is_for_faults = self.load || self.chaos.is_some() || self.for_command;
-        let rf = self.rf.unwrap_or(if is_for_faults { COPIES_FOR_FAULTS } else { COPIES });
+        let base_port = self.base_port.or((!self.for_command).then_some(DEFAULT_BASE_PORT));
+        let expects_faults = self.load || self.chaos.is_some() || self.for_command;
+        let rf =
+            self.rf.unwrap_or(if expects_faults { DEFAULT_RF_WITH_FAULTS } else { DEFAULT_RF });
         let plan = DevClusterPlan::new(self.nodes, rf, base_port, self.mesh_base_port, &dir)?;
+
         let count = plan.member_count()?;
         if self.rf.is_some_and(|rf| usize::from(rf) > count) {
             return Err(CliError::Usage(format!(
-                "--rf {rf} needs at least {rf} nodes, and the cluster has {count}: add --nodes {rf}"
+                "--rf {rf} needs at least {rf} nodes, but the cluster has {count}; add --nodes {rf}"
             )));
         }
         Ok(plan)
     }
 
     fn run_cluster(self) -> Result<(), CliError> {
-        let program = crate::system::own_binary()
-            .map_err(|e| CliError::Failed(format!("cannot find this program's own path: {e}")))?;
-        let temporary = self.dir.is_none() && !self.keep;
-        let has_parent = self.for_parent.is_some() || self.for_command;
+        let binary = crate::system::own_binary()
+            .map_err(|e| CliError::Failed(format!("cannot locate the a3 binary: {e}")))?;
         let lessons = self.lesson.iter().map(|file| lessons::lesson::read(file));
         let lessons = lessons.collect::<Result<_, _>>()?;
+
         let plan = self.plan()?;
         let dir = plan.dir.clone();
-        let cluster = DevCluster::new(program, plan)?;
-        create(&dir, self.dir.is_some())?;
-        client::block_on(async {
-            let mut signals = StopSignals::install()
-                .map_err(|e| CliError::Failed(format!("cannot handle signals: {e}")))?;
-            let control = Control::listen(&dir).await?;
-            let security = DevSecurity::prepare(&dir, self.secure)?;
-            if !has_parent {
-                output::note(&format!("starting in {}", dir.display()));
-            }
-            let cluster = cluster.start(security.as_ref().map(|files| files.ca.clone()))?;
-            let mut running = Mutex::new(RunningCluster::new(cluster, &dir, lessons)?);
-            let place = DevPlace { dir: &dir, temporary, security };
-            let result = tokio::select! {
-                biased;
-                // A command needs its cluster until it has ended.
-                () = signals.next(), if !self.for_command => Ok(None),
-                gone = for_command::parent_gone(), if has_parent => gone,
-                error = self.serve(&mut running, &control, &place) => error.map(|()| None),
-            };
-            let running = running.get_mut();
-            let is_discarded = temporary && self.for_command;
-            let failure = result.as_ref().ok().and_then(Option::as_ref);
-            let report = failure.map(|how| for_command::report(how, running, self.chaos.flatten()));
-            running.show_logs();
-            running.tasks.stop().await;
-            running.cluster.stop(is_discarded, &mut signals).await;
-            drop(control);
-            let ended = if is_discarded {
-                std::fs::remove_dir_all(&dir).map_err(|e| CliError::of_file(&dir, e))
-            } else if result.is_err() || self.for_command {
-                output::note(&format!("a3: the data and logs are kept in {}", dir.display()));
-                Ok(())
-            } else if temporary {
-                clear(&running.cluster, &dir)
-            } else {
-                output::line(&format!("stopped; kept {}", dir.display()))
-            };
-            report.inspect(|report| output::note(report));
-            result.and(ended)
-        })
+        let cluster = DevCluster::new(binary, plan)?;
+        create_private_dir(&dir, self.dir.is_some())?;
+
+        client::block_on(self.supervise(cluster, &dir, lessons))
     }
 
-    /// Announces the cluster once the nodes are ready, and serves requests until it is dropped.
+    /// Starts the nodes, serves the cluster until it is told to stop, and cleans up.
+    async fn supervise(
+        &self,
+        cluster: DevCluster,
+        dir: &Path,
+        lessons: Vec<Lesson>,
+    ) -> Result<(), CliError> {
+        let temporary = self.dir.is_none() && !self.keep;
+        let has_parent = self.for_parent.is_some() || self.for_command;
+        let mut signals = StopSignals::install()
+            .map_err(|e| CliError::Failed(format!("cannot handle signals: {e}")))?;
+        let control = ControlListener::listen(dir).await?;
+        let security = DevSecurity::prepare(dir, self.secure)?;
+
+        if !has_parent {
+            output::note(&format!("starting in {}", dir.display()));
+        }
+        let cluster = cluster.start(security.as_ref().map(|files| files.ca.clone()))?;
+        let mut running = Mutex::new(RunningCluster::new(cluster, dir, lessons)?);
+        let workspace = DevWorkspace { dir, temporary, security };
+
+        let result = tokio::select! {
+            biased;
+            // A wrapped command needs its cluster until it exits, even after a signal.
+            () = signals.next(), if !self.for_command => Ok(None),
+            failure = for_command::wait_for_parent(), if has_parent => failure,
+            error = self.serve(&mut running, &control, &workspace) => error.map(|()| None),
+        };
+
+        // Build the report now, before shutting down adds to the logs or deletes them.
+        let running = running.get_mut();
+        let failure_report = match &result {
+            Ok(Some(failure)) => Some(for_command::report(failure, running, self.chaos.flatten())),
+            _ => None,
+        };
+
+        // If nobody will look at the data again, the nodes can simply be killed.
+        let kill = temporary && self.for_command;
+        running.show_logs();
+        running.tasks.stop().await;
+        running.cluster.stop(kill, &mut signals).await;
+        drop(control);
+
+        let cleanup = self.clean_up(&running.cluster, &workspace, result.is_err());
+        if let Some(report) = failure_report {
+            output::note(&report);
+        }
+        result.and(cleanup)
+    }
+
+    /// Removes the directory of a stopped cluster, or tells the user that it was kept.
+    fn clean_up(
+        &self,
+        cluster: &DevCluster,
+        workspace: &DevWorkspace<'_>,
+        has_failed: bool,
+    ) -> Result<(), CliError> {
+        let dir = workspace.dir;
+        if workspace.temporary && self.for_command {
+            std::fs::remove_dir_all(dir).map_err(|e| CliError::of_file(dir, e))
+        } else if has_failed || self.for_command {
+            output::note(&format!("a3: the data and logs are kept in {}", dir.display()));
+            Ok(())
+        } else if workspace.temporary {
+            remove_unless_in_use(cluster, dir)
+        } else {
+            output::line(&format!("stopped; kept {}", dir.display()))
+        }
+    }
+
+    /// Announces the cluster once the nodes are ready, then serves requests until canceled.
     async fn serve(
         &self,
         running: &mut Mutex<RunningCluster>,
-        control: &Control,
-        place: &DevPlace<'_>,
+        control: &ControlListener,
+        workspace: &DevWorkspace<'_>,
     ) -> Result<(), CliError> {
-        let (began, seed) = (Instant::now(), self.chaos.flatten());
+        let started_at = Instant::now();
         wait_ready(running.get_mut(), self.for_command || self.load).await?;
         if self.load {
-            running.get_mut().start_load(GivenPace::default());
+            running.get_mut().start_load(PaceOverrides::default());
             while running.get_mut().state().is_planning_load() {
                 sleep(POLL_INTERVAL).await;
             }
         }
-        seed.inspect(|seed| output::note(&chaos::how_to_repeat(*seed)));
-        match &running.get_mut().cluster {
-            cluster if self.for_command => for_command::announce(cluster, place)?,
-            cluster => greet(cluster, place, began).await?,
+
+        let seed = self.chaos.flatten();
+        if let Some(seed) = seed {
+            output::note(&chaos::replay_hint(seed));
         }
+        let cluster = &running.get_mut().cluster;
+        if self.for_command {
+            for_command::announce(cluster, workspace)?;
+        } else {
+            greet(cluster, workspace, started_at).await?;
+        }
+
         tokio::select! {
             biased;
-            error = watch(running) => error,
+            error = monitor(running) => error,
             error = serve_control(running, control) => error,
-            never = chaos::run(place.dir, seed.unwrap_or_default()), if seed.is_some() => never,
+            never = chaos::run(workspace.dir, seed.unwrap_or_default()), if seed.is_some() => never,
         }
     }
 }
 
-async fn greet(cluster: &DevCluster, place: &DevPlace<'_>, began: Instant) -> Result<(), CliError> {
+async fn greet(
+    cluster: &DevCluster,
+    workspace: &DevWorkspace<'_>,
+    started_at: Instant,
+) -> Result<(), CliError> {
     let count = cluster.nodes().count();
     let nodes = if count == 1 { "1 node".to_owned() } else { format!("{count} nodes") };
-    // A node that is added later gets the other copies.
     let rf = replication_factor(cluster).await?;
     let copies = ring::copies(rf, count);
-    let seconds = began.elapsed().as_secs_f64();
+    let seconds = started_at.elapsed().as_secs_f64();
+
     output::line(&format!("a3.store: {nodes}, {copies}, ready in {seconds:.1} s\n"))?;
     if rf == 2 && count > 1 {
-        output::line(TWO_COPIES)?;
+        output::line(TWO_COPIES_WARNING)?;
     }
-    output::verbatim(&welcome(cluster, place))
+    output::verbatim(&welcome(cluster, workspace))
 }
 
-/// Waits until every node is ready. With `is_connected`, each must also reach all others, so that a
-/// fault may follow at once.
+/// Waits until every node is ready. With `require_connected`, each node must also reach all the
+/// others, so that a fault can be injected immediately afterward.
 ///
 /// # Errors
-/// If a node ends, or is not ready in time. The text contains the end of its log.
-async fn wait_ready(running: &mut RunningCluster, is_connected: bool) -> Result<(), CliError> {
-    let (client, deadline) = (Client::new(), Instant::now() + READY);
+/// If a node exits or is not ready in time. The error includes the tail of its log.
+async fn wait_ready(running: &mut RunningCluster, require_connected: bool) -> Result<(), CliError> {
+    let client = Client::new();
+    let deadline = Instant::now() + READY_TIMEOUT;
     let nodes: Vec<DevNodePlan> = running.cluster.nodes().map(|(node, _)| node.clone()).collect();
-    let peers: Vec<u16> = nodes.iter().filter(|_| is_connected).map(|node| node.number).collect();
+    let mut peers = Vec::new();
+    if require_connected {
+        peers.extend(nodes.iter().map(|node| node.number));
+    }
+
     for node in nodes {
         loop {
             running.cluster.check_started()?;
-            running.keep_informed()?;
-            let Err(error) = wait::ready_with(&client, &node.http(), &peers).await else {
+            running.sync_state()?;
+            let Err(error) = wait::check_ready_and_connected(&client, &node.http(), &peers).await
+            else {
                 break;
             };
+
             if Instant::now() >= deadline {
-                let what =
-                    format!("{} is not ready after {} s: {error}", node.name, READY.as_secs());
-                return Err(failed(&what, &node.log));
+                let message = format!(
+                    "{} is not ready after {} s: {error}",
+                    node.name,
+                    READY_TIMEOUT.as_secs()
+                );
+                return Err(error_with_log(&message, &node.log));
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -276,45 +332,49 @@ async fn wait_ready(running: &mut RunningCluster, is_connected: bool) -> Result<
     Ok(())
 }
 
-/// Returns the number of copies that the cluster keeps. If the directory was used before, it may
-/// differ from the requested number.
+/// Returns the cluster's actual replication factor, which may differ from `--rf` if the directory
+/// already contained a cluster.
 async fn replication_factor(cluster: &DevCluster) -> Result<u8, CliError> {
     let (node, _) =
-        cluster.nodes().next().ok_or_else(|| CliError::Failed("no node runs".into()))?;
+        cluster.nodes().next().ok_or_else(|| CliError::Failed("no node is running".into()))?;
     Ok(fetch::<ClusterBody>(&Client::new(), &node.http(), "/cluster").await?.rf)
 }
 
-/// Looks after the nodes. Runs until it is dropped.
-async fn watch(running: &Mutex<RunningCluster>) -> Result<(), CliError> {
+/// Monitors the nodes until canceled.
+async fn monitor(running: &Mutex<RunningCluster>) -> Result<(), CliError> {
     loop {
         running.lock().tick()?;
         sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Handles requests from other terminals. Runs until it is dropped.
-async fn serve_control(running: &Mutex<RunningCluster>, control: &Control) -> Result<(), CliError> {
+/// Handles requests on the control socket until canceled.
+async fn serve_control(
+    running: &Mutex<RunningCluster>,
+    control: &ControlListener,
+) -> Result<(), CliError> {
     loop {
         let next = control.next().await;
         let (request, stream) =
             next.map_err(|e| CliError::Failed(format!("cannot receive requests: {e}")))?;
+
         let collector = running.lock().cluster.collector.clone();
-        let awaited = timeline::service::nodes_to_await(&request, &running.lock().state());
-        let caught_up = collector.catch_up(&awaited).await;
-        let reply = running.lock().handle(request, caught_up);
+        let nodes = timeline::service::nodes_to_await(&request, &running.lock().state());
+        let cutoff = collector.catch_up(&nodes).await;
+
+        let reply = running.lock().handle(request, cutoff);
         socket::send_reply(stream, &reply).await;
     }
 }
 
-/// Creates a directory that only its owner can read. A directory that the user named may already
-/// exist.
-fn create(dir: &Path, named: bool) -> Result<(), CliError> {
-    let created = std::fs::DirBuilder::new().mode(0o700).recursive(named).create(dir);
-    created.map_err(|e| CliError::of_file(dir, e))
+/// Creates a directory that only its owner can read.
+fn create_private_dir(dir: &Path, may_exist: bool) -> Result<(), CliError> {
+    let result = std::fs::DirBuilder::new().mode(0o700).recursive(may_exist).create(dir);
+    result.map_err(|e| CliError::of_file(dir, e))
 }
 
 /// Removes a temporary directory, unless a node that was started by hand still uses it.
-fn clear(cluster: &DevCluster, dir: &Path) -> Result<(), CliError> {
+fn remove_unless_in_use(cluster: &DevCluster, dir: &Path) -> Result<(), CliError> {
     let running = cluster.running_elsewhere();
     if !running.is_empty() {
         return output::line(&format!(
@@ -323,6 +383,7 @@ fn clear(cluster: &DevCluster, dir: &Path) -> Result<(), CliError> {
             dir.display()
         ));
     }
+
     std::fs::remove_dir_all(dir).map_err(|e| CliError::of_file(dir, e))?;
     output::line(&format!("stopped; removed {}", dir.display()))
 }

@@ -1,4 +1,4 @@
-//! The plan of a development cluster: names, ports and arguments of its nodes.
+//! Chooses the names, ports and command-line arguments of a development cluster's nodes.
 
 use std::ffi::OsString;
 use std::io;
@@ -14,12 +14,12 @@ use super::super::client::Host;
 
 /// The address on which all nodes listen.
 const LOOPBACK: &str = "127.0.0.1";
-/// The difference between a node's mesh port and its REST port. One option thus moves both.
-const MESH_ABOVE_REST: u16 = 50_051 - 8001;
-/// How often the system is asked for a free mesh port. It may offer one that another node will use.
-const PORT_TRIES: usize = 16;
-/// The file that lists added nodes, and those that do not start with the cluster.
-const SAVED_NODES: &str = "nodes.json";
+/// The offset from a node's REST port to its default mesh port, so that `--base-port` moves both.
+const MESH_PORT_OFFSET: u16 = 50_051 - 8001;
+/// How many times to ask the OS for a free mesh port. It may offer one planned for another node.
+const PORT_ATTEMPTS_MAX: usize = 16;
+/// The file that remembers added and stopped nodes between runs.
+const SAVED_NODES_FILE: &str = "nodes.json";
 
 /// A node to start.
 #[derive(Clone, Debug)]
@@ -27,9 +27,9 @@ pub(super) struct DevNodePlan {
     pub(super) number: u16,
     pub(super) name: String,
     http_port: u16,
-    /// 0 until a free one is chosen, if the usual one would be above 65535.
+    /// If the default port would exceed 65535, this is 0 until a free port is chosen.
     mesh_port: u16,
-    /// The sockets from [`reserve`].
+    /// Keeps the node's ports reserved. See [`reserve`].
     _reserved: Arc<[TcpSocket]>,
     pub(super) data_dir: PathBuf,
     pub(super) log: PathBuf,
@@ -44,44 +44,48 @@ impl DevNodePlan {
         format!("{LOOPBACK}:{}", self.mesh_port)
     }
 
-    /// Whether a process listens on the REST port.
+    /// Whether a process is listening on the node's REST port.
     pub(super) fn is_listening(&self) -> bool {
         bind(self.http_port).is_err()
     }
 
     fn check_port(&self, port: u16, flag: &str) -> Result<(), CliError> {
-        bind(port).map(drop).map_err(|e| {
-            let why = match e.kind() {
-                io::ErrorKind::AddrInUse => "it is in use".to_owned(),
-                _ => e.to_string(),
-            };
-            let name = &self.name;
-            CliError::Failed(format!(
-                "{name} cannot have port {port}: {why}; choose other ports with a3 dev {flag} PORT"
-            ))
-        })
+        let Err(error) = bind(port) else { return Ok(()) };
+
+        let reason = match error.kind() {
+            io::ErrorKind::AddrInUse => "it is already in use (is another a3 dev running?)".into(),
+            _ => error.to_string(),
+        };
+        Err(CliError::Failed(format!(
+            "{} cannot listen on port {port}: {reason}; choose other ports with a3 dev {flag} PORT",
+            self.name
+        )))
     }
 }
 
-/// Returns the port if it is free, or any free one for 0.
+/// Briefly binds a port to check that it is free, and returns it. Port 0 picks any free port.
 fn bind(port: u16) -> io::Result<u16> {
     Ok(TcpListener::bind((LOOPBACK, port))?.local_addr()?.port())
 }
 
-/// Returns a free port, and adds a socket that keeps it for a node, also while the node is dead.
+/// Picks a free port and adds a socket to `sockets` that reserves it, even while the node is dead.
 ///
-/// The socket does not listen, so connections are refused, and the node can bind the port, too. But
-/// Linux does not offer it to other programs as a free port. Other systems would reject the node.
+/// The socket does not listen, so connections are refused and the node can still bind the port, but
+/// Linux will not hand the port out to other programs. On other systems the node's bind would fail,
+/// so the port is not reserved there.
 fn reserve(sockets: &mut Vec<TcpSocket>) -> io::Result<u16> {
     let socket = TcpSocket::new_v4()?;
     socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
     socket.set_reuseaddr(true)?;
     let port = socket.local_addr()?.port();
-    sockets.extend(cfg!(target_os = "linux").then_some(socket));
+
+    if cfg!(target_os = "linux") {
+        sockets.push(socket);
+    }
     Ok(port)
 }
 
-/// The saved state of a node that was added, or that does not start with the cluster.
+/// What is remembered between runs about a node that was added or stopped.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SavedDevNode {
     pub(super) node: u16,
@@ -89,10 +93,10 @@ pub(super) struct SavedDevNode {
     pub(super) zone: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) weight: Option<u32>,
-    /// Whether the node does not start with the cluster.
+    /// Whether the node stays stopped when the cluster starts.
     #[serde(default)]
     pub(super) stopped: bool,
-    /// Whether the node has left the cluster, and would end again.
+    /// Whether the node has left the cluster, in which case it would exit again if started.
     #[serde(default)]
     pub(super) left: bool,
 }
@@ -103,18 +107,17 @@ pub(super) struct DevClusterPlan {
     /// The number of nodes that bootstrap the cluster. Their numbers begin at 1.
     pub(super) founders: u16,
     rf: u8,
-    /// `None` gives each node any free port.
+    /// The first REST port. If `None`, each node uses any free port.
     base_port: Option<u16>,
-    /// `None` lets a node take any free port if its usual one is in use.
+    /// The first mesh port. If `None`, a node uses any free port when its default is taken.
     mesh_base_port: Option<u16>,
     pub(super) dir: PathBuf,
-    /// The file of the CA, if the cluster is secured.
+    /// The CA file, if the cluster is secured.
     pub(super) ca: Option<PathBuf>,
 }
 
 impl DevClusterPlan {
-    /// Plans a cluster in `dir`. `base_port` is the first REST port, and `mesh_base_port` the first
-    /// mesh port.
+    /// Plans a cluster in `dir`.
     ///
     /// # Errors
     /// If the ports exceed 65535, or overlap.
@@ -126,29 +129,36 @@ impl DevClusterPlan {
         dir: &Path,
     ) -> Result<Self, CliError> {
         let plan = Self { founders, rf, base_port, mesh_base_port, dir: dir.into(), ca: None };
-        // If the ports of the last node are valid, those of all nodes are.
+        // If the last node's ports are valid, so are all the others.
         plan.node(founders)?;
         Ok(plan)
     }
 
-    /// Returns a node with its usual ports.
-    ///
-    /// # Errors
-    /// If there are no ports for it.
-    pub(super) fn node(&self, number: u16) -> Result<DevNodePlan, CliError> {
-        if self.base_port.max(self.mesh_base_port).unwrap_or(0).checked_add(number).is_none() {
-            let choose = "choose a lower --base-port or --mesh-base-port";
-            return Err(CliError::Usage(format!("a port would be above 65535: {choose}")));
+    /// Checks that there are enough distinct ports for the nodes up to `number`.
+    fn check_port_ranges(&self, number: u16) -> Result<(), CliError> {
+        let highest_base = self.base_port.max(self.mesh_base_port).unwrap_or(0);
+        if highest_base.checked_add(number).is_none() {
+            let advice = "choose a lower --base-port or --mesh-base-port";
+            return Err(CliError::Usage(format!("a port would be above 65535: {advice}")));
         }
-        if self
-            .base_port
-            .zip(self.mesh_base_port)
-            .is_some_and(|(rest, mesh)| rest.abs_diff(mesh) < number)
+
+        if let Some((rest, mesh)) = self.base_port.zip(self.mesh_base_port)
+            && rest.abs_diff(mesh) < number
         {
             return Err(CliError::Usage(
                 "the REST ports and the mesh ports overlap: choose another --mesh-base-port".into(),
             ));
         }
+        Ok(())
+    }
+
+    /// Plans a node with its default ports.
+    ///
+    /// # Errors
+    /// If no valid ports are left for the node.
+    pub(super) fn node(&self, number: u16) -> Result<DevNodePlan, CliError> {
+        self.check_port_ranges(number)?;
+
         let mut reserved = Vec::new();
         let mut port = |first: Option<u16>| match first {
             Some(first) => Ok(first + number - 1),
@@ -157,9 +167,10 @@ impl DevClusterPlan {
         };
         let http_port = port(self.base_port)?;
         let mesh_port = match (self.base_port, self.mesh_base_port) {
-            (Some(_), None) => http_port.checked_add(MESH_ABOVE_REST).unwrap_or(0),
+            (Some(_), None) => http_port.checked_add(MESH_PORT_OFFSET).unwrap_or(0),
             (_, first) => port(first)?,
         };
+
         Ok(DevNodePlan {
             number,
             name: format!("n{number}"),
@@ -171,10 +182,11 @@ impl DevClusterPlan {
         })
     }
 
-    /// Checks that the ports of a node are free. `all` may contain the node itself.
+    /// Checks that a node's ports are free, switching to another mesh port if necessary. `all` may
+    /// contain the node itself.
     ///
     /// # Errors
-    /// If a port is not free, and the node cannot take another one.
+    /// If a port is in use and cannot be replaced.
     pub(super) fn claim_ports(
         &self,
         node: &mut DevNodePlan,
@@ -186,21 +198,22 @@ impl DevClusterPlan {
     }
 
     /// Gives a node another mesh port if its own is in use, unless the user has chosen the ports.
-    /// The usual ones are in the range from which the system takes those of outgoing connections.
+    /// The defaults lie in the ephemeral port range, so an outgoing connection may occupy one.
     pub(super) fn choose_mesh_port(&self, node: &mut DevNodePlan, all: &[DevNodePlan]) {
         if self.mesh_base_port.is_some() {
             return;
         }
+
         let is_planned = |port: u16| {
             let mut others = all.iter().filter(|other| other.number != node.number);
             port == node.http_port || others.any(|n| [n.http_port, n.mesh_port].contains(&port))
         };
-        let wishes = std::iter::once(node.mesh_port).chain([0; PORT_TRIES]);
-        let free = wishes.filter_map(|port| bind(port).ok()).find(|port| !is_planned(*port));
+        let candidates = std::iter::once(node.mesh_port).chain([0; PORT_ATTEMPTS_MAX]);
+        let free = candidates.filter_map(|port| bind(port).ok()).find(|port| !is_planned(*port));
         node.mesh_port = free.unwrap_or(node.mesh_port);
     }
 
-    /// Returns the arguments after the program's name, for one of `all` nodes.
+    /// Returns the command-line arguments that start `node`.
     pub(super) fn arguments(
         &self,
         node: &DevNodePlan,
@@ -210,29 +223,38 @@ impl DevClusterPlan {
         let mut arguments: Vec<OsString> = vec!["serve".into()];
         let mut flag =
             |name: &str, value: OsString| arguments.extend([format!("--{name}").into(), value]);
+
         flag("node-num", node.number.to_string().into());
         flag("http-port", node.http_port.to_string().into());
         flag("grpc-port", node.mesh_port.to_string().into());
         flag("replication-factor", self.rf.to_string().into());
+
         // A single node bootstraps its cluster alone. With seeds it would search for others first.
         if self.founders > 1 || node.number > 1 {
             let seeds = all.iter().filter(|n| n.number <= self.founders || n.number < node.number);
             flag("cluster-size", self.founders.to_string().into());
             flag("seeds", seeds.map(DevNodePlan::mesh).collect::<Vec<_>>().join(",").into());
         }
-        self.ca.iter().for_each(|ca| flag("cluster-ca", ca.into()));
+
+        if let Some(ca) = &self.ca {
+            flag("cluster-ca", ca.into());
+        }
         flag("data-dir", node.data_dir.clone().into());
-        saved.zone.iter().for_each(|zone| flag("zone", zone.into()));
-        saved.weight.iter().for_each(|weight| flag("weight", weight.to_string().into()));
+        if let Some(zone) = &saved.zone {
+            flag("zone", zone.into());
+        }
+        if let Some(weight) = saved.weight {
+            flag("weight", weight.to_string().into());
+        }
         arguments
     }
 
-    /// Returns the saved nodes of an earlier cluster in this directory.
+    /// Returns the nodes that an earlier run saved in this directory.
     ///
     /// # Errors
     /// If the file cannot be read.
     pub(super) fn saved_nodes(&self) -> Result<Vec<SavedDevNode>, CliError> {
-        let path = self.dir.join(SAVED_NODES);
+        let path = self.dir.join(SAVED_NODES_FILE);
         let text = match std::fs::read(&path) {
             Ok(text) => text,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -241,19 +263,19 @@ impl DevClusterPlan {
         serde_json::from_slice(&text).map_err(|e| CliError::of_file(&path, e))
     }
 
-    /// Returns the number of nodes, with those that were added earlier.
+    /// Returns the number of nodes, including any that were added in earlier runs.
     pub(super) fn member_count(&self) -> Result<usize, CliError> {
         let saved = self.saved_nodes()?;
         let added = saved.iter().filter(|saved| saved.node > self.founders && !saved.left).count();
         Ok(usize::from(self.founders) + added)
     }
 
-    /// Saves the nodes.
+    /// Saves the nodes for the next run.
     ///
     /// # Errors
     /// If the file cannot be written.
     pub(super) fn save(&self, nodes: &[&SavedDevNode]) -> Result<(), CliError> {
-        let path = self.dir.join(SAVED_NODES);
+        let path = self.dir.join(SAVED_NODES_FILE);
         let text = serde_json::to_vec_pretty(nodes).map_err(|e| CliError::Failed(e.to_string()))?;
         std::fs::write(&path, text).map_err(|e| CliError::of_file(&path, e))
     }
@@ -278,7 +300,7 @@ mod tests {
     use super::*;
 
     /// Returns the command line of a node in a cluster of `count` nodes.
-    fn words(plan: &DevClusterPlan, count: u16, saved: &SavedDevNode) -> String {
+    fn command_line(plan: &DevClusterPlan, count: u16, saved: &SavedDevNode) -> String {
         let all: Vec<_> = (1..=count).map(|number| plan.node(number).unwrap()).collect();
         let arguments = plan.arguments(&plan.node(saved.node).unwrap(), saved, &all);
         arguments.iter().map(|word| quoted(&word.to_string_lossy())).collect::<Vec<_>>().join(" ")
@@ -292,24 +314,27 @@ mod tests {
     fn node_arguments_have_its_ports_and_all_seeds() {
         let plan = DevClusterPlan::new(3, 2, Some(8001), None, Path::new("/tmp/a b")).unwrap();
         assert_eq!(
-            words(&plan, 3, &plain(2)),
-            "serve --node-num 2 --http-port 8002 --grpc-port 50052 --replication-factor 2 --cluster-size 3 \
-             --seeds 127.0.0.1:50051,127.0.0.1:50052,127.0.0.1:50053 --data-dir '/tmp/a b/node2'"
+            command_line(&plan, 3, &plain(2)),
+            "serve --node-num 2 --http-port 8002 --grpc-port 50052 --replication-factor 2 \
+             --cluster-size 3 --seeds 127.0.0.1:50051,127.0.0.1:50052,127.0.0.1:50053 \
+             --data-dir '/tmp/a b/node2'"
         );
     }
 
     #[test]
     fn single_node_has_no_seeds_and_an_added_node_has_them() {
         let plan = DevClusterPlan::new(1, 1, Some(9001), Some(9101), Path::new("d")).unwrap();
-        assert!(!words(&plan, 2, &plain(1)).contains("seeds"));
+        assert!(!command_line(&plan, 2, &plain(1)).contains("seeds"));
+
         let second = SavedDevNode { zone: Some("b".into()), weight: Some(3), ..plain(2) };
         assert_eq!(
-            words(&plan, 2, &second),
-            "serve --node-num 2 --http-port 9002 --grpc-port 9102 --replication-factor 1 --cluster-size 1 \
-             --seeds 127.0.0.1:9101 --data-dir d/node2 --zone b --weight 3"
+            command_line(&plan, 2, &second),
+            "serve --node-num 2 --http-port 9002 --grpc-port 9102 --replication-factor 1 \
+             --cluster-size 1 --seeds 127.0.0.1:9101 --data-dir d/node2 --zone b --weight 3"
         );
-        let beyond = plan.node(101);
-        assert!(matches!(beyond, Err(CliError::Usage(_))), "its REST port would be n1's mesh port");
+
+        let result = plan.node(101);
+        assert!(matches!(result, Err(CliError::Usage(_))), "its REST port would be n1's mesh port");
     }
 
     #[test]
@@ -325,8 +350,8 @@ mod tests {
         for (base, mesh) in
             [(65_533, None), (65_533, Some(1000)), (8001, Some(8003)), (8001, Some(65_533))]
         {
-            let refused = DevClusterPlan::new(3, 2, Some(base), mesh, Path::new("d"));
-            assert!(matches!(refused, Err(CliError::Usage(_))), "{base} {mesh:?}");
+            let result = DevClusterPlan::new(3, 2, Some(base), mesh, Path::new("d"));
+            assert!(matches!(result, Err(CliError::Usage(_))), "{base} {mesh:?}");
         }
     }
 
@@ -335,6 +360,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let plan = DevClusterPlan::new(3, 2, Some(8001), None, dir.path()).unwrap();
         assert_eq!(plan.saved_nodes().unwrap(), []);
+
         let added = |node| SavedDevNode {
             node,
             weight: Some(2),
@@ -343,7 +369,8 @@ mod tests {
         };
         plan.save(&[&added(4), &added(5)]).unwrap();
         assert_eq!(plan.saved_nodes().unwrap(), [added(4), added(5)]);
-        std::fs::write(dir.path().join(SAVED_NODES), "{").unwrap();
+
+        std::fs::write(dir.path().join(SAVED_NODES_FILE), "{").unwrap();
         assert!(matches!(plan.saved_nodes(), Err(CliError::Failed(_))));
     }
 

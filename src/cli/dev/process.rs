@@ -1,6 +1,6 @@
-//! The process of one node, and the pipe on its stdin.
+//! A node's process, and the pipe that feeds the cluster state to its stdin.
 //!
-//! Invariant: nothing here waits for the pipe, because a paused node does not read.
+//! Invariant: nothing here blocks on the pipe, because a paused node does not read from it.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -21,7 +21,7 @@ use super::logs::tail;
 /// The number of log lines that are shown when a node fails.
 const TAIL_LINES: usize = 20;
 /// Settings that would contradict the plan. The nodes inherit all others from the environment.
-const NOT_INHERITED: &[&str] = &[
+const EXCLUDED_SETTINGS: &[&str] = &[
     "BIND_ADDR",
     "HTTP_BIND_ADDR",
     "ADVERTISE_ADDR",
@@ -37,13 +37,30 @@ const NOT_INHERITED: &[&str] = &[
     "CLUSTER_SIZE",
 ];
 
-/// Divides the machine's cores among the nodes. More threads would only compete for them.
-fn worker_threads(nodes: usize) -> usize {
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    cores.div_ceil(nodes.max(1))
+fn set_environment(command: &mut Command, node_count: usize) {
+    for name in EXCLUDED_SETTINGS {
+        command.env_remove(name);
+    }
+
+    if std::env::var_os("LOG_FORMAT").is_none() {
+        // These logs are read by people rather than by a log collector.
+        command.env("LOG_FORMAT", "text");
+    }
+    if std::env::var_os("MEMORY_BYTES_MAX").is_none() {
+        command.env("MEMORY_BYTES_MAX", crate::server::memory::shared_by(node_count).to_string());
+    }
+    if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
+        command.env("TOKIO_WORKER_THREADS", worker_threads(node_count).to_string());
+    }
 }
 
-/// The process of a node. It may have ended since the last check.
+/// Divides the machine's cores among the nodes. More threads would only compete for them.
+fn worker_threads(node_count: usize) -> usize {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    cores.div_ceil(node_count.max(1))
+}
+
+/// A node's process, which may have exited since it was last checked.
 pub(super) struct DevProcess {
     pub(super) child: Child,
     pub(super) pid: u32,
@@ -55,36 +72,24 @@ pub(super) struct DevProcess {
 }
 
 impl DevProcess {
-    /// Starts a node of the cluster in `dir`. The node waits for the first line on its pipe.
+    /// Starts a node of the cluster in `dir`. The node waits until the first line arrives on stdin.
     pub(super) fn start(
-        program: &Path,
+        binary: &Path,
         arguments: &[OsString],
         log: &Path,
         dir: &Path,
-        nodes: usize,
+        node_count: usize,
         events: OwnedFd,
     ) -> io::Result<Self> {
         let log = File::options().create(true).append(true).open(log)?;
-        let mut command = Command::new(program);
+        let mut command = Command::new(binary);
         command.args(arguments).args(["--parent-pipe", "--dev-dir"]).arg(dir);
-        for name in NOT_INHERITED {
-            command.env_remove(name);
-        }
-        if std::env::var_os("LOG_FORMAT").is_none() {
-            // People read these logs.
-            command.env("LOG_FORMAT", "text");
-        }
-        if std::env::var_os("MEMORY_BYTES_MAX").is_none() {
-            command.env("MEMORY_BYTES_MAX", crate::server::memory::shared_by(nodes).to_string());
-        }
-        if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
-            command.env("TOKIO_WORKER_THREADS", worker_threads(nodes).to_string());
-        }
-
+        set_environment(&mut command, node_count);
         command.stdin(Stdio::piped()).stdout(events).stderr(log);
+
         let mut child = command.process_group(0).kill_on_drop(true).spawn()?;
-        let (Some(pid), Some(stdin)) = (child.id(), child.stdin.take()) else {
-            return Err(io::Error::other("it exited at once"));
+        let Some((pid, stdin)) = child.id().zip(child.stdin.take()) else {
+            return Err(io::Error::other("the process exited immediately"));
         };
         let pipe = StatePipe::new(stdin.into_owned_fd()?)?;
         Ok(Self { child, pid, pipe, stopping: false, paused: false })
@@ -94,7 +99,7 @@ impl DevProcess {
     pub(super) fn stop(&mut self, kill: bool) {
         self.stopping = true;
         self.signal(if kill { Signal::KILL } else { Signal::TERM });
-        // A paused process handles no SIGTERM.
+        // A paused process cannot handle SIGTERM.
         self.resume();
     }
 
@@ -103,24 +108,27 @@ impl DevProcess {
         self.signal(Signal::STOP);
     }
 
-    /// Also resumes a process that was paused by hand.
+    /// Sends SIGCONT unconditionally, in case the user paused the process by hand.
     pub(super) fn resume(&mut self) {
         self.paused = false;
         self.signal(Signal::CONT);
     }
 
     fn signal(&self, signal: Signal) {
-        // The process may have ended meanwhile.
-        let _ = pid_of(self.pid).map(|pid| kill_process(pid, signal));
+        if let Some(pid) = pid_of(self.pid) {
+            // The process may already have exited.
+            let _ = kill_process(pid, signal);
+        }
     }
 }
 
-/// A pipe for lines, each of which replaces all earlier ones.
+/// A non-blocking pipe in which each line supersedes the earlier ones. If the reader falls behind,
+/// it skips to the latest line.
 pub(super) struct StatePipe {
     file: File,
     /// The rest of the line that is being written.
     rest: Bytes,
-    /// The newest line, if it has not begun.
+    /// The latest line, which is waiting for the current one to be written.
     next: Option<Bytes>,
 }
 
@@ -135,23 +143,24 @@ impl StatePipe {
         self.flush();
     }
 
-    /// Writes as much as the pipe takes now.
+    /// Writes as much as the pipe accepts without blocking.
     pub(super) fn flush(&mut self) {
         loop {
             if self.rest.is_empty() {
                 let Some(next) = self.next.take() else { return };
                 self.rest = next;
             }
+
             match self.file.write(&self.rest) {
                 Ok(written @ 1..) => self.rest.advance(written),
-                // The pipe is full, or the node has ended.
+                // The pipe is full, or the node has exited.
                 _ => return,
             }
         }
     }
 }
 
-/// Describes how a process ended.
+/// Describes how a process exited.
 pub(super) fn exit_text(status: ExitStatus) -> String {
     match (status.signal(), status.code()) {
         (Some(signal), _) => format!("was killed by signal {signal}"),
@@ -160,32 +169,32 @@ pub(super) fn exit_text(status: ExitStatus) -> String {
     }
 }
 
-/// Returns an error with the end of the node's log.
-pub(super) fn failed(what: &str, log: &Path) -> CliError {
+/// Builds an error that shows `message` followed by the tail of a node's log.
+pub(super) fn error_with_log(message: &str, log: &Path) -> CliError {
     let tail = tail(log, TAIL_LINES).join("\n  ");
-    CliError::Failed(format!("{what}\n  {tail}\n  (the end of {})", log.display()))
+    CliError::Failed(format!("{message}\n  {tail}\n  (the end of {})", log.display()))
 }
 
 pub(super) fn pid_of(id: u32) -> Option<Pid> {
     i32::try_from(id).ok().and_then(Pid::from_raw)
 }
 
-/// Whether the shell of another terminal runs this program for the word `a3`.
-pub(super) fn is_a3(program: &Path) -> bool {
-    is_installed(program, &std::env::var_os("PATH").unwrap_or_default())
+/// Whether typing `a3` in another terminal would run this binary.
+pub(super) fn is_on_path(binary: &Path) -> bool {
+    is_installed(binary, &std::env::var_os("PATH").unwrap_or_default())
 }
 
-fn is_installed(program: &Path, path: &OsStr) -> bool {
-    let mut folders = std::env::split_paths(path).filter(|dir| !is_of_one_terminal(dir));
-    let found = folders.find_map(|dir| dir.join("a3").canonicalize().ok());
-    found.is_some() && found == program.canonicalize().ok()
+fn is_installed(binary: &Path, path: &OsStr) -> bool {
+    let mut dirs = std::env::split_paths(path).filter(|dir| !is_session_local(dir));
+    let found = dirs.find_map(|dir| dir.join("a3").canonicalize().ok());
+    found.is_some() && found == binary.canonicalize().ok()
 }
 
-/// Whether this folder is in `PATH` only through `uvx`, `npx` or an activated environment.
-fn is_of_one_terminal(dir: &Path) -> bool {
+/// Whether `dir` is on the `PATH` only because of `uvx`, `npx` or an active virtual environment.
+fn is_session_local(dir: &Path) -> bool {
     dir.is_relative()
         || dir.ends_with("node_modules/.bin")
-        || ["pyvenv.cfg", "conda-meta"].iter().any(|mark| dir.with_file_name(mark).exists())
+        || ["pyvenv.cfg", "conda-meta"].iter().any(|marker| dir.with_file_name(marker).exists())
 }
 
 #[cfg(test)]
@@ -195,32 +204,41 @@ mod tests {
     use super::*;
 
     #[test]
-    fn program_of_a_virtual_environment_is_installed_only_with_a_link_outside() {
+    fn binary_in_a_virtual_environment_counts_as_installed_only_if_linked_from_outside() {
         let home = tempfile::tempdir().unwrap();
-        let (bin, program) = (home.path().join("bin"), home.path().join("bin/a3"));
+        let bin = home.path().join("bin");
+        let binary = bin.join("a3");
         std::fs::create_dir(&bin).unwrap();
-        File::create(&program).unwrap();
+        File::create(&binary).unwrap();
         let path = std::env::join_paths([bin.as_path(), home.path()]).unwrap();
-        assert!(is_installed(&program, &path));
+        assert!(is_installed(&binary, &path));
+
         File::create(home.path().join("pyvenv.cfg")).unwrap();
-        assert!(!is_installed(&program, &path));
-        std::os::unix::fs::symlink(&program, home.path().join("a3")).unwrap();
-        assert!(is_installed(&program, &path));
+        assert!(!is_installed(&binary, &path));
+
+        std::os::unix::fs::symlink(&binary, home.path().join("a3")).unwrap();
+        assert!(is_installed(&binary, &path));
     }
 
     #[test]
-    fn full_pipe_never_blocks_and_later_gets_whole_lines_and_the_newest() {
+    fn full_pipe_never_blocks_and_delivers_whole_lines_up_to_the_latest() {
         let (mut reader, writer) = io::pipe().unwrap();
         let mut pipe = StatePipe::new(writer.into()).unwrap();
         let line = |digit: u8| [vec![digit; 700_000], vec![b'\n']].concat();
-        (b'1'..=b'9').for_each(|digit| pipe.send(line(digit).into()));
-        let (mut read, mut piece) = (Vec::new(), vec![0; 1 << 16]);
-        while !read.ends_with(b"9\n") {
-            let length = reader.read(&mut piece).unwrap();
-            read.extend(&piece[..length]);
+        for digit in b'1'..=b'9' {
+            pipe.send(line(digit).into());
+        }
+
+        let mut received = Vec::new();
+        let mut buffer = vec![0; 1 << 16];
+        while !received.ends_with(b"9\n") {
+            let length = reader.read(&mut buffer).unwrap();
+            received.extend(&buffer[..length]);
             pipe.flush();
         }
-        let lines: Vec<&[u8]> = read.split_inclusive(|byte| *byte == b'\n').collect();
-        assert!(lines.len() < 9 && lines.iter().all(|read| *read == line(read[0])));
+
+        let lines: Vec<&[u8]> = received.split_inclusive(|byte| *byte == b'\n').collect();
+        assert!(lines.len() < 9);
+        assert!(lines.iter().all(|bytes| *bytes == line(bytes[0])));
     }
 }

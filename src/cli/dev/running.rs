@@ -1,8 +1,8 @@
-//! A cluster while it runs: executes requests, and sends the state to the nodes.
+//! Executes control requests on a running cluster, and sends the resulting state to the nodes.
 //!
 //! Invariants:
-//! - Nothing here waits. A client repeats its request until the nodes have the expected state.
-//! - A request with a wrong argument changes nothing.
+//! - Nothing here waits. Instead, clients poll until the nodes reach the expected state.
+//! - A request with an invalid argument changes nothing.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::Path;
@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use super::super::reference::glossary;
 use super::super::{CliError, output};
 use super::cluster::DevCluster;
-use super::load::{CountingLoad, GivenPace};
+use super::load::{CounterWorkload, PaceOverrides};
 use super::logs::{LogLine, LogReader};
 use super::steps::ConsoleSteps;
 use super::timeline::service as timeline;
@@ -31,38 +31,37 @@ use crate::cli::dev_control::socket::ControlReply;
 use crate::cli::dev_control::state::{DevState, PAUSED};
 use crate::system::{SystemClock, Tasks};
 
-/// Maximum delay of a slow node. It is far above the timeout of a request.
+/// The longest delay that can be injected. It is far above the request timeout.
 const DELAY_MAX: Duration = Duration::from_secs(10);
-/// Maximum error of a clock. It is far above CLOCK_SKEW_MAX, and below HINT_WINDOW.
-const CLOCK_ERROR_MAX: Duration = Duration::from_secs(3600);
-/// How often the nodes get the state without a request. It has the figures of the load, and a node
-/// that has restarted itself needs it.
+/// The largest clock offset that can be injected: far above CLOCK_SKEW_MAX, but below HINT_WINDOW.
+const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(3600);
+/// How often the state is resent to the nodes. This keeps the workload statistics fresh, and
+/// informs nodes that have restarted themselves.
 const SEND_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of lines in the history. Older ones are dropped.
 const HISTORY_MAX: usize = 200;
 
 pub(super) struct RunningCluster {
     pub(super) cluster: DevCluster,
-    /// The work beside the nodes. Stop it before them.
+    /// Background tasks, which must be stopped before the nodes are.
     pub(super) tasks: Tasks,
     faults: FaultSet,
     drops: BTreeSet<u16>,
-    /// The faults and their ends, each with its time of day.
+    /// A timestamped log of the faults that were injected and healed.
     pub(super) history: VecDeque<String>,
     logs: LogReader,
-    load: Option<CountingLoad>,
+    load: Option<CounterWorkload>,
     steps: ConsoleSteps,
     serial: u64,
-    /// When the nodes last got the state.
-    sent: Instant,
+    state_sent_at: Instant,
 }
 
 impl RunningCluster {
-    /// Lets the nodes begin.
+    /// Sends the initial state, which the nodes wait for before they start up.
     pub(super) fn new(
         cluster: DevCluster,
         dir: &Path,
-        own_lessons: Vec<Lesson>,
+        custom_lessons: Vec<Lesson>,
     ) -> Result<Self, CliError> {
         let mut running = Self {
             cluster,
@@ -72,32 +71,34 @@ impl RunningCluster {
             history: VecDeque::new(),
             logs: LogReader::default(),
             load: None,
-            steps: ConsoleSteps::new(dir, own_lessons)?,
+            steps: ConsoleSteps::new(dir, custom_lessons)?,
             serial: 0,
-            sent: Instant::now(),
+            state_sent_at: Instant::now(),
         };
-        // Skips the lines of earlier runs.
+
+        // Skip the log lines from earlier runs.
         running.logs.read(&running.cluster.rows(), 0);
         running.send_state(true)?;
         Ok(running)
     }
 
-    /// Reports the nodes that have ended, and keeps the others informed.
+    /// Does the periodic housekeeping for the node processes, their logs and the workload.
     pub(super) fn tick(&mut self) -> Result<(), CliError> {
-        self.report_ended()?;
+        self.reap_exited()?;
         self.show_logs();
         if let Some(load) = &mut self.load {
-            load.follow(&self.cluster.rows(), &self.tasks);
+            load.update_clients(&self.cluster.rows(), &self.tasks);
         }
-        self.keep_informed()
+        self.sync_state()
     }
 
-    fn report_ended(&mut self) -> Result<(), CliError> {
-        self.cluster.report_ended()?;
+    fn reap_exited(&mut self) -> Result<(), CliError> {
+        self.cluster.reap_exited()?;
         self.record_faults();
         Ok(())
     }
 
+    /// Tells the timeline collector which faults are currently active.
     fn record_faults(&self) {
         let state = DevState {
             nodes: self.cluster.rows(),
@@ -110,84 +111,100 @@ impl RunningCluster {
     /// Prints the new log lines that are meant for the terminal.
     pub(super) fn show_logs(&mut self) {
         let lines = self.logs.read(&self.cluster.rows(), usize::MAX);
-        lines.iter().filter_map(LogLine::for_terminal).for_each(|text| output::note(&text));
+        for text in lines.iter().filter_map(LogLine::for_terminal) {
+            output::note(&text);
+        }
     }
 
-    /// Starts the clients from zero, as soon as their plan is made.
-    pub(super) fn start_load(&mut self, pace: GivenPace) {
+    /// Starts a new workload with fresh statistics, replacing any previous one.
+    pub(super) fn start_load(&mut self, pace: PaceOverrides) {
         let hosts = self.state().running().map(|row| Host::of(row.http.clone())).collect();
-        self.load = Some(CountingLoad::new(pace, hosts, &self.tasks));
+        self.load = Some(CounterWorkload::new(pace, hosts, &self.tasks));
     }
 
-    pub(super) fn keep_informed(&mut self) -> Result<(), CliError> {
-        if self.sent.elapsed() >= SEND_INTERVAL {
+    /// Resends the state if it is due, and otherwise continues any partial writes to the nodes.
+    pub(super) fn sync_state(&mut self) -> Result<(), CliError> {
+        if self.state_sent_at.elapsed() >= SEND_INTERVAL {
             return self.send_state(false);
         }
         self.cluster.flush_pipes();
         Ok(())
     }
 
-    /// A timeline ends at `caught_up`.
-    pub(super) fn handle(&mut self, request: ControlRequest, caught_up: Moment) -> ControlReply {
-        // A node that has just ended counts as stopped.
-        match self.report_ended().and_then(|()| self.reply(request, caught_up)) {
-            Ok(document) => ControlReply::Done(document),
-            Err(CliError::NotFound(why)) => ControlReply::Missing(why),
+    /// Handles a control request. If it asks for a timeline, events after `cutoff` are omitted.
+    pub(super) fn handle(&mut self, request: ControlRequest, cutoff: Moment) -> ControlReply {
+        // Reap first, so that a node that has just exited counts as stopped.
+        match self.reap_exited().and_then(|()| self.reply(request, cutoff)) {
+            Ok(reply) => ControlReply::Done(reply),
+            Err(CliError::NotFound(reason)) => ControlReply::Missing(reason),
             Err(error) => ControlReply::Refused(error.to_string()),
         }
     }
 
-    fn reply(&mut self, request: ControlRequest, caught_up: Moment) -> Result<Value, CliError> {
+    fn reply(&mut self, request: ControlRequest, cutoff: Moment) -> Result<Value, CliError> {
         let collector = &self.cluster.collector;
         match request {
             ControlRequest::Timeline { key, since_ms } => {
-                return document(&timeline::timeline(collector, &key, since_ms, caught_up)?);
+                to_json(&timeline::timeline(collector, &key, since_ms, cutoff)?)
             }
-            ControlRequest::Keys => return document(&timeline::recent_keys(collector)),
-            ControlRequest::Send(sent) => {
-                return document(&timeline::send(&sent, &self.state(), &self.tasks)?);
+            ControlRequest::Keys => to_json(&timeline::recent_keys(collector)),
+            ControlRequest::Send(request) => {
+                to_json(&timeline::send(&request, &self.state(), &self.tasks)?)
             }
-            ControlRequest::Ls => return document(&self.state()),
-            ControlRequest::Lessons => return document(&self.steps.lessons),
-            ControlRequest::Words => return document(&glossary::words()),
-            ControlRequest::StepResult => return document(&self.steps.report()),
-            ControlRequest::TakeDrop { node } => return self.take_drop(node).map(Value::Bool),
-            _ => {}
+            ControlRequest::Ls => to_json(&self.state()),
+            ControlRequest::Lessons => to_json(&self.steps.lessons),
+            ControlRequest::Words => to_json(&glossary::words()),
+            ControlRequest::StepResult => to_json(&self.steps.report()),
+            ControlRequest::TakeDrop { node } => self.take_drop(node).map(Value::Bool),
+            _ => {
+                self.apply_change(&request)?;
+                to_json(&self.state())
+            }
         }
-        let done = self.execute(&request);
-        if let (Ok(()), Some(words)) = (&done, request.words()) {
-            self.remember(&words);
+    }
+
+    /// Executes a request that changes the cluster, records it, and informs the nodes.
+    fn apply_change(&mut self, request: &ControlRequest) -> Result<(), CliError> {
+        let result = self.execute(request);
+        if result.is_ok()
+            && let Some(subcommand) = request.subcommand()
+        {
+            self.add_to_history(&subcommand);
             if let Some(load) = &mut self.load {
-                load.mark(words);
+                load.mark(subcommand);
             }
         }
-        // Also after an error: one node may have started before another one failed.
+
+        // Send the state even after an error: one node may have started before another failed.
         self.send_state(true)?;
-        done.and_then(|()| document(&self.state()))
+        result
     }
 
     fn take_drop(&mut self, node: u16) -> Result<bool, CliError> {
-        let had_one = self.drops.remove(&node);
-        if had_one {
+        let was_pending = self.drops.remove(&node);
+        if was_pending {
             let effect = ControlRequest::TakeDrop { node }.effect();
-            self.remember(&effect);
+            self.add_to_history(&effect);
             self.send_state(true)?;
             output::line(&effect)?;
         }
-        Ok(had_one)
+        Ok(was_pending)
     }
 
-    fn remember(&mut self, what: &str) {
+    fn add_to_history(&mut self, description: &str) {
         if self.history.len() == HISTORY_MAX {
             self.history.pop_front();
         }
+
         let time = time::Time::MIDNIGHT + Duration::from_millis(SystemClock.wall_ms());
         let (hour, minute, second, ms) = time.as_hms_milli();
-        self.history.push_back(format!("{hour:02}:{minute:02}:{second:02}.{ms:03} {what}"));
+        self.history.push_back(format!("{hour:02}:{minute:02}:{second:02}.{ms:03} {description}"));
     }
 
+    /// Executes a request and prints its effect.
     fn execute(&mut self, request: &ControlRequest) -> Result<(), CliError> {
         match request {
+            // Already handled by `reply`.
             ControlRequest::Ls
             | ControlRequest::Lessons
             | ControlRequest::Words
@@ -196,19 +213,23 @@ impl RunningCluster {
             | ControlRequest::Send(_)
             | ControlRequest::TakeDrop { .. }
             | ControlRequest::StepResult => return Ok(()),
+
             ControlRequest::Step { lesson, step } => {
                 self.steps.start(*lesson, *step, &self.tasks)?
             }
             ControlRequest::Setup => self.steps.start_setup(&self.tasks)?,
+
+            // `DevCluster` prints its own messages when a process starts or exits.
             ControlRequest::Add { zone, weight } => {
                 return self.cluster.add(zone.as_deref(), *weight);
             }
-            ControlRequest::Start { node } => return self.cluster.start_again(*node),
+            ControlRequest::Start { node } => return self.cluster.start_or_resume(*node),
             ControlRequest::Stop { node } => return self.cluster.stop_one(*node, false),
             ControlRequest::Kill { node } => return self.cluster.stop_one(*node, true),
+
             ControlRequest::Pause { node } => self.cluster.pause(*node)?,
             ControlRequest::Cut { node, from } => {
-                for other in self.others(*node, from)? {
+                for other in self.select_peers(*node, from)? {
                     self.faults.cut(NodeNum(*node), other);
                 }
             }
@@ -217,30 +238,34 @@ impl RunningCluster {
                 self.faults.set_delay(self.member(*node)?, *ms);
             }
             ControlRequest::Clock { node, ms } => {
-                check_limit("the offset of a clock", ms.unsigned_abs(), CLOCK_ERROR_MAX)?;
+                check_limit("a clock offset", ms.unsigned_abs(), CLOCK_OFFSET_MAX)?;
                 self.faults.set_clock(self.member(*node)?, *ms);
             }
             ControlRequest::Disk { node, fault } => {
                 self.faults.set_disk(self.member(*node)?, *fault)
             }
-            ControlRequest::Drop { node } => self.drops.extend(self.one_or_all(*node)?),
+            ControlRequest::Drop { node } => self.drops.extend(self.select_nodes(*node)?),
             ControlRequest::Heal { node, from, only } => {
                 let before = (self.faults.clone(), self.drops.len());
-                let is_paused = self.cluster.rows().iter().any(|row| row.state == PAUSED);
+                let was_any_paused = self.cluster.rows().iter().any(|row| row.state == PAUSED);
                 self.heal(*node, from, *only)?;
-                // Each lesson asks for this. Nodes that start again have their own lines.
-                if (self.faults.clone(), self.drops.len()) == before && !is_paused {
+
+                // Every lesson begins by healing, so stay quiet if nothing changed. Restarted
+                // nodes are announced separately.
+                if (self.faults.clone(), self.drops.len()) == before && !was_any_paused {
                     return Ok(());
                 }
             }
+
             ControlRequest::Load { on: true, interval_ms, timeout_ms } => {
-                self.start_load(GivenPace::new(*interval_ms, *timeout_ms)?);
+                self.start_load(PaceOverrides::new(*interval_ms, *timeout_ms)?);
             }
             ControlRequest::Load { on: false, .. } => match &mut self.load {
                 Some(load) => load.stop(),
                 None => return Ok(()),
             },
         }
+
         output::line(&request.effect())
     }
 
@@ -255,20 +280,24 @@ impl RunningCluster {
             (None, [], None) => self.faults = FaultSet::default(),
             (Some(node), [], None) => self.faults.heal_node(self.member(node)?),
             (Some(node), from, None) => {
-                for other in self.others(node, from)? {
+                for other in self.select_peers(node, from)? {
                     self.faults.heal_link(NodeNum(node), other);
                 }
                 return Ok(());
             }
-            _ => return Err(CliError::Usage("`from` needs a `node`, and no `only`".into())),
+            _ => {
+                let reason = "`from` requires `node` and cannot be combined with `only`";
+                return Err(CliError::Usage(reason.into()));
+            }
         }
+
         self.drops.retain(|other| node.is_some_and(|node| node != *other));
         self.cluster.resume(node);
         self.cluster.revive(node)
     }
 
     fn heal_kind(&mut self, node: Option<u16>, kind: FaultKind) -> Result<(), CliError> {
-        for number in self.one_or_all(node)? {
+        for number in self.select_nodes(node)? {
             let node = NodeNum(number);
             match (kind, self.faults.disk(node)) {
                 (FaultKind::Kill | FaultKind::Stop, _) => self.cluster.revive(Some(number))?,
@@ -283,14 +312,16 @@ impl RunningCluster {
                 (FaultKind::Fill, Some(DiskFault::Full))
                 | (FaultKind::Freeze, Some(DiskFault::Frozen)) => self.faults.set_disk(node, None),
                 (FaultKind::Fill | FaultKind::Freeze, _) => {}
-                (FaultKind::Drop, _) => drop(self.drops.remove(&number)),
+                (FaultKind::Drop, _) => {
+                    self.drops.remove(&number);
+                }
             }
         }
         Ok(())
     }
 
-    /// Returns this node, or all that have not left the cluster.
-    fn one_or_all(&self, node: Option<u16>) -> Result<Vec<u16>, CliError> {
+    /// Returns the given node, or all current members if `node` is `None`.
+    fn select_nodes(&self, node: Option<u16>) -> Result<Vec<u16>, CliError> {
         Ok(match node {
             Some(node) => vec![self.member(node)?.0],
             None => {
@@ -303,18 +334,23 @@ impl RunningCluster {
         self.cluster.find(node).map(|_| NodeNum(node))
     }
 
-    /// Returns the other ends of some links of a node. An empty list means all its links.
-    fn others(&self, node: u16, named: &[u16]) -> Result<Vec<NodeNum>, CliError> {
+    /// Validates and returns the peers listed in `from`. An empty list means all of `node`'s peers.
+    fn select_peers(&self, node: u16, from: &[u16]) -> Result<Vec<NodeNum>, CliError> {
         self.member(node)?;
-        if named.contains(&node) {
+        if from.contains(&node) {
             return Err(CliError::Usage(format!("n{node} has no link to itself")));
         }
-        let all = self.cluster.rows().into_iter().filter(|row| !row.left && row.node != node);
-        let all: Vec<u16> = all.map(|row| row.node).collect();
-        match if named.is_empty() { &all[..] } else { named } {
-            [] => Err(CliError::Failed(format!("n{node} is the only node, and has no links"))),
-            others => others.iter().map(|other| self.member(*other)).collect(),
+
+        let mut peers = from.to_vec();
+        if peers.is_empty() {
+            peers = self.select_nodes(None)?;
+            peers.retain(|peer| *peer != node);
         }
+        if peers.is_empty() {
+            return Err(CliError::Failed(format!("n{node} is the only node, so it has no links")));
+        }
+
+        peers.into_iter().map(|peer| self.member(peer)).collect()
     }
 
     pub(super) fn state(&self) -> DevState {
@@ -323,31 +359,35 @@ impl RunningCluster {
             nodes: self.cluster.rows(),
             faults: self.faults.clone(),
             drops: self.drops.clone(),
-            load: self.load.as_ref().map(CountingLoad::report),
+            load: self.load.as_ref().map(CounterWorkload::report),
             step: self.steps.progress(),
             setup: self.steps.setup(),
         }
     }
 
-    /// Sends the state to the nodes. Paused nodes get only changes, so that their pipes keep room.
+    /// Sends the state to the nodes. Paused nodes receive only changes, so that the periodic
+    /// updates do not fill up their pipes.
     fn send_state(&mut self, is_change: bool) -> Result<(), CliError> {
         self.record_faults();
         self.serial += 1;
-        let line = format!("{}\n", document(&self.state())?);
+        let line = format!("{}\n", to_json(&self.state())?);
         self.cluster.send(&line.into(), is_change);
-        self.sent = Instant::now();
+        self.state_sent_at = Instant::now();
         Ok(())
     }
 }
 
-fn check_limit(what: &str, ms: u64, limit: Duration) -> Result<(), CliError> {
+fn check_limit(description: &str, ms: u64, limit: Duration) -> Result<(), CliError> {
     if Duration::from_millis(ms) > limit {
-        return Err(CliError::Usage(format!("{what} can be at most {}", show_duration(limit))));
+        return Err(CliError::Usage(format!(
+            "{description} can be at most {}",
+            show_duration(limit)
+        )));
     }
     Ok(())
 }
 
-fn document(value: &impl Serialize) -> Result<Value, CliError> {
+fn to_json(value: &impl Serialize) -> Result<Value, CliError> {
     serde_json::to_value(value)
         .map_err(|e| CliError::Failed(format!("cannot format the JSON: {e}")))
 }

@@ -1,4 +1,4 @@
-//! A cluster for another command: the `a3 dev` that runs, or one that is started for it.
+//! Provides a cluster for another command, by attaching to a running `a3 dev` or starting one.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -14,14 +14,14 @@ use crate::cli::dev_control::request::ControlRequest;
 use crate::cli::dev_control::socket::{ask, find, named_dir, new_dir};
 
 pub(super) struct DevSession {
-    /// The directory of the cluster.
     pub(super) dir: PathBuf,
-    /// The `a3 dev` that was started here. It stops when the pipe on its stdin closes.
-    own: Option<Child>,
+    /// The `a3 dev` process, if this session started it. It stops when its stdin closes.
+    child: Option<Child>,
 }
 
 impl DevSession {
-    /// Returns the cluster in `dir`, or the one that [`find`] returns. Starts one if none runs.
+    /// Attaches to the cluster in `dir`, or to the one that [`find`] discovers. Starts a new
+    /// cluster if there is nothing to discover.
     pub(super) async fn find_or_start(
         dir: Option<&Path>,
         options: &[String],
@@ -33,38 +33,40 @@ impl DevSession {
                 found => found?,
             },
         };
+
         ask(&dir, &ControlRequest::Ls).await?;
         use_dev_cluster(&dir);
-        Ok(Self { dir, own: None })
+        Ok(Self { dir, child: None })
     }
 
-    /// Starts a cluster with three copies, and waits until it is ready. `options` are those of
-    /// `a3 dev`. The cluster ends with this process, and leaves no files.
+    /// Starts a cluster with three replicas and waits until it is ready. `options` are passed to
+    /// `a3 dev`. The cluster stops when this process exits, and leaves no files behind.
     pub(super) async fn start(options: &[String]) -> Result<Self, CliError> {
-        let cannot = |e| CliError::Failed(format!("cannot start a3 dev: {e}"));
+        let start_error = |e| CliError::Failed(format!("cannot start a3 dev: {e}"));
         let dir = new_dir();
-        let mut command = Command::new(crate::system::own_binary().map_err(cannot)?);
+        let mut command = Command::new(crate::system::own_binary().map_err(start_error)?);
         command.args(["dev", "--rf", "3", "--for-parent"]).arg(&dir).args(options);
         // Ctrl-C must reach only this process, which may still need the cluster.
         command.stdin(Stdio::piped()).stdout(Stdio::null()).process_group(0);
-        let mut child = command.spawn().map_err(cannot)?;
-        // `a3 dev` replies once its nodes are ready. It ends if they are not ready in time.
+        let mut child = command.spawn().map_err(start_error)?;
+
+        // `a3 dev` replies once its nodes are ready, or exits if they take too long.
         while ask(&dir, &ControlRequest::Ls).await.is_err() {
-            if let Some(status) = child.try_wait().map_err(cannot)? {
+            if let Some(status) = child.try_wait().map_err(start_error)? {
                 return Err(CliError::Failed(format!("a3 dev {}", exit_text(status))));
             }
             sleep(POLL_INTERVAL).await;
         }
+
         use_dev_cluster(&dir);
-        Ok(Self { dir, own: Some(child) })
+        Ok(Self { dir, child: Some(child) })
     }
 
-    /// Whether the cluster was started here.
-    pub(super) fn is_own(&self) -> bool {
-        self.own.is_some()
+    /// Whether this session started the cluster.
+    pub(super) fn owns_cluster(&self) -> bool {
+        self.child.is_some()
     }
 
-    /// Returns the address of the console.
     pub(super) async fn console_url(&self) -> Result<String, CliError> {
         let state = ask(&self.dir, &ControlRequest::Ls).await?;
         let row = state.running().next().or(state.nodes.first());
@@ -72,10 +74,10 @@ impl DevSession {
         Ok(format!("http://{}/", row.http))
     }
 
-    /// Stops the cluster if it was started here, and waits for its end.
+    /// Stops the cluster if this session started it, and waits for it to exit.
     pub(super) async fn close(self) {
-        if let Some(mut child) = self.own {
-            // Waiting closes the pipe. It fails only if the process has already ended.
+        if let Some(mut child) = self.child {
+            // Waiting closes the pipe. It fails only if the process has already exited.
             let _ = child.wait().await;
         }
     }

@@ -1,7 +1,7 @@
-//! Runs steps of lessons for the console, one at a time, and prepares the cluster.
+//! Prepares the cluster and runs lesson steps for the console, one at a time.
 //!
-//! A request only starts a step, and `a3 dev` keeps the result. The step may kill the node whose
-//! page has asked for it, and the page then fetches the result at another node.
+//! A request only starts a step, and `a3 dev` keeps the result. If the step kills the node that
+//! served the console, the page can then fetch the result from another node.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::cli::dev_control::state::{SetupProgress, StepProgress};
 pub(super) struct StepReport {
     #[serde(flatten)]
     pub(super) progress: StepProgress,
-    /// While the step runs, it contains the commands so far.
+    /// While the step is running, this holds the results of the commands so far.
     result: Option<StepResult>,
     /// Why the step has no result.
     error: Option<String>,
@@ -30,28 +30,28 @@ pub(super) struct StepReport {
 }
 
 pub(super) struct ConsoleSteps {
-    /// The built-in lessons, followed by those of `a3 dev --lesson`.
+    /// The built-in lessons, followed by any that were added with `a3 dev --lesson`.
     pub(super) lessons: Vec<Lesson>,
     /// Keeps the variables of a lesson between its steps.
     runner: Arc<tokio::sync::Mutex<LessonRunner>>,
-    last: Arc<Mutex<Option<StepReport>>>,
+    last_report: Arc<Mutex<Option<StepReport>>>,
     setup: Arc<Mutex<Option<SetupProgress>>>,
 }
 
 impl ConsoleSteps {
-    pub(super) fn new(dir: &Path, own: Vec<Lesson>) -> Result<Self, CliError> {
+    pub(super) fn new(dir: &Path, custom_lessons: Vec<Lesson>) -> Result<Self, CliError> {
         let runner = Arc::new(LessonRunner::new(dir)?.into());
-        let lessons = (1..).zip(built_in().iter().cloned().chain(own));
+        let lessons = (1..).zip(built_in().iter().cloned().chain(custom_lessons));
         let lessons = lessons.map(|(n, lesson)| Lesson { number: Some(n), ..lesson }).collect();
-        Ok(Self { lessons, runner, last: Arc::default(), setup: Arc::default() })
+        Ok(Self { lessons, runner, last_report: Arc::default(), setup: Arc::default() })
     }
 
     pub(super) fn progress(&self) -> Option<StepProgress> {
-        self.last.lock().as_ref().map(|last| last.progress)
+        self.last_report.lock().as_ref().map(|last_report| last_report.progress)
     }
 
     pub(super) fn report(&self) -> Option<StepReport> {
-        self.last.lock().clone()
+        self.last_report.lock().clone()
     }
 
     pub(super) fn setup(&self) -> Option<SetupProgress> {
@@ -59,17 +59,20 @@ impl ConsoleSteps {
     }
 
     fn idle_runner(&self) -> Result<OwnedMutexGuard<LessonRunner>, CliError> {
-        let busy = |_| CliError::Failed("another step is still running; wait for it".into());
+        let busy =
+            |_| CliError::Failed("another step is still running; wait for it to finish".into());
         Arc::clone(&self.runner).try_lock_owned().map_err(busy)
     }
 
-    /// Starts to change the cluster into the one that lessons need.
+    /// Starts preparing the cluster for the lessons.
     ///
     /// # Errors
-    /// If a step still runs.
+    /// If a step is still running.
     pub(super) fn start_setup(&self, spawn: &dyn Spawn) -> Result<(), CliError> {
-        let (mut runner, setup) = (self.idle_runner()?, Arc::clone(&self.setup));
+        let mut runner = self.idle_runner()?;
+        let setup = Arc::clone(&self.setup);
         *setup.lock() = Some(SetupProgress { running: true, error: None });
+
         spawn.spawn(Box::pin(async move {
             let error = runner.set_up().await.err().map(|error| error.to_string());
             *setup.lock() = Some(SetupProgress { running: false, error });
@@ -77,57 +80,66 @@ impl ConsoleSteps {
         Ok(())
     }
 
-    /// Starts a step. Lessons count from 1, and steps from 0. In a challenge, the step after the
-    /// last one checks the goal.
+    /// Starts a step. Lessons are numbered from 1, and steps from 0. A challenge has one extra step
+    /// at the end, which checks the goal.
     ///
     /// # Errors
-    /// If there is no such step, or another one still runs.
+    /// If there is no such step, or another one is still running.
     pub(super) fn start(
         &self,
-        lesson: usize,
+        number: usize,
         step: usize,
         spawn: &dyn Spawn,
     ) -> Result<(), CliError> {
-        let has_step =
-            |found: &&Lesson| step < found.steps.len() + usize::from(found.challenge.is_some());
-        let found = self.lessons.iter().find(|found| found.number == Some(lesson)).filter(has_step);
-        let missing = || CliError::NotFound(format!("there is no step {step} in lesson {lesson}"));
-        let found = found.ok_or_else(missing)?.clone();
+        let lesson = self.lesson_with_step(number, step)?.clone();
         let mut runner = self.idle_runner()?;
-        let run = self.progress().map_or(0, |before| before.run) + 1;
-        let continued = self.report().filter(|before| step > 0 && before.progress.lesson == lesson);
-        let mut report = StepReport {
-            progress: StepProgress { run, lesson, step, running: true },
-            result: None,
-            error: None,
-            since_ms: continued.and_then(|before| before.since_ms),
+
+        // The later steps of a lesson inherit the start time of its first step.
+        let run = self.progress().map_or(0, |previous| previous.run) + 1;
+        let since_ms = match self.report() {
+            Some(previous) if step > 0 && previous.progress.lesson == number => previous.since_ms,
+            _ => None,
         };
-        let last = Arc::clone(&self.last);
-        *last.lock() = Some(report.clone());
+        let progress = StepProgress { run, lesson: number, step, running: true };
+        let mut report = StepReport { progress, result: None, error: None, since_ms };
+        let last_report = Arc::clone(&self.last_report);
+        *last_report.lock() = Some(report.clone());
+
         spawn.spawn(Box::pin(async move {
-            let result = Box::pin(run_step(&mut runner, &found, &mut report, &last)).await;
+            let result = Box::pin(run_step(&mut runner, &lesson, &mut report, &last_report)).await;
             report.progress.running = false;
             let error = result.as_ref().err().map(ToString::to_string);
-            *last.lock() = Some(StepReport { result: result.ok(), error, ..report });
+            *last_report.lock() = Some(StepReport { result: result.ok(), error, ..report });
         }));
         Ok(())
     }
+
+    fn lesson_with_step(&self, number: usize, step: usize) -> Result<&Lesson, CliError> {
+        self.lessons
+            .iter()
+            .find(|lesson| lesson.number == Some(number))
+            .filter(|lesson| step < lesson.steps.len() + usize::from(lesson.challenge.is_some()))
+            .ok_or_else(|| {
+                CliError::NotFound(format!("there is no step {step} in lesson {number}"))
+            })
+    }
 }
 
-/// Runs the step that a report names, and publishes its progress in `last`.
+/// Runs the step that `report` refers to, and publishes its progress in `last_report`.
 async fn run_step(
     runner: &mut LessonRunner,
     lesson: &Lesson,
     report: &mut StepReport,
-    last: &Mutex<Option<StepReport>>,
+    last_report: &Mutex<Option<StepReport>>,
 ) -> Result<StepResult, CliError> {
     if report.progress.step == 0 {
         runner.begin_lesson().await?;
         report.since_ms = Some(runner.shell.since_ms);
     }
+
     let publish = |commands| {
         let result = Some(StepResult { commands, ..StepResult::default() });
-        *last.lock() = Some(StepReport { result, ..report.clone() });
+        *last_report.lock() = Some(StepReport { result, ..report.clone() });
     };
     match (lesson.steps.get(report.progress.step), &lesson.challenge) {
         (Some(step), _) => runner.run_step(&step.commands, publish).await,

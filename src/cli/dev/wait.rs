@@ -1,5 +1,5 @@
-//! Waits until a request has its effect on the nodes. The next command of a script or a lesson then
-//! finds what it expects.
+//! Waits until a request has taken effect on the nodes, so that the next command in a script or
+//! lesson can rely on it.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -18,118 +18,132 @@ use crate::cli::dev_control::state::{DevNodeRow, DevState, STOPPING};
 use crate::rest::cluster::ClusterBody;
 use crate::rest::states::GossipState;
 
-/// The timeout of one check of one node.
+/// How long a node may take to respond to a single check.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Checks that a node is ready, and that it knows and reaches these nodes.
-pub(super) async fn ready_with(
+/// Checks that the node at `host` is ready and can reach all of `nodes`.
+pub(super) async fn check_ready_and_connected(
     client: &Client,
     host: &Host,
     nodes: &[u16],
 ) -> Result<(), CliError> {
     ready(client, host, Duration::from_secs(1)).await?;
+
     let cluster: ClusterBody = fetch(client, host, "/cluster").await?;
-    let mut named =
+    let mut peers =
         cluster.members.iter().filter(|m| nodes.iter().any(|n| m.id == NodeNum(*n).into()));
-    match named.find(|m| !m.reachable || m.liveness != GossipState::Alive) {
+    match peers.find(|m| !m.reachable || m.liveness != GossipState::Alive) {
         Some(member) => Err(CliError::Unavailable(format!("it cannot reach {}", member.id))),
         None => Ok(()),
     }
 }
 
-/// A condition on every running node.
+/// A condition that every running node must meet.
 ///
-/// It is enough that each part was true once. On a busy machine, nodes often count each other as
-/// unreachable for a moment.
+/// Each check only has to pass once, and not all at the same time, because nodes on a busy machine
+/// often consider each other unreachable for a moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Settled {
-    /// The node has the state with this serial number, or a later one.
-    Informed(u64),
+pub(super) enum WaitCondition {
+    /// The node has received the state with this serial number, or a later one.
+    StateReceived(u64),
     /// The node is ready, and no node is about to stop.
     Ready,
-    /// The node reaches each running node to which its link has no fault.
+    /// The node can reach every running peer, except over links with an injected fault.
     Connected,
-    /// The node has noticed that this one has ended.
-    Missing(u16),
+    /// The node has noticed that the given peer is down.
+    PeerDown(u16),
 }
 
-impl Settled {
+impl WaitCondition {
     /// Waits for the condition, and returns the state in which it was true.
     ///
     /// # Errors
-    /// [`CliError::Unavailable`] after `limit`. The text says what is missing.
-    pub(super) async fn wait(self, dir: &Path, limit: Duration) -> Result<DevState, CliError> {
-        let (client, deadline) = (Client::new(), Instant::now() + limit);
+    /// [`CliError::Unavailable`] after `timeout`, with a message that describes a failing check.
+    pub(super) async fn wait(self, dir: &Path, timeout: Duration) -> Result<DevState, CliError> {
+        let client = Client::new();
+        let deadline = Instant::now() + timeout;
         let mut passed = BTreeSet::new();
+
         loop {
             let state = ask(dir, &ControlRequest::Ls).await?;
-            let stopping = state.nodes.iter().find(|row| row.state == STOPPING);
-            let mut missing = stopping
-                .filter(|_| self == Self::Ready)
-                .map(|row| format!("n{} has not stopped", row.node));
-            for (row, about) in self.parts(&state) {
-                if passed.contains(&(row.node, about)) {
+            let mut failure = None;
+            if self == Self::Ready
+                && let Some(row) = state.nodes.iter().find(|row| row.state == STOPPING)
+            {
+                failure = Some(format!("n{} has not stopped", row.node));
+            }
+
+            for (row, subject) in self.checks(&state) {
+                if passed.contains(&(row.node, subject)) {
                     continue;
                 }
                 let host = Host::of(row.http.clone());
-                let check = Box::pin(self.check(&client, &host, about));
+                let check = Box::pin(self.check(&client, &host, subject));
                 match within(CHECK_TIMEOUT, &host, check).await {
-                    Ok(()) => drop(passed.insert((row.node, about))),
-                    Err(error) => missing = Some(format!("n{}: {error}", row.node)),
+                    Ok(()) => {
+                        passed.insert((row.node, subject));
+                    }
+                    Err(error) => failure = Some(format!("n{}: {error}", row.node)),
                 }
             }
-            let Some(missing) = missing else { return Ok(state) };
+
+            let Some(failure) = failure else { return Ok(state) };
             if Instant::now() >= deadline {
-                let seconds = limit.as_secs();
-                return Err(CliError::Unavailable(format!("after {seconds} s, {missing}")));
+                let seconds = timeout.as_secs();
+                return Err(CliError::Unavailable(format!("after {seconds} s, {failure}")));
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Returns each node to ask, and the node that the question is about.
-    fn parts(self, state: &DevState) -> Vec<(&DevNodeRow, u16)> {
+    /// Returns the checks to run, as pairs of the node to query and the node to ask it about.
+    fn checks(self, state: &DevState) -> Vec<(&DevNodeRow, u16)> {
         let pairs = state.running().flat_map(|row| state.running().map(move |to| (row, to.node)));
-        let is_frozen = |node| state.faults.disk(node) == Some(DiskFault::Frozen);
-        let applies = |(row, about): &(&DevNodeRow, u16)| {
-            let (me, about) = (NodeNum(row.node), NodeNum(*about));
-            match self {
-                // A node that finishes no write may count as unreachable.
-                Self::Connected => {
-                    me != about
-                        && state.faults.is_clear(me, about)
-                        && !is_frozen(me)
-                        && !is_frozen(about)
-                }
-                // A node with a wrong clock or a frozen disk may never be ready.
-                Self::Ready => me == about && state.faults.clock_ms(me) == 0 && !is_frozen(me),
-                Self::Informed(_) | Self::Missing(_) => me == about,
-            }
-        };
-        pairs.filter(applies).collect()
+        pairs
+            .filter(|(row, subject)| self.applies(state, NodeNum(row.node), NodeNum(*subject)))
+            .collect()
     }
 
-    async fn check(self, client: &Client, host: &Host, about: u16) -> Result<(), CliError> {
+    fn applies(self, state: &DevState, node: NodeNum, subject: NodeNum) -> bool {
+        let is_frozen = |node| state.faults.disk(node) == Some(DiskFault::Frozen);
+        match self {
+            // A node whose writes hang may be considered unreachable.
+            Self::Connected => {
+                node != subject
+                    && state.faults.is_clear(node, subject)
+                    && !is_frozen(node)
+                    && !is_frozen(subject)
+            }
+            // A node with a skewed clock or a frozen disk may never become ready.
+            Self::Ready => node == subject && state.faults.clock_ms(node) == 0 && !is_frozen(node),
+            Self::StateReceived(_) | Self::PeerDown(_) => node == subject,
+        }
+    }
+
+    async fn check(self, client: &Client, host: &Host, subject: u16) -> Result<(), CliError> {
         let member = async |node: u16| {
             let cluster: ClusterBody = fetch(client, host, "/cluster").await?;
             Ok::<_, CliError>(cluster.members.into_iter().find(|m| m.id == NodeNum(node).into()))
         };
-        let (is_true, otherwise) = match self {
+
+        let (is_met, failure) = match self {
             Self::Ready => return ready(client, host, CHECK_TIMEOUT).await,
-            Self::Informed(serial) => (
+            Self::StateReceived(serial) => (
                 fetch::<DevState>(client, host, "/dev").await?.serial >= serial,
                 "it has not applied the faults yet".to_owned(),
             ),
             Self::Connected => (
-                // A suspicion may stay if the node that raised it has died.
-                member(about).await?.is_none_or(|m| m.reachable && m.liveness != GossipState::Down),
-                format!("it cannot reach n{about}"),
+                // Accept a suspected peer: a suspicion can linger if the node that raised it died.
+                member(subject)
+                    .await?
+                    .is_none_or(|m| m.reachable && m.liveness != GossipState::Down),
+                format!("it cannot reach n{subject}"),
             ),
-            Self::Missing(node) => (
+            Self::PeerDown(node) => (
                 member(node).await?.is_none_or(|m| !m.reachable),
                 format!("it has not noticed that n{node} is down"),
             ),
         };
-        if is_true { Ok(()) } else { Err(CliError::Unavailable(otherwise)) }
+        if is_met { Ok(()) } else { Err(CliError::Unavailable(failure)) }
     }
 }

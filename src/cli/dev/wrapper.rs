@@ -1,8 +1,8 @@
 //! `a3 dev -- COMMAND`: runs a command with a cluster of its own.
 //!
-//! This process only wraps the command. A second `a3 dev` runs the cluster, in another process
-//! group: see [`super::for_command`]. Ctrl-C thus leaves the cluster running, and the second process
-//! cleans up even if this one is killed.
+//! This process only wraps the command. A second `a3 dev` runs the cluster in a separate process
+//! group (see [`super::for_command`]). That way, Ctrl-C leaves the cluster running, and the second
+//! process can clean up even if this one is killed.
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -20,24 +20,25 @@ use super::process::{exit_text, pid_of};
 use crate::cli::{CliError, output};
 use crate::system::StopSignals;
 
-/// The exit codes of a shell for a command that it cannot run, or cannot find.
+// The exit codes that a shell uses when it cannot run or cannot find a command.
 const EXIT_NOT_RUNNABLE: u8 = 126;
 const EXIT_NOT_FOUND: u8 = 127;
-/// A shell adds this to the number of the signal that has killed a command.
+/// When a signal kills a command, a shell reports this value plus the signal number.
 const EXIT_SIGNAL_BASE: i32 = 128;
-/// How much later than this process its group may get the same signal.
-const WITNESS_WAIT: Duration = Duration::from_millis(100);
+/// How long after receiving a signal we wait to see whether the whole process group receives it.
+const GROUP_SIGNAL_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Returns the exit code of the command, or that of the cluster if it does not start.
+/// Runs the command and returns its exit code, or the cluster's exit code if that fails to start.
 pub(super) async fn run(program: &OsStr, arguments: &[OsString]) -> Result<ExitCode, CliError> {
-    let cannot = |e| CliError::Failed(format!("cannot run a cluster for the command: {e}"));
-    let mut signals = StopSignals::install().map_err(cannot)?;
-    let mut cluster = start_cluster().map_err(cannot)?;
+    let cluster_error = |e| CliError::Failed(format!("cannot run a cluster for the command: {e}"));
+    let mut signals = StopSignals::install().map_err(cluster_error)?;
+    let mut cluster = start_cluster().map_err(cluster_error)?;
     let ready = tokio::select! {
         biased;
         signal = signals.next_signal() => Err(ExitStatus::from_raw(signal.as_raw())),
-        variables = variables_of(&mut cluster) => Ok(variables),
+        variables = read_variables(&mut cluster) => Ok(variables),
     };
+
     let code = match ready {
         Ok(Some(variables)) => {
             let mut command = Command::new(program);
@@ -47,19 +48,20 @@ pub(super) async fn run(program: &OsStr, arguments: &[OsString]) -> Result<ExitC
                     None => command.env_remove(name),
                 };
             }
-            let ran = run_command(command.args(arguments), &mut cluster, &mut signals).await;
-            Some(ran.map_or_else(|error| not_started(program, &error), exit_code))
+            let result = run_command(command.args(arguments), &mut cluster, &mut signals).await;
+            Some(result.map_or_else(|error| report_spawn_error(program, &error), exit_code))
         }
-        // The cluster has printed its error.
+        // The cluster failed to start, and has already printed the reason.
         Ok(None) => None,
-        Err(interrupted) => Some(exit_code(interrupted)),
+        Err(status) => Some(exit_code(status)),
     };
+
     // Waiting closes the pipe, which stops the cluster.
-    let stopped = cluster.wait().await.map_err(cannot)?;
-    Ok(code.unwrap_or_else(|| exit_code(stopped)))
+    let cluster_status = cluster.wait().await.map_err(cluster_error)?;
+    Ok(code.unwrap_or_else(|| exit_code(cluster_status)))
 }
 
-/// Starts `a3 dev` with the options of this process.
+/// Starts a second `a3 dev` with the same options as this process.
 fn start_cluster() -> io::Result<Child> {
     let options = std::env::args_os().skip(1).take_while(|argument| argument != "--");
     let mut command = Command::new(crate::system::own_binary()?);
@@ -67,21 +69,23 @@ fn start_cluster() -> io::Result<Child> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0).spawn()
 }
 
-/// Waits until the cluster is ready. Its further lines on stdout are discarded.
-async fn variables_of(cluster: &mut Child) -> Option<ClusterVariables> {
+/// Waits until the cluster is ready and prints its variables. Any later output is discarded.
+async fn read_variables(cluster: &mut Child) -> Option<ClusterVariables> {
     let line = BufReader::new(cluster.stdout.take()?).lines().next_line().await.ok()??;
     serde_json::from_str(&line).ok()
 }
 
+/// Runs the command to completion, forwarding signals to it and keeping the cluster informed.
 async fn run_command(
     command: &mut Command,
     cluster: &mut Child,
     signals: &mut StopSignals,
 ) -> io::Result<ExitStatus> {
-    let mut group = witness();
+    let mut witness = spawn_witness();
     let mut child = command.spawn()?;
     let id = child.id().unwrap_or_default();
     send(cluster, &CommandEvent::Started(id)).await;
+
     let mut is_interrupted = false;
     let status = loop {
         let signal = tokio::select! {
@@ -90,55 +94,67 @@ async fn run_command(
             status = child.wait() => break status?,
         };
         is_interrupted = true;
-        let is_for_group = has_died(group).await;
-        group = witness();
-        // Many programs skip their cleanup at a second signal.
-        let lacks_it = |pid: &_| !is_for_group || getpgid(Some(*pid)) != Ok(getpgrp());
-        let _ = pid_of(id).filter(lacks_it).map(|pid| kill_process(pid, signal));
+        let was_sent_to_group = was_killed_by_signal(witness).await;
+        witness = spawn_witness();
+
+        // Forward the signal only if the command has not received it already, because many
+        // programs skip their cleanup on a second signal.
+        if let Some(pid) = pid_of(id)
+            && (!was_sent_to_group || getpgid(Some(pid)) != Ok(getpgrp()))
+        {
+            let _ = kill_process(pid, signal);
+        }
     };
+
     let name = command.as_std().get_program().display();
-    let failure =
-        (!status.success() && !is_interrupted).then(|| format!("{name} {}", exit_text(status)));
+    let has_failed = !status.success() && !is_interrupted;
+    let failure = has_failed.then(|| format!("{name} {}", exit_text(status)));
     send(cluster, &CommandEvent::Ended { failure }).await;
-    if let Some(mut witness) = group {
+
+    if let Some(mut witness) = witness {
         let _ = witness.wait().await;
     }
     Ok(status)
 }
 
-/// Starts an idle process in this process group, which ends when its stdin closes.
+/// Starts a witness: an idle process in our process group that exits when its stdin closes.
 ///
-/// The command is in this group, too, so that it can use the terminal. Ctrl-C and `timeout` signal
-/// the whole group, and `kill` only this process. The death of the witness shows the difference.
-fn witness() -> Option<Child> {
+/// The command shares our group so that it can use the terminal. Ctrl-C and `timeout` signal the
+/// whole group, whereas `kill` signals only this process. We can tell the two cases apart by
+/// whether the witness dies.
+fn spawn_witness() -> Option<Child> {
     let mut command = Command::new("/bin/sh");
     command.args(["-c", "read line"]).env_clear();
     command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok()
 }
 
-/// Ends a witness, and returns whether a signal has killed it before.
-async fn has_died(witness: Option<Child>) -> bool {
+/// Stops the witness process, and returns whether a signal had already killed it.
+async fn was_killed_by_signal(witness: Option<Child>) -> bool {
     let Some(mut witness) = witness else { return false };
+
     // `timeout` signals its child first, and the group a moment later.
     let stdin = witness.stdin.take();
-    let _ = timeout(WITNESS_WAIT, witness.wait()).await;
+    let _ = timeout(GROUP_SIGNAL_TIMEOUT, witness.wait()).await;
+
     drop(stdin);
     witness.wait().await.is_ok_and(|status| status.signal().is_some())
 }
 
 async fn send(cluster: &mut Child, event: &CommandEvent) {
-    if let (Some(pipe), Ok(line)) = (&mut cluster.stdin, serde_json::to_string(event)) {
-        // A cluster that has failed has printed its error.
+    if let Some(pipe) = &mut cluster.stdin
+        && let Ok(line) = serde_json::to_string(event)
+    {
+        // If the cluster has failed, it has already printed the reason.
         let _ = pipe.write_all(format!("{line}\n").as_bytes()).await;
     }
 }
 
-fn not_started(program: &OsStr, error: &io::Error) -> ExitCode {
-    let (code, why) = match error.kind() {
+fn report_spawn_error(program: &OsStr, error: &io::Error) -> ExitCode {
+    let (code, reason) = match error.kind() {
         io::ErrorKind::NotFound => (EXIT_NOT_FOUND, "command not found".to_owned()),
         _ => (EXIT_NOT_RUNNABLE, error.to_string()),
     };
-    output::note(&format!("a3: cannot run {}: {why}", program.display()));
+    output::note(&format!("a3: cannot run {}: {reason}", program.display()));
     code.into()
 }
 

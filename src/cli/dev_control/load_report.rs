@@ -1,6 +1,7 @@
-//! The figures of the load, as the console and `a3 dev load` get them.
+//! The workload statistics that the console and `a3 dev load` display.
 //!
-//! Seconds and milliseconds count from the start of the load.
+//! All timestamps are relative to the start of the workload. Field names are part of the JSON
+//! output, where a "way" is an [`IncrementStrategy`] and "old" counts stale reads.
 
 use std::collections::BTreeMap;
 
@@ -10,40 +11,41 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct LoadReport {
     pub(in crate::cli) running: bool,
     pub(in crate::cli) seconds: u64,
-    /// The second with which each list of [`PerSecond`] begins.
+    /// The second at which each series in [`PerSecond`] starts.
     pub(in crate::cli) first_second: u64,
     pub(in crate::cli) marks: Vec<FaultMark>,
-    /// The time between two additions of a client.
+    /// The time between a client's increments.
     #[serde(default)]
     pub(in crate::cli) interval_ms: u64,
     #[serde(default)]
     pub(in crate::cli) timeout_ms: u64,
-    /// Empty for a moment, until the keys and the pace are chosen.
+    /// One report per strategy. Empty until the workload has chosen its keys and pace.
     pub(in crate::cli) ways: Vec<CounterReport>,
 }
 
-/// A fault, or its end, in the words of its command.
+/// The moment a fault was injected or healed, labeled with the corresponding command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::cli) struct FaultMark {
     pub(in crate::cli) second: u64,
     pub(in crate::cli) text: String,
 }
 
-/// How the clients of one counter read and write.
+/// How clients increment a counter. The first three strategies read and then write, both at the
+/// consistency level of the same name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(in crate::cli) enum CountingWay {
+pub(in crate::cli) enum IncrementStrategy {
     #[default]
     One,
     Quorum,
     Linearizable,
     /// Reads at quorum, and writes only if the counter still has the version that was read.
     Conditional,
-    /// Reads nothing, and lets the store add.
+    /// Uses the store's atomic increment, without reading first.
     Add,
 }
 
-impl CountingWay {
+impl IncrementStrategy {
     pub(in crate::cli) const ALL: [Self; 5] =
         [Self::One, Self::Quorum, Self::Linearizable, Self::Conditional, Self::Add];
 
@@ -58,50 +60,48 @@ impl CountingWay {
     }
 }
 
-/// The figures of one counter, or the sums of all counters of a way.
+/// The statistics for one counter, or the totals for all counters that use one strategy.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(in crate::cli) struct CounterReport {
-    pub(in crate::cli) way: CountingWay,
-    /// The first of `keys`. It is the only one if each node has a copy of every key.
+    pub(in crate::cli) way: IncrementStrategy,
+    /// The first entry of `keys`. There are no others if every node stores every key.
     pub(in crate::cli) key: String,
     #[serde(default)]
     pub(in crate::cli) keys: Vec<String>,
-    /// The number in the newest version that a client has read or written.
+    /// The counter's value in the newest version that a client has read or written.
     pub(in crate::cli) counter: u64,
-    /// The additions whose write succeeded.
+    /// The number of increments whose write succeeded.
     pub(in crate::cli) acknowledged: u64,
-    /// The writes whose condition was false. They are no refusals.
+    /// The number of writes whose condition failed. They are not included in `refused`.
     pub(in crate::cli) conflicts: u64,
-    /// The reads and writes that ended with an error.
+    /// The number of reads and writes that returned an error.
     pub(in crate::cli) refused: u64,
-    /// The refusals at each node that has some.
+    /// `refused` broken down by node. Nodes without errors are omitted.
     pub(in crate::cli) refused_at: Vec<(u16, u64)>,
-    /// The refused writes that may have been applied.
+    /// The number of failed writes that may have been applied anyway.
     pub(in crate::cli) unknown: u64,
-    /// The reads that missed a write which was acknowledged before they began.
+    /// The number of stale reads, which missed a write that was acknowledged before they began.
     pub(in crate::cli) old: u64,
-    /// The acknowledged additions that `counter` does not contain.
+    /// The number of acknowledged increments that are missing from `counter`.
     pub(in crate::cli) lost: u64,
-    /// The mean duration of the recent attempts to add that had no error, if there were any.
+    /// The mean latency of recent increments that completed without an error.
     pub(in crate::cli) latency_ms: Option<f64>,
-    pub(in crate::cli) last_refused: Vec<CountingOperation>,
-    /// The write, and the read that missed it.
-    pub(in crate::cli) last_old: Vec<CountingOperation>,
-    /// The reads and writes of the lost addition, and of the one in its place.
-    pub(in crate::cli) last_lost: Vec<CountingOperation>,
+    pub(in crate::cli) last_refused: Vec<CounterOperation>,
+    /// The most recent stale read, preceded by the write that it missed.
+    pub(in crate::cli) last_old: Vec<CounterOperation>,
+    /// The reads and writes of the most recent lost increment and of the one that overwrote it.
+    pub(in crate::cli) last_lost: Vec<CounterOperation>,
     pub(in crate::cli) per_second: PerSecond,
 }
 
 impl CounterReport {
-    /// Adds the figures of another counter, and keeps the later of each two cases.
-    pub(in crate::cli) fn plus(self, other: Self) -> Self {
-        let end = |case: &[CountingOperation]| case.iter().map(|one| one.end_ms).max();
-        let later = |a: Vec<_>, b: Vec<_>| if end(&a) < end(&b) { b } else { a };
-        let sums = |a: Vec<u32>, b: Vec<u32>| a.iter().zip(b).map(|(a, b)| a + b).collect();
+    /// Adds another counter's statistics, keeping the most recent example of each anomaly.
+    pub(in crate::cli) fn merge(self, other: Self) -> Self {
         let mut refused_at = BTreeMap::from_iter(self.refused_at);
         for (node, count) in other.refused_at {
             *refused_at.entry(node).or_default() += count;
         }
+
         Self {
             way: self.way,
             key: self.key,
@@ -113,46 +113,59 @@ impl CounterReport {
             unknown: self.unknown + other.unknown,
             old: self.old + other.old,
             lost: self.lost + other.lost,
-            // It is measured for a whole way.
+            // Latency is measured per strategy rather than per counter.
             latency_ms: None,
             refused_at: refused_at.into_iter().collect(),
-            last_refused: later(self.last_refused, other.last_refused),
-            last_old: later(self.last_old, other.last_old),
-            last_lost: later(self.last_lost, other.last_lost),
-            per_second: PerSecond {
-                answered: sums(self.per_second.answered, other.per_second.answered),
-                refused: sums(self.per_second.refused, other.per_second.refused),
-                old: sums(self.per_second.old, other.per_second.old),
-            },
+            last_refused: more_recent(self.last_refused, other.last_refused),
+            last_old: more_recent(self.last_old, other.last_old),
+            last_lost: more_recent(self.last_lost, other.last_lost),
+            per_second: self.per_second.merge(&other.per_second),
         }
     }
 }
 
-/// The attempts that ended in each of the last whole seconds.
+/// Returns whichever group of operations finished later.
+fn more_recent(a: Vec<CounterOperation>, b: Vec<CounterOperation>) -> Vec<CounterOperation> {
+    let end_ms = |group: &[CounterOperation]| group.iter().map(|operation| operation.end_ms).max();
+    if end_ms(&a) < end_ms(&b) { b } else { a }
+}
+
+/// Time series of recent outcomes, with one entry for each completed second.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::cli) struct PerSecond {
-    /// Attempts to add whose read and write both had no error.
+    /// Increments whose read and write both completed without an error.
     pub(in crate::cli) answered: Vec<u32>,
     pub(in crate::cli) refused: Vec<u32>,
     pub(in crate::cli) old: Vec<u32>,
 }
 
-/// A read or a write of the client at one node.
+impl PerSecond {
+    fn merge(&self, other: &Self) -> Self {
+        let sums = |a: &[u32], b: &[u32]| a.iter().zip(b).map(|(a, b)| a + b).collect();
+        Self {
+            answered: sums(&self.answered, &other.answered),
+            refused: sums(&self.refused, &other.refused),
+            old: sums(&self.old, &other.old),
+        }
+    }
+}
+
+/// A read or write that a workload client sent to its node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::cli) struct CountingOperation {
+pub(in crate::cli) struct CounterOperation {
     pub(in crate::cli) node: u16,
-    pub(in crate::cli) kind: CountingOperationKind,
+    pub(in crate::cli) kind: CounterOperationKind,
     pub(in crate::cli) value: Option<u64>,
     pub(in crate::cli) version: Option<String>,
     pub(in crate::cli) begin_ms: u64,
     pub(in crate::cli) end_ms: u64,
-    /// The operation in words.
+    /// A human-readable description, such as `n1 reads 3`.
     pub(in crate::cli) text: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(in crate::cli) enum CountingOperationKind {
+pub(in crate::cli) enum CounterOperationKind {
     Read,
     Write,
 }

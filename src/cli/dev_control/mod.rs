@@ -1,6 +1,7 @@
-//! How commands talk to a running `a3 dev`: its socket, their requests, and its state.
+//! The protocol that commands use to control a running `a3 dev`.
 //!
-//! This is no part of `dev`: `client` finds nodes through the socket, and `dev` uses `client`.
+//! It lives outside `dev` to avoid a dependency cycle: `client` finds nodes through the control
+//! socket, and `dev` uses `client`.
 
 pub(in crate::cli) mod load_report;
 pub(in crate::cli) mod request;

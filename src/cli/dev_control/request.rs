@@ -1,6 +1,6 @@
-//! The requests that a running `a3 dev` takes, from commands and from the console.
+//! The requests that commands and the console send to a running `a3 dev`.
 //!
-//! Invariant: no request contains a command line, because a page may send each of them.
+//! Invariant: no request contains a command line, because a web page can send any of them.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use a3_types::{DiskFault, NodeNum};
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-/// A kind of fault, by the name of its command.
+/// A kind of fault, named after the command that injects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(in crate::cli) enum FaultKind {
@@ -31,11 +31,11 @@ impl FaultKind {
     }
 }
 
-/// A request. Its reply is the state after it, unless its description names another one.
+/// A request to `a3 dev`. Unless noted otherwise, the reply is the resulting cluster state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case", deny_unknown_fields)]
 pub(in crate::cli) enum ControlRequest {
-    /// Changes nothing.
+    /// Returns the state without changing it.
     Ls,
     /// Adds a node and starts it.
     Add { zone: Option<String>, weight: Option<u32> },
@@ -47,7 +47,7 @@ pub(in crate::cli) enum ControlRequest {
     Kill { node: u16 },
     /// Sends SIGSTOP.
     Pause { node: u16 },
-    /// Cuts the links of a node to some others, or to all.
+    /// Cuts a node off from the nodes in `from`, or from all others if `from` is empty.
     Cut {
         node: u16,
         #[serde(default)]
@@ -55,43 +55,44 @@ pub(in crate::cli) enum ControlRequest {
     },
     /// Delays each message to or from a node.
     Slow { node: u16, ms: u64 },
-    /// Sets the clock of a node ahead, or back.
+    /// Sets a node's clock forward or back.
     Clock { node: u16, ms: i64 },
-    /// Gives the disk of a node a fault, or ends it.
+    /// Injects or clears a disk fault.
     Disk { node: u16, fault: Option<DiskFault> },
-    /// Loses the response to the next write at a node, or at each node.
+    /// Makes one node, or every node, drop the response to its next write.
     Drop { node: Option<u16> },
-    /// Uses up the drop of a node, and returns whether it had one.
+    /// Consumes a node's pending `Drop` fault, and returns whether there was one.
     TakeDrop { node: u16 },
-    /// Ends all faults, those of one node, or the cuts between this node and some others.
+    /// Clears all faults, only the faults on `node`, or only the cuts between `node` and `from`.
     Heal {
         node: Option<u16>,
         #[serde(default)]
         from: Vec<u16>,
-        /// Leaves the faults of other kinds.
+        /// Clears only faults of this kind.
         #[serde(skip_serializing_if = "Option::is_none")]
         only: Option<FaultKind>,
     },
-    /// Starts the clients from zero, or stops them.
+    /// Starts the workload with fresh statistics, or stops it.
     Load { on: bool, interval_ms: Option<u64>, timeout_ms: Option<u64> },
-    /// Returns the built-in lessons, and those of `a3 dev --lesson`.
+    /// Returns the built-in lessons and any that were added with `a3 dev --lesson`.
     Lessons,
     /// Returns the glossary.
     Words,
-    /// Starts a step of one of these lessons. Lessons count from 1, and steps from 0.
+    /// Starts a lesson step. Lessons are numbered from 1, and steps from 0.
     Step { lesson: usize, step: usize },
-    /// Starts to change the cluster into the one that lessons need.
+    /// Starts preparing the cluster for the lessons.
     Setup,
-    /// Returns the last step that was started, with its result once it has ended.
+    /// Returns the most recently started step and its results so far.
     StepResult,
-    /// Returns the timeline of a percent-encoded key, and its picture.
+    /// Returns the timeline of a percent-encoded key, along with its SVG diagram.
     Timeline { key: String, since_ms: Option<u64> },
     /// Returns the most recently used keys.
     Keys,
-    /// Starts a client's request, and returns null.
+    /// Sends a client request in the background, and returns null.
     Send(ConsoleRequest),
 }
 
+/// A client request that `a3 dev` sends to a node on behalf of the console.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(in crate::cli) struct ConsoleRequest {
@@ -108,12 +109,13 @@ pub(in crate::cli) struct ConsoleRequest {
 }
 
 impl ControlRequest {
-    /// Returns the words of the command, if this is a fault or changes the nodes.
-    pub(in crate::cli) fn words(&self) -> Option<String> {
-        let links = |word: &str, node: &u16, from: &[u16]| {
+    /// Returns the equivalent `a3 dev` subcommand, if the request changes the nodes or the faults.
+    pub(in crate::cli) fn subcommand(&self) -> Option<String> {
+        let links = |verb: &str, node: &u16, from: &[u16]| {
             let others: Vec<String> = from.iter().map(|other| format!("n{other}")).collect();
-            format!("{word} n{node} {}", others.join(",")).trim_end().to_owned()
+            format!("{verb} n{node} {}", others.join(",")).trim_end().to_owned()
         };
+
         Some(match self {
             Self::Add { .. } => "add".into(),
             Self::Start { node } => format!("start n{node}"),
@@ -137,7 +139,7 @@ impl ControlRequest {
         })
     }
 
-    /// Describes what is true once the request has its effect.
+    /// Describes the request's effect for the user. Scripts and lessons may match these sentences.
     pub(in crate::cli) fn effect(&self) -> String {
         let time = |ms: u64| show_duration(Duration::from_millis(ms));
         let names = |nodes: &[u16]| {
@@ -145,6 +147,7 @@ impl ControlRequest {
             all.replacen(" and ", ", ", nodes.len().saturating_sub(2))
         };
         let one_or_each = |node: &Option<u16>| node.map_or("each node".into(), |n| names(&[n]));
+
         match self {
             Self::Ls | Self::Lessons | Self::Words | Self::StepResult => String::new(),
             Self::Timeline { .. } | Self::Keys | Self::Send(_) => String::new(),
@@ -167,8 +170,8 @@ impl ControlRequest {
             }
             Self::Clock { node, ms: 0 } => format!("the clock of n{node} is right"),
             Self::Clock { node, ms } => {
-                let side = if *ms < 0 { "behind" } else { "ahead" };
-                format!("the clock of n{node} is {} {side}", time(ms.unsigned_abs()))
+                let direction = if *ms < 0 { "behind" } else { "ahead" };
+                format!("the clock of n{node} is {} {direction}", time(ms.unsigned_abs()))
             }
             Self::Disk { node, fault } => match fault {
                 Some(DiskFault::Full) => format!("the disk of n{node} is full"),

@@ -1,13 +1,13 @@
-//! The control socket of a running `a3 dev`, in the directory of the cluster. Requests and replies
-//! are one line of JSON each.
+//! The control socket of a running `a3 dev`, which lives in the cluster's directory. Requests and
+//! replies are one line of JSON each.
 //!
 //! Invariants:
 //! - Only the user who started the cluster can connect. The socket has mode 0600 before it accepts
 //!   connections.
-//! - A request is executed at once or refused. A client that waits for a node to start or stop
-//!   repeats its request.
-//! - Requests are handled one at a time and have at most [`REQUEST_BYTES_MAX`] bytes. A client that
-//!   takes longer than [`TIMEOUT`] to send one is disconnected.
+//! - A request is either executed immediately or rejected. A client that needs to wait for a node
+//!   to start or stop polls the state.
+//! - Requests are handled one at a time and are limited to [`REQUEST_BYTES_MAX`]. A client that
+//!   takes longer than [`IO_TIMEOUT`] to send one is disconnected.
 
 use std::fs::Permissions;
 use std::io;
@@ -28,24 +28,21 @@ use super::request::ControlRequest;
 use super::state::DevState;
 use crate::system::SystemEntropy;
 
-/// The name of the socket in the cluster's directory.
-const SOCKET: &str = "dev.sock";
-/// Maximum length of the path of a socket on macOS, in bytes. Linux allows four more.
+const SOCKET_FILE: &str = "dev.sock";
+/// The longest socket path that macOS accepts. Linux allows four more bytes.
 const PATH_BYTES_MAX: usize = 103;
-/// The prefix of directories whose name was not chosen by the user.
-const PREFIX: &str = "a3-dev-";
-/// The same for the cluster of a command, which other commands must not find.
-const UNLISTED_PREFIX: &str = "a3-run-";
-/// The variable that names the directory of the cluster, for commands without `--dir`.
+/// The prefix of the temporary cluster directories that [`find`] searches.
+const DIR_PREFIX: &str = "a3-dev-";
+/// The directory prefix for `a3 dev -- COMMAND`, whose cluster other commands must not discover.
+const UNLISTED_DIR_PREFIX: &str = "a3-run-";
+/// The environment variable that selects the cluster directory when `--dir` is not given.
 pub(in crate::cli) const DIR_VARIABLE: &str = "A3_DEV_DIR";
-/// Maximum size of a request, in bytes.
 const REQUEST_BYTES_MAX: u64 = 16 << 10;
-/// Maximum size of a reply, in bytes. It fits the longest timeline.
+/// The maximum size of a reply, which is large enough for the longest timeline.
 pub(in crate::cli) const REPLY_BYTES_MAX: u64 = 16 << 20;
-/// Timeout of sending or receiving a line.
-const TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of waiting connections.
-const BACKLOG: u32 = 128;
+/// The time allowed for sending or receiving one line.
+const IO_TIMEOUT: Duration = Duration::from_secs(10);
+const LISTEN_BACKLOG: u32 = 128;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -54,12 +51,12 @@ pub(in crate::cli) enum ControlReply {
     Done(Value),
     /// The request was refused for this reason.
     Refused(String),
-    /// There is no such node.
+    /// The requested node, key or lesson step does not exist.
     Missing(String),
 }
 
-/// The socket in a cluster's directory. If its path is too long for a socket, it is addressed
-/// through a short link to the directory, which exists as long as this value.
+/// The socket in a cluster's directory. If its path is too long for a socket address, it is reached
+/// through a short symlink to the directory, which is removed on drop.
 #[derive(Debug)]
 struct Socket {
     path: PathBuf,
@@ -68,76 +65,81 @@ struct Socket {
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        // A link that stays does no harm.
-        let _ = self.link.as_ref().map(std::fs::remove_file);
+        if let Some(link) = &self.link {
+            // A leftover symlink is harmless.
+            let _ = std::fs::remove_file(link);
+        }
     }
 }
 
 impl Socket {
-    fn of(dir: &Path) -> io::Result<Self> {
-        let path = dir.join(SOCKET);
+    fn in_dir(dir: &Path) -> io::Result<Self> {
+        let path = dir.join(SOCKET_FILE);
         if path.as_os_str().len() <= PATH_BYTES_MAX {
             return Ok(Self { path, link: None });
         }
-        // TMPDIR may be the reason why the path is long.
+
+        // Use /tmp rather than TMPDIR, which may be what made the path too long.
         let link = PathBuf::from(format!("/tmp/a3-link-{:016x}", SystemEntropy::default().u64()));
         std::os::unix::fs::symlink(std::path::absolute(dir)?, &link).map_err(|e| {
-            io::Error::other(format!("so long a path needs a link in /tmp, which failed: {e}"))
+            io::Error::other(format!("the path is too long, and linking it from /tmp failed: {e}"))
         })?;
-        Ok(Self { path: link.join(SOCKET), link: Some(link) })
+        Ok(Self { path: link.join(SOCKET_FILE), link: Some(link) })
     }
 
-    /// Whether a process listens on the socket.
     async fn is_listening(&self) -> bool {
         let is_socket =
-            self.path.symlink_metadata().is_ok_and(|facts| facts.file_type().is_socket());
+            self.path.symlink_metadata().is_ok_and(|metadata| metadata.file_type().is_socket());
         is_socket && UnixStream::connect(&self.path).await.is_ok()
     }
 
-    /// Listens on the socket. Replaces a stale one that no process uses any more.
+    /// Listens on the socket, replacing any stale socket file.
     fn bind(&self) -> io::Result<UnixListener> {
         match std::fs::remove_file(&self.path) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
             _ => {}
         }
+
         let socket = UnixSocket::new_stream()?;
         socket.bind(&self.path)?;
         std::fs::set_permissions(&self.path, Permissions::from_mode(0o600))?;
-        socket.listen(BACKLOG)
+        socket.listen(LISTEN_BACKLOG)
     }
 }
 
-/// Receives the requests.
+/// The server side of the control socket.
 #[derive(Debug)]
-pub(in crate::cli) struct Control {
+pub(in crate::cli) struct ControlListener {
     listener: UnixListener,
     path: PathBuf,
 }
 
-impl Control {
+impl ControlListener {
     /// Listens in the cluster's directory.
     ///
     /// # Errors
-    /// If this fails, or another `a3 dev` already listens there.
+    /// If the socket cannot be bound, or another `a3 dev` is already listening there.
     pub(in crate::cli) async fn listen(dir: &Path) -> Result<Self, CliError> {
-        let cannot = |e| CliError::of_file(&dir.join(SOCKET), e);
-        let socket = Socket::of(dir).map_err(cannot)?;
+        let socket_error = |e| CliError::of_file(&dir.join(SOCKET_FILE), e);
+        let socket = Socket::in_dir(dir).map_err(socket_error)?;
         if socket.is_listening().await {
             return Err(CliError::Failed(format!(
                 "another a3 dev is running in {}",
                 dir.display()
             )));
         }
-        let listener = socket.bind().map_err(cannot)?;
-        Ok(Self { listener, path: dir.join(SOCKET) })
+
+        let listener = socket.bind().map_err(socket_error)?;
+        Ok(Self { listener, path: dir.join(SOCKET_FILE) })
     }
 
-    /// Returns the next valid request and the connection for its reply. Invalid requests get an
-    /// error.
+    /// Returns the next valid request and the connection to reply on. Invalid requests are answered
+    /// with an error and skipped.
     pub(in crate::cli) async fn next(&self) -> io::Result<(ControlRequest, UnixStream)> {
         loop {
             let (mut stream, _) = self.listener.accept().await?;
-            let why = match timeout(TIMEOUT, read_line(&mut stream, REQUEST_BYTES_MAX)).await {
+            let reason = match timeout(IO_TIMEOUT, read_line(&mut stream, REQUEST_BYTES_MAX)).await
+            {
                 Ok(Ok(line)) => match serde_json::from_slice(&line) {
                     Ok(request) => return Ok((request, stream)),
                     Err(e) => e.to_string(),
@@ -145,26 +147,26 @@ impl Control {
                 Ok(Err(e)) => e.to_string(),
                 Err(_) => continue,
             };
-            send_reply(stream, &ControlReply::Refused(format!("not a request: {why}"))).await;
+            send_reply(stream, &ControlReply::Refused(format!("not a request: {reason}"))).await;
         }
     }
 }
 
-impl Drop for Control {
+impl Drop for ControlListener {
     fn drop(&mut self) {
         // If this fails, the next start replaces the stale socket.
         let _ = std::fs::remove_file(&self.path);
     }
 }
 
-/// Sends a reply. Errors do not matter, because the client may have disconnected.
+/// Sends a reply. Errors are ignored, because the client may have disconnected.
 pub(in crate::cli) async fn send_reply(mut stream: UnixStream, reply: &ControlReply) {
     let mut text = serde_json::to_vec(reply).unwrap_or_default();
     text.push(b'\n');
-    let _ = timeout(TIMEOUT, stream.write_all(&text)).await;
+    let _ = timeout(IO_TIMEOUT, stream.write_all(&text)).await;
 }
 
-/// Sends a request to the cluster in this directory, and returns the state after it.
+/// Sends a request to the cluster in `dir` and returns the resulting state.
 pub(in crate::cli) async fn ask(
     dir: &Path,
     request: &ControlRequest,
@@ -172,21 +174,22 @@ pub(in crate::cli) async fn ask(
     ask_for(dir, request).await
 }
 
-/// Sends a request to the cluster in this directory and returns the reply.
+/// Sends a request to the cluster in `dir` and returns the reply.
 ///
 /// # Errors
-/// [`CliError::Unavailable`] if no cluster runs there or it does not reply. [`CliError::Failed`] if
-/// it refuses the request.
+/// [`CliError::Unavailable`] if no cluster is running there or it does not reply.
+/// [`CliError::Failed`] if it rejects the request.
 pub(in crate::cli) async fn ask_for<T: DeserializeOwned>(
     dir: &Path,
     request: &ControlRequest,
 ) -> Result<T, CliError> {
-    let none =
+    let not_running =
         |e| CliError::Unavailable(format!("a3 dev is not running in {}: {e}", dir.display()));
-    let socket = Socket::of(dir).map_err(none)?;
-    let mut stream = UnixStream::connect(&socket.path).await.map_err(none)?;
-    // Ctrl-C during the wait would leave its link behind.
+    let socket = Socket::in_dir(dir).map_err(not_running)?;
+    let mut stream = UnixStream::connect(&socket.path).await.map_err(not_running)?;
+    // Remove the symlink now, so that Ctrl-C during the wait cannot leave it behind.
     drop(socket);
+
     let exchange = async {
         let mut text = serde_json::to_vec(request)?;
         text.push(b'\n');
@@ -194,25 +197,26 @@ pub(in crate::cli) async fn ask_for<T: DeserializeOwned>(
         read_line(&mut stream, REPLY_BYTES_MAX).await
     };
     let no_reply =
-        |why: String| CliError::Unavailable(format!("a3 dev in {}: {why}", dir.display()));
-    let reply = timeout(TIMEOUT * 2, exchange).await;
+        |reason: String| CliError::Unavailable(format!("a3 dev in {}: {reason}", dir.display()));
+    let reply = timeout(IO_TIMEOUT * 2, exchange).await;
     let line = reply.map_err(|_| no_reply("no reply; its nodes may still be starting".into()))?;
     let line = line.map_err(|e| no_reply(e.to_string()))?;
+
     match serde_json::from_slice(&line).map_err(|e| no_reply(e.to_string()))? {
         ControlReply::Done(reply) => T::deserialize(reply).map_err(|e| no_reply(e.to_string())),
-        ControlReply::Refused(why) => Err(CliError::Failed(why)),
-        ControlReply::Missing(why) => Err(CliError::NotFound(why)),
+        ControlReply::Refused(reason) => Err(CliError::Failed(reason)),
+        ControlReply::Missing(reason) => Err(CliError::NotFound(reason)),
     }
 }
 
-/// Returns a new path for the directory of a cluster, where [`find`] searches.
+/// Returns a fresh path for a cluster directory that [`find`] can discover.
 pub(in crate::cli) fn new_dir() -> PathBuf {
-    random_dir(PREFIX)
+    random_dir(DIR_PREFIX)
 }
 
-/// Returns a new path where [`find`] does not search.
+/// Returns a fresh path for a cluster directory that [`find`] ignores.
 pub(in crate::cli) fn new_unlisted_dir() -> PathBuf {
-    random_dir(UNLISTED_PREFIX)
+    random_dir(UNLISTED_DIR_PREFIX)
 }
 
 fn random_dir(prefix: &str) -> PathBuf {
@@ -224,53 +228,60 @@ pub(in crate::cli) fn named_dir() -> Option<PathBuf> {
     std::env::var_os(DIR_VARIABLE).filter(|dir| !dir.is_empty()).map(PathBuf::from)
 }
 
-/// Returns the directory in `A3_DEV_DIR`, or that of the only cluster that this user runs without
-/// `--dir`.
+/// Returns the cluster directory from `A3_DEV_DIR`. If that is unset, looks for a cluster that this
+/// user started without `--dir`.
 ///
 /// # Errors
-/// If there is none, or more than one.
+/// If no such cluster is running, or more than one is.
 pub(in crate::cli) async fn find() -> Result<PathBuf, CliError> {
     if let Some(dir) = named_dir() {
         return Ok(dir);
     }
-    let temporary = std::env::temp_dir();
-    let listed = std::fs::read_dir(&temporary).map_err(|e| CliError::of_file(&temporary, e))?;
-    let named =
-        listed.flatten().filter(|entry| entry.file_name().to_string_lossy().starts_with(PREFIX));
+
+    let temp_dir = std::env::temp_dir();
+    match &running_clusters(&temp_dir).await?[..] {
+        [dir] => Ok(dir.clone()),
+        [] => Err(CliError::Unavailable(format!(
+            "a3 dev is not running (looked in {}/{DIR_PREFIX}*); start it in another terminal, \
+             or set --dir",
+            temp_dir.display()
+        ))),
+        dirs => {
+            let choices: String =
+                dirs.iter().map(|dir| format!("\n  --dir {}", dir.display())).collect();
+            Err(CliError::Usage(format!("more than one a3 dev is running; choose one:{choices}")))
+        }
+    }
+}
+
+/// Returns the directories under `temp_dir` in which this user is running a cluster.
+async fn running_clusters(temp_dir: &Path) -> Result<Vec<PathBuf>, CliError> {
+    let entries = std::fs::read_dir(temp_dir).map_err(|e| CliError::of_file(temp_dir, e))?;
+    let user = rustix::process::geteuid().as_raw();
+
     let mut running = Vec::new();
-    for dir in named.map(|entry| entry.path()) {
-        // A cluster of another user would reject the connection.
-        let own =
-            dir.metadata().is_ok_and(|facts| facts.uid() == rustix::process::geteuid().as_raw());
-        let Some(socket) = Socket::of(&dir).ok().filter(|_| own) else { continue };
-        if socket.is_listening().await {
+    for dir in entries.flatten().map(|entry| entry.path()).filter(|dir| has_dir_prefix(dir)) {
+        // Another user's cluster would reject the connection.
+        if dir.metadata().is_ok_and(|metadata| metadata.uid() == user)
+            && let Ok(socket) = Socket::in_dir(&dir)
+            && socket.is_listening().await
+        {
             running.push(dir);
         }
     }
-    match &running[..] {
-        [one] => Ok(one.clone()),
-        [] => Err(CliError::Unavailable(format!(
-            "a3 dev is not running (looked in {}/{PREFIX}*); start it in another terminal, or set --dir",
-            temporary.display()
-        ))),
-        many => {
-            let all: Vec<String> =
-                many.iter().map(|dir| format!("\n  --dir {}", dir.display())).collect();
-            Err(CliError::Usage(format!(
-                "more than one a3 dev is running; choose one:{}",
-                all.concat()
-            )))
-        }
-    }
+    Ok(running)
 }
 
-/// Whether [`find`] searches this directory.
-pub(in crate::cli) fn is_found(dir: &Path) -> bool {
-    let name = dir.file_name().map(|name| name.to_string_lossy().starts_with(PREFIX));
-    dir.parent() == Some(&std::env::temp_dir()) && name == Some(true)
+/// Whether [`find`] can discover a cluster in `dir`.
+pub(in crate::cli) fn is_discoverable(dir: &Path) -> bool {
+    dir.parent() == Some(&std::env::temp_dir()) && has_dir_prefix(dir)
 }
 
-/// Reads a line and removes its end.
+fn has_dir_prefix(dir: &Path) -> bool {
+    dir.file_name().is_some_and(|name| name.to_string_lossy().starts_with(DIR_PREFIX))
+}
+
+/// Reads a line and strips the trailing newline.
 async fn read_line(stream: &mut UnixStream, bytes_max: u64) -> io::Result<Vec<u8>> {
     let mut line = Vec::new();
     BufReader::new(stream.take(bytes_max)).read_until(b'\n', &mut line).await?;
@@ -285,15 +296,15 @@ async fn read_line(stream: &mut UnixStream, bytes_max: u64) -> io::Result<Vec<u8
 mod tests {
     use super::*;
 
-    /// Refuses one request with the request as the reason, and returns it.
-    async fn serve(control: &Control) -> ControlRequest {
+    /// Receives one request and rejects it, echoing the request as the reason.
+    async fn serve(control: &ControlListener) -> ControlRequest {
         let (request, stream) = control.next().await.unwrap();
         send_reply(stream, &ControlReply::Refused(format!("{request:?}"))).await;
         request
     }
 
-    async fn raw(dir: &Path, text: &str) -> String {
-        let mut stream = UnixStream::connect(dir.join(SOCKET)).await.unwrap();
+    async fn send_raw(dir: &Path, text: &str) -> String {
+        let mut stream = UnixStream::connect(dir.join(SOCKET_FILE)).await.unwrap();
         // The server may reply and disconnect before the whole text is sent.
         let _ = stream.write_all(text.as_bytes()).await;
         let mut reply = String::new();
@@ -303,11 +314,12 @@ mod tests {
 
     #[tokio::test]
     async fn requests_and_replies_round_trip() {
-        // The path is longer than a socket's path may be.
+        // This path is too long for a socket address.
         let dir = tempfile::Builder::new().prefix(&"long".repeat(40)).tempdir().unwrap();
-        let control = Control::listen(dir.path()).await.unwrap();
-        let mode = dir.path().join(SOCKET).metadata().unwrap().permissions().mode();
+        let control = ControlListener::listen(dir.path()).await.unwrap();
+        let mode = dir.path().join(SOCKET_FILE).metadata().unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
+
         for request in [
             ControlRequest::Ls,
             ControlRequest::Add { zone: Some("b\n".into()), weight: None },
@@ -315,48 +327,51 @@ mod tests {
             ControlRequest::Cut { node: 2, from: vec![1, 3] },
         ] {
             let (received, reply) = tokio::join!(serve(&control), ask(dir.path(), &request));
-            assert_eq!(
-                (&received, reply),
-                (&request, Err(CliError::Failed(format!("{request:?}"))))
-            );
+            assert_eq!(received, request);
+            assert_eq!(reply, Err(CliError::Failed(format!("{request:?}"))));
         }
     }
 
     #[tokio::test]
     async fn invalid_request_is_rejected_and_the_next_one_is_served() {
         let dir = tempfile::tempdir().unwrap();
-        let control = Control::listen(dir.path()).await.unwrap();
+        let control = ControlListener::listen(dir.path()).await.unwrap();
         let long = "x".repeat(REQUEST_BYTES_MAX as usize);
+
         let clients = async {
-            let more = "{\"do\":\"start\",\"node\":2,\"a\":1}\n";
-            let wrong = ["hello\n", "{\"do\":\"stop\"}\n", "{\"do\":\"fly\"}\n", more, &long];
-            for text in wrong {
-                assert!(raw(dir.path(), text).await.contains("not a request"), "{text}");
+            let extra_field = "{\"do\":\"start\",\"node\":2,\"a\":1}\n";
+            let invalid =
+                ["hello\n", "{\"do\":\"stop\"}\n", "{\"do\":\"fly\"}\n", extra_field, &long];
+            for text in invalid {
+                assert!(send_raw(dir.path(), text).await.contains("not a request"), "{text}");
             }
             ask(dir.path(), &ControlRequest::Ls).await
         };
         let (received, reply) = tokio::join!(serve(&control), clients);
-        assert_eq!((received, reply), (ControlRequest::Ls, Err(CliError::Failed("Ls".into()))));
+
+        assert_eq!(received, ControlRequest::Ls);
+        assert_eq!(reply, Err(CliError::Failed("Ls".into())));
     }
 
     #[tokio::test]
     async fn stale_socket_is_replaced_and_a_live_one_is_not() {
         let dir = tempfile::tempdir().unwrap();
-        let nobody = ask(dir.path(), &ControlRequest::Ls).await;
-        assert!(matches!(nobody, Err(CliError::Unavailable(_))), "{nobody:?}");
-        // A socket as `kill -9` leaves it.
-        drop(std::os::unix::net::UnixListener::bind(dir.path().join(SOCKET)).unwrap());
+        let reply = ask(dir.path(), &ControlRequest::Ls).await;
+        assert!(matches!(reply, Err(CliError::Unavailable(_))), "{reply:?}");
+
+        // Leave a stale socket behind, as `kill -9` would.
+        drop(std::os::unix::net::UnixListener::bind(dir.path().join(SOCKET_FILE)).unwrap());
         assert!(matches!(
             ask(dir.path(), &ControlRequest::Ls).await,
             Err(CliError::Unavailable(_))
         ));
-        let control = Control::listen(dir.path()).await.unwrap();
-        let second = Control::listen(dir.path()).await;
-        assert!(
-            matches!(&second, Err(CliError::Failed(why)) if why.contains("another a3 dev is running")),
-            "{second:?}"
-        );
+
+        let control = ControlListener::listen(dir.path()).await.unwrap();
+        let second = ControlListener::listen(dir.path()).await;
+        let Err(CliError::Failed(reason)) = second else { panic!("{second:?}") };
+        assert!(reason.contains("another a3 dev is running"), "{reason}");
+
         drop(control);
-        assert!(!dir.path().join(SOCKET).exists());
+        assert!(!dir.path().join(SOCKET_FILE).exists());
     }
 }

@@ -1,9 +1,8 @@
-//! The state of a running `a3 dev`. Commands get it as a reply, and nodes through their pipe. The
-//! console sees it as the member `dev` of each snapshot.
-
-use std::path::{Path, PathBuf};
+//! The state of a running `a3 dev`. Commands receive it over the control socket, and nodes read it
+//! from stdin. The console sees it in the `dev` field of each snapshot.
 
 use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 
 use a3_protocol::faults::FaultSet;
 use serde::{Deserialize, Serialize};
@@ -11,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::super::CliError;
 use super::load_report::LoadReport;
 
-/// The `state` of a node that runs, and is neither paused nor about to stop.
+// Values of `DevNodeRow::state`.
 pub(in crate::cli) const RUNNING: &str = "running";
 pub(in crate::cli) const PAUSED: &str = "paused";
 pub(in crate::cli) const STOPPING: &str = "stopping";
@@ -20,33 +19,33 @@ pub(in crate::cli) const LEFT: &str = "left";
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(in crate::cli) struct DevState {
-    /// Grows each time the nodes get the state.
+    /// Incremented each time the state is sent to the nodes.
     pub(in crate::cli) serial: u64,
     /// The nodes in the order in which they were added.
     pub(in crate::cli) nodes: Vec<DevNodeRow>,
     pub(in crate::cli) faults: FaultSet,
-    /// The nodes that lose the response to their next write.
+    /// The nodes that will drop the response to their next write.
     #[serde(default)]
     pub(in crate::cli) drops: BTreeSet<u16>,
-    /// `None` until the load has been switched on.
+    /// `None` until the workload is first started.
     pub(in crate::cli) load: Option<LoadReport>,
-    /// `None` until the console has run a step of a lesson.
+    /// `None` until the console runs a lesson step.
     pub(in crate::cli) step: Option<StepProgress>,
-    /// `None` until the console has asked to change the cluster for the lessons.
+    /// `None` until the console asks to prepare the cluster for the lessons.
     pub(in crate::cli) setup: Option<SetupProgress>,
 }
 
-/// The last change of the cluster for the lessons that the console has asked for.
+/// The progress of the console's latest request to prepare the cluster for the lessons.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::cli) struct SetupProgress {
     pub(in crate::cli) running: bool,
     pub(in crate::cli) error: Option<String>,
 }
 
-/// The last step of a lesson that the console has started.
+/// The lesson step that the console started most recently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::cli) struct StepProgress {
-    /// Grows with each step that is started.
+    /// Incremented each time a step starts.
     pub(in crate::cli) run: u64,
     pub(in crate::cli) lesson: usize,
     pub(in crate::cli) step: usize,
@@ -54,7 +53,7 @@ pub(in crate::cli) struct StepProgress {
 }
 
 impl DevState {
-    /// Whether the load still chooses its keys and its pace. That takes some seconds at most.
+    /// Whether the workload is still choosing its keys and pace, which takes a few seconds at most.
     pub(in crate::cli) fn is_planning_load(&self) -> bool {
         self.load.as_ref().is_some_and(|load| load.ways.is_empty())
     }
@@ -77,8 +76,9 @@ pub(in crate::cli) fn no_such_node(node: u16) -> CliError {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::cli) struct DevNodeRow {
     pub(in crate::cli) node: u16,
-    /// `None` if the node does not run.
+    /// `None` if the node is not running.
     pub(in crate::cli) pid: Option<u32>,
+    /// A constant such as [`RUNNING`], or a description of how the process died.
     pub(in crate::cli) state: String,
     pub(in crate::cli) http: String,
     pub(in crate::cli) mesh: String,
@@ -88,8 +88,8 @@ pub(in crate::cli) struct DevNodeRow {
     pub(in crate::cli) left: bool,
 }
 
-/// Returns the file that a node creates if it exits because it has left the cluster. Other causes,
-/// such as a missing database, have the same exit code.
+/// Returns the file that a node creates if it exits because it has left the cluster. The exit code
+/// is not enough to tell, because other causes, such as a missing database, share the same code.
 pub(in crate::cli) fn left_marker(dir: &Path, pid: u32) -> PathBuf {
     dir.join(format!("{pid}.left"))
 }

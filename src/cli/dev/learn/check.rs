@@ -1,4 +1,4 @@
-//! `a3 learn --check`: runs lessons without questions, and fails if an output differs.
+//! `a3 learn --check`: runs lessons unattended, and fails if any output is not as expected.
 
 use tokio::time::Instant;
 
@@ -7,7 +7,7 @@ use crate::cli::dev::lessons::lesson::{Lesson, LessonCommand};
 use crate::cli::dev::lessons::runner::{CommandResult, LessonRunner};
 use crate::cli::{CliError, output};
 
-/// How often a lesson begins at most. It begins again only if the cluster failed to respond.
+/// How many times a lesson is tried. It is retried only if the cluster was unavailable.
 const ATTEMPTS_MAX: u32 = 3;
 
 struct FailedCheck {
@@ -15,24 +15,28 @@ struct FailedCheck {
     reason: String,
 }
 
-/// Runs the lessons in their order, up to the first one that fails.
+/// Runs the lessons in order, stopping at the first failure.
 pub(super) async fn check(
     runner: &mut LessonRunner,
     lessons: &[ChosenLesson],
 ) -> Result<(), CliError> {
     for ChosenLesson { lesson, source } in lessons {
-        let (began, heading) = (Instant::now(), lesson.heading());
+        let started_at = Instant::now();
+        let heading = lesson.heading();
+
         for attempt in 1.. {
             let mut transcript = String::new();
-            let Some(failed) = run(runner, lesson, &mut transcript).await? else { break };
-            let reason = format!("{source}:{}: {}", failed.line_number, failed.reason);
-            if !runner.is_disturbed || attempt == ATTEMPTS_MAX {
+            let Some(failure) = run(runner, lesson, &mut transcript).await? else { break };
+
+            let reason = format!("{source}:{}: {}", failure.line_number, failure.reason);
+            if !runner.was_unavailable || attempt == ATTEMPTS_MAX {
                 output::line(&format!("FAILED  {heading}\n{transcript}"))?;
                 return Err(CliError::Failed(reason));
             }
             output::note(&format!("{reason}, after a node was unavailable; repeating the lesson"));
         }
-        output::line(&format!("ok  {heading} ({:.1} s)", began.elapsed().as_secs_f64()))?;
+
+        output::line(&format!("ok  {heading} ({:.1} s)", started_at.elapsed().as_secs_f64()))?;
     }
     Ok(())
 }
@@ -45,21 +49,25 @@ async fn run(
 ) -> Result<Option<FailedCheck>, CliError> {
     runner.begin_lesson().await?;
     for step in &lesson.steps {
-        if let Some(failed) = run_step(runner, &step.commands, transcript).await? {
-            return Ok(Some(failed));
+        if let Some(failure) = run_step(runner, &step.commands, transcript).await? {
+            return Ok(Some(failure));
         }
     }
+
     let Some(challenge) = &lesson.challenge else { return Ok(None) };
-    let failed = |reason| FailedCheck { line_number: challenge.line_number, reason };
+    let failure = |reason| FailedCheck { line_number: challenge.line_number, reason };
     if runner.judge(lesson, challenge).await?.is_solved {
-        return Ok(Some(failed("the goal is reached without the solution".into())));
+        return Ok(Some(failure("the goal is reached without the solution".into())));
     }
-    if let Some(failed) = run_step(runner, &challenge.solution, transcript).await? {
-        return Ok(Some(failed));
+
+    if let Some(failure) = run_step(runner, &challenge.solution, transcript).await? {
+        return Ok(Some(failure));
     }
     let verdict = runner.judge(lesson, challenge).await?;
-    Ok((!verdict.is_solved)
-        .then(|| failed(format!("the solution misses the goal. {}", verdict.text))))
+    if verdict.is_solved {
+        return Ok(None);
+    }
+    Ok(Some(failure(format!("the solution does not reach the goal. {}", verdict.text))))
 }
 
 /// Runs commands up to the first failed check, and adds them and their output to the transcript.
@@ -68,7 +76,9 @@ async fn run_step(
     step: &[LessonCommand],
     transcript: &mut String,
 ) -> Result<Option<FailedCheck>, CliError> {
-    for (command, result) in step.iter().zip(runner.run_step(step, drop).await?.commands) {
+    let results = runner.run_step(step, |_| {}).await?.commands;
+
+    for (command, result) in step.iter().zip(results) {
         let CommandResult { line, output, missing, .. } = result;
         transcript.push_str(format!("\n$ {line}\n{output}").trim_end());
         if let Some(missing) = missing {

@@ -1,4 +1,4 @@
-//! The lessons in a terminal: shows each step, asks for a guess, and runs the commands.
+//! Runs lessons interactively: shows each step, asks for a guess, and runs the commands.
 //!
 //! Invariant: the result of a step stays on the screen until the learner has pressed Enter, unless
 //! the result alone is longer than the screen.
@@ -13,29 +13,29 @@ use crate::cli::dev::lessons::lesson::{
     Challenge, Lesson, LessonCommand, LessonQuestion, LessonStep,
 };
 use crate::cli::dev::lessons::runner::{CommandResult, LessonRunner};
-use crate::cli::dev::lessons::setup::{NEEDS, SetupChange, listed};
+use crate::cli::dev::lessons::setup::{REQUIREMENTS, SetupChange, join_phrases};
 use crate::cli::output::terminal::TerminalSize;
 use crate::cli::reference::glossary::normalized;
 use crate::cli::reference::markup::{Markup, Screen, marked};
 use crate::cli::{CliError, output};
 
 /// The maximum length of a line that the learner types, in bytes.
-const TYPED_BYTES_MAX: u64 = 64 << 10;
-/// The rows of a prompt, with the empty one before it.
+const INPUT_BYTES_MAX: u64 = 64 << 10;
+/// The height of a prompt, including the blank line above it.
 const PROMPT_ROWS: usize = 2;
 const HELP: &str = "At each prompt you can also type a command of your own, such as `a3 status`. \
     `a3 explain WORD` explains any word. `again` repeats the lesson, `next` skips it, and `quit` \
     ends the lessons.";
 
-/// Lets Ctrl-C end a command that the learner has typed, such as `a3 watch`, and not the lessons.
+/// Lets Ctrl-C interrupt the learner's own command, such as `a3 watch`, without ending the lessons.
 #[derive(Debug, Default)]
-pub(super) struct TypedCommand {
+pub(super) struct LearnerCommand {
     is_running: Cell<bool>,
     interrupted: Notify,
 }
 
-impl TypedCommand {
-    /// Ends the command. Returns false if none runs.
+impl LearnerCommand {
+    /// Interrupts the command. Returns false if none is running.
     pub(super) fn interrupt(&self) -> bool {
         self.interrupted.notify_waiters();
         self.is_running.take()
@@ -56,19 +56,19 @@ impl From<CliError> for LessonExit {
     }
 }
 
-/// How far a learner has come. It outlives a dialog that Ctrl-C ends.
+/// The learner's progress. It is kept outside the dialog, so that it survives Ctrl-C.
 #[derive(Debug, Default)]
 pub(super) struct LearnerProgress {
-    /// The number of the lessons that are over.
-    pub(super) done: Cell<usize>,
-    /// Whether a lesson has begun. From then on, the cluster is changed back without a question.
+    /// The number of lessons that were finished or skipped.
+    pub(super) completed_lessons: Cell<usize>,
+    /// Whether a lesson has begun. From then on, the cluster is reconfigured without asking.
     pub(super) has_begun: Cell<bool>,
 }
 
 /// The conversation with one learner.
 pub(super) struct Dialog<'a> {
     runner: &'a mut LessonRunner,
-    typed: &'a TypedCommand,
+    learner_command: &'a LearnerCommand,
     progress: &'a LearnerProgress,
     screen: Screen,
     page: Page,
@@ -90,32 +90,38 @@ impl Page {
         if text.is_empty() { Ok(()) } else { self.show(text) }
     }
 
-    /// Whether a text and a prompt would scroll the rows from this one on off the screen.
+    /// Whether printing `text` and a prompt would scroll `row` off the screen.
     fn would_hide(&self, row: usize, text: &str) -> bool {
-        let size = TerminalSize::of(io::stdout()).filter(|_| io::stdin().is_terminal());
-        let shown = self.rows - row;
-        shown > 0 && size.is_some_and(|size| shown + size.rows_of(text) + PROMPT_ROWS > size.rows)
+        let Some(size) = TerminalSize::of(io::stdout()) else { return false };
+        let rows_to_keep = self.rows - row;
+
+        io::stdin().is_terminal()
+            && rows_to_keep > 0
+            && rows_to_keep + size.rows_of(text) + PROMPT_ROWS > size.rows
     }
 }
 
 impl<'a> Dialog<'a> {
     pub(super) fn new(
         runner: &'a mut LessonRunner,
-        typed: &'a TypedCommand,
+        learner_command: &'a LearnerCommand,
         progress: &'a LearnerProgress,
         screen: Screen,
     ) -> Self {
-        Self { runner, typed, progress, screen, page: Page::default() }
+        Self { runner, learner_command, progress, screen, page: Page::default() }
     }
 
-    /// Runs the lessons, until the learner quits or stdin ends.
+    /// Runs the lessons until they are finished, the learner quits, or stdin closes.
     pub(super) async fn run(&mut self, lessons: &[ChosenLesson]) -> Result<(), CliError> {
-        self.paragraph(HELP)?;
-        let done = &self.progress.done;
-        while let Some((chosen, later)) = lessons[done.get()..].split_first() {
+        self.print_paragraph(HELP)?;
+
+        let completed_lessons = &self.progress.completed_lessons;
+        while let Some((chosen, later)) = lessons[completed_lessons.get()..].split_first() {
             let next = later.first().map(|chosen| &chosen.lesson);
             match self.run_lesson(&chosen.lesson, next).await {
-                Ok(()) | Err(LessonExit::Next) => done.set(done.get() + 1),
+                Ok(()) | Err(LessonExit::Next) => {
+                    completed_lessons.set(completed_lessons.get() + 1)
+                }
                 Err(LessonExit::Again) => {}
                 Err(LessonExit::Quit) => break,
                 Err(LessonExit::Failed(error)) => return Err(error),
@@ -138,66 +144,76 @@ impl<'a> Dialog<'a> {
                 exit => return Err(exit),
             }
         }
+
         let heading = lesson.heading();
         let rule = "=".repeat(heading.chars().count());
         output::line(&format!("\n\n{}\n{rule}", self.screen.bold(&heading)))?;
         self.page = Page::default();
+
         for step in &lesson.steps {
             self.run_step(lesson, step).await?;
         }
         if let Some(challenge) = &lesson.challenge {
             self.run_challenge(lesson, challenge).await?;
         }
-        self.show_after(0, &self.paragraphs(&[&lesson.end])).await?;
+
+        self.show_paged(0, &self.paragraphs(&[&lesson.end])).await?;
         let prompt = next.map(|next| format!("Enter begins \"{}\"", next.heading()));
         self.wait_for_enter(prompt.as_deref().unwrap_or("Enter ends the lessons")).await
     }
 
-    /// Begins a lesson. Offers to change the cluster first, if the lesson needs another one.
+    /// Begins a lesson, first offering to reconfigure the cluster if necessary.
     async fn begin(&mut self) -> Result<(), LessonExit> {
         let changes = self.runner.needed_changes().await?;
         if !changes.is_empty() {
             if !self.progress.has_begun.get() {
-                let reasons = listed(&changes, SetupChange::reason);
-                self.paragraph(&format!("The lessons need {NEEDS}. This cluster {reasons}."))?;
-                let actions = listed(&changes, SetupChange::action);
+                let reasons = join_phrases(&changes, SetupChange::reason);
+                self.print_paragraph(&format!(
+                    "The lessons need {REQUIREMENTS}. This cluster {reasons}."
+                ))?;
+                let actions = join_phrases(&changes, SetupChange::action);
                 self.wait_for_enter(&format!("Enter {actions}")).await?;
             }
-            self.paragraph(
+
+            self.print_paragraph(
                 "Preparing the cluster. This takes a few seconds, and keeps your data.",
             )?;
             self.runner.set_up().await?;
         }
+
         self.runner.begin_lesson().await?;
         self.progress.has_begun.set(true);
         Ok(())
     }
 
-    /// Runs the learner's commands until the timeline proves the goal.
+    /// Runs the learner's commands until the timeline shows that the goal was reached.
     async fn run_challenge(
         &mut self,
         lesson: &Lesson,
         challenge: &Challenge,
     ) -> Result<(), LessonExit> {
-        self.show_after(0, &self.paragraphs(&[&challenge.goal])).await?;
+        self.show_paged(0, &self.paragraphs(&[&challenge.goal])).await?;
+
         let mut hints = (1..).zip(&challenge.hints).cycle();
         loop {
             let line = self.prompt("Type a command or \"hint\", or Enter to check").await?;
             if line == "hint" {
                 let count = challenge.hints.len();
                 let hint = hints.next().map(|(n, hint)| format!("*Hint {n} of {count}:* {hint}"));
-                self.paragraph(hint.as_deref().unwrap_or("This challenge has no hints."))?;
+                self.print_paragraph(hint.as_deref().unwrap_or("This challenge has no hints."))?;
                 continue;
             }
+
             let is_check = line.is_empty() || line == "check" || is_yes(&line);
             if !is_check {
-                self.run_typed(&line).await?;
+                self.run_learner_command(&line).await?;
             }
+
             let verdict = self.runner.judge(lesson, challenge).await?;
             if is_check || verdict.is_solved {
                 self.page = Page::default();
                 let text = self.disks(lesson).await? + &self.paragraphs(&[&verdict.text]);
-                self.show_after(0, &text).await?;
+                self.show_paged(0, &text).await?;
             }
             if verdict.is_solved {
                 return Ok(());
@@ -205,7 +221,7 @@ impl<'a> Dialog<'a> {
         }
     }
 
-    /// Formats what each node has stored during the lesson, as whole lines after an empty one.
+    /// Formats a paragraph that shows what each node has stored during the lesson.
     async fn disks(&self, lesson: &Lesson) -> Result<String, CliError> {
         let Some(timeline) = self.runner.timeline(lesson).await? else { return Ok(String::new()) };
         let heading = format!("On the disks (details: a3 dev timeline {})", timeline.key);
@@ -217,34 +233,42 @@ impl<'a> Dialog<'a> {
     }
 
     async fn run_step(&mut self, lesson: &Lesson, step: &LessonStep) -> Result<(), LessonExit> {
-        self.show_after(0, &self.introduction(step)).await?;
-        let mut verdict = String::new();
-        match &step.question {
-            Some(question) if self.ask(&question.options).await? == question.answer => {
-                "*You guessed right.*".clone_into(&mut verdict);
-            }
-            Some(LessonQuestion { options, answer, .. }) => {
-                verdict = format!("*The right answer is {})* {}", answer + 1, options[*answer]);
-            }
-            None if step.commands.len() == 1 => self.wait_for_enter("Enter runs it").await?,
-            None => self.wait_for_enter("Enter runs them").await?,
-        }
+        self.show_paged(0, &self.introduction(step)).await?;
+        let verdict = self.prompt_before_step(step).await?;
+
         output::line("")?;
         self.page = Page::default();
-        let mut last_command = 0;
+        let mut last_command_row = 0;
         for command in &step.commands {
-            last_command = self.page.rows;
+            last_command_row = self.page.rows;
             while let Some(missing) = self.run_command(command).await? {
-                self.paragraph(&format!(
+                self.print_paragraph(&format!(
                     "The lesson expects `{missing}` here. A command of your own, or a busy \
                      machine, may have changed the cluster. Type `again` to restart the lesson."
                 ))?;
                 self.wait_for_enter("Enter repeats the command").await?;
-                last_command = self.page.rows;
+                last_command_row = self.page.rows;
             }
         }
+
         let result = self.disks(lesson).await? + &self.paragraphs(&[&verdict, &step.why]);
-        self.show_after(last_command, &result).await
+        self.show_paged(last_command_row, &result).await
+    }
+
+    /// Asks the step's question, or waits for Enter if there is none. Returns the feedback on the
+    /// learner's guess, which is shown after the commands have run.
+    async fn prompt_before_step(&mut self, step: &LessonStep) -> Result<String, LessonExit> {
+        let Some(LessonQuestion { options, answer, .. }) = &step.question else {
+            let prompt = if step.commands.len() == 1 { "Enter runs it" } else { "Enter runs them" };
+            self.wait_for_enter(prompt).await?;
+            return Ok(String::new());
+        };
+
+        if self.ask(options).await? == *answer {
+            Ok("*You guessed right.*".to_owned())
+        } else {
+            Ok(format!("*The right answer is {})* {}", answer + 1, options[*answer]))
+        }
     }
 
     /// Formats the text, the commands and the question of a step.
@@ -254,6 +278,7 @@ impl<'a> Dialog<'a> {
             text.push_str(&format!("\n    {}", self.screen.code(&command.line)));
         }
         text.push('\n');
+
         if let Some(question) = &step.question {
             text.push_str(&self.paragraphs(&[&question.text]));
             for (number, option) in (1..).zip(&question.options) {
@@ -263,8 +288,8 @@ impl<'a> Dialog<'a> {
         text
     }
 
-    /// Shows whole lines. Waits for Enter first, if they would hide the page from this row on.
-    async fn show_after(&mut self, row: usize, lines: &str) -> Result<(), LessonExit> {
+    /// Prints newline-terminated text. Waits for Enter first if `row` would scroll off the screen.
+    async fn show_paged(&mut self, row: usize, lines: &str) -> Result<(), LessonExit> {
         let Some(lines) = lines.strip_suffix('\n') else { return Ok(()) };
         if self.page.would_hide(row, lines) {
             self.wait_for_enter("Enter continues").await?;
@@ -273,22 +298,24 @@ impl<'a> Dialog<'a> {
         Ok(self.page.show(lines)?)
     }
 
-    /// Runs a command and shows its output. Returns the text that the output should have had.
+    /// Runs a command and shows its output. If a check fails, returns the text that was expected.
     async fn run_command(&mut self, command: &LessonCommand) -> Result<Option<String>, CliError> {
-        let (screen, page) = (self.screen, &mut self.page);
+        let screen = self.screen;
+        let page = &mut self.page;
         page.show(&screen.bold(&format!("$ {}", command.line)))?;
-        let on_repeat = |tried: &CommandResult| {
-            if tried.tries > 1 {
+
+        let on_retry = |attempt: &CommandResult| {
+            if attempt.tries > 1 {
                 return Ok(());
             }
-            page.show_output(&tried.output)?;
+            page.show_output(&attempt.output)?;
             page.show(&screen.faint("(not yet: trying again)"))
         };
-        let result = self.runner.run_command(command, on_repeat).await?;
+        let result = self.runner.run_command(command, on_retry).await?;
+
         if result.tries > 1 {
-            page.show(
-                &screen.faint(&format!("(after {:.1} s)", result.elapsed_ms as f64 / 1000.0)),
-            )?;
+            let seconds = result.elapsed_ms as f64 / 1000.0;
+            page.show(&screen.faint(&format!("(after {seconds:.1} s)")))?;
         }
         page.show_output(&result.output)?;
         Ok(result.missing)
@@ -298,108 +325,114 @@ impl<'a> Dialog<'a> {
     async fn ask(&mut self, options: &[String]) -> Result<usize, LessonExit> {
         loop {
             let line = self.prompt(&format!("Your guess, 1 to {}", options.len())).await?;
-            match chosen_option(options, &line) {
-                Some(guess) => return Ok(guess),
-                None if is_yes(&line)
-                    || line == "no"
-                    || line.chars().all(|c| c.is_ascii_digit()) =>
-                {
-                    output::line("Type the number of an option. A wrong guess teaches the most.")?;
-                }
-                None => self.run_typed(&line).await?,
+            if let Some(guess) = chosen_option(options, &line) {
+                return Ok(guess);
+            }
+
+            let looks_like_guess =
+                is_yes(&line) || line == "no" || line.chars().all(|c| c.is_ascii_digit());
+            if looks_like_guess {
+                output::line("Type the number of an option. It's fine to guess wrong.")?;
+            } else {
+                self.run_learner_command(&line).await?;
             }
         }
     }
 
     async fn wait_for_enter(&mut self, prompt: &str) -> Result<(), LessonExit> {
         loop {
-            match self.prompt(prompt).await?.as_str() {
-                line if line.is_empty() || is_yes(line) => return Ok(()),
-                line => self.run_typed(line).await?,
+            let line = self.prompt(prompt).await?;
+            if line.is_empty() || is_yes(&line) {
+                return Ok(());
             }
+            self.run_learner_command(&line).await?;
         }
     }
 
-    /// Returns the next line that is not a word of the dialog itself.
+    /// Prompts for a line of input, and handles built-in commands such as `help` and `quit`.
     async fn prompt(&self, prompt: &str) -> Result<String, LessonExit> {
         loop {
             output::write(format!("\n{} ", self.screen.faint(&format!("{prompt} >"))).as_bytes())?;
             let line = read_line().await?;
             if line.is_none() || !io::stdin().is_terminal() {
-                // No terminal has echoed the line and its end.
+                // The terminal did not echo the input or a newline, so print them ourselves.
                 output::line(line.as_deref().unwrap_or_default())?;
             }
+
             match line.as_deref() {
                 None | Some("quit" | "exit" | "q") => return Err(LessonExit::Quit),
                 Some("again") => return Err(LessonExit::Again),
                 Some("next") => return Err(LessonExit::Next),
-                Some("help" | "?") => self.paragraph(HELP)?,
+                Some("help" | "?") => self.print_paragraph(HELP)?,
                 // The line may have been copied with the `$` of a transcript.
                 Some(line) => return Ok(line.strip_prefix("$ ").unwrap_or(line).to_owned()),
             }
         }
     }
 
-    async fn run_typed(&mut self, line: &str) -> Result<(), CliError> {
-        self.typed.is_running.set(true);
+    async fn run_learner_command(&mut self, line: &str) -> Result<(), CliError> {
+        self.learner_command.is_running.set(true);
         let result = tokio::select! {
             biased;
-            () = self.typed.interrupted.notified() => return Ok(()),
+            () = self.learner_command.interrupted.notified() => return Ok(()),
             result = self.runner.shell.pass_through(line) => result,
         };
-        self.typed.is_running.set(false);
-        self.page
-            .show_output(&result.map_or_else(|error| error.to_string(), |result| result.output))
+        self.learner_command.is_running.set(false);
+
+        let output = result.map_or_else(|error| error.to_string(), |result| result.output);
+        self.page.show_output(&output)
     }
 
-    fn paragraph(&self, text: &str) -> Result<(), CliError> {
+    fn print_paragraph(&self, text: &str) -> Result<(), CliError> {
         output::write(self.paragraphs(&[text]).as_bytes())
     }
 
-    /// Formats the texts that are not empty as whole lines, each after an empty line.
+    /// Formats each non-empty text as a paragraph, preceded by a blank line.
     fn paragraphs(&self, texts: &[&str]) -> String {
         let texts = texts.iter().filter(|text| !text.is_empty());
         texts.map(|text| format!("\n{}\n", self.screen.text(text))).collect()
     }
 }
 
-/// Such an answer must not reach the shell, where `yes` prints without end.
+/// Whether the line is a confirmation. It must not reach the shell, where `yes` prints forever.
 fn is_yes(line: &str) -> bool {
     ["y", "yes", "ok"].iter().any(|word| line.eq_ignore_ascii_case(word))
 }
 
-/// Returns the index of the option that a line names: by its number, its first word or its code.
+/// Returns the index of the option that `line` selects by number, first word or code span.
 pub(super) fn chosen_option(options: &[String], line: &str) -> Option<usize> {
     let number = line.trim_end_matches([')', '.']).parse::<usize>().ok();
     if let Some(number) = number.filter(|number| (1..=options.len()).contains(number)) {
         return Some(number - 1);
     }
+
     let word = normalized(line);
-    let is_named = |at: &usize| {
-        let option = options[*at].as_str();
+    let is_match = |index: &usize| {
+        let option = options[*index].as_str();
         let mut names = option.split(' ').take(1).chain(marked(option, Markup::Code));
         !word.is_empty() && names.any(|name| normalized(name) == word)
     };
-    // The line `yes` must not reach the shell, even if two options begin with that word.
-    (0..options.len()).find(is_named)
+    // Take the first match even if it is ambiguous, so that `yes` never reaches the shell.
+    (0..options.len()).find(is_match)
 }
 
-/// Returns the next line of stdin, or `None` at its end.
+/// Returns the next line from stdin, or `None` at the end of input.
 #[expect(clippy::disallowed_methods, reason = "the runtime would wait for its own blocked thread")]
 async fn read_line() -> Result<Option<String>, CliError> {
     let (sender, receiver) = oneshot::channel();
     std::thread::spawn(move || {
         let mut line = Vec::new();
-        let read = io::stdin().lock().take(TYPED_BYTES_MAX).read_until(b'\n', &mut line);
-        // The lessons may have ended meanwhile.
+        let read = io::stdin().lock().take(INPUT_BYTES_MAX).read_until(b'\n', &mut line);
+        // The lessons may have ended in the meantime.
         let _ = sender.send(read.map(|_| line));
     });
+
     let line = receiver.await.unwrap_or(Ok(Vec::new()));
     let line = line.map_err(|e| CliError::Failed(format!("cannot read stdin: {e}")))?;
-    if line.len() as u64 == TYPED_BYTES_MAX {
+    if line.len() as u64 == INPUT_BYTES_MAX {
+        let limit = INPUT_BYTES_MAX >> 10;
         return Err(CliError::Usage(format!(
-            "a line can have at most {} KiB",
-            TYPED_BYTES_MAX >> 10
+            "the input line is too long; the limit is {limit} KiB"
         )));
     }
     Ok((!line.is_empty()).then(|| String::from_utf8_lossy(&line).trim().to_owned()))

@@ -1,7 +1,7 @@
 //! `a3 learn`: lessons that run on a real cluster. The learner guesses each result first.
 //!
-//! [`super::lessons`] reads the Markdown files, and runs their commands. [`dialog`] does that with
-//! a learner, and [`check`] without one.
+//! [`super::lessons`] parses the Markdown files and runs their commands. [`dialog`] drives it
+//! interactively, and [`check`] drives it unattended.
 
 mod check;
 mod dialog;
@@ -23,7 +23,7 @@ use crate::cli::client::block_on;
 use crate::cli::reference::markup::Screen;
 use crate::cli::{CliError, output};
 use crate::system::StopSignals;
-use dialog::{Dialog, LearnerProgress, TypedCommand};
+use dialog::{Dialog, LearnerCommand, LearnerProgress};
 
 /// Learn how a distributed store works, in short lessons and challenges.
 ///
@@ -54,10 +54,10 @@ pub(in crate::cli) struct Learn {
     mesh_base_port: Option<u16>,
 }
 
-/// A lesson that the command line names.
+/// A lesson that was selected on the command line.
 struct ChosenLesson {
     lesson: Lesson,
-    /// The path of its file, or the number of a built-in lesson.
+    /// The lesson's file path, or its number if it is built in.
     source: String,
 }
 
@@ -67,51 +67,78 @@ impl Learn {
             let line = |(n, lesson): (usize, &Lesson)| format!("{n:>2}  {}\n", lesson.title);
             return output::write((1..).zip(built_in()).map(line).collect::<String>().as_bytes());
         }
-        let lessons = self.chosen()?;
-        block_on(async {
-            let typed = TypedCommand::default();
-            let mut stopped = std::pin::pin!(stop_request(&typed)?);
-            let session = tokio::select! {
-                biased;
-                () = &mut stopped => return self.interrupted(),
-                session = Box::pin(self.session()) => session?,
-            };
-            let progress = LearnerProgress::default();
-            let result = tokio::select! {
-                biased;
-                () = &mut stopped => self.interrupted(),
-                result = Box::pin(self.run_on(&session, &lessons, &typed, &progress)) => result,
-            };
-            let state = if session.is_own() {
-                "The cluster has stopped, and its data is deleted."
-            } else if progress.has_begun.get() && tidy_up(&session).await {
-                "The cluster is healthy again, and still running."
-            } else {
-                "To end any faults that are left, run: a3 dev heal"
-            };
-            session.close().await;
-            result?;
-            if self.check { Ok(()) } else { farewell(state, lessons.get(progress.done.get())) }
-        })
+
+        let lessons = self.select_lessons()?;
+        block_on(self.run_session(&lessons))
     }
 
-    /// Returns the lessons to run, in their order.
-    fn chosen(&self) -> Result<Vec<ChosenLesson>, CliError> {
-        let from = |first: usize| (first..=built_in().len()).map(numbered).collect();
-        let number = |name: &PathBuf| name.to_str()?.parse::<usize>().ok();
-        let named = |name| number(name).map_or_else(|| read(name), numbered);
-        let chosen = self.lessons.iter().map(named).collect::<Result<Vec<_>, _>>()?;
-        match &self.lessons[..] {
-            [] => from(1),
-            [only] if !self.check => number(only).map_or(Ok(chosen), from),
-            _ => Ok(chosen),
+    /// Finds or starts a cluster, runs the lessons on it, and cleans up.
+    async fn run_session(&self, lessons: &[ChosenLesson]) -> Result<(), CliError> {
+        let learner_command = LearnerCommand::default();
+        let mut stop = std::pin::pin!(stop_request(&learner_command)?);
+        let session = tokio::select! {
+            biased;
+            () = &mut stop => return self.on_interrupt(),
+            session = Box::pin(self.session()) => session?,
+        };
+
+        let progress = LearnerProgress::default();
+        let result = tokio::select! {
+            biased;
+            () = &mut stop => self.on_interrupt(),
+            result = Box::pin(self.run_on(&session, lessons, &learner_command, &progress)) => {
+                result
+            }
+        };
+
+        let state = if session.owns_cluster() {
+            "The cluster has stopped, and its data has been deleted."
+        } else if progress.has_begun.get() && tidy_up(&session).await {
+            "The cluster is healthy again, and still running."
+        } else {
+            "To clear any remaining faults, run: a3 dev heal"
+        };
+        session.close().await;
+
+        result?;
+        if self.check {
+            Ok(())
+        } else {
+            print_farewell(state, lessons.get(progress.completed_lessons.get()))
+        }
+    }
+
+    /// Returns the lessons to run, in order.
+    fn select_lessons(&self) -> Result<Vec<ChosenLesson>, CliError> {
+        let mut selection = Vec::new();
+        for argument in &self.lessons {
+            selection.push(match lesson_number(argument) {
+                Some(number) => built_in_lesson(number)?,
+                None => read(argument)?,
+            });
+        }
+
+        // A single number is a starting point, and the remaining lessons follow it.
+        let first = match &self.lessons[..] {
+            [] => Some(1),
+            [argument] if !self.check => lesson_number(argument),
+            _ => None,
+        };
+        match first {
+            Some(first) => (first..=built_in().len()).map(built_in_lesson).collect(),
+            None => Ok(selection),
         }
     }
 
     async fn session(&self) -> Result<DevSession, CliError> {
-        let ports = [("--base-port", self.base_port), ("--mesh-base-port", self.mesh_base_port)];
-        let options = ports.iter().filter_map(|(flag, port)| Some(format!("{flag}={}", (*port)?)));
-        let options: Vec<String> = options.collect();
+        let mut options = Vec::new();
+        if let Some(port) = self.base_port {
+            options.push(format!("--base-port={port}"));
+        }
+        if let Some(port) = self.mesh_base_port {
+            options.push(format!("--mesh-base-port={port}"));
+        }
+
         if self.dir.is_none() && (self.check || !options.is_empty()) {
             DevSession::start(&options).await
         } else {
@@ -123,57 +150,63 @@ impl Learn {
         &self,
         session: &DevSession,
         lessons: &[ChosenLesson],
-        typed: &TypedCommand,
+        learner_command: &LearnerCommand,
         progress: &LearnerProgress,
     ) -> Result<(), CliError> {
         let runner = &mut LessonRunner::new(&session.dir)?;
         if self.check {
             return check::check(runner, lessons).await;
         }
-        let cluster = if session.is_own() {
+
+        let cluster = if session.owns_cluster() {
             "A real cluster of three nodes is now running on this machine, until you quit."
         } else {
-            "The lessons use the `a3 dev` that is running on this machine. They kill its nodes, and \
-             overwrite some keys."
+            "The lessons use the `a3 dev` that is running on this machine. They kill its nodes, \
+             and overwrite some keys."
         };
-        let (screen, console) = (Screen::of_stdout(), session.console_url().await?);
+        let screen = Screen::of_stdout();
+        let console = session.console_url().await?;
         output::line(&screen.text(&format!("{cluster} You can watch it at {console}")))?;
-        Dialog::new(runner, typed, progress, screen).run(lessons).await
+
+        Dialog::new(runner, learner_command, progress, screen).run(lessons).await
     }
 
-    /// Returns the result after Ctrl-C. A learner may end at any time, but a check is incomplete.
-    fn interrupted(&self) -> Result<(), CliError> {
+    /// Handles Ctrl-C. A learner may quit at any time, but an interrupted `--check` has failed.
+    fn on_interrupt(&self) -> Result<(), CliError> {
         if self.check { Err(CliError::Failed("interrupted".into())) } else { output::line("") }
     }
 }
 
-/// Installs the signal handlers. The future ends at the first signal that should end the lessons.
-fn stop_request(typed: &TypedCommand) -> Result<impl Future<Output = ()>, CliError> {
-    let failed = |e| CliError::Failed(format!("cannot handle signals: {e}"));
-    let mut signals = StopSignals::install().map_err(failed)?;
-    let mut interrupts = signal(SignalKind::interrupt()).map_err(failed)?;
+/// Installs the signal handlers, and returns a future that completes when the lessons should stop.
+fn stop_request(learner_command: &LearnerCommand) -> Result<impl Future<Output = ()>, CliError> {
+    let signal_error = |e| CliError::Failed(format!("cannot handle signals: {e}"));
+    let mut signals = StopSignals::install().map_err(signal_error)?;
+    let mut interrupts = signal(SignalKind::interrupt()).map_err(signal_error)?;
+
     Ok(async move {
         loop {
             signals.next().await;
-            if interrupts.recv().now_or_never().is_none() || !typed.interrupt() {
+
+            // While the learner's own command is running, Ctrl-C interrupts only that command.
+            let is_ctrl_c = interrupts.recv().now_or_never().is_some();
+            if !is_ctrl_c || !learner_command.interrupt() {
                 return;
             }
         }
     })
 }
 
-/// Ends the faults of the lessons, and removes the nodes that they added. Returns false if that
-/// fails, or if another signal interrupts it.
+/// Heals the faults that the lessons injected and removes the nodes that they added. Returns false
+/// if that fails or is interrupted by another signal.
 async fn tidy_up(session: &DevSession) -> bool {
-    let (Ok(mut signals), Ok(mut runner)) =
-        (StopSignals::install(), LessonRunner::new(&session.dir))
-    else {
-        return false;
-    };
-    // The cluster may have been stopped meanwhile.
+    let Ok(mut signals) = StopSignals::install() else { return false };
+    let Ok(mut runner) = LessonRunner::new(&session.dir) else { return false };
+
+    // The user may have stopped the cluster in the meantime.
     if session.console_url().await.is_err() {
         return false;
     }
+
     output::note("\nTidying up the cluster. Ctrl-C skips this.");
     tokio::select! {
         biased;
@@ -184,7 +217,7 @@ async fn tidy_up(session: &DevSession) -> bool {
     }
 }
 
-fn farewell(state: &str, unfinished: Option<&ChosenLesson>) -> Result<(), CliError> {
+fn print_farewell(state: &str, unfinished: Option<&ChosenLesson>) -> Result<(), CliError> {
     output::line(&format!("\n{state}"))?;
     match unfinished {
         Some(chosen) => output::line(&format!("To continue, run: a3 learn {}", chosen.source)),
@@ -192,7 +225,11 @@ fn farewell(state: &str, unfinished: Option<&ChosenLesson>) -> Result<(), CliErr
     }
 }
 
-fn numbered(number: usize) -> Result<ChosenLesson, CliError> {
+fn lesson_number(argument: &Path) -> Option<usize> {
+    argument.to_str()?.parse().ok()
+}
+
+fn built_in_lesson(number: usize) -> Result<ChosenLesson, CliError> {
     let lesson =
         built_in().iter().find(|lesson| lesson.number == Some(number)).ok_or_else(|| {
             CliError::NotFound(format!("there is no lesson {number}; a3 learn --list shows them"))

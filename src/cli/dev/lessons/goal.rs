@@ -1,5 +1,5 @@
-//! The hidden checks of challenges. They look only at the timeline, so any way to the goal counts,
-//! whether it was typed, clicked or sent by a program.
+//! Checks whether a challenge is solved. The checks look only at the timeline, so any solution
+//! counts, whether it came from the terminal, the console or a program.
 
 use a3_timeline::{Anomaly, EventKind, TimelineEvent};
 use clap::ValueEnum;
@@ -13,12 +13,12 @@ pub(in crate::cli) enum GoalCheck {
 
 pub(in crate::cli) struct GoalVerdict {
     pub(in crate::cli) is_solved: bool,
-    /// The proof, or what is still missing.
+    /// Explains how the goal was reached, or what is still missing.
     pub(in crate::cli) text: String,
 }
 
 impl GoalCheck {
-    pub(super) fn named(name: &str) -> Result<Self, String> {
+    pub(super) fn from_name(name: &str) -> Result<Self, String> {
         Self::from_str(name, false).map_err(|_| {
             let known = Self::value_variants().iter().filter_map(Self::to_possible_value);
             let names = Vec::from_iter(known.map(|value| value.get_name().to_owned()));
@@ -27,46 +27,57 @@ impl GoalCheck {
     }
 
     pub(super) fn judge(self, events: &[TimelineEvent]) -> GoalVerdict {
-        let marked = |anomaly| events.iter().filter(move |event| event.anomaly == Some(anomaly));
+        let events_with =
+            |anomaly| events.iter().filter(move |event| event.anomaly == Some(anomaly));
         let proof = match self {
-            Self::NonMonotonicRead => backward_read(events),
-            Self::LostWrite => marked(Anomaly::LostWrite).find_map(|write| write.note.clone()),
-            Self::StaleQuorumRead => marked(Anomaly::StaleRead)
+            Self::NonMonotonicRead => non_monotonic_read(events),
+            Self::LostWrite => events_with(Anomaly::LostWrite).find_map(|write| write.note.clone()),
+            Self::StaleQuorumRead => events_with(Anomaly::StaleRead)
                 .filter(|read| read.level.as_deref() == Some("quorum"))
                 .find_map(|read| Some(format!("{}, although {}", read.text, read.note.as_ref()?))),
         };
+
+        if let Some(proof) = proof {
+            return GoalVerdict { is_solved: true, text: format!("Solved: {proof}.") };
+        }
+
         let missing = match self {
             Self::LostWrite => "every acknowledged write is newer than those that preceded it",
-            _ if marked(Anomaly::StaleRead).count() == 0 => "no read has returned a stale value",
+            _ if events_with(Anomaly::StaleRead).count() == 0 => {
+                "no read has returned a stale value"
+            }
             Self::NonMonotonicRead => {
                 "a read was stale, but no earlier read had returned a newer version"
             }
             Self::StaleQuorumRead => "a read was stale, but not at `quorum`",
         };
-        match proof {
-            Some(proof) => GoalVerdict { is_solved: true, text: format!("Solved: {proof}.") },
-            None => GoalVerdict { is_solved: false, text: format!("Not yet: {missing}.") },
-        }
+        GoalVerdict { is_solved: false, text: format!("Not yet: {missing}.") }
     }
 }
 
-/// Describes a read that returned an older version than one which had finished before it began.
-fn backward_read(events: &[TimelineEvent]) -> Option<String> {
-    // Each read that was newer than all before it, with the position of its response.
+/// Finds and describes a read that returned an older version than an earlier, non-overlapping read.
+fn non_monotonic_read(events: &[TimelineEvent]) -> Option<String> {
+    // Each read that saw a newer version than all earlier reads, with the index of its response.
     let mut newest: Vec<(usize, &TimelineEvent)> = Vec::new();
-    for (ended, read) in events.iter().enumerate() {
+    for (response_index, read) in events.iter().enumerate() {
+        let Some(request_index) = read.follows else { continue };
         let has_result = read.kind == EventKind::Response && matches!(read.status, Some(200 | 404));
-        let is_get = |at: &usize| events.get(*at).is_some_and(|sent| sent.label.starts_with("GET"));
-        let Some(began) = read.follows.filter(|at| has_result && is_get(at)) else { continue };
-        if let Some((_, first)) = newest.iter().rfind(|(at, _)| *at < began)
+        let is_get =
+            events.get(request_index).is_some_and(|request| request.label.starts_with("GET"));
+        if !has_result || !is_get {
+            continue;
+        }
+
+        if let Some((_, first)) = newest.iter().rfind(|(index, _)| *index < request_index)
             && first.rank > read.rank
-            // One absence is as good as another.
+            // Two "not found" results look the same to a client, whatever their versions.
             && (first.status, read.status) != (Some(404), Some(404))
         {
             return Some(format!("first {}, and afterward {}", first.text, read.text));
         }
-        if newest.last().is_none_or(|(_, before)| before.rank < read.rank) {
-            newest.push((ended, read));
+
+        if newest.last().is_none_or(|(_, previous)| previous.rank < read.rank) {
+            newest.push((response_index, read));
         }
     }
     None
@@ -91,8 +102,9 @@ mod tests {
             ..TimelineEvent::default()
         };
         let new = || response(0, 200, Some(2));
-        assert!(backward_read(&[get(), new(), get(), response(2, 200, Some(1))]).is_some());
-        assert!(backward_read(&[get(), get(), new(), response(1, 200, Some(1))]).is_none());
-        assert!(backward_read(&[get(), new(), get(), response(2, 503, None)]).is_none());
+
+        assert!(non_monotonic_read(&[get(), new(), get(), response(2, 200, Some(1))]).is_some());
+        assert!(non_monotonic_read(&[get(), get(), new(), response(1, 200, Some(1))]).is_none());
+        assert!(non_monotonic_read(&[get(), new(), get(), response(2, 503, None)]).is_none());
     }
 }

@@ -1,4 +1,4 @@
-//! Lessons: their format, and how their steps run. `a3 learn` and the console of `a3 dev` use them.
+//! Parses and runs lessons, for both `a3 learn` and the `a3 dev` console.
 
 pub(in crate::cli) mod goal;
 pub(in crate::cli) mod lesson;

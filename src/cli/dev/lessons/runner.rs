@@ -1,6 +1,6 @@
-//! Runs the steps of lessons on a cluster of `a3 dev`, for the terminal and for the console.
+//! Runs lesson steps on an `a3 dev` cluster, for both the terminal and the console.
 //!
-//! The runner changes the cluster only through commands, as a learner does.
+//! The runner changes the cluster only through shell commands, just as a learner would.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use super::goal::GoalVerdict;
 use super::lesson::{Challenge, Lesson, LessonCommand, contains_words};
-use super::setup::{self, NEEDS, NODES, SetupChange, listed};
+use super::setup::{self, NODE_COUNT, REQUIREMENTS, SetupChange, join_phrases};
 use super::shell::{LessonShell, ShellResult};
 use crate::cli::CliError;
 use crate::cli::dev::timeline;
@@ -24,60 +24,60 @@ use crate::system::SystemClock;
 
 /// How long a `~` check waits. It covers two periodic rounds of anti-entropy.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
-/// How long a topology change may take. It needs minutes on an overloaded machine.
+/// How long to wait for a topology change, which can take minutes on an overloaded machine.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
-/// How long a lesson waits for hints and timeouts that earlier faults have left.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
-/// The pause before a command is repeated.
+/// How long to wait for the cluster to recover from earlier faults, such as by delivering hints.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// How often a command with a `>` check runs at most, if it gets no result.
-const TRIES_MAX: u32 = 5;
-/// The maximum number of different outputs that are kept of the earlier tries of a command.
-const EARLIER_MAX: usize = 8;
+/// How many times a command with a `>` check is tried while the cluster is unavailable.
+const ATTEMPTS_MAX: u32 = 5;
+/// How many distinct outputs are kept from a command's earlier attempts.
+const EARLIER_OUTPUTS_MAX: usize = 8;
 /// The exit code of a command that got no response, or too few replies.
 const EXIT_UNAVAILABLE: i32 = 69;
-/// The exit codes of a wrong command line, and of a command that the shell does not find.
-const EXITS_MISTYPED: [i32; 2] = [2, 127];
+/// The exit codes for a usage error and for "command not found".
+const INVALID_COMMAND_CODES: [i32; 2] = [2, 127];
 
-/// The result of a step, up to its first command that failed a check.
+/// The result of a step, which stops at the first command that fails a check.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub(in crate::cli) struct StepResult {
     pub(in crate::cli) passed: bool,
     pub(in crate::cli) commands: Vec<CommandResult>,
-    /// What the check of a challenge has found.
+    /// For a challenge, explains whether the goal was reached.
     pub(in crate::cli) verdict: Option<String>,
 }
 
-/// The result of the last try of a command.
+/// The result of the latest attempt to run a command.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub(in crate::cli) struct CommandResult {
     pub(in crate::cli) line: String,
     pub(in crate::cli) output: String,
-    /// The text of a check that the output does not contain.
+    /// The first expected text that is missing from the output.
     pub(in crate::cli) missing: Option<String>,
     pub(in crate::cli) tries: u32,
     pub(in crate::cli) elapsed_ms: u64,
-    /// The tries before the last one, oldest first.
-    earlier: Vec<EarlierTries>,
+    /// The earlier attempts, oldest first.
+    earlier: Vec<EarlierAttempts>,
 }
 
-/// Consecutive tries with the same output.
+/// Consecutive attempts that produced the same output.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-struct EarlierTries {
+struct EarlierAttempts {
     output: String,
     tries: u32,
 }
 
 impl CommandResult {
-    fn add_try(&mut self, output: String) {
+    fn record_attempt(&mut self, output: String) {
         let output = std::mem::replace(&mut self.output, output);
         match self.earlier.last_mut() {
             Some(last) if last.output == output => last.tries += 1,
-            _ if self.tries > 0 => self.earlier.push(EarlierTries { output, tries: 1 }),
+            _ if self.tries > 0 => self.earlier.push(EarlierAttempts { output, tries: 1 }),
             _ => {}
         }
-        if self.earlier.len() > EARLIER_MAX {
-            // The first output stays, because it shows the state before the wait.
+
+        if self.earlier.len() > EARLIER_OUTPUTS_MAX {
+            // Keep the first output, because it shows the state before the wait.
             self.earlier.remove(1);
         }
         self.tries += 1;
@@ -89,17 +89,21 @@ impl CommandResult {
 pub(in crate::cli) struct LessonRunner {
     dir: PathBuf,
     pub(in crate::cli) shell: LessonShell,
-    /// Whether a command of this lesson was unavailable against its checks. A write may then have
-    /// been applied without a receipt, and the cluster may differ from what the lesson expects.
-    pub(in crate::cli) is_disturbed: bool,
+    /// Whether a command in this lesson unexpectedly found the cluster unavailable. A write may
+    /// then have been applied without a receipt, so the data may not be what the lesson expects.
+    pub(in crate::cli) was_unavailable: bool,
 }
 
 impl LessonRunner {
     /// Creates a runner for the cluster in this directory.
     pub(in crate::cli) fn new(dir: &Path) -> Result<Self, CliError> {
-        let program = crate::system::own_binary()
-            .map_err(|e| CliError::Failed(format!("cannot find this program's own path: {e}")))?;
-        Ok(Self { dir: dir.to_owned(), shell: LessonShell::new(program, dir), is_disturbed: false })
+        let binary = crate::system::own_binary()
+            .map_err(|e| CliError::Failed(format!("cannot locate the a3 binary: {e}")))?;
+        Ok(Self {
+            dir: dir.to_owned(),
+            shell: LessonShell::new(binary, dir),
+            was_unavailable: false,
+        })
     }
 
     /// Returns the timeline of a lesson's key since the lesson began, if anything is recorded.
@@ -114,7 +118,7 @@ impl LessonRunner {
         }
     }
 
-    /// Checks whether the timeline proves the goal of a lesson's challenge.
+    /// Checks whether the timeline shows that the challenge's goal was reached.
     pub(in crate::cli) async fn judge(
         &self,
         lesson: &Lesson,
@@ -124,86 +128,95 @@ impl LessonRunner {
         Ok(challenge.check.judge(&events.unwrap_or_default()))
     }
 
-    /// Ends the load and all faults, and waits until the cluster has settled.
+    /// Stops the workload, heals all faults, and waits for the cluster to recover.
     ///
     /// # Errors
-    /// If the cluster is not the one that lessons need. The text names the commands that change it.
+    /// If the cluster is not set up for lessons. The message lists the commands that would fix it.
     pub(in crate::cli) async fn begin_lesson(&mut self) -> Result<(), CliError> {
         let changes = self.needed_changes().await?;
         if !changes.is_empty() {
             let commands: Vec<String> = changes.iter().map(SetupChange::command).collect();
             return Err(CliError::Failed(format!(
-                "lessons need {NEEDS}. This cluster {}. To change that, run: {}",
-                listed(&changes, SetupChange::reason),
+                "lessons need {REQUIREMENTS}. This cluster {}. To change that, run: {}",
+                join_phrases(&changes, SetupChange::reason),
                 commands.join("; ")
             )));
         }
-        self.is_disturbed = false;
-        let is_settled =
-            |now: &HealthBody| now.status == HealthStatus::Healthy && now.hints_pending == 0;
-        for node in 1..=NODES {
-            // A lesson also holds on an unsettled cluster. Its output is only less clear there.
-            self.poll(&format!("a3 health --host n{node}"), SETTLE_TIMEOUT, is_settled).await?;
+
+        self.was_unavailable = false;
+        let has_recovered = |health: &HealthBody| {
+            health.status == HealthStatus::Healthy && health.hints_pending == 0
+        };
+        for node in 1..=NODE_COUNT {
+            // Timing out is fine: the lesson still works, although its output may be less clear.
+            self.poll(&format!("a3 health --host n{node}"), RECOVERY_TIMEOUT, has_recovered)
+                .await?;
         }
+
         self.shell.forget_variables();
         self.shell.since_ms = SystemClock.wall_ms();
         Ok(())
     }
 
-    /// Ends the load and all faults, and makes the changes that the cluster needs.
+    /// Stops the workload, heals all faults, and reconfigures the cluster for the lessons.
     pub(in crate::cli) async fn set_up(&mut self) -> Result<(), CliError> {
         for change in self.needed_changes().await? {
             self.run_until_available(&change.command()).await?;
-            self.steady_ring().await?;
+            self.wait_for_stable_ring().await?;
         }
         Ok(())
     }
 
-    /// Ends the load and all faults, and returns the changes that the cluster still needs.
+    /// Stops the workload, heals all faults, and returns the changes that the cluster still needs.
     ///
     /// # Errors
-    /// If no change can make it the cluster that lessons need.
+    /// If the cluster cannot be made suitable for lessons.
     pub(in crate::cli) async fn needed_changes(&mut self) -> Result<Vec<SetupChange>, CliError> {
         self.shell.forget_variables();
-        // The writes of the clients would be among the hints that a lesson counts.
+        // The workload's writes would distort the hint counts that lessons check.
         self.run_until_available("a3 dev load off").await?;
         self.run_until_available("a3 dev heal").await?;
+
+        // Check this before fetching the ring, because the node we would ask may have left.
         let nodes: Vec<DevNodeRow> = self.poll("a3 dev ls", Duration::ZERO, |_| true).await?;
+        if let Some(row) = nodes.iter().find(|row| row.left && row.node <= NODE_COUNT) {
+            return Err(unsuitable_cluster(&setup::missing_node_advice(row.node)));
+        }
+
+        let ring = self.wait_for_stable_ring().await?;
         let last_node = nodes.iter().map(|row| row.node).max().unwrap_or(0);
-        let ring = match nodes.iter().find(|row| row.left && row.node <= NODES) {
-            // The node that would be asked for the ring may be the one that has left.
-            Some(row) => return Err(unfit(&setup::has_left(row.node))),
-            None => self.steady_ring().await?,
-        };
-        setup::changes(&ring, last_node).map_err(|why| unfit(&why))
+        setup::changes(&ring, last_node).map_err(|reason| unsuitable_cluster(&reason))
     }
 
-    /// Returns the ring once no topology change is in progress, or at the timeout.
-    async fn steady_ring(&mut self) -> Result<RingBody, CliError> {
+    /// Returns the ring once no topology change is in progress, or when the wait times out.
+    async fn wait_for_stable_ring(&mut self) -> Result<RingBody, CliError> {
         self.poll("a3 ring", CHANGE_TIMEOUT, |ring: &RingBody| ring.moving.is_none()).await
     }
 
-    /// Repeats a command until its JSON is as wanted, or until the timeout. Returns the last JSON.
+    /// Reruns a command until its JSON output satisfies `is_done` or the timeout expires. Either
+    /// way, returns the last output.
     async fn poll<T: DeserializeOwned>(
         &mut self,
         command: &str,
         timeout: Duration,
-        is_wanted: impl Fn(&T) -> bool,
+        is_done: impl Fn(&T) -> bool,
     ) -> Result<T, CliError> {
-        let (line, deadline) = (format!("{command} -o json"), Instant::now() + timeout);
+        let line = format!("{command} -o json");
+        let deadline = Instant::now() + timeout;
+
         loop {
             let document = serde_json::from_str(&self.run_until_available(&line).await?)
                 .map_err(|e| CliError::Failed(format!("{line}: unexpected output: {e}")))?;
-            if is_wanted(&document) || Instant::now() >= deadline {
+            if is_done(&document) || Instant::now() >= deadline {
                 return Ok(document);
             }
             sleep(RETRY_INTERVAL).await;
         }
     }
 
-    /// Returns the output of a line that must succeed.
+    /// Runs a line and returns its output, retrying while the cluster is unavailable.
     async fn run_until_available(&mut self, line: &str) -> Result<String, CliError> {
-        let deadline = Instant::now() + SETTLE_TIMEOUT;
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
         loop {
             let ShellResult { output, exit_code } = self.shell.query(line).await?;
             match exit_code {
@@ -214,7 +227,7 @@ impl LessonRunner {
         }
     }
 
-    /// Runs the commands of a step. After each try, `on_progress` gets the results so far.
+    /// Runs a step's commands, calling `on_progress` with the results so far after each attempt.
     pub(in crate::cli) async fn run_step(
         &mut self,
         step: &[LessonCommand],
@@ -222,13 +235,14 @@ impl LessonRunner {
     ) -> Result<StepResult, CliError> {
         let mut result = StepResult::default();
         for command in step {
-            let on_repeat = |tried: &CommandResult| {
-                on_progress(result.commands.iter().chain([tried]).cloned().collect());
+            let on_retry = |attempt: &CommandResult| {
+                on_progress(result.commands.iter().chain([attempt]).cloned().collect());
                 Ok(())
             };
-            let ran = self.run_command(command, on_repeat).await?;
-            result.passed = ran.missing.is_none();
-            result.commands.push(ran);
+            let command_result = self.run_command(command, on_retry).await?;
+
+            result.passed = command_result.missing.is_none();
+            result.commands.push(command_result);
             if !result.passed {
                 break;
             }
@@ -237,39 +251,51 @@ impl LessonRunner {
         Ok(result)
     }
 
-    /// Runs a command, and repeats it if its checks ask for that. Before each repetition,
-    /// `on_repeat` gets the result so far.
+    /// Runs a command, retrying it while its checks may still pass. Before each retry, calls
+    /// `on_retry` with the result so far.
     pub(in crate::cli) async fn run_command(
         &mut self,
         command: &LessonCommand,
-        mut on_repeat: impl FnMut(&CommandResult) -> Result<(), CliError>,
+        mut on_retry: impl FnMut(&CommandResult) -> Result<(), CliError>,
     ) -> Result<CommandResult, CliError> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let mut result = CommandResult { line: command.line.clone(), ..CommandResult::default() };
+
         loop {
             let ShellResult { output, exit_code } = self.shell.capture(&command.line).await?;
-            if command.checks.is_empty() && exit_code.is_some_and(|c| EXITS_MISTYPED.contains(&c)) {
-                let (number, line) = (command.line_number, &command.line);
-                return Err(CliError::Failed(format!("line {number} is wrong: {line}\n{output}")));
+            if command.checks.is_empty()
+                && exit_code.is_some_and(|c| INVALID_COMMAND_CODES.contains(&c))
+            {
+                return Err(CliError::Failed(format!(
+                    "invalid command on line {}: {}\n{output}",
+                    command.line_number, command.line
+                )));
             }
+
             let mut missing: Vec<_> = command.checks.iter().collect();
             missing.retain(|check| !contains_words(&output, &check.text));
+
+            // Some lessons make the cluster unavailable on purpose, and check for that error.
             let is_expected = missing.is_empty() && !command.checks.is_empty();
-            let has_no_result = exit_code == Some(EXIT_UNAVAILABLE) && !is_expected;
-            self.is_disturbed |= has_no_result;
-            result.add_try(output);
+            let is_unavailable = exit_code == Some(EXIT_UNAVAILABLE) && !is_expected;
+            self.was_unavailable |= is_unavailable;
+
+            result.record_attempt(output);
             result.missing = missing.first().map(|check| check.text.clone());
-            result.elapsed_ms = began.elapsed().as_millis() as u64;
-            let waits = missing.iter().all(|check| check.waits) && began.elapsed() < WAIT_TIMEOUT;
-            if missing.is_empty() || !(waits || has_no_result && result.tries < TRIES_MAX) {
+            result.elapsed_ms = started_at.elapsed().as_millis() as u64;
+
+            let may_wait =
+                missing.iter().all(|check| check.waits) && started_at.elapsed() < WAIT_TIMEOUT;
+            let may_retry = is_unavailable && result.tries < ATTEMPTS_MAX;
+            if missing.is_empty() || !(may_wait || may_retry) {
                 return Ok(result);
             }
-            on_repeat(&result)?;
+            on_retry(&result)?;
             sleep(RETRY_INTERVAL).await;
         }
     }
 }
 
-fn unfit(why: &str) -> CliError {
-    CliError::Failed(format!("lessons need {NEEDS}, but {why}"))
+fn unsuitable_cluster(reason: &str) -> CliError {
+    CliError::Failed(format!("lessons need {REQUIREMENTS}, but {reason}"))
 }

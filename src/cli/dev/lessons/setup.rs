@@ -1,25 +1,26 @@
-//! The cluster that lessons need, and the changes that turn another cluster into it.
+//! Works out how a cluster must change before lessons can run on it.
 
 use a3_types::NodeNum;
 
 use crate::rest::NodeName;
 use crate::rest::cluster::RingBody;
 
-/// Lessons begin with the nodes up to this number. Each of them has a copy of every key.
-pub(in crate::cli) const NODES: u16 = 3;
-pub(in crate::cli) const NEEDS: &str = "the nodes n1, n2 and n3, and three copies of each key";
+/// Lessons start with this many nodes, each of which stores every key.
+pub(in crate::cli) const NODE_COUNT: u16 = 3;
+pub(in crate::cli) const REQUIREMENTS: &str =
+    "the nodes n1, n2 and n3, and three copies of each key";
 
 /// A change that a cluster needs before a lesson.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::cli) enum SetupChange {
     Add(NodeNum),
-    /// Changes from this number of copies to three.
+    /// Changes the replication factor from the given value to three.
     Copies(u8),
     Remove(NodeName),
 }
 
 impl SetupChange {
-    /// Returns what follows "this cluster" in a sentence that says why the change is needed.
+    /// Explains why the change is needed, by completing the sentence "This cluster ...".
     pub(in crate::cli) fn reason(&self) -> String {
         match self {
             Self::Add(node) => format!("has no {node}"),
@@ -30,7 +31,7 @@ impl SetupChange {
         }
     }
 
-    /// Returns what follows "Enter" in a prompt.
+    /// Describes the change, by completing the prompt "Enter ...".
     pub(in crate::cli) fn action(&self) -> String {
         match self {
             Self::Add(node) => format!("adds {node}"),
@@ -42,50 +43,57 @@ impl SetupChange {
     pub(in crate::cli) fn command(&self) -> String {
         match self {
             Self::Add(_) => "a3 dev add".to_owned(),
-            Self::Copies(_) => format!("a3 replication-factor {NODES} --yes --wait"),
+            Self::Copies(_) => format!("a3 replication-factor {NODE_COUNT} --yes --wait"),
             Self::Remove(node) => format!("a3 leave {node} --yes --wait"),
         }
     }
 }
 
-/// Describes several changes as a list for a sentence.
-pub(in crate::cli) fn listed(changes: &[SetupChange], part: fn(&SetupChange) -> String) -> String {
-    match &changes.iter().map(part).collect::<Vec<_>>()[..] {
+/// Describes each change with `describe`, and joins the phrases as "a, b and c".
+pub(in crate::cli) fn join_phrases(
+    changes: &[SetupChange],
+    describe: fn(&SetupChange) -> String,
+) -> String {
+    match &changes.iter().map(describe).collect::<Vec<_>>()[..] {
         [others @ .., last] if !others.is_empty() => format!("{} and {last}", others.join(", ")),
         parts => parts.concat(),
     }
 }
 
-/// Returns the changes that a cluster needs, in their order. `last_node` is the highest number that
-/// `a3 dev` has given to a node.
+/// Returns the changes that a cluster needs, in the order to apply them. `last_node` is the highest
+/// node number that `a3 dev` has assigned.
 ///
 /// # Errors
-/// Why no change can help, and what to do instead.
+/// If the cluster cannot be made suitable. The message tells the user what to do instead.
 pub(in crate::cli) fn changes(ring: &RingBody, last_node: u16) -> Result<Vec<SetupChange>, String> {
     if ring.moving.is_some() {
-        return Err("the cluster is still changing. To wait for that, run: a3 change --wait".into());
+        return Err("the cluster is still changing. To wait for it, run: a3 change --wait".into());
     }
+
     let members = || ring.members.iter().map(|member| member.node.clone());
-    let wanted = || (1..=NODES).map(NodeNum);
+    let required = || (1..=NODE_COUNT).map(NodeNum);
     let mut changes = Vec::new();
-    for node in wanted().filter(|node| members().all(|member| member != (*node).into())) {
+    for node in required().filter(|node| members().all(|member| member != (*node).into())) {
         if node.0 <= last_node {
-            return Err(has_left(node.0));
+            return Err(missing_node_advice(node.0));
         }
         changes.push(SetupChange::Add(node));
     }
-    // The copies come before the removals, as no member can leave while each one must have a copy.
-    if u16::from(ring.rf) != NODES {
+
+    // Change the replication factor first, because no member can leave while all are replicas.
+    if u16::from(ring.rf) != NODE_COUNT {
         changes.push(SetupChange::Copies(ring.rf));
     }
-    let extra = members().filter(|member| wanted().all(|node| *member != node.into()));
+
+    let extra = members().filter(|member| required().all(|node| *member != node.into()));
     changes.extend(extra.map(SetupChange::Remove));
     Ok(changes)
 }
 
-/// Returns the advice for a cluster without one of the first nodes. `a3 dev` reuses no number.
-pub(in crate::cli) fn has_left(node: u16) -> String {
-    format!("this cluster has no n{node}. Stop it with Ctrl-C, and a3 learn starts a new one")
+/// Returns the advice for when a required node has left. It cannot be added back, because `a3 dev`
+/// never reuses a node number.
+pub(in crate::cli) fn missing_node_advice(node: u16) -> String {
+    format!("this cluster has no n{node}. Stop it with Ctrl-C, and a3 learn will start a new one")
 }
 
 #[cfg(test)]
@@ -97,7 +105,7 @@ mod tests {
     fn actions(rf: u8, nodes: &[&str], last_node: u16) -> Result<String, String> {
         let members: Vec<_> = nodes.iter().map(|node| json!({ "node": node })).collect();
         let ring = serde_json::from_value(json!({ "rf": rf, "members": members })).unwrap();
-        changes(&ring, last_node).map(|changes| listed(&changes, SetupChange::action))
+        changes(&ring, last_node).map(|changes| join_phrases(&changes, SetupChange::action))
     }
 
     #[test]

@@ -1,7 +1,7 @@
-//! Runs the lines of a lesson, each in a new `sh`. Variables pass from one line to the next.
+//! Runs a lesson's command lines, each in a new `sh`. Variables carry over from line to line.
 //!
-//! Invariant: no process of a line outlives the line, even if its future is dropped. Each line has
-//! its own process group, which is killed at its end.
+//! Invariant: no process outlives the line that started it, even if the future is dropped. Each
+//! line runs in its own process group, which is killed afterward.
 
 use std::ffi::OsString;
 use std::io;
@@ -11,22 +11,23 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::process::Command;
+use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 use crate::cli::CliError;
+use crate::cli::dev::process::pid_of;
 
-/// How long a line of a lesson may take. A topology change takes minutes on an overloaded machine.
+/// How long a command line may run. A topology change can take minutes on an overloaded machine.
 const LINE_TIMEOUT: Duration = Duration::from_secs(600);
-/// The maximum size of the output that is kept of a line, in bytes.
+/// The limit for output that is shown to the learner.
 const OUTPUT_BYTES_MAX: usize = 16 << 10;
-/// The maximum size of the output that the program itself reads, in bytes.
-const DOCUMENT_BYTES_MAX: usize = 1 << 20;
-/// The maximum size of all variables, in bytes. Linux starts no program with a variable of 128 KiB.
+/// The limit for output that the lesson runner parses.
+const QUERY_BYTES_MAX: usize = 1 << 20;
+/// The limit for all variables together. Linux cannot start a program with a 128 KiB variable.
 const VARIABLES_BYTES_MAX: usize = 120 << 10;
 
 /// Reads the variables from stdin, runs the line in `$1`, and writes the variables to stderr. All
-/// output of the line goes to stdout, so that results and errors stay in their order.
+/// of the line's own output goes to stdout, so that results and errors stay in order.
 const SCRIPT: &str = r#"exec 3>&2 2>&1
 a3() { "$A3_PROGRAM" "$@"; }
 eval "$(cat)"
@@ -35,8 +36,8 @@ eval "$1" 3>&-
 set -- "$?"
 export -p >&3
 exit "$1""#;
-/// The variables before the first line. The path is for programs that start `a3`, such as `xargs`.
-const FIRST_VARIABLES: &str = r#"PATH="${A3_PROGRAM%/*}:$PATH""#;
+/// The initial variables. `PATH` is extended so that programs such as `xargs` can find `a3`.
+const INITIAL_VARIABLES: &str = r#"PATH="${A3_PROGRAM%/*}:$PATH""#;
 
 #[derive(Debug)]
 pub(in crate::cli) struct ShellResult {
@@ -46,14 +47,14 @@ pub(in crate::cli) struct ShellResult {
     pub(in crate::cli) exit_code: Option<i32>,
 }
 
-/// A shell in which `a3` is this program, and uses one cluster of `a3 dev`.
+/// A shell in which `a3` runs this binary against a specific `a3 dev` cluster.
 #[derive(Debug)]
 pub(in crate::cli) struct LessonShell {
-    program: PathBuf,
+    binary: PathBuf,
     dir: OsString,
-    /// The commands that restore the variables of the last line.
+    /// Shell commands that restore the variables left by the previous line.
     variables: Vec<u8>,
-    /// When the current lesson began, in Unix milliseconds. `a3 dev timeline` begins there.
+    /// When the current lesson began, in Unix milliseconds. `a3 dev timeline` hides earlier events.
     pub(in crate::cli) since_ms: u64,
 }
 
@@ -62,45 +63,57 @@ struct ProcessGroup(Option<Pid>);
 
 impl Drop for ProcessGroup {
     fn drop(&mut self) {
-        // The group is usually empty by now.
-        let _ = self.0.map(|group| kill_process_group(group, Signal::KILL));
+        if let Some(group) = self.0 {
+            // The group is usually empty by now.
+            let _ = kill_process_group(group, Signal::KILL);
+        }
     }
 }
 
 impl LessonShell {
-    pub(in crate::cli) fn new(program: PathBuf, dir: &Path) -> Self {
-        Self { program, dir: dir.into(), variables: FIRST_VARIABLES.into(), since_ms: 0 }
+    pub(in crate::cli) fn new(binary: PathBuf, dir: &Path) -> Self {
+        Self { binary, dir: dir.into(), variables: INITIAL_VARIABLES.into(), since_ms: 0 }
     }
 
     pub(in crate::cli) fn forget_variables(&mut self) {
-        self.variables = FIRST_VARIABLES.into();
+        self.variables = INITIAL_VARIABLES.into();
     }
 
-    /// Runs a line, and returns the beginning of its output.
+    /// Runs a line and captures its output for display, truncating it if necessary.
     pub(in crate::cli) async fn capture(&mut self, line: &str) -> Result<ShellResult, CliError> {
         self.run_limited(line, OUTPUT_BYTES_MAX).await
     }
 
-    /// Runs a line whose output is a document for this program.
+    /// Like [`Self::capture`], but with a higher limit, for output that will be parsed.
     pub(in crate::cli) async fn query(&mut self, line: &str) -> Result<ShellResult, CliError> {
-        self.run_limited(line, DOCUMENT_BYTES_MAX).await
+        self.run_limited(line, QUERY_BYTES_MAX).await
     }
 
-    /// Runs a line that writes to stdout by itself, for as long as it takes.
+    /// Runs a line without a timeout, and lets it write directly to our stdout.
     pub(in crate::cli) async fn pass_through(
         &mut self,
         line: &str,
     ) -> Result<ShellResult, CliError> {
-        self.run(line, Stdio::inherit(), 0).await.map_err(cannot_run)
+        self.run(line, Stdio::inherit(), 0).await.map_err(shell_error)
     }
 
     async fn run_limited(&mut self, line: &str, bytes_max: usize) -> Result<ShellResult, CliError> {
-        let result = timeout(LINE_TIMEOUT, self.run(line, Stdio::piped(), bytes_max)).await;
-        let killed = |_| {
-            let output = format!("(the line was killed after {} s)", LINE_TIMEOUT.as_secs());
-            Ok(ShellResult { output, exit_code: None })
-        };
-        result.unwrap_or_else(killed).map_err(cannot_run)
+        match timeout(LINE_TIMEOUT, self.run(line, Stdio::piped(), bytes_max)).await {
+            Ok(result) => result.map_err(shell_error),
+            Err(_) => {
+                let output = format!("(the command was killed after {} s)", LINE_TIMEOUT.as_secs());
+                Ok(ShellResult { output, exit_code: None })
+            }
+        }
+    }
+
+    fn spawn(&self, line: &str, stdout: Stdio) -> io::Result<Child> {
+        let mut command = Command::new("/bin/sh");
+        command.args(["-c", SCRIPT, "sh", line]);
+        command.env("A3_PROGRAM", &self.binary).env("A3_DEV_DIR", &self.dir).env("A3_HOST", "n1");
+        command.env("A3_TIMELINE_SINCE", self.since_ms.to_string());
+        command.stdin(Stdio::piped()).stdout(stdout).stderr(Stdio::piped());
+        command.process_group(0).spawn()
     }
 
     async fn run(
@@ -109,55 +122,59 @@ impl LessonShell {
         stdout: Stdio,
         bytes_max: usize,
     ) -> io::Result<ShellResult> {
-        let mut command = Command::new("/bin/sh");
-        command.args(["-c", SCRIPT, "sh", line]);
-        command.env("A3_PROGRAM", &self.program).env("A3_DEV_DIR", &self.dir).env("A3_HOST", "n1");
-        command.env("A3_TIMELINE_SINCE", self.since_ms.to_string());
-        command.stdin(Stdio::piped()).stdout(stdout).stderr(Stdio::piped());
-        let mut child = command.process_group(0).spawn()?;
-        let group = ProcessGroup(child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)));
-        let (stdin, stdout, stderr) =
-            (child.stdin.take(), child.stdout.take(), child.stderr.take());
-        let ended = async {
+        let mut child = self.spawn(line, stdout)?;
+        let group = ProcessGroup(child.id().and_then(pid_of));
+        let stdin = child.stdin.take();
+        let stdout = child.stdout.take();
+        let stderr = child.stderr.take();
+
+        let exit = async {
             if let Some(mut stdin) = stdin {
-                // If the shell has ended early, its exit code reports that.
+                // If the shell has exited early, its exit code will say so.
                 let _ = stdin.write_all(&self.variables).await;
             }
             let status = child.wait().await;
-            // A job in the background would keep the pipes open.
+            // Kill any background jobs, which would keep the pipes open.
             drop(group);
             status
         };
-        let (status, (output, is_whole), (variables, are_whole)) =
-            tokio::try_join!(ended, read(stdout, bytes_max), read(stderr, VARIABLES_BYTES_MAX))?;
-        let mut output = String::from_utf8_lossy(&output).trim_end().to_owned();
-        if !is_whole {
+        let (status, stdout, variables) =
+            tokio::try_join!(exit, drain(stdout, bytes_max), drain(stderr, VARIABLES_BYTES_MAX))?;
+
+        let mut output = String::from_utf8_lossy(&stdout.bytes).trim_end().to_owned();
+        if stdout.is_truncated {
             output.push_str(&format!("\n(the output is cut off after {} KiB)", bytes_max >> 10));
         }
-        if !are_whole {
+
+        if variables.is_truncated {
             let limit = VARIABLES_BYTES_MAX >> 10;
-            output.push_str(&format!("\n(the variables exceed {limit} KiB, and are not kept)"));
-        } else if !variables.is_empty() {
-            // They are empty after `exit`, or after a syntax error.
-            self.variables = variables;
+            output.push_str(&format!("\n(the variables exceed {limit} KiB, so they are not kept)"));
+        } else if !variables.bytes.is_empty() {
+            // After `exit` or a syntax error, the shell exports nothing and the old values remain.
+            self.variables = variables.bytes;
         }
         Ok(ShellResult { output, exit_code: status.code() })
     }
 }
 
-fn cannot_run(error: io::Error) -> CliError {
+fn shell_error(error: io::Error) -> CliError {
     CliError::Failed(format!("cannot run /bin/sh: {error}"))
 }
 
-/// Reads a pipe to its end. Returns its first bytes, and whether they are all.
-async fn read(
-    pipe: Option<impl AsyncRead + Unpin>,
-    bytes_max: usize,
-) -> io::Result<(Vec<u8>, bool)> {
-    let (Some(mut pipe), mut bytes) = (pipe, Vec::new()) else { return Ok((Vec::new(), true)) };
+#[derive(Default)]
+struct PipeContents {
+    bytes: Vec<u8>,
+    is_truncated: bool,
+}
+
+/// Reads a pipe until it closes, keeping only the first `bytes_max` bytes.
+async fn drain(pipe: Option<impl AsyncRead + Unpin>, bytes_max: usize) -> io::Result<PipeContents> {
+    let Some(mut pipe) = pipe else { return Ok(PipeContents::default()) };
+
+    let mut bytes = Vec::new();
     (&mut pipe).take(bytes_max as u64).read_to_end(&mut bytes).await?;
-    let rest = tokio::io::copy(&mut pipe, &mut tokio::io::sink()).await?;
-    Ok((bytes, rest == 0))
+    let excess = tokio::io::copy(&mut pipe, &mut tokio::io::sink()).await?;
+    Ok(PipeContents { bytes, is_truncated: excess > 0 })
 }
 
 #[cfg(test)]
@@ -174,9 +191,11 @@ mod tests {
         for line in [r#"V="it's \$HOME"; W=$(a3 two)"#, "exit 3", "if"] {
             shell.capture(line).await.unwrap();
         }
+
         let show = r#"a3 "$V" "$W" "$A3_DEV_DIR" >&2; (exit 69)"#;
         let result = shell.capture(show).await.unwrap();
         assert_eq!((result.output.as_str(), result.exit_code), ("it's $HOME two /a dir", Some(69)));
+
         shell.forget_variables();
         assert_eq!(shell.capture(show).await.unwrap().output, "  /a dir");
     }
@@ -186,6 +205,7 @@ mod tests {
         let mut shell = shell();
         let long = shell.capture("printf '%200000s' x").await.unwrap();
         assert_eq!(long.output, "\n(the output is cut off after 16 KiB)");
+
         let large = shell.capture("V=$(printf '%200000s' x)").await.unwrap();
         assert!(large.output.ends_with("are not kept)"), "{large:?}");
         assert_eq!(shell.capture("a3 still $V").await.unwrap().output, "still");

@@ -1,5 +1,5 @@
-//! The clients of the load. Each reads a counter at its node, adds one, and writes it back. In
-//! the last way, the store adds.
+//! The workload's clients. Each one reads a counter through its node, adds one, and writes the
+//! result back, unless its strategy uses the store's atomic increment.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -13,167 +13,236 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::judge::{CounterJudge, WriteEnding};
+use super::judge::{CounterJudge, IncrementAttempt, IncrementOutcome};
 use super::latency::AttemptLatency;
 use super::plan::{LoadPace, LoadPlan};
 use crate::cli::CliError;
 use crate::cli::client::{Client, Host, RestResponse, key_path};
-use crate::cli::dev_control::load_report::{CounterReport, CountingWay};
+use crate::cli::dev_control::load_report::{CounterReport, IncrementStrategy};
 use crate::http::DEV_USER_AGENT;
 use crate::rest::problem::ProblemBody;
 use crate::rest::records::ReceiptBody;
 use crate::rest::states::WriteOutcome;
 
-/// How much longer than its node a client waits. It is short, so that a paused node soon shows in
-/// the figures.
-const GRACE: Duration = Duration::from_millis(300);
+/// How long a client keeps waiting after the request timeout. This is short, so that a paused node
+/// shows up quickly in the statistics.
+const GRACE_PERIOD: Duration = Duration::from_millis(300);
 
-/// The counters of one way. The clients add to them in turn.
+/// The counters for one strategy, which the clients increment in round-robin order.
 #[derive(Debug)]
-pub(super) struct WayCounters {
-    began: Instant,
+pub(super) struct StrategyCounters {
+    started_at: Instant,
     pub(super) pace: LoadPace,
     counters: Vec<SharedCounter>,
     latency: Mutex<AttemptLatency>,
 }
 
-impl WayCounters {
-    pub(super) fn new(way: CountingWay, plan: &LoadPlan, began: Instant) -> Self {
-        let counter = |key| SharedCounter::new(way, key, began, plan.pace.timeout);
+impl StrategyCounters {
+    pub(super) fn new(strategy: IncrementStrategy, plan: &LoadPlan, started_at: Instant) -> Self {
+        let counter = |key| SharedCounter::new(strategy, key, started_at, plan.pace.timeout);
         Self {
-            began,
+            started_at,
             pace: plan.pace,
-            counters: plan.keys(way).into_iter().map(counter).collect(),
+            counters: plan.keys(strategy).into_iter().map(counter).collect(),
             latency: Mutex::default(),
         }
     }
 
-    /// Runs the client at one node. It finishes its addition before it stops.
-    pub(super) async fn count(self: Arc<Self>, node: u16, host: Host, stop: CancellationToken) {
+    /// Runs the client for one node. When stopped, it first finishes the current increment.
+    pub(super) async fn run_client(
+        self: Arc<Self>,
+        node: u16,
+        host: Host,
+        stop: CancellationToken,
+    ) {
         let client = Client::new();
-        // All clients have the same ticks and turns, so that their additions meet.
-        let mut ticks = interval_at(self.began, self.pace.interval);
+        // All clients pick the same counter on the same tick, so that their increments collide.
+        let mut ticks = interval_at(self.started_at, self.pace.interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+
         while let Some(tick) = stop.run_until_cancelled(ticks.tick()).await {
-            let turn = (tick - self.began).div_duration_f64(self.pace.interval).round() as usize;
-            let counter = &self.counters[turn % self.counters.len()];
-            let sent = Instant::now();
-            if Box::pin(counter.add_one(&client, node, &host)).await {
-                self.latency.lock().record(self.began.elapsed().as_secs(), sent.elapsed());
+            let round =
+                (tick - self.started_at).div_duration_f64(self.pace.interval).round() as usize;
+            let counter = &self.counters[round % self.counters.len()];
+
+            let sent_at = Instant::now();
+            if Box::pin(counter.increment(&client, node, &host)).await {
+                self.latency.lock().record(self.started_at.elapsed().as_secs(), sent_at.elapsed());
             }
         }
     }
 
     pub(super) fn report(&self, seconds: Range<u64>) -> CounterReport {
-        let each = self.counters.iter().map(|counter| counter.judge.lock().report(seconds.clone()));
+        let reports =
+            self.counters.iter().map(|counter| counter.judge.lock().report(seconds.clone()));
         let latency_ms = self.latency.lock().mean_ms(seconds.end);
-        CounterReport { latency_ms, ..each.reduce(CounterReport::plus).unwrap_or_default() }
+        CounterReport { latency_ms, ..reports.reduce(CounterReport::merge).unwrap_or_default() }
     }
 }
 
 /// One counter, which the clients at all nodes share.
 #[derive(Debug)]
 struct SharedCounter {
-    way: CountingWay,
-    /// The path of the key, with the parameters of the way.
+    strategy: IncrementStrategy,
+    /// The request path, including the query parameters for the strategy.
     path: String,
-    began: Instant,
+    started_at: Instant,
     timeout: Duration,
     judge: Mutex<CounterJudge>,
 }
 
 impl SharedCounter {
-    fn new(way: CountingWay, key: String, began: Instant, timeout: Duration) -> Self {
-        let parameter = match way {
-            CountingWay::Add => "add=1".to_owned(),
-            CountingWay::Conditional => "consistency=quorum".to_owned(),
+    fn new(
+        strategy: IncrementStrategy,
+        key: String,
+        started_at: Instant,
+        timeout: Duration,
+    ) -> Self {
+        let parameter = match strategy {
+            IncrementStrategy::Add => "add=1".to_owned(),
+            IncrementStrategy::Conditional => "consistency=quorum".to_owned(),
             level => format!("consistency={}", level.name()),
         };
-        let (path, ms) = (key_path(key.as_bytes()), timeout.as_millis());
-        let path = format!("{path}?{parameter}&timeout={ms}ms");
-        Self { way, path, began, timeout, judge: Mutex::new(CounterJudge::new(way, key)) }
+        let path = key_path(key.as_bytes());
+        let path = format!("{path}?{parameter}&timeout={}ms", timeout.as_millis());
+        Self {
+            strategy,
+            path,
+            started_at,
+            timeout,
+            judge: Mutex::new(CounterJudge::new(strategy, key)),
+        }
     }
 
-    /// Returns whether the attempt was answered without an error.
-    async fn add_one(&self, client: &Client, node: u16, host: &Host) -> bool {
-        let send = |method, mut headers: HeaderMap, body| async move {
-            headers.insert(USER_AGENT, HeaderValue::from_static(DEV_USER_AGENT));
-            let sent = client.send(method, host, &self.path, headers, body);
-            let late = || CliError::Unanswered("no response in time".into());
-            timeout(self.timeout + GRACE, sent).await.unwrap_or_else(|_| Err(late()))
-        };
-        let read = self.judge.lock().begin_read(node, self.now_ms());
-        if self.way == CountingWay::Add {
-            let added = send(Method::PATCH, HeaderMap::new(), Bytes::new()).await;
-            let sum = added.as_ref().ok().and_then(|added| added.json().ok()?["value"].as_u64());
-            self.judge.lock().on_added(read, ending(added), sum, self.now_ms());
-            return sum.is_some();
+    /// Tries to increment the counter, and returns whether the attempt completed without an error.
+    async fn increment(&self, client: &Client, node: u16, host: &Host) -> bool {
+        let attempt = self.judge.lock().begin_attempt(node, self.now_ms());
+        if self.strategy == IncrementStrategy::Add {
+            self.add_atomically(client, host, attempt).await
+        } else {
+            self.read_modify_write(client, host, attempt).await
         }
-        let found = match send(Method::GET, HeaderMap::new(), Bytes::new()).await {
-            Ok(found) if found.status == 200 || problem(&found).code == "no-such-key" => found,
-            failed => {
-                let why = failed.map_or_else(|error| reason(&error), |found| title(&found));
-                self.judge.lock().on_refused_read(read, &why, self.now_ms());
+    }
+
+    async fn add_atomically(
+        &self,
+        client: &Client,
+        host: &Host,
+        attempt: IncrementAttempt,
+    ) -> bool {
+        let result = self.send(client, host, Method::PATCH, HeaderMap::new(), Bytes::new()).await;
+        let sum = result.as_ref().ok().and_then(|response| response.json().ok()?["value"].as_u64());
+
+        self.judge.lock().on_atomic_increment(attempt, classify(result), sum, self.now_ms());
+        sum.is_some()
+    }
+
+    async fn read_modify_write(
+        &self,
+        client: &Client,
+        host: &Host,
+        attempt: IncrementAttempt,
+    ) -> bool {
+        let current = match self.read(client, host).await {
+            Ok(response) => response,
+            Err(reason) => {
+                self.judge.lock().on_refused_read(attempt, &reason, self.now_ms());
                 return false;
             }
         };
-        let version = found.header("a3-version").and_then(|text| text.parse().ok());
-        let (number, value) =
-            self.judge.lock().on_read(read, (version, &found.body), self.now_ms());
-        let condition = match found.headers.get(ETAG).filter(|_| found.status == 200) {
-            Some(etag) => (IF_MATCH, etag.clone()),
-            None => (IF_NONE_MATCH, HeaderValue::from_static("*")),
-        };
-        let headers = (self.way == CountingWay::Conditional).then_some(condition);
-        let written = send(Method::PUT, HeaderMap::from_iter(headers), value.into()).await;
-        let ending = ending(written);
-        let is_answered =
-            matches!(ending, WriteEnding::Acknowledged(_) | WriteEnding::ConditionFalse);
-        self.judge.lock().on_write(number, ending, self.now_ms());
+        let version = current.header("a3-version").and_then(|text| text.parse().ok());
+        let (id, value) = self.judge.lock().on_read(attempt, version, &current.body, self.now_ms());
+
+        let mut headers = HeaderMap::new();
+        if self.strategy == IncrementStrategy::Conditional {
+            match current.headers.get(ETAG) {
+                Some(etag) if current.status == 200 => headers.insert(IF_MATCH, etag.clone()),
+                _ => headers.insert(IF_NONE_MATCH, HeaderValue::from_static("*")),
+            };
+        }
+        let outcome = classify(self.send(client, host, Method::PUT, headers, value.into()).await);
+
+        let is_answered = matches!(
+            outcome,
+            IncrementOutcome::Acknowledged(_) | IncrementOutcome::ConditionFailed
+        );
+        self.judge.lock().on_write(id, outcome, self.now_ms());
         is_answered
     }
 
+    /// Reads the counter, or describes why that failed. A missing key is not a failure.
+    async fn read(&self, client: &Client, host: &Host) -> Result<RestResponse, String> {
+        let result = self.send(client, host, Method::GET, HeaderMap::new(), Bytes::new()).await;
+        let response = result.map_err(|error| describe_error(&error))?;
+
+        if response.status == 200 || problem(&response).code == "no-such-key" {
+            Ok(response)
+        } else {
+            Err(title(&response))
+        }
+    }
+
+    async fn send(
+        &self,
+        client: &Client,
+        host: &Host,
+        method: Method,
+        mut headers: HeaderMap,
+        body: Bytes,
+    ) -> Result<RestResponse, CliError> {
+        headers.insert(USER_AGENT, HeaderValue::from_static(DEV_USER_AGENT));
+        timeout(self.timeout + GRACE_PERIOD, client.send(method, host, &self.path, headers, body))
+            .await
+            .unwrap_or_else(|_| Err(CliError::Unanswered("the request timed out".into())))
+    }
+
     fn now_ms(&self) -> u64 {
-        self.began.elapsed().as_millis() as u64
+        self.started_at.elapsed().as_millis() as u64
     }
 }
 
-/// Returns how a write ended. Its outcome is unknown unless there is proof of another one.
-fn ending(written: Result<RestResponse, CliError>) -> WriteEnding {
-    let response = match written {
+/// Classifies the result of a write. The outcome is unknown unless the result proves otherwise.
+fn classify(result: Result<RestResponse, CliError>) -> IncrementOutcome {
+    let response = match result {
         Ok(response) => response,
-        Err(error @ CliError::Unreachable(_)) => return WriteEnding::NotApplied(reason(&error)),
-        Err(error) => return WriteEnding::Unknown(reason(&error)),
-    };
-    let version = || -> Option<Version> {
-        serde_json::from_slice::<ReceiptBody>(&response.body).ok()?.version.parse().ok()
-    };
-    match response.status {
-        200..300 => version()
-            .map_or_else(|| WriteEnding::Unknown("no receipt".into()), WriteEnding::Acknowledged),
-        412 => WriteEnding::ConditionFalse,
-        _ if problem(&response).outcome == Some(WriteOutcome::NotApplied) => {
-            WriteEnding::NotApplied(title(&response))
+        Err(error @ CliError::Unreachable(_)) => {
+            return IncrementOutcome::NotApplied(describe_error(&error));
         }
-        _ => WriteEnding::Unknown(title(&response)),
+        Err(error) => return IncrementOutcome::Unknown(describe_error(&error)),
+    };
+
+    match response.status {
+        200..300 => match receipt_version(&response) {
+            Some(version) => IncrementOutcome::Acknowledged(version),
+            None => IncrementOutcome::Unknown("no receipt".into()),
+        },
+        412 => IncrementOutcome::ConditionFailed,
+        _ if problem(&response).outcome == Some(WriteOutcome::NotApplied) => {
+            IncrementOutcome::NotApplied(title(&response))
+        }
+        _ => IncrementOutcome::Unknown(title(&response)),
     }
+}
+
+fn receipt_version(response: &RestResponse) -> Option<Version> {
+    serde_json::from_slice::<ReceiptBody>(&response.body).ok()?.version.parse().ok()
 }
 
 fn problem(response: &RestResponse) -> ProblemBody {
     serde_json::from_slice(&response.body).unwrap_or_default()
 }
 
-/// Returns the title of a problem, as part of a sentence.
+/// Returns the title of an error response, in lowercase so that it fits into a sentence.
 fn title(response: &RestResponse) -> String {
-    match problem(response).title {
-        title if title.is_empty() => format!("status {}", response.status),
-        title => title.to_lowercase(),
-    }
+    let title = problem(response).title;
+    if title.is_empty() { format!("status {}", response.status) } else { title.to_lowercase() }
 }
 
-fn reason(error: &CliError) -> String {
-    let is_dead = matches!(error, CliError::Unreachable(_));
-    if is_dead { "the node refuses the connection" } else { "the node does not respond" }.into()
+fn describe_error(error: &CliError) -> String {
+    match error {
+        CliError::Unreachable(_) => "the node refuses the connection".into(),
+        _ => "the node does not respond".into(),
+    }
 }
 
 #[cfg(test)]
@@ -182,20 +251,24 @@ mod tests {
 
     #[test]
     fn failed_write_is_unknown_without_proof_that_nothing_was_written() {
-        let of = |status, body: &'static str| {
-            ending(Ok(RestResponse { status, headers: HeaderMap::new(), body: body.into() }))
+        let outcome_of = |status, body: &'static str| {
+            classify(Ok(RestResponse { status, headers: HeaderMap::new(), body: body.into() }))
         };
-        let unknown = |ending| matches!(ending, WriteEnding::Unknown(_));
-        let not_applied = |ending| matches!(ending, WriteEnding::NotApplied(_));
+        let unknown = |outcome| matches!(outcome, IncrementOutcome::Unknown(_));
+        let not_applied = |outcome| matches!(outcome, IncrementOutcome::NotApplied(_));
         let version = "018f3c5a1b2c0000-1-0".parse().unwrap();
         let receipt = r#"{"version":"018f3c5a1b2c0000-1-0"}"#;
-        assert_eq!(of(201, receipt), WriteEnding::Acknowledged(version));
-        assert_eq!(of(412, "{}"), WriteEnding::ConditionFalse);
-        assert!(not_applied(of(503, r#"{"outcome":"not_applied"}"#)));
-        assert!(not_applied(ending(Err(CliError::Unreachable(String::new())))));
-        assert!(unknown(of(504, r#"{"outcome":"unknown"}"#)));
-        assert!(unknown(of(504, r#"{"outcome":"applied"}"#)));
-        assert!(unknown(of(502, "a proxy")) && unknown(of(200, "")));
-        assert!(unknown(ending(Err(CliError::Unanswered(String::new())))));
+
+        assert_eq!(outcome_of(201, receipt), IncrementOutcome::Acknowledged(version));
+        assert_eq!(outcome_of(412, "{}"), IncrementOutcome::ConditionFailed);
+
+        assert!(not_applied(outcome_of(503, r#"{"outcome":"not_applied"}"#)));
+        assert!(not_applied(classify(Err(CliError::Unreachable(String::new())))));
+
+        assert!(unknown(outcome_of(504, r#"{"outcome":"unknown"}"#)));
+        assert!(unknown(outcome_of(504, r#"{"outcome":"applied"}"#)));
+        assert!(unknown(outcome_of(502, "a proxy")));
+        assert!(unknown(outcome_of(200, "")));
+        assert!(unknown(classify(Err(CliError::Unanswered(String::new())))));
     }
 }

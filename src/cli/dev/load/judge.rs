@@ -1,12 +1,12 @@
-//! Finds the stale reads and lost additions of one counter. Pure: times are arguments.
+//! Detects stale reads and lost increments on one counter. It does no I/O and reads no clock.
 //!
-//! Each write stores the count and the number of its addition: `17 (addition 40)`. A read thus
-//! shows which addition it builds on, and the additions form a tree. The counter *contains* the
-//! additions on the path to the newest version that any client has seen.
+//! Each write stores the count along with the ID of its increment, as in `17 (addition 40)`. A read
+//! therefore reveals which increment it builds on, and the increments form a tree. The counter
+//! *contains* the increments on the path to the newest version that any client has seen.
 //!
-//! - An addition is **lost** if it was acknowledged, and the counter does not contain it. A write
-//!   with an unknown outcome is never lost. If it was applied, it hides no loss either.
-//! - A read is **stale** (`old`) if it misses a version that was acknowledged before it began.
+//! - An increment is **lost** if it was acknowledged but the counter does not contain it. A write
+//!   with an unknown outcome never counts as lost, and cannot mask another loss if it was applied.
+//! - A read is **stale** if it misses a version that was acknowledged before the read began.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -14,35 +14,47 @@ use std::ops::Range;
 use a3_types::Version;
 
 use crate::cli::dev_control::load_report::{
-    CounterReport, CountingOperation, CountingOperationKind, CountingWay, PerSecond,
+    CounterOperation, CounterOperationKind, CounterReport, IncrementStrategy, PerSecond,
 };
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct BegunRead {
+pub(super) struct IncrementAttempt {
     node: u16,
     begin_ms: u64,
-    /// The acknowledged write with the newest version at that moment.
+    /// The version and ID of the newest increment that was acknowledged before the attempt began.
     must_see: Option<(Version, usize)>,
 }
 
-/// How the write of an addition ended.
+impl IncrementAttempt {
+    fn failed_operation(
+        self,
+        kind: CounterOperationKind,
+        text: String,
+        end_ms: u64,
+    ) -> CounterOperation {
+        let Self { node, begin_ms, .. } = self;
+        CounterOperation { node, kind, value: None, version: None, begin_ms, end_ms, text }
+    }
+}
+
+/// The outcome of the write that completes an increment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum WriteEnding {
+pub(super) enum IncrementOutcome {
     Acknowledged(Version),
-    ConditionFalse,
-    /// An error, and nothing was written.
+    ConditionFailed,
+    /// The write failed, and nothing was written.
     NotApplied(String),
-    /// An error, and the write may have been applied.
+    /// The write failed, but may have been applied.
     Unknown(String),
 }
 
-/// A read, and the write of the next count.
+/// A read of the counter, followed by a write of the next value.
 #[derive(Clone, Debug)]
-struct Addition {
+struct Increment {
     node: u16,
-    /// The addition whose value was read.
+    /// The increment whose value was read.
     parent: Option<usize>,
-    /// The number that it writes.
+    /// The counter value that this increment writes.
     count: u64,
     read_version: Option<Version>,
     /// The write begins when the read ends.
@@ -52,7 +64,7 @@ struct Addition {
     acknowledged: Option<Version>,
 }
 
-/// The attempts that ended in one second.
+/// Counts the attempts that finished within one second.
 #[derive(Clone, Copy, Debug, Default)]
 struct SecondTotals {
     answered: u32,
@@ -62,24 +74,25 @@ struct SecondTotals {
 
 #[derive(Debug)]
 pub(super) struct CounterJudge {
-    /// The figures that need no search.
+    /// The running totals. The remaining fields of the report are computed on demand.
     totals: CounterReport,
     refused_at: BTreeMap<u16, u64>,
-    additions: Vec<Addition>,
-    /// The newest version that was read or acknowledged, and its addition.
+    /// Every increment so far. An increment's ID is its index.
+    increments: Vec<Increment>,
+    /// The newest version that was read or acknowledged, and the increment that wrote it.
     newest: Option<(Version, Option<usize>)>,
     newest_acknowledged: Option<(Version, usize)>,
-    /// The sums that the store has returned.
+    /// The counter values that atomic increments have returned.
     sums: BTreeSet<u64>,
     seconds: Vec<SecondTotals>,
 }
 
 impl CounterJudge {
-    pub(super) fn new(way: CountingWay, key: String) -> Self {
+    pub(super) fn new(way: IncrementStrategy, key: String) -> Self {
         Self {
             totals: CounterReport { way, keys: vec![key.clone()], key, ..CounterReport::default() },
             refused_at: BTreeMap::new(),
-            additions: Vec::new(),
+            increments: Vec::new(),
             newest: None,
             newest_acknowledged: None,
             sums: BTreeSet::new(),
@@ -87,122 +100,113 @@ impl CounterJudge {
         }
     }
 
-    /// Call this before the read is sent.
-    pub(super) fn begin_read(&self, node: u16, now_ms: u64) -> BegunRead {
-        BegunRead { node, begin_ms: now_ms, must_see: self.newest_acknowledged }
+    /// Starts an attempt. Call this before sending its first request.
+    pub(super) fn begin_attempt(&self, node: u16, now_ms: u64) -> IncrementAttempt {
+        IncrementAttempt { node, begin_ms: now_ms, must_see: self.newest_acknowledged }
     }
 
-    /// Takes the answer to a read. Returns the number of the addition, and the value to write.
+    /// Records a successful read. Returns the ID of the new increment and the value to write.
     ///
-    /// A missing value counts as 0. So does a value that another program has written.
+    /// A missing value counts as 0, and so does a value that another program has written.
     pub(super) fn on_read(
         &mut self,
-        read: BegunRead,
-        (version, value): (Option<Version>, &[u8]),
+        attempt: IncrementAttempt,
+        version: Option<Version>,
+        value: &[u8],
         now_ms: u64,
     ) -> (usize, String) {
-        let parent = addition_in(value).filter(|number| *number < self.additions.len());
-        let count = parent.map_or(0, |parent| self.additions[parent].count) + 1;
-        let number = self.additions.len();
-        self.additions.push(Addition {
-            node: read.node,
+        let parent = parse_increment_id(value).filter(|id| *id < self.increments.len());
+        let count = parent.map_or(0, |parent| self.increments[parent].count) + 1;
+        let id = self.increments.len();
+        self.increments.push(Increment {
+            node: attempt.node,
             parent,
             count,
             read_version: version,
-            read_ms: read.begin_ms..now_ms,
+            read_ms: attempt.begin_ms..now_ms,
             written_ms: None,
             acknowledged: None,
         });
         self.newest = self.newest.max(version.map(|version| (version, parent)));
-        if let Some((newer, missed)) = read.must_see
+
+        if let Some((newer, missed)) = attempt.must_see
             && version < Some(newer)
         {
             self.totals.old += 1;
-            self.second(now_ms).old += 1;
+            self.totals_at(now_ms).old += 1;
             self.totals.last_old =
-                vec![self.additions[missed].write(), self.additions[number].read()];
+                vec![self.increments[missed].write(), self.increments[id].read()];
         }
-        (number, format!("{count} (addition {number})"))
+
+        (id, format!("{count} (addition {id})"))
     }
 
-    pub(super) fn on_refused_read(&mut self, read: BegunRead, why: &str, now_ms: u64) {
-        self.on_refused(read, (CountingOperationKind::Read, "read"), why, now_ms);
+    pub(super) fn on_refused_read(&mut self, attempt: IncrementAttempt, reason: &str, now_ms: u64) {
+        let text = format!("n{} cannot read: {reason}", attempt.node);
+        self.record_refusal(attempt.failed_operation(CounterOperationKind::Read, text, now_ms));
     }
 
-    fn on_refused(
-        &mut self,
-        read: BegunRead,
-        (kind, verb): (CountingOperationKind, &str),
-        why: &str,
-        now_ms: u64,
-    ) {
-        self.on_refusal(CountingOperation {
-            node: read.node,
-            kind,
-            value: None,
-            version: None,
-            begin_ms: read.begin_ms,
-            end_ms: now_ms,
-            text: format!("n{} cannot {verb}: {why}", read.node),
-        });
-    }
+    /// Records the outcome of the write for an increment that [`Self::on_read`] started.
+    pub(super) fn on_write(&mut self, id: usize, outcome: IncrementOutcome, now_ms: u64) {
+        let Some(increment) = self.increments.get_mut(id) else { return };
+        increment.written_ms = Some(now_ms);
 
-    /// Takes the end of the write of an addition that [`Self::on_read`] has returned.
-    pub(super) fn on_write(&mut self, number: usize, ending: WriteEnding, now_ms: u64) {
-        let Some(addition) = self.additions.get_mut(number) else { return };
-        addition.written_ms = Some(now_ms);
-        let (why, outcome) = match ending {
-            WriteEnding::Acknowledged(version) => {
-                addition.acknowledged = Some(version);
-                self.newest = self.newest.max(Some((version, Some(number))));
-                self.newest_acknowledged = self.newest_acknowledged.max(Some((version, number)));
+        let (reason, consequence) = match outcome {
+            IncrementOutcome::Acknowledged(version) => {
+                increment.acknowledged = Some(version);
+                self.newest = self.newest.max(Some((version, Some(id))));
+                self.newest_acknowledged = self.newest_acknowledged.max(Some((version, id)));
                 self.totals.acknowledged += 1;
-                self.second(now_ms).answered += 1;
+                self.totals_at(now_ms).answered += 1;
                 return;
             }
-            WriteEnding::ConditionFalse => {
+            IncrementOutcome::ConditionFailed => {
                 self.totals.conflicts += 1;
-                self.second(now_ms).answered += 1;
+                self.totals_at(now_ms).answered += 1;
                 return;
             }
-            WriteEnding::NotApplied(why) => (why, "nothing was written"),
-            WriteEnding::Unknown(why) => {
+            IncrementOutcome::NotApplied(reason) => (reason, "nothing was written"),
+            IncrementOutcome::Unknown(reason) => {
                 self.totals.unknown += 1;
-                (why, "the outcome is unknown")
+                (reason, "the outcome is unknown")
             }
         };
-        let Addition { node, count, .. } = *addition;
-        let text = format!("n{node} cannot write {count}: {why}; {outcome}");
-        let write = CountingOperation { text, ..addition.write() };
-        self.on_refusal(write);
+
+        let Increment { node, count, .. } = *increment;
+        let text = format!("n{node} cannot write {count}: {reason}; {consequence}");
+        let write = CounterOperation { text, ..increment.write() };
+        self.record_refusal(write);
     }
 
-    /// Takes the end of a request that lets the store add. Its addition is lost if another one got
-    /// the same sum.
-    pub(super) fn on_added(
+    /// Records the outcome of an atomic increment. If two return the same sum, one was lost.
+    pub(super) fn on_atomic_increment(
         &mut self,
-        begun: BegunRead,
-        ending: WriteEnding,
+        attempt: IncrementAttempt,
+        outcome: IncrementOutcome,
         sum: Option<u64>,
         now_ms: u64,
     ) {
-        if let WriteEnding::NotApplied(why) | WriteEnding::Unknown(why) = &ending {
-            self.totals.unknown += u64::from(matches!(ending, WriteEnding::Unknown(_)));
-            return self.on_refused(begun, (CountingOperationKind::Write, "add"), why, now_ms);
+        if let IncrementOutcome::NotApplied(reason) | IncrementOutcome::Unknown(reason) = &outcome {
+            self.totals.unknown += u64::from(matches!(outcome, IncrementOutcome::Unknown(_)));
+            let text = format!("n{} cannot add: {reason}", attempt.node);
+            let write = attempt.failed_operation(CounterOperationKind::Write, text, now_ms);
+            self.record_refusal(write);
+            return;
         }
+
         self.sums.extend(sum);
         self.totals.acknowledged += 1;
-        self.second(now_ms).answered += 1;
+        self.totals_at(now_ms).answered += 1;
     }
 
-    fn on_refusal(&mut self, operation: CountingOperation) {
+    fn record_refusal(&mut self, operation: CounterOperation) {
         self.totals.refused += 1;
         *self.refused_at.entry(operation.node).or_default() += 1;
-        self.second(operation.end_ms).refused += 1;
+        self.totals_at(operation.end_ms).refused += 1;
         self.totals.last_refused = vec![operation];
     }
 
-    fn second(&mut self, now_ms: u64) -> &mut SecondTotals {
+    fn totals_at(&mut self, now_ms: u64) -> &mut SecondTotals {
         let second = (now_ms / 1000) as usize;
         if self.seconds.len() <= second {
             self.seconds.resize(second + 1, SecondTotals::default());
@@ -210,18 +214,20 @@ impl CounterJudge {
         &mut self.seconds[second]
     }
 
-    /// Returns the figures, with those of each of these seconds.
+    /// Returns the totals, along with time series that cover `seconds`.
     pub(super) fn report(&self, seconds: Range<u64>) -> CounterReport {
-        let newest = self.newest.and_then(|(_, addition)| addition);
+        let newest = self.newest.and_then(|(_, increment)| increment);
         let mut path: Vec<usize> =
-            std::iter::successors(newest, |number| self.additions[*number].parent).collect();
-        // The addition that writes the count n is now at the index n - 1.
+            std::iter::successors(newest, |id| self.increments[*id].parent).collect();
+        // After reversing, the increment that wrote the count n is at index n - 1.
         path.reverse();
-        let kept = path.iter().filter(|number| self.additions[**number].acknowledged.is_some());
-        let lost = self.totals.acknowledged - (kept.count() + self.sums.len()) as u64;
-        let each = |figure: fn(&SecondTotals) -> u32| -> Vec<u32> {
+
+        let surviving = path.iter().filter(|id| self.increments[**id].acknowledged.is_some());
+        let lost = self.totals.acknowledged - (surviving.count() + self.sums.len()) as u64;
+
+        let series = |field: fn(&SecondTotals) -> u32| -> Vec<u32> {
             let totals = seconds.clone().map(|second| self.seconds.get(second as usize));
-            totals.map(|totals| totals.map_or(0, figure)).collect()
+            totals.map(|totals| totals.map_or(0, field)).collect()
         };
         CounterReport {
             counter: self.sums.last().copied().unwrap_or(path.len() as u64),
@@ -229,40 +235,42 @@ impl CounterJudge {
             last_lost: if lost == 0 { Vec::new() } else { self.last_lost(&path) },
             refused_at: self.refused_at.iter().map(|(node, count)| (*node, *count)).collect(),
             per_second: PerSecond {
-                answered: each(|totals| totals.answered),
-                refused: each(|totals| totals.refused),
-                old: each(|totals| totals.old),
+                answered: series(|totals| totals.answered),
+                refused: series(|totals| totals.refused),
+                old: series(|totals| totals.old),
             },
             ..self.totals.clone()
         }
     }
 
-    /// Returns the operations of the last lost addition, and of the one that the counter has in its
-    /// place. If the counter has not reached that count, this is the counter's last addition.
-    fn last_lost(&self, path: &[usize]) -> Vec<CountingOperation> {
-        let in_place = |addition: &Addition| path.get(addition.count as usize - 1);
-        let is_lost = |(number, addition): &(usize, &Addition)| {
-            addition.acknowledged.is_some() && in_place(addition) != Some(number)
+    /// Returns the operations of the most recent lost increment, and of the surviving increment
+    /// that wrote the same count. If the counter is still lower, its last increment is used.
+    fn last_lost(&self, path: &[usize]) -> Vec<CounterOperation> {
+        let survivor_of = |increment: &Increment| path.get(increment.count as usize - 1);
+        let is_lost = |(id, increment): &(usize, &Increment)| {
+            increment.acknowledged.is_some() && survivor_of(increment) != Some(id)
         };
-        let Some((_, lost)) = self.additions.iter().enumerate().rev().find(is_lost) else {
+        let Some((_, lost)) = self.increments.iter().enumerate().rev().find(is_lost) else {
             return Vec::new();
         };
+
         let mut write = lost.write();
         write.text.push_str(", which is lost");
         let mut operations = vec![lost.read(), write];
-        if let Some(kept) = in_place(lost).or(path.last()).map(|number| &self.additions[*number]) {
-            operations.extend([kept.read(), kept.write()]);
+        if let Some(surviving) = survivor_of(lost).or(path.last()).map(|id| &self.increments[*id]) {
+            operations.extend([surviving.read(), surviving.write()]);
         }
+
         operations.sort_by_key(|operation| (operation.begin_ms, operation.end_ms));
         operations
     }
 }
 
-impl Addition {
-    fn read(&self) -> CountingOperation {
-        CountingOperation {
+impl Increment {
+    fn read(&self) -> CounterOperation {
+        CounterOperation {
             node: self.node,
-            kind: CountingOperationKind::Read,
+            kind: CounterOperationKind::Read,
             value: Some(self.count - 1),
             version: self.read_version.map(|version| version.to_string()),
             begin_ms: self.read_ms.start,
@@ -271,24 +279,24 @@ impl Addition {
         }
     }
 
-    fn write(&self) -> CountingOperation {
-        let doubt = if self.acknowledged.is_some() { "" } else { ", without an acknowledgement" };
-        CountingOperation {
+    fn write(&self) -> CounterOperation {
+        let suffix = if self.acknowledged.is_some() { "" } else { ", without an acknowledgement" };
+        CounterOperation {
             node: self.node,
-            kind: CountingOperationKind::Write,
+            kind: CounterOperationKind::Write,
             value: Some(self.count),
             version: self.acknowledged.map(|version| version.to_string()),
             begin_ms: self.read_ms.end,
             end_ms: self.written_ms.unwrap_or(self.read_ms.end),
-            text: format!("n{} writes {}{doubt}", self.node, self.count),
+            text: format!("n{} writes {}{suffix}", self.node, self.count),
         }
     }
 }
 
-/// Returns the number of the addition that has written a value.
-fn addition_in(value: &[u8]) -> Option<usize> {
-    let (_, number) = std::str::from_utf8(value).ok()?.split_once(" (addition ")?;
-    number.strip_suffix(')')?.parse().ok()
+/// Extracts the increment ID from a stored value.
+fn parse_increment_id(value: &[u8]) -> Option<usize> {
+    let (_, id) = std::str::from_utf8(value).ok()?.split_once(" (addition ")?;
+    id.strip_suffix(')')?.parse().ok()
 }
 
 #[cfg(test)]
@@ -297,17 +305,18 @@ mod tests {
 
     use super::*;
 
-    fn version(number: u64) -> Version {
-        Version::plain(Hlc(number), Writer(1))
+    fn version(hlc: u64) -> Version {
+        Version::plain(Hlc(hlc), Writer(1))
     }
 
     #[test]
-    fn addition_of_the_store_is_lost_if_another_one_has_its_sum() {
-        let mut judge = CounterJudge::new(CountingWay::Add, "k".into());
+    fn atomic_increment_is_lost_if_another_returns_the_same_sum() {
+        let mut judge = CounterJudge::new(IncrementStrategy::Add, "k".into());
         for sum in [1, 3, 3] {
-            let ending = WriteEnding::Acknowledged(version(sum));
-            judge.on_added(judge.begin_read(1, 0), ending, Some(sum), 0);
+            let outcome = IncrementOutcome::Acknowledged(version(sum));
+            judge.on_atomic_increment(judge.begin_attempt(1, 0), outcome, Some(sum), 0);
         }
+
         let report = judge.report(0..1);
         assert_eq!((report.counter, report.acknowledged, report.lost), (3, 3, 1));
     }
@@ -318,12 +327,12 @@ mod tests {
         now_ms: u64,
     }
 
-    /// An addition, and the value that it writes.
-    type Begun = (usize, String);
+    /// An increment's ID and the value that it writes.
+    type PendingWrite = (usize, String);
 
     impl History {
         fn new() -> Self {
-            Self { judge: CounterJudge::new(CountingWay::One, "k".into()), now_ms: 0 }
+            Self { judge: CounterJudge::new(IncrementStrategy::One, "k".into()), now_ms: 0 }
         }
 
         fn tick(&mut self) -> u64 {
@@ -331,62 +340,71 @@ mod tests {
             self.now_ms
         }
 
-        fn begin(&mut self, node: u16) -> BegunRead {
+        fn begin(&mut self, node: u16) -> IncrementAttempt {
             let now_ms = self.tick();
-            self.judge.begin_read(node, now_ms)
+            self.judge.begin_attempt(node, now_ms)
         }
 
-        fn answer(&mut self, read: BegunRead, found: Option<(u64, &Begun)>) -> Begun {
+        fn answer(
+            &mut self,
+            read: IncrementAttempt,
+            found: Option<(u64, &PendingWrite)>,
+        ) -> PendingWrite {
             let value = found.map_or(&[][..], |(_, (_, value))| value.as_bytes());
             let now_ms = self.tick();
-            self.judge.on_read(read, (found.map(|(number, _)| version(number)), value), now_ms)
+            self.judge.on_read(read, found.map(|(hlc, _)| version(hlc)), value, now_ms)
         }
 
-        /// Reads the value of an addition under a version, or nothing.
-        fn read(&mut self, node: u16, found: Option<(u64, &Begun)>) -> Begun {
+        /// Simulates a read that finds the given version and value, or a missing key.
+        fn read(&mut self, node: u16, found: Option<(u64, &PendingWrite)>) -> PendingWrite {
             let read = self.begin(node);
             self.answer(read, found)
         }
 
-        fn end(&mut self, addition: &Begun, ending: WriteEnding) {
+        fn end(&mut self, increment: &PendingWrite, outcome: IncrementOutcome) {
             let now_ms = self.tick();
-            self.judge.on_write(addition.0, ending, now_ms);
+            self.judge.on_write(increment.0, outcome, now_ms);
         }
 
-        fn acknowledge(&mut self, addition: &Begun, number: u64) {
-            self.end(addition, WriteEnding::Acknowledged(version(number)));
+        fn acknowledge(&mut self, increment: &PendingWrite, hlc: u64) {
+            self.end(increment, IncrementOutcome::Acknowledged(version(hlc)));
         }
 
-        /// Returns the counter, the acknowledged and the lost additions, and the stale reads.
-        fn figures(&self) -> [u64; 4] {
+        /// Returns `[counter, acknowledged increments, lost increments, stale reads]`.
+        fn totals(&self) -> [u64; 4] {
             let report = self.judge.report(0..0);
             [report.counter, report.acknowledged, report.lost, report.old]
         }
     }
 
-    fn texts(operations: &[CountingOperation]) -> Vec<&str> {
+    fn texts(operations: &[CounterOperation]) -> Vec<&str> {
         operations.iter().map(|operation| operation.text.as_str()).collect()
     }
 
     #[test]
-    fn additions_in_turn_lose_nothing() {
+    fn sequential_increments_lose_nothing() {
         let mut history = History::new();
         let first = history.read(1, None);
         history.acknowledge(&first, 1);
         let second = history.read(2, Some((1, &first)));
         history.acknowledge(&second, 2);
-        assert_eq!((history.figures(), second.1.as_str()), ([2, 2, 0, 0], "2 (addition 1)"));
+
+        assert_eq!(history.totals(), [2, 2, 0, 0]);
+        assert_eq!(second.1, "2 (addition 1)");
         assert!(history.judge.report(0..0).last_lost.is_empty());
     }
 
     #[test]
     fn one_of_two_concurrent_additions_is_lost() {
         let mut history = History::new();
-        let (read_1, read_2) = (history.begin(1), history.begin(2));
-        let (one, other) = (history.answer(read_1, None), history.answer(read_2, None));
+        let read_1 = history.begin(1);
+        let read_2 = history.begin(2);
+        let one = history.answer(read_1, None);
+        let other = history.answer(read_2, None);
         history.acknowledge(&other, 2);
         history.acknowledge(&one, 1);
-        assert_eq!(history.figures(), [1, 2, 1, 0]);
+
+        assert_eq!(history.totals(), [1, 2, 1, 0]);
         assert_eq!(
             texts(&history.judge.report(0..0).last_lost),
             ["n1 reads 0", "n2 reads 0", "n1 writes 1, which is lost", "n2 writes 1"]
@@ -394,38 +412,43 @@ mod tests {
     }
 
     #[test]
-    fn answer_is_old_only_if_the_write_was_acknowledged_before_the_read_began() {
+    fn read_is_stale_only_if_the_write_was_acknowledged_before_it_began() {
         let mut history = History::new();
         let first = history.read(1, None);
         let concurrent = history.begin(2);
         history.acknowledge(&first, 1);
         history.answer(concurrent, None);
-        assert_eq!(history.figures(), [1, 1, 0, 0]);
+        assert_eq!(history.totals(), [1, 1, 0, 0]);
+
         history.read(3, None);
-        assert_eq!(history.figures(), [1, 1, 0, 1]);
+        assert_eq!(history.totals(), [1, 1, 0, 1]);
         assert_eq!(texts(&history.judge.report(0..0).last_old), ["n1 writes 1", "n3 reads 0"]);
     }
 
     #[test]
-    fn unknown_write_is_never_lost_and_makes_no_answer_old() {
+    fn unknown_write_is_never_lost_and_makes_no_read_stale() {
         let mut history = History::new();
         let unknown = history.read(1, None);
-        history.end(&unknown, WriteEnding::Unknown("timed out".into()));
+        history.end(&unknown, IncrementOutcome::Unknown("timed out".into()));
         let next = history.read(2, None);
         history.acknowledge(&next, 2);
-        assert_eq!((history.figures(), history.judge.report(0..0).unknown), ([1, 1, 0, 0], 1));
+
+        assert_eq!(history.totals(), [1, 1, 0, 0]);
+        assert_eq!(history.judge.report(0..0).unknown, 1);
     }
 
     #[test]
     fn applied_unknown_write_hides_no_loss() {
         let mut history = History::new();
-        let (lost, unknown) = (history.read(1, None), history.read(2, None));
+        let lost = history.read(1, None);
+        let unknown = history.read(2, None);
         history.acknowledge(&lost, 1);
-        history.end(&unknown, WriteEnding::Unknown("timed out".into()));
+        history.end(&unknown, IncrementOutcome::Unknown("timed out".into()));
         let next = history.read(3, Some((2, &unknown)));
         history.acknowledge(&next, 3);
-        // The counter equals the acknowledged additions, and yet one of them is missing.
-        assert_eq!(history.figures(), [2, 2, 1, 0]);
+
+        // The counter equals the number of acknowledged increments, yet one of them is missing.
+        assert_eq!(history.totals(), [2, 2, 1, 0]);
     }
 
     #[test]
@@ -434,9 +457,10 @@ mod tests {
         let slow = history.read(1, None);
         let next = history.read(2, Some((1, &slow)));
         history.acknowledge(&next, 2);
-        assert_eq!(history.figures(), [2, 1, 0, 0]);
+        assert_eq!(history.totals(), [2, 1, 0, 0]);
+
         history.acknowledge(&slow, 1);
-        assert_eq!(history.figures(), [2, 2, 0, 0]);
+        assert_eq!(history.totals(), [2, 2, 0, 0]);
     }
 
     #[test]
@@ -444,23 +468,28 @@ mod tests {
         let mut history = History::new();
         let first = history.read(1, None);
         history.acknowledge(&first, 1);
+
         for value in ["blue", "5 (addition 99)"] {
             assert!(history.read(1, Some((2, &(0, value.into())))).1.starts_with("1 "));
         }
-        assert_eq!(history.figures(), [0, 1, 1, 0]);
+
+        assert_eq!(history.totals(), [0, 1, 1, 0]);
         assert_eq!(history.judge.report(0..0).last_lost.len(), 2);
     }
 
     #[test]
-    fn refusals_are_counted_by_node_and_second_and_false_conditions_are_none() {
+    fn refusals_are_counted_by_node_and_second_and_exclude_conflicts() {
         let mut history = History::new();
-        let beaten = history.read(1, None);
-        history.end(&beaten, WriteEnding::ConditionFalse);
+        let conflicting = history.read(1, None);
+        history.end(&conflicting, IncrementOutcome::ConditionFailed);
+
         let read = history.begin(3);
         history.judge.on_refused_read(read, "too few replicas", 1400);
+
         history.now_ms = 1500;
         let refused = history.read(3, None);
-        history.end(&refused, WriteEnding::NotApplied("too few replicas".into()));
+        history.end(&refused, IncrementOutcome::NotApplied("too few replicas".into()));
+
         let report = history.judge.report(0..3);
         assert_eq!((report.refused, report.conflicts, report.unknown), (2, 1, 0));
         assert_eq!(report.refused_at, [(3, 2)]);

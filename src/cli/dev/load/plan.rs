@@ -1,4 +1,5 @@
-//! Fits the load to a cluster: its keys to the ring, and its pace to the disks.
+//! Adapts the workload to a cluster, by spreading its keys across the ring and choosing a pace that
+//! the disks can sustain.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -14,133 +15,153 @@ use tokio::time::{Instant, timeout};
 
 use crate::cli::CliError;
 use crate::cli::client::{Client, Host, fetch, key_path};
-use crate::cli::dev_control::load_report::CountingWay;
+use crate::cli::dev_control::load_report::IncrementStrategy;
 use crate::http::DEV_USER_AGENT;
 use crate::rest::NodeName;
 use crate::rest::cluster::RingBody;
 
-/// Maximum number of counters of one way.
+/// The maximum number of counters per strategy.
 const COUNTERS_MAX: usize = 9;
-/// The range of the interval and the timeout. A shorter interval would need too much memory for
-/// the additions.
-const TIMES: RangeInclusive<Duration> = Duration::from_millis(200)..=Duration::from_secs(10);
-/// The interval, in plain writes. A condition needs several syncs, and waits for other clients.
-const INTERVAL_WRITES: u32 = 10;
-/// The timeout, in such intervals.
-const TIMEOUT_INTERVALS: u32 = 5;
-/// The number of writes that are timed. The fastest counts, as the first also opens connections.
-const TIMED_WRITES: usize = 3;
-/// The timeout of each request for the plan.
-const TIMEOUT: Duration = Duration::from_secs(2);
+/// The allowed range for both the interval and the timeout. With a shorter interval, the history of
+/// increments would use too much memory.
+const PACE_LIMITS: RangeInclusive<Duration> = Duration::from_millis(200)..=Duration::from_secs(10);
+/// The default interval, as a multiple of a plain write's latency. A conditional write takes much
+/// longer, because it needs several disk syncs and contends with other clients.
+const INTERVAL_FACTOR: u32 = 10;
+/// The default timeout, as a multiple of the default interval.
+const TIMEOUT_FACTOR: u32 = 5;
+/// How many writes are timed. Only the fastest counts, because the first also opens connections.
+const CALIBRATION_WRITES: usize = 3;
+/// The timeout for each request that is sent while planning.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The times that the user has given.
+/// The interval and timeout, if the user specified them.
 #[derive(Clone, Copy, Debug, Default)]
-pub(in crate::cli::dev) struct GivenPace {
+pub(in crate::cli::dev) struct PaceOverrides {
     interval: Option<Duration>,
     timeout: Option<Duration>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct LoadPace {
-    /// The time between two additions of a client.
+    /// The time between a client's increments.
     pub(super) interval: Duration,
-    /// The timeout that a node gets with each request.
+    /// The timeout that is sent with each request.
     pub(super) timeout: Duration,
 }
 
-impl GivenPace {
+impl PaceOverrides {
     /// # Errors
-    /// If a time is too short or too long.
+    /// If the interval or the timeout is out of range.
     pub(in crate::cli::dev) fn new(
         interval_ms: Option<u64>,
         timeout_ms: Option<u64>,
     ) -> Result<Self, CliError> {
-        let [interval, timeout] = [interval_ms, timeout_ms].map(|ms| ms.map(Duration::from_millis));
-        if interval.iter().chain(&timeout).all(|time| TIMES.contains(time)) {
+        let interval = interval_ms.map(Duration::from_millis);
+        let timeout = timeout_ms.map(Duration::from_millis);
+        if interval.iter().chain(&timeout).all(|time| PACE_LIMITS.contains(time)) {
             return Ok(Self { interval, timeout });
         }
-        let [least, most] = [*TIMES.start(), *TIMES.end()].map(show_duration);
+
+        let min = show_duration(*PACE_LIMITS.start());
+        let max = show_duration(*PACE_LIMITS.end());
         Err(CliError::Usage(format!(
-            "the interval and the timeout must be between {least} and {most}"
+            "the interval and the timeout must be between {min} and {max}"
         )))
     }
 
-    /// Derives the times that are not given from the duration of a plain write.
-    fn completed(self, write: Duration) -> LoadPace {
-        let allowed = |time: Duration| time.clamp(*TIMES.start(), *TIMES.end());
-        let interval = allowed(write * INTERVAL_WRITES);
+    /// Fills in the unspecified settings, based on the latency of a plain write.
+    fn resolve(self, write_latency: Duration) -> LoadPace {
+        let clamp = |time: Duration| time.clamp(*PACE_LIMITS.start(), *PACE_LIMITS.end());
+        let interval = clamp(write_latency * INTERVAL_FACTOR);
         LoadPace {
             interval: self.interval.unwrap_or(interval),
-            timeout: self.timeout.unwrap_or(allowed(interval * TIMEOUT_INTERVALS)),
+            timeout: self.timeout.unwrap_or(clamp(interval * TIMEOUT_FACTOR)),
         }
     }
 }
 
 pub(super) struct LoadPlan {
     pub(super) pace: LoadPace,
-    run: u32,
+    run_id: u32,
     seed: TokenSeed,
-    /// At least one. Each way has a counter in each, so a fault affects all ways alike.
+    /// Never empty. Every strategy has one counter per slot, so a fault affects them all equally.
     slots: Vec<Slot>,
 }
 
 impl LoadPlan {
-    /// Asks the first node that responds. If none does, the plan has one slot and the fastest pace.
-    pub(super) async fn new(hosts: &[Host], given: GivenPace, run: u32) -> Self {
-        let (client, pace) = (Client::new(), given.completed(Duration::ZERO));
-        let mut plan = Self { pace, run, seed: TokenSeed::default(), slots: vec![Slot(0)] };
+    /// Plans the workload using the first node that responds. If none does, falls back to a single
+    /// slot and the fastest pace.
+    pub(super) async fn new(hosts: &[Host], overrides: PaceOverrides, run_id: u32) -> Self {
+        let client = Client::new();
+        let pace = overrides.resolve(Duration::ZERO);
+        let mut plan = Self { pace, run_id, seed: TokenSeed::default(), slots: vec![Slot(0)] };
+
         let mut rings = FuturesUnordered::new();
         for host in hosts {
-            let ring = timeout(TIMEOUT, fetch::<RingBody>(&client, host, "/cluster/ring"));
+            let ring = timeout(PROBE_TIMEOUT, fetch::<RingBody>(&client, host, "/cluster/ring"));
             rings.push(async move { (host, ring.await) });
         }
+
         while let Some((host, response)) = rings.next().await {
             let Ok(Ok(ring)) = response else { continue };
-            let (Ok(cluster), false) = (ring.cluster_id.parse(), ring.slots.is_empty()) else {
+            let Ok(cluster) = ring.cluster_id.parse() else { continue };
+            if ring.slots.is_empty() {
                 continue;
-            };
-            (plan.seed, plan.slots) = (TokenSeed::of(cluster), spread(&ring));
-            let key = plan.key(CountingWay::One, plan.slots[0]);
-            plan.pace = given.completed(write_time(&client, host, &key).await.unwrap_or_default());
+            }
+
+            plan.seed = TokenSeed::of(cluster);
+            plan.slots = pick_slots(&ring);
+            let key = plan.key(IncrementStrategy::One, plan.slots[0]);
+            plan.pace =
+                overrides.resolve(measure_write(&client, host, &key).await.unwrap_or_default());
             break;
         }
         plan
     }
 
-    pub(super) fn keys(&self, way: CountingWay) -> Vec<String> {
-        self.slots.iter().map(|slot| self.key(way, *slot)).collect()
+    pub(super) fn keys(&self, strategy: IncrementStrategy) -> Vec<String> {
+        self.slots.iter().map(|slot| self.key(strategy, *slot)).collect()
     }
 
-    fn key(&self, way: CountingWay, slot: Slot) -> String {
-        let mut keys = (0..u32::MAX).map(|n| format!("load/{:08x}/{}-{n}", self.run, way.name()));
+    /// Searches for a key that hashes to `slot`.
+    fn key(&self, strategy: IncrementStrategy, slot: Slot) -> String {
+        let mut keys =
+            (0..u32::MAX).map(|n| format!("load/{:08x}/{}-{n}", self.run_id, strategy.name()));
         keys.find(|key| self.seed.token(key.as_bytes()).slot() == slot).unwrap_or_default()
     }
 }
 
-/// Returns slots with different sets of home replicas, which use the nodes evenly.
-fn spread(ring: &RingBody) -> Vec<Slot> {
+/// Picks slots with distinct sets of home replicas, spreading the load evenly across the nodes.
+fn pick_slots(ring: &RingBody) -> Vec<Slot> {
     let sets = ring.slots.iter().map(|slot| slot.replicas.iter().collect());
     let mut sets: BTreeMap<BTreeSet<&NodeName>, u8> = sets.zip(0..=u8::MAX).collect();
+
+    let mut slots = Vec::new();
     let mut used: Vec<&NodeName> = Vec::new();
-    let least_used = || {
+    while slots.len() < COUNTERS_MAX {
         let uses = |set: &BTreeSet<&NodeName>| used.iter().filter(|n| set.contains(**n)).count();
-        let set = sets.keys().min_by_key(|set| uses(set))?.clone();
-        used.extend(set.iter().copied());
-        sets.remove(&set).map(Slot)
-    };
-    std::iter::from_fn(least_used).take(COUNTERS_MAX).collect()
+        let Some(least_used) = sets.keys().min_by_key(|set| uses(set)).cloned() else { break };
+        slots.extend(sets.remove(&least_used).map(Slot));
+        used.extend(least_used);
+    }
+    slots
 }
 
-/// Sets a counter to zero, and returns how long that takes. The level is `one`, so that a node with
-/// a fault does not set the pace.
-async fn write_time(client: &Client, host: &Host, key: &str) -> Option<Duration> {
-    let (path, mut times) = (format!("{}?consistency=one", key_path(key.as_bytes())), Vec::new());
+/// Measures write latency by setting a counter to zero. The write uses consistency level `one`, so
+/// that a faulty node does not set the pace.
+async fn measure_write(client: &Client, host: &Host, key: &str) -> Option<Duration> {
+    let path = format!("{}?consistency=one", key_path(key.as_bytes()));
     let headers = HeaderMap::from_iter([(USER_AGENT, HeaderValue::from_static(DEV_USER_AGENT))]);
-    for _ in 0..TIMED_WRITES {
-        let began = Instant::now();
-        let sent = Box::pin(client.send(Method::PUT, host, &path, headers.clone(), "0".into()));
-        if matches!(timeout(TIMEOUT, sent).await, Ok(Ok(response)) if response.status < 300) {
-            times.push(began.elapsed());
+
+    let mut times = Vec::new();
+    for _ in 0..CALIBRATION_WRITES {
+        let started_at = Instant::now();
+        let request = Box::pin(client.send(Method::PUT, host, &path, headers.clone(), "0".into()));
+        if let Ok(Ok(response)) = timeout(PROBE_TIMEOUT, request).await
+            && response.status < 300
+        {
+            times.push(started_at.elapsed());
         }
     }
     times.into_iter().min()
@@ -153,27 +174,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slow_writes_lengthen_the_times_that_are_not_given() {
+    fn slow_writes_lengthen_the_default_interval_and_timeout() {
         let times = |interval_ms, write_ms| {
-            let given = GivenPace::new(interval_ms, None).unwrap();
-            let pace = given.completed(Duration::from_millis(write_ms));
+            let overrides = PaceOverrides::new(interval_ms, None).unwrap();
+            let pace = overrides.resolve(Duration::from_millis(write_ms));
             [pace.interval, pace.timeout].map(|time| time.as_millis())
         };
+
         assert_eq!(times(None, 2), [200, 1000]);
         assert_eq!(times(None, 60), [600, 3000]);
         assert_eq!(times(Some(300), 900), [300, 10_000]);
     }
 
     #[test]
-    fn each_way_has_one_key_on_each_set_of_replicas() {
+    fn each_strategy_has_one_key_on_each_set_of_replicas() {
         let slots = [["n1", "n2"], ["n2", "n1"], ["n3", "n1"], ["n2", "n3"]];
         let ring = json!({ "slots": slots.map(|replicas| json!({ "replicas": replicas })) });
-        let slots = spread(&serde_json::from_value(ring).unwrap());
+        let slots = pick_slots(&serde_json::from_value(ring).unwrap());
         let plan =
-            LoadPlan { pace: LoadPace::default(), run: 7, seed: TokenSeed::default(), slots };
-        for way in CountingWay::ALL {
+            LoadPlan { pace: LoadPace::default(), run_id: 7, seed: TokenSeed::default(), slots };
+
+        for strategy in IncrementStrategy::ALL {
             let slots =
-                plan.keys(way).into_iter().map(|key| plan.seed.token(key.as_bytes()).slot());
+                plan.keys(strategy).into_iter().map(|key| plan.seed.token(key.as_bytes()).slot());
             assert_eq!(Vec::from_iter(slots), [1, 2, 3].map(Slot));
         }
     }

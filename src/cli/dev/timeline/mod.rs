@@ -12,7 +12,7 @@ use crate::cli::arguments::{KeyArg, key};
 use crate::cli::dev_control::request::ControlRequest;
 use crate::cli::dev_control::socket::{ask_for, find};
 use crate::cli::{CliError, output};
-use service::{DrawnTimeline, RecentKeyRow};
+use service::{RecentKeyRow, TimelineReply};
 
 #[derive(Debug, Args)]
 pub(super) struct TimelineArgs {
@@ -43,8 +43,9 @@ pub(in crate::cli) enum TimelineFormat {
 impl TimelineArgs {
     pub(super) async fn run(&self) -> Result<(), CliError> {
         self.print().await.map_err(|error| match error {
-            CliError::Unavailable(why) => CliError::Unavailable(format!(
-                "{why}\n  Only a3 dev records timelines. On other clusters, a3 get --trace shows a single request"
+            CliError::Unavailable(reason) => CliError::Unavailable(format!(
+                "{reason}\n  Only a3 dev records timelines. On other clusters, a3 get --trace \
+                 shows a single request"
             )),
             error => error,
         })
@@ -56,9 +57,10 @@ impl TimelineArgs {
             None => find().await?,
         };
         let Some(KeyArg(key)) = &self.key else { return self.print_keys(&dir).await };
+
         let timeline = fetch(&dir, key, self.since).await?;
         match self.format {
-            TimelineFormat::Text => output::write(sentences(&timeline).as_bytes()),
+            TimelineFormat::Text => output::write(render_text(&timeline).as_bytes()),
             TimelineFormat::Json => output::json(&timeline),
             TimelineFormat::Svg => output::write(draw(&timeline).as_bytes()),
         }
@@ -67,18 +69,22 @@ impl TimelineArgs {
     async fn print_keys(&self, dir: &Path) -> Result<(), CliError> {
         let mut keys: Vec<RecentKeyRow> = ask_for(dir, &ControlRequest::Keys).await?;
         keys.retain(|row| Some(row.at_ms) >= self.since);
+
         if self.format == TimelineFormat::Json {
             return output::json(&keys);
         }
         if keys.is_empty() {
             return output::line("no key has been used yet; try a3 put color blue");
         }
+
         let rows: Vec<_> =
             keys.into_iter().map(|row| vec![row.key, row.requests.to_string()]).collect();
         output::line(&output::rows(&["KEY", "REQUESTS"], &rows))
     }
 }
 
+/// Fetches a key's timeline from the cluster in `dir`.
+///
 /// # Errors
 /// [`CliError::NotFound`] if nothing is recorded about the key.
 pub(super) async fn fetch(
@@ -88,12 +94,12 @@ pub(super) async fn fetch(
 ) -> Result<Timeline, CliError> {
     a3_types::Key::new(key.to_vec()).map_err(|error| CliError::Usage(error.to_string()))?;
     let key = percent_encode(key, NON_ALPHANUMERIC).to_string();
-    let drawn: DrawnTimeline = ask_for(dir, &ControlRequest::Timeline { key, since_ms }).await?;
-    Ok(drawn.timeline)
+    let reply: TimelineReply = ask_for(dir, &ControlRequest::Timeline { key, since_ms }).await?;
+    Ok(reply.timeline)
 }
 
-/// Indents the work of the nodes, so that the clients' view stands out.
-fn sentences(timeline: &Timeline) -> String {
+/// Formats one line per event. Internal events are indented, so that client requests stand out.
+fn render_text(timeline: &Timeline) -> String {
     let start_ms = timeline.events.first().map_or(0, |event| event.at_ms);
     let mut text = String::new();
     for event in &timeline.events {
@@ -103,9 +109,12 @@ fn sentences(timeline: &Timeline) -> String {
             EventKind::Stored | EventKind::Hinted | EventKind::HintRemoved => "  * ",
             _ => "    ",
         };
+
         let seconds = event.at_ms.saturating_sub(start_ms) as f64 / 1000.0;
         text += &format!("{seconds:8.3}s  {indent}{}\n", event.text);
-        text.extend(event.remark().map(|remark| format!("{:11}!! {remark}\n", "")));
+        if let Some(remark) = event.remark() {
+            text += &format!("{:11}!! {remark}\n", "");
+        }
     }
     text
 }

@@ -1,4 +1,4 @@
-//! The side of the running `a3 dev`: answers queries, and sends the console's requests.
+//! The server side of timelines, which answers queries and sends client requests for the console.
 
 use std::time::Duration;
 
@@ -22,16 +22,16 @@ use crate::system::SystemClock;
 const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Serialize, Deserialize)]
-pub(in crate::cli::dev) struct DrawnTimeline {
+pub(in crate::cli::dev) struct TimelineReply {
     pub(super) timeline: Timeline,
     svg: String,
 }
 
 #[derive(Serialize, Deserialize)]
 pub(in crate::cli::dev) struct RecentKeyRow {
-    /// In the form that commands accept.
+    /// The key as it would be typed on the command line.
     pub(in crate::cli::dev) key: String,
-    /// Percent-encoded.
+    /// The key, percent-encoded for use in a URL.
     pub(in crate::cli::dev) path: String,
     pub(in crate::cli::dev) at_ms: u64,
     pub(super) requests: u64,
@@ -54,17 +54,17 @@ pub(in crate::cli::dev) fn timeline(
     collector: &Collector,
     key: &str,
     since_ms: Option<u64>,
-    until: Moment,
-) -> Result<DrawnTimeline, CliError> {
+    cutoff: Moment,
+) -> Result<TimelineReply, CliError> {
     let key: Vec<u8> = percent_decode_str(key).collect();
-    let found = collector.timeline(&key, since_ms.unwrap_or(0), until, SystemClock.wall_ms());
-    let timeline = found.ok_or_else(|| {
+    let timeline = collector.timeline(&key, since_ms.unwrap_or(0), cutoff, SystemClock.wall_ms());
+    let timeline = timeline.ok_or_else(|| {
         CliError::NotFound(format!(
             "no recent events for the key {}; read or write it first",
             shown(&key)
         ))
     })?;
-    Ok(DrawnTimeline { svg: draw(&timeline), timeline })
+    Ok(TimelineReply { svg: draw(&timeline), timeline })
 }
 
 pub(in crate::cli::dev) fn recent_keys(collector: &Collector) -> Vec<RecentKeyRow> {
@@ -78,33 +78,40 @@ pub(in crate::cli::dev) fn recent_keys(collector: &Collector) -> Vec<RecentKeyRo
     .collect()
 }
 
+/// Returns the faults that timelines should show, including paused and dead nodes.
 pub(in crate::cli::dev) fn active_faults(state: &DevState) -> Vec<ActiveFault> {
-    let injected = state.faults.names().into_iter().map(|name| {
-        let label = name.to_string();
-        let (node, request) = match name {
-            FaultName::Cut(node, others) | FaultName::CutOneWay(node, others) => {
-                let from = others.iter().map(|other| other.0).collect();
-                (node, ControlRequest::Cut { node: node.0, from })
-            }
-            FaultName::Slow(node, ms) => (node, ControlRequest::Slow { node: node.0, ms }),
-            FaultName::Clock(node, ms) => (node, ControlRequest::Clock { node: node.0, ms }),
-            FaultName::Disk(node, fault) => {
-                (node, ControlRequest::Disk { node: node.0, fault: Some(fault) })
-            }
-        };
-        ActiveFault { node, label, text: request.effect() }
-    });
-    let halted =
-        state.nodes.iter().filter(|row| row.state == PAUSED || row.pid.is_none() && !row.left);
-    let halted = halted.map(|row| {
-        let node = NodeNum(row.node);
-        let how = if row.pid.is_some() { "paused" } else { "down" };
-        ActiveFault { node, label: format!("{node} {how}"), text: format!("{node} is {how}") }
-    });
-    injected.chain(halted).collect()
+    let mut faults: Vec<_> = state.faults.names().into_iter().map(injected_fault).collect();
+
+    for row in &state.nodes {
+        let is_down = row.pid.is_none() && !row.left;
+        if is_down || row.state == PAUSED {
+            let node = NodeNum(row.node);
+            let status = if is_down { "down" } else { "paused" };
+            let label = format!("{node} {status}");
+            faults.push(ActiveFault { node, label, text: format!("{node} is {status}") });
+        }
+    }
+    faults
 }
 
-/// Starts a request for the console, whose page can reach only its own node.
+/// Describes a fault in the same words as the command that injected it.
+fn injected_fault(name: FaultName<NodeNum>) -> ActiveFault {
+    let label = name.to_string();
+    let (node, request) = match name {
+        FaultName::Cut(node, others) | FaultName::CutOneWay(node, others) => {
+            let from = others.iter().map(|other| other.0).collect();
+            (node, ControlRequest::Cut { node: node.0, from })
+        }
+        FaultName::Slow(node, ms) => (node, ControlRequest::Slow { node: node.0, ms }),
+        FaultName::Clock(node, ms) => (node, ControlRequest::Clock { node: node.0, ms }),
+        FaultName::Disk(node, fault) => {
+            (node, ControlRequest::Disk { node: node.0, fault: Some(fault) })
+        }
+    };
+    ActiveFault { node, label, text: request.effect() }
+}
+
+/// Sends a request on behalf of the console, which can reach only the node that served it.
 pub(in crate::cli::dev) fn send(
     request: &ConsoleRequest,
     state: &DevState,
@@ -114,36 +121,47 @@ pub(in crate::cli::dev) fn send(
     if row.state != RUNNING {
         return Err(CliError::Failed(format!("n{} is not running; choose another node", row.node)));
     }
+
     let (method, path, headers) =
         to_http(request).map_err(|error| CliError::Usage(error.to_string()))?;
     let host = Host::of(row.http.clone());
-    let body = request.value.clone().filter(|_| method == Method::PUT).unwrap_or_default();
+    let body = match &request.value {
+        Some(value) if method == Method::PUT => value.clone(),
+        _ => String::new(),
+    };
+
     spawn.spawn(Box::pin(async move {
-        // The response appears in the timeline.
         let client = Client::new();
-        let _ =
-            within(SEND_TIMEOUT, &host, client.send(method, &host, &path, headers, body.into()))
-                .await;
+        let response = client.send(method, &host, &path, headers, body.into());
+        // The console sees the response in the timeline, so it is not needed here.
+        let _ = within(SEND_TIMEOUT, &host, response).await;
     }));
     Ok(())
 }
 
-/// Validates the request here, because one that a node rejects as malformed leaves no events.
+/// Builds the HTTP request. It is validated here, because a request that a node rejects as
+/// malformed would not appear in the timeline.
 fn to_http(
     request: &ConsoleRequest,
 ) -> Result<(Method, String, HeaderMap), Box<dyn std::error::Error>> {
-    let mut methods = [Method::GET, Method::PUT, Method::DELETE].into_iter();
-    let method = methods
-        .find(|one| one.as_str() == request.method)
-        .ok_or("the method must be GET, PUT or DELETE")?;
+    let method = match request.method.as_str() {
+        "GET" => Method::GET,
+        "PUT" => Method::PUT,
+        "DELETE" => Method::DELETE,
+        _ => return Err("the method must be GET, PUT or DELETE".into()),
+    };
+
     let key = Key::new(percent_decode_str(&request.key).collect::<Vec<u8>>())?;
     let level: Level = request.level.as_deref().map(str::parse).transpose()?.unwrap_or_default();
     let mut path = format!("{}?consistency={level}", key_path(key.as_bytes()));
-    if let Some(ttl) = request.ttl.as_ref().filter(|_| method == Method::PUT) {
+    if method == Method::PUT
+        && let Some(ttl) = &request.ttl
+    {
         let ttl = Ttl::from_ms(duration(ttl)?.as_millis().try_into()?)
-            .ok_or("the ttl must be 1ms to 9999d")?;
+            .ok_or("the ttl must be between 1ms and 9999d")?;
         path += &format!("&ttl={}ms", ttl.ms());
     }
+
     let mut headers = HeaderMap::new();
     if let Some(version) = &request.if_match {
         let version: Version = version.trim_matches('"').parse()?;
@@ -155,5 +173,6 @@ fn to_http(
     if !headers.is_empty() && matches!(level, Level::One | Level::All) {
         return Err("a write with a condition is always linearizable".into());
     }
+
     Ok((method, path, headers))
 }

@@ -13,6 +13,7 @@ fn example_of_the_docs_has_all_parts_of_a_lesson() {
     let page = include_str!("../../../../../docs/learn/README.md");
     let example = page.split("```markdown\n").nth(1).unwrap().split("````").next().unwrap();
     let json = serde_json::to_value(parse(example).unwrap()).unwrap();
+
     assert_eq!(json["words"], serde_json::json!({"quorum": "quorum", "replicas": "replica"}));
     let step = &json["steps"][0];
     assert_eq!(step["question"]["answer"], 0);
@@ -54,7 +55,8 @@ fn malformed_lesson_names_the_line_and_the_reason() {
         ("# T\n    $ a\n? Q\n- a\n- b\n", 3, "commands must follow"),
     ] {
         let error = parse(text).unwrap_err();
-        assert!(error.line == line && error.reason.contains(reason), "{text:?}: {error:?}");
+        assert_eq!(error.line, line, "{text:?}: {error:?}");
+        assert!(error.reason.contains(reason), "{text:?}: {error:?}");
     }
 }
 
@@ -72,9 +74,11 @@ fn step() -> impl Strategy<Value = LessonStep> {
     let command = command.prop_map(|(line, checks)| LessonCommand { line, checks, line_number: 0 });
     let question = proptest::option::of((sentence(), 2..10_usize, 0..9_usize));
     let parts = (paragraphs(), question, vec(command, 1..4), sentence());
+
     parts.prop_map(|(text, question, mut commands, why)| {
         let question = question.map(|(text, count, answer)| {
-            let (options, answer) = ((0..count).map(|n| format!("or `{n}`")), answer % count);
+            let options = (0..count).map(|n| format!("or `{n}`"));
+            let answer = answer % count;
             let proof = OutputCheck { text: format!("it is {answer}"), waits: false };
             commands.last_mut().unwrap().checks.push(proof);
             LessonQuestion { text, options: options.collect(), answer }
@@ -83,7 +87,8 @@ fn step() -> impl Strategy<Value = LessonStep> {
     })
 }
 
-/// Writes a lesson as a page, with fences if there is no indent, and numbers its commands.
+/// Renders a lesson as Markdown and sets its commands' line numbers. If `indent` is empty, the code
+/// blocks are fenced.
 fn write(lesson: &mut Lesson, indent: &str) -> String {
     let fence = if indent.is_empty() { "```\n" } else { "" };
     let mut page = format!("# {}\n\n", lesson.heading());
@@ -92,6 +97,7 @@ fn write(lesson: &mut Lesson, indent: &str) -> String {
         if let Some(LessonQuestion { text, options, .. }) = question {
             page += &format!("? {text}\n- {}\n\n", options.join("\n- "));
         }
+
         page += fence;
         for command in commands {
             command.line_number = page.matches('\n').count() + 1;
@@ -105,7 +111,7 @@ fn write(lesson: &mut Lesson, indent: &str) -> String {
     page + &lesson.end + "\n\n---\n    only for readers\n"
 }
 
-/// Lines that are likely to confuse the parser if they come in any order.
+/// Lines that are likely to confuse the parser when they are shuffled.
 const LINES: &str = "|# T|\\? q|- `a`|- b|    \\$ c|    \\$ d|    > a|    ~ b|[a*`é \\[\\]()]{0,8}";
 
 proptest! {

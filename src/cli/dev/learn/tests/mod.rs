@@ -11,19 +11,20 @@ use super::*;
 use crate::cli::dev::lessons::lesson::{FILE_BYTES_MAX, PAGES, contains_words, parse};
 
 #[derive(Parser)]
-struct Line {
+struct CommandLine {
     #[command(flatten)]
     learn: Learn,
 }
 
 /// Returns the sources of the lessons that these arguments choose.
 fn chosen(arguments: &[&str]) -> Result<String, CliError> {
-    let lessons = Line::parse_from([&["learn"], arguments].concat()).learn.chosen()?;
+    let lessons =
+        CommandLine::parse_from([&["learn"], arguments].concat()).learn.select_lessons()?;
     Ok(lessons.into_iter().map(|chosen| chosen.source).collect::<Vec<_>>().join(" "))
 }
 
 #[test]
-fn one_number_begins_there_and_several_run_alone() {
+fn single_number_is_a_starting_point_and_several_are_an_exact_selection() {
     assert_eq!(chosen(&[]).unwrap(), "1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20");
     assert_eq!(chosen(&["18"]).unwrap(), "18 19 20");
     assert_eq!(chosen(&["8", "--check"]).unwrap(), "8");
@@ -40,7 +41,7 @@ fn invalid_file_is_a_usage_error_with_its_line() {
     for (bytes, reason) in [
         (&b"# T\n\n    > blue\n"[..], ":3: a check must follow"),
         (b"# T\n\ncaf\xe9\n", ":3: the line is not UTF-8"),
-        (&vec![b'\n'; FILE_BYTES_MAX + 1], ": a lesson can have at most 256 KiB"),
+        (&vec![b'\n'; FILE_BYTES_MAX + 1], ": a lesson must not exceed 256 KiB"),
     ] {
         std::fs::write(path, bytes).unwrap();
         let Err(CliError::Usage(text)) = chosen(&[path]) else { panic!("{reason}") };
@@ -48,7 +49,7 @@ fn invalid_file_is_a_usage_error_with_its_line() {
     }
 }
 
-/// A beginner reads 150 words a minute, and the slowest lesson waits for half a minute.
+/// The word limit assumes 150 words per minute, plus up to half a minute of waiting for commands.
 #[test]
 fn built_in_lessons_are_valid_listed_and_short() {
     let index = include_str!("../../../../../docs/learn/README.md");
@@ -56,11 +57,15 @@ fn built_in_lessons_are_valid_listed_and_short() {
         let lesson = parse(page).unwrap_or_else(|error| panic!("lesson {number}: {error:?}"));
         assert_eq!(lesson.number, Some(number));
         assert!(index.contains(&format!("| {number} | [{}]({number:02}-", lesson.title)));
+
         let has_question = lesson.steps.iter().any(|step| step.question.is_some());
-        assert!(lesson.key.is_some() && (has_question || lesson.challenge.is_some()), "{number}");
+        assert!(lesson.key.is_some(), "{number}");
+        assert!(has_question || lesson.challenge.is_some(), "{number}");
         assert!(lesson.steps.iter().all(|step| !step.why.is_empty()), "{number}");
+
         let mut commands = lesson.steps.iter().flat_map(|step| &step.commands);
         assert!(commands.all(|command| !command.line.contains(" #")), "{number} fails in zsh");
+
         let words = lesson.texts().join(" ").split_whitespace().count();
         assert!(words <= 280, "lesson {number} has {words} words");
     }
@@ -70,7 +75,8 @@ fn built_in_lessons_are_valid_listed_and_short() {
 fn rendered_pages_have_commands_as_code_a_figure_and_links_to_the_source() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/learn");
     for (page, lesson) in PAGES.iter().zip(built_in()) {
-        let (mut code, mut targets) = (Vec::new(), Vec::new());
+        let mut code = Vec::new();
+        let mut targets = Vec::new();
         for (event, range) in pulldown_cmark::Parser::new(page).into_offset_iter() {
             match event {
                 Event::Start(Tag::CodeBlock(_)) => {
@@ -82,11 +88,13 @@ fn rendered_pages_have_commands_as_code_a_figure_and_links_to_the_source() {
                 _ => {}
             }
         }
+
         let solution = lesson.challenge.iter().flat_map(|challenge| &challenge.solution);
         let commands = lesson.steps.iter().flat_map(|step| &step.commands).chain(solution);
         assert_eq!(code, Vec::from_iter(commands.map(|command| command.line.as_str())));
-        for wanted in ["../images/", "../../src/"] {
-            assert!(targets.iter().any(|target| target.starts_with(wanted)), "{}", lesson.title);
+
+        for prefix in ["../images/", "../../src/"] {
+            assert!(targets.iter().any(|target| target.starts_with(prefix)), "{}", lesson.title);
         }
         for target in targets {
             assert!(dir.join(&target).exists(), "{}: {target}", lesson.title);
@@ -97,7 +105,9 @@ fn rendered_pages_have_commands_as_code_a_figure_and_links_to_the_source() {
 #[test]
 fn checks_match_whole_words_in_any_white_space() {
     assert!(contains_words("n1   keeps\n1 for n3", "n1 keeps 1"));
-    assert!(contains_words("required red", "red") && contains_words("a 25.0%, b", "25.0%"));
+    assert!(contains_words("required red", "red"));
+    assert!(contains_words("a 25.0%, b", "25.0%"));
+
     for (output, text) in [("required", "red"), ("19", "9"), ("Blue", "blue"), ("éblue", "blue")] {
         assert!(!contains_words(output, text), "{output}");
     }
@@ -107,6 +117,7 @@ fn checks_match_whole_words_in_any_white_space() {
 fn guess_is_a_number_a_first_word_or_the_code() {
     let options = ["Yes: `stored`", "No: `nothing was written`", "`9`"].map(str::to_owned);
     let guess = |line| chosen_option(&options, line);
+
     assert_eq!(
         ["1", "2)", "yes", "Nothing was written", "9"].map(guess),
         [0, 1, 0, 1, 2].map(Some)

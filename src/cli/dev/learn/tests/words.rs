@@ -15,6 +15,7 @@ fn marked_words_are_in_the_glossary() {
             assert!(lesson.words.contains_key(word), "{}: {word}", lesson.heading());
         }
     }
+
     let mut numbers = words().iter().flat_map(|entry| &entry.lessons);
     assert!(numbers.all(|number| (1..=built_in().len()).contains(number)));
 }
@@ -32,12 +33,14 @@ fn words_that_errors_name_are_known() {
 fn words_that_pages_and_messages_name_are_known() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut paths = Vec::from(["src", "docs", "console", "README.md"].map(|name| root.join(name)));
-    let named = regex::Regex::new("a3 explain ([a-z][a-z_ -]*)").unwrap();
+    let mention = regex::Regex::new("a3 explain ([a-z][a-z_ -]*)").unwrap();
+
     while let Some(path) = paths.pop() {
         paths.extend(path.read_dir().into_iter().flatten().map(|entry| entry.unwrap().path()));
         let text = std::fs::read_to_string(&path).unwrap_or_default();
-        let shown = text.lines().filter(|line| !line.trim_start().starts_with("//"));
-        for found in shown.flat_map(|line| named.captures_iter(line)) {
+        let lines = text.lines().filter(|line| !line.trim_start().starts_with("//"));
+
+        for found in lines.flat_map(|line| mention.captures_iter(line)) {
             // The sentence may continue after the word.
             let rest: Vec<&str> = found[1].split(' ').collect();
             let mut words = (1..=rest.len()).map(|count| rest[..count].join(" "));

@@ -1,5 +1,5 @@
-//! A lesson: steps with commands, and what their output must contain. `docs/learn/README.md`
-//! describes the file format.
+//! A lesson is a series of steps, each with commands and their expected output.
+//! `docs/learn/README.md` describes the file format.
 
 mod parser;
 
@@ -15,10 +15,10 @@ use super::goal::GoalCheck;
 use crate::cli::CliError;
 pub(in crate::cli) use parser::parse;
 
-/// The maximum size of the file of a lesson, in bytes.
+/// The maximum size of a lesson file.
 pub(in crate::cli) const FILE_BYTES_MAX: usize = 256 << 10;
 
-/// The pages of the built-in lessons and challenges, in their order.
+/// The Markdown source of the built-in lessons and challenges, in order.
 pub(in crate::cli) const PAGES: [&str; 20] = [
     include_str!("../../../../../docs/learn/01-copies.md"),
     include_str!("../../../../../docs/learn/02-quorum.md"),
@@ -51,14 +51,16 @@ pub(in crate::cli) fn built_in() -> &'static [Lesson] {
 
 /// Reads a user's own lesson.
 pub(in crate::cli) fn read(path: &Path) -> Result<Lesson, CliError> {
-    let (source, mut bytes) = (path.display().to_string(), Vec::new());
-    let file = File::open(path).map(|file| file.take(FILE_BYTES_MAX as u64 + 1));
-    file.and_then(|mut file| file.read_to_end(&mut bytes))
-        .map_err(|e| CliError::Usage(format!("{source}: {e}; expected the file of a lesson")))?;
+    let source = path.display();
+    let mut bytes = Vec::new();
+    File::open(path)
+        .and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes))
+        .map_err(|e| CliError::Usage(format!("{source}: {e}; expected a lesson file")))?;
     if bytes.len() > FILE_BYTES_MAX {
         let limit = FILE_BYTES_MAX >> 10;
-        return Err(CliError::Usage(format!("{source}: a lesson can have at most {limit} KiB")));
+        return Err(CliError::Usage(format!("{source}: a lesson must not exceed {limit} KiB")));
     }
+
     let text = std::str::from_utf8(&bytes).map_err(|e| {
         let line = bytes[..e.valid_up_to()].split(|byte| *byte == b'\n').count();
         CliError::Usage(format!("{source}:{line}: the line is not UTF-8; save the file as UTF-8"))
@@ -68,17 +70,17 @@ pub(in crate::cli) fn read(path: &Path) -> Result<Lesson, CliError> {
     Ok(Lesson { own: true, ..lesson })
 }
 
-/// A lesson. Its texts are paragraphs with the marks of [`crate::cli::reference::markup`].
+/// A parsed lesson. Its prose uses the inline markup of [`crate::cli::reference::markup`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub(in crate::cli) struct Lesson {
     /// The number before the title, if the heading has one.
     pub(in crate::cli) number: Option<usize>,
     pub(in crate::cli) title: String,
-    /// Whether it comes from a user's file.
+    /// Whether the lesson was loaded from a user's file.
     pub(in crate::cli) own: bool,
     /// The key whose timeline accompanies the lesson.
     pub(in crate::cli) key: Option<String>,
-    /// The marked words that the glossary has, each with the word of its entry.
+    /// Maps each highlighted term that is in the glossary to the title of its entry.
     pub(in crate::cli) words: BTreeMap<String, String>,
     /// At least one step.
     pub(in crate::cli) steps: Vec<LessonStep>,
@@ -94,10 +96,10 @@ pub(in crate::cli) struct Challenge {
     pub(in crate::cli) hints: Vec<String>,
     #[serde(skip)]
     pub(in crate::cli) check: GoalCheck,
-    /// The commands with which `a3 learn --check` reaches the goal. At least one.
+    /// The commands that `a3 learn --check` runs to reach the goal. Never empty.
     #[serde(skip)]
     pub(in crate::cli) solution: Vec<LessonCommand>,
-    /// The line of the check in the file, counted from 1.
+    /// The 1-based line number of the `check` directive.
     #[serde(skip)]
     pub(in crate::cli) line_number: usize,
 }
@@ -118,25 +120,25 @@ pub(in crate::cli) struct LessonStep {
 pub(in crate::cli) struct LessonQuestion {
     pub(in crate::cli) text: String,
     pub(in crate::cli) options: Vec<String>,
-    /// The index of the option that the last check of the step proves.
+    /// The index of the correct option, which is the one that matches the step's last check.
     pub(in crate::cli) answer: usize,
 }
 
-/// A line for the shell.
+/// A shell command and its expected output.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(in crate::cli) struct LessonCommand {
     pub(in crate::cli) line: String,
     pub(in crate::cli) checks: Vec<OutputCheck>,
-    /// The number of the line in the file, counted from 1.
+    /// The 1-based line number in the lesson file.
     #[serde(skip)]
     pub(in crate::cli) line_number: usize,
 }
 
-/// A text that the output of a command must contain.
+/// Text that a command's output must contain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(in crate::cli) struct OutputCheck {
     pub(in crate::cli) text: String,
-    /// Whether the command is repeated until the output contains the text.
+    /// Whether the command is retried until its output contains the text.
     pub(in crate::cli) waits: bool,
 }
 
@@ -146,16 +148,17 @@ impl Lesson {
         self.number.map_or_else(|| self.title.clone(), |number| format!("{number}. {}", self.title))
     }
 
-    /// Returns all texts that the learner reads, except the commands.
+    /// Returns all the prose that the learner reads, which excludes the commands.
     pub(in crate::cli) fn texts(&self) -> Vec<&str> {
         let mut texts = vec![self.title.as_str()];
         for LessonStep { text, question, why, .. } in &self.steps {
             texts.push(text);
-            for LessonQuestion { text, options, .. } in question.iter() {
+            if let Some(LessonQuestion { text, options, .. }) = question {
                 texts.extend(std::iter::once(text).chain(options).map(String::as_str));
             }
             texts.push(why);
         }
+
         if let Some(Challenge { goal, hints, .. }) = &self.challenge {
             texts.extend(std::iter::once(goal).chain(hints).map(String::as_str));
         }
@@ -164,16 +167,18 @@ impl Lesson {
     }
 }
 
-/// Whether an output contains a text as whole words, so that `required` does not contain `red`. Any
-/// white space equals any other, because tables are padded.
+/// Whether `output` contains `text` as whole words, so that `red` does not match `required`. Runs
+/// of whitespace are treated as a single space, because tables are padded.
 pub(in crate::cli) fn contains_words(output: &str, text: &str) -> bool {
-    let squeezed = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
-    let (output, text) = (squeezed(output), squeezed(text));
-    let are_joined = |left: &str, right: &str| {
+    let collapse_spaces = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
+    let output = collapse_spaces(output);
+    let text = collapse_spaces(text);
+
+    let splits_word = |left: &str, right: &str| {
         left.ends_with(char::is_alphanumeric) && right.starts_with(char::is_alphanumeric)
     };
-    output.char_indices().map(|(at, _)| output.split_at(at)).any(|(before, rest)| {
+    output.char_indices().map(|(index, _)| output.split_at(index)).any(|(before, rest)| {
         let after = rest.strip_prefix(&text);
-        after.is_some_and(|after| !are_joined(before, &text) && !are_joined(&text, after))
+        after.is_some_and(|after| !splits_word(before, &text) && !splits_word(&text, after))
     })
 }

@@ -1,7 +1,7 @@
 //! Reads a lesson from Markdown.
 //!
-//! Invariant: a line that looks like a command or a check either runs or is an error. A teacher
-//! must not believe that `--check` tests a line that is only text.
+//! Invariant: a line that looks like a command or a check is either run or rejected. Otherwise, an
+//! author could believe that `--check` tests a line that is actually treated as prose.
 
 use super::{
     Challenge, Lesson, LessonCommand, LessonQuestion, LessonStep, OutputCheck, contains_words,
@@ -10,18 +10,18 @@ use crate::cli::dev::lessons::goal::GoalCheck;
 use crate::cli::reference::glossary;
 use crate::cli::reference::markup::{Markup, marked, without_links};
 
-/// The maximum number of options of a question. One digit chooses among them.
+/// A question has at most nine options, so that a single digit can select one.
 const OPTIONS_MAX: usize = 9;
-/// The line after which a page has only text for readers of the file, such as links.
-const END: &str = "---";
-/// The lines that begin the parts of a challenge which a rendered page folds away.
-const HINT: &str = "<details><summary>Hint</summary>";
-const SOLUTION: &str = "<details><summary>Solution</summary>";
+/// Ends the lesson. Anything after this line, such as links, is only for readers of the file.
+const END_MARKER: &str = "---";
+// The lines that open the collapsible sections of a challenge.
+const HINT_MARKER: &str = "<details><summary>Hint</summary>";
+const SOLUTION_MARKER: &str = "<details><summary>Solution</summary>";
 
-/// The reason why a text is no lesson.
+/// A syntax error in a lesson.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct LessonError {
-    /// The number of the line, counted from 1.
+    /// The 1-based line number.
     pub(crate) line: usize,
     pub(crate) reason: String,
 }
@@ -34,26 +34,31 @@ fn error<T>(line: usize, reason: impl Into<String>) -> Result<T, LessonError> {
 pub(crate) fn parse(text: &str) -> Result<Lesson, LessonError> {
     let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim_end);
     let mut lines = (1..).zip(lines).skip_while(|(_, line)| line.is_empty());
-    let (first, heading) = lines.next().unwrap_or((1, ""));
-    let mut parser = LessonParser::new(first, heading)?;
-    for (number, line) in lines.by_ref().take_while(|(_, line)| *line != END) {
+    let (title_line, heading) = lines.next().unwrap_or((1, ""));
+
+    let mut parser = LessonParser::new(title_line, heading)?;
+    for (number, line) in lines.by_ref().take_while(|(_, line)| *line != END_MARKER) {
         parser.read(number, line)?;
     }
+
     if let Some((number, _)) = lines.find(|(_, line)| line.trim_start().starts_with("$ ")) {
-        return error(number, format!("this command would never run: `{END}` ends the lesson"));
+        return error(
+            number,
+            format!("this command would never run: `{END_MARKER}` ends the lesson"),
+        );
     }
-    parser.finish(first)
+    parser.finish(title_line)
 }
 
-/// A control character could hide a part of a command from the learner who is about to run it.
+/// Rejects control characters, which could hide part of a command from the learner who runs it.
 fn check_characters(number: usize, line: &str) -> Result<(), LessonError> {
     match line.chars().find(|c| c.is_control() && *c != '\t') {
-        Some(control) => error(number, format!("the line has the control character {control:?}")),
+        Some(control) => error(number, format!("unexpected control character {control:?}")),
         None => Ok(()),
     }
 }
 
-/// The part of a page that is being read. Only a challenge has more than steps.
+/// The section that is being parsed. Only challenges have sections other than `Steps`.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum PageSection {
     #[default]
@@ -71,11 +76,11 @@ struct LessonParser {
     lesson: Lesson,
     /// The paragraphs since the last step.
     paragraphs: Vec<String>,
-    /// The question of the next step, and the number of its line.
+    /// The question for the next step, with its line number.
     question: Option<(usize, LessonQuestion)>,
     /// The commands of the step that is being read.
     commands: Vec<LessonCommand>,
-    /// Whether the line before was text, which the next line may continue.
+    /// Whether the previous line was prose, which the next line may continue.
     is_in_paragraph: bool,
 }
 
@@ -85,6 +90,7 @@ impl LessonParser {
         let Some(heading) = heading.strip_prefix("# ").map(str::trim) else {
             return error(number, "a lesson must begin with its title, such as `# Two writers`");
         };
+
         let numbered = heading.split_once(". ").and_then(|(n, rest)| Some((n.parse().ok()?, rest)));
         let (number, title) = numbered.map_or((None, heading), |(n, title)| (Some(n), title));
         let lesson = Lesson { number, title: title.to_owned(), ..Lesson::default() };
@@ -99,6 +105,7 @@ impl LessonParser {
         if text.is_empty() {
             return Ok(());
         }
+
         if !is_indented && (text.starts_with("```") || text.starts_with("~~~")) {
             if text.contains("$ ") {
                 return error(number, "a fence must be on a line of its own");
@@ -109,11 +116,13 @@ impl LessonParser {
         if is_indented || self.fence.is_some() {
             return self.read_transcript(number, text);
         }
+
         let is_stray_check = !self.commands.is_empty() && text.starts_with('>');
         if is_stray_check || ["$ ", "$a3 ", "~ "].iter().any(|s| text.starts_with(s)) {
             let advice = "put commands and checks between ``` lines, or indent them by four spaces";
             return error(number, advice);
         }
+
         self.end_step()?;
         if self.read_directive(number, text)? {
             return Ok(());
@@ -122,10 +131,12 @@ impl LessonParser {
         self.read_text(number, text, continues)
     }
 
-    /// Reads a line that the learner does not see. Returns false for any other line.
+    /// Handles a line that is hidden from the learner, such as a directive, a comment or an image.
+    /// Returns false for any other line.
     fn read_directive(&mut self, number: usize, line: &str) -> Result<bool, LessonError> {
         let comment = line.strip_prefix("<!--").and_then(|rest| rest.strip_suffix("-->"));
         let is_challenge = self.lesson.challenge.is_some();
+
         match (comment.and_then(|text| text.trim().split_once(": ")), line) {
             (Some(("timeline", key)), _) => self.lesson.key = Some(key.to_owned()),
             (Some(("check", _)), _) if is_challenge => {
@@ -133,7 +144,7 @@ impl LessonParser {
             }
             (Some(("check", name)), _) => {
                 self.lesson.challenge = Some(Challenge {
-                    check: GoalCheck::named(name).or_else(|reason| error(number, reason))?,
+                    check: GoalCheck::from_name(name).or_else(|reason| error(number, reason))?,
                     goal: String::new(),
                     hints: Vec::new(),
                     solution: Vec::new(),
@@ -142,12 +153,16 @@ impl LessonParser {
                 self.paragraphs = vec![self.take_text()];
                 self.section = PageSection::Goal;
             }
-            (_, HINT | SOLUTION) if is_challenge => {
+            (_, HINT_MARKER | SOLUTION_MARKER) if is_challenge => {
                 self.end_section();
-                self.section = if line == HINT { PageSection::Hint } else { PageSection::Solution };
+                self.section =
+                    if line == HINT_MARKER { PageSection::Hint } else { PageSection::Solution };
             }
             (_, "</details>") if is_challenge => {}
-            _ => return Ok(comment.is_some() || line.starts_with("![") && line.ends_with(')')),
+            _ => {
+                let is_image = line.starts_with("![") && line.ends_with(')');
+                return Ok(comment.is_some() || is_image);
+            }
         }
         Ok(true)
     }
@@ -161,10 +176,12 @@ impl LessonParser {
         }
     }
 
+    /// Reads a command or an output check from a code block.
     fn read_transcript(&mut self, line_number: usize, line: &str) -> Result<(), LessonError> {
-        let (mark, text) = line.split_once([' ', '\t']).unwrap_or_default();
+        let (marker, text) = line.split_once([' ', '\t']).unwrap_or_default();
         let text = text.trim_start().to_owned();
-        match (mark, self.commands.last_mut()) {
+
+        match (marker, self.commands.last_mut()) {
             ("$", _) if text.ends_with('\\') => {
                 return error(line_number, "a command must be on one line");
             }
@@ -172,17 +189,18 @@ impl LessonParser {
                 self.commands.push(LessonCommand { line: text, checks: Vec::new(), line_number });
             }
             (">" | "~", Some(command)) => {
-                command.checks.push(OutputCheck { text, waits: mark == "~" });
+                command.checks.push(OutputCheck { text, waits: marker == "~" });
             }
             (">" | "~", None) => return error(line_number, "a check must follow a `$` command"),
             _ => {
-                let forms = "a line of a code block must be `$ COMMAND`, `> OUTPUT` or `~ OUTPUT`";
-                return error(line_number, forms);
+                let reason = "a line of a code block must be `$ COMMAND`, `> OUTPUT` or `~ OUTPUT`";
+                return error(line_number, reason);
             }
         }
         Ok(())
     }
 
+    /// Reads a line of prose. `continues` is true if it directly follows another line of prose.
     fn read_text(&mut self, number: usize, text: &str, continues: bool) -> Result<(), LessonError> {
         let item = text.strip_prefix("- ");
         if let Some((_, question)) = &mut self.question {
@@ -197,7 +215,7 @@ impl LessonParser {
         } else if let Some(text) = text.strip_prefix("? ") {
             let text = text.trim_start().to_owned();
             self.question = Some((number, LessonQuestion { text, ..LessonQuestion::default() }));
-        } else if let Some(paragraph) = self.paragraphs.last_mut().filter(|_| continues) {
+        } else if continues && let Some(paragraph) = self.paragraphs.last_mut() {
             paragraph.push(if item.is_some() { '\n' } else { ' ' });
             paragraph.push_str(text);
         } else {
@@ -206,11 +224,12 @@ impl LessonParser {
         Ok(())
     }
 
-    /// Returns the text since the last step. Its first paragraph goes to that step, as its why.
+    /// Takes the prose since the last step. The first paragraph is split off and becomes that
+    /// step's explanation.
     fn take_text(&mut self) -> String {
         let mut paragraphs = self.paragraphs.drain(..).map(|text| without_links(&text));
-        if let Some(step) =
-            self.lesson.steps.last_mut().filter(|_| self.section == PageSection::Steps)
+        if self.section == PageSection::Steps
+            && let Some(step) = self.lesson.steps.last_mut()
         {
             step.why = paragraphs.next().unwrap_or_default();
         }
@@ -222,16 +241,19 @@ impl LessonParser {
         if self.commands.is_empty() {
             return Ok(());
         }
+
         if let Some(challenge) = &mut self.lesson.challenge {
             if self.section != PageSection::Solution {
                 let reason =
-                    format!("after the check of a challenge, commands must follow {SOLUTION}");
+                    format!("after a challenge's check, commands must follow {SOLUTION_MARKER}");
                 return error(self.commands[0].line_number, reason);
             }
             challenge.solution.append(&mut self.commands);
             return Ok(());
         }
-        let (text, commands) = (self.take_text(), std::mem::take(&mut self.commands));
+
+        let text = self.take_text();
+        let commands = std::mem::take(&mut self.commands);
         let mut step = LessonStep { text, commands, ..LessonStep::default() };
         if let Some((number, question)) = self.question.take() {
             let answer = answer(number, &question.options, &step.commands)?;
@@ -241,45 +263,54 @@ impl LessonParser {
         Ok(())
     }
 
-    fn finish(mut self, first: usize) -> Result<Lesson, LessonError> {
+    fn finish(mut self, title_line: usize) -> Result<Lesson, LessonError> {
         if let Some(number) = self.fence {
             return error(number, "this code block is never closed");
         }
+
         self.end_step()?;
         if let Some((number, _)) = self.question {
             return error(number, "commands must follow the options of a question");
         }
         if self.lesson.steps.is_empty() {
-            return error(first, "the lesson has no command: put `$ COMMAND` in a code block");
+            return error(title_line, "the lesson has no command: put `$ COMMAND` in a code block");
         }
+
         self.end_section();
         if let Some(Challenge { goal, solution, line_number, .. }) = &self.lesson.challenge
             && (self.lesson.key.is_none() || goal.is_empty() || solution.is_empty())
         {
-            let parts = "a challenge needs `<!-- timeline: KEY -->`, a goal and a solution";
-            return error(*line_number, parts);
+            let reason = "a challenge needs `<!-- timeline: KEY -->`, a goal and a solution";
+            return error(*line_number, reason);
         }
+
         let words = self.lesson.texts().into_iter().flat_map(|text| marked(text, Markup::Word));
         let words = words.filter_map(|w| Some((w.to_owned(), glossary::find(w)?.word.clone())));
         Ok(Lesson { words: words.collect(), ..self.lesson })
     }
 }
 
-/// Returns the index of the one option that the last check of the commands proves. An option is
-/// proved if the check contains its last code, or all of it if it has no code.
+/// Returns the index of the only option that matches the step's last check. An option matches if
+/// the check contains its last code span, or its full text if it has no code span.
 fn answer(line: usize, options: &[String], step: &[LessonCommand]) -> Result<usize, LessonError> {
     if !(2..=OPTIONS_MAX).contains(&options.len()) {
         let form = "each on a line that begins with `- `";
         return error(line, format!("a question needs 2 to {OPTIONS_MAX} options, {form}"));
     }
+
     let Some(OutputCheck { text, .. }) = step.iter().flat_map(|command| &command.checks).last()
     else {
-        return error(line, "the commands of a question need a `>` or `~` check, which decides it");
+        return error(
+            line,
+            "a question's commands need a `>` or `~` check to determine the answer",
+        );
     };
-    let is_proved = |at: &usize| {
-        contains_words(text, marked(&options[*at], Markup::Code).last().unwrap_or(&options[*at]))
+
+    let is_match = |index: &usize| {
+        let option = &options[*index];
+        contains_words(text, marked(option, Markup::Code).last().unwrap_or(option))
     };
-    match (0..options.len()).filter(is_proved).collect::<Vec<_>>()[..] {
+    match (0..options.len()).filter(is_match).collect::<Vec<_>>()[..] {
         [answer] => Ok(answer),
         [] => error(line, format!("no option occurs in the last check of the step, {text:?}")),
         _ => error(line, format!("several options occur in the last check of the step, {text:?}")),
