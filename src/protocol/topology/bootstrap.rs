@@ -10,13 +10,13 @@
 //! - An instance that accepted a proposal accepts another one only from the same instance, because
 //!   the first may be committed without its knowledge. The proposer knows whether it committed, so
 //!   it may replace its own proposal.
-//! - An instance whose identity names a cluster accepts no proposal.
-//! - An instance that learns of an existing cluster neither proposes nor accepts. The sign is a
-//!   member's call, or a node's refusal to take part. So a node that is its own only seed first
-//!   waits for such a call: it may have lost its disk.
+//! - An instance that has ever belonged to a cluster accepts no proposal.
+//! - An instance that learns of an existing cluster neither proposes nor accepts. It learns of one
+//!   when a member contacts it or when a node refuses to take part. A node that is its own only
+//!   seed may be a member that lost its disk, so it first waits to be contacted.
 //!
-//! An instance that accepted a proposal and received no commit asks the others. It takes a
-//! committed topology from any node.
+//! An instance that accepted a proposal but missed the commit polls the others, and adopts a
+//! committed topology from any of them.
 //!
 //! Caveat: if the proposer is permanently lost between acceptance and commit, the others wait,
 //! since no node can know whether it committed. [`BootstrapMachine::waiting`] then reports a
@@ -30,31 +30,33 @@ use a3_types::{Announcement, ClusterId, Epoch, InstanceId, Member, NodeNum, Topo
 
 use super::planner;
 
-/// A node that was silent for this long does not take part. Every node announces itself at least
-/// every three seconds.
-const HEARD_FOR: Duration = Duration::from_secs(5);
-/// A sign of an existing cluster counts for this long. A member calls its seeds more often.
-const MEMBER_HEARD_FOR: Duration = Duration::from_secs(15);
-/// How long a node that is its own only seed waits for the call of a member.
-const ALONE_AFTER: Duration = Duration::from_secs(8);
-/// The same if members find it by a name. DNS may give them its last address for another 30 s.
-const ALONE_BY_NAME_AFTER: Duration = Duration::from_secs(45);
-/// From this many other nodes on, most replies have no list of them.
-const MANY_NODES: usize = 8;
+/// A node that has been silent for this long is left out of the bootstrap. Every node announces
+/// itself at least once every three seconds.
+const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(5);
+/// How long evidence of an existing cluster stays valid. Members contact their seeds more often
+/// than this.
+const CLUSTER_EVIDENCE_TTL: Duration = Duration::from_secs(15);
+/// How long a node that is its own only seed waits for a member to contact it.
+const SOLO_BOOTSTRAP_DELAY: Duration = Duration::from_secs(8);
+/// The delay is longer if the seed is a DNS name, because members may keep resolving that name to
+/// the node's previous address for 30 s.
+const SOLO_BOOTSTRAP_DNS_DELAY: Duration = Duration::from_secs(45);
+/// With at least this many peers, most replies omit the list of peers.
+const LARGE_CLUSTER_PEERS_MIN: usize = 8;
 
 type NodeInstance = (NodeNum, InstanceId);
 
-/// How a new instance asks to join a cluster. An instance that is a member stays that member.
+/// How a new instance joins a cluster. The mode has no effect on an existing member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum JoinMode {
-    /// As a new member, or as a replacement if a member has its number.
+    /// Replace the member with the same node number if there is one, and join otherwise.
     #[default]
     Any,
-    /// The same, but the instance takes no part in a bootstrap.
+    /// Like `Any`, but the instance never takes part in a bootstrap.
     Later,
-    /// As a new member. No member may have its number.
+    /// Join as a new member. The node number must be unused.
     New,
-    /// As the replacement of the member with its number.
+    /// Replace the member that has the same node number.
     Replace,
 }
 
@@ -62,22 +64,23 @@ impl JoinMode {
     /// Checks whether the instance may join the cluster in this mode.
     ///
     /// # Errors
-    /// Why it may not, and what a person can do.
+    /// Fails if a new member's number is taken, or if there is no member to replace.
     pub fn check_granted(
         self,
         topology: &Topology,
         me: &Announcement,
     ) -> Result<(), BootstrapConflict> {
-        let (cluster, node) = (topology.cluster_id, me.node);
+        let cluster = topology.cluster_id;
+        let node = me.node;
         let members = || list(topology.members.iter().map(|m| &m.node));
+
         match (self, topology.member(node)) {
-            (JoinMode::New, Some(m)) if m.instance != me.instance => {
-                let (listed, there) = (m.instance, m.mesh_address.clone());
+            (JoinMode::New, Some(member)) if member.instance != me.instance => {
                 Err(BootstrapConflict::NumberTaken {
                     cluster,
                     node,
-                    listed,
-                    there,
+                    listed: member.instance,
+                    there: member.mesh_address.clone(),
                     members: members(),
                 })
             }
@@ -90,48 +93,48 @@ impl JoinMode {
 }
 
 #[derive(Debug)]
-struct HeardNode {
+struct DiscoveredPeer {
     announcement: Announcement,
-    at: Duration,
-    /// The time of the node's last reply, and the instances in it.
-    lists: Option<(Duration, BTreeSet<NodeInstance>)>,
+    last_seen: Duration,
+    /// When the peer last replied, and which instances it listed.
+    last_reply: Option<(Duration, BTreeSet<NodeInstance>)>,
 }
 
-/// The state machine that processes announcements and the replies to ours. `now` is the time since
-/// the start.
+/// Discovers the founding members of a cluster by exchanging announcements. In all methods, `now`
+/// is the time since the node started.
 #[derive(Debug)]
 pub struct BootstrapMachine {
     me: Announcement,
-    nodes: BTreeMap<NodeInstance, HeardNode>,
+    peers: BTreeMap<NodeInstance, DiscoveredPeer>,
     /// Addresses that other nodes reported, and when they last did.
-    reported: BTreeMap<String, Duration>,
-    /// Addresses that gave no reply at the last try, and why.
-    failing: BTreeMap<String, String>,
+    reported_addresses: BTreeMap<String, Duration>,
+    /// Addresses whose last request failed, with the reason.
+    failures: BTreeMap<String, String>,
     /// Addresses at which this node reached itself.
-    own: BTreeSet<String>,
-    /// Addresses of nodes that know an existing cluster, and when they last showed it.
+    own_addresses: BTreeSet<String>,
+    /// Addresses of nodes that know of an existing cluster, and when we last heard from them.
     members: BTreeMap<String, Duration>,
-    has_heard_member: bool,
+    has_seen_cluster: bool,
 }
 
 impl BootstrapMachine {
     pub fn new(me: Announcement) -> Self {
-        let own = BTreeSet::from([me.mesh_address.clone()]);
+        let own_addresses = BTreeSet::from([me.mesh_address.clone()]);
         Self {
             me,
-            nodes: BTreeMap::new(),
-            reported: BTreeMap::new(),
-            failing: BTreeMap::new(),
-            own,
+            peers: BTreeMap::new(),
+            reported_addresses: BTreeMap::new(),
+            failures: BTreeMap::new(),
+            own_addresses,
             members: BTreeMap::new(),
-            has_heard_member: false,
+            has_seen_cluster: false,
         }
     }
 
-    /// Records the announcement of another node. It reports no conflict: an announcement may be
-    /// old, and only a reply proves that the other node is alive now.
+    /// Records another node's announcement. Conflicts are ignored here, because an announcement may
+    /// be stale, and only a reply proves that the other node is still alive.
     pub fn announced(&mut self, other: Announcement, now: Duration) {
-        self.reported.insert(other.mesh_address.clone(), now);
+        self.reported_addresses.insert(other.mesh_address.clone(), now);
         if other.node != self.me.node && self.mismatch(&other).is_none() {
             self.record_announcement(other, now);
         }
@@ -140,70 +143,73 @@ impl BootstrapMachine {
     /// Records the reply from an address. `announcements` begins with the node that replied.
     ///
     /// # Errors
-    /// Why that node and this one cannot be in one cluster.
+    /// Fails if the two nodes have the same number or incompatible settings.
     pub fn answered(
         &mut self,
         address: &str,
         announcements: Vec<Announcement>,
         now: Duration,
     ) -> Result<(), BootstrapConflict> {
-        self.failing.remove(address);
-        let Some(answerer) = announcements.first().cloned() else { return Ok(()) };
-        if answerer.instance == self.me.instance {
-            self.own.insert(address.to_owned());
+        self.failures.remove(address);
+        let Some(responder) = announcements.first().cloned() else { return Ok(()) };
+        if responder.instance == self.me.instance {
+            self.own_addresses.insert(address.to_owned());
             return Ok(());
         }
-        if answerer.node == self.me.node {
+
+        if responder.node == self.me.node {
             return Err(BootstrapConflict::SameNumber {
                 node: self.me.node,
                 mine: self.me.instance,
                 here: self.me.mesh_address.clone(),
-                other: answerer.instance,
-                there: answerer.mesh_address,
+                other: responder.instance,
+                there: responder.mesh_address,
             });
         }
-        if let Some(conflict) = self.mismatch(&answerer) {
+        if let Some(conflict) = self.mismatch(&responder) {
             return Err(conflict);
         }
+
         for other in &announcements[1..] {
-            self.reported.insert(other.mesh_address.clone(), now);
+            self.reported_addresses.insert(other.mesh_address.clone(), now);
         }
-        let lists = announcements.iter().map(Announcement::node_instance).collect();
-        self.record_announcement(answerer, now).lists = Some((now, lists));
+        let instances = announcements.iter().map(Announcement::node_instance).collect();
+        self.record_announcement(responder, now).last_reply = Some((now, instances));
         Ok(())
     }
 
-    /// Records that an address gave no reply, or an error.
-    pub fn failed(&mut self, address: &str, why: String) {
-        self.failing.insert(address.to_owned(), why);
+    /// Records that a request to an address failed or timed out.
+    pub fn failed(&mut self, address: &str, reason: String) {
+        self.failures.insert(address.to_owned(), reason);
     }
 
-    /// Records that the node at an address knows an existing cluster.
+    /// Records that the node at `address` knows of an existing cluster.
     pub fn member_heard(&mut self, address: &str, now: Duration) {
         self.expire(now);
         self.members.insert(address.to_owned(), now);
-        self.has_heard_member = true;
+        self.has_seen_cluster = true;
     }
 
-    /// Returns the addresses of nodes that know an existing cluster. While there are any, this node
-    /// takes part in no bootstrap.
+    /// Returns the addresses of nodes that know of an existing cluster. As long as there are any,
+    /// this node does not take part in a bootstrap.
     pub fn members(&self) -> impl Iterator<Item = &String> {
         self.members.keys()
     }
 
-    /// Forgets the failures at all other addresses. A name stands for other ones over time.
+    /// Forgets failures at addresses that are no longer in use, for example after a DNS change.
     pub fn keep_failures_at(&mut self, addresses: &BTreeSet<String>) {
-        self.failing.retain(|address, _| addresses.contains(address));
+        self.failures.retain(|address, _| addresses.contains(address));
     }
 
-    fn record_announcement(&mut self, other: Announcement, now: Duration) -> &mut HeardNode {
-        let node = self.nodes.entry(other.node_instance()).or_insert_with(|| HeardNode {
+    fn record_announcement(&mut self, other: Announcement, now: Duration) -> &mut DiscoveredPeer {
+        let node = self.peers.entry(other.node_instance()).or_insert_with(|| DiscoveredPeer {
             announcement: other.clone(),
-            at: now,
-            lists: None,
+            last_seen: now,
+            last_reply: None,
         });
+
         node.announcement = other;
-        node.at = now;
+        node.last_seen = now;
         node
     }
 
@@ -226,115 +232,137 @@ impl BootstrapMachine {
 
     /// Removes nodes and addresses that were silent for too long.
     pub fn expire(&mut self, now: Duration) {
-        self.nodes.retain(|_, h| now.saturating_sub(h.at) < HEARD_FOR);
-        self.reported.retain(|_, at| now.saturating_sub(*at) < HEARD_FOR);
-        self.members.retain(|_, at| now.saturating_sub(*at) < MEMBER_HEARD_FOR);
+        self.peers.retain(|_, peer| now.saturating_sub(peer.last_seen) < ANNOUNCEMENT_TTL);
+        self.reported_addresses.retain(|_, at| now.saturating_sub(*at) < ANNOUNCEMENT_TTL);
+        self.members.retain(|_, at| now.saturating_sub(*at) < CLUSTER_EVIDENCE_TTL);
     }
 
-    /// Returns this node, then every node that takes part.
+    /// Returns this node's announcement, followed by those of its peers.
     pub fn heard(&self) -> Vec<Announcement> {
         std::iter::once(&self.me)
-            .chain(self.nodes.values().map(|h| &h.announcement))
+            .chain(self.peers.values().map(|peer| &peer.announcement))
             .cloned()
             .collect()
     }
 
-    /// Returns the reply to an announcement. Only the node with the lowest number needs the lists
-    /// of all others, and they learn of each other from its list. Among many nodes, lists in all
-    /// replies would grow with the third power of their number.
-    pub fn reply_to(&self, asker: NodeNum) -> Vec<Announcement> {
-        let lower = asker.min(self.me.node);
-        let is_lowest = self.nodes.keys().next().is_none_or(|(lowest, _)| lower <= *lowest);
-        if is_lowest || self.nodes.len() < MANY_NODES {
+    /// Returns the reply to an announcement.
+    ///
+    /// If every reply listed every node, the traffic would be cubic in the cluster size. A large
+    /// cluster therefore exchanges full lists only with its lowest-numbered node, which needs them
+    /// to propose, and from which the others learn of each other.
+    pub fn reply_to(&self, sender: NodeNum) -> Vec<Announcement> {
+        let lower = sender.min(self.me.node);
+        let involves_lowest = self.peers.keys().next().is_none_or(|(lowest, _)| lower <= *lowest);
+        if involves_lowest || self.peers.len() < LARGE_CLUSTER_PEERS_MIN {
             self.heard()
         } else {
             vec![self.me.clone()]
         }
     }
 
-    /// Returns the addresses to announce to: known and reported ones, without this node's own.
+    /// Returns where to send announcements: all known and discovered addresses except our own.
     pub fn addresses<'a>(&'a self, known: impl Iterator<Item = &'a String>) -> BTreeSet<String> {
-        let announced = self.nodes.values().map(|h| &h.announcement.mesh_address);
+        let announced = self.peers.values().map(|peer| &peer.announcement.mesh_address);
         known
             .chain(announced)
-            .chain(self.reported.keys())
-            .filter(|a| !self.own.contains(*a))
+            .chain(self.reported_addresses.keys())
+            .filter(|a| !self.own_addresses.contains(*a))
             .cloned()
             .collect()
     }
 
-    /// Returns when this node is to have a cluster of its own, although it has seeds: they can lead
-    /// to no other node, and no member has called. Of addresses at which it reached itself, only
-    /// those on loopback count. A DNS name or a load balancer may lead to another node the next
-    /// time.
+    /// Returns how long to wait before bootstrapping a single-node cluster, or `None` if this node
+    /// must not do so. All seeds must point to this node, and no member may have contacted it.
     pub fn alone_after(&self, seeds: &[String]) -> Option<Duration> {
+        // Having reached ourselves at an address is proof only on loopback, because a DNS name or a
+        // load balancer may lead to a different node next time.
         let is_own = |seed: &String| {
-            *seed == self.me.mesh_address || (self.own.contains(seed) && is_loopback(seed))
+            *seed == self.me.mesh_address
+                || (self.own_addresses.contains(seed) && is_loopback(seed))
         };
-        let is_fixed = |seed: &String| is_loopback(seed) || is_ip(host_of(seed));
-        let wait = if seeds.iter().all(is_fixed) { ALONE_AFTER } else { ALONE_BY_NAME_AFTER };
-        let is_alone = self.me.cluster_size == 1 && !self.has_heard_member;
-        (is_alone && seeds.iter().all(is_own)).then_some(wait)
+        if self.me.cluster_size != 1 || self.has_seen_cluster || !seeds.iter().all(is_own) {
+            return None;
+        }
+
+        let uses_dns = seeds.iter().any(|seed| !is_loopback(seed) && !is_ip(host_of(seed)));
+        Some(if uses_dns { SOLO_BOOTSTRAP_DNS_DELAY } else { SOLO_BOOTSTRAP_DELAY })
     }
 
     /// Returns the first members of a new cluster, if this node must propose it. This node must
     /// have the lowest number, and exactly `CLUSTER_SIZE` instances must have received each other's
     /// announcements. A node never bootstraps alone this way.
     pub fn ready(&self, now: Duration) -> Option<Vec<Announcement>> {
-        let all: BTreeSet<NodeInstance> =
-            self.nodes.keys().copied().chain([self.me.node_instance()]).collect();
-        let numbers: BTreeSet<NodeNum> = all.iter().map(|(node, _)| *node).collect();
-        let complete = all.len() == usize::from(self.me.cluster_size)
-            && numbers.len() == all.len()
-            && all.len() > 1
+        let instances: BTreeSet<NodeInstance> =
+            self.peers.keys().copied().chain([self.me.node_instance()]).collect();
+        let numbers: BTreeSet<NodeNum> = instances.iter().map(|(node, _)| *node).collect();
+
+        let is_complete = instances.len() == usize::from(self.me.cluster_size)
+            && numbers.len() == instances.len()
+            && instances.len() > 1
             && self.members.is_empty();
-        let mutual = self.nodes.values().all(|h| {
-            h.lists
-                .as_ref()
-                .is_some_and(|(at, lists)| now.saturating_sub(*at) < HEARD_FOR && *lists == all)
+        let all_agree = self.peers.values().all(|peer| {
+            peer.last_reply.as_ref().is_some_and(|(received_at, listed)| {
+                now.saturating_sub(*received_at) < ANNOUNCEMENT_TTL && *listed == instances
+            })
         });
-        (complete && mutual && numbers.first() == Some(&self.me.node)).then(|| {
-            let mut members = self.heard();
-            members.sort_by_key(|a| a.node);
-            members
-        })
+        let is_proposer = numbers.first() == Some(&self.me.node);
+        if !is_complete || !all_agree || !is_proposer {
+            return None;
+        }
+
+        let mut founders = self.heard();
+        founders.sort_by_key(|founder| founder.node);
+        Some(founders)
     }
 
-    /// Returns what this node waits for, as a text for people.
+    /// Tells the operator what this node is waiting for, and which addresses it cannot reach. The
+    /// text is worded to follow the name of the node.
     pub fn waiting(&self) -> String {
-        let mut numbers: BTreeMap<NodeNum, Vec<&Announcement>> =
-            BTreeMap::from([(self.me.node, vec![&self.me])]);
-        self.nodes
-            .values()
-            .for_each(|h| numbers.entry(h.announcement.node).or_default().push(&h.announcement));
-        let wanted = usize::from(self.me.cluster_size);
-        let names = list(numbers.keys());
-        let mut text = if let Some((node, twice)) = numbers.iter().find(|(_, a)| a.len() > 1) {
-            let each: Vec<String> =
-                twice.iter().map(|a| format!("{} at {}", a.instance, a.mesh_address)).collect();
-            format!("waits for one of two nodes started as {node} to stop: {}", each.join(" and "))
-        } else if let Some(address) = self.members().next() {
-            format!(
-                "bootstraps no cluster, because the node at {address} knows one (to join it, add \
-                 that address to SEEDS; otherwise stop that node, and restart this one)"
-            )
-        } else if wanted < 2 {
-            "waits for a seed that has a cluster (a node whose SEEDS name others never bootstraps one alone; \
-             for a new cluster, set CLUSTER_SIZE to the number of its nodes)"
-                .to_owned()
-        } else if numbers.len() > wanted {
-            format!(
-                "waits until there are fewer nodes: CLUSTER_SIZE is {wanted}, but there are {names}"
-            )
-        } else if numbers.len() < wanted {
-            format!("waits for {} more of {wanted} nodes, found {names}", wanted - numbers.len())
-        } else {
-            format!("waits for {names} to find each other and agree")
-        };
-        for (address, why) in &self.failing {
-            text.push_str(&format!("; {address} {why}"));
+        let mut text = self.describe_blocker();
+        for (address, reason) in &self.failures {
+            text.push_str(&format!("; {address} {reason}"));
         }
         text
+    }
+
+    fn describe_blocker(&self) -> String {
+        let mut by_number = BTreeMap::from([(self.me.node, vec![&self.me])]);
+        for peer in self.peers.values() {
+            by_number.entry(peer.announcement.node).or_default().push(&peer.announcement);
+        }
+
+        if let Some((node, duplicates)) = by_number.iter().find(|(_, nodes)| nodes.len() > 1) {
+            let instances: Vec<String> = duplicates
+                .iter()
+                .map(|a| format!("{} at {}", a.instance, a.mesh_address))
+                .collect();
+            let instances = instances.join(" and ");
+            return format!(
+                "is waiting for one of the two nodes started as {node} to stop: {instances}"
+            );
+        }
+        if let Some(address) = self.members().next() {
+            return format!(
+                "will not bootstrap a cluster, because the node at {address} already knows of one \
+                 (to join it, add that address to SEEDS; otherwise stop that node and restart this \
+                 one)"
+            );
+        }
+
+        let size = usize::from(self.me.cluster_size);
+        let names = list(by_number.keys());
+        if size < 2 {
+            "is waiting for a seed that already belongs to a cluster (a node with other nodes in \
+             SEEDS never bootstraps on its own; to create a cluster, set CLUSTER_SIZE to the \
+             number of nodes)"
+                .to_owned()
+        } else if by_number.len() > size {
+            format!("is waiting for extra nodes to stop: CLUSTER_SIZE is {size}, but found {names}")
+        } else if by_number.len() < size {
+            format!("is waiting for {} more of {size} nodes, found {names}", size - by_number.len())
+        } else {
+            format!("is waiting for {names} to find each other and agree")
+        }
     }
 }
 
@@ -351,24 +379,27 @@ fn is_loopback(address: &str) -> bool {
     matches!(host, "localhost" | "[::1]") || (host.starts_with("127.") && is_ip(host))
 }
 
-/// Returns the names of nodes as one text, for people.
+/// Formats nodes as a comma-separated list, such as `n1, n2`.
 pub fn list<'a>(nodes: impl IntoIterator<Item = &'a NodeNum>) -> String {
     nodes.into_iter().map(NodeNum::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// Returns epoch 1 of a new cluster: these members in order, with writer numbers from 1.
+/// Builds epoch 1 of a new cluster. The founders are sorted and given consecutive writer numbers.
 pub fn first_topology(founders: &[Announcement], cluster_id: ClusterId) -> Topology {
     let mut members: Vec<Member> =
         founders.iter().map(|a| a.to_member(Writer::default())).collect();
     members.sort_by_key(|m| m.node);
+
     let mut next_writer = Writer(1);
     for member in &mut members {
         member.writer = next_writer;
         next_writer.0 += 1;
     }
+
     let rf = founders.first().map_or(1, |a| a.rf);
     let ring = planner::plan(&members, rf, None);
     let features = founders.iter().map(|a| a.features).min().unwrap_or_default();
+
     Topology {
         epoch: Epoch::FIRST,
         cluster_id,
@@ -382,7 +413,7 @@ pub fn first_topology(founders: &[Announcement], cluster_id: ClusterId) -> Topol
     }
 }
 
-/// Returns the proposer of an epoch 1: its lowest number.
+/// Returns the proposer of an initial topology, which is always its lowest-numbered member.
 fn proposer(topology: &Topology) -> Option<NodeInstance> {
     topology.members.first().map(|m| (m.node, m.instance))
 }
@@ -391,7 +422,7 @@ fn proposer(topology: &Topology) -> Option<NodeInstance> {
 /// it accepted before.
 ///
 /// # Errors
-/// Why it may not. The text is for the operator of the proposer.
+/// Returns the reason for the rejection, which the proposer shows to its operator.
 pub fn may_accept(
     me: &Announcement,
     from: (NodeNum, InstanceId),
@@ -402,9 +433,9 @@ pub fn may_accept(
     if proposer(proposal) != Some(from) || proposal.epoch != Epoch::FIRST {
         return Err("only the node with the lowest number may propose, and only epoch 1".into());
     }
-    if !lists(proposal, me) {
+    if !has_member(proposal, me) {
         return Err(format!(
-            "the proposal lists another instance of {} than this one ({})",
+            "the proposal lists a different instance of {} (this one is {})",
             me.node, me.instance
         ));
     }
@@ -414,10 +445,11 @@ pub fn may_accept(
             me.node, me.cluster_size, me.rf
         ));
     }
+
     match accepted.and_then(proposer) {
-        Some(holder) if holder != from => Err(format!(
-            "{} has already accepted a proposal of {} (instance {})",
-            me.node, holder.0, holder.1
+        Some((node, instance)) if (node, instance) != from => Err(format!(
+            "{} has already accepted a proposal from {node} (instance {instance})",
+            me.node
         )),
         _ => Ok(()),
     }
@@ -432,12 +464,12 @@ pub fn may_commit(
     accepted: Option<&Topology>,
 ) -> bool {
     topology.check().is_ok()
-        && lists(topology, me)
+        && has_member(topology, me)
         && proposer(topology) == Some(from)
         && accepted.and_then(proposer) == Some(from)
 }
 
-fn lists(topology: &Topology, me: &Announcement) -> bool {
+fn has_member(topology: &Topology, me: &Announcement) -> bool {
     topology.member(me.node).is_some_and(|m| m.instance == me.instance)
 }
 
@@ -445,7 +477,7 @@ fn lists(topology: &Topology, me: &Announcement) -> bool {
 /// it came from.
 ///
 /// # Errors
-/// Why it may not, and what a person can do.
+/// Fails if the topology belongs to another cluster or does not list this instance.
 pub fn may_serve(
     me: &Announcement,
     cluster: Option<ClusterId>,
@@ -456,6 +488,7 @@ pub fn may_serve(
     if let Some(mine) = cluster.filter(|mine| *mine != theirs) {
         return Err(BootstrapConflict::Foreign { mine, theirs, there: there.to_owned() });
     }
+
     match topology.member(me.node) {
         Some(member) if member.instance == me.instance => Ok(()),
         Some(member) => Err(BootstrapConflict::Replaced {
@@ -466,7 +499,8 @@ pub fn may_serve(
             mine: me.instance,
         }),
         None => {
-            let (node, members) = (me.node, list(topology.members.iter().map(|m| &m.node)));
+            let node = me.node;
+            let members = list(topology.members.iter().map(|m| &m.node));
             Err(match cluster {
                 Some(cluster) => BootstrapConflict::Removed {
                     cluster,

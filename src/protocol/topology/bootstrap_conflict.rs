@@ -1,4 +1,4 @@
-//! The reasons why a node cannot start, each with what a person can do.
+//! Conflicts that prevent a node from starting. Each message tells the operator how to resolve it.
 
 use a3_types::{ClusterId, Epoch, InstanceId, NodeNum};
 
@@ -7,7 +7,7 @@ use a3_types::{ClusterId, Epoch, InstanceId, NodeNum};
 pub enum BootstrapConflict {
     #[error(
         "two nodes were started as {node}: instance {mine} at {here} (this one) and instance \
-         {other} at {there}; stop one of them, or give it another NODE_NUM"
+         {other} at {there}; stop one of them, or give it a different NODE_NUM"
     )]
     SameNumber { node: NodeNum, mine: InstanceId, here: String, other: InstanceId, there: String },
     #[error(
@@ -16,8 +16,8 @@ pub enum BootstrapConflict {
     )]
     Mismatch { setting: &'static str, mine: u64, other: u64, who: NodeNum, there: String },
     #[error(
-        "cluster {cluster} has {node} as instance {listed} at {there}, but this data directory is \
-         instance {mine}; start {node} with the data directory of that instance"
+        "cluster {cluster} has {node} as instance {listed} at {there}, but this data directory \
+         belongs to instance {mine}; start {node} with the data directory of instance {listed}"
     )]
     Replaced {
         cluster: ClusterId,
@@ -27,23 +27,24 @@ pub enum BootstrapConflict {
         mine: InstanceId,
     },
     #[error(
-        "{node} comes from a backup as a new instance, but the old instance is still alive: {why}; start only one of them"
+        "{node} was restored from a backup as a new instance, but the old instance is still \
+         alive: {why}; start only one of them"
     )]
     Lives { node: NodeNum, why: String },
     #[error(
-        "{node} (instance {mine}) is not a member of cluster {cluster} any more: it left, its join \
-         was aborted, or a3 recover gave it up. In epoch {epoch} the members are {members}. Its \
-         a3.db may have the last copies of keys, which a3 export --backup reads. To join again, \
-         move its data directory aside, or set REJOIN=true"
+        "{node} (instance {mine}) is not a member of cluster {cluster} anymore: it left, its join \
+         was aborted, or a3 recover removed it. In epoch {epoch} the members are {members}. Its \
+         a3.db may hold the only copies of some keys, which you can read with a3 export --backup. \
+         To join again, move its data directory aside, or set REJOIN=true"
     )]
     Removed { cluster: ClusterId, node: NodeNum, mine: InstanceId, epoch: Epoch, members: String },
     /// The node must ask to join first.
-    #[error("cluster {cluster} has the members {members}, and {node} is not one of them yet")]
+    #[error("{node} has not joined cluster {cluster} yet; the members are {members}")]
     NotListed { cluster: ClusterId, node: NodeNum, members: String },
     #[error(
         "{node} is already a member of cluster {cluster} (instance {listed} at {there}). To add a \
-         member, give this node a number that none of {members} has. To replace that member when \
-         it is down for good, use a3 replace {node}"
+         member, choose an unused number (in use: {members}). To replace a member that is \
+         permanently down, use a3 replace {node}"
     )]
     NumberTaken {
         cluster: ClusterId,
@@ -53,8 +54,8 @@ pub enum BootstrapConflict {
         members: String,
     },
     #[error(
-        "cluster {cluster} has no member {node} to replace; it has {members}. To replace one of \
-         these, give its number. To add {node} as a new member, use a3 join --node-num {}", node.0
+        "cluster {cluster} has no member {node} to replace; its members are {members}. Specify \
+         one of those, or add {node} as a new member with a3 join --node-num {}", node.0
     )]
     NumberFree { cluster: ClusterId, node: NodeNum, members: String },
     #[error(
@@ -73,8 +74,8 @@ pub enum BootstrapConflict {
     )]
     Alone { cluster_size: u16 },
     #[error(
-        "this data directory has accepted to bootstrap a cluster with {members} and may belong to \
-         it; start with SEEDS that name these nodes, or move the data directory aside"
+        "this data directory already agreed to bootstrap a cluster with {members} and may belong \
+         to it; list those nodes in SEEDS, or move the data directory aside"
     )]
     Promised { members: String },
 }

@@ -6,7 +6,7 @@
 //! sets, at any time: the old ones have counted all along, so they miss nothing.
 //!
 //! Invariant: the same topology and the same request give the same step on every node, so a voter
-//! can check a proposal. Nodes of different versions must plan alike for this.
+//! can check a proposal. Different releases must therefore produce identical plans.
 
 use a3_types::limits::{MEMBERS_MAX, REPLICATION_FACTOR_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
 use a3_types::{
@@ -49,20 +49,23 @@ pub enum InvalidChange {
     )]
     TooFewWithout { rf: u8, node: NodeNum, command: String },
     #[error(
-        "{0} is down and has the only copy of some slots: start it again, or replace it without its data (a3 replace {0}) and then let it leave"
+        "{0} is down and has the only copy of some slots: start it again, or replace it without \
+         its data (a3 replace {0}) and then let it leave"
     )]
     OnlyCopy(NodeNum),
     #[error(
-        "the change would stop requests in {slots} of 256 slots while members are down or cannot write: start {down} first or repair the disk, or see a3 status"
+        "the change would make {slots} of 256 slots unavailable while members are down or cannot \
+         write: start {down} first or repair the disk, or see a3 status"
     )]
     StopsSlots { slots: usize, down: String },
     #[error(
-        "the change would stop requests in {slots} of 256 slots while members are not ready: \
+        "the change would make {slots} of 256 slots unavailable while members are not ready: \
          wait for {members}, or see a3 status"
     )]
     MembersNotReady { slots: usize, members: String },
     #[error(
-        "the change cannot finish while {0} are down: start them again. If their disks are lost: a3 recover"
+        "the change cannot finish while {0} are down: start them again. If their disks are lost: \
+         a3 recover"
     )]
     NeedsRecovery(String),
     #[error("{what} must be between {low} and {high}")]
@@ -71,60 +74,75 @@ pub enum InvalidChange {
     TooMany,
     #[error("the cluster has no writer numbers left")]
     Exhausted,
-    #[error("a recovery cannot be aborted; it ends when all copies exist again")]
+    #[error("a recovery cannot be aborted; it finishes once all copies have been restored")]
     Recovery,
 }
 
 /// Returns the topology in which the change is pending.
 ///
 /// # Errors
-/// Why the change cannot start.
+/// Fails if another change is pending, the request is invalid, or too few members would remain.
 pub fn begin(topology: &Topology, request: &TopologyRequest) -> Result<Topology, InvalidChange> {
-    if let Some(under_way) = topology.change_text() {
-        return Err(InvalidChange::UnderWay(under_way));
+    if let Some(pending) = topology.change_text() {
+        return Err(InvalidChange::UnderWay(pending));
     }
+
     let mut next = topology.clone();
     let change = apply(&mut next, request)?;
     next.epoch = Epoch(topology.epoch.0 + 1);
-    let (since, rf, ring) = (next.epoch, topology.rf, topology.ring.clone());
-    next.moving = Some(PendingChange { since, change, rf, ring });
-    let leaver = next.leaving_member();
-    let stay: Vec<Member> =
-        next.members.iter().filter(|m| Some(m.node) != leaver).cloned().collect();
-    let keep = next.slot_owners().count();
-    // A cluster that was bootstrapped with fewer members than copies may grow.
-    let had = topology.slot_owners().count();
-    if keep < usize::from(next.rf) && (keep < had || next.rf > topology.rf) {
-        return Err(InvalidChange::TooFew { rf: next.rf, left: keep });
+    next.moving = Some(PendingChange {
+        since: next.epoch,
+        change,
+        rf: topology.rf,
+        ring: topology.ring.clone(),
+    });
+
+    // A cluster may have been bootstrapped with fewer members than its replication factor. It must
+    // still be able to grow, so reject only changes that make the shortage worse.
+    let owners_before = topology.slot_owners().count();
+    let owners_after = next.slot_owners().count();
+    let is_worse = owners_after < owners_before || next.rf > topology.rf;
+    if owners_after < usize::from(next.rf) && is_worse {
+        return Err(InvalidChange::TooFew { rf: next.rf, left: owners_after });
     }
-    next.ring = planner::plan(&stay, next.rf, Some(&topology.ring));
+
+    let leaver = next.leaving_member();
+    let remaining_members: Vec<Member> =
+        next.members.iter().filter(|m| Some(m.node) != leaver).cloned().collect();
+    next.ring = planner::plan(&remaining_members, next.rf, Some(&topology.ring));
     Ok(next)
 }
 
-/// Returns the topology in which a member that does not reply is leaving.
+/// Begins the removal of an unreachable member.
 ///
 /// # Errors
-/// Why the change cannot start. If only that member has some slot, the change would never complete.
+/// Fails like [`begin`], or if the member holds the only copy of a slot, because the change could
+/// then never complete.
 pub fn begin_without(topology: &Topology, leaver: NodeNum) -> Result<Topology, InvalidChange> {
-    let known = |homes: &Vec<NodeNum>| !homes.contains(&leaver) || one_may_be_missing(homes.len());
     let next = begin(topology, &TopologyRequest::Leave(leaver))?;
-    if topology.ring.iter().all(known) { Ok(next) } else { Err(InvalidChange::OnlyCopy(leaver)) }
+
+    let holds_only_copy = topology
+        .ring
+        .iter()
+        .any(|homes| homes.contains(&leaver) && !one_may_be_missing(homes.len()));
+    if holds_only_copy { Err(InvalidChange::OnlyCopy(leaver)) } else { Ok(next) }
 }
 
 /// Applies the request to the members and the replication factor. The caller then plans the ring.
 fn apply(next: &mut Topology, request: &TopologyRequest) -> Result<TopologyChange, InvalidChange> {
-    let find = |next: &Topology, node: NodeNum| {
+    let index_of_member = |next: &Topology, node: NodeNum| {
         next.members
             .binary_search_by_key(&node, |m| m.node)
             .map_err(|_| InvalidChange::NotAMember(node))
     };
+
     match request {
         TopologyRequest::Join(newcomer) => join(next, newcomer),
         TopologyRequest::Leave(node) => {
-            find(next, *node).map(|_| TopologyChange::Leave { node: *node })
+            index_of_member(next, *node).map(|_| TopologyChange::Leave { node: *node })
         }
         TopologyRequest::Weight(node, weight) => {
-            let at = find(next, *node)?;
+            let index = index_of_member(next, *node)?;
             if *weight > WEIGHT_MAX {
                 return Err(InvalidChange::OutOfRange {
                     what: "the weight",
@@ -132,7 +150,8 @@ fn apply(next: &mut Topology, request: &TopologyRequest) -> Result<TopologyChang
                     high: WEIGHT_MAX.into(),
                 });
             }
-            let before = std::mem::replace(&mut next.members[at].weight, *weight);
+
+            let before = std::mem::replace(&mut next.members[index].weight, *weight);
             if before == *weight {
                 Err(InvalidChange::Nothing)
             } else {
@@ -140,7 +159,7 @@ fn apply(next: &mut Topology, request: &TopologyRequest) -> Result<TopologyChang
             }
         }
         TopologyRequest::Zone(node, zone) => {
-            let at = find(next, *node)?;
+            let index = index_of_member(next, *node)?;
             if zone.as_ref().is_some_and(|zone| zone.is_empty() || zone.len() > ZONE_BYTES_MAX) {
                 return Err(InvalidChange::OutOfRange {
                     what: "the length of a zone name in bytes",
@@ -148,7 +167,8 @@ fn apply(next: &mut Topology, request: &TopologyRequest) -> Result<TopologyChang
                     high: ZONE_BYTES_MAX as u64,
                 });
             }
-            let before = std::mem::replace(&mut next.members[at].zone, zone.clone());
+
+            let before = std::mem::replace(&mut next.members[index].zone, zone.clone());
             if before == *zone {
                 Err(InvalidChange::Nothing)
             } else {
@@ -164,6 +184,7 @@ fn apply(next: &mut Topology, request: &TopologyRequest) -> Result<TopologyChang
                     high,
                 });
             }
+
             let before = std::mem::replace(&mut next.rf, *rf);
             if before == *rf {
                 Err(InvalidChange::Nothing)
@@ -175,13 +196,14 @@ fn apply(next: &mut Topology, request: &TopologyRequest) -> Result<TopologyChang
 }
 
 fn join(next: &mut Topology, newcomer: &Announcement) -> Result<TopologyChange, InvalidChange> {
-    let known = |m: &Member| m.node == newcomer.node || m.instance == newcomer.instance;
-    if next.members.iter().any(known) {
+    let is_duplicate = |m: &Member| m.node == newcomer.node || m.instance == newcomer.instance;
+    if next.members.iter().any(is_duplicate) {
         return Err(InvalidChange::Member(newcomer.node));
     }
     if next.members.len() >= MEMBERS_MAX {
         return Err(InvalidChange::TooMany);
     }
+
     let writer = next.next_writer;
     next.next_writer = Writer(writer.0.checked_add(1).ok_or(InvalidChange::Exhausted)?);
     next.members.push(newcomer.to_member(writer));
@@ -204,27 +226,33 @@ pub fn complete(topology: &Topology) -> Option<Topology> {
 pub fn abort(topology: &Topology) -> Option<Topology> {
     let mut next = topology.clone();
     let PendingChange { change, rf, ring, .. } = next.moving.take()?;
-    (next.rf, next.ring, next.epoch) = (rf, ring, Epoch(topology.epoch.0 + 1));
-    let member = |node: NodeNum| move |m: &&mut Member| m.node == node;
+    next.rf = rf;
+    next.ring = ring;
+    next.epoch = Epoch(topology.epoch.0 + 1);
+
     match change {
         TopologyChange::Join { node } => next.members.retain(|m| m.node != node),
         TopologyChange::Weight { node, before } => {
-            next.members.iter_mut().filter(member(node)).for_each(|m| m.weight = before);
+            if let Some(member) = next.members.iter_mut().find(|m| m.node == node) {
+                member.weight = before;
+            }
         }
         TopologyChange::Zone { node, before } => {
-            next.members.iter_mut().filter(member(node)).for_each(|m| m.zone.clone_from(&before));
+            if let Some(member) = next.members.iter_mut().find(|m| m.node == node) {
+                member.zone = before;
+            }
         }
         TopologyChange::Leave { .. } | TopologyChange::ReplicationFactor => {}
     }
     Some(next)
 }
 
-/// Returns the request that leads to the pending change of a proposal.
+/// Reconstructs the request that would have produced the proposal's pending change.
 fn requested_change(proposal: &Topology) -> Option<TopologyRequest> {
     let moving = proposal.moving.as_ref()?;
     Some(match &moving.change {
         TopologyChange::Join { node } => {
-            TopologyRequest::Join(announced(proposal.member(*node)?, proposal.rf))
+            TopologyRequest::Join(announcement_of(proposal.member(*node)?, proposal.rf))
         }
         TopologyChange::Leave { node } => TopologyRequest::Leave(*node),
         TopologyChange::Weight { node, .. } => {
@@ -237,7 +265,7 @@ fn requested_change(proposal: &Topology) -> Option<TopologyRequest> {
     })
 }
 
-pub(super) fn announced(member: &Member, rf: u8) -> Announcement {
+pub(super) fn announcement_of(member: &Member, rf: u8) -> Announcement {
     Announcement {
         node: member.node,
         instance: member.instance,
@@ -251,7 +279,7 @@ pub(super) fn announced(member: &Member, rf: u8) -> Announcement {
     }
 }
 
-/// Whether a proposal is a step of a change from the current topology.
+/// Whether the proposal begins, completes or aborts a change to the current topology.
 pub(super) fn is_change_step(topology: &Topology, proposal: &Topology) -> bool {
     match &topology.moving {
         Some(_) => {
@@ -274,16 +302,18 @@ mod tests {
     use crate::topology::testing::{founded, newcomer};
 
     #[test]
-    fn joining_member_gets_its_share_beside_the_old_replicas() {
+    fn joining_member_gets_its_share_alongside_the_old_replicas() {
         let old = founded(3, 2);
         let next = begin(&old, &TopologyRequest::Join(newcomer(4, 4))).unwrap();
         next.check().unwrap();
+
         assert_eq!(
             (next.epoch, next.joining_member(), next.next_writer),
             (Epoch(2), Some(NodeNum(4)), Writer(5))
         );
         let gained = next.ring.iter().filter(|homes| homes.contains(&NodeNum(4))).count();
         assert_eq!((gained, next.moving_slots().count()), (128, 128));
+
         let ring = Ring::new(Arc::new(next.clone()));
         let slot = next.moving_slots().next().unwrap();
         let placement = ring.placement(slot);
@@ -293,15 +323,21 @@ mod tests {
             "replicas with all writes come first"
         );
         assert_eq!(placement.write_sets[1].as_slice(), next.home_replicas(slot));
-        let still = Slot::all().find(|slot| next.previous_replicas(*slot).is_none()).unwrap();
-        assert_eq!(ring.placement(still).write_sets.len(), 1);
+        let stationary_slot =
+            Slot::all().find(|slot| next.previous_replicas(*slot).is_none()).unwrap();
+        assert_eq!(ring.placement(stationary_slot).write_sets.len(), 1);
         assert_eq!(next.voters().count(), 3, "a joining member does not vote");
+
         let after = complete(&next).unwrap();
         after.check().unwrap();
         assert_eq!((after.epoch, &after.moving, &after.ring), (Epoch(3), &None, &next.ring));
-        let back = abort(&next).unwrap();
-        assert_eq!((&back.members, &back.ring, back.epoch), (&old.members, &old.ring, Epoch(3)));
-        assert_eq!(back.next_writer, Writer(5), "a writer number is never used twice");
+
+        let aborted = abort(&next).unwrap();
+        assert_eq!(
+            (&aborted.members, &aborted.ring, aborted.epoch),
+            (&old.members, &old.ring, Epoch(3))
+        );
+        assert_eq!(aborted.next_writer, Writer(5), "a writer number is never used twice");
     }
 
     #[test]
@@ -309,10 +345,9 @@ mod tests {
         let old = founded(4, 3);
         let next = begin(&old, &TopologyRequest::Leave(NodeNum(2))).unwrap();
         next.check().unwrap();
-        assert!(
-            next.member(NodeNum(2)).is_some()
-                && next.ring.iter().all(|homes| !homes.contains(&NodeNum(2)))
-        );
+        assert!(next.member(NodeNum(2)).is_some());
+        assert!(next.ring.iter().all(|homes| !homes.contains(&NodeNum(2))));
+
         let after = complete(&next).unwrap();
         after.check().unwrap();
         assert_eq!((after.members.len(), after.member(NodeNum(2))), (3, None));
@@ -323,6 +358,7 @@ mod tests {
     fn invalid_changes_are_rejected() {
         let old = founded(3, 3);
         let rejection = |request: TopologyRequest| begin(&old, &request).unwrap_err();
+
         assert_eq!(
             rejection(TopologyRequest::Join(newcomer(2, 2))),
             InvalidChange::Member(NodeNum(2))
@@ -352,6 +388,7 @@ mod tests {
             rejection(TopologyRequest::Zone(NodeNum(1), Some(String::new()))),
             InvalidChange::OutOfRange { .. }
         ));
+
         assert_eq!(
             begin_without(&founded(4, 1), NodeNum(4)),
             Err(InvalidChange::OnlyCopy(NodeNum(4)))
@@ -366,8 +403,9 @@ mod tests {
                 "another copy of each slot is left"
             );
         }
-        let under_way = begin(&old, &TopologyRequest::Join(newcomer(4, 4))).unwrap();
-        let second = begin(&under_way, &TopologyRequest::Join(newcomer(5, 5)));
+
+        let pending = begin(&old, &TopologyRequest::Join(newcomer(4, 4))).unwrap();
+        let second = begin(&pending, &TopologyRequest::Join(newcomer(5, 5)));
         assert_eq!(second, Err(InvalidChange::UnderWay("n4 joins".into())));
     }
 
@@ -389,22 +427,23 @@ mod tests {
         fn only_valid_steps_are_accepted(
             requests in prop::collection::vec((requests(), any::<bool>()), 1..12),
         ) {
-            let mut now = founded(3, 2);
+            let mut current = founded(3, 2);
             for (request, aborted) in requests {
-                let Ok(next) = begin(&now, &request) else { continue };
+                let Ok(next) = begin(&current, &request) else { continue };
                 prop_assert!(next.check().is_ok(), "{:?}", next.check());
-                prop_assert!(
-                    is_change_step(&now, &next)
-                        && !is_change_step(&next, &next)
-                        && !is_change_step(&now, &now)
-                );
+                prop_assert!(is_change_step(&current, &next));
+                prop_assert!(!is_change_step(&next, &next));
+                prop_assert!(!is_change_step(&current, &current));
+
                 let end = if aborted { abort(&next) } else { complete(&next) }.unwrap();
                 prop_assert!(end.check().is_ok(), "{:?}", end.check());
-                prop_assert!(is_change_step(&next, &end) && !is_change_step(&now, &end));
+                prop_assert!(is_change_step(&next, &end));
+                prop_assert!(!is_change_step(&current, &end));
+
                 let mut wrong = next.clone();
                 wrong.ring.swap(0, 1);
-                prop_assert!(wrong == next || !is_change_step(&now, &wrong));
-                now = end;
+                prop_assert!(wrong == next || !is_change_step(&current, &wrong));
+                current = end;
             }
         }
     }

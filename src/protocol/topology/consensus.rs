@@ -2,7 +2,7 @@
 //!
 //! Each epoch is one single-decree Paxos, and the members are its acceptors. Any member may
 //! propose:
-//! 1. The proposer prepares with a ballot of its own clock and writer number.
+//! 1. The proposer prepares a ballot made from its own clock and writer number.
 //! 2. If a majority's promises show an accepted topology, the proposer adopts that one.
 //! 3. The proposer asks all members to accept the topology.
 //!
@@ -12,15 +12,14 @@
 //!
 //! Invariants:
 //! - A vote is on disk before it is sent. It belongs to one instance: a new instance has no votes.
-//! - A member accepts only a topology that is one step from the current one. One kind of step
-//!   replaces one member by a new instance, with the next writer number and the same ring. Another
-//!   kind raises the level of features, and a third records a loss of data. The fourth is a step of
-//!   a topology change (`topology::change`).
+//! - A member accepts only a topology that is one step from the current one. A step either replaces
+//!   a member with a new instance, raises the feature level, records a data loss, or advances a
+//!   topology change ([`super::change`]).
 //!
 //! Source: Lamport, "Paxos Made Simple" (2001).
 //!
-//! Caveat: a cluster of one or two members has no majority after the loss of one. A person then
-//! decides which members are lost, and the others continue ([`super::recovery`]).
+//! Caveat: a cluster of one or two members loses its majority along with any member. An operator
+//! must then declare that member lost, so that the rest can continue ([`super::recovery`]).
 
 use std::collections::BTreeSet;
 
@@ -36,17 +35,19 @@ pub fn replaced(topology: &Topology, newcomer: &Announcement) -> Option<Topology
         .members
         .iter_mut()
         .find(|m| m.node == newcomer.node && m.instance != newcomer.instance)?;
+
     member.instance = newcomer.instance;
     member.writer = next.next_writer;
     member.mesh_address.clone_from(&newcomer.mesh_address);
     member.http_address.clone_from(&newcomer.http_address);
+
     next.next_writer = Writer(next.next_writer.0.checked_add(1)?);
     next.epoch = Epoch(topology.epoch.0 + 1);
     Some(next)
 }
 
-/// Returns the topology with a higher level of features, which every member must support. `None` if
-/// it has that level already. Also `None` during a change, whose slot transfers would begin again.
+/// Raises the feature level, which every member must support. Returns `None` if the level is
+/// already that high, or if a change is pending, because a new epoch would restart its transfers.
 pub fn with_features(topology: &Topology, features: Features) -> Option<Topology> {
     let epoch = Epoch(topology.epoch.0 + 1);
     (features > topology.features && topology.moving.is_none()).then(|| Topology {
@@ -56,55 +57,68 @@ pub fn with_features(topology: &Topology, features: Features) -> Option<Topology
     })
 }
 
-/// Returns the topology that records a loss in these slots. `None` if it records nothing.
+/// Records a data loss in these slots. Returns `None` if that would not change the topology.
 pub fn with_loss(topology: &Topology, slots: BTreeSet<Slot>, now: Hlc) -> Option<Topology> {
     let mut next = Topology { epoch: Epoch(topology.epoch.0 + 1), ..topology.clone() };
     next.record_loss(slots, now);
     (next.data_losses != topology.data_losses).then_some(next)
 }
 
-/// Returns the members that the newer topology removes or lists with another instance.
+/// Returns the members that were removed or replaced between the two topologies.
 pub fn replaced_members(older: &Topology, newer: &Topology) -> Vec<NodeNum> {
-    let stays = |node| newer.member(node).map(|m| m.instance);
-    older.members.iter().filter(|m| stays(m.node) != Some(m.instance)).map(|m| m.node).collect()
+    let newer_instance = |node| newer.member(node).map(|m| m.instance);
+    older
+        .members
+        .iter()
+        .filter(|m| newer_instance(m.node) != Some(m.instance))
+        .map(|m| m.node)
+        .collect()
 }
 
-/// Returns the members that may have lost acknowledged writes of that slot between the two
-/// topologies. These are removed and replaced members, and members that start the slot from nothing
-/// in the newer topology. If more than one topology change lies between, it is every member.
+/// Returns the members whose acknowledgements for `slot` under `older` cannot be trusted under
+/// `newer`, because they were removed or replaced, or are receiving the slot from scratch. If the
+/// topologies are more than one change apart, no member can be trusted.
 pub fn discounted_acks(older: &Topology, newer: &Topology, slot: Slot) -> Vec<NodeNum> {
     if newer.epoch.0 > older.epoch.0 + 2 {
         return newer.members.iter().map(|m| m.node).collect();
     }
-    let mut discounted_acks = replaced_members(older, newer);
-    let begun = newer.moving.as_ref().is_some_and(|moving| moving.since > older.epoch);
-    if let Some(before) = newer.previous_replicas(slot).filter(|_| begun) {
-        discounted_acks
-            .extend(newer.home_replicas(slot).iter().filter(|node| !before.contains(node)));
+
+    let mut members = replaced_members(older, newer);
+    let has_new_change = newer.moving.as_ref().is_some_and(|moving| moving.since > older.epoch);
+    if has_new_change && let Some(previous) = newer.previous_replicas(slot) {
+        members.extend(newer.home_replicas(slot).iter().filter(|node| !previous.contains(node)));
     }
-    discounted_acks
+    members
 }
 
 /// Whether a proposal is one step from the current topology.
 fn is_next_epoch(topology: &Topology, proposal: &Topology) -> bool {
-    let replaces = || {
-        let [node] = replaced_members(topology, proposal)[..] else { return false };
-        let newcomer =
-            proposal.member(node).map(|member| super::change::announced(member, topology.rf));
-        newcomer.and_then(|newcomer| replaced(topology, &newcomer)).as_ref() == Some(proposal)
-    };
-    let enables = || with_features(topology, proposal.features).as_ref() == Some(proposal);
-    let loses = || {
-        let last = proposal.data_losses.last();
-        let next = last.and_then(|loss| with_loss(topology, loss.slots.clone(), loss.base.hlc));
-        next.as_ref() == Some(proposal)
-    };
     proposal.check().is_ok()
-        && (super::change::is_change_step(topology, proposal) || replaces() || enables() || loses())
+        && (super::change::is_change_step(topology, proposal)
+            || is_replacement_step(topology, proposal)
+            || is_feature_step(topology, proposal)
+            || is_data_loss_step(topology, proposal))
 }
 
-/// Returns the next vote of a member with this current topology and this saved vote. The member
-/// must save the new vote to disk before it replies. Without a proposal, the request is a prepare.
+fn is_replacement_step(topology: &Topology, proposal: &Topology) -> bool {
+    let [node] = replaced_members(topology, proposal)[..] else { return false };
+    let Some(member) = proposal.member(node) else { return false };
+
+    let newcomer = super::change::announcement_of(member, topology.rf);
+    replaced(topology, &newcomer).as_ref() == Some(proposal)
+}
+
+fn is_feature_step(topology: &Topology, proposal: &Topology) -> bool {
+    with_features(topology, proposal.features).as_ref() == Some(proposal)
+}
+
+fn is_data_loss_step(topology: &Topology, proposal: &Topology) -> bool {
+    let Some(loss) = proposal.data_losses.last() else { return false };
+    with_loss(topology, loss.slots.clone(), loss.base.hlc).as_ref() == Some(proposal)
+}
+
+/// Handles an accept request, or a prepare request if there is no proposal. Returns the member's
+/// new vote, which must be saved to disk before it is sent.
 ///
 /// # Errors
 /// - The saved vote, if it is for a higher ballot, or for the same one and the request is a
@@ -122,6 +136,7 @@ pub fn vote(
     {
         return Err(None);
     }
+
     let blank = Vote { epoch, promised: Ballot::default(), accepted: None };
     let mut vote = saved.filter(|saved| saved.epoch == epoch).unwrap_or(blank);
     let is_preempted =
@@ -129,6 +144,7 @@ pub fn vote(
     if is_preempted {
         return Err(Some(Box::new(vote)));
     }
+
     vote.promised = ballot;
     if let Some(proposal) = proposal {
         vote.accepted = Some((ballot, proposal.clone()));
@@ -136,11 +152,11 @@ pub fn vote(
     Ok(vote)
 }
 
-/// The state machine that processes the votes on one prepare or one accept.
+/// Tallies the votes in one prepare or accept round.
 #[derive(Debug)]
 pub struct VoteRound {
     ballot: Ballot,
-    needed: usize,
+    quorum_size: usize,
     voters: BTreeSet<NodeNum>,
     accepted: Option<(Ballot, Topology)>,
     preempted_by: Option<Ballot>,
@@ -148,8 +164,8 @@ pub struct VoteRound {
 
 impl VoteRound {
     pub fn new(topology: &Topology, ballot: Ballot) -> Self {
-        let needed = majority(topology.voters().count());
-        Self { ballot, needed, voters: BTreeSet::new(), accepted: None, preempted_by: None }
+        let quorum_size = majority(topology.voters().count());
+        Self { ballot, quorum_size, voters: BTreeSet::new(), accepted: None, preempted_by: None }
     }
 
     pub fn on_vote(&mut self, from: NodeNum, vote: Vote) {
@@ -158,6 +174,7 @@ impl VoteRound {
         } else {
             self.preempted_by = self.preempted_by.max(Some(vote.promised));
         }
+
         if let Some(accepted) = vote.accepted
             && self.accepted.as_ref().is_none_or(|(ballot, _)| *ballot < accepted.0)
         {
@@ -167,16 +184,16 @@ impl VoteRound {
 
     /// Whether a majority voted for this ballot.
     pub fn is_met(&self) -> bool {
-        self.voters.len() >= self.needed
+        self.voters.len() >= self.quorum_size
     }
 
-    /// Returns the topology to propose after a majority promised. A topology that is accepted
-    /// already may be chosen, so it comes before the proposer's own.
+    /// Returns the topology to propose once a majority has promised. A previously accepted topology
+    /// may already have been chosen, so it takes precedence over the proposer's own.
     pub fn proposal(self, own: Option<Topology>) -> Option<Topology> {
         self.accepted.map(|(_, topology)| topology).or(own)
     }
 
-    /// Returns the highest other ballot among the votes.
+    /// Returns the highest competing ballot that a voter has promised.
     pub fn outbid(&self) -> Option<Ballot> {
         self.preempted_by
     }
@@ -200,6 +217,7 @@ mod tests {
         let old = founded(3, 2);
         let next = replaced(&old, &newcomer(2, 20)).unwrap();
         next.check().unwrap();
+
         let member = next.member(NodeNum(2)).unwrap();
         assert_eq!((member.writer, next.next_writer, next.epoch), (Writer(4), Writer(5), Epoch(2)));
         assert_eq!((&next.ring, replaced_members(&old, &next)), (&old.ring, vec![NodeNum(2)]));
@@ -211,21 +229,24 @@ mod tests {
     fn only_one_step_from_the_current_topology_gets_votes() {
         let old = founded(3, 2);
         let next = replaced(&old, &newcomer(2, 20)).unwrap();
-        let ask = |epoch, proposal: Option<&Topology>| {
+        let request_vote = |epoch, proposal: Option<&Topology>| {
             vote(&old, None, Epoch(epoch), ballot(1, 1), proposal)
         };
-        assert!(ask(2, Some(&next)).is_ok() && ask(2, None).is_ok());
-        assert_eq!(ask(3, None), Err(None));
+        assert!(request_vote(2, Some(&next)).is_ok());
+        assert!(request_vote(2, None).is_ok());
+        assert_eq!(request_vote(3, None), Err(None));
+
         let mut two = replaced(&next, &newcomer(3, 30)).unwrap();
         two.epoch = Epoch(2);
         let mut same_writer = next.clone();
         same_writer.members[1].writer = Writer(2);
         let mut moved = next.clone();
         moved.ring[0].reverse();
+
         for wrong in
             [two, same_writer, moved, Topology { cluster_id: ClusterId(Uuid::nil()), ..next }]
         {
-            assert_eq!(ask(2, Some(&wrong)), Err(None));
+            assert_eq!(request_vote(2, Some(&wrong)), Err(None));
         }
     }
 
@@ -234,10 +255,13 @@ mod tests {
         let slots = |numbers: [u8; 2]| numbers.map(Slot).into();
         let first = with_loss(&founded(3, 1), slots([1, 2]), Hlc(50)).unwrap();
         let second = with_loss(&first, slots([2, 3]), Hlc(7)).unwrap();
-        assert!(is_next_epoch(&first, &second) && !is_next_epoch(&founded(3, 1), &second));
+
+        assert!(is_next_epoch(&first, &second));
+        assert!(!is_next_epoch(&founded(3, 1), &second));
         let second = Topology::decode(&second.encode()).unwrap();
         let bases = [0, 1, 2, 3].map(|slot| second.base_after_loss(Slot(slot)).hlc.0);
         assert_eq!(bases, [0, 50, 51, 51], "a base never falls, even if the clock does");
+
         let mixed = Topology { features: Features::default(), ..founded(3, 1) };
         assert_eq!(with_loss(&mixed, slots([1, 2]), Hlc(50)), None);
     }
@@ -247,37 +271,44 @@ mod tests {
         let old = founded(3, 2);
         let next = replaced(&old, &newcomer(2, 20)).unwrap();
         let promised = vote(&old, None, Epoch(2), ballot(5, 1), None).unwrap();
-        let ask = |ballot, proposal| vote(&old, Some(promised.clone()), Epoch(2), ballot, proposal);
+        let request_vote =
+            |ballot, proposal| vote(&old, Some(promised.clone()), Epoch(2), ballot, proposal);
+
         assert_eq!(
-            ask(ballot(5, 1), None),
+            request_vote(ballot(5, 1), None),
             Err(Some(Box::new(promised.clone()))),
             "a ballot is prepared once"
         );
-        assert_eq!(ask(ballot(4, 9), Some(&next)), Err(Some(Box::new(promised.clone()))));
-        let accepted = ask(ballot(5, 1), Some(&next)).unwrap();
+        assert_eq!(request_vote(ballot(4, 9), Some(&next)), Err(Some(Box::new(promised.clone()))));
+
+        let accepted = request_vote(ballot(5, 1), Some(&next)).unwrap();
         let later = vote(&old, Some(accepted.clone()), Epoch(2), ballot(6, 1), None).unwrap();
         assert_eq!((later.promised, later.accepted), (ballot(6, 1), accepted.accepted.clone()));
+
         let stale = vote(&next, Some(accepted), Epoch(3), ballot(1, 1), None).unwrap();
         assert_eq!(stale.accepted, None, "a vote is valid for one epoch");
     }
 
     /// Runs proposers that may stop at any step, over messages that may be lost. Returns each
     /// topology that got a majority: all must be equal.
-    fn decided(members: u16, steps: &[(u8, u8, bool)]) -> Vec<Topology> {
+    fn chosen_topologies(members: u16, steps: &[(u8, u8, bool)]) -> Vec<Topology> {
         let old = founded(members, 2);
         let mut votes: Vec<Option<Vote>> = vec![None; members.into()];
-        let mut decided = Vec::new();
-        for (at, (proposer, reached, accepts)) in steps.iter().enumerate() {
+        let mut chosen_topologies = Vec::new();
+
+        for (step, (proposer, reached, accepts)) in steps.iter().enumerate() {
             let ballot = ballot(
-                u64::from(*proposer) + at as u64 % 3,
-                u32::from(*proposer) + 1 + 100 * at as u32,
+                u64::from(*proposer) + step as u64 % 3,
+                u32::from(*proposer) + 1 + 100 * step as u32,
             );
             let own = replaced(
                 &old,
                 &newcomer(1 + u16::from(*proposer) % members, 100 + u128::from(*proposer)),
             )
             .unwrap();
-            let ask = |votes: &mut Vec<Option<Vote>>, mask: u8, proposal: Option<&Topology>| {
+            let request_vote = |votes: &mut Vec<Option<Vote>>,
+                                mask: u8,
+                                proposal: Option<&Topology>| {
                 let mut round = VoteRound::new(&old, ballot);
                 for (n, saved) in votes.iter_mut().enumerate().filter(|(n, _)| mask >> n & 1 == 1) {
                     match vote(&old, saved.clone(), Epoch(2), ballot, proposal) {
@@ -285,24 +316,25 @@ mod tests {
                             *saved = Some(vote.clone());
                             round.on_vote(NodeNum(n as u16 + 1), vote);
                         }
-                        Err(higher) => higher
-                            .into_iter()
-                            .for_each(|vote| round.on_vote(NodeNum(n as u16 + 1), *vote)),
+                        Err(Some(higher)) => round.on_vote(NodeNum(n as u16 + 1), *higher),
+                        Err(None) => {}
                     }
                 }
                 round
             };
-            let prepared = ask(&mut votes, *reached, None);
+
+            let prepared = request_vote(&mut votes, *reached, None);
             if !prepared.is_met() {
                 continue;
             }
+
             let Some(proposal) = prepared.proposal(Some(own)) else { continue };
             let mask = if *accepts { *reached } else { reached.rotate_left(3) };
-            if ask(&mut votes, mask, Some(&proposal)).is_met() {
-                decided.push(proposal);
+            if request_vote(&mut votes, mask, Some(&proposal)).is_met() {
+                chosen_topologies.push(proposal);
             }
         }
-        decided
+        chosen_topologies
     }
 
     proptest! {
@@ -311,8 +343,8 @@ mod tests {
             members in 3u16..6,
             steps in prop::collection::vec((0u8..4, any::<u8>(), any::<bool>()), 1..12),
         ) {
-            let decided = decided(members, &steps);
-            prop_assert!(decided.windows(2).all(|pair| pair[0] == pair[1]));
+            let chosen_topologies = chosen_topologies(members, &steps);
+            prop_assert!(chosen_topologies.windows(2).all(|pair| pair[0] == pair[1]));
         }
     }
 }

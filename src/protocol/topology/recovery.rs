@@ -1,24 +1,24 @@
 //! Recovery from a lost majority: the remaining members continue without the lost ones.
 //!
-//! No node can know that a member is permanently lost; a person decides it. One of the remaining
-//! members therefore takes this step alone, without a vote. The next topology lists only the
-//! members that reply. Each slot stays on its remaining replicas (`sources`), and is copied from
-//! them until it has all its copies again.
+//! No node can know that a member is permanently lost, so an operator has to declare it. One of the
+//! surviving members then creates the next topology alone, without a vote, and lists only the
+//! members that respond. Each slot stays on its surviving replicas (`sources`), and is copied from
+//! them until it is fully replicated again.
 //!
 //! Invariants:
 //! - The epoch of a recovery is the wall clock in milliseconds. Lost members cannot reach so high
 //!   an epoch by topology changes, so they are fenced if they return. If both sides of a network
 //!   partition recover, the later recovery is kept.
-//! - The last rows of a slot stay, whichever member has them. A member drops its rows only if a
-//!   whole replica has the slot.
-//! - A recovery ends pending rebuilds ([`is_between`]): two members that are being rebuilt would
-//!   otherwise wait for each other. They catch up like members that joined.
-//! - The topology looks like a change of the replication factor to the same number, so older
-//!   programs can read it.
+//! - The last surviving rows of a slot are kept, whichever member holds them. A member drops its
+//!   rows only if the slot has an intact replica.
+//! - A recovery cancels pending rebuilds ([`is_between`]), because two rebuilding members would
+//!   otherwise wait for each other. They catch up like newly joined members instead.
+//! - The recovery is encoded as a change of the replication factor to its current value, so that
+//!   older releases can read the topology.
 //!
-//! Caveat: if three or more of five or more copies remain, a write may be on only one of them.
-//! [`Losses::at_risk`] counts such slots. If three or more members remain and none is whole, each
-//! may have other writes, too. Anti-entropy copies these writes later.
+//! Caveat: with a replication factor of five or more, a write may be on only one of three or more
+//! surviving replicas. [`Losses::at_risk`] counts such slots. Likewise, if three or more members
+//! survive but none is intact, each may hold different writes. Anti-entropy spreads them later.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,8 +28,8 @@ use crate::topology::planner;
 use crate::topology::ring::Ring;
 use crate::topology::slot_sources::SlotSources;
 
-/// The smallest distance to the previous epoch. It matters only if the clock is far behind.
-const EPOCHS_AHEAD: u64 = 1_000_000;
+/// A recovery advances the epoch by at least this much, even if the clock is far behind.
+const EPOCH_JUMP_MIN: u64 = 1_000_000;
 
 /// The state of a member, as found by the node that runs the recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,15 +49,15 @@ pub type Conditions = BTreeMap<NodeNum, MemberCondition>;
 pub struct Losses {
     /// Slots with all their copies.
     pub complete: usize,
-    /// Slots that lost copies, but no write that a majority of the copies had.
+    /// Slots that lost copies but still have every write that reached a majority.
     pub safe: usize,
     /// Slots with so few copies left that acknowledged writes may be missing.
     pub at_risk: usize,
-    /// Slots without a whole replica. The rows that other members have fetched of them stay.
+    /// Slots without an intact replica. Any rows that other members had already fetched are kept.
     pub lost: usize,
 }
 
-fn in_condition(conditions: &Conditions, wanted: MemberCondition) -> BTreeSet<NodeNum> {
+fn members_in_condition(conditions: &Conditions, wanted: MemberCondition) -> BTreeSet<NodeNum> {
     conditions
         .iter()
         .filter(|(_, condition)| **condition == wanted)
@@ -65,43 +65,42 @@ fn in_condition(conditions: &Conditions, wanted: MemberCondition) -> BTreeSet<No
         .collect()
 }
 
-/// Whether any majority of the remaining replicas has every write that a majority of all copies
-/// had.
-fn have_all(left: usize, copies: usize) -> bool {
-    // Two majorities share a replica if together they are more than all copies.
+/// Whether every majority of the `left` surviving replicas overlaps every majority of the original
+/// `copies`, and so sees every acknowledged write.
+fn quorums_overlap(left: usize, copies: usize) -> bool {
     left > 0 && majority(left) + majority(copies) > copies
 }
 
-/// Returns how many of the slot's copies the whole members have, and how many there were.
-fn copies_left(topology: &Topology, whole: &BTreeSet<NodeNum>, slot: Slot) -> (usize, usize) {
-    // During a topology change, the replicas from before it have everything.
+/// Returns the number of intact copies of the slot, and the original number of copies.
+fn copies_left(topology: &Topology, intact: &BTreeSet<NodeNum>, slot: Slot) -> (usize, usize) {
+    // During a topology change, only the previous replicas are sure to have the whole slot.
     let copies = topology.previous_replicas(slot).unwrap_or_else(|| topology.home_replicas(slot));
-    (copies.iter().filter(|node| whole.contains(node)).count(), copies.len())
+    (copies.iter().filter(|node| intact.contains(node)).count(), copies.len())
 }
 
 /// Returns the slots that are lost or at risk.
 pub fn slots_with_losses(topology: &Topology, conditions: &Conditions) -> BTreeSet<Slot> {
-    let whole = in_condition(conditions, MemberCondition::Whole);
+    let intact = members_in_condition(conditions, MemberCondition::Whole);
     let is_unsafe = |slot: &Slot| {
-        let (left, copies) = copies_left(topology, &whole, *slot);
-        !have_all(left, copies)
+        let (left, copies) = copies_left(topology, &intact, *slot);
+        !quorums_overlap(left, copies)
     };
     Slot::all().filter(is_unsafe).collect()
 }
 
-/// Counts the slots by the copies that the whole members have.
+/// Classifies the slots by how many intact copies they have left.
 pub fn losses(topology: &Topology, conditions: &Conditions) -> Losses {
-    let whole = in_condition(conditions, MemberCondition::Whole);
+    let intact = members_in_condition(conditions, MemberCondition::Whole);
     let mut losses = Losses::default();
     for slot in Slot::all() {
-        let (left, copies) = copies_left(topology, &whole, slot);
-        let counted = match left {
+        let (left, copies) = copies_left(topology, &intact, slot);
+        let tally = match left {
             0 => &mut losses.lost,
             left if left == copies => &mut losses.complete,
-            left if have_all(left, copies) => &mut losses.safe,
+            left if quorums_overlap(left, copies) => &mut losses.safe,
             _ => &mut losses.at_risk,
         };
-        *counted += 1;
+        *tally += 1;
     }
     losses
 }
@@ -109,26 +108,32 @@ pub fn losses(topology: &Topology, conditions: &Conditions) -> Losses {
 /// Whether the cluster cannot continue without a recovery: no majority can vote, or a new instance
 /// has too few sources for its rebuild.
 pub fn is_needed(topology: &Topology, conditions: &Conditions) -> bool {
-    let whole = in_condition(conditions, MemberCondition::Whole);
-    let lost = in_condition(conditions, MemberCondition::Lost);
+    let intact = members_in_condition(conditions, MemberCondition::Whole);
+    let lost = members_in_condition(conditions, MemberCondition::Lost);
+
     let voters = topology.voters().count();
     if topology.voters().filter(|m| !lost.contains(&m.node)).count() < majority(voters) {
         return true;
     }
+
     let ring = Ring::new(topology.clone().into());
     let is_stuck = |node: &NodeNum, slot: Slot| {
         let placement = ring.placement(slot);
         placement.is_home(*node)
-            && !SlotSources::to_rebuild(placement, *node).is_satisfied(&whole, None)
+            && !SlotSources::to_rebuild(placement, *node).is_satisfied(&intact, None)
     };
     conditions
         .keys()
-        .filter(|node| !whole.contains(node))
+        .filter(|node| !intact.contains(node))
         .any(|node| Slot::all().any(|slot| is_stuck(node, slot)))
 }
 
 /// Whether the cluster needs a recovery if the members that are down never return.
 pub fn is_needed_without(topology: &Topology, down: &[NodeNum], rebuilding: &[NodeNum]) -> bool {
+    if down.is_empty() {
+        return false;
+    }
+
     let condition = |node| {
         if down.contains(&node) {
             MemberCondition::Lost
@@ -138,64 +143,67 @@ pub fn is_needed_without(topology: &Topology, down: &[NodeNum], rebuilding: &[No
             MemberCondition::Whole
         }
     };
-    !down.is_empty()
-        && is_needed(
-            topology,
-            &topology.members.iter().map(|m| (m.node, condition(m.node))).collect(),
-        )
+    let conditions = topology.members.iter().map(|m| (m.node, condition(m.node))).collect();
+    is_needed(topology, &conditions)
 }
 
-/// Returns the members whose rows of a slot count from the start of the recovery. All others start
-/// the slot from nothing.
+/// Returns the members that keep their rows of a slot through the recovery. All other replicas copy
+/// the slot from scratch.
 fn sources(topology: &Topology, conditions: &Conditions, slot: Slot) -> Vec<NodeNum> {
     let after = topology.home_replicas(slot);
     let before = topology.previous_replicas(slot).unwrap_or(after);
     let gained = || after.iter().filter(|node| !before.contains(node));
-    let is_whole = |node: &&NodeNum| conditions.get(node) == Some(&MemberCondition::Whole);
-    let is_left = |node: &&NodeNum| {
+    let is_intact = |node: &&NodeNum| conditions.get(node) == Some(&MemberCondition::Whole);
+    let is_survivor = |node: &&NodeNum| {
         conditions.get(node).is_some_and(|condition| *condition != MemberCondition::Lost)
     };
-    let mut sources: Vec<NodeNum> = before.iter().filter(is_whole).copied().collect();
+
+    let mut sources: Vec<NodeNum> = before.iter().filter(is_intact).copied().collect();
     if sources.is_empty() {
         // Each member may have rows that the others lack. Complete copies come first, because the
-        // caller cuts this list to the replication factor.
-        sources.extend(before.iter().chain(gained()).filter(is_left));
-        sources.sort_by_key(|node| !is_whole(&node));
-    } else if !have_all(sources.len(), before.len()) {
-        // These replicas may lack a write that a member which gained the slot in the change has.
-        // With two sources, every majority is both of them, so no write is missed.
-        sources.extend(gained().filter(is_whole).take(2usize.saturating_sub(sources.len())));
+        // caller truncates this list to the replication factor.
+        sources.extend(before.iter().chain(gained()).filter(is_survivor));
+        sources.sort_by_key(|node| !is_intact(&node));
+    } else if !quorums_overlap(sources.len(), before.len()) {
+        // A write that these replicas missed may survive on a member that was gaining the slot.
+        // Stop at two sources, so that a majority includes both and no write is overlooked.
+        sources.extend(gained().filter(is_intact).take(2usize.saturating_sub(sources.len())));
     }
     sources
 }
 
-/// Whether a recovery took place between these epochs. A topology change adds only one.
+/// Whether a recovery took place between these epochs. Any other step advances the epoch by one.
 pub fn is_between(older: Epoch, newer: Epoch) -> bool {
-    newer.0 >= older.0.saturating_add(EPOCHS_AHEAD)
+    newer.0 >= older.0.saturating_add(EPOCH_JUMP_MIN)
 }
 
 /// Returns the topology without the lost members.
 pub fn recovered(topology: &Topology, conditions: &Conditions, now_ms: u64) -> Topology {
-    let lost = in_condition(conditions, MemberCondition::Lost);
+    let lost = members_in_condition(conditions, MemberCondition::Lost);
     let mut next = topology.clone();
-    next.epoch = Epoch(now_ms.max(topology.epoch.0 + EPOCHS_AHEAD));
+    next.epoch = Epoch(now_ms.max(topology.epoch.0 + EPOCH_JUMP_MIN));
     next.rf = topology.moving.as_ref().map_or(topology.rf, |moving| moving.rf);
     next.members.retain(|m| !lost.contains(&m.node));
-    let mut before: Vec<Vec<NodeNum>> =
+
+    let mut source_ring: Vec<Vec<NodeNum>> =
         Slot::all().map(|slot| sources(topology, conditions, slot)).collect();
-    before.iter_mut().for_each(|sources| sources.truncate(next.rf.into()));
-    next.ring = planner::plan(&next.members, next.rf, Some(&before));
-    // A slot without a copy has nothing to fetch.
-    before
-        .iter_mut()
-        .zip(&next.ring)
-        .filter(|(sources, _)| sources.is_empty())
-        .for_each(|(sources, homes)| sources.clone_from(homes));
+    for sources in &mut source_ring {
+        sources.truncate(next.rf.into());
+    }
+    next.ring = planner::plan(&next.members, next.rf, Some(&source_ring));
+
+    // A slot with no surviving copy has nothing to transfer, so it starts at its new replicas.
+    for (sources, homes) in source_ring.iter_mut().zip(&next.ring) {
+        if sources.is_empty() {
+            sources.clone_from(homes);
+        }
+    }
+
     next.moving = Some(PendingChange {
         since: next.epoch,
         change: TopologyChange::ReplicationFactor,
         rf: next.rf,
-        ring: before,
+        ring: source_ring,
     });
     if next.moving_slots().next().is_none() {
         next.moving = None;
@@ -224,7 +232,7 @@ mod tests {
 
     #[test]
     fn last_member_owns_every_slot() {
-        for (size, rf, losses_then) in [
+        for (size, rf, expected_losses) in [
             (2, 2, Losses { safe: 256, ..Losses::default() }),
             (3, 3, Losses { at_risk: 256, ..Losses::default() }),
             (5, 5, Losses { at_risk: 256, ..Losses::default() }),
@@ -233,17 +241,17 @@ mod tests {
             let conditions: Conditions =
                 (1..=size).map(|n| (NodeNum(n), if n == 1 { Whole } else { Lost })).collect();
             assert!(is_needed(&old, &conditions), "{size} members");
-            assert_eq!(losses(&old, &conditions), losses_then, "{size} members");
+            assert_eq!(losses(&old, &conditions), expected_losses, "{size} members");
+
             let next = recovered(&old, &conditions, NOW_MS);
             next.check().unwrap();
             assert_eq!((members(&next), next.epoch, next.rf), (vec![(1, 1)], Epoch(NOW_MS), rf));
             assert_eq!((&next.moving, next.next_writer), (&None, old.next_writer));
             assert!(next.ring.iter().all(|homes| homes == &[NodeNum(1)]));
+
             let grown = begin(&next, &TopologyRequest::Join(newcomer(2, 22))).unwrap();
-            assert!(
-                grown.check().is_ok() && grown.moving_slots().count() == 256,
-                "a new instance can join"
-            );
+            assert!(grown.check().is_ok(), "a new instance can join");
+            assert!(grown.moving_slots().count() == 256, "a new instance can join");
         }
     }
 
@@ -253,13 +261,15 @@ mod tests {
         let conditions = found(&[Whole, Whole, Lost, Lost, Lost]);
         let next = recovered(&old, &conditions, NOW_MS);
         next.check().unwrap();
-        let counted = losses(&old, &conditions);
-        assert!(
-            counted.lost > 0 && counted.at_risk > 0 && counted.safe > 0 && counted.complete == 0,
-            "{counted:?}"
-        );
-        assert_eq!(counted.lost + counted.at_risk + counted.safe, Slot::COUNT);
-        assert_eq!(slots_with_losses(&old, &conditions).len(), counted.lost + counted.at_risk);
+
+        let tally = losses(&old, &conditions);
+        assert!(tally.lost > 0, "{tally:?}");
+        assert!(tally.at_risk > 0, "{tally:?}");
+        assert!(tally.safe > 0, "{tally:?}");
+        assert!(tally.complete == 0, "{tally:?}");
+        assert_eq!(tally.lost + tally.at_risk + tally.safe, Slot::COUNT);
+        assert_eq!(slots_with_losses(&old, &conditions).len(), tally.lost + tally.at_risk);
+
         let left = |slot: Slot| old.home_replicas(slot).iter().filter(|node| node.0 <= 2).count();
         for slot in Slot::all() {
             let before = next.previous_replicas(slot).map(<[_]>::len);
@@ -290,8 +300,8 @@ mod tests {
         }
     }
 
-    /// Returns the home replicas of a slot that these members had, and the sources of the catch-up.
-    fn placed(
+    /// Finds a slot that `homes` used to own, and returns its new replicas and their sources.
+    fn placement_after_recovery(
         old: &Topology,
         next: &Topology,
         homes: [u16; 2],
@@ -312,12 +322,11 @@ mod tests {
         next.check().unwrap();
         assert_eq!(members(&next), [(1, 1), (2, 1), (3, 1)]);
         assert_eq!(
-            placed(&old, &next, [1, 2]),
+            placement_after_recovery(&old, &next, [1, 2]),
             ([1, 2, 3].map(NodeNum).into(), Some(vec![NodeNum(2)]))
         );
-        assert!(
-            is_between(old.epoch, next.epoch) && !is_between(next.epoch, Epoch(next.epoch.0 + 9))
-        );
+        assert!(is_between(old.epoch, next.epoch));
+        assert!(!is_between(next.epoch, Epoch(next.epoch.0 + 9)));
     }
 
     #[test]
@@ -326,15 +335,17 @@ mod tests {
         let conditions = found(&[Rebuilding, Lost, Whole]);
         let next = recovered(&old, &conditions, NOW_MS);
         next.check().unwrap();
+
         let both: Vec<NodeNum> = [1, 3].map(NodeNum).into();
         for (homes, source) in [([1, 2], 1), ([1, 3], 3), ([2, 3], 3)] {
             assert_eq!(
-                placed(&old, &next, homes),
+                placement_after_recovery(&old, &next, homes),
                 (both.clone(), Some(vec![NodeNum(source)])),
                 "{homes:?}"
             );
         }
         assert!(losses(&old, &conditions).lost > 0, "some slots have no whole replica left");
+
         let none_whole = recovered(&founded(3, 3), &found(&[Lost, Rebuilding, Rebuilding]), NOW_MS);
         none_whole.check().unwrap();
         assert_eq!(
@@ -346,15 +357,17 @@ mod tests {
 
     /// n4 joined while n3 was down, and caught up. Then n3 came back, and n1 and n2 were lost.
     #[test]
-    fn copy_made_by_a_change_counts_beside_an_older_one() {
+    fn copy_made_by_a_change_is_kept_along_with_an_older_one() {
         let old = begin(&founded(3, 3), &TopologyRequest::Join(newcomer(4, 4))).unwrap();
         let slot =
             old.moving_slots().find(|slot| old.home_replicas(*slot).contains(&NodeNum(3))).unwrap();
+
         let next = recovered(&old, &found(&[Lost, Lost, Whole, Whole]), NOW_MS);
         next.check().unwrap();
         let mut kept = next.previous_replicas(slot).unwrap_or(next.home_replicas(slot)).to_vec();
         kept.sort();
         assert_eq!(kept, [3, 4].map(NodeNum));
+
         let one_left = recovered(&old, &found(&[Lost, Whole, Whole, Whole]), NOW_MS);
         let complete =
             old.previous_replicas(slot).unwrap().iter().copied().filter(|node| node.0 != 1);
@@ -373,6 +386,7 @@ mod tests {
             old.previous_replicas(*slot).is_some_and(|nodes| !nodes.contains(&NodeNum(3)))
         };
         let slot = old.moving_slots().find(matches).unwrap();
+
         let next = recovered(&old, &found(&[Rebuilding, Rebuilding, Whole, Whole]), NOW_MS);
         let sources = next.previous_replicas(slot).unwrap_or(next.home_replicas(slot));
         assert!(sources.contains(&NodeNum(4)), "{sources:?}");
@@ -388,8 +402,11 @@ mod tests {
             old.previous_replicas(slot).unwrap().iter().copied().filter(|node| node.0 != 1);
         let mut conditions = found(&[Whole; 5]);
         conditions.extend(others.map(|node| (node, Lost)));
+
         let kept = sources(&old, &conditions, slot);
-        assert!(kept[0] == NodeNum(1) && kept.len() == 2, "{kept:?}");
+        assert!(kept[0] == NodeNum(1), "{kept:?}");
+        assert!(kept.len() == 2, "{kept:?}");
+
         conditions.insert(NodeNum(1), Rebuilding);
         assert_eq!(sources(&old, &conditions, slot).len(), 3, "each replica may have other rows");
     }
@@ -399,7 +416,7 @@ mod tests {
         let old = founded(3, 3);
         let first = recovered(&old, &found(&[Whole, Whole, Lost]), NOW_MS);
         let second = recovered(&first, &found(&[Whole, Lost]), 5);
-        assert_eq!(second.epoch, Epoch(NOW_MS + EPOCHS_AHEAD));
+        assert_eq!(second.epoch, Epoch(NOW_MS + EPOCH_JUMP_MIN));
     }
 
     fn conditions(size: u16) -> impl Strategy<Value = Conditions> {
@@ -409,8 +426,8 @@ mod tests {
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
-        /// The recovery may come during any topology change, and during another recovery. Its
-        /// topology is valid, lists no lost member, and loses no slot of which a member has rows.
+        /// A recovery may interrupt any topology change, or another recovery. The result is always
+        /// valid, lists no lost member, and keeps every slot for which some member still has rows.
         #[test]
         fn every_recovery_is_valid_and_loses_no_remaining_slot(
             (size, mut conditions) in
@@ -427,6 +444,7 @@ mod tests {
                 _ => None,
             };
             old = request.and_then(|request| begin(&old, &request).ok()).unwrap_or(old);
+
             let alive = old.members.last().unwrap().node;
             conditions
                 .entry(alive)
@@ -436,6 +454,7 @@ mod tests {
                     }
                 })
                 .or_insert(Whole);
+
             for _ in 0..=u8::from(again) {
                 let next = recovered(&old, &conditions, NOW_MS);
                 prop_assert!(next.check().is_ok(), "{:?}", next.check());
@@ -444,6 +463,7 @@ mod tests {
                 for (node, condition) in &conditions {
                     prop_assert_eq!(listed(node), *condition != Lost);
                 }
+
                 for slot in Slot::all() {
                     let kept =
                         next.previous_replicas(slot).unwrap_or_else(|| next.home_replicas(slot));
@@ -459,19 +479,20 @@ mod tests {
                         slot,
                         kept
                     );
-                    let whole = |node: &NodeNum| conditions[node] == Whole;
+
+                    let intact = |node: &NodeNum| conditions[node] == Whole;
                     let had =
                         old.previous_replicas(slot).unwrap_or_else(|| old.home_replicas(slot));
-                    let last = had.iter().filter(|node| whole(node) && kept.contains(node)).count();
-                    let fit = kept.iter().all(whole) && kept.len() - last < majority(kept.len());
-                    prop_assert!(!had.iter().any(whole) || fit, "{} {:?}", slot, kept);
+                    let last =
+                        had.iter().filter(|node| intact(node) && kept.contains(node)).count();
+                    let fit = kept.iter().all(intact) && kept.len() - last < majority(kept.len());
+                    prop_assert!(!had.iter().any(intact) || fit, "{} {:?}", slot, kept);
                 }
+
                 conditions.retain(|node, _| listed(node));
-                conditions
-                    .iter_mut()
-                    .filter(|(node, _)| **node != alive)
-                    .take(1)
-                    .for_each(|(_, found)| *found = Lost);
+                if let Some((_, victim)) = conditions.iter_mut().find(|(node, _)| **node != alive) {
+                    *victim = Lost;
+                }
                 old = next;
             }
         }

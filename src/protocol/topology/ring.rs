@@ -66,16 +66,18 @@ impl Ring {
 
         // Walk the ring backwards, so that `nearest` always begins with the owners of the following
         // slots. The ring wraps around, so the first lap only initializes that order.
-        Slot::all().rev().for_each(|slot| put_first(&mut nearest, topology.home_replicas(slot)));
+        for slot in Slot::all().rev() {
+            put_first(&mut nearest, topology.home_replicas(slot));
+        }
 
         // The second lap records the order at each slot.
-        let place = |slot| {
-            let placement = place(&topology, slot, &nearest);
+        let mut placements = Vec::with_capacity(Slot::COUNT);
+        for slot in Slot::all().rev() {
+            placements.push(Arc::new(place(&topology, slot, &nearest)));
             put_first(&mut nearest, topology.home_replicas(slot));
-            Arc::new(placement)
-        };
-        let mut placements: Vec<_> = Slot::all().rev().map(place).collect();
+        }
         placements.reverse();
+
         Self { seed: TokenSeed::of(topology.cluster_id), placements, topology }
     }
 
@@ -103,7 +105,7 @@ fn put_first(members: &mut [NodeNum], homes: &[NodeNum]) {
     members.sort_by_key(|node| homes.iter().position(|home| home == node).unwrap_or(homes.len()));
 }
 
-/// Places a slot. Its fallbacks are the other members, from the nearest one on.
+/// Builds the preference list of a slot. `nearest` lists the members in ring order from that slot.
 fn place(topology: &Topology, slot: Slot, nearest: &[NodeNum]) -> Placement {
     let set = |nodes: &[NodeNum]| nodes.iter().copied().collect::<WriteSet>();
     // The write set from before the change comes first: its replicas have everything.
@@ -119,7 +121,7 @@ fn place(topology: &Topology, slot: Slot, nearest: &[NodeNum]) -> Placement {
     placement
 }
 
-/// Home replicas of which a write needs a quorum. While a slot moves, it has two write sets.
+/// A group of home replicas in which a write needs a quorum. A moving slot has two write sets.
 pub type WriteSet = SmallVec<[NodeNum; 4]>;
 
 /// The write sets and the fallbacks of one slot.
@@ -135,7 +137,7 @@ pub struct Placement {
 }
 
 impl Placement {
-    /// Returns the home replicas of all write sets, each once, in order.
+    /// Returns the home replicas from all write sets, in order and without duplicates.
     pub fn home_replicas(&self) -> WriteSet {
         let mut all = WriteSet::new();
         for node in self.write_sets.iter().flatten() {
@@ -172,7 +174,7 @@ impl Placement {
         self.meets_with(level, counts, |_| 0)
     }
 
-    /// As [`Self::meets`], with this many fallbacks in place of home replicas of a write set.
+    /// Like [`Self::meets`], but also counts the `fallbacks` that stand in for each write set.
     pub(crate) fn meets_with(
         &self,
         level: Level,
@@ -183,8 +185,8 @@ impl Placement {
         self.write_sets.iter().all(|set| homes(set) + fallbacks(set) >= level.required(set.len()))
     }
 
-    /// Whether these nodes know all keys of the slot: a majority of every write set, with fallbacks
-    /// in place of home replicas. One home replica of each set is required, because a fallback
+    /// Whether these nodes form a sloppy read quorum: a majority of every write set, with fallbacks
+    /// standing in for home replicas. Each set needs at least one home replica, because a fallback
     /// cannot prove that a key is absent.
     pub(crate) fn can_read(&self, counts: impl Fn(NodeNum) -> bool) -> bool {
         let fallbacks =
@@ -206,7 +208,7 @@ impl Placement {
         })
     }
 
-    /// Returns how available the slot is with these nodes.
+    /// Returns the slot's availability, given which nodes are reachable.
     pub fn health(&self, reachable: impl Fn(NodeNum) -> bool) -> SlotHealth {
         if self.meets(Level::All, &reachable) {
             SlotHealth::Full
@@ -223,13 +225,13 @@ impl Placement {
 /// How available a slot is now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SlotHealth {
-    /// No quorum even with fallbacks; or only fallbacks, which accept writes but lack older data.
+    /// There is no quorum, or it consists only of fallbacks, which accept writes but lack old data.
     Lost,
-    /// A quorum only with fallbacks.
+    /// A quorum is reachable only with the help of fallbacks.
     StoodIn,
-    /// A majority of the home replicas in every write set.
+    /// A majority of every write set is reachable.
     Quorum,
-    /// Every home replica.
+    /// Every home replica is reachable.
     Full,
 }
 
@@ -259,7 +261,7 @@ mod tests {
         assert_eq!(ring.placement(Slot(1)).fallbacks[0], NodeNum(4));
     }
 
-    /// Compares the fallbacks with a walk from each slot on, also during changes.
+    /// Compares the fallbacks with a naive walk from each slot, both during and after a change.
     #[test]
     fn fallbacks_are_in_the_order_of_a_walk_around_the_ring() {
         let old = founded(6, 2);
@@ -269,6 +271,7 @@ mod tests {
             TopologyRequest::Weight(NodeNum(5), 0),
             TopologyRequest::ReplicationFactor(3),
         ];
+
         for request in changes {
             let pending = change::begin(&old, &request).unwrap();
             for topology in [change::complete(&pending).unwrap(), pending] {
@@ -300,8 +303,10 @@ mod tests {
         assert_eq!(without(&[3]), SlotHealth::Full);
         assert_eq!(without(&[2]), SlotHealth::StoodIn);
         assert_eq!(without(&[2, 3]), SlotHealth::Lost);
+
         let three = Ring::new(topology(1, 3, 3));
         assert_eq!(three.placement(Slot(0)).health(|n| n.0 != 1), SlotHealth::Quorum);
+
         let five = Ring::new(topology(1, 5, 3));
         let without =
             |down: &'static [u16]| five.placement(Slot(0)).health(move |n| !down.contains(&n.0));

@@ -1,4 +1,4 @@
-//! The slots that a topology change moves, by member, and the fewest copies that must move.
+//! Summarizes which slots a topology change moves, and how close that is to the minimum.
 //!
 //! A slot moves if its home replicas change. A copy moves for each new home replica. Only a node
 //! can estimate the cost in bytes (`a3_node::topology::change::plan`).
@@ -6,7 +6,7 @@
 //! Caveat: [`SlotMoves::ideal`] is a lower bound. No ring with the same shares and an equal spread
 //! over zones moves fewer copies, but there may be no ring that moves so few.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use a3_types::{Member, NodeNum, Slot, Topology};
 
@@ -18,9 +18,29 @@ pub struct MemberMoves {
     pub before: usize,
     /// Number of slots that the member owns after the change.
     pub after: usize,
-    /// In order, like `given_up`.
+    /// Both `gained` and `given_up` are sorted.
     pub gained: Vec<Slot>,
     pub given_up: Vec<Slot>,
+}
+
+impl MemberMoves {
+    fn between(node: NodeNum, before: &Topology, after: &Topology) -> Self {
+        let mut moves =
+            Self { node, before: 0, after: 0, gained: Vec::new(), given_up: Vec::new() };
+        for slot in Slot::all() {
+            let was_home = before.home_replicas(slot).contains(&node);
+            let is_home = after.home_replicas(slot).contains(&node);
+
+            moves.before += usize::from(was_home);
+            moves.after += usize::from(is_home);
+            match (was_home, is_home) {
+                (false, true) => moves.gained.push(slot),
+                (true, false) => moves.given_up.push(slot),
+                _ => {}
+            }
+        }
+        moves
+    }
 }
 
 /// The moves between two topologies.
@@ -38,61 +58,59 @@ pub struct SlotMoves {
 
 impl SlotMoves {
     pub fn between(before: &Topology, after: &Topology) -> Self {
-        let members = before.members.iter().chain(&after.members).map(|m| m.node);
-        let part = |node| {
-            (
-                node,
-                MemberMoves { node, before: 0, after: 0, gained: Vec::new(), given_up: Vec::new() },
-            )
-        };
-        let mut parts: BTreeMap<NodeNum, MemberMoves> = members.map(part).collect();
-        let mut slots = 0;
-        for slot in Slot::all() {
-            let (had, has) = (before.home_replicas(slot), after.home_replicas(slot));
-            let mut moves = false;
-            for (node, part) in &mut parts {
-                let (kept, keeps) = (had.contains(node), has.contains(node));
-                part.before += usize::from(kept);
-                part.after += usize::from(keeps);
-                moves |= kept != keeps;
-                match (kept, keeps) {
-                    (false, true) => part.gained.push(slot),
-                    (true, false) => part.given_up.push(slot),
-                    _ => {}
-                }
-            }
-            slots += usize::from(moves);
-        }
-        let parts: Vec<MemberMoves> = parts.into_values().collect();
+        let nodes: BTreeSet<NodeNum> =
+            before.members.iter().chain(&after.members).map(|m| m.node).collect();
+        let parts: Vec<MemberMoves> =
+            nodes.into_iter().map(|node| MemberMoves::between(node, before, after)).collect();
+
+        let moving_slots: BTreeSet<Slot> = parts
+            .iter()
+            .flat_map(|part| part.gained.iter().chain(&part.given_up))
+            .copied()
+            .collect();
         let copies = parts.iter().map(|part| part.gained.len()).sum();
-        let by_shares: usize =
+
+        // Each of these is a lower bound on the number of copies that must move.
+        let share_growth: usize =
             parts.iter().map(|part| part.after.saturating_sub(part.before)).sum();
-        Self { slots, copies, ideal: by_shares.max(by_slots(before, after)), parts }
+        let ideal = share_growth.max(displaced_copies(before, after));
+
+        Self { slots: moving_slots.len(), copies, ideal, parts }
     }
 }
 
 /// Returns the number of copies that cannot stay where they are. Either their member may not own
 /// slots after the change, or its zone would have too many copies of the slot.
-fn by_slots(before: &Topology, after: &Topology) -> usize {
+fn displaced_copies(before: &Topology, after: &Topology) -> usize {
     let eligible: Vec<&Member> = after.slot_owners().collect();
-    let zone = |m: &Member| m.zone.clone().ok_or(m.node);
-    let mut sizes = BTreeMap::new();
-    eligible.iter().for_each(|m| *sizes.entry(zone(m)).or_insert(0usize) += 1);
-    let fresh = |slot: Slot| {
+    let zone_sizes = count_by_zone(eligible.iter().copied());
+
+    let mut displaced = 0;
+    for slot in Slot::all() {
+        // Find the lowest per-zone limit that still fits all copies of the slot.
         let copies = after.home_replicas(slot).len();
-        // The smallest limit of copies per zone with which all copies fit.
-        let most = (1..=copies)
-            .find(|k| sizes.values().map(|n| n.min(k)).sum::<usize>() >= copies)
-            .unwrap_or(copies);
-        let mut stay = BTreeMap::new();
-        let had = before.home_replicas(slot);
-        eligible
-            .iter()
-            .filter(|m| had.contains(&m.node))
-            .for_each(|m| *stay.entry(zone(m)).or_insert(0usize) += 1);
-        copies.saturating_sub(stay.values().map(|n| n.min(&most)).sum())
-    };
-    Slot::all().map(fresh).sum()
+        let zone_limit =
+            (1..=copies).find(|limit| capped_sum(&zone_sizes, *limit) >= copies).unwrap_or(copies);
+
+        let previous_homes = before.home_replicas(slot);
+        let holders = eligible.iter().copied().filter(|m| previous_homes.contains(&m.node));
+        let reusable_copies = capped_sum(&count_by_zone(holders), zone_limit);
+        displaced += copies.saturating_sub(reusable_copies);
+    }
+    displaced
+}
+
+/// Counts the members in each zone. A member without a zone is a zone of its own.
+fn count_by_zone<'a>(members: impl Iterator<Item = &'a Member>) -> Vec<usize> {
+    let mut counts = BTreeMap::new();
+    for member in members {
+        *counts.entry(member.zone.as_deref().ok_or(member.node)).or_insert(0) += 1;
+    }
+    counts.into_values().collect()
+}
+
+fn capped_sum(counts: &[usize], cap: usize) -> usize {
+    counts.iter().map(|&count| count.min(cap)).sum()
 }
 
 #[cfg(test)]
@@ -120,6 +138,7 @@ pub(super) mod tests {
     fn join_gives_slots_only_to_the_new_member() {
         let moves = moves_of(&founded(3, 2), &TopologyRequest::Join(founder(4, None, 1, 2)));
         assert_eq!((moves.slots, moves.copies, moves.ideal), (128, 128, 128));
+
         let [.., newcomer] = &moves.parts[..] else { panic!("four parts") };
         assert_eq!(
             (newcomer.node, newcomer.before, newcomer.after, newcomer.gained.len()),
@@ -127,7 +146,8 @@ pub(super) mod tests {
         );
         for part in &moves.parts[..3] {
             assert_eq!(part.before - part.given_up.len(), part.after);
-            assert!(part.gained.is_empty() && part.given_up.is_sorted());
+            assert!(part.gained.is_empty());
+            assert!(part.given_up.is_sorted());
         }
     }
 
@@ -143,30 +163,33 @@ pub(super) mod tests {
     fn lower_replication_factor_moves_no_copies() {
         let moves = moves_of(&founded(3, 3), &TopologyRequest::ReplicationFactor(2));
         assert_eq!((moves.slots, moves.copies, moves.ideal), (256, 0, 0));
+
         let more = moves_of(&founded(3, 2), &TopologyRequest::ReplicationFactor(3));
         assert_eq!((more.slots, more.copies, more.ideal), (256, 256, 256));
     }
 
     #[test]
-    fn copies_that_crowd_a_zone_move_although_shares_stay() {
+    fn copies_in_the_same_zone_move_even_if_shares_are_unchanged() {
         let zones = ["a", "a", "b", "b"];
         let founders: Vec<_> =
             zones.iter().zip(1..).map(|(zone, n)| founder(n, Some(*zone), 1, 2)).collect();
         let before = first_topology(&founders, ClusterId(Uuid::from_u128(9)));
+
         let mut after = before.clone();
         (after.members[1].zone, after.members[2].zone) = (Some("b".into()), Some("a".into()));
         after.ring = planner::plan(&after.members, 2, Some(&before.ring));
+
         let moves = SlotMoves::between(&before, &after);
         assert!(moves.parts.iter().all(|part| part.before == part.after), "{moves:?}");
+
         // n1 and n3 are now in one zone, as are n2 and n4.
         let together = |homes: &&Vec<NodeNum>| {
             homes.iter().map(|n| n.0 % 2).max() == homes.iter().map(|n| n.0 % 2).min()
         };
         let crowded = before.ring.iter().filter(together).count();
-        assert!(
-            crowded > 0 && moves.ideal == crowded && moves.copies >= crowded,
-            "{crowded}: {moves:?}"
-        );
+        assert!(crowded > 0, "{crowded}: {moves:?}");
+        assert!(moves.ideal == crowded, "{crowded}: {moves:?}");
+        assert!(moves.copies >= crowded, "{crowded}: {moves:?}");
     }
 
     proptest! {
@@ -186,6 +209,7 @@ pub(super) mod tests {
                 2 => TopologyRequest::Weight(node, 2),
                 _ => TopologyRequest::ReplicationFactor(rf + 1),
             };
+
             let Ok(after) = change::begin(&before, &request) else { return Ok(()) };
             let moves = SlotMoves::between(&before, &after);
             prop_assert!(moves.ideal <= moves.copies);
@@ -195,6 +219,7 @@ pub(super) mod tests {
                 moves.copies,
                 moves.ideal
             );
+
             let back = SlotMoves::between(&after, &before);
             let gained =
                 |t: &SlotMoves| t.parts.iter().map(|p| p.gained.clone()).collect::<Vec<_>>();

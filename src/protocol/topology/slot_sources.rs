@@ -1,21 +1,21 @@
-//! The sources of a slot transfer: the replicas that must reply before a replica has all of a slot.
+//! Decides which replicas a slot transfer must copy from before the slot is complete.
 //!
 //! Each acknowledged write, and each chosen register value, is on a majority of some write set. Any
 //! majority of that set therefore has all of them together.
 //!
 //! - A replica that *catches up* for a topology change fetches from the write set before the
-//!   change. Later writes reach a majority of the new write set by themselves.
-//! - A new instance that is *rebuilt* must get back what its old instance acknowledged. For each
-//!   write set that it is in, it fetches from a majority of the others. At least one has each
-//!   write.
+//!   change. Later writes reach a majority of the new write set anyway.
+//! - A new instance that is being *rebuilt* must recover everything that its predecessor
+//!   acknowledged. In each of its write sets, it fetches from a majority of the other replicas,
+//!   because every such write is on at least one of them.
 //!
-//! A catch-up needs fewer sources if the leaving member has been dead for long. If m of n replicas
-//! are a majority, any n - m + 1 replicas share one with every majority. For two replicas that is
-//! one; for an odd number it is the majority. In all other cases a catch-up waits for the majority:
-//! a write at `one` may be only on replicas that did not reply.
+//! A catch-up may need fewer sources if the leaving member is long dead. If a majority is m of n
+//! replicas, any n - m + 1 replicas overlap every majority, so one of two is enough. In all other
+//! cases the catch-up waits for a majority, because a write at level `one` may exist only on the
+//! replicas that have not replied.
 //!
-//! Replicas that leave the slot are asked first: a write at `one` that only they have would be
-//! lost.
+//! Replicas that are giving up the slot are contacted first, because a write at level `one` that
+//! reached only them would otherwise be lost.
 
 use std::collections::BTreeSet;
 
@@ -28,34 +28,34 @@ use crate::topology::ring::{Placement, WriteSet};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotSources {
     sets: SmallVec<[SourceQuorum; 2]>,
-    /// All sources, in the order in which they are asked.
+    /// All sources, in order of preference.
     all: Vec<NodeNum>,
 }
 
 /// A write set, and how many of its replicas must reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct SourceQuorum {
-    of: WriteSet,
-    needed: usize,
-    /// As `needed`, if one of the replicas is dead and not waited for.
-    without_one: usize,
+    replicas: WriteSet,
+    replies_needed: usize,
+    /// Takes the place of `replies_needed` if one of the replicas is known to be dead.
+    replies_needed_if_one_dead: usize,
 }
 
 impl SourceQuorum {
-    fn majority_of(of: WriteSet) -> Self {
-        let needed = majority(of.len());
-        Self { of, needed, without_one: needed }
+    fn majority_of(replicas: WriteSet) -> Self {
+        let replies_needed = majority(replicas.len());
+        Self { replicas, replies_needed, replies_needed_if_one_dead: replies_needed }
     }
 }
 
-/// Whether a dead member may leave slots with that many copies: at least one other replica must
-/// have each write.
+/// Whether a slot with this many copies can do without a dead replica. Every write must also be on
+/// some other replica.
 pub(crate) fn one_may_be_missing(copies: usize) -> bool {
     copies > 1
 }
 
 /// Returns how many replicas of a set must reply if one is dead: a majority, or all the others.
-fn required_without_one(copies: usize) -> usize {
+fn required_if_one_dead(copies: usize) -> usize {
     if one_may_be_missing(copies) { majority(copies).min(copies - 1) } else { majority(copies) }
 }
 
@@ -64,10 +64,10 @@ impl SlotSources {
     /// before, it counts as one of the replicas that have the writes.
     pub fn to_catch_up(placement: &Placement, me: NodeNum) -> Self {
         let before = placement.write_sets.iter().take(1).map(|set| {
-            let known = usize::from(set.contains(&me));
-            let (needed, without_one) =
-                (majority(set.len()) - known, required_without_one(set.len()) - known);
-            SourceQuorum { of: others(set, me), needed, without_one }
+            let own_copies = usize::from(set.contains(&me));
+            let replies_needed = majority(set.len()) - own_copies;
+            let replies_needed_if_one_dead = required_if_one_dead(set.len()) - own_copies;
+            SourceQuorum { replicas: others(set, me), replies_needed, replies_needed_if_one_dead }
         });
         Self::new(before.collect(), placement)
     }
@@ -75,17 +75,17 @@ impl SlotSources {
     /// Returns the sources for a new instance of a home replica.
     pub fn to_rebuild(placement: &Placement, me: NodeNum) -> Self {
         let mut sets: SmallVec<[SourceQuorum; 2]> = SmallVec::new();
-        for (at, set) in placement.write_sets.iter().enumerate() {
+        for (index, set) in placement.write_sets.iter().enumerate() {
             let others = others(set, me);
             match (set.contains(&me), others.len()) {
                 (true, 0) => {}
                 (true, _) => sets.push(SourceQuorum::majority_of(others)),
-                // This replica owns the slot only after the change: the replicas before the change
-                // have the earlier writes.
-                (false, _) if at == 0 => sets.push(SourceQuorum::majority_of(others)),
+                // This replica is gaining the slot, so the earlier writes are on the old replicas.
+                (false, _) if index == 0 => sets.push(SourceQuorum::majority_of(others)),
                 (false, _) => {}
             }
         }
+
         if sets.is_empty() {
             // No other replica had a copy, but one that gains the slot may have caught up.
             let rest = placement.write_sets.iter().filter(|set| !set.contains(&me));
@@ -96,26 +96,33 @@ impl SlotSources {
 
     fn new(sets: SmallVec<[SourceQuorum; 2]>, placement: &Placement) -> Self {
         let mut all: Vec<NodeNum> = Vec::new();
-        for node in sets.iter().flat_map(|quorum| &quorum.of) {
+        for node in sets.iter().flat_map(|quorum| &quorum.replicas) {
             if !all.contains(node) {
                 all.push(*node);
             }
         }
+
         all.sort_by_key(|node| placement.remains_home(*node));
         Self { sets, all }
     }
 
-    /// Returns all sources, in the order in which they are asked.
+    /// Returns all sources, in order of preference.
     pub fn all(&self) -> &[NodeNum] {
         &self.all
     }
 
-    /// Whether enough sources replied. `gone` is the leaving member, if it has been dead for long.
-    pub fn is_satisfied(&self, replied: &BTreeSet<NodeNum>, gone: Option<NodeNum>) -> bool {
+    /// Whether enough sources have replied. `dead_leaver` is the leaving member, if it is long
+    /// dead.
+    pub fn is_satisfied(&self, replied: &BTreeSet<NodeNum>, dead_leaver: Option<NodeNum>) -> bool {
         self.sets.iter().all(|quorum| {
-            let lacks_one = gone.is_some_and(|gone| quorum.of.contains(&gone));
-            let needed = if lacks_one { quorum.without_one } else { quorum.needed };
-            quorum.of.iter().filter(|node| replied.contains(node)).count() >= needed
+            let has_dead_replica =
+                dead_leaver.is_some_and(|dead_leaver| quorum.replicas.contains(&dead_leaver));
+            let replies_needed = if has_dead_replica {
+                quorum.replies_needed_if_one_dead
+            } else {
+                quorum.replies_needed
+            };
+            quorum.replicas.iter().filter(|node| replied.contains(node)).count() >= replies_needed
         })
     }
 }
@@ -138,8 +145,9 @@ mod tests {
         is_enough_without(sources, nodes, None)
     }
 
-    fn is_enough_without(sources: &SlotSources, nodes: &[u16], gone: Option<u16>) -> bool {
-        sources.is_satisfied(&nodes.iter().copied().map(NodeNum).collect(), gone.map(NodeNum))
+    fn is_enough_without(sources: &SlotSources, nodes: &[u16], dead_leaver: Option<u16>) -> bool {
+        sources
+            .is_satisfied(&nodes.iter().copied().map(NodeNum).collect(), dead_leaver.map(NodeNum))
     }
 
     fn numbers(sources: &SlotSources) -> Vec<u16> {
@@ -151,12 +159,15 @@ mod tests {
         let placement = placement(&[&[1, 2, 3], &[1, 2, 4]]);
         let new = SlotSources::to_catch_up(&placement, NodeNum(4));
         assert_eq!(numbers(&new), [3, 1, 2], "the replica that leaves the slot comes first");
-        assert!(!is_enough(&new, &[3]) && !is_enough(&new, &[3, 4]) && is_enough(&new, &[1, 3]));
+        assert!(!is_enough(&new, &[3]));
+        assert!(!is_enough(&new, &[3, 4]));
+        assert!(is_enough(&new, &[1, 3]));
+
         let stays = SlotSources::to_catch_up(&placement, NodeNum(1));
-        assert!(
-            !is_enough(&stays, &[]) && is_enough(&stays, &[2]) && is_enough(&stays, &[3]),
-            "the replica counts itself"
-        );
+        assert!(!is_enough(&stays, &[]), "the replica counts itself");
+        assert!(is_enough(&stays, &[2]), "the replica counts itself");
+        assert!(is_enough(&stays, &[3]), "the replica counts itself");
+
         let alone = SlotSources::to_catch_up(&self::placement(&[&[1], &[1, 2]]), NodeNum(1));
         assert!(is_enough(&alone, &[]), "the replica had the only copy");
     }
@@ -180,27 +191,35 @@ mod tests {
             (&[1, 2, 3, 4], &[1, 2, 3], Some(4), true),
             (&[1, 2, 3, 4, 5], &[1, 2, 3], Some(5), true),
         ];
-        for (before, knows, gone, enough) in table {
-            let after: Vec<u16> =
-                before.iter().copied().filter(|node| Some(*node) != *gone).chain([7]).collect();
+
+        for (before, responders, dead_leaver, enough) in table {
+            let after: Vec<u16> = before
+                .iter()
+                .copied()
+                .filter(|node| Some(*node) != *dead_leaver)
+                .chain([7])
+                .collect();
             let placement = placement(&[before, &after]);
             let new = SlotSources::to_catch_up(&placement, NodeNum(7));
             assert_eq!(
-                is_enough_without(&new, knows, *gone),
+                is_enough_without(&new, responders, *dead_leaver),
                 *enough,
-                "{before:?} {knows:?} {gone:?}"
+                "{before:?} {responders:?} {dead_leaver:?}"
             );
-            if let Some((me, others)) = knows.split_first() {
+
+            if let Some((me, others)) = responders.split_first() {
                 let stays = SlotSources::to_catch_up(&placement, NodeNum(*me));
                 assert_eq!(
-                    is_enough_without(&stays, others, *gone),
+                    is_enough_without(&stays, others, *dead_leaver),
                     *enough,
-                    "n{me} of {before:?} {knows:?} {gone:?}"
+                    "n{me} of {before:?} {responders:?} {dead_leaver:?}"
                 );
             }
-            let meets_every_majority = knows.len() + majority(before.len()) > before.len();
-            assert!(!enough || meets_every_majority, "{before:?} {knows:?}");
+
+            let meets_every_majority = responders.len() + majority(before.len()) > before.len();
+            assert!(!enough || meets_every_majority, "{before:?} {responders:?}");
         }
+
         let rebuilt = SlotSources::to_rebuild(&placement(&[&[1, 2], &[1, 3]]), NodeNum(1));
         assert!(
             !is_enough_without(&rebuilt, &[3], Some(2)),
@@ -211,20 +230,26 @@ mod tests {
     #[test]
     fn rebuild_needs_a_majority_of_the_others_in_each_write_set() {
         let one = SlotSources::to_rebuild(&placement(&[&[1, 2, 3]]), NodeNum(1));
-        assert!(!is_enough(&one, &[2]) && is_enough(&one, &[2, 3]));
+        assert!(!is_enough(&one, &[2]));
+        assert!(is_enough(&one, &[2, 3]));
         assert!(is_enough(&SlotSources::to_rebuild(&placement(&[&[1, 2]]), NodeNum(1)), &[2]));
+
         let only = SlotSources::to_rebuild(&placement(&[&[1]]), NodeNum(1));
-        assert!(only.all().is_empty() && is_enough(&only, &[]));
-        let gone = SlotSources::to_rebuild(&placement(&[&[1], &[3]]), NodeNum(1));
-        assert!(!is_enough(&gone, &[]) && is_enough(&gone, &[3]), "no other replica had a copy");
+        assert!(only.all().is_empty());
+        assert!(is_enough(&only, &[]));
+
+        let moved = SlotSources::to_rebuild(&placement(&[&[1], &[3]]), NodeNum(1));
+        assert!(!is_enough(&moved, &[]), "no other replica had a copy");
+        assert!(is_enough(&moved, &[3]), "no other replica had a copy");
+
         let moving = placement(&[&[1, 2, 3], &[3, 4, 5]]);
         let gets = SlotSources::to_rebuild(&moving, NodeNum(4));
-        assert!(
-            !is_enough(&gets, &[3, 5])
-                && !is_enough(&gets, &[1, 2])
-                && is_enough(&gets, &[2, 3, 5])
-        );
+        assert!(!is_enough(&gets, &[3, 5]));
+        assert!(!is_enough(&gets, &[1, 2]));
+        assert!(is_enough(&gets, &[2, 3, 5]));
+
         let gives = SlotSources::to_rebuild(&moving, NodeNum(1));
-        assert!(is_enough(&gives, &[2, 3]) && !is_enough(&gives, &[3, 4]));
+        assert!(is_enough(&gives, &[2, 3]));
+        assert!(!is_enough(&gives, &[3, 4]));
     }
 }

@@ -1,9 +1,8 @@
-//! How a ring spreads the copies over members and zones. The module compares each member's slots
-//! with its share by weight, and puts into words what the zones do not allow.
+//! Reports how evenly a current or planned ring spreads its copies over members and zones, and
+//! warns if the zones prevent a good placement.
 //!
-//! It judges a current or a planned ring, and changes nothing. A member without a zone counts as a
-//! zone of its own, as in the planner ([`super::planner`]). Members without weight and a leaving
-//! member own no slots and do not count.
+//! As in the [planner], a member without a zone counts as a zone of its own. Members that are
+//! leaving or have a weight of zero own no slots and are ignored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,29 +11,29 @@ use a3_types::{Member, NodeNum, Slot, Topology};
 
 use super::planner;
 
-/// The slots of one member.
+/// How many slots a member owns, compared with its fair share.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MemberShare {
     pub node: NodeNum,
     pub zone: Option<String>,
     pub weight: u32,
-    /// Slots of which the member is a home replica.
+    /// The number of slots that the member owns.
     pub slots: usize,
-    /// The member's part of all copies, 0 to 1.
+    /// The member's fraction of all copies, from 0 to 1.
     pub part: f64,
-    /// Slots that its weight alone would give the member. Zones may require another number.
+    /// How many slots the member would own by weight alone. Zone constraints may override this.
     pub by_weight: usize,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Spread {
-    /// One entry for each member, in the order of the members.
+    /// One entry per member, sorted by node number.
     pub shares: Vec<MemberShare>,
     /// Whether every member owns as many slots as its weight gives it, to within one.
     pub even: bool,
     /// Number of slots whose replicas are in fewer zones than possible.
     pub narrow: usize,
-    /// Warnings for people. Each makes sense alone.
+    /// Self-contained warnings for the operator.
     pub warnings: Vec<String>,
 }
 
@@ -52,60 +51,71 @@ impl<'a> ZoneKey<'a> {
 }
 
 impl Spread {
-    /// Judges the current ring. During a topology change this is the ring after the change.
+    /// Evaluates the topology's ring, which during a change is the ring that the change leads to.
     pub fn of(topology: &Topology) -> Self {
-        let shares = shares(topology);
-        let even = shares.iter().all(|share| share.slots.abs_diff(share.by_weight) <= 1);
         let eligible: Vec<&Member> = topology.slot_owners().collect();
-        let kept = topology.ring.iter().map(Vec::len).max().unwrap_or(0);
         let zones: BTreeSet<ZoneKey<'_>> = eligible.iter().map(|m| ZoneKey::of(m)).collect();
-        let narrow =
-            Slot::all().filter(|slot| spans_too_few_zones(topology, *slot, zones.len())).count();
-        let mut warnings = zone_warnings(topology, &eligible, &zones, kept);
-        if kept < usize::from(topology.rf) {
-            let (rf, members) = (topology.rf, eligible.len());
+        let copies = topology.ring.iter().map(Vec::len).max().unwrap_or(0);
+        let mut warnings = zone_warnings(topology, &eligible, &zones, copies);
+
+        if copies < usize::from(topology.rf) {
             warnings.push(format!(
-                "the replication factor is {rf}, but each key has {}, because the cluster has {} with slots", counted(kept, "copy"), counted(members, "member")
+                "the replication factor is {}, but each key has {}, because the cluster has {} \
+                 with slots",
+                topology.rf,
+                counted(copies, "copy"),
+                counted(eligible.len(), "member")
             ));
         }
+
+        let narrow =
+            Slot::all().filter(|slot| spans_too_few_zones(topology, *slot, zones.len())).count();
         if narrow > 0 {
             warnings.push(format!(
                 "{narrow} of {} slots have their copies in fewer zones than possible",
                 Slot::COUNT
             ));
         }
-        let uneven = shares.iter().filter(|share| share.slots.abs_diff(share.by_weight) > 1);
-        let uneven: Vec<String> = uneven
+
+        let shares = shares(topology);
+        let mismatches: Vec<String> = shares
+            .iter()
+            .filter(|share| share.slots.abs_diff(share.by_weight) > 1)
             .map(|s| {
                 format!("{} has {} instead of {}", s.node, counted(s.slots, "slot"), s.by_weight)
             })
             .collect();
-        if !uneven.is_empty() {
-            warnings.push(format!("the slots do not match the weights: {}", uneven.join(", ")));
+        if !mismatches.is_empty() {
+            warnings.push(format!("the slots do not match the weights: {}", mismatches.join(", ")));
         }
-        Self { shares, even, narrow, warnings }
+
+        Self { shares, even: mismatches.is_empty(), narrow, warnings }
     }
 }
 
 fn shares(topology: &Topology) -> Vec<MemberShare> {
     let mut slots: BTreeMap<NodeNum, usize> = BTreeMap::new();
-    topology.ring.iter().flatten().for_each(|node| *slots.entry(*node).or_default() += 1);
-    let all: usize = slots.values().sum();
-    let kept = |node: NodeNum| slots.get(&node).copied().unwrap_or(0);
-    let stay: Vec<Member> = topology
+    for node in topology.ring.iter().flatten() {
+        *slots.entry(*node).or_default() += 1;
+    }
+    let total: usize = slots.values().sum();
+    let slots_of = |node: NodeNum| slots.get(&node).copied().unwrap_or(0);
+
+    let remaining_members: Vec<Member> = topology
         .members
         .iter()
         .filter(|m| Some(m.node) != topology.leaving_member())
         .cloned()
         .collect();
     let by_weight: BTreeMap<NodeNum, usize> =
-        planner::shares(&stay, topology.rf, kept).into_iter().collect();
+        planner::shares(&remaining_members, topology.rf, slots_of).into_iter().collect();
+
     let share = |m: &Member| MemberShare {
         node: m.node,
         zone: m.zone.clone(),
         weight: m.weight,
-        slots: kept(m.node),
-        part: kept(m.node) as f64 / all.max(1) as f64,
+        slots: slots_of(m.node),
+        part: slots_of(m.node) as f64 / total.max(1) as f64,
         by_weight: by_weight.get(&m.node).copied().unwrap_or(0),
     };
     topology.members.iter().map(share).collect()
@@ -129,27 +139,32 @@ fn zone_warnings(
         .iter()
         .filter_map(|z| if let ZoneKey::Named(name) = z { Some(*name) } else { None })
         .collect();
-    let without: Vec<String> =
-        eligible.iter().filter(|m| m.zone.is_none()).map(|m| m.node.to_string()).collect();
-    let mut warnings = Vec::new();
     if names.is_empty() {
-        return warnings;
+        return Vec::new();
     }
-    if !without.is_empty() {
-        let (who, counts) = (without.join(", "), if without.len() == 1 { "has" } else { "have" });
+
+    let mut warnings = Vec::new();
+    let zoneless: Vec<String> =
+        eligible.iter().filter(|m| m.zone.is_none()).map(|m| m.node.to_string()).collect();
+    if !zoneless.is_empty() {
+        let members = zoneless.join(", ");
+        let verb = if zoneless.len() == 1 { "has" } else { "have" };
         warnings.push(format!(
-            "{who} {counts} no zone, but other members do: each counts as a zone of its own"
+            "{members} {verb} no zone, but other members do: each counts as a zone of its own"
         ));
     }
+
     match zones.len() {
         1 if copies > 1 => warnings.push(format!(
             "all copies are in zone {}: if this zone is lost, all of them are lost",
             names[0]
         )),
         n if n < copies => {
-            let crowded = Slot::all().filter(|slot| is_crowded(topology, *slot)).count();
+            let colocated =
+                Slot::all().filter(|slot| has_colocated_copies(topology, *slot)).count();
             warnings.push(format!(
-                "{n} zones are not enough for {copies} copies: {crowded} of {} slots have two or more copies in one zone",
+                "{n} zones are not enough for {copies} copies: {colocated} of {} slots have two or \
+                 more copies in one zone",
                 Slot::COUNT
             ));
         }
@@ -159,7 +174,7 @@ fn zone_warnings(
 }
 
 /// Whether a zone has more than one copy of the slot.
-fn is_crowded(topology: &Topology, slot: Slot) -> bool {
+fn has_colocated_copies(topology: &Topology, slot: Slot) -> bool {
     let mut seen = BTreeSet::new();
     topology
         .home_replicas(slot)
@@ -193,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn shares_are_reported_beside_those_by_weight() {
+    fn spread_reports_actual_and_expected_shares() {
         let spread = Spread::of(&in_zones("- - -", 2));
         assert_eq!((spread.even, spread.narrow, spread.warnings.len()), (true, 0, 0));
         let slots: usize = spread.shares.iter().map(|s| s.slots).sum();
@@ -204,6 +219,7 @@ mod tests {
                 .iter()
                 .all(|s| (170..=171).contains(&s.by_weight) && s.slots == s.by_weight)
         );
+
         let heavier =
             change::begin(&in_zones("- - -", 2), &TopologyRequest::Weight(NodeNum(1), 2)).unwrap();
         let spread = Spread::of(&heavier);
@@ -222,10 +238,8 @@ mod tests {
         let spread = Spread::of(&in_zones("a a b", 2));
         assert_eq!((spread.even, spread.narrow), (false, 0));
         let warnings = spread.warnings.join("\n");
-        assert!(
-            warnings.contains("n3 has 256 slots instead of 17") && spread.warnings.len() == 1,
-            "{warnings}"
-        );
+        assert!(warnings.contains("n3 has 256 slots instead of 17"), "{warnings}");
+        assert!(spread.warnings.len() == 1, "{warnings}");
     }
 
     #[test]
@@ -233,15 +247,13 @@ mod tests {
         assert_eq!(warnings("a b c", 3), Vec::<String>::new());
         assert_eq!(
             warnings("a b", 3),
-            [
-                "the replication factor is 3, but each key has 2 copies, because the cluster has 2 members with slots"
-            ]
+            ["the replication factor is 3, but each key has 2 copies, because the cluster has \
+                 2 members with slots"]
         );
         assert_eq!(
             warnings("a b a b", 3),
-            [
-                "2 zones are not enough for 3 copies: 256 of 256 slots have two or more copies in one zone"
-            ]
+            ["2 zones are not enough for 3 copies: 256 of 256 slots have two or more copies \
+                 in one zone"]
         );
         assert_eq!(
             warnings("a a a", 2),
@@ -258,6 +270,7 @@ mod tests {
     fn slots_in_fewer_zones_than_possible_are_counted() {
         let mut topology = in_zones("a a b b", 2);
         assert_eq!(Spread::of(&topology).narrow, 0);
+
         topology.ring[7] = vec![NodeNum(1), NodeNum(2)];
         let spread = Spread::of(&topology);
         assert_eq!(spread.narrow, 1);

@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use super::bootstrap::first_topology;
 
-/// The cluster of [`topology`].
+/// The cluster ID that [`topology`] uses.
 pub const CLUSTER: ClusterId = ClusterId(Uuid::from_u128(7));
 
 /// Returns a topology of nodes 1 to `nodes`. Slot s is on `rf` of them, starting with node s mod
@@ -40,7 +40,6 @@ pub fn topology(epoch: u64, nodes: u16, rf: u8) -> Arc<Topology> {
     })
 }
 
-/// Returns the announcement of an instance.
 pub fn newcomer(node: u16, instance: u128) -> Announcement {
     Announcement {
         node: NodeNum(node),

@@ -58,7 +58,7 @@ def recovered(node: Node, lost: str) -> None:
 
 def stopped(node: Node, what: str) -> None:
     code = node.exit_code(30)
-    said = "a3 recover gave it up" in node.tail() or "has n" in node.tail()
+    said = "a3 recover removed it" in node.tail() or "has n" in node.tail()
     check(code == 78 and said, f"{what}: {node.name} ends with exit code {code} and says why")
 
 

@@ -2,11 +2,11 @@
 //!
 //! A path leads from the slot to a member with free quota. The steps slot -> zone -> member add a
 //! copy; the steps member -> zone -> slot remove one. Adding a copy that the current ring does not
-//! have costs 1, and removing it gives the 1 back.
+//! have costs 1, and removing such a copy refunds that cost.
 //!
-//! Invariant: no cycle has a negative cost. This is true while all copies are old ones, and each
-//! cheapest path preserves it. Hence a search ends, and a path never gets cheaper than it was. Once
-//! all slots have their copies, no other ring within the quotas moves fewer.
+//! Invariant: no cycle has a negative cost. This holds before any copy has moved, and applying a
+//! cheapest path preserves it. Every search therefore terminates, and paths never become cheaper.
+//! Once all slots are full, no other ring within the quotas would move fewer copies.
 
 use std::collections::VecDeque;
 
@@ -25,7 +25,10 @@ enum PathStep {
 /// The known paths from the start of the search.
 struct Paths {
     /// For each step, the cost of the cheapest path to it, and the step before it.
-    to: Vec<Option<(i32, Option<PathStep>)>>,
+    cheapest: Vec<Option<(i32, Option<PathStep>)>>,
+    /// For each zone, a cost within which all of its members can already be reached. The search
+    /// prunes paths that cannot beat it.
+    zone_cost_bound: Vec<i32>,
     slots: usize,
     zones: usize,
     queue: VecDeque<PathStep>,
@@ -33,9 +36,16 @@ struct Paths {
 
 impl Paths {
     fn new(layout: &Layout) -> Self {
-        let (slots, zones) = (layout.homes.len(), layout.zone_max.len());
+        let slots = layout.homes.len();
+        let zones = layout.zone_max.len();
         let steps = slots + slots * zones + layout.quota.len();
-        Self { to: vec![None; steps], slots, zones, queue: VecDeque::new() }
+        Self {
+            cheapest: vec![None; steps],
+            zone_cost_bound: vec![i32::MAX; zones],
+            slots,
+            zones,
+            queue: VecDeque::new(),
+        }
     }
 
     fn index(&self, step: PathStep) -> usize {
@@ -47,13 +57,14 @@ impl Paths {
     }
 
     fn cost(&self, step: PathStep) -> Option<i32> {
-        self.to[self.index(step)].map(|(cost, _)| cost)
+        self.cheapest[self.index(step)].map(|(cost, _)| cost)
     }
 
-    fn offer(&mut self, step: PathStep, cost: i32, before: Option<PathStep>) {
+    /// Records a path to `step` if it is the cheapest so far, and queues that step for expansion.
+    fn relax(&mut self, step: PathStep, cost: i32, predecessor: Option<PathStep>) {
         if self.cost(step).is_none_or(|known| cost < known) {
             let index = self.index(step);
-            self.to[index] = Some((cost, before));
+            self.cheapest[index] = Some((cost, predecessor));
             self.queue.push_back(step);
         }
     }
@@ -63,9 +74,9 @@ impl Layout {
     /// Lets a slot keep one more of its old copies. Other slots may exchange one old copy for
     /// another. Returns whether this was possible.
     pub(super) fn keep_one_more(&mut self) -> bool {
-        let short: Vec<usize> =
+        let incomplete_slots: Vec<usize> =
             (0..self.homes.len()).filter(|slot| self.homes[*slot].len() < self.copies).collect();
-        self.augment(&short, 0)
+        self.augment(&incomplete_slots, 0)
     }
 
     /// Gives a slot one more copy, and moves copies of other slots to make that possible. Returns
@@ -74,73 +85,94 @@ impl Layout {
         self.augment(&[slot], 1)
     }
 
-    /// Applies the cheapest path from one of these slots. No path costs less than `least`. If
-    /// `least` is 0, a path that costs more is not taken.
-    fn augment(&mut self, slots: &[usize], least: i32) -> bool {
+    /// Finds and applies the cheapest path from any of `slots`. Returns whether there was one.
+    ///
+    /// `min_cost` is a lower bound at which the search can stop early. If it is 0, only paths that
+    /// create no new copy are considered.
+    fn augment(&mut self, slots: &[usize], min_cost: i32) -> bool {
         let mut paths = Paths::new(self);
+        for &slot in slots {
+            paths.relax(PathStep::Slot(slot), 0, None);
+        }
+
         let mut best = None;
-        // At this cost or above, a new path helps no member of the zone: all have cheaper ones.
-        let mut worst = vec![i32::MAX; self.zone_max.len()];
-        slots.iter().for_each(|slot| paths.offer(PathStep::Slot(*slot), 0, None));
         while let Some(step) = paths.queue.pop_front() {
             let Some(cost) = paths.cost(step) else { continue };
             match step {
-                PathStep::Slot(slot) => {
-                    for zone in 0..self.zone_max.len() {
-                        if self.in_zone(slot, zone) < self.zone_max[zone] {
-                            paths.offer(PathStep::Zone(slot, zone), cost, Some(step));
-                        }
-                    }
-                }
+                PathStep::Slot(slot) => self.expand_slot(&mut paths, slot, cost),
                 PathStep::Zone(slot, zone) => {
-                    paths.offer(PathStep::Slot(slot), cost, Some(step));
-                    let free = |m: &usize| self.zone[*m] == zone && !self.homes[slot].contains(m);
-                    for member in self.had[slot].iter().copied().filter(free) {
-                        paths.offer(PathStep::Member(member), cost, Some(step));
-                    }
-                    if least > 0 && cost + 1 < worst[zone] {
-                        let takers = self.zone_members[zone].iter().copied();
-                        for member in takers.filter(free) {
-                            paths.offer(PathStep::Member(member), cost + 1, Some(step));
-                        }
-                        let costs = self.zone_members[zone]
-                            .iter()
-                            .map(|m| paths.cost(PathStep::Member(*m)));
-                        worst[zone] =
-                            costs.map(|cost| cost.unwrap_or(i32::MAX)).max().unwrap_or(i32::MAX);
-                    }
+                    self.expand_zone(&mut paths, slot, zone, cost, min_cost > 0);
                 }
+                // A member with free quota completes a path.
                 PathStep::Member(member) if self.load[member] < self.quota[member] => {
-                    if best.is_none_or(|(known, _)| cost < known) {
+                    if best.is_none_or(|(best_cost, _)| cost < best_cost) {
                         best = Some((cost, step));
                     }
-                    if cost == least {
+                    if cost == min_cost {
                         break;
                     }
                 }
-                PathStep::Member(member) => {
-                    let zone = self.zone[member];
-                    for slot in
-                        (0..self.homes.len()).filter(|slot| self.homes[*slot].contains(&member))
-                    {
-                        let back = i32::from(!self.had[slot].contains(&member));
-                        paths.offer(PathStep::Zone(slot, zone), cost - back, Some(step));
-                    }
-                }
+                PathStep::Member(member) => self.expand_full_member(&mut paths, member, cost),
             }
         }
-        best.map(|(_, last)| self.apply(&paths, last)).is_some()
+
+        let Some((_, last)) = best else { return false };
+        self.apply(&paths, last);
+        true
+    }
+
+    /// Extends a path to every zone that can take another copy of the slot.
+    fn expand_slot(&self, paths: &mut Paths, slot: usize, cost: i32) {
+        for zone in 0..self.zone_max.len() {
+            if self.copies_in_zone(slot, zone) < self.zone_max[zone] {
+                paths.relax(PathStep::Zone(slot, zone), cost, Some(PathStep::Slot(slot)));
+            }
+        }
+    }
+
+    /// Extends a path to the zone's members, and back to the slot so that it can try other zones.
+    fn expand_zone(&self, paths: &mut Paths, slot: usize, zone: usize, cost: i32, may_move: bool) {
+        let from = Some(PathStep::Zone(slot, zone));
+        paths.relax(PathStep::Slot(slot), cost, from);
+
+        // A previous owner still has the data, so returning the slot to it is free.
+        let is_candidate = |m: &usize| self.zone[*m] == zone && !self.homes[slot].contains(m);
+        for member in self.previous_homes[slot].iter().copied().filter(is_candidate) {
+            paths.relax(PathStep::Member(member), cost, from);
+        }
+
+        if may_move && cost + 1 < paths.zone_cost_bound[zone] {
+            let members = &self.zone_members[zone];
+            for member in members.iter().copied().filter(is_candidate) {
+                paths.relax(PathStep::Member(member), cost + 1, from);
+            }
+
+            let costs =
+                members.iter().map(|m| paths.cost(PathStep::Member(*m)).unwrap_or(i32::MAX));
+            paths.zone_cost_bound[zone] = costs.max().unwrap_or(i32::MAX);
+        }
+    }
+
+    /// Extends a path to every slot that the member could give up to stay within its quota.
+    fn expand_full_member(&self, paths: &mut Paths, member: usize, cost: i32) {
+        let from = Some(PathStep::Member(member));
+        for (slot, homes) in self.homes.iter().enumerate() {
+            if homes.contains(&member) {
+                let refund = i32::from(!self.previous_homes[slot].contains(&member));
+                paths.relax(PathStep::Zone(slot, self.zone[member]), cost - refund, from);
+            }
+        }
     }
 
     fn apply(&mut self, paths: &Paths, last: PathStep) {
         let mut step = last;
-        while let Some((_, Some(before))) = paths.to[paths.index(step)] {
-            match (before, step) {
+        while let Some((_, Some(predecessor))) = paths.cheapest[paths.index(step)] {
+            match (predecessor, step) {
                 (PathStep::Zone(slot, _), PathStep::Member(member)) => self.add(slot, member),
                 (PathStep::Member(member), PathStep::Zone(slot, _)) => self.remove(slot, member),
                 _ => {}
             }
-            step = before;
+            step = predecessor;
         }
     }
 }

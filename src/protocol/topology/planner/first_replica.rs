@@ -1,51 +1,79 @@
-//! The first home replica of each slot: the one that is asked first.
+//! Balances how often each member is a slot's first home replica, which is contacted first.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 
 use super::Layout;
 
 impl Layout {
-    /// Chooses each slot's first replica. The current one stays, unless a shift along a chain of
-    /// slots makes the counts more even.
-    pub(super) fn spread_firsts(&mut self) {
-        while self.shift_first() {}
+    /// Chooses each slot's first replica. The current one is kept unless replacing it improves the
+    /// balance.
+    pub(super) fn balance_first_replicas(&mut self) {
+        // Every shift strictly improves the balance, so the loop terminates.
+        while self.shift_first_replica() {}
     }
 
-    /// Shifts one first place from a member that has too many to a member that has too few. Each
-    /// shift makes the counts more even, so the shifts end. Returns false if there was none.
-    fn shift_first(&mut self) -> bool {
+    /// Shifts the first position from a member that holds it too often to one that holds it too
+    /// rarely. Returns false if no such shift is possible.
+    fn shift_first_replica(&mut self) -> bool {
         let mut first_in = vec![Vec::new(); self.quota.len()];
         for (slot, homes) in self.homes.iter().enumerate() {
-            homes.first().iter().for_each(|m| first_in[**m].push(slot));
+            if let Some(&first) = homes.first() {
+                first_in[first].push(slot);
+            }
         }
-        // In units of one `copies`-th of a slot: a member should be first in load / copies slots.
-        let over: Vec<isize> = (0..first_in.len())
+
+        // A member should be first in `load / copies` slots. Its surplus is scaled by `copies` to
+        // avoid fractions.
+        let surplus: Vec<isize> = (0..first_in.len())
             .map(|m| (first_in[m].len() * self.copies) as isize - self.load[m] as isize)
             .collect();
-        let worth = |giver: usize, taker: usize| over[giver] - over[taker] > self.copies as isize;
-        let Some(least) = (0..over.len()).min_by_key(|m| over[*m]) else { return false };
-        let mut givers: Vec<usize> = (0..over.len()).filter(|giver| worth(*giver, least)).collect();
-        givers.sort_by_key(|m| -over[*m]);
-        for giver in givers {
-            let mut came_from: BTreeMap<usize, Option<(usize, usize)>> =
-                BTreeMap::from([(giver, None)]);
-            let mut queue = VecDeque::from([giver]);
-            while let Some(member) = queue.pop_front() {
-                if worth(giver, member) {
-                    let mut taker = member;
-                    while let Some(Some((slot, before))) = came_from.get(&taker) {
-                        self.homes[*slot].retain(|m| *m != taker);
-                        self.homes[*slot].insert(0, taker);
-                        taker = *before;
-                    }
-                    return true;
+        let one_slot = self.copies as isize;
+        let Some(&min_surplus) = surplus.iter().min() else { return false };
+
+        let mut donors: Vec<usize> =
+            (0..surplus.len()).filter(|m| surplus[*m] - min_surplus > one_slot).collect();
+        donors.sort_by_key(|m| -surplus[*m]);
+
+        for donor in donors {
+            let improves_balance =
+                |recipient: usize| surplus[donor] - surplus[recipient] > one_slot;
+            if self.shift_from(donor, &first_in, improves_balance) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Searches breadth-first for a chain of shared slots from `donor` to a suitable recipient, and
+    /// passes the first position along it. `first_in` lists the slots in which each member is
+    /// first.
+    fn shift_from(
+        &mut self,
+        donor: usize,
+        first_in: &[Vec<usize>],
+        is_suitable: impl Fn(usize) -> bool,
+    ) -> bool {
+        let mut came_from: BTreeMap<usize, Option<(usize, usize)>> =
+            BTreeMap::from([(donor, None)]);
+        let mut queue = VecDeque::from([donor]);
+
+        while let Some(member) = queue.pop_front() {
+            if is_suitable(member) {
+                let mut recipient = member;
+                while let Some(&Some((slot, predecessor))) = came_from.get(&recipient) {
+                    self.homes[slot].retain(|m| *m != recipient);
+                    self.homes[slot].insert(0, recipient);
+                    recipient = predecessor;
                 }
-                for slot in &first_in[member] {
-                    for taker in &self.homes[*slot][1..] {
-                        came_from.entry(*taker).or_insert_with(|| {
-                            queue.push_back(*taker);
-                            Some((*slot, member))
-                        });
+                return true;
+            }
+
+            for &slot in &first_in[member] {
+                for &replica in &self.homes[slot][1..] {
+                    if let Entry::Vacant(entry) = came_from.entry(replica) {
+                        entry.insert(Some((slot, member)));
+                        queue.push_back(replica);
                     }
                 }
             }

@@ -8,7 +8,7 @@
 //!   zone of its own.
 //! - Every member owns its share by weight, to within one slot.
 //! - As few copies as possible move.
-//! - Every member is the first replica, which is asked first, about equally often.
+//! - All members are the first replica of a slot about equally often.
 //!
 //! The planner rounds shares to quotas (`quota`), and then solves a minimum-cost flow. Copies flow
 //! from slot to zone to member; a copy that stays costs 0, a copy that moves costs 1. Copies within
@@ -33,25 +33,29 @@ use std::collections::{BTreeMap, BTreeSet};
 use a3_types::{Member, NodeNum, Slot};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Returns the home replicas of every slot; the first is asked first. As much of the `current` ring
-/// stays as possible. Without members all slots are empty. If no member has weight, all members
-/// share one copy of each slot evenly.
+/// Returns the home replicas of every slot in order of preference, keeping as much of the `current`
+/// ring as possible. Without members, all slots are empty. If every weight is zero, each slot gets
+/// a single copy, and the members share the slots evenly.
 pub fn plan(members: &[Member], rf: u8, current: Option<&[Vec<NodeNum>]>) -> Vec<Vec<NodeNum>> {
     let (mut eligible, copies) = eligible_members(members, rf);
     eligible.sort_by_key(|m| m.node);
+
+    // The planner works with member indexes. Copies on ineligible members are dropped here.
     let index: BTreeMap<NodeNum, usize> =
         eligible.iter().enumerate().map(|(i, m)| (m.node, i)).collect();
-    let kept: Vec<Vec<usize>> = (0..Slot::COUNT)
+    let current_homes: Vec<Vec<usize>> = (0..Slot::COUNT)
         .map(|slot| {
             let homes = current.and_then(|ring| ring.get(slot)).map_or(&[][..], Vec::as_slice);
             let mut seen = BTreeSet::new();
             homes.iter().filter_map(|n| index.get(n).copied()).filter(|m| seen.insert(*m)).collect()
         })
         .collect();
-    let mut layout = Layout::new(&eligible, copies, kept);
+
+    let mut layout = Layout::new(&eligible, copies, current_homes);
     layout.trim();
     layout.fill();
-    layout.spread_firsts();
+    layout.balance_first_replicas();
+
     layout.homes.iter().map(|homes| homes.iter().map(|m| eligible[*m].node).collect()).collect()
 }
 
@@ -61,6 +65,7 @@ fn eligible_members(members: &[Member], rf: u8) -> (Vec<&Member>, usize) {
     if eligible.is_empty() {
         return (members.iter().collect(), members.len().min(1));
     }
+
     let copies = usize::from(rf).min(eligible.len());
     (eligible, copies)
 }
@@ -88,15 +93,15 @@ pub fn shares(
 struct Layout {
     copies: usize,
     quota: Vec<usize>,
-    /// The members' numbers, from which ties are broken equally on every node. This scatters a
-    /// member's slots over all other members.
+    /// Each member's node number, which is hashed to break ties identically on every node. The
+    /// hash also makes a member share its slots with many different members.
     salt: Vec<u16>,
     zone: Vec<usize>,
-    /// The limit of copies of one slot in each zone.
+    /// How many copies of the same slot each zone may hold.
     zone_max: Vec<usize>,
     zone_members: Vec<Vec<usize>>,
     /// The owners of each slot in the current ring.
-    had: Vec<Vec<usize>>,
+    previous_homes: Vec<Vec<usize>>,
     homes: Vec<Vec<usize>>,
     load: Vec<usize>,
 }
@@ -115,23 +120,37 @@ impl Layout {
         for (member, z) in zone.iter().enumerate() {
             zone_members[*z].push(member);
         }
+
         let mut load = vec![0; eligible.len()];
-        homes.iter().flatten().for_each(|m| load[*m] += 1);
+        for &member in homes.iter().flatten() {
+            load[member] += 1;
+        }
         let quota = quota::quotas(&weights(eligible), &zone_members, copies, &load);
         let zone_max = zone_members
             .iter()
             .map(|z| z.iter().map(|m| quota[*m]).sum::<usize>().div_ceil(Slot::COUNT))
             .collect();
+
         let salt = eligible.iter().map(|m| m.node.0).collect();
-        Self { copies, quota, salt, zone, zone_max, zone_members, had: homes.clone(), homes, load }
+        Self {
+            copies,
+            quota,
+            salt,
+            zone,
+            zone_max,
+            zone_members,
+            previous_homes: homes.clone(),
+            homes,
+            load,
+        }
     }
 
-    fn scatter(&self, slot: usize, member: usize) -> u64 {
+    fn tie_breaker(&self, slot: usize, member: usize) -> u64 {
         let [high, low] = self.salt[member].to_be_bytes();
         xxh3_64(&[slot as u8, high, low])
     }
 
-    fn in_zone(&self, slot: usize, zone: usize) -> usize {
+    fn copies_in_zone(&self, slot: usize, zone: usize) -> usize {
         self.homes[slot].iter().filter(|m| self.zone[**m] == zone).count()
     }
 
@@ -145,16 +164,16 @@ impl Layout {
         self.load[member] -= 1;
     }
 
-    /// Returns by how many slots a member is over its quota.
+    /// Returns how far a member is over its quota, in slots.
     fn excess(&self, member: usize) -> isize {
         self.load[member] as isize - self.quota[member] as isize
     }
 
-    /// Removes the copies over a limit: those of a slot in one zone, of a slot, and of a member.
+    /// Removes copies that exceed a zone's limit, the replication factor or a member's quota.
     fn trim(&mut self) {
         for slot in 0..self.homes.len() {
             for zone in 0..self.zone_max.len() {
-                while self.in_zone(slot, zone) > self.zone_max[zone] {
+                while self.copies_in_zone(slot, zone) > self.zone_max[zone] {
                     self.drop_one(slot, |member, layout| layout.zone[member] == zone);
                 }
             }
@@ -162,51 +181,63 @@ impl Layout {
                 self.drop_one(slot, |_, _| true);
             }
         }
-        for giver in 0..self.quota.len() {
+
+        for member in 0..self.quota.len() {
             let mut slots: Vec<usize> =
-                (0..self.homes.len()).filter(|s| self.homes[*s].contains(&giver)).collect();
-            slots.sort_by_key(|slot| self.scatter(*slot, giver));
-            slots.truncate(self.load[giver].saturating_sub(self.quota[giver]));
-            slots.iter().for_each(|slot| self.remove(*slot, giver));
+                (0..self.homes.len()).filter(|s| self.homes[*s].contains(&member)).collect();
+            slots.sort_by_key(|slot| self.tie_breaker(*slot, member));
+            slots.truncate(self.load[member].saturating_sub(self.quota[member]));
+            for slot in slots {
+                self.remove(slot, member);
+            }
         }
     }
 
-    fn drop_one(&mut self, slot: usize, may: impl Fn(usize, &Self) -> bool) {
-        let most = self.homes[slot]
+    /// Takes the slot away from the candidate that is furthest over its quota.
+    fn drop_one(&mut self, slot: usize, is_candidate: impl Fn(usize, &Self) -> bool) {
+        let fullest = self.homes[slot]
             .iter()
             .copied()
-            .filter(|m| may(*m, self))
+            .filter(|m| is_candidate(*m, self))
             .max_by_key(|m| self.excess(*m));
-        if let Some(member) = most {
+        if let Some(member) = fullest {
             self.remove(slot, member);
         }
     }
 
-    /// Gives every slot all its copies. As many copies as possible stay where they were.
+    /// Adds the missing copies of every slot, while moving as few existing ones as possible.
     fn fill(&mut self) {
         while self.keep_one_more() {}
+
         for slot in 0..self.homes.len() {
             while self.homes[slot].len() < self.copies
                 && (self.place(slot) || self.place_by_moves(slot))
             {}
         }
-        for (homes, had) in self.homes.iter_mut().zip(&self.had) {
-            homes.sort_by_key(|m| had.iter().position(|before| before == m).unwrap_or(usize::MAX));
+
+        // Previous owners keep their order, and new ones come last.
+        for (homes, previous_homes) in self.homes.iter_mut().zip(&self.previous_homes) {
+            homes.sort_by_key(|m| {
+                previous_homes.iter().position(|before| before == m).unwrap_or(usize::MAX)
+            });
         }
     }
 
-    /// Places a copy on a member with free quota. The choice is pseudo-random, and favours members
+    /// Places a copy on a member with free quota. The choice is pseudo-random, and favors members
     /// with more free quota. Always choosing the emptiest member would give the same members many
     /// common slots. The load of a member that is down would then fall on few others.
     fn place(&mut self, slot: usize) -> bool {
         let fits = |m: &usize| {
             self.load[*m] < self.quota[*m]
                 && !self.homes[slot].contains(m)
-                && self.in_zone(slot, self.zone[*m]) < self.zone_max[self.zone[*m]]
+                && self.copies_in_zone(slot, self.zone[*m]) < self.zone_max[self.zone[*m]]
         };
         let chosen = (0..self.quota.len()).filter(fits).max_by_key(|m| {
-            (self.quota[*m] - self.load[*m]) as u64 * (self.scatter(slot, *m) >> 32)
+            (self.quota[*m] - self.load[*m]) as u64 * (self.tie_breaker(slot, *m) >> 32)
         });
-        chosen.map(|member| self.add(slot, member)).is_some()
+
+        let Some(member) = chosen else { return false };
+        self.add(slot, member);
+        true
     }
 }

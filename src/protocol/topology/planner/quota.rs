@@ -1,13 +1,15 @@
 //! Quotas: how many slots each member should own. A quota is a share by weight, in whole slots.
 //!
-//! A share is the member's part of all copies by weight. Two limits apply. A member has at most one
-//! copy of a slot, and a zone has no more copies of a slot than it must. Copies over a limit go to
-//! the other members by weight. Rounding changes the share of a member, and of a zone as a whole,
-//! by less than one slot. It rounds up members that own more already.
+//! Copies are divided among the members in proportion to their weights, with two limits: a member
+//! holds at most one copy of a slot, and a zone holds no more copies of a slot than necessary. Any
+//! excess is redistributed by weight. Rounding changes the share of each member and each zone by
+//! less than one slot, and prefers to round up for members that already own the extra slot.
+
+use std::cmp::Reverse;
 
 use a3_types::Slot;
 
-/// Returns the quotas of the members, by index. Their sum is the number of all copies, and none
+/// Returns each member's quota, by index. The quotas add up to the total number of copies, and none
 /// exceeds the number of slots. `owned` is the number of slots that each member owns now.
 pub(super) fn quotas(
     weights: &[u64],
@@ -24,51 +26,54 @@ pub(super) fn quotas(
 
 const SLOTS: u64 = Slot::COUNT as u64;
 
-/// Zones whose members share a number of copies by weight.
+/// A group of zones whose members divide `copies` among themselves by weight.
 struct Pool<'a> {
     zones: Vec<&'a [usize]>,
     copies: u64,
 }
 
-/// Returns one pool of all zones, except that a zone at its limit is a pool of its own.
+/// Gives each zone that would exceed its limit a pool of its own. The other zones share one pool.
 fn pools<'a>(weights: &[u64], zones: &'a [Vec<usize>], copies: usize) -> Vec<Pool<'a>> {
-    // The smallest limit of copies per zone with which all copies of a slot fit.
-    let most = (1..=copies)
+    // Find the lowest per-zone limit that still fits all copies of a slot.
+    let zone_limit = (1..=copies)
         .find(|k| zones.iter().map(|z| z.len().min(*k)).sum::<usize>() >= copies)
         .unwrap_or(1);
-    let bound = |zone: &[usize]| zone.len().min(most) as u64 * SLOTS;
-    let mut open: Vec<&[usize]> = zones.iter().map(Vec::as_slice).collect();
-    let mut left = copies as u64 * SLOTS;
+    let capacity = |zone: &[usize]| zone.len().min(zone_limit) as u64 * SLOTS;
+
+    let mut uncapped_zones: Vec<&[usize]> = zones.iter().map(Vec::as_slice).collect();
+    let mut copies_left = copies as u64 * SLOTS;
     let mut pools = Vec::new();
     loop {
-        let pool = Pool { zones: open.clone(), copies: left };
-        let level = pool.level(weights);
-        let (over, within): (Vec<_>, Vec<_>) =
-            open.iter().partition(|z| level.sum(z, weights) > bound(z) * level.weight.max(1));
+        let pool = Pool { zones: uncapped_zones.clone(), copies: copies_left };
+        let shares = pool.shares(weights);
+        let (over, within): (Vec<_>, Vec<_>) = uncapped_zones
+            .iter()
+            .partition(|z| shares.sum(z, weights) > capacity(z) * shares.weight.max(1));
         if over.is_empty() {
             pools.push(pool);
             return pools;
         }
+
         for zone in over {
-            left -= bound(zone);
-            pools.push(Pool { zones: vec![zone], copies: bound(zone) });
+            copies_left -= capacity(zone);
+            pools.push(Pool { zones: vec![zone], copies: capacity(zone) });
         }
-        open = within;
+        uncapped_zones = within;
     }
 }
 
-/// The shares in a pool. Members in `full` own every slot; the others get `copies / weight` for
-/// each unit of weight.
+/// The shares in a pool. Members in `capped_members` own every slot; the others get `copies /
+/// weight` for each unit of weight.
 struct PoolShares {
-    full: Vec<usize>,
+    capped_members: Vec<usize>,
     copies: u64,
     weight: u64,
 }
 
 impl PoolShares {
-    /// Returns a member's share, in units of one `weight`-th of a slot.
+    /// Returns a member's share of the slots, multiplied by `weight` to avoid fractions.
     fn share(&self, member: usize, weights: &[u64]) -> u64 {
-        if self.full.contains(&member) {
+        if self.capped_members.contains(&member) {
             SLOTS * self.weight.max(1)
         } else {
             weights[member] * self.copies
@@ -81,62 +86,87 @@ impl PoolShares {
 }
 
 impl Pool<'_> {
-    fn level(&self, weights: &[u64]) -> PoolShares {
+    fn shares(&self, weights: &[u64]) -> PoolShares {
         let mut rest: Vec<usize> = self.zones.iter().flat_map(|z| z.iter().copied()).collect();
-        let mut level = PoolShares { full: Vec::new(), copies: self.copies, weight: 0 };
+        let mut shares = PoolShares { capped_members: Vec::new(), copies: self.copies, weight: 0 };
+
         loop {
-            level.weight = rest.iter().map(|m| weights[*m]).sum();
+            shares.weight = rest.iter().map(|m| weights[*m]).sum();
             let (over, within): (Vec<usize>, Vec<usize>) =
-                rest.iter().partition(|m| weights[**m] * level.copies > SLOTS * level.weight);
+                rest.iter().partition(|m| weights[**m] * shares.copies > SLOTS * shares.weight);
             if over.is_empty() {
-                return level;
+                return shares;
             }
-            level.copies -= over.len() as u64 * SLOTS;
-            level.full.extend(over);
+
+            shares.copies -= over.len() as u64 * SLOTS;
+            shares.capped_members.extend(over);
             rest = within;
         }
     }
 
-    /// Gives every member the whole part of its share. The remaining slots go to members with a
-    /// fractional share, one each. Each zone first gets as many as it must have. The rest go to
-    /// members in order, while their zone may have one more.
+    /// Rounds the shares in this pool to whole slots, and stores them in `quotas`.
     fn round(&self, weights: &[u64], owned: &[usize], quotas: &mut [usize]) {
-        let level = self.level(weights);
-        let unit = level.weight.max(1);
-        let mut left = self.copies;
-        let mut room = Vec::new();
+        let shares = self.shares(weights);
+        let unit = shares.weight.max(1);
+        let mut copies_left = self.copies;
+        let mut extra_slots = Vec::new();
         let mut candidates = Vec::new();
-        for (z, zone) in self.zones.iter().enumerate() {
-            let whole: u64 = zone.iter().map(|m| level.share(*m, weights) / unit).sum();
-            let sum = level.sum(zone, weights);
-            left -= whole;
-            room.push((sum / unit - whole, sum.div_ceil(unit) - whole));
-            for m in zone.iter() {
-                let share = level.share(*m, weights);
-                quotas[*m] = (share / unit) as usize;
+
+        // Round every share down, and remember the members that lost a fraction.
+        for (zone, &members) in self.zones.iter().enumerate() {
+            let rounded_down: u64 = members.iter().map(|m| shares.share(*m, weights) / unit).sum();
+            let zone_share = shares.sum(members, weights);
+            copies_left -= rounded_down;
+            extra_slots.push(ExtraSlots {
+                min: zone_share / unit - rounded_down,
+                max: zone_share.div_ceil(unit) - rounded_down,
+            });
+
+            for &member in members {
+                let share = shares.share(member, weights);
+                quotas[member] = (share / unit) as usize;
                 if !share.is_multiple_of(unit) {
-                    candidates.push((
-                        owned[*m] <= quotas[*m],
-                        std::cmp::Reverse(share % unit),
-                        *m,
-                        z,
-                    ));
+                    candidates.push(RoundUpCandidate {
+                        needs_move: owned[member] <= quotas[member],
+                        remainder: Reverse(share % unit),
+                        member,
+                        zone,
+                    });
                 }
             }
         }
+
+        // Hand out the leftover slots, at most one per member. The first pass brings every zone up
+        // to its minimum, and the second may go up to its maximum.
         candidates.sort_unstable();
-        for must in [true, false] {
-            candidates.retain(|(_, _, member, z)| {
-                let (needed, allowed) = &mut room[*z];
-                let given = left > 0 && if must { *needed > 0 } else { *allowed > 0 };
-                if given {
-                    quotas[*member] += 1;
-                    left -= 1;
-                    *needed = needed.saturating_sub(1);
-                    *allowed -= 1;
+        for is_first_pass in [true, false] {
+            candidates.retain(|candidate| {
+                let extra = &mut extra_slots[candidate.zone];
+                let limit = if is_first_pass { extra.min } else { extra.max };
+                let rounds_up = copies_left > 0 && limit > 0;
+                if rounds_up {
+                    quotas[candidate.member] += 1;
+                    copies_left -= 1;
+                    extra.min = extra.min.saturating_sub(1);
+                    extra.max -= 1;
                 }
-                !given
+                !rounds_up
             });
         }
     }
+}
+
+/// How many of the slots left over from rounding a zone must and may still receive.
+struct ExtraSlots {
+    min: u64,
+    max: u64,
+}
+
+/// A member with a fractional share. The field order sorts the best candidates first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct RoundUpCandidate {
+    needs_move: bool,
+    remainder: Reverse<u64>,
+    member: usize,
+    zone: usize,
 }

@@ -103,7 +103,7 @@ async fn node_neither_joins_nor_bootstraps_after_a_caller_that_does_not_list_it(
     let world = World { size: 1, seeds: vec![address_of(3)], ..world };
     let new = world.start(&new_disk(3, 3));
     call_for_a_minute(&new, foreign, &address_of(1)).await;
-    assert!(new.bootstrap.waiting().starts_with("bootstraps no cluster, because"));
+    assert!(new.bootstrap.waiting().starts_with("will not bootstrap a cluster, because"));
 
     sleep(Duration::from_secs(60)).await;
     assert_eq!(new.cluster(), None);

@@ -43,7 +43,7 @@ async fn node_waits_for_late_seeds_and_lists_them() {
     sleep(Duration::from_secs(20)).await;
     assert!(late.iter().all(|n| n.cluster().is_none()));
     let text = late[0].bootstrap.waiting();
-    assert_eq!(text, "waits for 2 more of 3 nodes, found n2; 10.0.0.1:50050 unreachable");
+    assert_eq!(text, "is waiting for 2 more of 3 nodes, found n2; 10.0.0.1:50050 unreachable");
 
     let seed = world.start(&disks[0]);
     wait_for_one_cluster(&[&seed, &late[0], &late[1]]).await;
@@ -219,7 +219,7 @@ async fn nodes_do_not_bootstrap_when_they_exceed_cluster_size() {
     sleep(Duration::from_secs(30)).await;
     assert!(nodes.iter().all(|n| n.cluster().is_none()));
     let text = nodes[0].bootstrap.waiting();
-    assert!(text.contains("CLUSTER_SIZE is 3, but there are n1, n2, n3, n4"), "{text}");
+    assert!(text.contains("CLUSTER_SIZE is 3, but found n1, n2, n3, n4"), "{text}");
 }
 
 /// Invents a predecessor of the topology on `of`, in which the owner of `disk` was still a member.
@@ -346,7 +346,7 @@ async fn promise_prevents_bootstrap_by_another_proposer() {
     assert!(wiped.cluster().is_none());
     assert!(nodes.iter().all(|n| n.cluster().is_none()));
     assert!(
-        wiped.bootstrap.waiting().contains("has already accepted a proposal of n1"),
+        wiped.bootstrap.waiting().contains("has already accepted a proposal from n1"),
         "{}",
         wiped.bootstrap.waiting()
     );

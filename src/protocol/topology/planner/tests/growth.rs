@@ -1,30 +1,33 @@
 //! A cluster grows to a hundred members one by one, and shrinks again. After each step the ring is
-//! as good as a ring planned from nothing, and as few copies as possible have moved.
+//! as good as one planned from scratch, and as few copies as possible have moved.
 
 use super::*;
 
-const FEWEST: usize = 3;
-const MOST: usize = 100;
+const MEMBERS_MIN: usize = 3;
+const MEMBERS_MAX: usize = 100;
 const SLOTS: f64 = Slot::COUNT as f64;
 
 type Homes = [Vec<NodeNum>];
 
-/// Returns the members by zone. A member without a zone is alone.
+/// Groups the members by zone. A member without a zone forms a group of its own.
 fn by_zone(members: &[Member]) -> Vec<Vec<&Member>> {
     let mut zones: BTreeMap<_, Vec<&Member>> = BTreeMap::new();
-    members.iter().for_each(|m| zones.entry(m.zone.as_deref().ok_or(m.node)).or_default().push(m));
+    for member in members {
+        zones.entry(member.zone.as_deref().ok_or(member.node)).or_default().push(member);
+    }
     zones.into_values().collect()
 }
 
-/// Returns the smallest limit of copies per zone with which all copies of a slot fit.
-fn most_of_a_zone(members: &[Member], copies: usize) -> usize {
+/// Returns the lowest per-zone limit that still fits all copies of a slot.
+fn copies_per_zone_max(members: &[Member], copies: usize) -> usize {
     let zones = by_zone(members);
     (1..=copies).find(|k| zones.iter().map(|z| z.len().min(*k)).sum::<usize>() >= copies).unwrap()
 }
 
-/// Returns the height at which vessels hold `copies` in all. `held` is what they hold at a height.
-fn height(copies: f64, held: impl Fn(f64) -> f64) -> f64 {
-    let (mut low, mut high) = (0.0, SLOTS * 8.0);
+/// Finds the water level at which the increasing function `held` reaches `copies`, by bisection.
+fn water_level(copies: f64, held: impl Fn(f64) -> f64) -> f64 {
+    let mut low = 0.0;
+    let mut high = SLOTS * 8.0;
     for _ in 0..50 {
         let middle = (low + high) / 2.0;
         if held(middle) < copies { low = middle } else { high = middle }
@@ -35,15 +38,19 @@ fn height(copies: f64, held: impl Fn(f64) -> f64) -> f64 {
 /// Returns every member's share of all copies by weight. A member has at most one copy of each
 /// slot, and a zone no more than it must.
 fn shares(members: &[Member], copies: usize) -> BTreeMap<NodeNum, f64> {
-    let most = most_of_a_zone(members, copies);
-    let share = |m: &Member, height: f64| SLOTS.min(f64::from(m.weight) * height);
-    let held = |zone: &[&Member], height: f64| zone.iter().map(|m| share(m, height)).sum::<f64>();
-    let bound = |zone: &[&Member]| zone.len().min(most) as f64 * SLOTS;
+    let zone_limit = copies_per_zone_max(members, copies);
+    let share = |m: &Member, water_level: f64| SLOTS.min(f64::from(m.weight) * water_level);
+    let held = |zone: &[&Member], water_level: f64| {
+        zone.iter().map(|m| share(m, water_level)).sum::<f64>()
+    };
+    let bound = |zone: &[&Member]| zone.len().min(zone_limit) as f64 * SLOTS;
+
     let zones = by_zone(members);
-    let all =
-        height(copies as f64 * SLOTS, |h| zones.iter().map(|z| held(z, h).min(bound(z))).sum());
+    let all = water_level(copies as f64 * SLOTS, |h| {
+        zones.iter().map(|z| held(z, h).min(bound(z))).sum()
+    });
     let of = |zone: &Vec<&Member>| {
-        let own = all.min(height(bound(zone), |h| held(zone, h)));
+        let own = all.min(water_level(bound(zone), |h| held(zone, h)));
         zone.iter().map(|m| (m.node, share(m, own))).collect::<Vec<_>>()
     };
     zones.iter().flat_map(of).collect()
@@ -56,41 +63,43 @@ fn counts<'a>(kept: impl Iterator<Item = &'a NodeNum>) -> BTreeMap<NodeNum, usiz
     })
 }
 
-/// Whether no ring with the same number of slots per member moves fewer copies. No zone may have
-/// more copies of a slot than it must. Bellman-Ford finds no cycle of exchanges that saves a move.
+/// Whether no ring with the same quotas and zone limits moves fewer copies. This is the case if
+/// Bellman-Ford finds no negative cycle, that is, no series of swaps that would save a move.
 fn is_cheapest(members: &[Member], before: &Homes, after: &Homes) -> bool {
     let zones = by_zone(members);
     let loads = counts(after.iter().flatten());
     let load = |m: &&Member| loads.get(&m.node).copied().unwrap_or(0);
     let zone_max: Vec<usize> =
         zones.iter().map(|z| z.iter().map(load).sum::<usize>().div_ceil(Slot::COUNT)).collect();
-    let mut of_slot = vec![0i32; after.len()];
-    let mut of_place = vec![vec![0i32; zones.len()]; after.len()];
-    let mut of_member: BTreeMap<NodeNum, i32> = members.iter().map(|m| (m.node, 0)).collect();
-    let lower = |known: &mut i32, offered: i32| {
+
+    let mut slot_costs = vec![0i32; after.len()];
+    let mut zone_costs = vec![vec![0i32; zones.len()]; after.len()];
+    let mut member_costs: BTreeMap<NodeNum, i32> = members.iter().map(|m| (m.node, 0)).collect();
+    let relax = |known: &mut i32, offered: i32| {
         let is_lower = offered < *known;
         *known = offered.min(*known);
         is_lower
     };
+
     for _ in 0..100 {
         let mut changed = false;
         for (slot, homes) in after.iter().enumerate() {
             for (z, zone) in zones.iter().enumerate() {
-                let place = &mut of_place[slot][z];
+                let zone_cost = &mut zone_costs[slot][z];
                 let cost = |m: &Member| i32::from(!before[slot].contains(&m.node));
                 let (here, others): (Vec<&Member>, Vec<&Member>) =
                     zone.iter().partition(|m| homes.contains(&m.node));
                 for m in &here {
-                    changed |= lower(place, of_member[&m.node] - cost(m));
+                    changed |= relax(zone_cost, member_costs[&m.node] - cost(m));
                 }
                 if !here.is_empty() {
-                    changed |= lower(&mut of_slot[slot], *place);
+                    changed |= relax(&mut slot_costs[slot], *zone_cost);
                 }
                 if here.len() < zone_max[z] {
-                    changed |= lower(place, of_slot[slot]);
+                    changed |= relax(zone_cost, slot_costs[slot]);
                 }
                 for m in others {
-                    changed |= lower(of_member.get_mut(&m.node).unwrap(), *place + cost(m));
+                    changed |= relax(member_costs.get_mut(&m.node).unwrap(), *zone_cost + cost(m));
                 }
             }
         }
@@ -103,38 +112,46 @@ fn is_cheapest(members: &[Member], before: &Homes, after: &Homes) -> bool {
 
 /// Checks the ring after a step. Returns how many copies moved, and how many had to move if only
 /// members' shares mattered.
-fn judge(members: &[Member], rf: u8, before: &Homes, after: &Homes) -> (usize, usize) {
-    sound(members, rf, after);
+fn check_step(members: &[Member], rf: u8, before: &Homes, after: &Homes) -> (usize, usize) {
+    assert_valid(members, rf, after);
     let copies = usize::from(rf).min(members.len());
     assert_eq!(
-        crowded(members, after, most_of_a_zone(members, copies)),
+        slots_over_zone_limit(members, after, copies_per_zone_max(members, copies)),
         0,
         "a zone has a copy too many"
     );
+
     let of = |counts: &BTreeMap<NodeNum, usize>, node| counts.get(&node).copied().unwrap_or(0);
-    let (had, has) = (counts(before.iter().flatten()), counts(after.iter().flatten()));
+    let had = counts(before.iter().flatten());
+    let has = counts(after.iter().flatten());
     let first = counts(after.iter().filter_map(|homes| homes.first()));
     for (node, share) in shares(members, copies) {
-        let (kept, first) = (of(&has, node) as f64, of(&first, node) as f64);
+        let kept = of(&has, node) as f64;
+        let first = of(&first, node) as f64;
         assert!((kept - share).abs() < 1.001, "{node} owns {kept} slots, its share is {share}");
         assert!(
             (first - kept / copies as f64).abs() < 1.001,
             "{node} is first in {first} of its {kept} slots"
         );
     }
+
     let ideal = members.iter().map(|m| of(&has, m.node).saturating_sub(of(&had, m.node))).sum();
     let moved = moved(before, after);
-    let little = moved * 10 <= ideal * 13 || is_cheapest(members, before, after);
-    assert!(little, "{moved} copies move among {} members, but {ideal} are enough", members.len());
+    let is_near_optimal = moved * 10 <= ideal * 13 || is_cheapest(members, before, after);
+    assert!(
+        is_near_optimal,
+        "{moved} copies move among {} members, but {ideal} are enough",
+        members.len()
+    );
     (moved, ideal)
 }
 
 /// Returns a hundred members in random order, with random zones and weights.
-fn hundred() -> impl Strategy<Value = Vec<Member>> {
+fn hundred_members() -> impl Strategy<Value = Vec<Member>> {
     let zone = prop::sample::select(vec![1u16, 3, 5])
-        .prop_flat_map(|zones| prop::collection::vec(0..zones, MOST));
+        .prop_flat_map(|zones| prop::collection::vec(0..zones, MEMBERS_MAX));
     let weight = prop::bool::ANY
-        .prop_flat_map(|any| prop::collection::vec(1..=if any { 3u32 } else { 1 }, MOST));
+        .prop_flat_map(|any| prop::collection::vec(1..=if any { 3u32 } else { 1 }, MEMBERS_MAX));
     let all = (zone, weight).prop_map(|(zones, weights)| {
         let names = ["a", "b", "c", "d", "e"].map(Some);
         let of = |(i, (zone, weight)): (usize, (u16, u32))| {
@@ -155,22 +172,25 @@ proptest! {
     /// The members join one by one, and leave in the order in which they joined.
     #[test]
     fn ring_stays_balanced_while_members_join_and_leave(
-        all in hundred(),
+        all in hundred_members(),
         rf in prop::sample::select(vec![2u8, 3, 5]),
     ) {
-        let mut ring = plan(&all[..FEWEST], rf, None);
-        let sizes = (FEWEST + 1..=MOST)
+        let mut ring = plan(&all[..MEMBERS_MIN], rf, None);
+        let sizes = (MEMBERS_MIN + 1..=MEMBERS_MAX)
             .map(|end| (0, end))
-            .chain((1..=MOST - FEWEST).map(|start| (start, MOST)));
-        let (mut moved, mut ideal) = (0, 0);
+            .chain((1..=MEMBERS_MAX - MEMBERS_MIN).map(|start| (start, MEMBERS_MAX)));
+        let mut moved = 0;
+        let mut ideal = 0;
+
         for (start, end) in sizes {
             let mut members = all[start..end].to_vec();
             members.sort_by_key(|m| m.node);
             let next = plan(&members, rf, Some(&ring));
-            let step = judge(&members, rf, &ring, &next);
+            let step = check_step(&members, rf, &ring, &next);
             (moved, ideal) = (moved + step.0, ideal + step.1);
             ring = next;
         }
+
         prop_assert!(
             moved * 20 <= ideal * 23,
             "{moved} copies moved in all, but {ideal} are enough"
@@ -184,14 +204,16 @@ proptest! {
     /// After any change, as few copies as possible have moved.
     #[test]
     fn changes_move_as_few_copies_as_possible(
-        members in weighted(),
+        members in weighted_members(),
         rf in 1u8..=4,
         at in any::<prop::sample::Index>(),
         change in 0..4,
         zone in "[a-e]",
     ) {
         let before = plan(&members, rf, None);
-        let (mut members, mut rf) = (members, rf);
+
+        let mut members = members;
+        let mut rf = rf;
         let at = at.index(members.len());
         match change {
             0 => drop(members.remove(at)),
@@ -199,6 +221,7 @@ proptest! {
             2 => members[at].zone = Some(zone),
             _ => rf = if rf > 1 { rf - 1 } else { 2 },
         }
+
         let after = plan(&members, rf, Some(&before));
         members.retain(|m| m.weight > 0);
         prop_assert!(members.is_empty() || is_cheapest(&members, &before, &after));
