@@ -7,15 +7,15 @@
 //!
 //! The rules:
 //! - A peer that gossip reports as down gets a request only if no other node is left. If it keeps
-//!   replying to probes, gossip is wrong: the peer cannot call this node.
-//! - A **hang** is a request without a reply within the timeout. After three hangs in a row the
-//!   peer is unreachable. It then gets probes, and requests that have no other node to go to.
-//!   Any reply makes it reachable again.
-//! - One stall of a peer makes all requests in flight hang together. Hangs within one timeout of a
+//!   replying to probes, however, gossip is overruled: the peer is alive but cannot connect to us.
+//! - A **hang** is a request that gets no reply within the timeout. After three hangs in a row, the
+//!   peer is unreachable, and receives only probes and requests that have nowhere else to go. Any
+//!   reply makes it reachable again.
+//! - When a peer stalls, all requests in flight hang together. Hangs within one timeout of a
 //!   counted hang therefore count as the same hang.
-//! - The timeout follows the peer's usual p99. Each slower reply raises the estimate by a 16th, and
-//!   each faster one lowers it by a 1600th. The estimate settles where about one reply in a hundred
-//!   is slower. The timeout of a far peer is never below twice its round trip.
+//! - The timeout follows the peer's p99 latency. Each slower reply raises the estimate by 1/16, and
+//!   each faster one lowers it by 1/1600, so it converges where about 1% of replies are slower. A
+//!   distant peer's timeout is never less than twice its round-trip time.
 
 use std::time::Duration;
 
@@ -25,39 +25,39 @@ use super::round_trip::RoundTrip;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reachability {
     Reachable,
-    /// The peer replies, but much later than the others. It gets writes, and no request waits for
-    /// it. For reads it is a last resort.
+    /// The peer replies much more slowly than the others. It still receives writes, but requests
+    /// avoid waiting for it, and reads use it only as a last resort.
     Slow,
     /// The peer is connected, but it hung recently or gossip reports it as down. Send it the
     /// request only if no other node is left. Waiting is better than rejecting the request.
     LastResort,
-    /// The peer is not connected: no request would leave this node.
+    /// There is no connection to the peer, so a request could not even be sent.
     Disconnected,
 }
 
-/// The shortest timeout, in microseconds. A local disk that syncs must not look like a hang.
+/// The shortest timeout, in microseconds. An ordinary disk sync must not look like a hang.
 const TIMEOUT_MIN_US: u64 = 50_000;
 /// The longest timeout, in microseconds. A longer wait costs clients more than a fallback does.
 const TIMEOUT_MAX_US: u64 = 1_000_000;
-/// The timeout as a multiple of the usual p99.
-const TIMEOUT_P99S: u64 = 4;
+/// The timeout is this multiple of the peer's p99 latency.
+const TIMEOUT_P99_FACTOR: u64 = 4;
 /// Number of hangs in a row that make a peer unreachable.
 const HANGS_MAX: u32 = 3;
-/// Number of replies to probes in a row that overrule gossip.
+/// How many consecutive probes a peer must answer to overrule gossip that says it is down.
 const PROBES_TO_OVERRULE: u32 = 4;
 
-/// The health of one peer. Times named `now_us` are microseconds of one monotonic clock.
+/// The health of one peer. All `now_us` arguments must come from the same monotonic clock.
 #[derive(Clone, Copy, Debug)]
 pub struct PeerHealth {
     down: bool,
-    /// Replies to probes in a row, since gossip reported the peer as down.
+    /// How many consecutive probes the peer has answered since gossip declared it down.
     replies_while_down: u32,
     is_slow: bool,
     round_trip: RoundTrip,
     hangs: u32,
-    /// Hangs before this time belong to the last one counted.
+    /// Timeouts before this time are attributed to the previous hang.
     same_hang_until_us: u64,
-    /// The estimate of the peer's p99, clamped to the range that the limits of the timeout allow.
+    /// The estimated p99 latency, clamped so that the resulting timeout stays within its limits.
     p99_us: u64,
 }
 
@@ -70,13 +70,13 @@ impl Default for PeerHealth {
             round_trip: RoundTrip::default(),
             hangs: 0,
             same_hang_until_us: 0,
-            p99_us: TIMEOUT_MIN_US / TIMEOUT_P99S,
+            p99_us: TIMEOUT_MIN_US / TIMEOUT_P99_FACTOR,
         }
     }
 }
 
 impl PeerHealth {
-    /// Returns whether to send the peer a request, if it is connected.
+    /// Returns how requests should treat this peer, assuming that it is connected.
     pub fn reachability(&self) -> Reachability {
         match (self.is_reachable(), self.is_slow) {
             (false, _) => Reachability::LastResort,
@@ -103,36 +103,44 @@ impl PeerHealth {
         self.hangs > 0 || self.is_down() || self.round_trip.is_in_doubt()
     }
 
-    /// Records the time of a probe, or that it got no reply. Returns true if it overruled gossip.
+    /// Records a probe's round-trip time, or `None` if it went unanswered. Returns true if this
+    /// probe overruled gossip.
     pub fn on_probe(&mut self, took_ms: Option<u32>) -> bool {
         let was_down = self.is_down();
         match took_ms {
-            Some(ms) => self.round_trip.on_probe(ms),
-            None => self.round_trip.forget(),
+            Some(ms) => {
+                self.round_trip.on_probe(ms);
+                self.replies_while_down = self.replies_while_down.saturating_add(1);
+            }
+            None => {
+                self.round_trip.forget();
+                self.replies_while_down = 0;
+            }
         }
-        self.replies_while_down = took_ms.map_or(0, |_| self.replies_while_down.saturating_add(1));
         was_down && !self.is_down()
     }
 
     /// Records whether the peer is slow. When it recovers, its p99 estimate is reset.
     pub fn set_slow(&mut self, is_slow: bool) {
-        if std::mem::replace(&mut self.is_slow, is_slow) && !is_slow {
+        if self.is_slow && !is_slow {
             self.p99_us = Self::default().p99_us;
         }
+        self.is_slow = is_slow;
     }
 
     /// Records a reply, however late. Returns true if it made the peer reachable again.
     pub fn on_reply(&mut self, took_us: u64) -> bool {
-        let back = self.on_untimed_reply();
+        let has_recovered = self.on_untimed_reply();
 
         // Track the p99 without storing samples: one step up balances a hundred steps down.
-        let moved = if took_us > self.p99_us {
+        let estimate = if took_us > self.p99_us {
             self.p99_us + self.p99_us / 16
         } else {
             self.p99_us - self.p99_us / 1600
         };
-        self.p99_us = moved.clamp(TIMEOUT_MIN_US / TIMEOUT_P99S, TIMEOUT_MAX_US / TIMEOUT_P99S);
-        back
+        self.p99_us = estimate
+            .clamp(TIMEOUT_MIN_US / TIMEOUT_P99_FACTOR, TIMEOUT_MAX_US / TIMEOUT_P99_FACTOR);
+        has_recovered
     }
 
     /// Records a reply whose duration is unknown. Returns true if it made the peer reachable again.
@@ -143,7 +151,7 @@ impl PeerHealth {
         was_hanging && !self.is_down()
     }
 
-    /// Records a request without a reply in time. Returns true if it made the peer unreachable.
+    /// Records a request that timed out. Returns true if it made the peer unreachable.
     pub fn on_timeout(&mut self, now_us: u64) -> bool {
         // Requests that time out together are evidence of a single stall.
         if now_us < self.same_hang_until_us {
@@ -157,15 +165,17 @@ impl PeerHealth {
     /// Records whether gossip reports the peer as down. Returns true if the peer came back; its
     /// hangs are then reset.
     pub fn set_down(&mut self, down: bool) -> bool {
-        let back = self.is_down() && !down;
+        let has_recovered = self.is_down() && !down;
         if down != self.down {
-            (self.down, self.replies_while_down) = (down, 0);
+            self.down = down;
+            self.replies_while_down = 0;
         }
-        if back {
+
+        if has_recovered {
             self.hangs = 0;
             self.same_hang_until_us = 0;
         }
-        back
+        has_recovered
     }
 
     /// Returns how long to wait for the peer before a fallback gets the request, too.
@@ -174,17 +184,20 @@ impl PeerHealth {
     }
 
     fn timeout_us(&self) -> u64 {
-        (self.p99_us * TIMEOUT_P99S).max(self.way_us() + TIMEOUT_MIN_US).min(TIMEOUT_MAX_US)
+        (self.p99_us * TIMEOUT_P99_FACTOR)
+            .max(self.network_allowance_us() + TIMEOUT_MIN_US)
+            .min(TIMEOUT_MAX_US)
     }
 
     /// Returns how long a read waits for the peer if another home replica could reply instead.
-    /// `least` is the shortest timeout of all peers: a peer that is often late must not raise it.
-    pub fn timeout_with_spare(&self, least: Duration) -> Duration {
-        self.timeout().min(least + Duration::from_micros(self.way_us()))
+    /// `shortest` is the shortest timeout of any peer, so a habitually late peer earns no extra
+    /// time.
+    pub fn timeout_with_spare(&self, shortest: Duration) -> Duration {
+        self.timeout().min(shortest + Duration::from_micros(self.network_allowance_us()))
     }
 
-    /// Returns the time that the distance alone may take.
-    fn way_us(&self) -> u64 {
+    /// Returns the allowance for network latency, which is twice the round-trip time.
+    fn network_allowance_us(&self) -> u64 {
         2_000 * u64::from(self.round_trip.ms().unwrap_or(0))
     }
 }
@@ -202,9 +215,11 @@ mod tests {
             assert!(!peer.on_timeout(now));
             assert_eq!(peer.reachability(), Reachability::Reachable);
         }
+
         assert!(peer.on_timeout(120 * MS));
         assert!(!peer.on_timeout(2_170 * MS));
         assert_eq!(peer.reachability(), Reachability::LastResort);
+
         assert!(peer.on_reply(90 * MS));
         assert_eq!(peer.reachability(), Reachability::Reachable);
     }
@@ -243,15 +258,18 @@ mod tests {
     fn peer_that_keeps_replying_to_probes_overrules_gossip() {
         let mut peer = PeerHealth::default();
         peer.set_down(true);
+
         let probes = [Some(1), Some(1), Some(1), None, Some(1), Some(1), Some(1), Some(1)];
         assert_eq!(probes.iter().position(|took| peer.on_probe(*took)), Some(7));
-        assert!(!peer.set_down(true) && peer.is_reachable());
+        assert!(!peer.set_down(true));
+        assert!(peer.is_reachable());
+
         peer.on_probe(None);
         assert!(!peer.is_reachable());
     }
 
     #[test]
-    fn far_peer_has_time_from_its_first_probe_on() {
+    fn distant_peer_gets_a_longer_timeout_after_its_first_probe() {
         let mut peer = PeerHealth::default();
         peer.on_probe(Some(80));
         assert_eq!(peer.timeout(), Duration::from_millis(210));
@@ -263,8 +281,9 @@ mod tests {
         for _ in 0..1_000 {
             peer.on_reply(400 * MS);
         }
-        let least = Duration::from_millis(50);
-        assert_eq!((peer.timeout(), peer.timeout_with_spare(least)), (20 * least, least));
+
+        let shortest = Duration::from_millis(50);
+        assert_eq!((peer.timeout(), peer.timeout_with_spare(shortest)), (20 * shortest, shortest));
     }
 
     #[test]
@@ -276,10 +295,12 @@ mod tests {
         }
         let timeout_ms = peer.timeout().as_millis();
         assert!((200..=270).contains(&timeout_ms), "{timeout_ms} ms");
+
         for _ in 0..20_000 {
             peer.on_reply(MS);
         }
         assert_eq!(peer.timeout(), Duration::from_millis(50));
+
         for _ in 0..1_000 {
             peer.on_reply(u64::MAX);
         }

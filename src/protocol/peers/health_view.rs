@@ -5,49 +5,47 @@
 //!
 //! Invariants:
 //! - The health view changes only the order of replicas, never how many must reply.
-//! - Nodes keep the order of the ring unless they differ clearly. So a healthy cluster spreads its
-//!   reads evenly, and all nodes choose the same proposer.
+//! - Replicas stay in ring order unless one is clearly better. A healthy cluster therefore spreads
+//!   its reads evenly, and all nodes choose the same proposer.
 
 use std::collections::BTreeMap;
 
 use a3_types::{Degradation, HealthReport, NodeNum, PeerDistance, majority};
 use smallvec::SmallVec;
 
-/// The reports of this node and of the members that it reaches.
+/// The health reports of this node and of all members that it can reach.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterHealthView {
     me: NodeNum,
-    /// Only the reports that are not empty.
+    /// Empty reports are omitted, so this is empty in a healthy cluster with a fast network.
     reports: BTreeMap<NodeNum, HealthReport>,
-    /// Each degradation of each member, in order.
+    /// All known degradations, sorted by member.
     degraded: Vec<(NodeNum, Degradation)>,
 }
 
 impl ClusterHealthView {
-    /// Returns the health view of a cluster in which all is well and near.
+    /// Creates a view in which every member is healthy and nearby.
     pub fn new(me: NodeNum) -> Self {
         Self::of(me, BTreeMap::new())
     }
 
     pub fn of(me: NodeNum, mut reports: BTreeMap<NodeNum, HealthReport>) -> Self {
-        let reported = reports.iter().flat_map(|(node, report)| {
-            report.sicknesses.iter().map(move |degradation| (*node, *degradation))
-        });
-        let distances = reports.get(&me).into_iter().flat_map(|own| &own.distances);
-        let slow = distances.filter(|distance| distance.is_slow).map(|distance| distance.node);
-        // A node also believes a majority of the others. To a slow node, all others look slow
-        // alike. And among many members, its own probes of one that stalls may all pass by chance.
-        let mut accusers: BTreeMap<NodeNum, usize> = BTreeMap::new();
-        for distance in reports.values().flat_map(|report| &report.distances) {
-            *accusers.entry(distance.node).or_default() += usize::from(distance.is_slow);
+        let mut degraded = Vec::new();
+        for (node, report) in &reports {
+            degraded.extend(report.sicknesses.iter().map(|degradation| (*node, *degradation)));
         }
-        let enough = majority(reports.len().saturating_sub(1)).max(2);
-        accusers.retain(|node, count| *count >= enough && reports.contains_key(node));
-        let slow = slow.chain(accusers.into_keys());
-        let mut degraded: Vec<_> =
-            reported.chain(slow.map(|node| (node, Degradation::Slow))).collect();
+
+        // Trust our own measurements of slow peers, but also those of a majority. A slow node
+        // cannot detect its own slowness, and in a large cluster our probes may miss a peer's
+        // stalls.
+        if let Some(own) = reports.get(&me) {
+            let slow_peers = own.distances.iter().filter(|distance| distance.is_slow);
+            degraded.extend(slow_peers.map(|distance| (distance.node, Degradation::Slow)));
+        }
+        degraded.extend(slow_by_majority(&reports).map(|node| (node, Degradation::Slow)));
         degraded.sort_unstable();
         degraded.dedup();
+
         reports.retain(|_, report| *report != HealthReport::default());
         Self { me, reports, degraded }
     }
@@ -71,8 +69,8 @@ impl ClusterHealthView {
         self.reports.get(&self.me).cloned().unwrap_or_default()
     }
 
-    /// Returns the round trip between two members, as the more doubtful of the two reports it.
-    fn between_ms(&self, one: NodeNum, other: NodeNum) -> u32 {
+    /// Returns the round-trip time between two members, using the worse of their two measurements.
+    fn round_trip_ms(&self, one: NodeNum, other: NodeNum) -> u32 {
         self.measured_ms(one, other).max(self.measured_ms(other, one))
     }
 
@@ -80,45 +78,47 @@ impl ClusterHealthView {
         self.reports.get(&by).map_or(0, |report| report.distance(to).ms)
     }
 
-    /// Returns the round trip that shows a member to be slow.
+    /// Returns the longest round-trip time measured by any member that considers `node` slow.
     pub fn slowness_ms(&self, node: NodeNum) -> u32 {
         let reported = self.reports.values().map(|report| report.distance(node));
         reported.filter(|distance| distance.is_slow).map(|d| d.ms).max().unwrap_or(0)
     }
 
-    /// Whether a member misses writes. A read that asks it must often repair it.
-    fn lags(&self, node: NodeNum) -> bool {
-        let lags = [Degradation::DiskFrozen, Degradation::DiskFull, Degradation::Unreached];
-        lags.into_iter().any(|degradation| self.has(node, degradation))
+    /// Whether a member is missing writes, so that reading from it often triggers a read repair.
+    fn is_lagging(&self, node: NodeNum) -> bool {
+        [Degradation::DiskFrozen, Degradation::DiskFull, Degradation::Unreached]
+            .into_iter()
+            .any(|degradation| self.has(node, degradation))
     }
 
     /// Orders replicas for a read: this node, then the nearest. Those that lag come last.
     pub fn order_for_reads(&self, nodes: &mut [NodeNum]) {
-        if let Some(at) = nodes.iter().position(|node| *node == self.me) {
-            nodes[..=at].rotate_right(1);
+        if let Some(index) = nodes.iter().position(|node| *node == self.me) {
+            nodes[..=index].rotate_right(1);
         }
-        self.order(nodes, |node| (self.lags(node), self.measured_ms(self.me, node)));
+        self.sort_by_cost(nodes, |node| (self.is_lagging(node), self.measured_ms(self.me, node)));
     }
 
-    /// Orders the reachable replicas of a key as its proposers: first those that reach a majority
-    /// of all `replicas` soonest.
+    /// Sorts a key's reachable replicas so that the best proposer comes first. That is the one that
+    /// can reach a majority of all `replicas` the fastest.
     pub fn order_for_proposals(&self, reachable: &mut [NodeNum], replicas: usize) {
         let voters = SmallVec::<[NodeNum; 4]>::from_slice(reachable);
-        self.order(reachable, |node| {
-            let mut trips: SmallVec<[u32; 4]> =
-                voters.iter().map(|voter| self.between_ms(node, *voter)).collect();
-            trips.sort_unstable();
-            let round_ms = trips.get(majority(replicas) - 1).copied().unwrap_or(0);
-            (self.lags(node) || self.has(node, Degradation::Slow), round_ms)
+        self.sort_by_cost(reachable, |node| {
+            let mut round_trips: SmallVec<[u32; 4]> =
+                voters.iter().map(|voter| self.round_trip_ms(node, *voter)).collect();
+            round_trips.sort_unstable();
+            let round_ms = round_trips.get(majority(replicas) - 1).copied().unwrap_or(0);
+            (self.is_lagging(node) || self.has(node, Degradation::Slow), round_ms)
         });
     }
 
-    /// Moves a node back if it is degraded, or if its time is clearly longer than that of a later
-    /// one.
-    fn order(&self, nodes: &mut [NodeNum], cost: impl Fn(NodeNum) -> (bool, u32)) {
+    /// Sorts by `cost`, which returns whether a node is degraded, and its latency. Nodes whose
+    /// latencies are not clearly different keep their order.
+    fn sort_by_cost(&self, nodes: &mut [NodeNum], cost: impl Fn(NodeNum) -> (bool, u32)) {
         if self.reports.is_empty() {
             return;
         }
+
         for from in 0..nodes.len() {
             let rest = &mut nodes[from..];
             let (is_best_degraded, best_ms) =
@@ -132,6 +132,18 @@ impl ClusterHealthView {
             }
         }
     }
+}
+
+/// Returns the members that a majority of the others, and at least two, report as slow.
+fn slow_by_majority(reports: &BTreeMap<NodeNum, HealthReport>) -> impl Iterator<Item = NodeNum> {
+    let mut votes: BTreeMap<NodeNum, usize> = BTreeMap::new();
+    for distance in reports.values().flat_map(|report| &report.distances) {
+        *votes.entry(distance.node).or_default() += usize::from(distance.is_slow);
+    }
+
+    let votes_needed = majority(reports.len().saturating_sub(1)).max(2);
+    votes.retain(|node, count| *count >= votes_needed && reports.contains_key(node));
+    votes.into_keys()
 }
 
 // Former names, kept for compatibility.
@@ -154,11 +166,10 @@ impl ClusterHealthView {
 mod tests {
     use super::*;
 
-    /// Returns the health view at `me` from the round trips that n1, n2 and n3 report. 300 ms are
-    /// slow.
+    /// Builds the view at `me` from the round trips that n1, n2 and n3 report. 300 ms is slow.
     fn health_view(
         me: u16,
-        trips: [[u32; 3]; 3],
+        round_trips: [[u32; 3]; 3],
         degraded: &[(u16, Degradation)],
     ) -> ClusterHealthView {
         let report = |(row, by): ([u32; 3], u16)| {
@@ -169,7 +180,7 @@ mod tests {
                 degraded.iter().filter(|(node, _)| *node == by).map(|(_, s)| *s).collect();
             (NodeNum(by), HealthReport { sicknesses, distances })
         };
-        ClusterHealthView::of(NodeNum(me), trips.into_iter().zip(1..).map(report).collect())
+        ClusterHealthView::of(NodeNum(me), round_trips.into_iter().zip(1..).map(report).collect())
     }
 
     fn readers(health_view: &ClusterHealthView, ring: [u16; 3]) -> [u16; 3] {
@@ -203,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn every_node_names_the_slow_one_and_avoids_it() {
+    fn every_node_detects_and_avoids_the_slow_one() {
         for me in 1..=3 {
             let health_view = health_view(me, SLOW_N2, &[]);
             assert_eq!(health_view.degraded(), [(NodeNum(2), Degradation::Slow)]);
@@ -224,6 +235,7 @@ mod tests {
             };
             ClusterHealthView::of(NodeNum(1), (1..=5).map(report).collect()).degraded
         };
+
         assert_eq!(degraded_with(&[2, 3]), []);
         assert_eq!(degraded_with(&[2, 3, 4]), [(NodeNum(5), Degradation::Slow)]);
         assert_eq!(degraded_with(&[1, 2, 3, 4]), [(NodeNum(5), Degradation::Slow)]);

@@ -12,16 +12,16 @@
 //! - **A time is confirmed** when the clocks of more than half of the members have reached it.
 //!
 //! A value thus never expires early while more than half of the members have correct clocks. This
-//! is also true if some clocks are unknown because their members are down: an unknown clock has
-//! passed no time. If fewer than half of the clocks are known, no value expires. If exactly half
-//! are known, they decide: a majority of correct clocks includes one of them.
+//! holds even if some members are down, because an unknown clock never counts as having passed a
+//! time. If fewer than half of the clocks are known, nothing expires. Exactly half are enough,
+//! because at least one of them must belong to the correct majority.
 //!
-//! A clock is stored as its distance from this node's monotonic time. This node's own clock is read
-//! at each call, so a step of it counts at once.
+//! Each peer's clock is stored as an offset from this node's monotonic clock. This node's own wall
+//! clock is passed to every call, so a jump in it takes effect immediately.
 //!
-//! A reply shows its sender's clock as it was some time ago. The clock may thus look slow by as
-//! much as the request took. A reply that took a second or more does not count: it may have waited
-//! in a buffer while this process was suspended.
+//! A clock reading is already old when it arrives, so the clock may appear slow by up to the
+//! duration of the request. Replies that took a second or more are ignored, because they may have
+//! sat in a buffer while this process was suspended.
 //!
 //! Caveat: if a virtual machine is paused or a machine sleeps, its monotonic time stops as well.
 //! Until the next replies, the other clocks look slow by the length of the pause.
@@ -30,27 +30,28 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use a3_types::{Hlc, NodeNum};
 
-/// A clock counts for this long after a reply showed it, in milliseconds.
-const VALID_FOR_MS: u64 = 30_000;
-/// If too few clocks were received for this long, this node asks for them; in milliseconds.
-const ASK_AFTER_MS: u64 = VALID_FOR_MS / 2;
-/// The clock in a reply that took this long does not count; in milliseconds.
+/// How long a sample of a peer's clock stays valid.
+const SAMPLE_TTL_MS: u64 = 30_000;
+/// If too few samples are younger than this, the node asks its peers for new ones.
+const SAMPLE_REFRESH_AGE_MS: u64 = SAMPLE_TTL_MS / 2;
+/// Clock readings from replies that took this long are ignored.
 const REPLY_MS_MAX: u64 = 1_000;
-/// Shortest time between two updates of one clock, in milliseconds. Every reply carries a clock.
-const UPDATE_EVERY_MS: u64 = 100;
-/// Clocks are limited to about the year 6,400, so that no claim of a peer causes an overflow.
+/// Every reply carries a clock reading, so each peer is sampled at most once per interval.
+const SAMPLE_INTERVAL_MS: u64 = 100;
+/// Clock readings are capped at about the year 6400, so that a bogus one cannot cause an overflow.
 pub const WALL_MS_CEILING: u64 = 1 << 47;
 
-/// The time by several clocks. Both are equal if all clocks of an odd number of members are known.
+/// A lower and an upper bound on the cluster's time. They are equal if the number of members is odd
+/// and all of their clocks are known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MedianTime {
-    /// Values expire by this time. It is zero if too few clocks are known.
+    /// The time that decides whether a value has expired. It is zero if too few clocks are known.
     pub earlier: Hlc,
     /// A `ttl` counts from this time.
     pub later: Hlc,
 }
 
-/// The median of the known clocks. If their number is even: the two middle clocks, in any order.
+/// The two middle values of the known clocks, in either order. For an odd count, they are equal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Median(pub [Hlc; 2]);
 
@@ -59,14 +60,14 @@ impl Median {
         self.0[0].max(self.0[1])
     }
 
-    /// Returns that wall clock minus the median, in milliseconds. If there are two middle clocks,
-    /// the farther one counts.
+    /// Returns how far `wall_ms` is ahead of the median, using the farther of the two middle
+    /// values.
     pub fn off_by_ms(&self, wall_ms: u64) -> i64 {
         self.distances(wall_ms)[1]
     }
 
-    /// Returns that wall clock minus the nearer of two middle clocks. If only two clocks are known,
-    /// neither is known to be the wrong one, and each is off by 0.
+    /// Like [`Self::off_by_ms`], but uses the nearer value. With only two clocks, nobody can tell
+    /// which one is wrong, so the result is 0 for both.
     pub fn surely_off_by_ms(&self, wall_ms: u64) -> i64 {
         self.distances(wall_ms)[0]
     }
@@ -81,133 +82,155 @@ impl Median {
 #[derive(Clone, Copy, Debug)]
 struct ClockSample {
     /// The node's wall clock minus this node's monotonic time.
-    base_ms: i64,
-    at_ms: u64,
+    offset_ms: i64,
+    sampled_at_ms: u64,
 }
 
-/// The recently received clocks of other nodes. Times named `now_ms` are of one monotonic clock.
+/// Recent samples of the peers' clocks. All `now_ms` arguments must come from one monotonic clock.
 #[derive(Clone, Debug, Default)]
 pub struct MedianClock {
     /// All members, this node included. Without a topology there are none, and only this node's own
     /// clock counts.
     members: BTreeSet<NodeNum>,
     samples: BTreeMap<NodeNum, ClockSample>,
-    /// The distances of the members in `samples`, in order. Valid until the oldest is too old.
-    bases_ms: Vec<i64>,
-    current_until_ms: u64,
+    /// A sorted cache of the members' offsets, which is valid until the oldest sample expires.
+    offsets_ms: Vec<i64>,
+    cache_valid_until_ms: u64,
 }
 
 impl MedianClock {
     /// Sets the members whose clocks count.
     pub fn set_members(&mut self, members: BTreeSet<NodeNum>, now_ms: u64) {
         self.members = members;
-        self.settle(now_ms);
+        self.rebuild_cache(now_ms);
     }
 
     /// Records another node's wall clock from a reply that took `took_ms`. Most calls change
     /// nothing, and are cheap.
     pub fn heard(&mut self, node: NodeNum, wall_ms: u64, took_ms: u64, now_ms: u64) {
-        let before = self.samples.get(&node).copied();
-        if took_ms >= REPLY_MS_MAX || before.is_some_and(|b| now_ms < b.at_ms + UPDATE_EVERY_MS) {
+        let previous = self.samples.get(&node).copied();
+        if took_ms >= REPLY_MS_MAX
+            || previous.is_some_and(|sample| now_ms < sample.sampled_at_ms + SAMPLE_INTERVAL_MS)
+        {
             return;
         }
-        // The clock is ahead of the reply by at most the time that the request took. An earlier
-        // value in this range may be more exact.
-        let least_ms = difference(wall_ms, now_ms);
-        let possible = least_ms..=least_ms + took_ms as i64;
-        let base_ms =
-            before.map(|b| b.base_ms).filter(|known| possible.contains(known)).unwrap_or(least_ms);
-        self.samples.insert(node, ClockSample { base_ms, at_ms: now_ms });
-        self.settle(now_ms);
+
+        // The peer's clock has advanced by up to `took_ms` since it was read. Keep the previous
+        // offset if it is still plausible, because it may have come from a faster reply.
+        let min_offset_ms = difference(wall_ms, now_ms);
+        let possible = min_offset_ms..=min_offset_ms + took_ms as i64;
+        let offset_ms = previous
+            .map(|sample| sample.offset_ms)
+            .filter(|known| possible.contains(known))
+            .unwrap_or(min_offset_ms);
+
+        self.samples.insert(node, ClockSample { offset_ms, sampled_at_ms: now_ms });
+        self.rebuild_cache(now_ms);
     }
 
-    /// Whether this node's clock can be compared: another one is known, or there is no other
-    /// member.
+    /// Whether another member's clock is available for comparison, or this node is the only member.
     pub fn is_compared(&mut self, now_ms: u64) -> bool {
         self.refresh(now_ms);
-        self.members.len() < 2 || !self.bases_ms.is_empty()
+        self.members.len() < 2 || !self.offsets_ms.is_empty()
     }
 
-    /// Whether the clocks of more than half of the members have reached a time that this node's own
-    /// clock has reached. False until the members are known.
+    /// Whether a majority of the members' clocks have reached `wall_ms`, assuming that our own has.
+    /// Always false until the members are known.
     pub fn confirms(&mut self, wall_ms: u64, now_ms: u64) -> bool {
         self.refresh(now_ms);
-        let least_ms = difference(wall_ms, now_ms);
-        let others = self.bases_ms.iter().filter(|base_ms| **base_ms >= least_ms).count();
+        let min_offset_ms = difference(wall_ms, now_ms);
+        let others =
+            self.offsets_ms.iter().filter(|offset_ms| **offset_ms >= min_offset_ms).count();
         !self.members.is_empty() && 2 * (others + 1) > self.members.len()
     }
 
-    /// Returns by how many milliseconds that time is ahead of a node's clock, if that is known.
+    /// Returns how far `wall_ms` is ahead of a node's clock, or `None` if that clock is unknown.
     pub fn ahead_of_ms(&mut self, node: NodeNum, wall_ms: u64, now_ms: u64) -> Option<i64> {
         self.refresh(now_ms);
-        self.samples.get(&node).map(|sample| difference(wall_ms, now_ms) - sample.base_ms)
+        self.samples.get(&node).map(|sample| difference(wall_ms, now_ms) - sample.offset_ms)
     }
 
-    /// Returns the members to ask for their clocks: those without a recent one, this node included.
-    /// If more than half of the clocks are recent, there are none to ask. Gossip is too slow for
-    /// this in clusters with many members or a long interval.
+    /// Returns the members to poll for their clocks, because gossip alone is too slow in a large
+    /// cluster or with a long interval. The list is empty while most clocks are fresh. Otherwise it
+    /// contains every member without a recent sample, including this node.
     pub fn unheard(&self, now_ms: u64) -> Vec<NodeNum> {
         let is_recent = |node: &NodeNum| {
-            self.samples.get(node).is_some_and(|sample| now_ms <= sample.at_ms + ASK_AFTER_MS)
+            self.samples
+                .get(node)
+                .is_some_and(|sample| now_ms <= sample.sampled_at_ms + SAMPLE_REFRESH_AGE_MS)
         };
         let unheard: Vec<NodeNum> =
             self.members.iter().copied().filter(|node| !is_recent(node)).collect();
+
         let known = self.members.len() - unheard.len() + 1;
         if 2 * known > self.members.len() { Vec::new() } else { unheard }
     }
 
-    /// Returns the time, if this node's own wall clock shows `wall_ms`.
+    /// Returns the cluster's time, given this node's own wall clock.
     pub fn time(&mut self, wall_ms: u64, now_ms: u64) -> MedianTime {
         self.refresh(now_ms);
 
         // Count half of the members from each end of the sorted clocks. Unknown clocks widen the
         // gap between the two results, which can only make a value live longer.
-        let last = self.bases_ms.len();
+        let last = self.offsets_ms.len();
         let members = self.members.len();
         let half = last.min(members / 2);
         let is_enough = last >= members.saturating_sub(1) / 2;
         MedianTime {
-            earlier: if is_enough { self.at(last - half, wall_ms, now_ms) } else { Hlc::ZERO },
-            later: self.at(half, wall_ms, now_ms),
+            earlier: if is_enough {
+                self.clock_at_rank(last - half, wall_ms, now_ms)
+            } else {
+                Hlc::ZERO
+            },
+            later: self.clock_at_rank(half, wall_ms, now_ms),
         }
     }
 
-    /// Returns the median of the known clocks, if this node's own wall clock shows `wall_ms`.
+    /// Returns the median of the known clocks, including this node's own wall clock.
     pub fn median(&mut self, wall_ms: u64, now_ms: u64) -> Median {
         self.refresh(now_ms);
-        let last = self.bases_ms.len();
-        Median([last / 2, last.div_ceil(2)].map(|place| self.at(place, wall_ms, now_ms)))
+        let last = self.offsets_ms.len();
+        Median([last / 2, last.div_ceil(2)].map(|rank| self.clock_at_rank(rank, wall_ms, now_ms)))
     }
 
-    /// Returns the clock at one place among all known ones and this node's own, the earliest first.
-    fn at(&self, place: usize, wall_ms: u64, now_ms: u64) -> Hlc {
+    /// Returns the known clock with this rank, where 0 is the earliest. Our own clock is included.
+    fn clock_at_rank(&self, rank: usize, wall_ms: u64, now_ms: u64) -> Hlc {
         let own = difference(wall_ms, now_ms);
-        let others = &self.bases_ms;
+        let others = &self.offsets_ms;
 
         // The other clocks are already sorted. Clamping our own between two neighbors gives the
         // same result as inserting it into the list.
-        let above = place
-            .checked_sub(1)
-            .and_then(|below| others.get(below))
-            .map_or(own, |low| own.max(*low));
-        let base_ms = others.get(place).map_or(above, |high| above.min(*high));
-        Hlc::from_ms(now_ms.saturating_add_signed(base_ms))
+        let mut offset_ms = own;
+        if rank > 0
+            && let Some(&lower) = others.get(rank - 1)
+        {
+            offset_ms = offset_ms.max(lower);
+        }
+        if let Some(&upper) = others.get(rank) {
+            offset_ms = offset_ms.min(upper);
+        }
+        Hlc::from_ms(now_ms.saturating_add_signed(offset_ms))
     }
 
     fn refresh(&mut self, now_ms: u64) {
-        if now_ms > self.current_until_ms {
-            self.settle(now_ms);
+        if now_ms > self.cache_valid_until_ms {
+            self.rebuild_cache(now_ms);
         }
     }
 
-    fn settle(&mut self, now_ms: u64) {
-        self.samples.retain(|_, h| now_ms <= h.at_ms + VALID_FOR_MS);
-        self.bases_ms.clear();
-        let of_members = self.samples.iter().filter(|(node, _)| self.members.contains(node));
-        self.bases_ms.extend(of_members.map(|(_, sample)| sample.base_ms));
-        self.bases_ms.sort_unstable();
-        self.current_until_ms =
-            self.samples.values().map(|h| h.at_ms + VALID_FOR_MS).min().unwrap_or(u64::MAX);
+    fn rebuild_cache(&mut self, now_ms: u64) {
+        self.samples.retain(|_, sample| now_ms <= sample.sampled_at_ms + SAMPLE_TTL_MS);
+
+        self.offsets_ms.clear();
+        let member_samples = self.samples.iter().filter(|(node, _)| self.members.contains(node));
+        self.offsets_ms.extend(member_samples.map(|(_, sample)| sample.offset_ms));
+        self.offsets_ms.sort_unstable();
+        self.cache_valid_until_ms = self
+            .samples
+            .values()
+            .map(|sample| sample.sampled_at_ms + SAMPLE_TTL_MS)
+            .min()
+            .unwrap_or(u64::MAX);
     }
 }
 
@@ -237,7 +260,7 @@ mod tests {
         clock
     }
 
-    /// Returns the clock of a node that received clocks which show WALL plus each of these.
+    /// Returns a clock that has sampled peers at these offsets from `WALL`.
     fn clock_with(members: u16, others: &[i64]) -> MedianClock {
         let mut clock = clock(members);
         for (n, other) in others.iter().enumerate() {
@@ -246,12 +269,11 @@ mod tests {
         clock
     }
 
-    /// Returns when values expire and from when a `ttl` counts, at a node whose clock shows WALL +
-    /// `own`. Both are minus WALL.
+    /// Returns the `earlier` and `later` time. All arguments and results are offsets from `WALL`.
     fn middle(members: u16, own: i64, others: &[i64]) -> [Option<i64>; 2] {
         let time = clock_with(members, others).time(WALL.saturating_add_signed(own), 5_000);
         [time.earlier, time.later]
-            .map(|time| Some(difference(time.ms(), WALL)).filter(|_| time > Hlc::ZERO))
+            .map(|time| (time > Hlc::ZERO).then(|| difference(time.ms(), WALL)))
     }
 
     #[test]
@@ -285,9 +307,11 @@ mod tests {
                         }
                         let case =
                             format!("{members} members, {known} known, {wrong} wrong: {clocks:?}");
+
                         let [expires, _] = middle(members, clocks[0], &clocks[1..]);
                         assert!(expires.is_none_or(|at| at <= 0), "{case}");
                         assert_eq!(expires.is_some(), 2 * known >= members, "{case}");
+
                         let behind: Vec<i64> = clocks.iter().map(|off| -off).collect();
                         let [_, starts] = middle(members, behind[0], &behind[1..]);
                         assert!(starts >= Some(0) || wrong == known, "a ttl is too short: {case}");
@@ -300,8 +324,12 @@ mod tests {
     #[test]
     fn time_is_confirmed_by_more_than_half_of_all_members() {
         let confirms = |members, others: &[i64]| clock_with(members, others).confirms(WALL, 5_000);
-        assert!(confirms(1, &[]) && confirms(3, &[0]) && confirms(5, &[0, HOUR, -HOUR]));
-        assert!(!confirms(2, &[]) && !confirms(4, &[0]) && !confirms(3, &[-1, -HOUR]));
+        assert!(confirms(1, &[]));
+        assert!(confirms(3, &[0]));
+        assert!(confirms(5, &[0, HOUR, -HOUR]));
+        assert!(!confirms(2, &[]));
+        assert!(!confirms(4, &[0]));
+        assert!(!confirms(3, &[-1, -HOUR]));
         assert!(!confirms(0, &[]), "a node starts without its topology");
         assert!(!confirms(5, &[0, -HOUR]), "most of the known clocks are not enough");
     }
@@ -311,11 +339,13 @@ mod tests {
         let all = |clock: &MedianClock, now_ms| {
             clock.unheard(now_ms).iter().map(|node| node.0).collect::<Vec<_>>()
         };
-        assert!(all(&clock(1), 0).is_empty() && all(&MedianClock::default(), 0).is_empty());
+        assert!(all(&clock(1), 0).is_empty());
+        assert!(all(&MedianClock::default(), 0).is_empty());
         assert_eq!(all(&clock(2), 0), [1, 2]);
+
         let three_known = clock_with(5, &[0, 0]);
-        assert!(all(&three_known, 5_000 + ASK_AFTER_MS).is_empty());
-        assert_eq!(all(&three_known, 5_001 + ASK_AFTER_MS), [1, 2, 3, 4, 5]);
+        assert!(all(&three_known, 5_000 + SAMPLE_REFRESH_AGE_MS).is_empty());
+        assert_eq!(all(&three_known, 5_001 + SAMPLE_REFRESH_AGE_MS), [1, 2, 3, 4, 5]);
         assert_eq!(all(&clock_with(5, &[0]), 5_000), [1, 3, 4, 5]);
     }
 
@@ -323,8 +353,10 @@ mod tests {
     fn only_clocks_of_members_count() {
         let mut clock = clock_with(3, &[0, 0, HOUR, HOUR, HOUR]);
         assert_eq!(clock.time(WALL, 5_000), both(WALL));
+
         clock.set_members([1, 4, 5].map(NodeNum).into(), 5_000);
         assert_eq!(clock.time(WALL, 5_000), both(WALL + HOUR as u64), "the members are others now");
+
         clock.set_members([1].map(NodeNum).into(), 5_000);
         assert_eq!(clock.time(WALL, 5_000), both(WALL));
         assert!(clock.is_compared(5_000), "there is no other member to compare with");
@@ -337,6 +369,7 @@ mod tests {
             let median = clock_with(5, others).median(wall_ms, 5_000);
             [median.off_by_ms(wall_ms), median.surely_off_by_ms(wall_ms)]
         };
+
         assert_eq!(
             [off(0, &[40, HOUR]), off(HOUR, &[0, 40]), off(-HOUR, &[0, 40])],
             [-40, HOUR - 40, -HOUR].map(|ms| [ms; 2])
@@ -351,12 +384,13 @@ mod tests {
     }
 
     #[test]
-    fn step_of_our_own_clock_counts_at_once() {
+    fn jump_in_our_own_clock_takes_effect_immediately() {
         let mut clock = clock(2);
         clock.heard(NodeNum(2), WALL, 0, 1_000);
         let off = |clock: &mut MedianClock, wall_ms: u64, now_ms| {
             clock.median(wall_ms, now_ms).off_by_ms(wall_ms)
         };
+
         assert_eq!(off(&mut clock, WALL + 500, 1_500), 0);
         assert_eq!(off(&mut clock, WALL + 500 + HOUR as u64, 1_500), HOUR);
         assert_eq!(off(&mut clock, WALL + 600, 1_600), 0);
@@ -366,13 +400,15 @@ mod tests {
     fn clock_is_sampled_every_100_ms_and_counts_for_30_seconds() {
         let mut clock = clock(2);
         assert!(!clock.is_compared(0));
+
         clock.heard(NodeNum(2), WALL - HOUR as u64, 0, 0);
         clock.heard(NodeNum(2), WALL, 0, 99);
         assert_eq!(
             clock.time(WALL + 30_000, 30_000).earlier,
             Hlc::from_ms(WALL + 30_000 - HOUR as u64)
         );
-        assert!(clock.is_compared(30_000) && !clock.is_compared(30_001));
+        assert!(clock.is_compared(30_000));
+        assert!(!clock.is_compared(30_001));
         assert_eq!(clock.time(WALL + 30_001, 30_001), both(WALL + 30_001));
     }
 
@@ -381,6 +417,7 @@ mod tests {
         let mut clock = clock(2);
         clock.heard(NodeNum(2), WALL, 1_000, 1_000);
         assert!(!clock.is_compared(1_000), "the reply may have waited in a buffer");
+
         clock.heard(NodeNum(2), WALL, 2, 1_000);
         clock.heard(NodeNum(2), WALL + 100, 900, 2_000);
         assert_eq!(
@@ -388,6 +425,7 @@ mod tests {
             both(WALL + 1_000),
             "the earlier sample is still possible"
         );
+
         clock.heard(NodeNum(2), WALL + 500, 400, 3_000);
         assert_eq!(
             clock.time(WALL + 2_000, 3_000).earlier,

@@ -1,4 +1,4 @@
-//! The state of peers: alive, reachable, fast, clock correct.
+//! What a node knows about its peers: whether they are alive, how fast they are, and their clocks.
 
 pub mod diagnosis;
 pub mod gossip;

@@ -1,15 +1,15 @@
-//! The round trip to one peer, from probes.
+//! Estimates the round-trip time to a peer from probes.
 //!
-//! Client requests differ too much in size and kind to compare peers by them. The estimate rises
-//! with two of three probes, and falls only when six in a row are faster. So one late reply changes
-//! nothing, and a node that stalls most of the time never looks fast.
+//! Client requests vary too much in size and kind to be used for comparing peers. The estimate
+//! rises when two of the last three probes are slower, and falls only when six in a row are faster.
+//! A single late reply therefore changes nothing, and a node that often stalls never looks fast.
 
 use a3_types::PeerDistance;
 
 const PROBES_TO_RISE: usize = 3;
 const PROBES_TO_FALL: usize = 6;
 
-/// The estimate of a round trip. All times are milliseconds.
+/// An estimated round-trip time, in milliseconds.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RoundTrip {
     /// The last probes, newest first.
@@ -24,18 +24,23 @@ impl RoundTrip {
         self.probes.rotate_right(1);
         self.probes[0] = took_ms;
         self.count = (self.count + 1).min(PROBES_TO_FALL);
-        let mut last = [self.probes[0], self.probes[1], self.probes[2]];
-        last.sort_unstable();
-        let known = self.probes[..self.count].iter().copied();
-        self.ms = match self.count < PROBES_TO_RISE {
-            // The first probe also waits for the connection.
-            true => known.min().unwrap_or(took_ms),
-            false => self.ms.max(last[1]).min(known.max().unwrap_or(took_ms)),
-        };
         self.best_ms = Some(self.best_ms.map_or(took_ms, |best| best.min(took_ms)));
+
+        let samples = self.probes[..self.count].iter().copied();
+        if self.count < PROBES_TO_RISE {
+            // The first probe includes the time to connect, so trust the fastest one.
+            self.ms = samples.min().unwrap_or(took_ms);
+            return;
+        }
+
+        let mut last_three = [self.probes[0], self.probes[1], self.probes[2]];
+        last_three.sort_unstable();
+        let median = last_three[1];
+        let slowest = samples.max().unwrap_or(took_ms);
+        self.ms = self.ms.max(median).min(slowest);
     }
 
-    /// Forgets the probes of a peer that was away. They say nothing about it now.
+    /// Discards the probes after an outage, because they no longer describe the peer.
     pub fn forget(&mut self) {
         *self = Self { best_ms: self.best_ms, ..Self::default() };
     }
@@ -44,16 +49,16 @@ impl RoundTrip {
         (self.count > 0).then_some(self.ms)
     }
 
-    /// Returns the shortest round trip that the peer ever had.
+    /// Returns the shortest round-trip time ever measured.
     pub fn best_ms(&self) -> u32 {
         self.best_ms.unwrap_or(0)
     }
 
     /// Whether the estimate may be about to change, so that the peer needs more probes.
     pub fn is_in_doubt(&self) -> bool {
-        let known = &self.probes[..self.count];
-        let shortest = known.iter().copied().min().unwrap_or(0);
-        let varies = known.iter().any(|ms| PeerDistance::is_clearly_longer(*ms, shortest));
+        let samples = &self.probes[..self.count];
+        let shortest = samples.iter().copied().min().unwrap_or(0);
+        let varies = samples.iter().any(|ms| PeerDistance::is_clearly_longer(*ms, shortest));
         self.count < PROBES_TO_RISE || varies
     }
 }

@@ -1,4 +1,4 @@
-//! Which requests a slot can serve with the members as they are, and whether one more may stop.
+//! Predicts which requests each slot can still serve if a member stops or the topology changes.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use super::health_view::ClusterHealthView;
 use crate::topology::ring::{Placement, Ring, WriteSet};
 use crate::topology::slot_sources::SlotSources;
 
-/// The work that a member can do. Each case includes those before it.
+/// What a member is able to do. Each variant includes the ones before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Ability {
     Nothing,
@@ -18,7 +18,7 @@ pub enum Ability {
 }
 
 impl Ability {
-    /// Returns the ability of a member that is reachable.
+    /// Returns what a reachable member can do, given its degradations.
     pub fn of(node: NodeNum, health_view: &ClusterHealthView) -> Self {
         let has = |degradation| health_view.has(node, degradation);
         if has(Degradation::DiskFrozen) || has(Degradation::DiskFull) {
@@ -30,12 +30,12 @@ impl Ability {
         }
     }
 
-    /// Returns the most that the topology lets a member do. One that joins or leaves takes no hints.
+    /// Returns the most that the topology allows. A joining or leaving member cannot store hints.
     pub fn allowed(node: NodeNum, ring: &Ring) -> Self {
         if ring.topology().transient_member() == Some(node) { Self::Writes } else { Self::Hints }
     }
 
-    /// Returns what a reachable member does in time. Nothing can be promised of a slow one.
+    /// Like [`Self::of`], but does not rely on a slow member, which may not respond in time.
     pub fn in_time(node: NodeNum, health_view: &ClusterHealthView) -> Self {
         if health_view.has(node, Degradation::Slow) {
             Self::Nothing
@@ -45,7 +45,7 @@ impl Ability {
     }
 }
 
-/// Whether a plain write of a value meets `quorum`, if necessary with hints.
+/// Whether a plain write can reach a quorum, using hints if necessary.
 pub fn takes_writes(placement: &Placement, ability: impl Fn(NodeNum) -> Ability) -> bool {
     let takes_hints = |node: &NodeNum| ability(*node) == Ability::Hints;
     let fallbacks = |set: &WriteSet| placement.fallbacks_of(set).filter(takes_hints).count();
@@ -53,41 +53,43 @@ pub fn takes_writes(placement: &Placement, ability: impl Fn(NodeNum) -> Ability)
         && placement.meets_with(Level::Quorum, |node| ability(node) >= Ability::Writes, fallbacks)
 }
 
-/// Whether a conditional write has its majority.
+/// Whether a conditional write can reach a majority of the home replicas.
 pub fn takes_conditions(placement: &Placement, ability: impl Fn(NodeNum) -> Ability) -> bool {
     placement.meets(Level::Quorum, |node| ability(node) >= Ability::Writes)
 }
 
-/// The slots that would lose a kind of request if a member stopped.
+/// How many slots would become unavailable if a member stopped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StopCost {
-    /// Slots that would serve no plain writes.
+    /// Slots that could not serve plain writes.
     pub without_writes: usize,
-    /// Slots that would serve no conditional writes, because another replica is missing, too.
+    /// Slots that could not serve conditional writes, because another replica is already missing.
     pub without_conditions: usize,
-    /// Slots with two copies. They serve no conditional writes during any stop.
+    /// Slots with only two copies, which cannot serve conditional writes whenever either is down.
     pub with_two_copies: usize,
 }
 
 impl StopCost {
     pub fn of(ring: &Ring, stopping: NodeNum, ability: impl Fn(NodeNum) -> Ability) -> Self {
-        let after = |node| if node == stopping { Ability::Nothing } else { ability(node) };
-        let is_well = |node| node == stopping || ability(node) >= Ability::Writes;
+        let ability_after = |node| if node == stopping { Ability::Nothing } else { ability(node) };
+        let is_healthy = |node| node == stopping || ability(node) >= Ability::Writes;
+
         let mut cost = Self::default();
         for placement in Slot::all().map(|slot| ring.placement(slot)) {
-            if !takes_writes(placement, after) {
+            if !takes_writes(placement, ability_after) {
                 cost.without_writes += 1;
-            } else if takes_conditions(placement, after) {
-            } else if placement.meets(Level::All, is_well) {
-                cost.with_two_copies += 1;
-            } else {
-                cost.without_conditions += 1;
+            } else if !takes_conditions(placement, ability_after) {
+                if placement.meets(Level::All, is_healthy) {
+                    cost.with_two_copies += 1;
+                } else {
+                    cost.without_conditions += 1;
+                }
             }
         }
         cost
     }
 
-    /// Whether the stop costs no more than the number of copies makes unavoidable.
+    /// Whether the stop causes no outage beyond what the replication factor makes unavoidable.
     pub fn is_acceptable(&self) -> bool {
         self.without_writes + self.without_conditions == 0
     }
@@ -96,7 +98,7 @@ impl StopCost {
 /// What a topology change would cost while members are down or cannot write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ChangeCost {
-    /// Slots that would lose a kind of request that they serve now.
+    /// Slots that would stop serving plain or conditional writes.
     pub stopped_slots: usize,
     /// The members that must return before the change can finish.
     pub waits_for: BTreeSet<NodeNum>,
@@ -104,35 +106,45 @@ pub struct ChangeCost {
 
 impl ChangeCost {
     pub fn of(before: &Ring, during: &Ring, ability: impl Fn(NodeNum) -> Ability) -> Self {
-        let topology = during.topology();
-        let members = topology.members.iter().map(|member| member.node);
-        let (down, up): (BTreeSet<_>, _) =
-            members.partition(|node| ability(*node) == Ability::Nothing);
-
-        let gone = topology.leaving_member().filter(|node| down.contains(node));
-        let meanwhile = |node| ability(node).min(Ability::allowed(node, during));
-        let stops = |slot: &Slot| {
+        let ability_during = |node| ability(node).min(Ability::allowed(node, during));
+        let loses_service = |slot: &Slot| {
             let old = before.placement(*slot);
             let new = during.placement(*slot);
-            takes_writes(old, &ability) && !takes_writes(new, meanwhile)
-                || takes_conditions(old, &ability) && !takes_conditions(new, meanwhile)
+            (takes_writes(old, &ability) && !takes_writes(new, ability_during))
+                || (takes_conditions(old, &ability) && !takes_conditions(new, ability_during))
         };
-        let mut cost = Self { stopped_slots: Slot::all().filter(stops).count(), ..Self::default() };
-        for slot in topology.moving_slots() {
-            let new = during.placement(slot);
 
-            let lacks_sources = topology
-                .home_replicas(slot)
-                .iter()
-                .any(|node| !SlotSources::to_catch_up(new, *node).is_satisfied(&up, gone));
-            let is_needed = |node: &&NodeNum| {
-                new.remains_home(**node)
-                    || lacks_sources && new.kept(**node) && Some(**node) != gone
-            };
-            cost.waits_for.extend(down.iter().filter(is_needed));
+        Self {
+            waits_for: blocking_members(during, &ability),
+            stopped_slots: Slot::all().filter(loses_service).count(),
         }
-        cost
     }
+}
+
+/// Returns the members that are down but needed by the pending change, either as future replicas of
+/// a moving slot or as sources for its transfer.
+fn blocking_members(ring: &Ring, ability: impl Fn(NodeNum) -> Ability) -> BTreeSet<NodeNum> {
+    let topology = ring.topology();
+    let members = topology.members.iter().map(|member| member.node);
+    let (down, up): (BTreeSet<_>, _) = members.partition(|node| ability(*node) == Ability::Nothing);
+    let dead_leaver = topology.leaving_member().filter(|node| down.contains(node));
+
+    let mut blockers = BTreeSet::new();
+    for slot in topology.moving_slots() {
+        let placement = ring.placement(slot);
+        let lacks_sources = topology
+            .home_replicas(slot)
+            .iter()
+            .any(|node| !SlotSources::to_catch_up(placement, *node).is_satisfied(&up, dead_leaver));
+
+        for &node in &down {
+            let is_source = placement.kept(node) && Some(node) != dead_leaver;
+            if placement.remains_home(node) || (lacks_sources && is_source) {
+                blockers.insert(node);
+            }
+        }
+    }
+    blockers
 }
 
 #[cfg(test)]
@@ -166,6 +178,7 @@ mod tests {
                         if node == n3 { of_n3 } else { Ability::Hints }
                     })
                 };
+
             let cost = cost_if(Ability::Nothing);
             assert_eq!(
                 cost_if(Ability::Reads).stopped_slots > 0,

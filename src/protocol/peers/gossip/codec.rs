@@ -1,4 +1,4 @@
-//! The bytes of a gossip packet.
+//! The wire format of gossip packets.
 //!
 //! ```text
 //! packet   = format:1  tag:1  probe:1  from:id  incarnation:2  to:id  [other:id]
@@ -6,12 +6,12 @@
 //! member   = id  incarnation:2  state:1
 //! id       = node:2  instance:16  generation:8  renewal:4  info:8  length:1  address:length
 //! ```
-//! Numbers are big-endian. An all-zero instance in `to` addresses any node that listens there, and
-//! the reader fills in its own identity.
+//! Numbers are big-endian. An all-zero instance in `to` addresses whichever node receives the
+//! packet, and the decoder replaces it with that node's identity.
 //!
-//! The info number of a member is not part of its identity. The writer fills in the newest number
-//! that this node knows, and the reader stores the number that it receives. `foca` and
-//! [`super::Membership`] share this table, hence the `Arc`.
+//! A member's info version travels with its identity, but is hidden from `foca`. The encoder takes
+//! the newest known version from a table, and the decoder updates that table. It is in an `Arc`
+//! because both `foca` and [`super::Membership`] need access to it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,25 +28,25 @@ use super::id::GossipId;
 const FORMAT: u8 = 1;
 const TURN_UNDEAD: u8 = 10;
 const ID_BYTES: usize = 2 + 16 + 8 + 4 + 8 + 1;
-/// Limit of stored info numbers. It leaves some space for members that come and go.
+/// How many info versions are remembered. The headroom is for members that come and go.
 const INFOS_MAX: usize = 4 * MEMBERS_MAX;
 
-/// Whether the packet is the message "you are down".
+/// Whether the packet tells its recipient that it has been declared down.
 pub(super) fn is_turn_undead(packet: &[u8]) -> bool {
     packet.get(1) == Some(&TURN_UNDEAD)
 }
 
-/// The bytes are not a valid packet, or a packet has no space left.
+/// Why a packet could not be encoded or decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum WireError {
-    #[error("the gossip packet ends early")]
-    Short,
-    #[error("the gossip packet has format {0}, but this node supports only {FORMAT}")]
-    Format(u8),
-    #[error("the gossip packet has the unknown code {0}")]
-    Code(u8),
-    #[error("an address in the gossip packet is not text")]
-    Address,
+    #[error("the gossip packet is truncated")]
+    Truncated,
+    #[error("the gossip packet uses format {0}, but this node supports only format {FORMAT}")]
+    UnsupportedFormat(u8),
+    #[error("the gossip packet contains unknown code {0}")]
+    UnknownCode(u8),
+    #[error("an address in the gossip packet is not valid UTF-8")]
+    InvalidAddress,
     #[error("the gossip packet is full")]
     Full,
 }
@@ -57,16 +57,16 @@ struct InfoTable {
     infos: BTreeMap<InstanceId, InfoVersion>,
     /// The address that the last packet came from.
     sender: Option<Arc<str>>,
-    read: ReceivedInfo,
+    received: ReceivedInfo,
 }
 
-/// News about other members in the packets since the last [`GossipCodec::take_read`].
+/// What the decoder has learned since the last call to [`GossipCodec::take_received`].
 #[derive(Default)]
 pub(super) struct ReceivedInfo {
-    /// Info numbers that are newer than all before.
+    /// Info versions that are newer than any seen before.
     pub(super) news: Vec<InfoVersion>,
     /// Whether a packet reported the state of any member, apart from its sender.
-    pub(super) members: bool,
+    pub(super) has_member_updates: bool,
 }
 
 #[derive(Clone)]
@@ -79,11 +79,11 @@ impl GossipCodec {
             own_info: 0,
             infos: BTreeMap::new(),
             sender: None,
-            read: ReceivedInfo::default(),
+            received: ReceivedInfo::default(),
         })))
     }
 
-    pub(super) fn set_own(&self, me: &GossipId) {
+    pub(super) fn set_identity(&self, me: &GossipId) {
         let own = &mut self.0.lock().me;
         if own != me {
             *own = me.clone();
@@ -98,8 +98,8 @@ impl GossipCodec {
         self.0.lock().own_info = info;
     }
 
-    pub(super) fn take_read(&self) -> ReceivedInfo {
-        std::mem::take(&mut self.0.lock().read)
+    pub(super) fn take_received(&self) -> ReceivedInfo {
+        std::mem::take(&mut self.0.lock().received)
     }
 }
 
@@ -111,25 +111,24 @@ impl InfoTable {
         self.infos.get(&id.instance).filter(|s| s.generation == id.generation).map_or(0, |s| s.info)
     }
 
-    fn note(&mut self, version: InfoVersion) {
+    fn record_version(&mut self, version: InfoVersion) {
         let known = self.infos.get(&version.instance);
-        let room = known.is_some() || self.infos.len() < INFOS_MAX;
+        let has_capacity = known.is_some() || self.infos.len() < INFOS_MAX;
         if version.instance != self.me.instance
-            && room
+            && has_capacity
             && known.is_none_or(|k| version.newer_than(k))
         {
             self.infos.insert(version.instance, version);
-            self.read.news.push(version);
+            self.received.news.push(version);
         }
     }
 
     fn put_id(&self, id: &GossipId, buf: &mut impl BufMut) -> Result<(), WireError> {
         let address = id.address.as_bytes();
-        // Addresses are checked on input. A longer one cannot be encoded.
+        // Addresses are validated on input, so the length should always fit in one byte.
         let length = u8::try_from(address.len()).map_err(|_| WireError::Full)?;
-        if buf.remaining_mut() < ID_BYTES + address.len() {
-            return Err(WireError::Full);
-        }
+        check_capacity(buf, ID_BYTES + address.len())?;
+
         buf.put_u16(id.node.0);
         buf.put_slice(id.instance.0.as_bytes());
         buf.put_u64(id.generation);
@@ -143,12 +142,16 @@ impl InfoTable {
 
 const _: () = assert!(ADDRESS_BYTES_MAX <= u8::MAX as usize);
 
-fn need(buf: &impl Buf, bytes: usize) -> Result<(), WireError> {
-    if buf.remaining() < bytes { Err(WireError::Short) } else { Ok(()) }
+fn check_capacity(buf: &impl BufMut, bytes: usize) -> Result<(), WireError> {
+    if buf.remaining_mut() < bytes { Err(WireError::Full) } else { Ok(()) }
+}
+
+fn check_remaining(buf: &impl Buf, bytes: usize) -> Result<(), WireError> {
+    if buf.remaining() < bytes { Err(WireError::Truncated) } else { Ok(()) }
 }
 
 fn get_id(buf: &mut impl Buf) -> Result<(GossipId, InfoVersion), WireError> {
-    need(buf, ID_BYTES)?;
+    check_remaining(buf, ID_BYTES)?;
     let node = NodeNum(buf.get_u16());
     let mut instance = [0; 16];
     buf.copy_to_slice(&mut instance);
@@ -157,16 +160,18 @@ fn get_id(buf: &mut impl Buf) -> Result<(GossipId, InfoVersion), WireError> {
     let renewal = buf.get_u32();
     let info = buf.get_u64();
     let length = usize::from(buf.get_u8());
-    need(buf, length)?;
+
+    check_remaining(buf, length)?;
     let mut address = vec![0; length];
     buf.copy_to_slice(&mut address);
-    let address = String::from_utf8(address).map_err(|_| WireError::Address)?.into();
+    let address = String::from_utf8(address).map_err(|_| WireError::InvalidAddress)?.into();
+
     let version = InfoVersion { node, instance, generation, info };
     Ok((GossipId { node, instance, generation, renewal, address }, version))
 }
 
-/// Returns the code of a message, its probe number and the third member that it names.
-fn parts(message: &Message<GossipId>) -> (u8, u8, Option<&GossipId>) {
+/// Returns a message's code, its probe number and, for an indirect probe, the third member.
+fn message_fields(message: &Message<GossipId>) -> (u8, u8, Option<&GossipId>) {
     match message {
         Message::Ping(n) => (0, *n, None),
         Message::Ack(n) => (1, *n, None),
@@ -191,32 +196,31 @@ impl Codec<GossipId> for GossipCodec {
         mut buf: impl BufMut,
     ) -> Result<(), WireError> {
         let table = self.0.lock();
-        let (code, probe, other) = parts(&header.message);
-        if buf.remaining_mut() < 3 {
-            return Err(WireError::Full);
-        }
+        let (code, probe, other) = message_fields(&header.message);
+        check_capacity(&buf, 3)?;
         buf.put_slice(&[FORMAT, code, probe]);
+
         table.put_id(&header.src, &mut buf)?;
-        if buf.remaining_mut() < 2 {
-            return Err(WireError::Full);
-        }
+        check_capacity(&buf, 2)?;
         buf.put_u16(header.src_incarnation);
         table.put_id(&header.dst, &mut buf)?;
         other.map_or(Ok(()), |id| table.put_id(id, &mut buf))
     }
 
     fn decode_header(&mut self, mut buf: impl Buf) -> Result<Header<GossipId>, WireError> {
-        need(&buf, 3)?;
+        check_remaining(&buf, 3)?;
         let format = buf.get_u8();
         let code = buf.get_u8();
         let probe_number = buf.get_u8();
         if format != FORMAT {
-            return Err(WireError::Format(format));
+            return Err(WireError::UnsupportedFormat(format));
         }
+
         let (src, version) = get_id(&mut buf)?;
-        need(&buf, 2)?;
+        check_remaining(&buf, 2)?;
         let src_incarnation = buf.get_u16();
         let (mut dst, _) = get_id(&mut buf)?;
+
         let mut other = || get_id(&mut buf).map(|(id, _)| id);
         let message = match code {
             0 => Message::Ping(probe_number),
@@ -230,14 +234,15 @@ impl Codec<GossipId> for GossipCodec {
             8 => Message::Gossip,
             9 => Message::Broadcast,
             TURN_UNDEAD => Message::TurnUndead,
-            unknown => return Err(WireError::Code(unknown)),
+            unknown => return Err(WireError::UnknownCode(unknown)),
         };
+
         let mut table = self.0.lock();
         if dst.is_unknown() {
             dst = table.me.clone();
         }
         table.sender = Some(src.address.clone());
-        table.note(version);
+        table.record_version(version);
         Ok(Header { src, src_incarnation, dst, message })
     }
 
@@ -246,9 +251,8 @@ impl Codec<GossipId> for GossipCodec {
         member: &Member<GossipId>,
         mut buf: impl BufMut,
     ) -> Result<(), WireError> {
-        if buf.remaining_mut() < ID_BYTES + member.id().address.len() + 3 {
-            return Err(WireError::Full);
-        }
+        check_capacity(&buf, ID_BYTES + member.id().address.len() + 3)?;
+
         self.0.lock().put_id(member.id(), &mut buf)?;
         buf.put_u16(member.incarnation());
         buf.put_u8(match member.state() {
@@ -261,17 +265,18 @@ impl Codec<GossipId> for GossipCodec {
 
     fn decode_member(&mut self, mut buf: impl Buf) -> Result<Member<GossipId>, WireError> {
         let (id, version) = get_id(&mut buf)?;
-        need(&buf, 3)?;
+        check_remaining(&buf, 3)?;
         let incarnation = buf.get_u16();
         let state = match buf.get_u8() {
             0 => State::Alive,
             1 => State::Suspect,
             2 => State::Down,
-            unknown => return Err(WireError::Code(unknown)),
+            unknown => return Err(WireError::UnknownCode(unknown)),
         };
+
         let mut table = self.0.lock();
-        table.note(version);
-        table.read.members = true;
+        table.record_version(version);
+        table.received.has_member_updates = true;
         Ok(Member::new(id, incarnation, state))
     }
 }

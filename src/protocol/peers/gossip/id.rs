@@ -5,20 +5,20 @@ use std::sync::Arc;
 use a3_types::{InstanceId, NodeNum};
 use uuid::Uuid;
 
-/// The identity of a member in gossip. It is small, because every packet has several of them.
+/// Identifies a member. It is kept small, because every packet contains several identities.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GossipId {
     pub node: NodeNum,
     pub instance: InstanceId,
     pub generation: u64,
-    /// Grows when the member learns that others report it as down.
+    /// Incremented whenever the member learns that it has wrongly been declared down.
     pub renewal: u32,
-    /// The address on which its mesh listens, `host:port`.
+    /// The member's mesh address, as `host:port`.
     pub address: Arc<str>,
 }
 
 impl GossipId {
-    /// Returns the identity that stands for any node at an address.
+    /// Returns a wildcard identity that matches whichever node listens at `address`.
     pub(super) fn unknown_at(address: Arc<str>) -> Self {
         Self {
             node: NodeNum(0),

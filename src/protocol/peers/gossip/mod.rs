@@ -11,22 +11,20 @@
 //!
 //! Sources: Das, Gupta, Motivala, "SWIM" (DSN 2002), with infection-style spreading and suspicion.
 //!
-//! A member is identified by its instance. Each start raises its generation, and each time that it
-//! was wrongly reported as down raises its renewal. The identity with the higher numbers supersedes
-//! the other, so members may change their addresses and even swap them.
+//! A member is identified by its instance. It increments its generation on every start, and its
+//! renewal whenever it is wrongly declared down. The identity with the higher numbers wins, so
+//! members may change their addresses and even swap them.
 //!
 //! This module adds some rules to `foca`:
-//! - A packet may have 64 KiB. Packets travel over the mesh, and one packet can then describe a
-//!   whole cluster.
+//! - Packets may be up to 64 KiB, because they travel over the mesh. A single packet can therefore
+//!   describe the whole cluster.
 //! - An announcement can go to an address without knowing which node listens there (see `codec`).
-//! - A member that is considered alive gets no message "you are down". `foca` sends one to a
-//!   suspect that has just refuted the suspicion, and the member would renew its identity for
-//!   nothing.
+//! - A member that is considered alive is never told that it is down. `foca` would send that
+//!   message to a suspect that has just refuted the suspicion, causing a needless renewal.
 //! - Every suspicion is resolved. `foca` sets a timer only on the node whose probe failed. If that
 //!   node stops before the suspect has received the suspicion, the others would keep it forever.
-//! - Nodes pull other information about a member. Packets carry only the number of that
-//!   information, and outside the identity of `foca`: within it, each change would look like a
-//!   restart.
+//! - Any other information about a member is fetched on demand, and packets carry only its version.
+//!   That version is not part of the identity, or `foca` would mistake every update for a restart.
 //!
 //! Caveat: "alive" and "down" are opinions here. They never change the ring.
 
@@ -57,24 +55,24 @@ use a3_types::{InfoVersion, InstanceId};
 
 use self::codec::GossipCodec;
 
-/// Number of members that get a gossip packet at once. As many are asked for an indirect ping.
+/// How many members receive each round of gossip, and how many are asked for an indirect ping.
 const FANOUT: NonZeroUsize = NonZeroUsize::new(3).unwrap();
 const PACKET_BYTES_MAX: NonZeroUsize = NonZeroUsize::new(GOSSIP_PACKET_BYTES_MAX).unwrap();
 /// How long a member that is down is remembered, so that stale news about it is recognized.
-const DOWN_REMEMBERED_FOR: Duration = Duration::from_secs(24 * 3600);
-/// After so many probe intervals, a suspect is down by the timer of the node whose probe failed.
+const DOWN_MEMBER_RETENTION: Duration = Duration::from_secs(24 * 3600);
+/// The node whose probe failed declares the suspect down after this many probe intervals.
 const SUSPICION_INTERVALS: u32 = 3;
-/// After so many, a suspect is down for any node. The timer above has fired by then.
+/// Every other node declares the suspect down after this many intervals, as a backstop.
 const SUSPICION_INTERVALS_MAX: u32 = 2 * SUSPICION_INTERVALS;
 
-/// A timer that the driver sets. It does nothing if its reason has gone.
+/// A timer for the driver to set. It never needs canceling, because a stale timer has no effect.
 #[derive(Clone, Debug)]
 pub struct Timer(GossipTimerKind);
 
 #[derive(Clone, Debug)]
 enum GossipTimerKind {
     Foca(foca::Timer<GossipId>),
-    SuspicionLimit(Member<GossipId>),
+    SuspicionDeadline(Member<GossipId>),
 }
 
 /// The results of a step, which the driver must carry out.
@@ -86,21 +84,21 @@ pub struct Effects {
     pub timers: Vec<(Duration, Timer)>,
     /// Members with a new state or a new address.
     pub changes: Vec<(GossipId, State)>,
-    /// Info numbers that are newer than all received before.
+    /// Info versions that are newer than any seen before.
     pub news: Vec<InfoVersion>,
     /// Whether this node renewed its identity, because others reported it as down.
     pub renewed: bool,
-    /// Why a packet was rejected. The part before the fault may have had effects.
+    /// Why a packet was rejected. Anything decoded before the error may still have taken effect.
     pub rejected: Option<String>,
 }
 
 /// The state of all peers, as this node knows it from gossip.
 pub struct Membership {
     foca: Foca<GossipId, GossipCodec, FocaRng, NoCustomBroadcast>,
-    wire: GossipCodec,
+    codec: GossipCodec,
     interval: Duration,
-    reported: BTreeMap<InstanceId, (GossipId, State)>,
-    /// The suspects in `reported`. A suspect refutes a suspicion with a higher incarnation.
+    member_states: BTreeMap<InstanceId, (GossipId, State)>,
+    /// The suspects in `member_states`. A suspect refutes a suspicion with a higher incarnation.
     suspects: Vec<Member<GossipId>>,
 }
 
@@ -108,69 +106,78 @@ impl Membership {
     /// `interval` is the time between two probes, and `members` is the expected number of members.
     /// All randomness comes from `seed`.
     pub fn new(me: GossipId, interval: Duration, members: usize, seed: u64) -> Self {
-        let wire = GossipCodec::new(me.clone());
+        let codec = GossipCodec::new(me.clone());
         let random = FocaRng(SmallRng::seed_from_u64(seed));
-        let foca = Foca::new(me, config(interval, members), random, wire.clone());
-        Self { foca, wire, interval, reported: BTreeMap::new(), suspects: Vec::new() }
+        let foca = Foca::new(me, config(interval, members), random, codec.clone());
+        Self { foca, codec, interval, member_states: BTreeMap::new(), suspects: Vec::new() }
     }
 
     pub fn me(&self) -> &GossipId {
         self.foca.identity()
     }
 
-    /// Returns the known members with their states, in order and without this node.
+    /// Returns the other members and their states, sorted by instance.
     pub fn members(&self) -> impl Iterator<Item = &(GossipId, State)> {
-        self.reported.values()
+        self.member_states.values()
     }
 
     /// Sets the expected number of members. News is repeated more often if there are more members.
     pub fn expect_members(&mut self, members: usize) {
-        // Only settings that may change at any time differ, so `foca` accepts them.
+        // This cannot fail, because `foca` allows the affected settings to change at runtime.
         self.foca.set_config(config(self.interval, members)).ok();
     }
 
-    /// Sets the number of this node's own info. All later packets carry it.
+    /// Sets the version of this node's info, which all subsequent packets carry.
     pub fn set_info(&mut self, info: u64) {
-        self.wire.set_own_info(info);
+        self.codec.set_own_info(info);
     }
 
     /// Handles a packet from a peer, such as a ping, and the news that it carries.
     pub fn on_packet(&mut self, packet: &[u8]) -> Effects {
-        let wire = self.wire.clone();
+        let codec = self.codec.clone();
         self.step(|foca, out| {
             foca.handle_data(packet, &mut *out)?;
-            // The node that reported this one as down gets the new identity at once, and not with
-            // the next announcement. Two sides of a partition thus merge at first contact.
-            match wire.sender().filter(|_| out.renewed) {
-                Some(sender) => foca.announce(GossipId::unknown_at(sender), out),
-                None => Ok(()),
+
+            // Send our new identity straight to the node that declared us down, so that the two
+            // sides of a healed partition merge on first contact.
+            if out.renewed
+                && let Some(sender) = codec.sender()
+            {
+                foca.announce(GossipId::unknown_at(sender), out)?;
             }
+            Ok(())
         })
     }
 
     /// Returns the address that the last packet came from.
     pub fn last_sender(&self) -> Option<Arc<str>> {
-        self.wire.sender()
+        self.codec.sender()
     }
 
     /// Handles a timer: it is time to probe or gossip, or a probe or suspicion has expired.
     pub fn on_timer(&mut self, timer: Timer) -> Effects {
         match timer.0 {
             GossipTimerKind::Foca(timer) => self.step(|foca, out| {
-                // A failed probe makes a member a suspect without a notification.
+                // `foca` does not notify us when a failed probe turns a member into a suspect.
                 out.notified = true;
                 foca.handle_timer(timer, out)
             }),
-            // This node may only have missed the refutation, so it tells no other node. A suspect
-            // that is alive replies to the announcement, gets "you are down", and renews itself.
-            GossipTimerKind::SuspicionLimit(suspect) if self.suspects.contains(&suspect) => self
-                .step(|foca, out| {
-                    let down = Member::down(suspect.id().clone());
-                    foca.apply_many([down].into_iter(), false, &mut *out)?;
-                    foca.announce(suspect.id().clone(), out)
-                }),
-            GossipTimerKind::SuspicionLimit(_) => Effects::default(),
+            GossipTimerKind::SuspicionDeadline(suspect) => self.on_suspicion_deadline(&suspect),
         }
+    }
+
+    fn on_suspicion_deadline(&mut self, suspect: &Member<GossipId>) -> Effects {
+        if !self.suspects.contains(suspect) {
+            return Effects::default();
+        }
+
+        // We may simply have missed the refutation, so do not broadcast the verdict. If the suspect
+        // is alive, it replies to our announcement, is told that it is down, and renews itself.
+        self.step(|foca, out| {
+            let down = Member::down(suspect.id().clone());
+            foca.apply_many([down].into_iter(), false, &mut *out)?;
+            foca.announce(suspect.id().clone(), out)
+        })
     }
 
     /// Announces this node to the node at an address, which replies with the members that it knows.
@@ -178,7 +185,7 @@ impl Membership {
         self.step(|foca, out| foca.announce(GossipId::unknown_at(address.into()), out))
     }
 
-    /// Announces that this node leaves. The membership cannot be used afterwards.
+    /// Announces that this node is leaving. The membership must not be used afterwards.
     pub fn leave(&mut self) -> Effects {
         self.step(|foca, out| foca.leave_cluster(out))
     }
@@ -186,49 +193,52 @@ impl Membership {
     /// Passes one event to `foca`, and collects its effects.
     fn step(
         &mut self,
-        act: impl FnOnce(
+        handle_event: impl FnOnce(
             &mut Foca<GossipId, GossipCodec, FocaRng, NoCustomBroadcast>,
             &mut CollectedEffects,
         ) -> Result<(), foca::Error>,
     ) -> Effects {
         let mut out = CollectedEffects::default();
-        let rejected = act(&mut self.foca, &mut out).err().map(|error| error.to_string());
-        self.wire.set_own(self.foca.identity());
+        let rejected = handle_event(&mut self.foca, &mut out).err().map(|error| error.to_string());
+        self.codec.set_identity(self.foca.identity());
+
         let mut effects =
             Effects { timers: out.timers, renewed: out.renewed, rejected, ..Effects::default() };
-        let read = self.wire.take_read();
-        effects.news = read.news;
+        let received = self.codec.take_received();
+        effects.news = received.news;
 
         // Look for members whose state has changed. Most packets bring no news, and skip this.
-        if out.notified || read.members || !self.suspects.is_empty() {
-            self.compare(&mut effects);
+        if out.notified || received.has_member_updates || !self.suspects.is_empty() {
+            self.collect_changes(&mut effects);
         }
 
         // Never send "you are down" to a member that we consider alive.
-        let alive = |id: &GossipId| {
-            self.reported.get(&id.instance).is_some_and(|(_, state)| *state != State::Down)
-        };
-        let sent = out
-            .packets
-            .into_iter()
-            .filter(|(to, packet)| !(codec::is_turn_undead(packet) && alive(to)));
-        effects.packets = sent.map(|(to, packet)| (to.address, packet)).collect();
+        for (to, packet) in out.packets {
+            if !(codec::is_turn_undead(&packet) && self.is_alive(&to)) {
+                effects.packets.push((to.address, packet));
+            }
+        }
         effects
     }
 
-    /// Adds the changed members to `effects`. `foca` reports members that go up or down but no
-    /// suspicions, so this method compares its state with the state reported last.
-    fn compare(&mut self, effects: &mut Effects) {
+    fn is_alive(&self, id: &GossipId) -> bool {
+        self.member_states.get(&id.instance).is_some_and(|(_, state)| *state != State::Down)
+    }
+
+    /// Adds the members that have changed to `effects`. `foca` does not notify us of suspicions, so
+    /// we compare its state with the last state that we saw.
+    fn collect_changes(&mut self, effects: &mut Effects) {
         let me = self.foca.identity().instance;
         let earlier_suspects = std::mem::take(&mut self.suspects);
         for member in self.foca.iter_membership_state().filter(|m| m.id().instance != me) {
             let id = member.id();
             let state = member.state();
-            let reported = self.reported.get(&id.instance);
-            if reported.is_none_or(|(reported_id, reported_state)| {
-                reported_id != id || *reported_state != state
-            }) {
-                self.reported.insert(id.instance, (id.clone(), state));
+            let has_changed = self
+                .member_states
+                .get(&id.instance)
+                .is_none_or(|(old_id, old_state)| old_id != id || *old_state != state);
+            if has_changed {
+                self.member_states.insert(id.instance, (id.clone(), state));
                 effects.changes.push((id.clone(), state));
             }
             if state == State::Suspect {
@@ -238,16 +248,15 @@ impl Membership {
 
         // Give each new suspicion a deadline, in case the node that raised it stops.
         for suspect in self.suspects.iter().filter(|suspect| !earlier_suspects.contains(suspect)) {
-            let timer = Timer(GossipTimerKind::SuspicionLimit(suspect.clone()));
+            let timer = Timer(GossipTimerKind::SuspicionDeadline(suspect.clone()));
             effects.timers.push((self.interval * SUSPICION_INTERVALS_MAX, timer));
         }
     }
 }
 
-/// Returns the configuration of `foca`. After a failed probe, a suspicion lasts three intervals
-/// before the member is down, and a member that is alive can refute it. The first probe of a
-/// crashed member takes one interval on average, whatever the number of members. In one of a
-/// hundred crashes it takes five.
+/// Configures `foca`. Regardless of cluster size, a crashed member is first probed after about one
+/// interval, and within five in 99% of cases. It is declared down three intervals after that probe
+/// fails.
 fn config(interval: Duration, members: usize) -> Config {
     let doublings = usize::BITS - members.max(2).leading_zeros();
     Config {
@@ -256,7 +265,7 @@ fn config(interval: Duration, members: usize) -> Config {
         num_indirect_probes: FANOUT,
         max_transmissions: NonZeroU8::MIN.saturating_add(3 + 2 * doublings as u8),
         suspect_to_down_after: interval * SUSPICION_INTERVALS,
-        remove_down_after: Some(DOWN_REMEMBERED_FOR),
+        remove_down_after: Some(DOWN_MEMBER_RETENTION),
         max_packet_size: PACKET_BYTES_MAX,
         notify_down_members: true,
         // The driver announces this node, even if no other member is left. `foca` would not.
@@ -290,7 +299,7 @@ impl foca::Runtime<GossipId> for CollectedEffects {
     }
 }
 
-/// The random number generator, with the trait that `foca` needs.
+/// Adapts our random number generator to the trait that `foca` expects.
 struct FocaRng(SmallRng);
 
 impl foca_rand::TryRng for FocaRng {

@@ -24,29 +24,32 @@ fn machine(node: u16) -> Membership {
 }
 
 /// Delivers packets until none is left. Returns the timers, changes and news of the first member.
-fn settle(machines: &mut [&mut Membership], mut packets: Vec<(Arc<str>, Bytes)>) -> Effects {
-    let mut of_first = Effects::default();
+fn deliver_all(machines: &mut [&mut Membership], mut packets: Vec<(Arc<str>, Bytes)>) -> Effects {
+    let mut first_effects = Effects::default();
     while let Some((to, packet)) = packets.pop() {
         for (i, machine) in machines.iter_mut().enumerate().filter(|(_, m)| m.me().address == to) {
             let effects = machine.on_packet(&packet);
             assert_eq!(effects.rejected, None);
             packets.extend(effects.packets);
             if i == 0 {
-                of_first.timers.extend(effects.timers);
-                of_first.changes.extend(effects.changes);
-                of_first.news.extend(effects.news);
+                first_effects.timers.extend(effects.timers);
+                first_effects.changes.extend(effects.changes);
+                first_effects.news.extend(effects.news);
             }
         }
     }
-    of_first
+    first_effects
 }
 
 #[test]
 fn announcement_needs_only_an_address() {
-    let (mut a, mut b) = (machine(1), machine(2));
+    let mut a = machine(1);
+    let mut b = machine(2);
     b.set_info(17);
+
     let packets = a.announce("n2:50050").packets;
-    let effects = settle(&mut [&mut a, &mut b], packets);
+    let effects = deliver_all(&mut [&mut a, &mut b], packets);
+
     assert_eq!(effects.changes, [(id(2, 1), State::Alive)]);
     assert_eq!(
         effects.news.last().map(|s| (s.node, s.info)),
@@ -62,26 +65,30 @@ fn feed_of_the_largest_cluster_fits_into_one_packet() {
     for node in 2..=256 {
         let mut other = machine(node);
         let packets = other.announce("n1:50050").packets;
-        settle(&mut [&mut seed, &mut other], packets);
+        deliver_all(&mut [&mut seed, &mut other], packets);
     }
+
     let mut late = machine(300);
     let packets = late.announce("n1:50050").packets;
-    let effects = settle(&mut [&mut late, &mut seed], packets);
+    let effects = deliver_all(&mut [&mut late, &mut seed], packets);
     assert_eq!(effects.changes.len(), 256);
 }
 
 #[test]
 fn higher_generation_supersedes_a_lower_one() {
-    let (mut a, mut b) = (machine(1), machine(2));
+    let mut a = machine(1);
+    let mut b = machine(2);
     let packets = a.announce("n2:50050").packets;
-    settle(&mut [&mut a, &mut b], packets);
+    deliver_all(&mut [&mut a, &mut b], packets);
+
     let moved = GossipId { address: "elsewhere:1".into(), ..id(2, 2) };
-    let mut again = Membership::new(moved.clone(), SECOND, 3, 9);
-    let packets = again.announce("n1:50050").packets;
-    settle(&mut [&mut a, &mut again], packets);
+    let mut restarted = Membership::new(moved.clone(), SECOND, 3, 9);
+    let packets = restarted.announce("n1:50050").packets;
+    deliver_all(&mut [&mut a, &mut restarted], packets);
     assert_eq!(a.members().collect::<Vec<_>>(), [&(moved, State::Alive)]);
+
     let packets = b.announce("n1:50050").packets;
-    settle(&mut [&mut a, &mut b], packets);
+    deliver_all(&mut [&mut a, &mut b], packets);
     assert_eq!(
         a.members().map(|(id, _)| id.generation).collect::<Vec<_>>(),
         [2],
@@ -93,56 +100,63 @@ fn higher_generation_supersedes_a_lower_one() {
     );
 }
 
-/// The suspect refutes the suspicion at the last moment. When the suspicion ends, the suspect gets
-/// no message.
+/// The suspect refutes the suspicion just in time, so the expiring timer must not send it anything.
 #[test]
 fn refuted_suspicion_sends_no_down_message() {
-    let (mut a, mut b) = (machine(1), machine(2));
+    let mut a = machine(1);
+    let mut b = machine(2);
     let packets = a.announce("n2:50050").packets;
-    // The probes get no reply, until one has failed.
-    let mut waiting = settle(&mut [&mut a, &mut b], packets).timers;
-    let suspicion_ends = loop {
-        waiting.sort_by_key(|(due, _)| std::cmp::Reverse(*due));
-        let (now, timer) = waiting.pop().expect("there is always a timer");
+
+    // Drop all packets until a probe fails.
+    let mut pending_timers = deliver_all(&mut [&mut a, &mut b], packets).timers;
+    let suspicion_timer = loop {
+        pending_timers.sort_by_key(|(due, _)| std::cmp::Reverse(*due));
+        let (now, timer) = pending_timers.pop().expect("there is always a timer");
         let timers = a.on_timer(timer).timers;
         if let Some((_, timer)) = timers.iter().find(|(after, _)| *after == SECOND * 3) {
             break timer.clone();
         }
-        waiting.extend(timers.into_iter().map(|(after, timer)| (now + after, timer)));
+        pending_timers.extend(timers.into_iter().map(|(after, timer)| (now + after, timer)));
     };
     assert_eq!(a.members().map(|(_, state)| *state).collect::<Vec<_>>(), [State::Suspect]);
+
     // B learns of the suspicion from a periodic gossip packet, and its refutation reaches A.
-    let gossip = waiting
+    let gossip = pending_timers
         .iter()
         .position(|(_, t)| matches!(t.0, GossipTimerKind::Foca(foca::Timer::PeriodicGossip(_))))
         .expect("there is a gossip timer");
-    let packets = a.on_timer(waiting.swap_remove(gossip).1).packets;
+    let packets = a.on_timer(pending_timers.swap_remove(gossip).1).packets;
     assert!(!packets.is_empty());
-    settle(&mut [&mut a, &mut b], packets);
+    deliver_all(&mut [&mut a, &mut b], packets);
     assert_eq!(a.members().map(|(_, state)| *state).collect::<Vec<_>>(), [State::Alive]);
-    let effects = a.on_timer(suspicion_ends);
+
+    let effects = a.on_timer(suspicion_timer);
     assert!(effects.packets.is_empty(), "{effects:?}");
-    settle(&mut [&mut a, &mut b], effects.packets);
+    deliver_all(&mut [&mut a, &mut b], effects.packets);
     assert_eq!(b.me().renewal, 0);
 }
 
-/// Returns members 2 and 3, and the timers of 2. Member 1 has sent 2 a suspicion of 3, and has
-/// stopped. `suspect_knows` says whether 3 got that packet, too.
+/// Member 1 tells member 2 that it suspects member 3, and then stops. `suspect_knows` says whether
+/// member 3 hears of it too. Returns members 2 and 3, and the timers that member 2 has set.
 fn after_the_accuser_stopped(suspect_knows: bool) -> (Membership, Membership, Vec<Timer>) {
-    let (mut a, mut b, mut c) = (machine(1), machine(2), machine(3));
+    let mut a = machine(1);
+    let mut b = machine(2);
+    let mut c = machine(3);
     for address in ["n2:50050", "n3:50050"] {
         let packets = a.announce(address).packets;
-        settle(&mut [&mut a, &mut b, &mut c], packets);
+        deliver_all(&mut [&mut a, &mut b, &mut c], packets);
     }
+
     let suspect = Member::new(id(3, 1), 0, State::Suspect);
     a.step(|foca, out| foca.apply_many([suspect].into_iter(), true, out));
     let packets = a.step(|foca, out| foca.gossip(out)).packets;
-    let timers = settle(&mut [&mut b], packets.clone()).timers;
+    let timers = deliver_all(&mut [&mut b], packets.clone()).timers;
     assert_eq!(state_of_third(&b), State::Suspect);
+
     if suspect_knows {
-        settle(&mut [&mut c], packets);
+        deliver_all(&mut [&mut c], packets);
         let packets = c.announce("n2:50050").packets;
-        settle(&mut [&mut b, &mut c], packets);
+        deliver_all(&mut [&mut b, &mut c], packets);
     }
     (b, c, timers.into_iter().map(|(_, timer)| timer).collect())
 }
@@ -152,35 +166,41 @@ fn state_of_third(machine: &Membership) -> State {
 }
 
 #[test]
-fn suspicion_ends_though_its_accuser_has_stopped() {
+fn suspicion_is_resolved_even_if_its_accuser_has_stopped() {
     let (mut b, mut c, timers) = after_the_accuser_stopped(false);
     let packets = timers.into_iter().flat_map(|timer| b.on_timer(timer).packets).collect();
     assert_eq!(state_of_third(&b), State::Down);
-    settle(&mut [&mut b, &mut c], packets);
+
+    deliver_all(&mut [&mut b, &mut c], packets);
     assert_eq!(state_of_third(&b), State::Alive);
 }
 
 #[test]
-fn limit_of_a_refuted_suspicion_changes_nothing() {
+fn deadline_of_a_refuted_suspicion_has_no_effect() {
     let (mut b, _, timers) = after_the_accuser_stopped(true);
     assert!(!timers.is_empty());
-    timers.into_iter().for_each(|timer| drop(b.on_timer(timer)));
+
+    for timer in timers {
+        b.on_timer(timer);
+    }
     assert_eq!(state_of_third(&b), State::Alive);
 }
 
 #[test]
-fn restarted_member_that_was_down_renews_itself_at_once() {
-    let (mut a, mut b) = (machine(1), machine(2));
+fn restarted_member_that_was_down_renews_itself_immediately() {
+    let mut a = machine(1);
+    let mut b = machine(2);
     let packets = a.announce("n2:50050").packets;
-    settle(&mut [&mut a, &mut b], packets);
-    // B announces that it leaves, so A considers it down. Then B starts again under the same
-    // identity.
+    deliver_all(&mut [&mut a, &mut b], packets);
+
+    // B leaves, so A considers it down. Then B restarts with the same identity.
     let goodbye = b.leave().packets;
-    settle(&mut [&mut a], goodbye);
+    deliver_all(&mut [&mut a], goodbye);
     assert_eq!(a.members().map(|(_, state)| *state).collect::<Vec<_>>(), [State::Down]);
+
     let mut b = machine(2);
     let packets = b.announce("n1:50050").packets;
-    settle(&mut [&mut a, &mut b], packets);
+    deliver_all(&mut [&mut a, &mut b], packets);
     assert_eq!(b.me().renewal, 1);
     assert_eq!(a.members().collect::<Vec<_>>(), [&(b.me().clone(), State::Alive)]);
 }
@@ -194,12 +214,12 @@ fn info_versions_separate_changes_from_counters() {
         info,
     };
     let base = stamp(1, InfoVersion::CHANGE + 5);
-    assert!(
-        stamp(1, InfoVersion::CHANGE + 6).newer_than(&base)
-            && !stamp(1, InfoVersion::CHANGE + 6).changed_since(&base)
-    );
+
+    assert!(stamp(1, InfoVersion::CHANGE + 6).newer_than(&base));
+    assert!(!stamp(1, InfoVersion::CHANGE + 6).changed_since(&base));
     assert!(stamp(1, 2 * InfoVersion::CHANGE).changed_since(&base));
-    assert!(stamp(2, 0).changed_since(&base) && !base.newer_than(&base));
+    assert!(stamp(2, 0).changed_since(&base));
+    assert!(!base.newer_than(&base));
 }
 
 proptest! {
@@ -210,21 +230,24 @@ proptest! {
         at in any::<prop::sample::Index>(),
         cut in any::<prop::sample::Index>(),
     ) {
-        let (mut a, mut b, mut c) = (machine(1), machine(2), machine(3));
+        let mut a = machine(1);
+        let mut b = machine(2);
+        let mut c = machine(3);
         let packets = b.announce("n1:50050").packets;
-        settle(&mut [&mut a, &mut b], packets);
+        deliver_all(&mut [&mut a, &mut b], packets);
+
         a.on_packet(&noise);
         let real = c.announce("n1:50050").packets.remove(0).1;
         let feed = a.on_packet(&real).packets.remove(0).1;
         for packet in [real, feed] {
-            let mut bent = packet.to_vec();
-            let position = at.index(bent.len());
-            bent[position] ^= noise.first().copied().unwrap_or(1) | 1;
-            a.on_packet(&bent);
-            c.on_packet(&bent);
-            bent.truncate(cut.index(bent.len()));
-            a.on_packet(&bent);
-            c.on_packet(&bent);
+            let mut corrupted = packet.to_vec();
+            let position = at.index(corrupted.len());
+            corrupted[position] ^= noise.first().copied().unwrap_or(1) | 1;
+            a.on_packet(&corrupted);
+            c.on_packet(&corrupted);
+            corrupted.truncate(cut.index(corrupted.len()));
+            a.on_packet(&corrupted);
+            c.on_packet(&corrupted);
         }
     }
 }
