@@ -13,11 +13,11 @@
 //! - This node is leaving, and the target is unreachable. No hint may be left on this node.
 //!
 //! Invariants:
-//! - One delivery per target runs at a time.
-//! - A target that comes back is tried at once, even if it had to wait.
-//! - A target that is reachable but keeps failing is retried after 100 ms, then after twice as long
-//!   each time, up to 30 s. Half of each wait is random, so that the nodes with hints for one
-//!   target do not all come at once.
+//! - At most one delivery to each target runs at a time.
+//! - A target that comes back is tried immediately, even during a backoff.
+//! - A target that is reachable but keeps failing is retried with exponential backoff, from 100 ms
+//!   up to 30 s. Half of each delay is random, so that the nodes with hints for the same target do
+//!   not all retry together.
 
 use std::collections::BTreeMap;
 
@@ -25,18 +25,18 @@ use a3_types::{Level, NodeNum, Slot};
 
 use crate::topology::ring::Ring;
 
-/// The route that a hint can take now.
+/// How a hint can currently be delivered, from worst to best.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HintRoute {
     #[default]
     Blocked,
-    /// To the home replicas instead, until a majority of every write set has the record.
+    /// Write the record to a majority of every write set instead of to the target.
     Rerouted,
-    /// To the target.
+    /// Send the record to the target.
     Direct,
 }
 
-/// Returns the route of this node's hints for a target and a slot, by the current ring.
+/// Decides how to deliver the hints that this node holds for `target` in `slot`.
 pub fn route(
     ring: &Ring,
     me: NodeNum,
@@ -59,81 +59,87 @@ pub fn route(
     if may_reroute { HintRoute::Rerouted } else { HintRoute::Blocked }
 }
 
-/// The first wait after a failure, in milliseconds.
 const BACKOFF_MIN_MS: u64 = 100;
-/// The longest wait, in milliseconds.
 const BACKOFF_MAX_MS: u64 = 30_000;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct HintTarget {
-    running: bool,
+    is_running: bool,
     route: HintRoute,
     failures: u32,
-    not_before_ms: u64,
+    retry_at_ms: u64,
 }
 
-/// The state of every target. Times are milliseconds of one monotonic clock.
+impl HintTarget {
+    fn reset_backoff(&mut self) {
+        self.failures = 0;
+        self.retry_at_ms = 0;
+    }
+}
+
+/// Decides when to deliver hints to each target. Times are milliseconds on a monotonic clock.
 #[derive(Clone, Debug, Default)]
 pub struct HandoffSchedule {
     targets: BTreeMap<NodeNum, HintTarget>,
 }
 
 impl HandoffSchedule {
-    /// Returns the targets that get their hints now. Their deliveries count as running until
-    /// [`Self::ended`]. `routes` lists all targets with hints, each with a route that some of its
-    /// hints can take. Targets without hints are removed.
+    /// Returns the targets whose delivery should start now. Each delivery counts as running until
+    /// [`Self::ended`] is called. `routes` must list every target that has hints, with a route that
+    /// at least some of them can take. All other targets are forgotten.
     pub fn start(&mut self, routes: &[(NodeNum, HintRoute)], now_ms: u64) -> Vec<NodeNum> {
-        self.targets.retain(|node, target| target.running || routes.iter().any(|(n, _)| n == node));
+        self.targets
+            .retain(|node, target| target.is_running || routes.iter().any(|(n, _)| n == node));
+
         let mut started = Vec::new();
         for &(node, route) in routes {
             let target = self.targets.entry(node).or_default();
             // A better route has opened, so the earlier failures no longer matter.
             if route > target.route {
-                target.failures = 0;
-                target.not_before_ms = 0;
+                target.reset_backoff();
             }
             target.route = route;
-            if route > HintRoute::Blocked && !target.running && now_ms >= target.not_before_ms {
-                target.running = true;
+
+            if route > HintRoute::Blocked && !target.is_running && now_ms >= target.retry_at_ms {
+                target.is_running = true;
                 started.push(node);
             }
         }
         started
     }
 
-    /// Records the end of a delivery. The target waits after a failure. `random` is a random
-    /// number.
+    /// Records that a delivery has finished, and backs off if it failed. `random` provides jitter.
     pub fn ended(&mut self, node: NodeNum, ok: bool, now_ms: u64, random: u64) {
         let Some(target) = self.targets.get_mut(&node) else { return };
-        target.running = false;
+        target.is_running = false;
+
         if ok {
-            target.failures = 0;
-            target.not_before_ms = 0;
+            target.reset_backoff();
         } else {
             // Exponential backoff with jitter.
             let wait_ms = BACKOFF_MAX_MS.min(BACKOFF_MIN_MS << target.failures.min(16));
             target.failures = target.failures.saturating_add(1);
-            target.not_before_ms = now_ms + wait_ms / 2 + random % (wait_ms / 2 + 1);
+            target.retry_at_ms = now_ms + wait_ms / 2 + random % (wait_ms / 2 + 1);
         }
     }
 
     /// Cancels the backoff of all targets, because the hints' routes have changed.
     pub fn reset(&mut self) {
-        self.targets
-            .values_mut()
-            .for_each(|target| (target.failures, target.not_before_ms) = (0, 0));
+        for target in self.targets.values_mut() {
+            target.reset_backoff();
+        }
     }
 
     pub fn is_running(&self, node: NodeNum) -> bool {
-        self.targets.get(&node).is_some_and(|t| t.running)
+        self.targets.get(&node).is_some_and(|t| t.is_running)
     }
 
-    /// Returns when the next wait ends, among targets with a route.
+    /// Returns when the next delivery is due, ignoring targets that are blocked or busy.
     pub fn next_ms(&self) -> Option<u64> {
         self.targets
             .values()
-            .filter(|t| t.route > HintRoute::Blocked && !t.running)
-            .map(|t| t.not_before_ms)
+            .filter(|t| t.route > HintRoute::Blocked && !t.is_running)
+            .map(|t| t.retry_at_ms)
             .min()
     }
 }
@@ -176,6 +182,7 @@ mod tests {
                 waits.push(next - now);
                 now = next;
             }
+
             assert!(
                 waits.iter().zip([100, 200, 400]).all(|(w, full)| (full / 2..=full).contains(w)),
                 "{waits:?}"
@@ -186,13 +193,14 @@ mod tests {
     }
 
     #[test]
-    fn target_is_retried_at_once_when_it_returns() {
+    fn target_is_retried_immediately_when_it_returns() {
         let mut schedule = HandoffSchedule::default();
         for _ in 0..10 {
             let at = schedule.next_ms().unwrap_or(0);
             schedule.start(&[(A, Direct)], at);
             schedule.ended(A, false, at, 0);
         }
+
         let now = schedule.next_ms().unwrap() - 1_000;
         assert_eq!(schedule.start(&[(A, Blocked)], now), []);
         assert_eq!(schedule.next_ms(), None, "the target must return first");
@@ -206,12 +214,14 @@ mod tests {
         schedule.ended(A, false, 0, u64::MAX);
         assert_eq!(schedule.start(&[(A, Rerouted)], 1), []);
         assert_eq!(schedule.start(&[(A, Direct)], 1), [A]);
+
         schedule.ended(A, false, 1, u64::MAX);
         assert_eq!(
             schedule.start(&[(A, Rerouted)], 2),
             [],
             "a worse route does not reset the wait"
         );
+
         schedule.reset();
         assert_eq!(schedule.start(&[(A, Rerouted)], 2), [A]);
     }
@@ -231,16 +241,19 @@ mod tests {
         let route = |ring: &Ring, target: u16, down: &[u16]| {
             route(ring, me, NodeNum(target), Slot(0), |node| !down.contains(&node.0))
         };
-        let still = ring(|_| {});
-        assert_eq!((route(&still, 2, &[]), route(&still, 2, &[2])), (Direct, Blocked));
+
+        let stable = ring(|_| {});
+        assert_eq!((route(&stable, 2, &[]), route(&stable, 2, &[2])), (Direct, Blocked));
+
         // The slot moved away from the target, or the target is not a member.
         for target in [4, 9] {
             assert_eq!(
-                (route(&still, target, &[]), route(&still, target, &[target])),
+                (route(&stable, target, &[]), route(&stable, target, &[target])),
                 (Rerouted, Rerouted)
             );
-            assert_eq!(route(&still, target, &[3]), Blocked, "one of two is no majority");
+            assert_eq!(route(&stable, target, &[3]), Blocked, "one of two is no majority");
         }
+
         let moving = |change| {
             ring(|topology| {
                 let before = topology.clone();
@@ -266,12 +279,14 @@ mod tests {
             (Blocked, Blocked),
             "a majority of only one write set is not enough"
         );
+
         let leaves = moving(TopologyChange::Leave { node: me });
         assert_eq!(
             (route(&leaves, 3, &[]), route(&leaves, 3, &[3])),
             (Direct, Blocked),
             "one of two is no majority"
         );
+
         let three = ring(|topology| {
             let change = TopologyChange::Leave { node: me };
             topology.moving = Some(a3_types::PendingChange {

@@ -45,11 +45,11 @@
 //! Invariants:
 //! - Both sides sum over the same slots: those that they share in one epoch, without slots that
 //!   either side cannot sum at the moment.
-//! - A comparison only names candidates. The receiver of a record judges it by the replica's rule,
-//!   so a wrong or outdated comparison costs bytes and nothing else.
+//! - A comparison only suggests records to send. The receiver applies the normal write rule to each
+//!   of them, so a wrong or outdated comparison wastes bandwidth but does no harm.
 //!
 //! Replicas that differ in most leaves need no special case. The descent then costs at most 0.6 MB,
-//! which is little beside the records that follow.
+//! which is small compared with the records that follow.
 
 use std::cmp::Ordering;
 
@@ -57,48 +57,53 @@ use a3_types::{Digest, HashSum, Hlc, Key, Leaf, LeafEntry, NodeNum, Slot, SlotSe
 
 use crate::topology::ring::Ring;
 
-/// A record whose version is younger than this, in milliseconds, is in flight: its write may still
-/// reach the other replicas without help.
+/// A record younger than this is considered in flight: the write may still reach the other replicas
+/// without any repair.
 pub const IN_FLIGHT_MS: u64 = 5_000;
 
-/// Returns the slots of which both nodes are home replicas, without slots that move. Their new
-/// replicas get the missing records from a slot transfer.
+/// Returns the slots that both nodes replicate. Moving slots are excluded, because a slot transfer
+/// brings their new replicas up to date.
 pub fn shared(ring: &Ring, one: NodeNum, other: NodeNum) -> SlotSet {
-    let both = |slot: &Slot| match &ring.placement(*slot).write_sets[..] {
+    let is_shared = |slot: &Slot| match &ring.placement(*slot).write_sets[..] {
         [homes] => homes.contains(&one) && homes.contains(&other),
         _ => false,
     };
-    Slot::all().filter(both).collect()
+    Slot::all().filter(is_shared).collect()
 }
 
 /// One side's Merkle tree.
 pub trait SlotSums {
-    /// Returns the sum of a slot. `None` during a recount of the slot.
+    /// Returns the sum of a slot, or `None` while it is being recomputed.
     fn slot(&self, slot: Slot) -> Option<HashSum>;
 
-    /// Returns the sums of the slot's 256 leaves, in order. `None` during a recount of the slot.
+    /// Returns the sums of the slot's 256 leaves in order, or `None` while they are being
+    /// recomputed.
     fn leaves(&self, slot: Slot) -> Option<Vec<HashSum>>;
 }
 
-/// Returns the digests of the sixteen parts of each span, in order, summed over the slots in `of`.
-/// A slot in `of` that is being recounted counts as empty, which shows as a difference.
-pub fn digests(sums: &dyn SlotSums, of: &SlotSet, spans: &[Span]) -> Vec<Digest> {
+/// Returns the digests of each span's sixteen children in order, counting only `slots`. A slot
+/// whose sums are being recomputed counts as empty, and so shows up as a difference.
+pub fn digests(sums: &dyn SlotSums, slots: &SlotSet, spans: &[Span]) -> Vec<Digest> {
     let mut digests = Vec::with_capacity(spans.len() * Span::PARTS);
+
     // The spans of one slot are adjacent, so its leaves are fetched once for all of them.
-    let mut fetched: Option<(Slot, Vec<HashSum>)> = None;
+    let mut cached_leaves: Option<(Slot, Vec<HashSum>)> = None;
     for part in spans.iter().flat_map(|span| span.parts()) {
         let sum = match part.slot() {
             // The top level: a chunk of sixteen slots.
-            None => part_slots(part).filter(|s| of.contains(*s)).filter_map(|s| sums.slot(s)).sum(),
-            Some(slot) if !of.contains(slot) => HashSum::default(),
+            None => slots_in_span(part)
+                .filter(|s| slots.contains(*s))
+                .filter_map(|s| sums.slot(s))
+                .sum(),
+            Some(slot) if !slots.contains(slot) => HashSum::default(),
             // The second level: one slot.
             Some(slot) if part.digits() == 2 => sums.slot(slot).unwrap_or_default(),
             // The two lowest levels: sixteen leaves, or one.
             Some(slot) => {
-                if fetched.as_ref().is_none_or(|(of_slot, _)| *of_slot != slot) {
-                    fetched = Some((slot, sums.leaves(slot).unwrap_or_default()));
+                if cached_leaves.as_ref().is_none_or(|(cached_slot, _)| *cached_slot != slot) {
+                    cached_leaves = Some((slot, sums.leaves(slot).unwrap_or_default()));
                 }
-                let leaves = fetched.as_ref().map_or(&[][..], |(_, leaves)| leaves);
+                let leaves = cached_leaves.as_ref().map_or(&[][..], |(_, leaves)| leaves);
                 part.leaves().filter_map(|leaf| leaves.get(leaf.within_slot()).copied()).sum()
             }
         };
@@ -107,10 +112,10 @@ pub fn digests(sums: &dyn SlotSums, of: &SlotSet, spans: &[Span]) -> Vec<Digest>
     digests
 }
 
-/// Returns the slots of a part that is a chunk or everything.
-fn part_slots(part: Span) -> impl Iterator<Item = Slot> {
-    let of_chunk = move |slot: &Slot| part.digits() == 0 || u16::from(slot.0 >> 4) == part.bits();
-    Slot::all().filter(of_chunk)
+/// Returns the slots in a span that covers either one chunk or the whole ring.
+fn slots_in_span(part: Span) -> impl Iterator<Item = Slot> {
+    let is_in_span = move |slot: &Slot| part.digits() == 0 || u16::from(slot.0 >> 4) == part.bits();
+    Slot::all().filter(is_in_span)
 }
 
 /// Returns the parts of these spans whose digests differ, in order.
@@ -125,26 +130,27 @@ pub fn by_slot(leaves: &[Span]) -> Vec<(Slot, Vec<Leaf>)> {
     let mut slots: Vec<(Slot, Vec<Leaf>)> = Vec::new();
     for leaf in leaves.iter().flat_map(|span| span.leaves()) {
         match slots.last_mut() {
-            Some((slot, of_slot)) if *slot == leaf.slot() => of_slot.push(leaf),
+            Some((slot, group)) if *slot == leaf.slot() => group.push(leaf),
             _ => slots.push((leaf.slot(), vec![leaf])),
         }
     }
     slots
 }
 
-/// The differences between two lists of the same leaves.
+/// The records that two replicas must exchange to get in sync.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Differences {
-    /// Records of which they have a newer version, or the only one.
+    /// Records that are newer on the peer, or that only the peer has.
     pub theirs: Vec<Token>,
-    /// Records of which we have a newer version, or the only one.
+    /// Records that are newer here, or that only this node has.
     pub ours: Vec<Key>,
 }
 
-/// Compares two lists, each in order of tokens, without the records that are in flight at `now_ms`.
-/// A timestamp far in the future is not in flight: the hybrid clock may be ahead for a long time,
-/// and copies must become equal meanwhile. If two records have one version and different contents,
-/// both sides send theirs, and each keeps the one that supersedes the other.
+/// Compares two lists that are sorted by token, ignoring records that are in flight at `now_ms`.
+///
+/// A timestamp far in the future does not count as in flight, because replicas must converge even
+/// while the hybrid clock runs ahead. If two records have the same version but different contents,
+/// both sides send theirs, and both keep the same winner.
 pub fn differences(theirs: &[LeafEntry], ours: &[(LeafEntry, Key)], now_ms: u64) -> Differences {
     compare(theirs, ours, |entry| entry.version.hlc.ms().abs_diff(now_ms) < IN_FLIGHT_MS)
 }
@@ -166,6 +172,7 @@ fn compare(
     let mut found = Differences::default();
     let mut theirs = theirs.iter().peekable();
     let mut ours = ours.iter().peekable();
+
     loop {
         // Merge the sorted lists: take the smaller token, or both entries if the tokens are equal.
         let order = match (theirs.peek(), ours.peek()) {
@@ -201,28 +208,31 @@ fn compare(
 /// Some leaves of a slot, and the records in them.
 pub type LeafBatch<'a> = (&'a [Leaf], &'a [(LeafEntry, Key)]);
 
-/// Splits the leaves of a slot into batches of at most `entries_max` records; a batch has at least
-/// one leaf. `entries` is in order of tokens, and so of leaves, and each batch gets its part of it.
+/// Splits a slot's leaves and their `entries` into batches of at most `entries_max` records. A leaf
+/// is never split, even if it exceeds the limit. `entries` must be sorted by token.
 pub fn lots<'a>(
     leaves: &'a [Leaf],
     entries: &'a [(LeafEntry, Key)],
     entries_max: usize,
 ) -> Vec<LeafBatch<'a>> {
     let mut batches = Vec::new();
-    let mut leaf_from = 0;
-    let mut entries_from = 0;
-    let mut entries_to = 0;
-    for (at, leaf) in leaves.iter().enumerate() {
-        let of_leaf =
-            entries[entries_to..].partition_point(|(entry, _)| Leaf::of(entry.token) <= *leaf);
-        if entries_to + of_leaf - entries_from > entries_max && at > leaf_from {
-            batches.push((&leaves[leaf_from..at], &entries[entries_from..entries_to]));
-            (leaf_from, entries_from) = (at, entries_to);
+    let mut leaves_start = 0;
+    let mut entries_start = 0;
+    let mut entries_end = 0;
+
+    for (index, leaf) in leaves.iter().enumerate() {
+        let leaf_entries =
+            entries[entries_end..].partition_point(|(entry, _)| Leaf::of(entry.token) <= *leaf);
+        if entries_end + leaf_entries - entries_start > entries_max && index > leaves_start {
+            batches.push((&leaves[leaves_start..index], &entries[entries_start..entries_end]));
+            leaves_start = index;
+            entries_start = entries_end;
         }
-        entries_to += of_leaf;
+        entries_end += leaf_entries;
     }
-    if leaf_from < leaves.len() {
-        batches.push((&leaves[leaf_from..], &entries[entries_from..entries_to]));
+
+    if leaves_start < leaves.len() {
+        batches.push((&leaves[leaves_start..], &entries[entries_start..entries_end]));
     }
     batches
 }
@@ -272,17 +282,18 @@ mod tests {
         }
     }
 
-    fn everywhere() -> SlotSet {
+    fn all_slots() -> SlotSet {
         Slot::all().collect()
     }
 
     /// Returns the leaves that differ, and the number of requests that it took.
     fn descend(one: &Side, other: &Side) -> (Vec<Leaf>, usize) {
-        let (mut spans, mut requests) = (vec![Span::ALL], 0);
+        let mut spans = vec![Span::ALL];
+        let mut requests = 0;
         while spans.first().is_some_and(|span| span.digits() < Span::DIGITS_MAX) {
             requests += 1;
-            let (ours, theirs) =
-                (digests(one, &everywhere(), &spans), digests(other, &everywhere(), &spans));
+            let ours = digests(one, &all_slots(), &spans);
+            let theirs = digests(other, &all_slots(), &spans);
             spans = differing(&spans, &ours, &theirs);
         }
         (by_slot(&spans).into_iter().flat_map(|(_, leaves)| leaves).collect(), requests)
@@ -292,6 +303,7 @@ mod tests {
     fn comparison_takes_one_request_in_sync_and_four_otherwise() {
         let side = Side([(1, 1), (u64::MAX, 1)].into());
         assert_eq!(descend(&side, &side.clone()), (vec![], 1));
+
         let mut other = side.clone();
         other.0.insert(0x1234 << 48, 7);
         assert_eq!(descend(&side, &other), (vec![Leaf(0x1234)], 4));
@@ -302,11 +314,12 @@ mod tests {
     fn digests_include_only_the_requested_slots() {
         let side = Side([(0x1234 << 48, 1)].into());
         let elsewhere: SlotSet = Slot::all().filter(|s| s.0 != 0x12).collect();
-        let empty = digests(&Side::default(), &everywhere(), &[Span::ALL]);
+        let empty = digests(&Side::default(), &all_slots(), &[Span::ALL]);
+
         assert_eq!(digests(&side, &elsewhere, &[Span::ALL]), empty);
         for span in [Span::chunk(1), Span::of_slot(Slot(0x12)), Span::new(3, 0x123).unwrap()] {
             assert_eq!(digests(&side, &elsewhere, &[span]), empty);
-            assert_ne!(digests(&side, &everywhere(), &[span]), empty);
+            assert_ne!(digests(&side, &all_slots(), &[span]), empty);
         }
     }
 
@@ -315,10 +328,12 @@ mod tests {
         let old = Side([(1, 0), (2, 0)].into());
         let new = Side([(1, 10_000), (2, 0), (3, 10_000)].into());
         let list = |side: &Side| side.entries().into_iter().map(|(e, _)| e).collect::<Vec<_>>();
+
         for now in [10_000, 10_000 + IN_FLIGHT_MS - 1] {
             assert_eq!(differences(&list(&new), &old.entries(), now), Differences::default());
             assert_eq!(differences(&list(&old), &new.entries(), now), Differences::default());
         }
+
         let found = differences(&list(&new), &old.entries(), 10_000 + IN_FLIGHT_MS);
         assert_eq!((found.theirs, found.ours), (vec![Token(1), Token(3)], vec![]));
     }
@@ -334,10 +349,12 @@ mod tests {
     #[test]
     fn batches_are_split_between_leaves() {
         let side = Side((0..10u64).map(|n| ((n / 4) << 48 | n, 0)).collect());
-        let (leaves, entries) = ([Leaf(0), Leaf(1), Leaf(2), Leaf(3)], side.entries());
+        let leaves = [Leaf(0), Leaf(1), Leaf(2), Leaf(3)];
+        let entries = side.entries();
         let sizes = |max| {
             lots(&leaves, &entries, max).iter().map(|(l, h)| (l.len(), h.len())).collect::<Vec<_>>()
         };
+
         assert_eq!(sizes(100), [(4, 10)]);
         assert_eq!(sizes(8), [(2, 8), (2, 2)]);
         assert_eq!(sizes(1), [(1, 4), (1, 4), (1, 2), (1, 0)]);
@@ -364,6 +381,7 @@ mod tests {
                 .chain(other.0.keys())
                 .map(|t| (*t, *one.0.get(t).max(other.0.get(t)).unwrap()))
                 .collect();
+
             let (leaves, _) = descend(&one, &other);
             let in_leaves = |side: &Side| -> Vec<(LeafEntry, Key)> {
                 side.entries()
@@ -371,7 +389,9 @@ mod tests {
                     .filter(|(e, _)| leaves.contains(&Leaf::of(e.token)))
                     .collect()
             };
-            let (ours, theirs) = (in_leaves(&one), in_leaves(&other));
+            let ours = in_leaves(&one);
+            let theirs = in_leaves(&other);
+
             let mut found = Differences::default();
             let mut listed = 0;
             for (batch, entries) in lots(&leaves, &ours, 3) {
@@ -386,6 +406,7 @@ mod tests {
                 found.ours.extend(part.ours);
             }
             prop_assert_eq!(listed, ours.len());
+
             let before = other.clone();
             for key in &found.ours {
                 let token: u64 = key.to_string().parse().unwrap();
@@ -394,6 +415,7 @@ mod tests {
             for token in &found.theirs {
                 one.0.insert(token.0, before.0[&token.0]);
             }
+
             prop_assert_eq!((&one.0, &other.0), (&newest, &newest));
         }
     }

@@ -1,19 +1,19 @@
 //! Finds the slots in which a replica has missed a purge floor.
 //!
-//! A floor says that all home replicas had the same records up to its time. A replica that did not
-//! take part may lack some of them, and may have values that were deleted and purged. Its disk went
-//! back in time, or a recovery ended its catch-up. With the floor it would reject the missing
-//! records forever, and without it deleted keys would come back.
+//! A floor certifies that all home replicas had the same records up to its time. A replica can miss
+//! a floor if its disk is rolled back, or if a recovery cuts its catch-up short. It may then lack
+//! some records and still hold values that were deleted and purged. If it simply adopted the floor,
+//! it would reject the missing records forever. If it ignored the floor, deleted keys would return.
 //!
-//! **The rule.** Every replica seals a slot before any has the floor. So a replica whose seal is
-//! below a floor has missed it. It rejects requests for that slot, transfers the slot from a
-//! replica that has the floor, and stores the floor last.
+//! **The rule.** All replicas seal a slot before any of them stores the floor, so a replica whose
+//! seal is below a floor must have missed it. That replica rejects requests for the slot, copies
+//! the slot from a replica that has the floor, and only then stores the floor.
 //!
 //! Invariants:
-//! - A replica with a floor has the records that the floor covers. Older programs break this, so
-//!   the rule needs a level of features.
-//! - A member that gains a slot in a topology change has missed nothing: it does not count alone,
-//!   and its catch-up brings the floor.
+//! - A replica that has a floor also has the records that it covers. Older releases violate this,
+//!   so the rule applies only once the cluster's feature level is high enough.
+//! - A member that is gaining a slot has not missed anything. No quorum relies on it alone, and it
+//!   receives the floor when it catches up.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ use a3_types::{
 
 use super::rollback::INSTANCES_MAX;
 
-/// Whether a replica with this floor and seal has missed the floor of that time.
+/// Whether a replica whose floor and seal are `own` has missed a floor that was set at `floor`.
 pub fn has_missed(topology: &Topology, own: &SlotFloor, floor: Hlc) -> bool {
     topology.features >= Features::DISK_REPORTS && own.sealed.max(own.floor.written) < floor
 }
@@ -41,27 +41,27 @@ pub struct ReportedFloors(BTreeMap<InstanceId, (Epoch, BTreeMap<Slot, Hlc>)>);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Missed {
     pub slots: SlotSet,
-    /// Each slot with each member that it can be transferred from.
+    /// For each of these slots, the members that it can be copied from.
     pub sources: Vec<(Slot, NodeNum)>,
 }
 
 impl ReportedFloors {
-    /// Replaces the floors of an instance, unless there is no room for another one.
+    /// Stores an instance's latest floors. New instances are ignored once the table is full.
     pub fn insert(&mut self, report: &DiskReport) {
         if self.0.len() < INSTANCES_MAX || self.0.contains_key(&report.instance) {
             self.0.insert(report.instance, (report.epoch, report.floors.iter().copied().collect()));
         }
     }
 
-    /// Forgets the floor of a slot that was transferred from this instance. The instance may have
-    /// had a lower one by then.
+    /// Forgets an instance's reported floor after the slot has been copied from it. Its actual
+    /// floor may have been lower by the time of the transfer.
     pub fn transferred(&mut self, slot: Slot, from: InstanceId) {
         if let Some((_, floors)) = self.0.get_mut(&from) {
             floors.remove(&slot);
         }
     }
 
-    /// Returns what `me` has missed under this topology.
+    /// Compares this node's `own` floors with the reported ones, and returns the slots that lag.
     pub fn missed(
         &self,
         topology: &Topology,
@@ -72,16 +72,20 @@ impl ReportedFloors {
         for (instance, (epoch, floors)) in &self.0 {
             let member = topology.members.iter().find(|member| member.instance == *instance);
             for (slot, floor) in floors {
-                let is_replica = |node| is_settled_replica(topology, node, *slot);
                 if !has_missed(topology, &own(*slot), *floor) {
                     continue;
                 }
+
+                let is_replica = |node| is_settled_replica(topology, node, *slot);
                 if *epoch > topology.epoch {
-                    // This topology may be from an older disk, and its change long complete.
+                    // Our topology may have been rolled back too, in which case its pending change
+                    // may have completed long ago.
                     if is_replica(me) || topology.home_replicas(*slot).contains(&me) {
                         missed.slots.insert(*slot);
                     }
-                } else if let Some(source) = member.filter(|m| is_replica(m.node) && is_replica(me))
+                } else if let Some(source) = member
+                    && is_replica(source.node)
+                    && is_replica(me)
                 {
                     missed.slots.insert(*slot);
                     missed.sources.push((*slot, source.node));
@@ -105,7 +109,8 @@ mod tests {
 
     /// Returns the report of n1 with a floor for each slot.
     fn report(topology: &Topology) -> DiskReport {
-        let (node, instance) = (NodeNum(1), topology.members[0].instance);
+        let node = NodeNum(1);
+        let instance = topology.members[0].instance;
         let floors = Slot::all().map(|slot| (slot, FLOOR)).collect();
         DiskReport { node, instance, epoch: topology.epoch, marks: Vec::new(), floors }
     }
@@ -113,7 +118,9 @@ mod tests {
     /// Returns what a node without floors has missed after these reports.
     fn missed(topology: &Topology, me: u16, reports: &[DiskReport]) -> Missed {
         let mut reported = ReportedFloors::default();
-        reports.iter().for_each(|report| reported.insert(report));
+        for report in reports {
+            reported.insert(report);
+        }
         reported.missed(topology, NodeNum(me), |_| SlotFloor::default())
     }
 
@@ -123,9 +130,11 @@ mod tests {
         let floor = Floor { written: FLOOR, ..Floor::default() };
         let transferred = SlotFloor { floor, ..SlotFloor::default() };
         let topology = founded(3, 3);
+
         let found =
             [sealed(49), sealed(50), transferred].map(|own| has_missed(&topology, &own, FLOOR));
         assert_eq!(found, [true, false, false]);
+
         let mixed = Topology { features: Features::default(), ..topology };
         assert!(!has_missed(&mixed, &sealed(49), FLOOR));
     }
@@ -146,6 +155,7 @@ mod tests {
     fn member_that_gains_a_slot_has_missed_only_a_floor_of_a_later_epoch() {
         let joining = begin(&founded(3, 3), &TopologyRequest::Join(newcomer(4, 4))).unwrap();
         assert_eq!(missed(&joining, 4, &[report(&joining)]), Missed::default());
+
         let later = DiskReport { epoch: Epoch(9), ..report(&joining) };
         let waits = Missed { slots: joining.moving_slots().collect(), sources: Vec::new() };
         assert_eq!(missed(&joining, 4, &[later]), waits);
@@ -156,6 +166,7 @@ mod tests {
         let topology = founded(3, 3);
         let without_it = replaced(&topology, &newcomer(1, 11)).unwrap();
         assert_eq!(missed(&without_it, 2, &[report(&topology)]), Missed::default());
+
         let rebuilding = DiskReport { floors: Vec::new(), ..report(&topology) };
         assert_eq!(missed(&topology, 2, &[report(&topology), rebuilding]), Missed::default());
     }

@@ -1,4 +1,4 @@
-//! The purge of tombstones: when one may be deleted, by rules that hold even if clocks are wrong.
+//! Decides when a tombstone may be purged, using rules that hold even if clocks are wrong.
 //!
 //! If a tombstone is dropped too early, an old copy of the value can come back: from a replica that
 //! was down, from a hint, or from a write in flight. The home replicas of a slot therefore first
@@ -6,39 +6,38 @@
 //! time G with a version up to V, and ballots up to L. The lowest-numbered home replica raises the
 //! floor. Each step is on disk everywhere before the next one starts:
 //!
-//! 1. *Survey*: all floors are equal. If they are not, the greatest value of each part is stored on
-//!    all replicas first, except on those that [missed](super::missed_floors) it. The next G must
-//!    reach the greatest clock among the replies. Until the floor was complete, a replica may have
-//!    accepted a write on an old base; that write is older than this clock.
+//! 1. *Survey*: check that all floors are equal. If not, first store their componentwise maximum on
+//!    all replicas, except those that [missed](super::missed_floors) it. The next G must be at
+//!    least the highest clock in the replies, because until the floor was complete, a replica may
+//!    have accepted a write based on an old value. Any such write predates that clock reading.
 //! 2. *Seal* G', some minutes in the past: replicas now reject ballots up to (G', max). A record
 //!    that was accepted under such a ballot may be chosen. If it is newer than the stored record,
 //!    it is settled: proposed again, accepted and written.
 //! 3. *Hints*: no member has a hint written up to G', so every write acknowledged up to then is on
 //!    a home replica. This step comes before the comparison, because a hint may be delivered during
 //!    it.
-//! 4. *Exchange*: the raising replica compares its copy with each of the others twice. The second
-//!    time there is no difference written up to G'. One pass is not enough: the first replica lacks
-//!    what the raising one receives from the last.
+//! 4. *Exchange*: the raising replica syncs with each of the others twice, and the second pass must
+//!    find no difference up to G'. One pass is not enough, because the first replica would still
+//!    lack whatever the last one contributes.
 //! 5. *Floor*: every home replica stores {G', V, (G', max)}. V is the greatest version that will be
 //!    dropped.
 //! 6. *Drop*: replicas drop tombstones written up to the *previous* G. A tombstone stays if its
-//!    register promised a ballot above L. The register of a key without a record goes, too, once
-//!    no retry can need it ([`RegisterAge`]).
+//!    register promised a ballot above L. Registers of keys without a record are dropped too, once
+//!    no retry can need them ([`RegisterAge`]).
 //!
-//! Why the previous G: a conditional write may have been judged on a base that is older than the
-//! tombstone. Its ballot is from before the previous floor was complete, and so below the next
-//! floor. It is rejected even if the tombstone is gone.
+//! The last step uses the previous G because a conditional write may have been evaluated against a
+//! value that is older than the tombstone. Its ballot predates the completion of the previous
+//! floor, so it is below the next floor, and is rejected even after the tombstone is gone.
 //!
-//! A step that fails ends the attempt. The seals and floors that it leaves behind only reject more
-//! than they must, and the next attempt begins with the survey. The epoch must stay the same
-//! throughout, and no topology change may be pending. A new replica of a slot catches up from the
-//! others, so their rows must not shrink meanwhile.
+//! If a step fails, the attempt is abandoned, and the next one starts with a new survey. Any seals
+//! and floors left behind are safe, because they merely reject more than necessary. The epoch must
+//! stay the same throughout, and no topology change may be pending, because rows must not disappear
+//! while a new replica is copying them.
 
 use std::collections::BTreeMap;
 
 use a3_types::{
-    Ballot, Epoch, Floor, Hlc, IdempotencyHistory, NodeNum, Record, Register, Slot, SlotFloor,
-    Version,
+    Ballot, Epoch, Floor, Hlc, IdempotencyHistory, NodeNum, Register, Slot, SlotFloor, Version,
 };
 
 use crate::topology::ring::Ring;
@@ -46,18 +45,18 @@ use crate::topology::ring::Ring;
 /// The minimum age of a seal, in milliseconds, without the allowance for clock skew. It is longer
 /// than any request may take.
 const SEAL_AGE_MS: u64 = 120_000;
-/// Number of keys of one slot that one seal returns.
+/// The most unsettled keys that a replica reports when it seals a slot.
 pub const UNSETTLED_MAX: usize = 256;
 
-/// Returns the age of a seal, in milliseconds. It covers the longest time that a write may be in
-/// flight, and the skew of two clocks: the writer's and the raising replica's. A shorter grace
-/// period takes precedence: by setting it, the operator promises that writes take less time.
+/// Returns how far in the past a seal must lie. This covers the longest time that a write can be in
+/// flight, plus the clock skew of both the writer and the raising replica. A shorter grace period
+/// takes precedence: by setting it, the operator promises that writes take less time.
 pub fn seal_age_ms(grace_ms: u64, skew_max_ms: u64) -> u64 {
     SEAL_AGE_MS.saturating_add(skew_max_ms.saturating_mul(2)).min(grace_ms)
 }
 
-/// Whether the node raises the slot's floor: its lowest-numbered home replica does. No node does
-/// during a topology change, because a home replica that is catching up lacks writes below a floor.
+/// Whether the node is responsible for raising the slot's floor, as its lowest-numbered replica.
+/// Nobody is during a topology change, because a new replica may still lack writes below the floor.
 pub fn owns_floor(ring: &Ring, node: NodeNum, slot: Slot) -> bool {
     ring.topology().moving.is_none()
         && ring.placement(slot).write_sets.iter().flatten().min() == Some(&node)
@@ -66,8 +65,8 @@ pub fn owns_floor(ring: &Ring, node: NodeNum, slot: Slot) -> bool {
 /// Whether a tombstone may be dropped under a complete floor.
 ///
 /// # Errors
-/// The ballot that the register promised. It is above the floor, so the tombstone stays until a
-/// later one.
+/// Returns the register's promised ballot if it is above the floor. The tombstone must then wait
+/// for a later floor.
 pub fn may_drop(
     floor: &Floor,
     up_to: Hlc,
@@ -83,53 +82,55 @@ pub fn may_drop(
     }
 }
 
-/// Whether the register of a key without a record may be dropped: it promised no recent ballot.
+/// Whether a register without a record may be dropped, because its last promise is old enough.
 pub fn may_drop_orphan(floor: &Floor, up_to: Hlc, promised: Ballot) -> bool {
     promised <= floor.ballot && promised.hlc <= up_to
 }
 
-/// The age from which no retry of a request can need an accepted state.
+/// Decides when a register is so old that no retry can need its accepted state.
 ///
-/// A state must outlive those that it overruled. Another replica may still have one of them, with a
-/// result that was never chosen. Without the later state, a retry would get that result. A replica
-/// cannot know what its state overruled, so every state stays for as long as such a result counts.
+/// An accepted state must outlive the states that it overruled. Another replica may still hold one
+/// of those, with a result that was never chosen, and a retry would return that result if the later
+/// state were gone. A replica cannot know what it overruled, so it keeps every state for as long as
+/// such a result could be valid.
 #[derive(Clone, Copy, Debug)]
 pub struct RegisterAge {
     pub now: Hlc,
-    /// Promises up to this time are old enough. The accepted ballot would not show the age: it may
-    /// have been promised hours before its use.
+    /// Promises up to this time are old enough. The accepted ballot cannot be used to tell the age,
+    /// because it may have been reserved hours before it was used.
     pub promised_up_to: Hlc,
 }
 
 impl RegisterAge {
-    /// Whether a register must stay. It has no `results` if it has accepted nothing.
+    /// Whether a register must be kept. `results` is `None` if it has never accepted anything.
     pub fn keeps(&self, promised: Ballot, results: Option<&IdempotencyHistory>) -> bool {
         results.is_some_and(|own| own.is_needed(self.now) || promised.hlc > self.promised_up_to)
     }
 }
 
-/// Whether the floor cancels what was accepted under that ballot.
+/// Whether the floor invalidates whatever was accepted under this ballot.
 pub fn is_below_floor(accepted: Ballot, slot_floor: &SlotFloor) -> bool {
     accepted < slot_floor.floor.ballot
 }
 
-/// Whether the record that a register accepted must be settled before a seal. It must be if it is
-/// newer than the stored record and no floor cancels it. A tombstone that the floor covers is
-/// settled already: it was stored here and has been purged. Another replica that still has it may
-/// cause it to be accepted again, but it could never be written here.
-pub fn is_unsettled(register: &Register, record: Option<&Version>, slot_floor: &SlotFloor) -> bool {
-    let Some(accepted) =
-        register.accepted.as_ref().filter(|accepted| !is_below_floor(accepted.ballot, slot_floor))
-    else {
+/// Whether the register must be settled as part of a seal, because it has accepted a record that is
+/// newer than the `stored` version and not invalidated by the floor.
+pub fn is_unsettled(register: &Register, stored: Option<&Version>, slot_floor: &SlotFloor) -> bool {
+    let Some(accepted) = &register.accepted else { return false };
+    let Some(record) = &accepted.record else { return false };
+    if is_below_floor(accepted.ballot, slot_floor) {
         return false;
-    };
-    let purged = |r: &Record| {
-        record.is_none() && r.is_tombstone() && slot_floor.floor.covers(&r.version, r.written)
-    };
-    accepted.record.as_ref().is_some_and(|r| Some(&r.version) > record && !purged(r))
+    }
+
+    // A tombstone below the floor was stored here once and has since been purged. A replica that
+    // still has it may get it accepted again, but it could never be written here.
+    let was_purged = stored.is_none()
+        && record.is_tombstone()
+        && slot_floor.floor.covers(&record.version, record.written);
+    Some(&record.version) > stored && !was_purged
 }
 
-/// The next step of the purge of a slot.
+/// What the purge should do next for a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PurgeAction {
     /// No tombstone is old enough to be purged.
@@ -146,7 +147,7 @@ pub enum PurgeAction {
 /// or unused register that it has to purge.
 pub type SurveyReply = (Hlc, Floor, Option<Hlc>);
 
-/// The floors that are known to be complete, each with the clock time since when.
+/// The floors that all home replicas are known to have, and the time when that became known.
 #[derive(Clone, Debug, Default)]
 pub struct CompleteFloors {
     epoch: Option<Epoch>,
@@ -171,21 +172,25 @@ impl CompleteFloors {
             // A new instance may have joined, which lacks the floors that were complete before.
             *self = Self { epoch: Some(epoch), slots: BTreeMap::new() };
         }
+
+        // All replicas must have the current floor before it can be raised.
         let floor = replies.iter().fold(Floor::default(), |all, (_, floor, _)| all.merge(floor));
         if replies.iter().any(|(_, theirs, _)| *theirs != floor) {
             self.slots.remove(&slot);
             return PurgeAction::Complete(floor);
         }
-        let greatest = replies.iter().map(|(now, ..)| *now).max().unwrap_or_default();
-        let known = self.slots.entry(slot).or_insert((floor, greatest));
-        if known.0 != floor {
-            *known = (floor, greatest);
-        }
-        if !replies.iter().any(|(_, _, oldest)| oldest.is_some_and(|oldest| oldest <= grace_cutoff))
-        {
-            return PurgeAction::Nothing;
-        }
-        if seal < known.1 || seal <= floor.written {
+
+        let latest_clock = replies.iter().map(|(now, ..)| *now).max().unwrap_or_default();
+        let completed_at = match self.slots.get(&slot) {
+            Some(&(known_floor, completed_at)) if known_floor == floor => completed_at,
+            _ => latest_clock,
+        };
+        self.slots.insert(slot, (floor, completed_at));
+
+        let oldest_tombstone = replies.iter().filter_map(|(_, _, oldest)| *oldest).min();
+        if oldest_tombstone.is_none_or(|written| written > grace_cutoff) {
+            PurgeAction::Nothing
+        } else if seal < completed_at || seal <= floor.written {
             PurgeAction::Wait
         } else {
             PurgeAction::Raise(floor)
@@ -193,7 +198,7 @@ impl CompleteFloors {
     }
 }
 
-/// Returns the next floor, sealed at that time. `greatest` is the greatest version to be dropped.
+/// Raises the floor to the seal. `greatest` is the highest version that will be dropped.
 pub fn next_floor(floor: &Floor, sealed: Hlc, greatest: Version) -> Floor {
     floor.merge(&Floor { written: sealed, version: greatest, ballot: Ballot::sealing(sealed) })
 }
@@ -207,7 +212,8 @@ pub fn drop_up_to(before: &Floor, grace_cutoff: Hlc) -> Hlc {
 #[cfg(test)]
 mod tests {
     use a3_types::{
-        Accepted, Content, IdempotencyId, IdempotencyRecord, IdempotentResult, Key, OpId, Writer,
+        Accepted, Content, IdempotencyId, IdempotencyRecord, IdempotentResult, Key, OpId, Record,
+        Writer,
     };
 
     use super::*;
@@ -230,12 +236,14 @@ mod tests {
             Ok(false),
             "the version is above the floor"
         );
+
         let with = |hlc| {
             let promised = Ballot { hlc: Hlc(hlc), writer: Writer(3) };
             may_drop(&floor(10, 8), Hlc(5), (&version(5), Hlc(5)), Some(promised))
         };
         assert_eq!(with(10), Ok(true));
         assert!(with(11).is_err());
+
         let orphan = |hlc| {
             may_drop_orphan(&floor(10, 8), Hlc(5), Ballot { hlc: Hlc(hlc), writer: Writer(3) })
         };
@@ -254,6 +262,7 @@ mod tests {
                 until_ms,
             }])
         });
+
         assert!(age.keeps(old, Some(&needed)));
         assert!(age.keeps(recent, Some(&expired)));
         assert!(!age.keeps(old, Some(&expired)));
@@ -273,18 +282,22 @@ mod tests {
             }),
         };
         let state = |hlc, written| holding(hlc, written, &Content::Tombstone);
+
         let none = SlotFloor::default();
         assert!(is_unsettled(&state(5, Some(4)), None, &none));
         assert!(is_unsettled(&state(5, Some(4)), Some(&version(3)), &none));
         assert!(!is_unsettled(&state(5, Some(4)), Some(&version(4)), &none));
         assert!(!is_unsettled(&state(5, None), None, &none));
+
         let sealed = SlotFloor { sealed: Hlc(9), ..none };
         assert!(
             is_unsettled(&state(5, Some(4)), None, &sealed),
             "a seal does not settle the write"
         );
-        let ended = SlotFloor { floor: floor(5, 0), sealed: Hlc(5) };
-        assert!(!is_unsettled(&state(5, Some(4)), None, &ended));
+
+        let raised = SlotFloor { floor: floor(5, 0), sealed: Hlc(5) };
+        assert!(!is_unsettled(&state(5, Some(4)), None, &raised));
+
         let purged = SlotFloor { floor: floor(4, 4), sealed: Hlc(4) };
         assert!(
             !is_unsettled(&state(5, Some(4)), None, &purged),
@@ -311,9 +324,11 @@ mod tests {
         let mut next = |epoch, replies: &[SurveyReply], seal| {
             complete.next(Epoch(epoch), slot, replies, (Hlc(seal), Hlc(50)))
         };
-        let (low, high) = (floor(4, 1), floor(5, 0));
+        let low = floor(4, 1);
+        let high = floor(5, 0);
         let both = low.merge(&high);
         let old = Some(Hlc(50));
+
         assert_eq!(
             next(1, &[(Hlc(90), low, old), (Hlc(95), high, None)], 99),
             PurgeAction::Complete(both)
@@ -344,6 +359,7 @@ mod tests {
             let replies = oldest.map(|oldest| (Hlc(at), floor(4, 1), oldest));
             complete.next(Epoch(1), Slot(3), &replies, (Hlc(at - 10), Hlc(grace_cutoff)))
         };
+
         // The complete floor is recorded all the same.
         assert_eq!(next(100, [None, None], 60), PurgeAction::Nothing);
         assert_eq!(next(110, [Some(Hlc(81)), None], 80), PurgeAction::Nothing);
@@ -352,26 +368,29 @@ mod tests {
 
     /// Surveys one tombstone at regular intervals. Returns how many floors were raised after its
     /// grace period until it was dropped.
-    fn dropped_with(written: u64, grace_ms: u64, look_ms: u64) -> Option<usize> {
-        let (mut complete, mut kept) = (CompleteFloors::default(), Floor::default());
+    fn floors_until_dropped(written: u64, grace_ms: u64, interval_ms: u64) -> Option<usize> {
+        let mut complete = CompleteFloors::default();
+        let mut stored_floor = Floor::default();
         let tombstone = version(Hlc::from_ms(written).0);
         let mut floors = 0;
-        for look in 1..100 {
-            let now = Hlc::from_ms(written + look * look_ms);
+
+        for survey in 1..100 {
+            let now = Hlc::from_ms(written + survey * interval_ms);
             let seal = Hlc::from_ms(now.ms() - seal_age_ms(grace_ms, 50).min(now.ms()));
-            let (reply, grace_cutoff) =
-                ((now, kept, Some(tombstone.hlc)), Hlc::from_ms(now.ms().saturating_sub(grace_ms)));
+            let reply = (now, stored_floor, Some(tombstone.hlc));
+            let grace_cutoff = Hlc::from_ms(now.ms().saturating_sub(grace_ms));
             let PurgeAction::Raise(before) =
                 complete.next(Epoch(1), Slot(0), &[reply, reply], (seal, grace_cutoff))
             else {
                 continue;
             };
+
             assert!(tombstone.hlc <= grace_cutoff, "the floor was raised without need");
             floors += 1;
             let up_to = drop_up_to(&before, grace_cutoff);
             let greatest = if tombstone.hlc <= up_to { tombstone } else { Version::default() };
-            kept = next_floor(&before, seal, greatest);
-            if may_drop(&kept, up_to, (&tombstone, tombstone.hlc), None) == Ok(true) {
+            stored_floor = next_floor(&before, seal, greatest);
+            if may_drop(&stored_floor, up_to, (&tombstone, tombstone.hlc), None) == Ok(true) {
                 return Some(floors);
             }
         }
@@ -381,12 +400,13 @@ mod tests {
     #[test]
     fn tombstone_is_dropped_at_the_second_floor_after_its_grace() {
         // A grace period below the age of a seal, and the default one with two survey intervals.
-        for (grace_ms, look_ms) in [(2_000, 300), (86_400_000, 3_600_000), (86_400_000, 1_000_000)]
+        for (grace_ms, interval_ms) in
+            [(2_000, 300), (86_400_000, 3_600_000), (86_400_000, 1_000_000)]
         {
             assert_eq!(
-                dropped_with(500_000_000, grace_ms, look_ms),
+                floors_until_dropped(500_000_000, grace_ms, interval_ms),
                 Some(2),
-                "{grace_ms} {look_ms}"
+                "{grace_ms} {interval_ms}"
             );
         }
     }
@@ -399,10 +419,12 @@ mod tests {
             next,
             Floor { written: Hlc(9), version: version(3), ballot: Ballot::sealing(Hlc(9)) }
         );
+
         let at = |ms: u64| Hlc::from_ms(ms);
         let before = Floor { written: at(50), ..before };
         assert_eq!(drop_up_to(&before, at(80)), at(50));
         assert_eq!(drop_up_to(&before, at(40)), at(40));
+
         assert_eq!(seal_age_ms(86_400_000, 300_000), 720_000);
         assert_eq!(seal_age_ms(5_000, 300_000), 5_000);
     }

@@ -1,22 +1,22 @@
 //! Detects a disk that went back in time: an older copy was restored, or the disk lost writes.
 //!
-//! The writer counts *marks* in the database. Each second with a commit adds one, in the same
-//! transaction. A node sends its mark with each message, and each member keeps the highest mark
-//! that it received from an instance, in memory. Each message also returns the mark that the sender
-//! remembers of the receiver.
+//! The database contains a counter called the *mark*. In every second with a commit, the writer
+//! increments it as part of that transaction. A node includes its mark in every message, and each
+//! member keeps the highest mark of every instance in memory. Every message also echoes the mark
+//! that the sender remembers for the recipient.
 //!
-//! **The rule.** No member remembers a higher mark than the disk had. If one does, the node *rolled
-//! back*.
+//! **The rule.** A member can never remember a higher mark than the one on the node's disk, unless
+//! that disk has been *rolled back*.
 //!
-//! Members also pass on the marks that they know, so that a restarted member gets them back. Such a
-//! mark may be from the node's current run, so it is kept apart from those in messages.
+//! Members also relay the marks that they know, so that a restarted member relearns them. A relayed
+//! mark may stem from the node's current run, so it is stored separately from direct ones.
 //!
 //! Invariants:
 //! - A mark is on disk before it is sent.
-//! - A node sends marks to a member only after it compared that member's memory. Otherwise a new
-//!   mark would overwrite the memory that shows the loss.
-//! - The first message of a member is compared with the mark that the node found at its start. The
-//!   node may have added marks since. Until a member was compared, later starts use that mark, too.
+//! - A node sends its mark to a member only after checking the mark that this member remembers.
+//!   Otherwise a new mark could overwrite the evidence of a rollback.
+//! - A member's first message is checked against the mark that the node found at startup, because
+//!   the mark may have grown since. That baseline survives restarts until a check has taken place.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,29 +29,28 @@ use crate::topology::slot_sources::SlotSources;
 /// Marks are kept for at most this many instances: all members, and those that they replaced.
 pub(super) const INSTANCES_MAX: usize = 4 * MEMBERS_MAX;
 
-/// A member remembers a higher mark than the disk has.
+/// Evidence of a rollback: a member remembers a higher mark than the one on this node's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RolledBack {
     pub member: NodeNum,
     /// The highest mark that the member received.
     pub remembered: u64,
-    /// The lower mark that the disk was compared with.
+    /// The lower mark that was found on disk.
     pub held: u64,
 }
 
-/// The marks in one message.
+/// The rollback counters that arrived with a peer's message.
 #[derive(Clone, Copy, Debug)]
 pub struct MarksHeard {
     pub from: (NodeNum, InstanceId),
     /// The sender's own mark.
     pub mark: Option<u64>,
-    /// The receiver's mark, as the sender remembers it. `None` if the message does not name this
-    /// instance as its receiver, or if an older program sent it. The message then says nothing
-    /// about this node's disk.
+    /// The recipient's mark as the sender remembers it. This is `None` if the message was not
+    /// addressed to this instance or came from an older release, and so proves nothing.
     pub remembered: Option<u64>,
 }
 
-/// The marks of this node and of its peers.
+/// Tracks the marks of this node and its peers, in order to detect a rollback.
 #[derive(Debug)]
 pub struct Marks {
     mark_at_start: u64,
@@ -61,42 +60,43 @@ pub struct Marks {
 #[derive(Clone, Copy, Debug, Default)]
 struct PeerMark {
     mark: u64,
-    /// The highest mark that other members have passed on.
-    passed_on: u64,
-    compared: bool,
+    /// The highest mark that other members have relayed for this peer.
+    relayed_mark: u64,
+    is_checked: bool,
 }
 
 impl Marks {
-    /// `mark_at_start` is the mark to compare with. It is from before this start.
+    /// `mark_at_start` is the baseline for each member's first message, and must predate this run.
     pub fn new(mark_at_start: u64) -> Self {
         Self { mark_at_start, peers: BTreeMap::new() }
     }
 
-    /// Compares the marks of one message, then stores them. `own` is this node's mark on disk.
+    /// Checks the marks in a message, and then stores them. `own` is this node's mark on disk.
     ///
     /// # Errors
-    /// The node has rolled back.
+    /// Fails if the message proves that this node's disk was rolled back.
     pub fn receive(&mut self, received: &MarksHeard, own: u64) -> Result<(), RolledBack> {
         let (member, instance) = received.from;
         let known = self.peers.get(&instance).copied().unwrap_or_default();
         if let Some(remembered) = received.remembered {
-            let held = if known.compared { own } else { self.mark_at_start };
+            let held = if known.is_checked { own } else { self.mark_at_start };
             if remembered > held {
                 return Err(RolledBack { member, remembered, held });
             }
         }
-        if let Some(peer) = self.peer(instance) {
+
+        if let Some(peer) = self.peer_entry(instance) {
             peer.mark = peer.mark.max(received.mark.unwrap_or_default());
-            peer.compared |= received.remembered.is_some();
+            peer.is_checked |= received.remembered.is_some();
         }
         Ok(())
     }
 
-    /// Stores the marks that a member passes on, and compares that of this instance. `own` is this
-    /// node's mark on disk if it may have sent marks since its start.
+    /// Stores the marks that a member relayed, and checks the one for this instance. `own` is this
+    /// node's current mark, or `None` if it cannot have sent a mark since it started.
     ///
     /// # Errors
-    /// The node has rolled back.
+    /// Fails if the report proves that this node's disk was rolled back.
     pub fn receive_passed_on(
         &mut self,
         report: &DiskReport,
@@ -108,8 +108,10 @@ impl Marks {
             if instance == me && mark > held {
                 return Err(RolledBack { member: report.node, remembered: mark, held });
             }
-            if let Some(peer) = self.peer(instance).filter(|_| instance != me) {
-                peer.passed_on = peer.passed_on.max(mark);
+            if let Some(peer) = self.peer_entry(instance)
+                && instance != me
+            {
+                peer.relayed_mark = peer.relayed_mark.max(mark);
             }
         }
         Ok(())
@@ -119,27 +121,27 @@ impl Marks {
     pub fn to_pass_on(&self, topology: &Topology) -> Vec<(InstanceId, u64)> {
         let instances = topology.members.iter().map(|member| member.instance);
         let known = instances.filter_map(|instance| Some((instance, self.peers.get(&instance)?)));
-        let marks = known.map(|(instance, peer)| (instance, peer.mark.max(peer.passed_on)));
+        let marks = known.map(|(instance, peer)| (instance, peer.mark.max(peer.relayed_mark)));
         marks.filter(|(_, mark)| *mark > 0).collect()
     }
 
-    /// Returns the entry of an instance, unless there is no room for another one.
-    fn peer(&mut self, instance: InstanceId) -> Option<&mut PeerMark> {
+    /// Returns an instance's entry, creating it if necessary. Returns `None` if the table is full.
+    fn peer_entry(&mut self, instance: InstanceId) -> Option<&mut PeerMark> {
         let has_capacity = self.peers.len() < INSTANCES_MAX || self.peers.contains_key(&instance);
         has_capacity.then(|| self.peers.entry(instance).or_default())
     }
 
-    /// Whether the memory of that instance was compared since the start.
+    /// Whether we have checked, since startup, the mark that this instance remembers for us.
     pub fn is_compared(&self, instance: InstanceId) -> bool {
-        self.peers.get(&instance).is_some_and(|peer| peer.compared)
+        self.peers.get(&instance).is_some_and(|peer| peer.is_checked)
     }
 
-    /// Whether the memory of any member was compared since the start.
+    /// Whether our mark has been checked against at least one member since startup.
     pub fn is_any_compared(&self) -> bool {
-        self.peers.values().any(|peer| peer.compared)
+        self.peers.values().any(|peer| peer.is_checked)
     }
 
-    /// Returns the highest mark received from that instance; 0 before the first.
+    /// Returns the highest mark received directly from an instance, or 0 if there was none.
     pub fn remembered(&self, instance: InstanceId) -> u64 {
         self.peers.get(&instance).map_or(0, |peer| peer.mark)
     }
@@ -150,9 +152,11 @@ impl Marks {
 /// one is enough, because it is part of every majority.
 pub fn can_be_renewed(ring: &Ring, me: NodeNum, serving: &BTreeSet<NodeNum>) -> bool {
     let others = || other_voters(ring, me);
-    let needed = majority(ring.topology().voters().count()).min(others().count());
-    let has_votes = others().filter(|node| serving.contains(node)).count() >= needed;
-    // Otherwise two rolled-back replicas would delete their promises, and wait for each other.
+    let votes_needed = majority(ring.topology().voters().count()).min(others().count());
+    let has_votes = others().filter(|node| serving.contains(node)).count() >= votes_needed;
+
+    // Without this check, two rolled-back replicas could both delete their promises and then wait
+    // for each other.
     let has_sources = |slot: Slot| {
         let placement = ring.placement(slot);
         !placement.is_home(me) || SlotSources::to_rebuild(placement, me).is_satisfied(serving, None)
@@ -164,24 +168,25 @@ fn other_voters(ring: &Ring, me: NodeNum) -> impl Iterator<Item = NodeNum> {
     ring.topology().voters().map(|member| member.node).filter(move |node| *node != me)
 }
 
-/// Returns what a rolled-back node does at its next start. It becomes a new instance, so no peer
-/// relies on the promises that it lost. It keeps its instance if the other voters are no majority,
-/// because they cannot vote for a new one.
-pub fn renewal(ring: &Ring, me: NodeNum, found: RolledBack) -> Renewal {
-    let is_needed = other_voters(ring, me).count() < majority(ring.topology().voters().count());
+/// Decides how a rolled-back node restarts. It normally becomes a new instance, so that no peer
+/// relies on the promises that it lost. However, it keeps its instance if the other voters are too
+/// few to approve a replacement.
+pub fn renewal(ring: &Ring, me: NodeNum, rollback: RolledBack) -> Renewal {
+    let keeps_instance =
+        other_voters(ring, me).count() < majority(ring.topology().voters().count());
     Renewal::Forget {
-        keeps_instance_above: is_needed.then_some(found.remembered),
+        keeps_instance_above: keeps_instance.then_some(rollback.remembered),
         only_copies: only_copies(ring, me),
     }
 }
 
-/// Returns the slots of which no other member has a copy. Promises for these bind only this node.
+/// Returns the slots that exist only on this node. No other member relies on its promises for them.
 pub fn only_copies(ring: &Ring, me: NodeNum) -> Vec<Slot> {
-    let is_only = |slot: &Slot| {
+    let is_only_copy = |slot: &Slot| {
         let placement = ring.placement(*slot);
         placement.is_home(me) && SlotSources::to_rebuild(placement, me).all().is_empty()
     };
-    Slot::all().filter(is_only).collect()
+    Slot::all().filter(is_only_copy).collect()
 }
 
 #[cfg(test)]
@@ -203,17 +208,19 @@ mod tests {
     fn mark_that_a_member_remembers_reveals_a_rollback() {
         let mut marks = Marks::new(100);
         assert_eq!(marks.receive(&received(ONE, 1, Some(100)), 100), Ok(()));
+
         let rolled_back = Err(RolledBack { member: NodeNum(7), remembered: 101, held: 100 });
         assert_eq!(
             marks.receive(&received(TWO, 1, Some(101)), 500),
             rolled_back,
             "the first message is compared with the mark at the start"
         );
-        assert!(marks.is_any_compared() && !marks.is_compared(TWO));
+        assert!(marks.is_any_compared());
+        assert!(!marks.is_compared(TWO));
     }
 
     #[test]
-    fn marks_sent_since_the_start_are_no_rollback() {
+    fn marks_sent_since_startup_do_not_indicate_a_rollback() {
         let mut marks = Marks::new(100);
         marks.receive(&received(ONE, 1, Some(90)), 100).unwrap();
         assert_eq!(marks.receive(&received(ONE, 1, Some(150)), 150), Ok(()));
@@ -231,6 +238,7 @@ mod tests {
             (marks.is_compared(ONE), marks.is_any_compared(), marks.remembered(ONE)),
             (false, false, 5)
         );
+
         marks.receive(&received(ONE, 3, Some(0)), 0).unwrap();
         assert_eq!(
             (marks.is_compared(ONE), marks.remembered(ONE)),
@@ -240,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn mark_that_was_passed_on_reveals_a_rollback_and_is_no_false_alarm() {
+    fn relayed_mark_reveals_a_rollback_without_false_alarms() {
         let topology = founded(3, 3);
         let [first, older, third] = [0, 1, 2].map(|at| topology.members[at].instance);
         let report = |marks: &Marks, instance| DiskReport {
@@ -250,16 +258,19 @@ mod tests {
             marks: marks.to_pass_on(&topology),
             floors: Vec::new(),
         };
-        let (mut running, mut restarted) = (Marks::new(0), Marks::new(0));
+
+        let mut running = Marks::new(0);
+        let mut restarted = Marks::new(0);
         running.receive(&received(older, 105, Some(0)), 0).unwrap();
         restarted.receive_passed_on(&report(&running, third), first, None).unwrap();
         assert_eq!(restarted.remembered(older), 0, "the mark may be from the node's current run");
-        let passed_on = report(&restarted, first);
+
+        let relayed = report(&restarted, first);
         assert_eq!(
-            Marks::new(100).receive_passed_on(&passed_on, older, None),
+            Marks::new(100).receive_passed_on(&relayed, older, None),
             Err(RolledBack { member: NodeNum(7), remembered: 105, held: 100 })
         );
-        assert_eq!(Marks::new(100).receive_passed_on(&passed_on, older, Some(105)), Ok(()));
+        assert_eq!(Marks::new(100).receive_passed_on(&relayed, older, Some(105)), Ok(()));
     }
 
     fn ring(members: u16, rf: u8) -> Ring {
@@ -290,9 +301,9 @@ mod tests {
 
     #[test]
     fn rolled_back_node_keeps_its_instance_only_in_a_cluster_of_two() {
-        let found = RolledBack { member: NodeNum(2), remembered: 70, held: 3 };
+        let rollback = RolledBack { member: NodeNum(2), remembered: 70, held: 3 };
         for (members, kept) in [(2, Some(70)), (3, None), (5, None)] {
-            let renewal = renewal(&ring(members, 2), NodeNum(1), found);
+            let renewal = renewal(&ring(members, 2), NodeNum(1), rollback);
             assert_eq!(
                 renewal,
                 Renewal::Forget { keeps_instance_above: kept, only_copies: vec![] },
@@ -302,18 +313,23 @@ mod tests {
     }
 
     #[test]
-    fn joining_member_is_no_voter_for_a_renewal() {
-        let found = RolledBack { member: NodeNum(2), remembered: 70, held: 3 };
+    fn joining_member_does_not_vote_on_a_renewal() {
+        let rollback = RolledBack { member: NodeNum(2), remembered: 70, held: 3 };
         let joining = |members| {
             let join = TopologyRequest::Join(newcomer(members + 1, 99));
             Ring::new(begin(&founded(members, 1), &join).unwrap().into())
         };
         let keeps_instance = |members, me| {
-            let renewal = renewal(&joining(members), NodeNum(me), found);
+            let renewal = renewal(&joining(members), NodeNum(me), rollback);
             matches!(renewal, Renewal::Forget { keeps_instance_above: Some(_), .. })
         };
-        assert!(keeps_instance(1, 1) && keeps_instance(2, 1));
-        assert!(!keeps_instance(3, 1) && !keeps_instance(2, 3) && !keeps_instance(1, 2));
+
+        assert!(keeps_instance(1, 1));
+        assert!(keeps_instance(2, 1));
+        assert!(!keeps_instance(3, 1));
+        assert!(!keeps_instance(2, 3));
+        assert!(!keeps_instance(1, 2));
+
         let serving = |nodes: [u16; 2]| nodes.map(NodeNum).into();
         assert!(!can_be_renewed(&joining(3), NodeNum(1), &serving([2, 4])));
         assert!(can_be_renewed(&joining(2), NodeNum(1), &serving([2, 3])));
